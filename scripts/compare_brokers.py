@@ -50,11 +50,12 @@ class Broker:
         return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
-def tidelog(arguments, home, *settings):
+def tidelog(arguments, home, *settings, listener=None):
     port, admin = free_port(), free_port()
     settings = [*settings, *(f"{key}={value}" for key, value in RETENTION.items())]
     command = [arguments.tidelog, "serve", "--data-dir", home / "data",
                "--listen", f"127.0.0.1:{port}", "--admin", f"127.0.0.1:{admin}",
+               *(["--listen", listener] if listener else []),
                *(f"--set={setting}" for setting in settings)]
     return running("Tidelog", command, port, home / "log", f"http://127.0.0.1:{admin}/metrics")
 

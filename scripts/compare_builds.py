@@ -43,6 +43,8 @@ class Contestant:
 
     node: Broker
     load: subprocess.Popen[bytes]
+    # The API whose requests count.
+    api: str
     seconds: float = 0
 
     def take_turn(self) -> None:
@@ -62,7 +64,7 @@ class Contestant:
         """Requests, processor seconds and seconds so far."""
         os.kill(self.node.pid, signal.SIGCONT)
         with build_opener(ProxyHandler({})).open(self.node.metrics, timeout=60) as page:
-            requests = answered(page.read().decode())
+            requests = answered(page.read().decode(), self.api)
         os.kill(self.node.pid, signal.SIGSTOP)
         return requests, self.node.cpu_seconds(), self.seconds
 
@@ -83,7 +85,7 @@ def main() -> None:
             for what in arguments.loads:
                 say(f"round {number + 1}, {what}")
                 measure_load(arguments, in_turn, what, figures)
-    print(table(figures))
+    print(table(figures, BEFORE, AFTER))
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -94,16 +96,7 @@ def parse_arguments() -> argparse.Namespace:
                         help="a release build to compare with")
     parser.add_argument("--loads", default="32x100,128x100",
                         help="connections x records a request (default: %(default)s)")
-    parser.add_argument("--rounds", type=int, default=4,
-                        help="an even number lets each build go first as often (default: 4)")
-    parser.add_argument("--warmup", type=int, default=25, metavar="SECONDS",
-                        help="load for each build before it is measured (default: %(default)s)")
-    parser.add_argument("--duration", type=int, default=20, metavar="SECONDS",
-                        help="measured load for each build (default: %(default)s)")
-    parser.add_argument("--dir", type=Path, default=tempfile.gettempdir(),
-                        help="where data directories go: on the disk that is to be measured")
-    parser.add_argument("--in-memory", action="store_true", help="let --dir be a tmpfs")
-    parser.add_argument("--tidelog", type=Path, help=argparse.SUPPRESS)
+    add_turn_flags(parser)
     arguments = parser.parse_args()
     possible = [name for name in LOADS if name[0].isdigit()]
     arguments.loads = arguments.loads.split(",")
@@ -118,6 +111,19 @@ def parse_arguments() -> argparse.Namespace:
     if not arguments.dir.is_dir():
         parser.error(f"--dir {arguments.dir}: there is no such directory")
     return arguments
+
+
+def add_turn_flags(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--rounds", type=int, default=4,
+                        help="an even number lets each node go first as often (default: 4)")
+    parser.add_argument("--warmup", type=int, default=25, metavar="SECONDS",
+                        help="load for each node before it is measured (default: %(default)s)")
+    parser.add_argument("--duration", type=int, default=20, metavar="SECONDS",
+                        help="measured load for each node (default: %(default)s)")
+    parser.add_argument("--dir", type=Path, default=tempfile.gettempdir(),
+                        help="where data directories go: on the disk that is to be measured")
+    parser.add_argument("--in-memory", action="store_true", help="let --dir be a tmpfs")
+    parser.add_argument("--tidelog", type=Path, help=argparse.SUPPRESS)
 
 
 def measure_starts(arguments: argparse.Namespace, builds: dict[str, Path],
@@ -141,20 +147,25 @@ def measure_load(arguments: argparse.Namespace, builds: dict[str, Path], what: s
     with ExitStack() as stack:
         both = {name: stack.enter_context(under_load(arguments, program, what))
                 for name, program in builds.items()}
-        take_turns(both, arguments.warmup)
-        begun = {name: one.counters() for name, one in both.items()}
-        take_turns(both, arguments.duration)
-        for name, one in both.items():
-            requests, used, seconds = (
-                now - then for now, then in zip(one.counters(), begun[name], strict=True))
-            if not requests:
-                raise SystemExit(f"{what}: the build {name} has answered no request")
-            figures[f"{title}: requests/s"][name].append(requests / seconds)
-            figures[f"{title}: processor time, µs a request"][name].append(1e6 * used / requests)
+        measure_turns(arguments, both, title, figures)
         for name, one in both.items():
             os.sync()  # what the last start wrote is not to slow this one down
             with killed_and_started_again(one.node) as again:
                 figures[f"{title}: start after `kill -9`, ms"][name].append(again.start_ms)
+
+
+def measure_turns(arguments: argparse.Namespace, both: dict[str, Contestant], title: str,
+                  figures: Figures) -> None:
+    take_turns(both, arguments.warmup)
+    begun = {name: one.counters() for name, one in both.items()}
+    take_turns(both, arguments.duration)
+    for name, one in both.items():
+        requests, used, seconds = (
+            now - then for now, then in zip(one.counters(), begun[name], strict=True))
+        if not requests:
+            raise SystemExit(f'{title}: the node "{name}" has answered no request')
+        figures[f"{title}: requests/s"][name].append(requests / seconds)
+        figures[f"{title}: processor time, µs a request"][name].append(1e6 * used / requests)
 
 
 def take_turns(contestants: dict[str, Contestant], seconds: int) -> None:
@@ -178,38 +189,46 @@ def fresh_node(arguments: argparse.Namespace, program: Path) -> Iterator[Broker]
 @contextmanager
 def under_load(arguments: argparse.Namespace, program: Path, what: str) -> Iterator[Contestant]:
     """A fresh node and its load, both stopped."""
-    with fresh_node(arguments, program) as node:
-        # Longer than all turns, and no longer than needed if this program is killed.
-        seconds = 4 * (arguments.warmup + arguments.duration) + 60
-        command = [arguments.tidelog, "bench", "-b", node.address, "--partitions", PARTITIONS,
-                   *LOADS[what][1], "--duration", f"{seconds}s", "--quiet"]
-        with subprocess.Popen([str(part) for part in command], stdout=subprocess.DEVNULL,
-                              start_new_session=True) as load:
-            contestant = Contestant(node, load)
-            try:
-                contestant.take_turn()
-                yield contestant
-            finally:
-                load.kill()
-                os.kill(node.pid, signal.SIGKILL)  # a stopped process hears nothing else
+    with (fresh_node(arguments, program) as node,
+          loaded(arguments, node, ["-b", node.address, *LOADS[what][1]], "Produce") as contestant):
+        yield contestant
 
 
-def answered(metrics: str) -> float:
-    """Produce requests that a node has answered. Refusing is cheap, so a refusal is an error."""
-    refused = re.search(r'^tidelog_request_errors_total\{api="Produce".*', metrics, re.MULTILINE)
+@contextmanager
+def loaded(arguments: argparse.Namespace, node: Broker, flags: list[object],
+           api: str) -> Iterator[Contestant]:
+    """A node and the load tool with these flags, both stopped. Both are killed afterwards."""
+    # Longer than all turns, and no longer than needed if this program is killed.
+    seconds = 4 * (arguments.warmup + arguments.duration) + 60
+    command = [arguments.tidelog, "bench", "--partitions", PARTITIONS, *flags,
+               "--duration", f"{seconds}s", "--quiet"]
+    with subprocess.Popen([str(part) for part in command], stdout=subprocess.DEVNULL,
+                          start_new_session=True) as load:
+        contestant = Contestant(node, load, api)
+        try:
+            contestant.take_turn()
+            yield contestant
+        finally:
+            load.kill()
+            os.kill(node.pid, signal.SIGKILL)  # a stopped process hears nothing else
+
+
+def answered(metrics: str, api: str) -> float:
+    """Requests that a node has answered. Refusing is cheap, so a refusal is an error."""
+    refused = re.search(rf'^tidelog_request_errors_total\{{api="{api}".*', metrics, re.MULTILINE)
     if refused:
         raise SystemExit(f"a node has refused records: {refused[0]}")
-    found = re.search(r'^tidelog_requests_total\{api="Produce"\} (\S+)', metrics, re.MULTILINE)
+    found = re.search(rf'^tidelog_requests_total\{{api="{api}"\}} (\S+)', metrics, re.MULTILINE)
     return float(found[1]) if found else 0
 
 
-def table(figures: Figures) -> str:
+def table(figures: Figures, base: str, other: str) -> str:
     """Medians of the rounds. A ratio is taken within each round."""
-    lines = [f"| | {BEFORE} | {AFTER} | {AFTER} over {BEFORE} | in each round |",
+    lines = [f"| | {base} | {other} | {other} over {base} | in each round |",
              "| --- | --: | --: | --: | --- |"]
     for title, of in figures.items():
-        ratios = [after / before for before, after in zip(of[BEFORE], of[AFTER], strict=True)]
-        cells = [amount(statistics.median(each)) for each in [of[BEFORE], of[AFTER], ratios]]
+        ratios = [after / before for before, after in zip(of[base], of[other], strict=True)]
+        cells = [amount(statistics.median(each)) for each in [of[base], of[other], ratios]]
         rounds = " ".join(f"{ratio:.2f}" for ratio in ratios)
         lines.append(f"| {title} | {cells[0]} | {cells[1]} | **{cells[2]}×** | {rounds} |")
     return "\n".join(lines)

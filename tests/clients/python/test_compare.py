@@ -14,7 +14,7 @@ from typing import Any
 ROOT = Path(__file__).resolve().parents[3]
 sys.path.insert(0, str(ROOT / "scripts"))
 
-from compare_builds import answered, table
+from compare_builds import Figures, answered, table
 from compare_documents import markers, part_in, parts_of, put_into
 from compare_loads import LOADS, half_of_slowest_best, warming
 from compare_tables import BEHIND, Results, markdown
@@ -76,15 +76,16 @@ class WarmUp(unittest.TestCase):
 
 class Builds(unittest.TestCase):
     def test_a_ratio_is_taken_within_each_round(self) -> None:
-        row = table({"time": {"before": [10, 20, 40], "after": [9, 10, 30]}}).splitlines()[-1]
+        figures: Figures = {"time": {"before": [10, 20, 40], "after": [9, 10, 30]}}
+        row = table(figures, "before", "after").splitlines()[-1]
         self.assertEqual(row, "| time | 20.0 | 10.0 | **0.750×** | 0.90 0.50 0.75 |")
 
     def test_only_produce_requests_count_and_none_may_be_refused(self) -> None:
         page = 'tidelog_requests_total{api="Fetch"} 3\ntidelog_requests_total{api="Produce"} 7\n'
-        self.assertEqual(answered(page), 7)
+        self.assertEqual(answered(page, "Produce"), 7)
         with self.assertRaisesRegex(SystemExit, "KAFKA_STORAGE_ERROR"):
             answered(page + 'tidelog_request_errors_total{api="Produce",'
-                            'error="KAFKA_STORAGE_ERROR"} 1\n')
+                            'error="KAFKA_STORAGE_ERROR"} 1\n', "Produce")
 
 
 class Schedule(unittest.TestCase):

@@ -1,0 +1,118 @@
+"""What TLS and 10,000 ACLs cost one node: `scripts/compare security`.
+
+A node with the feature and a node without it each get a load of their own, and take turns of half a
+second, as in `scripts/compare builds`. Each round has fresh nodes. The load tool runs on the same
+machine, so the figures of TLS include its encryption. Needs openssl.
+"""
+
+import argparse
+import signal
+import struct
+import subprocess
+import tempfile
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from pathlib import Path
+
+from compare import ENDING, check_disk, end, rotated, say
+from compare_brokers import PARTITIONS, TOPIC, Broker, call, free_port, string, tidelog
+from compare_builds import Figures, add_turn_flags, loaded, measure_turns, table
+from compare_loads import HISTORY, LOADS, bench
+
+ACLS, ACLS_PER_REQUEST = 10_000, 1000
+WITHOUT, WITH = "without", "with"
+SETTINGS = [f"log.{key}={value}" for key, value in TOPIC.items()]
+# A node, and the flags with which the load tool reaches it.
+Target = tuple[Broker, list[object]]
+Start = Callable[[argparse.Namespace, Path], AbstractContextManager[Target]]
+
+
+def main() -> None:
+    arguments = parse_arguments()
+    check_disk(arguments.dir, arguments.in_memory)
+    for ending in [*ENDING, signal.SIGQUIT]:
+        signal.signal(ending, end)
+    figures: Figures = defaultdict(lambda: defaultdict(list))
+    for number in range(arguments.rounds):
+        for feature, start, what in [("TLS", with_tls, "32x100"), ("TLS", with_tls, "fetch"),
+                                     (f"{ACLS:,} ACLs", with_acls, "32x100")]:
+            title = f"{feature}, {LOADS[what][0]}"
+            say(f"round {number + 1}, {title}")
+            starts = dict(rotated([(WITHOUT, plain), (WITH, start)], number))
+            measure(arguments, starts, what, title, figures)
+    print(table(figures, WITHOUT, WITH))
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        prog="scripts/compare security", description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter)
+    add_turn_flags(parser)
+    arguments = parser.parse_args()
+    if arguments.rounds < 1 or arguments.duration < 1 or arguments.warmup < 0:
+        parser.error("--rounds and --duration must be at least 1, --warmup at least 0")
+    return arguments
+
+
+def measure(arguments: argparse.Namespace, starts: dict[str, Start], what: str, title: str,
+            figures: Figures) -> None:
+    with ExitStack() as stack:
+        both = {}
+        for name, start in starts.items():
+            home = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=arguments.dir)))
+            node, flags = stack.enter_context(start(arguments, home))
+            if what == "fetch":
+                bench(arguments, node, "bench", [*HISTORY, "--partitions", PARTITIONS, "--keep-topic"])
+            api = "Fetch" if what == "fetch" else "Produce"
+            both[name] = stack.enter_context(loaded(arguments, node, [*flags, *LOADS[what][1]], api))
+        measure_turns(arguments, both, title, figures)
+
+
+@contextmanager
+def plain(arguments: argparse.Namespace, home: Path) -> Iterator[Target]:
+    with tidelog(arguments, home, *SETTINGS) as node:
+        yield node, ["-b", node.address]
+
+
+@contextmanager
+def with_tls(arguments: argparse.Namespace, home: Path) -> Iterator[Target]:
+    key, certificate, client = home / "key.pem", home / "node.pem", home / "client.properties"
+    subprocess.run(["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=node",
+                    "-addext", "subjectAltName=IP:127.0.0.1", "-keyout", key, "-out", certificate],
+                   check=True, capture_output=True)
+    client.write_text(f"security.protocol=SSL\nssl.truststore.location={certificate}\n")
+    address = f"127.0.0.1:{free_port()}"
+    with tidelog(arguments, home, *SETTINGS, f"ssl.key.location={key}",
+                 f"ssl.certificate.location={certificate}", listener=f"SSL://{address}") as node:
+        yield node, ["-b", address, "--command-config", client]
+
+
+@contextmanager
+def with_acls(arguments: argparse.Namespace, home: Path) -> Iterator[Target]:
+    """The load is no super user. Half of the ACLs are prefixed, and 100 cover its topic."""
+    acls = [acl("bench", False, "ANONYMOUS")]
+    acls += [acl("bench"[:1 + number % 5], True, f"user-{number}") for number in range(99)]
+    acls += [acl(f"bench-{number}", number % 2 == 0, f"user-{number % 1000}")
+             for number in range(ACLS - len(acls))]
+    with tidelog(arguments, home, *SETTINGS, "admin.metrics.anonymous=true",
+                 "authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer",
+                 "allow.everyone.if.no.acl.found=true") as node:
+        for first in range(0, ACLS, ACLS_PER_REQUEST):
+            body = b"".join(acls[first:first + ACLS_PER_REQUEST])
+            response = call(node.address, 30, 1, struct.pack(">i", ACLS_PER_REQUEST) + body)
+            # After the throttle time and the count, each result has a code and a message.
+            if set(struct.iter_unpack(">hh", response[8:])) - {(0, -1), (0, 0)}:
+                raise SystemExit(f"the node refuses ACLs: {response[:200]!r}")
+        yield node, ["-b", node.address]
+
+
+def acl(topic: str, is_prefixed: bool, user: str) -> bytes:
+    """An entry of CreateAcls that allows a user everything with a topic, from any host."""
+    topic_type, pattern, everything, allow = 2, 4 if is_prefixed else 3, 2, 3
+    return b"".join([bytes([topic_type]), string(topic), bytes([pattern]), string(f"User:{user}"),
+                     string("*"), bytes([everything, allow])])
+
+
+if __name__ == "__main__":
+    main()
