@@ -331,7 +331,7 @@ fn kafka_dump_log_reads_compacted_segments_and_the_offsets_in_them() {
 }
 
 /// Runs Kafka's command line tools, asserts each expected exit status, and returns their outputs.
-fn run_tools(commands: &[(String, i32)]) -> Vec<String> {
+pub fn run_tools(commands: &[(String, i32)]) -> Vec<String> {
     let lines: Vec<String> = commands.iter().map(|(command, _)| command.clone()).collect();
     let results = kafka_tools(&lines).into_iter().zip(commands);
     let outputs = results.map(|((status, output), (command, expected))| {

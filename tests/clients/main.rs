@@ -20,6 +20,7 @@ mod python;
 mod quickstart;
 mod recompression;
 mod rust;
+mod security;
 mod transactions;
 
 use std::process::Command;

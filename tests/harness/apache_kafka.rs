@@ -53,6 +53,12 @@ impl ApacheKafka {
 
         let log = File::create(dir.path().join("log")).expect("a writable directory");
         let mut server = java("kafka.Kafka");
+        // Kafka reads token keys only from the URLs that this property lists.
+        let urls = settings.iter().filter(|(key, _)| key.ends_with("jwks.endpoint.url"));
+        for (_, url) in urls {
+            let property = format!("-Dorg.apache.kafka.sasl.oauthbearer.allowed.urls={url}");
+            server.env("JDK_JAVA_OPTIONS", property);
+        }
         server.arg(&file).stdout(log.try_clone().expect("a free descriptor")).stderr(log);
         let mut kafka = ApacheKafka { process: server.spawn().expect("java runs"), port, dir };
         wait_until("Kafka serves clients", PROGRAM_TIMEOUT, || {

@@ -27,6 +27,7 @@ public final class Tools {
     private static final Map<String, String> MAIN_CLASSES = Map.ofEntries(
             Map.entry("kafka-topics", "org.apache.kafka.tools.TopicCommand"),
             Map.entry("kafka-configs", "kafka.admin.ConfigCommand"),
+            Map.entry("kafka-acls", "org.apache.kafka.tools.AclCommand"),
             Map.entry("kafka-console-producer", "org.apache.kafka.tools.ConsoleProducer"),
             Map.entry("kafka-console-consumer", "org.apache.kafka.tools.consumer.ConsoleConsumer"),
             Map.entry("kafka-consumer-groups",
