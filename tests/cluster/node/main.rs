@@ -6,6 +6,7 @@ mod admin_port_access;
 mod bench_command;
 mod bench_verify;
 mod catch_up_reads;
+mod command_config;
 mod command_line;
 mod compaction;
 mod compression_bombs;
