@@ -47,7 +47,7 @@ pub(crate) fn handle(
     }))
 }
 
-/// Checks that each partition may be read and exists, as in Kafka. The results are in request order.
+/// Checks that each partition may be read and exists, as in Kafka. Results are in request order.
 fn check_partitions(
     broker: &Broker,
     context: &RequestContext,
