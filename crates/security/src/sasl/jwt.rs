@@ -57,7 +57,8 @@ impl TokenValidator {
             }
         }?;
         let claims: Claims = decode_json(claims).ok_or_else(malformed)?;
-        let user = claims.get(&self.subject_claim).and_then(Value::as_str).map(str::trim);
+        // As in Java, other white space stays. Trimming it would make two users one principal.
+        let user = claims.get(&self.subject_claim).and_then(Value::as_str).map(str::trim_ascii);
         let user =
             user.filter(|user| !user.is_empty()).map(str::to_owned).ok_or(LoginError::rejected(
                 "the token lacks the claim that sasl.oauthbearer.sub.claim.name names",

@@ -138,6 +138,16 @@ fn tokens_that_openssl_signed_are_accepted_only_unchanged() {
 }
 
 #[test]
+fn a_subject_with_unicode_white_space_is_another_user() {
+    let issuer = Issuer::new("k");
+    let config = trusting(&issuer.key_set(), &[]);
+    for (subject, user) in [(" admin\n", "admin"), ("admin\u{a0}", "admin\u{a0}")] {
+        let token = issuer.token(&json!({"sub": subject, "iat": 0, "exp": 2000}));
+        assert_eq!(verify(&config, &token).unwrap().user, user);
+    }
+}
+
+#[test]
 fn a_tokens_claims_must_fit_the_settings() {
     let issuer = Issuer::new("k");
     let expected = [
