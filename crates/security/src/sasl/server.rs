@@ -186,13 +186,16 @@ impl SaslServerConfig {
     /// that have no mechanism, such as HTTP Basic.
     ///
     /// # Errors
-    /// Fails for an unknown user or a wrong password.
+    /// Fails for an unknown user or a wrong password. As with PLAIN, an empty one is never right.
     pub fn verify_password(
         &self,
         store: &dyn CredentialStore,
         user: &str,
         password: &Secret,
     ) -> Result<Authenticated, LoginError> {
+        if password.is_empty() {
+            return Err(LoginError::rejected("the password is empty"));
+        }
         let uses_store = self.mechanisms().any(|mechanism| self.uses_credential_store(mechanism));
         match self.verify_jaas_password(user, password) {
             Err(in_jaas) if uses_store => {

@@ -64,6 +64,14 @@ fn jaas_users_replace_the_stored_credentials_for_plain() {
 }
 
 #[test]
+fn a_jaas_user_with_an_empty_password_cannot_log_in_over_http() {
+    let line = format!(r#"{PLAIN_MODULE} user_carol="";"#);
+    let config = server(&[ENABLED, ("plain.sasl.jaas.config", &line)]);
+    let outcome = config.verify_password(&users(), "carol", &Secret::default());
+    assert_eq!(outcome, Err(LoginError::rejected("the password is empty")));
+}
+
+#[test]
 fn the_listeners_section_of_a_jaas_file_takes_precedence() {
     let file = format!(
         r#"KafkaServer {{ {SCRAM_MODULE} user_s="p"; {PLAIN_MODULE} user_a="p"; }};
