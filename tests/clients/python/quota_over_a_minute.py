@@ -72,7 +72,7 @@ def consume_with_librdkafka(bootstrap: str) -> int:
     return received
 
 
-class AssignmentCounter(kafka.ConsumerRebalanceListener):  # type: ignore[misc]
+class AssignmentCounter(kafka.ConsumerRebalanceListener):
     count = 0
 
     def on_partitions_assigned(self, assigned: Any) -> None:

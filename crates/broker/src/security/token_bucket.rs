@@ -92,7 +92,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_greedy_client_gets_its_rate_and_the_burst(sizes in prop::collection::vec(1.0..200.0, 1..20)) {
+        fn a_greedy_client_gets_its_rate_and_the_burst(
+            sizes in prop::collection::vec(1.0..200.0, 1..20),
+        ) {
             let (mut bucket, mut now, mut taken) = (TokenBucket::default(), Duration::ZERO, 0.0);
             for size in sizes.into_iter().cycle() {
                 bucket.take(size, LIMITS, now);
