@@ -80,6 +80,10 @@ pub(crate) struct QuotaCache(Mutex<Option<(ClientQuotasImage, Arc<ClientQuotas>)
 impl Quotas {
     pub fn new(settings: &BrokerSettings, clock: Arc<dyn Clock>, metrics: QuotaMetrics) -> Quotas {
         let window = |count: u32, seconds: u32| Duration::from_secs(seconds.into()) * count;
+        // A counter that starts at zero lets `rate` see the first pause.
+        for kind in QuotaKind::ALL.iter().filter(|kind| **kind != QuotaKind::ConnectionCreation) {
+            metrics.throttled.with_label_values(&[kind.key()]).reset();
+        }
         Quotas {
             buckets: Mutex::default(),
             hasher: RandomState::new(),
