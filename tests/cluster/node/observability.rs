@@ -16,7 +16,6 @@ use tidelog_tests::{
     groups::await_coordinator,
     http,
     node::{NODE_TIMEOUT, Node, Options},
-    ports,
     topics::NewTopic,
     wire::Wire,
 };
@@ -101,17 +100,27 @@ fn the_documentation_lists_every_metric() {
     assert_eq!(tables, expected, "docs/metrics.md is stale; run\n    {REGENERATE}");
 }
 
-/// Returns the TLS metrics of a node with an SSL listener.
+/// Returns the metrics that only a node with TLS has, from one whose peer has no TLS yet.
 fn certificate_metrics() -> String {
+    const PLAINTEXT_PEER: &str = "tidelog_peer_plaintext_connections";
     let authority = CertificateAuthority::generate("CA").expect("a CA");
     let issued = authority.issue("node", &[], NODE_TIMEOUT * 10).expect("a certificate");
-    let options = Options::default()
-        .listen(&format!("SSL://127.0.0.1:{}", ports::free()))
-        .set("ssl.keystore.certificate.chain", &issued.certificate_pem)
-        .env("KAFKA_SSL_KEYSTORE_KEY", issued.key_pem.expose());
-    let node = Node::start(options);
-    let (_, metrics) = http::get(node.admin_port(), "/metrics").expect("an answer");
-    metrics.split_inclusive('\n').filter(|line| line.contains("tidelog_tls_")).collect()
+    let mut cluster = Cluster::new(2, Options::default().expect_node_failures());
+    cluster[1].change(|options| {
+        options
+            .set("listener.security.protocol.map", "PLAINTEXT:PLAINTEXT,CONTROLLER:SSL")
+            .set("cluster.plaintext.allowed", "true")
+            .set("cluster.node.principals", "User:CN=node")
+            .set("ssl.truststore.certificates", authority.certificate_pem())
+            .set("ssl.keystore.certificate.chain", &issued.certificate_pem)
+            .env("KAFKA_SSL_KEYSTORE_KEY", issued.key_pem.expose())
+            .expect_log("cluster.plaintext.allowed")
+    });
+    cluster.restart();
+    let metrics = || http::get(cluster[1].admin_port(), "/metrics").expect("an answer").1;
+    wait_until("the peer is connected", NODE_TIMEOUT, || metrics().contains(PLAINTEXT_PEER));
+    let is_wanted = |line: &&str| line.contains("tidelog_tls_") || line.contains(PLAINTEXT_PEER);
+    metrics().split_inclusive('\n').filter(is_wanted).collect()
 }
 
 /// Returns the metrics of an active controller in a two-node cluster, after its peer was killed.
