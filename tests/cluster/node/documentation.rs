@@ -19,7 +19,7 @@ use tidelog_tests::{
 /// Programs whose examples are executed. For other programs only the path and flags are checked.
 const RUN: &[&str] = &["tidelog", "kcat", "printf", "echo", "seq", "curl"];
 /// Commands that aren't executed: they are slow, run until stopped, have varying results, or need a
-/// stopped node, an unclean election or an open transaction.
+/// stopped node, an unclean election, an open transaction, a secure node or a password.
 const LONG: &[&str] = &[
     "bench sweep",
     "bench verify",
@@ -30,6 +30,12 @@ const LONG: &[&str] = &[
     "raft lead-alone",
     "transaction describe",
     "transaction abort",
+    "tidelog dev",
+    "tidelog acl",
+    "tidelog cert",
+    "tidelog user",
+    "--command-config",
+    "--cacert",
 ];
 /// A `tidelog bench` example is executed only if it has this short duration.
 const SHORT_LOAD: &str = "--duration 3s";
