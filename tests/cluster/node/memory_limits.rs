@@ -23,7 +23,8 @@ fn a_gigabyte_goes_through_small_bounds() {
         .set("queued.max.request.bytes", "16777216")
         .set("socket.request.max.bytes", "4194304");
     let node = Node::start(bounds);
-    let idle = node.resident_bytes();
+    // The mapped pages of the binary don't count: their number depends on the build.
+    let idle = node.anonymous_bytes();
     let mut command = python("scripts/produce_bulk.py");
     command.args(["--bootstrap-server", &node.bootstrap(), "--size", "10000"]);
     command.args(["--records", "107374", "--partitions", "8"]);
@@ -38,7 +39,7 @@ fn a_gigabyte_goes_through_small_bounds() {
     assert!(on_disk > 1_000 * MIB, "only {} MiB on disk", on_disk / MIB);
     let peak = node.peak_resident_bytes();
     eprintln!("idle {} MiB, peak {} MiB", idle / MIB, peak / MIB);
-    assert!(idle < 40 * MIB, "idle: {} MiB", idle / MIB);
+    assert!(idle < 16 * MIB, "idle: {} MiB", idle / MIB);
     // Allows for the idle node, the tail cache, the WAL queue, in-flight requests and allocator
     // overhead.
     assert!(peak < 160 * MIB, "peak: {} MiB", peak / MIB);
