@@ -129,8 +129,10 @@ def run_kafka_python(task: Task, result: Result) -> None:
         return
     config |= {"group_id": task.group, "auto_offset_reset": "earliest"}
     with closing(KafkaConsumer(task.topic, **config)) as consumer:
+        # Without the topic's metadata, the consumer joins twice, and may stall in the second join.
+        consumer.partitions_for_topic(task.topic)
         while result.is_incomplete():
-            for records in consumer.poll(100).values():
+            for records in consumer.poll(1000).values():
                 for record in records:
                     result.add(record.offset, record.value)
         consumer.commit()
