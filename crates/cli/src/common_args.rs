@@ -5,7 +5,7 @@ use std::{path::PathBuf, time::Duration};
 use clap::{Args, Subcommand, ValueEnum};
 
 use crate::{
-    acl::AclCommand, consume::ConsumeArgs, finalize_upgrade::ClusterCommand, group::GroupCommand,
+    acl::AclCommand, cluster::ClusterCommand, consume::ConsumeArgs, group::GroupCommand,
     lazy_args::LazyArgs, produce::ProduceArgs, quota::QuotaCommand, status::StatusArgs,
     topic::TopicCommand, transaction::TransactionCommand, user::UserCommand,
 };

@@ -12,11 +12,11 @@
 //! Never in this crate: code that a broker needs, a data directory, a thread per connection.
 
 mod acl;
+mod cluster;
 mod cluster_connection;
 mod command_error;
 mod common_args;
 mod consume;
-mod finalize_upgrade;
 mod group;
 mod lazy_args;
 mod name_suggestions;
@@ -95,7 +95,7 @@ async fn run_command(command: ClientCommand) -> Result<(), Failure> {
         ClientCommand::User(command) => user::run(&command.0).await,
         ClientCommand::Acl(command) => interruptible(acl::run(&command.0)).await,
         ClientCommand::Quota(command) => interruptible(quota::run(&command.0)).await,
-        ClientCommand::Cluster(command) => interruptible(finalize_upgrade::run(&command.0)).await,
+        ClientCommand::Cluster(command) => interruptible(cluster::run(&command.0)).await,
         ClientCommand::Status(args) => interruptible(status::run(&args.0)).await,
     }
 }

@@ -12,10 +12,10 @@ use serde_json::{Value, json};
 use tidelog_client::{ClientSecurity, Cluster, PageError};
 
 use crate::{
+    cluster::finalize_upgrade::Level,
     cluster_connection::{connect, load_security},
     command_error::{Exit, Failure},
     common_args::{BrokerArgs, Output},
-    finalize_upgrade::Level,
     group::queries::{self, ListedGroupInfo, Listing},
     output::{self, Align, NONE, abbreviated_list, count, format_table},
 };
