@@ -6,6 +6,7 @@ pub mod client_quotas;
 pub mod cluster;
 pub mod configs;
 pub mod features;
+pub mod placement;
 pub mod producer_ids;
 pub mod scram;
 mod sole_voter_recovery;
