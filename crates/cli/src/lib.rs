@@ -19,6 +19,7 @@ mod common_args;
 mod consume;
 mod group;
 mod lazy_args;
+mod log_dirs;
 mod name_suggestions;
 mod offset_argument;
 mod offset_lookup;
@@ -33,6 +34,7 @@ mod status;
 mod topic;
 mod transaction;
 mod user;
+mod watch;
 
 use std::{
     io::{self, Write as _},

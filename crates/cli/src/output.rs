@@ -103,6 +103,18 @@ pub(crate) fn count(number: impl Into<i128>, thing: &str) -> String {
     format!("{number} {thing}{}", if number == 1 { "" } else { "s" })
 }
 
+/// Formats a size in binary units: `512 B`, `1.5 KiB`, `20.0 GiB`.
+pub(crate) fn bytes(bytes: u64) -> String {
+    let (mut size, mut unit) = (bytes as f64, "B");
+    for larger in ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"] {
+        // From here on, the size would be rounded to 1024.0.
+        if size >= 1023.95 {
+            (size, unit) = (size / 1024.0, larger);
+        }
+    }
+    if unit == "B" { format!("{bytes} B") } else { format!("{size:.1} {unit}") }
+}
+
 /// Escapes the control characters in a name that a client chose, so that it stays on its line and
 /// cannot control the terminal.
 pub(crate) fn printable(name: &str) -> String {
@@ -148,6 +160,12 @@ mod tests {
         let rows = [["orders", "12"], ["a", "3"]].map(|row| row.map(str::to_owned).to_vec());
         let text = format_table(&[("topic", Align::Left), ("lag", Align::Right)], rows);
         assert_eq!(text, "TOPIC   LAG\norders   12\na         3\n");
+    }
+
+    #[test]
+    fn a_size_has_the_largest_unit_that_fits() {
+        let sizes = [0, 1023, 1536, (1 << 20) - 1, 20 << 30, u64::MAX].map(bytes);
+        assert_eq!(sizes, ["0 B", "1023 B", "1.5 KiB", "1.0 MiB", "20.0 GiB", "16.0 EiB"]);
     }
 
     #[test]
