@@ -2,6 +2,7 @@
 
 pub mod accept_loss;
 pub mod cert;
+pub mod completions;
 pub mod force_sole_voter;
 pub mod inspect;
 pub mod truncated_records;
