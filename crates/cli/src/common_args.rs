@@ -37,7 +37,7 @@ pub enum ClientCommand {
     Quota(LazyArgs<QuotaCommand>),
     /// Checks a broker: problems, free disk space, and groups that lag.
     Status(LazyArgs<StatusArgs>),
-    /// Finalizes the upgrade of a cluster.
+    /// Grows, balances, shrinks, restarts and upgrades a cluster.
     #[command(subcommand)]
     Cluster(LazyArgs<ClusterCommand>),
 }

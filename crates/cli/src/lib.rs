@@ -28,6 +28,7 @@ mod produce;
 mod prompt;
 mod quota;
 mod raft_status;
+mod reassignment;
 #[cfg(test)]
 mod scripted_broker;
 mod status;

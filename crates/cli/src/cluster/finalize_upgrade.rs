@@ -119,6 +119,10 @@ impl Level {
         })
     }
 
+    pub(crate) fn is_below(self, level: i16) -> bool {
+        self.finalized < level
+    }
+
     pub(crate) fn to_json(self) -> Value {
         json!({ "finalized": self.finalized, "supported": self.supported })
     }

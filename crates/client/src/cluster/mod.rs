@@ -142,6 +142,23 @@ impl Cluster {
 
     /// Reconnects to the bootstrap broker, or to any other known broker.
     async fn reconnect(&mut self) -> Result<()> {
+        let connected = handshake_any(&self.known_servers(), &self.config).await;
+        (self.server, self.bootstrap, self.versions) =
+            connected.map_err(|mut failures| ClusterError::Bootstrap(vec![failures.remove(0)]))?;
+        Ok(())
+    }
+
+    /// Makes another broker the bootstrap broker, if one responds. Repeated calls try each in turn.
+    pub async fn fail_over(&mut self) {
+        let mut servers = self.known_servers();
+        servers.sort_by_key(|server| (*server <= self.server, server.clone()));
+        if let Ok(connected) = handshake_any(&servers, &self.config).await {
+            (self.server, self.bootstrap, self.versions) = connected;
+        }
+    }
+
+    /// Returns the bootstrap broker, the other bootstrap servers and the advertised brokers.
+    fn known_servers(&self) -> Vec<String> {
         let advertised = self.metadata.brokers.iter().filter(|_| !self.is_operator());
         let advertised = advertised.filter_map(|broker| server_of(&self.metadata, broker.node_id));
         let mut servers = vec![self.server.clone()];
@@ -150,10 +167,7 @@ impl Cluster {
                 servers.push(server);
             }
         }
-        let connected = handshake_any(&servers, &self.config).await;
-        (self.server, self.bootstrap, self.versions) =
-            connected.map_err(|mut failures| ClusterError::Bootstrap(vec![failures.remove(0)]))?;
-        Ok(())
+        servers
     }
 
     /// Returns the cached metadata of a topic.
