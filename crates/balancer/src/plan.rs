@@ -36,7 +36,8 @@ pub struct Move {
     pub copied_bytes: u64,
 }
 
-/// A partition that stays as it is, although the goal requires a move.
+/// A partition that doesn't reach the goal. It stays as it is, unless only some of its replicas on
+/// draining brokers can be replaced: then it also has a [`Move`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Skipped {
     /// The topic's name.
@@ -59,4 +60,7 @@ pub enum SkipReason {
     /// No broker has room for a replica.
     #[error("no broker has enough free disk space")]
     NoSpace,
+    /// The replication factor leaves no room for a new replica, and the others are not in sync.
+    #[error("it would lose its last in-sync replica")]
+    LastInSyncReplica,
 }
