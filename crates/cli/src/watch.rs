@@ -25,7 +25,7 @@ const CLEAR: &str = "\x1b[H\x1b[J";
 pub(crate) async fn repeat(
     mut screen: impl AsyncFnMut() -> Result<String, Failure>,
 ) -> Result<(), Failure> {
-    let mut latest = Ok(screen().await?);
+    let mut latest: Result<String, Failure> = Ok(screen().await?);
     loop {
         match (latest, io::stdout().is_terminal()) {
             (Ok(text), true) => redraw(&text)?,
