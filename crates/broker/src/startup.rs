@@ -464,6 +464,7 @@ fn registration(
         raft_id,
         suspects,
         accepts_loss: settings.broker.node_accept_loss,
+        is_cordoned: !settings.broker.cordoned_log_dirs.is_empty(),
     }
 }
 

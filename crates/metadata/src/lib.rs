@@ -31,8 +31,10 @@ pub use control::{
     broker_registration::RegisterBrokerRequest,
     client_quotas::AlterClientQuota,
     configs::{AlterConfigs, Alteration, BrokerSetting, ConfigOperation},
+    decommission::Decommissions,
     features::{FeatureUpdate, UpgradeType},
     producer_ids::ProducerIdBlock,
+    reassignment_throttle::ThrottleExpiry,
     replication::{
         BEST_LOG_TIMEOUT, BestLogElected, BestLogElections, CreatePartitions,
         CreatePartitionsResult, CreateTopic, CreateTopicResult, CreatedTopic, DamagedReplicas,

@@ -15,6 +15,7 @@ mod requests;
 
 // The scenarios, each named after its claim.
 mod a_cancelled_reassignment_loses_nothing;
+mod a_decommissioned_node_leaves_for_good;
 mod a_full_disk_stops_no_partition;
 mod a_hanging_disk_stops_no_partition;
 mod a_java_service_survives_any_node_failure;
@@ -31,6 +32,7 @@ mod absent_nodes_catch_up;
 mod admin_calls_survive_controller_shutdown;
 mod an_open_cluster_is_closed_without_an_outage;
 mod bench_verify_passes_under_faults;
+mod commands_grow_and_shrink_a_cluster;
 mod commands_show_and_abort_transactions;
 mod committed_offsets_belong_to_a_topic_id;
 mod committed_offsets_survive_the_first_node;

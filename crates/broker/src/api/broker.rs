@@ -104,6 +104,13 @@ impl Broker {
         }
     }
 
+    /// Waits until the controller has removed this broker. The node must then stop.
+    pub async fn decommissioned(&self) {
+        let Some(cluster) = &self.cluster else { return pending().await };
+        // This can't fail, because `cluster` holds the sender.
+        let _ = cluster.decommissioned.subscribe().wait_for(|is_removed| *is_removed).await;
+    }
+
     /// Calls `on_change` with the number of registered brokers, now and whenever it changes.
     /// Returns immediately on a standalone node.
     pub async fn watch_broker_count(&self, on_change: impl Fn(usize)) {

@@ -11,6 +11,7 @@ mod listener_security;
 pub mod listener_settings;
 pub mod listeners;
 pub(crate) mod node_authentication;
+mod placement_validation;
 pub mod seeds;
 pub mod topic_defaults;
 
@@ -51,6 +52,13 @@ settings! {
         /// Lets an empty directory replace one that had the only complete replica of a partition.
         /// Those records are then lost. Remove the setting after the start.
         node_accept_loss: bool = "node.accept.loss", Kind::Boolean, "false";
+        /// Keeps new replicas off this node, if it is `*` or the path in `log.dirs`. The replicas
+        /// that the node has stay there.
+        cordoned_log_dirs: String = "cordoned.log.dirs", Kind::List(&[]), "", dynamic;
+        /// Makes the controller remove this node: it moves the replicas, hands over the vote and
+        /// unregisters the node. `tidelog cluster remove` sets it. It can't be set at a start.
+        broker_decommission_enable: bool = "broker.decommission.enable",
+            Kind::Boolean, "false", dynamic;
         /// Addresses that the node listens on for clients: NAME://HOST:PORT, separated by commas.
         /// An empty host means every address, IPv4 and IPv6.
         listeners: String = "listeners", Kind::Text, "PLAINTEXT://:9092";
@@ -119,6 +127,11 @@ settings! {
         /// topic's `follower.replication.throttled.replicas` names.
         follower_replication_throttled_rate: i64 = "follower.replication.throttled.rate",
             Kind::Long { min: 0, max: i64::MAX }, "9223372036854775807", dynamic;
+        /// Most bytes a second that this node sends to the replicas that reassignments add, and
+        /// that it copies for them. The controller deletes the value for all nodes once no
+        /// reassignment is left.
+        reassignment_throttled_rate: i64 = "reassignment.throttled.rate",
+            Kind::Long { min: 1, max: i64::MAX }, "9223372036854775807", dynamic;
         /// Lets the first replica of each partition lead again once it is back in sync, so that all
         /// nodes lead about the same number of partitions.
         auto_leader_rebalance_enable: bool = "auto.leader.rebalance.enable",

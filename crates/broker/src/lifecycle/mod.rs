@@ -100,6 +100,8 @@ pub(crate) struct Cluster {
     pub published: watch::Sender<u64>,
     /// Whether a controlled shutdown has begun.
     pub shutting_down: watch::Sender<bool>,
+    /// Whether the controller has removed this broker from the cluster.
+    pub decommissioned: watch::Sender<bool>,
     /// The lease that acknowledged heartbeats grant this broker.
     pub lease: BrokerLease,
     /// The brokers that were fenced recently.
@@ -130,6 +132,7 @@ impl Cluster {
             next_image: ArcSwap::default(),
             published: watch::Sender::new(0),
             shutting_down: watch::Sender::new(false),
+            decommissioned: watch::Sender::new(false),
             lease: BrokerLease::default(),
             recently_fenced: RecentlyFenced::default(),
             heartbeat_now: Notify::new(),

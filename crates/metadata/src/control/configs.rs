@@ -88,8 +88,10 @@ impl Controller {
         let mut response = Vec::new();
         for AlterConfigs { resource, alteration } in requests {
             assert!(altered.insert(resource), "{resource:?} is altered twice by one request");
-            response.push(self.alter(resource, alteration).map(|mut planned| {
+            response.push(self.alter(resource, alteration).and_then(|mut planned| {
+                self.check_placement_settings(&records, &planned)?;
                 records.append(&mut planned);
+                Ok(())
             }));
         }
         match validate_only {

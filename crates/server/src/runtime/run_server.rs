@@ -165,7 +165,8 @@ fn start_and_serve(
     node.stop()
 }
 
-/// Serves clients until a signal arrives, then lets in-flight responses finish.
+/// Serves clients until a signal arrives or the node is decommissioned, then lets in-flight
+/// responses finish.
 async fn serve(
     sockets: Sockets,
     broker: Arc<Broker>,
@@ -190,9 +191,13 @@ async fn serve(
         drained.map(|_| ()).context("the operator socket failed")
     };
     let second_signal = async {
-        // Await outside of `info!`, whose arguments are evaluated only if INFO is enabled.
-        let signal = signals.next().await;
-        info!(signal, "stopping");
+        tokio::select! {
+            signal = signals.next() => info!(signal, "stopping"),
+            () = leaving.decommissioned() => info!(
+                "stopping: this node was removed from the cluster. Its data directory can be \
+                 deleted; take its address out of cluster.seeds on the other nodes"
+            ),
+        }
         stage.set_state(LifecycleState::Stopping);
         // Keep serving during the controlled shutdown, so that clients learn the new leaders.
         let left = spawn_blocking(move || leaving.controlled_shutdown());

@@ -455,6 +455,7 @@ impl LoadedSettings {
         let problems = broker.cluster_problems().into_iter();
         found.extend(problems.map(|problem| (problem.key, problem.to_string())));
         found.extend(self.settings.authorizer_problem());
+        found.extend(broker.placement_problems());
         let remark = |(key, text)| Diagnostic { origin: self.origin(key).clone(), text };
         let found: Vec<Diagnostic> = found.into_iter().map(remark).collect();
         self.problems.extend(found);

@@ -237,6 +237,8 @@ impl RunningLoop {
         self.advance_elections();
         self.adapt_tick_length();
         self.run_periodic_tasks();
+        self.finish_decommissions();
+        self.expire_reassignment_throttle();
         self.create_initial_users();
         self.hand_over_to_better_controller();
     }
