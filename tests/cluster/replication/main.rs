@@ -57,6 +57,7 @@ mod one_way_link_failures_stop_no_partition;
 mod partitions_need_no_controller;
 mod power_loss_loses_nothing;
 mod reassignments_obey_their_throttle;
+mod replicas_are_balanced_and_rebuilt_automatically;
 mod rolling_restarts_lose_nothing;
 mod short_pauses_change_no_leader;
 mod simultaneous_shutdowns_do_not_block;
@@ -86,5 +87,5 @@ fn short_sessions() -> Options {
 /// crash or a stop changes leaders, however busy the machine is.
 fn long_timeouts() -> Options {
     let keys = ["broker.session.timeout.ms", "replica.lag.time.max.ms", "raft.sync.timeout.ms"];
-    keys.iter().fold(options(), |options, key| options.set(key, "600000"))
+    keys.iter().fold(options().keep_leaders(), |options, key| options.set(key, "600000"))
 }

@@ -133,16 +133,24 @@ settings! {
         reassignment_throttled_rate: i64 = "reassignment.throttled.rate",
             Kind::Long { min: 1, max: i64::MAX }, "9223372036854775807", dynamic;
         /// Lets the first replica of each partition lead again once it is back in sync, so that all
-        /// nodes lead about the same number of partitions.
+        /// nodes lead about the same number of partitions. After a failure, a node must first work
+        /// for 3 seconds. Each further failure within 5 minutes doubles that, up to 5 minutes.
         auto_leader_rebalance_enable: bool = "auto.leader.rebalance.enable",
             Kind::Boolean, "true";
         /// Time between two checks for nodes that lead too few partitions, in seconds.
         leader_imbalance_check_interval_seconds: i64 = "leader.imbalance.check.interval.seconds",
-            Kind::Long { min: 1, max: 31_536_000 }, "300";
+            Kind::Long { min: 1, max: 31_536_000 }, "5";
         /// How many of the partitions that a node should lead may have another leader before
         /// leadership returns to the node, in percent.
         leader_imbalance_per_broker_percentage: i32 = "leader.imbalance.per.broker.percentage",
-            Kind::Int { min: 0, max: 100 }, "10";
+            Kind::Int { min: 0, max: 100 }, "0";
+        /// Lets the controller move replicas by itself: a new node gets its share, and the replicas
+        /// of a node that is gone are rebuilt on others. Set it for all nodes.
+        auto_balance_enable: bool = "auto.balance.enable", Kind::Boolean, "false", dynamic;
+        /// How long a node must be down before `auto.balance.enable` rebuilds its replicas on other
+        /// nodes, in milliseconds. Set it for all nodes.
+        auto_balance_rebuild_delay_ms: u64 = "auto.balance.rebuild.delay.ms",
+            Kind::Long { min: 500, max: i64::MAX }, "900000", dynamic;
         /// Address of the HTTP pages with metrics and health, as HOST:PORT; empty turns them off.
         /// With https://HOST:PORT they use TLS, by the node's `ssl.*` settings and those that start
         /// with `listener.name.admin.`

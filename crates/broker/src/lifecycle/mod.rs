@@ -19,7 +19,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use crossbeam::channel::{Sender, TrySendError};
-use tidelog_metadata::{MetadataImage, ProducerIdBlock, RegisterBrokerRequest};
+use tidelog_metadata::{MetadataImage, MovePlan, ProducerIdBlock, RegisterBrokerRequest};
 use tidelog_peers::{Heartbeat, PeerService, Peers, Response, RpcError};
 use tidelog_raft::{RaftHandle, Role};
 use tidelog_types::{
@@ -76,6 +76,8 @@ pub(crate) enum BrokerRequest {
     },
     /// A replica's response to the DescribeLogs request that this controller sent in `term`.
     LogsDescribed { term: u64, replica: BrokerId, response: Result<Response, RpcError> },
+    /// The automatic moves that this controller began to plan in `term`.
+    MovesPlanned { term: u64, plan: Box<MovePlan> },
     /// This node has detected that a broker's process has exited.
     Died(BrokerId),
     /// The controller's response to this broker's own request for a block of producer ids.

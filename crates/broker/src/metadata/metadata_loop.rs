@@ -5,6 +5,7 @@
 //! publishes the image.
 
 mod alter_isr;
+mod auto_balance;
 mod best_log_election;
 mod broker_lifecycle_requests;
 mod broker_membership;
@@ -28,10 +29,10 @@ use crossbeam::{
     select,
 };
 use tidelog_metadata::{
-    AlterScramCredential, Controller, ControllerConfig, ControllerResult, Decommissions,
-    ElectionReason, LeaderChange, MetadataDelta, MetadataImage, MetadataRecord, ProducerIdBlock,
-    RegisterBrokerRequest, ThrottleExpiry, decode_records, encode_records, record::ConfigResource,
-    snapshot, split_records,
+    AlterScramCredential, AutoBalancer, Controller, ControllerConfig, ControllerResult,
+    Decommissions, ElectionReason, LeaderChange, MetadataDelta, MetadataImage, MetadataRecord,
+    ProducerIdBlock, RegisterBrokerRequest, ThrottleExpiry, decode_records, encode_records,
+    record::ConfigResource, snapshot, split_records,
 };
 use tidelog_raft::{ProposeError, RaftEvent, RaftHandle};
 use tidelog_types::{ErrorCode, ProducerId};
@@ -106,6 +107,7 @@ struct ActiveController {
     controller: Controller,
     /// The proposals in flight, oldest first, with the replies that wait for them.
     parked: VecDeque<PendingProposal>,
+    auto_balancer: AutoBalancer,
     best_logs: BestLogs,
     decommissions: Decommissions,
     throttle_expiry: ThrottleExpiry,
@@ -204,6 +206,7 @@ impl RunningLoop {
             term,
             controller,
             parked: VecDeque::new(),
+            auto_balancer: AutoBalancer::default(),
             best_logs,
             decommissions: Decommissions::default(),
             throttle_expiry: ThrottleExpiry::default(),

@@ -42,6 +42,7 @@ impl RunningLoop {
             BrokerRequest::LogsDescribed { term, replica, response } => {
                 self.on_logs_described(term, replica, response);
             }
+            BrokerRequest::MovesPlanned { term, plan } => self.on_moves_planned(term, *plan),
             BrokerRequest::ProducerIds { broker_id, broker_epoch, reply } => {
                 let active = self.active.as_ref().expect("who does not lead was sorted out");
                 let planned = active.controller.allocate_producer_ids(broker_id, broker_epoch);

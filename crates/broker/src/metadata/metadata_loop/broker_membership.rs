@@ -9,8 +9,8 @@ use std::{
 
 use crossbeam::channel::{Receiver, tick};
 use tidelog_metadata::{
-    BrokerSessions, DamagedReplicas, MetadataDelta, MetadataImage, ProducerIdBlock, QuorumMember,
-    record::ConfigResource,
+    BrokerSessions, BrokerStability, DamagedReplicas, MetadataDelta, MetadataImage,
+    ProducerIdBlock, QuorumMember, record::ConfigResource,
 };
 use tidelog_peers::{KnownPeer, Request, Response};
 use tidelog_raft::{DesiredMember, DesiredMembership, RaftHandle};
@@ -56,6 +56,7 @@ pub(crate) struct Members {
     pub(super) isolated_at: BTreeMap<BrokerId, Duration>,
     pub(super) tick_tuner: TickTuner,
     pub(super) last_rebalance: LastRebalance,
+    pub(super) stability: BrokerStability,
     pub(super) better_controller: Option<BetterController>,
     /// Whether a request for a block of producer ids is in flight.
     is_requesting_ids: bool,
@@ -107,6 +108,7 @@ impl Members {
             isolated_at: BTreeMap::new(),
             tick_tuner: TickTuner::new(tick_min),
             last_rebalance: LastRebalance::default(),
+            stability: BrokerStability::default(),
             better_controller: None,
             is_requesting_ids: false,
         }
@@ -127,6 +129,7 @@ impl Members {
         self.better_controller = None;
         self.sessions = Some(sessions);
         self.damaged = DamagedReplicas::default();
+        self.stability = BrokerStability::default();
         self.cluster.set_active_term(term);
         self.cluster.heartbeat_now.notify_one();
         self.update_raft_membership(image);
