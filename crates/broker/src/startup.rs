@@ -5,7 +5,7 @@ pub(crate) mod simulated_broker;
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    sync::{Arc, Mutex, atomic::AtomicBool},
+    sync::{Arc, Mutex, OnceLock, atomic::AtomicBool},
     thread::{self, JoinHandle},
     time::Duration,
 };
@@ -182,6 +182,7 @@ impl Broker {
             _retention: retention,
             _compaction: compaction,
             has_caught_up: AtomicBool::new(false),
+            process: OnceLock::new(),
             thread: Mutex::new(Some(thread)),
         });
         if let Some(service) = service {

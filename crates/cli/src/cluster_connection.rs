@@ -198,7 +198,7 @@ fn bootstrap_failure(error: &ConnectError) -> Failure {
 }
 
 /// Describes a connection error, as text to follow the server's address.
-fn reason(error: &ConnectError) -> String {
+pub(crate) fn reason(error: &ConnectError) -> String {
     match error {
         ConnectError::Malformed { .. } => "expected HOST:PORT, such as localhost:9092".to_owned(),
         ConnectError::Unresolved { .. } => "that name has no address here".to_owned(),
@@ -211,7 +211,7 @@ fn reason(error: &ConnectError) -> String {
     }
 }
 
-fn describe_io_error(cause: &io::Error) -> String {
+pub(crate) fn describe_io_error(cause: &io::Error) -> String {
     match cause.kind() {
         io::ErrorKind::ConnectionRefused => "nothing listens there".to_owned(),
         _ if is_closed_by_peer(cause) => "it closed the connection without an answer".to_owned(),

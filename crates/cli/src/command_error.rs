@@ -18,7 +18,7 @@ pub(crate) enum Exit {
     NotFound,
     /// No broker was reachable, or none responded in time.
     Unavailable,
-    /// `status` found a problem.
+    /// `status` found a problem, or `cluster can-stop` an objection.
     Unhealthy,
     /// Ctrl-C interrupted the command.
     Interrupted,

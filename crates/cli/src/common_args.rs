@@ -35,7 +35,7 @@ pub enum ClientCommand {
     /// Lists, sets and removes the quotas of users, client ids and addresses.
     #[command(subcommand)]
     Quota(LazyArgs<QuotaCommand>),
-    /// Checks a broker: problems, free disk space, and groups that lag.
+    /// Checks every node, and names each problem with its remedy.
     Status(LazyArgs<StatusArgs>),
     /// Grows, balances, shrinks, restarts and upgrades a cluster.
     #[command(subcommand)]

@@ -2,9 +2,10 @@
 //! broker.
 //!
 //! Architecture invariant: the crate speaks only Kafka's protocol, so every command also works
-//! against Apache Kafka. Only `status` also queries Tidelog's admin port, and it works without one.
+//! against Apache Kafka. Only `status` can also query Tidelog's admin port, but needs none.
 //! Only `cluster finalize-upgrade` names a Tidelog feature.
-//! `acl why` and `acl preview` use tagged fields that only Tidelog knows.
+//! `acl why` and `acl preview` use tagged fields that only Tidelog knows. `status`, `cluster
+//! can-stop` and `cluster recover` use such fields where a broker has them.
 //!
 //! Architecture invariant: results go to standard output; notes and errors for the user go to
 //! standard error. Nothing is printed in colour.
@@ -14,6 +15,7 @@
 mod acl;
 mod cluster;
 mod cluster_connection;
+mod cluster_facts;
 mod command_error;
 mod common_args;
 mod consume;
@@ -35,6 +37,7 @@ mod status;
 mod topic;
 mod transaction;
 mod user;
+mod wait;
 mod watch;
 
 use std::{

@@ -17,6 +17,7 @@ use crate::{
         cert::CertCommand,
         force_sole_voter::LeadAlone,
         inspect::{Output, RaftCommand, WalCommand},
+        segment_dump::Dump,
         truncated_records::Truncated,
     },
 };
@@ -85,6 +86,8 @@ pub enum LogCommand {
     AcceptLoss(AcceptLoss),
     /// Lists, prints or deletes the records that a node truncated after an election with loss.
     Truncated(Truncated),
+    /// Prints the records of segment files as JSON lines, for `tidelog produce --input json`.
+    Dump(Dump),
 }
 
 /// Arguments of `tidelog settings`.

@@ -29,7 +29,7 @@ use crate::{
         cert::{self, CertCommand},
         force_sole_voter,
         inspect::{self, Output},
-        truncated_records,
+        segment_dump, truncated_records,
     },
 };
 
@@ -52,6 +52,9 @@ fn main() -> ExitCode {
         }
         Some(Command::Wal(LogCommand::Truncated(args))) => truncated_records::run(&args)
             .unwrap_or_else(|error| print_error(&with_causes(&error), 1)),
+        Some(Command::Wal(LogCommand::Dump(args))) => {
+            segment_dump::run(&args).unwrap_or_else(|error| print_error(&with_causes(&error), 1))
+        }
         Some(Command::Wal(LogCommand::Look(command))) => match inspect::wal(&command) {
             Ok(true) => ExitCode::SUCCESS,
             Ok(false) => ExitCode::from(DAMAGED),

@@ -20,6 +20,7 @@ use tidelog_tests::{
     full_run::check_speed,
     http,
     node::{NODE_TIMEOUT, Node, Options},
+    status::{wait_for_finding, wait_until_fixed},
     wire::{Wire, produce_request, topic_name},
 };
 
@@ -211,6 +212,8 @@ fn a_segment_that_is_gone_is_named_and_its_neighbours_are_not_blamed() {
         }
         assert!((1..=10).contains(&unreadable_offsets(&node, 0..ORDERS).len()), "{which}");
         assert_reported(&node, "orders-0");
+        let status_flags = format!("-b {}", node.bootstrap());
+        let finding = wait_for_finding(&status_flags, "partition_damaged");
         let logged = node.log_text();
         assert!(logged.contains(&format!(" file={}", gone.display())), "{which}: {logged}");
         assert!(node.terminate().success());
@@ -228,8 +231,10 @@ fn a_segment_that_is_gone_is_named_and_its_neighbours_are_not_blamed() {
         let verified = String::from_utf8(verified.expect("tidelog runs").stdout).expect("text");
         let line = format!("DAMAGED {} (orders-0): offsets ", gone.display());
         assert!(verified.contains(&line), "{verified}");
-        wal(&["accept-loss", "--yes"]);
+        finding.run_command("--yes");
         wal(&["verify"]);
+        node.restart();
+        wait_until_fixed(&status_flags, "partition_damaged");
     }
 }
 

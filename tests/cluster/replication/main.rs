@@ -61,6 +61,7 @@ mod replicas_are_balanced_and_rebuilt_automatically;
 mod rolling_restarts_lose_nothing;
 mod short_pauses_change_no_leader;
 mod simultaneous_shutdowns_do_not_block;
+mod status_names_causes_and_remedies;
 mod the_most_complete_log_is_elected;
 mod waiting_fetches_are_redirected_to_the_new_leader;
 mod writes_resume_soon_after_a_failure;

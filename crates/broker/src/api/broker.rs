@@ -7,7 +7,7 @@ use std::{
     net::SocketAddr,
     process,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex, OnceLock, PoisonError,
         atomic::{AtomicBool, Ordering},
     },
     thread::JoinHandle,
@@ -25,8 +25,8 @@ use tidelog_types::{BrokerId, Clock, Principal, Secret, TopicIdPartition, Uuid};
 use tidelog_wal::Wal;
 
 use super::{
-    fetch_sessions::FetchSessions, recompressor::Recompressor, request_context::RequestContext,
-    throttling, timestamp_scan_thread::RecordWalker,
+    fetch_sessions::FetchSessions, node_report::ProcessInfo, recompressor::Recompressor,
+    request_context::RequestContext, throttling, timestamp_scan_thread::RecordWalker,
     unsupported_feature_logging::UnsupportedFeatureLog,
 };
 use crate::{
@@ -76,6 +76,8 @@ pub struct Broker {
     pub(crate) _compaction: CompactionTimer,
     /// Whether all local replicas have been in sync at some point since startup.
     pub(crate) has_caught_up: AtomicBool,
+    /// Set by the server once the broker has started.
+    pub(crate) process: OnceLock<ProcessInfo>,
     /// The metadata thread.
     pub(crate) thread: Mutex<Option<JoinHandle<()>>>,
 }
@@ -164,8 +166,7 @@ impl Broker {
 
     /// Returns why this broker is not ready, if its replicas have not all been in sync since
     /// startup. A rolling restart waits until this returns `None`.
-    #[must_use]
-    pub fn catching_up(&self) -> Option<String> {
+    pub(crate) fn catching_up(&self) -> Option<String> {
         if self.cluster.is_none() || self.has_caught_up.load(Ordering::Relaxed) {
             return None;
         }
@@ -236,8 +237,7 @@ impl Broker {
 
     /// Returns a message for the operator if this broker's session has expired, so its metadata may
     /// be stale.
-    #[must_use]
-    pub fn expired_session_message(&self) -> Option<String> {
+    pub(crate) fn expired_session_message(&self) -> Option<String> {
         let lost_for = self.cluster.as_ref()?.lease.session_expired_for()?;
         Some(format!(
             "out of touch: for {} s no metadata leader has taken this node for alive. Its log says \

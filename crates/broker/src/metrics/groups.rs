@@ -1,9 +1,10 @@
 //! The group coordinator's metrics. Every child is resolved once, never per request.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use prometheus::{GaugeVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry};
 use tidelog_coordinator::RebalanceCause;
+use tidelog_protocol::node_report_tagged_field::StalledGroup;
 
 use super::coordinator::{CoordinatorMetrics, register};
 
@@ -24,6 +25,8 @@ pub struct GroupMetrics {
     pub lag_records: IntGaugeVec,
     /// The age of the first unread record, by group, topic and partition.
     pub lag_seconds: GaugeVec,
+    /// The groups that made no progress up to the latest lag measurement, for `tidelog status`.
+    pub stalled: Mutex<Vec<StalledGroup>>,
     /// The number of groups in each state, in the order of [`STATES`].
     groups: Vec<IntGauge>,
     /// The number of rebalances by cause, in the order of [`RebalanceCause::ALL`].
@@ -45,6 +48,7 @@ impl GroupMetrics {
         let (lag_records, lag_seconds) = register_lag(registry)?;
         Ok(GroupMetrics {
             runtime: Arc::new(CoordinatorMetrics::register(registry, "group", TOPIC)?),
+            stalled: Mutex::default(),
             memory_bytes: gauge(
                 "tidelog_group_memory_bytes",
                 "Memory for groups, members and offsets, in bytes, estimated every few seconds. At \

@@ -97,6 +97,8 @@ struct LockedReplica {
     on_durable: Option<OnDurable>,
     /// The time from which the limit on open transactions may be logged again.
     next_limit_warning: Duration,
+    /// When this replica last appended a leader's records, or else when it was opened.
+    last_fetched_at: Duration,
 }
 
 impl Partition {

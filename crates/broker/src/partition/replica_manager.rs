@@ -189,12 +189,21 @@ impl ReplicaManager {
 
     /// Describes these partitions' logs for elections by best log.
     pub(crate) fn describe_logs(&self, ids: &[TopicIdPartition]) -> Vec<LogSummary> {
+        self.summarize_logs(ids, Partition::describe_for_election)
+    }
+
+    /// Describes these partitions' logs with `summarize`. A replica without a log counts as empty.
+    pub(crate) fn summarize_logs(
+        &self,
+        ids: &[TopicIdPartition],
+        summarize: fn(&Partition) -> LogSummary,
+    ) -> Vec<LogSummary> {
         let topics = self.topics();
         let describe = |id: &TopicIdPartition| {
             let hosted = topics.with_id(id.topic_id).and_then(|topic| topic.hosted(id.partition));
             let is_suspect = matches!(hosted, Some(HostedPartition::Failed));
             match hosted.and_then(HostedPartition::log) {
-                Some(partition) => partition.describe_for_election(),
+                Some(partition) => summarize(partition),
                 None => LogSummary { is_suspect, ..LogSummary::EMPTY },
             }
         };

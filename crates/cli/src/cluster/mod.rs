@@ -1,8 +1,10 @@
 //! `tidelog cluster`: the commands that act on the whole cluster or on its nodes.
 
+mod can_stop;
 pub(crate) mod finalize_upgrade;
 mod moves;
 mod rebalance;
+mod recover;
 mod remove;
 
 use clap::Subcommand;
@@ -46,6 +48,10 @@ pub enum ClusterCommand {
     /// Shows, throttles or cancels the running moves of replicas
     #[command(after_help = moves::HELP)]
     Moves(moves::MovesArgs),
+    /// Says whether stopping a node would interrupt anything
+    CanStop(can_stop::CanStopArgs),
+    /// Shows what the replicas of offline partitions have and what would be lost, then elects
+    Recover(recover::RecoverArgs),
     /// Enables the new formats after all nodes were upgraded. No node can be downgraded afterwards.
     FinalizeUpgrade(finalize_upgrade::FinalizeArgs),
 }
@@ -55,6 +61,8 @@ pub(crate) async fn run(command: &ClusterCommand) -> Result<(), Failure> {
         ClusterCommand::Rebalance(args) => rebalance::run(args).await,
         ClusterCommand::Remove(args) => remove::run(args).await,
         ClusterCommand::Moves(args) => moves::run(args).await,
+        ClusterCommand::CanStop(args) => can_stop::run(args).await,
+        ClusterCommand::Recover(args) => recover::run(args).await,
         ClusterCommand::FinalizeUpgrade(args) => finalize_upgrade::run(args).await,
     }
 }

@@ -56,6 +56,11 @@ pub(crate) async fn rate(
     Ok(own_kafka_throttle(cluster).await?.map(|(rate, _)| rate))
 }
 
+/// Returns whether Tidelog's own throttle is set.
+pub(crate) async fn is_set(cluster: &mut Cluster) -> Result<bool, Failure> {
+    Ok(cluster_rate(cluster, RATE).await?.is_some())
+}
+
 /// Fails if a throttle would replace that of another tool, or be overridden by it.
 pub(super) async fn check_available(
     cluster: &mut Cluster,

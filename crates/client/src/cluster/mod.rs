@@ -1,7 +1,5 @@
 //! Caches a cluster's metadata and one connection to each broker, for a single owner.
 
-mod cluster_id_check;
-
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -45,7 +43,7 @@ pub enum ClusterError {
         is_only_broker: bool,
         source: ConnectError,
     },
-    /// A broker is not in the metadata or has failed [`Cluster::check`], for this reason.
+    /// A broker is not in the metadata or was marked as unusable, for this reason.
     Unavailable(String),
     /// There is no topic `name`. `existing` lists the topics that are not internal.
     UnknownTopic { name: String, existing: Vec<String> },
@@ -85,7 +83,7 @@ pub struct Cluster {
     /// The most recent Metadata response.
     pub metadata: MetadataResponse,
     clients: BTreeMap<i32, Client>,
-    /// Brokers that [`Cluster::check`] found unusable, with the reason.
+    /// The brokers that get no further requests, with the reason.
     unusable: BTreeMap<i32, String>,
 }
 
@@ -425,6 +423,15 @@ impl Cluster {
     pub fn request_failure(&self, id: BrokerId, error: &ClientError) -> ClusterError {
         let server = self.address_of(id).unwrap_or_else(|_| format!("broker {}", id.0));
         ClusterError::Request { server, source: error.clone() }
+    }
+
+    /// Stores the result of the caller's own check of a broker: a connection to reuse, or the
+    /// reason why the broker gets no further requests.
+    pub fn set_connection(&mut self, id: BrokerId, checked: std::result::Result<Client, String>) {
+        match checked {
+            Ok(client) => drop(self.clients.insert(id.0, client)),
+            Err(why) => drop(self.unusable.insert(id.0, why)),
+        }
     }
 
     /// Drops the cached connection to a broker.

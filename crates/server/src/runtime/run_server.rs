@@ -149,6 +149,7 @@ fn start_and_serve(
     let node = parts.start(&start, &runtime, &stage, known.is_some());
     let node = node.map_err(|error| explain_full_disk(error, &*fs, &dir))?;
     access.set_broker(&node.broker);
+    node.share_process_info(Arc::clone(&sockets.limits));
     let signals = start.end(&runtime)?;
     let problem = node.problem()();
     banner::print(problem, (&dir, known.is_none()), &identity, &sockets.addresses, admin_url);

@@ -5,4 +5,5 @@ pub mod cert;
 pub mod completions;
 pub mod force_sole_voter;
 pub mod inspect;
+pub mod segment_dump;
 pub mod truncated_records;

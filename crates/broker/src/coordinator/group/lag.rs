@@ -15,11 +15,15 @@ use std::{
 
 use crossbeam::channel::{Receiver, Sender, bounded};
 use prometheus::{GaugeVec, IntGaugeVec};
+use tidelog_journal::lock;
 use tidelog_peers::{LogOffsets, NextRecord, OffsetsQuery};
 use tidelog_types::{Clock, Offset, TopicIdPartition};
 use tokio::runtime::{Builder, Runtime};
 
-use super::lag_offset_lookup;
+use super::{
+    lag_offset_lookup,
+    stall_detector::{Backlog, StallDetector},
+};
 use crate::{
     lifecycle::Cluster, metrics::groups::GroupMetrics, partition::replica_manager::ReplicaManager,
 };
@@ -40,9 +44,16 @@ pub(crate) struct GroupOffset {
     pub offset: Offset,
 }
 
+/// The coordinator's state for one measurement.
+pub(crate) struct LagInput {
+    pub offsets: Vec<GroupOffset>,
+    /// The groups that have members.
+    pub active_groups: BTreeSet<Arc<str>>,
+}
+
 /// The sender to the lag thread, which exits when this is dropped. Offsets that are sent while the
 /// thread is busy are dropped.
-pub(crate) type LagSender = Sender<Vec<GroupOffset>>;
+pub(crate) type LagSender = Sender<LagInput>;
 
 /// The state of the lag thread.
 pub(crate) struct LagMeter {
@@ -56,7 +67,7 @@ pub(crate) struct LagMeter {
 }
 
 /// The labels of a lag series: group id, topic and partition.
-type Series = (Arc<str>, String, i32);
+pub(super) type Series = (Arc<str>, String, i32);
 
 /// Each series' first unread record, with the offset from which it was searched. It is cached while
 /// that offset is unchanged.
@@ -73,6 +84,16 @@ pub(crate) struct Lag {
     high_watermark: Offset,
 }
 
+impl Lag {
+    /// Returns the backlog if every consumer can read its first record. No open transaction is then
+    /// in the way.
+    fn backlog(&self, cache: &UnreadCache) -> Option<Backlog> {
+        let (_, record) = cache.get(&self.series).filter(|(_, record)| record.is_stable)?;
+        let committed = self.high_watermark.plus(-self.records);
+        Some(Backlog { series: self.series.clone(), committed, first_unread: record.offset })
+    }
+}
+
 impl LagMeter {
     /// Starts the lag thread.
     ///
@@ -86,11 +107,15 @@ impl LagMeter {
         Ok(measurements)
     }
 
-    fn run(&self, runtime: &Runtime, queue: &Receiver<Vec<GroupOffset>>) {
+    fn run(&self, runtime: &Runtime, queue: &Receiver<LagInput>) {
         let (mut exported, mut cache) = (BTreeSet::new(), UnreadCache::new());
-        for progress in queue {
-            let lags = runtime.block_on(self.lags(progress));
+        let mut stalls = StallDetector::default();
+        for LagInput { offsets, active_groups } in queue {
+            let lags = runtime.block_on(self.lags(offsets));
             cache = runtime.block_on(self.export(&lags, &cache));
+            let active = lags.iter().filter(|lag| active_groups.contains(&lag.series.0));
+            let backlogs = active.filter_map(|lag| lag.backlog(&cache));
+            *lock(&self.metrics.stalled) = stalls.observe(backlogs, self.clock.elapsed());
             let current: BTreeSet<Series> = lags.into_iter().map(|lag| lag.series).collect();
             for gone in exported.difference(&current) {
                 self.remove_series(gone);
