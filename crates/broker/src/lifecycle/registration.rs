@@ -88,7 +88,8 @@ impl LifecycleManager {
                     return None;
                 }
                 Ok(Response::Rejected { code, message }) => {
-                    if is_fatal(code) || self.is_rejected_too_long(&mut failures) {
+                    let duration = failures.on_rejection(code, Instant::now());
+                    if is_fatal(code) || duration > self.session * REJECTED_SESSIONS_MAX {
                         self.give_up(message);
                         return None;
                     }
@@ -101,13 +102,6 @@ impl LifecycleManager {
             }
             sleep(REGISTER_BACKOFF).await;
         }
-    }
-
-    /// Returns whether the controller has rejected this broker for longer than a stale registration
-    /// could explain.
-    fn is_rejected_too_long(&self, failures: &mut FailureLog) -> bool {
-        let since = failures.rejected_since.get_or_insert_with(Instant::now);
-        since.elapsed() > self.session * REJECTED_SESSIONS_MAX
     }
 
     /// Fails the startup, or exits if the broker is already running. A broker whose id another
@@ -264,8 +258,9 @@ impl LifecycleManager {
                 self.give_up(message);
                 return Some(SessionEnd::ShutDown);
             }
-            Ok(Response::Rejected { message, .. }) => {
-                if *was_fenced && self.is_rejected_too_long(failures) {
+            Ok(Response::Rejected { code, message }) => {
+                let limit = self.session * REJECTED_SESSIONS_MAX;
+                if *was_fenced && failures.on_rejection(code, Instant::now()) > limit {
                     self.give_up(message);
                     return Some(SessionEnd::ShutDown);
                 }
@@ -316,6 +311,16 @@ struct FailureLog {
 }
 
 impl FailureLog {
+    /// Returns for how long the controller has kept rejecting this broker. A controller whose queue
+    /// is full, or which is stopping, has decided nothing about the broker.
+    fn on_rejection(&mut self, code: ErrorCode, now: Instant) -> Duration {
+        if code == ErrorCode::RequestTimedOut {
+            self.rejected_since = None;
+            return Duration::ZERO;
+        }
+        now - *self.rejected_since.get_or_insert(now)
+    }
+
     fn log(&mut self, what: &str, why: String) {
         if self.last_reason.as_ref() != Some(&why) {
             warn!(why, "{what}; trying again");
@@ -346,6 +351,18 @@ mod tests {
     use std::{iter::repeat, sync::Mutex};
 
     use super::*;
+
+    #[test]
+    fn an_overloaded_controller_does_not_make_a_broker_exit() {
+        use ErrorCode::{DuplicateBrokerRegistration as Duplicate, RequestTimedOut as Busy};
+        let (mut failures, start) = (FailureLog::default(), Instant::now());
+        for (second, code, expected) in
+            [(0, Busy, 0), (60, Busy, 0), (61, Duplicate, 0), (70, Duplicate, 9), (71, Busy, 0)]
+        {
+            let duration = failures.on_rejection(code, start + Duration::from_secs(second));
+            assert_eq!(duration.as_secs(), expected, "at {second} s");
+        }
+    }
 
     #[tokio::test]
     async fn waiting_for_a_leader_change_ends_only_when_another_leader_is_known() {

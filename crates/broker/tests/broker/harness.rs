@@ -43,6 +43,7 @@ use tidelog_raft::{
 };
 use tidelog_types::{BrokerId, Clock, Uuid};
 use tidelog_wal::{Wal, WalConfig, WalMetrics};
+use tracing_subscriber::filter::LevelFilter;
 
 use crate::sync_blocking_fs::HeldSyncs;
 
@@ -131,6 +132,9 @@ impl BrokerTest {
     /// Starts as one node of a cluster.
     pub fn start_as(member: Member, fs: MemFileSystem, set: &[(&str, &str)]) -> BrokerTest {
         let Member { identity, raft_id, begins: bootstrap, peers, transport } = member;
+        // A fatal error ends the process, which discards the captured output. Log past the capture.
+        let errors = tracing_subscriber::fmt().with_max_level(LevelFilter::ERROR);
+        let _ = errors.with_writer(std::io::stderr).try_init();
         let mut settings = NodeSettings::default();
         set.iter().for_each(|(key, value)| settings.set(key, value).expect("a lawful setting"));
         let registry = Registry::new();

@@ -70,6 +70,13 @@ impl Node {
     }
 }
 
+impl Drop for Node {
+    /// Stops the heartbeats too. A broker that gives up on its cluster ends the whole process.
+    fn drop(&mut self) {
+        self.peers.stop();
+    }
+}
+
 pub fn start_three_nodes() -> Vec<Node> {
     start_three_nodes_with(&[])
 }
