@@ -41,6 +41,8 @@ pub(super) fn metered<T>(
     let Some(quotas) = context.quotas.clone() else { return handler(context) };
     if context.header.api_key == ApiKey::Produce {
         quotas.record(QuotaKind::Produce, request_bytes as f64);
+        // Mute before the response, or pipelined requests would be handled until the sync.
+        context.throttle_produce();
     }
     let started = Instant::now();
     let handled = handler(context);

@@ -9,7 +9,7 @@ use tidelog_protocol::kafka_protocol::messages::{
 };
 
 use crate::{
-    harness::{BrokerTest, text},
+    harness::{BrokerTest, decode, resolve, text},
     record_helpers::{Fetch, batch, batches, first, partition_of, produce, produce_request},
 };
 
@@ -132,6 +132,21 @@ fn a_consumer_over_its_quota_gets_no_records_and_its_session_continues_later() {
     assert_eq!(in_session(fetch(1), 1), (0, 5000, vec![]));
     test.advance_ms(50_000);
     assert_eq!(in_session(fetch(1).with_topics(vec![]), 2), (0, 5000, vec![(1, 1)]));
+}
+
+#[test]
+fn pipelined_fetches_share_one_quota() {
+    let test = BrokerTest::new();
+    test.create_topic("topic", 1, &[]);
+    set(&test, &["client-id"], "consumer_byte_rate", Some(1000.0));
+    let request = Fetch { max_wait_ms: 60_000, ..Fetch::default() }.request();
+    let waiting = [(); 3].map(|()| test.send(12, &request));
+    assert_eq!(produce(&test, "topic", batch(&[&"x".repeat(50_000)])).0, 0);
+    let received = waiting.map(|handled| {
+        let frame = resolve(handled).unwrap().unwrap();
+        batches(&partition_of(decode::<FetchRequest>(12, frame))).len()
+    });
+    assert_eq!(received, [1, 0, 0]);
 }
 
 #[test]

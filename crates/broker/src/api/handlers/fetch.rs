@@ -144,7 +144,7 @@ impl Fetch {
         targets: Vec<FetchTarget>,
     ) -> Fetch {
         let fetch_max_bytes = broker.settings.broker.fetch_max_bytes;
-        let limits = FetchLimits::of(request, fetch_max_bytes, context.fetch_allowance());
+        let limits = FetchLimits::of(request, fetch_max_bytes);
         let wait = timeout(request.max_wait_ms).min(WAIT_MAX);
         let deadline = context.started().checked_add(wait).filter(|_| !wait.is_zero());
         let memory_deadline =
@@ -174,6 +174,8 @@ impl Fetch {
                 FetchPhase::Idle => match self.scope.begin_round(&self.broker, &self.context) {
                     Ok(wanted) => {
                         self.targets = wanted.unwrap_or_else(|| mem::take(&mut self.targets));
+                        // Other fetches may have used up the quota while this one waited.
+                        self.limits.restrict(self.context.fetch_allowance());
                         let round = ReadRound::new(&self.replies, self.connection_id);
                         self.state = FetchPhase::Reading(round);
                     }
@@ -254,13 +256,20 @@ impl PendingReply for Fetch {
 }
 
 impl FetchLimits {
-    fn of(request: &FetchRequest, fetch_max_bytes: i32, allowance: Option<usize>) -> FetchLimits {
+    fn of(request: &FetchRequest, fetch_max_bytes: i32) -> FetchLimits {
         let bytes = |count: i32| usize::try_from(count).unwrap_or(0);
         let max_bytes = bytes(request.max_bytes).min(bytes(fetch_max_bytes));
-        let max_bytes = max_bytes.min(allowance.unwrap_or(usize::MAX));
         let min_bytes = bytes(request.min_bytes).min(max_bytes);
-        let (read_committed, is_throttled) = (request.read_committed, allowance == Some(0));
-        FetchLimits { min_bytes, max_bytes, read_committed, is_throttled }
+        let read_committed = request.read_committed;
+        FetchLimits { min_bytes, max_bytes, read_committed, is_throttled: false }
+    }
+
+    /// Lowers the limits to what the client's quota allows, if it has one.
+    fn restrict(&mut self, allowance: Option<usize>) {
+        let Some(allowance) = allowance else { return };
+        self.max_bytes = self.max_bytes.min(allowance);
+        self.min_bytes = self.min_bytes.min(allowance);
+        self.is_throttled |= allowance == 0;
     }
 }
 
