@@ -168,7 +168,8 @@ impl<S: Service> Connection<S> {
             }
         }
         cx.waker().wake_by_ref();
-        Ok(())
+        // A client must not outlast the login timeout by never falling silent.
+        if self.login.is_some() { self.check_deadlines(cx, now) } else { Ok(()) }
     }
 
     /// Registers the task's waker with its handle, and applies any pending command.

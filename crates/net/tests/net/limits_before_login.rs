@@ -1,6 +1,7 @@
 //! The limits on connections that haven't logged in: time, frame size, pipelining and number.
 
 use tidelog_net::{ListenerSecurity, NetConfig};
+use tokio::io::AsyncWriteExt as _;
 
 use crate::common::{Action, NetTest, padded_request, repeat_if_stalled, request};
 
@@ -67,6 +68,15 @@ async fn requests_do_not_extend_the_time_for_a_login() {
         assert!(known.is_served().await);
     })
     .await;
+}
+
+#[tokio::test]
+async fn a_client_that_never_falls_silent_still_has_to_log_in_in_time() {
+    let test = start(NetConfig { login_ms: 50, ..NetConfig::default() });
+    let requests = request(0, Action::Nothing).repeat(100_000);
+    let mut busy = test.connect().await;
+    tokio::spawn(async move { while busy.0.write_all(&requests).await.is_ok() {} });
+    test.until_closed("login_timeout", 1).await;
 }
 
 #[tokio::test]
