@@ -138,7 +138,7 @@ fn system_roots() -> Result<Vec<Certificate>, TlsError> {
 
 impl Reloadable for ServerTls {
     fn reload(&self) -> Result<bool, TlsError> {
-        self.0.reload()
+        self.0.reload(|_| Ok(()))
     }
 
     fn certificates(&self) -> Vec<CertificateSummary> {
@@ -147,8 +147,22 @@ impl Reloadable for ServerTls {
 }
 
 impl Reloadable for NodeTls {
+    /// Rejects a certificate with another principal, which the other nodes might not admit.
     fn reload(&self) -> Result<bool, TlsError> {
-        self.0.reload()
+        self.0.reload(|loaded| {
+            let old = self.own_principal()?;
+            let new = self.0.mapping.principal(&loaded.certificates[0].subject)?;
+            if new == old {
+                return Ok(());
+            }
+            let problem = format!(
+                "the new certificate is for {}, but this node runs as {}; keep the subject, or add \
+                 the new principal to cluster.node.principals and restart the nodes",
+                new.as_str().escape_debug(),
+                old.as_str().escape_debug()
+            );
+            Err(TlsError::invalid(loaded.stores.keystore_origin(), problem))
+        })
     }
 
     fn certificates(&self) -> Vec<CertificateSummary> {
@@ -181,12 +195,18 @@ impl<T> Reloading<T> {
         Ok(Reloading { settings, mapping, build, current })
     }
 
-    fn reload(&self) -> Result<bool, TlsError> {
+    /// Replaces the configurations if the stores have changed and `check` accepts the result.
+    fn reload(
+        &self,
+        check: impl FnOnce(&Loaded<T>) -> Result<(), TlsError>,
+    ) -> Result<bool, TlsError> {
         let stores = Stores::read(&self.settings)?;
         if stores == self.current.load().stores {
             return Ok(false);
         }
-        self.current.store(Arc::new((self.build)(&self.settings, stores)?));
+        let loaded = (self.build)(&self.settings, stores)?;
+        check(&loaded)?;
+        self.current.store(Arc::new(loaded));
         Ok(true)
     }
 

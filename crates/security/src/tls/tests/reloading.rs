@@ -111,3 +111,18 @@ fn metrics_follow_the_certificates_in_use() {
     step.send(true).unwrap();
     assert_eq!(samples(), expected("second", 3, 0));
 }
+
+#[test]
+fn a_node_keeps_its_certificate_if_the_new_one_has_another_principal() {
+    let files = Files::new();
+    let renew = |name| files.write_issued("node", &files.authority.issue(name, &[], DAY).unwrap());
+    renew("node");
+    let settings = files.settings("keystore.location=node.pem truststore.location=ca.crt");
+    let tls = NodeTls::load(&settings).unwrap();
+    renew("other");
+    let message = files.message(&tls.reload().unwrap_err());
+    assert!(message.contains("for User:CN=other, but this node runs as User:CN=node"), "{message}");
+    assert_eq!(tls.own_principal().unwrap().as_str(), "User:CN=node");
+    renew("node");
+    assert_eq!(tls.reload(), Ok(true));
+}
