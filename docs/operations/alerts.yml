@@ -106,6 +106,15 @@ groups:
           description: "A client lacks a right. tidelog acl why shows which."
           runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#requestsrefused"
 
+      - alert: AclsNotEnforced
+        expr: tidelog_authorizer_observing{job="tidelog"} == 1
+        for: 6h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} does not enforce its ACLs"
+          description: "authorizer.mode is observe, so every client can do anything."
+          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#aclsnotenforced"
+
       - alert: AuditLinesDropped
         expr: increase(tidelog_audit_lines_dropped_total{job="tidelog"}[30m]) > 0
         labels: {severity: warning}

@@ -295,6 +295,22 @@ tests:
               description: cluster.plaintext.allowed is true, so anyone who reaches the controller listener can act as a node.
               runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#plaintextpeersallowed
 
+  - name: AclsNotEnforced ignores a migration that ends
+    interval: 1m
+    input_series:
+      - {series: 'tidelog_authorizer_observing{job="tidelog",instance="a"}', values: '1x370'}
+      - {series: 'tidelog_authorizer_observing{job="tidelog",instance="b"}', values: '1x300 0x69'}
+    alert_rule_test:
+      - {alertname: AclsNotEnforced, eval_time: 5h, exp_alerts: []}
+      - alertname: AclsNotEnforced
+        eval_time: 6h5m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: tidelog, instance: a}
+            exp_annotations:
+              summary: a does not enforce its ACLs
+              description: authorizer.mode is observe, so every client can do anything.
+              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#aclsnotenforced
+
   - name: RequestsRefused ignores a single mistake, and ends with the refusals
     interval: 1m
     input_series:

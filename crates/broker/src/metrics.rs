@@ -166,6 +166,8 @@ metrics_table! {
         pub refusals: IntCounter = counter("tidelog_authorizer_refusals_total");
         /// Operations that only observe mode allowed. `tidelog acl preview` lists them.
         pub observed: IntCounter = counter("tidelog_authorizer_observed_refusals_total");
+        /// 1 while `authorizer.mode` is `observe`, so that the ACLs refuse nothing.
+        pub observing: IntGauge = gauge("tidelog_authorizer_observing");
     }
 }
 

@@ -365,6 +365,7 @@ pub(crate) fn assemble(parts: BrokerParts) -> MetadataComponents {
         replicas: Arc::clone(&replicas),
         published: Arc::clone(&image),
         settings: Arc::clone(&settings),
+        metrics: Arc::clone(&metrics),
         recovered,
         coordinators: vec![Arc::clone(&groups_mailbox), Arc::clone(&transactions_mailbox)],
         on_reconfigure: parts.on_reconfigure,

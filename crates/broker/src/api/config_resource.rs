@@ -19,7 +19,10 @@ use super::{
     pending_reply::{DEFAULT_TIMEOUT, park},
     request_context::{RequestContext, message},
 };
-use crate::config::{dynamic_config::dynamic_value, node_authentication::PLAINTEXT_ALLOWED};
+use crate::config::{
+    authorizer_settings::AUTHORIZER_MODE, dynamic_config::dynamic_value,
+    node_authentication::PLAINTEXT_ALLOWED,
+};
 
 /// The resource type of a topic's settings.
 pub(crate) const TOPIC: i8 = 2;
@@ -34,7 +37,7 @@ pub(crate) const GROUP: i8 = 32;
 
 /// The dynamic settings that can switch access control off or remove a broker. Changing one needs
 /// the same right as changing ACLs and unregistering brokers.
-const PRIVILEGED_KEYS: [&str; 3] = ["authorizer.mode", PLAINTEXT_ALLOWED, DECOMMISSION];
+const PRIVILEGED_KEYS: [&str; 3] = [AUTHORIZER_MODE, PLAINTEXT_ALLOWED, DECOMMISSION];
 
 /// The error code and message with which a request for a resource is rejected.
 pub(crate) type ResourceError = (ErrorCode, String);
@@ -189,11 +192,29 @@ fn check(
     {
         let allowed = broker.require(context, AclOperation::Alter, Resource::CLUSTER);
         allowed.map_err(|code| (code, format!("Changing {key} needs Alter on the cluster.")))?;
+        check_access_control_key(broker, &resource, key)?;
     }
     if kind == BROKER && forbids_plaintext(&alteration) {
         check_all_nodes_have_tls(broker)?;
     }
     Ok(AlterConfigs { resource, alteration })
+}
+
+/// Rejects the changes after which a cluster would look closed although a node stays open.
+fn check_access_control_key(
+    broker: &Broker,
+    resource: &ConfigResource,
+    key: &str,
+) -> Result<(), ResourceError> {
+    let text = if key != DECOMMISSION && *resource != ConfigResource::Broker(None) {
+        format!("{key} can only be changed for all brokers together.")
+    } else if key == AUTHORIZER_MODE && !broker.has_authorizer() {
+        let me = broker.settings.broker.node_id;
+        format!("{key} needs an authorizer: set authorizer.class.name on node {me}.")
+    } else {
+        return Ok(());
+    };
+    Err((ErrorCode::InvalidConfig, text))
 }
 
 fn forbids_plaintext(alteration: &Alteration) -> bool {

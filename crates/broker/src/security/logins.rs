@@ -24,7 +24,7 @@ use tidelog_types::{
     scram_credential::{ScramCredential, ScramMechanism},
 };
 use tokio::time::sleep;
-use tracing::{debug, info, warn};
+use tracing::{debug, info};
 
 use super::{
     audit_log::AuditLog,
@@ -74,7 +74,6 @@ impl SaslListeners {
             }
             let name = listener.name;
             let config = SaslServerConfig::new(&settings.sasl_for(&name)).expect(CHECKED);
-            config.warnings().iter().for_each(|warning| warn!(listener = name, "{warning}"));
             let refresher = config.start_key_refresh();
             let refresher = refresher.map_err(|e| LoginStartError::Listener(name.clone(), e))?;
             started.key_refreshers.extend(refresher);

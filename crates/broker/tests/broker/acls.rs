@@ -9,7 +9,7 @@ use tidelog_protocol::{
         AlterPartitionReassignmentsRequest, AlterUserScramCredentialsRequest, CreateAclsRequest,
         CreatePartitionsRequest, CreateTopicsRequest, DeleteAclsRequest, DeleteGroupsRequest,
         DeleteRecordsRequest, DeleteTopicsRequest, GroupId, IncrementalAlterConfigsRequest,
-        TopicName, UpdateFeaturesRequest,
+        TopicName, UpdateFeaturesRequest, WriteTxnMarkersRequest,
         alter_partition_reassignments_request::{ReassignablePartition, ReassignableTopic},
         alter_user_scram_credentials_request::ScramCredentialUpsertion,
         create_acls_request::AclCreation,
@@ -19,6 +19,7 @@ use tidelog_protocol::{
         delete_topics_request::DeleteTopicState,
         incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig},
         update_features_request::FeatureUpdateKey,
+        write_txn_markers_request::{WritableTxnMarker, WritableTxnMarkerTopic},
     },
 };
 use tidelog_types::{
@@ -66,9 +67,13 @@ impl BrokerTest {
     }
 
     fn set_on_all_brokers(&self, key: &str, value: &str) -> i16 {
+        self.set_on_broker("", key, value)
+    }
+
+    fn set_on_broker(&self, id: &str, key: &str, value: &str) -> i16 {
         let config = AlterableConfig::default().with_name(text(key)).with_value(Some(text(value)));
-        let resource =
-            AlterConfigsResource::default().with_resource_type(4).with_configs(vec![config]);
+        let resource = AlterConfigsResource::default().with_resource_type(4);
+        let resource = resource.with_resource_name(text(id)).with_configs(vec![config]);
         let request = IncrementalAlterConfigsRequest::default().with_resources(vec![resource]);
         self.call(1, &request).responses[0].error_code
     }
@@ -160,6 +165,41 @@ fn a_restarted_broker_has_its_acls_and_its_mode_before_its_first_decision() {
     fs.crash(1);
     let test = BrokerTest::start(fs, &settings);
     assert_eq!([may_describe(&test, "ann"), may_describe(&test, "bob")], [true, false]);
+}
+
+#[test]
+fn access_control_is_switched_for_all_brokers_and_only_with_an_authorizer() {
+    let invalid = ErrorCode::InvalidConfig.code();
+    let test = BrokerTest::with(AS_SUPER_USER);
+    let me = test.metadata(12).brokers[0].node_id.0.to_string();
+    assert_eq!(test.set_on_broker(&me, "authorizer.mode", "observe"), invalid);
+    assert_eq!(test.set_on_broker(&me, "cluster.plaintext.allowed", "true"), invalid);
+    assert_eq!(test.metric("tidelog_authorizer_observing"), 0.0);
+    assert_eq!(test.set_on_all_brokers("authorizer.mode", "observe"), 0);
+    assert_eq!(test.metric("tidelog_authorizer_observing"), 1.0);
+    assert_eq!(BrokerTest::new().set_on_all_brokers("authorizer.mode", "enforce"), invalid);
+}
+
+#[test]
+fn a_repeated_partition_does_not_hide_a_deletion_of_records() {
+    let test = BrokerTest::with(AS_SUPER_USER);
+    test.create_topic("a", 1, &[]);
+    let partitions = [0, 99].map(|offset| DeleteRecordsPartition::default().with_offset(offset));
+    let topic = DeleteRecordsTopic::default().with_name(TopicName(text("a")));
+    let request = DeleteRecordsRequest::default().with_timeout_ms(10_000);
+    test.call(2, &request.with_topics(vec![topic.with_partitions(partitions.into())]));
+    let deleted = change("DeleteRecords", "delete records of a-0 before offset 0", "OK");
+    assert!(test.audited(AuditStream::Changes).contains(&deleted));
+}
+
+#[test]
+fn a_client_without_rights_cannot_write_to_the_log_of_changes() {
+    let test = BrokerTest::with(&[AUTHORIZER, AUDIT]);
+    let topic = WritableTxnMarkerTopic::default().with_name(TopicName(text("a")));
+    let topics = vec![topic.with_partition_indexes(vec![0])];
+    let markers = vec![WritableTxnMarker::default().with_topics(topics)];
+    drop(test.send(1, &WriteTxnMarkersRequest::default().with_markers(markers)));
+    assert_eq!(test.audited(AuditStream::Changes), [""; 0]);
 }
 
 #[test]
@@ -273,6 +313,8 @@ fn a_client_cannot_hide_a_change_by_disconnecting() {
 #[test]
 fn any_broker_creates_acls_and_one_audits_them() {
     let nodes = start_three_nodes_with(AS_SUPER_USER);
+    let term = || nodes.iter().map(|node| node.test.raft.status().term).max();
+    let first_term = term();
     for node in &nodes {
         let acl = allow("ann", AclOperation::Read, &node.id.to_string());
         assert_eq!(node.test.create_acls(std::slice::from_ref(&acl)), [0]);
@@ -281,6 +323,9 @@ fn any_broker_creates_acls_and_one_audits_them() {
     let audited = nodes.iter().flat_map(|node| node.test.audited(AuditStream::Changes));
     let mut audited: Vec<String> = audited.filter(|line| line.ends_with(r#""OK"}"#)).collect();
     audited.sort();
+    if term() != first_term {
+        audited.dedup(); // a new controller executes and audits a request again
+    }
     let created = |id| format!("create ACL: Allow User:ann from * to Read Topic {id}");
     assert_eq!(audited, [1, 2, 3].map(|id| change("CreateAcls", &created(id), "OK")));
 }

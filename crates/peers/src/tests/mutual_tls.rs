@@ -169,7 +169,7 @@ fn a_node_that_ends_is_noticed_through_tls() {
     eventually("it counts as dead", || one.peers.dead() == [BrokerId(2)]);
 }
 
-/// A node that hears of a later generation has been excluded from its cluster, and exits.
+/// A node that learns of a later generation has been excluded from its cluster, and exits.
 #[test]
 fn only_an_authenticated_hello_can_exclude_a_node_that_requires_tls() {
     let (_socket, address) = refusing_address();

@@ -41,6 +41,13 @@ impl Endpoint {
         matches!(self, Endpoint::File(_))
     }
 
+    /// Returns whether requests leave this machine without TLS.
+    pub fn is_unprotected(&self) -> bool {
+        let Endpoint::Http { url, .. } = self else { return false };
+        let is_local = matches!(url.host(), Some("localhost" | "127.0.0.1" | "[::1]"));
+        url.scheme_str() == Some("http") && !is_local
+    }
+
     pub fn check_truststore(&self) -> Result<(), String> {
         match self {
             Endpoint::File(_) => Ok(()),

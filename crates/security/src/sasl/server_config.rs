@@ -175,6 +175,12 @@ impl SaslServerConfig {
         }
         let endpoint = Endpoint::parse(&settings.jwks_url, options)
             .map_err(|problem| SaslConfigError::new(JWKS_KEY, problem))?;
+        if endpoint.is_unprotected() {
+            self.warnings.push(format!(
+                "{JWKS_KEY} has no TLS, so anyone on the network path can supply keys and log in \
+                 as any user: use https://"
+            ));
+        }
         let schedule = RefreshSchedule {
             interval: Duration::from_millis(settings.jwks_refresh_ms),
             backoff: Duration::from_millis(settings.jwks_backoff_ms),

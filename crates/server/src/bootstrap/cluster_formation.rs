@@ -175,12 +175,6 @@ fn peer_tls(
     stored: Option<&StoredMetadata>,
 ) -> PeerTls {
     let principals = settings.broker.node_principals();
-    if principals.0.is_empty() {
-        warn!(
-            "every certificate that the truststore accepts can act as a node, and so as any user; \
-             list the nodes' principals in cluster.node.principals"
-        );
-    }
     let is_plaintext_allowed = match stored {
         Some(stored) => settings.is_plaintext_allowed(&stored.image),
         None => settings.broker.cluster_plaintext_allowed,

@@ -37,7 +37,7 @@ pub(super) fn layer(files: &SecurityFiles) -> Layer {
 }
 
 impl LoadedSettings {
-    /// Returns the hosts at which clients are told to reach this node.
+    /// Returns the hosts that this node advertises to clients.
     pub fn advertised_hosts(&self) -> Vec<String> {
         let clients = Listeners::read(&self.settings.broker).map(|listeners| listeners.clients);
         let advertised = clients.into_iter().flatten().filter_map(|client| client.advertised);
@@ -66,6 +66,11 @@ impl LoadedSettings {
         }
         if !broker.authorizer_class_name.is_set() {
             found.push((AUTHORIZER, format!("{AUTHORIZER} must not be empty")));
+        }
+        for (key, open) in [("authorizer.mode", "observe"), ("cluster.plaintext.allowed", "true")] {
+            if settings.get(key).as_deref() == Some(open) {
+                found.push((key, format!("{key} must not be {open}")));
+            }
         }
         let marker = Path::new(&broker.log_dirs).join(MARKER);
         for (key, text) in found {
@@ -116,6 +121,8 @@ mod tests {
             (("KAFKA_ADVERTISED_LISTENERS", "PLAINTEXT://localhost:1"), Some("PLAINTEXT must")),
             (("KAFKA_LISTENER_SECURITY_PROTOCOL_MAP", "A:SSL"), Some("must have CONTROLLER:SSL")),
             (("KAFKA_AUTHORIZER_CLASS_NAME", ""), Some("must not be empty")),
+            (("KAFKA_AUTHORIZER_MODE", "observe"), Some("must not be observe")),
+            (("KAFKA_CLUSTER_PLAINTEXT_ALLOWED", "true"), Some("must not be true")),
         ] {
             let input =
                 StartupInput { variables: &[variable], set: &[&log_dirs, cluster], file: None };

@@ -108,8 +108,13 @@ impl LoadedSettings {
     fn check_sasl(&mut self, listeners: &Listeners, jaas_file: Option<&Path>) {
         for listener in listeners.clients.iter().filter(|it| it.security_protocol.has_sasl()) {
             let name = &listener.name;
-            let errors = SaslServerConfig::new(&self.settings.sasl_for(name)).err();
-            for SaslConfigError { key, problem } in errors.into_iter().flatten() {
+            let config = SaslServerConfig::new(&self.settings.sasl_for(name));
+            for warning in config.iter().flat_map(SaslServerConfig::warnings) {
+                let origin = self.origin_for(name, "sasl.enabled.mechanisms");
+                let text = format!("listener {name}: {warning}");
+                self.warnings.push(Diagnostic { origin, text });
+            }
+            for SaslConfigError { key, problem } in config.err().into_iter().flatten() {
                 let origin = match jaas_file.filter(|_| key == JAAS_FILE) {
                     Some(path) => Origin::File { path: path.to_owned(), line: 0 },
                     None => self.origin_for(name, &key),
@@ -212,6 +217,11 @@ impl LoadedSettings {
                  listener.security.protocol.map"
             );
             found.push(("listeners", text));
+        }
+        if broker.node_tls_listener().is_some() && broker.node_principals().0.is_empty() {
+            let text = "every certificate that the truststore accepts can act as a node, and so as \
+                        any user; list the nodes' principals in cluster.node.principals";
+            found.push(("cluster.node.principals", text.to_owned()));
         }
         let asks_for_certificates = settings.get(CLIENT_AUTH).is_some_and(|value| value != "none")
             && *self.origin(CLIENT_AUTH) != secure_mode::ORIGIN;

@@ -397,12 +397,20 @@ fn write_markers(
     changes
 }
 
-/// Returns a response's error codes by the keys of their items.
+/// Returns a response's error codes by the keys of their items. If a request repeats a key, a
+/// success wins, so that a repetition can't hide a change.
 fn codes<R, K: Ord, I: Iterator<Item = (K, i16)>>(
     response: Option<R>,
     items: impl FnOnce(R) -> I,
 ) -> BTreeMap<K, i16> {
-    response.map(items).into_iter().flatten().collect()
+    let mut codes = BTreeMap::new();
+    for (key, code) in response.map(items).into_iter().flatten() {
+        let known = codes.entry(key).or_insert(code);
+        if code == 0 {
+            *known = 0;
+        }
+    }
+    codes
 }
 
 /// Formats `key=value`, and hides the value unless the setting is known not to be a secret.

@@ -3,7 +3,7 @@
 //! Coordinators don't use this API. A marker against a coordinator's decision would break a
 //! transaction's atomicity, so the leader only runs its own check for hanging transactions.
 
-use std::sync::Arc;
+use std::{iter, sync::Arc};
 
 use bytes::Bytes;
 use kafka_protocol::messages::{
@@ -32,43 +32,48 @@ pub(crate) fn handle(
     let topics = request.markers.iter().flat_map(|marker| &marker.topics);
     let items: usize = topics.map(|topic| 1 + topic.partition_indexes.len()).sum();
     context.check_items(request.markers.len() + items)?;
-    let allowed = match broker.is_granted(&context, AclOperation::ClusterAction, Resource::CLUSTER)
+    if !broker.is_granted(&context, AclOperation::ClusterAction, Resource::CLUSTER)
+        && let Err(code) = broker.require(&context, AclOperation::Alter, Resource::CLUSTER)
     {
-        true => Ok(()),
-        false => broker.require(&context, AclOperation::Alter, Resource::CLUSTER),
-    };
+        // Without waiting: the audit log records an abandoned request as a possible change.
+        return Ok(respond(broker, &context, &request, iter::repeat(code)));
+    }
     let broker = Arc::clone(broker);
     Ok(Handled::Wait(Box::pin(async move {
-        let mut response = WriteTxnMarkersResponse::default();
+        let mut codes = Vec::new();
         for marker in &request.markers {
-            response.markers.push(write_marker(&broker, &context, allowed, marker).await);
+            for topic in &marker.topics {
+                for &index in &topic.partition_indexes {
+                    codes.push(abort(&broker, marker, &topic.name, index).await);
+                }
+            }
         }
-        context.respond(&broker.metrics, &response)
+        respond(&broker, &context, &request, codes.into_iter())
     })))
 }
 
-async fn write_marker(
+/// Responds with one of `codes` for each partition, in request order.
+fn respond(
     broker: &Broker,
     context: &RequestContext,
-    allowed: Result<(), ErrorCode>,
-    marker: &WritableTxnMarker,
-) -> WritableTxnMarkerResult {
-    let mut result = WritableTxnMarkerResult::default().with_producer_id(marker.producer_id);
-    for topic in &marker.topics {
-        let mut of_topic = WritableTxnMarkerTopicResult::default().with_name(topic.name.clone());
-        for &index in &topic.partition_indexes {
-            let code = match allowed {
-                Ok(()) => abort(broker, marker, &topic.name, index).await,
-                Err(code) => code,
-            };
-            let partition = WritableTxnMarkerPartitionResult::default().with_partition_index(index);
-            of_topic
-                .partitions
-                .push(partition.with_error_code(context.error(&broker.metrics, code)));
+    request: &WriteTxnMarkersRequest,
+    mut codes: impl Iterator<Item = ErrorCode>,
+) -> Handled {
+    let mut response = WriteTxnMarkersResponse::default();
+    for marker in &request.markers {
+        let mut result = WritableTxnMarkerResult::default().with_producer_id(marker.producer_id);
+        for topic in &marker.topics {
+            let partitions = topic.partition_indexes.iter().zip(&mut codes).map(|(index, code)| {
+                WritableTxnMarkerPartitionResult::default()
+                    .with_partition_index(*index)
+                    .with_error_code(context.error(&broker.metrics, code))
+            });
+            let of_topic = WritableTxnMarkerTopicResult::default().with_name(topic.name.clone());
+            result.topics.push(of_topic.with_partitions(partitions.collect()));
         }
-        result.topics.push(of_topic);
+        response.markers.push(result);
     }
-    result
+    context.respond(&broker.metrics, &response)
 }
 
 async fn abort(broker: &Broker, marker: &WritableTxnMarker, topic: &str, index: i32) -> ErrorCode {

@@ -16,16 +16,18 @@ use tidelog_metadata::{
 };
 use tidelog_types::{BrokerId, TopicId, TopicIdPartition, Uuid, topic_settings::TopicSettings};
 use tidelog_wal::{RecoveredPartition, Wal};
-use tracing::{debug, error, info};
+use tracing::{debug, error, info, warn};
 
 use crate::{
     config::{
         NodeSettings,
+        authorizer_settings::OBSERVE,
         dynamic_config::{self, DynamicOverrides},
         topic_defaults::topic_defaults,
     },
     lifecycle::{Cluster, startup_signal::StartupSignal},
     metadata::coordinator_mailbox::CoordinatorMailbox,
+    metrics::BrokerMetrics,
     partition::{
         Leadership,
         replica_manager::{LeaderAndEpoch, ReplicaManager, Role, TopicSpec},
@@ -45,6 +47,7 @@ pub(crate) struct PublisherParts {
     pub published: Arc<ArcSwap<MetadataImage>>,
     /// The broker's static settings.
     pub settings: Arc<NodeSettings>,
+    pub metrics: Arc<BrokerMetrics>,
     /// The recovered partitions whose logs are not open yet.
     pub recovered: BTreeMap<TopicIdPartition, RecoveredPartition>,
     /// Notified of every metadata change.
@@ -109,6 +112,10 @@ impl Publisher {
         }
         if !was_registered || has_broker_settings(delta) {
             self.apply_plaintext_allowed();
+            self.report_observe_mode();
+        }
+        if !was_registered || before.acls().count() == 0 {
+            self.warn_about_ignored_acls();
         }
         let (mut specs, removed) = match was_registered {
             true => self.changed(delta),
@@ -196,6 +203,22 @@ impl Publisher {
         if let Some(cluster) = &self.parts.cluster {
             let is_allowed = self.parts.settings.is_plaintext_allowed(&self.image);
             cluster.peers.set_plaintext_allowed(is_allowed);
+        }
+    }
+
+    fn report_observe_mode(&self) {
+        let settings = dynamic_config::effective(&self.parts.settings, &self.image, self.me);
+        let is_observing = settings.broker.authorizer_mode == OBSERVE;
+        self.parts.metrics.authorizer.observing.set(is_observing.into());
+    }
+
+    fn warn_about_ignored_acls(&self) {
+        let has_authorizer = self.parts.settings.broker.authorizer_class_name.is_set();
+        if !has_authorizer && self.image.acls().count() > 0 {
+            warn!(
+                "the cluster has ACLs, but this node allows every request, as the controller also \
+                 those that other nodes forward; set authorizer.class.name"
+            );
         }
     }
 

@@ -87,6 +87,7 @@ impl LoopTest {
             wal: wal.clone(),
             replicas: Arc::clone(&replicas),
             published: Arc::default(),
+            metrics: Arc::clone(&inputs.metrics),
             settings: Arc::default(),
             recovered: recovered.into_iter().map(|found| (found.id, found)).collect(),
             coordinators: vec![Arc::clone(&groups)],

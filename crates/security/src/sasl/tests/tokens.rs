@@ -215,6 +215,18 @@ fn unsigned_tokens_need_explicit_settings_and_cause_a_warning() {
     assert!(verify(&trusting(&Issuer::new("k").key_set(), &[jaas]), &unsigned()).is_err());
 }
 
+#[test]
+fn keys_from_another_machine_without_tls_get_a_warning() {
+    for (url, is_warned) in [
+        ("http://idp.invalid/k", true),
+        ("https://idp.invalid/k", false),
+        ("http://[::1]/k", false),
+    ] {
+        let config = server(&[ENABLED, (JWKS_URL, url)]);
+        assert_eq!(config.warnings().concat().contains("use https://"), is_warned, "{url}");
+    }
+}
+
 /// Java and kafkajs never retry a rejected login (tulios/kafkajs#1550).
 #[test]
 fn a_token_is_not_rejected_while_its_key_may_be_missing() {
