@@ -7,13 +7,13 @@ use tidelog_tests::{
     alter_configs::{ConfigResource, alter},
     cluster::{CLUSTER_TIMEOUT, Cluster},
     external_programs::wait_until,
-    groups::{await_coordinator, commit, committed},
+    groups::{commit, committed, coordinator},
     node::Node,
     topics::{NewTopic, partitions, wait_until_all, wait_until_in_sync},
     wire::text,
 };
 
-use crate::{long_timeouts, requests::write_at};
+use crate::{faults::WIPED_NODE_LOGS, long_timeouts, requests::write_at};
 
 const DECOMMISSION: &str = "broker.decommission.enable";
 const OFFSETS: &str = "__consumer_offsets";
@@ -26,13 +26,14 @@ const STAYS_OUT: &str = "was removed from the cluster, so its data directory can
 #[test]
 fn the_controller_removes_its_own_node_and_then_a_dead_one() {
     let options = long_timeouts().set("offsets.topic.num.partitions", "4").expect_log(STAYS_OUT);
+    let options = WIPED_NODE_LOGS.iter().fold(options, |options, line| options.expect_log(line));
     let mut cluster = Cluster::start(4, options);
     let mut nodes = Vec::from_iter(cluster.numbers());
     NewTopic::new(TOPIC, PARTITIONS, 2).create(&cluster[1]);
     (0..PARTITIONS).for_each(|partition| write_at(&cluster, &nodes, TOPIC, partition));
-    await_coordinator(&mut cluster[1].wire(), TOPIC);
     wait_until("an offset is committed", CLUSTER_TIMEOUT, || {
-        nodes.iter().any(|it| commit(&mut cluster[*it].wire(), GROUP, TOPIC, 1).unwrap() == 0)
+        let node = coordinator(&mut cluster[1].wire(), GROUP);
+        node.is_some_and(|it| commit(&mut cluster[it].wire(), GROUP, TOPIC, 1).unwrap() == 0)
     });
 
     let controller = cluster.leader();
