@@ -11,7 +11,7 @@ use crate::{
     command_error::{Exit, Failure},
     common_args::BrokerArgs,
     name_suggestions,
-    output::abbreviated_list,
+    output::{abbreviated_list, printable},
 };
 
 /// Backoff between retries, such as while a new topic has no leader yet.
@@ -101,7 +101,7 @@ impl Failure {
     pub fn context(self, server: &str) -> Failure {
         match self {
             Failure::Message { exit, message, tip } => {
-                Failure::Message { exit, message: format!("{server}: {message}"), tip }
+                Failure::Message { exit, message: format!("{}: {message}", printable(server)), tip }
             }
             other => other,
         }

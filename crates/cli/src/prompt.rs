@@ -7,7 +7,7 @@ use dialoguer::{Confirm, Error, console::Term};
 
 use crate::{
     command_error::{Exit, Failure},
-    output::note,
+    output::{note, printable},
 };
 
 /// The flags of a command that previews a change before it makes it.
@@ -50,7 +50,7 @@ pub(crate) fn confirm(question: &str, unchanged: &str) -> Result<(), Failure> {
         )
         .tip("--yes skips the question"));
     }
-    let confirmed = Confirm::new().with_prompt(question).default(false).interact_opt();
+    let confirmed = Confirm::new().with_prompt(printable(question)).default(false).interact_opt();
     match confirmed {
         Ok(Some(true)) => Ok(()),
         Ok(_) => Err(Failure::new(Exit::Failed, unchanged)),

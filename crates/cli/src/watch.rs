@@ -1,7 +1,7 @@
 //! Repeats a command's output for `--watch`.
 
 use std::{
-    io::{self, IsTerminal as _},
+    io::{self, IsTerminal as _, Write as _},
     time::Duration,
 };
 
@@ -45,7 +45,9 @@ fn redraw(text: &str) -> Result<(), Failure> {
         Some((rows, columns)) => fit(&text, rows.into(), columns.into()),
         None => text,
     };
-    output::text(&format!("{CLEAR}{text}"))
+    let mut out = io::stdout().lock();
+    out.write_all(format!("{CLEAR}{}", output::printable_lines(&text)).as_bytes())?;
+    Ok(out.flush()?)
 }
 
 /// Drops the last lines of a text that would scroll its first lines off the terminal.

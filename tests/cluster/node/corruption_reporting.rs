@@ -344,7 +344,7 @@ fn a_consumer_prints_what_can_be_read_and_then_says_where_damage_begins() {
     assert!((1..RECORDS).contains(&damaged), "{damaged} records: {logged}");
     let location =
         format!("cannot read partition 0 of pay at offset {damaged}: records there are dam");
-    let tip = "tidelog group reset readers --topic pay --partition 0 --to OFFSET";
+    let tip = "tidelog group reset --topic pay --partition 0 --to OFFSET readers";
     assert!(logged.contains(&location) && logged.contains(tip), "{logged}");
     let (again, whole, logged, code) = consume(&["--group", "readers"]);
     assert_eq!((again, whole, code), (0, 0, Some(1)), "what was printed is committed: {logged}");

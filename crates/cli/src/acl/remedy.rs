@@ -6,7 +6,10 @@ use tidelog_types::{
     acl::{PatternType, ResourceType, Rule, WILDCARD},
 };
 
-use crate::{common_args::BrokerArgs, output::shell_word};
+use crate::{
+    common_args::BrokerArgs,
+    output::{shell_flag, shell_word},
+};
 
 /// Returns the commands that allow a decision's request, in order. There is no `add` for a name
 /// that would make it grant more than the client requested.
@@ -20,7 +23,7 @@ pub(super) fn commands(decision: &Decision, brokers: &BrokerArgs) -> Vec<String>
         && let Some(resource) = resource_flag(deny.resource_type, &deny.resource_name)
     {
         let prefix = if deny.pattern_type == PatternType::Prefixed { " --prefix" } else { "" };
-        let (user, host) = (principal_flag(&deny.principal), flag("host", &deny.host));
+        let (user, host) = (principal_flag(&deny.principal), shell_flag("host", &deny.host));
         let operation = deny.operation;
         commands.push(format!(
             "delete --deny {user} --operation {operation} {resource}{prefix} {host}"
@@ -42,32 +45,28 @@ pub(super) fn commands(decision: &Decision, brokers: &BrokerArgs) -> Vec<String>
 fn connection_flags(brokers: &BrokerArgs) -> String {
     let servers = format!(" -b {}", shell_word(&brokers.bootstrap_servers.join(",")));
     match &brokers.command_config {
-        Some(path) => format!("{servers} {}", flag("command-config", &path.to_string_lossy())),
+        Some(path) => {
+            format!("{servers} {}", shell_flag("command-config", &path.to_string_lossy()))
+        }
         None => servers,
     }
 }
 
 fn principal_flag(principal: &Principal) -> String {
     match principal.as_str().strip_prefix("User:") {
-        Some(name) => flag("user", name),
-        None => flag("principal", principal.as_str()),
+        Some(name) => shell_flag("user", name),
+        None => shell_flag("principal", principal.as_str()),
     }
 }
 
 fn resource_flag(resource_type: ResourceType, name: &str) -> Option<String> {
     match resource_type {
-        ResourceType::Topic => Some(flag("topic", name)),
-        ResourceType::Group => Some(flag("group", name)),
-        ResourceType::TransactionalId => Some(flag("transactional-id", name)),
+        ResourceType::Topic => Some(shell_flag("topic", name)),
+        ResourceType::Group => Some(shell_flag("group", name)),
+        ResourceType::TransactionalId => Some(shell_flag("transactional-id", name)),
         ResourceType::Cluster => Some("--cluster".to_owned()),
         ResourceType::DelegationToken | ResourceType::User => None,
     }
-}
-
-/// Formats a flag whose value is taken neither for shell syntax nor for another flag.
-fn flag(name: &str, value: &str) -> String {
-    let separator = if value.starts_with('-') { '=' } else { ' ' };
-    format!("--{name}{separator}{}", shell_word(value))
 }
 
 #[cfg(test)]
