@@ -10,6 +10,9 @@
 //! Architecture invariant: results go to standard output; notes and errors for the user go to
 //! standard error. Nothing is printed in colour.
 //!
+//! Architecture invariant: a name or a value from the cluster is printed as text. `output` and
+//! `Failure` escape its control characters.
+//!
 //! Never in this crate: code that a broker needs, a data directory, a thread per connection.
 
 mod acl;
@@ -18,6 +21,7 @@ mod cluster_connection;
 mod cluster_facts;
 mod command_error;
 mod common_args;
+mod config;
 mod consume;
 mod group;
 mod lazy_args;
@@ -48,10 +52,12 @@ use std::{
 use tokio::{runtime::Builder, select, signal::ctrl_c};
 
 use command_error::{Exit, Failure};
-pub use common_args::{BrokerArgs, ClientCommand, Output};
+pub use common_args::{BrokerArgs, ClientCommand, Output, parse_timeout};
+pub use config::BrokerConfigCommand;
 pub use consume::write_batch_json;
 pub use lazy_args::LazyArgs;
 pub use offset_argument::local_time;
+pub use output::{format_json, printable};
 
 /// Runs a client command, prints any error, and returns the exit code.
 pub fn run(command: ClientCommand) -> ExitCode {
@@ -61,6 +67,11 @@ pub fn run(command: ClientCommand) -> ExitCode {
 /// Prints the metadata quorum of a running cluster, or an error, and returns the exit code.
 pub fn show_quorum(brokers: &BrokerArgs, output: Output) -> ExitCode {
     run_to_exit_code(interruptible(raft_status::run(brokers, output)))
+}
+
+/// Shows or changes the settings of running brokers, prints any error, and returns the exit code.
+pub fn run_config(command: &BrokerConfigCommand) -> ExitCode {
+    run_to_exit_code(interruptible(config::run(command)))
 }
 
 fn run_to_exit_code(command: impl Future<Output = Result<(), Failure>>) -> ExitCode {

@@ -46,7 +46,10 @@ fn main() -> ExitCode {
         Some(Command::Serve(serve)) => run(&serve),
         Some(Command::Client(command)) => tidelog_cli::run(command),
         Some(Command::Settings(args)) => print_settings(&args),
-        Some(Command::Config(ConfigCommand::Check { file, output })) => check(file, output),
+        Some(Command::Config(command)) => match *command.0 {
+            ConfigCommand::Brokers(command) => tidelog_cli::run_config(&command),
+            ConfigCommand::Check { file, output } => check(file, output),
+        },
         Some(Command::Wal(LogCommand::AcceptLoss(args))) => {
             accept_loss::run(&args).unwrap_or_else(|error| print_error(&with_causes(&error), 1))
         }

@@ -295,9 +295,9 @@ fn topics_are_created_described_and_deleted() {
     );
     succeeds(&node, &["produce", "a", "-p", "1"], "x\ny\n");
     let described = succeeds(&node, &["topic", "describe", "a"], "");
-    assert!(described.starts_with("a: 2 partitions, retention.ms=5000000\n"), "{described}");
+    assert!(described.starts_with("a: 2 partitions, 77 B, retention.ms=5000000\n"), "{described}");
     let last = described.lines().last().expect("a partition").split_whitespace();
-    assert_eq!(last.collect::<Vec<_>>(), ["1", "1", "1", "1", "0", "2"], "{described}");
+    assert_eq!(last.collect::<Vec<_>>(), ["1", "1", "1", "1", "0", "2", "77", "B"], "{described}");
     assert!(fails(&node, 2, &["topic", "delete", "a"], "").contains("nothing is deleted"));
     assert_eq!(succeeds(&node, &["topic", "delete", "a", "--yes"], ""), "deleted topic a\n");
     let unknown = fails(&node, 3, &["consume", "bb"], "");

@@ -30,6 +30,7 @@ mod many_partitions;
 mod memory_limits;
 mod misbehaving_clients;
 mod model;
+mod names_stay_text;
 mod observability;
 mod open_files;
 mod partial_restore;

@@ -201,7 +201,7 @@ fn startup_logs_a_dynamic_override_of_its_settings_and_how_to_undo_it() {
     node.restart();
     let warnings = lines(&node, overridden);
     assert_eq!(warnings.len(), 1, "{}", node.log_text());
-    let undo = "--entity-type brokers --entity-default --delete-config max.connections";
+    let undo = "tidelog config unset max.connections";
     for part in [key, "value=\"15\"", "started_with=\"10\"", undo] {
         assert!(warnings[0].contains(part), "no {part}: {}", warnings[0]);
     }

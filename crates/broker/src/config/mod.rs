@@ -216,9 +216,8 @@ settings! {
             Kind::Int { min: 1, max: 1_000_000 }, "5000";
         /// Replicas that must be in sync for a write with `acks=all`. A number above a topic's
         /// replicas counts as all of them. In a cluster the first node's value holds for all:
-        /// change it with `kafka-configs --entity-type brokers --entity-default`. In a cluster that
-        /// was formed from three or more seeds, the default is 2 for partitions with three or more
-        /// replicas.
+        /// change it with `tidelog config set`. In a cluster that was formed from three or more
+        /// seeds, the default is 2 for partitions with three or more replicas.
         min_insync_replicas: i32 = "min.insync.replicas",
             Kind::Int { min: 1, max: INT_MAX }, "1", dynamic;
         /// Size at which a segment file is closed and the next one begun, in bytes. Old records are
