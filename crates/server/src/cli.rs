@@ -16,6 +16,7 @@ use crate::{
         accept_loss::AcceptLoss,
         cert::CertCommand,
         force_sole_voter::LeadAlone,
+        generate::GenerateCommand,
         inspect::{Output, RaftCommand, WalCommand},
         segment_dump::Dump,
         truncated_records::Truncated,
@@ -27,7 +28,7 @@ use crate::{
 /// Without a command, starts one node: data in ./tidelog-data, clients on port 9092, metrics and
 /// health on 127.0.0.1:9644.
 #[derive(Debug, Parser)]
-#[command(name = "tidelog", version, args_conflicts_with_subcommands = true)]
+#[command(name = "tidelog", version = env!("VERSION_AND_COMMIT"), args_conflicts_with_subcommands = true)]
 pub struct Cli {
     /// The subcommand to run.
     #[command(subcommand)]
@@ -53,6 +54,9 @@ pub enum Command {
     /// Signs and renews certificates with the CA of `serve --secure`.
     #[command(subcommand)]
     Cert(CertCommand),
+    /// Prints alert rules, a dashboard, a systemd unit or shell completions.
+    #[command(subcommand)]
+    Generate(GenerateCommand),
     /// Starts several nodes on this machine as a cluster, for trying things out.
     Dev(DevArgs),
     /// Measures a Kafka-compatible broker under load.

@@ -27,7 +27,7 @@ use crate::{
     tools::{
         accept_loss,
         cert::{self, CertCommand},
-        force_sole_voter,
+        force_sole_voter, generate,
         inspect::{self, Output},
         segment_dump, truncated_records,
     },
@@ -78,6 +78,10 @@ fn main() -> ExitCode {
                 ExitCode::SUCCESS
             }
             Err(error) => print_error(&with_causes(&error), 1),
+        },
+        Some(Command::Generate(command)) => match generate::run(command) {
+            Ok(()) => ExitCode::SUCCESS,
+            Err(error) => print_error(&format!("cannot write to standard output: {error}"), 1),
         },
         Some(Command::Dev(args)) => match dev::run(&args) {
             Ok(()) => ExitCode::SUCCESS,

@@ -15,6 +15,7 @@ mod disk_corruption;
 mod documentation;
 mod file_systems;
 mod full_disk;
+mod generate_command;
 mod groups;
 mod idempotence;
 mod inspect_commands;

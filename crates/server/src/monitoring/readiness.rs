@@ -9,15 +9,22 @@ pub struct NodeStatus(RwLock<LifecycleState>, RwLock<Option<String>>);
 
 /// A phase of a node's lifecycle.
 pub enum LifecycleState {
-    /// The node is starting. Holds the reason why it isn't ready yet.
+    /// The node reads its data directory. Holds the reason why it isn't ready yet.
     Starting(String),
-    /// The node has recovered and waits for its registration. The callback returns the current
-    /// reason.
+    /// The node waits for other nodes, to form a cluster or to register. The callback returns the
+    /// current reason.
     Joining(Box<dyn Fn() -> String + Send + Sync>),
     /// The node serves clients, subject to its health checks.
     Serving(Health),
     /// The node is shutting down.
     Stopping,
+}
+
+impl LifecycleState {
+    /// Returns the state of a node that waits for other nodes, for a reason that doesn't change.
+    pub fn joining(why: String) -> LifecycleState {
+        LifecycleState::Joining(Box::new(move || why.clone()))
+    }
 }
 
 /// The health checks of a serving node.
@@ -42,6 +49,11 @@ impl NodeStatus {
     /// Moves to another lifecycle state.
     pub fn set_state(&self, state: LifecycleState) {
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = state;
+    }
+
+    /// Returns whether the start can't go on without other nodes.
+    pub fn is_waiting_for_cluster(&self) -> bool {
+        matches!(*self.0.read().unwrap_or_else(PoisonError::into_inner), LifecycleState::Joining(_))
     }
 
     /// Updates the gauges of damaged partitions, which are computed only on a scrape.
