@@ -37,6 +37,9 @@ const LONG: &[&str] = &[
     "tidelog user",
     "--command-config",
     "--cacert",
+    // `tests/clients/moving_from_kafka.rs` runs these.
+    "$OLD",
+    "$NEW",
 ];
 /// A `tidelog bench` example is executed only if it has this short duration.
 const SHORT_LOAD: &str = "--duration 3s";
