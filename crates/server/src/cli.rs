@@ -28,7 +28,8 @@ use crate::{
 /// Without a command, starts one node: data in ./tidelog-data, clients on port 9092, metrics and
 /// health on 127.0.0.1:9644.
 #[derive(Debug, Parser)]
-#[command(name = "tidelog", version = env!("VERSION_AND_COMMIT"), args_conflicts_with_subcommands = true)]
+#[command(name = "tidelog", version = env!("VERSION_AND_COMMIT"))]
+#[command(args_conflicts_with_subcommands = true)]
 pub struct Cli {
     /// The subcommand to run.
     #[command(subcommand)]

@@ -290,7 +290,7 @@ impl Node {
             ];
             found.into_iter().filter_map(|(kind, detail)| Some(kind.with_detail(detail?))).collect()
         };
-        let version = env!("CARGO_PKG_VERSION");
+        let version = env!("VERSION_AND_COMMIT");
         self.broker.set_process_info(ProcessInfo { version, problems: Box::new(problems) });
     }
 
