@@ -40,6 +40,11 @@ const LONG: &[&str] = &[
     // `tests/clients/moving_from_kafka.rs` runs these.
     "$OLD",
     "$NEW",
+    // `commands_move_replicas/page.rs` runs these against a cluster.
+    "--replicas 3",
+    "cluster remove",
+    "cluster can-stop",
+    "cluster recover",
 ];
 /// A `tidelog bench` example is executed only if it has this short duration.
 const SHORT_LOAD: &str = "--duration 3s";

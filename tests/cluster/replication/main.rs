@@ -34,6 +34,7 @@ mod an_open_cluster_is_closed_without_an_outage;
 mod bench_verify_passes_under_faults;
 mod commands_change_topics_and_settings;
 mod commands_grow_and_shrink_a_cluster;
+mod commands_move_replicas;
 mod commands_show_and_abort_transactions;
 mod committed_offsets_belong_to_a_topic_id;
 mod committed_offsets_survive_the_first_node;

@@ -153,6 +153,7 @@ impl Display {
         if !io::stderr().is_terminal() {
             return Display::Lines(None);
         }
+        note("the moves go on if you press Ctrl-C or close the terminal");
         let style = ProgressStyle::with_template("{bar:20} {msg}").expect("a valid template");
         Display::Bar(ProgressBar::new(1).with_style(style))
     }

@@ -69,13 +69,13 @@ impl Progress {
     pub fn update(&mut self, now: Duration, snapshot: &Snapshot, pending: &BTreeSet<PartitionKey>) {
         self.moves.values_mut().for_each(|copied| copied.done_bytes = copied.total_bytes);
         self.moves.extend(pending.iter().map(|key| (key.clone(), Copied::of(snapshot, key))));
-        if pending.len() < self.pending && self.gained_bytes().is_some_and(|it| it.0 == 0) {
-            // Moves of empty partitions advance without bytes.
-            self.samples.clear();
-        }
-        self.pending = pending.len();
         let Copied { done_bytes, total_bytes } = self.copied();
         self.samples.push_back((now, total_bytes.saturating_sub(done_bytes)));
+        if pending.len() < self.pending && self.gained_bytes().is_some_and(|it| it.0 == 0) {
+            // Moves of empty partitions advance without bytes.
+            self.samples.drain(..self.samples.len() - 1);
+        }
+        self.pending = pending.len();
         while self.samples.get(1).is_some_and(|(time, _)| now - *time >= RATE_WINDOW) {
             self.samples.pop_front();
         }

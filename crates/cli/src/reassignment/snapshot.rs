@@ -145,7 +145,8 @@ impl Snapshot {
         brokers.filter(|it| it.placement == Placement::Draining).map(|it| it.id).collect()
     }
 
-    /// Returns whether no partition moves and no node is being removed.
+    /// Returns whether no partition moves and no node is being removed. It ignores the placement
+    /// in the layout, which a proposal may have changed.
     pub fn is_idle(&self) -> bool {
         let is_removing =
             |broker: &Broker| self.configs.placement(broker.id) == Placement::Draining;
