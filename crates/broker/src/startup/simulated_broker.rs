@@ -10,7 +10,8 @@ use tidelog_coordinator::{
     transaction::{TransactionRequest, TransactionResponse},
 };
 use tidelog_metadata::{
-    CreateTopic, CreateTopicResult, MetadataImage, Reassignment, TopicReference,
+    AlterConfigs, Alteration, ConfigOperation, CreateTopic, CreateTopicResult, MetadataImage,
+    Reassignment, TopicReference, image::placement::DECOMMISSION, record::ConfigResource,
 };
 use tidelog_types::{BrokerId, ErrorCode, TopicIdPartition};
 use tokio::sync::oneshot;
@@ -197,6 +198,15 @@ impl SteppedBroker {
     /// the result.
     pub fn reassign(&self, reassignment: Reassignment) {
         drop(self.controller.alter_reassignments(vec![reassignment], true));
+    }
+
+    /// Starts a broker's decommission if this broker is the controller. Only the metadata shows the
+    /// result.
+    pub fn decommission(&self, broker_id: BrokerId) {
+        let set = (DECOMMISSION.to_owned(), ConfigOperation::Set("true".to_owned()));
+        let (resource, alteration) =
+            (ConfigResource::Broker(Some(broker_id)), Alteration::Incremental(vec![set]));
+        drop(self.controller.alter_configs(vec![AlterConfigs { resource, alteration }], false));
     }
 
     /// Sends a request to the local group coordinator, as a client would. Returns `None` if the
