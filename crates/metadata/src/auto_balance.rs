@@ -234,7 +234,7 @@ impl Survey {
 
 /// Returns the replicas that a reassignment adds and that are not in sync yet.
 fn copying(state: &PartitionRegistration) -> impl Iterator<Item = BrokerId> {
-    state.adding_replicas.iter().copied().filter(|id| !state.isr.contains(id))
+    state.adding_replicas.iter().copied().filter(|id| state.is_copying_to(*id))
 }
 
 fn round_interval(image: &MetadataImage) -> Duration {

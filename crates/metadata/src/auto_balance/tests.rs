@@ -6,7 +6,7 @@ use tidelog_types::{BrokerId, TopicIdPartition, replication_messages::IsrRequest
 
 use super::*;
 use crate::{
-    Reassignment,
+    MIN_INSYNC, Reassignment,
     image::placement::DECOMMISSION,
     record::ConfigResource,
     test_controller::{ControllerTest, topic},
@@ -96,8 +96,11 @@ impl BalancerTest {
     }
 
     fn decommission(&mut self, id: i32) {
-        let resource = ConfigResource::Broker(Some(BrokerId(id)));
-        let (key, value) = (DECOMMISSION.to_owned(), Some("true".to_owned()));
+        self.set(ConfigResource::Broker(Some(BrokerId(id))), DECOMMISSION, "true");
+    }
+
+    fn set(&mut self, resource: ConfigResource, key: &str, value: &str) {
+        let (key, value) = (key.to_owned(), Some(value.to_owned()));
         let records = vec![MetadataRecord::Config { resource, key, value }];
         self.test.play(ControllerResult { records, response: () });
     }
@@ -190,8 +193,8 @@ fn the_last_replica_of_a_gone_broker_stays_and_is_reported_once() {
 #[test]
 fn nothing_is_rebuilt_while_half_of_the_brokers_are_down_or_right_after() {
     let mut cluster = BalancerTest::new(4, 4, 4, 2);
-    cluster.fence(3);
     cluster.fence(4);
+    cluster.fence(3);
     cluster.run(2 * REBUILD_SECONDS);
     cluster.test.unfence(3).unwrap();
     cluster.run(REBUILD_SECONDS - 1);
@@ -243,13 +246,13 @@ fn an_operators_reassignment_changes_only_if_its_target_is_gone() {
     cluster.run(REBUILD_SECONDS);
     assert_eq!(cluster.counts(), [4, 1, 0, 0]);
     cluster.run(3);
-    assert_eq!(cluster.states()[0].replicas, [1, 3].map(BrokerId), "it still gets two replicas");
+    assert_eq!(cluster.counts(), [4, 0, 1, 0], "it still gets two replicas");
 }
 
 #[test]
 fn a_reassignment_that_waits_for_a_gone_replica_gets_another() {
     let mut cluster = BalancerTest::new(2, 5, 1, 2);
-    cluster.test.controller.config.topic_defaults.min_insync_replicas = 2;
+    cluster.set(ConfigResource::Topic("t".to_owned()), MIN_INSYNC, "2");
     cluster.fence(2);
     cluster.reassign(0, &[3, 2]);
     cluster.run(REBUILD_SECONDS);

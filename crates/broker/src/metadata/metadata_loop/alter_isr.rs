@@ -14,7 +14,7 @@ use super::{Members, OnCommit, RunningLoop};
 /// stopped fetching.
 const RESPONSIVE_WITHIN: Duration = Duration::from_millis(750);
 /// How long a broker that was replaced as an isolated leader counts as recently isolated.
-pub(super) const ISOLATION_BACKOFF: Duration = Duration::from_secs(30);
+const ISOLATION_BACKOFF: Duration = Duration::from_secs(30);
 
 impl RunningLoop {
     /// Plans the ISR changes that a leader requests. `silent` followers have stopped fetching.

@@ -5,10 +5,12 @@ use std::time::Duration;
 use tidelog_metadata::{MetadataImage, MetadataRecord};
 use tracing::info;
 
-use super::{Members, RunningLoop, alter_isr::ISOLATION_BACKOFF};
+use super::{Members, RunningLoop};
 
 /// The maximum number of leader changes in one step, because clients must discover each new leader.
 const MOVES_MAX: usize = 1000;
+/// How long a broker counts as not working after it was replaced as an isolated leader.
+const ISOLATION_LASTS: Duration = Duration::from_secs(1);
 
 /// The time of the last leader rebalance.
 #[derive(Debug, Clone, Copy, Default)]
@@ -79,7 +81,7 @@ impl Members {
         let is_impaired = |id| {
             let isolated_at = self.isolated_at.get(&id);
             self.liveness.is_leaving(id)
-                || isolated_at.is_some_and(|at| now.saturating_sub(*at) < ISOLATION_BACKOFF)
+                || isolated_at.is_some_and(|at| now.saturating_sub(*at) < ISOLATION_LASTS)
         };
         self.stability.observe(image.cluster(), is_impaired, now);
     }
