@@ -51,7 +51,9 @@ mod only_full {
         shell.wait_for("tidelog acl list -b $NEW", |acls| acls.contains("User:billing"));
         check_topic_settings(&shell);
         check_acls(&shell);
+        shell.wait_until_translated("lagging");
         shell.produce("$OLD", 1000..1100);
+        shell.run("tidelog consume orders --group lagging --max 60 -b $OLD");
         cut_over(&shell, mirror_maker, 1100..1200);
         check_lagging_group(&shell);
 
@@ -99,7 +101,7 @@ fn fill_old_cluster(shell: &Shell) {
     python.args(["-c", ABORTED_TRANSACTION, &shell.old]);
     run(python, "");
     shell.produce("$OLD", 0..1000);
-    shell.run("tidelog consume orders --group lagging --max 700 -b $OLD");
+    shell.run("tidelog consume orders --group lagging -b $OLD");
 }
 
 fn check_topic_settings(shell: &Shell) {
@@ -138,10 +140,7 @@ fn cut_over(shell: &Shell, mirror_maker: MirrorMaker, numbers: Range<u32>) {
     let expected = shell.run(&records("$OLD"));
     assert_eq!(expected.lines().count(), numbers.start as usize);
     shell.wait_for(&records("$NEW"), |copied| copied == expected);
-    shell.wait_for("tidelog group describe billing -o json -b $NEW", |json| {
-        let group = &serde_json::from_str::<serde_json::Value>(json).expect("JSON")[0];
-        group["lag"] == 0 && group["partitions"].as_array().is_some_and(|it| it.len() == 2)
-    });
+    shell.wait_until_translated("billing");
     shell.run(&page_block("tidelog group describe"));
     drop(mirror_maker);
 
@@ -152,10 +151,11 @@ fn cut_over(shell: &Shell, mirror_maker: MirrorMaker, numbers: Range<u32>) {
 fn check_lagging_group(shell: &Shell) {
     let unread = shell.run("tidelog consume orders --group lagging -b $OLD");
     let resumed = shell.resume("lagging");
-    assert_eq!(unread.lines().count(), 400);
+    assert_eq!(unread.lines().count(), 40);
     let mut skipped = sorted_numbers(&unread);
     skipped.retain(|number| !resumed.contains(number));
     assert!(skipped.is_empty(), "the group skipped {skipped:?}");
+    assert!(resumed[0] >= 1000, "the group went back to {}", resumed[0]);
 }
 
 fn sorted_numbers(lines: &str) -> Vec<u32> {
@@ -214,6 +214,14 @@ impl Shell {
             assert!(Instant::now() < deadline, "{script}: {output:?}");
             thread::sleep(POLL_INTERVAL);
         }
+    }
+
+    /// Waits until a group is at the end of both partitions in the new cluster.
+    fn wait_until_translated(&self, group: &str) {
+        self.wait_for(&format!("tidelog group describe {group} -o json -b $NEW"), |json| {
+            let group = &serde_json::from_str::<serde_json::Value>(json).expect("JSON")[0];
+            group["lag"] == 0 && group["partitions"].as_array().is_some_and(|it| it.len() == 2)
+        });
     }
 
     fn produce(&self, cluster: &str, numbers: Range<u32>) {

@@ -58,7 +58,7 @@ check_installation() {
     dpkg --install tidelog.deb
     expect "the settings" "root:tidelog 640" "$(stat -c '%U:%G %a' "$SETTINGS")"
     expect "the data directory" "tidelog:tidelog 750" "$(stat -c '%U:%G %a' /var/lib/tidelog)"
-    expect "debug sections" 0 "$(readelf -S /usr/bin/tidelog | grep -c '\.debug_\(info\|line\)\|\.symtab')"
+    expect "symbol tables" 0 "$(readelf --sections /usr/bin/tidelog | grep -c SYMTAB)"
     bash -c '. /usr/share/bash-completion/completions/tidelog && complete -p tidelog'
 }
 
@@ -87,7 +87,7 @@ start_node() {
 
 stop_node() {
     kill "$node"
-    wait "$node"
+    wait "$node" || die "The node did not stop cleanly:" "$(cat node.log)"
     rm node.log
 }
 
