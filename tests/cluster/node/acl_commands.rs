@@ -100,6 +100,9 @@ fn the_commands_of_a_preview_let_the_same_clients_work_once_acls_are_enforced() 
     for _ in 0..2 {
         expect(&node, 1, "tidelog consume secrets");
     }
+    let alter = expect(&node, 1, "tidelog acl why -u ANONYMOUS --operation alter --cluster");
+    assert!(!alter.contains("acl add") && alter.contains("Give those clients a user"), "{alter}");
+    expect(&node, 2, "tidelog acl add -u User:shop --producer -t orders");
     let why = expect(&node, 0, "tidelog acl why -t secrets -o json");
     let why: Value = serde_json::from_str(&why).unwrap();
     assert_eq!(why.as_array().map(Vec::len), Some(1), "{why}");

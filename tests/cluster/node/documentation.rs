@@ -45,6 +45,7 @@ const LONG: &[&str] = &[
     "cluster remove",
     "cluster can-stop",
     "cluster recover",
+    "authorizer.mode",
 ];
 /// A `tidelog bench` example is executed only if it has this short duration.
 const SHORT_LOAD: &str = "--duration 3s";

@@ -3,7 +3,7 @@
 use tidelog_protocol::authorizer_tagged_fields::{Decision, Question};
 use tidelog_types::{
     Principal,
-    acl::{PatternType, ResourceType, Rule, WILDCARD},
+    acl::{AclOperation, PatternType, ResourceType, Rule, WILDCARD},
 };
 
 use crate::{
@@ -12,11 +12,16 @@ use crate::{
 };
 
 /// Returns the commands that allow a decision's request, in order. There is no `add` for a name
-/// that would make it grant more than the client requested.
+/// that would make it grant more than the client requested, and clients without a login are
+/// offered no right to alter anything.
 pub(super) fn commands(decision: &Decision, brokers: &BrokerArgs) -> Vec<String> {
     let Question { principal, operation, resource_type, resource_name, .. } = &decision.question;
     let mut commands = Vec::new();
-    if decision.rule.allows() {
+    let is_admin_right = matches!(
+        operation,
+        AclOperation::Alter | AclOperation::AlterConfigs | AclOperation::ClusterAction
+    );
+    if decision.rule.allows() || (principal.is_anonymous() && is_admin_right) {
         return commands;
     }
     if let Rule::Acl(deny) = &decision.rule
@@ -54,8 +59,8 @@ fn connection_flags(brokers: &BrokerArgs) -> String {
 
 fn principal_flag(principal: &Principal) -> String {
     match principal.as_str().strip_prefix("User:") {
-        Some(name) => shell_flag("user", name),
-        None => shell_flag("principal", principal.as_str()),
+        Some(name) if !name.starts_with("User:") => shell_flag("user", name),
+        _ => shell_flag("principal", principal.as_str()),
     }
 }
 
@@ -73,7 +78,7 @@ fn resource_flag(resource_type: ResourceType, name: &str) -> Option<String> {
 mod tests {
     use std::time::Duration;
 
-    use tidelog_types::acl::{Acl, AclOperation, AclPermission};
+    use tidelog_types::acl::{Acl, AclPermission};
 
     use super::*;
 
@@ -101,6 +106,7 @@ mod tests {
             ("ann", "g", Some("--user ann --operation Read --group g")),
             ("CN=a b", "$(id)'", Some(r"--user 'CN=a b' --operation Read --group '$(id)'\'''")),
             ("-u", "--cluster", Some("--user=-u --operation Read --group=--cluster")),
+            ("User:b", "g", Some("--principal User:User:b --operation Read --group g")),
             ("ann", "*", None),
             ("ann", "*\0x", None),
             ("ann", "", None),

@@ -232,7 +232,9 @@ async fn list(args: &ListArgs) -> Result<(), Failure> {
         return output::json(&Value::Array(topics.iter().map(topic).collect()));
     }
     if topics.is_empty() {
-        output::note("no topic yet; `tidelog topic create NAME` creates one");
+        output::note(
+            "no topic yet that this user may see; `tidelog topic create NAME` creates one",
+        );
         return Ok(());
     }
     let columns =

@@ -225,6 +225,12 @@ impl Controller {
                 })?;
                 match known.property.dynamic {
                     true => Ok((known.property, known.value)),
+                    false if key.contains("store.location") => {
+                        Err(ControllerError::InvalidRequest(format!(
+                            "{key} cannot be changed while the broker runs: replace the file, and \
+                             the broker reloads it"
+                        )))
+                    }
                     // Kafka returns the same error code for a non-dynamic config.
                     false => Err(ControllerError::InvalidRequest(format!(
                         "{key} cannot be changed while the broker runs: set it where the broker \

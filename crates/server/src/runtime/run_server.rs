@@ -229,11 +229,7 @@ fn log_client_limit(settings: &NodeSettings, open_files: &OpenFiles) {
     let OpenFiles { allowed, clients, .. } = *open_files;
     let configured = settings.net.connections();
     let clients = usize::try_from(clients).unwrap_or(usize::MAX);
-    info!(
-        clients = configured.min(clients),
-        open_files = allowed,
-        "so many clients can be connected"
-    );
+    info!(clients = configured.min(clients), open_files = allowed, "limit of client connections");
     // Kafka's default, `i32::MAX`, means no limit.
     let is_limited = (1..i32::MAX).contains(&settings.net.connections_max);
     if is_limited && configured > clients {

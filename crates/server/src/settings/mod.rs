@@ -320,7 +320,7 @@ impl LoadedSettings {
             return;
         }
         let (key, origin) = (&given.key, given.origin.clone());
-        let text = format!("{key} counts here, not {} in line {line}", earlier.key);
+        let text = format!("{key} overrides {} in line {line}", earlier.key);
         self.warnings.push(Diagnostic { origin, text });
     }
 
