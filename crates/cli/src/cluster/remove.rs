@@ -15,11 +15,12 @@ use crate::{
     cluster_connection::connect,
     command_error::{Exit, Failure},
     common_args::BrokerArgs,
+    config::requests::Resource,
     output::{self, abbreviated_list, count, shell_word},
     prompt::ChangeArgs,
     reassignment::{
         ReassignArgs,
-        configs::{self, CORDONED_LOG_DIRS, ConfigChange, DECOMMISSION, Resource},
+        configs::{self, CORDONED_LOG_DIRS, ConfigChange, DECOMMISSION},
         execute::{self, ExitNote},
         follow::Awaited,
         proposal::{Proposal, partition_names},
@@ -173,7 +174,7 @@ async fn decommission(
 }
 
 fn decommission_change(node: BrokerId, is_enabled: bool) -> [ConfigChange; 1] {
-    [(Resource::Broker(node), vec![(DECOMMISSION, is_enabled.then(|| "true".to_owned()))])]
+    [(Resource::Node(node.0), vec![(DECOMMISSION, is_enabled.then(|| "true".to_owned()))])]
 }
 
 /// Cordons and empties an Apache Kafka broker, and unregisters it if it is down.
@@ -225,7 +226,7 @@ async fn set_cordon(
         }
         return Ok(());
     }
-    let change = [(Resource::Broker(node), vec![(CORDONED_LOG_DIRS, log_dirs.map(str::to_owned))])];
+    let change = [(Resource::Node(node.0), vec![(CORDONED_LOG_DIRS, log_dirs.map(str::to_owned))])];
     with_failover(cluster, async |cluster| configs::alter_at(cluster, Some(node), &change).await)
         .await
 }

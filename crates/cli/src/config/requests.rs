@@ -145,19 +145,15 @@ pub(crate) async fn alter(
     Ok(())
 }
 
-fn alteration(resource: &Resource, changes: &[Change]) -> AlterConfigsResource {
+pub(crate) fn alteration(resource: &Resource, changes: &[Change]) -> AlterConfigsResource {
     let config = |change: &Change| {
         AlterableConfig::default()
             .with_name(change.key.clone().into())
             .with_config_operation(if change.value.is_some() { SET } else { DELETE })
             .with_value(change.value.clone().map(Into::into))
     };
-    let kind = match resource {
-        Resource::Topic(_) => TOPIC_RESOURCE,
-        Resource::Node(_) | Resource::Cluster => BROKER_RESOURCE,
-    };
     AlterConfigsResource::default()
-        .with_resource_type(kind)
+        .with_resource_type(resource.kind())
         .with_resource_name(resource.name().into())
         .with_configs(changes.iter().map(config).collect())
 }
@@ -180,7 +176,14 @@ impl Resource {
         }
     }
 
-    fn name(&self) -> String {
+    pub fn kind(&self) -> i8 {
+        match self {
+            Resource::Topic(_) => TOPIC_RESOURCE,
+            Resource::Node(_) | Resource::Cluster => BROKER_RESOURCE,
+        }
+    }
+
+    pub fn name(&self) -> String {
         match self {
             Resource::Topic(name) => name.clone(),
             Resource::Node(id) => id.to_string(),

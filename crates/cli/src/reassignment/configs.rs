@@ -2,19 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use kafka_protocol::{
-    messages::{
-        DescribeConfigsRequest, IncrementalAlterConfigsRequest,
-        describe_configs_request::DescribeConfigsResource,
-        describe_configs_response::DescribeConfigsResult,
-        incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig},
-    },
-    protocol::StrBytes,
+use kafka_protocol::messages::{
+    DescribeConfigsRequest, IncrementalAlterConfigsRequest,
+    describe_configs_response::DescribeConfigsResult,
 };
 use tidelog_balancer::{Broker, Placement};
 use tidelog_client::{
     Cluster,
-    request_builders::{BROKER_RESOURCE, DESCRIBE_CONFIGS_VERSION, TOPIC_RESOURCE},
+    request_builders::{DESCRIBE_CONFIGS_VERSION, config_resource},
 };
 use tidelog_types::{BrokerId, ErrorCode};
 
@@ -22,28 +17,26 @@ use super::{
     requests::{BATCH_ITEMS_MAX, check, with_failover},
     throttle::KAFKA_RATES,
 };
-use crate::{cluster::finalize_upgrade::Level, command_error::Failure};
+use crate::{
+    cluster::finalize_upgrade::Level,
+    command_error::Failure,
+    config::{
+        requests::{Resource, alteration},
+        settings::Change,
+    },
+};
 
 /// The log directories of a broker that take no new replicas (KIP-1066).
 pub(crate) const CORDONED_LOG_DIRS: &str = "cordoned.log.dirs";
 /// Makes Tidelog's controller empty a broker and unregister it.
 pub(crate) const DECOMMISSION: &str = "broker.decommission.enable";
-/// The metadata level that Tidelog needs for these settings. Below it, the commands work as they do
-/// with Apache Kafka: a dead node of an old release must be removable, because it blocks the upgrade.
+/// The metadata level that Tidelog needs for these settings. Below it, the commands work as with
+/// Apache Kafka: a dead node of an old release blocks the upgrade, so it must be removable.
 const DECOMMISSION_LEVEL: i16 = 3;
 const LOG_DIRS: &str = "log.dirs";
 const ALTER_CONFIGS_VERSION: i16 = 0;
 /// Kafka's `ConfigSource` of a dynamic value for one broker.
 const DYNAMIC_BROKER_SOURCE: i8 = 2;
-
-/// What a setting belongs to.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Resource {
-    /// The default for all brokers.
-    Cluster,
-    Broker(BrokerId),
-    Topic(String),
-}
 
 /// New values for some keys of a resource. `None` deletes a key.
 pub(crate) type ConfigChange = (Resource, Vec<(&'static str, Option<String>)>);
@@ -61,7 +54,7 @@ impl BrokerConfigs {
         if level.is_some_and(|level| level.is_below(DECOMMISSION_LEVEL)) {
             return Ok(configs);
         }
-        let resources: Vec<Resource> = brokers.iter().map(|it| Resource::Broker(it.id)).collect();
+        let resources: Vec<Resource> = brokers.iter().map(|it| Resource::Node(it.id.0)).collect();
         for result in describe(cluster, &resources, &[CORDONED_LOG_DIRS, DECOMMISSION]).await? {
             let id = result.resource_name.parse().map(BrokerId);
             if let (Ok(id), Some(_)) = (id, value(&result, DECOMMISSION)) {
@@ -139,22 +132,16 @@ async fn describe_at_broker(
     id: BrokerId,
 ) -> Result<Option<DescribeConfigsResult>, Failure> {
     let keys = [CORDONED_LOG_DIRS, DECOMMISSION, LOG_DIRS, KAFKA_RATES[0], KAFKA_RATES[1]];
-    let request = describe_request(&[Resource::Broker(id)], &keys);
+    let request = describe_request(&[Resource::Node(id.0)], &keys);
     let response =
         cluster.broker(id.0.into()).await?.call(&request, DESCRIBE_CONFIGS_VERSION).await;
     let mut results = response.map_err(|it| cluster.request_failure(id.0.into(), &it))?.results;
-    results.iter().try_for_each(|result| check_described(result, &Resource::Broker(id)))?;
+    results.iter().try_for_each(|result| check_described(result, &Resource::Node(id.0)))?;
     Ok(results.pop())
 }
 
 fn describe_request(resources: &[Resource], keys: &[&'static str]) -> DescribeConfigsRequest {
-    let keys: Vec<StrBytes> = keys.iter().copied().map(StrBytes::from_static_str).collect();
-    let resources = resources.iter().map(|resource| {
-        DescribeConfigsResource::default()
-            .with_resource_type(resource.kind())
-            .with_resource_name(resource.name())
-            .with_configuration_keys(Some(keys.clone()))
-    });
+    let resources = resources.iter().map(|it| config_resource(it.kind(), &it.name(), Some(keys)));
     DescribeConfigsRequest::default().with_resources(resources.collect())
 }
 
@@ -162,7 +149,7 @@ pub(super) fn check_described(
     result: &DescribeConfigsResult,
     resource: &Resource,
 ) -> Result<(), Failure> {
-    let context = format!("cannot read the settings of {}", resource.label());
+    let context = format!("cannot read the settings of {resource}");
     check(result.error_code, &context, result.error_message.as_deref())
 }
 
@@ -216,53 +203,25 @@ async fn send_alter(
     };
     let is_deleted = |code: i16| code == ErrorCode::UnknownTopicOrPartition.code();
     for result in response.responses.iter().filter(|result| !is_deleted(result.error_code)) {
-        let changed = changes.iter().find(|(resource, _)| resource.name() == result.resource_name);
-        let label = changed.map_or("the cluster".to_owned(), |(resource, _)| resource.label());
-        let context = format!("cannot change the settings of {label}");
+        let mut resources = changes.iter().map(|(resource, _)| resource);
+        let resource = resources.find(|it| it.name() == result.resource_name.as_str());
+        let resource = resource.unwrap_or(&Resource::Cluster);
+        let context = format!("cannot change the settings of {resource}");
         check(result.error_code, &context, result.error_message.as_deref())?;
     }
     Ok(())
 }
 
 fn alter_request(changes: &[ConfigChange]) -> IncrementalAlterConfigsRequest {
-    let config = |(key, value): &(&'static str, Option<String>)| {
-        AlterableConfig::default()
-            .with_name(StrBytes::from_static_str(key))
-            .with_config_operation(i8::from(value.is_none())) // 0 sets, 1 deletes
-            .with_value(value.clone().map(StrBytes::from_string))
+    let change = |(key, value): &(&str, Option<String>)| Change {
+        key: (*key).to_owned(),
+        value: value.clone(),
+        is_secret: false,
     };
     let resources = changes.iter().map(|(resource, values)| {
-        AlterConfigsResource::default()
-            .with_resource_type(resource.kind())
-            .with_resource_name(resource.name())
-            .with_configs(values.iter().map(config).collect())
+        alteration(resource, &values.iter().map(change).collect::<Vec<_>>())
     });
     IncrementalAlterConfigsRequest::default().with_resources(resources.collect())
-}
-
-impl Resource {
-    fn kind(&self) -> i8 {
-        match self {
-            Resource::Cluster | Resource::Broker(_) => BROKER_RESOURCE,
-            Resource::Topic(_) => TOPIC_RESOURCE,
-        }
-    }
-
-    fn name(&self) -> StrBytes {
-        StrBytes::from_string(match self {
-            Resource::Cluster => String::new(),
-            Resource::Broker(id) => id.to_string(),
-            Resource::Topic(name) => name.clone(),
-        })
-    }
-
-    fn label(&self) -> String {
-        match self {
-            Resource::Cluster => "the cluster".to_owned(),
-            Resource::Broker(id) => format!("node {id}"),
-            Resource::Topic(name) => format!("topic {name}"),
-        }
-    }
 }
 
 #[cfg(test)]

@@ -165,9 +165,9 @@ impl Display {
         };
         match self {
             Display::Bar(bar) => {
+                bar.set_message(text("\n"));
                 bar.set_length(progress.copied().total_bytes.max(1));
                 bar.set_position(progress.copied().done_bytes);
-                bar.set_message(text("\n"));
             }
             Display::Lines(Some((time, shown)))
                 if time.elapsed() < LINE_INTERVAL && *shown == obstacle => {}

@@ -11,13 +11,14 @@ use tidelog_client::Cluster;
 use tidelog_types::BrokerId;
 
 use super::{
-    configs::{self, ConfigChange, Resource},
+    configs::{self, ConfigChange},
     proposal::Proposal,
     requests::{self, with_failover},
     snapshot::Snapshot,
 };
 use crate::{
     command_error::{Exit, Failure},
+    config::requests::Resource,
     output, quota,
 };
 
