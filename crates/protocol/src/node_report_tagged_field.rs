@@ -82,6 +82,10 @@ pub enum NodeProblemKind {
     TransactionMemory = 10,
     /// Only clients on the node's own machine can still connect.
     ConnectionLimit = 11,
+    /// A changed keystore or truststore is unusable.
+    CertificateReload = 12,
+    /// The authorizer is in observe mode, so it refuses nothing.
+    AclsNotEnforced = 13,
 }
 
 /// How far a node's connections to the other nodes are secured.
@@ -171,7 +175,7 @@ impl NodeReport {
 }
 
 impl NodeProblemKind {
-    const ALL: [NodeProblemKind; 11] = [
+    const ALL: [NodeProblemKind; 13] = [
         NodeProblemKind::DiskFull,
         NodeProblemKind::DiskHangs,
         NodeProblemKind::ForeignSeed,
@@ -183,6 +187,8 @@ impl NodeProblemKind {
         NodeProblemKind::GroupMemory,
         NodeProblemKind::TransactionMemory,
         NodeProblemKind::ConnectionLimit,
+        NodeProblemKind::CertificateReload,
+        NodeProblemKind::AclsNotEnforced,
     ];
 
     /// Creates a problem of this kind.

@@ -7,6 +7,7 @@ use tidelog_tests::{
     alter_configs::{ConfigResource, alter},
     external_programs::{finish, tidelog},
     node::{Node, Options, STANDARD_AUTHORIZER},
+    status::wait_for_finding,
 };
 
 /// Runs a line in a shell, and returns its exit code and its output on both streams.
@@ -92,6 +93,7 @@ fn the_commands_of_a_preview_let_the_same_clients_work_once_acls_are_enforced() 
     assert_eq!(node.metric("tidelog_authorizer_refusals_total").unwrap(), 0.0);
     assert!(node.metric("tidelog_authorizer_observed_refusals_total").unwrap() > 3.0);
 
+    wait_for_finding(&format!("-b {}", node.bootstrap()), "acls_not_enforced");
     assert_eq!(
         alter(&mut node.wire(), ConfigResource::EveryNode, "authorizer.mode", Some("enforce")),
         0

@@ -230,6 +230,9 @@ mod only_full {
     fn a_wrong_certificate_and_a_wrong_protocol_are_named() {
         let authority = CertificateAuthority::generate("cluster").unwrap();
         let mut cluster = Cluster::new(3, long_timeouts());
+        let [ca, config] = ["ca.pem", "client.properties"].map(|name| cluster.scratch_path(name));
+        fs::write(&ca, authority.certificate_pem()).unwrap();
+        let outside = [(); 3].map(|()| ports::free());
         for (node, host, protocol) in
             [(1, "127.0.0.1", "SSL"), (2, "elsewhere", "SSL"), (3, "127.0.0.1", "PLAINTEXT")]
         {
@@ -237,19 +240,22 @@ mod only_full {
             let keystore = cluster.scratch_path(&format!("{node}.pem"));
             fs::write(&keystore, [issued.key_pem.expose(), &issued.certificate_pem].concat())
                 .unwrap();
-            let protocols = format!("PLAINTEXT:{protocol},CONTROLLER:PLAINTEXT");
+            let (inside, peers) = (cluster[node].bootstrap(), cluster.address(node));
+            let more = format!("CONTROLLER://{peers},OUTSIDE://127.0.0.1:{}", outside[node - 1]);
+            let protocols = format!("PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,OUTSIDE:{protocol}");
             cluster[node].change(|options| {
-                let options = options.set("listener.security.protocol.map", &protocols);
-                let options = options.expect_log("TLS");
+                let options =
+                    options.listen(&more).set("listener.security.protocol.map", &protocols);
+                let options =
+                    options.set("advertised.listeners", &format!("PLAINTEXT://{inside},{more}"));
+                let options = options.expect_log("TLS").expect_log("settings without effect here");
                 options.set("ssl.keystore.location", &keystore.display().to_string())
             });
         }
         cluster.restart();
-        let [ca, config] = ["ca.pem", "client.properties"].map(|name| cluster.scratch_path(name));
-        fs::write(&ca, authority.certificate_pem()).unwrap();
         let properties = format!("security.protocol=SSL\nssl.truststore.location={}", ca.display());
         fs::write(&config, properties).unwrap();
-        let flags = format!("{} --command-config {}", flags(&cluster), config.display());
+        let flags = format!("-b 127.0.0.1:{} --command-config {}", outside[0], config.display());
         let found = wait_for_findings(&flags, |all| {
             kinds(all) == ["node_rejects_client", "wrong_protocol"]
         });

@@ -79,6 +79,9 @@ impl Broker {
         problems.extend(self.process.get().into_iter().flat_map(|process| (process.problems)()));
         let damage = self.replicas.damaged_partitions();
         problems.extend(damage.sentences().map(|it| Kind::DamagedPartitions.with_detail(it)));
+        if self.has_authorizer() && self.metrics.authorizer.observing.get() == 1 {
+            problems.push(Kind::AclsNotEnforced.with_detail("authorizer.mode is observe"));
+        }
         let (groups, settings) = (&self.metrics.coordinator, &self.settings.broker);
         let memory = (groups.memory_bytes.get(), settings.group_memory_max_bytes);
         problems.extend(coordinator_problems(Kind::GroupMemory, "group", &groups.runtime, memory));

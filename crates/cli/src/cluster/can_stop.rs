@@ -208,7 +208,11 @@ fn partition_objections(facts: &StopFacts, node: i32) -> Vec<Objection> {
     };
     // By whether the partition would still have a leader, and whether it has too few replicas.
     let mut affected: BTreeMap<(bool, bool), Vec<&PartitionFacts>> = BTreeMap::new();
-    for partition in cluster.partitions.iter().filter(|it| it.isr.contains(&node)) {
+    // Apache Kafka keeps a dead last leader in the ISR.
+    let depends_on_node = |it: &&PartitionFacts| {
+        it.isr.contains(&node) && (it.leader.is_some() || cluster.is_serving(node))
+    };
+    for partition in cluster.partitions.iter().filter(depends_on_node) {
         let remaining = partition.isr.iter().filter(|id| remains(partition, id)).count();
         let min_isr = partition.min_isr(&facts.configs);
         if remaining < min_isr {

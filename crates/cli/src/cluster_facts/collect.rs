@@ -184,11 +184,11 @@ async fn describe_quorum(cluster: &Cluster, facts: &ClusterFacts) -> QuorumFacts
         sleep(FETCH_INTERVAL_MAX).await;
     }
     // Without a leader the request waits, so it must not block a connection that others use.
-    let response = timeout(RESPONSE_TIMEOUT, async {
-        let client = Client::connect(&cluster.server, &cluster.config).await.ok()?;
-        client.call(&quorum_request(), version).await.ok()
-    });
-    let Ok(Some(response)) = response.await else { return QuorumFacts::Leaderless { voters } };
+    let Ok(client) = Client::connect(&cluster.server, &cluster.config).await else {
+        return QuorumFacts::Unknown;
+    };
+    let response = timeout(RESPONSE_TIMEOUT, client.call(&quorum_request(), version)).await;
+    let Ok(Ok(response)) = response else { return QuorumFacts::Leaderless { voters } };
     match (first_error(&response).0, Quorum::read(&response)) {
         (0, Some(quorum)) => led_quorum(&quorum),
         (code, _) if code == 0 || is_retriable_code(code) => QuorumFacts::Leaderless { voters },

@@ -23,6 +23,7 @@ use tidelog_protocol::node_report_tagged_field::NodeProblemKind;
 use tidelog_raft::{
     Bootstrap, RaftConfig, RaftError, RaftHandle, RaftMetrics, RaftNode, Transport,
 };
+use tidelog_security::tls::CertificateReloader;
 use tidelog_types::Uuid;
 use tidelog_wal::{Durability, Recovered, Wal, WalConfig, WalMetrics};
 use tokio::{
@@ -274,7 +275,8 @@ impl Node {
     }
 
     /// Gives the broker what only the server knows, for its report to `tidelog status`.
-    pub fn share_process_info(&self, limits: Arc<Limits>) {
+    pub fn share_process_info(&self, limits: Arc<Limits>, reloader: &CertificateReloader) {
+        let failing_listeners = reloader.failing_listeners();
         let (foreign, uncleanable) = (self.foreign_cluster.clone(), self.uncleanable.clone());
         let problems = move || {
             let foreign_seed = foreign.as_ref().and_then(ForeignClusterCheck::problem);
@@ -283,7 +285,11 @@ impl Node {
                 uncleanable.map(|count| format!("{count} damaged partitions are not compacted"));
             let limit = limits.exceeded_connection_limit();
             let limit = limit.map(|limit| format!("{limit} of {limit} connections are in use"));
+            let failing = Some(failing_listeners().join(", ")).filter(|names| !names.is_empty());
+            let failing =
+                failing.map(|names| format!("it can't reload the certificates of {names}"));
             let found = [
+                (NodeProblemKind::CertificateReload, failing),
                 (NodeProblemKind::ForeignSeed, foreign_seed),
                 (NodeProblemKind::UnreadableRecords, uncleanable),
                 (NodeProblemKind::ConnectionLimit, limit),

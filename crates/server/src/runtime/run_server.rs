@@ -81,7 +81,7 @@ fn start_and_serve(
         &registry,
         open_files.client_limits(),
     )?;
-    let _reloader = tls.start_reloading(&settings, &registry)?;
+    let reloader = tls.start_reloading(&settings, &registry)?;
     log_client_limit(&settings, &open_files);
     if let Some(risk) = StdFileSystem.sync_risk(&dir) {
         warn!(dir = %dir.display(), "a power failure can lose acknowledged records: {risk}");
@@ -150,7 +150,7 @@ fn start_and_serve(
     let node = parts.start(&start, &runtime, &stage, known.is_some());
     let node = node.map_err(|error| explain_full_disk(error, &*fs, &dir))?;
     access.set_broker(&node.broker);
-    node.share_process_info(Arc::clone(&sockets.limits));
+    node.share_process_info(Arc::clone(&sockets.limits), &reloader);
     let signals = start.end(&runtime)?;
     let problem = node.problem()();
     banner::print(problem, (&dir, known.is_none()), &identity, &sockets.addresses, admin_url);

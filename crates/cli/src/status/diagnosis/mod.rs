@@ -24,7 +24,7 @@ use super::blocking_transactions::BlockingTransaction;
 use crate::{
     cluster_facts::{ClusterFacts, TopicConfig},
     log_dirs::DiskSpace,
-    output::{count, shell_word},
+    output::{count, shell_operand, shell_word},
     transaction::show_age,
 };
 
@@ -172,7 +172,7 @@ fn stuck_group(StuckGroup { stall, member }: &StuckGroup) -> Finding {
             text,
             "it is rebalancing: find the member that keeps joining or leaving, and restart it",
         )
-        .with_command(format!("tidelog group describe {}", operand(group_id))),
+        .with_command(format!("tidelog group describe {}", shell_operand(group_id))),
         Some(member) => Finding::problem(
             "group_stuck",
             text,
@@ -184,12 +184,8 @@ fn stuck_group(StuckGroup { stall, member }: &StuckGroup) -> Finding {
         .with_command(format!(
             "tidelog group reset --topic={topic} --partition={partition} --to={} {}",
             offset.saturating_add(1),
-            operand(group_id)
+            shell_operand(group_id)
         )),
     };
     finding.warning_if(*duration < GROUP_STALL_MAX)
-}
-
-fn operand(name: &str) -> String {
-    format!("{}{}", if name.starts_with('-') { "-- " } else { "" }, shell_word(name))
 }

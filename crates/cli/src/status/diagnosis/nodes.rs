@@ -37,6 +37,7 @@ pub(super) fn findings(facts: &StatusFacts) -> Vec<Finding> {
     );
     findings.extend(wrong_clocks(cluster));
     findings.extend(voters_in_one_rack(cluster));
+    findings.extend(acls_not_enforced(cluster));
     findings
 }
 
@@ -174,6 +175,12 @@ fn reported(
         Kind::ConnectionLimit => {
             problem("connection_limit", "end some clients, or raise max.connections")
         }
+        Kind::CertificateReload => problem(
+            "certificate_reload_failing",
+            "correct the file that the ERROR line `cannot reload TLS` in its log names. Until \
+             then the old certificates stay in use, and the node can't restart",
+        ),
+        Kind::AclsNotEnforced => return None, // one finding covers all nodes
         Kind::Unknown => problem("node_problem", "the node's log has the details"),
     })
 }
@@ -252,4 +259,14 @@ fn voters_in_one_rack(cluster: &ClusterFacts) -> Option<Finding> {
     let remedy = "run nodes in three racks, each with its broker.rack. The controller then spreads \
                   the votes by itself";
     Some(Finding::problem("voters_in_one_rack", text, remedy).warning_if(true))
+}
+
+fn acls_not_enforced(cluster: &ClusterFacts) -> Option<Finding> {
+    let observes = |node: &NodeFacts| node.problems().any(|it| it.kind == Kind::AclsNotEnforced);
+    let ids = Vec::from_iter(cluster.nodes.iter().filter(|it| observes(it.1)).map(|it| *it.0));
+    ids.first()?;
+    let text = format!("ACLs refuse nothing on {}: authorizer.mode is observe", broker_list(ids));
+    let remedy = "see what would be refused with `tidelog acl preview`, then enforce the ACLs";
+    let command = "tidelog config set authorizer.mode=enforce".to_owned();
+    Some(Finding::problem("acls_not_enforced", text, remedy).with_command(command).warning_if(true))
 }

@@ -161,6 +161,11 @@ fn a_nodes_own_report_gets_its_remedy() {
             "coordinator_memory_full",
             &["transaction.memory.max.bytes"],
         ),
+        (
+            |it| (1..=2).for_each(|id| it.cluster.add_problem(id, Kind::AclsNotEnforced)),
+            "(acls_not_enforced)",
+            &["on brokers 1, 2", "$ tidelog config set authorizer.mode=enforce\n"],
+        ),
         (|it| it.cluster.add_problem(2, Kind::Unknown), "node_problem", &["DETAIL"]),
     ]);
 }
