@@ -24,6 +24,7 @@ use crate::{
     common_args::{BrokerArgs, Output},
     log_dirs,
     output::{self, abbreviated_list, count, printable},
+    status::{more_replicas_command, with_connection_flags},
     wait::WaitArgs,
 };
 
@@ -53,7 +54,7 @@ struct StopFacts {
     /// Its partitions are the node's, once for each state in which some broker's metadata has them.
     cluster: ClusterFacts,
     configs: BTreeMap<String, TopicConfig>,
-    /// The number of the node's replicas that are in nobody's Metadata response.
+    /// The number of the node's replicas that are in no Metadata response.
     hidden_replicas: usize,
 }
 
@@ -68,7 +69,11 @@ struct Objection {
 pub(crate) async fn run(args: &CanStopArgs) -> Result<(), Failure> {
     let node = args.node;
     let check = async || Ok(objections(&collect_stop_facts(args).await?, node));
-    let objections = args.wait.until(check, |found: &Vec<_>| reason_to_wait(found)).await?;
+    let mut objections = args.wait.until(check, |found: &Vec<_>| reason_to_wait(found)).await?;
+    let remedies = objections.iter_mut().filter_map(|objection| objection.remedy.as_mut());
+    for command in remedies.filter(|remedy| remedy.starts_with("tidelog ")) {
+        *command = with_connection_flags(command, &args.brokers);
+    }
     match args.output {
         Output::Json => {
             let objection = |it: &Objection| json!({ "text": it.text, "remedy": it.remedy });
@@ -94,7 +99,7 @@ fn to_text(node: i32, objections: &[Objection]) -> String {
     let mut text = format!("node {node} can't stop now:\n");
     for objection in objections {
         text += &format!("  {}\n", printable(&objection.text));
-        text.extend(objection.remedy.iter().map(|it| format!("    fix: {}\n", printable(it))));
+        text.extend(objection.remedy.iter().map(|it| format!("    fix  {}\n", printable(it))));
     }
     text
 }
@@ -259,12 +264,12 @@ fn more_replicas(facts: &StopFacts, partitions: &[&PartitionFacts]) -> Option<St
     let nodes = &facts.cluster.nodes;
     let needed = partitions.iter().map(|it| it.min_isr(&facts.configs) + 1).max()?;
     if needed > nodes.len() {
-        return Some("add a node and a replica, or lower min.insync.replicas".to_owned());
+        return Some(format!("they need {needed} replicas, so add a node first"));
     }
     let is_tidelog = nodes.values().any(|node| node.report.is_some());
     let fixed = partitions.iter().filter(|it| !(it.is_internal && is_tidelog && nodes.len() >= 3));
     let topics = BTreeSet::from_iter(fixed.map(|it| it.topic.as_str()));
-    (!topics.is_empty()).then(|| crate::status::more_replicas_command(topics, needed, nodes.len()))
+    (!topics.is_empty()).then(|| more_replicas_command(topics, needed, nodes.len()))
 }
 
 #[cfg(test)]

@@ -251,7 +251,7 @@ fn finding_text(finding: &Finding, brokers: &BrokerArgs) -> String {
 }
 
 /// Makes a suggested command reach the same cluster. Those for a data directory connect to none.
-fn with_connection_flags(command: &str, brokers: &BrokerArgs) -> String {
+pub(crate) fn with_connection_flags(command: &str, brokers: &BrokerArgs) -> String {
     let mut flags = String::new();
     if brokers.bootstrap_servers != [DEFAULT_SERVER] {
         let servers = Vec::from_iter(brokers.bootstrap_servers.iter().map(|it| shell_word(it)));

@@ -111,7 +111,7 @@ pub(super) fn diagnose(facts: &StatusFacts) -> Vec<Finding> {
     let groups = facts.stuck_groups.iter().map(stuck_group);
     findings.extend(abbreviated(groups.collect(), "more stuck group"));
     findings.extend(facts.failed_checks.iter().map(|error| {
-        Finding::problem("check_failed", error, "fix any problem above, and check again")
+        Finding::problem("check_failed", error, "solve any problem above, and check again")
     }));
     findings.sort_by_key(|finding| finding.severity);
     findings

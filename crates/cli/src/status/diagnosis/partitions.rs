@@ -122,7 +122,7 @@ fn stall_cause(
     id: i32,
     partitions: &[&PartitionFacts],
 ) -> Option<(String, &'static str, &'static str)> {
-    let (cluster, cancel) = (&facts.cluster, "fix the problem above, or cancel all moves");
+    let (cluster, cancel) = (&facts.cluster, "solve the problem above, or cancel all moves");
     if !cluster.is_serving(id) {
         return Some(("it is down".to_owned(), cancel, "--cancel"));
     }
