@@ -125,6 +125,7 @@ fn a_damaged_record_is_counted_and_named_once_it_was_read_and_after_a_restart() 
         fetched.error_code != 0
     });
     assert_eq!(refused.count(), 1);
+    wait_until("the damage is sampled", NODE_TIMEOUT, || damage_metrics(&node) != (0.0, 0.0));
     for _ in 0..2 {
         assert_eq!(damage_metrics(&node), (0.0, 1.0));
         assert_reported(&node, "orders-0");
@@ -183,7 +184,7 @@ fn a_truncated_segment_reports_all_lost_offsets_at_once_and_recovers_when_restor
     fs::write(&index, whole_index).expect("a file");
     node.restart();
     assert_eq!(unreadable_offsets(&node, 0..ORDERS), [0; 0]);
-    assert_eq!(damage_metrics(&node), (0.0, 0.0));
+    wait_until("the repair is sampled", NODE_TIMEOUT, || damage_metrics(&node) == (0.0, 0.0));
 }
 
 #[test]

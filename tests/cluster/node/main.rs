@@ -22,6 +22,7 @@ mod inspect_commands;
 mod kafka_config_compatibility;
 mod kill_under_load;
 mod kill_with_large_batches;
+mod labelled_metrics;
 mod large_requests;
 mod lifecycle;
 mod logins;

@@ -30,14 +30,14 @@ use super::{
     unsupported_feature_logging::UnsupportedFeatureLog,
 };
 use crate::{
+    common::timer_thread::TimerThread,
     config::{NodeSettings, dynamic_config},
     coordinator::{group::GroupCoordinator, transaction::TransactionCoordinator},
     lifecycle::Cluster,
     metadata::controller_handle::ControllerHandle,
     metrics::BrokerMetrics,
     partition::{
-        compaction_scheduler::CompactionTimer, damaged_partition_report::DamagedPartitions,
-        replica_manager::ReplicaManager, retention_scheduler::RetentionTimer,
+        damaged_partition_report::DamagedPartitions, replica_manager::ReplicaManager, scrape,
     },
     replication::Replication,
     security::{audit_log::AuditLog, authorizer::Authorizer, logins::Logins, quotas::Quotas},
@@ -72,8 +72,8 @@ pub struct Broker {
     pub(crate) transaction_coordinator: TransactionCoordinator,
     pub(crate) transactions: Arc<Transactions>,
     pub(crate) transaction_tasks: TransactionTasks,
-    pub(crate) _retention: RetentionTimer,
-    pub(crate) _compaction: CompactionTimer,
+    /// The threads of retention, compaction and sampled metrics.
+    pub(crate) _timers: Vec<TimerThread>,
     /// Whether all local replicas have been in sync at some point since startup.
     pub(crate) has_caught_up: AtomicBool,
     /// Set by the server once the broker has started.
@@ -190,18 +190,21 @@ impl Broker {
         Some(format!("copying what it missed: {behind} replicas are not in sync yet"))
     }
 
-    /// Returns the partitions that reject requests because their log is damaged. Also updates their
-    /// gauges and the gauge of leaderless partitions, which is cheaper than recounting on every
-    /// change.
+    /// Returns the partitions that reject requests because their log is damaged.
     #[must_use]
     pub fn damaged_partitions(&self) -> DamagedPartitions {
-        let image = self.image.load();
-        let partitions = image.topics().iter().flat_map(|topic| topic.partitions());
-        let leaderless = partitions.filter(|(_, partition)| partition.leader.is_none()).count();
-        let leaderless = i64::try_from(leaderless).unwrap_or(i64::MAX);
-        self.metrics.logs.without_leader.set(leaderless);
-        self.replicas.measure_replication(&image);
         self.replicas.damaged_partitions()
+    }
+
+    /// Updates the metrics that are computed only for a scrape. Takes no partition's lock.
+    pub fn refresh_metrics(&self) {
+        let topics_max = self.settings.broker.topic_metrics_max as usize;
+        scrape::refresh_metrics(
+            &self.metrics,
+            &self.image.load(),
+            &self.replicas.topics(),
+            topics_max,
+        );
     }
 
     /// Stops the coordinators. Clients with pending requests get an error that makes them find

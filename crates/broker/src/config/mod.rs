@@ -402,6 +402,13 @@ settings! {
         /// How many partitions of groups have lag metrics, those with the greatest lag first.
         group_lag_metrics_max: i32 = "group.lag.metrics.max",
             Kind::Int { min: 0, max: 100_000 }, "1000";
+        /// How many topics have metrics of their own on a node: those with the most traffic, and
+        /// for sizes the largest.
+        topic_metrics_max: i32 = "topic.metrics.max",
+            Kind::Int { min: 0, max: 100_000 }, "1000";
+        /// How many partitions have a size metric on a node, the largest first.
+        partition_metrics_max: i32 = "partition.metrics.max",
+            Kind::Int { min: 0, max: 100_000 }, "1000";
         /// Partitions of `__transaction_state`, which holds the state of transactional ids. Counts
         /// only when that topic is created.
         transaction_state_log_num_partitions: i32 = "transaction.state.log.num.partitions",

@@ -41,7 +41,7 @@ impl Partition {
         let log = Arc::new(wal.open_log(id, settings, observer)?);
         assert!(shared.log.set(Arc::downgrade(&log)).is_ok(), "a partition is opened once");
         replay(&mut shared.lock().replica, &log, now_ms);
-        Ok(Partition { log, shared })
+        Ok(Partition { log, shared, topic_counters: Arc::default() })
     }
 }
 

@@ -72,12 +72,7 @@ impl SteppedBroker {
         let (lifecycle, context) = joining.expect("a simulation has more than one node");
         let cluster = Arc::clone(&context.cluster);
         let service = ClusterService::join(&cluster, lifecycle);
-        let retention = Retention {
-            wal: shared.wal.clone(),
-            replicas: Arc::clone(&shared.replicas),
-            clock: Arc::clone(&shared.clock),
-            metrics: Arc::clone(&shared.metrics),
-        };
+        let retention = Retention { wal: shared.wal.clone(), clock: Arc::clone(&shared.clock) };
         let hosted = shared.hosted();
         let report_stats = Box::new(|_: &mut dyn Iterator<Item = &_>| {});
         let (groups, coordinator_parts) =

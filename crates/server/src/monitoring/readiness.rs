@@ -31,8 +31,10 @@ impl LifecycleState {
 pub struct Health {
     /// Returns the reason why the node is not ready, if any.
     pub unready_reason: Box<dyn Fn() -> Option<String> + Send + Sync>,
-    /// Returns the partitions that reject requests because of damage, and updates their gauges.
+    /// Returns the partitions that reject requests because of damage.
     pub damage: Box<dyn Fn() -> DamagedPartitions + Send + Sync>,
+    /// Updates the broker's metrics before a scrape.
+    pub refresh_metrics: Box<dyn Fn() + Send + Sync>,
 }
 
 impl NodeStatus {
@@ -56,12 +58,12 @@ impl NodeStatus {
         matches!(*self.0.read().unwrap_or_else(PoisonError::into_inner), LifecycleState::Joining(_))
     }
 
-    /// Updates the gauges of damaged partitions, which are computed only on a scrape.
+    /// Updates the broker's metrics that are computed only for a scrape.
     pub fn refresh(&self) {
         if let LifecycleState::Serving(health) =
             &*self.0.read().unwrap_or_else(PoisonError::into_inner)
         {
-            let _ = (health.damage)();
+            (health.refresh_metrics)();
         }
     }
 
@@ -112,6 +114,7 @@ mod tests {
             stage.set_state(LifecycleState::Serving(Health {
                 unready_reason: Box::new(move || refusal.map(str::to_owned)),
                 damage: Box::new(DamagedPartitions::default),
+                refresh_metrics: Box::new(|| {}),
             }));
             assert_eq!(stage.readiness(), (expected.0, expected.1.to_owned()));
         }
@@ -132,6 +135,7 @@ mod tests {
             stage.set_state(LifecycleState::Serving(Health {
                 unready_reason,
                 damage: Box::new(damage),
+                refresh_metrics: Box::new(|| {}),
             }));
             let (found, text) = stage.readiness();
             assert_eq!(found, is_ready, "{text}");

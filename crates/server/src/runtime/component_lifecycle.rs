@@ -256,11 +256,12 @@ impl Node {
     /// Returns the health checks for the readiness probe.
     pub fn health(&self) -> Health {
         let (broker, problem) = (Arc::clone(&self.broker), self.problem());
-        let probed = Arc::clone(&broker);
+        let (probed, scraped) = (Arc::clone(&broker), Arc::clone(&broker));
         let unready = move || Some(probed.unready_problem()?.detail);
         Health {
             unready_reason: Box::new(move || problem().or_else(&unready)),
             damage: Box::new(move || broker.damaged_partitions()),
+            refresh_metrics: Box::new(move || scraped.refresh_metrics()),
         }
     }
 
