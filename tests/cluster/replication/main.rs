@@ -30,6 +30,7 @@ mod a_wiped_node_replicates_everything_again;
 mod a_wrong_clock_deletes_nothing;
 mod absent_nodes_catch_up;
 mod admin_calls_survive_controller_shutdown;
+mod alerts_fire_and_resolve;
 mod an_open_cluster_is_closed_without_an_outage;
 mod bench_verify_passes_under_faults;
 mod commands_change_topics_and_settings;
