@@ -25,6 +25,5 @@ pub mod producer_load;
 pub mod replica_comparison;
 pub mod seeded_random;
 pub mod small_disk;
-pub mod status;
 pub mod topics;
 pub mod wire;

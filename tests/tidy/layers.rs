@@ -17,8 +17,7 @@ struct Layer {
 const LAYERS: &[Layer] = &[
     Layer { name: "types", ours: &[], effects: &[] },
     Layer { name: "protocol", ours: &["types"], effects: &[] },
-    Layer { name: "balancer", ours: &["types"], effects: &[] },
-    Layer { name: "metadata", ours: &["types", "balancer"], effects: &[] },
+    Layer { name: "metadata", ours: &["types"], effects: &[] },
     Layer { name: "replica", ours: &["types"], effects: &[] },
     Layer { name: "coordinator", ours: &["types", "metadata"], effects: &[] },
     Layer { name: "journal", ours: &["types"], effects: &["rustix", "libc"] },
@@ -68,7 +67,7 @@ const LAYERS: &[Layer] = &[
     },
     Layer {
         name: "cli",
-        ours: &["types", "protocol", "balancer", "client", "security"],
+        ours: &["types", "protocol", "client", "security"],
         effects: &["tokio", "clap"],
     },
     Layer {

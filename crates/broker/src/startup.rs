@@ -5,7 +5,7 @@ pub(crate) mod simulated_broker;
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    sync::{Arc, Mutex, OnceLock, atomic::AtomicBool},
+    sync::{Arc, Mutex, atomic::AtomicBool},
     thread::{self, JoinHandle},
     time::Duration,
 };
@@ -32,7 +32,7 @@ use crate::{
         timestamp_scan_thread::RecordWalker,
         unsupported_feature_logging::UnsupportedFeatureLog,
     },
-    common::{clock::ClusterClock, timer_thread::TimerThread},
+    common::clock::ClusterClock,
     config::{
         BrokerSettings, NodeSettings, listener_settings::ListenerKey, listeners::Listeners,
         topic_defaults::topic_defaults,
@@ -59,8 +59,9 @@ use crate::{
     },
     metrics::BrokerMetrics,
     partition::{
-        compaction_scheduler, metrics_sampler::MetricsSampler, replica_manager::ReplicaManager,
-        retention_scheduler::Retention,
+        compaction_scheduler::{self, CompactionTimer},
+        replica_manager::ReplicaManager,
+        retention_scheduler::{Retention, RetentionTimer},
     },
     replication::ReplicationContext,
     security::{
@@ -135,7 +136,7 @@ impl Broker {
         let (shared, service, thread) = start_metadata_thread(parts)?;
         let background =
             Background::start(&settings.broker, &shared).map_err(StartError::Thread)?;
-        let Background { groups, transaction_coordinator, timers } = background;
+        let Background { groups, transaction_coordinator, retention, compaction } = background;
         let (transactions, transaction_tasks) = shared.start_transactions(
             transaction_coordinator.handle.clone(),
             groups.handle.clone(),
@@ -178,9 +179,9 @@ impl Broker {
             transaction_coordinator,
             transactions,
             transaction_tasks,
-            _timers: timers,
+            _retention: retention,
+            _compaction: compaction,
             has_caught_up: AtomicBool::new(false),
-            process: OnceLock::new(),
             thread: Mutex::new(Some(thread)),
         });
         if let Some(service) = service {
@@ -201,7 +202,8 @@ pub fn metadata_events() -> (Sender<RaftEvent>, Receiver<RaftEvent>) {
 struct Background {
     groups: GroupCoordinator,
     transaction_coordinator: TransactionCoordinator,
-    timers: Vec<TimerThread>,
+    retention: RetentionTimer,
+    compaction: CompactionTimer,
 }
 
 impl Background {
@@ -214,15 +216,9 @@ impl Background {
             CoordinatorThread::start("transactions", handle, coordinator)?;
         let (replicas, wal, clock) = shared.hosted();
         let compaction = compaction_scheduler::start(&wal, Arc::clone(&clock), settings)?;
-        let retention = Retention { wal, clock }.start(settings.log_retention_check_interval_ms)?;
-        let sampler = MetricsSampler {
-            replicas,
-            metrics: Arc::clone(metrics),
-            topics_max: settings.topic_metrics_max as usize,
-            partitions_max: settings.partition_metrics_max as usize,
-        };
-        let timers = vec![retention, compaction, sampler.start()?];
-        Ok(Background { groups, transaction_coordinator, timers })
+        let retention = Retention { wal, replicas, clock, metrics: Arc::clone(metrics) };
+        let retention = retention.start(settings.log_retention_check_interval_ms)?;
+        Ok(Background { groups, transaction_coordinator, retention, compaction })
     }
 }
 
@@ -469,7 +465,6 @@ fn registration(
         raft_id,
         suspects,
         accepts_loss: settings.broker.node_accept_loss,
-        is_cordoned: !settings.broker.cordoned_log_dirs.is_empty(),
     }
 }
 

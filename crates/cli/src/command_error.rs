@@ -5,8 +5,6 @@ use std::{fmt, io, process::ExitCode};
 use tidelog_client::{MISSING_RIGHT_REMEDY, is_authorization_code};
 use tidelog_types::ErrorCode;
 
-use crate::output::printable;
-
 /// Exit codes, as documented in `docs/command-line.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Exit {
@@ -20,7 +18,7 @@ pub(crate) enum Exit {
     NotFound,
     /// No broker was reachable, or none responded in time.
     Unavailable,
-    /// `status` found a problem, or `cluster can-stop` an objection.
+    /// `status` found a problem.
     Unhealthy,
     /// Ctrl-C interrupted the command.
     Interrupted,
@@ -39,7 +37,7 @@ impl Exit {
     }
 }
 
-/// The reason why a command ended early. The methods escape their text, which may hold any name.
+/// The reason why a command ended early.
 #[derive(Debug)]
 pub(crate) enum Failure {
     /// The reader of standard output closed the pipe, as `head` does. The command exits with
@@ -53,7 +51,7 @@ pub(crate) enum Failure {
 
 impl Failure {
     pub fn new(exit: Exit, message: impl Into<String>) -> Failure {
-        Failure::Message { exit, message: printable(&message.into()), tip: None }
+        Failure::Message { exit, message: message.into(), tip: None }
     }
 
     /// Builds a failure from a Kafka error code. Prefers the broker's error message, which is more
@@ -77,14 +75,13 @@ impl Failure {
 
     /// Sets the tip that tells the user what to do. A refusal keeps its remedy as a first tip.
     pub fn tip(self, text: impl Into<String>) -> Failure {
-        let text = printable(&text.into());
         match self {
             Failure::Message { exit: exit @ Exit::Refused, message, tip: Some(remedy) } => {
-                let tip = Some(format!("{remedy}\n  tip: {text}"));
+                let tip = Some(format!("{remedy}\n  tip: {}", text.into()));
                 Failure::Message { exit, message, tip }
             }
             Failure::Message { exit, message, .. } => {
-                Failure::Message { exit, message, tip: Some(text) }
+                Failure::Message { exit, message, tip: Some(text.into()) }
             }
             other => other,
         }
@@ -94,20 +91,11 @@ impl Failure {
     pub fn append_tip(self, more: &str) -> Failure {
         match self {
             Failure::Message { exit, message, tip } => {
-                let more = printable(more);
-                let tip = tip.map_or(more.clone(), |tip| format!("{tip} {more}"));
+                let tip = tip.map_or(more.to_owned(), |tip| format!("{tip} {more}"));
                 Failure::Message { exit, message, tip: Some(tip) }
             }
             other => other,
         }
-    }
-
-    /// Adds a line below the message.
-    pub fn detail(mut self, line: &str) -> Failure {
-        if let Failure::Message { message, .. } = &mut self {
-            *message += &format!("\n  {}", printable(line));
-        }
-        self
     }
 
     /// Returns whether TLS or the login failed, or the user lacks a right. No retry changes that.
@@ -161,14 +149,6 @@ impl From<io::Error> for Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_name_cannot_add_a_line_to_an_error() {
-        let name = "a\n\x1b";
-        let failure = Failure::new(Exit::Failed, name).context(name).detail(name);
-        let text = failure.tip(name).append_tip(name).to_string();
-        assert_eq!(text.replace(r"a\n\u{1b}", "N"), "tidelog: N: N\n  N\n  tip: N N\n");
-    }
 
     #[test]
     fn an_error_uses_the_brokers_message_if_there_is_one() {

@@ -5,7 +5,6 @@
 
 use std::{
     collections::BTreeMap,
-    env,
     io::{self, Write},
     path::{Path, PathBuf},
     sync::Arc,
@@ -16,7 +15,7 @@ use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand, ValueEnum};
 use comfy_table::{ContentArrangement, Table, presets::ASCII_MARKDOWN};
 use serde_json::{Value, json};
-use tidelog_cli::{BrokerArgs, format_json, parse_timeout};
+use tidelog_cli::BrokerArgs;
 use tidelog_journal::env::{FileSystem, os_file_system::StdFileSystem};
 use tidelog_metadata::decode_records;
 use tidelog_raft::{
@@ -33,7 +32,8 @@ use crate::data_dir::{identity::Identity, topic_names};
 
 /// The id of the only Raft group, which holds the metadata.
 const GROUP: u32 = 0;
-const DEFAULT_DATA_DIR: &str = "./tidelog-data";
+/// The timeout for requests to a running cluster, which may have to elect a leader first.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The width, in characters, of a table whose cells wrap.
 const COLUMNS: u16 = 100;
 
@@ -60,8 +60,7 @@ pub enum RaftCommand {
 /// Arguments of `tidelog raft status`: a running cluster or a data directory.
 #[derive(Debug, Clone, Args)]
 pub struct Status {
-    /// Brokers of a running cluster, separated by commas; any one is enough. Without a data
-    /// directory, the default is TIDELOG_BOOTSTRAP_SERVERS
+    /// Brokers of a running cluster, separated by commas; any one is enough
     #[arg(
         long,
         short,
@@ -74,9 +73,6 @@ pub struct Status {
     /// A client.properties file with the settings for TLS and SASL
     #[arg(long, value_name = "FILE", env = "TIDELOG_COMMAND_CONFIG", hide_env_values = true)]
     command_config: Option<PathBuf>,
-    /// How long to wait for an answer, such as 500ms or 1m
-    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_timeout)]
-    timeout: Duration,
     /// The data directory and output format.
     #[command(flatten)]
     place: DataDirArgs,
@@ -95,7 +91,7 @@ pub enum WalCommand {
 #[derive(Debug, Clone, Args)]
 pub struct DataDirArgs {
     /// The node's data directory (log.dirs)
-    #[arg(long, value_name = "DIRECTORY", default_value = DEFAULT_DATA_DIR)]
+    #[arg(long, value_name = "DIRECTORY", default_value = "./tidelog-data")]
     pub data_dir: PathBuf,
     /// How to print it
     #[arg(long, short, value_enum, default_value_t = Output::Table)]
@@ -148,22 +144,19 @@ pub fn wal(command: &WalCommand) -> anyhow::Result<bool> {
 }
 
 impl RaftCommand {
-    /// Returns the brokers to query, or `None` if the command reads a data directory.
+    /// Returns the brokers to query, if `--bootstrap-servers` was given instead of a directory.
     pub fn brokers(&self) -> Option<(BrokerArgs, tidelog_cli::Output)> {
-        let RaftCommand::Status(status) = self else { return None };
-        let Status { mut bootstrap_servers, command_config, timeout, place: target } =
-            status.clone();
+        let RaftCommand::Status(Status { bootstrap_servers, command_config, place: target }) = self
+        else {
+            return None;
+        };
         let output = match target.output {
             Output::Table => tidelog_cli::Output::Table,
             Output::Json => tidelog_cli::Output::Json,
         };
-        let lacks_directory =
-            target.data_dir == Path::new(DEFAULT_DATA_DIR) && !target.data_dir.exists();
-        if bootstrap_servers.is_empty() && lacks_directory {
-            let servers = env::var("TIDELOG_BOOTSTRAP_SERVERS").ok()?;
-            bootstrap_servers = servers.split_terminator(',').map(str::to_owned).collect();
-        }
-        let brokers = BrokerArgs { bootstrap_servers, command_config, timeout };
+        let (bootstrap_servers, command_config) =
+            (bootstrap_servers.clone(), command_config.clone());
+        let brokers = BrokerArgs { bootstrap_servers, command_config, timeout: REQUEST_TIMEOUT };
         (!brokers.bootstrap_servers.is_empty()).then_some((brokers, output))
     }
 }
@@ -534,5 +527,5 @@ pub fn table(columns: &[&str]) -> Table {
 }
 
 pub fn print_json(out: &mut impl Write, value: &Value) -> io::Result<()> {
-    out.write_all(format_json(value).as_bytes())
+    writeln!(out, "{value:#}")
 }

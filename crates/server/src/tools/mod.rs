@@ -1,10 +1,7 @@
-//! The commands that need no running node: `tidelog wal`, `raft`, `cert` and `generate`.
+//! The `tidelog wal` and `tidelog raft` commands, which inspect and repair a data directory.
 
 pub mod accept_loss;
 pub mod cert;
-pub mod completions;
 pub mod force_sole_voter;
-pub mod generate;
 pub mod inspect;
-pub mod segment_dump;
 pub mod truncated_records;

@@ -289,7 +289,6 @@ mod tests {
             features: Vec::new(),
             raft_id,
             replaced_raft_id: None,
-            is_cordoned: false,
         }
     }
 

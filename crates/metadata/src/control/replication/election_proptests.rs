@@ -113,8 +113,7 @@ fn play(world: &mut TestCluster, step: Step) {
             let _ = world.test.play(planned); // the preferred replica may not be in sync
         }
         Step::Balance => {
-            let planned =
-                world.test.controller.balance_leaders(0, 10, &Default::default(), |_| true);
+            let planned = world.test.controller.balance_leaders(0, 10, &Default::default());
             world.test.play(planned);
         }
         Step::SetMinIsr { topic, value } => configure(world, topic, value),
