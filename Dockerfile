@@ -1,11 +1,12 @@
-# One static-enough binary on a small Debian, run by nobody in particular.
+# The stripped binary on a small Debian, run by an unprivileged user.
 FROM rust:1.95-slim-bookworm AS build
 WORKDIR /src
 COPY . .
 RUN apt-get update \
     && apt-get install --yes --no-install-recommends gcc libc6-dev \
     && rm -rf /var/lib/apt/lists/* \
-    && cargo build --release --locked -p tidelog-server
+    && cargo build --release --locked -p tidelog-server \
+    && strip target/release/tidelog
 
 FROM debian:bookworm-slim
 RUN groupadd --gid 65532 tidelog \

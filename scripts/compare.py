@@ -367,7 +367,7 @@ def note_setup(file, setup):
 
 def setup(arguments, data, subjects):
     """What a stranger needs to judge the figures, or to get them again."""
-    version = output(arguments.tidelog, "--version").split()[-1]
+    version = output(arguments.tidelog, "--version").split()[1]
     kafka = next(arguments.kafka.glob("kafka-server-[0-9]*.jar")).stem.split("-")[-1]
     java = output("java", "--version").splitlines()[0]
     client = output(arguments.python, "-c", "import confluent_kafka as c; print(c.libversion()[0])")

@@ -1,6 +1,6 @@
 # Alert rules for Prometheus. Every rule has a test in alerts_test.yml and a section in runbooks.md.
-# They expect the scrape job to be called "tidelog":
-#   scrape_configs: [{job_name: tidelog, static_configs: [{targets: ["host:9644"]}]}]
+# They expect the scrape job to be called "tidelog", and a scrape at least every 30 s:
+#   scrape_configs: [{job_name: tidelog, scrape_interval: 15s, static_configs: [{targets: ["host:9644"]}]}]
 groups:
   - name: tidelog-availability
     rules:
@@ -95,6 +95,29 @@ groups:
           description: "{{ $value | humanizePercentage }} of the allowed connections are open. At the limit, the node refuses new ones."
           runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#connectionsnearlimit"
 
+  - name: tidelog-clients
+    rules:
+      # A leader change causes errors for a few seconds, which producers retry.
+      - alert: ProduceErrors
+        expr: sum by (job, topic) (rate(tidelog_topic_produce_errors_total{job="tidelog"}[2m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Writes to {{ $labels.topic }} keep failing"
+          description: "{{ $value | humanize }} errors a second. tidelog_request_errors_total has their codes."
+          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#produceerrors"
+      - record: group_topic:tidelog_group_lag_records:sum
+        expr: sum by (job, group, topic) (tidelog_group_lag_records{job="tidelog"})
+      # No number of records suits every topic, so the age of the oldest unread record decides.
+      - alert: ConsumerLagGrowing
+        expr: group_topic:tidelog_group_lag_records:sum > group_topic:tidelog_group_lag_records:sum offset 5m and max by (job, group, topic) (tidelog_group_lag_seconds{job="tidelog"}) > 300
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The group {{ $labels.group }} keeps falling behind in {{ $labels.topic }}"
+          description: "It has {{ $value | humanize }} unread records. The oldest is over five minutes old, and their number keeps growing."
+          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#consumerlaggrowing"
+
   - name: tidelog-authorization
     rules:
       - alert: RequestsRefused
@@ -125,6 +148,14 @@ groups:
 
   - name: tidelog-storage
     rules:
+      - alert: DiskFillingUp
+        expr: tidelog_storage_free_bytes{job="tidelog"} / tidelog_storage_total_bytes{job="tidelog"} < 0.3 and predict_linear(tidelog_storage_free_bytes{job="tidelog"}[1h], 6 * 3600) < 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} will be full within six hours"
+          description: "{{ $value | humanizePercentage }} of the data directory's disk is free, and the trend of the last hour uses that up."
+          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#diskfillingup"
       - alert: DiskAlmostFull
         expr: tidelog_storage_free_bytes{job="tidelog"} / tidelog_storage_total_bytes{job="tidelog"} < 0.05
         for: 1m
@@ -148,6 +179,15 @@ groups:
           summary: "Syncs are slow on {{ $labels.instance }}"
           description: "One in a hundred syncs of the write-ahead log takes over {{ $value | humanizeDuration }}. Every acknowledged write waits for a sync."
           runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#walsyncslow"
+      # WalSyncSlow can't see this: a sync is measured only when it ends.
+      - alert: DiskHangs
+        expr: tidelog_raft_log_sync_overdue{job="tidelog"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} hangs"
+          description: "A sync has not returned for a minute. The node acknowledges no writes until it does."
+          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#diskhangs"
       - alert: TombstonesWaitForReplica
         expr: tidelog_log_cleaner_tombstone_wait_seconds{job="tidelog"} > 86400
         for: 15m
@@ -208,16 +248,16 @@ groups:
           summary: "{{ $labels.instance }} can't connect to all nodes of its cluster"
           description: "Nodes that it reaches, itself included: {{ $value }}."
           runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#nodesunreachable"
-      # A rate over two minutes, held for five: an ordinary catch-up reads old entries in a short
-      # burst and stays quiet. A window as long as `for` would fire after the burst had ended.
+      # Counts the minutes with such reads, not the reads. One read returns up to 256 KiB, so their
+      # rate is low even for a node that is far behind. One catch-up falls into a few minutes at most.
       - alert: RaftWalFallbackHigh
-        expr: sum by (instance) (rate(tidelog_raft_wal_fallback_total{job="tidelog"}[2m])) > 10
-        for: 5m
+        expr: changes(sum by (instance) (tidelog_raft_wal_fallback_total{job="tidelog"})[30m:1m]) >= 6
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} keeps reading metadata entries that are no longer in memory"
-          description: "{{ $value | humanize }} reads a second of entries that are no longer in memory. Some node stays behind, or raft.entries.memory.bytes is too small."
+          description: "It did so in {{ $value }} of the last 30 minutes. Some node keeps falling behind, or too few entries are kept in memory."
           runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#raftwalfallbackhigh"
+      # A window as long as `for` would fire after a short burst of slow reads had ended.
       - alert: RaftWalFallbackSlow
         expr: histogram_quantile(0.99, sum by (instance, le) (rate(tidelog_raft_wal_fallback_duration_seconds_bucket{job="tidelog"}[2m]))) > 0.05
         for: 5m

@@ -572,35 +572,109 @@ tests:
               runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#nodesunreachable
       - {alertname: NodesUnreachable, eval_time: 18m, exp_alerts: []}
 
-  - name: RaftWalFallbackHigh fires when reads keep leaving memory, from cache and disk together
-    interval: 15s
+  - name: RaftWalFallbackHigh fires for one read every four minutes, from cache and disk together
+    interval: 1m
     input_series:
-      # 6 + 6 a second for fifteen minutes, then none.
-      - {series: 'tidelog_raft_wal_fallback_total{job="tidelog",instance="a",result="cache"}', values: '0+90x60 5400x60'}
-      - {series: 'tidelog_raft_wal_fallback_total{job="tidelog",instance="a",result="disk"}', values: '0+90x60 5400x60'}
+      - {series: 'tidelog_raft_wal_fallback_total{job="tidelog",instance="a",result="cache"}', values: '0x3 1x7 2x7 3x50'}
+      - {series: 'tidelog_raft_wal_fallback_total{job="tidelog",instance="a",result="disk"}', values: '0x7 1x7 2x7 3x46'}
     alert_rule_test:
-      - {alertname: RaftWalFallbackHigh, eval_time: 4m, exp_alerts: []}
+      - {alertname: RaftWalFallbackHigh, eval_time: 23m, exp_alerts: []}
       - alertname: RaftWalFallbackHigh
-        eval_time: 8m
+        eval_time: 25m
         exp_alerts:
           - exp_labels: {severity: warning, instance: a}
             exp_annotations:
               summary: a keeps reading metadata entries that are no longer in memory
-              description: 12 reads a second of entries that are no longer in memory. Some node stays behind, or raft.entries.memory.bytes is too small.
+              description: It did so in 6 of the last 30 minutes. Some node keeps falling behind, or too few entries are kept in memory.
               runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#raftwalfallbackhigh
-      - {alertname: RaftWalFallbackHigh, eval_time: 18m, exp_alerts: []}
+      - {alertname: RaftWalFallbackHigh, eval_time: 36m, exp_alerts: []}
 
-  - name: RaftWalFallbackHigh stays quiet in an ordinary catch-up, however fast, and after it
+  - name: RaftWalFallbackHigh stays quiet for one long catch-up, and for two short ones with a restart
     interval: 15s
     input_series:
-      # Two minutes at a thousand a second.
-      - {series: 'tidelog_raft_wal_fallback_total{job="tidelog",instance="a",result="disk"}', values: '0x8 0+15000x8 120000x60'}
+      - {series: 'tidelog_raft_wal_fallback_total{job="tidelog",instance="a",result="disk"}', values: '0x9 0+15000x12 180000x120'}
+      - {series: 'tidelog_raft_wal_fallback_total{job="tidelog",instance="b",result="disk"}', values: '0x9 56x20 112x20 0x90'}
     alert_rule_test:
       - {alertname: RaftWalFallbackHigh, eval_time: 3m, exp_alerts: []}
-      - {alertname: RaftWalFallbackHigh, eval_time: 5m, exp_alerts: []}
-      - {alertname: RaftWalFallbackHigh, eval_time: 7m, exp_alerts: []}
-      - {alertname: RaftWalFallbackHigh, eval_time: 9m, exp_alerts: []}
-      - {alertname: RaftWalFallbackHigh, eval_time: 12m, exp_alerts: []}
+      - {alertname: RaftWalFallbackHigh, eval_time: 6m, exp_alerts: []}
+      - {alertname: RaftWalFallbackHigh, eval_time: 10m, exp_alerts: []}
+      - {alertname: RaftWalFallbackHigh, eval_time: 20m, exp_alerts: []}
+      - {alertname: RaftWalFallbackHigh, eval_time: 30m, exp_alerts: []}
+
+  - name: ProduceErrors ignores a leader change, and ends with the errors
+    interval: 1m
+    input_series:
+      - {series: 'tidelog_topic_produce_errors_total{job="tidelog",instance="a",topic="refused"}', values: '0+60x20 1200x10'}
+      - {series: 'tidelog_topic_produce_errors_total{job="tidelog",instance="a",topic="moved"}', values: '0x3 500x27'}
+    alert_rule_test:
+      - {alertname: ProduceErrors, eval_time: 10m, exp_alerts: []}
+      - alertname: ProduceErrors
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: tidelog, topic: refused}
+            exp_annotations:
+              summary: Writes to refused keep failing
+              description: 1 errors a second. tidelog_request_errors_total has their codes.
+              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#produceerrors
+      - {alertname: ProduceErrors, eval_time: 25m, exp_alerts: []}
+
+  - name: ConsumerLagGrowing ignores a group that catches up, and one whose unread records are recent
+    interval: 1m
+    input_series:
+      - {series: 'tidelog_group_lag_records{job="tidelog",instance="a",group="stuck",topic="t",partition="0"}', values: '0+10x25 0x10'}
+      - {series: 'tidelog_group_lag_seconds{job="tidelog",instance="a",group="stuck",topic="t",partition="0"}', values: '0+60x25 0x10'}
+      - {series: 'tidelog_group_lag_records{job="tidelog",instance="a",group="replaying",topic="t",partition="0"}', values: '9000-100x36'}
+      - {series: 'tidelog_group_lag_seconds{job="tidelog",instance="a",group="replaying",topic="t",partition="0"}', values: '9000-100x36'}
+      - {series: 'tidelog_group_lag_records{job="tidelog",instance="a",group="busy",topic="t",partition="0"}', values: '0+9000x36'}
+      - {series: 'tidelog_group_lag_seconds{job="tidelog",instance="a",group="busy",topic="t",partition="0"}', values: '2x36'}
+    alert_rule_test:
+      - {alertname: ConsumerLagGrowing, eval_time: 15m, exp_alerts: []}
+      - alertname: ConsumerLagGrowing
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: tidelog, group: stuck, topic: t}
+            exp_annotations:
+              summary: The group stuck keeps falling behind in t
+              description: It has 200 unread records. The oldest is over five minutes old, and their number keeps growing.
+              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#consumerlaggrowing
+      - {alertname: ConsumerLagGrowing, eval_time: 27m, exp_alerts: []}
+
+  - name: DiskFillingUp ignores a disk that is steady or has much room, and ends when space returns
+    interval: 1m
+    input_series:
+      - {series: 'tidelog_storage_free_bytes{job="tidelog",instance="a"}', values: '290-1x60 900x10'}
+      - {series: 'tidelog_storage_free_bytes{job="tidelog",instance="b"}', values: '100x70'}
+      - {series: 'tidelog_storage_free_bytes{job="tidelog",instance="c"}', values: '900-5x70'}
+      - {series: 'tidelog_storage_total_bytes{job="tidelog",instance="a"}', values: '1000x70'}
+      - {series: 'tidelog_storage_total_bytes{job="tidelog",instance="b"}', values: '1000x70'}
+      - {series: 'tidelog_storage_total_bytes{job="tidelog",instance="c"}', values: '1000x70'}
+    alert_rule_test:
+      - {alertname: DiskFillingUp, eval_time: 10m, exp_alerts: []}
+      - alertname: DiskFillingUp
+        eval_time: 40m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: tidelog, instance: a}
+            exp_annotations:
+              summary: The disk of a will be full within six hours
+              description: 25% of the data directory's disk is free, and the trend of the last hour uses that up.
+              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#diskfillingup
+      - {alertname: DiskFillingUp, eval_time: 62m, exp_alerts: []}
+
+  - name: DiskHangs ignores one overdue sync, and ends when the sync returns
+    interval: 15s
+    input_series:
+      - {series: 'tidelog_raft_log_sync_overdue{job="tidelog",instance="a"}', values: '0 1x1 0x5 1x11 0x8'}
+    alert_rule_test:
+      - {alertname: DiskHangs, eval_time: 1m, exp_alerts: []}
+      - alertname: DiskHangs
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: tidelog, instance: a}
+            exp_annotations:
+              summary: The disk of a hangs
+              description: A sync has not returned for a minute. The node acknowledges no writes until it does.
+              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#diskhangs
+      - {alertname: DiskHangs, eval_time: 6m, exp_alerts: []}
 
   - name: RaftWalFallbackSlow fires on slow reads, not on many fast ones
     interval: 15s

@@ -1,4 +1,4 @@
-//! Runs a single node of Apache Kafka, for tests that compare Tidelog with it.
+//! Runs Apache Kafka, for tests that compare Tidelog with it or run commands against it.
 
 use std::{
     fs::{self, File},
@@ -14,33 +14,57 @@ use crate::{
     wire::Wire,
 };
 
-/// A Kafka process that is both broker and controller. Dropping it kills the process.
+/// A Kafka process. Dropping it kills the process.
 pub struct ApacheKafka {
     process: Child,
     port: u16,
+    /// The address of the cluster's only controller.
+    controller: String,
     dir: TempDir,
 }
 
 impl ApacheKafka {
-    /// Starts Kafka with a PLAINTEXT listener, `listener` and these settings, and waits until it
-    /// serves clients.
+    /// Starts node 1 as broker and controller, with a PLAINTEXT listener, `listener` and these
+    /// settings, and waits until it serves clients.
     ///
     /// # Panics
     /// If Kafka exits, or doesn't start in time.
     #[must_use]
     pub fn start(listener: &str, settings: &[(&str, String)]) -> ApacheKafka {
+        let controller = format!("127.0.0.1:{}", ports::free());
+        let listeners = format!("CONTROLLER://{controller},{listener}");
+        ApacheKafka::start_node(1, controller, &listeners, settings)
+    }
+
+    /// Starts another broker of this cluster, and waits until it serves clients.
+    ///
+    /// # Panics
+    /// As [`ApacheKafka::start`].
+    #[must_use]
+    pub fn add_broker(&self, id: usize, settings: &[(&str, String)]) -> ApacheKafka {
+        ApacheKafka::start_node(id, self.controller.clone(), "", settings)
+    }
+
+    fn start_node(
+        id: usize,
+        controller: String,
+        listeners: &str,
+        settings: &[(&str, String)],
+    ) -> ApacheKafka {
         let dir = tempfile::Builder::new().prefix("tidelog-kafka-").tempdir();
-        let dir = dir.expect("a temporary directory");
-        let (port, controller) = (ports::free(), format!("127.0.0.1:{}", ports::free()));
+        let (dir, port) = (dir.expect("a temporary directory"), ports::free());
+        let roles = if id == 1 { "broker,controller" } else { "broker" };
+        let listeners = format!("PLAINTEXT://127.0.0.1:{port},{listeners}");
         let mut properties = format!(
-            "process.roles=broker,controller\n\
-             node.id=1\n\
+            "process.roles={roles}\n\
+             node.id={id}\n\
              controller.quorum.voters=1@{controller}\n\
              controller.listener.names=CONTROLLER\n\
              listener.security.protocol.map=CONTROLLER:PLAINTEXT,PLAINTEXT:PLAINTEXT,\
              SASL_PLAINTEXT:SASL_PLAINTEXT\n\
-             listeners=PLAINTEXT://127.0.0.1:{port},CONTROLLER://{controller},{listener}\n\
+             listeners={}\n\
              log.dirs={}\n",
+            listeners.trim_end_matches(','),
             dir.path().join("data").display()
         );
         properties.extend(settings.iter().map(|(key, value)| format!("{key}={value}\n")));
@@ -60,7 +84,8 @@ impl ApacheKafka {
             server.env("JDK_JAVA_OPTIONS", property);
         }
         server.arg(&file).stdout(log.try_clone().expect("a free descriptor")).stderr(log);
-        let mut kafka = ApacheKafka { process: server.spawn().expect("java runs"), port, dir };
+        let process = server.spawn().expect("java runs");
+        let mut kafka = ApacheKafka { process, port, controller, dir };
         wait_until("Kafka serves clients", PROGRAM_TIMEOUT, || {
             assert_eq!(kafka.process.try_wait().expect("a child process"), None, "Kafka exited");
             Wire::connect(port).and_then(|mut wire| wire.api_versions()).is_ok()

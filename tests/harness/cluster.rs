@@ -42,6 +42,11 @@ impl Options {
     pub fn expect_node_failures(self) -> Options {
         NODE_DOWN_WARNINGS.iter().fold(self, |options, warning| options.expect_log(warning))
     }
+
+    /// Leaves a leadership where a failure has moved it, for a test that acts on a known leader.
+    pub fn keep_leaders(self) -> Options {
+        self.set("auto.leader.rebalance.enable", "false")
+    }
 }
 
 /// The log filter under which a node logs each term in which it is the active controller.

@@ -1,11 +1,19 @@
-//! Raw consumer group requests: finding the coordinator, committing and fetching offsets.
+//! Raw consumer group requests: finding the coordinator, joining, committing and fetching offsets.
 
 use std::{io, time::Duration};
 
-use kafka_protocol::messages::{
-    FindCoordinatorRequest, GroupId, OffsetCommitRequest, OffsetFetchRequest,
-    offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic},
-    offset_fetch_request::{OffsetFetchRequestGroup, OffsetFetchRequestTopics},
+use bytes::BytesMut;
+use kafka_protocol::{
+    messages::{
+        ConsumerProtocolAssignment, FindCoordinatorRequest, GroupId, JoinGroupRequest,
+        LeaveGroupRequest, OffsetCommitRequest, OffsetFetchRequest, SyncGroupRequest,
+        consumer_protocol_assignment::TopicPartition,
+        join_group_request::JoinGroupRequestProtocol,
+        offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic},
+        offset_fetch_request::{OffsetFetchRequestGroup, OffsetFetchRequestTopics},
+        sync_group_request::SyncGroupRequestAssignment,
+    },
+    protocol::{Encodable as _, StrBytes},
 };
 
 use crate::{
@@ -112,4 +120,45 @@ pub fn group_coordinated_by(wire: &mut Wire, node: usize) -> String {
         group.is_some()
     });
     group.expect("it was waited for")
+}
+
+/// Joins a group alone and takes partition 0 of a topic. Commits nothing. Returns the member id.
+///
+/// # Panics
+/// If the coordinator rejects the member.
+pub fn join_alone(member: &mut Wire, group: &str, topic: &str) -> StrBytes {
+    let protocol = JoinGroupRequestProtocol::default().with_name("range".into());
+    let join = JoinGroupRequest::default()
+        .with_group_id(group_id(group))
+        .with_session_timeout_ms(300_000)
+        .with_rebalance_timeout_ms(30_000)
+        .with_protocol_type(StrBytes::from_static_str("consumer"))
+        .with_protocols(vec![protocol]);
+    let joined = member.call(&join, 3).expect("an answer");
+    assert_eq!(joined.error_code, 0);
+    let partitions =
+        TopicPartition::default().with_topic(topic_name(topic)).with_partitions(vec![0]);
+    let partitions =
+        ConsumerProtocolAssignment::default().with_assigned_partitions(vec![partitions]);
+    let mut assignment = BytesMut::from(&[0, 0][..]); // the version
+    partitions.encode(&mut assignment, 0).expect("a lawful assignment");
+    let assignment = SyncGroupRequestAssignment::default()
+        .with_member_id(joined.member_id.clone())
+        .with_assignment(assignment.freeze());
+    let sync = SyncGroupRequest::default()
+        .with_group_id(group_id(group))
+        .with_generation_id(joined.generation_id)
+        .with_member_id(joined.member_id.clone())
+        .with_assignments(vec![assignment]);
+    assert_eq!(member.call(&sync, 2).expect("an answer").error_code, 0);
+    joined.member_id
+}
+
+/// Makes a member leave its group.
+///
+/// # Panics
+/// If the coordinator rejects that.
+pub fn leave(wire: &mut Wire, group: &str, member_id: StrBytes) {
+    let request = LeaveGroupRequest::default().with_group_id(group_id(group));
+    assert_eq!(wire.call(&request.with_member_id(member_id), 2).expect("a response").error_code, 0);
 }

@@ -31,10 +31,35 @@ fn request(port: u16, method_and_path: &str, json: &str) -> io::Result<(u16, Str
         "Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{json}",
         json.len()
     )?;
-    let mut response = String::new();
-    stream.read_to_string(&mut response)?;
-    let bad = || io::Error::new(io::ErrorKind::InvalidData, format!("not HTTP: {response:?}"));
-    let (head, body) = response.split_once("\r\n\r\n").ok_or_else(bad)?;
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response)?;
+    let bad = || {
+        let shown = format!("not HTTP: {:?}", String::from_utf8_lossy(&response));
+        io::Error::new(io::ErrorKind::InvalidData, shown)
+    };
+    let (head, body) = split_text(&response, b"\r\n\r\n").ok_or_else(bad)?;
     let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).ok_or_else(bad)?;
-    Ok((status, body.to_owned()))
+    let is_chunked = head.to_ascii_lowercase().contains("transfer-encoding: chunked");
+    let body = if is_chunked { join_chunks(body).ok_or_else(bad)? } else { body.to_vec() };
+    Ok((status, String::from_utf8(body).map_err(|_| bad())?))
+}
+
+/// Decodes a body with `Transfer-Encoding: chunked`.
+fn join_chunks(mut chunks: &[u8]) -> Option<Vec<u8>> {
+    let mut body = Vec::new();
+    loop {
+        let (size, rest) = split_text(chunks, b"\r\n")?;
+        let (chunk, rest) = rest.split_at_checked(usize::from_str_radix(size, 16).ok()?)?;
+        if chunk.is_empty() {
+            return Some(body);
+        }
+        body.extend(chunk);
+        chunks = rest.strip_prefix(b"\r\n")?;
+    }
+}
+
+/// Returns the text before the first `separator`, and the bytes after it.
+fn split_text<'a>(bytes: &'a [u8], separator: &[u8]) -> Option<(&'a str, &'a [u8])> {
+    let end = bytes.windows(separator.len()).position(|window| window == separator)?;
+    Some((str::from_utf8(&bytes[..end]).ok()?, &bytes[end + separator.len()..]))
 }

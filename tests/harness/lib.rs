@@ -25,5 +25,6 @@ pub mod producer_load;
 pub mod replica_comparison;
 pub mod seeded_random;
 pub mod small_disk;
+pub mod status;
 pub mod topics;
 pub mod wire;

@@ -427,6 +427,17 @@ impl Node {
         words.into_iter().next().and_then(|kib| kib.parse().ok()).expect("a number")
     }
 
+    /// Returns how long the broker's threads of this name have run on a processor.
+    pub fn processor_time(&self, thread_name: &str) -> Duration {
+        let threads = fs::read_dir(format!("/proc/{}/task", self.pid())).expect("the broker runs");
+        let time = |thread: fs::DirEntry| {
+            let read = |file| fs::read_to_string(thread.path().join(file)).ok();
+            read("comm").filter(|name| name.trim_end() == thread_name)?;
+            read("schedstat")?.split(' ').next()?.parse().ok().map(Duration::from_nanos)
+        };
+        threads.flatten().filter_map(time).sum()
+    }
+
     /// Returns the number of file descriptors that the broker has open.
     pub fn open_files(&self) -> usize {
         fs::read_dir(format!("/proc/{}/fd", self.pid())).expect("the broker runs").count()

@@ -17,7 +17,8 @@ struct Layer {
 const LAYERS: &[Layer] = &[
     Layer { name: "types", ours: &[], effects: &[] },
     Layer { name: "protocol", ours: &["types"], effects: &[] },
-    Layer { name: "metadata", ours: &["types"], effects: &[] },
+    Layer { name: "balancer", ours: &["types"], effects: &[] },
+    Layer { name: "metadata", ours: &["types", "balancer"], effects: &[] },
     Layer { name: "replica", ours: &["types"], effects: &[] },
     Layer { name: "coordinator", ours: &["types", "metadata"], effects: &[] },
     Layer { name: "journal", ours: &["types"], effects: &["rustix", "libc"] },
@@ -67,7 +68,7 @@ const LAYERS: &[Layer] = &[
     },
     Layer {
         name: "cli",
-        ours: &["types", "protocol", "client", "security"],
+        ours: &["types", "protocol", "balancer", "client", "security"],
         effects: &["tokio", "clap"],
     },
     Layer {

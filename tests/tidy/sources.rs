@@ -37,7 +37,7 @@ const ALLOWED: &[(&str, &str)] = &[
 ];
 
 /// Crates without clocks, threads, files or sockets, whose iteration order must be deterministic.
-const PURE: &[&str] = &["types", "protocol", "metadata", "replica", "coordinator"];
+const PURE: &[&str] = &["types", "protocol", "balancer", "metadata", "replica", "coordinator"];
 
 /// Crates that must assert their invariants, because running on with bad state can lose records.
 const ASSERTING: &[&str] = &["metadata", "replica", "coordinator", "journal", "wal", "raft"];

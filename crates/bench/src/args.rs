@@ -5,6 +5,7 @@ use std::{path::PathBuf, time::Duration};
 use anyhow::{Result, ensure};
 use clap::{Args, Subcommand, ValueEnum};
 use serde::{Serialize, Serializer};
+use tidelog_client::ClientConfig;
 use tidelog_types::{Compression, transaction_messages::TransactionVersion};
 
 use crate::{
@@ -61,6 +62,11 @@ pub struct LoadArgs {
     #[command(flatten)]
     #[serde(flatten)]
     pub security: SecurityArgs,
+    /// How long to wait for a response while the load is set up, and in transactions. For other
+    /// Produce requests, see --timeout-ms.
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_timeout)]
+    #[serde(skip)]
+    pub timeout: Duration,
     /// The topic. A load that writes creates it if it is missing, and deletes it afterwards.
     #[arg(long, default_value = "bench")]
     pub topic: String,
@@ -288,6 +294,13 @@ pub enum CompressionArg {
 }
 
 impl LoadArgs {
+    /// Returns the configuration of a connection.
+    pub(crate) fn client_config(&self) -> ClientConfig {
+        let config = self.security.client_config();
+        let connect_timeout = config.connect_timeout.min(self.timeout);
+        ClientConfig { connect_timeout, request_timeout: self.timeout, ..config }
+    }
+
     /// Returns the warm-up time. It is zero if the topic is read only once, because the warm-up
     /// could consume the whole topic.
     pub(crate) fn warmup(&self) -> Duration {
@@ -382,7 +395,14 @@ impl CompressionArg {
     }
 }
 
-/// Reads `30s`, `500ms`, `2m` or bare seconds.
+/// Reads a duration of 1 ms to 24 h, the range of `--timeout` in all commands.
+pub(crate) fn parse_timeout(text: &str) -> Result<Duration, String> {
+    let timeout = parse_duration(text)?;
+    let is_allowed = (Duration::from_millis(1)..=Duration::from_hours(24)).contains(&timeout);
+    is_allowed.then_some(timeout).ok_or_else(|| format!("{text:?}: expected 1ms to 24h"))
+}
+
+/// Reads `30s`, `500ms`, `2m`, `1h` or bare seconds.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     let (number, factor) = if let Some(number) = text.strip_suffix("ms") {
         (number, 0.001)
@@ -390,6 +410,8 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
         (number, 1.0)
     } else if let Some(number) = text.strip_suffix('m') {
         (number, 60.0)
+    } else if let Some(number) = text.strip_suffix('h') {
+        (number, 3600.0)
     } else {
         (text, 1.0)
     };

@@ -44,6 +44,7 @@ mod transactions;
 pub use api::{
     broker::{Broker, BrokerIdentity},
     dispatch::BrokerService,
+    node_report::{DISK_HANGS, ProcessInfo},
 };
 pub use common::{clock::SystemClock, random_uuid};
 pub use config::NodeSettings;

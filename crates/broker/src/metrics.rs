@@ -1,8 +1,11 @@
 //! The broker's metrics. Labelled metrics are resolved once, never per request.
 
+pub(crate) mod client_software;
 pub(crate) mod coordinator;
 pub(crate) mod groups;
 pub(crate) mod logins;
+pub(crate) mod series_table;
+pub(crate) mod topics;
 pub(crate) mod transaction_coordinator;
 
 use std::{
@@ -20,7 +23,11 @@ use tidelog_protocol::{ApiKey, api_versions::TABLE};
 use tidelog_types::ErrorCode;
 
 use self::{
-    groups::GroupMetrics, logins::LoginMetrics,
+    client_software::ClientSoftwareMetrics,
+    groups::GroupMetrics,
+    logins::LoginMetrics,
+    series_table::{SeriesTable, gauge_table},
+    topics::TopicMetrics,
     transaction_coordinator::TransactionCoordinatorMetrics,
 };
 
@@ -42,6 +49,12 @@ pub struct BrokerMetrics {
     pub produce: ProduceMetrics,
     /// The metrics of Fetch requests.
     pub fetch: FetchMetrics,
+    /// The traffic of each topic.
+    pub topics: TopicMetrics,
+    /// The connections of each client software.
+    pub client_software: Arc<ClientSoftwareMetrics>,
+    /// What the limits on series leave out.
+    pub omitted: OmittedSeries,
     /// The metrics of client quotas.
     pub quotas: QuotaMetrics,
     /// The metrics of topics, partitions and logs.
@@ -62,6 +75,17 @@ pub struct BrokerMetrics {
     pub coordinator: Arc<GroupMetrics>,
     /// The metrics of the transaction coordinator.
     pub transaction_coordinator: Arc<TransactionCoordinatorMetrics>,
+}
+
+/// The series of `tidelog_metrics_omitted`.
+#[derive(Debug)]
+pub struct OmittedSeries {
+    /// Topics without series of their traffic.
+    pub topic_traffic: IntGauge,
+    /// Topics without a series of their size.
+    pub topic_sizes: IntGauge,
+    /// Partitions without a series of their size.
+    pub partition_sizes: IntGauge,
 }
 
 metrics_table! {
@@ -115,11 +139,16 @@ metrics_table! {
         pub without_leader: IntGauge = gauge("tidelog_partitions_without_leader");
         /// Topics in the cluster.
         pub topics: IntGauge = gauge("tidelog_topics");
-        /// Bytes of all partitions led here, as of the last search for old records.
+        /// Bytes of all partitions led here.
         pub size: IntGauge = gauge("tidelog_log_size_bytes");
-        /// Bytes of the 50 largest partitions led here, as of the last search for old records.
-        pub largest: IntGaugeVec =
-            gauges("tidelog_log_largest_bytes", &["topic", "partition"]);
+        /// Bytes of the 50 largest partitions led here.
+        pub largest: SeriesTable<2> =
+            gauge_table("tidelog_log_largest_bytes", ["topic", "partition"]);
+        /// Bytes of this node's replica of a partition, as the leader or as a follower.
+        pub partition_sizes: SeriesTable<2> =
+            gauge_table("tidelog_partition_size_bytes", ["topic", "partition"]);
+        /// Bytes of all replicas of a topic on this node.
+        pub topic_sizes: SeriesTable<1> = gauge_table("tidelog_topic_size_bytes", ["topic"]);
         /// Partitions whose files were removed because their topic no longer exists.
         pub strays_removed: IntCounter = counter("tidelog_stray_logs_removed_total");
     }
@@ -137,7 +166,7 @@ metrics_table! {
         /// Partitions led here that refuse writes with acks=all: too few replicas are in sync.
         pub under_min_isr: IntGauge = gauge("tidelog_partitions_under_min_isr");
         /// Records that a follower has not synced yet, in the partition with the largest lag.
-        pub lag: IntGaugeVec = gauges("tidelog_replication_lag_records", &["follower"]);
+        pub lag: SeriesTable<1> = gauge_table("tidelog_replication_lag_records", ["follower"]);
         /// Times that this node became the leader of a partition.
         pub elections: IntCounter = counter("tidelog_partition_elections_total");
         /// Elections that may have lost acknowledged records, counted on the active controller.
@@ -196,11 +225,23 @@ impl BrokerMetrics {
         let skew_help = "Seconds by which this node's clock is ahead of a majority of voters; \
                          negative if it is behind. On a single node, the forward jump that it \
                          ignores.";
+        let omitted_help = "Topics, partitions, group lags or connections that have no series, \
+                            because a limit on series is reached.";
+        let omitted = gauges(registry, "tidelog_metrics_omitted", omitted_help, &["kind"])?;
+        let omitted = |kind: &str| omitted.with_label_values(&[kind]);
+        let software = ClientSoftwareMetrics::register(registry, omitted("client_connections"))?;
         Ok(BrokerMetrics {
             apis: register_apis(registry)?,
             last_unclean_election: Mutex::default(),
             produce: ProduceMetrics::register(registry)?,
             fetch: FetchMetrics::register(registry)?,
+            topics: TopicMetrics::register(registry)?,
+            client_software: Arc::new(software),
+            omitted: OmittedSeries {
+                topic_traffic: omitted("topic_traffic"),
+                topic_sizes: omitted("topic_sizes"),
+                partition_sizes: omitted("partition_sizes"),
+            },
             quotas: QuotaMetrics::register(registry)?,
             logs: LogMetrics::register(registry)?,
             replication: ReplicationMetrics::register(registry)?,
@@ -209,7 +250,7 @@ impl BrokerMetrics {
             logins: LoginMetrics::register(registry)?,
             is_controller: gauge(registry, "tidelog_controller_active", help)?,
             clock_skew_seconds: gauge(registry, "tidelog_clock_skew_seconds", skew_help)?,
-            coordinator: Arc::new(GroupMetrics::register(registry)?),
+            coordinator: Arc::new(GroupMetrics::register(registry, omitted("group_lags"))?),
             transaction_coordinator: Arc::new(TransactionCoordinatorMetrics::register(registry)?),
         })
     }
@@ -263,6 +304,12 @@ impl ApiMetrics {
             .get_or_init(|| self.errors_by_code.with_label_values(&[code.name().as_str()]));
         counter.inc();
     }
+}
+
+/// Keeps the first `series_max` items, and sets `omitted` to the number of the others.
+pub(crate) fn keep_first<T>(ranked: &mut Vec<T>, series_max: usize, omitted: &IntGauge) {
+    omitted.set(ranked.len().saturating_sub(series_max) as i64);
+    ranked.truncate(series_max);
 }
 
 fn register_apis(registry: &Registry) -> Result<Vec<ApiMetrics>, prometheus::Error> {

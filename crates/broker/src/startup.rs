@@ -5,7 +5,7 @@ pub(crate) mod simulated_broker;
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    sync::{Arc, Mutex, atomic::AtomicBool},
+    sync::{Arc, Mutex, OnceLock, atomic::AtomicBool},
     thread::{self, JoinHandle},
     time::Duration,
 };
@@ -32,7 +32,7 @@ use crate::{
         timestamp_scan_thread::RecordWalker,
         unsupported_feature_logging::UnsupportedFeatureLog,
     },
-    common::clock::ClusterClock,
+    common::{clock::ClusterClock, timer_thread::TimerThread},
     config::{
         BrokerSettings, NodeSettings, listener_settings::ListenerKey, listeners::Listeners,
         topic_defaults::topic_defaults,
@@ -59,9 +59,8 @@ use crate::{
     },
     metrics::BrokerMetrics,
     partition::{
-        compaction_scheduler::{self, CompactionTimer},
-        replica_manager::ReplicaManager,
-        retention_scheduler::{Retention, RetentionTimer},
+        compaction_scheduler, metrics_sampler::MetricsSampler, replica_manager::ReplicaManager,
+        retention_scheduler::Retention,
     },
     replication::ReplicationContext,
     security::{
@@ -136,7 +135,7 @@ impl Broker {
         let (shared, service, thread) = start_metadata_thread(parts)?;
         let background =
             Background::start(&settings.broker, &shared).map_err(StartError::Thread)?;
-        let Background { groups, transaction_coordinator, retention, compaction } = background;
+        let Background { groups, transaction_coordinator, timers } = background;
         let (transactions, transaction_tasks) = shared.start_transactions(
             transaction_coordinator.handle.clone(),
             groups.handle.clone(),
@@ -179,9 +178,9 @@ impl Broker {
             transaction_coordinator,
             transactions,
             transaction_tasks,
-            _retention: retention,
-            _compaction: compaction,
+            _timers: timers,
             has_caught_up: AtomicBool::new(false),
+            process: OnceLock::new(),
             thread: Mutex::new(Some(thread)),
         });
         if let Some(service) = service {
@@ -202,8 +201,7 @@ pub fn metadata_events() -> (Sender<RaftEvent>, Receiver<RaftEvent>) {
 struct Background {
     groups: GroupCoordinator,
     transaction_coordinator: TransactionCoordinator,
-    retention: RetentionTimer,
-    compaction: CompactionTimer,
+    timers: Vec<TimerThread>,
 }
 
 impl Background {
@@ -216,9 +214,15 @@ impl Background {
             CoordinatorThread::start("transactions", handle, coordinator)?;
         let (replicas, wal, clock) = shared.hosted();
         let compaction = compaction_scheduler::start(&wal, Arc::clone(&clock), settings)?;
-        let retention = Retention { wal, replicas, clock, metrics: Arc::clone(metrics) };
-        let retention = retention.start(settings.log_retention_check_interval_ms)?;
-        Ok(Background { groups, transaction_coordinator, retention, compaction })
+        let retention = Retention { wal, clock }.start(settings.log_retention_check_interval_ms)?;
+        let sampler = MetricsSampler {
+            replicas,
+            metrics: Arc::clone(metrics),
+            topics_max: settings.topic_metrics_max as usize,
+            partitions_max: settings.partition_metrics_max as usize,
+        };
+        let timers = vec![retention, compaction, sampler.start()?];
+        Ok(Background { groups, transaction_coordinator, timers })
     }
 }
 
@@ -465,6 +469,7 @@ fn registration(
         raft_id,
         suspects,
         accepts_loss: settings.broker.node_accept_loss,
+        is_cordoned: !settings.broker.cordoned_log_dirs.is_empty(),
     }
 }
 

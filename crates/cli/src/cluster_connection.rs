@@ -11,7 +11,7 @@ use crate::{
     command_error::{Exit, Failure},
     common_args::BrokerArgs,
     name_suggestions,
-    output::abbreviated_list,
+    output::{abbreviated_list, printable},
 };
 
 /// Backoff between retries, such as while a new topic has no leader yet.
@@ -101,7 +101,7 @@ impl Failure {
     pub fn context(self, server: &str) -> Failure {
         match self {
             Failure::Message { exit, message, tip } => {
-                Failure::Message { exit, message: format!("{server}: {message}"), tip }
+                Failure::Message { exit, message: format!("{}: {message}", printable(server)), tip }
             }
             other => other,
         }
@@ -198,7 +198,7 @@ fn bootstrap_failure(error: &ConnectError) -> Failure {
 }
 
 /// Describes a connection error, as text to follow the server's address.
-fn reason(error: &ConnectError) -> String {
+pub(crate) fn reason(error: &ConnectError) -> String {
     match error {
         ConnectError::Malformed { .. } => "expected HOST:PORT, such as localhost:9092".to_owned(),
         ConnectError::Unresolved { .. } => "that name has no address here".to_owned(),
@@ -211,7 +211,7 @@ fn reason(error: &ConnectError) -> String {
     }
 }
 
-fn describe_io_error(cause: &io::Error) -> String {
+pub(crate) fn describe_io_error(cause: &io::Error) -> String {
     match cause.kind() {
         io::ErrorKind::ConnectionRefused => "nothing listens there".to_owned(),
         _ if is_closed_by_peer(cause) => "it closed the connection without an answer".to_owned(),

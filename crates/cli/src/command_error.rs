@@ -5,6 +5,8 @@ use std::{fmt, io, process::ExitCode};
 use tidelog_client::{MISSING_RIGHT_REMEDY, is_authorization_code};
 use tidelog_types::ErrorCode;
 
+use crate::output::printable;
+
 /// Exit codes, as documented in `docs/command-line.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Exit {
@@ -18,7 +20,7 @@ pub(crate) enum Exit {
     NotFound,
     /// No broker was reachable, or none responded in time.
     Unavailable,
-    /// `status` found a problem.
+    /// `status` found a problem, or `cluster can-stop` an objection.
     Unhealthy,
     /// Ctrl-C interrupted the command.
     Interrupted,
@@ -37,7 +39,7 @@ impl Exit {
     }
 }
 
-/// The reason why a command ended early.
+/// The reason why a command ended early. The methods escape their text, which may hold any name.
 #[derive(Debug)]
 pub(crate) enum Failure {
     /// The reader of standard output closed the pipe, as `head` does. The command exits with
@@ -51,7 +53,7 @@ pub(crate) enum Failure {
 
 impl Failure {
     pub fn new(exit: Exit, message: impl Into<String>) -> Failure {
-        Failure::Message { exit, message: message.into(), tip: None }
+        Failure::Message { exit, message: printable(&message.into()), tip: None }
     }
 
     /// Builds a failure from a Kafka error code. Prefers the broker's error message, which is more
@@ -75,13 +77,14 @@ impl Failure {
 
     /// Sets the tip that tells the user what to do. A refusal keeps its remedy as a first tip.
     pub fn tip(self, text: impl Into<String>) -> Failure {
+        let text = printable(&text.into());
         match self {
             Failure::Message { exit: exit @ Exit::Refused, message, tip: Some(remedy) } => {
-                let tip = Some(format!("{remedy}\n  tip: {}", text.into()));
+                let tip = Some(format!("{remedy}\n  tip: {text}"));
                 Failure::Message { exit, message, tip }
             }
             Failure::Message { exit, message, .. } => {
-                Failure::Message { exit, message, tip: Some(text.into()) }
+                Failure::Message { exit, message, tip: Some(text) }
             }
             other => other,
         }
@@ -91,11 +94,20 @@ impl Failure {
     pub fn append_tip(self, more: &str) -> Failure {
         match self {
             Failure::Message { exit, message, tip } => {
-                let tip = tip.map_or(more.to_owned(), |tip| format!("{tip} {more}"));
+                let more = printable(more);
+                let tip = tip.map_or(more.clone(), |tip| format!("{tip} {more}"));
                 Failure::Message { exit, message, tip: Some(tip) }
             }
             other => other,
         }
+    }
+
+    /// Adds a line below the message.
+    pub fn detail(mut self, line: &str) -> Failure {
+        if let Failure::Message { message, .. } = &mut self {
+            *message += &format!("\n  {}", printable(line));
+        }
+        self
     }
 
     /// Returns whether TLS or the login failed, or the user lacks a right. No retry changes that.
@@ -149,6 +161,14 @@ impl From<io::Error> for Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_name_cannot_add_a_line_to_an_error() {
+        let name = "a\n\x1b";
+        let failure = Failure::new(Exit::Failed, name).context(name).detail(name);
+        let text = failure.tip(name).append_tip(name).to_string();
+        assert_eq!(text.replace(r"a\n\u{1b}", "N"), "tidelog: N: N\n  N\n  tip: N N\n");
+    }
 
     #[test]
     fn an_error_uses_the_brokers_message_if_there_is_one() {

@@ -5,7 +5,7 @@ use std::{path::PathBuf, time::Duration};
 use clap::{Args, Subcommand, ValueEnum};
 
 use crate::{
-    acl::AclCommand, consume::ConsumeArgs, finalize_upgrade::ClusterCommand, group::GroupCommand,
+    acl::AclCommand, cluster::ClusterCommand, consume::ConsumeArgs, group::GroupCommand,
     lazy_args::LazyArgs, produce::ProduceArgs, quota::QuotaCommand, status::StatusArgs,
     topic::TopicCommand, transaction::TransactionCommand, user::UserCommand,
 };
@@ -13,7 +13,7 @@ use crate::{
 /// The subcommands that act as a Kafka client.
 #[derive(Debug, Subcommand)]
 pub enum ClientCommand {
-    /// Lists, creates, describes and deletes topics.
+    /// Lists, creates, describes, alters, trims and deletes topics.
     #[command(subcommand)]
     Topic(LazyArgs<TopicCommand>),
     /// Writes lines to a topic, from a file or standard input.
@@ -35,9 +35,9 @@ pub enum ClientCommand {
     /// Lists, sets and removes the quotas of users, client ids and addresses.
     #[command(subcommand)]
     Quota(LazyArgs<QuotaCommand>),
-    /// Checks a broker: problems, free disk space, and groups that lag.
+    /// Checks every node, and names each problem with its remedy.
     Status(LazyArgs<StatusArgs>),
-    /// Finalizes the upgrade of a cluster.
+    /// Grows, balances, shrinks, restarts and upgrades a cluster.
     #[command(subcommand)]
     Cluster(LazyArgs<ClusterCommand>),
 }
@@ -77,7 +77,10 @@ pub enum Output {
 }
 
 /// Parses a timeout of 1 ms to 24 h. The protocol carries it as 32-bit milliseconds.
-fn parse_timeout(text: &str) -> Result<Duration, String> {
+///
+/// # Errors
+/// If the text is no duration in this range.
+pub fn parse_timeout(text: &str) -> Result<Duration, String> {
     let timeout = humantime::parse_duration(text).map_err(|error| error.to_string())?;
     let allowed = Duration::from_millis(1)..=Duration::from_hours(24);
     allowed.contains(&timeout).then_some(timeout).ok_or("expected 1ms to 24h".to_owned())

@@ -2,23 +2,30 @@
 //! broker.
 //!
 //! Architecture invariant: the crate speaks only Kafka's protocol, so every command also works
-//! against Apache Kafka. Only `status` also queries Tidelog's admin port, and it works without one.
+//! against Apache Kafka. Only `status` can also query Tidelog's admin port, but needs none.
 //! Only `cluster finalize-upgrade` names a Tidelog feature.
-//! `acl why` and `acl preview` use tagged fields that only Tidelog knows.
+//! `acl why` and `acl preview` use tagged fields that only Tidelog knows. `status`, `cluster
+//! can-stop` and `cluster recover` use such fields where a broker has them.
 //!
 //! Architecture invariant: results go to standard output; notes and errors for the user go to
 //! standard error. Nothing is printed in colour.
 //!
+//! Architecture invariant: a name or a value from the cluster is printed as text. `output` and
+//! `Failure` escape its control characters.
+//!
 //! Never in this crate: code that a broker needs, a data directory, a thread per connection.
 
 mod acl;
+mod cluster;
 mod cluster_connection;
+mod cluster_facts;
 mod command_error;
 mod common_args;
+mod config;
 mod consume;
-mod finalize_upgrade;
 mod group;
 mod lazy_args;
+mod log_dirs;
 mod name_suggestions;
 mod offset_argument;
 mod offset_lookup;
@@ -27,12 +34,15 @@ mod produce;
 mod prompt;
 mod quota;
 mod raft_status;
+mod reassignment;
 #[cfg(test)]
 mod scripted_broker;
 mod status;
 mod topic;
 mod transaction;
 mod user;
+mod wait;
+mod watch;
 
 use std::{
     io::{self, Write as _},
@@ -42,10 +52,12 @@ use std::{
 use tokio::{runtime::Builder, select, signal::ctrl_c};
 
 use command_error::{Exit, Failure};
-pub use common_args::{BrokerArgs, ClientCommand, Output};
+pub use common_args::{BrokerArgs, ClientCommand, Output, parse_timeout};
+pub use config::BrokerConfigCommand;
 pub use consume::write_batch_json;
 pub use lazy_args::LazyArgs;
 pub use offset_argument::local_time;
+pub use output::{format_json, printable};
 
 /// Runs a client command, prints any error, and returns the exit code.
 pub fn run(command: ClientCommand) -> ExitCode {
@@ -55,6 +67,11 @@ pub fn run(command: ClientCommand) -> ExitCode {
 /// Prints the metadata quorum of a running cluster, or an error, and returns the exit code.
 pub fn show_quorum(brokers: &BrokerArgs, output: Output) -> ExitCode {
     run_to_exit_code(interruptible(raft_status::run(brokers, output)))
+}
+
+/// Shows or changes the settings of running brokers, prints any error, and returns the exit code.
+pub fn run_config(command: &BrokerConfigCommand) -> ExitCode {
+    run_to_exit_code(interruptible(config::run(command)))
 }
 
 fn run_to_exit_code(command: impl Future<Output = Result<(), Failure>>) -> ExitCode {
@@ -95,7 +112,7 @@ async fn run_command(command: ClientCommand) -> Result<(), Failure> {
         ClientCommand::User(command) => user::run(&command.0).await,
         ClientCommand::Acl(command) => interruptible(acl::run(&command.0)).await,
         ClientCommand::Quota(command) => interruptible(quota::run(&command.0)).await,
-        ClientCommand::Cluster(command) => interruptible(finalize_upgrade::run(&command.0)).await,
+        ClientCommand::Cluster(command) => interruptible(cluster::run(&command.0)).await,
         ClientCommand::Status(args) => interruptible(status::run(&args.0)).await,
     }
 }

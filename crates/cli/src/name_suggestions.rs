@@ -1,29 +1,26 @@
-//! "Did you mean" suggestions for a topic or group name that doesn't exist.
+//! "Did you mean" suggestions for a topic, group or setting that doesn't exist.
 
 use strsim::normalized_damerau_levenshtein;
 
-use crate::{
-    command_error::{Exit, Failure},
-    output::printable,
-};
+use crate::command_error::{Exit, Failure};
 
 /// The maximum number of names suggested.
 const NAMES_MAX: usize = 3;
 /// The minimum similarity at which a name counts as a likely typo; 1 means identical.
 const SIMILARITY_MIN: f64 = 0.6;
 
-/// Builds the error for an unknown topic or group, with similar names as a tip.
+/// Builds the error for an unknown name, with similar names as a tip.
 pub(crate) fn unknown<'a>(
     kind: &str,
     name: &str,
     names: impl IntoIterator<Item = &'a str>,
 ) -> Failure {
-    let failure = Failure::new(Exit::NotFound, format!("there is no {kind} {}", printable(name)));
+    let failure = Failure::new(Exit::NotFound, format!("there is no {kind} {name}"));
     let near = nearest(name, names);
     if near.is_empty() {
         failure
     } else {
-        failure.tip(format!("did you mean {}?", printable(&near.join(", "))))
+        failure.tip(format!("did you mean {}?", near.join(", ")))
     }
 }
 

@@ -1,13 +1,42 @@
-//! The confirmation prompt shown before an irreversible change.
+//! The confirmation that a command needs before it changes the cluster.
 
 use std::io::{self, IsTerminal as _};
 
+use clap::Args;
 use dialoguer::{Confirm, Error, console::Term};
 
 use crate::{
     command_error::{Exit, Failure},
-    output::note,
+    output::{note, printable},
 };
+
+/// The flags of a command that previews a change before it makes it.
+#[derive(Debug, Clone, Copy, Args)]
+pub struct ChangeArgs {
+    /// Show the preview and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Don't ask for confirmation
+    #[arg(long, short)]
+    pub yes: bool,
+}
+
+impl ChangeArgs {
+    /// Returns whether to make the change that was just previewed: false for `--dry-run`.
+    ///
+    /// # Errors
+    /// As [`confirm`].
+    pub(crate) fn should_apply(self, question: &str) -> Result<bool, Failure> {
+        if self.dry_run {
+            note("dry run: nothing was changed");
+            return Ok(false);
+        }
+        if !self.yes {
+            confirm(question, "nothing was changed")?;
+        }
+        Ok(true)
+    }
+}
 
 /// Asks the user for confirmation. Scripts pass `--yes` instead.
 ///
@@ -21,7 +50,7 @@ pub(crate) fn confirm(question: &str, unchanged: &str) -> Result<(), Failure> {
         )
         .tip("--yes skips the question"));
     }
-    let confirmed = Confirm::new().with_prompt(question).default(false).interact_opt();
+    let confirmed = Confirm::new().with_prompt(printable(question)).default(false).interact_opt();
     match confirmed {
         Ok(Some(true)) => Ok(()),
         Ok(_) => Err(Failure::new(Exit::Failed, unchanged)),

@@ -274,7 +274,7 @@ fn to_json(entry: &DescribedEntry) -> Value {
 }
 
 /// Parses a positive number of bytes, with an optional unit.
-fn parse_bytes(text: &str) -> Result<f64, String> {
+pub(crate) fn parse_bytes(text: &str) -> Result<f64, String> {
     let text = text.trim_end_matches("/s");
     let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
     let mut units = UNITS.into_iter().chain([("B", 1), ("", 1)]);

@@ -23,23 +23,23 @@ const METADATA_TOPIC: &str = "__cluster_metadata";
 
 /// The state of the metadata quorum, as its leader reports it.
 #[derive(Debug, PartialEq, Eq)]
-struct Quorum {
-    leader: i32,
+pub(crate) struct Quorum {
+    pub leader: i32,
     term: i32,
     high_watermark: i64,
-    members: Vec<Member>,
+    pub members: Vec<Member>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct Member {
-    node: i32,
-    is_voter: bool,
+pub(crate) struct Member {
+    pub node: i32,
+    pub is_voter: bool,
     /// The member's log end offset, or `None` if the leader has had no contact with it yet.
     log_end: Option<i64>,
     lag: Option<i64>,
     /// The time since the leader's last contact with the member, or `None` if the broker doesn't
     /// report it.
-    last_fetch_ms_ago: Option<i64>,
+    pub last_fetch_ms_ago: Option<i64>,
 }
 
 pub(crate) async fn run(brokers: &BrokerArgs, output: Output) -> Result<(), Failure> {
@@ -56,10 +56,7 @@ async fn describe_quorum(brokers: &BrokerArgs) -> Result<Quorum, Failure> {
         let what = format!("{} does not tell who keeps its metadata", cluster.server);
         Failure::new(Exit::Failed, what).tip("Apache Kafka does from version 3.3 on")
     })?;
-    let topic = AskedTopic::default()
-        .with_topic_name(topic_name(METADATA_TOPIC))
-        .with_partitions(vec![AskedPartition::default()]);
-    let request = DescribeQuorumRequest::default().with_topics(vec![topic]);
+    let request = quorum_request();
     let deadline = cluster.retry.start();
     loop {
         let response = cluster.send(&request, version).await?;
@@ -81,6 +78,13 @@ async fn describe_quorum(brokers: &BrokerArgs) -> Result<Quorum, Failure> {
     }
 }
 
+pub(crate) fn quorum_request() -> DescribeQuorumRequest {
+    let topic = AskedTopic::default()
+        .with_topic_name(topic_name(METADATA_TOPIC))
+        .with_partitions(vec![AskedPartition::default()]);
+    DescribeQuorumRequest::default().with_topics(vec![topic])
+}
+
 /// Builds the error for a quorum without a leader. Only the leader knows the members' progress, so
 /// the broker's own message is shown instead.
 fn no_leader(error_message: Option<&str>) -> Failure {
@@ -96,7 +100,7 @@ fn partition(response: &DescribeQuorumResponse) -> Option<&PartitionData> {
 }
 
 /// Returns the first error code in the response, with the broker's error message.
-fn first_error(response: &DescribeQuorumResponse) -> (i16, Option<String>) {
+pub(crate) fn first_error(response: &DescribeQuorumResponse) -> (i16, Option<String>) {
     let error_message = |text: &Option<kafka_protocol::protocol::StrBytes>| {
         text.as_ref().map(|text| text.as_str().to_owned())
     };
@@ -109,7 +113,7 @@ fn first_error(response: &DescribeQuorumResponse) -> (i16, Option<String>) {
 }
 
 impl Quorum {
-    fn read(response: &DescribeQuorumResponse) -> Option<Quorum> {
+    pub fn read(response: &DescribeQuorumResponse) -> Option<Quorum> {
         let quorum = partition(response)?;
         let leader =
             quorum.current_voters.iter().find(|voter| voter.replica_id == quorum.leader_id)?;

@@ -31,7 +31,7 @@ use crate::{
     command_error::{Exit, Failure},
     common_args::{BrokerArgs, Output},
     interruptible,
-    output::{self, Align, printable, shell_word},
+    output::{self, Align, printable, shell_operand},
     prompt,
 };
 
@@ -137,7 +137,7 @@ async fn list(args: &ListArgs) -> Result<(), Failure> {
 
 async fn create(args: &PasswordArgs, password: Secret) -> Result<(), Failure> {
     let cluster = connect(&args.brokers).await?;
-    let (name, word) = (printable(&args.name), shell_word(&args.name));
+    let (name, word) = (printable(&args.name), shell_operand(&args.name));
     if describe(&cluster, Some(&args.name)).await?.iter().any(|it| !mechanisms(it).is_empty()) {
         return Err(Failure::new(Exit::Failed, format!("the user {name} already exists"))
             .tip(format!("`tidelog user change-password {word}` changes its password")));

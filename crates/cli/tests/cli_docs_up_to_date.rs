@@ -3,7 +3,7 @@
 use std::{env, fmt::Write as _, fs, path::Path};
 
 use clap::{Arg, ArgAction, Command, Subcommand as _};
-use tidelog_cli::ClientCommand;
+use tidelog_cli::{BrokerConfigCommand, ClientCommand};
 
 const BEGIN: &str = "<!-- generated: begin -->\n";
 const END: &str = "<!-- generated: end -->\n";
@@ -19,7 +19,9 @@ fn the_documentation_lists_every_command_and_flag() {
     let (head, rest) = document.split_once(BEGIN).expect("the generated part begins");
     let (tables, tail) = rest.split_once(END).expect("the generated part ends");
     let mut expected = String::new();
-    let mut commands = ClientCommand::augment_subcommands(Command::new("tidelog"));
+    let config = BrokerConfigCommand::augment_subcommands(Command::new("config"));
+    let mut commands =
+        ClientCommand::augment_subcommands(Command::new("tidelog")).subcommand(config);
     commands.build();
     describe(&commands, &mut expected);
     if env::var_os("TIDELOG_REGENERATE").is_some() {

@@ -179,9 +179,9 @@ mod tests {
         let (wanted, damaged) = ([("topic".to_owned(), 0)], DamagedReplicas::default());
         let rejected = test.controller.elect_leaders(&wanted, Election::Preferred).response;
         assert_eq!(rejected, [Err(ControllerError::PreferredLeaderNotAvailable)]);
-        assert_eq!(test.controller.balance_leaders(0, 9, &damaged).records, []);
+        assert_eq!(test.controller.balance_leaders(0, 9, &damaged, |_| true).records, []);
         *test.controller.reachability_mut() = view(5, &[]);
-        let planned = test.controller.balance_leaders(0, 9, &damaged);
+        let planned = test.controller.balance_leaders(0, 9, &damaged, |_| true);
         assert_eq!((test.play(planned), leader(&test)), (1, 2));
     }
 

@@ -68,6 +68,16 @@ pub enum ControllerError {
         /// The broker.
         broker_id: BrokerId,
     },
+    /// The data directory belongs to a broker that was decommissioned.
+    #[error(
+        "node.id {broker_id} was removed from the cluster, so its data directory can't be used \
+         again. Stop this node for good, or start it with an empty directory to add it as a new \
+         node."
+    )]
+    Decommissioned {
+        /// The broker.
+        broker_id: BrokerId,
+    },
     /// The request's broker epoch is stale, because the broker has registered again.
     #[error("The registration of broker {broker_id} is an older one.")]
     StaleBrokerEpoch {
@@ -127,7 +137,9 @@ impl ControllerError {
             ControllerError::VoterNotFound(_) => ErrorCode::VoterNotFound,
             ControllerError::UnsupportedFeature(_) => ErrorCode::UnsupportedVersion,
             ControllerError::InvalidUpdateVersion(_) => ErrorCode::InvalidUpdateVersion,
-            ControllerError::UnknownBroker { .. } => ErrorCode::BrokerIdNotRegistered,
+            ControllerError::UnknownBroker { .. } | ControllerError::Decommissioned { .. } => {
+                ErrorCode::BrokerIdNotRegistered
+            }
             ControllerError::StaleBrokerEpoch { .. } => ErrorCode::StaleBrokerEpoch,
             ControllerError::ElectionNotNeeded => ErrorCode::ElectionNotNeeded,
             ControllerError::PreferredLeaderNotAvailable => ErrorCode::PreferredLeaderNotAvailable,

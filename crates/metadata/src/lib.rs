@@ -11,8 +11,10 @@
 //!   so that each part leaves the metadata valid.
 //! - Images share unchanged data, so an old image is cheap to keep and reading takes no lock.
 
+pub mod auto_balance;
 pub mod broker_connectivity;
 pub mod broker_sessions;
+pub mod broker_stability;
 pub mod control;
 pub mod controller;
 pub mod delta;
@@ -25,14 +27,18 @@ pub mod snapshot;
 #[cfg(test)]
 mod test_controller;
 
+pub use auto_balance::{AutoBalanceSettings, AutoBalancer, DiskUsage, MovePlan, PlanningJob};
 pub use broker_connectivity::Reachability;
 pub use broker_sessions::{BrokerSessions, Death};
+pub use broker_stability::BrokerStability;
 pub use control::{
     broker_registration::RegisterBrokerRequest,
     client_quotas::AlterClientQuota,
     configs::{AlterConfigs, Alteration, BrokerSetting, ConfigOperation},
+    decommission::Decommissions,
     features::{FeatureUpdate, UpgradeType},
     producer_ids::ProducerIdBlock,
+    reassignment_throttle::ThrottleExpiry,
     replication::{
         BEST_LOG_TIMEOUT, BestLogElected, BestLogElections, CreatePartitions,
         CreatePartitionsResult, CreateTopic, CreateTopicResult, CreatedTopic, DamagedReplicas,

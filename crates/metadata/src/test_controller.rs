@@ -246,6 +246,7 @@ pub(crate) fn registration_from(
         raft_id: raft_id(broker_id, disk),
         suspects: BTreeSet::new(),
         accepts_loss: true,
+        is_cordoned: false,
     }
 }
 

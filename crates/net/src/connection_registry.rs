@@ -170,6 +170,12 @@ struct OpenConnections {
 }
 
 impl Connections {
+    /// Returns the number of open connections, without those to the operator socket.
+    pub fn client_count(&self) -> usize {
+        let open = lock(&self.open);
+        open.handles.len() - open.operators
+    }
+
     /// Admits a connection, or returns the limit that it would exceed.
     pub fn admit(
         &self,

@@ -173,6 +173,13 @@ impl Limits {
         self.update_connections_max_metric(&lock(&self.admission).config);
     }
 
+    /// Returns `max.connections` if more connections are open, as only local clients can cause.
+    #[must_use]
+    pub fn exceeded_connection_limit(&self) -> Option<usize> {
+        let limit = lock(&self.admission).config.connections();
+        (self.connections.client_count() > limit).then_some(limit)
+    }
+
     /// Closes all connections immediately, so that clients fail over to another broker.
     pub fn abort_all_connections(&self) {
         self.connections.send_to_all(ConnectionCommand::Abort);

@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use prometheus::{
     Gauge, GaugeVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
+    core::Collector as _,
 };
 use tidelog_types::BrokerId;
 
@@ -123,6 +124,16 @@ impl PeerMetrics {
 
     pub(crate) fn round_trip(&self, peer: BrokerId) -> Gauge {
         self.round_trip.with_label_values(&[peer.to_string()])
+    }
+
+    /// Returns the nodes with which a plaintext connection is open, sorted.
+    pub(crate) fn plaintext_peers(&self) -> Vec<BrokerId> {
+        let families = lock(&self.plaintext_connections).collect();
+        let series = families.iter().flat_map(|family| family.get_metric());
+        let ids = series.filter_map(|series| series.get_label().first()?.value().parse().ok());
+        let mut peers: Vec<BrokerId> = ids.map(BrokerId).collect();
+        peers.sort_unstable();
+        peers
     }
 
     /// Counts a plaintext connection until the returned guard is dropped.

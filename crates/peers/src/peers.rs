@@ -339,6 +339,18 @@ impl Peers {
         }
     }
 
+    /// Returns whether this node refuses nodes without TLS, or `None` if it has no TLS itself.
+    #[must_use]
+    pub fn is_tls_required(&self) -> Option<bool> {
+        self.shared.options.tls.as_ref().map(|_| self.shared.metrics.tls_required.get() == 1)
+    }
+
+    /// Returns the nodes with which this node has plaintext connections although it has TLS.
+    #[must_use]
+    pub fn plaintext_peers(&self) -> Vec<BrokerId> {
+        self.shared.metrics.plaintext_peers()
+    }
+
     /// The `node.id` of another member of the metadata group, if its address is known.
     #[must_use]
     pub fn node_id(&self, raft_id: u64) -> Option<BrokerId> {

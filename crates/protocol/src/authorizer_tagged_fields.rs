@@ -155,11 +155,12 @@ impl AuthorizerReport {
             Ok(AuthorizerReport {
                 broker_id: BrokerId(reader.int32()?),
                 is_observing: reader.int8()? != 0,
-                decisions: list(reader, decision)?,
-                anonymous: list(reader, |reader| {
-                    let (address, listener) = (address(reader)?, string(reader)?);
-                    let client = AnonymousClient { address, listener, client_id: string(reader)? };
-                    Ok((client, age(reader)?))
+                decisions: reader.list(decision)?,
+                anonymous: reader.list(|reader| {
+                    let (address, listener) = (address(reader)?, reader.owned_text()?);
+                    let client =
+                        AnonymousClient { address, listener, client_id: reader.owned_text()? };
+                    Ok((client, reader.seconds()?))
                 })?,
             })
         })
@@ -202,16 +203,12 @@ fn decode<T>(
     fields.get(&TAG).map(|bytes| read(&mut Reader::new(bytes))).transpose()
 }
 
-fn list<T>(reader: &mut Reader<'_>, item: fn(&mut Reader<'_>) -> Result<T>) -> Result<Vec<T>> {
-    (0..reader.required_count(true)?).map(|_| item(reader)).collect()
-}
-
 fn decision(reader: &mut Reader<'_>) -> Result<Decision> {
     let (question, rule) = (question(reader)?, rule(reader)?);
     let refused = match reader.int8()? {
         0 => None,
         _ => {
-            let (api, age) = (string(reader)?, age(reader)?);
+            let (api, age) = (reader.owned_text()?, reader.seconds()?);
             Some(RefusedRequest { api, age, was_enforced: reader.int8()? != 0 })
         }
     };
@@ -236,9 +233,9 @@ fn rule(reader: &mut Reader<'_>) -> Result<Rule> {
         3 => Rule::Acl(Acl {
             resource_type: code(reader, ResourceType::from_code)?,
             pattern_type: code(reader, PatternType::from_code)?,
-            resource_name: string(reader)?,
+            resource_name: reader.owned_text()?,
             principal: principal(reader)?,
-            host: string(reader)?,
+            host: reader.owned_text()?,
             operation: code(reader, AclOperation::from_code)?,
             permission: code(reader, AclPermission::from_code)?,
         }),
@@ -251,19 +248,12 @@ fn code<T>(reader: &mut Reader<'_>, from_code: fn(i8) -> Option<T>) -> Result<T>
 }
 
 fn principal(reader: &mut Reader<'_>) -> Result<Principal> {
-    Principal::parse(&string(reader)?).ok_or_else(|| reader.malformed("a principal has no type"))
+    Principal::parse(&reader.owned_text()?)
+        .ok_or_else(|| reader.malformed("a principal has no type"))
 }
 
 fn address(reader: &mut Reader<'_>) -> Result<IpAddr> {
-    string(reader)?.parse().map_err(|_| reader.malformed("an invalid IP address"))
-}
-
-fn age(reader: &mut Reader<'_>) -> Result<Duration> {
-    Ok(Duration::from_secs(reader.unsigned_varint()?.into()))
-}
-
-fn string(reader: &mut Reader<'_>) -> Result<String> {
-    reader.text(true)?.map(str::to_owned).ok_or_else(|| reader.malformed("a string is null"))
+    reader.owned_text()?.parse().map_err(|_| reader.malformed("an invalid IP address"))
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Reading and writing the protocol's primitive types, bounds checked.
 
-use std::ops::Range;
+use std::{ops::Range, time::Duration};
 
 use crate::error::Malformed;
 
@@ -198,6 +198,24 @@ impl<'a> Reader<'a> {
     }
 
     /// A compact length is stored one greater, so that 0 can mean null.
+    /// Reads a compact string that must not be null.
+    pub(crate) fn owned_text(&mut self) -> Result<String, Malformed> {
+        self.text(true)?.map(str::to_owned).ok_or_else(|| self.malformed("a string is null"))
+    }
+
+    /// Reads a compact array that must not be null.
+    pub(crate) fn list<T>(
+        &mut self,
+        item: fn(&mut Reader<'a>) -> Result<T, Malformed>,
+    ) -> Result<Vec<T>, Malformed> {
+        (0..self.required_count(true)?).map(|_| item(self)).collect()
+    }
+
+    /// Reads a duration in whole seconds.
+    pub(crate) fn seconds(&mut self) -> Result<Duration, Malformed> {
+        Ok(Duration::from_secs(self.unsigned_varint()?.into()))
+    }
+
     fn compact_length(&mut self) -> Result<i64, Malformed> {
         Ok(i64::from(self.unsigned_varint()?) - 1)
     }

@@ -7,7 +7,7 @@ use clap::{
     error::{ContextKind, ContextValue, ErrorKind},
 };
 use tidelog_bench::BenchArgs;
-use tidelog_cli::{ClientCommand, LazyArgs};
+use tidelog_cli::{BrokerConfigCommand, ClientCommand, LazyArgs};
 
 use crate::{
     dev::DevArgs,
@@ -16,7 +16,9 @@ use crate::{
         accept_loss::AcceptLoss,
         cert::CertCommand,
         force_sole_voter::LeadAlone,
+        generate::GenerateCommand,
         inspect::{Output, RaftCommand, WalCommand},
+        segment_dump::Dump,
         truncated_records::Truncated,
     },
 };
@@ -26,7 +28,8 @@ use crate::{
 /// Without a command, starts one node: data in ./tidelog-data, clients on port 9092, metrics and
 /// health on 127.0.0.1:9644.
 #[derive(Debug, Parser)]
-#[command(name = "tidelog", version, args_conflicts_with_subcommands = true)]
+#[command(name = "tidelog", version = env!("VERSION_AND_COMMIT"))]
+#[command(args_conflicts_with_subcommands = true)]
 pub struct Cli {
     /// The subcommand to run.
     #[command(subcommand)]
@@ -46,12 +49,15 @@ pub enum Command {
     Client(ClientCommand),
     /// Prints every setting, as a configuration file with the defaults.
     Settings(SettingsArgs),
-    /// Checks settings without starting a node.
+    /// Shows and changes the settings of running nodes, or checks a file of settings.
     #[command(subcommand)]
-    Config(ConfigCommand),
+    Config(LazyArgs<ConfigCommand>),
     /// Signs and renews certificates with the CA of `serve --secure`.
     #[command(subcommand)]
     Cert(CertCommand),
+    /// Prints alert rules, a dashboard, a systemd unit or shell completions.
+    #[command(subcommand)]
+    Generate(GenerateCommand),
     /// Starts several nodes on this machine as a cluster, for trying things out.
     Dev(DevArgs),
     /// Measures a Kafka-compatible broker under load.
@@ -85,6 +91,8 @@ pub enum LogCommand {
     AcceptLoss(AcceptLoss),
     /// Lists, prints or deletes the records that a node truncated after an election with loss.
     Truncated(Truncated),
+    /// Prints the records of segment files as JSON lines, for `tidelog produce --input json`.
+    Dump(Dump),
 }
 
 /// Arguments of `tidelog settings`.
@@ -104,6 +112,9 @@ pub struct SettingsArgs {
 /// The subcommands of `tidelog config`.
 #[derive(Debug, Subcommand)]
 pub enum ConfigCommand {
+    /// Commands for running nodes.
+    #[command(flatten)]
+    Brokers(BrokerConfigCommand),
     /// Prints the problems and warnings that a start would print; exits with 2 if it would fail.
     Check {
         /// TOML, or Kafka's server.properties; without one, the environment alone is checked
@@ -235,6 +246,60 @@ mod tests {
     #[test]
     fn the_command_line_is_well_formed() {
         Cli::command().debug_assert();
+    }
+
+    /// The commands that connect to no broker, with their subcommands.
+    const OFFLINE: [&str; 11] = [
+        "serve",
+        "settings",
+        "config check",
+        "cert",
+        "dev",
+        "generate",
+        "wal",
+        "raft log",
+        "raft lead-alone",
+        "bench report",
+        "bench compare",
+    ];
+
+    #[test]
+    fn every_command_that_connects_has_the_same_connection_flags() {
+        let mut root = Cli::command();
+        root.build();
+        let mut unchecked: Vec<&clap::Command> = root.get_subcommands().collect();
+        let mut checked = Vec::new();
+        while let Some(command) = unchecked.pop() {
+            let name = command.get_bin_name().unwrap().strip_prefix("tidelog ").unwrap();
+            if command.get_name() == "help" || OFFLINE.contains(&name) {
+                continue;
+            }
+            unchecked.extend(command.get_subcommands());
+            if command.is_subcommand_required_set() {
+                continue;
+            }
+            let flag = |long| {
+                let found = command.get_arguments().find(|flag| flag.get_long() == Some(long));
+                found.unwrap_or_else(|| panic!("`{name}` lacks --{long}"))
+            };
+            let variable = |long| flag(long).get_env().and_then(|name| name.to_str());
+            let servers = flag("bootstrap-servers");
+            assert_eq!(servers.get_short(), Some('b'), "{name}");
+            assert_eq!(servers.get_all_aliases(), Some(vec!["bootstrap-server"]), "{name}");
+            assert_eq!(variable("command-config"), Some("TIDELOG_COMMAND_CONFIG"), "{name}");
+            // `raft status` reads the variable itself, because `--data-dir` overrides it.
+            let expected = (name != "raft status").then_some("TIDELOG_BOOTSTRAP_SERVERS");
+            assert_eq!(variable("bootstrap-servers"), expected, "{name}");
+            let timeout = clap::Command::new("").arg(flag("timeout").clone());
+            for (value, is_valid) in [("500ms", true), ("1h", true), ("0s", false)] {
+                let parsed = timeout.clone().try_get_matches_from(["", "--timeout", value]);
+                assert_eq!(parsed.is_ok(), is_valid, "{name} --timeout {value}");
+            }
+            checked.push(name);
+        }
+        for name in ["bench", "bench verify", "raft status", "config set", "topic trim", "status"] {
+            assert!(checked.contains(&name), "{name} is not among {checked:?}");
+        }
     }
 
     #[test]

@@ -27,9 +27,9 @@ use crate::{
     tools::{
         accept_loss,
         cert::{self, CertCommand},
-        force_sole_voter,
+        force_sole_voter, generate,
         inspect::{self, Output},
-        truncated_records,
+        segment_dump, truncated_records,
     },
 };
 
@@ -46,12 +46,18 @@ fn main() -> ExitCode {
         Some(Command::Serve(serve)) => run(&serve),
         Some(Command::Client(command)) => tidelog_cli::run(command),
         Some(Command::Settings(args)) => print_settings(&args),
-        Some(Command::Config(ConfigCommand::Check { file, output })) => check(file, output),
+        Some(Command::Config(command)) => match *command.0 {
+            ConfigCommand::Brokers(command) => tidelog_cli::run_config(&command),
+            ConfigCommand::Check { file, output } => check(file, output),
+        },
         Some(Command::Wal(LogCommand::AcceptLoss(args))) => {
             accept_loss::run(&args).unwrap_or_else(|error| print_error(&with_causes(&error), 1))
         }
         Some(Command::Wal(LogCommand::Truncated(args))) => truncated_records::run(&args)
             .unwrap_or_else(|error| print_error(&with_causes(&error), 1)),
+        Some(Command::Wal(LogCommand::Dump(args))) => {
+            segment_dump::run(&args).unwrap_or_else(|error| print_error(&with_causes(&error), 1))
+        }
         Some(Command::Wal(LogCommand::Look(command))) => match inspect::wal(&command) {
             Ok(true) => ExitCode::SUCCESS,
             Ok(false) => ExitCode::from(DAMAGED),
@@ -72,6 +78,10 @@ fn main() -> ExitCode {
                 ExitCode::SUCCESS
             }
             Err(error) => print_error(&with_causes(&error), 1),
+        },
+        Some(Command::Generate(command)) => match generate::run(command) {
+            Ok(()) => ExitCode::SUCCESS,
+            Err(error) => print_error(&format!("cannot write to standard output: {error}"), 1),
         },
         Some(Command::Dev(args)) => match dev::run(&args) {
             Ok(()) => ExitCode::SUCCESS,

@@ -86,6 +86,8 @@ pub enum FaultKind {
     CancelReassignments,
     /// An operator deletes the temporary topic, and creates it again.
     DeleteTopic,
+    /// An operator decommissions a node. Its machine is switched off once it is unregistered.
+    Decommission { node: usize },
 }
 
 /// Returns the faults of a scenario, sorted by time.
@@ -96,6 +98,7 @@ pub fn plan(scenario: &Scenario) -> Vec<Fault> {
         Mode::Liveness if scenario.is_mild => planner.mild_slowness(),
         Mode::Liveness => planner.lasting_faults(),
     };
+    faults.extend(planner.causes_of_moves());
     faults.sort_by_key(|fault| fault.at);
     faults
 }
@@ -174,6 +177,20 @@ impl Planner<'_> {
             20 if self.random.random_bool(0.4) => FaultKind::CancelReassignments,
             _ => FaultKind::Reassign { choice: self.random.random() },
         }
+    }
+
+    /// Plans a decommission, and a death that outlasts the rebuild delay, if the scenario has them.
+    fn causes_of_moves(&mut self) -> Vec<Fault> {
+        let mut faults = Vec::new();
+        if self.scenario.decommissions {
+            let what = FaultKind::Decommission { node: self.two_nodes().0 };
+            faults.push(Fault { at: self.time(1000..5000), what });
+        }
+        if self.scenario.auto_balances && self.scenario.mode == Mode::Safety {
+            let what = FaultKind::Kill { node: self.two_nodes().0, down: self.time(1000..3000) };
+            faults.push(Fault { at: self.time(1000..4000), what });
+        }
+        faults
     }
 
     /// Plans up to three permanent faults, and sometimes a restart as well.

@@ -67,7 +67,7 @@ pub fn read_all_replicas(model: &ClusterModel, nodes: &mut [Node]) -> Result<(),
 /// # Errors
 /// Names such a file.
 pub fn are_removed_logs_gone(model: &ClusterModel, nodes: &[Node]) -> Result<(), String> {
-    for node in nodes {
+    for node in nodes.iter().filter(|node| !node.is_removed) {
         let mut assigned = BTreeSet::new();
         for topic in model.metadata().topics().iter() {
             let here = topic.partitions().filter(|(_, state)| state.replicas.contains(&node.id));

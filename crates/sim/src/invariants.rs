@@ -16,6 +16,7 @@ use tidelog_types::{BrokerId, LeaderEpoch, Offset, TopicId, TopicIdPartition, Uu
 use tidelog_wal::BatchHeaders;
 
 use crate::{
+    balancing,
     committed_log::{CommittedLog, TrueTime},
     disk_damage::Damage,
     node::{Node, Running},
@@ -36,6 +37,8 @@ pub struct ClusterModel {
     pub damage: Damage,
     /// Topics whose deletion was requested.
     pub deletions: BTreeSet<TopicId>,
+    /// The partitions whose reassignment an operator has requested, by topic name and index.
+    pub reassigned: BTreeSet<(String, i32)>,
     /// The newest metadata image on any node. Images hold only committed records.
     newest: Arc<MetadataImage>,
     /// A fingerprint of the metadata at each index.
@@ -72,6 +75,7 @@ impl ClusterModel {
             transactions: TransactionModel::default(),
             damage: Damage::default(),
             deletions: BTreeSet::new(),
+            reassigned: BTreeSet::new(),
             newest: Arc::default(),
             images: BTreeMap::new(),
             checked_indexes: BTreeMap::new(),
@@ -200,13 +204,17 @@ impl ClusterModel {
                 reach(Situation::TopicDeleted);
                 continue;
             };
-            for ((_, old), (_, new)) in topic.partitions().zip(now.partitions()) {
+            for ((index, old), (_, new)) in topic.partitions().zip(now.partitions()) {
                 let is_in_order = new.leader_epoch >= old.leader_epoch
                     && new.partition_epoch >= old.partition_epoch
                     && (new.leader == old.leader || new.leader_epoch > old.leader_epoch);
                 ensure!(Check::PartitionState, is_in_order, "{new:?} can't follow {old:?}");
                 if old.removing_replicas.iter().any(|id| !new.replicas.contains(id)) {
                     reach(Situation::ReplicaMoved);
+                }
+                let is_reassigned = self.reassigned.contains(&(topic.name().to_owned(), index));
+                if self.scenario.topic(topic.name()).is_some() && !is_reassigned {
+                    balancing::check_change(&self.scenario, &self.newest, [old, new]);
                 }
             }
         }

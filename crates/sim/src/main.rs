@@ -8,8 +8,10 @@
 //!
 //! `violation.rs` lists the checks. `invariants.rs` and `committed_log.rs` run theirs after every
 //! event, `liveness.rs` runs the checks with a time limit, and `final_checks.rs` reads every
-//! replica at the end. `transactions/` has the clients and checks of transactions.
+//! replica at the end. `balancing.rs` checks the controller's own moves, and `transactions/` has
+//! the clients and checks of transactions.
 
+mod balancing;
 mod committed_log;
 mod consumer;
 mod consumer_group;
@@ -66,6 +68,9 @@ struct Arguments {
     /// Skips the seeds whose scenario has no transactions.
     #[arg(long, requires = "seeds")]
     only_transactions: bool,
+    /// Skips the seeds in which the controller moves no replicas by itself.
+    #[arg(long, requires = "seeds")]
+    only_balancing: bool,
     /// Prints one line for each seed that fails, and continues.
     #[arg(long, requires = "seeds")]
     keep_going: bool,
@@ -99,7 +104,9 @@ fn main() -> ExitCode {
     match &arguments.seeds {
         Some(range) => {
             let is_wanted = |seed: &u64| {
-                !arguments.only_transactions || Scenario::new(*seed, mode).transactions.is_some()
+                let scenario = Scenario::new(*seed, mode);
+                (!arguments.only_transactions || scenario.transactions.is_some())
+                    && (!arguments.only_balancing || scenario.has_automatic_moves())
             };
             seed_runner::run_all(history, range.clone().filter(is_wanted), arguments.keep_going)
         }

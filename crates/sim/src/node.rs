@@ -73,7 +73,8 @@ const PING_INTERVAL: Duration = Duration::from_millis(500);
 const ORDINARY_TICK_MS: &str = "34";
 
 /// Small limits, so that a short history reaches them.
-const SETTINGS: [(&str, &str); 10] = [
+const SETTINGS: [(&str, &str); 11] = [
+    ("auto.balance.rebuild.delay.ms", "500"),
     ("group.initial.rebalance.delay.ms", "0"),
     ("group.min.session.timeout.ms", "100"),
     ("offsets.retention.check.interval.ms", "500"),
@@ -115,9 +116,11 @@ pub struct Node {
     /// How long a sync takes.
     pub sync_takes: RangeInclusive<Duration>,
     is_disk_full: bool,
+    /// Whether the node was decommissioned. It never starts again.
+    pub is_removed: bool,
     pub scenario: Scenario,
     begins: Bootstrap,
-    directory_id: Uuid,
+    pub directory_id: Uuid,
     starts: u32,
 }
 
@@ -206,6 +209,7 @@ impl Node {
             hangs_until: Duration::ZERO,
             sync_takes: QUICK_SYNCS,
             is_disk_full: false,
+            is_removed: false,
             scenario: scenario.clone(),
             begins: if index == 0 { Bootstrap::Founder } else { Bootstrap::Joiner },
             directory_id: Uuid([number as u8; 16]),
@@ -565,6 +569,7 @@ fn settings(id: BrokerId, scenario: &Scenario) -> NodeSettings {
         ("listeners", format!("PLAINTEXT://{},CONTROLLER://{}", client_address(id), address(id))),
         ("controller.listener.names", "CONTROLLER".to_owned()),
         ("raft.entries.memory.bytes", RAFT_MEMORY_BYTES.to_string()),
+        ("auto.balance.enable", scenario.auto_balances.to_string()),
     ];
     let timings: &[_] = match scenario.timings {
         Timings::Short => &SHORT_TIMINGS,
@@ -578,7 +583,10 @@ fn settings(id: BrokerId, scenario: &Scenario) -> NodeSettings {
     // down, a coordinator whose clock is a month behind can't know it, and writes old timestamps.
     let retention = ("offsets.retention.minutes", (90 * 24 * 60).to_string());
     let retention = scenario.transactions.is_some().then_some(retention);
-    for (key, value) in fixed.chain(own).chain(rack).chain(retention).chain(lapse) {
+    // These runs wait for the preferred leaders at their end.
+    let leaders = ("leader.imbalance.check.interval.seconds", "1".to_owned());
+    let leaders = scenario.has_automatic_moves().then_some(leaders);
+    for (key, value) in fixed.chain(own).chain(rack).chain(retention).chain(leaders).chain(lapse) {
         settings.set(key, &value).expect("a lawful setting");
     }
     settings

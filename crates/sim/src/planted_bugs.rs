@@ -109,6 +109,8 @@ pub enum Lapse {
     FencedTooSoon,
     /// Brokers don't register their racks.
     RacksIgnored,
+    /// Brokers report no free disk space to the balancer.
+    FreeSpaceHidden,
     /// A coordinator confirms every transactional write.
     VerificationAlwaysAgrees,
     /// EndTxn succeeds before the Prepare record is committed.
@@ -177,6 +179,7 @@ impl Lapse {
             Lapse::SilenceIgnored => (Availability, &[Lease]),
             Lapse::FencedTooSoon => (StableLeaders, &[Availability]),
             Lapse::RacksIgnored => (VoterRacks, &[]),
+            Lapse::FreeSpaceHidden => (Balance, &[]),
             Lapse::VerificationAlwaysAgrees => (Verification, &[TransactionTimeout, Convergence]),
             Lapse::EndTxnAnsweredEarly => (DurableOutcome, &[]),
             Lapse::MarkerAcknowledgedEarly => (DurableMarkers, &[Verification]),
@@ -448,6 +451,11 @@ fn add_all_replicas(request: &mut IsrRequest, metadata: &MetadataImage) {
 /// Applies the enabled planted bug to a response from a peer.
 pub fn tamper_response(mut response: Response) -> Response {
     transactions::tamper_response(&mut response);
+    if let Response::DiskUsage { free_bytes, .. } = &mut response
+        && is_enabled(Lapse::FreeSpaceHidden)
+    {
+        *free_bytes = Some(0);
+    }
     let Response::Fetched(fetched) = &mut response else { return response };
     for FetchedPartition { outcome, .. } in fetched {
         match (LEFT_OUT.get(), &mut *outcome) {

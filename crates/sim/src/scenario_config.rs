@@ -53,6 +53,10 @@ pub struct Scenario {
     pub replicas: i16,
     pub min_insync: u32,
     pub transactions: Option<TransactionPlan>,
+    /// Whether `auto.balance.enable` is on.
+    pub auto_balances: bool,
+    /// Whether an operator decommissions a node.
+    pub decommissions: bool,
 }
 
 /// The parameters of a scenario with transactions.
@@ -117,13 +121,25 @@ impl Scenario {
             replicas: if random.random_bool(0.25) { 2 } else { 3 },
             min_insync: random.random_range(1..=2),
             transactions: None,
+            auto_balances: false,
+            decommissions: false,
         };
         let random = &mut StdRng::seed_from_u64(seed ^ 0x7a25);
         // Transactions make a run up to three times as expensive.
         if random.random_ratio(1, if is_liveness { 16 } else { 8 }) {
             scenario.add_transactions(random);
         }
+        let random = &mut StdRng::seed_from_u64(seed ^ 0xba1a);
+        if is_large && !scenario.is_mild && random.random() {
+            scenario.decommissions = !is_liveness && random.random();
+            scenario.auto_balances = !scenario.decommissions || random.random();
+        }
         scenario
+    }
+
+    /// Whether the controller may move replicas by itself.
+    pub fn has_automatic_moves(&self) -> bool {
+        self.auto_balances || self.decommissions
     }
 
     fn add_transactions(&mut self, random: &mut StdRng) {

@@ -108,7 +108,9 @@ fn detect_lapse(lapse: Lapse) -> Result<(u64, String), String> {
     let expected = lapse.expected();
     let template = RunSpec { seed: 0, mode: expected.mode, lapse: Some(lapse), without: vec![] };
     let fits = move |seed: &u64| {
-        Scenario::new(*seed, expected.mode).transactions.is_some() == expected.has_transactions
+        let scenario = Scenario::new(*seed, expected.mode);
+        scenario.transactions.is_some() == expected.has_transactions
+            && scenario.has_automatic_moves() == (expected.check == Check::Balance)
     };
     let prefix = format!("{} ", name(&lapse));
     let known = LAPSE_SEEDS.lines().find_map(|line| line.strip_prefix(&prefix)?.parse().ok());

@@ -12,6 +12,7 @@ use tracing::{info, warn};
 
 use self::fault_injection::Repair;
 use crate::{
+    balancing,
     committed_log::{CommittedLog, TrueTime},
     consumer::Consumer,
     consumer_group::Group,
@@ -169,6 +170,12 @@ impl Simulation {
             is_read.then_some(()).ok_or_else(|| "nobody answers its members".to_owned())
         });
         self.finish_transactions();
+        if self.scenario.has_automatic_moves() {
+            self.run_until(Check::Balance, "the controller has ended its moves", |world| {
+                world.has_topics()?;
+                balancing::is_done(&world.scenario, world.model.metadata(), &world.nodes)
+            });
+        }
         planted_bugs::damage_segments(&self.nodes);
         self.run_until(Check::Convergence, "all replicas are the same", |world| {
             world.has_topics()?;
@@ -240,7 +247,13 @@ impl Simulation {
 
     fn step_node(&mut self, index: usize) {
         let node = &mut self.nodes[index];
-        if node.is_paused(self.now) {
+        if !node.is_removed && self.model.metadata().cluster().is_decommissioned(node.directory_id)
+        {
+            reach(Situation::NodeDecommissioned);
+            node.is_removed = true;
+            node.stop(&self.network);
+        }
+        if node.is_removed || node.is_paused(self.now) {
             return;
         }
         logging::set_context(self.now, Some(node.id));

@@ -37,6 +37,12 @@ pub enum Situation {
     TopicDeleted,
     /// A reassignment removed a replica.
     ReplicaMoved,
+    /// The controller moved a replica off a running node to even out the cluster.
+    ReplicaBalanced,
+    /// The controller rebuilt a replica of a node that was gone.
+    ReplicaRebuilt,
+    /// The controller emptied and unregistered a decommissioned node.
+    NodeDecommissioned,
     /// A log reported damage that the simulator had caused.
     DamageFound,
     /// The only faults were short pauses and slightly slow disks.

@@ -51,6 +51,9 @@ pub enum Check {
     StableLeaders,
     /// No rack holds a majority of the voters.
     VoterRacks,
+    /// The controller moves replicas only if it may, and keeps their number. Without faults it ends
+    /// every decommission, and spreads replicas over nodes and racks.
+    Balance,
     /// A partition gets a transactional batch only while its coordinator has it in the transaction.
     Verification,
     /// Each producer epoch has one process, and nothing is written in an epoch that has ended.

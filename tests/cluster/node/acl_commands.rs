@@ -7,6 +7,7 @@ use tidelog_tests::{
     alter_configs::{ConfigResource, alter},
     external_programs::{finish, tidelog},
     node::{Node, Options, STANDARD_AUTHORIZER},
+    status::wait_for_finding,
 };
 
 /// Runs a line in a shell, and returns its exit code and its output on both streams.
@@ -92,6 +93,7 @@ fn the_commands_of_a_preview_let_the_same_clients_work_once_acls_are_enforced() 
     assert_eq!(node.metric("tidelog_authorizer_refusals_total").unwrap(), 0.0);
     assert!(node.metric("tidelog_authorizer_observed_refusals_total").unwrap() > 3.0);
 
+    wait_for_finding(&format!("-b {}", node.bootstrap()), "acls_not_enforced");
     assert_eq!(
         alter(&mut node.wire(), ConfigResource::EveryNode, "authorizer.mode", Some("enforce")),
         0
@@ -100,6 +102,9 @@ fn the_commands_of_a_preview_let_the_same_clients_work_once_acls_are_enforced() 
     for _ in 0..2 {
         expect(&node, 1, "tidelog consume secrets");
     }
+    let alter = expect(&node, 1, "tidelog acl why -u ANONYMOUS --operation alter --cluster");
+    assert!(!alter.contains("acl add") && alter.contains("Give those clients a user"), "{alter}");
+    expect(&node, 2, "tidelog acl add -u User:shop --producer -t orders");
     let why = expect(&node, 0, "tidelog acl why -t secrets -o json");
     let why: Value = serde_json::from_str(&why).unwrap();
     assert_eq!(why.as_array().map(Vec::len), Some(1), "{why}");

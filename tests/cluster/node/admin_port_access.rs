@@ -201,6 +201,8 @@ fn the_admin_port_follows_a_renewed_certificate_and_reports_a_bad_one() {
     wait_for("{listener=\"admin\",store=\"keystore\",subject=\"CN=alice\"}");
     closed.write("alice.pem", closed.authority.certificate_pem());
     wait_for("tidelog_tls_reload_failing{listener=\"admin\"} 1");
+    let (code, output) = closed.command("root", "status");
+    assert!(code == 5 && output.contains("can't reload the certificates of admin"), "{output}");
     closed.issue("alice.pem", "renewed");
     wait_for("{listener=\"admin\",store=\"keystore\",subject=\"CN=renewed\"}");
     let errors: Vec<_> = closed.node.log().into_iter().filter(|it| it.contains("ERROR")).collect();

@@ -95,12 +95,26 @@ fn the_commands_work_for_a_user_with_few_rights() {
         let output = closed.succeeds(line, "");
         assert!(!output.contains("hidden"), "{line}: {output}");
     }
+    assert!(closed.succeeds("topic describe a", "").contains("the sizes are left out"));
+    assert!(closed.succeeds("group describe a", "").contains("the oldest unread record is "));
     let status = closed.succeeds("status", "");
     assert!(status.contains("1 of 1 behind") && status.contains("not checked: "), "{status}");
     // The operator also sees the disk, which may be almost full.
     let (_, status) =
         closed.run(&format!("status -b unix:{}", closed.node.dir().display()), "", "");
     assert!(status.contains("topics   2 ") && !status.contains("lacks Describe"), "{status}");
+}
+
+#[test]
+fn a_user_who_may_not_read_a_topic_gets_the_lag_without_seconds() {
+    let closed = ClosedNode::start(Options::default());
+    closed.succeeds("produce a --create", "one\ntwo\n");
+    closed.succeeds("consume a --group a --max 1", "");
+    closed.operate("acl add --user alice --deny --operation read --topic a");
+    let described = closed.succeeds("group describe a", "");
+    let expected = "a: 1 record behind, 0 members, empty\n\
+                    the lag in seconds needs the right to read a\n";
+    assert!(described.starts_with(expected), "{described}");
 }
 
 /// A retry would outlast the test's own timeout.
@@ -129,6 +143,9 @@ fn a_refusal_is_not_retried_and_names_its_remedy() {
         ("produce read-only --timeout 1h".to_owned(), "", 1, "`tidelog acl why`"),
         ("consume a --group hidden --timeout 1h".to_owned(), "", 1, "`tidelog acl why`"),
         (format!("raft status -b {}", closed.server), "", 1, "`tidelog acl why`"),
+        ("raft status --timeout 1h".to_owned(), "", 1, "`tidelog acl why`"),
+        ("config get --timeout 1h".to_owned(), "", 1, "`tidelog acl why`"),
+        ("topic alter read-only -p 2 -y".to_owned(), "", 1, "`tidelog acl why`"),
         ("bench --topic hidden".to_owned(), "", 1, "`tidelog acl why`"),
         ("bench --topic a".to_owned(), "security.protocol=PLAINTEXT", 1, "needs --command-config"),
         (verify("hidden"), "", 1, "`tidelog acl why`"),

@@ -9,24 +9,17 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use bytes::BytesMut;
-use kafka_protocol::{
-    messages::{
-        ConsumerProtocolAssignment, DeleteRecordsRequest, JoinGroupRequest, SyncGroupRequest,
-        consumer_protocol_assignment::TopicPartition,
-        delete_records_request::{DeleteRecordsPartition, DeleteRecordsTopic},
-        join_group_request::JoinGroupRequestProtocol,
-        sync_group_request::SyncGroupRequestAssignment,
-    },
-    protocol::{Encodable as _, StrBytes},
+use kafka_protocol::messages::{
+    DeleteRecordsRequest,
+    delete_records_request::{DeleteRecordsPartition, DeleteRecordsTopic},
 };
 use rustix::process::{Pid, Signal, kill_process};
 use tidelog_tests::{
     external_programs::{finish, tidelog},
-    groups::{await_coordinator, group_id},
+    groups::{await_coordinator, join_alone},
     node::{Node, Options},
     ports,
-    wire::{Wire, topic_name},
+    wire::topic_name,
 };
 
 const DAY_MS: u64 = 86_400_000;
@@ -197,7 +190,7 @@ fn a_groups_lag_is_found_and_reset_to_a_time_of_yesterday() {
     assert_eq!(succeeds(&node, &["consume", "orders", "--group", "billing"], ""), "2\n3\n4\n5\n");
 
     let mut member = node.wire();
-    join(&mut member, "billing", "orders");
+    join_alone(&mut member, "billing", "orders");
     let delete = ["group", "delete", "billing", "--yes"];
     for stderr_text in [&[&reset[..], &["--yes"]].concat()[..], &delete] {
         let output = fails(&node, 1, stderr_text, "");
@@ -211,34 +204,6 @@ fn a_groups_lag_is_found_and_reset_to_a_time_of_yesterday() {
     assert!(unknown.contains("did you mean billing?"), "{unknown}");
 }
 
-/// Joins a group alone and takes partition 0 of a topic. Commits nothing.
-fn join(member: &mut Wire, group: &str, topic: &str) {
-    let protocol = JoinGroupRequestProtocol::default().with_name("range".into());
-    let join = JoinGroupRequest::default()
-        .with_group_id(group_id(group))
-        .with_session_timeout_ms(30_000)
-        .with_rebalance_timeout_ms(30_000)
-        .with_protocol_type(StrBytes::from_static_str("consumer"))
-        .with_protocols(vec![protocol]);
-    let joined = member.call(&join, 3).expect("an answer");
-    assert_eq!(joined.error_code, 0);
-    let partitions =
-        TopicPartition::default().with_topic(topic_name(topic)).with_partitions(vec![0]);
-    let partitions =
-        ConsumerProtocolAssignment::default().with_assigned_partitions(vec![partitions]);
-    let mut assignment = BytesMut::from(&[0, 0][..]); // the version
-    partitions.encode(&mut assignment, 0).expect("a lawful assignment");
-    let assignment = SyncGroupRequestAssignment::default()
-        .with_member_id(joined.member_id.clone())
-        .with_assignment(assignment.freeze());
-    let sync = SyncGroupRequest::default()
-        .with_group_id(group_id(group))
-        .with_generation_id(joined.generation_id)
-        .with_member_id(joined.member_id)
-        .with_assignments(vec![assignment]);
-    assert_eq!(member.call(&sync, 2).expect("an answer").error_code, 0);
-}
-
 #[test]
 fn a_lag_is_unknown_before_the_first_commit_and_leaves_deleted_records_out() {
     let node = Node::start(Options::default().set("group.initial.rebalance.delay.ms", "0"));
@@ -246,7 +211,7 @@ fn a_lag_is_unknown_before_the_first_commit_and_leaves_deleted_records_out() {
     succeeds(&node, &["produce", "t", "--create"], &lines);
     let mut wire = node.wire();
     await_coordinator(&mut wire, "t");
-    join(&mut wire, "silent", "t");
+    join_alone(&mut wire, "silent", "t");
     let described = succeeds(&node, &["group", "describe", "silent"], "");
     let expected = "silent: lag unknown, 1 member, stable\nnothing committed yet in 1 partition\n";
     assert!(described.starts_with(expected), "{described}");
@@ -330,9 +295,9 @@ fn topics_are_created_described_and_deleted() {
     );
     succeeds(&node, &["produce", "a", "-p", "1"], "x\ny\n");
     let described = succeeds(&node, &["topic", "describe", "a"], "");
-    assert!(described.starts_with("a: 2 partitions, retention.ms=5000000\n"), "{described}");
+    assert!(described.starts_with("a: 2 partitions, 77 B, retention.ms=5000000\n"), "{described}");
     let last = described.lines().last().expect("a partition").split_whitespace();
-    assert_eq!(last.collect::<Vec<_>>(), ["1", "1", "1", "1", "0", "2"], "{described}");
+    assert_eq!(last.collect::<Vec<_>>(), ["1", "1", "1", "1", "0", "2", "77", "B"], "{described}");
     assert!(fails(&node, 2, &["topic", "delete", "a"], "").contains("nothing is deleted"));
     assert_eq!(succeeds(&node, &["topic", "delete", "a", "--yes"], ""), "deleted topic a\n");
     let unknown = fails(&node, 3, &["consume", "bb"], "");
@@ -439,8 +404,7 @@ fn a_status_says_whether_all_is_well_and_who_lags() {
     succeeds(&node, &["consume", "t", "--group", "late", "-n", "1"], "");
     let status = succeeds(&node, &["status"], "");
     assert!(status.starts_with(&format!("{} is well\n", node.bootstrap())), "{status}");
-    for line in
-        ["brokers  1 of 1 answer", "disk     ", "groups   1 of 1 behind", "late   Empty    2"]
+    for line in ["brokers  1 of 1 answer", " free  ", "groups   1 of 1 behind", "late   Empty    2"]
     {
         assert!(status.contains(line), "no {line:?}: {status}");
     }

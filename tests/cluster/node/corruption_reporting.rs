@@ -20,6 +20,7 @@ use tidelog_tests::{
     full_run::check_speed,
     http,
     node::{NODE_TIMEOUT, Node, Options},
+    status::{wait_for_finding, wait_until_fixed},
     wire::{Wire, produce_request, topic_name},
 };
 
@@ -124,6 +125,7 @@ fn a_damaged_record_is_counted_and_named_once_it_was_read_and_after_a_restart() 
         fetched.error_code != 0
     });
     assert_eq!(refused.count(), 1);
+    wait_until("the damage is sampled", NODE_TIMEOUT, || damage_metrics(&node) != (0.0, 0.0));
     for _ in 0..2 {
         assert_eq!(damage_metrics(&node), (0.0, 1.0));
         assert_reported(&node, "orders-0");
@@ -182,7 +184,7 @@ fn a_truncated_segment_reports_all_lost_offsets_at_once_and_recovers_when_restor
     fs::write(&index, whole_index).expect("a file");
     node.restart();
     assert_eq!(unreadable_offsets(&node, 0..ORDERS), [0; 0]);
-    assert_eq!(damage_metrics(&node), (0.0, 0.0));
+    wait_until("the repair is sampled", NODE_TIMEOUT, || damage_metrics(&node) == (0.0, 0.0));
 }
 
 #[test]
@@ -211,6 +213,8 @@ fn a_segment_that_is_gone_is_named_and_its_neighbours_are_not_blamed() {
         }
         assert!((1..=10).contains(&unreadable_offsets(&node, 0..ORDERS).len()), "{which}");
         assert_reported(&node, "orders-0");
+        let status_flags = format!("-b {}", node.bootstrap());
+        let finding = wait_for_finding(&status_flags, "partition_damaged");
         let logged = node.log_text();
         assert!(logged.contains(&format!(" file={}", gone.display())), "{which}: {logged}");
         assert!(node.terminate().success());
@@ -228,8 +232,10 @@ fn a_segment_that_is_gone_is_named_and_its_neighbours_are_not_blamed() {
         let verified = String::from_utf8(verified.expect("tidelog runs").stdout).expect("text");
         let line = format!("DAMAGED {} (orders-0): offsets ", gone.display());
         assert!(verified.contains(&line), "{verified}");
-        wal(&["accept-loss", "--yes"]);
+        finding.run_command("--yes");
         wal(&["verify"]);
+        node.restart();
+        wait_until_fixed(&status_flags, "partition_damaged");
     }
 }
 
@@ -339,7 +345,7 @@ fn a_consumer_prints_what_can_be_read_and_then_says_where_damage_begins() {
     assert!((1..RECORDS).contains(&damaged), "{damaged} records: {logged}");
     let location =
         format!("cannot read partition 0 of pay at offset {damaged}: records there are dam");
-    let tip = "tidelog group reset readers --topic pay --partition 0 --to OFFSET";
+    let tip = "tidelog group reset --topic pay --partition 0 --to OFFSET readers";
     assert!(logged.contains(&location) && logged.contains(tip), "{logged}");
     let (again, whole, logged, code) = consume(&["--group", "readers"]);
     assert_eq!((again, whole, code), (0, 0, Some(1)), "what was printed is committed: {logged}");

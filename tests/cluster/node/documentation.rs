@@ -30,12 +30,22 @@ const LONG: &[&str] = &[
     "raft lead-alone",
     "transaction describe",
     "transaction abort",
+    "cluster can-stop",
     "tidelog dev",
     "tidelog acl",
     "tidelog cert",
     "tidelog user",
     "--command-config",
     "--cacert",
+    // `tests/clients/moving_from_kafka.rs` runs these.
+    "$OLD",
+    "$NEW",
+    // `commands_move_replicas/page.rs` runs these against a cluster.
+    "--replicas 3",
+    "cluster remove",
+    "cluster can-stop",
+    "cluster recover",
+    "authorizer.mode",
 ];
 /// A `tidelog bench` example is executed only if it has this short duration.
 const SHORT_LOAD: &str = "--duration 3s";

@@ -76,10 +76,7 @@ fn a_file_with_every_key_of_kafkas_at_its_default_starts_a_node() {
     fs::write(&file, format!("{}\n{example}", defaults.join("\n"))).expect("a file");
     let file = file.display().to_string();
     node.change(|options| {
-        options
-            .arguments(&["--config", &file])
-            .expect_log(NO_EFFECT)
-            .expect_log(" counts here, not ")
+        options.arguments(&["--config", &file]).expect_log(NO_EFFECT).expect_log(" overrides ")
     });
     node.restart();
     assert_serves(&node);

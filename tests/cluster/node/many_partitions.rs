@@ -51,6 +51,21 @@ fn ten_thousand_partitions_cost_little_time_and_memory() {
     }
     assert_eq!(produce(&mut node.wire(), &batches), vec![(0, 1); WRITTEN]);
     check_resource_use(&node, empty);
+    check_scrapes_use_no_data_thread(&node);
+}
+
+/// Checks that the admin thread does the work of a scrape, and that the sizes have a bounded number
+/// of series.
+fn check_scrapes_use_no_data_thread(node: &Node) {
+    let spent = || ["admin", "data"].map(|thread| node.processor_time(thread));
+    let before = spent();
+    for _ in 0..20 {
+        let (_, page) = http::get(node.admin_port(), "/metrics").expect("a response");
+        assert_eq!(page.matches("\ntidelog_partition_size_bytes{").count(), 1000);
+    }
+    let after = spent();
+    let [admin, data] = [0, 1].map(|thread| after[thread].saturating_sub(before[thread]));
+    assert!(data < admin / 5, "the data threads ran for {data:?}, the admin thread for {admin:?}");
 }
 
 /// Checks memory use, open file descriptors, and that `/metrics` quickly reports all partitions.

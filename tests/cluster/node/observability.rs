@@ -62,7 +62,7 @@ fn the_documentation_lists_every_metric() {
     const END: &str = "<!-- generated: end -->\n";
     const REGENERATE: &str =
         "TIDELOG_REGENERATE=1 cargo test -p tidelog-tests --test node every_metric";
-    let node = Node::start(Options::default().set("log.retention.check.interval.ms", "10"));
+    let node = Node::start(Options::default());
     // Write to a log, so that the metric for the largest log has a sample.
     assert_eq!(node.wire().create_topic("measured", &[]).expect("an answer"), 0);
     let batch = Batch::new(vec![b"x".to_vec()]).encode().freeze();
@@ -76,6 +76,9 @@ fn the_documentation_lists_every_metric() {
     wait_until("lags are measured", NODE_TIMEOUT, || {
         metrics().contains("tidelog_group_lag_seconds{")
     });
+    // Keep a connection open, so that the metric for client software has a sample.
+    let mut client = node.wire();
+    client.api_versions().expect("a response");
     // Cause an error, so that the error counter has a sample.
     let error_code = node.wire().create_topic("no such name!", &[]).expect("an answer");
     assert_ne!(error_code, 0);
@@ -201,7 +204,7 @@ fn startup_logs_a_dynamic_override_of_its_settings_and_how_to_undo_it() {
     node.restart();
     let warnings = lines(&node, overridden);
     assert_eq!(warnings.len(), 1, "{}", node.log_text());
-    let undo = "--entity-type brokers --entity-default --delete-config max.connections";
+    let undo = "tidelog config unset max.connections";
     for part in [key, "value=\"15\"", "started_with=\"10\"", undo] {
         assert!(warnings[0].contains(part), "no {part}: {}", warnings[0]);
     }

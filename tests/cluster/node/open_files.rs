@@ -31,7 +31,7 @@ fn the_maximum_number_of_clients_write_to_120_partitions_with_1024_descriptors()
     let mut node = Node::start(options.expect_log(rejection));
     let clients_max = connections_limit(&node);
     assert!((400..900).contains(&clients_max), "{clients_max} clients");
-    node.wait_for_log("so many clients can be connected");
+    node.wait_for_log("limit of client connections");
     create_topic(&mut node.wire());
     // The connection that created the topic may still be open.
     wait_until("nobody is connected", NODE_TIMEOUT, || metric(&node, "tidelog_connections{") == 0);

@@ -28,9 +28,9 @@ const PRODUCER_ID_JUMP: i64 = 1_000_000_000;
 pub fn expect_restore() -> Options {
     // A node that notices its restore takes a new Raft id, and rejects messages to the old one.
     let lines = [ALL_RESTORED, "elected the best log", "sent a message from"];
-    lines
-        .iter()
-        .fold(expect_restored_node().small_bounds(), |options, lines| options.expect_log(lines))
+    lines.iter().fold(expect_restored_node().small_bounds().keep_leaders(), |options, lines| {
+        options.expect_log(lines)
+    })
 }
 
 /// Whether a node runs while its directory is backed up.

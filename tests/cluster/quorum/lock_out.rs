@@ -53,7 +53,7 @@ fn the_operator_socket_ends_a_deny_for_all_in_a_cluster_without_super_users() {
     }
     // Each node has refused a listing, and the controller the forwarded changes.
     let (code, why) = run(&cluster.bootstrap(), "acl why");
-    assert_eq!((code, why.matches("allowed by now").count()), (Some(0), 2), "{why}");
+    assert_eq!((code, why.matches("now allowed").count()), (Some(0), 2), "{why}");
     let deletions = || {
         let path = |number: usize| cluster[number].dir().join("audit/changes.log");
         let logs: String = cluster.numbers().flat_map(|it| fs::read_to_string(path(it))).collect();

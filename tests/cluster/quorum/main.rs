@@ -7,6 +7,7 @@ mod authorization;
 mod cluster_formation;
 mod cluster_restore;
 mod controller_kills;
+mod deployment_files;
 mod hanging_controller_disk;
 mod java_client_failover;
 mod lease_expiry;
@@ -23,6 +24,7 @@ mod replication_defaults;
 mod restored_directories;
 mod scram_users;
 mod sole_voter;
+mod systemd_notify;
 mod voter_changes;
 
 use tidelog_tests::{full_run::sized, node::Options};

@@ -61,7 +61,7 @@ fn a_new_cluster_has_three_replicas_and_a_minimum_of_two_also_while_a_node_is_do
 
 #[test]
 fn a_minimum_that_changed_in_a_nodes_settings_is_ignored_with_a_warning_that_names_the_command() {
-    const COMMAND: &str = "--entity-default --add-config min.insync.replicas=3";
+    const COMMAND: &str = "tidelog config set min.insync.replicas=3";
     let options = Options::default().set(MIN_INSYNC, "1").expect_node_failures();
     let mut cluster = Cluster::start(3, options);
     assert!(cluster[2].terminate().success());

@@ -4,7 +4,6 @@
 use std::os::unix::fs::symlink;
 
 use tidelog_tests::{
-    alter_configs::{ConfigResource, alter},
     batch::{self, Batch},
     cluster::{CLUSTER_TIMEOUT, Cluster},
     external_programs::wait_until,
@@ -12,6 +11,7 @@ use tidelog_tests::{
     producer_load::{Load, PARTITIONS},
     replica_comparison::CompareMode,
     small_disk::SmallDisk,
+    status::{wait_for_finding, wait_until_fixed},
     topics::{NewTopic, wait_until_all, wait_until_in_sync},
 };
 
@@ -76,6 +76,10 @@ fn a_full_node_hands_over_and_has_room_again_once_retention_is_lowered() {
     assert_eq!(fetched.error_code, 0);
     assert_eq!(batch::records(&fetched.records), [(0, None, Some(VALUE.to_vec()))]);
     assert!(is_full(&scene.cluster[3]).expect("a metric"));
+    let status_flags = format!("-b {}", scene.cluster[1].bootstrap());
+    let finding = wait_for_finding(&status_flags, "disk_full");
+    assert!(finding.text.starts_with("broker 3 is not ready: disk full"), "{finding:?}");
+    assert!(finding.command.contains(" bulky -c retention.bytes="), "{finding:?}");
 
     // The node must start and apply the new retention while its disk is still full.
     scene.cluster[3].kill();
@@ -87,11 +91,7 @@ fn a_full_node_hands_over_and_has_room_again_once_retention_is_lowered() {
     });
     // The start has released a part of the reserve. Retention must work without that space.
     disk.fill_last_blocks(&ballast);
-    let mut wire = scene.cluster[1].wire();
-    assert_eq!(
-        alter(&mut wire, ConfigResource::Topic(BULKY), "retention.bytes", Some("4194304")),
-        0
-    );
+    finding.run_command("--yes");
     let full = &mut scene.cluster[3];
     wait_until("it has room again", CLUSTER_TIMEOUT, || {
         assert_eq!(full.exit_status(), None, "it starts on a full disk");
@@ -100,6 +100,7 @@ fn a_full_node_hands_over_and_has_room_again_once_retention_is_lowered() {
     for topic in [TOPIC, BULKY] {
         wait_until_in_sync(&scene.cluster, topic, REPLICAS);
     }
+    wait_until_fixed(&status_flags, "disk_full");
     std::fs::remove_file(ballast).expect("the ballast");
     scene.load.wait_for_each(10);
     let kept_from = bulky.acknowledged() / PARTITIONS - KEPT;

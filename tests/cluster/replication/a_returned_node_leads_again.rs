@@ -13,8 +13,7 @@ use crate::{
 #[test]
 fn preferred_replicas_lead_again_by_themselves_under_load() {
     let options = options().set("leader.imbalance.check.interval.seconds", "1");
-    // If most partitions return in one check, the default tolerates the few that are left.
-    let cluster = Cluster::start(3, options.set("leader.imbalance.per.broker.percentage", "0"));
+    let cluster = Cluster::start(3, options);
     NewTopic::on(TOPIC, &[&[1, 2, 3], &[2, 3, 1], &[3, 1, 2], &[1, 3, 2]]).create(&cluster[1]);
     let mut scenario = Scenario::start_on(cluster, &["--rate", "400"]);
     scenario.wait_until_in_sync();

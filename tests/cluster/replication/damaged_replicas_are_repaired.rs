@@ -25,7 +25,7 @@ const VALUE: &[u8] = b"........";
 
 #[test]
 fn damaged_records_are_read_elsewhere_and_replicated_again() {
-    let options = short_sessions().small_bounds();
+    let options = short_sessions().small_bounds().keep_leaders();
     let options = options.expect_log("a segment is damaged: reads of these offsets are refused");
     let mut scenario = Scenario::start(Cluster::start(3, options), &[]);
     scenario.load.wait_for_each(RECORDS);

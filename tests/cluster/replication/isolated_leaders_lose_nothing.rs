@@ -27,7 +27,8 @@ fn an_isolated_leader_acknowledges_nothing_and_clients_move_on() {
     // A paused node keeps its connections open. By default, librdkafka gives up on it only after a
     // minute, and Java after half a minute.
     let short_timeout = ["--config", "socket.timeout.ms=2000"];
-    let scenario = Scenario::start(Cluster::start_linked(3, short_sessions()), &short_timeout);
+    let scenario =
+        Scenario::start(Cluster::start_linked(3, short_sessions().keep_leaders()), &short_timeout);
     let mut scenario = scenario.with_java_at_full_size(&["request.timeout.ms=2000"]);
     let mut written = Vec::new();
     let mut all = vec![

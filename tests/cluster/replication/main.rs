@@ -15,6 +15,7 @@ mod requests;
 
 // The scenarios, each named after its claim.
 mod a_cancelled_reassignment_loses_nothing;
+mod a_decommissioned_node_leaves_for_good;
 mod a_full_disk_stops_no_partition;
 mod a_hanging_disk_stops_no_partition;
 mod a_java_service_survives_any_node_failure;
@@ -29,8 +30,12 @@ mod a_wiped_node_replicates_everything_again;
 mod a_wrong_clock_deletes_nothing;
 mod absent_nodes_catch_up;
 mod admin_calls_survive_controller_shutdown;
+mod alerts_fire_and_resolve;
 mod an_open_cluster_is_closed_without_an_outage;
 mod bench_verify_passes_under_faults;
+mod commands_change_topics_and_settings;
+mod commands_grow_and_shrink_a_cluster;
+mod commands_move_replicas;
 mod commands_show_and_abort_transactions;
 mod committed_offsets_belong_to_a_topic_id;
 mod committed_offsets_survive_the_first_node;
@@ -55,9 +60,11 @@ mod one_way_link_failures_stop_no_partition;
 mod partitions_need_no_controller;
 mod power_loss_loses_nothing;
 mod reassignments_obey_their_throttle;
+mod replicas_are_balanced_and_rebuilt_automatically;
 mod rolling_restarts_lose_nothing;
 mod short_pauses_change_no_leader;
 mod simultaneous_shutdowns_do_not_block;
+mod status_names_causes_and_remedies;
 mod the_most_complete_log_is_elected;
 mod waiting_fetches_are_redirected_to_the_new_leader;
 mod writes_resume_soon_after_a_failure;
@@ -84,5 +91,5 @@ fn short_sessions() -> Options {
 /// crash or a stop changes leaders, however busy the machine is.
 fn long_timeouts() -> Options {
     let keys = ["broker.session.timeout.ms", "replica.lag.time.max.ms", "raft.sync.timeout.ms"];
-    keys.iter().fold(options(), |options, key| options.set(key, "600000"))
+    keys.iter().fold(options().keep_leaders(), |options, key| options.set(key, "600000"))
 }

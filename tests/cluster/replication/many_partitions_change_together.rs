@@ -19,8 +19,7 @@ const RETURN_ENTRIES_MAX: f64 = 100.0;
 
 #[test]
 fn a_death_and_a_return_take_few_entries_of_the_metadata_log() {
-    let mut cluster =
-        Cluster::start(3, long_timeouts().set("auto.leader.rebalance.enable", "false"));
+    let mut cluster = Cluster::start(3, long_timeouts());
     NewTopic::new(TOPIC, PARTITIONS, REPLICAS).create(&cluster[1]);
     wait_until_in_sync(&cluster, TOPIC, REPLICAS);
     let entries = |cluster: &Cluster| cluster[1].metric("tidelog_raft_commit_index").expect("one");

@@ -41,9 +41,11 @@ fn a_new_leader_finds_records_below_its_unsettled_high_watermark() {
     let second = first.encode_with(&[time + 10]).freeze();
     old.call(&produce_request(TOPIC, second, 1), 9).expect("a response");
     wait_until("node 2 has the second record", CLUSTER_TIMEOUT, || {
-        cluster[1]
-            .metric("tidelog_replication_lag_records{follower=\"2\"}")
-            .is_ok_and(|lag| lag == 0.0)
+        let lag = |node| format!("tidelog_replication_lag_records{{follower=\"{node}\"}}");
+        // Lags are sampled. Node 3's shows that the sample includes the second record.
+        [(3, 1.0), (2, 0.0)]
+            .iter()
+            .all(|(node, it)| cluster[1].metric(&lag(node)).ok() == Some(*it))
     });
     reassign(&mut old, TOPIC, &[2, 1, 3]);
     elect_preferred(&mut old, TOPIC, 1);

@@ -1,6 +1,10 @@
 //! Tests a rolling restart, in which each node restarts as soon as the previous one reports ready.
 
-use tidelog_tests::{cluster::Cluster, full_run::pause_limit, topics::partitions};
+use tidelog_tests::{
+    cluster::Cluster,
+    full_run::pause_limit,
+    topics::{partitions, wait_until_all},
+};
 
 use crate::{
     cluster_under_load::{Scenario, TOPIC},
@@ -12,7 +16,7 @@ use crate::{
 const PAUSE_MAX: &str = "4";
 
 #[test]
-fn a_rolling_restart_that_waits_for_readiness_fails_no_write() {
+fn a_rolling_restart_that_waits_for_readiness_fails_no_write_and_ends_with_even_leaders() {
     let mut scenario = Scenario::start(Cluster::start(3, options()), &pause_limit(PAUSE_MAX));
     for _ in 0..sized(1, 2) {
         for node in scenario.cluster.numbers() {
@@ -25,6 +29,9 @@ fn a_rolling_restart_that_waits_for_readiness_fails_no_write() {
             );
         }
     }
+    wait_until_all(&scenario.cluster, TOPIC, "led by their preferred leaders", |partition| {
+        partition.leader == Some(partition.replicas[0])
+    });
     scenario.load.wait_for_each(10);
     scenario.finish(&[]);
 }

@@ -86,7 +86,7 @@ pub(crate) fn drive(
     let config = ClientConfig {
         connect_timeout: CONNECT_TIMEOUT,
         response_bytes_max: RESPONSE_BYTES_MAX,
-        ..args.security.client_config()
+        ..args.client_config()
     };
     let specs = split(specs, threads).into_iter().map(|specs| (specs, config.clone()));
     run_workers(specs.collect(), run_thread, args, broker, progress)
@@ -101,7 +101,7 @@ pub(super) fn run_workers<S: Send + 'static>(
     broker: &BrokerArgs,
     mut progress: Progress,
 ) -> Result<LoadResult> {
-    let sources = SampleSources::open(broker, &args.security.client_config().security)?;
+    let sources = SampleSources::open(broker, &args.client_config().security)?;
     let threads = specs.len();
     let (ready, connected) = sync_channel(threads);
     let (sender, updates) = sync_channel(STATS_UPDATES_MAX);

@@ -74,7 +74,7 @@ pub(crate) fn measure(
 
 async fn storage_of(args: &LoadArgs, topic: &str, broker: &BrokerArgs) -> Result<Storage> {
     let client = topic_admin::connect(args).await?;
-    durability_probe::probe(&client, &args.security.client_config(), topic, broker.pid).await
+    durability_probe::probe(&client, &args.client_config(), topic, broker.pid).await
 }
 
 fn measure_on(

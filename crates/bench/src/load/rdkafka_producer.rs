@@ -53,7 +53,7 @@ pub(crate) fn check(args: &LoadArgs, concurrency: usize) -> Result<()> {
     let own = "leave it out, or use --client own";
     ensure!(args.mode == Mode::Produce, "--client rdkafka only produces (--mode produce): {own}");
     ensure!(
-        args.security.client_config().security.is_plaintext(),
+        args.client_config().security.is_plaintext(),
         "--command-config with --client rdkafka, which is built without OpenSSL and so has no TLS \
          and no login: {own}",
     );

@@ -62,7 +62,7 @@ pub(crate) async fn connect(args: &LoadArgs) -> Result<Client> {
     let servers = &args.bootstrap_servers;
     let unreachable =
         || format!("no broker answers at {} (--bootstrap-servers)", servers.join(", "));
-    let connected = connect_any(servers, &args.security.client_config()).await;
+    let connected = connect_any(servers, &args.client_config()).await;
     connected.map_err(|error| match error {
         ConnectError::Handshake { source: source @ ClientError::Security(_), .. } => source.into(),
         ConnectError::Unreachable { source, .. } => anyhow!(source).context(unreachable()),
@@ -224,7 +224,7 @@ fn check_shape(args: &LoadArgs, name: &str, leaders: &[Leader]) -> Result<()> {
 /// Writes one batch to one partition, and retries until the leader accepts it.
 async fn first_produce(args: &LoadArgs, topic: &str, leader: &Leader) -> Result<()> {
     let retries = RETRY.start();
-    let client = Client::connect(&leader.address, &args.security.client_config()).await?;
+    let client = Client::connect(&leader.address, &args.client_config()).await?;
     let args = LoadArgs {
         acks: AcksArg::All,
         batch_records: 1,
@@ -255,7 +255,7 @@ pub(crate) async fn offsets(
     Topic { name, leaders, .. }: &Topic,
     spec: OffsetSpec,
 ) -> Result<BTreeMap<i32, i64>> {
-    let config = args.security.client_config();
+    let config = args.client_config();
     let should_retry =
         |error: &_| matches!(error, AttemptError::Code(code) if is_retriable_code(*code));
     let attempt = async || list_offsets(leaders, name, spec, &config).await;

@@ -108,7 +108,7 @@ struct BatchTemplate {
 }
 
 fn brokers(args: &LoadArgs) -> RetryingClient {
-    let config = ClientConfig { client_id: CLIENT_ID.to_owned(), ..args.security.client_config() };
+    let config = ClientConfig { client_id: CLIENT_ID.to_owned(), ..args.client_config() };
     RetryingClient::new(args.bootstrap_servers.clone(), config, RETRY)
 }
 

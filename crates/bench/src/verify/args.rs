@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use clap::Args;
 
 use crate::{
-    args::{AcksArg, TransactionVersionArg, parse_duration},
+    args::{AcksArg, TransactionVersionArg, parse_duration, parse_timeout},
     command_config::{self, SecurityArgs},
 };
 
@@ -17,6 +17,8 @@ pub struct VerifyArgs {
     /// Brokers to connect to first, separated by commas.
     #[arg(
         long,
+        short,
+        alias = "bootstrap-server",
         env = "TIDELOG_BOOTSTRAP_SERVERS",
         default_value = "127.0.0.1:9092",
         value_delimiter = ','
@@ -77,7 +79,8 @@ pub struct VerifyArgs {
     #[arg(long, default_value = "1m", value_parser = parse_duration)]
     pub patience: Duration,
     /// How long to wait for a response before the connection is closed.
-    #[arg(long, default_value = "10s", value_parser = parse_duration)]
+    #[arg(long = "timeout", visible_alias = "request-timeout", value_name = "DURATION")]
+    #[arg(default_value = "10s", value_parser = parse_timeout)]
     pub request_timeout: Duration,
     /// Write a report to this file as JSON.
     #[arg(long)]

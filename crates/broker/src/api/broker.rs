@@ -7,7 +7,7 @@ use std::{
     net::SocketAddr,
     process,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex, OnceLock, PoisonError,
         atomic::{AtomicBool, Ordering},
     },
     thread::JoinHandle,
@@ -25,19 +25,19 @@ use tidelog_types::{BrokerId, Clock, Principal, Secret, TopicIdPartition, Uuid};
 use tidelog_wal::Wal;
 
 use super::{
-    fetch_sessions::FetchSessions, recompressor::Recompressor, request_context::RequestContext,
-    throttling, timestamp_scan_thread::RecordWalker,
+    fetch_sessions::FetchSessions, node_report::ProcessInfo, recompressor::Recompressor,
+    request_context::RequestContext, throttling, timestamp_scan_thread::RecordWalker,
     unsupported_feature_logging::UnsupportedFeatureLog,
 };
 use crate::{
+    common::timer_thread::TimerThread,
     config::{NodeSettings, dynamic_config},
     coordinator::{group::GroupCoordinator, transaction::TransactionCoordinator},
     lifecycle::Cluster,
     metadata::controller_handle::ControllerHandle,
     metrics::BrokerMetrics,
     partition::{
-        compaction_scheduler::CompactionTimer, damaged_partition_report::DamagedPartitions,
-        replica_manager::ReplicaManager, retention_scheduler::RetentionTimer,
+        damaged_partition_report::DamagedPartitions, replica_manager::ReplicaManager, scrape,
     },
     replication::Replication,
     security::{audit_log::AuditLog, authorizer::Authorizer, logins::Logins, quotas::Quotas},
@@ -72,10 +72,12 @@ pub struct Broker {
     pub(crate) transaction_coordinator: TransactionCoordinator,
     pub(crate) transactions: Arc<Transactions>,
     pub(crate) transaction_tasks: TransactionTasks,
-    pub(crate) _retention: RetentionTimer,
-    pub(crate) _compaction: CompactionTimer,
+    /// The threads of retention, compaction and sampled metrics.
+    pub(crate) _timers: Vec<TimerThread>,
     /// Whether all local replicas have been in sync at some point since startup.
     pub(crate) has_caught_up: AtomicBool,
+    /// Set by the server once the broker has started.
+    pub(crate) process: OnceLock<ProcessInfo>,
     /// The metadata thread.
     pub(crate) thread: Mutex<Option<JoinHandle<()>>>,
 }
@@ -102,6 +104,13 @@ impl Broker {
         if let Some(cluster) = &self.cluster {
             cluster.controlled_shutdown();
         }
+    }
+
+    /// Waits until the controller has removed this broker. The node must then stop.
+    pub async fn decommissioned(&self) {
+        let Some(cluster) = &self.cluster else { return pending().await };
+        // This can't fail, because `cluster` holds the sender.
+        let _ = cluster.decommissioned.subscribe().wait_for(|is_removed| *is_removed).await;
     }
 
     /// Calls `on_change` with the number of registered brokers, now and whenever it changes.
@@ -157,8 +166,7 @@ impl Broker {
 
     /// Returns why this broker is not ready, if its replicas have not all been in sync since
     /// startup. A rolling restart waits until this returns `None`.
-    #[must_use]
-    pub fn catching_up(&self) -> Option<String> {
+    pub(crate) fn catching_up(&self) -> Option<String> {
         if self.cluster.is_none() || self.has_caught_up.load(Ordering::Relaxed) {
             return None;
         }
@@ -182,18 +190,21 @@ impl Broker {
         Some(format!("copying what it missed: {behind} replicas are not in sync yet"))
     }
 
-    /// Returns the partitions that reject requests because their log is damaged. Also updates their
-    /// gauges and the gauge of leaderless partitions, which is cheaper than recounting on every
-    /// change.
+    /// Returns the partitions that reject requests because their log is damaged.
     #[must_use]
     pub fn damaged_partitions(&self) -> DamagedPartitions {
-        let image = self.image.load();
-        let partitions = image.topics().iter().flat_map(|topic| topic.partitions());
-        let leaderless = partitions.filter(|(_, partition)| partition.leader.is_none()).count();
-        let leaderless = i64::try_from(leaderless).unwrap_or(i64::MAX);
-        self.metrics.logs.without_leader.set(leaderless);
-        self.replicas.measure_replication(&image);
         self.replicas.damaged_partitions()
+    }
+
+    /// Updates the metrics that are computed only for a scrape. Takes no partition's lock.
+    pub fn refresh_metrics(&self) {
+        let topics_max = self.settings.broker.topic_metrics_max as usize;
+        scrape::refresh_metrics(
+            &self.metrics,
+            &self.image.load(),
+            &self.replicas.topics(),
+            topics_max,
+        );
     }
 
     /// Stops the coordinators. Clients with pending requests get an error that makes them find
@@ -229,8 +240,7 @@ impl Broker {
 
     /// Returns a message for the operator if this broker's session has expired, so its metadata may
     /// be stale.
-    #[must_use]
-    pub fn expired_session_message(&self) -> Option<String> {
+    pub(crate) fn expired_session_message(&self) -> Option<String> {
         let lost_for = self.cluster.as_ref()?.lease.session_expired_for()?;
         Some(format!(
             "out of touch: for {} s no metadata leader has taken this node for alive. Its log says \

@@ -4,7 +4,8 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use kafka_protocol::protocol::{Encodable, StrBytes};
 use tidelog_metadata::{
-    AlterConfigs, Alteration, ConfigOperation, ControllerError, record::ConfigResource,
+    AlterConfigs, Alteration, ConfigOperation, ControllerError, image::placement::DECOMMISSION,
+    record::ConfigResource,
 };
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_types::{
@@ -34,9 +35,9 @@ pub(crate) const CLIENT_METRICS: i8 = 16;
 /// The resource type of a group's settings (KIP-848). In classic groups, the members supply them.
 pub(crate) const GROUP: i8 = 32;
 
-/// The dynamic settings that can switch access control off. Changing one needs the same right as
-/// changing ACLs.
-const ACCESS_CONTROL_KEYS: [&str; 2] = [AUTHORIZER_MODE, PLAINTEXT_ALLOWED];
+/// The dynamic settings that can switch access control off or remove a broker. Changing one needs
+/// the same right as changing ACLs and unregistering brokers.
+const PRIVILEGED_KEYS: [&str; 3] = [AUTHORIZER_MODE, PLAINTEXT_ALLOWED, DECOMMISSION];
 
 /// The error code and message with which a request for a resource is rejected.
 pub(crate) type ResourceError = (ErrorCode, String);
@@ -83,7 +84,7 @@ pub(crate) fn local_resource(
 }
 
 /// Parses a resource type and name.
-fn resource(kind: i8, name: &str) -> Result<ConfigResource, ResourceError> {
+pub(crate) fn resource(kind: i8, name: &str) -> Result<ConfigResource, ResourceError> {
     let reject = |text: String| Err((ErrorCode::InvalidRequest, text));
     match kind {
         TOPIC => Ok(ConfigResource::Topic(name.to_owned())),
@@ -187,7 +188,7 @@ fn check(
         }
     };
     if kind == BROKER
-        && let Some(key) = ACCESS_CONTROL_KEYS.into_iter().find(changes)
+        && let Some(key) = PRIVILEGED_KEYS.into_iter().find(changes)
     {
         let allowed = broker.require(context, AclOperation::Alter, Resource::CLUSTER);
         allowed.map_err(|code| (code, format!("Changing {key} needs Alter on the cluster.")))?;
@@ -205,7 +206,7 @@ fn check_access_control_key(
     resource: &ConfigResource,
     key: &str,
 ) -> Result<(), ResourceError> {
-    let text = if *resource != ConfigResource::Broker(None) {
+    let text = if key != DECOMMISSION && *resource != ConfigResource::Broker(None) {
         format!("{key} can only be changed for all brokers together.")
     } else if key == AUTHORIZER_MODE && !broker.has_authorizer() {
         let me = broker.settings.broker.node_id;

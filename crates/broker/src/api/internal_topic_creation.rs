@@ -52,7 +52,7 @@ pub(crate) async fn create(broker: &Broker, controller: &ControllerHandle, kind:
         }
     }
     let image = broker.image.load_full();
-    let alive = image.cluster().alive().count();
+    let alive = image.cluster().alive().filter(|it| image.is_open(it.broker_id)).count();
     let topics = kind.missing(&image).map(|kind| topic_to_create(broker, kind, alive)).collect();
     let _ = controller.create_topics(topics, false).await;
 }
@@ -100,7 +100,7 @@ fn topic_to_create(broker: &Broker, kind: CoordinatorKind, alive: usize) -> Crea
     }
 }
 
-/// Caps the configured replication factor at the number of live brokers.
+/// Caps the configured replication factor at the number of live brokers that take new replicas.
 fn replication_factor(wanted: i32, alive: usize) -> i32 {
     wanted.min(i32::try_from(alive).unwrap_or(i32::MAX)).max(1)
 }

@@ -14,6 +14,7 @@ mod handlers;
 mod internal_topic_creation;
 mod leader_hints;
 mod metadata_during_failover;
+pub(crate) mod node_report;
 pub(crate) mod offsets_topic;
 mod partition_metadata;
 pub(crate) mod peer_service;

@@ -18,6 +18,7 @@ use tokio::{sync::oneshot, time::timeout_at};
 
 use super::{broker::Broker, dispatch, forwarding::is_for_next_controller};
 use crate::{
+    common::spawn_blocking::spawn_blocking,
     coordinator::group::lag_offset_lookup::look_up,
     lifecycle::{BrokerRequest, Cluster, LifecycleManager},
     metadata::controller_handle::FailureSlot,
@@ -108,6 +109,7 @@ async fn handle_peer_request(
         }
         (Request::Time, _) => Response::Time { wall_ms: cluster.clock.machine_wall_ms() },
         (Request::LogOffsets(queries), _) => log_offsets(service, queries).await,
+        (Request::DiskUsage, _) => disk_usage(service).await,
         (Request::DescribeLogs { metadata_index, partitions }, _) => {
             let Some(replication) = service.replication() else {
                 let message = "the broker has not opened its logs yet".to_owned();
@@ -140,6 +142,18 @@ async fn log_offsets(service: &ClusterService, queries: Vec<OffsetsQuery>) -> Re
     let replicas = Arc::clone(&broker.replicas);
     let offsets = service.cluster.runtime.spawn(async move { look_up(&replicas, &queries).await });
     offsets.await.map_or_else(|_| unavailable(), Response::LogOffsets)
+}
+
+/// Measures the disk usage on a blocking thread of the client runtime.
+async fn disk_usage(service: &ClusterService) -> Response {
+    let unavailable =
+        || rejection(ErrorCode::NotLeaderOrFollower, "the broker starts or stops".into());
+    let Some(replication) = service.replication().cloned() else { return unavailable() };
+    let measuring = {
+        let _runtime = service.cluster.runtime.enter();
+        spawn_blocking(move || replication.disk_usage())
+    };
+    measuring.await.unwrap_or_else(|_| unavailable())
 }
 
 /// Serves a request about transactions, also on the client runtime.
@@ -189,6 +203,7 @@ async fn send_to_metadata_thread(cluster: &Cluster, from: &NodeInfo, request: Re
         | Request::Time
         | Request::LogOffsets(_)
         | Request::DescribeLogs { .. }
+        | Request::DiskUsage
         | Request::WriteMarkers(_)
         | Request::Verify(_)
         | Request::FindTransactions { .. } => {

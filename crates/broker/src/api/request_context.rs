@@ -16,7 +16,7 @@ use tracing::error;
 use super::forwarding::RawRequest;
 use crate::{
     metadata::controller_handle::FailureSlot,
-    metrics::BrokerMetrics,
+    metrics::{BrokerMetrics, client_software::CountedConnection},
     partition::rejected_batches::Rejections,
     security::{
         connection_login::ConnectionLogin,
@@ -74,6 +74,8 @@ pub struct ConnectionState {
     /// Unused on a listener without SASL.
     pub(crate) login: Mutex<ConnectionLogin>,
     pub(crate) quotas: QuotaCache,
+    /// Set by ApiVersions.
+    pub(crate) counted: Mutex<Option<CountedConnection>>,
 }
 
 impl RequestContext {

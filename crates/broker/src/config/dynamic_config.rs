@@ -110,14 +110,12 @@ impl DynamicOverrides {
                 log_shared_minimum(&change.value, settings);
                 continue;
             }
-            let entity = match &change.resource {
-                ConfigResource::Broker(Some(id)) => format!("--entity-name {}", id.0),
-                _ => "--entity-default".to_owned(),
+            let undo = match &change.resource {
+                ConfigResource::Broker(Some(id)) => {
+                    format!("tidelog config unset {key} --node {}", id.0)
+                }
+                _ => format!("tidelog config unset {key}"),
             };
-            let undo = format!(
-                "kafka-configs --bootstrap-server HOST:PORT --alter --entity-type brokers {entity} \
-                 --delete-config {key}"
-            );
             let value = &change.value;
             info!(
                 setting = key,
@@ -167,8 +165,7 @@ fn log_shared_minimum(cluster_value: &str, settings: &NodeSettings) {
         node_value,
         cluster_value,
         "this node's {MIN_INSYNC} is ignored, because the cluster stores one value for all nodes. \
-         Remove the setting, or apply it with: kafka-configs --bootstrap-server HOST:PORT --alter \
-         --entity-type brokers --entity-default --add-config {MIN_INSYNC}={node_value}"
+         Remove the setting, or apply it with: tidelog config set {MIN_INSYNC}={node_value}"
     );
 }
 

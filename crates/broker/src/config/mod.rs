@@ -11,6 +11,7 @@ mod listener_security;
 pub mod listener_settings;
 pub mod listeners;
 pub(crate) mod node_authentication;
+mod placement_validation;
 pub mod seeds;
 pub mod topic_defaults;
 
@@ -51,6 +52,13 @@ settings! {
         /// Lets an empty directory replace one that had the only complete replica of a partition.
         /// Those records are then lost. Remove the setting after the start.
         node_accept_loss: bool = "node.accept.loss", Kind::Boolean, "false";
+        /// Keeps new replicas off this node, if it is `*` or the path in `log.dirs`. The replicas
+        /// that the node has stay there.
+        cordoned_log_dirs: String = "cordoned.log.dirs", Kind::List(&[]), "", dynamic;
+        /// Makes the controller remove this node: it moves the replicas, hands over the vote and
+        /// unregisters the node. `tidelog cluster remove` sets it. It can't be set at a start.
+        broker_decommission_enable: bool = "broker.decommission.enable",
+            Kind::Boolean, "false", dynamic;
         /// Addresses that the node listens on for clients: NAME://HOST:PORT, separated by commas.
         /// An empty host means every address, IPv4 and IPv6.
         listeners: String = "listeners", Kind::Text, "PLAINTEXT://:9092";
@@ -119,17 +127,30 @@ settings! {
         /// topic's `follower.replication.throttled.replicas` names.
         follower_replication_throttled_rate: i64 = "follower.replication.throttled.rate",
             Kind::Long { min: 0, max: i64::MAX }, "9223372036854775807", dynamic;
+        /// Most bytes a second that this node sends to the replicas that reassignments add, and
+        /// that it copies for them. The controller deletes the value for all nodes once no
+        /// reassignment is left.
+        reassignment_throttled_rate: i64 = "reassignment.throttled.rate",
+            Kind::Long { min: 1, max: i64::MAX }, "9223372036854775807", dynamic;
         /// Lets the first replica of each partition lead again once it is back in sync, so that all
-        /// nodes lead about the same number of partitions.
+        /// nodes lead about the same number of partitions. After a failure, a node must first work
+        /// for 3 seconds. Each further failure within 5 minutes doubles that, up to 5 minutes.
         auto_leader_rebalance_enable: bool = "auto.leader.rebalance.enable",
             Kind::Boolean, "true";
         /// Time between two checks for nodes that lead too few partitions, in seconds.
         leader_imbalance_check_interval_seconds: i64 = "leader.imbalance.check.interval.seconds",
-            Kind::Long { min: 1, max: 31_536_000 }, "300";
+            Kind::Long { min: 1, max: 31_536_000 }, "5";
         /// How many of the partitions that a node should lead may have another leader before
         /// leadership returns to the node, in percent.
         leader_imbalance_per_broker_percentage: i32 = "leader.imbalance.per.broker.percentage",
-            Kind::Int { min: 0, max: 100 }, "10";
+            Kind::Int { min: 0, max: 100 }, "0";
+        /// Lets the controller move replicas by itself: a new node gets its share, and the replicas
+        /// of a node that is gone are rebuilt on others. Set it for all nodes.
+        auto_balance_enable: bool = "auto.balance.enable", Kind::Boolean, "false", dynamic;
+        /// How long a node must be down before `auto.balance.enable` rebuilds its replicas on other
+        /// nodes, in milliseconds. Set it for all nodes.
+        auto_balance_rebuild_delay_ms: u64 = "auto.balance.rebuild.delay.ms",
+            Kind::Long { min: 500, max: i64::MAX }, "900000", dynamic;
         /// Address of the HTTP pages with metrics and health, as HOST:PORT; empty turns them off.
         /// With https://HOST:PORT they use TLS, by the node's `ssl.*` settings and those that start
         /// with `listener.name.admin.`
@@ -195,9 +216,8 @@ settings! {
             Kind::Int { min: 1, max: 1_000_000 }, "5000";
         /// Replicas that must be in sync for a write with `acks=all`. A number above a topic's
         /// replicas counts as all of them. In a cluster the first node's value holds for all:
-        /// change it with `kafka-configs --entity-type brokers --entity-default`. In a cluster that
-        /// was formed from three or more seeds, the default is 2 for partitions with three or more
-        /// replicas.
+        /// change it with `tidelog config set`. In a cluster that was formed from three or more
+        /// seeds, the default is 2 for partitions with three or more replicas.
         min_insync_replicas: i32 = "min.insync.replicas",
             Kind::Int { min: 1, max: INT_MAX }, "1", dynamic;
         /// Size at which a segment file is closed and the next one begun, in bytes. Old records are
@@ -381,6 +401,13 @@ settings! {
             Kind::Long { min: 1_048_576, max: i64::MAX }, "268435456";
         /// How many partitions of groups have lag metrics, those with the greatest lag first.
         group_lag_metrics_max: i32 = "group.lag.metrics.max",
+            Kind::Int { min: 0, max: 100_000 }, "1000";
+        /// How many topics have metrics of their own on a node: those with the most traffic, and
+        /// for sizes the largest.
+        topic_metrics_max: i32 = "topic.metrics.max",
+            Kind::Int { min: 0, max: 100_000 }, "1000";
+        /// How many partitions have a size metric on a node, the largest first.
+        partition_metrics_max: i32 = "partition.metrics.max",
             Kind::Int { min: 0, max: 100_000 }, "1000";
         /// Partitions of `__transaction_state`, which holds the state of transactional ids. Counts
         /// only when that topic is created.

@@ -19,7 +19,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use crossbeam::channel::{Sender, TrySendError};
-use tidelog_metadata::{MetadataImage, ProducerIdBlock, RegisterBrokerRequest};
+use tidelog_metadata::{MetadataImage, MovePlan, ProducerIdBlock, RegisterBrokerRequest};
 use tidelog_peers::{Heartbeat, PeerService, Peers, Response, RpcError};
 use tidelog_raft::{RaftHandle, Role};
 use tidelog_types::{
@@ -76,6 +76,8 @@ pub(crate) enum BrokerRequest {
     },
     /// A replica's response to the DescribeLogs request that this controller sent in `term`.
     LogsDescribed { term: u64, replica: BrokerId, response: Result<Response, RpcError> },
+    /// The automatic moves that this controller began to plan in `term`.
+    MovesPlanned { term: u64, plan: Box<MovePlan> },
     /// This node has detected that a broker's process has exited.
     Died(BrokerId),
     /// The controller's response to this broker's own request for a block of producer ids.
@@ -100,6 +102,8 @@ pub(crate) struct Cluster {
     pub published: watch::Sender<u64>,
     /// Whether a controlled shutdown has begun.
     pub shutting_down: watch::Sender<bool>,
+    /// Whether the controller has removed this broker from the cluster.
+    pub decommissioned: watch::Sender<bool>,
     /// The lease that acknowledged heartbeats grant this broker.
     pub lease: BrokerLease,
     /// The brokers that were fenced recently.
@@ -130,6 +134,7 @@ impl Cluster {
             next_image: ArcSwap::default(),
             published: watch::Sender::new(0),
             shutting_down: watch::Sender::new(false),
+            decommissioned: watch::Sender::new(false),
             lease: BrokerLease::default(),
             recently_fenced: RecentlyFenced::default(),
             heartbeat_now: Notify::new(),

@@ -82,6 +82,11 @@ impl LifecycleManager {
             let Some(response) = self.send_to_controller(request, deadline).await else { continue };
             match response {
                 Ok(Response::Registered { broker_epoch, .. }) => return Some(broker_epoch),
+                // A registration gets this code only if the broker was decommissioned.
+                Ok(Response::Rejected { code: ErrorCode::BrokerIdNotRegistered, message }) => {
+                    self.on_decommissioned(message);
+                    return None;
+                }
                 Ok(Response::Rejected { code, message }) => {
                     let duration = failures.on_rejection(code, Instant::now());
                     if is_fatal(code) || duration > self.session * REJECTED_SESSIONS_MAX {
@@ -105,6 +110,13 @@ impl LifecycleManager {
         if let Err(error) = self.startup.send(Err(MetadataLoopError::Rejected(message))) {
             error!(%error, "the cluster has given this broker's place away; exiting");
             spawn_blocking::exit();
+        }
+    }
+
+    /// Fails the startup, or lets a running node stop cleanly.
+    fn on_decommissioned(&self, message: String) {
+        if self.startup.send(Err(MetadataLoopError::Rejected(message))).is_err() {
+            self.cluster.decommissioned.send_replace(true);
         }
     }
 

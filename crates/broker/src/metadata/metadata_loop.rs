@@ -5,10 +5,12 @@
 //! publishes the image.
 
 mod alter_isr;
+mod auto_balance;
 mod best_log_election;
 mod broker_lifecycle_requests;
 mod broker_membership;
 mod controller_handover;
+mod decommission;
 mod failure_detector;
 mod initial_users;
 mod leader_change_logging;
@@ -27,10 +29,10 @@ use crossbeam::{
     select,
 };
 use tidelog_metadata::{
-    AlterScramCredential, Controller, ControllerConfig, ControllerResult, ElectionReason,
-    LeaderChange, MetadataDelta, MetadataImage, MetadataRecord, ProducerIdBlock,
-    RegisterBrokerRequest, decode_records, encode_records, record::ConfigResource, snapshot,
-    split_records,
+    AlterScramCredential, AutoBalancer, Controller, ControllerConfig, ControllerResult,
+    Decommissions, ElectionReason, LeaderChange, MetadataDelta, MetadataImage, MetadataRecord,
+    ProducerIdBlock, RegisterBrokerRequest, ThrottleExpiry, decode_records, encode_records,
+    record::ConfigResource, snapshot, split_records,
 };
 use tidelog_raft::{ProposeError, RaftEvent, RaftHandle};
 use tidelog_types::{ErrorCode, ProducerId};
@@ -105,7 +107,10 @@ struct ActiveController {
     controller: Controller,
     /// The proposals in flight, oldest first, with the replies that wait for them.
     parked: VecDeque<PendingProposal>,
+    auto_balancer: AutoBalancer,
     best_logs: BestLogs,
+    decommissions: Decommissions,
+    throttle_expiry: ThrottleExpiry,
 }
 
 struct PendingProposal {
@@ -197,8 +202,15 @@ impl RunningLoop {
         let controller = Controller::with_config(image, self.inputs.controller.clone());
         let me = self.inputs.registration.broker_id;
         let best_logs = BestLogs::new(&self.image, me, self.inputs.members.as_ref());
-        self.active =
-            Some(ActiveController { term, controller, parked: VecDeque::new(), best_logs });
+        self.active = Some(ActiveController {
+            term,
+            controller,
+            parked: VecDeque::new(),
+            auto_balancer: AutoBalancer::default(),
+            best_logs,
+            decommissions: Decommissions::default(),
+            throttle_expiry: ThrottleExpiry::default(),
+        });
         self.bootstrap()?;
         // Before the registration, so that the users exist when the node becomes ready.
         self.create_initial_users();

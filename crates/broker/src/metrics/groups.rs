@@ -1,11 +1,15 @@
 //! The group coordinator's metrics. Every child is resolved once, never per request.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
-use prometheus::{GaugeVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry};
+use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry};
 use tidelog_coordinator::RebalanceCause;
+use tidelog_protocol::node_report_tagged_field::StalledGroup;
 
-use super::coordinator::{CoordinatorMetrics, register};
+use super::{
+    coordinator::{CoordinatorMetrics, register},
+    series_table::{SeriesTable, gauge_table},
+};
 
 const TOPIC: &str = "__consumer_offsets";
 
@@ -21,9 +25,13 @@ pub struct GroupMetrics {
     /// The number of members in all groups.
     pub members: IntGauge,
     /// The number of unread records, by group, topic and partition.
-    pub lag_records: IntGaugeVec,
+    pub lag_records: SeriesTable<3>,
     /// The age of the first unread record, by group, topic and partition.
-    pub lag_seconds: GaugeVec,
+    pub lag_seconds: SeriesTable<3>,
+    /// The number of lags without series.
+    pub lags_omitted: IntGauge,
+    /// The groups that made no progress up to the latest lag measurement, for `tidelog status`.
+    pub stalled: Mutex<Vec<StalledGroup>>,
     /// The number of groups in each state, in the order of [`STATES`].
     groups: Vec<IntGauge>,
     /// The number of rebalances by cause, in the order of [`RebalanceCause::ALL`].
@@ -39,12 +47,16 @@ impl GroupMetrics {
     ///
     /// # Errors
     /// When a name is registered already.
-    pub fn register(registry: &Registry) -> Result<GroupMetrics, prometheus::Error> {
+    pub fn register(
+        registry: &Registry,
+        lags_omitted: IntGauge,
+    ) -> Result<GroupMetrics, prometheus::Error> {
         let counter = |name, help| register(registry, IntCounter::new(name, help)?);
         let gauge = |name, help| register(registry, IntGauge::new(name, help)?);
         let (lag_records, lag_seconds) = register_lag(registry)?;
         Ok(GroupMetrics {
             runtime: Arc::new(CoordinatorMetrics::register(registry, "group", TOPIC)?),
+            stalled: Mutex::default(),
             memory_bytes: gauge(
                 "tidelog_group_memory_bytes",
                 "Memory for groups, members and offsets, in bytes, estimated every few seconds. At \
@@ -60,6 +72,7 @@ impl GroupMetrics {
             )?,
             lag_records,
             lag_seconds,
+            lags_omitted,
             groups: register_groups(registry)?,
             rebalances: register_rebalances(registry)?,
         })
@@ -77,22 +90,24 @@ impl GroupMetrics {
     }
 }
 
-fn register_lag(registry: &Registry) -> Result<(IntGaugeVec, GaugeVec), prometheus::Error> {
-    let labels = &["group", "topic", "partition"];
-    let opts =
-        |name, help| Opts::new(name, format!("{help} At most group.lag.metrics.max series."));
-    let records = opts(
+fn register_lag(
+    registry: &Registry,
+) -> Result<(SeriesTable<3>, SeriesTable<3>), prometheus::Error> {
+    let table = |name, help| {
+        let help = format!("{help} At most group.lag.metrics.max series.");
+        gauge_table(registry, name, &help, ["group", "topic", "partition"])
+    };
+    let records = table(
         "tidelog_group_lag_records",
         "Records that a group has not read yet in a partition; 0 if only transaction markers and \
          aborted records are left. If it keeps rising, the group is too slow.",
     );
-    let seconds = opts(
+    let seconds = table(
         "tidelog_group_lag_seconds",
         "Age of the first record that a group has not read yet in a partition, in seconds; 0 if \
          there is none.",
     );
-    let records = register(registry, IntGaugeVec::new(records, labels)?)?;
-    Ok((records, register(registry, GaugeVec::new(seconds, labels)?)?))
+    Ok((records?, seconds?))
 }
 
 fn register_groups(registry: &Registry) -> Result<Vec<IntGauge>, prometheus::Error> {

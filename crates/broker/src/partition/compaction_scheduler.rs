@@ -3,16 +3,18 @@
 //! The WAL decides which logs are due and which records stay. This module supplies the time and the
 //! record keys.
 
-use std::{io, sync::Arc, thread, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 
-use crossbeam::channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use tidelog_protocol::compaction_batch_rewrite::{self, RecordSpan};
 use tidelog_types::{Clock, Entry};
 use tidelog_wal::{
     BatchRewriter, CleanerConfig, CompactionTime, DecompressedBatch, DecompressedRecord, Wal,
 };
 
-use crate::{common::decompression_limits::DECOMPRESSED_BYTES_MAX, config::BrokerSettings};
+use crate::{
+    common::{decompression_limits::DECOMPRESSED_BYTES_MAX, timer_thread::TimerThread},
+    config::BrokerSettings,
+};
 
 /// Decodes and rewrites Kafka record batches for the log cleaner.
 pub struct Rewriter;
@@ -48,11 +50,6 @@ impl BatchRewriter for Rewriter {
     }
 }
 
-/// Stops the compaction timer thread when it is dropped.
-pub(crate) struct CompactionTimer {
-    _running: Sender<()>,
-}
-
 /// Starts the log cleaner, and a thread that triggers it every `log.cleaner.backoff.ms`.
 ///
 /// # Errors
@@ -61,7 +58,7 @@ pub(crate) fn start(
     wal: &Wal,
     clock: Arc<dyn Clock>,
     settings: &BrokerSettings,
-) -> io::Result<CompactionTimer> {
+) -> io::Result<TimerThread> {
     let config = CleanerConfig {
         dedupe_bytes: u64::try_from(settings.log_cleaner_dedupe_buffer_size).unwrap_or(0),
         io_bytes_per_second: settings.log_cleaner_io_max_bytes_per_second as f64,
@@ -70,17 +67,11 @@ pub(crate) fn start(
     wal.start_cleaner(Arc::new(Rewriter), config)?;
     let backoff =
         Duration::from_millis(u64::try_from(settings.log_cleaner_backoff_ms).unwrap_or(1));
-    let (running, stopped) = bounded(0);
     let wal = wal.clone();
-    let run = move || run(&wal, &*clock, backoff, &stopped);
-    thread::Builder::new().name("compaction".to_owned()).spawn(run)?;
-    Ok(CompactionTimer { _running: running })
-}
-
-fn run(wal: &Wal, clock: &dyn Clock, backoff: Duration, stopped: &Receiver<()>) {
-    while let Err(RecvTimeoutError::Timeout) = stopped.recv_timeout(backoff) {
-        search(wal, clock);
-    }
+    TimerThread::start("compaction", backoff, move || {
+        search(&wal, &*clock);
+        backoff
+    })
 }
 
 /// Starts one search for logs that need compaction.

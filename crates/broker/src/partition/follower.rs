@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeMap,
     sync::{Arc, MutexGuard},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -83,6 +84,12 @@ impl Partition {
     #[must_use]
     pub fn lag(&self) -> i64 {
         self.shared.lock().replica.lag()
+    }
+
+    /// Returns how long this follower has received no records.
+    #[must_use]
+    pub fn fetch_idle_time(&self) -> Duration {
+        self.shared.clock.elapsed().saturating_sub(self.shared.lock().last_fetched_at)
     }
 
     /// Returns whether [`Partition::apply_fetch`] may read the disk for this outcome, or wait for a
@@ -199,6 +206,7 @@ impl Partition {
             entries.iter().enumerate().filter_map(marker_of).collect();
         if skip < entries.len() {
             self.log.append_as_follower(entries.split_off(skip), reservation)?;
+            state.last_fetched_at = self.shared.clock.elapsed();
         }
         let replica = &mut state.replica;
         let now_ms = self.shared.clock.wall_ms();

@@ -49,6 +49,13 @@ impl Partition {
         summary
     }
 
+    /// Describes the log without taking part in an election.
+    #[must_use]
+    pub fn log_summary(&self) -> LogSummary {
+        let summary = self.shared.lock().replica.log_summary();
+        LogSummary { is_damaged: summary.is_damaged || self.log.damage().is_some(), ..summary }
+    }
+
     /// Saves a copy of the records that this fetch response truncates after an election with loss.
     /// Blocks on the disk. Returns false if the leader epoch has ended meanwhile.
     ///

@@ -16,12 +16,14 @@ mod follower;
 mod leader;
 mod log_comparison;
 pub(crate) mod log_conflict_queue;
+pub(crate) mod metrics_sampler;
 mod open_and_recover;
 pub mod purgatory;
 pub mod rejected_batches;
 pub mod replica_manager;
 pub(crate) mod replication_throttle;
 pub(crate) mod retention_scheduler;
+pub(crate) mod scrape;
 #[cfg(test)]
 mod tests;
 pub(crate) mod transaction_watch;
@@ -47,12 +49,16 @@ pub use self::{
     follower::ApplyOutcome,
     leader::{FetchPriority, ReplicationStatus},
 };
-use crate::partition::purgatory::{FetchWaiter, ProduceWaiter};
+use crate::{
+    metrics::topics::TopicCounters,
+    partition::purgatory::{FetchWaiter, ProduceWaiter},
+};
 
 /// A partition with a log on this broker.
 pub struct Partition {
     log: Arc<Log>,
     shared: Arc<PartitionInner>,
+    topic_counters: Arc<TopicCounters>,
 }
 
 /// A snapshot of a partition's offsets.
@@ -97,6 +103,8 @@ struct LockedReplica {
     on_durable: Option<OnDurable>,
     /// The time from which the limit on open transactions may be logged again.
     next_limit_warning: Duration,
+    /// When this replica last appended a leader's records, or else when it was opened.
+    last_fetched_at: Duration,
 }
 
 impl Partition {
@@ -104,6 +112,11 @@ impl Partition {
     #[must_use]
     pub fn id(&self) -> TopicIdPartition {
         self.shared.id
+    }
+
+    /// Returns the traffic counters of the partition's topic.
+    pub(crate) fn topic_counters(&self) -> &TopicCounters {
+        &self.topic_counters
     }
 
     /// Becomes the leader in this epoch, or applies changes of settings, replicas or ISR within it.

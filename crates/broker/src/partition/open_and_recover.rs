@@ -24,19 +24,24 @@ impl Partition {
     ) -> Result<Partition, WalError> {
         let (now_ms, expiry_ms) = (clock.wall_ms(), clock.expiry_ms());
         let replica = recovered.map_or_else(Replica::default, |found| restore(found, expiry_ms));
+        let last_fetched_at = clock.elapsed();
         let shared = Arc::new(PartitionInner {
             id,
             clock,
             log: OnceLock::new(),
             apply_lock: Mutex::default(),
             role_lock: Mutex::default(),
-            state: Mutex::new(LockedReplica { replica, ..LockedReplica::default() }),
+            state: Mutex::new(LockedReplica {
+                replica,
+                last_fetched_at,
+                ..LockedReplica::default()
+            }),
         });
         let observer: Arc<dyn LogObserver> = Arc::clone(&shared) as Arc<dyn LogObserver>;
         let log = Arc::new(wal.open_log(id, settings, observer)?);
         assert!(shared.log.set(Arc::downgrade(&log)).is_ok(), "a partition is opened once");
         replay(&mut shared.lock().replica, &log, now_ms);
-        Ok(Partition { log, shared })
+        Ok(Partition { log, shared, topic_counters: Arc::default() })
     }
 }
 

@@ -6,7 +6,7 @@
 mod topic_map;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     mem,
     sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
     time::Duration,
@@ -25,7 +25,7 @@ use tracing::{error, info, warn};
 use self::topic_map::HostedPartition;
 pub use self::topic_map::{LeaderAndEpoch, LookupError, Topic, Topics};
 use crate::{
-    metrics::BrokerMetrics,
+    metrics::{BrokerMetrics, topics::TopicCounters},
     partition::{
         Leadership, Partition, damaged_partition_report::DamagedPartitions,
         fetcher_assignments::FetcherAssignments, log_conflict_queue::LogConflicts,
@@ -189,12 +189,21 @@ impl ReplicaManager {
 
     /// Describes these partitions' logs for elections by best log.
     pub(crate) fn describe_logs(&self, ids: &[TopicIdPartition]) -> Vec<LogSummary> {
+        self.summarize_logs(ids, Partition::describe_for_election)
+    }
+
+    /// Describes these partitions' logs with `summarize`. A replica without a log counts as empty.
+    pub(crate) fn summarize_logs(
+        &self,
+        ids: &[TopicIdPartition],
+        summarize: fn(&Partition) -> LogSummary,
+    ) -> Vec<LogSummary> {
         let topics = self.topics();
         let describe = |id: &TopicIdPartition| {
             let hosted = topics.with_id(id.topic_id).and_then(|topic| topic.hosted(id.partition));
             let is_suspect = matches!(hosted, Some(HostedPartition::Failed));
             match hosted.and_then(HostedPartition::log) {
-                Some(partition) => partition.describe_for_election(),
+                Some(partition) => summarize(partition),
                 None => LogSummary { is_suspect, ..LogSummary::EMPTY },
             }
         };
@@ -206,34 +215,7 @@ impl ReplicaManager {
         &self.throttles
     }
 
-    /// Updates the gauges of under-replicated partitions and of follower lag.
-    pub(crate) fn measure_replication(&self, image: &MetadataImage) {
-        let (mut under_replicated, mut under_min_isr) = (0, 0);
-        let mut lags: BTreeMap<BrokerId, i64> = BTreeMap::new();
-        let topics = self.topics();
-        let led = topics.iter().flat_map(|topic| topic.led_partitions());
-        for partition in led {
-            let Some(replication) = partition.replication_status() else { continue };
-            let state = image.topics().partition(partition.id());
-            under_replicated += i64::from(state.is_some_and(|state| state.is_under_replicated()));
-            under_min_isr += i64::from(replication.is_under_min_isr);
-            for (follower, lag) in replication.lags {
-                let greatest = lags.entry(follower).or_default();
-                *greatest = lag.max(*greatest);
-            }
-        }
-        let metrics = &self.metrics.replication;
-        metrics.under_replicated.set(under_replicated);
-        metrics.under_min_isr.set(under_min_isr);
-        // Remove the series of brokers that no longer follow any partition here.
-        metrics.lag.reset();
-        for (follower, lag) in lags {
-            metrics.lag.with_label_values(&[&follower.to_string()]).set(lag);
-        }
-    }
-
-    /// Returns the partitions that reject requests because of damage, sorted by name, and updates
-    /// their gauges.
+    /// Returns the partitions that reject requests because of damage, sorted by name.
     #[must_use]
     pub fn damaged_partitions(&self) -> DamagedPartitions {
         let topics = self.topics();
@@ -241,9 +223,6 @@ impl ReplicaManager {
         by_name.sort_unstable_by_key(|topic| &topic.name);
         let mut found = DamagedPartitions::default();
         by_name.iter().for_each(|topic| topic.count_damage(&mut found));
-        let gauge = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
-        self.metrics.logs.unavailable.set(gauge(found.unavailable.count));
-        self.metrics.logs.damaged.set(gauge(found.damaged.count));
         found
     }
 
@@ -309,12 +288,14 @@ impl ReplicaManager {
     ) -> Topic {
         let TopicSpec { id: topic_id, name, settings, partitions } = spec;
         let log_settings = log_settings(&settings);
+        let counters = before.map(|topic| Arc::clone(&topic.counters)).unwrap_or_default();
         let mut hosted = Vec::with_capacity(partitions.len());
         for (partition, role) in (0..).zip(partitions) {
             let before = before.and_then(|topic| topic.hosted(partition));
             let change = RoleChange {
                 id: TopicIdPartition { topic_id, partition },
                 settings: log_settings,
+                counters: &counters,
                 before: before.unwrap_or(&HostedPartition::Elsewhere),
             };
             let applied = self.apply_role(&change, role, recovered);
@@ -335,7 +316,7 @@ impl ReplicaManager {
             hosted.push(now);
         }
         let has_rivals = Default::default();
-        Topic { id: topic_id, name, settings, partitions: hosted, has_rivals }
+        Topic { id: topic_id, name, settings, counters, partitions: hosted, has_rivals }
     }
 
     /// Gives a partition its new role. A follower is first removed from its previous leader's
@@ -408,7 +389,7 @@ impl ReplicaManager {
         {
             partition.begin_startup_check(*deadline);
         }
-        Ok(Arc::new(partition))
+        Ok(Arc::new(Partition { topic_counters: Arc::clone(change.counters), ..partition }))
     }
 
     /// Makes a partition leaderless. An existing log stays open, so that a later leadership
@@ -479,6 +460,7 @@ impl ReplicaManager {
 struct RoleChange<'a> {
     id: TopicIdPartition,
     settings: LogSettings,
+    counters: &'a Arc<TopicCounters>,
     before: &'a HostedPartition,
 }
 

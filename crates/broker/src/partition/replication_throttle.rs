@@ -20,6 +20,10 @@ pub(crate) struct Throttles {
     pub leader: Throttle,
     /// Limits what this broker fetches from leaders. `follower.replication.throttled.rate`
     pub follower: Throttle,
+    /// Limits what adding replicas fetch from this broker. `reassignment.throttled.rate`
+    pub reassignment_out: Throttle,
+    /// Limits what this broker's adding replicas fetch. `reassignment.throttled.rate`
+    pub reassignment_in: Throttle,
 }
 
 impl Throttles {
@@ -27,10 +31,12 @@ impl Throttles {
     pub fn configure(&self, settings: &BrokerSettings) {
         self.leader.set(settings.leader_replication_throttled_rate);
         self.follower.set(settings.follower_replication_throttled_rate);
+        self.reassignment_out.set(settings.reassignment_throttled_rate);
+        self.reassignment_in.set(settings.reassignment_throttled_rate);
     }
 }
 
-/// A byte rate limit for the replicas that topics list as throttled.
+/// A byte rate limit that all throttled replicas of one direction share.
 #[derive(Debug)]
 pub(crate) struct Throttle {
     /// The rate in bytes per second, or `u64::MAX` for no limit.

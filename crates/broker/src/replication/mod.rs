@@ -19,7 +19,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use tidelog_metadata::MetadataImage;
-use tidelog_peers::FETCH_BYTES_MAX;
+use tidelog_peers::{FETCH_BYTES_MAX, Response};
 use tidelog_types::{BrokerEpoch, BrokerId, Clock};
 use tidelog_wal::Wal;
 use tokio::{runtime::Handle, task::JoinSet};
@@ -38,6 +38,8 @@ use crate::{
 const FETCH_MEMORY_MAX: usize = 64 << 20;
 /// The maximum number of fetch requests in flight from one follower to one leader.
 const FETCHES_IN_FLIGHT_MAX: usize = 2;
+/// The maximum number of replicas in a report of the disk usage, so that it fits into one frame.
+const REPORTED_REPLICAS_MAX: usize = 500_000;
 
 /// The broker components that the replication tasks share.
 pub(crate) struct ReplicationContext {
@@ -80,6 +82,18 @@ impl Replication {
         tasks.spawn_on(log_conflict_reporter::run_conflict_reporter(Arc::clone(&context)), runtime);
         tasks.spawn_on(run_fetcher_manager(Arc::clone(&context)), runtime);
         Arc::new(Replication { followers, context, tasks: Mutex::new(tasks) })
+    }
+
+    /// Reports the sizes of this broker's replicas and its free disk space to the controller.
+    pub fn disk_usage(&self) -> Response {
+        let topics = self.context.replicas.topics();
+        let replicas = topics.iter().flat_map(|topic| topic.local_partitions());
+        let sizes = replicas.map(|replica| (replica.id(), replica.log().size_bytes()));
+        let (_, free_bytes) = self.context.wal.disk_bytes();
+        Response::DiskUsage {
+            free_bytes,
+            replica_bytes: sizes.take(REPORTED_REPLICAS_MAX).collect(),
+        }
     }
 
     /// Aborts all replication tasks, because the log is about to close.

@@ -10,7 +10,8 @@ use tidelog_coordinator::{
     transaction::{TransactionRequest, TransactionResponse},
 };
 use tidelog_metadata::{
-    CreateTopic, CreateTopicResult, MetadataImage, Reassignment, TopicReference,
+    AlterConfigs, Alteration, ConfigOperation, CreateTopic, CreateTopicResult, MetadataImage,
+    Reassignment, TopicReference, image::placement::DECOMMISSION, record::ConfigResource,
 };
 use tidelog_types::{BrokerId, ErrorCode, TopicIdPartition};
 use tokio::sync::oneshot;
@@ -71,12 +72,7 @@ impl SteppedBroker {
         let (lifecycle, context) = joining.expect("a simulation has more than one node");
         let cluster = Arc::clone(&context.cluster);
         let service = ClusterService::join(&cluster, lifecycle);
-        let retention = Retention {
-            wal: shared.wal.clone(),
-            replicas: Arc::clone(&shared.replicas),
-            clock: Arc::clone(&shared.clock),
-            metrics: Arc::clone(&shared.metrics),
-        };
+        let retention = Retention { wal: shared.wal.clone(), clock: Arc::clone(&shared.clock) };
         let hosted = shared.hosted();
         let report_stats = Box::new(|_: &mut dyn Iterator<Item = &_>| {});
         let (groups, coordinator_parts) =
@@ -197,6 +193,15 @@ impl SteppedBroker {
     /// the result.
     pub fn reassign(&self, reassignment: Reassignment) {
         drop(self.controller.alter_reassignments(vec![reassignment], true));
+    }
+
+    /// Starts a broker's decommission if this broker is the controller. Only the metadata shows the
+    /// result.
+    pub fn decommission(&self, broker_id: BrokerId) {
+        let set = (DECOMMISSION.to_owned(), ConfigOperation::Set("true".to_owned()));
+        let (resource, alteration) =
+            (ConfigResource::Broker(Some(broker_id)), Alteration::Incremental(vec![set]));
+        drop(self.controller.alter_configs(vec![AlterConfigs { resource, alteration }], false));
     }
 
     /// Sends a request to the local group coordinator, as a client would. Returns `None` if the

@@ -54,6 +54,7 @@ fn registration(broker_id: i32) -> RegisterBrokerRequest {
         raft_id: 6 + broker_id as u64,
         suspects: Default::default(),
         accepts_loss: false,
+        is_cordoned: false,
     }
 }
 

@@ -59,6 +59,7 @@ impl MetadataBuilder {
             raft_id: 7,
             suspects: Default::default(),
             accepts_loss: false,
+            is_cordoned: false,
         };
         let planned = self.controller.register_broker(&request, &request);
         self.replay(planned).expect("a lawful registration");

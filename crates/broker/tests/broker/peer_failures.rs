@@ -130,6 +130,7 @@ impl FakeCluster {
             raft_id: me.raft_id,
             suspects: BTreeSet::new(),
             accepts_loss: false,
+            is_cordoned: false,
         };
         match self.send_from(node, Request::Register(encode_registration(&registration))) {
             Response::Registered { broker_epoch, .. } => broker_epoch,

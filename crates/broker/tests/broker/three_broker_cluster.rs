@@ -57,7 +57,7 @@ impl Node {
 
     /// Returns the number of leaderless partitions that the metrics report.
     fn leaderless_metric(&self) -> usize {
-        let _ = self.test.broker.damaged_partitions();
+        self.test.broker.refresh_metrics();
         self.test.metric("tidelog_partitions_without_leader") as usize
     }
 

@@ -12,7 +12,7 @@ use tidelog_protocol::{
     },
 };
 use tidelog_types::{
-    acl::{AclOperation, Resource, Rule},
+    acl::{AclOperation, Resource, ResourceType, Rule},
     acl_filter::AclFilter,
 };
 
@@ -220,7 +220,7 @@ fn refusals_text(refusals: &[Decision], brokers: &BrokerArgs) -> String {
     let columns = ["ago", "principal", "host", "api", "operation", "resource", "rule"];
     let row = |decision: &Decision| {
         let Decision { question, rule, refused } = decision;
-        let prefix = if rule.allows() { "allowed by now: " } else { "" };
+        let prefix = if rule.allows() { "now allowed: " } else { "" };
         vec![
             show_age(age_of(decision)),
             question.principal.to_string(),
@@ -239,8 +239,22 @@ fn commands_text(decisions: &[Decision], brokers: &BrokerArgs) -> String {
     let mut seen = BTreeSet::new();
     let commands = decisions.iter().flat_map(|decision| remedy::commands(decision, brokers));
     let new = commands.filter(|command| seen.insert(command.clone()));
-    let lines: String = new.map(|command| format!("  {command}\n")).collect();
-    if lines.is_empty() { lines } else { format!("\nTo allow what you trust:\n{lines}") }
+    let mut text: String = new.map(|command| format!("  {command}\n")).collect();
+    if !text.is_empty() {
+        text.insert_str(0, "\nTo allow what you trust:\n");
+    }
+    let refused = || decisions.iter().filter(|it| !it.rule.allows()).map(|it| &it.question);
+    let is_first_step = |it: &Question| {
+        (it.operation, it.resource_type) == (AclOperation::Describe, ResourceType::Topic)
+    };
+    if refused().any(is_first_step) {
+        text += "\nA client needs Describe first, and more afterwards. `tidelog acl add` with \
+                 --producer or --consumer grants all that it needs.\n";
+    }
+    if refused().any(|it| it.principal.is_anonymous()) {
+        text += "\nUser:ANONYMOUS is every client without a login. Give those clients a user.\n";
+    }
+    text
 }
 
 fn anonymous_text(clients: &[(AnonymousClient, Duration)]) -> String {

@@ -67,6 +67,7 @@ pub enum AclCommand {
 pub struct Selection {
     /// A user's name or certificate subject; * stands for all users
     #[arg(long = "user", short, value_name = "NAME", groups = ["who", "any"])]
+    #[arg(value_parser = parse_user)]
     pub users: Vec<String>,
     /// A principal with its type, such as User:alice
     #[arg(long = "principal", value_name = "TYPE:NAME", value_parser = parse_principal)]
@@ -235,6 +236,14 @@ fn check(code: i16, what: &str, message: Option<&str>) -> Result<(), Failure> {
              authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer",
         )),
         _ => Err(failure),
+    }
+}
+
+/// Rejects a principal in place of a name: its ACLs, and above all its denials, would match no user.
+fn parse_user(text: &str) -> Result<String, &'static str> {
+    match text.starts_with("User:") {
+        true => Err("expected the name without User:, or use --principal"),
+        false => Ok(text.to_owned()),
     }
 }
 

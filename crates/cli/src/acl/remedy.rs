@@ -3,24 +3,32 @@
 use tidelog_protocol::authorizer_tagged_fields::{Decision, Question};
 use tidelog_types::{
     Principal,
-    acl::{PatternType, ResourceType, Rule, WILDCARD},
+    acl::{AclOperation, PatternType, ResourceType, Rule, WILDCARD},
 };
 
-use crate::{common_args::BrokerArgs, output::shell_word};
+use crate::{
+    common_args::BrokerArgs,
+    output::{shell_flag, shell_word},
+};
 
 /// Returns the commands that allow a decision's request, in order. There is no `add` for a name
-/// that would make it grant more than the client requested.
+/// that would make it grant more than the client requested, and clients without a login are
+/// offered no right to alter anything.
 pub(super) fn commands(decision: &Decision, brokers: &BrokerArgs) -> Vec<String> {
     let Question { principal, operation, resource_type, resource_name, .. } = &decision.question;
     let mut commands = Vec::new();
-    if decision.rule.allows() {
+    let is_admin_right = matches!(
+        operation,
+        AclOperation::Alter | AclOperation::AlterConfigs | AclOperation::ClusterAction
+    );
+    if decision.rule.allows() || (principal.is_anonymous() && is_admin_right) {
         return commands;
     }
     if let Rule::Acl(deny) = &decision.rule
         && let Some(resource) = resource_flag(deny.resource_type, &deny.resource_name)
     {
         let prefix = if deny.pattern_type == PatternType::Prefixed { " --prefix" } else { "" };
-        let (user, host) = (principal_flag(&deny.principal), flag("host", &deny.host));
+        let (user, host) = (principal_flag(&deny.principal), shell_flag("host", &deny.host));
         let operation = deny.operation;
         commands.push(format!(
             "delete --deny {user} --operation {operation} {resource}{prefix} {host}"
@@ -42,39 +50,35 @@ pub(super) fn commands(decision: &Decision, brokers: &BrokerArgs) -> Vec<String>
 fn connection_flags(brokers: &BrokerArgs) -> String {
     let servers = format!(" -b {}", shell_word(&brokers.bootstrap_servers.join(",")));
     match &brokers.command_config {
-        Some(path) => format!("{servers} {}", flag("command-config", &path.to_string_lossy())),
+        Some(path) => {
+            format!("{servers} {}", shell_flag("command-config", &path.to_string_lossy()))
+        }
         None => servers,
     }
 }
 
 fn principal_flag(principal: &Principal) -> String {
     match principal.as_str().strip_prefix("User:") {
-        Some(name) => flag("user", name),
-        None => flag("principal", principal.as_str()),
+        Some(name) if !name.starts_with("User:") => shell_flag("user", name),
+        _ => shell_flag("principal", principal.as_str()),
     }
 }
 
 fn resource_flag(resource_type: ResourceType, name: &str) -> Option<String> {
     match resource_type {
-        ResourceType::Topic => Some(flag("topic", name)),
-        ResourceType::Group => Some(flag("group", name)),
-        ResourceType::TransactionalId => Some(flag("transactional-id", name)),
+        ResourceType::Topic => Some(shell_flag("topic", name)),
+        ResourceType::Group => Some(shell_flag("group", name)),
+        ResourceType::TransactionalId => Some(shell_flag("transactional-id", name)),
         ResourceType::Cluster => Some("--cluster".to_owned()),
         ResourceType::DelegationToken | ResourceType::User => None,
     }
-}
-
-/// Formats a flag whose value is taken neither for shell syntax nor for another flag.
-fn flag(name: &str, value: &str) -> String {
-    let separator = if value.starts_with('-') { '=' } else { ' ' };
-    format!("--{name}{separator}{}", shell_word(value))
 }
 
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
-    use tidelog_types::acl::{Acl, AclOperation, AclPermission};
+    use tidelog_types::acl::{Acl, AclPermission};
 
     use super::*;
 
@@ -102,6 +106,7 @@ mod tests {
             ("ann", "g", Some("--user ann --operation Read --group g")),
             ("CN=a b", "$(id)'", Some(r"--user 'CN=a b' --operation Read --group '$(id)'\'''")),
             ("-u", "--cluster", Some("--user=-u --operation Read --group=--cluster")),
+            ("User:b", "g", Some("--principal User:User:b --operation Read --group g")),
             ("ann", "*", None),
             ("ann", "*\0x", None),
             ("ann", "", None),

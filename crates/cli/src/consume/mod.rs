@@ -17,7 +17,7 @@ use crate::{
     group::{queries, require_empty},
     offset_argument::{self, Position},
     offset_lookup::{self, Isolation, OffsetRange, Offsets, Partition},
-    output::note,
+    output::{note, shell_flag, shell_operand},
     transaction::show_partitions,
 };
 use format::{Format, PLACEHOLDERS, RecordSource, Token};
@@ -295,16 +295,17 @@ fn unreadable(
     let describe = |FailedPartition { partition, offset, why }: &FailedPartition| {
         format!("cannot read partition {partition} of {topic} at offset {offset}: {why}")
     };
-    let mut what = describe(first);
+    let mut failure = Failure::new(Exit::Failed, describe(first));
     for other in others.iter().take(UNREADABLE_LISTED_MAX) {
-        what += &format!("\n  {}", describe(other));
+        failure = failure.detail(&describe(other));
     }
     if others.len() > UNREADABLE_LISTED_MAX {
-        what += &format!("\n  and {} more partitions", others.len() - UNREADABLE_LISTED_MAX);
+        let more = others.len() - UNREADABLE_LISTED_MAX;
+        failure = failure.detail(&format!("and {more} more partitions"));
     }
     let partition = first.partition;
     if is_offline {
-        return Failure::new(Exit::Failed, what).tip(format!(
+        return failure.tip(format!(
             "the broker refuses all of {topic}-{partition}, so no other offset helps. On its \
              machine, `tidelog wal inspect` says what is damaged. If no replica or backup has the \
              records, `tidelog wal accept-loss` on the stopped node gives them up. See LogDamaged \
@@ -313,13 +314,17 @@ fn unreadable(
     }
     let resume_command = match &args.group {
         Some(group) => {
+            let (topic, group) = (shell_flag("topic", topic), shell_operand(group));
+            format!("tidelog group reset {topic} --partition {partition} --to OFFSET {group}")
+        }
+        None => {
             format!(
-                "tidelog group reset {group} --topic {topic} --partition {partition} --to OFFSET"
+                "tidelog consume --partition {partition} --from OFFSET {}",
+                shell_operand(topic)
             )
         }
-        None => format!("tidelog consume {topic} --partition {partition} --from OFFSET"),
     };
-    Failure::new(Exit::Failed, what).tip(format!(
+    failure.tip(format!(
         "`{resume_command}` goes on after the damage, which the broker's log names; `tidelog \
          status` says what else is wrong"
     ))

@@ -1,12 +1,19 @@
 //! `tidelog group describe`: a group's committed offset, lag and member for each partition.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
+use chrono::Utc;
 use serde_json::{Value, json};
+use tidelog_client::Cluster;
 
 use super::{
     DescribeArgs,
     lag::{self, ReportedRange},
+    oldest_unread::{self, OldestUnread},
     queries::{self, Group, Member},
 };
 use crate::{
@@ -14,7 +21,9 @@ use crate::{
     command_error::Failure,
     common_args::Output,
     offset_lookup::{OffsetRange, Offsets, Partition},
-    output::{self, Align, NONE, count, format_table, printable},
+    output::{self, Align, NONE, abbreviated_list, count, format_json, format_table, printable},
+    transaction::show_age,
+    watch,
 };
 
 /// A group with its committed offsets and the offset ranges of its partitions.
@@ -22,29 +31,27 @@ struct GroupProgress {
     group: Group,
     committed: Offsets,
     ranges: BTreeMap<Partition, ReportedRange>,
+    oldest_unread: OldestUnread,
+    now_ms: i64,
 }
 
 pub(super) async fn run(args: &DescribeArgs) -> Result<(), Failure> {
     let mut cluster = connect(&args.brokers).await?;
+    match args.watch {
+        true => watch::repeat(async || screen(&mut cluster, args).await).await,
+        false => output::text(&screen(&mut cluster, args).await?),
+    }
+}
+
+async fn screen(cluster: &mut Cluster, args: &DescribeArgs) -> Result<String, Failure> {
     let mut all = Vec::new();
     for name in &args.groups {
-        let Some(group) = queries::describe(&mut cluster, name).await? else {
-            return Err(queries::unknown_group(&mut cluster, name).await);
-        };
-        let committed = queries::committed(&mut cluster, name).await?;
-        let owned = group.members.iter().flat_map(|member| member.partitions.iter().cloned());
-        let partitions: BTreeSet<Partition> = committed.keys().cloned().chain(owned).collect();
-        let offsets = committed.iter().map(|(partition, offset)| (partition, *offset));
-        let ranges = queries::offset_ranges(&mut cluster, &partitions, offsets).await?;
-        all.push(GroupProgress { group, committed, ranges });
+        all.push(GroupProgress::fetch(cluster, name).await?);
     }
-    match args.output {
-        Output::Json => output::json(&all.iter().map(GroupProgress::to_json).collect()),
-        Output::Table => {
-            let texts: Vec<String> = all.iter().map(GroupProgress::to_text).collect();
-            output::text(&texts.join("\n"))
-        }
-    }
+    Ok(match args.output {
+        Output::Json => format_json(&all.iter().map(GroupProgress::to_json).collect()),
+        Output::Table => all.iter().map(GroupProgress::to_text).collect::<Vec<_>>().join("\n"),
+    })
 }
 
 /// A group's state in one partition: one row of the output.
@@ -53,11 +60,27 @@ struct Row<'a> {
     committed: Option<i64>,
     range: ReportedRange,
     member: Option<&'a Member>,
+    /// The age of the oldest unread record, if it was read.
+    oldest_age_ms: Option<i64>,
 }
 
 impl Row<'_> {
     fn lag(&self) -> Option<i64> {
         lag::of_partition(self.committed, self.range)
+    }
+
+    /// Returns the age of the oldest unread record, or 0 if there is none.
+    fn lag_seconds(&self) -> Option<i64> {
+        match self.lag()? {
+            0 => Some(0),
+            // A producer's clock may be ahead of ours.
+            _ => Some(self.oldest_age_ms?.max(0) / 1000),
+        }
+    }
+
+    /// Returns whether the partition has unread records of unknown age.
+    fn lacks_age(&self) -> bool {
+        self.lag().is_some() && self.lag_seconds().is_none()
     }
 
     fn end(&self) -> Option<i64> {
@@ -77,6 +100,20 @@ impl Row<'_> {
 }
 
 impl GroupProgress {
+    async fn fetch(cluster: &mut Cluster, name: &str) -> Result<GroupProgress, Failure> {
+        let Some(group) = queries::describe(cluster, name).await? else {
+            return Err(queries::unknown_group(cluster, name).await);
+        };
+        let committed = queries::committed(cluster, name).await?;
+        let owned = group.members.iter().flat_map(|member| member.partitions.iter().cloned());
+        let partitions: BTreeSet<Partition> = committed.keys().cloned().chain(owned).collect();
+        let offsets = committed.iter().map(|(partition, offset)| (partition, *offset));
+        let ranges = queries::offset_ranges(cluster, &partitions, offsets).await?;
+        let oldest_unread = oldest_unread::find(cluster, &first_unread(&committed, &ranges)).await;
+        let now_ms = Utc::now().timestamp_millis();
+        Ok(GroupProgress { group, committed, ranges, oldest_unread, now_ms })
+    }
+
     fn rows(&self) -> Vec<Row<'_>> {
         let members = self.group.members.iter();
         let owners: BTreeMap<&Partition, &Member> = members
@@ -89,6 +126,8 @@ impl GroupProgress {
             committed: self.committed.get(partition).copied(),
             range: self.ranges[partition],
             member: owners.get(partition).copied(),
+            oldest_age_ms: (self.oldest_unread.timestamps_ms.get(partition))
+                .map(|timestamp_ms| self.now_ms - timestamp_ms),
         };
         partitions.into_iter().map(row).collect()
     }
@@ -103,6 +142,7 @@ impl GroupProgress {
                 "start": row.range.known().map(|range| range.start),
                 "end": row.end(),
                 "lag": row.lag(),
+                "lag_seconds": row.lag_seconds(),
                 "member": row.member.map(|member| &member.id),
             })
         };
@@ -117,11 +157,13 @@ impl GroupProgress {
         // leaders are missing.
         let lag =
             (count_unknown(&rows) == 0).then(|| rows.iter().filter_map(Row::lag).sum::<i64>());
+        let has_ages = lag.is_some() && !rows.iter().any(Row::lacks_age);
         json!({
             "group": self.group.name,
             "state": self.group.state,
             "type": self.group.kind,
             "lag": lag,
+            "lag_seconds": rows.iter().filter_map(Row::lag_seconds).max().filter(|_| has_ages),
             "partitions_without_commit": rows.iter().filter(|row| row.lacks_commit()).count(),
             "members": self.group.members.iter().map(member).collect::<Vec<_>>(),
             "partitions": rows.iter().map(partition).collect::<Vec<_>>(),
@@ -139,6 +181,7 @@ impl GroupProgress {
         let members = count(group.members.len() as u64, "member");
         let state = group.state.to_lowercase();
         let mut text = format!("{}: {lag}, {members}, {state}\n", printable(&group.name));
+        text += &self.age_text(&rows);
         match rows.iter().filter(|row| row.lacks_commit()).count() {
             _ if rows.is_empty() => text += "nothing committed yet\n",
             0 => {}
@@ -170,6 +213,7 @@ impl GroupProgress {
             ("committed", Align::Right),
             ("end", Align::Right),
             ("lag", Align::Right),
+            ("seconds", Align::Right),
             ("member", Align::Left),
         ];
         let row = |row: &Row<'_>| {
@@ -180,11 +224,44 @@ impl GroupProgress {
                 shown(row.committed),
                 shown(row.end()),
                 shown(row.lag()),
+                shown(row.lag_seconds()),
                 row.member.map_or(NONE.to_owned(), Member::show),
             ]
         };
         text + &format_table(&columns, rows.iter().map(row))
     }
+
+    /// Describes the age of the oldest unread record, and why it may be unknown.
+    fn age_text(&self, rows: &[Row<'_>]) -> String {
+        let mut text = String::new();
+        let lagging = rows.iter().filter(|row| row.lag() > Some(0));
+        if let Some(seconds) = lagging.filter_map(Row::lag_seconds).max() {
+            let is_partial = count_unknown(rows) > 0 || rows.iter().any(Row::lacks_age);
+            let bound = if is_partial { "at least " } else { "" };
+            let age = show_age(Duration::from_secs(seconds.unsigned_abs()));
+            text += &format!("the oldest unread record is {bound}{age} old\n");
+        }
+        let refused = Vec::from_iter(&self.oldest_unread.refused_topics);
+        if !refused.is_empty() {
+            let topics = printable(&abbreviated_list(&refused));
+            text += &format!("the lag in seconds needs the right to read {topics}\n");
+        }
+        text
+    }
+}
+
+/// Returns the offset of the first unread record in each partition that has one, largest lag first.
+fn first_unread<'a>(
+    committed: &'a Offsets,
+    ranges: &BTreeMap<Partition, ReportedRange>,
+) -> Vec<(&'a Partition, i64)> {
+    let lagging = committed.iter().filter_map(|(partition, offset)| {
+        let range = ranges[partition];
+        let lag = lag::of_partition(Some(*offset), range).filter(|lag| *lag > 0)?;
+        Some((Reverse(lag), partition, range.known()?.start.max(*offset)))
+    });
+    let lagging: BTreeSet<_> = lagging.collect();
+    lagging.into_iter().map(|(_, partition, offset)| (partition, offset)).collect()
 }
 
 /// Counts the partitions whose offset range is unknown.
@@ -217,7 +294,28 @@ mod tests {
                     (key, ReportedRange::Known(OffsetRange { start: *start, end: *end }))
                 })
                 .collect(),
+            oldest_unread: OldestUnread::default(),
+            now_ms: 100_000,
         }
+    }
+
+    #[test]
+    fn the_lag_in_seconds_is_the_age_of_the_oldest_unread_record() {
+        let partition = |number| ("t".to_owned(), number);
+        let mut progress = progress(&[(Some(5), 0, 5), (Some(1), 3, 5), (Some(1), 0, 9)]);
+        let unread = first_unread(&progress.committed, &progress.ranges);
+        assert_eq!(unread, [(&partition(2), 1), (&partition(1), 3)]);
+        let seconds = |progress: &GroupProgress| {
+            let json = progress.to_json();
+            let of = |number: usize| &json["partitions"][number]["lag_seconds"];
+            json!([json["lag_seconds"], [of(0), of(1), of(2)]])
+        };
+        progress.oldest_unread.timestamps_ms.insert(partition(1), 9_500);
+        assert_eq!(seconds(&progress), json!([null, [0, 90, null]]));
+        assert!(progress.to_text().contains("record is at least 1m 30s old\n"));
+        progress.oldest_unread.timestamps_ms.insert(partition(2), 200_000);
+        assert_eq!(seconds(&progress), json!([90, [0, 90, 0]]));
+        assert!(progress.to_text().contains("record is 1m 30s old\n"));
     }
 
     #[test]
@@ -261,7 +359,7 @@ mod tests {
         assert_eq!((&json["lag"], &json["partitions_without_commit"]), (&json!(40), &json!(1)));
         let partition = json!({
             "topic": "t", "partition": 1, "committed": 10, "start": 60, "end": 100, "lag": 40,
-            "member": "m",
+            "lag_seconds": null, "member": "m",
         });
         assert_eq!(json["partitions"][1], partition);
     }

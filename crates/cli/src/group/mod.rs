@@ -3,6 +3,7 @@
 mod caught_up;
 mod describe;
 mod lag;
+mod oldest_unread;
 pub(crate) mod queries;
 mod reset;
 
@@ -20,9 +21,13 @@ use crate::{
     command_error::{Exit, Failure},
     common_args::{BrokerArgs, Output},
     offset_argument::{self, Position},
-    output::{self, Align, NONE, count},
+    output::{self, Align, NONE, count, printable},
     prompt::confirm,
 };
+
+const DESCRIBE_HELP: &str = "\
+LAG is the number of records behind the committed offset. SECONDS is the age of the first of them,
+by its timestamp and this machine's clock.";
 
 const RESET_EXAMPLES: &str = "\
 Stop the group's members first. Without --yes, the command shows what would change and asks.
@@ -40,7 +45,8 @@ const DELETE_GROUPS_VERSION: i16 = 1;
 pub enum GroupCommand {
     /// Lists the groups and their lag, the number of records they have still to read
     List(ListArgs),
-    /// Shows a group's offset, lag and member for each partition
+    /// Shows a group's offset, lag in records and seconds, and member for each partition
+    #[command(after_help = DESCRIBE_HELP)]
     Describe(DescribeArgs),
     /// Moves a group to another place in a topic, such as a time
     #[command(after_help = RESET_EXAMPLES)]
@@ -66,6 +72,9 @@ pub struct DescribeArgs {
     /// Names of the groups
     #[arg(value_name = "GROUP", required = true)]
     pub groups: Vec<String>,
+    /// Repeat every 2 seconds, until Ctrl-C
+    #[arg(long, short)]
+    pub watch: bool,
     /// How to print
     #[arg(long, short, value_enum, default_value_t)]
     pub output: Output,
@@ -206,7 +215,7 @@ async fn delete(args: &DeleteArgs) -> Result<(), Failure> {
         if code != 0 {
             return Err(Failure::from_code(code, context, None));
         }
-        output::text(&format!("deleted group {name}\n"))?;
+        output::text(&format!("deleted group {}\n", printable(name)))?;
     }
     Ok(())
 }

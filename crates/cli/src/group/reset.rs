@@ -17,7 +17,7 @@ use crate::{
     consume::select_partitions,
     offset_argument::{Position, show_time},
     offset_lookup::{self, Isolation, Offsets, Partition},
-    output::{self, Align, NONE, count, format_table},
+    output::{self, Align, NONE, count, format_table, printable},
     prompt::confirm,
 };
 
@@ -65,7 +65,7 @@ pub(super) async fn run(args: &ResetArgs) -> Result<(), Failure> {
     }
     commit(&mut cluster, &args.group, &moves).await?;
     if args.output == Output::Table {
-        output::text(&format!("moved group {}\n", args.group))?;
+        output::text(&format!("moved group {}\n", printable(&args.group)))?;
     }
     Ok(())
 }

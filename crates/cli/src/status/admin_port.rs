@@ -1,4 +1,4 @@
-//! Reads from a node's admin port what Kafka's protocol lacks: readiness, disk space, corruption.
+//! Reads the admin port of a node that sends no report: a starting one, or an older release.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -8,25 +8,20 @@ use tidelog_client::{
     request_builders::{BROKER_RESOURCE, DESCRIBE_CONFIGS_VERSION, config_resource},
 };
 
-use super::{brokers, peer_security::PeerSecurity};
-use crate::command_error::Failure;
+use super::StatusArgs;
+use crate::{cluster_connection::load_security, command_error::Failure, log_dirs::DiskSpace};
 
 /// The timeout for each admin page. It is short because a status check must be quick.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(3);
 const OK: u16 = 200;
 const SERVICE_UNAVAILABLE: u16 = 503;
-/// The free fraction of the disk below which it counts as almost full, as in
-/// `operations/alerts.yml`.
-const FREE_FRACTION_MIN: f64 = 0.05;
+/// The text in `/readyz` of a node that has not joined its cluster yet.
+const WAITS_FOR_CLUSTER: &str = "waiting for the cluster of ";
 /// Metrics that count corruption, each with its description. `/readyz` reports corrupt partitions
 /// separately.
-const CORRUPTION_METRICS: [(&str, &str); 3] = [
+const CORRUPTION_METRICS: [(&str, &str); 2] = [
     ("tidelog_log_cleaner_uncleanable_partitions", "damaged partitions that are not compacted"),
     ("tidelog_group_coordinator_unreadable_records_total", "unreadable records of groups"),
-    (
-        "tidelog_transaction_coordinator_unreadable_records_total",
-        "unreadable records of transactions",
-    ),
 ];
 
 /// The data read from a node's `/readyz` and `/metrics` pages.
@@ -36,37 +31,74 @@ pub(super) struct AdminPages {
     pub free_bytes: Option<u64>,
     pub total_bytes: Option<u64>,
     /// The number of open connections, and the connection limit.
-    pub connections: (u64, u64),
-    /// `None` if the node has no TLS between nodes.
-    pub peers: Option<PeerSecurity>,
-    pub problems: Vec<String>,
+    connections: (u64, u64),
+    problems: Vec<String>,
 }
 
 impl AdminPages {
+    /// Stands in for the pages of a node whose report has everything else.
+    pub fn of_disk(address: String, disk: Option<DiskSpace>) -> AdminPages {
+        AdminPages {
+            address,
+            free_bytes: disk.map(|disk| disk.usable_bytes),
+            total_bytes: disk.map(|disk| disk.total_bytes),
+            connections: (0, u64::MAX),
+            problems: Vec::new(),
+        }
+    }
+
+    /// Returns the problems of a node that this command is connected to.
+    pub fn all_problems(&self) -> Vec<String> {
+        // Report only counts above the limit: this command's own connection is included.
+        let (open, limit) = self.connections;
+        let full = self.connection_limit_problem().filter(|_| open > limit);
+        self.problems.iter().cloned().chain(full).collect()
+    }
+
     /// Returns a message if the connection limit has been reached.
-    pub fn connection_limit_problem(&self) -> Option<String> {
+    fn connection_limit_problem(&self) -> Option<String> {
         let (open, limit) = self.connections;
         // Local connections may exceed the limit.
         (open >= limit).then(|| format!("{limit} of {limit} connections are in use"))
     }
 }
 
-/// Finds the admin address of the bootstrap broker. Returns `None` if the broker is not Tidelog,
-/// runs on another machine, or has no admin port.
-pub(super) async fn find(cluster: &Cluster) -> Result<Option<String>, Failure> {
-    let serves = cluster.version::<DescribeConfigsRequest>(DESCRIBE_CONFIGS_VERSION..=1).is_some();
-    if !cluster.bootstrap.is_local() || !serves {
-        return Ok(None);
+/// Adds to a connection failure any cause that the admin port reports.
+pub(super) async fn explain_unavailable(failure: Failure, args: &StatusArgs) -> Failure {
+    let Some(address) = args.admin.clone() else { return failure };
+    let Ok(security) = load_security(&args.brokers) else { return failure };
+    let Ok(pages) = query(address, security).await else { return failure };
+    match (failure, pages.connection_limit_problem()) {
+        (Failure::Message { exit, message, .. }, Some(full)) => {
+            let tip = "end some clients, or raise what limits them: max.connections, or the open \
+                       files that the system allows";
+            Failure::new(exit, format!("{message}: {full}")).tip(tip)
+        }
+        (Failure::Message { exit, message, .. }, None) if !pages.problems.is_empty() => {
+            let failure = Failure::new(exit, format!("{message}: {}", pages.problems.join("; ")));
+            match pages.problems.iter().any(|problem| problem.contains(WAITS_FOR_CLUSTER)) {
+                true => failure.tip(
+                    "start the other nodes in cluster.seeds: a new cluster forms once all of them \
+                     run; later, a majority of the voters is enough",
+                ),
+                false => failure,
+            }
+        }
+        (other, _) => other,
     }
-    // A broker describes only its own configs, and its id is unknown here, so request every id.
-    let resources =
-        |id: i32| config_resource(BROKER_RESOURCE, &id.to_string(), Some(&["admin.listener"]));
-    let resources = brokers::registered(cluster).await.into_keys().map(resources).collect();
-    let request = DescribeConfigsRequest::default().with_resources(resources);
-    let response = cluster.send(&request, DESCRIBE_CONFIGS_VERSION).await?;
+}
+
+/// Finds the admin address of the bootstrap broker `node`. Returns `None` if the broker is not
+/// Tidelog, runs on another machine, or has no admin port.
+pub(super) async fn find(cluster: &Cluster, node: i32) -> Option<String> {
+    let version = cluster.version::<DescribeConfigsRequest>(DESCRIBE_CONFIGS_VERSION..=1);
+    let version = version.filter(|_| cluster.bootstrap.is_local())?;
+    let resource = config_resource(BROKER_RESOURCE, &node.to_string(), Some(&["admin.listener"]));
+    let request = DescribeConfigsRequest::default().with_resources(vec![resource]);
+    let response = cluster.send(&request, version).await.ok()?;
     let mut configs = response.results.iter().flat_map(|broker| &broker.configs);
-    let listener = configs.find(|config| config.name.as_str() == "admin.listener");
-    Ok(listener.and_then(|listener| loopback_address(listener.value.as_deref()?)))
+    let listener = configs.find(|config| config.name.as_str() == "admin.listener")?;
+    loopback_address(listener.value.as_deref()?)
 }
 
 /// Returns the loopback address with a listener's port. A certificate is more likely to name
@@ -82,7 +114,15 @@ fn loopback_address(listener: &str) -> Option<String> {
 ///
 /// # Errors
 /// If the address doesn't respond, refuses this client, or is not a Tidelog admin port.
-pub(super) fn query(address: &str, security: &ClientSecurity) -> Result<AdminPages, PageError> {
+pub(super) async fn query(
+    address: String,
+    security: ClientSecurity,
+) -> Result<AdminPages, PageError> {
+    let joined = tokio::task::spawn_blocking(move || query_blocking(&address, &security)).await;
+    joined.expect("the query does not panic")
+}
+
+fn query_blocking(address: &str, security: &ClientSecurity) -> Result<AdminPages, PageError> {
     let in_context = |error| match error {
         PageError::Refused(why) => {
             PageError::Refused(format!("the admin port at {address}: {why}"))
@@ -108,7 +148,6 @@ pub(super) fn query(address: &str, security: &ClientSecurity) -> Result<AdminPag
         free_bytes: metrics.get("tidelog_storage_free_bytes").map(|bytes| *bytes as u64),
         total_bytes: metrics.get("tidelog_storage_total_bytes").map(|bytes| *bytes as u64),
         connections: connections(&metrics),
-        peers: PeerSecurity::of(&metrics),
         problems: readiness(is_ready, &ready).into_iter().chain(problems(&metrics)).collect(),
     })
 }
@@ -140,20 +179,14 @@ fn read_metrics(page: &str) -> BTreeMap<&str, f64> {
 
 fn problems(metrics: &BTreeMap<&str, f64>) -> Vec<String> {
     let value = |name| metrics.get(name).copied().unwrap_or_default();
-    let (free, total) = (value("tidelog_storage_free_bytes"), value("tidelog_storage_total_bytes"));
-    let mut problems = Vec::new();
-    if free < total * FREE_FRACTION_MIN {
-        let percent = 100.0 * free / total;
-        problems.push(format!("the disk is almost full: {percent:.1} % are free"));
-    }
     let damage = CORRUPTION_METRICS.iter().filter(|(name, _)| value(name) > 0.0);
-    problems.extend(damage.map(|(name, what)| {
+    let problems = damage.map(|(name, what)| {
         format!(
             "{} {what}; the node's log says where, and `tidelog wal verify` checks all",
             value(name)
         )
-    }));
-    problems
+    });
+    problems.collect()
 }
 
 #[cfg(test)]
@@ -161,18 +194,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn metrics_reveal_corruption_and_an_almost_full_disk() {
-        let page = |free: u64, damaged: u64| {
+    fn metrics_reveal_corruption() {
+        let page = |damaged: u64| {
             format!(
-                "# HELP tidelog_storage_free_bytes Bytes.\ntidelog_storage_free_bytes {free}\n\
+                "# HELP tidelog_storage_free_bytes Bytes.\ntidelog_storage_free_bytes 50\n\
                  tidelog_storage_total_bytes 1000\ntidelog_connections{{listener=\"a b\"}} 3\n\
                  tidelog_log_cleaner_uncleanable_partitions {damaged}\n"
             )
         };
-        assert_eq!(problems(&read_metrics(&page(50, 0))), Vec::<String>::new());
-        let full = problems(&read_metrics(&page(49, 0)));
-        assert_eq!(full, ["the disk is almost full: 4.9 % are free"]);
-        let damaged = problems(&read_metrics(&page(500, 2)));
+        assert_eq!(problems(&read_metrics(&page(0))), Vec::<String>::new());
+        let damaged = problems(&read_metrics(&page(2)));
         let text = "2 damaged partitions that are not compacted; ";
         assert!(damaged.len() == 1 && damaged[0].starts_with(text), "{damaged:?}");
     }
@@ -195,7 +226,6 @@ mod tests {
                 free_bytes: None,
                 total_bytes: None,
                 connections: connections(&read_metrics(&page)),
-                peers: None,
                 problems: Vec::new(),
             };
             assert_eq!(pages.connection_limit_problem().as_deref(), expected, "{page}");
@@ -221,12 +251,5 @@ mod tests {
         ] {
             assert_eq!(loopback_address(listener).as_deref(), expected, "{listener}");
         }
-    }
-
-    #[test]
-    fn unreadable_records_of_transactions_are_a_problem() {
-        let page = "tidelog_transaction_coordinator_unreadable_records_total 2\n";
-        let found = problems(&read_metrics(page));
-        assert!(found[0].starts_with("2 unreadable records of transactions; "), "{found:?}");
     }
 }

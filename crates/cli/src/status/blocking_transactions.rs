@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tidelog_client::Cluster;
 
+use super::diagnosis::Finding;
 use crate::{
     command_error::Failure,
     offset_lookup::{Partition, blocked_partitions},
@@ -49,14 +50,14 @@ pub(super) async fn find(cluster: &mut Cluster) -> Result<Vec<BlockingTransactio
 impl BlockingTransaction {
     /// Returns whether the transaction should have ended by now. Within its timeout, an application
     /// may keep it open on purpose.
-    pub fn is_problem(&self) -> bool {
+    fn is_problem(&self) -> bool {
         match self {
             BlockingTransaction::Known(known) => known.age > Some(known.timeout),
             BlockingTransaction::Hanging(_) => true,
         }
     }
 
-    pub fn to_text(&self) -> String {
+    pub fn to_finding(&self) -> Finding {
         let what = match self {
             BlockingTransaction::Known(known) => format!(
                 "transaction {}, open for {} (timeout {}), blocks read_committed consumers of {}",
@@ -73,10 +74,13 @@ impl BlockingTransaction {
                 open.first_offset,
             ),
         };
-        match self.abort_command() {
-            Some(command) => format!("{what}; `{command}` aborts it"),
-            None => format!("{what}; it ends once their leaders have written its markers"),
-        }
+        let command = self.abort_command();
+        let remedy = match command {
+            Some(_) => "if its producer is gone, abort it",
+            None => "it ends once the leaders of its partitions have written its markers",
+        };
+        let finding = Finding::problem("transaction_blocks", what, remedy).with_command(command);
+        finding.warning_if(!self.is_problem())
     }
 
     pub fn to_json(&self) -> Value {
@@ -131,30 +135,33 @@ mod tests {
             producer_epoch: 0,
             coordinator_epoch: -1,
         });
-        for (transaction, is_problem, text) in [
+        for (transaction, is_problem, text, command) in [
             (
                 known("-a b", "Ongoing", 9_500),
                 false,
                 "transaction -a b, open for 9s (timeout 1m), blocks read_committed consumers of \
-                 t-0, t-2; `tidelog transaction abort -- '-a b'` aborts it",
+                 t-0, t-2",
+                Some("tidelog transaction abort -- '-a b'"),
             ),
             (
                 known("a", "PrepareCommit", 61_000),
                 true,
                 "transaction a, open for 1m 1s (timeout 1m), blocks read_committed consumers of \
-                 t-0, t-2; it ends once their leaders have written its markers",
+                 t-0, t-2",
+                None,
             ),
             (
                 hanging,
                 true,
                 "a transaction of producer 7 that no coordinator knows blocks read_committed \
-                 consumers of t-1 from offset 40; `tidelog transaction abort --topic=t \
-                 --partition=1` aborts it",
+                 consumers of t-1 from offset 40",
+                Some("tidelog transaction abort --topic=t --partition=1"),
             ),
         ] {
+            let finding = transaction.to_finding();
             assert_eq!(
-                (transaction.is_problem(), transaction.to_text().as_str()),
-                (is_problem, text)
+                (transaction.is_problem(), finding.text.as_str(), finding.command.as_deref()),
+                (is_problem, text, command)
             );
         }
     }

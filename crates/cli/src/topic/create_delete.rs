@@ -15,7 +15,7 @@ use crate::{
     command_error::Failure,
     group::queries::OFFSETS_TOPIC,
     offset_lookup::{Offsets, Partition, available_ranges},
-    output::{self, count},
+    output::{self, count, shell_word},
     prompt::confirm,
     transaction::queries::STATE_TOPIC,
 };
@@ -122,8 +122,8 @@ fn deletion_warning(topic: &str) -> Option<String> {
     Some(format!("warning: deleting {topic} {cost}"))
 }
 
-/// Builds the error for a create or delete request that got no response.
-fn request_failure(cluster: &Cluster, error: &ClientError, context: &str) -> Failure {
+/// Builds the error for a request to the controller that got no response.
+pub(crate) fn request_failure(cluster: &Cluster, error: &ClientError, context: &str) -> Failure {
     let failure = Failure::from(error).context(context);
     match error {
         ClientError::TimedOut(_) => failure.tip(majority_tip(cluster)),
@@ -131,9 +131,8 @@ fn request_failure(cluster: &Cluster, error: &ClientError, context: &str) -> Fai
     }
 }
 
-/// Builds the error for a rejected create or delete request, with the broker's message if there is
-/// one.
-fn rejection(
+/// Builds the error for a request that the controller rejected, with its message if there is one.
+pub(crate) fn rejection(
     cluster: &Cluster,
     code: i16,
     context: String,
@@ -150,8 +149,8 @@ fn rejection(
 /// everything else may still work.
 fn majority_tip(cluster: &Cluster) -> String {
     format!(
-        "`tidelog raft status -b {}` says whether enough nodes run to change topics",
-        cluster.server
+        "`tidelog raft status -b {}` says whether enough nodes run to change the metadata",
+        shell_word(&cluster.server)
     )
 }
 

@@ -1,4 +1,4 @@
-//! `tidelog topic describe`: a topic's partitions, their offset ranges, and its config overrides.
+//! `tidelog topic describe`: a topic's partitions, their offsets and sizes, and its overrides.
 
 use std::collections::BTreeMap;
 
@@ -6,29 +6,27 @@ use kafka_protocol::messages::{
     DescribeConfigsRequest, metadata_response::MetadataResponsePartition,
 };
 use serde_json::{Value, json};
-use tidelog_client::{
-    Cluster,
-    request_builders::{DESCRIBE_CONFIGS_VERSION, TOPIC_RESOURCE, config_resource},
-};
+use tidelog_client::{Cluster, request_builders::DESCRIBE_CONFIGS_VERSION};
 
 use super::DescribeArgs;
 use crate::{
     cluster_connection::connect,
     command_error::Failure,
     common_args::Output,
+    config::{requests::describe_topics, settings::Origin},
+    log_dirs::{self, LogDirs},
     offset_lookup::{Offsets, available_ranges},
-    output::{self, Align, NONE, count, format_table},
+    output::{self, Align, NONE, count, format_table, printable},
 };
 
-/// The DescribeConfigs config source of a topic-level override.
-const DYNAMIC_TOPIC_CONFIG: i8 = 1;
-
-/// A topic's description, combined from Metadata, ListOffsets and DescribeConfigs.
+/// A topic's description, combined from Metadata, ListOffsets, DescribeLogDirs and
+/// DescribeConfigs.
 struct TopicDescription<'a> {
     name: &'a str,
     partitions: Vec<&'a MetadataResponsePartition>,
     starts: &'a Offsets,
     ends: &'a Offsets,
+    log_dirs: &'a LogDirs,
     configs: BTreeMap<String, String>,
 }
 
@@ -41,6 +39,10 @@ pub(super) async fn run(args: &DescribeArgs) -> Result<(), Failure> {
         }
     }
     let (_, starts, ends) = available_ranges(&mut cluster, &args.topics).await;
+    let log_dirs = log_dirs::describe(&mut cluster, Some(&args.topics)).await;
+    if log_dirs.is_refused {
+        output::note("the sizes are left out: they need the right to describe the cluster");
+    }
     let mut described = Vec::new();
     for name in &args.topics {
         let configs = configs(&cluster, name).await?;
@@ -52,6 +54,7 @@ pub(super) async fn run(args: &DescribeArgs) -> Result<(), Failure> {
             partitions,
             starts: &starts,
             ends: &ends,
+            log_dirs: &log_dirs,
             configs,
         });
     }
@@ -64,25 +67,37 @@ pub(super) async fn run(args: &DescribeArgs) -> Result<(), Failure> {
     }
 }
 
-/// Fetches a topic's config overrides. Empty if the broker doesn't support DescribeConfigs.
+/// Fetches a topic's config overrides. Empty if the broker doesn't describe them, or not to this
+/// user.
 async fn configs(cluster: &Cluster, topic: &str) -> Result<BTreeMap<String, String>, Failure> {
     if cluster.version::<DescribeConfigsRequest>(DESCRIBE_CONFIGS_VERSION..=1).is_none() {
         return Ok(BTreeMap::new());
     }
-    let resource = config_resource(TOPIC_RESOURCE, topic, None);
-    let request = DescribeConfigsRequest::default().with_resources(vec![resource]);
-    let response = cluster.send(&request, DESCRIBE_CONFIGS_VERSION).await?;
-    let configs = response.results.iter().flat_map(|topic| &topic.configs);
-    let overrides = configs.filter(|config| config.config_source == DYNAMIC_TOPIC_CONFIG);
-    let pair = overrides
-        .filter_map(|config| Some((config.name.to_string(), config.value.as_ref()?.to_string())));
-    Ok(pair.collect())
+    let described = match describe_topics(cluster, &[topic.to_owned()]).await {
+        Err(failure) if failure.is_refusal() => BTreeMap::new(),
+        described => described?,
+    };
+    let settings = described.into_values().flatten();
+    let overrides = settings.filter(|(_, setting)| setting.current.origin == Origin::Topic);
+    Ok(overrides.filter_map(|(key, setting)| Some((key, setting.current.value?))).collect())
 }
 
 impl TopicDescription<'_> {
     fn offset_range(&self, partition: &MetadataResponsePartition) -> (Option<i64>, Option<i64>) {
         let partition = (self.name.to_owned(), partition.partition_index);
         (self.starts.get(&partition).copied(), self.ends.get(&partition).copied())
+    }
+
+    /// Returns the size of the leader's replica, or else of the largest one.
+    fn bytes(&self, partition: &MetadataResponsePartition) -> Option<u64> {
+        let key = (self.name.to_owned(), partition.partition_index);
+        let of_leader = self.log_dirs.replica_bytes(partition.leader_id.0, &key);
+        of_leader.or_else(|| self.log_dirs.partition_bytes(&key))
+    }
+
+    /// Returns the size of one copy of the topic, if that of every partition is known.
+    fn total_bytes(&self) -> Option<u64> {
+        self.partitions.iter().map(|partition| self.bytes(partition)).sum()
     }
 
     fn to_json(&self) -> Value {
@@ -95,10 +110,16 @@ impl TopicDescription<'_> {
                 "in_sync": ids(&partition.isr_nodes),
                 "start": start,
                 "end": end,
+                "bytes": self.bytes(partition),
             })
         };
         let partitions: Vec<Value> = self.partitions.iter().map(partition).collect();
-        json!({ "topic": self.name, "config": self.configs, "partitions": partitions })
+        json!({
+            "topic": self.name,
+            "bytes": self.total_bytes(),
+            "config": self.configs,
+            "partitions": partitions,
+        })
     }
 
     fn to_text(&self) -> String {
@@ -109,6 +130,7 @@ impl TopicDescription<'_> {
             ("in sync", Align::Left),
             ("start", Align::Right),
             ("end", Align::Right),
+            ("size", Align::Right),
         ];
         let row = |partition: &&MetadataResponsePartition| {
             let (start, end) = self.offset_range(partition);
@@ -120,14 +142,18 @@ impl TopicDescription<'_> {
                 list(&partition.isr_nodes),
                 shown(start),
                 shown(end),
+                self.bytes(partition).map_or(NONE.to_owned(), output::bytes),
             ]
         };
         let mut text =
             format!("{}: {}", self.name, count(self.partitions.len() as u64, "partition"));
+        if let Some(bytes) = self.total_bytes() {
+            text += &format!(", {}", output::bytes(bytes));
+        }
         for (key, value) in &self.configs {
             text += &format!(", {key}={value}");
         }
-        text + "\n" + &format_table(&columns, self.partitions.iter().map(row))
+        printable(&text) + "\n" + &format_table(&columns, self.partitions.iter().map(row))
     }
 }
 

@@ -1,22 +1,44 @@
-//! `tidelog topic`: lists, creates, describes and deletes topics.
+//! `tidelog topic`: lists, creates, describes, alters, trims and deletes topics.
 
+mod alter;
 mod create_delete;
 mod describe;
+mod trim;
 
-use clap::{Args, Subcommand};
-pub(crate) use create_delete::create_one;
+use clap::{ArgGroup, Args, Subcommand};
+pub(crate) use create_delete::{create_one, rejection, request_failure};
 use serde_json::{Value, json};
 
 use crate::{
     cluster_connection::connect,
     command_error::Failure,
-    common_args::{BrokerArgs, Output},
+    common_args::{BrokerArgs, Output, parse_pair},
+    offset_argument::{self, Position},
     output::{self, Align},
+    prompt::ChangeArgs,
+    reassignment::ReassignArgs,
 };
 
 const CREATE_EXAMPLE: &str = "\
 Example:
   tidelog topic create orders --partitions 4 -c retention.ms=86400000";
+
+const ALTER_EXAMPLES: &str = "\
+The command shows the old and new values, and asks before it changes them.
+
+Examples:
+  tidelog topic alter orders -c retention.ms=86400000
+  tidelog topic alter orders --unset retention.ms
+  tidelog topic alter orders --partitions 12
+  tidelog topic alter --all --replicas 3";
+
+const TRIM_EXAMPLES: &str = "\
+The command shows how many records it will delete, and asks. They can't be restored.
+
+Examples:
+  tidelog topic trim orders --before -7d
+  tidelog topic trim orders --partition 3 --before 1200
+  tidelog topic trim orders --before end      deletes all records";
 
 /// The subcommands of `tidelog topic`.
 #[derive(Debug, Subcommand)]
@@ -28,8 +50,14 @@ pub enum TopicCommand {
         after_help = CREATE_EXAMPLE
     )]
     Create(CreateArgs),
-    /// Shows a topic's settings, and each partition's leader, replicas and offsets
+    /// Shows a topic's settings, and each partition's leader, replicas, offsets and size
     Describe(DescribeArgs),
+    /// Changes the settings of topics, adds partitions, or sets the number of replicas
+    #[command(after_help = ALTER_EXAMPLES)]
+    Alter(AlterArgs),
+    /// Deletes a topic's records before an offset or a time
+    #[command(after_help = TRIM_EXAMPLES)]
+    Trim(TrimArgs),
     /// Deletes topics with all their records
     Delete(DeleteArgs),
 }
@@ -59,9 +87,10 @@ pub struct CreateArgs {
     pub partitions: Option<i32>,
     /// Number of replicas; the broker's default.replication.factor if not given
     #[arg(long, short, value_name = "NUMBER", value_parser = clap::value_parser!(i16).range(1..))]
+    #[arg(alias = "replicas")]
     pub replication_factor: Option<i16>,
     /// A setting of the topics, such as cleanup.policy=compact; can be repeated
-    #[arg(long, short, value_name = "KEY=VALUE", value_parser = crate::common_args::parse_pair)]
+    #[arg(long, short, value_name = "KEY=VALUE", value_parser = parse_pair)]
     pub config: Vec<(String, String)>,
     /// Succeed if a topic exists already, and leave it as it is
     #[arg(long)]
@@ -77,6 +106,70 @@ pub struct DescribeArgs {
     /// Names of the topics
     #[arg(value_name = "TOPIC", required = true)]
     pub topics: Vec<String>,
+    /// How to print
+    #[arg(long, short, value_enum, default_value_t)]
+    pub output: Output,
+    /// The brokers.
+    #[command(flatten)]
+    pub brokers: BrokerArgs,
+}
+
+/// Arguments of `tidelog topic alter`.
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("changes").required(true).multiple(true)))]
+#[command(group(
+    ArgGroup::new("moves").args(["throttle", "no_wait"]).multiple(true).requires("replicas")
+))]
+pub struct AlterArgs {
+    /// Names of the topics
+    #[arg(value_name = "TOPIC", required_unless_present = "all")]
+    pub topics: Vec<String>,
+    /// All topics. Internal ones, such as __consumer_offsets, change only their replicas
+    #[arg(long, conflicts_with = "topics")]
+    pub all: bool,
+    /// A new value of a setting, such as retention.ms=86400000; can be repeated
+    #[arg(long, short, value_name = "KEY=VALUE", value_parser = parse_pair)]
+    #[arg(group = "changes", conflicts_with = "no_wait")]
+    pub config: Vec<(String, String)>,
+    /// A setting that returns to the brokers' default; can be repeated
+    #[arg(long, value_name = "KEY", group = "changes", conflicts_with = "no_wait")]
+    pub unset: Vec<String>,
+    /// The new number of partitions, which can only grow
+    #[arg(long, short, value_name = "NUMBER", value_parser = clap::value_parser!(i32).range(1..))]
+    #[arg(group = "changes", conflicts_with = "no_wait")]
+    pub partitions: Option<i32>,
+    /// The new number of replicas of each partition
+    #[arg(long, short, value_name = "NUMBER", value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(group = "changes", alias = "replication-factor")]
+    pub replicas: Option<u16>,
+    /// How replicas are copied.
+    #[command(flatten)]
+    pub reassign: ReassignArgs,
+    /// Whether to ask.
+    #[command(flatten)]
+    pub change: ChangeArgs,
+    /// The brokers.
+    #[command(flatten)]
+    pub brokers: BrokerArgs,
+}
+
+/// Arguments of `tidelog topic trim`.
+#[derive(Debug, Args)]
+pub struct TrimArgs {
+    /// The topic
+    #[arg(value_name = "TOPIC")]
+    pub topic: String,
+    /// The first record to keep: an offset, -N to keep the last N, end to keep none, or a time:
+    /// -7d, yesterday, 2026-12-22T12:00. Times without a zone are local
+    #[arg(long, value_name = "PLACE", value_parser = offset_argument::parse,
+        allow_hyphen_values = true)]
+    pub before: Position,
+    /// Only this partition; can be repeated
+    #[arg(long, short, value_name = "NUMBER")]
+    pub partition: Vec<i32>,
+    /// Whether to ask.
+    #[command(flatten)]
+    pub change: ChangeArgs,
     /// How to print
     #[arg(long, short, value_enum, default_value_t)]
     pub output: Output,
@@ -104,6 +197,8 @@ pub(crate) async fn run(command: &TopicCommand) -> Result<(), Failure> {
         TopicCommand::List(args) => list(args).await,
         TopicCommand::Create(args) => create_delete::create(args).await,
         TopicCommand::Describe(args) => describe::run(args).await,
+        TopicCommand::Alter(args) => alter::run(args).await,
+        TopicCommand::Trim(args) => trim::run(args).await,
         TopicCommand::Delete(args) => create_delete::delete(args).await,
     }
 }
@@ -137,7 +232,9 @@ async fn list(args: &ListArgs) -> Result<(), Failure> {
         return output::json(&Value::Array(topics.iter().map(topic).collect()));
     }
     if topics.is_empty() {
-        output::note("no topic yet; `tidelog topic create NAME` creates one");
+        output::note(
+            "no topic yet that this user may see; `tidelog topic create NAME` creates one",
+        );
         return Ok(());
     }
     let columns =

@@ -18,7 +18,7 @@ use crate::{
     cluster_connection::{connect, no_leader},
     command_error::{Exit, Failure},
     consume::select_partitions,
-    output::{self, count, printable, shell_word},
+    output::{self, count, printable, shell_operand},
     prompt::confirm,
 };
 
@@ -35,8 +35,7 @@ pub(super) async fn run(args: &AbortArgs) -> Result<(), Failure> {
 
 /// Returns the command that aborts the open transaction of an id.
 pub(crate) fn abort_command(id: &str) -> String {
-    let separator = if id.starts_with('-') { "-- " } else { "" };
-    format!("tidelog transaction abort {separator}{}", shell_word(id))
+    format!("tidelog transaction abort {}", shell_operand(id))
 }
 
 /// Bumps the id's producer epoch, which makes the coordinator abort its transaction.

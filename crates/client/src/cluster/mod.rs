@@ -1,7 +1,5 @@
 //! Caches a cluster's metadata and one connection to each broker, for a single owner.
 
-mod cluster_id_check;
-
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -45,7 +43,7 @@ pub enum ClusterError {
         is_only_broker: bool,
         source: ConnectError,
     },
-    /// A broker is not in the metadata or has failed [`Cluster::check`], for this reason.
+    /// A broker is not in the metadata or was marked as unusable, for this reason.
     Unavailable(String),
     /// There is no topic `name`. `existing` lists the topics that are not internal.
     UnknownTopic { name: String, existing: Vec<String> },
@@ -85,7 +83,7 @@ pub struct Cluster {
     /// The most recent Metadata response.
     pub metadata: MetadataResponse,
     clients: BTreeMap<i32, Client>,
-    /// Brokers that [`Cluster::check`] found unusable, with the reason.
+    /// The brokers that get no further requests, with the reason.
     unusable: BTreeMap<i32, String>,
 }
 
@@ -142,6 +140,23 @@ impl Cluster {
 
     /// Reconnects to the bootstrap broker, or to any other known broker.
     async fn reconnect(&mut self) -> Result<()> {
+        let connected = handshake_any(&self.known_servers(), &self.config).await;
+        (self.server, self.bootstrap, self.versions) =
+            connected.map_err(|mut failures| ClusterError::Bootstrap(vec![failures.remove(0)]))?;
+        Ok(())
+    }
+
+    /// Makes another broker the bootstrap broker, if one responds. Repeated calls try each in turn.
+    pub async fn fail_over(&mut self) {
+        let mut servers = self.known_servers();
+        servers.sort_by_key(|server| (*server <= self.server, server.clone()));
+        if let Ok(connected) = handshake_any(&servers, &self.config).await {
+            (self.server, self.bootstrap, self.versions) = connected;
+        }
+    }
+
+    /// Returns the bootstrap broker, the other bootstrap servers and the advertised brokers.
+    fn known_servers(&self) -> Vec<String> {
         let advertised = self.metadata.brokers.iter().filter(|_| !self.is_operator());
         let advertised = advertised.filter_map(|broker| server_of(&self.metadata, broker.node_id));
         let mut servers = vec![self.server.clone()];
@@ -150,10 +165,7 @@ impl Cluster {
                 servers.push(server);
             }
         }
-        let connected = handshake_any(&servers, &self.config).await;
-        (self.server, self.bootstrap, self.versions) =
-            connected.map_err(|mut failures| ClusterError::Bootstrap(vec![failures.remove(0)]))?;
-        Ok(())
+        servers
     }
 
     /// Returns the cached metadata of a topic.
@@ -411,6 +423,15 @@ impl Cluster {
     pub fn request_failure(&self, id: BrokerId, error: &ClientError) -> ClusterError {
         let server = self.address_of(id).unwrap_or_else(|_| format!("broker {}", id.0));
         ClusterError::Request { server, source: error.clone() }
+    }
+
+    /// Stores the result of the caller's own check of a broker: a connection to reuse, or the
+    /// reason why the broker gets no further requests.
+    pub fn set_connection(&mut self, id: BrokerId, checked: std::result::Result<Client, String>) {
+        match checked {
+            Ok(client) => drop(self.clients.insert(id.0, client)),
+            Err(why) => drop(self.unusable.insert(id.0, why)),
+        }
     }
 
     /// Drops the cached connection to a broker.

@@ -7,6 +7,7 @@ use tidelog_types::{BrokerEpoch, BrokerId, TopicIdPartition, Uuid};
 use super::{
     features::{CLUSTER_LEVEL, METADATA_FEATURE},
     fencing::format_partitions,
+    placement_settings::PLACEMENT_LEVEL,
     replication::BrokerEvent,
 };
 use crate::{
@@ -41,6 +42,8 @@ pub struct RegisterBrokerRequest {
     /// Whether this data directory may replace one that held the only complete replica of a
     /// partition.
     pub accepts_loss: bool,
+    /// Whether the broker was started with `cordoned.log.dirs`.
+    pub is_cordoned: bool,
 }
 
 impl Controller {
@@ -117,6 +120,7 @@ impl Controller {
         self.check_identity(request)?;
         let level = self.image.features().level(METADATA_FEATURE).max(CLUSTER_LEVEL);
         self.check_features(request.broker_id, &request.features, level)?;
+        self.check_not_decommissioned(request)?;
         self.check_directory_is_not_replaced(request)?;
         self.check_id_is_free(request, own)?;
         self.check_addresses(request.broker_id, &request.endpoints)?;
@@ -227,6 +231,7 @@ impl Controller {
             features: request.features.clone(),
             raft_id,
             replaced_raft_id,
+            is_cordoned: request.is_cordoned && self.image.features().has_level(PLACEMENT_LEVEL),
         }
     }
 
@@ -273,6 +278,18 @@ impl Controller {
             )));
         }
         Ok(())
+    }
+
+    /// Rejects the data directory of a decommissioned broker. Otherwise a supervisor that restarts
+    /// the process would undo the removal.
+    fn check_not_decommissioned(
+        &self,
+        request: &RegisterBrokerRequest,
+    ) -> Result<(), ControllerError> {
+        match request.directories.iter().any(|id| self.image.cluster().is_decommissioned(*id)) {
+            true => Err(ControllerError::Decommissioned { broker_id: request.broker_id }),
+            false => Ok(()),
+        }
     }
 
     /// Rejects a data directory that has been replaced, because the records written to its

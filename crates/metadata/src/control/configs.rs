@@ -88,8 +88,10 @@ impl Controller {
         let mut response = Vec::new();
         for AlterConfigs { resource, alteration } in requests {
             assert!(altered.insert(resource), "{resource:?} is altered twice by one request");
-            response.push(self.alter(resource, alteration).map(|mut planned| {
+            response.push(self.alter(resource, alteration).and_then(|mut planned| {
+                self.check_placement_settings(&records, &planned)?;
                 records.append(&mut planned);
+                Ok(())
             }));
         }
         match validate_only {
@@ -223,6 +225,12 @@ impl Controller {
                 })?;
                 match known.property.dynamic {
                     true => Ok((known.property, known.value)),
+                    false if key.contains("store.location") => {
+                        Err(ControllerError::InvalidRequest(format!(
+                            "{key} cannot be changed while the broker runs: replace the file, and \
+                             the broker reloads it"
+                        )))
+                    }
                     // Kafka returns the same error code for a non-dynamic config.
                     false => Err(ControllerError::InvalidRequest(format!(
                         "{key} cannot be changed while the broker runs: set it where the broker \

@@ -117,13 +117,17 @@ impl Controller {
         }
         if !elsewhere.is_empty() {
             return rejected(ControllerError::InvalidRequest(format!(
-                "Broker {broker_id} has replicas of {}. Move them to other brokers first, with \
-                 kafka-reassign-partitions.",
+                "Broker {broker_id} has replicas of {}. `tidelog cluster remove {broker_id}` moves \
+                 them and unregisters the broker.",
                 format_partitions(&elsewhere)
             )));
         }
         let broker_epoch = broker.broker_epoch;
-        let records = vec![MetadataRecord::UnregisterBroker { broker_id, broker_epoch }];
+        let records = match self.image.is_drained(broker_id) {
+            // If its settings stayed, the next broker with this id would be decommissioned too.
+            true => self.decommission_records(broker),
+            false => vec![MetadataRecord::UnregisterBroker { broker_id, broker_epoch }],
+        };
         ControllerResult { records, response: Ok(()) }
     }
 
@@ -269,8 +273,8 @@ mod tests {
         assert_eq!(rejection(&test, 2).to_string(), needed);
 
         test.delete(&[crate::TopicReference::Name("one".to_owned())]);
-        let copied = "Broker 2 has replicas of two-0. Move them to other brokers first, with \
-                      kafka-reassign-partitions.";
+        let copied = "Broker 2 has replicas of two-0. `tidelog cluster remove 2` moves them and \
+                      unregisters the broker.";
         assert_eq!(rejection(&test, 2).to_string(), copied);
         let wanted = crate::Reassignment {
             topic: "two".to_owned(),

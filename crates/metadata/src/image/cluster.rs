@@ -2,10 +2,14 @@
 
 use std::sync::Arc;
 
-use imbl::{OrdMap, OrdSet};
+use imbl::{OrdMap, OrdSet, Vector};
 use tidelog_types::{BrokerEpoch, BrokerId, Uuid};
 
 use crate::record::{Endpoint, MetadataRecord, RegisterBroker};
+
+/// The number of decommissioned data directories that the image retains. An older one can register
+/// again.
+const DECOMMISSIONED_MAX: usize = 1000;
 
 /// A broker's registration, including its current fencing and shutdown state.
 pub type BrokerRegistration = RegisterBroker;
@@ -19,6 +23,8 @@ pub struct ClusterImage {
     next_broker_epoch: i64,
     /// Brokers whose nodes may not vote in the metadata's Raft group.
     barred_voters: OrdSet<BrokerId>,
+    /// The data directories of the most recently decommissioned brokers, oldest first.
+    decommissioned: Vector<Uuid>,
     tick_ms: Option<u32>,
 }
 
@@ -84,6 +90,12 @@ impl ClusterImage {
         !self.barred_voters.contains(&id)
     }
 
+    /// Returns whether a data directory belonged to a broker that was decommissioned.
+    #[must_use]
+    pub fn is_decommissioned(&self, directory_id: Uuid) -> bool {
+        self.decommissioned.contains(&directory_id)
+    }
+
     /// Returns the cluster-wide Raft tick length, or `None` if each node uses its own.
     #[must_use]
     pub fn tick_ms(&self) -> Option<u32> {
@@ -145,6 +157,13 @@ impl ClusterImage {
         };
     }
 
+    pub(super) fn replay_decommissioned(&mut self, directory_id: Uuid) {
+        self.decommissioned.push_back(directory_id);
+        if self.decommissioned.len() > DECOMMISSIONED_MAX {
+            self.decommissioned.pop_front();
+        }
+    }
+
     pub(super) fn replay_tick_length(&mut self, tick_ms: u32) {
         self.tick_ms = Some(tick_ms);
     }
@@ -161,6 +180,9 @@ impl ClusterImage {
         let barred = self.barred_voters.iter();
         records
             .extend(barred.map(|id| MetadataRecord::VoterRule { broker_id: *id, may_vote: false }));
+        let decommissioned =
+            |directory_id| MetadataRecord::DecommissionedDirectory { directory_id };
+        records.extend(self.decommissioned.iter().copied().map(decommissioned));
         records.extend(self.tick_ms.map(|tick_ms| MetadataRecord::TickLength { tick_ms }));
     }
 }

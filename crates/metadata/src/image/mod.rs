@@ -6,6 +6,7 @@ pub mod client_quotas;
 pub mod cluster;
 pub mod configs;
 pub mod features;
+pub mod placement;
 pub mod producer_ids;
 pub mod scram;
 mod sole_voter_recovery;
@@ -125,6 +126,9 @@ impl MetadataImage {
                 self.cluster.replay_voter_rule(*broker_id, *may_vote);
                 delta.brokers.insert(*broker_id);
             }
+            MetadataRecord::DecommissionedDirectory { directory_id } => {
+                self.cluster.replay_decommissioned(*directory_id);
+            }
             MetadataRecord::TickLength { tick_ms } => {
                 self.cluster.replay_tick_length(*tick_ms);
                 delta.tick_length = true;
@@ -167,14 +171,16 @@ impl MetadataImage {
     }
 
     /// Returns the nodes that should be in the metadata quorum, ordered by broker id. Empty until a
-    /// second node joins the founding node.
+    /// second node joins the founding node. A node that is being decommissioned may vote until its
+    /// last replica has left.
     #[must_use]
     pub fn desired_quorum_members(&self) -> Vec<QuorumMember> {
         let member = |broker: &BrokerRegistration| {
             Some(QuorumMember {
                 broker_id: broker.broker_id,
                 raft_id: broker.raft_id?,
-                may_vote: self.cluster.may_vote(broker.broker_id),
+                may_vote: self.cluster.may_vote(broker.broker_id)
+                    && !self.is_drained(broker.broker_id),
                 replaces: broker.replaced_raft_id,
             })
         };

@@ -33,6 +33,7 @@ pub(super) fn record_from_proto(mut record: proto::Record) -> Result<MetadataRec
         Kind::producer_ids(m) => producer_ids(&m),
         Kind::cluster_defaults(m) => cluster_defaults(&m),
         Kind::grow_topic(m) => grow_topic(&m),
+        Kind::decommissioned_directory(m) => decommissioned_directory(&m),
         Kind::voter_rule(m) => voter_rule(&m),
         Kind::tick_length(m) => tick_length(&m),
         Kind::acl(m) => security_codec::acl_from_proto(m),
@@ -68,6 +69,7 @@ fn register_broker(mut m: proto::RegisterBroker) -> Result<MetadataRecord, Decod
         features: m.take_features().into_iter().map(supported_feature).collect::<Result<_, _>>()?,
         raft_id: m.has_raft_id().then(|| m.get_raft_id()),
         replaced_raft_id: m.has_replaced_raft_id().then(|| m.get_replaced_raft_id()),
+        is_cordoned: m.get_is_cordoned(),
     }))
 }
 
@@ -218,6 +220,15 @@ fn grow_topic(m: &proto::GrowTopic) -> Result<MetadataRecord, DecodeError> {
     reject_unknown_fields("GrowTopic", m)?;
     let topic_id = uuid("GrowTopic", "topic_id", m.get_topic_id())?;
     Ok(MetadataRecord::GrowTopic { topic_id, is_pending: m.get_is_pending() })
+}
+
+fn decommissioned_directory(
+    m: &proto::DecommissionedDirectory,
+) -> Result<MetadataRecord, DecodeError> {
+    const NAME: &str = "DecommissionedDirectory";
+    reject_unknown_fields(NAME, m)?;
+    let directory_id = uuid(NAME, "directory_id", m.get_directory_id())?;
+    Ok(MetadataRecord::DecommissionedDirectory { directory_id })
 }
 
 fn voter_rule(m: &proto::VoterRule) -> Result<MetadataRecord, DecodeError> {

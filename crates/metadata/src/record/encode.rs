@@ -75,6 +75,9 @@ pub(super) fn record_to_proto(record: &MetadataRecord) -> proto::Record {
             grow.set_topic_id(uuid(topic_id));
             grow.set_is_pending(*is_pending);
         }
+        MetadataRecord::DecommissionedDirectory { directory_id } => {
+            out.mut_decommissioned_directory().set_directory_id(uuid(directory_id));
+        }
         MetadataRecord::VoterRule { broker_id, may_vote } => {
             let rule = out.mut_voter_rule();
             rule.set_broker_id(broker_id.0);
@@ -124,6 +127,9 @@ fn register_broker(broker: &RegisterBroker) -> proto::RegisterBroker {
     out.set_features(broker.features.iter().map(supported_feature).collect());
     broker.raft_id.into_iter().for_each(|id| out.set_raft_id(id));
     broker.replaced_raft_id.into_iter().for_each(|id| out.set_replaced_raft_id(id));
+    if broker.is_cordoned {
+        out.set_is_cordoned(true);
+    }
     out
 }
 

@@ -111,6 +111,12 @@ pub enum MetadataRecord {
         /// Whether replicas still have to be added.
         is_pending: bool,
     },
+    /// Bars the data directory of a decommissioned broker from registering again. Requires metadata
+    /// level 3.
+    DecommissionedDirectory {
+        /// The directory's id.
+        directory_id: Uuid,
+    },
     /// Sets whether a broker's node may vote in the metadata quorum. Requires metadata level 2.
     VoterRule {
         /// The broker's id.
@@ -170,12 +176,14 @@ impl MetadataRecord {
     #[must_use]
     pub fn level(&self) -> i16 {
         match self {
+            MetadataRecord::RegisterBroker(broker) if broker.is_cordoned => 3,
             MetadataRecord::RegisterBroker(broker) => match broker.raft_id {
                 Some(_) => 2,
                 None => 1,
             },
             MetadataRecord::ClusterDefaults(_)
             | MetadataRecord::GrowTopic { .. }
+            | MetadataRecord::DecommissionedDirectory { .. }
             | MetadataRecord::Acl { .. }
             | MetadataRecord::ScramCredential { .. }
             | MetadataRecord::SaltSecret(_)
@@ -230,6 +238,8 @@ pub struct RegisterBroker {
     pub raft_id: Option<u64>,
     /// The Raft id of the broker's previous data directory, if that was lost.
     pub replaced_raft_id: Option<u64>,
+    /// Whether the broker was started with `cordoned.log.dirs`. False before metadata level 3.
+    pub is_cordoned: bool,
 }
 
 impl RegisterBroker {

@@ -37,6 +37,9 @@ pub fn encode_registration(request: &RegisterBrokerRequest) -> Bytes {
     if request.accepts_loss {
         out.set_accepts_loss(true);
     }
+    if request.is_cordoned {
+        out.set_is_cordoned(true);
+    }
     let bytes = out.write_to_bytes();
     Bytes::from(bytes.expect("every required field is set, and memory does not fail to write"))
 }
@@ -66,6 +69,7 @@ pub fn decode_registration(bytes: &Bytes) -> Result<RegisterBrokerRequest, Decod
         directories: decode::uuids(NAME, "directories", m.get_directories())?,
         raft_id: m.get_raft_id(),
         accepts_loss: m.get_accepts_loss(),
+        is_cordoned: m.get_is_cordoned(),
         suspects: m.get_suspects().iter().map(read_partition).collect::<Result<_, _>>()?,
         features: m
             .take_features()
@@ -131,6 +135,7 @@ mod tests {
             directories: vec![Uuid([1; 16]), Uuid([2; 16])],
             raft_id: u64::MAX,
             accepts_loss: false,
+            is_cordoned: true,
             suspects: (0..3).map(|partition| TopicIdPartition { partition, topic_id }).collect(),
             ..registration(3, 4)
         };

@@ -37,7 +37,7 @@ fn register() -> impl Strategy<Value = MetadataRecord> {
         .prop_map(|(name, min_level, max_level)| SupportedFeature { name, min_level, max_level });
     let lists =
         (prop::collection::vec(endpoint(), 0..3), uuids(), prop::collection::vec(feature, 0..3));
-    let fields = (any::<i32>(), any::<i64>(), uuid(), prop::option::of(".*"), any::<[bool; 2]>());
+    let fields = (any::<i32>(), any::<i64>(), uuid(), prop::option::of(".*"), any::<[bool; 3]>());
     let raft_ids = prop::option::of((any::<u64>(), prop::option::of(any::<u64>())));
     (fields, lists, raft_ids).prop_map(|(fields, lists, raft_ids)| {
         let (id, epoch, incarnation_id, rack, flags) = fields;
@@ -53,6 +53,7 @@ fn register() -> impl Strategy<Value = MetadataRecord> {
             features: lists.2,
             raft_id: raft_ids.map(|(raft_id, _)| raft_id),
             replaced_raft_id: raft_ids.and_then(|(_, replaced)| replaced),
+            is_cordoned: flags[2],
         })
     })
 }
@@ -155,6 +156,7 @@ fn defaults() -> impl Strategy<Value = MetadataRecord> {
         }),
         (uuid(), any::<bool>())
             .prop_map(|(topic_id, is_pending)| MetadataRecord::GrowTopic { topic_id, is_pending }),
+        uuid().prop_map(|directory_id| MetadataRecord::DecommissionedDirectory { directory_id }),
     ]
 }
 
@@ -367,6 +369,7 @@ fn one_of_each() -> Vec<MetadataRecord> {
             features: vec![feature],
             raft_id: None,
             replaced_raft_id: None,
+            is_cordoned: false,
         }),
         MetadataRecord::BrokerChange {
             broker_id: one,

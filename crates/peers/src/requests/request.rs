@@ -70,6 +70,8 @@ pub enum Request {
         /// The partitions whose logs to describe.
         partitions: Vec<TopicIdPartition>,
     },
+    /// The controller queries the sizes of a broker's replicas and its free space, to plan moves.
+    DiskUsage,
     /// A replica asks the controller to elect the best logs.
     ReportLogConflicts {
         /// The reporting broker.
@@ -219,6 +221,13 @@ pub enum Response {
     LogOffsets(Vec<Option<LogOffsets>>),
     /// One summary for each partition, in the order of the request.
     Logs(Vec<LogSummary>),
+    /// What a broker's disk holds, and what it still takes.
+    DiskUsage {
+        /// The free space, if the file system reports it.
+        free_bytes: Option<u64>,
+        /// The size of each replica.
+        replica_bytes: Vec<(TopicIdPartition, u64)>,
+    },
     /// The controller has committed what the reported conflicts require.
     LogConflictsReported,
     /// One code per marker, in request order. `None` means that it is on all in-sync replicas.

@@ -108,8 +108,9 @@ impl Node {
     pub(super) fn manage_members(&mut self) {
         let raft = &self.raw.raft;
         let is_free = !raft.has_pending_conf() && raft.lead_transferee.is_none();
-        if !self.membership.is_due || !self.reported.may_plan || !is_free || self.disk.is_overdue()
-        {
+        // The reported state lags behind a resignation, and a follower would forward a transfer.
+        let may_plan = self.reported.may_plan && raft.state == StateRole::Leader;
+        if !self.membership.is_due || !may_plan || !is_free || self.disk.is_overdue() {
             return;
         }
         let step = self.next_step();

@@ -77,6 +77,12 @@ impl<P, F> Replica<P, F> {
     /// were ahead have lost the comparison and cause no further election.
     pub fn describe_for_election(&mut self) -> LogSummary {
         self.mark_ahead_as_compared();
+        self.log_summary()
+    }
+
+    /// Describes the log without taking part in an election.
+    #[must_use]
+    pub fn log_summary(&self) -> LogSummary {
         // Report only synced records, because the rest could be lost after the election.
         let log_end_offset = self.durable_end_offset;
         let entries = self.leader_epochs.entries();

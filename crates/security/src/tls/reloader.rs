@@ -33,6 +33,8 @@ pub trait Reloadable: Send + Sync {
 #[derive(Debug)]
 pub struct CertificateReloader {
     _stop: SyncSender<()>,
+    names: Vec<String>,
+    reload_failing: IntGaugeVec,
 }
 
 impl CertificateReloader {
@@ -50,6 +52,8 @@ impl CertificateReloader {
         registry: &Registry,
     ) -> io::Result<CertificateReloader> {
         let metrics = CertificateMetrics::register(registry).map_err(io::Error::other)?;
+        let names = listeners.iter().map(|(name, _)| name.clone()).collect();
+        let reload_failing = metrics.reload_failing.clone();
         let mut listeners: Vec<_> =
             listeners.into_iter().map(|(name, tls)| Watched::new(name, tls, &metrics)).collect();
         let (stop, stopped) = mpsc::sync_channel(0);
@@ -60,7 +64,16 @@ impl CertificateReloader {
                 }
             })?;
         }
-        Ok(CertificateReloader { _stop: stop })
+        Ok(CertificateReloader { _stop: stop, names, reload_failing })
+    }
+
+    /// Returns a check that names the listeners whose changed files are unusable.
+    pub fn failing_listeners(&self) -> impl Fn() -> Vec<String> + Send + Sync + use<> {
+        let (names, gauges) = (self.names.clone(), self.reload_failing.clone());
+        move || {
+            let is_failing = |name: &&String| gauges.with_label_values(&[name]).get() == 1;
+            names.iter().filter(is_failing).cloned().collect()
+        }
     }
 }
 

@@ -192,7 +192,7 @@ pub fn resume(
             warn!("{waiting}");
             warn_at = Instant::now() + WARN_INTERVAL;
         }
-        stage.set_state(LifecycleState::Starting(waiting));
+        stage.set_state(LifecycleState::joining(waiting));
         block_on(peers, start, async { sleep(SURVEY_INTERVAL).await })?;
     }
 }

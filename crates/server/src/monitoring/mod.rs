@@ -6,3 +6,4 @@ pub mod log_throttle;
 pub mod logging;
 pub mod metrics_health_http;
 pub mod readiness;
+pub mod systemd_notify;

@@ -9,10 +9,10 @@ pub struct NodeStatus(RwLock<LifecycleState>, RwLock<Option<String>>);
 
 /// A phase of a node's lifecycle.
 pub enum LifecycleState {
-    /// The node is starting. Holds the reason why it isn't ready yet.
+    /// The node reads its data directory. Holds the reason why it isn't ready yet.
     Starting(String),
-    /// The node has recovered and waits for its registration. The callback returns the current
-    /// reason.
+    /// The node waits for other nodes, to form a cluster or to register. The callback returns the
+    /// current reason.
     Joining(Box<dyn Fn() -> String + Send + Sync>),
     /// The node serves clients, subject to its health checks.
     Serving(Health),
@@ -20,12 +20,21 @@ pub enum LifecycleState {
     Stopping,
 }
 
+impl LifecycleState {
+    /// Returns the state of a node that waits for other nodes, for a reason that doesn't change.
+    pub fn joining(why: String) -> LifecycleState {
+        LifecycleState::Joining(Box::new(move || why.clone()))
+    }
+}
+
 /// The health checks of a serving node.
 pub struct Health {
     /// Returns the reason why the node is not ready, if any.
     pub unready_reason: Box<dyn Fn() -> Option<String> + Send + Sync>,
-    /// Returns the partitions that reject requests because of damage, and updates their gauges.
+    /// Returns the partitions that reject requests because of damage.
     pub damage: Box<dyn Fn() -> DamagedPartitions + Send + Sync>,
+    /// Updates the broker's metrics before a scrape.
+    pub refresh_metrics: Box<dyn Fn() + Send + Sync>,
 }
 
 impl NodeStatus {
@@ -44,12 +53,17 @@ impl NodeStatus {
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = state;
     }
 
-    /// Updates the gauges of damaged partitions, which are computed only on a scrape.
+    /// Returns whether the start can't go on without other nodes.
+    pub fn is_waiting_for_cluster(&self) -> bool {
+        matches!(*self.0.read().unwrap_or_else(PoisonError::into_inner), LifecycleState::Joining(_))
+    }
+
+    /// Updates the broker's metrics that are computed only for a scrape.
     pub fn refresh(&self) {
         if let LifecycleState::Serving(health) =
             &*self.0.read().unwrap_or_else(PoisonError::into_inner)
         {
-            let _ = (health.damage)();
+            (health.refresh_metrics)();
         }
     }
 
@@ -100,6 +114,7 @@ mod tests {
             stage.set_state(LifecycleState::Serving(Health {
                 unready_reason: Box::new(move || refusal.map(str::to_owned)),
                 damage: Box::new(DamagedPartitions::default),
+                refresh_metrics: Box::new(|| {}),
             }));
             assert_eq!(stage.readiness(), (expected.0, expected.1.to_owned()));
         }
@@ -120,6 +135,7 @@ mod tests {
             stage.set_state(LifecycleState::Serving(Health {
                 unready_reason,
                 damage: Box::new(damage),
+                refresh_metrics: Box::new(|| {}),
             }));
             let (found, text) = stage.readiness();
             assert_eq!(found, is_ready, "{text}");

@@ -91,7 +91,7 @@ fn write(
             return out.flush();
         }
         if config.security_protocol != SecurityProtocol::Plaintext {
-            broker += " --command-config client.properties";
+            broker += " --command-config YOUR_CLIENT_PROPERTIES";
         }
         writeln!(out)?;
         writeln!(out, "  produce   echo hello | {program} produce greetings --create{broker}")?;

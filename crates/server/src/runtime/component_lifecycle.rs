@@ -7,20 +7,23 @@ use std::{
     time::Instant,
 };
 
-use prometheus::Registry;
+use prometheus::{IntGauge, Registry};
 use tidelog_broker::{
-    Broker, BrokerIdentity, BrokerMetrics, BrokerParts, NodeSettings, ReconfigureCallback,
-    config::BrokerSettings, metadata_events,
+    Broker, BrokerIdentity, BrokerMetrics, BrokerParts, DISK_HANGS, NodeSettings, ProcessInfo,
+    ReconfigureCallback, config::BrokerSettings, metadata_events,
 };
 use tidelog_journal::{
     env::{FileSystem, disk_reserve::ReserveFileSystem},
     error::DiskError,
 };
 use tidelog_metadata::record::Endpoint;
+use tidelog_net::limits::Limits;
 use tidelog_peers::Peers;
+use tidelog_protocol::node_report_tagged_field::NodeProblemKind;
 use tidelog_raft::{
     Bootstrap, RaftConfig, RaftError, RaftHandle, RaftMetrics, RaftNode, Transport,
 };
+use tidelog_security::tls::CertificateReloader;
 use tidelog_types::Uuid;
 use tidelog_wal::{Durability, Recovered, Wal, WalConfig, WalMetrics};
 use tokio::{
@@ -50,8 +53,6 @@ use crate::{
 /// The free disk space that any startup fits in: a small file for each of the two logs, and
 /// checkpoints.
 const START_BYTES: u64 = 4 << 20;
-/// The not-ready reason for a disk that hangs without returning an error.
-const DISK_HANGS: &str = "a write to the metadata log is overdue: the disk hangs or is full";
 
 /// A node that has recovered and can serve clients.
 pub struct Node {
@@ -63,6 +64,8 @@ pub struct Node {
     peers: Option<Peers>,
     foreign_cluster: Option<ForeignClusterCheck>,
     audit: Option<AuditFiles>,
+    /// The number of partitions that compaction skips because they are damaged.
+    uncleanable: IntGauge,
     /// The disk reserve is refilled until this is dropped.
     _refilling: SyncSender<()>,
 }
@@ -119,6 +122,7 @@ impl NodeParts<'_> {
         };
         let (log_metrics, metrics) =
             (WalMetrics::register(registry)?, RaftMetrics::register(registry)?);
+        let uncleanable = log_metrics.cleaner_uncleanable.clone();
         let ((wal, recovered), raft) = recover(
             || Wal::open(self.wal, Arc::clone(fs), log_metrics),
             || RaftNode::start(config, Arc::clone(fs), transport, events, metrics),
@@ -173,7 +177,16 @@ impl NodeParts<'_> {
                 if let (Some(peers), Some(foreign_cluster)) = (&peers, foreign_cluster.clone()) {
                     peers.runtime().spawn(foreign_cluster.log_first());
                 }
-                Ok(Node { broker, wal, raft, peers, foreign_cluster, audit, _refilling: refilling })
+                Ok(Node {
+                    broker,
+                    wal,
+                    raft,
+                    peers,
+                    foreign_cluster,
+                    audit,
+                    uncleanable,
+                    _refilling: refilling,
+                })
             }
             Err((stopped, broker)) => {
                 raft.shutdown()?;
@@ -242,13 +255,13 @@ fn run_in_parallel<A: Send, B>(
 impl Node {
     /// Returns the health checks for the readiness probe.
     pub fn health(&self) -> Health {
-        let (raft, broker, problem) = (self.raft.clone(), Arc::clone(&self.broker), self.problem());
-        let hangs = move || raft.status().is_sync_overdue.then(|| DISK_HANGS.to_owned());
-        let probed = Arc::clone(&broker);
-        let waits = move || probed.expired_session_message().or_else(|| probed.catching_up());
+        let (broker, problem) = (Arc::clone(&self.broker), self.problem());
+        let (probed, scraped) = (Arc::clone(&broker), Arc::clone(&broker));
+        let unready = move || Some(probed.unready_problem()?.detail);
         Health {
-            unready_reason: Box::new(move || problem().or_else(&hangs).or_else(&waits)),
+            unready_reason: Box::new(move || problem().or_else(&unready)),
             damage: Box::new(move || broker.damaged_partitions()),
+            refresh_metrics: Box::new(move || scraped.refresh_metrics()),
         }
     }
 
@@ -260,6 +273,32 @@ impl Node {
             let refusal = wal.append_error().map(|refusal| refusal.to_string());
             refusal.or_else(|| strangers.as_ref()?.problem())
         }
+    }
+
+    /// Gives the broker what only the server knows, for its report to `tidelog status`.
+    pub fn share_process_info(&self, limits: Arc<Limits>, reloader: &CertificateReloader) {
+        let failing_listeners = reloader.failing_listeners();
+        let (foreign, uncleanable) = (self.foreign_cluster.clone(), self.uncleanable.clone());
+        let problems = move || {
+            let foreign_seed = foreign.as_ref().and_then(ForeignClusterCheck::problem);
+            let uncleanable = Some(uncleanable.get()).filter(|count| *count > 0);
+            let uncleanable =
+                uncleanable.map(|count| format!("{count} damaged partitions are not compacted"));
+            let limit = limits.exceeded_connection_limit();
+            let limit = limit.map(|limit| format!("{limit} of {limit} connections are in use"));
+            let failing = Some(failing_listeners().join(", ")).filter(|names| !names.is_empty());
+            let failing =
+                failing.map(|names| format!("it can't reload the certificates of {names}"));
+            let found = [
+                (NodeProblemKind::CertificateReload, failing),
+                (NodeProblemKind::ForeignSeed, foreign_seed),
+                (NodeProblemKind::UnreadableRecords, uncleanable),
+                (NodeProblemKind::ConnectionLimit, limit),
+            ];
+            found.into_iter().filter_map(|(kind, detail)| Some(kind.with_detail(detail?))).collect()
+        };
+        let version = env!("VERSION_AND_COMMIT");
+        self.broker.set_process_info(ProcessInfo { version, problems: Box::new(problems) });
     }
 
     /// Shuts the node down. Notifies the other nodes first, then stops the metadata log so that no

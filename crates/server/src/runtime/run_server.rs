@@ -29,6 +29,7 @@ use crate::{
         logging::Level,
         metrics_health_http::{self, AdminState},
         readiness::{LifecycleState, NodeStatus},
+        systemd_notify::SystemdNotifier,
     },
     runtime::{
         acquire_dir_and_ports::{ExclusiveResources, file_system},
@@ -43,6 +44,8 @@ use crate::{
 
 /// How long the data runtime's tasks are waited for once the listeners have stopped.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+/// The not-ready reason of a node that reads its data directory.
+const STARTING: &str = "starting";
 
 /// Runs a node until it receives a shutdown signal.
 ///
@@ -78,7 +81,7 @@ fn start_and_serve(
         &registry,
         open_files.client_limits(),
     )?;
-    let _reloader = tls.start_reloading(&settings, &registry)?;
+    let reloader = tls.start_reloading(&settings, &registry)?;
     log_client_limit(&settings, &open_files);
     if let Some(risk) = StdFileSystem.sync_risk(&dir) {
         warn!(dir = %dir.display(), "a power failure can lose acknowledged records: {risk}");
@@ -91,7 +94,8 @@ fn start_and_serve(
     });
     let runtime = runtime()?;
     let start = StartupSignals::begin(&runtime)?;
-    let stage = Arc::new(NodeStatus::new("starting"));
+    let stage = Arc::new(NodeStatus::new(STARTING));
+    let systemd = SystemdNotifier::start(&stage)?;
     let admin_address = sockets.admin.as_ref().map(StdListener::local_addr).transpose()?;
     let scheme = if tls.admin.is_some() { "https" } else { "http" };
     let admin_url = admin_address.map(|address| format!("{scheme}://{address}"));
@@ -114,9 +118,8 @@ fn start_and_serve(
         }
         Some(nodes) => {
             cluster_formation::adjust_raft_tick(&mut settings);
-            stage.set_state(LifecycleState::Starting(cluster_formation::waiting_message(
-                &settings, false,
-            )));
+            let waiting = cluster_formation::waiting_message(&settings, false);
+            stage.set_state(LifecycleState::joining(waiting));
             let joined = cluster_formation::join_cluster(
                 &data_dir,
                 &settings,
@@ -125,9 +128,7 @@ fn start_and_serve(
                 (&start, &stage),
             )?;
             let (identity, peers) = joined;
-            stage.set_state(LifecycleState::Starting(cluster_formation::waiting_message(
-                &settings, false,
-            )));
+            stage.set_state(LifecycleState::Starting(STARTING.to_owned()));
             let (fs, stage) = (Arc::clone(&fs), Arc::clone(&stage));
             runtime.spawn(restore_from_backup::watch(peers.clone(), fs, dir.clone(), stage));
             let incarnation_id = identity.incarnation_id.expect("it has started");
@@ -149,28 +150,33 @@ fn start_and_serve(
     let node = parts.start(&start, &runtime, &stage, known.is_some());
     let node = node.map_err(|error| explain_full_disk(error, &*fs, &dir))?;
     access.set_broker(&node.broker);
+    node.share_process_info(Arc::clone(&sockets.limits), &reloader);
     let signals = start.end(&runtime)?;
     let problem = node.problem()();
     banner::print(problem, (&dir, known.is_none()), &identity, &sockets.addresses, admin_url);
     stage.set_state(LifecycleState::Serving(node.health()));
+    systemd.ready();
     let (broker, limits) = (Arc::clone(&node.broker), Arc::clone(&sockets.limits));
     runtime.spawn(async move {
         let reserve = |brokers| limits.reserve_slots(open_files.reserved_for_peers(brokers));
         broker.watch_broker_count(reserve).await;
     });
-    let served = runtime.block_on(serve(sockets, Arc::clone(&node.broker), signals, &stage));
+    let served =
+        runtime.block_on(serve(sockets, Arc::clone(&node.broker), signals, &stage, &systemd));
     // A stuck task must not prevent the WAL from closing.
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     served?;
     node.stop()
 }
 
-/// Serves clients until a signal arrives, then lets in-flight responses finish.
+/// Serves clients until a signal arrives or the node is decommissioned, then lets in-flight
+/// responses finish.
 async fn serve(
     sockets: Sockets,
     broker: Arc<Broker>,
     mut signals: Signals,
     stage: &NodeStatus,
+    systemd: &SystemdNotifier,
 ) -> anyhow::Result<()> {
     let (stop, stopping) = watch::channel(false);
     let (watched, limits) = (Arc::clone(&broker), Arc::clone(&sockets.limits));
@@ -190,10 +196,15 @@ async fn serve(
         drained.map(|_| ()).context("the operator socket failed")
     };
     let second_signal = async {
-        // Await outside of `info!`, whose arguments are evaluated only if INFO is enabled.
-        let signal = signals.next().await;
-        info!(signal, "stopping");
+        tokio::select! {
+            signal = signals.next() => info!(signal, "stopping"),
+            () = leaving.decommissioned() => info!(
+                "stopping: this node was removed from the cluster. Its data directory can be \
+                 deleted; take its address out of cluster.seeds on the other nodes"
+            ),
+        }
         stage.set_state(LifecycleState::Stopping);
+        systemd.stopping();
         // Keep serving during the controlled shutdown, so that clients learn the new leaders.
         let left = spawn_blocking(move || leaving.controlled_shutdown());
         tokio::select! {
@@ -218,11 +229,7 @@ fn log_client_limit(settings: &NodeSettings, open_files: &OpenFiles) {
     let OpenFiles { allowed, clients, .. } = *open_files;
     let configured = settings.net.connections();
     let clients = usize::try_from(clients).unwrap_or(usize::MAX);
-    info!(
-        clients = configured.min(clients),
-        open_files = allowed,
-        "so many clients can be connected"
-    );
+    info!(clients = configured.min(clients), open_files = allowed, "limit of client connections");
     // Kafka's default, `i32::MAX`, means no limit.
     let is_limited = (1..i32::MAX).contains(&settings.net.connections_max);
     if is_limited && configured > clients {

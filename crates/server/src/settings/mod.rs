@@ -320,7 +320,7 @@ impl LoadedSettings {
             return;
         }
         let (key, origin) = (&given.key, given.origin.clone());
-        let text = format!("{key} counts here, not {} in line {line}", earlier.key);
+        let text = format!("{key} overrides {} in line {line}", earlier.key);
         self.warnings.push(Diagnostic { origin, text });
     }
 
@@ -455,6 +455,7 @@ impl LoadedSettings {
         let problems = broker.cluster_problems().into_iter();
         found.extend(problems.map(|problem| (problem.key, problem.to_string())));
         found.extend(self.settings.authorizer_problem());
+        found.extend(broker.placement_problems());
         let remark = |(key, text)| Diagnostic { origin: self.origin(key).clone(), text };
         let found: Vec<Diagnostic> = found.into_iter().map(remark).collect();
         self.problems.extend(found);

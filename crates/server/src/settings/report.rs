@@ -6,11 +6,12 @@ use std::io::{self, Write};
 use comfy_table::{ContentArrangement, Table, presets::NOTHING};
 use serde_json::{Value, json};
 use tidelog_broker::{NodeSettings, config::topic_defaults::broker_synonyms};
+use tidelog_cli::printable;
 use tidelog_types::topic_settings::TopicSettings;
 use tracing::warn;
 
 use super::{Diagnostic, LoadedSettings, NoEffectKey, Origin};
-use crate::tools::inspect::Output;
+use crate::tools::inspect::{Output, print_json};
 
 /// The most keys without effect that one log line lists. A Kafka configuration may have hundreds.
 const NAMED_MAX: usize = 20;
@@ -75,16 +76,16 @@ pub fn check(out: &mut impl Write, loaded: &LoadedSettings, output: Output) -> i
             "warnings": remarks(&loaded.warnings),
             "without_effect": idle,
         });
-        return writeln!(out, "{found:#}");
+        return print_json(out, &found);
     }
     for problem in &loaded.problems {
-        writeln!(out, "error: {problem}")?;
+        writeln!(out, "error: {}", printable(&problem.to_string()))?;
     }
     for warning in &loaded.warnings {
-        writeln!(out, "warning: {warning}")?;
+        writeln!(out, "warning: {}", printable(&warning.to_string()))?;
     }
     for NoEffectKey { key, origin, reason } in &loaded.no_effect {
-        writeln!(out, "warning: {origin}: {key} has no effect: {reason}")?;
+        writeln!(out, "warning: {origin}: {} has no effect: {reason}", printable(key))?;
     }
     let (problems, warnings) =
         (loaded.problems.len(), loaded.warnings.len() + loaded.no_effect.len());
@@ -107,7 +108,7 @@ pub fn effective(out: &mut impl Write, loaded: &LoadedSettings, output: Output) 
             let counts = overruled_by(&loaded.settings, key);
             with_origin(origin, json!({ "key": key, "value": value, "overruled_by": counts }))
         };
-        return writeln!(out, "{:#}", Value::Array(settings.map(one).collect()));
+        return print_json(out, &settings.map(one).collect());
     }
     let mut table = Table::new();
     table.load_preset(NOTHING).set_content_arrangement(ContentArrangement::Disabled);
@@ -116,7 +117,7 @@ pub fn effective(out: &mut impl Write, loaded: &LoadedSettings, output: Output) 
         let value = match overruled_by(&loaded.settings, key) {
             Some(other) => format!("({other} counts)"),
             None if value.is_empty() => "(empty)".to_owned(),
-            None => value,
+            None => printable(&value),
         };
         table.add_row([key, &origin.to_string(), &value]);
     }

@@ -223,6 +223,12 @@ impl LoadedSettings {
                         any user; list the nodes' principals in cluster.node.principals";
             found.push(("cluster.node.principals", text.to_owned()));
         }
+        for key in ["super.users", "cluster.node.principals"] {
+            if settings.get(key).is_some_and(|value| value.replace(' ', "").contains(",User:")) {
+                found
+                    .push((key, format!("{key} separates principals with semicolons, not commas")));
+            }
+        }
         let asks_for_certificates = settings.get(CLIENT_AUTH).is_some_and(|value| value != "none")
             && *self.origin(CLIENT_AUTH) != secure_mode::ORIGIN;
         for listener in &listeners.clients {

@@ -168,8 +168,8 @@ fn old_names_map_to_new_ones_and_duplicates_are_reported() {
     let [problems, warnings, _] = start.diagnostics();
     assert_eq!(problems, [""; 0]);
     let expected = [
-        "server.properties:1: node.id counts here, not broker.id in line 2",
-        "server.properties:4: broker.rack counts here, not broker.rack in line 3",
+        "server.properties:1: node.id overrides broker.id in line 2",
+        "server.properties:4: broker.rack overrides broker.rack in line 3",
     ];
     assert_eq!(warnings, expected);
 }

@@ -35,7 +35,6 @@ const COMPACTED: &str = "each topic decides for itself; change its cleanup.polic
 const ELECTION: &str =
     "each topic decides for itself; set false here, and the setting of this name on topics";
 const LITERAL: &str = "values are taken as written; put the value itself here";
-const NO_CORDON: &str = "there is only one directory, which takes new partitions; remove it";
 const NO_PLUGINS: &str = "Java classes cannot be loaded, so nothing would enforce it; remove it";
 const FIXED_WINDOW: &str = "replication throttles have a fixed window";
 const NO_SHARING: &str = "there are no share groups";
@@ -153,7 +152,6 @@ const KEYS: &[(&str, KeyClass)] = &[
     ("telemetry.max.bytes", NoEffect(METRICS)),
     // Logs.
     ("log.dir", Renamed("log.dirs")),
-    ("cordoned.log.dirs", Unsupported(is_set, NO_CORDON)),
     ("log.cleaner.enable", Unsupported(is_false, COMPACTED)),
     ("log.cleaner.*", NoEffect(CLEANER)),
     ("log.dir.failure.timeout.ms", NoEffect("a node stops when its disk fails")),

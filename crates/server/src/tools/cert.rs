@@ -12,8 +12,8 @@ use tidelog_types::{Principal, Secret};
 
 use crate::{
     data_dir::security_files::{
-        NODE_KEYSTORE, NODE_NAME, SecurityFiles, VALIDITY_DAYS, keystore, truststore_properties,
-        write_private,
+        INITIAL_USERS, NODE_KEYSTORE, NODE_NAME, SecurityFiles, VALIDITY_DAYS, keystore,
+        truststore_properties, write_private,
     },
     runtime::acquire_dir_and_ports::reject_foreign_dir,
 };
@@ -77,7 +77,7 @@ fn issue_node(issuer: &SecurityFiles, dir: &Path, args: &NewCertificate) -> anyh
         reject_foreign_dir(&StdFileSystem, dir)?;
     }
     files.issue_node(issuer, &args.host, args.days)?;
-    let next = match is_renewal {
+    let mut next = match is_renewal {
         true => "a running node applies it without a restart".to_owned(),
         false => format!(
             "copy {0} to the node's machine, and start it with `tidelog serve --data-dir {0}`, its \
@@ -85,6 +85,10 @@ fn issue_node(issuer: &SecurityFiles, dir: &Path, args: &NewCertificate) -> anyh
             dir.display()
         ),
     };
+    if !is_renewal && files.path(INITIAL_USERS).exists() {
+        let path = files.path(INITIAL_USERS);
+        next += &format!("\n{} has the admin's first password", path.display());
+    }
     let (path, hosts) = (files.path(NODE_KEYSTORE), files.hosts().join(", "));
     Ok(format!("wrote {} for {hosts}\n{next}\n", path.display()))
 }

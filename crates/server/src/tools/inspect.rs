@@ -5,6 +5,7 @@
 
 use std::{
     collections::BTreeMap,
+    env,
     io::{self, Write},
     path::{Path, PathBuf},
     sync::Arc,
@@ -15,7 +16,7 @@ use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand, ValueEnum};
 use comfy_table::{ContentArrangement, Table, presets::ASCII_MARKDOWN};
 use serde_json::{Value, json};
-use tidelog_cli::BrokerArgs;
+use tidelog_cli::{BrokerArgs, format_json, parse_timeout};
 use tidelog_journal::env::{FileSystem, os_file_system::StdFileSystem};
 use tidelog_metadata::decode_records;
 use tidelog_raft::{
@@ -32,8 +33,7 @@ use crate::data_dir::{identity::Identity, topic_names};
 
 /// The id of the only Raft group, which holds the metadata.
 const GROUP: u32 = 0;
-/// The timeout for requests to a running cluster, which may have to elect a leader first.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+const DEFAULT_DATA_DIR: &str = "./tidelog-data";
 /// The width, in characters, of a table whose cells wrap.
 const COLUMNS: u16 = 100;
 
@@ -60,7 +60,8 @@ pub enum RaftCommand {
 /// Arguments of `tidelog raft status`: a running cluster or a data directory.
 #[derive(Debug, Clone, Args)]
 pub struct Status {
-    /// Brokers of a running cluster, separated by commas; any one is enough
+    /// Brokers of a running cluster, separated by commas; any one is enough. Without a data
+    /// directory, the default is TIDELOG_BOOTSTRAP_SERVERS
     #[arg(
         long,
         short,
@@ -73,6 +74,9 @@ pub struct Status {
     /// A client.properties file with the settings for TLS and SASL
     #[arg(long, value_name = "FILE", env = "TIDELOG_COMMAND_CONFIG", hide_env_values = true)]
     command_config: Option<PathBuf>,
+    /// How long to wait for an answer, such as 500ms or 1m
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_timeout)]
+    timeout: Duration,
     /// The data directory and output format.
     #[command(flatten)]
     place: DataDirArgs,
@@ -91,7 +95,7 @@ pub enum WalCommand {
 #[derive(Debug, Clone, Args)]
 pub struct DataDirArgs {
     /// The node's data directory (log.dirs)
-    #[arg(long, value_name = "DIRECTORY", default_value = "./tidelog-data")]
+    #[arg(long, value_name = "DIRECTORY", default_value = DEFAULT_DATA_DIR)]
     pub data_dir: PathBuf,
     /// How to print it
     #[arg(long, short, value_enum, default_value_t = Output::Table)]
@@ -144,19 +148,22 @@ pub fn wal(command: &WalCommand) -> anyhow::Result<bool> {
 }
 
 impl RaftCommand {
-    /// Returns the brokers to query, if `--bootstrap-servers` was given instead of a directory.
+    /// Returns the brokers to query, or `None` if the command reads a data directory.
     pub fn brokers(&self) -> Option<(BrokerArgs, tidelog_cli::Output)> {
-        let RaftCommand::Status(Status { bootstrap_servers, command_config, place: target }) = self
-        else {
-            return None;
-        };
+        let RaftCommand::Status(status) = self else { return None };
+        let Status { mut bootstrap_servers, command_config, timeout, place: target } =
+            status.clone();
         let output = match target.output {
             Output::Table => tidelog_cli::Output::Table,
             Output::Json => tidelog_cli::Output::Json,
         };
-        let (bootstrap_servers, command_config) =
-            (bootstrap_servers.clone(), command_config.clone());
-        let brokers = BrokerArgs { bootstrap_servers, command_config, timeout: REQUEST_TIMEOUT };
+        let lacks_directory =
+            target.data_dir == Path::new(DEFAULT_DATA_DIR) && !target.data_dir.exists();
+        if bootstrap_servers.is_empty() && lacks_directory {
+            let servers = env::var("TIDELOG_BOOTSTRAP_SERVERS").ok()?;
+            bootstrap_servers = servers.split_terminator(',').map(str::to_owned).collect();
+        }
+        let brokers = BrokerArgs { bootstrap_servers, command_config, timeout };
         (!brokers.bootstrap_servers.is_empty()).then_some((brokers, output))
     }
 }
@@ -527,5 +534,5 @@ pub fn table(columns: &[&str]) -> Table {
 }
 
 pub fn print_json(out: &mut impl Write, value: &Value) -> io::Result<()> {
-    writeln!(out, "{value:#}")
+    out.write_all(format_json(value).as_bytes())
 }

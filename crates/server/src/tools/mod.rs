@@ -1,7 +1,10 @@
-//! The `tidelog wal` and `tidelog raft` commands, which inspect and repair a data directory.
+//! The commands that need no running node: `tidelog wal`, `raft`, `cert` and `generate`.
 
 pub mod accept_loss;
 pub mod cert;
+pub mod completions;
 pub mod force_sole_voter;
+pub mod generate;
 pub mod inspect;
+pub mod segment_dump;
 pub mod truncated_records;

@@ -2,8 +2,8 @@
 //! unclean election. The node may be running.
 
 use std::{
-    fs::{self, File},
-    io::{self, BufRead as _, BufReader, BufWriter, Read as _, Write},
+    fs,
+    io::{self, BufWriter, Write},
     path::{Path, PathBuf},
     process::ExitCode,
 };
@@ -12,12 +12,14 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use serde_json::{Value, json};
 use tidelog_journal::env::os_file_system::StdFileSystem;
-use tidelog_types::{BATCH_HEADER_LEN, BatchHeader};
 use tidelog_wal::TruncatedRecords;
 
 use crate::{
     data_dir::topic_names,
-    tools::inspect::{DataDirArgs, Output, ignore_broken_pipe, print_json, table},
+    tools::{
+        inspect::{DataDirArgs, Output, ignore_broken_pipe, print_json, table},
+        segment_dump::print_batches,
+    },
 };
 
 /// Arguments of `tidelog wal truncated`.
@@ -109,21 +111,8 @@ fn find(args: &Truncated) -> anyhow::Result<Vec<KeptFile>> {
 }
 
 fn print_records(out: &mut impl Write, file: &KeptFile) -> io::Result<()> {
-    let mut reader = BufReader::new(File::open(&file.path)?);
-    while !reader.fill_buf()?.is_empty() {
-        let mut header = [0; BATCH_HEADER_LEN];
-        reader.read_exact(&mut header)?;
-        let length = u64::try_from(BatchHeader::decode(&header).batch_bytes()).unwrap_or(0);
-        let mut batch = header.to_vec();
-        // Grow the buffer as bytes are read, since a damaged header may claim any length.
-        (&mut reader).take(length.saturating_sub(header.len() as u64)).read_to_end(&mut batch)?;
-        if batch.len() as u64 != length {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "a batch has a wrong length"));
-        }
-        let TruncatedRecords { id, offsets, .. } = &file.records;
-        tidelog_cli::write_batch_json(out, (&file.topic, id.partition), offsets.start.0, batch)?;
-    }
-    Ok(())
+    let TruncatedRecords { id, offsets, .. } = &file.records;
+    print_batches(out, &file.path, (&file.topic, id.partition), offsets.start.0)
 }
 
 fn print_table(out: &mut impl Write, files: &[KeptFile]) -> io::Result<()> {

@@ -102,7 +102,7 @@ fn three_nodes_on_one_machine_are_one_cluster_and_end_together() {
         assert!(created.elapsed() < Duration::from_secs(20), "a node does not know the topic");
     }
     let status = run_tidelog(&["status", "-b", brokers[1]]);
-    assert!(status.contains("\ndisk     "), "it finds the node's admin port: {status}");
+    assert!(status.contains(" free  "), "it shows the nodes' disks: {status}");
     assert_eq!(dev.terminate(), Some(0));
     assert!(!Path::new(&dir).exists(), "the temporary directory is gone");
 }

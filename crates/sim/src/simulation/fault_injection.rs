@@ -1,6 +1,6 @@
 //! Injects the planned faults into a simulation, and repairs them when they end.
 
-use std::{path::Path, time::Duration};
+use std::{path::Path, sync::Arc, time::Duration};
 
 use rand::{
     Rng as _, SeedableRng as _,
@@ -110,6 +110,9 @@ impl Simulation {
             FaultKind::Reassign { choice } => self.reassign(choice),
             FaultKind::CancelReassignments => self.cancel_reassignments(),
             FaultKind::DeleteTopic => self.delete_topic(),
+            FaultKind::Decommission { node } => {
+                self.controllers().for_each(|it| it.broker.decommission(self.nodes[node].id));
+            }
         }
     }
 
@@ -250,14 +253,15 @@ impl Simulation {
         })
     }
 
-    fn reassign(&self, choice: u64) {
+    fn reassign(&mut self, choice: u64) {
         let random = &mut StdRng::seed_from_u64(choice);
-        let metadata = self.model.metadata();
+        let metadata = Arc::clone(self.model.metadata());
         let Some(topic) = metadata.topics().iter().choose(random) else { return };
         let mut replicas: Vec<BrokerId> = self.nodes.iter().map(|node| node.id).collect();
         replicas.shuffle(random);
         replicas.truncate(random.random_range(2..=3));
         let partition = random.random_range(0..topic.partition_count());
+        self.model.reassigned.insert((topic.name().to_owned(), partition));
         self.request(&Reassignment {
             topic: topic.name().into(),
             partition,

@@ -7,7 +7,10 @@ use kafka_protocol::messages::{
     TransactionalId,
 };
 use tidelog_tests::{
-    alter_configs::{ConfigResource::EveryNode, alter},
+    alter_configs::{
+        ConfigResource::{self, EveryNode},
+        alter,
+    },
     batch::Batch,
     cluster::Cluster,
     groups::{self, group_id},
@@ -111,6 +114,11 @@ fn only_alter_switches_to_observe_mode_which_counts_the_lack_of_both_alternative
     let (configurer, admin) =
         (User::With(vec!["AlterConfigs C"]), User::With(vec!["AlterConfigs C", "Alter C"]));
     let (cluster, fixture) = one_node(&[&configurer, &admin]);
+    let decommission = |user| {
+        let node = ConfigResource::Node(1);
+        alter(&mut fixture.log_in(1, user), node, "broker.decommission.enable", Some("false"))
+    };
+    assert_eq!([&configurer, &admin].map(decommission), [CLUSTER_AUTHORIZATION_FAILED, 0]);
     let observe =
         |user| alter(&mut fixture.log_in(1, user), EveryNode, "authorizer.mode", Some("observe"));
     assert_eq!([observe(&configurer), observe(&admin)], [CLUSTER_AUTHORIZATION_FAILED, 0]);

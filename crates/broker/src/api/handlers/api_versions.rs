@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tidelog_journal::lock;
 use tidelog_metadata::control::features::FEATURES;
 use tidelog_net::request_handler_trait::{CloseReason, Handled, Reply};
 use tidelog_protocol::{
@@ -11,7 +12,10 @@ use tidelog_protocol::{
 };
 use tracing::error;
 
-use crate::api::{broker::Broker, request_context::RequestContext};
+use crate::api::{
+    broker::Broker,
+    request_context::{ClientConnection, RequestContext},
+};
 
 pub(crate) fn handle(
     broker: &Arc<Broker>,
@@ -30,10 +34,7 @@ pub(crate) fn handle(
         .collect();
     let response =
         api_versions::respond(&context.header, body, &features, image.features().epoch())?;
-    if let Some(software) = response.software {
-        // A client may repeat the request. Keep the software name from the first one.
-        let _ = context.connection().info.software.set(software.into());
-    }
+    record_software(broker, context.connection(), response.software);
     Ok(match response.outgoing {
         Ok(outgoing) => Handled::Reply(Reply::Ready(context.finish(&broker.metrics, outgoing))),
         Err(refused) => {
@@ -41,4 +42,15 @@ pub(crate) fn handle(
             Handled::Close(CloseReason::Internal)
         }
     })
+}
+
+/// Stores the client's software and counts its connection. A client may repeat the request, and
+/// the first name stays.
+fn record_software(broker: &Broker, connection: &ClientConnection, software: Option<String>) {
+    let mut counted = lock(&connection.state.counted);
+    let is_first_name = software.is_some_and(|it| connection.info.software.set(it.into()).is_ok());
+    if is_first_name || counted.is_none() {
+        let software = connection.info.software.get().map(|name| &**name);
+        *counted = Some(broker.metrics.client_software.count(software));
+    }
 }

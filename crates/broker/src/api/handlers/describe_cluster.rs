@@ -12,8 +12,8 @@ use kafka_protocol::{
 };
 use tidelog_metadata::MetadataImage;
 use tidelog_net::request_handler_trait::Handled;
-use tidelog_protocol::{RequestError, request};
-use tidelog_types::ErrorCode;
+use tidelog_protocol::{RequestError, node_report_tagged_field::NodeReport, request};
+use tidelog_types::{ErrorCode, acl::Resource};
 
 use crate::api::{
     broker::Broker, reachable_brokers::ReachableBrokers, request_context::RequestContext,
@@ -51,6 +51,11 @@ pub(crate) fn handle(
         .with_brokers(brokers(&image, &context, request.include_fenced_brokers));
     if request.include_cluster_authorized_operations {
         response.cluster_authorized_operations = broker.cluster_operations(&context);
+    }
+    if NodeReport::is_requested(&request.unknown_tagged_fields)
+        && broker.may_list(&context, Resource::CLUSTER)
+    {
+        response.unknown_tagged_fields = broker.node_report(&context).to_tagged_fields();
     }
     Ok(context.respond(&broker.metrics, &response))
 }

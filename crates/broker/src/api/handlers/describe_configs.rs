@@ -14,11 +14,15 @@ use kafka_protocol::{
     },
     protocol::{Encodable as _, StrBytes},
 };
-use tidelog_metadata::{MIN_INSYNC, MetadataImage, MinInsync, record::ConfigResource};
+use tidelog_metadata::{
+    ControllerError, MIN_INSYNC, MetadataImage, MinInsync,
+    image::placement::{CORDONED_LOG_DIRS, DECOMMISSION},
+    record::ConfigResource,
+};
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
 use tidelog_types::{
-    ErrorCode,
+    BrokerId, ErrorCode,
     acl::AclOperation,
     setting_definition::{Kind, Property},
     topic_settings::TopicSettings,
@@ -40,6 +44,9 @@ use crate::{
 const RESPONSE_BYTES_MAX: usize = 32 << 20;
 /// First version with types and documentation (KIP-569).
 const TYPES_FROM: i16 = 3;
+/// The settings that any broker describes for any other, because the metadata has them in full. So
+/// a tool can see that a dead broker is being decommissioned.
+const PLACEMENT_KEYS: [&str; 2] = [CORDONED_LOG_DIRS, DECOMMISSION];
 
 /// The source of a setting's value, numbered as in Kafka's `ConfigSource`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -142,6 +149,9 @@ fn describe(
         BROKER_LOGGER => BROKER,
         other => other,
     };
+    if let Some(other) = placement_query(wanted).filter(|id| *id != me) {
+        return placement_of(image, other);
+    }
     match config_resource::local_resource(me, kind, &wanted.resource_name)? {
         _ if wanted.resource_type == BROKER_LOGGER => Ok(Vec::new()),
         ConfigResource::Topic(name) => {
@@ -155,6 +165,39 @@ fn describe(
         ConfigResource::Broker(Some(_)) => Ok(node(broker, image)),
         ConfigResource::Broker(None) => Ok(all_nodes(broker, image)),
     }
+}
+
+/// Returns the broker of a request that names only [`PLACEMENT_KEYS`].
+fn placement_query(wanted: &DescribeConfigsResource) -> Option<BrokerId> {
+    let keys = wanted.configuration_keys.as_ref().filter(|keys| !keys.is_empty())?;
+    let resource = config_resource::resource(wanted.resource_type, &wanted.resource_name);
+    let Ok(ConfigResource::Broker(broker_id)) = resource else { return None };
+    broker_id.filter(|_| keys.iter().all(|key| PLACEMENT_KEYS.contains(&key.as_str())))
+}
+
+/// Describes the [`PLACEMENT_KEYS`] of another broker.
+fn placement_of(
+    image: &MetadataImage,
+    broker_id: BrokerId,
+) -> Result<Vec<DescribedConfig>, ResourceError> {
+    let Some(registration) = image.cluster().broker(broker_id) else {
+        let error = ControllerError::UnknownBroker { broker_id };
+        return Err((error.error_code(), error.to_string()));
+    };
+    let resource = ConfigResource::Broker(Some(broker_id));
+    let describe = |key: &'static str| {
+        let property = NodeSettings::property(key).expect("a key of the tables");
+        let is_static = key == CORDONED_LOG_DIRS && registration.is_cordoned;
+        let levels = [
+            (dynamic_config::dynamic_value(image, &resource, key), ConfigSource::DynamicBroker),
+            (is_static.then_some("*"), ConfigSource::StaticBroker),
+            (Some(property.default), ConfigSource::Default),
+        ];
+        let synonyms =
+            levels.into_iter().filter_map(|(value, source)| Some((key, value?.to_owned(), source)));
+        DescribedConfig::of(property, false, synonyms.collect())
+    };
+    Ok(PLACEMENT_KEYS.map(describe).into())
 }
 
 /// The settings that topics inherit. Computed once for all topics in a request.

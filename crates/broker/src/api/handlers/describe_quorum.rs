@@ -289,6 +289,7 @@ mod tests {
             features: Vec::new(),
             raft_id,
             replaced_raft_id: None,
+            is_cordoned: false,
         }
     }
 

@@ -22,7 +22,7 @@ use bytes::Bytes;
 use tidelog_net::{CloseReason, Handled, PendingReply, Reply, ReplyBudget};
 use tidelog_protocol::{
     Outgoing, RequestError,
-    fetch::{FetchPartition, FetchRequest, FetchResponse},
+    fetch::{FetchPartition, FetchRequest, FetchResponse, FetchTopicResponse},
 };
 use tidelog_types::ErrorCode;
 
@@ -282,10 +282,22 @@ fn encode(broker: &Broker, context: &RequestContext, mut response: FetchResponse
         bytes += partition.records.len() as u64;
     }
     broker.metrics.fetch.bytes.inc_by(bytes);
+    count_errors_by_topic(broker, &response);
     response.throttle_time_ms = context.throttle_fetch(bytes);
     leader_hints::hint_fetch(broker, context, &mut response);
     let outgoing = response.encode(context.version(), context.header.correlation_id);
     context.finish(&broker.metrics, outgoing)
+}
+
+fn count_errors_by_topic(broker: &Broker, response: &FetchResponse) {
+    for FetchTopicResponse { topic, partitions } in &response.topics {
+        let errors = partitions.iter().filter(|it| it.error_code != ErrorCode::None).count();
+        if errors > 0
+            && let Ok(topic) = broker.replicas.topics().find(topic)
+        {
+            topic.counters.fetch_failed(errors as u64);
+        }
+    }
 }
 
 /// Maps an error code to one that a client of this version understands.

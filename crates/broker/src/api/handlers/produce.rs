@@ -409,8 +409,10 @@ fn append(
     if placed.duplicate {
         broker.metrics.produce.duplicates.inc();
     } else {
+        let records = u64::try_from(records).unwrap_or(0);
         broker.metrics.produce.bytes.inc_by(bytes);
-        broker.metrics.produce.records.inc_by(u64::try_from(records).unwrap_or(0));
+        broker.metrics.produce.records.inc_by(records);
+        partition.topic_counters().produced(bytes, records);
     }
     Ok(placed)
 }
@@ -468,11 +470,23 @@ impl ProduceReply {
                 *partition = ProducePartitionResponse::failed(partition.index, code);
             }
         }
+        self.count_errors_by_topic();
         leader_hints::hint_produce(&self.broker, &self.context, &mut self.response);
         self.response.throttle_time_ms = self.context.throttle_produce();
         let RequestContext { header, .. } = &self.context;
         let outgoing = self.response.encode(header.api_version, header.correlation_id);
         self.context.finish(metrics, outgoing)
+    }
+
+    fn count_errors_by_topic(&self) {
+        for ProduceTopicResponse { topic, partitions } in &self.response.topics {
+            let errors = partitions.iter().filter(|it| it.error_code != ErrorCode::None).count();
+            if errors > 0
+                && let Ok(topic) = self.broker.replicas.topics().find(topic)
+            {
+                topic.counters.produce_failed(errors as u64);
+            }
+        }
     }
 
     /// With acks=0 there is no response, so closing the connection is the only way to signal an

@@ -14,14 +14,19 @@ use std::{
 };
 
 use crossbeam::channel::{Receiver, Sender, bounded};
-use prometheus::{GaugeVec, IntGaugeVec};
+use tidelog_journal::lock;
 use tidelog_peers::{LogOffsets, NextRecord, OffsetsQuery};
 use tidelog_types::{Clock, Offset, TopicIdPartition};
 use tokio::runtime::{Builder, Runtime};
 
-use super::lag_offset_lookup;
+use super::{
+    lag_offset_lookup,
+    stall_detector::{Backlog, StallDetector},
+};
 use crate::{
-    lifecycle::Cluster, metrics::groups::GroupMetrics, partition::replica_manager::ReplicaManager,
+    lifecycle::Cluster,
+    metrics::{groups::GroupMetrics, keep_first},
+    partition::replica_manager::ReplicaManager,
 };
 
 /// The maximum number of committed offsets in one measurement, over all groups.
@@ -40,9 +45,16 @@ pub(crate) struct GroupOffset {
     pub offset: Offset,
 }
 
+/// The coordinator's state for one measurement.
+pub(crate) struct LagInput {
+    pub offsets: Vec<GroupOffset>,
+    /// The groups that have members.
+    pub active_groups: BTreeSet<Arc<str>>,
+}
+
 /// The sender to the lag thread, which exits when this is dropped. Offsets that are sent while the
 /// thread is busy are dropped.
-pub(crate) type LagSender = Sender<Vec<GroupOffset>>;
+pub(crate) type LagSender = Sender<LagInput>;
 
 /// The state of the lag thread.
 pub(crate) struct LagMeter {
@@ -56,7 +68,7 @@ pub(crate) struct LagMeter {
 }
 
 /// The labels of a lag series: group id, topic and partition.
-type Series = (Arc<str>, String, i32);
+pub(super) type Series = (Arc<str>, String, i32);
 
 /// Each series' first unread record, with the offset from which it was searched. It is cached while
 /// that offset is unchanged.
@@ -73,6 +85,16 @@ pub(crate) struct Lag {
     high_watermark: Offset,
 }
 
+impl Lag {
+    /// Returns the backlog if every consumer can read its first record. No open transaction is then
+    /// in the way.
+    fn backlog(&self, cache: &UnreadCache) -> Option<Backlog> {
+        let (_, record) = cache.get(&self.series).filter(|(_, record)| record.is_stable)?;
+        let committed = self.high_watermark.plus(-self.records);
+        Some(Backlog { series: self.series.clone(), committed, first_unread: record.offset })
+    }
+}
+
 impl LagMeter {
     /// Starts the lag thread.
     ///
@@ -86,16 +108,15 @@ impl LagMeter {
         Ok(measurements)
     }
 
-    fn run(&self, runtime: &Runtime, queue: &Receiver<Vec<GroupOffset>>) {
-        let (mut exported, mut cache) = (BTreeSet::new(), UnreadCache::new());
-        for progress in queue {
-            let lags = runtime.block_on(self.lags(progress));
+    fn run(&self, runtime: &Runtime, queue: &Receiver<LagInput>) {
+        let mut cache = UnreadCache::new();
+        let mut stalls = StallDetector::default();
+        for LagInput { offsets, active_groups } in queue {
+            let lags = runtime.block_on(self.lags(offsets));
             cache = runtime.block_on(self.export(&lags, &cache));
-            let current: BTreeSet<Series> = lags.into_iter().map(|lag| lag.series).collect();
-            for gone in exported.difference(&current) {
-                self.remove_series(gone);
-            }
-            exported = current;
+            let active = lags.iter().filter(|lag| active_groups.contains(&lag.series.0));
+            let backlogs = active.filter_map(|lag| lag.backlog(&cache));
+            *lock(&self.metrics.stalled) = stalls.observe(backlogs, self.clock.elapsed());
         }
     }
 
@@ -119,7 +140,7 @@ impl LagMeter {
         });
         let mut lags: Vec<Lag> = lags.collect();
         lags.sort_by(|a, b| b.records.cmp(&a.records).then_with(|| a.series.cmp(&b.series)));
-        lags.truncate(self.series_max);
+        keep_first(&mut lags, self.series_max, &self.metrics.lags_omitted);
         lags
     }
 
@@ -153,42 +174,29 @@ impl LagMeter {
         lag_offset_lookup::query(&self.replicas, self.cluster.as_ref(), &queries).await
     }
 
-    /// Sets the lag gauges. Returns the records to cache for the next measurement.
+    /// Replaces the lag series. Returns the records to cache for the next measurement.
     pub(crate) async fn export(&self, lags: &[Lag], cache: &UnreadCache) -> UnreadCache {
         let cache = self.first_unread(lags, cache).await;
         let now_ms = self.clock.wall_ms();
+        let (mut records, mut ages) = (Vec::new(), Vec::new());
         for lag in lags {
             let unread = cache.get(&lag.series).map(|(_, record)| record);
             let is_caught_up = unread.is_some_and(|record| record.offset >= lag.high_watermark);
-            let (records, lag_seconds) = self.gauges();
             let partition = lag.series.2.to_string();
             let labels = [&*lag.series.0, lag.series.1.as_str(), partition.as_str()];
-            records.with_label_values(&labels).set(if is_caught_up { 0 } else { lag.records });
-            let seconds = |ms: i64| now_ms.saturating_sub(ms).max(0) as f64 / 1000.0;
-            match unread.and_then(|record| record.timestamp_ms) {
-                // A record without a timestamp has no age. Any exported value belongs to an earlier
-                // record.
-                Some(..0) => _ = lag_seconds.remove_label_values(&labels),
-                Some(ms) => lag_seconds.with_label_values(&labels).set(seconds(ms)),
-                None if is_caught_up || lag.next >= lag.high_watermark => {
-                    lag_seconds.with_label_values(&labels).set(0.0);
-                }
-                None => {}
-            }
+            let age = match unread.and_then(|record| record.timestamp_ms) {
+                Some(..0) => None, // a record without a timestamp has no age
+                Some(ms) => Some(now_ms.saturating_sub(ms).max(0) as f64 / 1000.0),
+                None if is_caught_up || lag.next >= lag.high_watermark => Some(0.0),
+                // The lookup has failed, so the last value stays.
+                None => self.metrics.lag_seconds.get(labels),
+            };
+            let labels = labels.map(str::to_owned);
+            ages.extend(age.map(|age| (labels.clone(), age)));
+            records.push((labels, if is_caught_up { 0.0 } else { lag.records as f64 }));
         }
+        self.metrics.lag_records.replace(records);
+        self.metrics.lag_seconds.replace(ages);
         cache
-    }
-
-    fn remove_series(&self, (group_id, topic, partition): &Series) {
-        let (records, seconds) = self.gauges();
-        let partition = partition.to_string();
-        let labels = [&**group_id, topic.as_str(), partition.as_str()];
-        // Removal fails for a series that was never set, which is harmless.
-        let _ = records.remove_label_values(&labels);
-        let _ = seconds.remove_label_values(&labels);
-    }
-
-    fn gauges(&self) -> (&IntGaugeVec, &GaugeVec) {
-        (&self.metrics.lag_records, &self.metrics.lag_seconds)
     }
 }

@@ -3,8 +3,9 @@
 pub(crate) mod lag;
 pub(crate) mod lag_offset_lookup;
 mod runtime_adapter;
+mod stall_detector;
 
-use std::{io, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
 
 use tidelog_coordinator::{GroupRequest, GroupResponse, GroupSettings, GroupShard, Rebalance};
 use tidelog_types::Clock;
@@ -12,7 +13,7 @@ use tidelog_wal::Wal;
 use tracing::info;
 
 use super::{
-    group::lag::{GroupOffset, LagMeter, LagSender, OFFSETS_MAX},
+    group::lag::{GroupOffset, LagInput, LagMeter, LagSender, OFFSETS_MAX},
     runtime::{
         command_queue::{CoordinatorHandle, commands},
         coordinator_thread::CoordinatorThread,
@@ -104,7 +105,7 @@ fn stats_reporter(
 ) -> StatsReporter<GroupShard> {
     Box::new(move |shards| {
         let (mut groups, mut members, mut offsets) = ([0; STATES.len()], 0, Vec::new());
-        let mut memory_bytes = 0;
+        let (mut memory_bytes, mut active_groups) = (0, BTreeSet::new());
         let counted = shards.inspect(|shard| memory_bytes += shard.memory_bytes());
         for group in counted.flat_map(GroupShard::groups) {
             let index = STATES.iter().position(|state| *state == group.state);
@@ -112,6 +113,7 @@ fn stats_reporter(
             members += group.members;
             let left = OFFSETS_MAX - offsets.len();
             let group_id: Arc<str> = group.group_id.into();
+            active_groups.extend((group.members > 0).then(|| Arc::clone(&group_id)));
             offsets.extend(group.offsets().take(left).map(|(topic, partition, offset)| {
                 let group_id = Arc::clone(&group_id);
                 GroupOffset { group_id, topic: topic.to_owned(), partition, offset }
@@ -121,7 +123,7 @@ fn stats_reporter(
         metrics.members.set(i64::try_from(members).unwrap_or(i64::MAX));
         metrics.memory_bytes.set(i64::try_from(memory_bytes).unwrap_or(i64::MAX));
         // If the previous measurement is still running, skip this one.
-        let _ = measurements.try_send(offsets);
+        let _ = measurements.try_send(LagInput { offsets, active_groups });
     })
 }
 

@@ -42,6 +42,7 @@ impl RunningLoop {
             BrokerRequest::LogsDescribed { term, replica, response } => {
                 self.on_logs_described(term, replica, response);
             }
+            BrokerRequest::MovesPlanned { term, plan } => self.on_moves_planned(term, *plan),
             BrokerRequest::ProducerIds { broker_id, broker_epoch, reply } => {
                 let active = self.active.as_ref().expect("who does not lead was sorted out");
                 let planned = active.controller.allocate_producer_ids(broker_id, broker_epoch);
@@ -237,6 +238,8 @@ impl RunningLoop {
         self.advance_elections();
         self.adapt_tick_length();
         self.run_periodic_tasks();
+        self.finish_decommissions();
+        self.expire_reassignment_throttle();
         self.create_initial_users();
         self.hand_over_to_better_controller();
     }

@@ -9,7 +9,8 @@ use std::{
 
 use crossbeam::channel::{Receiver, tick};
 use tidelog_metadata::{
-    BrokerSessions, DamagedReplicas, MetadataDelta, MetadataImage, ProducerIdBlock, QuorumMember,
+    BrokerSessions, BrokerStability, DamagedReplicas, MetadataDelta, MetadataImage,
+    ProducerIdBlock, QuorumMember, record::ConfigResource,
 };
 use tidelog_peers::{KnownPeer, Request, Response};
 use tidelog_raft::{DesiredMember, DesiredMembership, RaftHandle};
@@ -55,6 +56,7 @@ pub(crate) struct Members {
     pub(super) isolated_at: BTreeMap<BrokerId, Duration>,
     pub(super) tick_tuner: TickTuner,
     pub(super) last_rebalance: LastRebalance,
+    pub(super) stability: BrokerStability,
     pub(super) better_controller: Option<BetterController>,
     /// Whether a request for a block of producer ids is in flight.
     is_requesting_ids: bool,
@@ -106,6 +108,7 @@ impl Members {
             isolated_at: BTreeMap::new(),
             tick_tuner: TickTuner::new(tick_min),
             last_rebalance: LastRebalance::default(),
+            stability: BrokerStability::default(),
             better_controller: None,
             is_requesting_ids: false,
         }
@@ -126,6 +129,7 @@ impl Members {
         self.better_controller = None;
         self.sessions = Some(sessions);
         self.damaged = DamagedReplicas::default();
+        self.stability = BrokerStability::default();
         self.cluster.set_active_term(term);
         self.cluster.heartbeat_now.notify_one();
         self.update_raft_membership(image);
@@ -155,9 +159,9 @@ impl Members {
             let brokers = image.cluster().brokers();
             let starts = brokers.filter_map(|known| Some((known.raft_id?, known.incarnation_id)));
             self.cluster.peers.set_incarnations(starts);
-            if self.sessions.is_some() {
-                self.update_raft_membership(image);
-            }
+        }
+        if self.sessions.is_some() && may_change_quorum(image, delta) {
+            self.update_raft_membership(image);
         }
         if let Some(tick_ms) = image.cluster().tick_ms().filter(|_| delta.tick_length) {
             self.raft.set_tick(Duration::from_millis(tick_ms.into()));
@@ -243,6 +247,14 @@ impl Members {
     pub fn on_producer_ids_response(&mut self) {
         self.is_requesting_ids = false;
     }
+}
+
+/// Returns whether a change may affect the desired members of the quorum. A broker's settings start
+/// and cancel its decommission, and its vote goes with its last replica.
+fn may_change_quorum(image: &MetadataImage, delta: &MetadataDelta) -> bool {
+    !delta.brokers.is_empty()
+        || delta.configs.iter().any(|changed| matches!(changed, ConfigResource::Broker(Some(_))))
+        || !delta.topics.is_empty() && image.draining_brokers().next().is_some()
 }
 
 fn check_interval(session: Duration) -> Duration {

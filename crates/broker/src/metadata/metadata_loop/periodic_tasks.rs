@@ -1,14 +1,16 @@
-//! The active controller's periodic tasks: adding missing replicas and rebalancing leaders.
+//! The active controller's periodic tasks: adding and moving replicas, and rebalancing leaders.
 
 use std::time::Duration;
 
-use tidelog_metadata::MetadataRecord;
+use tidelog_metadata::{MetadataImage, MetadataRecord};
 use tracing::info;
 
-use super::RunningLoop;
+use super::{Members, RunningLoop};
 
 /// The maximum number of leader changes in one step, because clients must discover each new leader.
 const MOVES_MAX: usize = 1000;
+/// How long a broker counts as not working after it was replaced as an isolated leader.
+const ISOLATION_LASTS: Duration = Duration::from_secs(1);
 
 /// The time of the last leader rebalance.
 #[derive(Debug, Clone, Copy, Default)]
@@ -17,7 +19,8 @@ pub(super) struct LastRebalance {
 }
 
 impl RunningLoop {
-    /// Adds replicas to under-replicated internal and early topics, and restores preferred leaders.
+    /// Adds replicas to under-replicated internal and early topics, starts automatic moves, and
+    /// restores preferred leaders.
     pub(super) fn run_periodic_tasks(&mut self) {
         let controller = &self.active.as_ref().expect("only a leader has chores").controller;
         let grown = controller.grow_internal_topics().records;
@@ -27,6 +30,7 @@ impl RunningLoop {
             self.propose(grown, Vec::new());
         }
         self.grow_early_topics();
+        self.move_replicas();
         self.balance_leaders();
     }
 
@@ -48,6 +52,7 @@ impl RunningLoop {
         let interval = Duration::from_secs(interval.expect("the setting's bounds begin above 0"));
         let members = self.inputs.members.as_mut().expect("only they are balanced");
         let now = members.now();
+        members.observe_stability(&self.image, now);
         let is_due = now.saturating_sub(members.last_rebalance.at) >= interval;
         if !settings.auto_leader_rebalance_enable || !is_due {
             return;
@@ -57,7 +62,8 @@ impl RunningLoop {
             return; // a new controller doesn't know yet which preferred leaders are unreachable
         }
         let percent = settings.leader_imbalance_per_broker_percentage.unsigned_abs();
-        let planned = controller.balance_leaders(percent, MOVES_MAX, &members.damaged);
+        let is_stable = |id| members.stability.is_stable(id, now);
+        let planned = controller.balance_leaders(percent, MOVES_MAX, &members.damaged, is_stable);
         if planned.response < MOVES_MAX {
             members.last_rebalance.at = now; // otherwise the next tick moves the rest
         }
@@ -65,5 +71,18 @@ impl RunningLoop {
             info!(partitions = planned.response, "leaders go back to where they should be");
             self.propose(planned.records, Vec::new());
         }
+    }
+}
+
+impl Members {
+    /// Records which brokers work. One that loses its leaderships because of its disk or its links
+    /// stays unfenced, but doesn't work.
+    fn observe_stability(&mut self, image: &MetadataImage, now: Duration) {
+        let is_impaired = |id| {
+            let isolated_at = self.isolated_at.get(&id);
+            self.liveness.is_leaving(id)
+                || isolated_at.is_some_and(|at| now.saturating_sub(*at) < ISOLATION_LASTS)
+        };
+        self.stability.observe(image.cluster(), is_impaired, now);
     }
 }

@@ -142,6 +142,7 @@ fn registration(broker_id: BrokerId) -> RegisterBrokerRequest {
         raft_id: 7,
         suspects: Default::default(),
         accepts_loss: false,
+        is_cordoned: false,
     }
 }
 

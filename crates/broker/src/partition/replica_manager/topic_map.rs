@@ -9,7 +9,10 @@ use std::sync::{
 use tidelog_protocol::TopicRef;
 use tidelog_types::{BrokerId, ErrorCode, LeaderEpoch, TopicId, topic_settings::TopicSettings};
 
-use crate::partition::{Partition, damaged_partition_report::DamagedPartitions};
+use crate::{
+    metrics::topics::TopicCounters,
+    partition::{Partition, damaged_partition_report::DamagedPartitions},
+};
 
 /// A snapshot of all topics.
 #[derive(Clone, Default)]
@@ -26,6 +29,8 @@ pub struct Topic {
     pub name: Arc<str>,
     /// The topic's effective settings.
     pub settings: TopicSettings,
+    /// The topic's traffic on this node.
+    pub(crate) counters: Arc<TopicCounters>,
     /// The local state of each partition, by partition index.
     pub(super) partitions: Vec<HostedPartition>,
     /// Whether another broker may have taken over a partition that this broker's metadata assigns

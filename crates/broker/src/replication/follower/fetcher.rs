@@ -28,8 +28,9 @@ use crate::{
     common::backoff::Backoff,
     common::spawn_blocking::spawn_blocking,
     partition::{
-        ApplyError, ApplyOutcome, Partition, fetcher_assignments::LeaderAssignment,
-        replication_throttle::lists_replica,
+        ApplyError, ApplyOutcome, Partition,
+        fetcher_assignments::LeaderAssignment,
+        replication_throttle::{Throttles, lists_replica},
     },
     replication::{FETCHES_IN_FLIGHT_MAX, ReplicationContext, response_bytes_max},
 };
@@ -42,6 +43,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const WINDOW_MIN: usize = 64 << 10;
 /// Backoff for a partition whose leader epoch is ahead of the published metadata.
 const METADATA_BACKOFF: Duration = Duration::from_millis(10);
+/// The longest time until a throttled partition notices a new rate, or that it is in sync.
+const THROTTLE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// A placeholder request number for a position that has not been sent yet.
 const UNSENT: u64 = u64::MAX;
 
@@ -306,7 +309,10 @@ impl Fetcher {
                 continue;
             }
             let partition = Arc::clone(&state.partition);
-            let throttled = self.context.throttled_until(id, fetched.bytes());
+            let throttled = match fetched.bytes() {
+                0 => None,
+                bytes => self.context.throttled_until(id, bytes),
+            };
             if let FetchOutcome::Rejected(code) = fetched.outcome {
                 debug!(partition = %id, ?code, "the leader does not serve it yet");
                 // Restored metadata can be older than the log.
@@ -419,12 +425,17 @@ impl Fetcher {
         }
     }
 
-    /// Resumes fetching the partitions whose delay has passed.
+    /// Resumes fetching the partitions whose delay has passed, unless they are still throttled.
     fn resume_delayed(&mut self) {
         let now = Instant::now();
         let due = self.delayed.extract_if(|_, until| *until <= now);
         let due: Vec<_> = due.map(|(id, _)| id).collect();
-        due.into_iter().for_each(|id| self.resend_position(id));
+        for id in due {
+            match self.context.throttled_until(id, 0) {
+                Some(until) => self.delay(id, until),
+                None => self.resend_position(id),
+            }
+        }
     }
 
     /// Adapts the response size limit. A full response means that the leader has more.
@@ -494,21 +505,24 @@ impl ReplicationContext {
         }
     }
 
-    /// Charges fetched bytes to the follower throttle. Returns when the partition may fetch again,
-    /// if not now.
+    /// Charges fetched bytes to a partition's throttles. If it may not fetch now, returns when to
+    /// check again.
     fn throttled_until(&self, id: TopicIdPartition, bytes: usize) -> Option<Instant> {
-        let throttle = &self.replicas.throttles().follower;
-        if !throttle.is_limited() || bytes == 0 {
-            return None;
-        }
-        let topics = self.replicas.topics();
-        let named = &topics.with_id(id.topic_id)?.settings.follower_replication_throttled_replicas;
-        if !lists_replica(named, id.partition, self.me.0) {
-            return None;
-        }
-        let now = self.clock.elapsed();
-        throttle.spend(bytes, now);
-        throttle.blocked_until(now).map(|until| Instant::now() + (until - now))
+        let Throttles { follower, reassignment_in, .. } = self.replicas.throttles();
+        let is_listed = follower.is_limited()
+            && self.replicas.topics().with_id(id.topic_id).is_some_and(|topic| {
+                let named = &topic.settings.follower_replication_throttled_replicas;
+                lists_replica(named, id.partition, self.me.0)
+            });
+        let is_copying = reassignment_in.is_limited()
+            && self.image.load().topics().partition(id).is_some_and(|it| it.is_copying_to(self.me));
+        let throttles = [is_listed.then_some(follower), is_copying.then_some(reassignment_in)];
+        let delays = throttles.into_iter().flatten().filter_map(|throttle| {
+            let now = self.clock.elapsed();
+            throttle.spend(bytes, now);
+            Some(throttle.blocked_until(now)? - now)
+        });
+        Some(Instant::now() + delays.max()?.min(THROTTLE_CHECK_INTERVAL))
     }
 }
 

@@ -27,7 +27,7 @@ use crate::{
     partition::{
         Partition,
         replica_manager::ReplicaManager,
-        replication_throttle::{Throttle, lists_replica},
+        replication_throttle::{Throttle, Throttles, lists_replica},
     },
     replication::response_bytes_max,
 };
@@ -191,7 +191,7 @@ impl FollowerService {
     }
 }
 
-/// The leader's replication throttle for one follower. It applies only where that follower is out
+/// The leader's replication throttles for one follower. They apply only where that follower is out
 /// of sync.
 pub(crate) struct FollowerThrottle<'a> {
     service: &'a FollowerService,
@@ -206,28 +206,36 @@ impl FollowerThrottle<'_> {
 
     /// Returns whether this partition is throttled right now.
     pub fn is_throttled(&self, id: TopicIdPartition) -> bool {
-        let now = self.now();
-        self.throttle().blocked_until(now).is_some() && self.applies_to(id)
+        self.throttles_of(id).any(|throttle| throttle.blocked_until(self.now()).is_some())
     }
 
-    /// Charges the bytes sent for a partition to the throttle.
+    /// Charges the bytes sent for a partition to its throttles.
     pub fn spend(&self, id: TopicIdPartition, bytes: usize) {
-        if bytes > 0 && self.throttle().is_limited() && self.applies_to(id) {
-            self.throttle().spend(bytes, self.now());
+        if bytes > 0 {
+            self.throttles_of(id).for_each(|throttle| throttle.spend(bytes, self.now()));
         }
     }
 
-    /// Returns when the throttle allows sending again, if not now.
+    /// Returns when the next throttle that blocks now allows sending again.
     fn resumes_at(&self) -> Option<Instant> {
-        let now = self.now();
-        self.throttle().blocked_until(now).map(|until| Instant::now() + (until - now))
+        let (throttles, now) = (self.service.replicas.throttles(), self.now());
+        let both = [&throttles.leader, &throttles.reassignment_out].into_iter();
+        let until = both.filter_map(|throttle| throttle.blocked_until(now)).min()?;
+        Some(Instant::now() + (until - now))
     }
 
-    fn throttle(&self) -> &Throttle {
-        &self.service.replicas.throttles().leader
+    /// Returns the throttles that limit what the follower fetches of this partition.
+    fn throttles_of(&self, id: TopicIdPartition) -> impl Iterator<Item = &Throttle> {
+        let Throttles { leader, reassignment_out, .. } = self.service.replicas.throttles();
+        let listed = (leader.is_limited() && self.is_listed(id)).then_some(leader);
+        let is_copying = reassignment_out.is_limited() && {
+            let image = self.service.image.load();
+            image.topics().partition(id).is_some_and(|state| state.is_copying_to(self.follower))
+        };
+        listed.into_iter().chain(is_copying.then_some(reassignment_out))
     }
 
-    fn applies_to(&self, id: TopicIdPartition) -> bool {
+    fn is_listed(&self, id: TopicIdPartition) -> bool {
         let topics = self.service.replicas.topics();
         let Some(topic) = topics.with_id(id.topic_id) else { return false };
         let named = &topic.settings.leader_replication_throttled_replicas;

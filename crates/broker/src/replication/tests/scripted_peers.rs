@@ -134,6 +134,7 @@ pub(super) fn image_of(leader_epoch: i32, isrs: &[&[BrokerId]], elr: &[BrokerId]
             features: Vec::new(),
             raft_id: None,
             replaced_raft_id: None,
+            is_cordoned: false,
         })
     };
     let registration = |isr: &&[BrokerId]| PartitionRegistration {

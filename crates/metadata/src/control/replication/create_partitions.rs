@@ -75,7 +75,7 @@ impl Controller {
         check_may_grow(&request.name)?;
         let more = additional(topic, request.count)?;
         check_partition_count(records.len() + more)?;
-        let first_replicas = topic.partition(0).map(|partition| partition.replicas.len());
+        let first_replicas = topic.partition(0).map(|partition| partition.target_replicas().len());
         let factor = first_replicas.expect("a topic has a partition");
         let replicas = match &request.assignments {
             None => self.place_more(more, factor, records.len())?,
@@ -99,11 +99,8 @@ impl Controller {
         planned: usize,
     ) -> Result<Vec<Vec<BrokerId>>, ControllerError> {
         let first = self.image.topics().partition_count() as usize + planned;
-        place_replicas(&self.candidates(), more, factor, first).map_err(|error| {
-            ControllerError::InvalidReplicationFactor(format!(
-                "Unable to replicate the partition {factor} time(s): {error}"
-            ))
-        })
+        let placed = place_replicas(&self.candidates(), more, factor, first);
+        placed.map_err(|error| self.unable_to_place(factor, error))
     }
 
     fn check_new_assignments(

@@ -13,7 +13,7 @@ use crate::{
     error::ControllerError,
     image::topics::collision_key,
     record::{LeaderRecoveryState, MetadataRecord, PartitionRegistration},
-    replica_placement::{Candidate, place_replicas},
+    replica_placement::{Candidate, PlacementError, place_replicas},
 };
 
 /// The maximum number of partitions that one request may create. More would make the Raft entry too
@@ -223,13 +223,24 @@ impl Controller {
         let (partitions, replicas) = (num_partitions as usize, replication_factor as usize);
         plan.check_partitions(partitions)?;
         let first = self.image.topics().partition_count() as usize + plan.partitions;
-        let unable = |reason: String| {
-            ControllerError::InvalidReplicationFactor(format!(
-                "Unable to replicate the partition {replicas} time(s): {reason}"
-            ))
-        };
         let placed = place_replicas(&plan.candidates, partitions, replicas, first);
-        placed.map_err(|error| unable(error.to_string()))
+        placed.map_err(|error| self.unable_to_place(replicas, error))
+    }
+
+    /// Builds the error for partitions that too few brokers can take.
+    pub(super) fn unable_to_place(
+        &self,
+        replicas: usize,
+        error: PlacementError,
+    ) -> ControllerError {
+        let mut text = format!("Unable to replicate the partition {replicas} time(s): {error}");
+        let ids = self.image.cluster().brokers().map(|broker| broker.broker_id);
+        let cordoned: Vec<_> =
+            ids.filter(|id| !self.image.is_open(*id)).map(|id| id.to_string()).collect();
+        if !cordoned.is_empty() {
+            text += &format!(" Cordoned brokers don't count: {}.", cordoned.join(", "));
+        }
+        ControllerError::InvalidReplicationFactor(text)
     }
 
     /// Validates a manual assignment and returns the replicas of each partition.
@@ -268,7 +279,7 @@ impl Controller {
         partition: i32,
         broker_ids: &[BrokerId],
     ) -> Result<(), ControllerError> {
-        self.check_brokers(partition, broker_ids)?;
+        self.check_brokers(partition, broker_ids, &[])?;
         if broker_ids.iter().any(|id| self.image.cluster().is_active(*id)) {
             return Ok(());
         }
@@ -279,11 +290,12 @@ impl Controller {
     }
 
     /// Checks that a replica list is non-empty, has no duplicates and contains only registered
-    /// brokers.
+    /// brokers. A cordoned broker must be among the partition's `current` replicas.
     pub(super) fn check_brokers(
         &self,
         partition: i32,
         broker_ids: &[BrokerId],
+        current: &[BrokerId],
     ) -> Result<(), ControllerError> {
         let wrong = |text: String| Err(invalid_assignment(text));
         if broker_ids.is_empty() {
@@ -298,6 +310,12 @@ impl Controller {
                 return wrong(format!(
                     "The manual partition assignment includes broker {id}, but no such broker is \
                      registered."
+                ));
+            }
+            if !self.image.is_open(*id) && !current.contains(id) {
+                return wrong(format!(
+                    "The manual partition assignment includes broker {id}, which is cordoned and \
+                     takes no new replicas."
                 ));
             }
             if !seen.insert(id) {
@@ -369,8 +387,9 @@ impl Controller {
         }
     }
 
+    /// Returns the brokers that take new replicas.
     pub(super) fn candidates(&self) -> Vec<Candidate> {
-        let brokers = self.image.cluster().brokers();
+        let brokers = self.image.cluster().brokers().filter(|it| self.image.is_open(it.broker_id));
         let candidate = |broker: &std::sync::Arc<crate::image::BrokerRegistration>| Candidate {
             broker_id: broker.broker_id,
             rack: broker.rack.clone(),

@@ -105,15 +105,18 @@ impl Controller {
 
     /// Plans preferred leader elections for brokers whose leader imbalance exceeds
     /// `tolerated_percent`. The imbalance is the share of a broker's preferred partitions that it
-    /// doesn't lead. Damaged replicas are skipped. Returns the number of leaders moved, at most
-    /// `moves_max`.
+    /// doesn't lead. Damaged replicas and brokers that aren't stable are skipped. Returns the
+    /// number of leaders moved, at most `moves_max`.
     pub fn balance_leaders(
         &self,
         tolerated_percent: u32,
         moves_max: usize,
         damaged: &DamagedReplicas,
+        is_stable: impl Fn(BrokerId) -> bool,
     ) -> ControllerResult<usize> {
-        let unbalanced = &self.imbalanced_brokers(tolerated_percent);
+        let mut unbalanced = self.imbalanced_brokers(tolerated_percent);
+        unbalanced.retain(|id| is_stable(*id));
+        let unbalanced = &unbalanced;
         let topics = self.image.topics().iter().filter(|_| !unbalanced.is_empty());
         let changes = topics.flat_map(|topic| {
             let rules = self.election_rules(topic.name());
@@ -216,7 +219,7 @@ mod tests {
         let rejected = test.controller.elect_leaders(&wanted, Election::Preferred);
         assert_eq!(rejected.response, [Err(ControllerError::PreferredLeaderNotAvailable)]);
         let mut damaged = DamagedReplicas::default();
-        let balanced = test.controller.balance_leaders(0, 9, &damaged);
+        let balanced = test.controller.balance_leaders(0, 9, &damaged, |_| true);
         assert_eq!(balanced.response, 0, "nobody is in sync");
 
         let epoch = |id| test.image.cluster().broker(BrokerId(id)).expect("known").broker_epoch;
@@ -233,14 +236,17 @@ mod tests {
         let planned = test.controller.elect_leaders(&wanted, Election::Preferred);
         assert_eq!(test.play(planned), [Ok(())]);
         assert_eq!(test.partition("topic", 1).leader, Some(BrokerId(2)));
+        let unstable = test.controller.balance_leaders(0, 9, &damaged, |id| id != BrokerId(2));
+        assert_eq!(unstable.response, 0);
         for (tolerated_percent, moves_max, moved) in [(75, 9, 0), (74, 2, 2), (25, 9, 0)] {
-            let planned = test.controller.balance_leaders(tolerated_percent, moves_max, &damaged);
+            let planned =
+                test.controller.balance_leaders(tolerated_percent, moves_max, &damaged, |_| true);
             assert_eq!(test.play(planned), moved, "{tolerated_percent} %");
         }
         let id = TopicIdPartition { topic_id: test.topic_id("topic"), partition: 7 };
         damaged.report(BrokerId(2), &[DamagedReplica { id, is_suspect: false }]);
         for (damaged, moved) in [(damaged, 0), (DamagedReplicas::default(), 1)] {
-            let planned = test.controller.balance_leaders(24, 9, &damaged);
+            let planned = test.controller.balance_leaders(24, 9, &damaged, |_| true);
             assert_eq!(test.play(planned), moved, "{damaged:?}");
         }
     }

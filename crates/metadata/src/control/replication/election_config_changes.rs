@@ -76,7 +76,7 @@ impl Controller {
         }
         Err(ControllerError::InvalidRequest(format!(
             "{MIN_INSYNC} is the same for all brokers of a cluster, so broker {broker_id} cannot \
-             have its own. Set it with --entity-default, or for topics."
+             have its own. Set it for the whole cluster, or for topics."
         )))
     }
 

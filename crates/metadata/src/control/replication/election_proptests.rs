@@ -113,7 +113,8 @@ fn play(world: &mut TestCluster, step: Step) {
             let _ = world.test.play(planned); // the preferred replica may not be in sync
         }
         Step::Balance => {
-            let planned = world.test.controller.balance_leaders(0, 10, &Default::default());
+            let planned =
+                world.test.controller.balance_leaders(0, 10, &Default::default(), |_| true);
             world.test.play(planned);
         }
         Step::SetMinIsr { topic, value } => configure(world, topic, value),

@@ -46,6 +46,18 @@ impl PartitionRegistration {
         self.isr.len() + self.adding_replicas.len() < self.replicas.len()
     }
 
+    /// Returns the replicas that the partition has once its reassignment, if any, is complete.
+    #[must_use]
+    pub fn target_replicas(&self) -> Vec<BrokerId> {
+        self.replicas.iter().copied().filter(|id| !self.removing_replicas.contains(id)).collect()
+    }
+
+    /// Whether a reassignment is adding this replica, and it is not in sync yet.
+    #[must_use]
+    pub fn is_copying_to(&self, broker_id: BrokerId) -> bool {
+        self.adding_replicas.contains(&broker_id) && !self.isr.contains(&broker_id)
+    }
+
     /// Whether replicas are being added or removed.
     #[must_use]
     pub fn is_reassigning(&self) -> bool {

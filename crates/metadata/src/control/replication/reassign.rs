@@ -66,7 +66,7 @@ impl Controller {
             None if !before.is_reassigning() => return Err(ControllerError::NoReassignment),
             None => after.replicas = original_replicas(before, &[]),
             Some(replicas) => {
-                self.check_brokers(request.partition, replicas)?;
+                self.check_brokers(request.partition, replicas, &before.replicas)?;
                 if !allow_factor_change {
                     check_factor(before, replicas.len())?;
                 }

@@ -100,21 +100,20 @@ impl Controller {
     }
 
     /// Returns the replication factor for a topic created without one. The cluster's default is
-    /// capped at the number of registered brokers; [`Controller::grow_early_topics`] adds the other
-    /// replicas later.
+    /// capped at the number of brokers that are not being decommissioned;
+    /// [`Controller::grow_early_topics`] adds the other replicas later.
     pub(super) fn default_replication_factor(&self) -> i16 {
         let Some(factor) = self.stored_replication_factor() else {
             return self.config.replication_factor;
         };
-        let brokers = self.image.cluster().brokers().count().max(1);
+        let brokers = self.remaining_brokers().count().max(1);
         i16::try_from(factor.min(brokers)).unwrap_or(i16::MAX)
     }
 
     /// Returns the record that marks a new topic for additional replicas later, if too few brokers
     /// are registered for the default replication factor.
     pub(super) fn grow_later(&self, topic_id: TopicId) -> Option<MetadataRecord> {
-        let lacks_brokers =
-            self.image.cluster().brokers().count() < self.stored_replication_factor()?;
+        let lacks_brokers = self.remaining_brokers().count() < self.stored_replication_factor()?;
         lacks_brokers.then_some(MetadataRecord::GrowTopic { topic_id, is_pending: true })
     }
 

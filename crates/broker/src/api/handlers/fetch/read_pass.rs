@@ -230,6 +230,17 @@ impl ReadRound {
         }
     }
 
+    /// Adds the records of a round that becomes the response to their topics' counters.
+    pub(super) fn count_bytes_by_topic(&self, targets: &[FetchTarget]) {
+        for (target, response) in targets.iter().zip(&self.responses) {
+            if let Ok(partition) = &target.partition
+                && !response.records.is_empty()
+            {
+                partition.topic_counters().fetched(response.records.len() as u64);
+            }
+        }
+    }
+
     /// Reserves reply memory for up to `bytes` more bytes. Returns `None` if none is free. A
     /// response's first batch is sent whole, so any free memory is enough for it.
     fn reserve(&mut self, bytes: usize) -> Option<usize> {

@@ -418,7 +418,7 @@ async fn a_group_has_no_time_lag_if_all_its_unread_records_were_deleted() {
     let progress = GroupOffset { group_id, topic: OFFSETS.into(), partition: 0, offset: Offset(1) };
     let seconds = || {
         let labels = ["group", OFFSETS, "0"];
-        test.metrics.lag_seconds.with_label_values(&labels).get()
+        test.metrics.lag_seconds.get(labels).expect("a series")
     };
     let cache = meter.export(&meter.lags(vec![progress.clone()]).await, &UnreadCache::new()).await;
     assert!(seconds() >= 3_600.0, "{}", seconds());
@@ -507,8 +507,8 @@ async fn markers_and_aborted_records_are_no_lag() {
             }
             cache = meter.export(&lags, &known).await;
             let labels = ["group", OFFSETS, "0"];
-            let records = test.metrics.lag_records.with_label_values(&labels).get();
-            let hours = test.metrics.lag_seconds.with_label_values(&labels).get() as i64 / 3_600;
+            let records = test.metrics.lag_records.get(labels).expect("a series") as i64;
+            let hours = test.metrics.lag_seconds.get(labels).expect("a series") as i64 / 3_600;
             assert_eq!((records, hours), (expected_records, expected_hours), "after {offset}");
         }
     }
@@ -532,7 +532,7 @@ async fn lag_is_reported_for_any_committed_offset() {
     meter.export(&meter.lags(progress.to_vec()).await, &UnreadCache::new()).await;
     let records = |group: i64| {
         let labels = [&*group.to_string(), OFFSETS, "0"];
-        test.metrics.lag_records.with_label_values(&labels).get()
+        test.metrics.lag_records.get(labels).expect("a series") as i64
     };
     assert_eq!([i64::MIN, 0, i64::MAX].map(records), [i64::MAX, 0, 0]);
 }

@@ -221,7 +221,7 @@ fn the_first_of_two_brokers_that_died_together_to_return_becomes_leader() {
 }
 
 #[test]
-fn a_replica_leads_again_once_its_broker_can_read_it() {
+fn a_replica_leads_again_once_its_broker_can_read_it_and_leader_rebalancing_is_on() {
     let mut brokers = ThreeBrokers::new();
     let settings = Arc::make_mut(&mut brokers.test.state.inputs.settings);
     settings.broker.leader_imbalance_check_interval_seconds = 0; // rebalance leaders on every tick
@@ -229,7 +229,11 @@ fn a_replica_leads_again_once_its_broker_can_read_it() {
     let id = TopicIdPartition { topic_id, partition: 0 };
     let damaged = DamagedReplica { id, is_suspect: false };
     brokers.heartbeat(PAIR[1]); // the second replica is undamaged
-    for (damaged, leader) in [(vec![damaged], PAIR[1]), (Vec::new(), PAIR[0])] {
+    for (damaged, is_enabled, leader) in
+        [(vec![damaged], true, PAIR[1]), (Vec::new(), false, PAIR[1]), (Vec::new(), true, PAIR[0])]
+    {
+        let settings = Arc::make_mut(&mut brokers.test.state.inputs.settings);
+        settings.broker.auto_leader_rebalance_enable = is_enabled;
         brokers.heartbeat_with(PAIR[0], damaged);
         brokers.tick();
         assert_eq!(brokers.leader_isr_elr(), (Some(leader), PAIR.to_vec(), Vec::new()));

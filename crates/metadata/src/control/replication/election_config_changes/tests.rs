@@ -72,7 +72,7 @@ fn all_brokers_of_a_cluster_have_one_minimum() {
     let shared = test.image.configs().get(&ConfigResource::Broker(None)).expect("a default");
     assert_eq!(shared.get(MIN_INSYNC).map(String::as_str), Some("2"));
     let text = "min.insync.replicas is the same for all brokers of a cluster, so broker 1 cannot \
-                have its own. Set it with --entity-default, or for topics.";
+                have its own. Set it for the whole cluster, or for topics.";
     let rejected = test.controller.check_per_broker_key(BrokerId(1), MIN_INSYNC);
     assert_eq!(rejected, Err(ControllerError::InvalidRequest(text.to_owned())));
 }

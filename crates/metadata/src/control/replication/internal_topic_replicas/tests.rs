@@ -73,8 +73,8 @@ fn internal_topics_reach_their_replication_factor_as_brokers_join() {
     assert_eq!(test.controller.grow_internal_topics().records, [], "three are enough");
     assert_eq!(test.partition("other", 0).replicas, [BrokerId(1)]);
 
-    assert_eq!(test.controller.balance_leaders(10, 100, &Default::default()).response, 4);
-    let planned = test.controller.balance_leaders(10, 100, &Default::default());
+    assert_eq!(test.controller.balance_leaders(10, 100, &Default::default(), |_| true).response, 4);
+    let planned = test.controller.balance_leaders(10, 100, &Default::default(), |_| true);
     test.play(planned);
     let leaders = (0..6).map(|number| test.partition(TOPIC, number).leader.expect("a leader").0);
     let mut leaders: Vec<_> = leaders.collect();

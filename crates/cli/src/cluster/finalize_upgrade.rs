@@ -1,6 +1,6 @@
 //! `tidelog cluster finalize-upgrade`, and the feature levels that `status` shows.
 
-use clap::{Args, Subcommand};
+use clap::Args;
 use kafka_protocol::{
     messages::{
         ApiVersionsRequest, ApiVersionsResponse, BrokerId, UpdateFeaturesRequest,
@@ -23,13 +23,6 @@ const METADATA_FEATURE: &str = "tidelog.metadata.version";
 /// The first version of ApiVersions that has features.
 const API_VERSIONS_VERSION: i16 = 3;
 
-/// The subcommands of `tidelog cluster`.
-#[derive(Debug, Subcommand)]
-pub enum ClusterCommand {
-    /// Enables the new formats after all nodes were upgraded. No node can be downgraded afterwards.
-    FinalizeUpgrade(FinalizeArgs),
-}
-
 /// Arguments of `tidelog cluster finalize-upgrade`.
 #[derive(Debug, Args)]
 pub struct FinalizeArgs {
@@ -49,9 +42,7 @@ pub(crate) struct Level {
     supported: i16,
 }
 
-pub(crate) async fn run(
-    ClusterCommand::FinalizeUpgrade(args): &ClusterCommand,
-) -> Result<(), Failure> {
+pub(crate) async fn run(args: &FinalizeArgs) -> Result<(), Failure> {
     let mut cluster = connect(&args.brokers).await?;
     cluster.refresh(Some(&[])).await?;
     let brokers = cluster.metadata.brokers.iter().map(|broker| broker.node_id).collect();
@@ -126,6 +117,10 @@ impl Level {
             finalized: finalized.find(|of| of.name.as_str() == METADATA_FEATURE)?.max_version_level,
             supported: supported.find(|of| of.name.as_str() == METADATA_FEATURE)?.max_version,
         })
+    }
+
+    pub(crate) fn is_below(self, level: i16) -> bool {
+        self.finalized < level
     }
 
     pub(crate) fn to_json(self) -> Value {

@@ -1,0 +1,167 @@
+//! Builds this node's report on its own health, for `tidelog status` and the readiness check.
+
+use std::time::Duration;
+
+use tidelog_journal::lock;
+use tidelog_metadata::MetadataImage;
+use tidelog_protocol::node_report_tagged_field::{
+    NodeProblem, NodeProblemKind as Kind, NodeReport, OfflineLog, PeerTlsState,
+};
+use tidelog_types::{BrokerId, TopicIdPartition, acl::Resource};
+
+use super::{
+    broker::Broker, handlers::describe_log_dirs::log_dir, request_context::RequestContext,
+};
+use crate::{metrics::coordinator::CoordinatorMetrics, partition::Partition};
+
+/// The not-ready reason for a disk that hangs without returning an error.
+pub const DISK_HANGS: &str = "a write to the metadata log is overdue: the disk hangs or is full";
+/// The share of its memory limit above which a coordinator that has rejected requests is reported.
+/// It rejects a new entry that would take it above 90 %, so its use stays a little below that.
+const MEMORY_FULL_PERCENT: i64 = 80;
+
+/// The part of a node's report that comes from the process around the broker.
+pub struct ProcessInfo {
+    /// The version of the build.
+    pub version: &'static str,
+    /// Returns the problems that the broker can't detect.
+    pub problems: Box<dyn Fn() -> Vec<NodeProblem> + Send + Sync>,
+}
+
+impl Broker {
+    /// Completes the node's report. Only the first call has an effect.
+    pub fn set_process_info(&self, info: ProcessInfo) {
+        self.process.get_or_init(|| info);
+    }
+
+    /// Returns the first reason why this broker is not ready, if any.
+    #[must_use]
+    pub fn unready_problem(&self) -> Option<NodeProblem> {
+        if let Some(error) = self.wal.append_error() {
+            return Some(Kind::DiskFull.with_detail(error.to_string()));
+        }
+        if self.raft.status().is_sync_overdue {
+            return Some(Kind::DiskHangs.with_detail(DISK_HANGS));
+        }
+        let expired = self.expired_session_message().map(|it| Kind::SessionExpired.with_detail(it));
+        expired.or_else(|| Some(Kind::CatchingUp.with_detail(self.catching_up()?)))
+    }
+
+    /// Builds the report for a client that may describe the cluster.
+    pub(crate) fn node_report(&self, context: &RequestContext) -> NodeReport {
+        let image = self.image.load();
+        let mut stalled_groups = lock(&self.metrics.coordinator.stalled).clone();
+        stalled_groups.retain(|stall| {
+            self.may_list(context, Resource::group(&stall.group_id))
+                && self.may_list(context, Resource::topic(&stall.topic))
+        });
+        let mut offline_logs = self.offline_logs(&image);
+        offline_logs.retain(|log| self.may_list(context, Resource::topic(&log.topic)));
+        NodeReport {
+            node_id: self.identity.node_id,
+            version: self.process.get().map_or("", |process| process.version).to_owned(),
+            data_dir: log_dir(self),
+            has_metadata_leader: self.raft.status().leader.is_some(),
+            voters: self.voter_ids(&image),
+            problems: self.problems(),
+            peer_tls: self.peer_tls(),
+            stalled_groups,
+            reassignment_idle: self.reassignment_idle(&image),
+            offline_logs,
+            wall_ms: self.clock.wall_ms(),
+        }
+    }
+
+    fn problems(&self) -> Vec<NodeProblem> {
+        let is_stopping = self.cluster.as_ref().is_some_and(|it| *it.shutting_down.borrow());
+        let stopping = is_stopping.then(|| Kind::Stopping.with_detail("it is shutting down"));
+        let mut problems = Vec::from_iter(stopping.or_else(|| self.unready_problem()));
+        problems.extend(self.process.get().into_iter().flat_map(|process| (process.problems)()));
+        let damage = self.replicas.damaged_partitions();
+        problems.extend(damage.sentences().map(|it| Kind::DamagedPartitions.with_detail(it)));
+        if self.has_authorizer() && self.metrics.authorizer.observing.get() == 1 {
+            problems.push(Kind::AclsNotEnforced.with_detail("authorizer.mode is observe"));
+        }
+        let (groups, settings) = (&self.metrics.coordinator, &self.settings.broker);
+        let memory = (groups.memory_bytes.get(), settings.group_memory_max_bytes);
+        problems.extend(coordinator_problems(Kind::GroupMemory, "group", &groups.runtime, memory));
+        let transactions = &self.metrics.transaction_coordinator;
+        let memory = (transactions.memory_bytes.get(), settings.transaction_memory_max_bytes);
+        let kind = Kind::TransactionMemory;
+        problems.extend(coordinator_problems(kind, "transaction", &transactions.runtime, memory));
+        problems
+    }
+
+    /// Returns the node id of each voter that is registered.
+    fn voter_ids(&self, image: &MetadataImage) -> Vec<BrokerId> {
+        let voters = self.raft.group().voters;
+        let voting = image.cluster().brokers().filter(|broker| {
+            [broker.raft_id, broker.replaced_raft_id].iter().flatten().any(|id| voters.contains(id))
+        });
+        voting.map(|broker| broker.broker_id).collect()
+    }
+
+    fn peer_tls(&self) -> Option<PeerTlsState> {
+        let peers = &self.cluster.as_ref()?.peers;
+        let is_required = peers.is_tls_required()?;
+        Some(PeerTlsState { is_required, plaintext_peers: peers.plaintext_peers() })
+    }
+
+    /// Returns the shortest idle time, because a throttle lets the new replicas take turns.
+    fn reassignment_idle(&self, image: &MetadataImage) -> Option<Duration> {
+        let (me, hosted) = (self.identity.node_id, self.replicas.topics());
+        let mut idle_times = Vec::new();
+        for topic in image.topics().iter() {
+            for (index, state) in topic.partitions() {
+                if state.adding_replicas.contains(&me) && !state.isr.contains(&me) {
+                    let replica = hosted.with_id(topic.topic_id()).and_then(|it| it.log(index));
+                    idle_times.extend(replica.map(|replica| replica.fetch_idle_time()));
+                }
+            }
+        }
+        idle_times.into_iter().min()
+    }
+
+    fn offline_logs(&self, image: &MetadataImage) -> Vec<OfflineLog> {
+        let (mut names, mut ids) = (Vec::new(), Vec::new());
+        for topic in image.topics().iter() {
+            for (partition, state) in topic.partitions() {
+                if state.leader.is_none() && state.replicas.contains(&self.identity.node_id) {
+                    names.push(topic.name());
+                    ids.push(TopicIdPartition { topic_id: topic.topic_id(), partition });
+                }
+            }
+        }
+        let logs = self.replicas.summarize_logs(&ids, Partition::log_summary);
+        let logs = names.into_iter().zip(&ids).zip(logs).map(|((topic, id), log)| OfflineLog {
+            topic: topic.to_owned(),
+            partition: id.partition,
+            log_end_offset: log.log_end_offset,
+            last_epoch: log.last_epoch(),
+            is_damaged: log.is_damaged,
+            is_suspect: log.is_suspect,
+        });
+        logs.collect()
+    }
+}
+
+/// Returns the problems of the coordinator `name`, whose memory problem is of `memory_kind`.
+fn coordinator_problems(
+    memory_kind: Kind,
+    name: &str,
+    metrics: &CoordinatorMetrics,
+    (used_bytes, bytes_max): (i64, i64),
+) -> impl Iterator<Item = NodeProblem> {
+    let (unreadable, refusals) = (metrics.unreadable_records.get(), metrics.memory_refusals.get());
+    let unreadable = (unreadable > 0).then(|| {
+        let detail = format!("its {name} coordinator has skipped {unreadable} unreadable records");
+        Kind::UnreadableRecords.with_detail(detail)
+    });
+    let is_full = refusals > 0 && used_bytes >= bytes_max / 100 * MEMORY_FULL_PERCENT;
+    let full = is_full.then(|| {
+        memory_kind.with_detail(format!(
+            "its {name} coordinator rejects new ids: it uses {used_bytes} of {bytes_max} bytes"
+        ))
+    });
+    unreadable.into_iter().chain(full)
+}

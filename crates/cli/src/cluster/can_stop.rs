@@ -1,0 +1,389 @@
+//! `tidelog cluster can-stop`: whether stopping a node would interrupt anything.
+//!
+//! One broker's metadata may still list a node as in sync that has just stopped or restarted. So
+//! another node counts only if it responds and is ready, and the partitions must be safe in the
+//! metadata of every node. A restarted node serves no metadata from before its restart.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use clap::Args;
+use futures_util::future::try_join_all;
+use kafka_protocol::messages::BrokerId;
+use serde_json::json;
+use tidelog_client::{
+    Cluster, MISSING_RIGHT_REMEDY,
+    request_builders::{METADATA_VERSION, metadata_of},
+};
+
+use crate::{
+    cluster_facts::{
+        ClusterFacts, Contact, NodeState, PartitionFacts, QuorumFacts, TopicConfig, broker_list,
+        collect, describe_topic_configs, partition_list, partitions_of,
+    },
+    command_error::{Exit, Failure},
+    common_args::{BrokerArgs, Output},
+    log_dirs,
+    output::{self, abbreviated_list, count, printable},
+    status::{more_replicas_command, with_connection_flags},
+    wait::WaitArgs,
+};
+
+const EXIT_CODES: &str = "Exits with 0 if the node can stop, 5 if it can't, 3 if there is no such \
+                          node, and 4 if no broker responds.";
+
+/// Arguments of `tidelog cluster can-stop`.
+#[derive(Debug, Args)]
+#[command(after_help = EXIT_CODES)]
+pub struct CanStopArgs {
+    /// The node's id
+    #[arg(value_parser = clap::value_parser!(i32).range(0..))]
+    pub node: i32,
+    /// Whether to wait.
+    #[command(flatten)]
+    pub wait: WaitArgs,
+    /// How to print
+    #[arg(long, short, value_enum, default_value_t)]
+    pub output: Output,
+    /// The brokers.
+    #[command(flatten)]
+    pub brokers: BrokerArgs,
+}
+
+/// What the decision is based on.
+struct StopFacts {
+    /// Its partitions are the node's, once for each state in which some broker's metadata has them.
+    cluster: ClusterFacts,
+    configs: BTreeMap<String, TopicConfig>,
+    /// The number of the node's replicas that are in no Metadata response.
+    hidden_replicas: usize,
+}
+
+/// A reason not to stop the node.
+#[derive(Debug, PartialEq, Eq)]
+struct Objection {
+    text: String,
+    /// What the operator must change. `None` if the objection can end by itself.
+    remedy: Option<String>,
+}
+
+pub(crate) async fn run(args: &CanStopArgs) -> Result<(), Failure> {
+    let node = args.node;
+    let check = async || Ok(objections(&collect_stop_facts(args).await?, node));
+    let mut objections = args.wait.until(check, |found: &Vec<_>| reason_to_wait(found)).await?;
+    let remedies = objections.iter_mut().filter_map(|objection| objection.remedy.as_mut());
+    for command in remedies.filter(|remedy| remedy.starts_with("tidelog ")) {
+        *command = with_connection_flags(command, &args.brokers);
+    }
+    match args.output {
+        Output::Json => {
+            let objection = |it: &Objection| json!({ "text": it.text, "remedy": it.remedy });
+            let listed: Vec<_> = objections.iter().map(objection).collect();
+            let can_stop = objections.is_empty();
+            output::json(&json!({ "node": node, "can_stop": can_stop, "objections": listed }))?;
+        }
+        Output::Table => output::text(&to_text(node, &objections))?,
+    }
+    if objections.is_empty() { Ok(()) } else { Err(Failure::Silent(Exit::Unhealthy)) }
+}
+
+/// Waiting is useless while any objection needs the operator.
+fn reason_to_wait(objections: &[Objection]) -> Option<String> {
+    let can_end = objections.iter().all(|objection| objection.remedy.is_none());
+    objections.first().filter(|_| can_end).map(|objection| objection.text.clone())
+}
+
+fn to_text(node: i32, objections: &[Objection]) -> String {
+    if objections.is_empty() {
+        return format!("node {node} can stop\n");
+    }
+    let mut text = format!("node {node} can't stop now:\n");
+    for objection in objections {
+        text += &format!("  {}\n", printable(&objection.text));
+        text.extend(objection.remedy.iter().map(|it| format!("    fix  {}\n", printable(it))));
+    }
+    text
+}
+
+async fn collect_stop_facts(args: &CanStopArgs) -> Result<StopFacts, Failure> {
+    let node = args.node;
+    let (mut cluster, mut facts) = collect(&args.brokers).await?;
+    check_preconditions(&cluster, &facts, node)?;
+    let mut views = partition_views(&mut cluster, &facts).await?;
+    views.retain(|partition| partition.replicas.contains(&node));
+    facts.partitions = views;
+    let topics = facts.partitions.iter().map(|partition| partition.topic.as_str());
+    let topics: BTreeSet<&str> = topics.collect();
+    let log_dirs = log_dirs::describe(&mut cluster, None).await;
+    let hosted = log_dirs.brokers.get(&node).into_iter().flat_map(|dirs| dirs.replicas.keys());
+    let is_hidden = |topic: &str| !topics.contains(topic) && cluster.topic(topic).is_none();
+    let hidden_replicas = hosted.filter(|(topic, _)| is_hidden(topic)).count();
+    let configs = describe_topic_configs(&cluster, topics).await?;
+    Ok(StopFacts { cluster: facts, configs, hidden_replicas })
+}
+
+fn check_preconditions(cluster: &Cluster, facts: &ClusterFacts, node: i32) -> Result<(), Failure> {
+    if !facts.may_describe_cluster {
+        let what = "cannot check the metadata quorum: this user lacks Describe on the cluster";
+        return Err(Failure::new(Exit::Refused, what).tip(MISSING_RIGHT_REMEDY));
+    }
+    if cluster.is_operator() && facts.nodes.len() > 1 {
+        let what = "the operator socket reaches only its own node, and all nodes must be checked";
+        return Err(Failure::new(Exit::Usage, what).tip("use -b HOST:PORT"));
+    }
+    if !facts.nodes.contains_key(&node) && !facts.quorum.voters().contains(&node) {
+        let ids = abbreviated_list(&Vec::from_iter(facts.nodes.keys()));
+        let what = format!("there is no node {node}");
+        return Err(Failure::new(Exit::NotFound, what).tip(format!("the brokers are {ids}")));
+    }
+    Ok(())
+}
+
+/// Returns each distinct state in which a running broker's metadata has a partition, sorted.
+async fn partition_views(
+    cluster: &mut Cluster,
+    facts: &ClusterFacts,
+) -> Result<Vec<PartitionFacts>, Failure> {
+    let mut requests = Vec::new();
+    for id in facts.nodes.keys().copied().filter(|id| facts.state_of(*id) == NodeState::Up) {
+        let client = cluster.broker(BrokerId(id)).await?;
+        requests.push(async move {
+            let response = client.call(&metadata_of(None), METADATA_VERSION).await;
+            response.map_err(|error| Failure::from(&error).context(&format!("broker {id}")))
+        });
+    }
+    let adding = facts.partitions.iter().map(|it| ((it.topic.as_str(), it.index), &it.adding));
+    let adding: BTreeMap<_, _> = adding.collect();
+    let mut views = BTreeSet::from_iter(facts.partitions.iter().cloned());
+    for mut view in try_join_all(requests).await?.iter().flat_map(partitions_of) {
+        let listed = adding.get(&(view.topic.as_str(), view.index)).map(|ids| ids.to_vec());
+        view.adding = listed.unwrap_or_default();
+        view.adding.retain(|id| view.replicas.contains(id));
+        views.insert(view);
+    }
+    Ok(Vec::from_iter(views))
+}
+
+/// Returns every reason not to stop `node`.
+fn objections(facts: &StopFacts, node: i32) -> Vec<Objection> {
+    let mut objections = Vec::from_iter(quorum_objection(&facts.cluster, node));
+    objections.extend(partition_objections(facts, node));
+    if facts.hidden_replicas > 0 {
+        let replicas = count(facts.hidden_replicas as u64, "replica");
+        let text = format!("it has {replicas} of topics that this user may not describe");
+        // No remedy, because the replicas of a topic that was just deleted look the same.
+        objections.push(Objection { text, remedy: None });
+    }
+    objections
+}
+
+/// Returns whether a broker is known to do its share of the work.
+fn is_dependable(cluster: &ClusterFacts, id: i32) -> bool {
+    cluster.nodes.get(&id).is_some_and(|node| {
+        node.contact == Contact::Responds && !node.is_fenced && node.unready_problem().is_none()
+    })
+}
+
+fn quorum_objection(cluster: &ClusterFacts, node: i32) -> Option<Objection> {
+    let QuorumFacts::Led { voters, active, .. } = &cluster.quorum else {
+        let text = "no active controller responds, so its partitions would get no new leaders";
+        return Some(Objection { text: text.to_owned(), remedy: None });
+    };
+    // Apache Kafka can have voters that are no brokers.
+    let is_working = |id: &i32| {
+        active.contains(id) && (!cluster.nodes.contains_key(id) || is_dependable(cluster, *id))
+    };
+    let (working, absent): (BTreeSet<i32>, BTreeSet<i32>) =
+        voters.iter().copied().filter(|id| *id != node).partition(is_working);
+    if !voters.contains(&node) || working.len() > voters.len() / 2 {
+        return None;
+    }
+    let text = match absent.is_empty() {
+        true => "the metadata would have no majority without its vote".to_owned(),
+        false => format!("the metadata would lose its majority{}", absence(cluster, absent)),
+    };
+    let is_too_small = voters.len() < 3 && cluster.nodes.len() < 3;
+    let remedy = is_too_small.then(|| "grow the cluster to three nodes".to_owned());
+    Some(Objection { text, remedy })
+}
+
+fn partition_objections(facts: &StopFacts, node: i32) -> Vec<Objection> {
+    let cluster = &facts.cluster;
+    let remains = |partition: &PartitionFacts, id: &i32| {
+        *id != node && partition.isr.contains(id) && is_dependable(cluster, *id)
+    };
+    // By whether the partition would still have a leader, and whether it has too few replicas.
+    let mut affected: BTreeMap<(bool, bool), Vec<&PartitionFacts>> = BTreeMap::new();
+    // Apache Kafka keeps a dead last leader in the ISR.
+    let depends_on_node = |it: &&PartitionFacts| {
+        it.isr.contains(&node) && (it.leader.is_some() || cluster.is_serving(node))
+    };
+    for partition in cluster.partitions.iter().filter(depends_on_node) {
+        let remaining = partition.isr.iter().filter(|id| remains(partition, id)).count();
+        let min_isr = partition.min_isr(&facts.configs);
+        if remaining < min_isr {
+            let is_too_small = partition.replicas.len() <= min_isr;
+            affected.entry((remaining > 0, is_too_small)).or_default().push(partition);
+        }
+    }
+    let objection = |((has_leader, is_too_small), mut partitions): (_, Vec<&PartitionFacts>)| {
+        let absent = partitions.iter().flat_map(|it| {
+            it.replicas.iter().copied().filter(|id| *id != node && !remains(it, id))
+        });
+        let absence = absence(cluster, absent.collect());
+        partitions.dedup_by_key(|it| (it.topic.clone(), it.index));
+        let effect = if has_leader { "refuse writes with acks=all" } else { "go offline" };
+        let (number, names) = (partitions.len() as u64, partition_list(&partitions));
+        let text = format!("{} would {effect}{absence}: {names}", count(number, "partition"));
+        let remedy = if is_too_small { more_replicas(facts, &partitions) } else { None };
+        Objection { text, remedy }
+    };
+    affected.into_iter().map(objection).collect()
+}
+
+/// Says why these nodes can't take over, as a parenthesis.
+fn absence(cluster: &ClusterFacts, ids: BTreeSet<i32>) -> String {
+    let mut by_reason: BTreeMap<&str, Vec<i32>> = BTreeMap::new();
+    for id in ids {
+        let reason = match cluster.state_of(id) {
+            NodeState::Down => "down",
+            NodeState::Fenced => "fenced",
+            NodeState::Unreachable => "unreachable",
+            NodeState::Up if is_dependable(cluster, id) => "not in sync",
+            NodeState::Up => "not ready",
+        };
+        by_reason.entry(reason).or_default().push(id);
+    }
+    let parts = by_reason.into_iter().map(|(why, ids)| format!("{} {why}", broker_list(ids)));
+    let parts: Vec<String> = parts.collect();
+    if parts.is_empty() { String::new() } else { format!(" ({})", parts.join("; ")) }
+}
+
+/// Returns the remedy for partitions with too few replicas. Tidelog's controller adds replicas to
+/// internal topics by itself.
+fn more_replicas(facts: &StopFacts, partitions: &[&PartitionFacts]) -> Option<String> {
+    let nodes = &facts.cluster.nodes;
+    let needed = partitions.iter().map(|it| it.min_isr(&facts.configs) + 1).max()?;
+    if needed > nodes.len() {
+        return Some(format!("they need {needed} replicas, so add a node first"));
+    }
+    let is_tidelog = nodes.values().any(|node| node.report.is_some());
+    let fixed = partitions.iter().filter(|it| !(it.is_internal && is_tidelog && nodes.len() >= 3));
+    let topics = BTreeSet::from_iter(fixed.map(|it| it.topic.as_str()));
+    (!topics.is_empty()).then(|| more_replicas_command(topics, needed, nodes.len()))
+}
+
+#[cfg(test)]
+mod tests {
+    use tidelog_protocol::node_report_tagged_field::NodeProblemKind;
+
+    use super::*;
+    use crate::cluster_facts::examples::{node, partition, three_nodes};
+
+    const NO_MAJORITY: &str = "the metadata would lose its majority";
+    const NO_WRITES: &str = "1 partition would refuse writes with acks=all";
+
+    /// A test case: its name, its change to a healthy cluster, and the objections to stopping 1.
+    type Case = (&'static str, fn(&mut StopFacts), Vec<String>);
+
+    fn verdict(change: fn(&mut StopFacts)) -> Vec<Objection> {
+        let config = TopicConfig { min_insync_replicas: 2, has_retention: true };
+        let configs = [("t".to_owned(), config)].into();
+        let mut facts = StopFacts { cluster: three_nodes(), configs, hidden_replicas: 0 };
+        change(&mut facts);
+        objections(&facts, 1)
+    }
+
+    #[test]
+    fn a_node_can_stop_only_if_the_others_are_known_to_take_over() {
+        let both =
+            |why| vec![format!("{NO_MAJORITY} ({why})"), format!("{NO_WRITES} ({why}): t-0")];
+        let behind = || vec![format!("{NO_WRITES} (broker 3 not in sync): t-0")];
+        let cases: [Case; 10] = [
+            ("all is well", |_| {}, vec![]),
+            ("it is down already", |it| it.cluster.kill_and_fence(1), vec![]),
+            ("another is down", |it| it.cluster.kill_and_fence(3), both("broker 3 down")),
+            (
+                "the metadata still lists a dead node",
+                |it| it.cluster.kill(3),
+                both("broker 3 down"),
+            ),
+            (
+                "another is shutting down",
+                |it| it.cluster.add_problem(2, NodeProblemKind::Stopping),
+                both("broker 2 not ready"),
+            ),
+            (
+                "only one broker's metadata shows the restart of 3",
+                |it| it.cluster.partitions.push(partition("t", &[1, 2, 3], &[1, 2])),
+                behind(),
+            ),
+            (
+                "it is the one that is behind",
+                |it| it.cluster.partitions = vec![partition("t", &[1, 2, 3], &[2])],
+                vec![],
+            ),
+            (
+                "an internal topic depends on it",
+                |it| it.cluster.partitions.push(partition("__offsets", &[1, 2], &[1])),
+                vec!["1 partition would go offline (broker 2 not in sync): __offsets-0".to_owned()],
+            ),
+            (
+                "it has no vote",
+                |it| {
+                    it.cluster.nodes.insert(4, node(4));
+                    let (voters, active) = (vec![2, 3, 4], [1, 2, 3].into());
+                    it.cluster.quorum = QuorumFacts::Led { controller: 2, voters, active };
+                },
+                vec![],
+            ),
+            (
+                "the user can't see all of its replicas",
+                |it| it.hidden_replicas = 2,
+                vec!["it has 2 replicas of topics that this user may not describe".to_owned()],
+            ),
+        ];
+        for (name, change, expected) in cases {
+            let objections = verdict(change);
+            assert_eq!(reason_to_wait(&objections).as_ref(), expected.first(), "{name}");
+            assert_eq!(
+                Vec::from_iter(objections.into_iter().map(|it| it.text)),
+                expected,
+                "{name}"
+            );
+        }
+        let leaderless = verdict(|it| it.cluster.quorum = QuorumFacts::Unknown);
+        assert!(leaderless[0].text.starts_with("no active controller"), "{leaderless:?}");
+    }
+
+    #[test]
+    fn too_few_replicas_or_voters_are_not_waited_for() {
+        let cases: [Case; 3] = [
+            (
+                "a single copy",
+                |it| it.cluster.partitions = vec![partition("single", &[1], &[1])],
+                vec!["tidelog topic alter single --replicas 3".to_owned()],
+            ),
+            (
+                "as many replicas as the minimum",
+                |it| it.cluster.partitions = vec![partition("t", &[1, 2], &[1, 2])],
+                vec!["tidelog topic alter t --replicas 3".to_owned()],
+            ),
+            (
+                "a single node",
+                |it| {
+                    it.cluster.nodes.retain(|id, _| *id == 1);
+                    it.cluster.partitions.clear();
+                    let (voters, active) = (vec![1], [1].into());
+                    it.cluster.quorum = QuorumFacts::Led { controller: 1, voters, active };
+                },
+                vec!["grow the cluster to three nodes".to_owned()],
+            ),
+        ];
+        for (name, change, expected) in cases {
+            let objections = verdict(change);
+            assert_eq!(reason_to_wait(&objections), None, "{name}");
+            let remedies = objections.into_iter().filter_map(|objection| objection.remedy);
+            assert_eq!(Vec::from_iter(remedies), expected, "{name}");
+        }
+    }
+}

@@ -1,0 +1,258 @@
+//! `tidelog cluster moves`: shows, throttles and cancels the running reassignments.
+
+use std::cmp::Reverse;
+
+use clap::Args;
+use serde_json::{Value, json};
+use tidelog_client::Cluster;
+use tidelog_types::BrokerId;
+
+use crate::{
+    cluster_connection::connect,
+    command_error::{Exit, Failure},
+    common_args::{BrokerArgs, Output},
+    output::{self, Align, Column, NONE, bytes, count, format_table},
+    prompt::ChangeArgs,
+    reassignment::{
+        execute,
+        follow::{Awaited, all_pending},
+        progress::{Copied, first_obstacle, obstacle},
+        proposal::{partition_name, replica_list},
+        snapshot::Snapshot,
+        throttle,
+    },
+};
+
+pub(super) const HELP: &str = "\
+`cluster rebalance`, `cluster remove` and `topic alter --replicas` start moves. A move copies a
+partition to its new nodes, and deletes the old replicas only when the new ones are in sync.
+
+Examples:
+  tidelog cluster moves                             # what moves, and what it waits for
+  tidelog cluster moves --watch                     # a progress bar, until all have finished
+  tidelog cluster moves --throttle 200MB            # or: --throttle off
+  tidelog cluster moves --cancel                    # the partitions keep their old replicas";
+
+/// How many moves the table lists. JSON has all.
+const MOVES_SHOWN_MAX: usize = 50;
+const COLUMNS: [Column; 5] = [
+    ("partition", Align::Left),
+    ("from", Align::Left),
+    ("to", Align::Left),
+    ("copied", Align::Right),
+    ("waits for", Align::Left),
+];
+const IDLE: &str = "no partition is moving\n";
+
+/// Arguments of `tidelog cluster moves`.
+#[derive(Debug, Args)]
+pub struct MovesArgs {
+    /// Show the progress until all moves and removals have finished
+    #[arg(long, short, conflicts_with_all = ["output", "dry_run"])]
+    pub watch: bool,
+    /// Change the limit for copying, in bytes per second on each node, such as 50MB; or off
+    #[arg(long, value_name = "RATE|off", value_parser = parse_throttle, conflicts_with = "dry_run")]
+    pub throttle: Option<Throttle>,
+    /// Cancel all moves. Their partitions keep their old replicas
+    #[arg(long, conflicts_with_all = ["watch", "throttle", "output"])]
+    pub cancel: bool,
+    /// Whether `--cancel` asks.
+    #[command(flatten)]
+    pub change: ChangeArgs,
+    /// How to print
+    #[arg(long, short, value_enum, default_value_t)]
+    pub output: Output,
+    /// The brokers.
+    #[command(flatten)]
+    pub brokers: BrokerArgs,
+}
+
+/// A limit in bytes per second, or none.
+#[derive(Debug, Clone, Copy)]
+pub struct Throttle(Option<u64>);
+
+fn parse_throttle(text: &str) -> Result<Throttle, String> {
+    match text {
+        "off" => Ok(Throttle(None)),
+        _ => throttle::parse_rate(text).map(Some).map(Throttle).map_err(|it| it + ", or off"),
+    }
+}
+
+pub(super) async fn run(args: &MovesArgs) -> Result<(), Failure> {
+    let cluster = &mut connect(&args.brokers).await?;
+    let snapshot = Snapshot::read(cluster).await?;
+    let has_decommission = snapshot.configs.has_decommission();
+    let is_idle = snapshot.is_idle();
+    if args.cancel {
+        return cancel(cluster, &snapshot, args.change).await;
+    }
+    if is_idle && !args.change.dry_run {
+        remove_leftover_throttle(cluster, has_decommission).await?;
+    }
+    let rate = match args.throttle {
+        Some(Throttle(None)) => throttle::remove(cluster, has_decommission).await.map(|_| None)?,
+        Some(Throttle(Some(rate))) if !is_idle => {
+            throttle::set(cluster, &snapshot, &[], rate).await.map(|()| Some(rate))?
+        }
+        _ if is_idle => None,
+        _ => throttle::rate(cluster, &snapshot).await?,
+    };
+    match args.output {
+        Output::Json => output::json(&to_json(&snapshot, rate))?,
+        Output::Table => output::text(&to_text(&snapshot, rate))?,
+    }
+    if args.watch && !is_idle {
+        execute::wait(cluster, Awaited::Idle, has_decommission).await?;
+        remove_leftover_throttle(cluster, has_decommission).await?;
+        output::text(IDLE)?;
+    }
+    Ok(())
+}
+
+/// A user who may only look gets the list anyway.
+async fn remove_leftover_throttle(
+    cluster: &mut Cluster,
+    has_decommission: bool,
+) -> Result<(), Failure> {
+    match throttle::remove_if_idle(cluster, has_decommission).await {
+        Err(failure) if failure.is_refusal() => {
+            output::note("the throttle is still set, and this user may not remove it");
+            Ok(())
+        }
+        outcome => outcome,
+    }
+}
+
+async fn cancel(
+    cluster: &mut Cluster,
+    snapshot: &Snapshot,
+    change: ChangeArgs,
+) -> Result<(), Failure> {
+    check_cancellable(snapshot)?;
+    if snapshot.running.is_empty() {
+        return output::text(IDLE);
+    }
+    let moves = count(snapshot.running.len() as u64, "move");
+    let rate = throttle::rate(cluster, snapshot).await?;
+    output::text(&to_text(snapshot, rate))?;
+    if !change.should_apply(&format!("Cancel {moves} and delete what was copied?"))? {
+        return Ok(());
+    }
+    execute::cancel(cluster, &snapshot.running.keys().cloned().collect::<Vec<_>>()).await?;
+    throttle::remove_if_idle(cluster, snapshot.configs.has_decommission()).await?;
+    output::text(&format!("cancelled {moves}\n"))
+}
+
+fn check_cancellable(snapshot: &Snapshot) -> Result<(), Failure> {
+    let Some(node) = snapshot.draining().first().copied() else { return Ok(()) };
+    let message = format!("node {node} is being removed, so its moves would start again");
+    Err(Failure::new(Exit::Failed, message)
+        .tip(format!("cancel the removal with `tidelog cluster remove {node} --cancel`")))
+}
+
+fn to_text(snapshot: &Snapshot, rate: Option<u64>) -> String {
+    let mut text = String::new();
+    if !snapshot.running.is_empty() {
+        let copied = Copied::sum(snapshot.running.keys().map(|key| Copied::of(snapshot, key)));
+        let moves = count(snapshot.running.len() as u64, "move");
+        let limit = rate.map(|rate| format!(", throttled to {}/s on each node", bytes(rate)));
+        let (copied, limit) = (copied.to_text(), limit.unwrap_or_default());
+        text += &format!("{}\n{moves}, {copied} copied{limit}\n", table(snapshot));
+    }
+    for node in snapshot.draining() {
+        let left = count(snapshot.partitions_on(node).len() as u64, "replica");
+        text += &format!("node {node} is being removed, and has {left} left\n");
+    }
+    if snapshot.running.is_empty()
+        && let Some(cause) = first_obstacle(snapshot, &all_pending(snapshot))
+    {
+        text += &format!("{cause}\n");
+    }
+    if text.is_empty() { IDLE.to_owned() } else { text }
+}
+
+/// Lists the moves that wait for something first, then those with the most bytes left.
+fn table(snapshot: &Snapshot) -> String {
+    let moves = snapshot.running.iter();
+    let mut moves: Vec<_> = moves
+        .map(|(key, running)| (key, running, Copied::of(snapshot, key), obstacle(snapshot, key)))
+        .collect();
+    moves.sort_by_key(|(_, _, copied, cause)| {
+        (cause.is_none(), Reverse(copied.total_bytes.saturating_sub(copied.done_bytes)))
+    });
+    let hidden = moves.len().saturating_sub(MOVES_SHOWN_MAX);
+    let rows = moves.into_iter().take(MOVES_SHOWN_MAX).map(|(key, running, copied, cause)| {
+        let [from, to] =
+            [running.original_replicas(), running.target_replicas()].map(|it| replica_list(&it));
+        vec![partition_name(key), from, to, copied.to_text(), cause.unwrap_or(NONE.to_owned())]
+    });
+    let table = format_table(&COLUMNS, rows);
+    match hidden {
+        0 => table,
+        _ => format!("{table}... and {hidden} more; -o json lists all\n"),
+    }
+}
+
+fn to_json(snapshot: &Snapshot, rate: Option<u64>) -> Value {
+    let ids = |ids: Vec<BrokerId>| ids.iter().map(|id| id.0).collect::<Vec<i32>>();
+    let moves = snapshot.running.iter().map(|(key, running)| {
+        let copied = Copied::of(snapshot, key);
+        json!({
+            "topic": key.0,
+            "partition": key.1,
+            "from": ids(running.original_replicas()),
+            "to": ids(running.target_replicas()),
+            "copied_bytes": copied.done_bytes,
+            "total_bytes": copied.total_bytes,
+            "waits_for": obstacle(snapshot, key),
+        })
+    });
+    let removals = snapshot
+        .draining()
+        .into_iter()
+        .map(|node| json!({ "node": node.0, "replicas_left": snapshot.partitions_on(node).len() }));
+    json!({
+        "moves": moves.collect::<Vec<_>>(),
+        "removals": removals.collect::<Vec<_>>(),
+        "throttle_bytes_per_second": rate,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use tidelog_balancer::Placement;
+
+    use super::*;
+    use crate::reassignment::test_snapshot::{MIB, set_size, snapshot, start_move};
+
+    #[test]
+    fn the_list_begins_with_the_moves_that_wait() {
+        let mut cluster = snapshot(3, &[&[1], &[1]]);
+        assert_eq!(to_text(&cluster, None), IDLE);
+        start_move(&mut cluster, 0, &[2]);
+        start_move(&mut cluster, 1, &[3]);
+        set_size(&mut cluster, 1, 3, MIB / 2);
+        cluster.layout.brokers[0].placement = Placement::Draining;
+        cluster.layout.brokers[2].is_alive = false;
+        let expected = "\
+PARTITION  FROM  TO                COPIED  WAITS FOR
+t-1        1     3   512.0 KiB of 1.0 MiB  node 3, which is down
+t-0        1     2         0 B of 1.0 MiB  -
+
+2 moves, 512.0 KiB of 2.0 MiB copied, throttled to 1.0 MiB/s on each node
+node 1 is being removed, and has 2 replicas left
+";
+        assert_eq!(to_text(&cluster, Some(MIB)), expected);
+        let error = check_cancellable(&cluster).unwrap_err().to_string();
+        assert!(error.contains("`tidelog cluster remove 1 --cancel`"), "{error}");
+    }
+
+    #[test]
+    fn a_removal_without_moves_says_why() {
+        let mut cluster = snapshot(2, &[&[1, 2]]);
+        cluster.layout.brokers[0].placement = Placement::Draining;
+        let expected = "node 1 is being removed, and has 1 replica left\n\
+                        t-0 can't move: too few brokers can take a replica\n";
+        assert_eq!(to_text(&cluster, None), expected);
+    }
+}

@@ -1,0 +1,57 @@
+//! `tidelog cluster rebalance`: spreads replicas and leaders over the nodes.
+
+use clap::Args;
+use tidelog_balancer::Goal;
+
+use crate::{
+    cluster_connection::connect,
+    command_error::Failure,
+    common_args::BrokerArgs,
+    prompt::ChangeArgs,
+    reassignment::{
+        ReassignArgs, execute,
+        proposal::Proposal,
+        snapshot::{Snapshot, key_of},
+    },
+};
+
+pub(super) const HELP: &str = "\
+Run it after you add a node. It evens out racks, bytes, replicas and leaders, and copies as little
+as it can. Nodes that are down or cordoned get no new replicas. Clients keep working.
+
+The moves go on after Ctrl-C or if the terminal closes: see `tidelog cluster moves`.
+
+Examples:
+  tidelog cluster rebalance --dry-run               # only the preview
+  tidelog cluster rebalance --throttle 50MB         # shows the preview, asks, and waits
+  tidelog cluster rebalance --yes --no-wait         # in a script";
+
+/// Arguments of `tidelog cluster rebalance`.
+#[derive(Debug, Args)]
+pub struct RebalanceArgs {
+    /// How to move.
+    #[command(flatten)]
+    pub reassign: ReassignArgs,
+    /// Whether to ask.
+    #[command(flatten)]
+    pub change: ChangeArgs,
+    /// The brokers.
+    #[command(flatten)]
+    pub brokers: BrokerArgs,
+}
+
+pub(super) async fn run(args: &RebalanceArgs) -> Result<(), Failure> {
+    let mut cluster = connect(&args.brokers).await?;
+    let snapshot = Snapshot::read(&mut cluster).await?;
+    let scope = snapshot.layout.partitions.iter().map(key_of).collect();
+    let down = snapshot.layout.brokers.iter().find(|broker| !broker.is_alive);
+    let unchanged = match down.map(|broker| broker.id) {
+        None => "nothing to move: the cluster is balanced".to_owned(),
+        Some(id) => format!(
+            "nothing to move while node {id} is down; if it won't return, run `tidelog cluster \
+             remove {id}`"
+        ),
+    };
+    let proposal = Proposal::new(snapshot, Goal::Balanced, scope);
+    execute::propose(&mut cluster, &proposal, (&args.reassign, args.change), &unchanged).await
+}

@@ -1,0 +1,217 @@
+//! `tidelog cluster recover`: previews unclean elections of offline partitions, then requests them.
+
+mod replica_logs;
+
+use std::collections::BTreeSet;
+
+use clap::Args;
+use kafka_protocol::messages::{ElectLeadersRequest, elect_leaders_request::TopicPartitions};
+use tidelog_client::{Cluster, request_builders::topic_name};
+use tidelog_types::ErrorCode;
+
+use self::replica_logs::{OfflinePartition, ReplicaLog};
+use crate::{
+    cluster_facts::{PartitionFacts, QuorumFacts, broker_list, collect, partition_list},
+    command_error::{Exit, Failure},
+    common_args::BrokerArgs,
+    output::{self, Align, NONE, count, format_table},
+    prompt::ChangeArgs,
+};
+
+/// The ElectLeaders type that may elect a replica that is not in sync.
+const UNCLEAN_ELECTION: i8 = 1;
+
+/// Arguments of `tidelog cluster recover`.
+#[derive(Debug, Args)]
+pub struct RecoverArgs {
+    /// Recover only these topics; by default all, internal ones too
+    #[arg(value_name = "TOPIC")]
+    pub topics: Vec<String>,
+    /// Whether to ask.
+    #[command(flatten)]
+    pub change: ChangeArgs,
+    /// The brokers.
+    #[command(flatten)]
+    pub brokers: BrokerArgs,
+}
+
+pub(crate) async fn run(args: &RecoverArgs) -> Result<(), Failure> {
+    let (mut cluster, facts) = collect(&args.brokers).await?;
+    if let QuorumFacts::Leaderless { .. } = facts.quorum {
+        let what = "no leader can be elected, because the cluster has no active controller";
+        return Err(Failure::new(Exit::Unavailable, what).tip("`tidelog status` says what to do"));
+    }
+    if !args.topics.is_empty() {
+        cluster.find_topics(&args.topics).await?;
+    }
+    let is_wanted =
+        |it: &&PartitionFacts| args.topics.is_empty() || args.topics.contains(&it.topic);
+    let offline = facts.partitions.iter().filter(|it| it.leader.is_none()).filter(is_wanted);
+    let offline = replica_logs::describe(&mut cluster, &facts, offline.collect()).await?;
+    if offline.is_empty() {
+        return output::text("no partition is offline\n");
+    }
+    output::text(&preview(&offline))?;
+    let (electable, stranded): (Vec<_>, Vec<_>) =
+        offline.iter().partition(|partition| partition.expected_leader().is_some());
+    if !electable.is_empty() {
+        let partitions = count(electable.len() as u64, "partition");
+        let question = format!("Elect leaders for {partitions}, and give up what they lack?");
+        if !args.change.should_apply(&question)? {
+            return Ok(());
+        }
+        elect(&mut cluster, &Vec::from_iter(electable.iter().map(|it| &it.state))).await?;
+    }
+    if stranded.is_empty() || args.change.dry_run {
+        return Ok(());
+    }
+    let names = partition_list(&Vec::from_iter(stranded.iter().map(|it| &it.state)));
+    Err(Failure::new(Exit::Failed, format!("still offline, because no replica runs: {names}")).tip(
+        "start one of their brokers. If its disk is lost, start it on an empty directory with \
+         --set node.accept.loss=true, and run this command again",
+    ))
+}
+
+/// Formats a row for each replica, and then a sentence for each partition.
+fn preview(offline: &[OfflinePartition]) -> String {
+    let columns = [
+        ("partition", Align::Left),
+        ("broker", Align::Right),
+        ("state", Align::Left),
+        ("complete", Align::Left),
+        ("end offset", Align::Right),
+        ("last epoch", Align::Right),
+        ("size", Align::Right),
+    ];
+    let rows = offline.iter().flat_map(|partition| {
+        partition.replicas.iter().map(|replica| replica_row(partition, replica))
+    });
+    let mut text = format_table(&columns, rows) + "\n";
+    text.extend(offline.iter().map(|it| format!("{}: {}\n", it.name(), consequence(it))));
+    let awaited = BTreeSet::from_iter(offline.iter().flat_map(OfflinePartition::awaited_brokers));
+    if !awaited.is_empty() {
+        let brokers = broker_list(awaited);
+        text += &format!(
+            "\nWaiting loses nothing: a partition continues by itself once a complete replica is \
+             back. Start {brokers} if you can.\n"
+        );
+    }
+    text
+}
+
+fn replica_row(partition: &OfflinePartition, replica: &ReplicaLog) -> Vec<String> {
+    let state = match replica {
+        ReplicaLog { is_running: false, .. } => "down",
+        ReplicaLog { is_suspect: true, .. } => "suspect",
+        ReplicaLog { is_damaged: true, .. } => "damaged",
+        _ => "up",
+    };
+    let known = |text: Option<String>| text.unwrap_or_else(|| NONE.to_owned());
+    vec![
+        partition.name(),
+        replica.broker.to_string(),
+        state.to_owned(),
+        if replica.is_complete { "yes" } else { "no" }.to_owned(),
+        known(replica.end_offset.map(|offset| offset.to_string())),
+        known(replica.last_epoch.map(|epoch| epoch.to_string())),
+        known(replica.bytes.map(output::bytes)),
+    ]
+}
+
+/// Says what an election of this partition would do.
+fn consequence(partition: &OfflinePartition) -> String {
+    let Some(leader) = partition.expected_leader() else {
+        return "no replica runs, so none can be elected".to_owned();
+    };
+    let loss = match leader.end_offset {
+        _ if leader.is_suspect => {
+            "its log may lack records, so it serves none until `tidelog wal accept-loss`".to_owned()
+        }
+        _ if leader.is_complete => "it has every acknowledged record".to_owned(),
+        Some(0) => "it is empty, so all records would be lost".to_owned(),
+        Some(end) => format!("any records from offset {end} on would be lost"),
+        None => "the records that it lacks would be lost".to_owned(),
+    };
+    format!("broker {} would lead; {loss}", leader.broker)
+}
+
+/// Requests elections of exactly these sorted partitions, and prints the result.
+async fn elect(cluster: &mut Cluster, partitions: &[&PartitionFacts]) -> Result<(), Failure> {
+    let topics = partitions.chunk_by(|a, b| a.topic == b.topic).map(|of_topic| {
+        TopicPartitions::default()
+            .with_topic(topic_name(&of_topic[0].topic))
+            .with_partitions(of_topic.iter().map(|partition| partition.index).collect())
+    });
+    let request = ElectLeadersRequest::default()
+        .with_election_type(UNCLEAN_ELECTION)
+        .with_topic_partitions(Some(topics.collect()))
+        .with_timeout_ms(cluster.config.timeout_ms());
+    // The connection may have closed while the user read the preview.
+    cluster.refresh(Some(&[])).await?;
+    let version = cluster.version::<ElectLeadersRequest>(1..=2).unwrap_or(1);
+    let response = cluster.send(&request, version).await?;
+    if response.error_code != 0 {
+        return Err(Failure::from_code(response.error_code, "cannot elect leaders", None));
+    }
+    let mut first_failure = None;
+    for topic in &response.replica_election_results {
+        for result in &topic.partition_result {
+            let name = format!("{}-{}", topic.topic.as_str(), result.partition_id);
+            if result.error_code == 0 {
+                output::text(&format!("{name} has a new leader\n"))?;
+            } else if result.error_code == ErrorCode::ElectionNotNeeded.code() {
+                output::text(&format!("{name} got a leader meanwhile, without this election\n"))?;
+            } else {
+                let what = format!("cannot elect a leader of {name}");
+                let message = result.error_message.as_deref();
+                first_failure.get_or_insert(Failure::from_code(result.error_code, what, message));
+            }
+        }
+    }
+    first_failure.map_or(Ok(()), Err)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster_facts::examples::partition;
+
+    fn offline(replicas: Vec<ReplicaLog>, compares_logs: bool) -> OfflinePartition {
+        let replicas = (1..).zip(replicas).map(|(broker, log)| ReplicaLog { broker, ..log });
+        let state = partition("t", &[], &[]);
+        OfflinePartition { state, replicas: replicas.collect(), compares_logs }
+    }
+
+    fn log(last_epoch: i32, end_offset: i64) -> ReplicaLog {
+        let (last_epoch, end_offset) = (Some(last_epoch).filter(|it| *it >= 0), Some(end_offset));
+        ReplicaLog { is_running: true, last_epoch, end_offset, ..ReplicaLog::default() }
+    }
+
+    #[test]
+    fn the_preview_names_the_replica_that_the_controller_would_elect_and_the_loss() {
+        let down = ReplicaLog::default;
+        let suspect = || ReplicaLog { is_suspect: true, ..log(9, 90) };
+        for (replicas, compares_logs, expected) in [
+            (vec![down(), log(1, 5), log(1, 7)], true, "broker 3 would lead; any records from"),
+            (vec![log(1, 50), log(2, 7)], true, "broker 2 would lead; any records from offset 7 "),
+            (vec![log(1, 7), log(1, 7)], true, "broker 1 would lead"),
+            (vec![suspect(), log(1, 7)], true, "broker 2 would lead"),
+            (vec![log(-1, 0), suspect()], true, "broker 2 would lead; its log may lack records"),
+            (vec![log(-1, 0)], true, "broker 1 would lead; it is empty"),
+            (vec![down(), log(1, 5), log(1, 7)], false, "broker 2 would lead"),
+            (vec![down()], true, "no replica runs"),
+        ] {
+            let text = consequence(&offline(replicas, compares_logs));
+            assert!(text.starts_with(expected), "{expected}: {text}");
+        }
+    }
+
+    #[test]
+    fn the_preview_recommends_waiting_only_for_a_complete_replica() {
+        for is_complete in [true, false] {
+            let absent = ReplicaLog { is_complete, ..ReplicaLog::default() };
+            let text = preview(&[offline(vec![log(1, 5), absent], true)]);
+            assert_eq!(text.contains("Start broker 2 if you can"), is_complete, "{text}");
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! `tidelog config set` and `unset`: validates a change of broker settings, previews and stores it.
+
+use kafka_protocol::messages::BrokerId;
+use tidelog_client::Cluster;
+
+use super::{
+    NodeSettings, TargetArgs,
+    preview::Preview,
+    requests::{self, Mode, Resource},
+    settings::{Change, Origin, Setting, Settings, check_distinct},
+};
+use crate::{
+    cluster_connection::connect,
+    command_error::{Exit, Failure},
+    output::{self, count, shell_word},
+};
+
+/// The end of the keys that throttle leaders and followers.
+const THROTTLED_RATE: &str = "replication.throttled.rate";
+
+pub(super) async fn run(args: &TargetArgs, mut changes: Vec<Change>) -> Result<(), Failure> {
+    check_distinct(&changes)?;
+    let mut cluster = connect(&args.brokers).await?;
+    cluster.refresh(Some(&[])).await?;
+    let resource = args.node.map_or(Resource::Cluster, Resource::Node);
+    let nodes = NodeSettings::fetch(&mut cluster, None).await?;
+    for change in &mut changes {
+        check_key(&nodes, &change.key)?;
+        change.is_secret = is_secret(&nodes, &change.key);
+    }
+    let unknown = Settings::new();
+    let affected: Vec<(i32, &Settings)> = match args.node {
+        Some(id) => vec![(id, nodes.by_id.get(&id).unwrap_or(&unknown))],
+        None => nodes.by_id.iter().map(|(id, settings)| (*id, settings)).collect(),
+    };
+    changes.retain(|change| change.value.is_some() || is_stored(&affected, &resource, &change.key));
+    if changes.is_empty() {
+        return output::text("nothing to change\n");
+    }
+    alter(&mut cluster, &resource, &changes, Mode::ValidateOnly).await?;
+    preview(&affected, &resource, &changes).print()?;
+    let what = format!("{} of {resource}", count(changes.len() as u64, "setting"));
+    if args.change.should_apply(&format!("Change {what}?"))? {
+        alter(&mut cluster, &resource, &changes, Mode::Apply).await?;
+        output::text(&format!("changed {what}\n"))?;
+    }
+    Ok(())
+}
+
+/// Rejects a static or unknown key. Apache Kafka would store a misspelt key without an error.
+fn check_key(nodes: &NodeSettings, key: &str) -> Result<(), Failure> {
+    let mut known = nodes.by_id.values().filter_map(|settings| settings.get(key)).peekable();
+    if known.peek().is_none() {
+        // Brokers describe these keys only once they are set.
+        let may_exist = key.starts_with("listener.name.")
+            || matches!(key.split_once('.'), Some(("leader" | "follower", THROTTLED_RATE)));
+        return if may_exist { Ok(()) } else { Err(nodes.unknown_key(key)) };
+    }
+    if known.all(|setting| setting.is_static) {
+        let failure = Failure::new(Exit::Failed, format!("{key} can't change while a node runs"));
+        return Err(failure.tip(
+            "change it in each node's file, environment or flags, and restart the nodes one at a \
+             time",
+        ));
+    }
+    Ok(())
+}
+
+/// Also recognizes a listener's own key, which ends with the general one.
+fn is_secret(nodes: &NodeSettings, key: &str) -> bool {
+    let mut settings = nodes.by_id.values().flatten();
+    settings.any(|(known, setting)| setting.is_secret && key.ends_with(known.as_str()))
+}
+
+/// Returns whether the resource may have a value of its own. If not, notes where the key is set.
+fn is_stored(affected: &[(i32, &Settings)], resource: &Resource, key: &str) -> bool {
+    let lacks_value = |it: &Setting| it.stored_at(resource.origin()).is_none();
+    if !affected.iter().all(|(_, settings)| settings.get(key).is_some_and(lacks_value)) {
+        return true;
+    }
+    let current = affected.iter().map(|(id, settings)| (settings[key].current.origin, *id));
+    let elsewhere = match current.min() {
+        Some((Origin::Node, id)) => format!("; node {id} has one: add --node {id}"),
+        Some((Origin::Cluster, _)) => "; the cluster has one: leave out --node".to_owned(),
+        Some((Origin::Static, id)) => {
+            format!("; node {id} has it in its file, environment or flags")
+        }
+        _ => String::new(),
+    };
+    output::note(&format!("{resource} stores no value of {key}{elsewhere}"));
+    false
+}
+
+fn preview(affected: &[(i32, &Settings)], resource: &Resource, changes: &[Change]) -> Preview {
+    let mut preview = Preview::new("node");
+    for (id, settings) in affected {
+        let name = id.to_string();
+        preview.add_changes(&name, settings, changes, resource.origin());
+        for Change { key, .. } in changes {
+            if settings.get(key).is_some_and(|it| it.current.origin < resource.origin()) {
+                let unset = format!("tidelog config unset {} --node {id}", shell_word(key));
+                preview.warn(&name, format!("its own value still applies; `{unset}` removes it"));
+            }
+        }
+    }
+    preview
+}
+
+/// Apache Kafka accepts a broker's settings only from a request to that broker. Tidelog accepts
+/// them anywhere, so that the settings of a node that is down can be changed.
+async fn alter(
+    cluster: &mut Cluster,
+    resource: &Resource,
+    changes: &[Change],
+    mode: Mode,
+) -> Result<(), Failure> {
+    cluster.refresh(Some(&[])).await?;
+    let own = match resource {
+        Resource::Node(id) => cluster.broker(BrokerId(*id)).await.ok(),
+        Resource::Cluster | Resource::Topic(_) => None,
+    };
+    let client = own.as_ref().unwrap_or(&cluster.bootstrap);
+    requests::alter(cluster, client, &[(resource.clone(), changes.to_vec())], mode).await
+}

@@ -1,0 +1,204 @@
+//! Carries out a proposal: throttles, starts and follows its moves, and elects the leaders.
+
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
+
+use tidelog_client::Cluster;
+
+use super::{
+    ReassignArgs,
+    follow::{Awaited, follow},
+    preview,
+    progress::format_duration,
+    proposal::{Proposal, partition_name},
+    requests::{self, Reassignment},
+    snapshot::{PartitionKey, Snapshot},
+    throttle,
+};
+use crate::{
+    command_error::{Exit, Failure},
+    output::{self, count, note},
+    prompt::ChangeArgs,
+};
+
+/// How long elections are repeated until the metadata shows the preferred leaders.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
+/// What the user reads when a command ends before its moves.
+pub(crate) const MOVES_GO_ON: &str = "the moves go on in the cluster: `tidelog cluster moves` \
+                                      shows them, and `--watch` waits for them";
+
+/// Prints a note when it is dropped, as on Ctrl-C or after an error, unless it was dismissed.
+pub(crate) struct ExitNote(Option<String>);
+
+impl ExitNote {
+    pub fn new(text: impl Into<String>) -> ExitNote {
+        ExitNote(Some(text.into()))
+    }
+
+    pub fn dismiss(mut self) {
+        self.0 = None;
+    }
+}
+
+impl Drop for ExitNote {
+    fn drop(&mut self) {
+        self.0.iter().for_each(|text| note(text));
+    }
+}
+
+/// Previews a proposal, asks for confirmation, and carries it out. `unchanged` is the whole output
+/// if there is nothing to do.
+pub(crate) async fn propose(
+    cluster: &mut Cluster,
+    proposal: &Proposal,
+    (args, change): (&ReassignArgs, ChangeArgs),
+    unchanged: &str,
+) -> Result<(), Failure> {
+    if proposal.targets().is_empty() && proposal.leader_changes() == 0 {
+        proposal.check_complete()?;
+        return output::text(&format!("{unchanged}\n"));
+    }
+    show(cluster, proposal, args).await?;
+    if !change.should_apply("Start?")? {
+        return Ok(());
+    }
+    if !change.yes {
+        check_unchanged(proposal, &Snapshot::read(cluster).await?)?;
+    }
+    execute(cluster, proposal, args).await?;
+    proposal.check_complete()
+}
+
+/// Prints the preview, and checks that the throttle can be set.
+pub(crate) async fn show(
+    cluster: &mut Cluster,
+    proposal: &Proposal,
+    args: &ReassignArgs,
+) -> Result<(), Failure> {
+    if args.throttle.is_some() {
+        throttle::check_available(cluster, &proposal.snapshot).await?;
+    }
+    output::text(&preview::format(proposal, args.throttle))
+}
+
+/// Fails if another client has reassigned a planned partition while the question was open.
+fn check_unchanged(proposal: &Proposal, now: &Snapshot) -> Result<(), Failure> {
+    for planned in &proposal.plan.moves {
+        let key = (planned.topic.clone(), planned.partition);
+        if !now.partition(&key).is_some_and(|it| it.is_movable && it.replicas == planned.from) {
+            let name = partition_name(&key);
+            let message = format!("nothing was changed: the preview of {name} is out of date");
+            return Err(Failure::new(Exit::Failed, message).tip("run the command again"));
+        }
+    }
+    Ok(())
+}
+
+/// Starts the moves, and waits for them unless `--no-wait` is given.
+pub(crate) async fn execute(
+    cluster: &mut Cluster,
+    proposal: &Proposal,
+    args: &ReassignArgs,
+) -> Result<(), Failure> {
+    let (began, mut targets) = (Instant::now(), proposal.targets());
+    let has_decommission = proposal.snapshot.configs.has_decommission();
+    let planned = proposal.plan.moves.iter();
+    let planned: Vec<Reassignment> =
+        planned.map(|it| ((it.topic.clone(), it.partition), Some(it.to.clone()))).collect();
+    let start = async |cluster: &mut Cluster| requests::alter(cluster, &planned).await;
+    let rejected = throttle::start_with(cluster, proposal, args.throttle, start).await?;
+    rejected.iter().for_each(|(key, _)| drop(targets.remove(key)));
+    let moves = count(targets.len() as u64, "move");
+    if args.no_wait {
+        let snapshot = Snapshot::poll(cluster, false).await?;
+        elect_preferred(cluster, snapshot, &proposal.scope).await?;
+        throttle::remove_if_idle(cluster, has_decommission).await?;
+        output::text(&format!("started {moves}; `tidelog cluster moves` shows the progress\n"))?;
+        return check_accepted(&rejected);
+    }
+    let followed = wait(cluster, Awaited::Replicas(targets), has_decommission).await;
+    let cleaned = throttle::remove_if_idle(cluster, has_decommission).await;
+    elect_preferred(cluster, followed?, &proposal.scope).await?;
+    output::text(&format!("finished {moves} in {}\n", format_duration(began.elapsed())))?;
+    cleaned.and(check_accepted(&rejected))
+}
+
+/// Follows moves, and says that they go on if the command ends before them.
+pub(crate) async fn wait(
+    cluster: &mut Cluster,
+    awaited: Awaited,
+    has_decommission: bool,
+) -> Result<Snapshot, Failure> {
+    let interrupted = ExitNote::new(MOVES_GO_ON);
+    let followed = follow(cluster, awaited, has_decommission).await;
+    if !matches!(followed, Err(Failure::Message { exit: Exit::Unavailable, .. })) {
+        interrupted.dismiss();
+    }
+    followed
+}
+
+/// Cancels running moves. Each partition keeps its original replicas.
+pub(crate) async fn cancel(cluster: &mut Cluster, keys: &[PartitionKey]) -> Result<(), Failure> {
+    let cancellations: Vec<Reassignment> = keys.iter().map(|key| (key.clone(), None)).collect();
+    check_accepted(&requests::alter(cluster, &cancellations).await?)
+}
+
+fn check_accepted(rejected: &[(PartitionKey, String)]) -> Result<(), Failure> {
+    let Some((key, reason)) = rejected.first() else { return Ok(()) };
+    let (all, first) = (count(rejected.len() as u64, "partition"), partition_name(key));
+    let message = format!("the controller rejected the request for {all}; {first}: {reason}");
+    Err(Failure::new(Exit::Failed, message))
+}
+
+/// Makes the preferred replicas lead, in the partitions where they are in sync and no move runs.
+pub(crate) async fn elect_preferred(
+    cluster: &mut Cluster,
+    mut snapshot: Snapshot,
+    scope: &BTreeSet<PartitionKey>,
+) -> Result<(), Failure> {
+    let retries = cluster.retry.start().within(ELECTION_TIMEOUT);
+    loop {
+        let needs_election = |key: &&PartitionKey| {
+            snapshot.partition(key).is_some_and(|it| {
+                let preferred = it.replicas.first().filter(|id| it.isr.contains(id));
+                it.is_movable && preferred.is_some_and(|id| it.leader.is_some_and(|it| it != *id))
+            })
+        };
+        let partitions: Vec<PartitionKey> = scope.iter().filter(needs_election).cloned().collect();
+        if partitions.is_empty() {
+            return Ok(());
+        }
+        requests::elect_preferred(cluster, &partitions).await?;
+        if retries.backoff(()).await.is_err() {
+            let left = count(partitions.len() as u64, "partition");
+            note(&format!("the preferred replica may not lead yet in {left}"));
+            return Ok(());
+        }
+        snapshot = Snapshot::poll(cluster, false).await?;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidelog_balancer::Plan;
+
+    use super::{
+        super::test_snapshot::{key, moved, snapshot, start_move},
+        *,
+    };
+
+    #[test]
+    fn a_confirmed_plan_does_not_undo_a_change_made_since_its_preview() {
+        let plan = Plan { moves: vec![moved(0, &[1], &[2])], skipped: Vec::new() };
+        let proposal = Proposal { snapshot: snapshot(3, &[&[1]]), plan, scope: [key(0)].into() };
+        let mut moving = snapshot(3, &[&[3]]);
+        start_move(&mut moving, 0, &[1]);
+        for (now, is_accepted) in
+            [(snapshot(3, &[&[1]]), true), (snapshot(3, &[&[1, 3]]), false), (moving, false)]
+        {
+            assert_eq!(check_unchanged(&proposal, &now).is_ok(), is_accepted, "{now:?}");
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! A plan for some partitions of a cluster, and what follows from it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tidelog_balancer::{Goal, Partition, Plan, SkipReason};
+use tidelog_types::BrokerId;
+
+use super::snapshot::{PartitionKey, Snapshot, key_of};
+use crate::{
+    command_error::{Exit, Failure},
+    output::{abbreviated_list, count, printable},
+};
+
+/// The moves that a command proposes.
+#[derive(Debug)]
+pub(crate) struct Proposal {
+    pub snapshot: Snapshot,
+    pub plan: Plan,
+    /// The partitions that the command is about. It moves only these, waits for their moves, also
+    /// for those that were running already, and makes their preferred replicas lead.
+    pub scope: BTreeSet<PartitionKey>,
+}
+
+impl Proposal {
+    pub fn new(mut snapshot: Snapshot, goal: Goal, scope: BTreeSet<PartitionKey>) -> Proposal {
+        for partition in &mut snapshot.layout.partitions {
+            partition.is_movable &= scope.contains(&key_of(partition));
+        }
+        let mut plan = tidelog_balancer::plan(&snapshot.layout, goal);
+        plan.moves.sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
+        Proposal { snapshot, plan, scope }
+    }
+
+    /// Returns the target replicas of the planned moves, and of the running ones in scope.
+    pub fn targets(&self) -> BTreeMap<PartitionKey, Vec<BrokerId>> {
+        let running = self.snapshot.running.iter().filter(|(key, _)| self.scope.contains(key));
+        let running = running.map(|(key, running)| (key.clone(), running.target_replicas()));
+        let planned = self.plan.moves.iter();
+        running.chain(planned.map(|it| ((it.topic.clone(), it.partition), it.to.clone()))).collect()
+    }
+
+    /// Returns each partition with the replicas and the leader that it will have.
+    pub(super) fn outcomes(&self) -> Vec<(&Partition, Vec<BrokerId>, Option<BrokerId>)> {
+        let mut targets = self.targets();
+        let outcomes = self.snapshot.layout.partitions.iter().map(|partition| {
+            let key = key_of(partition);
+            let target = targets.remove(&key);
+            let moves = target.is_some();
+            let replicas = target.unwrap_or_else(|| partition.replicas.clone());
+            let can_lead = |id: &BrokerId| {
+                self.snapshot.is_alive(*id) && (moves || partition.isr.contains(id))
+            };
+            let preferred = replicas.first().copied().filter(|_| self.scope.contains(&key));
+            let current = partition.leader.filter(|id| replicas.contains(id));
+            let mut candidates = preferred.into_iter().chain(current).chain(replicas.clone());
+            let leader = partition.leader.and(candidates.find(can_lead));
+            (partition, replicas, leader)
+        });
+        outcomes.collect()
+    }
+
+    pub(super) fn leader_changes(&self) -> usize {
+        self.outcomes().iter().filter(|(partition, _, leader)| partition.leader != *leader).count()
+    }
+
+    /// Returns the partitions that the plan skips for this reason.
+    pub fn skipped(&self, reason: SkipReason) -> Vec<PartitionKey> {
+        let skipped = self.plan.skipped.iter().filter(|skipped| skipped.reason == reason);
+        skipped.map(|skipped| (skipped.topic.clone(), skipped.partition)).collect()
+    }
+
+    /// Fails if the plan skips partitions, with the remedy for the first one.
+    pub fn check_complete(&self) -> Result<(), Failure> {
+        let Some(reason) = self.plan.skipped.first().map(|it| it.reason) else { return Ok(()) };
+        let all = count(self.plan.skipped.len() as u64, "partition");
+        let first = partition_name(&self.skipped(reason)[0]);
+        let remedy = match reason {
+            SkipReason::NoLeader => {
+                "start the node that has it, or see what is left with `tidelog cluster recover`"
+            }
+            SkipReason::TooFewBrokers => "start or add a node",
+            SkipReason::LastInSyncReplica => "wait until its other replicas are in sync",
+            SkipReason::NoSpace => "free disk space or add a node",
+        };
+        Err(Failure::new(Exit::Failed, format!("{all} could not move; {first}: {reason}"))
+            .tip(format!("{remedy}. Then run the command again")))
+    }
+}
+
+/// Formats a partition as `orders-3`.
+pub(crate) fn partition_name((topic, index): &PartitionKey) -> String {
+    format!("{}-{index}", printable(topic))
+}
+
+/// Names the first few of some partitions.
+pub(crate) fn partition_names(keys: &[PartitionKey]) -> String {
+    abbreviated_list(&keys.iter().map(partition_name).collect::<Vec<_>>())
+}
+
+/// Formats replicas as `1,2,3`.
+pub(crate) fn replica_list(ids: &[BrokerId]) -> String {
+    ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
+}

@@ -1,0 +1,273 @@
+//! Tests the diagnosis with tables of clusters, each a change to a healthy one.
+
+use tidelog_protocol::node_report_tagged_field::NodeProblemKind as Kind;
+use tidelog_types::Offset;
+
+use super::*;
+use crate::cluster_facts::{
+    Contact, PartitionFacts, QuorumFacts,
+    examples::{partition, three_nodes},
+};
+
+const MINUTE: Duration = Duration::from_mins(1);
+const HOUR_MS: i64 = 3_600_000;
+
+/// A change to a healthy cluster, the kinds of its findings in order (warnings in parentheses), and
+/// pieces of their texts, remedies and commands.
+type Case = (fn(&mut StatusFacts), &'static str, &'static [&'static str]);
+
+fn check(cases: &[Case]) {
+    for (number, (change, expected_kinds, pieces)) in cases.iter().enumerate() {
+        let config = TopicConfig { min_insync_replicas: 2, has_retention: true };
+        let (cluster, configs) = (three_nodes(), [("t".to_owned(), config)].into());
+        let mut facts =
+            StatusFacts { cluster, configs, stalled_after: MINUTE, ..Default::default() };
+        change(&mut facts);
+        let findings = diagnose(&facts);
+        let kinds = findings.iter().map(|finding| match finding.severity {
+            Severity::Problem => finding.kind.to_owned(),
+            Severity::Warning => format!("({})", finding.kind),
+        });
+        assert_eq!(Vec::from_iter(kinds).join(" "), *expected_kinds, "case {number}");
+        let lines = findings.iter().map(|Finding { text, remedy, command, .. }| {
+            format!("{text}\n{remedy}\n$ {}\n", command.as_deref().unwrap_or("none"))
+        });
+        let all = String::from_iter(lines);
+        for piece in *pieces {
+            assert!(all.contains(piece), "case {number} lacks {piece:?}:\n{all}");
+        }
+    }
+}
+
+fn lose_majority(facts: &mut StatusFacts) {
+    facts.cluster.quorum = QuorumFacts::Leaderless { voters: vec![1, 2, 3] };
+    [2, 3].into_iter().for_each(|id| facts.cluster.kill(id));
+}
+
+fn refused() -> Contact {
+    Contact::Unreachable("nothing listens there".to_owned())
+}
+
+#[test]
+fn a_node_that_is_down_is_named_before_its_symptoms() {
+    check(&[
+        (|_| {}, "", &[]),
+        (
+            |it| it.cluster.kill_and_fence(3),
+            "node_down under_replicated",
+            &["broker 3 at b3:9092 is down: nothing listens there", "bring back broker 3;"],
+        ),
+        (|it| it.cluster.kill(3), "node_down under_replicated", &[]),
+        (
+            lose_majority,
+            "node_down node_down majority_lost under_min_isr",
+            &["broker 2 at", "broker 3 at", "start 1 of brokers 2, 3"],
+        ),
+        (
+            |it| {
+                lose_majority(it);
+                it.cluster.partitions[0].leader = Some(2);
+            },
+            "node_down node_down majority_lost partitions_offline",
+            &["bring back brokers 2, 3\n$ none"],
+        ),
+        (
+            |it| it.cluster.quorum = QuorumFacts::Leaderless { voters: vec![1, 2, 3] },
+            "no_controller",
+            &[],
+        ),
+        (|it| it.cluster.node_mut(3).is_fenced = true, "node_cut_off under_replicated", &[]),
+        (|it| it.cluster.set_contact(3, Contact::NotTried), "", &[]),
+    ]);
+}
+
+#[test]
+fn a_node_that_runs_but_fails_clients_is_not_called_down() {
+    check(&[
+        (
+            |it| it.cluster.set_contact(3, refused()),
+            "wrong_advertised_address",
+            &["broker 3 runs and tells clients to connect to b3:9092, but nothing listens there"],
+        ),
+        (
+            |it| it.cluster.set_contact(3, Contact::OtherNode(1)),
+            "wrong_advertised_address",
+            &["but broker 1 is there", "advertised.listeners"],
+        ),
+        (
+            |it| {
+                it.cluster.nodes.retain(|id, _| *id == 1);
+                (it.cluster.partitions, it.cluster.server) = (Vec::new(), "host:1".to_owned());
+                it.cluster.set_contact(1, refused());
+            },
+            "wrong_advertised_address",
+            &["--advertise host:1"],
+        ),
+        (
+            |it| it.cluster.set_contact(3, Contact::WrongProtocol("it closed".to_owned())),
+            "wrong_protocol",
+            &["the same security protocol"],
+        ),
+        (
+            |it| {
+                let problem = "wrong host name".to_owned();
+                it.cluster.set_contact(3, Contact::Rejected { problem, remedy: "REMEDY" });
+            },
+            "node_rejects_client",
+            &["but wrong host name\nREMEDY"],
+        ),
+    ]);
+}
+
+fn fill_disk(facts: &mut StatusFacts, usable_bytes: u64, topic_bytes: u64) {
+    let size = TopicSize { largest_replica_bytes: topic_bytes / 2, bytes: topic_bytes };
+    let disk = Some(DiskSpace { total_bytes: 1000, usable_bytes });
+    let topics = [("t".to_owned(), size)].into();
+    facts.storage.insert(2, Storage { disk, topics, loss: LossReport::default() });
+}
+
+#[test]
+fn retention_is_suggested_only_where_it_frees_the_disk() {
+    check(&[
+        (|it| fill_disk(it, 50, 800), "", &[]),
+        (
+            |it| fill_disk(it, 49, 800),
+            "disk_almost_full",
+            &["$ tidelog topic alter t -c retention.bytes=200\n"],
+        ),
+        (|it| fill_disk(it, 49, 80), "disk_almost_full", &["$ none"]),
+        (
+            |it| {
+                fill_disk(it, 0, 800);
+                it.cluster.add_problem(2, Kind::DiskFull);
+                it.configs.values_mut().for_each(|config| config.has_retention = false);
+            },
+            "disk_full",
+            &["broker 2 is not ready: DETAIL", "$ none"],
+        ),
+    ]);
+}
+
+#[test]
+fn a_nodes_own_report_gets_its_remedy() {
+    check(&[
+        (
+            |it| it.cluster.add_problem(2, Kind::DamagedPartitions),
+            "partition_damaged",
+            &["broker 2: DETAIL", "$ tidelog wal accept-loss --data-dir '/data dir'\n"],
+        ),
+        (
+            |it| it.cluster.add_problem(2, Kind::TransactionMemory),
+            "coordinator_memory_full",
+            &["transaction.memory.max.bytes"],
+        ),
+        (
+            |it| (1..=2).for_each(|id| it.cluster.add_problem(id, Kind::AclsNotEnforced)),
+            "(acls_not_enforced)",
+            &["on brokers 1, 2", "$ tidelog config set authorizer.mode=enforce\n"],
+        ),
+        (|it| it.cluster.add_problem(2, Kind::Unknown), "node_problem", &["DETAIL"]),
+    ]);
+}
+
+fn set_clocks(facts: &mut StatusFacts, offsets: [Option<i64>; 3]) {
+    facts.cluster.nodes.values_mut().zip(offsets).for_each(|(it, ms)| it.clock_offset_ms = ms);
+}
+
+#[test]
+fn the_clock_that_differs_from_most_others_is_wrong() {
+    check(&[
+        (|it| set_clocks(it, [Some(0), Some(30_000), Some(-30_000)]), "", &[]),
+        (
+            |it| set_clocks(it, [Some(0), Some(0), Some(-HOUR_MS)]),
+            "clock_wrong",
+            &["the clock of broker 3 is 1h behind the others"],
+        ),
+        (
+            |it| set_clocks(it, [Some(HOUR_MS); 3]),
+            "(clock_wrong)",
+            &["the clock of this machine is 1h behind the cluster's"],
+        ),
+        (
+            |it| set_clocks(it, [Some(HOUR_MS), None, None]),
+            "(clock_wrong)",
+            &["the clock of broker 1 is 1h ahead of this machine's"],
+        ),
+        (|it| set_clocks(it, [Some(i64::MIN), Some(0), Some(0)]), "clock_wrong", &[]),
+    ]);
+}
+
+fn set_racks(facts: &mut StatusFacts, racks: &str) {
+    let nodes = facts.cluster.nodes.values_mut().zip(racks.chars());
+    nodes.for_each(|(node, rack)| node.rack = Some(rack.to_string()));
+}
+
+#[test]
+fn risks_are_warnings_and_follow_the_problems() {
+    check(&[
+        (|it| set_racks(it, "abc"), "", &[]),
+        (|it| set_racks(it, "aba"), "(voters_in_one_rack)", &["2 of 3 voters are in rack a"]),
+        (
+            |it| {
+                set_racks(it, "aaa");
+                it.cluster.partitions =
+                    vec![partition("-a", &[1], &[1]), partition("b", &[2], &[])];
+            },
+            "partitions_offline (voters_in_one_rack) (single_copy)",
+            &["$ tidelog cluster recover\n", "$ tidelog topic alter --replicas 3 -- -a b\n"],
+        ),
+    ]);
+}
+
+fn start_move(facts: &mut StatusFacts, idle: Duration) {
+    let moving = PartitionFacts { adding: vec![3], ..partition("t", &[3, 1, 2], &[1, 2]) };
+    facts.cluster.partitions = vec![moving];
+    facts.cluster.report_mut(3).reassignment_idle = Some(idle);
+}
+
+#[test]
+fn a_move_is_a_problem_only_if_it_stands_still() {
+    check(&[
+        (|it| start_move(it, MINUTE / 2), "", &[]),
+        (|it| start_move(it, MINUTE), "move_stalled", &["no records for 1m: t-0", "--cancel\n"]),
+        (
+            |it| {
+                start_move(it, MINUTE);
+                it.is_throttled = true;
+            },
+            "move_stalled",
+            &["$ tidelog cluster moves --throttle off\n"],
+        ),
+        (
+            |it| {
+                start_move(it, Duration::ZERO);
+                it.cluster.kill_and_fence(3);
+            },
+            "node_down move_stalled",
+            &["can't move to broker 3, because it is down", "$ tidelog cluster moves --cancel\n"],
+        ),
+    ]);
+}
+
+fn stall_group(facts: &mut StatusFacts, duration: Duration, member: Option<&str>) {
+    let (group_id, topic) = ("-a b".to_owned(), "t".to_owned());
+    let stall = StalledGroup { group_id, topic, partition: 0, offset: Offset(7), duration };
+    facts.stuck_groups.push(StuckGroup { stall, member: member.map(str::to_owned) });
+}
+
+#[test]
+fn a_stuck_group_is_a_problem_once_a_poll_would_have_ended() {
+    check(&[
+        (
+            |it| stall_group(it, MINUTE, Some("app at host")),
+            "(group_stuck)",
+            &["app at host", "$ tidelog group reset --topic=t --partition=0 --to=8 -- '-a b'\n"],
+        ),
+        (|it| stall_group(it, 5 * MINUTE, None), "group_stuck", &["it is rebalancing"]),
+        (
+            |it| (0..8).for_each(|_| stall_group(it, 5 * MINUTE, None)),
+            "group_stuck group_stuck group_stuck group_stuck group_stuck group_stuck",
+            &["3 more stuck groups"],
+        ),
+    ]);
+}

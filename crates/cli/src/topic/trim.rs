@@ -1,0 +1,221 @@
+//! `tidelog topic trim`: deletes the records before an offset or a time, with DeleteRecords.
+
+use std::collections::BTreeMap;
+
+use kafka_protocol::messages::{
+    BrokerId, DeleteRecordsRequest,
+    delete_records_request::{DeleteRecordsPartition, DeleteRecordsTopic},
+    delete_records_response::DeleteRecordsPartitionResult,
+};
+use serde_json::{Value, json};
+use tidelog_client::{Cluster, is_retriable_code, request_builders::topic_name};
+
+use super::TrimArgs;
+use crate::{
+    cluster_connection::{connect, no_leader},
+    command_error::{Exit, Failure},
+    common_args::Output,
+    config::requests::describe_topics,
+    consume::select_partitions,
+    offset_argument::{Position, show_time},
+    offset_lookup::{self, Isolation, OffsetRange},
+    output::{self, Align, abbreviated_list, count, format_table, shell_operand},
+};
+
+/// Every broker since Kafka 2.0 supports this version.
+const DELETE_RECORDS_VERSION: i16 = 1;
+
+/// One partition's offsets before the deletion, and its start offset afterwards.
+struct Trim {
+    partition: i32,
+    range: OffsetRange,
+    new_start: i64,
+}
+
+/// The new start offsets that no leader has confirmed yet, by partition.
+type PendingStarts = BTreeMap<i32, i64>;
+
+pub(super) async fn run(args: &TrimArgs) -> Result<(), Failure> {
+    let mut cluster = connect(&args.brokers).await?;
+    cluster.find_topics(std::slice::from_ref(&args.topic)).await?;
+    check_policy(&cluster, &args.topic).await?;
+    let trims = plan(&mut cluster, args).await?;
+    match args.output {
+        Output::Json => output::json(&to_json(args, &trims))?,
+        Output::Table => output::text(&to_text(args, &trims))?,
+    }
+    let total = trims.iter().map(Trim::deleted).fold(0, i64::saturating_add);
+    if total == 0 {
+        output::note("nothing to delete");
+        return Ok(());
+    }
+    let what = format!("{} of topic {}", count(total, "record"), args.topic);
+    if !args.change.should_apply(&format!("Delete {what} for good?"))? {
+        return Ok(());
+    }
+    let needed = trims.iter().filter(|trim| trim.deleted() > 0);
+    let pending = needed.map(|trim| (trim.partition, trim.new_start)).collect();
+    delete(&mut cluster, &args.topic, pending).await?;
+    match args.output {
+        Output::Json => Ok(()),
+        Output::Table => output::text(&format!("deleted {what}\n")),
+    }
+}
+
+/// Rejects the topics that brokers refuse to trim, so that a dry run finds that too.
+async fn check_policy(cluster: &Cluster, topic: &str) -> Result<(), Failure> {
+    if cluster.topic(topic).is_some_and(|topic| topic.is_internal) {
+        let why = format!("{topic} holds the state of coordinators and can't be trimmed");
+        return Err(Failure::new(Exit::Failed, why));
+    }
+    // A user who may delete records need not have the right to read settings.
+    let described = describe_topics(cluster, &[topic.to_owned()]).await.unwrap_or_default();
+    let policy = described.get(topic).and_then(|settings| settings.get("cleanup.policy"));
+    if policy.and_then(|it| it.current.value.as_deref()).is_some_and(|it| it.trim() == "compact") {
+        let why = format!("topic {topic} is compacted, so it keeps the last record of each key");
+        return Err(Failure::new(Exit::Failed, why).tip(format!(
+            "`tidelog topic alter -c cleanup.policy=compact,delete {}` allows trimming, but also \
+             lets retention delete records",
+            shell_operand(topic)
+        )));
+    }
+    Ok(())
+}
+
+async fn plan(cluster: &mut Cluster, args: &TrimArgs) -> Result<Vec<Trim>, Failure> {
+    let partitions = select_partitions(cluster, &args.topic, &args.partition)?;
+    let ranges =
+        offset_lookup::offset_ranges(cluster, &partitions, Isolation::ReadUncommitted).await?;
+    // Other commands take such an offset for the end. Here a typo would delete everything.
+    if let Position::Offset(offset) = args.before
+        && let Some(((topic, partition), range)) = ranges.iter().find(|(_, it)| it.end < offset)
+    {
+        let end = range.end;
+        let why = format!("partition {partition} of topic {topic} ends at {end}, before {offset}");
+        return Err(Failure::new(Exit::Failed, why).tip(
+            "each partition has its own offsets: select some with --partition. `--before end` \
+             deletes all records, and a Unix time begins with @",
+        ));
+    }
+    let starts = offset_lookup::resolve(cluster, &ranges, args.before).await?;
+    let trim = |(partition, new_start)| {
+        let range = ranges[&partition];
+        Trim { partition: partition.1, range, new_start }
+    };
+    Ok(starts.into_iter().map(trim).collect())
+}
+
+/// Moves the start offsets, and retries while leaders change. A repeated request deletes no more.
+async fn delete(
+    cluster: &mut Cluster,
+    topic: &str,
+    mut pending: PendingStarts,
+) -> Result<(), Failure> {
+    let (retries, all) = (cluster.retry.start(), pending.len());
+    loop {
+        cluster.refresh(Some(&[topic.to_owned()])).await?;
+        let Err((failure, is_retriable)) = delete_once(cluster, topic, &mut pending).await else {
+            return Ok(());
+        };
+        let left = abbreviated_list(&pending.keys().collect::<Vec<_>>());
+        let failure = match pending.len() < all {
+            true => failure.detail(&format!("all partitions were trimmed except {left}")),
+            false => failure,
+        };
+        match is_retriable {
+            true => retries.backoff(failure).await?,
+            false => return Err(failure),
+        }
+    }
+}
+
+/// Sends one request to each leader, and removes the trimmed partitions from `pending`. Returns the
+/// last error, and whether it is retriable.
+async fn delete_once(
+    cluster: &mut Cluster,
+    topic: &str,
+    pending: &mut PendingStarts,
+) -> Result<(), (Failure, bool)> {
+    let mut by_leader: BTreeMap<BrokerId, PendingStarts> = BTreeMap::new();
+    for (partition, offset) in &*pending {
+        if let Some(leader) = cluster.leader(topic, *partition) {
+            by_leader.entry(leader).or_default().insert(*partition, *offset);
+        }
+    }
+    let mut error = None;
+    for (leader, starts) in by_leader {
+        let results =
+            call_leader(cluster, leader, topic, &starts).await.unwrap_or_else(|failure| {
+                let is_retriable = !failure.is_refusal();
+                error = Some((failure, is_retriable));
+                Vec::new()
+            });
+        for DeleteRecordsPartitionResult { partition_index, error_code, .. } in results {
+            if error_code == 0 {
+                pending.remove(&partition_index);
+                continue;
+            }
+            let context = format!("cannot trim partition {partition_index} of topic {topic}");
+            let failure = Failure::from_code(error_code, context, None);
+            error = Some((failure, is_retriable_code(error_code)));
+        }
+    }
+    let left: Vec<i32> = pending.keys().copied().collect();
+    if left.is_empty() { Ok(()) } else { Err(error.unwrap_or((no_leader(topic, &left), true))) }
+}
+
+async fn call_leader(
+    cluster: &mut Cluster,
+    leader: BrokerId,
+    topic: &str,
+    starts: &PendingStarts,
+) -> Result<Vec<DeleteRecordsPartitionResult>, Failure> {
+    let partitions = starts.iter().map(|(partition, offset)| {
+        DeleteRecordsPartition::default().with_partition_index(*partition).with_offset(*offset)
+    });
+    let topic = DeleteRecordsTopic::default().with_name(topic_name(topic));
+    let request = DeleteRecordsRequest::default()
+        .with_topics(vec![topic.with_partitions(partitions.collect())])
+        .with_timeout_ms(cluster.config.timeout_ms());
+    let response = cluster.broker(leader).await?.call(&request, DELETE_RECORDS_VERSION).await;
+    let response = response.map_err(|error| cluster.request_failure(leader, &error))?;
+    Ok(response.topics.into_iter().flat_map(|topic| topic.partitions).collect())
+}
+
+impl Trim {
+    fn deleted(&self) -> i64 {
+        self.new_start - self.range.start
+    }
+
+    fn kept(&self) -> i64 {
+        self.range.end - self.new_start
+    }
+}
+
+fn to_json(args: &TrimArgs, trims: &[Trim]) -> Value {
+    let partition = |trim: &Trim| {
+        json!({
+            "partition": trim.partition,
+            "start": trim.range.start,
+            "new_start": trim.new_start,
+            "end": trim.range.end,
+            "deleted": trim.deleted(),
+        })
+    };
+    let partitions: Vec<Value> = trims.iter().map(partition).collect();
+    json!({ "topic": args.topic, "dry_run": args.change.dry_run, "partitions": partitions })
+}
+
+fn to_text(args: &TrimArgs, trims: &[Trim]) -> String {
+    let time = match args.before {
+        Position::Time(time) => format!("Before the first record from {} on:\n", show_time(&time)),
+        _ => String::new(),
+    };
+    let columns = ["partition", "start", "new start", "deleted", "kept"];
+    let row = |trim: &Trim| {
+        let Trim { partition, range, new_start } = *trim;
+        let numbers = [partition.into(), range.start, new_start, trim.deleted(), trim.kept()];
+        numbers.iter().map(i64::to_string).collect()
+    };
+    time + &format_table(&columns.map(|name| (name, Align::Right)), trims.iter().map(row))
+}

@@ -1,0 +1,119 @@
+//! Which brokers take new replicas, and the image as the balancer sees it.
+
+use tidelog_balancer::{Broker, Layout, Partition, Placement};
+use tidelog_types::{BrokerId, TopicIdPartition};
+
+use super::{BrokerRegistration, MetadataImage, TopicImage};
+use crate::{
+    is_internal_topic,
+    record::{ConfigResource, PartitionRegistration},
+};
+
+/// The key of the broker setting that keeps new replicas off a broker (KIP-1066).
+pub const CORDONED_LOG_DIRS: &str = "cordoned.log.dirs";
+/// The key of the broker setting that makes the controller remove a broker from the cluster.
+pub const DECOMMISSION: &str = "broker.decommission.enable";
+
+impl MetadataImage {
+    /// Returns whether a broker takes new replicas and keeps its own.
+    #[must_use]
+    pub fn placement(&self, broker_id: BrokerId) -> Placement {
+        let own = self.configs.get(&ConfigResource::Broker(Some(broker_id)));
+        let value = |key: &str| own.and_then(|own| own.get(key)).map(String::as_str);
+        // A broker has one log directory, so any entry cordons the whole broker.
+        let is_cordoned = match value(CORDONED_LOG_DIRS) {
+            Some(dirs) => !dirs.is_empty(),
+            None => self.cluster.broker(broker_id).is_some_and(|broker| broker.is_cordoned),
+        };
+        match (value(DECOMMISSION), is_cordoned) {
+            (Some("true"), _) => Placement::Draining,
+            (_, true) => Placement::Cordoned,
+            (_, false) => Placement::Open,
+        }
+    }
+
+    /// Returns whether a broker may get new replicas.
+    #[must_use]
+    pub fn is_open(&self, broker_id: BrokerId) -> bool {
+        self.placement(broker_id) == Placement::Open
+    }
+
+    /// Returns the brokers that are being decommissioned.
+    pub fn draining_brokers(&self) -> impl Iterator<Item = BrokerId> {
+        let ids = self.cluster.brokers().map(|broker| broker.broker_id);
+        ids.filter(|id| self.placement(*id) == Placement::Draining)
+    }
+
+    /// Returns whether a broker is being decommissioned and has no replica left.
+    #[must_use]
+    pub fn is_drained(&self, broker_id: BrokerId) -> bool {
+        self.placement(broker_id) == Placement::Draining
+            && self.partition_states().all(|state| !state.replicas.contains(&broker_id))
+    }
+
+    /// Returns the state of every partition.
+    pub(crate) fn partition_states(&self) -> impl Iterator<Item = &PartitionRegistration> {
+        self.topics.iter().flat_map(|topic| topic.partitions()).map(|(_, state)| &**state)
+    }
+
+    /// Returns a function that counts the brokers on which a partition with the given replicas can
+    /// end up: the open ones, and the cordoned ones that already have a replica.
+    pub(crate) fn possible_holders(&self) -> impl Fn(&[BrokerId]) -> usize {
+        let open = self.cluster.brokers().filter(|broker| self.is_open(broker.broker_id)).count();
+        move |replicas: &[BrokerId]| {
+            open + replicas.iter().filter(|id| self.placement(**id) == Placement::Cordoned).count()
+        }
+    }
+
+    /// Describes the cluster to the balancer. A partition that is being reassigned appears with its
+    /// target replicas, and may not move. Internal topics shrink to the brokers that remain after a
+    /// decommission, as they grow when brokers join.
+    #[must_use]
+    pub fn layout(
+        &self,
+        size_bytes: impl Fn(TopicIdPartition) -> u64,
+        free_bytes: impl Fn(BrokerId) -> Option<u64>,
+    ) -> Layout {
+        let describe = |broker: &BrokerRegistration| Broker {
+            id: broker.broker_id,
+            rack: broker.rack.clone(),
+            is_alive: broker.is_active(),
+            placement: self.placement(broker.broker_id),
+            free_bytes: free_bytes(broker.broker_id),
+        };
+        let brokers = self.cluster.brokers().map(|broker| describe(broker)).collect();
+        let possible_holders = self.possible_holders();
+        let mut partitions = Vec::new();
+        for topic in self.topics.iter() {
+            for (partition, state) in topic.partitions() {
+                let id = TopicIdPartition { topic_id: topic.topic_id(), partition };
+                let mut described = describe_partition(topic, partition, state, size_bytes(id));
+                if is_internal_topic(topic.name()) {
+                    let holders = possible_holders(&described.replicas).max(1);
+                    described.replication_factor = described.replication_factor.min(holders);
+                }
+                partitions.push(described);
+            }
+        }
+        Layout { brokers, partitions }
+    }
+}
+
+fn describe_partition(
+    topic: &TopicImage,
+    index: i32,
+    state: &PartitionRegistration,
+    size_bytes: u64,
+) -> Partition {
+    let replicas = state.target_replicas();
+    Partition {
+        topic: topic.name().to_owned(),
+        index,
+        replication_factor: replicas.len(),
+        replicas,
+        isr: state.isr.clone(),
+        leader: state.leader,
+        size_bytes,
+        is_movable: !state.is_reassigning(),
+    }
+}

@@ -1,0 +1,327 @@
+//! A node's report on its own health, sent as a tagged field of its DescribeCluster response.
+//!
+//! So `tidelog status` can check every node with the address and the login of a client. A node
+//! sends the report only on request, and only to a client that may describe the cluster. Other
+//! brokers skip the unknown tag.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::Bytes;
+use tidelog_types::{BrokerId, LeaderEpoch, Offset};
+
+use crate::{
+    error::Malformed,
+    primitive_types::{Reader, Writer as _},
+};
+
+/// The tag of both the request's and the response's field, chosen far above the tags that Kafka
+/// assigns. Readers ignore trailing bytes, so a later release may append fields.
+const TAG: i32 = 10_000;
+
+/// What a node knows about itself and Kafka's protocol has no field for.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeReport {
+    /// The reporting node.
+    pub node_id: BrokerId,
+    /// The version of its build.
+    pub version: String,
+    /// The absolute path of its data directory.
+    pub data_dir: String,
+    /// Its clock, in milliseconds since 1970.
+    pub wall_ms: i64,
+    /// Whether it knows a leader of the metadata log.
+    pub has_metadata_leader: bool,
+    /// The voters in its metadata log. Without a leader, DescribeQuorum doesn't list them.
+    pub voters: Vec<BrokerId>,
+    /// Its problems, causes before symptoms.
+    pub problems: Vec<NodeProblem>,
+    /// `None` if it has no TLS between nodes.
+    pub peer_tls: Option<PeerTlsState>,
+    /// The groups that it coordinates and that have committed nothing for the longest time.
+    pub stalled_groups: Vec<StalledGroup>,
+    /// How long it has fetched no records for any replica that a reassignment is adding to it.
+    /// `None` if all such replicas are in sync.
+    pub reassignment_idle: Option<Duration>,
+    /// Its replicas of the partitions that have no leader.
+    pub offline_logs: Vec<OfflineLog>,
+}
+
+/// One problem of a node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeProblem {
+    /// The kind, which determines the remedy.
+    pub kind: NodeProblemKind,
+    /// The node's own description.
+    pub detail: String,
+}
+
+/// The kinds of [`NodeProblem`], with their wire codes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NodeProblemKind {
+    /// A kind that only a later release knows.
+    Unknown = 0,
+    /// The WAL rejects appends.
+    DiskFull = 1,
+    /// A sync of the metadata log is overdue.
+    DiskHangs = 2,
+    /// A seed belongs to another cluster.
+    ForeignSeed = 3,
+    /// The node's session has expired, so its metadata may be stale.
+    SessionExpired = 4,
+    /// Some replicas have not been in sync since the node started.
+    CatchingUp = 5,
+    /// A controlled shutdown has begun.
+    Stopping = 6,
+    /// Partitions reject requests because their logs are damaged.
+    DamagedPartitions = 7,
+    /// Compaction or a coordinator has skipped damaged records.
+    UnreadableRecords = 8,
+    /// The group coordinator is at `group.memory.max.bytes`.
+    GroupMemory = 9,
+    /// The transaction coordinator is at `transaction.memory.max.bytes`.
+    TransactionMemory = 10,
+    /// Only clients on the node's own machine can still connect.
+    ConnectionLimit = 11,
+    /// A changed keystore or truststore is unusable.
+    CertificateReload = 12,
+    /// The authorizer is in observe mode, so it refuses nothing.
+    AclsNotEnforced = 13,
+}
+
+/// How far a node's connections to the other nodes are secured.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PeerTlsState {
+    /// Whether the node refuses nodes without TLS.
+    pub is_required: bool,
+    /// The nodes with which it has plaintext connections.
+    pub plaintext_peers: Vec<BrokerId>,
+}
+
+/// A group that has members and unread records in a partition, but commits no new offset there.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StalledGroup {
+    /// The group id.
+    pub group_id: String,
+    /// The topic's name.
+    pub topic: String,
+    /// The partition's index.
+    pub partition: i32,
+    /// The offset of the first unread record.
+    pub offset: Offset,
+    /// How long the coordinator has observed this, in whole seconds.
+    pub duration: Duration,
+}
+
+/// One replica's log of a partition that has no leader.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OfflineLog {
+    /// The topic's name.
+    pub topic: String,
+    /// The partition's index.
+    pub partition: i32,
+    /// The offset after the last synced record.
+    pub log_end_offset: Offset,
+    /// The leader epoch of the last batch, or [`LeaderEpoch::NONE`] for an empty log.
+    pub last_epoch: LeaderEpoch,
+    /// Whether some records are unreadable.
+    pub is_damaged: bool,
+    /// Whether records may be missing undetectably.
+    pub is_suspect: bool,
+}
+
+impl NodeReport {
+    /// Returns the tagged fields with which a DescribeCluster request asks for the report.
+    #[must_use]
+    pub fn request_fields() -> BTreeMap<i32, Bytes> {
+        BTreeMap::from([(TAG, Bytes::new())])
+    }
+
+    /// Returns whether a request with these tagged fields asks for the report.
+    #[must_use]
+    pub fn is_requested(fields: &BTreeMap<i32, Bytes>) -> bool {
+        fields.contains_key(&TAG)
+    }
+
+    /// Encodes the report as a response's tagged fields.
+    #[must_use]
+    pub fn to_tagged_fields(&self) -> BTreeMap<i32, Bytes> {
+        let mut out = Vec::new();
+        out.put_int32(self.node_id.0);
+        out.put_string(true, Some(&self.version));
+        out.put_string(true, Some(&self.data_dir));
+        out.put_int64(self.wall_ms);
+        out.push(self.has_metadata_leader.into());
+        put_list(&mut out, &self.voters, |out, id| out.put_int32(id.0));
+        put_list(&mut out, &self.problems, |out, problem| {
+            out.push(problem.kind as u8);
+            out.put_string(true, Some(&problem.detail));
+        });
+        put_list(&mut out, self.peer_tls.as_slice(), |out, tls| {
+            out.push(tls.is_required.into());
+            put_list(out, &tls.plaintext_peers, |out, id| out.put_int32(id.0));
+        });
+        put_list(&mut out, &self.stalled_groups, put_stalled_group);
+        put_list(&mut out, self.reassignment_idle.as_slice(), put_seconds);
+        put_list(&mut out, &self.offline_logs, put_offline_log);
+        BTreeMap::from([(TAG, out.into())])
+    }
+
+    /// Decodes the report of a response. A malformed field comes from another product and is
+    /// ignored.
+    #[must_use]
+    pub fn from_tagged_fields(fields: &BTreeMap<i32, Bytes>) -> Option<NodeReport> {
+        report(&mut Reader::new(fields.get(&TAG)?)).ok()
+    }
+}
+
+impl NodeProblemKind {
+    const ALL: [NodeProblemKind; 13] = [
+        NodeProblemKind::DiskFull,
+        NodeProblemKind::DiskHangs,
+        NodeProblemKind::ForeignSeed,
+        NodeProblemKind::SessionExpired,
+        NodeProblemKind::CatchingUp,
+        NodeProblemKind::Stopping,
+        NodeProblemKind::DamagedPartitions,
+        NodeProblemKind::UnreadableRecords,
+        NodeProblemKind::GroupMemory,
+        NodeProblemKind::TransactionMemory,
+        NodeProblemKind::ConnectionLimit,
+        NodeProblemKind::CertificateReload,
+        NodeProblemKind::AclsNotEnforced,
+    ];
+
+    /// Creates a problem of this kind.
+    #[must_use]
+    pub fn with_detail(self, detail: impl Into<String>) -> NodeProblem {
+        NodeProblem { kind: self, detail: detail.into() }
+    }
+
+    /// Returns whether a node with this problem fails its readiness check.
+    #[must_use]
+    pub fn makes_unready(self) -> bool {
+        use NodeProblemKind::{
+            CatchingUp, DiskFull, DiskHangs, ForeignSeed, SessionExpired, Stopping,
+        };
+        matches!(self, DiskFull | DiskHangs | ForeignSeed | SessionExpired | CatchingUp | Stopping)
+    }
+}
+
+type Result<T> = std::result::Result<T, Malformed>;
+
+fn put_list<T>(out: &mut Vec<u8>, items: &[T], put: fn(&mut Vec<u8>, &T)) {
+    out.put_count(true, Some(items.len()));
+    items.iter().for_each(|item| put(out, item));
+}
+
+fn put_stalled_group(out: &mut Vec<u8>, group: &StalledGroup) {
+    out.put_string(true, Some(&group.group_id));
+    out.put_string(true, Some(&group.topic));
+    out.put_int32(group.partition);
+    out.put_int64(group.offset.0);
+    put_seconds(out, &group.duration);
+}
+
+fn put_offline_log(out: &mut Vec<u8>, log: &OfflineLog) {
+    out.put_string(true, Some(&log.topic));
+    out.put_int32(log.partition);
+    out.put_int64(log.log_end_offset.0);
+    out.put_int32(log.last_epoch.0);
+    out.extend([log.is_damaged, log.is_suspect].map(u8::from));
+}
+
+fn put_seconds(out: &mut Vec<u8>, duration: &Duration) {
+    out.put_unsigned_varint(duration.as_secs().try_into().unwrap_or(u32::MAX));
+}
+
+fn report(reader: &mut Reader<'_>) -> Result<NodeReport> {
+    Ok(NodeReport {
+        node_id: broker_id(reader)?,
+        version: reader.owned_text()?,
+        data_dir: reader.owned_text()?,
+        wall_ms: reader.int64()?,
+        has_metadata_leader: reader.int8()? != 0,
+        voters: reader.list(broker_id)?,
+        problems: reader.list(problem)?,
+        peer_tls: reader.list(peer_tls)?.pop(),
+        stalled_groups: reader.list(stalled_group)?,
+        reassignment_idle: reader.list(Reader::seconds)?.pop(),
+        offline_logs: reader.list(offline_log)?,
+    })
+}
+
+fn broker_id(reader: &mut Reader<'_>) -> Result<BrokerId> {
+    reader.int32().map(BrokerId)
+}
+
+fn problem(reader: &mut Reader<'_>) -> Result<NodeProblem> {
+    let code = reader.int8()?;
+    let kind = NodeProblemKind::ALL.into_iter().find(|kind| *kind as i8 == code);
+    Ok(kind.unwrap_or(NodeProblemKind::Unknown).with_detail(reader.owned_text()?))
+}
+
+fn peer_tls(reader: &mut Reader<'_>) -> Result<PeerTlsState> {
+    Ok(PeerTlsState { is_required: reader.int8()? != 0, plaintext_peers: reader.list(broker_id)? })
+}
+
+fn stalled_group(reader: &mut Reader<'_>) -> Result<StalledGroup> {
+    Ok(StalledGroup {
+        group_id: reader.owned_text()?,
+        topic: reader.owned_text()?,
+        partition: reader.int32()?,
+        offset: Offset(reader.int64()?),
+        duration: reader.seconds()?,
+    })
+}
+
+fn offline_log(reader: &mut Reader<'_>) -> Result<OfflineLog> {
+    Ok(OfflineLog {
+        topic: reader.owned_text()?,
+        partition: reader.int32()?,
+        log_end_offset: Offset(reader.int64()?),
+        last_epoch: LeaderEpoch(reader.int32()?),
+        is_damaged: reader.int8()? != 0,
+        is_suspect: reader.int8()? != 0,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_report_reads_back_unless_it_is_truncated() {
+        let report = NodeReport {
+            node_id: BrokerId(3),
+            version: "0.1.0".to_owned(),
+            data_dir: "/data".to_owned(),
+            wall_ms: 1 << 40,
+            has_metadata_leader: true,
+            voters: vec![BrokerId(1), BrokerId(3)],
+            problems: NodeProblemKind::ALL.map(|kind| kind.with_detail("é")).into(),
+            peer_tls: Some(PeerTlsState { is_required: false, plaintext_peers: vec![BrokerId(2)] }),
+            stalled_groups: vec![StalledGroup {
+                group_id: "g".to_owned(),
+                topic: "t".to_owned(),
+                partition: 4,
+                offset: Offset(5),
+                duration: Duration::from_secs(300),
+            }],
+            reassignment_idle: Some(Duration::from_secs(7)),
+            offline_logs: vec![OfflineLog {
+                topic: "u".to_owned(),
+                partition: 6,
+                log_end_offset: Offset(8),
+                last_epoch: LeaderEpoch(9),
+                is_damaged: true,
+                is_suspect: false,
+            }],
+        };
+        let field = report.to_tagged_fields()[&TAG].clone();
+        let decode = |field: Bytes| NodeReport::from_tagged_fields(&[(TAG, field)].into());
+        for length in 0..field.len() {
+            assert_eq!(decode(field.slice(..length)), None, "{length}");
+        }
+        assert_eq!(decode([&field[..], b"of a later release"].concat().into()), Some(report));
+    }
+}

@@ -1,0 +1,78 @@
+//! `tidelog wal dump`: prints the records of segment files that no node serves.
+
+use std::{
+    fs::File,
+    io::{self, BufRead, BufReader, BufWriter, Read as _, Write},
+    path::{Path, PathBuf},
+    process::ExitCode,
+};
+
+use anyhow::Context as _;
+use clap::Args;
+use tidelog_types::{BATCH_HEADER_LEN, BatchHeader};
+
+use crate::tools::inspect::ignore_broken_pipe;
+
+/// Arguments of `tidelog wal dump`.
+#[derive(Debug, Args)]
+pub struct Dump {
+    /// The .log files. Records of aborted transactions are printed too
+    #[arg(value_name = "FILE", required = true)]
+    files: Vec<PathBuf>,
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// If a file cannot be read or has a damaged batch. The records before it are printed.
+pub fn run(args: &Dump) -> anyhow::Result<ExitCode> {
+    let mut out = BufWriter::new(io::stdout().lock());
+    for path in &args.files {
+        let printed = print_batches(&mut out, path, partition_of(path), 0);
+        ignore_broken_pipe(printed.and(out.flush()))
+            .with_context(|| format!("cannot print {}", path.display()))?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Prints the records of a file of batches, from offset `start` on, as JSON lines.
+pub(super) fn print_batches(
+    out: &mut impl Write,
+    path: &Path,
+    partition: (&str, i32),
+    start: i64,
+) -> io::Result<()> {
+    let (mut reader, mut next_offset) = (BufReader::new(File::open(path)?), 0);
+    while let Some((header, batch)) = read_batch(&mut reader)? {
+        // A reused file may end with older batches.
+        if header.base_offset.0 < next_offset {
+            break;
+        }
+        tidelog_cli::write_batch_json(out, partition, start, batch)?;
+        next_offset = header.base_offset.0.saturating_add(1);
+    }
+    Ok(())
+}
+
+fn read_batch(reader: &mut impl BufRead) -> io::Result<Option<(BatchHeader, Vec<u8>)>> {
+    if reader.fill_buf()?.is_empty() {
+        return Ok(None);
+    }
+    let mut bytes = [0; BATCH_HEADER_LEN];
+    reader.read_exact(&mut bytes)?;
+    let (header, mut batch) = (BatchHeader::decode(&bytes), bytes.to_vec());
+    let length = u64::try_from(header.batch_bytes()).unwrap_or(0);
+    // Grow the buffer as bytes are read, since a damaged header may claim any length.
+    reader.take(length.saturating_sub(BATCH_HEADER_LEN as u64)).read_to_end(&mut batch)?;
+    if batch.len() as u64 != length {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "a batch has a wrong length"));
+    }
+    Ok(Some((header, batch)))
+}
+
+/// Reads the topic id and the partition from a path such as `TOPIC_ID/3-stray.1/FILE`.
+fn partition_of(path: &Path) -> (&str, i32) {
+    let mut folders = path.iter().rev().skip(1).map(|name| name.to_str().unwrap_or_default());
+    let partition = folders.next().and_then(|name| name.split('-').next()?.parse().ok());
+    (folders.next().unwrap_or_default(), partition.unwrap_or(-1))
+}

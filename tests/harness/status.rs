@@ -1,0 +1,89 @@
+//! Reads the findings of `tidelog status`, and runs the commands that they suggest.
+
+use std::process::Command;
+
+use serde_json::Value;
+
+use crate::{
+    cluster::CLUSTER_TIMEOUT,
+    external_programs::{finish, tidelog, wait_until},
+};
+
+/// A problem or a warning.
+#[derive(Debug, Clone)]
+pub struct Finding {
+    /// Its name for programs, such as `node_down`.
+    pub kind: String,
+    /// What is wrong.
+    pub text: String,
+    /// What to do about it.
+    pub remedy: String,
+    /// The suggested command, or an empty string.
+    pub command: String,
+}
+
+/// Runs a shell line in which `tidelog` is the binary under test. Returns the exit code, and the
+/// standard output followed by the standard error.
+#[must_use]
+pub fn run_line(line: &str) -> (i32, String) {
+    let mut shell = Command::new("bash");
+    shell.arg("-c").arg(format!("tidelog() {{ \"$0\" \"$@\"; }}; {line}")).arg(tidelog());
+    let output = finish(shell, "");
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    (output.status.code().expect("no signal"), text)
+}
+
+/// Runs `tidelog status` with these flags until its findings satisfy `condition`, and returns them.
+///
+/// # Panics
+/// On timeout. Each change of the output is printed for that case.
+pub fn wait_for_findings(flags: &str, condition: impl Fn(&[Finding]) -> bool) -> Vec<Finding> {
+    let (mut found, mut printed) = (Vec::new(), String::new());
+    wait_until(&format!("status {flags} has the expected findings"), CLUSTER_TIMEOUT, || {
+        let (_, output) = run_line(&format!("tidelog status -o json {flags}"));
+        let parsed = parse(&output);
+        let shown = parsed.as_ref().map_or(output, |findings| format!("{findings:?}"));
+        if shown != printed {
+            eprintln!("status: {shown}");
+            printed = shown;
+        }
+        parsed.is_some_and(|findings| {
+            found = findings;
+            condition(&found)
+        })
+    });
+    found
+}
+
+/// Waits until `tidelog status` has a finding of this kind, and returns it.
+pub fn wait_for_finding(flags: &str, kind: &str) -> Finding {
+    let found = wait_for_findings(flags, |all| all.iter().any(|finding| finding.kind == kind));
+    found.into_iter().find(|finding| finding.kind == kind).expect("it was waited for")
+}
+
+/// Waits until `tidelog status` has no finding of this kind.
+pub fn wait_until_fixed(flags: &str, kind: &str) {
+    wait_for_findings(flags, |all| all.iter().all(|finding| finding.kind != kind));
+}
+
+impl Finding {
+    /// Runs the suggested command with more flags.
+    ///
+    /// # Panics
+    /// If there is no command, or it fails.
+    pub fn run_command(&self, flags: &str) {
+        assert!(self.command.starts_with("tidelog "), "{self:?}");
+        let (code, output) = run_line(&format!("{} {flags}", self.command));
+        assert_eq!(code, 0, "{}: {output}", self.command);
+    }
+}
+
+fn parse(output: &str) -> Option<Vec<Finding>> {
+    let status: Value = serde_json::from_str(output).ok()?;
+    let finding = |finding: &Value| {
+        let field = |name: &str| finding[name].as_str().unwrap_or_default().to_owned();
+        let [kind, text, remedy, command] = ["kind", "text", "remedy", "command"].map(field);
+        Finding { kind, text, remedy, command }
+    };
+    Some(status["findings"].as_array()?.iter().map(finding).collect())
+}

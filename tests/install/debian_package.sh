@@ -1,0 +1,114 @@
+#!/usr/bin/env bash
+# Installs, uses, upgrades and purges the Debian package. Run it as root.
+#
+# usage: tests/install/debian_package.sh PACKAGE
+#
+# It has its own mounts, ports and processes, and overlays take every change of the system's files.
+set -euo pipefail
+# shellcheck source=scripts/lib.sh
+. "$(dirname "$0")/../../scripts/lib.sh"
+
+[ $# = 1 ] || die "usage: tests/install/debian_package.sh PACKAGE"
+if [ $$ != 1 ]; then
+    exec unshare --mount --net --pid --kill-child --mount-proc "$0" "$@"
+fi
+
+UNIT=/lib/systemd/system/tidelog.service
+SETTINGS=/etc/tidelog/tidelog.toml
+# The package, the quickstart and the output of the commands.
+WORK=/run/test
+
+main() {
+    isolate "$1"
+    check_installation
+    check_quickstart
+    check_unit
+    check_upgrade
+    check_purge
+}
+
+isolate() {
+    # This also hides the sockets of a systemd that runs on this machine.
+    mount -t tmpfs -o mode=0755 tmpfs /run
+    local dir
+    for dir in /etc /usr /var; do
+        mkdir -p "/run/overlay$dir"/{upper,work}
+        mount -t overlay overlay "$dir" \
+            -o "lowerdir=$dir,upperdir=/run/overlay$dir/upper,workdir=/run/overlay$dir/work"
+    done
+    if [ ! -L /lib ] || [ -e "$SETTINGS" ] || [ -e /var/lib/tidelog ]; then
+        die "This test needs a system with a merged /usr, and without Tidelog's package or data."
+    fi
+    ip link set lo up
+    install -D "$1" "$WORK/tidelog.deb"
+    install -D -t "$WORK/scripts" "$ROOT"/scripts/{quickstart,lib.sh}
+    install -d -m 1777 "$WORK/tmp"
+    cd "$WORK"
+    export PATH=/usr/sbin:/usr/bin TMPDIR="$WORK/tmp"
+    unset "${!TIDELOG_@}" "${!KAFKA_@}"
+}
+
+AS_TIDELOG=(setpriv --reuid tidelog --regid tidelog --init-groups --no-new-privs)
+
+# expect WHAT EXPECTED FOUND
+expect() { [ "$2" = "$3" ] || die "$1: expected \"$2\", found \"$3\""; }
+
+check_installation() {
+    say "installing"
+    dpkg --install tidelog.deb
+    expect "the settings" "root:tidelog 640" "$(stat -c '%U:%G %a' "$SETTINGS")"
+    expect "the data directory" "tidelog:tidelog 750" "$(stat -c '%U:%G %a' /var/lib/tidelog)"
+    expect "symbol tables" 0 "$(readelf --sections /usr/bin/tidelog | grep -c SYMTAB)"
+    bash -c '. /usr/share/bash-completion/completions/tidelog && complete -p tidelog'
+}
+
+check_quickstart() {
+    TIDELOG_BIN=/usr/bin/tidelog "${AS_TIDELOG[@]}" scripts/quickstart
+}
+
+check_unit() {
+    say "checking the unit, and running its command"
+    # It exits with 0 for a key or a value that it ignores.
+    expect "systemd-analyze verify" "" "$(systemd-analyze verify "$UNIT" 2>&1)"
+    start_node
+    echo kept | tidelog produce greetings --create
+}
+
+start_node() {
+    local command
+    read -r -a command < <(sed -n 's/^ExecStart=//p' "$UNIT")
+    "${AS_TIDELOG[@]}" "${command[@]}" >node.log 2>&1 &
+    node=$!
+    until grep -qs '^  consume ' node.log; do
+        kill -0 "$node" || die "The node did not start:" "$(cat node.log)"
+        sleep 0.1
+    done
+}
+
+stop_node() {
+    kill "$node"
+    wait "$node" || die "The node did not stop cleanly:" "$(cat node.log)"
+    rm node.log
+}
+
+check_upgrade() {
+    say "installing again, over changed settings and a running node"
+    echo '"num.partitions" = 3' >>"$SETTINGS"
+    dpkg --install tidelog.deb
+    expect "the changed settings" '"num.partitions" = 3' "$(tail -n 1 "$SETTINGS")"
+    expect "the record" kept "$(tidelog consume greetings)"
+    stop_node
+}
+
+check_purge() {
+    say "purging, and installing again"
+    dpkg --purge tidelog | tee purge.log
+    grep -q 'records in /var/lib/tidelog were kept' purge.log || die "The purge said nothing."
+    if [ -e /usr/bin/tidelog ] || [ -e /etc/tidelog ]; then die "The purge left files."; fi
+    dpkg --install tidelog.deb
+    start_node
+    expect "the record" kept "$(tidelog consume greetings)"
+    stop_node
+}
+
+main "$1"
