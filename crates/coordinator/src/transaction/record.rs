@@ -163,7 +163,9 @@ fn check_consistent(metadata: &TransactionMetadata) -> Result<(), &'static str> 
         Err("a transaction's producer")
     } else if !metadata.is_unfinished() && !metadata.partitions.is_empty() {
         Err("a finished transaction with partitions")
-    } else if rotates && !(metadata.is_prepared() && is_exhausted(producer)) {
+    } else if metadata.next_producer_id == Some(producer.id)
+        || (rotates && !(metadata.is_prepared() && is_exhausted(producer)))
+    {
         Err("the next producer id")
     } else if is_exhausted(producer)
         && !rotates

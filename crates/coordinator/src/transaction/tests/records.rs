@@ -65,6 +65,7 @@ fn damaged_records_are_rejected_with_the_field_at_fault() {
         (1, 2, RecordError::UnknownVersion { field: "the value of a transaction", version: 2 }),
         (2, 0xff, RecordError::Invalid { field: "a transaction's producer" }),
         (11, 0, RecordError::Invalid { field: "the next producer id" }),
+        (9, 8, RecordError::Invalid { field: "the next producer id" }),
         (65, 9, RecordError::Invalid { field: "a producer epoch" }),
         (16, 6, RecordError::Invalid { field: "a transaction's state" }),
         (16, 4, RecordError::Invalid { field: "a finished transaction with partitions" }),
