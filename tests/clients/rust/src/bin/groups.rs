@@ -203,6 +203,9 @@ impl Program {
 
     fn the_killed_is_replaced(&self) {
         let group = self.creates("rust-killed", PARTITIONS);
+        // Every partition gets a committed offset. When a partition without one returns to a
+        // consumer, librdkafka 2.12 may fetch it before the offset reset, and again afterwards.
+        self.produces(&group);
         let survivor = self.joins(&group, "survivor", &[]);
         settles(&group, &[&survivor]);
         let program = env::current_exe().expect("a program has a path");
@@ -278,10 +281,13 @@ impl Program {
         let mut config = self.consumer("rust-patterns");
         config.set("topic.metadata.refresh.interval.ms", "200");
         let consumer: BaseConsumer = config.create().expect("a consumer");
-        consumer.subscribe(&["^rust-pattern-.*"]).expect("subscribed");
         let mut expected = BTreeSet::new();
         for topic in ["rust-pattern-a", "rust-pattern-b"] {
             self.creates(topic, 1);
+            // librdkafka reports a pattern that matches no topic as an error.
+            if expected.is_empty() {
+                consumer.subscribe(&["^rust-pattern-.*"]).expect("subscribed");
+            }
             expected.insert(topic.to_owned());
             let deadline = Instant::now() + PATIENCE;
             loop {
