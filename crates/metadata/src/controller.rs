@@ -6,8 +6,11 @@ use std::{collections::BTreeSet, sync::Arc};
 use tidelog_types::{setting_definition::Property, topic_settings::TopicSettings};
 
 use crate::{
-    broker_connectivity::Reachability, control::configs::BrokerSetting, delta::MetadataDelta,
-    image::MetadataImage, record::MetadataRecord,
+    broker_connectivity::Reachability,
+    control::{configs::BrokerSetting, replication::DamagedReplicas},
+    delta::MetadataDelta,
+    image::MetadataImage,
+    record::MetadataRecord,
 };
 
 /// The active controller's speculative state: the image as it will be once all planned records are
@@ -21,6 +24,7 @@ pub struct Controller {
     pub(crate) image: MetadataImage,
     pub(crate) config: ControllerConfig,
     pub(crate) reachability: Reachability,
+    pub(crate) damaged: DamagedReplicas,
 }
 
 /// The node settings that the controller uses.
@@ -93,6 +97,7 @@ impl Controller {
             image: Arc::unwrap_or_clone(image),
             config,
             reachability: Reachability::default(),
+            damaged: DamagedReplicas::default(),
         }
     }
 
@@ -110,6 +115,17 @@ impl Controller {
     /// Returns the connectivity view, so that the caller can update it from heartbeats.
     pub fn reachability_mut(&mut self) -> &mut Reachability {
         &mut self.reachability
+    }
+
+    /// Returns the damaged replicas that the brokers have reported.
+    #[must_use]
+    pub fn damaged(&self) -> &DamagedReplicas {
+        &self.damaged
+    }
+
+    /// Returns the damaged replicas, so that the caller can update them from heartbeats.
+    pub fn damaged_mut(&mut self) -> &mut DamagedReplicas {
+        &mut self.damaged
     }
 
     /// Applies one record to the image. This also runs at startup, so it must not fail or block.

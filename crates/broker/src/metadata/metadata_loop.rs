@@ -276,8 +276,10 @@ impl RunningLoop {
         let discarded = active.parked.split_off(kept);
         let image = Arc::clone(&self.image);
         let reachability = active.controller.reachability().clone();
+        let damaged = active.controller.damaged().clone();
         active.controller = Controller::with_config(image, self.inputs.controller.clone());
         *active.controller.reachability_mut() = reachability;
+        *active.controller.damaged_mut() = damaged;
         active.parked.iter().for_each(|parked| active.controller.replay_all(&parked.records));
         let dropped = PlanFailure::NotProposed(ErrorCode::NotController);
         discarded.into_iter().for_each(|parked| parked.fail(dropped));

@@ -155,10 +155,9 @@ impl RunningLoop {
 
     /// Moves leadership away from a broker's damaged replicas, which then replicate from scratch.
     fn replace_damaged(&mut self, broker_id: BrokerId, damaged: &[DamagedReplica]) {
-        let members = self.inputs.members.as_mut().expect("it was asked by one of them");
-        members.damaged.report(broker_id, damaged);
-        let controller = &self.active.as_ref().expect("only a leader moves others").controller;
-        let planned = controller.replace_damaged(broker_id, &members.damaged);
+        let controller = &mut self.active.as_mut().expect("only a leader moves others").controller;
+        controller.damaged_mut().report(broker_id, damaged);
+        let planned = controller.replace_damaged(broker_id, controller.damaged());
         if !planned.records.is_empty() {
             let partitions = planned.response;
             info!(%broker_id, partitions, "others take the place of damaged replicas");

@@ -9,8 +9,8 @@ use std::{
 
 use crossbeam::channel::{Receiver, tick};
 use tidelog_metadata::{
-    BrokerSessions, BrokerStability, DamagedReplicas, MetadataDelta, MetadataImage,
-    ProducerIdBlock, QuorumMember, record::ConfigResource,
+    BrokerSessions, BrokerStability, MetadataDelta, MetadataImage, ProducerIdBlock, QuorumMember,
+    record::ConfigResource,
 };
 use tidelog_peers::{KnownPeer, Request, Response};
 use tidelog_raft::{DesiredMember, DesiredMembership, RaftHandle};
@@ -51,7 +51,6 @@ pub(crate) struct Members {
     pub(super) liveness: Liveness,
     /// The registrations that are delayed until other brokers' liveness is known.
     pub(super) pending_registrations: PendingRegistrations,
-    pub(super) damaged: DamagedReplicas,
     /// When each broker was last replaced as a leader because no follower fetched from it.
     pub(super) isolated_at: BTreeMap<BrokerId, Duration>,
     pub(super) tick_tuner: TickTuner,
@@ -104,7 +103,6 @@ impl Members {
             sessions: None,
             liveness: Liveness::default(),
             pending_registrations: PendingRegistrations::new(),
-            damaged: DamagedReplicas::default(),
             isolated_at: BTreeMap::new(),
             tick_tuner: TickTuner::new(tick_min),
             last_rebalance: LastRebalance::default(),
@@ -128,7 +126,6 @@ impl Members {
         self.liveness.on_activated(&self.cluster.peers, image, &mut sessions, election_timeout);
         self.better_controller = None;
         self.sessions = Some(sessions);
-        self.damaged = DamagedReplicas::default();
         self.stability = BrokerStability::default();
         self.cluster.set_active_term(term);
         self.cluster.heartbeat_now.notify_one();

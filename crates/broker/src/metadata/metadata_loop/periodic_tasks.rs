@@ -63,7 +63,8 @@ impl RunningLoop {
         }
         let percent = settings.leader_imbalance_per_broker_percentage.unsigned_abs();
         let is_stable = |id| members.stability.is_stable(id, now);
-        let planned = controller.balance_leaders(percent, MOVES_MAX, &members.damaged, is_stable);
+        let planned =
+            controller.balance_leaders(percent, MOVES_MAX, controller.damaged(), is_stable);
         if planned.response < MOVES_MAX {
             members.last_rebalance.at = now; // otherwise the next tick moves the rest
         }

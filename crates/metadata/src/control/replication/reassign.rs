@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use tidelog_types::BrokerId;
+use tidelog_types::{BrokerId, TopicIdPartition};
 
 use super::{
     create_topics::invalid_request,
@@ -71,6 +71,8 @@ impl Controller {
                     check_factor(before, replicas.len())?;
                 }
                 start_reassignment(&mut after, replicas);
+                let (topic_id, partition) = (topic.topic_id(), request.partition);
+                self.check_keeps_intact_replica(TopicIdPartition { topic_id, partition }, &after)?;
             }
         }
         if request.replicas.is_none() {
@@ -83,6 +85,27 @@ impl Controller {
             self.election_rules(&request.topic),
         );
         Ok(diff_partition(topic.topic_id(), request.partition, before, &after))
+    }
+
+    /// Rejects a reassignment that would delete the last intact replica without copying it. A
+    /// damaged replica stays in a small ISR, so being in sync doesn't prove that it is complete.
+    fn check_keeps_intact_replica(
+        &self,
+        id: TopicIdPartition,
+        state: &PartitionRegistration,
+    ) -> Result<(), ControllerError> {
+        let is_damaged = |broker_id: &BrokerId| self.damaged.is_damaged(*broker_id, id);
+        let (removed, kept): (Vec<_>, Vec<_>) =
+            state.isr_and_elr().partition(|broker_id| state.removing_replicas.contains(broker_id));
+        if !state.adding_replicas.is_empty() || !kept.iter().all(is_damaged) {
+            return Ok(());
+        }
+        let intact = removed.iter().find(|broker_id| !is_damaged(broker_id));
+        let Some((damaged, intact)) = kept.first().zip(intact) else { return Ok(()) };
+        Err(ControllerError::InvalidReplicaAssignment(format!(
+            "The replica on broker {damaged} is damaged, so the one on broker {intact} can't be \
+             removed. Give the partition three replicas first, which repairs the damage."
+        )))
     }
 }
 

@@ -1,6 +1,9 @@
 //! Tests of partition reassignment and its cancellation.
 
-use tidelog_types::{ErrorCode, TopicIdPartition, replication_messages::IsrRequest};
+use tidelog_types::{
+    ErrorCode, TopicIdPartition,
+    replication_messages::{DamagedReplica, IsrRequest},
+};
 
 use super::*;
 use crate::test_controller::{ControllerTest, topic};
@@ -179,4 +182,24 @@ fn an_invalid_reassignment_is_rejected() {
     let planned = test.controller.alter_reassignments(&twice, false);
     assert_eq!(planned.records.len(), 1);
     assert_eq!(planned.response[1], Err(invalid_request("The partition is named twice.")));
+}
+
+#[test]
+fn the_last_intact_replica_is_removed_only_after_it_was_copied() {
+    let refused = Err(ErrorCode::InvalidReplicaAssignment);
+    for (damaged, target, expected) in [
+        (&[2][..], &[2][..], refused),
+        (&[2], &[1], Ok(())),
+        (&[2], &[2, 3], Ok(())),
+        (&[1, 2], &[2], Ok(())),
+    ] {
+        let mut test = four();
+        let id = TopicIdPartition { topic_id: test.topic_id("topic"), partition: 0 };
+        let report = [DamagedReplica { id, is_suspect: false }];
+        for broker_id in damaged {
+            test.controller.damaged_mut().report(BrokerId(*broker_id), &report);
+        }
+        let result = reassign(&mut test, target).map_err(|error| error.error_code());
+        assert_eq!(result, expected, "{damaged:?} damaged, target {target:?}");
+    }
 }
