@@ -282,11 +282,18 @@ impl Controller {
 
     /// Rejects the data directory of a decommissioned broker. Otherwise a supervisor that restarts
     /// the process would undo the removal.
+    ///
+    /// A removed node that becomes the controller registers itself anyway. It may get replicas
+    /// then, so it must be able to restart.
     fn check_not_decommissioned(
         &self,
         request: &RegisterBrokerRequest,
     ) -> Result<(), ControllerError> {
-        match request.directories.iter().any(|id| self.image.cluster().is_decommissioned(*id)) {
+        let cluster = self.image.cluster();
+        let existing = cluster.broker(request.broker_id);
+        let is_registered = existing.is_some_and(|it| it.directories == request.directories);
+        match !is_registered && request.directories.iter().any(|id| cluster.is_decommissioned(*id))
+        {
             true => Err(ControllerError::Decommissioned { broker_id: request.broker_id }),
             false => Ok(()),
         }

@@ -267,6 +267,19 @@ fn the_id_of_a_removed_broker_returns_only_with_a_new_directory_and_then_stays()
 }
 
 #[test]
+fn a_removed_broker_that_has_registered_itself_as_the_controller_can_restart() {
+    let mut test = cluster(3);
+    decommission(&mut test, 3).unwrap();
+    test.fence(3).unwrap();
+    let planned = test.controller.unregister_broker(BrokerId(3));
+    test.play(planned).unwrap();
+    let own = registration(3, 2);
+    let planned = test.controller.register_broker(&own, &own);
+    test.play(planned).unwrap();
+    assert_eq!(test.join(3, 3, 0).err(), None);
+}
+
+#[test]
 fn the_throttle_is_deleted_once_it_was_unchanged_and_unused_for_five_seconds() {
     let (mut test, mut expiry) = (cluster(3), ThrottleExpiry::default());
     let mut expires_at = |test: &ControllerTest, seconds: &[u64]| {
