@@ -71,7 +71,7 @@ impl Controller {
                  metadata. Add another voter first."
             ));
         }
-        let topics = self.topics_without_room(broker_id);
+        let topics = self.topics_without_room();
         if !topics.is_empty() {
             return reject(format!(
                 "Broker {broker_id} can't be removed, because too few brokers would remain for the \
@@ -89,14 +89,16 @@ impl Controller {
         ids.filter(|id| self.image.placement(*id) != Placement::Draining)
     }
 
-    /// Returns the topics that have a replica on this broker for which no other broker is left. An
-    /// internal topic needs only one broker, because it shrinks.
-    fn topics_without_room(&self, broker_id: BrokerId) -> Vec<String> {
+    /// Returns the topics that have a replica on any draining broker for which no other broker is
+    /// left. An internal topic needs only one broker, because it shrinks.
+    fn topics_without_room(&self) -> Vec<String> {
+        let draining: Vec<_> = self.image.draining_brokers().collect();
         let possible_holders = self.image.possible_holders();
         let lacks_room = |topic: &TopicImage| {
             topic.partitions().map(|(_, state)| state.target_replicas()).any(|replicas| {
                 let needed = if is_internal_topic(topic.name()) { 1 } else { replicas.len() };
-                replicas.contains(&broker_id) && possible_holders(&replicas) < needed
+                replicas.iter().any(|id| draining.contains(id))
+                    && possible_holders(&replicas) < needed
             })
         };
         let topics = self.image.topics().iter().filter(|topic| lacks_room(topic));

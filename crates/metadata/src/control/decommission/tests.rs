@@ -206,6 +206,7 @@ fn a_decommission_needs_a_broker_for_each_replica() {
     cordon(&mut test, 2);
     assert_eq!(decommission(&mut test, 1), Ok(()), "a cordoned broker keeps its replicas");
     assert!(decommission(&mut test, 3).is_err(), "broker 1 no longer counts");
+    assert!(decommission(&mut test, 4).is_err(), "it has no replica yet, but broker 1 needs it");
 }
 
 #[test]
