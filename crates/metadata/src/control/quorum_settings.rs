@@ -1,6 +1,7 @@
 //! Planning of changes to the metadata quorum's settings: voter eligibility and the Raft tick
 //! length.
 
+use tidelog_balancer::Placement;
 use tidelog_types::{BrokerId, Uuid};
 
 use crate::{
@@ -52,7 +53,10 @@ impl Controller {
         if self.image.cluster().may_vote(broker_id) == may_vote {
             return ControllerResult::unchanged(Ok(()));
         }
-        let is_other = |member: &QuorumMember| member.may_vote && member.broker_id != broker_id;
+        let is_other = |member: &QuorumMember| {
+            let stays = self.image.placement(member.broker_id) != Placement::Draining;
+            member.may_vote && stays && member.broker_id != broker_id
+        };
         if !may_vote && !self.image.desired_quorum_members().iter().any(is_other) {
             return ControllerResult::unchanged(Err(ControllerError::InvalidRequest(format!(
                 "Broker {broker_id} is the last one that may vote on the metadata. Add another \

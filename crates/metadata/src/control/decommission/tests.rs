@@ -194,6 +194,15 @@ fn the_last_broker_and_the_last_voter_are_not_decommissioned() {
 }
 
 #[test]
+fn the_only_voter_that_remains_after_a_decommission_keeps_its_vote() {
+    let mut test = cluster(2);
+    test.create(&[topic_on("topic", &[1])]);
+    decommission(&mut test, 1).unwrap();
+    let error = test.controller.remove_voter(BrokerId(2), directory(2, 0)).response.unwrap_err();
+    assert!(error.to_string().contains("is the last one that may vote"), "{error}");
+}
+
+#[test]
 fn a_decommission_needs_a_broker_for_each_replica() {
     let mut test = cluster(4);
     test.create(&[topic_on("wide", &[1, 2, 3]), topic_on("narrow", &[1, 2])]);
