@@ -135,7 +135,11 @@ impl<'a> Assignment<'a> {
         partition: PartitionSlot,
         replicas: &[BrokerSlot],
     ) -> Result<BrokerSlot, SkipReason> {
-        let is_free = |broker: &BrokerSlot| self[*broker].is_open() && !replicas.contains(broker);
+        let is_free = |broker: &BrokerSlot| {
+            self[*broker].is_open()
+                && !replicas.contains(broker)
+                && self.will_be_in_sync(partition, *broker)
+        };
         let mut free = self.brokers().filter(is_free).peekable();
         free.peek().ok_or(SkipReason::TooFewBrokers)?;
         let best = free.filter(|broker| self.has_room(partition, *broker)).min_by_key(|broker| {
@@ -153,7 +157,10 @@ impl<'a> Assignment<'a> {
             self[from].rack == self[to].rack
                 || self.rack_mates(to, replicas) <= self.rack_mates(from, replicas)
         };
-        !replicas.contains(&to) && keeps_racks() && self.has_room(partition, to)
+        !replicas.contains(&to)
+            && keeps_racks()
+            && self.will_be_in_sync(partition, to)
+            && self.has_room(partition, to)
     }
 
     fn has_room(&self, partition: PartitionSlot, broker: BrokerSlot) -> bool {

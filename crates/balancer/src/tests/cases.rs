@@ -146,3 +146,11 @@ fn a_replica_that_is_in_sync_but_not_in_the_target_is_kept_instead_of_a_new_copy
     let plan = plan(&layout, Goal::Required);
     assert_eq!((replica_sets(&layout, &plan).as_str(), copied_bytes(&plan)), ("3 3 3", 0));
 }
+
+#[test]
+fn balancing_does_not_return_to_a_lagging_replica_that_a_lower_factor_has_dropped() {
+    let mut layout = layout("--", "12 1 1");
+    layout.partitions[0].isr.truncate(1);
+    change(&mut layout, "r1 p1 p2");
+    assert_eq!(replica_sets(&layout, &plan(&layout, Goal::Balanced)), "1 1 1");
+}
