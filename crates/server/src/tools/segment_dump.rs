@@ -5,11 +5,14 @@ use std::{
     io::{self, BufRead, BufReader, BufWriter, Read as _, Write},
     path::{Path, PathBuf},
     process::ExitCode,
+    sync::Arc,
 };
 
-use anyhow::Context as _;
+use anyhow::ensure;
 use clap::Args;
+use tidelog_journal::env::{FileSystem, os_file_system::StdFileSystem};
 use tidelog_types::{BATCH_HEADER_LEN, BatchHeader};
+use tidelog_wal::inspect::batches_end;
 
 use crate::tools::inspect::ignore_broken_pipe;
 
@@ -24,15 +27,23 @@ pub struct Dump {
 /// Runs the command.
 ///
 /// # Errors
-/// If a file cannot be read or has a damaged batch. The records before it are printed.
+/// If a file cannot be read or has a damaged batch. The records before it and the other files are
+/// printed.
 pub fn run(args: &Dump) -> anyhow::Result<ExitCode> {
-    let mut out = BufWriter::new(io::stdout().lock());
-    for path in &args.files {
-        let printed = print_batches(&mut out, path, partition_of(path), 0);
-        ignore_broken_pipe(printed.and(out.flush()))
-            .with_context(|| format!("cannot print {}", path.display()))?;
-    }
+    print_files(&mut BufWriter::new(io::stdout().lock()), &args.files)?;
     Ok(ExitCode::SUCCESS)
+}
+
+fn print_files(out: &mut impl Write, files: &[PathBuf]) -> anyhow::Result<()> {
+    let mut failures = Vec::new();
+    for path in files {
+        let printed = print_batches(out, path, partition_of(path), 0);
+        if let Err(error) = ignore_broken_pipe(printed.and(out.flush())) {
+            failures.push(format!("{}: {error:#}", path.display()));
+        }
+    }
+    ensure!(failures.is_empty(), "cannot print all records of {}", failures.join("; "));
+    Ok(())
 }
 
 /// Prints the records of a file of batches, from offset `start` on, as JSON lines.
@@ -42,9 +53,11 @@ pub(super) fn print_batches(
     partition: (&str, i32),
     start: i64,
 ) -> io::Result<()> {
-    let (mut reader, mut next_offset) = (BufReader::new(File::open(path)?), 0);
+    let fs: Arc<dyn FileSystem> = Arc::new(StdFileSystem);
+    let file = File::open(path)?.take(batches_end(&fs, path)?.unwrap_or(u64::MAX));
+    let (mut reader, mut next_offset) = (BufReader::new(file), 0);
     while let Some((header, batch)) = read_batch(&mut reader)? {
-        // A reused file may end with older batches.
+        // An active segment has no trim marker, and its recycled file may end with older batches.
         if header.base_offset.0 < next_offset {
             break;
         }
@@ -75,4 +88,26 @@ fn partition_of(path: &Path) -> (&str, i32) {
     let mut folders = path.iter().rev().skip(1).map(|name| name.to_str().unwrap_or_default());
     let partition = folders.next().and_then(|name| name.split('-').next()?.parse().ok());
     (folders.next().unwrap_or_default(), partition.unwrap_or(-1))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use tidelog_protocol::batch_builder::BatchBuilder;
+
+    use super::*;
+
+    #[test]
+    fn a_damaged_file_is_reported_and_does_not_hide_the_later_ones() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = ["damaged.log", "intact.log"].map(|name| dir.path().join(name));
+        let batch = BatchBuilder::new(0).record(0, None, Some(b"kept")).build();
+        fs::write(&files[0], [&batch[..], b"no batch"].concat()).unwrap();
+        fs::write(&files[1], &batch).unwrap();
+        let mut out = Vec::new();
+        let error = print_files(&mut out, &files).unwrap_err().to_string();
+        assert!(error.contains("damaged.log") && !error.contains("intact.log"), "{error}");
+        assert_eq!(String::from_utf8(out).unwrap().matches("kept").count(), 2);
+    }
 }

@@ -202,6 +202,18 @@ pub fn verify(fs: &Arc<dyn FileSystem>, data_dir: &Path) -> Result<VerifyReport,
     Ok(verified)
 }
 
+/// Returns the position at which a segment's batches end, if its file has a trim marker. The bytes
+/// after it look like batches, but are stale and may come from another topic.
+///
+/// # Errors
+/// Any file system error.
+pub fn batches_end(fs: &Arc<dyn FileSystem>, path: &Path) -> io::Result<Option<u64>> {
+    let Some((dir, base)) = path.parent().zip(base_of(path)) else { return Ok(None) };
+    with_segment(fs, dir, base, |files, segment| {
+        segment.has_trim_marker().then(|| segment.bytes(files)).transpose()
+    })
+}
+
 fn partition_view(
     fs: &Arc<dyn FileSystem>,
     data_dir: &Path,

@@ -137,7 +137,7 @@ impl Segment {
     }
 
     /// Returns whether the segment has a trim marker.
-    pub(super) fn has_trim_marker(&self) -> bool {
+    pub(crate) fn has_trim_marker(&self) -> bool {
         self.has_trim_marker.load(Ordering::Relaxed)
     }
 

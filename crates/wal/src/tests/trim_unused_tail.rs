@@ -13,7 +13,7 @@ use super::{
     early_files::{Test, config},
     support::*,
 };
-use crate::{LogSettings, shared_state::DiskUser};
+use crate::{LogSettings, inspect::batches_end, shared_state::DiskUser};
 
 /// The size of the recycled file, which takes several steps to trim.
 const BYTES: u64 = 20 << 20;
@@ -79,6 +79,16 @@ fn an_oversized_file_is_trimmed_in_steps() {
         assert_eq!(test.files(".long"), Vec::<PathBuf>::new());
         test.check();
     }
+}
+
+#[test]
+fn a_tool_finds_the_end_of_the_batches_in_an_oversized_file() {
+    let test = Test::with_oversized_segment();
+    let fs: Arc<dyn FileSystem> = Arc::new(test.mem.clone());
+    let path = test.segment_file("00001.log");
+    assert_eq!(batches_end(&fs, &path).unwrap(), Some(2 * BATCH as u64));
+    fs.remove_file(&test.segment_file(".long")).unwrap();
+    assert_eq!(batches_end(&fs, &path).unwrap(), None);
 }
 
 #[test]
