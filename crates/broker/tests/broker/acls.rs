@@ -8,8 +8,8 @@ use tidelog_protocol::{
     kafka_protocol::messages::{
         AlterPartitionReassignmentsRequest, AlterUserScramCredentialsRequest, CreateAclsRequest,
         CreatePartitionsRequest, CreateTopicsRequest, DeleteAclsRequest, DeleteGroupsRequest,
-        DeleteRecordsRequest, DeleteTopicsRequest, GroupId, IncrementalAlterConfigsRequest,
-        TopicName, UpdateFeaturesRequest, WriteTxnMarkersRequest,
+        DeleteRecordsRequest, DeleteTopicsRequest, DescribeClusterRequest, GroupId,
+        IncrementalAlterConfigsRequest, TopicName, UpdateFeaturesRequest, WriteTxnMarkersRequest,
         alter_partition_reassignments_request::{ReassignablePartition, ReassignableTopic},
         alter_user_scram_credentials_request::ScramCredentialUpsertion,
         create_acls_request::AclCreation,
@@ -21,6 +21,7 @@ use tidelog_protocol::{
         update_features_request::FeatureUpdateKey,
         write_txn_markers_request::{WritableTxnMarker, WritableTxnMarkerTopic},
     },
+    node_report_tagged_field::NodeReport,
 };
 use tidelog_types::{
     ErrorCode, Principal,
@@ -190,6 +191,17 @@ fn a_repeated_partition_does_not_hide_a_deletion_of_records() {
     test.call(2, &request.with_topics(vec![topic.with_partitions(partitions.into())]));
     let deleted = change("DeleteRecords", "delete records of a-0 before offset 0", "OK");
     assert!(test.audited(AuditStream::Changes).contains(&deleted));
+}
+
+#[test]
+fn a_node_sends_its_report_only_on_request_and_with_describe_on_the_cluster() {
+    let plain = DescribeClusterRequest::default();
+    let asking = plain.clone().with_unknown_tagged_fields(NodeReport::request_fields());
+    for (settings, expected) in [(&[AUTHORIZER][..], [false; 2]), (AS_SUPER_USER, [false, true])] {
+        let test = BrokerTest::with(settings);
+        let fields = [&plain, &asking].map(|request| test.call(1, request).unknown_tagged_fields);
+        assert_eq!(fields.map(|it| NodeReport::from_tagged_fields(&it).is_some()), expected);
+    }
 }
 
 #[test]
