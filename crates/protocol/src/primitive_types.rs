@@ -197,7 +197,6 @@ impl<'a> Reader<'a> {
         self.tagged_fields(|_, _| Ok(()))
     }
 
-    /// A compact length is stored one greater, so that 0 can mean null.
     /// Reads a compact string that must not be null.
     pub(crate) fn owned_text(&mut self) -> Result<String, Malformed> {
         self.text(true)?.map(str::to_owned).ok_or_else(|| self.malformed("a string is null"))
@@ -216,6 +215,7 @@ impl<'a> Reader<'a> {
         Ok(Duration::from_secs(self.unsigned_varint()?.into()))
     }
 
+    /// A compact length is stored one greater, so that 0 can mean null.
     fn compact_length(&mut self) -> Result<i64, Malformed> {
         Ok(i64::from(self.unsigned_varint()?) - 1)
     }
