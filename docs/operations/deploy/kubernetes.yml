@@ -50,7 +50,7 @@ spec:
                   matchLabels: {app.kubernetes.io/name: tidelog}
       containers:
         - name: tidelog
-          image: registry.example.com/tidelog:0.1.0
+          image: YOUR_REGISTRY/tidelog:0.1.0
           # The pod tidelog-2 is node 2.
           command: [sh, -c, 'exec tidelog serve --node-id "${POD_NAME##*-}"']
           env:
