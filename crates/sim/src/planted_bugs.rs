@@ -157,7 +157,7 @@ impl Lapse {
             }
             Lapse::UnsyncedSegments | Lapse::SegmentsDamaged => (Readable, &[]),
             Lapse::UnsyncedNames => (SameMetadata, &[Assertion, Durability, Readable, Convergence]),
-            Lapse::MetadataSkipped => (SameMetadata, &[]),
+            Lapse::MetadataSkipped => (SameMetadata, &[Assertion]),
             // The node refuses to start or to join, which loses nothing.
             Lapse::UnsyncedMetadata | Lapse::SameVoterAfterWipe => {
                 (Convergence, &[Assertion, SameMetadata])
@@ -170,7 +170,7 @@ impl Lapse {
             Lapse::IsrShrunkAlone => (WaitsForIsr, &[Convergence]),
             Lapse::IsrJoinedTooEarly => (WaitsForIsr, &[Durability]),
             Lapse::EmptyRangeOfEntries => (Convergence, &[]),
-            Lapse::VotesForAll => (OneController, &[Assertion, SameMetadata]),
+            Lapse::VotesForAll => (OneController, &[Assertion, SameMetadata, Convergence]),
             Lapse::WrongClockTrusted => (Retention, &[Compaction, Idempotence, GroupOffsets]),
             Lapse::LatestValueCompacted => (Compaction, &[]),
             Lapse::DeletedValueKept => (DeletedKeys, &[]),

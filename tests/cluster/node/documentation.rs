@@ -30,7 +30,6 @@ const LONG: &[&str] = &[
     "raft lead-alone",
     "transaction describe",
     "transaction abort",
-    "cluster can-stop",
     "tidelog dev",
     "tidelog acl",
     "tidelog cert",

@@ -53,7 +53,7 @@ settings! {
         /// Those records are then lost. Remove the setting after the start.
         node_accept_loss: bool = "node.accept.loss", Kind::Boolean, "false";
         /// Keeps new replicas off this node, if it is `*` or the path in `log.dirs`. The replicas
-        /// that the node has stay there.
+        /// that the node has stay there, unless a rebalance moves them.
         cordoned_log_dirs: String = "cordoned.log.dirs", Kind::List(&[]), "", dynamic;
         /// Makes the controller remove this node: it moves the replicas, hands over the vote and
         /// unregisters the node. `tidelog cluster remove` sets it. It can't be set at a start.

@@ -239,7 +239,7 @@ fn check(code: i16, what: &str, message: Option<&str>) -> Result<(), Failure> {
     }
 }
 
-/// Rejects a principal in place of a name: its ACLs, and above all its denials, would match no user.
+/// Rejects a principal in place of a name: its ACLs, above all its denials, would match no user.
 fn parse_user(text: &str) -> Result<String, &'static str> {
     match text.starts_with("User:") {
         true => Err("expected the name without User:, or use --principal"),

@@ -210,7 +210,7 @@ mod tests {
         secure.config.security_protocol = SecurityProtocol::SaslSsl;
         let printed = printed(&[secure], false);
         assert!(printed.contains("localhost:9092 (SASL_SSL, listening on "), "{printed}");
-        assert!(printed.contains("consume greetings --command-config client."), "{printed}");
+        assert!(printed.contains("consume greetings --command-config YOUR_"), "{printed}");
     }
 
     #[test]
