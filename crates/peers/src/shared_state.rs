@@ -196,7 +196,7 @@ impl PeersInner {
     pub(crate) fn log_rejection(&self, from: SocketAddr, why: &str) {
         self.metrics.refused.inc();
         if self.rejection_log.should_log(from.ip(), why, Instant::now()) {
-            warn!(%from, why, "ended a connection to the controller listener");
+            warn!(%from, why, "closed a connection to the controller listener");
         }
     }
 

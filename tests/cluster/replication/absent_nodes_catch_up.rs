@@ -24,7 +24,7 @@ const JAVA_PARTITIONS: [usize; 3] = [0, 1, 2];
 #[test]
 fn nodes_that_were_cut_off_or_dead_get_every_record() {
     // A node logs this if the network outage lasts two seconds.
-    let options = short_sessions().expect_log("ended a connection to the controller listener");
+    let options = short_sessions().expect_log("closed a connection to the controller listener");
     let mut cluster = Cluster::start_linked(3, options);
     let brokers = cluster.bootstrap();
     let produce = |records: &str| {

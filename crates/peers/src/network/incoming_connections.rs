@@ -381,7 +381,7 @@ pub(crate) async fn handle_request(
 
 fn response_or_error(result: Result<Response, tokio::task::JoinError>) -> Response {
     result.unwrap_or_else(|error| {
-        error!(%error, "a request of another node was not answered");
+        error!(%error, "failed to handle a request from another node");
         let message = "the node failed to answer; its log says more".to_owned();
         Response::Rejected { code: ErrorCode::UnknownServerError, message }
     })

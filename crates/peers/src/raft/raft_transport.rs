@@ -19,7 +19,10 @@ impl Transport for PeerTransport {
                 Some(lane) => {
                     self.shared.outgoing(message.to).send_raft(&self.shared, lane, message)
                 }
-                None => error!(kind = ?message.get_msg_type(), "Raft sent what must not leave"),
+                None => error!(
+                    kind = ?message.get_msg_type(),
+                    "dropped a Raft message of a type that must not be sent to other nodes"
+                ),
             }
         }
     }

@@ -66,11 +66,11 @@ async fn deliver_all(
         match &outcome {
             TransferOutcome::Failed(why) => {
                 shared.metrics.snapshots_failed.inc();
-                warn!(raft_id, index, why, "a snapshot of the metadata did not reach another node");
+                warn!(raft_id, index, why, "cannot send a metadata snapshot to another node");
             }
             _ => {
                 shared.metrics.snapshots_sent.inc();
-                info!(raft_id, index, "another node has a snapshot of the metadata");
+                info!(raft_id, index, "sent a metadata snapshot to another node");
             }
         }
         shared.report(TransportReport::Snapshot { raft_id, delivered });
