@@ -25,12 +25,12 @@ pub const CLUSTER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The warnings that nodes log when a peer is down, partitioned or slow.
 const NODE_DOWN_WARNINGS: [&str; 9] = [
     "not connected to another node; trying again",
-    "a broker counts as dead: others lead what it led",
-    "the cluster had not heard of this broker for too long",
-    "the metadata leader does not hear this broker",
+    "fencing a broker: moving its partition leaderships to other brokers",
+    "the controller fenced this broker: its heartbeats were missing for too long",
+    "a heartbeat to the controller failed",
     "not registered with the cluster yet; trying again",
-    "out of touch with the cluster: others may lead by now",
-    "a snapshot of the metadata did not reach another node",
+    "lease expired: other brokers may lead this broker's partitions by now",
+    "cannot send a metadata snapshot to another node",
     // A node is paused during a handshake, or connections queue up while it is paused.
     "no sign of life for",
     "too many connections say nothing",

@@ -190,13 +190,13 @@ fn connection_limits_change_at_runtime_and_never_lock_out_the_operator() {
 #[test]
 fn startup_logs_a_dynamic_override_of_its_settings_and_how_to_undo_it() {
     let key = "max.connections";
-    let overridden = "a change by request overrides what this start has set";
+    let overridden = "a dynamic setting overrides the value that this node was started with";
     let mut node = Node::start(Options::default());
     assert_eq!(set_broker_config(&mut node.wire(), key, "15"), 0);
     let lines = |node: &Node, text: &str| -> Vec<String> {
         node.log().into_iter().filter(|line| line.contains(text)).collect()
     };
-    let changed = "a setting was changed by request";
+    let changed = "a dynamic setting changed";
     node.wait_for_log(changed);
     assert!(lines(&node, changed)[0].contains("from=\"-1\" to=\"15\""), "{}", node.log_text());
     assert!(node.terminate().success());

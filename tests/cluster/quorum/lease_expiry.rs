@@ -24,9 +24,9 @@ fn readiness(node: &Node) -> (u16, String) {
 }
 
 fn wait_until_lease_expired(node: &Node) {
-    wait_until("it says that it is out of touch", CLUSTER_TIMEOUT, || {
+    wait_until("it says that its lease expired", CLUSTER_TIMEOUT, || {
         let (status, text) = readiness(node);
-        status == 503 && text.starts_with("out of touch")
+        status == 503 && text.starts_with("lease expired")
     });
 }
 
@@ -84,7 +84,7 @@ fn clients_of_a_broker_that_may_have_been_replaced_look_for_another_one() {
     let mut status = Command::new(tidelog());
     status.args(["status", "--bootstrap-servers", &cluster[1].bootstrap()]);
     let text = String::from_utf8(finish(status, "").stdout).expect("text");
-    assert!(text.contains("broker 1 is not ready: out of touch: "), "{text}");
+    assert!(text.contains("broker 1 is not ready: lease expired: "), "{text}");
     let alone = partitions(&cluster[1], "alone").expect("nobody else could lead it");
     assert_eq!(alone[0].leader, Some(1));
     cluster.links().set_links_of(1, LinkState::Open);

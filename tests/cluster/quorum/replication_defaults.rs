@@ -70,7 +70,7 @@ fn a_minimum_that_changed_in_a_nodes_settings_is_ignored_with_a_warning_that_nam
     cluster[2].wait_for_log(COMMAND);
     let log = cluster[2].log();
     assert!(log.iter().any(|line| line.contains("WARN") && line.contains(COMMAND)));
-    assert!(!log.iter().any(|line| line.contains("by request")), "{log:#?}");
+    assert!(!log.iter().any(|line| line.contains("a dynamic setting")), "{log:#?}");
     assert_eq!(describe(&cluster[2], BROKER, "2", MIN_INSYNC), "1");
 }
 

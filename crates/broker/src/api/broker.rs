@@ -187,7 +187,7 @@ impl Broker {
             self.has_caught_up.store(true, Ordering::Relaxed);
             return None;
         }
-        Some(format!("copying what it missed: {behind} replicas are not in sync yet"))
+        Some(format!("catching up: {behind} replicas are not in sync yet"))
     }
 
     /// Returns the partitions that reject requests because their log is damaged.
@@ -243,8 +243,8 @@ impl Broker {
     pub(crate) fn expired_session_message(&self) -> Option<String> {
         let lost_for = self.cluster.as_ref()?.lease.session_expired_for()?;
         Some(format!(
-            "out of touch: for {} s no metadata leader has taken this node for alive. Its log says \
-             what is in the way",
+            "lease expired: this node's session with the controller timed out {} s ago. The node's \
+             log says why",
             lost_for.as_secs()
         ))
     }

@@ -196,7 +196,7 @@ async fn send_to_controller(
                 return Err(code);
             }
             Ok(other) => {
-                warn!(api = api_key.name(), ?other, "the metadata leader answered something else");
+                warn!(api = api_key.name(), ?other, "the controller sent an unexpected response");
                 return Err(ErrorCode::UnknownServerError);
             }
             Err(error) => {

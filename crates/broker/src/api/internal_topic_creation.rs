@@ -81,7 +81,8 @@ fn topic_to_create(broker: &Broker, kind: CoordinatorKind, alive: usize) -> Crea
         (true, true) => {
             warn!(
                 topic,
-                replication_factor, "too few brokers for {factor_key}={wanted}: taking fewer"
+                replication_factor,
+                "too few brokers for {factor_key}={wanted}: using a lower replication factor"
             );
         }
         (true, false) => {

@@ -178,7 +178,7 @@ impl RequestContext {
         match response::encode(&self.header, response) {
             Ok(outgoing) => Ok(self.finish(metrics, outgoing)),
             Err(refused) => {
-                error!(%refused, "an answer of ours could not be encoded");
+                error!(%refused, "cannot encode a response");
                 Err(CloseReason::Internal)
             }
         }

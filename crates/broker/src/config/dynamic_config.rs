@@ -119,7 +119,10 @@ impl DynamicOverrides {
             let value = &change.value;
             info!(
                 setting = key,
-                value, started_with, undo, "a change by request overrides what this start has set"
+                value,
+                started_with,
+                undo,
+                "a dynamic setting overrides the value that this node was started with"
             );
         }
     }
@@ -134,7 +137,7 @@ impl DynamicOverrides {
     /// Logs the settings that have changed since `before`.
     pub fn log_since(&self, before: &DynamicOverrides, started_with: &NodeSettings) {
         for (setting, from, to) in self.since(before, started_with) {
-            info!(setting, from, to, "a setting was changed by request");
+            info!(setting, from, to, "a dynamic setting changed");
         }
     }
 

@@ -55,7 +55,7 @@ impl Cluster {
         let runtime = self.peers.runtime();
         if is_raft_leader() {
             let Some(heir) = best_successor(&self.raft.group()) else { return };
-            info!(heir, "another node is to lead the metadata");
+            info!(heir, "transferring controller leadership to another node");
             runtime.block_on(self.forwarded.drain());
             self.raft.transfer_leadership(heir);
             let handed_over = async {

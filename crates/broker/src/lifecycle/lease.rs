@@ -247,7 +247,8 @@ impl BrokerLease {
             };
             if checks_with_rivals == CHECKS_BEFORE_CLOSING {
                 warn!(
-                    "out of touch with the cluster: others may lead by now; sending clients away"
+                    "lease expired: other brokers may lead this broker's partitions by now; \
+                     disconnecting clients"
                 );
                 disconnect_clients();
             }

@@ -108,7 +108,7 @@ impl LifecycleManager {
     /// process has taken must not continue.
     fn give_up(&self, message: String) {
         if let Err(error) = self.startup.send(Err(MetadataLoopError::Rejected(message))) {
-            error!(%error, "the cluster has given this broker's place away; exiting");
+            error!(%error, "the controller no longer accepts this broker's registration; exiting");
             spawn_blocking::exit();
         }
     }
@@ -245,7 +245,10 @@ impl LifecycleManager {
         match response {
             Ok(Response::Heartbeat { is_fenced, .. }) => {
                 if is_fenced && !*was_fenced {
-                    warn!("the cluster had not heard of this broker for too long");
+                    warn!(
+                        "the controller fenced this broker: its heartbeats were missing for too \
+                         long"
+                    );
                 }
                 *state = HeartbeatState { is_fenced, failures: FailureLog::default() };
             }
@@ -264,11 +267,11 @@ impl LifecycleManager {
                     self.give_up(message);
                     return Some(SessionEnd::ShutDown);
                 }
-                failures.log("the metadata leader refuses this broker", message);
+                failures.log("the controller rejects this broker's heartbeats", message);
             }
             other => {
                 failures.rejected_since = None;
-                failures.log("the metadata leader does not hear this broker", explain(other));
+                failures.log("a heartbeat to the controller failed", explain(other));
             }
         }
         None
@@ -331,7 +334,7 @@ impl FailureLog {
 
 fn explain(response: Result<Response, RpcError>) -> String {
     match response {
-        Ok(other) => format!("the answer was {other:?}"),
+        Ok(other) => format!("unexpected response: {other:?}"),
         Err(error) => error.to_string(),
     }
 }

@@ -86,7 +86,7 @@ pub(crate) fn run_metadata_loop(inputs: MetadataLoop, publishing: PublishMode) {
     state.publishing.finish();
     let Err(error) = ended else { return };
     if let Err(error) = startup.send(Err(error)) {
-        error!(%error, "the metadata log cannot be followed; exiting");
+        error!(%error, "cannot replay the metadata log; exiting");
         process::exit(tidelog_journal::error::EXIT_CODE);
     }
 }
@@ -259,7 +259,7 @@ impl RunningLoop {
             members.on_resigned(leader);
         }
         if let Some(active) = self.active.take() {
-            info!(term = active.term, "no longer leads the metadata");
+            info!(term = active.term, "no longer the active controller");
             active.parked.into_iter().for_each(|parked| parked.fail(PlanFailure::LeadershipLost));
         }
         self.producer_ids.fail_all(ErrorCode::NotController);
@@ -285,7 +285,7 @@ impl RunningLoop {
         discarded.into_iter().for_each(|parked| parked.fail(dropped));
         self.producer_ids.fail_all(ErrorCode::NotController);
         if let Err(error) = self.inputs.raft.resume() {
-            error!(%error, "changes of metadata are still dropped");
+            error!(%error, "cannot resume Raft proposals: metadata changes are still dropped");
         }
     }
 
@@ -506,7 +506,7 @@ impl RunningLoop {
         // logged.
         let is_deposed = matches!(error, ProposeError::NotLeader { .. });
         if !is_deposed && replies.iter().all(|reply| matches!(reply, OnCommit::Elections(_))) {
-            error!(%error, "the metadata log does not take a change of brokers");
+            error!(%error, "cannot append a broker state change to the metadata log");
         }
         let code = propose_error_code(error);
         if replies.iter().any(|reply| matches!(reply, OnCommit::ProducerIds(_))) {

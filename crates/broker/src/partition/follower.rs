@@ -255,7 +255,7 @@ impl Partition {
         let (end, durable_end) = (self.log.log_end_offset(), self.log.durable_end_offset());
         let lacks_batches = state.replica.on_truncated(end, durable_end);
         drop(state);
-        info!(id = %self.id(), %before, %end, "took back records that the leader doesn't have");
+        info!(id = %self.id(), %before, %end, "truncated records that the leader doesn't have");
         Ok(lacks_batches)
     }
 
@@ -281,7 +281,10 @@ impl Partition {
         let mut found: Replica<ProduceWaiter, FetchWaiter> = match self.log.describe() {
             Ok(recovered) => restore(&recovered, expiry_ms),
             Err(error) => {
-                warn!(partition = self.log.name(), %error, "reading the log, not a snapshot");
+                warn!(
+                    partition = self.log.name(), %error,
+                    "cannot load the partition snapshot: replaying the log instead"
+                );
                 let (log_start_offset, log_end_offset) =
                     (self.log.log_start_offset(), self.log.log_end_offset());
                 let found =

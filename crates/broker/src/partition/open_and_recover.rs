@@ -89,14 +89,17 @@ pub(super) fn replay<P, F>(replica: &mut Replica<P, F>, log: &Log, now_ms: i64) 
             replica.replay_all(found, from, now_ms)
         }
         Err(error) => {
-            warn!(partition = log.name(), %error, "producers could not be read back");
+            warn!(partition = log.name(), %error, "cannot rebuild the producer state from the log");
             replica.on_replay_failed();
             Some(log_end_offset)
         }
     };
     if let Some(below) = lost {
         let partition = log.name();
-        warn!(partition, %from, %below, "idempotent producers must start over");
+        warn!(
+            partition, %from, %below,
+            "producer state was lost: idempotent producers must start over"
+        );
         replica.mark_producer_history_lost(below, now_ms);
         if !replica.transactions().is_complete() {
             warn!(

@@ -276,7 +276,10 @@ impl ReplicaManager {
     /// Sets aside a log whose topic the metadata neither has nor records as deleted.
     pub fn set_stray_aside(&self, id: TopicIdPartition) {
         if let Err(error) = self.wal.mark_log_stray(id) {
-            error!(%id, %error, "a log that metadata does not know could not be set aside");
+            error!(
+                %id, %error,
+                "cannot set aside a stray log, whose partition is not in the metadata"
+            );
         }
     }
 

@@ -38,7 +38,7 @@ pub(crate) fn handle(
     Ok(match response.outgoing {
         Ok(outgoing) => Handled::Reply(Reply::Ready(context.finish(&broker.metrics, outgoing))),
         Err(refused) => {
-            error!(%refused, "an answer of ours could not be encoded");
+            error!(%refused, "cannot encode a response");
             Handled::Close(CloseReason::Internal)
         }
     })

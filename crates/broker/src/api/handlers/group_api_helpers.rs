@@ -48,6 +48,6 @@ pub(crate) fn topic_id(id: uuid::Uuid) -> TopicId {
 /// Logs that a shard returned the wrong kind of response. That is a bug, but it must not close the
 /// client's connection.
 pub(crate) fn unexpected(said: &GroupResponse) -> ErrorCode {
-    error!(?said, "a group answered another question");
+    error!(?said, "a group shard's response doesn't match its request");
     ErrorCode::UnknownServerError
 }

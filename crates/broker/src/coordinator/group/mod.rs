@@ -93,7 +93,7 @@ fn rebalance_reporter(metrics: Arc<GroupMetrics>) -> Reporter<GroupShard> {
         metrics.count_rebalance(*cause);
         let group = &group_id[..group_id.floor_char_boundary(LOGGED_ID_BYTES_MAX)];
         let (cause, reason) = (cause.name(), reason.as_deref());
-        info!(group, generation = generation_id, cause, reason, "a group rebalances");
+        info!(group, generation = generation_id, cause, reason, "a group is rebalancing");
     })
 }
 

@@ -233,7 +233,7 @@ impl<S: Shard> OwnedShard<S> {
                 topic = S::TOPIC,
                 partition = self.led.partition.id().partition,
                 %failure,
-                "the coordinator loads this partition again"
+                "the coordinator is reloading this partition"
             );
         }
         let failed = Phase::Failed { retry_at: now.elapsed + backoff };

@@ -74,7 +74,7 @@ impl RunningLoop {
         let broker = registration.broker_id;
         match (&planned.response, planned.records.is_empty()) {
             (Ok(_), true) => {}
-            (Ok(broker_epoch), false) => info!(%broker, ?broker_epoch, "a broker registers"),
+            (Ok(broker_epoch), false) => info!(%broker, ?broker_epoch, "registering a broker"),
             // Logged at DEBUG only: the broker keeps retrying, and logs the rejection itself.
             (Err(error), _) => debug!(%broker, %error, "a broker is refused"),
         }
@@ -104,7 +104,7 @@ impl RunningLoop {
             self.renew_session(&heartbeat);
         }
         if !planned.records.is_empty() {
-            info!(%broker_id, "a broker may lead");
+            info!(%broker_id, "unfencing a broker");
         }
         if planned.response.is_ok() && !was_fenced {
             self.replace_damaged(broker_id, &heartbeat.damaged);
@@ -160,7 +160,10 @@ impl RunningLoop {
         let planned = controller.replace_damaged(broker_id, controller.damaged());
         if !planned.records.is_empty() {
             let partitions = planned.response;
-            info!(%broker_id, partitions, "others take the place of damaged replicas");
+            info!(
+                %broker_id, partitions,
+                "removing damaged replicas from leadership and from the ISR"
+            );
             self.propose_for(Some(ElectionReason::Damaged), planned.records, Vec::new());
         }
     }
@@ -173,7 +176,11 @@ impl RunningLoop {
         let controller = &self.active.as_ref().expect("only a leader moves others").controller;
         let records = controller.hand_over_leaders(broker_id, broker_epoch).records;
         if !records.is_empty() {
-            info!(%broker_id, "a broker's disk takes nothing: others lead what it led");
+            info!(
+                %broker_id,
+                "a broker can't write to its disk: moving its partition leaderships to other \
+                 brokers"
+            );
             self.propose_for(Some(ElectionReason::CannotWrite), records, Vec::new());
         }
     }
@@ -215,7 +222,7 @@ impl RunningLoop {
         if planned.response.is_err() || !planned.records.is_empty() {
             return self.propose_and_respond(planned, reply, |_, _| keep_running);
         }
-        info!(%broker_id, "a broker stops");
+        info!(%broker_id, "fencing a broker at the end of its controlled shutdown");
         let planned = controller.set_fenced(broker_id, broker_epoch, true);
         self.propose_and_respond(planned, reply, |(), _| may_exit);
     }
@@ -256,7 +263,11 @@ impl RunningLoop {
         let controller = &self.active.as_ref().expect("only a leader sets it").controller;
         let records = controller.set_tick_length(tick_ms).records;
         if !records.is_empty() {
-            info!(tick_ms, ?slowest, "elections follow the round trips between the nodes");
+            info!(
+                tick_ms,
+                ?slowest,
+                "adjusting the election timeout to the round-trip time between the nodes"
+            );
             self.propose(records, Vec::new());
         }
     }

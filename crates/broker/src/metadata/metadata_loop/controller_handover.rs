@@ -34,7 +34,10 @@ impl RunningLoop {
             members.better_controller = Some(BetterController { broker_id, since });
             return;
         }
-        info!(to = %broker_id, "handing the metadata over to a voter that reaches more brokers");
+        info!(
+            to = %broker_id,
+            "transferring controller leadership to a voter that reaches more brokers"
+        );
         let index = voters.iter().position(|id| *id == broker_id).expect("it is a voter");
         self.inputs.raft.transfer_leadership(raft_ids[index]);
     }

@@ -188,7 +188,10 @@ impl RunningLoop {
                 Death::Expired => "it sends no heartbeats",
                 Death::Stale => "its metadata is behind and makes no progress",
             };
-            warn!(%broker, why, "a broker counts as dead: others lead what it led");
+            warn!(
+                %broker, why,
+                "fencing a broker: moving its partition leaderships to other brokers"
+            );
         }
         if !planned.records.is_empty() {
             self.propose(planned.records, Vec::new());

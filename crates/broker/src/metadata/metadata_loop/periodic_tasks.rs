@@ -26,7 +26,7 @@ impl RunningLoop {
         let grown = controller.grow_internal_topics().records;
         if !grown.is_empty() {
             let partitions = grown.len();
-            info!(partitions, "the brokers' own topics get more replicas");
+            info!(partitions, "adding replicas to internal topics");
             self.propose(grown, Vec::new());
         }
         self.grow_early_topics();
@@ -69,7 +69,7 @@ impl RunningLoop {
             members.last_rebalance.at = now; // otherwise the next tick moves the rest
         }
         if !planned.records.is_empty() {
-            info!(partitions = planned.response, "leaders go back to where they should be");
+            info!(partitions = planned.response, "moving leadership back to preferred leaders");
             self.propose(planned.records, Vec::new());
         }
     }

@@ -334,7 +334,10 @@ impl Fetcher {
                 Ok(ApplyOutcome::Ignored) => {}
                 Ok(ApplyOutcome::FetchFrom(_)) => self.resend_position(id),
                 Err(error) => {
-                    warn!(partition = %id, %error, "a leader's records could not be taken");
+                    warn!(
+                        partition = %id, %error,
+                        "cannot append the records fetched from the leader"
+                    );
                     self.to_remove.push(id);
                     let retry_at = *retry_at.get_or_insert_with(|| self.partition_backoff.next());
                     self.delay(id, retry_at);
@@ -390,7 +393,7 @@ impl Fetcher {
                 }
                 // `Closed` is expected: the node is stopping, or the replica was removed.
                 if !matches!(error, ApplyError::Storage(StorageError::Closed)) {
-                    warn!(partition = %id, %error, "a leader's news could not be carried out");
+                    warn!(partition = %id, %error, "cannot apply the leader's fetch response");
                 }
                 self.to_remove.push(id);
                 let retry_at = self.partition_backoff.next();
@@ -499,7 +502,10 @@ impl ReplicationContext {
             Ok(ApplyOutcome::Appended | ApplyOutcome::Ignored) => None,
             Err(error) => {
                 let id = partition.id();
-                warn!(partition = %id, %error, "a damaged log could not be copied anew");
+                warn!(
+                    partition = %id, %error,
+                    "cannot discard a damaged log to replicate it again"
+                );
                 Some(position)
             }
         }
