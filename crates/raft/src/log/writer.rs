@@ -500,11 +500,14 @@ impl LogWriter {
         if let Some(file) = oldest
             && let Err(error) = self.files.pool.recycle_below(file.header.first_sequence)
         {
-            error!(%error, "an old file of the Raft log stays until the next start");
+            error!(
+                %error,
+                "cannot delete an old file of the Raft log; it stays until the next start"
+            );
         }
         let index = self.state.snapshot.index;
         if let Err(error) = snapshot_file::remove_older(&self.files, index) {
-            error!(%error, "an old snapshot file stays until the next one is taken");
+            error!(%error, "cannot delete an old snapshot file; it stays until the next snapshot");
         }
         let (truncated, _) = self.state.truncated;
         info!(snapshot_index = index, truncated, "compacted the Raft log");

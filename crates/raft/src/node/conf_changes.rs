@@ -180,10 +180,10 @@ impl Node {
                 (self.membership.is_due, self.membership.is_changed) = (true, true);
             }
             Ok(Err(error)) => {
-                error!(index = entry.index, %error, "a committed change of members does not fit");
+                error!(index = entry.index, %error, "cannot apply a committed membership change");
             }
             Err(error) => {
-                error!(index = entry.index, %error, "a committed change of members does not read");
+                error!(index = entry.index, %error, "cannot decode a committed membership change");
             }
         }
     }

@@ -76,7 +76,7 @@ impl Node {
             self.disk.resigning_since = Some(now);
             let (_, members) = self.members.newest();
             let to = successor(members, &self.peer_views());
-            info!(to, "lets another node lead the metadata until the disk works again");
+            info!(to, "resigning as the metadata leader until the disk works again");
             to.into_iter().for_each(|to| self.raw.transfer_leader(to));
             return;
         };

@@ -203,7 +203,7 @@ impl Node {
         self.raw.on_persist_ready(number);
         if let Some(snapshot) = restore {
             let meta = SnapshotMeta::of(&snapshot);
-            info!(index = meta.index, term = meta.term, "installed a snapshot of the leader");
+            info!(index = meta.index, term = meta.term, "installed a snapshot from the leader");
             self.progress.record(meta.index, true);
             self.replace_members(meta.index, meta.conf_state);
             self.snapshot.bytes_since = 0;
@@ -285,7 +285,10 @@ impl Node {
         }
         let entry_bytes_max = entry_bytes_max(&self.config);
         if message.entries.iter().any(|e| entry_payload_bytes(e) as u64 > entry_bytes_max) {
-            error!(from = message.from, entry_bytes_max, "an entry does not fit our log files");
+            error!(
+                from = message.from,
+                entry_bytes_max, "a Raft entry is too large for this node's log files"
+            );
             return false;
         }
         // Apply backpressure, so that a slow application cannot make memory grow without bound.
@@ -466,7 +469,10 @@ impl Node {
             && self.reported
                 == (ReportedLeadership { term, leader: self.config.raft_id, may_plan: true })
         {
-            info!(term, "leads the metadata no more: a majority of its voters does not answer");
+            info!(
+                term,
+                "resigned as the metadata leader: a majority of the voters does not respond"
+            );
         }
         // A new leader may plan only once its term's first entry is committed. Plans from an older
         // term are invalid as of now.
