@@ -96,9 +96,11 @@ impl Options {
     /// Allows the warnings of a recovery that truncates a torn tail after a kill. Reports of damage
     /// still fail the test: synced data must be intact.
     pub fn expect_torn_tails(self) -> Options {
-        self.expect_log("cut off behind the last sync that is known")
-            .expect_log("the WAL ended in an unfinished or damaged group; it was cut there")
-            .expect_log("cut a torn record off the end of the Raft log")
+        self.expect_log("truncated records after the last known sync")
+            .expect_log(
+                "the WAL ended in an incomplete or damaged write group; it was truncated there",
+            )
+            .expect_log("truncated a torn record at the end of the Raft log")
     }
 
     /// Limits the broker's open files with `ulimit -n`.

@@ -105,7 +105,9 @@ impl Wal {
         metrics: WalMetrics,
     ) -> Result<(Wal, Recovered), DiskError> {
         if config.durability == Durability::PageCache {
-            tracing::warn!("wal.durability=page-cache: a power loss takes acknowledged records");
+            tracing::warn!(
+                "wal.durability=page-cache: a power failure can lose acknowledged records"
+            );
         }
         let dir = config.dir.clone();
         let (wal, recovered, steppers) = Wal::open_stepped(config, fs, metrics)?;

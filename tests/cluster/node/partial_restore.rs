@@ -12,7 +12,7 @@ use tidelog_tests::{
 
 use crate::disk_corruption::copy;
 
-const SET_ASIDE_WARNING: &str = "metadata does not know this partition: its log was set aside";
+const SET_ASIDE_WARNING: &str = "this partition is not in the metadata: its log was set aside";
 const NEWER: &str = "known to the log alone";
 
 #[test]

@@ -20,7 +20,7 @@ use crate::{
 };
 
 pub const ALL_RESTORED: &str = "all nodes were restored";
-const SET_ASIDE: &str = "metadata does not know this partition: its log was set aside";
+const SET_ASIDE: &str = "this partition is not in the metadata: its log was set aside";
 const DIVERGED: &str = "it has committed metadata that the controller of the cluster lacks";
 /// A restore makes producer ids jump by this much.
 const PRODUCER_ID_JUMP: i64 = 1_000_000_000;

@@ -242,7 +242,7 @@ impl Producer {
 /// A wiped voter that joined through a snapshot must restart even if it is killed right afterwards.
 #[test]
 fn a_node_that_is_killed_right_after_its_first_snapshot_starts_again() {
-    const INSTALLED: &str = "installed a snapshot of the leader";
+    const INSTALLED: &str = "installed a snapshot from the leader";
     let options =
         short_sessions().set("raft.snapshot.entries", "50").set("raft.log.tail.entries", "10");
     let options = expect_wiped(options);
@@ -269,7 +269,7 @@ fn a_node_that_is_killed_right_after_its_first_snapshot_starts_again() {
 /// A node whose metadata is older than its logs must not mistake them for a deleted topic's.
 #[test]
 fn records_that_older_metadata_does_not_know_are_kept_and_named() {
-    const ASIDE: &str = "metadata does not know this partition: its log was set aside";
+    const ASIDE: &str = "this partition is not in the metadata: its log was set aside";
     let options = expect_restore().expect_log(ASIDE).expect_node_failures();
     let mut cluster = Cluster::start(3, options);
     NewTopic::new("old", 3, 1).create(&cluster[1]);

@@ -157,7 +157,7 @@ impl Cleaner {
             PassError::Disk(error) => {
                 metrics.cleaner_failures.inc();
                 let partition = partition();
-                tracing::warn!(partition, %error, "a log is not compacted now; trying again");
+                tracing::warn!(partition, %error, "cannot compact a log now; trying again");
             }
             PassError::Unreadable(error) => {
                 metrics.cleaner_failures.inc();
@@ -166,7 +166,8 @@ impl Cleaner {
                 metrics.cleaner_uncleanable.set(self.uncleanable.len() as i64);
                 tracing::error!(
                     partition = partition(), %error,
-                    "a damaged log is not compacted until it is copied anew, or the next start"
+                    "a damaged log is not compacted until it is replicated again or the node \
+                     restarts"
                 );
             }
         }
@@ -174,7 +175,10 @@ impl Cleaner {
             Err(DiskError::Fatal(fatal)) => Err(fatal),
             Err(error) => {
                 let partition = self.shared.config.names.partition(pass.log.id);
-                tracing::warn!(partition, %error, "what was written of it stays for a while");
+                tracing::warn!(
+                    partition, %error,
+                    "cannot delete the output of an abandoned compaction; it stays for now"
+                );
                 Ok(())
             }
             Ok(()) => Ok(()),
@@ -276,7 +280,7 @@ impl Cleaner {
     ) -> Option<DirtyLog> {
         find_dirty_range(log, &self.files, limits, now_ms).unwrap_or_else(|error| {
             self.shared.metrics.cleaner_failures.inc();
-            tracing::warn!(partition = %log.id, %error, "cannot tell how dirty a log is");
+            tracing::warn!(partition = %log.id, %error, "cannot compute the dirty ratio of a log");
             None
         })
     }

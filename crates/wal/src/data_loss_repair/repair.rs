@@ -94,8 +94,8 @@ fn save_damaged_copy(
     match reader.copy_log(base, &path) {
         Ok(true) => tracing::warn!(
             file = %path.display(),
-            "a segment with damage in it or behind it is written anew; delete this copy of it \
-             when nobody needs it"
+            "rewriting a segment that is damaged or is followed by damage; delete this copy of it \
+             when it is no longer needed"
         ),
         Ok(false) => {}
         Err(error) => {

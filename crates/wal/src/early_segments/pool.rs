@@ -108,8 +108,9 @@ impl EarlyFilePool {
             tracing::warn!(
                 partition,
                 dir = %self.dir.display(),
-                "files here can't get a second name in the partition's directory: large batches \
-                 are written twice, which is slower; use one file system that has hard links"
+                "cannot hard-link files from this directory into the partition's directory: large \
+                 batches are written twice, which is slower; use one file system that has hard \
+                 links"
             );
         }
     }

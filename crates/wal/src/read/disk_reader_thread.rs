@@ -250,7 +250,7 @@ impl ColdReader {
             partition = self.shared.config.names.partition(log.id),
             first_offset = intact.start.0,
             last_offset = intact.end.0 - 1,
-            "damaged records are whole again"
+            "records that were reported as damaged are intact again"
         );
     }
 }

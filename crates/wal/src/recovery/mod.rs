@@ -260,14 +260,14 @@ fn report_torn_tail(
                 partition = names.partition(header.id),
                 from_offset = header.base_offset.0,
                 sequence = header.sequence,
-                "cut off behind the last sync that is known"
+                "truncated records after the last known sync"
             );
         }
     }
     tracing::warn!(
         from_sequence = sequences.start(),
         to_sequence = sequences.end(),
-        "the WAL ended in an unfinished or damaged group; it was cut there"
+        "the WAL ended in an incomplete or damaged write group; it was truncated there"
     );
     Some(TornTailReport { sequences, partitions })
 }
@@ -303,7 +303,7 @@ fn save_torn_tail(
     });
     match kept {
         Err(error @ (DiskError::DiskFull { .. } | DiskError::TooManyOpenFiles { .. })) => {
-            tracing::warn!(%error, "the bytes that were cut could not be kept aside");
+            tracing::warn!(%error, "cannot keep a copy of the truncated bytes");
             Ok(())
         }
         kept => kept,

@@ -282,7 +282,8 @@ impl Segments {
         if let Err(error) = kept {
             tracing::warn!(
                 path = %path.display(), %error,
-                "a compacted segment counts as written now, and is kept for longer"
+                "cannot set the modification time of a compacted segment, so retention keeps it \
+                 longer"
             );
         }
     }

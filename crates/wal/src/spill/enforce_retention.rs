@@ -108,7 +108,7 @@ impl Spill {
             Ok(Some((log_end, to))) => self.raise_log_start(log, &log_end, to),
             Ok(None) => {}
             Err(error) => {
-                tracing::warn!(partition = %log.id, %error, "cannot tell how old segments are");
+                tracing::warn!(partition = %log.id, %error, "cannot determine the age of segments");
             }
         }
     }
@@ -169,7 +169,10 @@ impl Spill {
             }
             match segments.truncate(spilled_end) {
                 Err(SegmentError::Fatal(fatal)) => return Err(fatal),
-                Err(error) => tracing::warn!(partition = %log.id, %error, "cannot make room now"),
+                Err(error) => tracing::warn!(
+                    partition = %log.id, %error,
+                    "cannot free disk space now"
+                ),
                 Ok(()) => {}
             }
         }

@@ -83,8 +83,8 @@ impl Spill {
                 tracing::warn!(
                     partition = %log.id,
                     folder = %stray.display(),
-                    "metadata does not know this partition: its log was set aside; delete the \
-                     folder when nobody needs it"
+                    "this partition is not in the metadata: its log was set aside; delete the \
+                     folder when it is no longer needed"
                 );
             }
         }

@@ -55,7 +55,7 @@ impl Filler {
                     self.report_disk_full();
                     self.refill_early_files()?; // also updates the pool's free space flag
                 } else {
-                    tracing::warn!(%error, "cannot make a WAL file now; trying again");
+                    tracing::warn!(%error, "cannot create a WAL file now; trying again");
                 }
                 Ok(Step::Idle)
             }
