@@ -24,8 +24,8 @@ pub(crate) fn log_mismatch(
         ForeignProtocol::Http => {
             return info!(
                 %peer, %listener, suppressed,
-                "an HTTP request came to a port for Kafka's clients: metrics and health pages are \
-                 at admin.listener"
+                "an HTTP request arrived on a Kafka listener: metrics and health pages are at \
+                 admin.listener"
             );
         }
         ForeignProtocol::Tls => "a client encrypts with TLS, and this listener does not",

@@ -286,7 +286,10 @@ impl ListenerState {
         let in_time = timeout(drain_timeout, self.none_open()).await.is_ok();
         let aborted = if in_time { 0 } else { self.open.load(Ordering::SeqCst) };
         if aborted > 0 {
-            warn!(listener = %self.name, aborted, "connections were cut: replies took too long");
+            warn!(
+                listener = %self.name, aborted,
+                "aborted connections: their responses took too long"
+            );
             self.limits.connections.send_to_listener(self.id, ConnectionCommand::Abort);
             let _ = timeout(ABORT_TIMEOUT, self.none_open()).await;
         }

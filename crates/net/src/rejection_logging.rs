@@ -125,7 +125,7 @@ impl RejectionLog {
         let Some(Api { served_min, max, .. }) = served else {
             info!(
                 %peer, client_id, software, api, api_key, suppressed,
-                "a client asks for an API that is not served yet"
+                "a client requested an API that is not supported yet"
             );
             return;
         };
