@@ -71,7 +71,7 @@ fn a_node_that_may_open_too_few_files_says_how_many_it_needs() {
 
 #[test]
 fn max_connections_is_capped_by_the_available_descriptors() {
-    let warning = "max.connections is more than the open files allowed leave for clients";
+    let warning = "max.connections exceeds what the open file limit leaves for clients";
     let options = Options::default().set("max.connections", "5000").open_files_max(OPEN_FILES);
     let node = Node::start(options.expect_log(warning));
     node.wait_for_log(warning);

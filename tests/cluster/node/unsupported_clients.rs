@@ -41,7 +41,7 @@ fn a_browser_at_the_clients_port_learns_where_the_pages_are() {
         assert!(response.starts_with("HTTP/1.1 400 "), "{response}");
         assert!(response.contains(&format!(":{} ", node.admin_port())), "{response}");
     }
-    let text = "an HTTP request came to a port for Kafka's clients";
+    let text = "an HTTP request arrived on a Kafka listener";
     node.wait_for_log(text);
     assert_eq!(lines(&node, text).len(), 1, "{}", node.log_text());
 }
@@ -67,7 +67,7 @@ fn a_kafka_client_at_the_admin_port_is_logged() {
     for _ in 0..3 {
         assert_eq!(send_raw(node.admin_port(), API_VERSIONS), "");
     }
-    let text = "a client of Kafka came to the admin port";
+    let text = "a Kafka client connected to the admin port";
     node.wait_for_log(text);
     assert_eq!(lines(&node, text).len(), 1, "{}", node.log_text());
 }
@@ -94,7 +94,7 @@ fn a_client_that_is_too_old_is_logged_once_for_each_api_with_its_client_id() {
         ("too old", r#"api="ListOffsets" version=0 served="1–11""#),
         ("too old", r#"api="Fetch" version=2 served="4–18""#),
         ("too new", r#"api="Metadata" version=77 served="0–13""#),
-        ("not served yet", r#"api="ConsumerGroupHeartbeat""#),
+        ("not supported yet", r#"api="ConsumerGroupHeartbeat""#),
     ];
     for (text, details) in expected {
         node.wait_for_log(details);

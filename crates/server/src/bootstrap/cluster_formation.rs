@@ -70,7 +70,7 @@ pub fn adjust_raft_tick(settings: &mut NodeSettings) {
     }
     let election_ms = settings.raft.tick_ms * ELECTION_TICKS;
     match may_raise_priority {
-        true => info!(election_ms, "the threads that other nodes hear of go first"),
+        true => info!(election_ms, "Raft and peer network threads run at a raised priority"),
         false => info!(
             election_ms,
             "this process may not raise its threads' priority (ulimit -e), so elections wait longer"
@@ -130,7 +130,7 @@ pub fn join_cluster(
     let address = nodes.address().to_string();
     let seeds = settings.broker.seeds().unwrap_or_default();
     let seeds: Vec<String> = seeds.iter().map(|seed| seed.address.to_string()).collect();
-    info!(address, seeds = seeds.join(","), "other nodes find this one here");
+    info!(address, seeds = seeds.join(","), "advertising this address to other nodes");
     let addresses = [seeds.as_slice(), slice::from_ref(&address)].concat();
     let stored =
         existing.map(|existing| StoredMetadata::read(data_dir, (&existing, &current), &addresses));
@@ -213,7 +213,7 @@ fn found_or_join(
     }
     match (beginning, data_dir.known) {
         (JoinMode::Joined, Some(_)) => {
-            info!(%cluster_id, "the metadata here is gone: taking it from the other nodes");
+            info!(%cluster_id, "this node's metadata is missing: fetching it from the other nodes");
         }
         (JoinMode::Joined, None) => info!(%cluster_id, "joining the cluster of the seeds"),
         _ => info!(%cluster_id, "founding a cluster"),

@@ -266,7 +266,7 @@ fn rejoin_as_new_voter(
     remove(data_dir.fs, &data_dir.dir.join(METADATA))?;
     copy_marker::mark(data_dir.fs, data_dir.dir)?;
     identity.create(data_dir.fs, data_dir.dir)?;
-    info!("taking the metadata from the other nodes; the records here are kept");
+    info!("fetching the metadata from the other nodes; this node's records are kept");
     Ok(identity)
 }
 

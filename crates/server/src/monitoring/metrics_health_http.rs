@@ -189,13 +189,13 @@ impl AdminServer {
         match protocol {
             ForeignProtocol::Kafka => info!(
                 %peer, suppressed,
-                "a client of Kafka came to the admin port: its bootstrap.servers must name one of \
-                 listeners, not admin.listener"
+                "a Kafka client connected to the admin port: its bootstrap.servers must name one \
+                 of listeners, not admin.listener"
             ),
             ForeignProtocol::Tls => info!(
                 %peer, suppressed,
-                "a client encrypts with TLS, and the admin pages are plain HTTP: ask for http://, \
-                 or start admin.listener with https://"
+                "a client uses TLS, but the admin pages are plain HTTP: use http://, or start \
+                 admin.listener with https://"
             ),
             ForeignProtocol::Http => {} // the expected protocol
         }

@@ -237,7 +237,7 @@ fn log_client_limit(settings: &NodeSettings, open_files: &OpenFiles) {
             max_connections = configured,
             clients,
             open_files = allowed,
-            "max.connections is more than the open files allowed leave for clients"
+            "max.connections exceeds what the open file limit leaves for clients"
         );
     }
 }

@@ -99,7 +99,8 @@ impl Sockets {
             if used != Some(name) {
                 info!(
                     listener = %name,
-                    "not opened: no other node connects there, and tools use --bootstrap-server"
+                    "controller listener not opened: no other node connects to it, and tools use \
+                     --bootstrap-server"
                 );
             }
         }

@@ -263,7 +263,7 @@ impl LoadedSettings {
             )
         });
         let durability = (self.settings.broker.wal_durability == "page-cache").then(|| {
-            "wal.durability = page-cache: a power loss takes acknowledged records".to_owned()
+            "wal.durability = page-cache: a power failure can lose acknowledged records".to_owned()
         });
         for (key, text) in [
             ("default.replication.factor", factor),
