@@ -35,7 +35,7 @@ fn bench_verify_finds_everything_there_after_power_losses() {
     let output_text = load.join().expect("a verdict without a fault");
     eprintln!("{kills} kills\n{output_text}");
     assert!(kills >= 3, "{kills} kills");
-    assert!(output_text.contains("PASSED") && output_text.contains("overcome"), "{output_text}");
+    assert!(output_text.contains("PASSED") && output_text.contains("retried "), "{output_text}");
 }
 
 /// Returns the number of produce requests that the broker has handled since it started.

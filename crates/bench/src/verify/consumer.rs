@@ -142,8 +142,8 @@ impl Consumer {
         let (Consumer { partition, position, .. }, timeout) = (self, self.load.args.patience);
         ensure!(
             *position >= end || self.last_progress.elapsed() <= timeout,
-            "partition {partition} reaches to offset {end}, and nothing comes from {position} on, \
-             {timeout:?} long"
+            "partition {partition} ends at offset {end}, but fetches from offset {position} \
+             returned nothing for {timeout:?}"
         );
         Ok(*position >= end)
     }

@@ -109,7 +109,7 @@ async fn run_rounds(args: &Rc<VerifyArgs>) -> Result<Verdict> {
         }
         if shutdown_signal::is_requested() {
             let left = end.saturating_duration_since(Instant::now());
-            verdict.record_problem(format!("stopped {:.0} s before its time", left.as_secs_f64()));
+            verdict.record_problem(format!("stopped {:.0} s early", left.as_secs_f64()));
         }
         if Instant::now() >= end || !verdict.is_clean_so_far() {
             break;

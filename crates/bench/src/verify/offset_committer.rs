@@ -68,7 +68,7 @@ impl Committer {
                     break;
                 }
                 load.record_problem(format!(
-                    "group {group} gave up: no offset was committed or told for {waited:.1} s: \
+                    "group {group} gave up: no offset was committed or fetched for {waited:.1} s: \
                      {error:#}"
                 ));
                 break;
@@ -111,7 +111,9 @@ impl Committer {
         let response = client.call(&request, OFFSET_COMMIT_VERSION).await;
         let outcome = response.map_err(anyhow::Error::new).and_then(|response| {
             let partition = response.topics.first().and_then(|topic| topic.partitions.first());
-            Ok(check_code(partition.context("OffsetCommit answers for no partition")?.error_code)?)
+            Ok(check_code(
+                partition.context("the OffsetCommit response has no partition")?.error_code,
+            )?)
         });
         let (is_acknowledged, end_ns) = (outcome.is_ok(), self.load.nanoseconds(Instant::now()));
         self.seen.commits.push(OffsetCommit { offset, is_acknowledged, start_ns, end_ns });
@@ -126,7 +128,7 @@ impl Committer {
         let end_ns = self.load.nanoseconds(Instant::now());
         check_code(response.error_code)?;
         let partition = response.topics.first().and_then(|topic| topic.partitions.first());
-        let partition = partition.context("OffsetFetch answers for no partition")?;
+        let partition = partition.context("the OffsetFetch response has no partition")?;
         check_code(partition.error_code)?;
         let offset = (partition.committed_offset >= 0).then_some(partition.committed_offset);
         self.seen.fetches.push(OffsetFetch { offset, start_ns, end_ns });

@@ -229,7 +229,7 @@ impl Producer {
     }
 
     fn handle_response(&mut self, session: &mut LeaderConnection, frame: Bytes) -> Result<()> {
-        let request = session.in_flight.pop_front().context("an answer that nobody asked for")?;
+        let request = session.in_flight.pop_front().context("a response without a request")?;
         // If the response cannot be parsed, the batch may have been written, so the request stays
         // in flight.
         let read = parse_response(frame, request.correlation_id);
@@ -300,7 +300,7 @@ impl Producer {
     }
 }
 
-const TIMED_OUT: &str = "no answer in time";
+const TIMED_OUT: &str = "timed out waiting for a response";
 
 impl PendingBatch {
     fn attempted(&mut self, outcome: SendOutcome) {
@@ -347,9 +347,9 @@ impl LeaderConnection {
 /// Parses a Produce response, and returns its error code, base offset and throttle time.
 fn parse_response(frame: Bytes, expected: i32) -> Result<(i16, i64, Duration)> {
     let correlation_id = frame.first_chunk().map(|id| i32::from_be_bytes(*id));
-    ensure!(correlation_id == Some(expected), "an answer is missing");
+    ensure!(correlation_id == Some(expected), "a response is missing");
     let response = decode_response::<ProduceRequest>(frame, PRODUCE_VERSION)?;
     let partition = response.responses.first().and_then(|topic| topic.partition_responses.first());
-    let partition = partition.context("Produce answers for no partition")?;
+    let partition = partition.context("the Produce response has no partition")?;
     Ok((partition.error_code, partition.base_offset, throttle_time(response.throttle_time_ms)))
 }

@@ -105,7 +105,7 @@ pub(super) async fn run_round(
     brokers.create_topic(new).await?;
     let serves_offset_commits = brokers.serves(OFFSET_COMMIT_APIS).await?;
     // The durability settings are informational, so a failed lookup does not stop the round.
-    let storage = brokers.with_retries("DescribeConfigs is not answered", async |client| {
+    let storage = brokers.with_retries("DescribeConfigs failed", async |client| {
         // Every failure is retried, as if the new topic had no leader yet.
         durability_probe::probe(client, &brokers.config, &topic, None)
             .await

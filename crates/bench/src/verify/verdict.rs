@@ -220,8 +220,8 @@ impl Verdict {
         let producers = if fenced == 1 { "producer" } else { "producers" };
         let offsets = if stable_offsets == 1 { "offset" } else { "offsets" };
         format!(
-            "{committed} transactions committed, {aborted} aborted, {unknown} without a final \
-             answer; the records of those that were aborted count as refused\n\
+            "{committed} transactions committed, {aborted} aborted, {unknown} without a known \
+             outcome; the records of those that were aborted count as refused\n\
              transaction version {}: {fenced} {producers} fenced, {stable_offsets} {offsets} \
              compared with the committed records",
             versions.collect::<Vec<_>>().join(" and ")
@@ -237,7 +237,7 @@ impl Verdict {
             (true, _) if offset_commits + offset_fetches == 0 => "no group was ever served",
             (true, _) => {
                 return format!(
-                    "{offset_commits} offset commits acknowledged, committed offsets asked for \
+                    "{offset_commits} offset commits acknowledged, committed offsets fetched \
                      {offset_fetches} times"
                 );
             }
@@ -300,7 +300,7 @@ impl fmt::Display for Verdict {
             writeln!(f, "{}", self.transactions())?;
         }
         for (trouble, count) in &self.retried_errors {
-            writeln!(f, "overcome {count} times: {trouble}")?;
+            writeln!(f, "retried {count} times: {trouble}")?;
         }
         let AckGap { partition, after, length } = self.longest_gap;
         writeln!(
@@ -311,7 +311,7 @@ impl fmt::Display for Verdict {
             seconds(after)
         )?;
         let lag = seconds(self.longest_lag);
-        writeln!(f, "longest time that a reader did not hear of an acknowledged record: {lag}")?;
+        writeln!(f, "longest time that an acknowledged record was invisible to a reader: {lag}")?;
         writeln!(f, "{}", self.offset_commits())?;
         for topic in &self.left_behind {
             writeln!(f, "could not delete topic {topic}")?;

@@ -110,7 +110,7 @@ fn correct_transactions_pass() {
     assert!(verdict.is_clean() && verdict.interruptions() == 0, "{verdict}");
     assert!(verdict.acknowledged_records() > 1_000, "{verdict}");
     let text = verdict.to_string();
-    for none in [" 0 aborted", " 0 without a final answer;", " 0 producers fenced", " 0 offsets"] {
+    for none in [" 0 aborted", " 0 without a known outcome;", " 0 producers fenced", " 0 offsets"] {
         assert!(!text.contains(none), "{text}");
     }
     assert!(text.contains("transaction version 1: "), "{text}");
@@ -201,14 +201,14 @@ fn verify_gives_up_on_a_record_that_never_arrives() {
     )
     .1;
     let problems = verdict.problems().join("\n");
-    assert!(problems.contains("and nothing comes from 0 on, 300ms long"), "{verdict}");
+    assert!(problems.contains("from offset 0 returned nothing for 300ms"), "{verdict}");
 }
 
 #[test]
 fn a_batch_delivered_twice_is_found() {
     let verdict = run(Fault::ServesTwice, "");
     let problems = verdict.problems();
-    let again = problems.iter().any(|line| line.starts_with("given to a consumer again: "));
+    let again = problems.iter().any(|line| line.starts_with("redelivered to a consumer: "));
     assert!(again, "{verdict}");
 }
 
@@ -220,7 +220,7 @@ fn a_committed_offset_that_is_lost_is_found() {
         problems.iter().any(|line| line.starts_with("committed offset went back")),
         "{verdict}"
     );
-    assert!(problems.iter().any(|line| line.contains("told to the group of consumer 0")));
+    assert!(problems.iter().any(|line| line.contains("returned to the group of consumer 0")));
 }
 
 #[test]

@@ -44,7 +44,7 @@ fn check_acknowledged(
             let record = describe_records(value, lost.end - lost.start);
             let location = offset.map_or_else(String::new, |offset| format!("offset {offset}: "));
             let end = log.last_end;
-            format!("{location}{record} acknowledged and not there; the log reaches to {end}")
+            format!("{location}{record} acknowledged but missing; the log ends at {end}")
         });
     }
 }
@@ -87,7 +87,7 @@ fn check_unwritten(seen: &PartitionHistory, log: &ObservedLog, recorder: &mut An
         for offset in &reading.foreign_offsets {
             recorder.add(AnomalyKind::Unwritten, 1, || {
                 let reader = reading.reader;
-                format!("offset {offset}: {reader} was given a damaged record, or nobody's")
+                format!("offset {offset}: {reader} received a damaged or unknown record")
             });
         }
     }

@@ -102,7 +102,7 @@ impl AnomalyKind {
         match self {
             AnomalyKind::LostWrite => "lost",
             AnomalyKind::LostTail => "lost at the end of the log",
-            AnomalyKind::Vanished => "read once and gone",
+            AnomalyKind::Vanished => "read once but missing later",
             AnomalyKind::InconsistentOffset => "two records at one offset",
             AnomalyKind::Duplicate => "written twice",
             AnomalyKind::WrongOffset => "acknowledged at another offset",
@@ -115,10 +115,10 @@ impl AnomalyKind {
             AnomalyKind::CircularRead => "transactions that read one another",
             AnomalyKind::Unwritten => "read and never written",
             AnomalyKind::PollSkipped => "skipped by a consumer",
-            AnomalyKind::PollWentBack => "given to a consumer again",
+            AnomalyKind::PollWentBack => "redelivered to a consumer",
             AnomalyKind::HighWatermarkWentBack => "high watermark went back",
             AnomalyKind::CommittedOffsetWentBack => "committed offset went back",
-            AnomalyKind::NeverCommitted => "told as committed and never committed",
+            AnomalyKind::NeverCommitted => "fetched offset was never committed",
         }
     }
 }

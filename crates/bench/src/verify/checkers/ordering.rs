@@ -57,14 +57,14 @@ fn check_polls(reading: &ReadHistory, log: &ObservedLog, recorder: &mut AnomalyR
         if span.offset < next {
             let count = next.min(span.end()) - span.offset;
             recorder.add(AnomalyKind::PollWentBack, count, || {
-                format!("offset {}: given to {reader} after offset {}", span.offset, next - 1)
+                format!("offset {}: delivered to {reader} after offset {}", span.offset, next - 1)
             });
         } else {
             let skipped = log.offsets.common(next..span.offset);
             let count: i64 = skipped.map(|skipped| skipped.end - skipped.start).sum();
             if count > 0 {
                 recorder.add(AnomalyKind::PollSkipped, count, || {
-                    format!("offset {next}: {reader} was given offset {} instead", span.offset)
+                    format!("offset {next}: {reader} received offset {} instead", span.offset)
                 });
             }
         }
@@ -80,7 +80,7 @@ fn check_high_watermarks(reading: &ReadHistory, recorder: &mut AnomalyRecorder<'
         if before.connection == now.connection && now.offset < before.offset {
             recorder.add(AnomalyKind::HighWatermarkWentBack, 1, || {
                 let reader = reading.reader;
-                format!("offset {}: {reader} was told {} before", now.offset, before.offset)
+                format!("offset {}: {reader} received {} before", now.offset, before.offset)
             });
         }
     }

@@ -448,7 +448,7 @@ fn a_finding_names_partition_offset_key_and_number() {
         check_history(true, &[ok(3, 0..100, 0)], &[read(LAST, &[(0, 3, 0..35), (40, 3, 40..100)])]);
     let found = &findings.anomalies[&AnomalyKind::LostWrite];
     let expected = "partition 0, offset 35: key 3-3 number 2 and the 4 that follow it acknowledged \
-                    and not there; the log reaches to 100";
+                    but missing; the log ends at 100";
     assert_eq!((found.count, found.examples.as_slice()), (5, &[expected.to_owned()][..]));
 }
 

@@ -94,7 +94,7 @@ fn check_atomicity(
             record_anomaly(findings, write.partition, AnomalyKind::CommittedInPart, count, || {
                 let lost =
                     describe_records(RecordId { number: missing.start, ..write.first }, count);
-                format!("{lost} not there; but some of partition {} are", there.partition)
+                format!("{lost} missing, but records in partition {} are present", there.partition)
             });
         }
     }
@@ -119,7 +119,7 @@ fn check_reads(transactions: &[Transaction], findings: &mut Findings) {
                     *partition,
                     AnomalyKind::PrecommittedRead,
                     records,
-                    || format!("offset {}: {} given before the end", span.offset, write.first),
+                    || format!("offset {}: {} read before its commit", span.offset, write.first),
                 );
             }
         }
