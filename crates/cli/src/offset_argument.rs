@@ -52,7 +52,7 @@ pub fn local_time(timestamp_ms: i64) -> String {
 
 fn read<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Result<Position, String> {
     let text = text.trim();
-    if let Some(count) = text.strip_prefix('-').and_then(|count| count.parse::<i64>().ok()) {
+    if let Some(count @ 0..) = text.strip_prefix('-').and_then(|it| it.parse::<i64>().ok()) {
         return Ok(Position::BeforeEnd(count));
     }
     if let Ok(offset) = text.parse::<i64>() {
@@ -186,6 +186,7 @@ mod tests {
             "",
             "-",
             "--yes",
+            "--10",
             "tomorrow",
             "1.5",
             "2026-13-01",

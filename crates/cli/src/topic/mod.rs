@@ -13,7 +13,7 @@ use crate::{
     cluster_connection::connect,
     command_error::Failure,
     common_args::{BrokerArgs, Output, parse_pair},
-    offset_argument::{self, Position},
+    offset_argument::Position,
     output::{self, Align},
     prompt::ChangeArgs,
     reassignment::ReassignArgs,
@@ -161,7 +161,7 @@ pub struct TrimArgs {
     pub topic: String,
     /// The first record to keep: an offset, -N to keep the last N, end to keep none, or a time:
     /// -7d, yesterday, 2026-12-22T12:00. Times without a zone are local
-    #[arg(long, value_name = "PLACE", value_parser = offset_argument::parse,
+    #[arg(long, value_name = "PLACE", value_parser = trim::parse_before,
         allow_hyphen_values = true)]
     pub before: Position,
     /// Only this partition; can be repeated

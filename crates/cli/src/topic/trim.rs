@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use chrono::Utc;
 use kafka_protocol::messages::{
     BrokerId, DeleteRecordsRequest,
     delete_records_request::{DeleteRecordsPartition, DeleteRecordsTopic},
@@ -17,7 +18,7 @@ use crate::{
     common_args::Output,
     config::requests::describe_topics,
     consume::select_partitions,
-    offset_argument::{Position, show_time},
+    offset_argument::{self, Position, show_time},
     offset_lookup::{self, Isolation, OffsetRange},
     output::{self, Align, abbreviated_list, count, format_table, shell_operand},
 };
@@ -59,6 +60,19 @@ pub(super) async fn run(args: &TrimArgs) -> Result<(), Failure> {
     match args.output {
         Output::Json => Ok(()),
         Output::Table => output::text(&format!("deleted {what}\n")),
+    }
+}
+
+/// Parses `--before`. Rejects the times that would delete far more than the user expects.
+pub(super) fn parse_before(text: &str) -> Result<Position, String> {
+    if text.split(|letter: char| !letter.is_ascii_alphabetic()).any(|unit| unit == "M") {
+        return Err("M is ambiguous: write min or months".to_owned());
+    }
+    match offset_argument::parse(text)? {
+        Position::Time(time) if time > Utc::now() => {
+            Err(format!("{} is in the future; `end` deletes all records", show_time(&time)))
+        }
+        position => Ok(position),
     }
 }
 
@@ -218,4 +232,19 @@ fn to_text(args: &TrimArgs, trims: &[Trim]) -> String {
         numbers.iter().map(i64::to_string).collect()
     };
     time + &format_table(&columns.map(|name| (name, Align::Right)), trims.iter().map(row))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_typo_in_a_time_does_not_delete_everything() {
+        for text in ["9999-01-01", "@1766404800123456", "-6M", "6M ago"] {
+            assert!(parse_before(text).is_err(), "{text}");
+        }
+        for text in ["end", "-10", "-6m", "-6months", "2020-01-01T12:00Z"] {
+            assert!(parse_before(text).is_ok(), "{text}");
+        }
+    }
 }
