@@ -2,7 +2,7 @@
 
 mod replica_logs;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
 use kafka_protocol::messages::{ElectLeadersRequest, elect_leaders_request::TopicPartitions};
@@ -36,18 +36,7 @@ pub struct RecoverArgs {
 }
 
 pub(crate) async fn run(args: &RecoverArgs) -> Result<(), Failure> {
-    let (mut cluster, facts) = collect(&args.brokers).await?;
-    if let QuorumFacts::Leaderless { .. } = facts.quorum {
-        let what = "no leader can be elected, because the cluster has no active controller";
-        return Err(Failure::new(Exit::Unavailable, what).tip("`tidelog status` says what to do"));
-    }
-    if !args.topics.is_empty() {
-        cluster.find_topics(&args.topics).await?;
-    }
-    let is_wanted =
-        |it: &&PartitionFacts| args.topics.is_empty() || args.topics.contains(&it.topic);
-    let offline = facts.partitions.iter().filter(|it| it.leader.is_none()).filter(is_wanted);
-    let offline = replica_logs::describe(&mut cluster, &facts, offline.collect()).await?;
+    let (mut cluster, offline) = find_offline(args).await?;
     if offline.is_empty() {
         return output::text("no partition is offline\n");
     }
@@ -60,7 +49,12 @@ pub(crate) async fn run(args: &RecoverArgs) -> Result<(), Failure> {
         if !args.change.should_apply(&question)? {
             return Ok(());
         }
-        elect(&mut cluster, &Vec::from_iter(electable.iter().map(|it| &it.state))).await?;
+        if !args.change.yes {
+            let (reconnected, now) = find_offline(args).await?;
+            check_unchanged(&electable, &now)?;
+            cluster = reconnected;
+        }
+        elect(&cluster, &Vec::from_iter(electable.iter().map(|it| &it.state))).await?;
     }
     if stranded.is_empty() || args.change.dry_run {
         return Ok(());
@@ -70,6 +64,39 @@ pub(crate) async fn run(args: &RecoverArgs) -> Result<(), Failure> {
         "start one of their brokers. If its disk is lost, start it on an empty directory with \
          --set node.accept.loss=true, and run this command again",
     ))
+}
+
+async fn find_offline(args: &RecoverArgs) -> Result<(Cluster, Vec<OfflinePartition>), Failure> {
+    let (mut cluster, facts) = collect(&args.brokers).await?;
+    if let QuorumFacts::Leaderless { .. } = facts.quorum {
+        let what = "no leader can be elected, because the cluster has no active controller";
+        return Err(Failure::new(Exit::Unavailable, what).tip("`tidelog status` says what to do"));
+    }
+    if !args.topics.is_empty() {
+        cluster.find_topics(&args.topics).await?;
+    }
+    let is_wanted =
+        |it: &&PartitionFacts| args.topics.is_empty() || args.topics.contains(&it.topic);
+    let offline = facts.partitions.iter().filter(|it| it.leader.is_none()).filter(is_wanted);
+    let offline = replica_logs::describe(&mut cluster, &facts, offline.collect()).await?;
+    Ok((cluster, offline))
+}
+
+/// Fails if a replica has stopped or started while the question was open, so that an election
+/// would have another result than the user confirmed.
+fn check_unchanged(
+    confirmed: &[&OfflinePartition],
+    now: &[OfflinePartition],
+) -> Result<(), Failure> {
+    let confirmed = BTreeMap::from_iter(confirmed.iter().map(|it| (it.name(), consequence(it))));
+    for partition in now {
+        let name = partition.name();
+        if confirmed.get(&name).is_some_and(|shown| *shown != consequence(partition)) {
+            let message = format!("nothing was changed: the preview of {name} is out of date");
+            return Err(Failure::new(Exit::Failed, message).tip("run the command again"));
+        }
+    }
+    Ok(())
 }
 
 /// Formats a row for each replica, and then a sentence for each partition.
@@ -136,7 +163,7 @@ fn consequence(partition: &OfflinePartition) -> String {
 }
 
 /// Requests elections of exactly these sorted partitions, and prints the result.
-async fn elect(cluster: &mut Cluster, partitions: &[&PartitionFacts]) -> Result<(), Failure> {
+async fn elect(cluster: &Cluster, partitions: &[&PartitionFacts]) -> Result<(), Failure> {
     let topics = partitions.chunk_by(|a, b| a.topic == b.topic).map(|of_topic| {
         TopicPartitions::default()
             .with_topic(topic_name(&of_topic[0].topic))
@@ -146,8 +173,6 @@ async fn elect(cluster: &mut Cluster, partitions: &[&PartitionFacts]) -> Result<
         .with_election_type(UNCLEAN_ELECTION)
         .with_topic_partitions(Some(topics.collect()))
         .with_timeout_ms(cluster.config.timeout_ms());
-    // The connection may have closed while the user read the preview.
-    cluster.refresh(Some(&[])).await?;
     let version = cluster.version::<ElectLeadersRequest>(1..=2).unwrap_or(1);
     let response = cluster.send(&request, version).await?;
     if response.error_code != 0 {
@@ -203,6 +228,16 @@ mod tests {
         ] {
             let text = consequence(&offline(replicas, compares_logs));
             assert!(text.starts_with(expected), "{expected}: {text}");
+        }
+    }
+
+    #[test]
+    fn a_confirmation_covers_only_the_loss_that_was_shown() {
+        let both = || offline(vec![log(1, 7), log(-1, 0)], true);
+        let only_empty = offline(vec![ReplicaLog::default(), log(-1, 0)], true);
+        for (now, is_accepted) in [(vec![both()], true), (vec![], true), (vec![only_empty], false)]
+        {
+            assert_eq!(check_unchanged(&[&both()], &now).is_ok(), is_accepted, "{now:?}");
         }
     }
 
