@@ -199,14 +199,13 @@ async fn describe_quorum(cluster: &Cluster, facts: &ClusterFacts) -> QuorumFacts
 fn led_quorum(quorum: &Quorum) -> QuorumFacts {
     let recent_ms = FETCH_INTERVAL_MAX.as_millis() as i64;
     let members = quorum.members.iter();
-    let active = members.clone().filter(|member| {
+    let voters = Vec::from_iter(members.clone().filter(|it| it.is_voter).map(|it| it.node));
+    // A node with a new directory is an observer, while its lost directory is still the voter.
+    let active = members.filter(|it| it.is_voter || !voters.contains(&it.node)).filter(|member| {
         member.node == quorum.leader || member.last_fetch_ms_ago.is_some_and(|ms| ms < recent_ms)
     });
-    QuorumFacts::Led {
-        controller: quorum.leader,
-        voters: members.filter(|member| member.is_voter).map(|member| member.node).collect(),
-        active: active.map(|member| member.node).collect(),
-    }
+    let active = active.map(|member| member.node).collect();
+    QuorumFacts::Led { controller: quorum.leader, voters, active }
 }
 
 /// Fills in the replicas that are being added. Without a response, they count as missing.
@@ -233,7 +232,10 @@ async fn add_reassignments(cluster: &Cluster, partitions: &mut [PartitionFacts])
 mod tests {
     use std::sync::Arc;
 
-    use kafka_protocol::messages::ApiKey;
+    use kafka_protocol::messages::{
+        ApiKey, DescribeQuorumResponse,
+        describe_quorum_response::{PartitionData, ReplicaState, TopicData},
+    };
     use tidelog_client::request_builders::METADATA_VERSION;
     use tokio::net::TcpListener;
 
@@ -246,6 +248,23 @@ mod tests {
         let response = encoded(&response, METADATA_VERSION);
         let script = move |key| response.clone().filter(|_| key == ApiKey::Metadata);
         ScriptedBroker::start(listener, Arc::new(script))
+    }
+
+    #[test]
+    fn the_new_directory_of_a_node_does_not_vote_for_its_lost_one() {
+        let member = |id, fetched_ms| {
+            let member = ReplicaState::default().with_replica_id(BrokerId(id));
+            member.with_last_fetch_timestamp(fetched_ms)
+        };
+        let partition = PartitionData::default()
+            .with_leader_id(BrokerId(1))
+            .with_current_voters(vec![member(1, 9000), member(2, 9000), member(3, 0)])
+            .with_observers(vec![member(3, 9000), member(4, 9000)]);
+        let topic = TopicData::default().with_partitions(vec![partition]);
+        let quorum = Quorum::read(&DescribeQuorumResponse::default().with_topics(vec![topic]));
+        let (voters, active) = (vec![1, 2, 3], [1, 2, 4].into());
+        let expected = QuorumFacts::Led { controller: 1, voters, active };
+        assert_eq!(led_quorum(&quorum.unwrap()), expected);
     }
 
     #[tokio::test]
