@@ -74,16 +74,17 @@ pub(crate) async fn run(args: &CanStopArgs) -> Result<(), Failure> {
     for command in remedies.filter(|remedy| remedy.starts_with("tidelog ")) {
         *command = with_connection_flags(command, &args.brokers);
     }
-    match args.output {
+    let printed = match args.output {
         Output::Json => {
             let objection = |it: &Objection| json!({ "text": it.text, "remedy": it.remedy });
             let listed: Vec<_> = objections.iter().map(objection).collect();
             let can_stop = objections.is_empty();
-            output::json(&json!({ "node": node, "can_stop": can_stop, "objections": listed }))?;
+            output::json(&json!({ "node": node, "can_stop": can_stop, "objections": listed }))
         }
-        Output::Table => output::text(&to_text(node, &objections))?,
-    }
-    if objections.is_empty() { Ok(()) } else { Err(Failure::Silent(Exit::Unhealthy)) }
+        Output::Table => output::text(&to_text(node, &objections)),
+    };
+    // A closed pipe exits with 0, which a script would take for permission.
+    if objections.is_empty() { printed } else { Err(Failure::Silent(Exit::Unhealthy)) }
 }
 
 /// Waiting is useless while any objection needs the operator.
