@@ -121,7 +121,7 @@ fn largest_moves(moves: &[Move]) -> String {
     }
 }
 
-/// Returns a line for each thing that the plan leaves out or doesn't know.
+/// Returns a line for each thing that the plan leaves out, gives up or doesn't know.
 fn remarks(proposal: &Proposal) -> Vec<String> {
     let Proposal { snapshot, .. } = proposal;
     let mut lines = Vec::new();
@@ -133,6 +133,13 @@ fn remarks(proposal: &Proposal) -> Vec<String> {
             let all = count(skipped.len() as u64, "partition");
             lines.push(format!("skipped {all} ({reason}): {}", partition_names(&skipped)));
         }
+    }
+    let shrinking = proposal.plan.moves.iter().filter(|it| it.to.len() < it.from.len());
+    let shrinking = Vec::from_iter(shrinking.map(|it| (it.topic.clone(), it.partition)));
+    if !shrinking.is_empty() {
+        let (all, names) =
+            (count(shrinking.len() as u64, "partition"), partition_names(&shrinking));
+        lines.push(format!("warning: {all} will have fewer replicas than now: {names}"));
     }
     if !snapshot.running.is_empty() {
         let running = count(snapshot.running.len() as u64, "running move");
@@ -215,6 +222,14 @@ sizes may be too low, because these nodes reported none: 3
         let error = proposal.check_complete().unwrap_err().to_string();
         assert!(error.contains("1 partition could not move; t-2: it has no leader"), "{error}");
         assert!(error.contains("`tidelog cluster recover`"), "{error}");
+    }
+
+    #[test]
+    fn the_preview_names_the_partitions_that_lose_replicas() {
+        let moves = vec![moved(0, &[1], &[1, 2]), moved(1, &[1, 2, 3], &[1, 2])];
+        let proposal = proposal(snapshot(3, &[&[1], &[1, 2, 3]]), moves, Vec::new());
+        let expected = "warning: 1 partition will have fewer replicas than now: t-1";
+        assert_eq!(remarks(&proposal), [expected]);
     }
 
     #[test]
