@@ -83,7 +83,7 @@ pub(super) async fn run(args: &MovesArgs) -> Result<(), Failure> {
     let snapshot = Snapshot::read(cluster).await?;
     let has_decommission = snapshot.configs.has_decommission();
     let is_idle = snapshot.is_idle();
-    if args.cancel {
+    if args.cancel && !is_idle {
         return cancel(cluster, &snapshot, args.change).await;
     }
     if is_idle && !args.change.dry_run {
@@ -129,9 +129,6 @@ async fn cancel(
     change: ChangeArgs,
 ) -> Result<(), Failure> {
     check_cancellable(snapshot)?;
-    if snapshot.running.is_empty() {
-        return output::text(IDLE);
-    }
     let moves = count(snapshot.running.len() as u64, "move");
     let rate = throttle::rate(cluster, snapshot).await?;
     output::text(&to_text(snapshot, rate))?;

@@ -199,6 +199,8 @@ async fn remove_in_steps(
             return Ok(());
         }
     };
+    // The moves of an earlier run may have finished after it ended.
+    throttle::remove_if_idle(cluster, false).await?;
     unfinished.dismiss();
     if is_alive {
         // A running broker would register again.

@@ -104,12 +104,15 @@ pub(crate) async fn start_with<T>(
         return start(cluster).await;
     };
     set(cluster, snapshot, &plan.moves, rate).await?;
-    let started = start(cluster).await?;
-    if has_decommission {
+    let started = start(cluster).await;
+    if started.is_err() {
+        // The caller reports the first error.
+        let _ = remove_if_idle(cluster, has_decommission).await;
+    } else if has_decommission {
         // If the start took long, the controller has deleted the throttle as unused.
         set(cluster, snapshot, &[], rate).await?;
     }
-    Ok(started)
+    started
 }
 
 /// Limits the running moves and those that are about to start.
