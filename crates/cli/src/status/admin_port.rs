@@ -7,9 +7,13 @@ use tidelog_client::{
     ClientSecurity, Cluster, PageClient, PageError,
     request_builders::{BROKER_RESOURCE, DESCRIBE_CONFIGS_VERSION, config_resource},
 };
+use tidelog_protocol::node_report_tagged_field::NodeProblemKind;
 
 use super::StatusArgs;
-use crate::{cluster_connection::load_security, command_error::Failure, log_dirs::DiskSpace};
+use crate::{
+    cluster_connection::load_security, cluster_facts::ClusterFacts, command_error::Failure,
+    log_dirs::DiskSpace,
+};
 
 /// The timeout for each admin page. It is short because a status check must be quick.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -47,8 +51,15 @@ impl AdminPages {
         }
     }
 
-    /// Returns the problems of a node that this command is connected to.
-    pub fn all_problems(&self) -> Vec<String> {
+    /// Returns the node's problems, unless the reports of the nodes probably have them too. A node
+    /// that has not registered yet is in no report.
+    pub fn unreported_problems(&self, cluster: &ClusterFacts) -> Vec<String> {
+        let mut reported = cluster.nodes.values().flat_map(|node| node.problems());
+        if cluster.nodes.values().all(|node| node.report.is_some())
+            && reported.any(|problem| problem.kind != NodeProblemKind::AclsNotEnforced)
+        {
+            return Vec::new();
+        }
         // Report only counts above the limit: this command's own connection is included.
         let (open, limit) = self.connections;
         let full = self.connection_limit_problem().filter(|_| open > limit);
@@ -192,6 +203,17 @@ fn problems(metrics: &BTreeMap<&str, f64>) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster_facts::examples::three_nodes;
+
+    #[test]
+    fn the_admin_port_of_a_node_that_has_not_joined_is_not_ignored() {
+        let problems = readiness(false, "waiting for the cluster\n");
+        let pages = AdminPages { problems, ..AdminPages::of_disk(String::new(), None) };
+        let mut cluster = three_nodes();
+        assert_eq!(pages.unreported_problems(&cluster), pages.problems);
+        cluster.add_problem(2, NodeProblemKind::DiskFull);
+        assert_eq!(pages.unreported_problems(&cluster), Vec::<String>::new());
+    }
 
     #[test]
     fn metrics_reveal_corruption() {

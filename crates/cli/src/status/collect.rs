@@ -162,9 +162,7 @@ impl Checks {
         }
         match admin_port::query(address, self.cluster.config.security.clone()).await {
             Ok(pages) => {
-                if nodes.values().any(|node| node.report.is_none()) {
-                    self.facts.admin_problems = pages.all_problems();
-                }
+                self.facts.admin_problems = pages.unreported_problems(&self.facts.cluster);
                 return Some(pages);
             }
             Err(PageError::Refused(why)) if !is_named => {
