@@ -298,12 +298,52 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+    use crate::{
+        cluster_facts::examples::{partition, three_nodes},
+        status::{
+            admin_port::AdminPages,
+            diagnosis::{StatusFacts, diagnose},
+        },
+    };
 
     fn brokers(servers: &[&str], command_config: Option<&str>) -> BrokerArgs {
         BrokerArgs {
             bootstrap_servers: servers.iter().map(|server| (*server).to_owned()).collect(),
             command_config: command_config.map(Into::into),
             timeout: Duration::ZERO,
+        }
+    }
+
+    #[test]
+    fn json_keeps_the_released_fields() {
+        let mut facts = StatusFacts { cluster: three_nodes(), ..StatusFacts::default() };
+        facts.cluster.partitions = vec![partition("t", &[2, 3], &[])];
+        let disk = DiskSpace { total_bytes: 9, usable_bytes: 4 };
+        let status = Status {
+            findings: diagnose(&facts),
+            facts,
+            level: None,
+            bootstrap_node: 1,
+            admin: Some(AdminPages::of_disk("a:1".to_owned(), Some(disk))),
+            groups: Vec::new(),
+            unchecked: Vec::new(),
+        };
+        let json = status.to_json(&brokers(&[DEFAULT_SERVER], None));
+        for (pointer, expected) in [
+            ("/well", json!(false)),
+            ("/problems", json!(["1 partition without a leader: t-0"])),
+            ("/brokers/0/id", json!(1)),
+            ("/brokers/0/address", json!("b1:9092")),
+            ("/brokers/0/answers", json!(true)),
+            ("/topics", json!(1)),
+            ("/partitions", json!(1)),
+            ("/without_leader", json!([{ "topic": "t", "partitions": [0] }])),
+            ("/admin/address", json!("a:1")),
+            ("/admin/free_bytes", json!(4)),
+            ("/admin/total_bytes", json!(9)),
+            ("/groups", json!([])),
+        ] {
+            assert_eq!(json.pointer(pointer), Some(&expected), "{pointer}");
         }
     }
 
