@@ -118,7 +118,7 @@ async fn collect_stop_facts(args: &CanStopArgs) -> Result<StopFacts, Failure> {
     let hosted = log_dirs.brokers.get(&node).into_iter().flat_map(|dirs| dirs.replicas.keys());
     let is_hidden = |topic: &str| !topics.contains(topic) && cluster.topic(topic).is_none();
     let hidden_replicas = hosted.filter(|(topic, _)| is_hidden(topic)).count();
-    let configs = describe_topic_configs(&cluster, topics).await?;
+    let configs = describe_topic_configs(&cluster, &facts, topics).await?;
     Ok(StopFacts { cluster: facts, configs, hidden_replicas })
 }
 
@@ -210,7 +210,8 @@ fn quorum_objection(cluster: &ClusterFacts, node: i32) -> Option<Objection> {
 fn partition_objections(facts: &StopFacts, node: i32) -> Vec<Objection> {
     let cluster = &facts.cluster;
     let remains = |partition: &PartitionFacts, id: &i32| {
-        *id != node && partition.isr.contains(id) && is_dependable(cluster, *id)
+        let is_intact = is_dependable(cluster, *id) && !cluster.has_damage(*id);
+        *id != node && partition.isr.contains(id) && is_intact
     };
     // By whether the partition would still have a leader, and whether it has too few replicas.
     let mut affected: BTreeMap<(bool, bool), Vec<&PartitionFacts>> = BTreeMap::new();
@@ -249,6 +250,7 @@ fn absence(cluster: &ClusterFacts, ids: BTreeSet<i32>) -> String {
             NodeState::Down => "down",
             NodeState::Fenced => "fenced",
             NodeState::Unreachable => "unreachable",
+            NodeState::Up if cluster.has_damage(id) => "damaged",
             NodeState::Up if is_dependable(cluster, id) => "not in sync",
             NodeState::Up => "not ready",
         };
@@ -267,7 +269,7 @@ fn more_replicas(facts: &StopFacts, partitions: &[&PartitionFacts]) -> Option<St
     if needed > nodes.len() {
         return Some(format!("they need {needed} replicas, so add a node first"));
     }
-    let is_tidelog = nodes.values().any(|node| node.report.is_some());
+    let is_tidelog = facts.cluster.is_tidelog();
     let fixed = partitions.iter().filter(|it| !(it.is_internal && is_tidelog && nodes.len() >= 3));
     let topics = BTreeSet::from_iter(fixed.map(|it| it.topic.as_str()));
     (!topics.is_empty()).then(|| more_replicas_command(topics, needed, nodes.len()))
@@ -287,7 +289,8 @@ mod tests {
     type Case = (&'static str, fn(&mut StopFacts), Vec<String>);
 
     fn verdict(change: fn(&mut StopFacts)) -> Vec<Objection> {
-        let config = TopicConfig { min_insync_replicas: 2, has_retention: true };
+        let config =
+            TopicConfig { min_insync_replicas: 2, has_default_minimum: false, has_retention: true };
         let configs = [("t".to_owned(), config)].into();
         let mut facts = StopFacts { cluster: three_nodes(), configs, hidden_replicas: 0 };
         change(&mut facts);
@@ -299,7 +302,7 @@ mod tests {
         let both =
             |why| vec![format!("{NO_MAJORITY} ({why})"), format!("{NO_WRITES} ({why}): t-0")];
         let behind = || vec![format!("{NO_WRITES} (broker 3 not in sync): t-0")];
-        let cases: [Case; 10] = [
+        let cases: [Case; 12] = [
             ("all is well", |_| {}, vec![]),
             ("it is down already", |it| it.cluster.kill_and_fence(1), vec![]),
             ("another is down", |it| it.cluster.kill_and_fence(3), both("broker 3 down")),
@@ -327,6 +330,16 @@ mod tests {
                 "an internal topic depends on it",
                 |it| it.cluster.partitions.push(partition("__offsets", &[1, 2], &[1])),
                 vec!["1 partition would go offline (broker 2 not in sync): __offsets-0".to_owned()],
+            ),
+            (
+                "another reports damage",
+                |it| it.cluster.add_problem(2, NodeProblemKind::DamagedPartitions),
+                vec![format!("{NO_WRITES} (broker 2 damaged): t-0")],
+            ),
+            (
+                "it reports damage itself",
+                |it| it.cluster.add_problem(1, NodeProblemKind::DamagedPartitions),
+                vec![],
             ),
             (
                 "it has no vote",

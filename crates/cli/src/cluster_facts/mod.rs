@@ -12,13 +12,16 @@ mod topic_configs;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) use collect::{collect, partitions_of};
-use tidelog_protocol::node_report_tagged_field::{NodeProblem, NodeReport};
+use tidelog_protocol::node_report_tagged_field::{NodeProblem, NodeProblemKind, NodeReport};
 pub(crate) use topic_configs::{TopicConfig, describe_topic_configs};
 
 use crate::output::{abbreviated_list, count};
 
 /// The maximum number of topics that a list of partitions names.
 const TOPICS_MAX: usize = 10;
+/// Tidelog's default `min.insync.replicas` for a partition with at least [`DEFAULT_REPLICAS`].
+const DEFAULT_MIN_ISR: usize = 2;
+const DEFAULT_REPLICAS: usize = 3;
 
 /// A cluster, as a client on this machine finds it.
 #[derive(Debug, Clone, Default)]
@@ -132,6 +135,17 @@ impl ClusterFacts {
         }
     }
 
+    /// Returns whether any node has sent Tidelog's report.
+    pub fn is_tidelog(&self) -> bool {
+        self.nodes.values().any(|node| node.report.is_some())
+    }
+
+    /// Returns whether a node reports damaged replicas. Its report doesn't name all of them.
+    pub fn has_damage(&self, id: i32) -> bool {
+        let mut problems = self.nodes.get(&id).into_iter().flat_map(NodeFacts::problems);
+        problems.any(|problem| problem.kind == NodeProblemKind::DamagedPartitions)
+    }
+
     /// Returns whether a broker can serve its replicas, if only to other machines.
     pub fn is_serving(&self, id: i32) -> bool {
         matches!(self.state_of(id), NodeState::Up | NodeState::Unreachable)
@@ -183,7 +197,12 @@ impl PartitionFacts {
 
     /// Returns the number of in-sync replicas that a write with `acks=all` needs.
     pub fn min_isr(&self, configs: &BTreeMap<String, TopicConfig>) -> usize {
-        let configured = configs.get(&self.topic).map_or(1, |config| config.min_insync_replicas);
+        let configured = configs.get(&self.topic).map_or(1, |config| {
+            match config.has_default_minimum && self.replication_factor() >= DEFAULT_REPLICAS {
+                true => DEFAULT_MIN_ISR,
+                false => config.min_insync_replicas,
+            }
+        });
         configured.min(self.replication_factor()).max(1)
     }
 }
@@ -227,5 +246,17 @@ mod tests {
         );
         let many = list(&Vec::from_iter((10..22).map(|number| (format!("t{number}"), 1))));
         assert!(many.ends_with("; t19-0; and 2 more topics"), "{many}");
+    }
+
+    #[test]
+    fn a_small_partition_does_not_lower_the_default_minimum_of_the_others() {
+        for (has_default_minimum, replicas, expected) in
+            [(true, &[1, 2, 3][..], 2), (true, &[1, 2], 1), (false, &[1, 2, 3], 1)]
+        {
+            let config =
+                TopicConfig { min_insync_replicas: 1, has_default_minimum, has_retention: true };
+            let configs = [("t".to_owned(), config)].into();
+            assert_eq!(examples::partition("t", replicas, &[]).min_isr(&configs), expected);
+        }
     }
 }

@@ -11,7 +11,8 @@ use tidelog_client::{
 };
 use tidelog_types::ErrorCode;
 
-use crate::command_error::Failure;
+use super::ClusterFacts;
+use crate::{command_error::Failure, config::settings::Origin};
 
 const MIN_INSYNC: &str = "min.insync.replicas";
 const CLEANUP_POLICY: &str = "cleanup.policy";
@@ -22,6 +23,9 @@ const TOPICS_AT_ONCE: usize = 1000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TopicConfig {
     pub min_insync_replicas: usize,
+    /// Whether Tidelog's default minimum applies. It depends on each partition's replica count, and
+    /// DescribeConfigs reports that of the smallest partition.
+    pub has_default_minimum: bool,
     /// Whether retention applies to the topic.
     pub has_retention: bool,
 }
@@ -32,6 +36,7 @@ pub(crate) struct TopicConfig {
 /// Fails if the user may not describe the settings of one of them.
 pub(crate) async fn describe_topic_configs(
     cluster: &Cluster,
+    facts: &ClusterFacts,
     topics: BTreeSet<&str>,
 ) -> Result<BTreeMap<String, TopicConfig>, Failure> {
     let resource =
@@ -43,7 +48,7 @@ pub(crate) async fn describe_topic_configs(
         for topic in cluster.send(&request, DESCRIBE_CONFIGS_VERSION).await?.results {
             let name = topic.resource_name.to_string();
             if topic.error_code == 0 {
-                configs.insert(name, config_of(&topic));
+                configs.insert(name, config_of(&topic, facts.is_tidelog()));
             } else if topic.error_code != ErrorCode::UnknownTopicOrPartition.code() {
                 let what = format!("cannot read the settings of topic {name}");
                 let message = topic.error_message.as_deref();
@@ -54,9 +59,12 @@ pub(crate) async fn describe_topic_configs(
     Ok(configs)
 }
 
-fn config_of(topic: &DescribeConfigsResult) -> TopicConfig {
-    let value = |key| topic.configs.iter().find(|it| it.name.as_str() == key)?.value.as_deref();
+fn config_of(topic: &DescribeConfigsResult, is_tidelog: bool) -> TopicConfig {
+    let config = |key| topic.configs.iter().find(|it| it.name.as_str() == key);
+    let value = |key| config(key)?.value.as_deref();
+    let origin = config(MIN_INSYNC).map(|it| Origin::from_wire(it.config_source));
     TopicConfig {
+        has_default_minimum: is_tidelog && origin == Some(Origin::Default),
         min_insync_replicas: value(MIN_INSYNC).and_then(|text| text.parse().ok()).unwrap_or(1),
         has_retention: value(CLEANUP_POLICY).is_some_and(|policy| policy.contains("delete")),
     }

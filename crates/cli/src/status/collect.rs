@@ -136,7 +136,7 @@ impl Checks {
         });
         let sized = storage.values().flat_map(|storage| storage.topics.keys());
         let topics = degraded.map(|partition| &partition.topic).chain(sized).map(String::as_str);
-        let configs = describe_topic_configs(&self.cluster, topics.collect()).await;
+        let configs = describe_topic_configs(&self.cluster, cluster, topics.collect()).await;
         self.facts.configs = self.or_default("settings of topics", configs);
     }
 

@@ -11,6 +11,7 @@ use tidelog_client::{Cluster, request_builders::topic_name};
 use super::{AlterArgs, rejection, request_failure};
 use crate::{
     cluster_connection::connect,
+    cluster_facts::{ClusterFacts, broker_list, collect},
     command_error::{Exit, Failure},
     config::{
         preview::Preview,
@@ -44,7 +45,18 @@ pub(super) async fn run(args: &AlterArgs) -> Result<(), Failure> {
     check_distinct(&changes)?;
     let mut cluster = connect(&args.brokers).await?;
     let topics = select_topics(&mut cluster, args).await?;
-    let plan = plan(&cluster, args, &topics, &changes).await?;
+    let mut plan = plan(&cluster, args, &topics, &changes).await?;
+    let mut partitions = cluster.metadata.topics.iter().flat_map(|topic| &topic.partitions);
+    if let Some(factor) = args.replicas.map(usize::from)
+        && partitions.any(|partition| partition.replica_nodes.len() > factor)
+    {
+        let (_, facts) = Box::pin(collect(&args.brokers)).await?;
+        for topic in &topics {
+            if let Some(warning) = damage_warning(&facts, topic, factor) {
+                plan.preview.warn(topic, warning);
+            }
+        }
+    }
     plan.send(&mut cluster, Mode::ValidateOnly).await?;
     plan.preview.print()?;
     let what = count(plan.topics, "topic");
@@ -210,6 +222,20 @@ async fn create_partitions(
     }
 }
 
+/// Warns if a partition loses replicas while one of its nodes reports damage.
+fn damage_warning(facts: &ClusterFacts, topic: &str, factor: usize) -> Option<String> {
+    let shrinking =
+        facts.partitions.iter().filter(|it| it.topic == topic && it.replicas.len() > factor);
+    let replicas = shrinking.flat_map(|partition| &partition.replicas).copied();
+    let damaged = Vec::from_iter(replicas.filter(|id| facts.has_damage(*id)));
+    damaged.first()?;
+    Some(format!(
+        "there are damaged replicas on {}, so this may delete the only intact copy. Repair them \
+         first: see `tidelog status`",
+        broker_list(damaged)
+    ))
+}
+
 /// Warns if the command leaves a topic with no more replicas than `min.insync.replicas`.
 fn min_insync_warning(
     topic: &MetadataResponseTopic,
@@ -242,9 +268,19 @@ fn min_insync_warning(
 #[cfg(test)]
 mod tests {
     use kafka_protocol::messages::{BrokerId, metadata_response::MetadataResponsePartition};
+    use tidelog_protocol::node_report_tagged_field::NodeProblemKind;
 
     use super::*;
-    use crate::config::settings::tests::setting;
+    use crate::{cluster_facts::examples::three_nodes, config::settings::tests::setting};
+
+    #[test]
+    fn fewer_replicas_have_a_warning_while_a_node_reports_damage() {
+        let mut facts = three_nodes();
+        assert_eq!(damage_warning(&facts, "t", 1), None);
+        facts.add_problem(2, NodeProblemKind::DamagedPartitions);
+        assert_eq!(damage_warning(&facts, "t", 3), None);
+        assert!(damage_warning(&facts, "t", 1).is_some_and(|it| it.contains("on broker 2,")));
+    }
 
     #[test]
     fn too_few_replicas_for_the_minimum_have_a_warning() {

@@ -18,7 +18,8 @@ type Case = (fn(&mut StatusFacts), &'static str, &'static [&'static str]);
 
 fn check(cases: &[Case]) {
     for (number, (change, expected_kinds, pieces)) in cases.iter().enumerate() {
-        let config = TopicConfig { min_insync_replicas: 2, has_retention: true };
+        let config =
+            TopicConfig { min_insync_replicas: 2, has_default_minimum: false, has_retention: true };
         let (cluster, configs) = (three_nodes(), [("t".to_owned(), config)].into());
         let mut facts =
             StatusFacts { cluster, configs, stalled_after: MINUTE, ..Default::default() };
