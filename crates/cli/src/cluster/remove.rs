@@ -137,7 +137,8 @@ fn check_enough_nodes(proposal: &Proposal, node: BrokerId, staying: usize) -> Re
         }
         false => format!(
             "add a node first, or keep fewer replicas: `tidelog topic alter --replicas {staying} \
-             -- {}`",
+             -- {}`. With min.insync.replicas set to {staying} or more, one stopped node then \
+             blocks writes with acks=all",
             topics.join(" ")
         ),
     };
@@ -297,7 +298,10 @@ mod tests {
         one_down.layout.brokers[2].is_alive = false;
         for (cluster, expected) in [
             (snapshot(1, &[]), "no other node would be left"),
-            (snapshot(3, &[&[1, 2, 3]]), "`tidelog topic alter --replicas 2 -- t`"),
+            (
+                snapshot(3, &[&[1, 2, 3]]),
+                "`tidelog topic alter --replicas 2 -- t`. With min.insync",
+            ),
             (one_down, "its replica of t-0\n  tip: start the nodes that are down"),
         ] {
             let error = propose(cluster, BrokerId(1)).unwrap_err().to_string();

@@ -7,7 +7,7 @@ use super::{
     NodeSettings, TargetArgs,
     preview::Preview,
     requests::{self, Mode, Resource},
-    settings::{Change, Origin, Setting, Settings, check_distinct},
+    settings::{Change, MIN_INSYNC, Origin, Setting, Settings, check_distinct},
 };
 use crate::{
     cluster_connection::connect,
@@ -96,7 +96,10 @@ fn preview(affected: &[(i32, &Settings)], resource: &Resource, changes: &[Change
     for (id, settings) in affected {
         let name = id.to_string();
         preview.add_changes(&name, settings, changes, resource.origin());
-        for Change { key, .. } in changes {
+        for change @ Change { key, .. } in changes {
+            if let Some(warning) = min_insync_warning(change, affected.len()) {
+                preview.warn(&name, warning);
+            }
             if settings.get(key).is_some_and(|it| it.current.origin < resource.origin()) {
                 let unset = format!("tidelog config unset {} --node {id}", shell_word(key));
                 preview.warn(&name, format!("its own value still applies; `{unset}` removes it"));
@@ -104,6 +107,18 @@ fn preview(affected: &[(i32, &Settings)], resource: &Resource, changes: &[Change
         }
     }
     preview
+}
+
+/// Warns about a minimum that no partition can exceed.
+fn min_insync_warning(change: &Change, nodes: usize) -> Option<String> {
+    let value = change.value.as_ref().filter(|_| change.key == MIN_INSYNC)?;
+    let minimum: usize = value.trim().parse().ok()?;
+    (nodes > 1 && minimum >= nodes).then(|| {
+        format!(
+            "{MIN_INSYNC} is {minimum} with {nodes} running nodes, so writes with acks=all fail \
+             while any replica of their partition is down"
+        )
+    })
 }
 
 /// Apache Kafka accepts a broker's settings only from a request to that broker. Tidelog accepts
@@ -121,4 +136,19 @@ async fn alter(
     };
     let client = own.as_ref().unwrap_or(&cluster.bootstrap);
     requests::alter(cluster, client, &[(resource.clone(), changes.to_vec())], mode).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_minimum_that_needs_every_node_has_a_warning() {
+        for (minimum, nodes, warns) in
+            [("2", 3, false), ("3", 3, true), ("4", 3, true), ("1", 1, false)]
+        {
+            let warning = min_insync_warning(&Change::set(MIN_INSYNC, minimum), nodes);
+            assert_eq!(warning.is_some(), warns, "{minimum} of {nodes}");
+        }
+    }
 }
