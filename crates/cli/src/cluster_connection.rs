@@ -10,7 +10,7 @@ use tidelog_client::{
 use crate::{
     command_error::{Exit, Failure},
     common_args::BrokerArgs,
-    name_suggestions,
+    connection_flags, name_suggestions,
     output::{abbreviated_list, printable},
 };
 
@@ -27,6 +27,7 @@ const NO_RESPONSE_TIP: &str = "a node answers no client while it starts or waits
 
 /// Connects with the timeouts and the retry policy of the commands.
 pub(crate) async fn connect(args: &BrokerArgs) -> Result<Cluster, Failure> {
+    connection_flags::remember(args);
     let config = ClientConfig {
         client_id: "tidelog-cli".to_owned(),
         connect_timeout: args.timeout.min(ClientConfig::default().connect_timeout),

@@ -22,6 +22,7 @@ mod cluster_facts;
 mod command_error;
 mod common_args;
 mod config;
+mod connection_flags;
 mod consume;
 mod group;
 mod lazy_args;
@@ -80,7 +81,7 @@ fn run_to_exit_code(command: impl Future<Output = Result<(), Failure>>) -> ExitC
         Ok(runtime) => runtime.block_on(command),
         Err(error) => Err(error.into()),
     };
-    match result {
+    match result.map_err(connection_flags::add_to_tip) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             // If standard error is closed, the exit code still reports the failure.

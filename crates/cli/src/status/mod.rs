@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use clap::Args;
 pub(crate) use diagnosis::more_replicas_command;
-pub(crate) use render::with_connection_flags;
+pub(crate) use render::{DEFAULT_SERVER, with_connection_flags};
 
 use self::{
     admin_port::AdminPages,

@@ -21,7 +21,7 @@ use crate::{
 /// The maximum number of groups shown; those with the highest lag come first.
 const GROUPS_MAX: usize = 10;
 /// The bootstrap server of a command without `-b`.
-const DEFAULT_SERVER: &str = "localhost:9092";
+pub(crate) const DEFAULT_SERVER: &str = "localhost:9092";
 
 /// What the table and the JSON show of one node.
 struct NodeRow<'a> {
