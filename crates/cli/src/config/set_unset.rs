@@ -17,6 +17,8 @@ use crate::{
 
 /// The end of the keys that throttle leaders and followers.
 const THROTTLED_RATE: &str = "replication.throttled.rate";
+/// A key that Apache Kafka lacks.
+const TIDELOG_KEY: &str = "admin.listener";
 
 pub(super) async fn run(args: &TargetArgs, mut changes: Vec<Change>) -> Result<(), Failure> {
     check_distinct(&changes)?;
@@ -37,8 +39,21 @@ pub(super) async fn run(args: &TargetArgs, mut changes: Vec<Change>) -> Result<(
     if changes.is_empty() {
         return output::text("nothing to change\n");
     }
+    let resets_minimum = resource == Resource::Cluster
+        && affected.len() > 1
+        && nodes.has_key(TIDELOG_KEY)
+        && changes.iter().any(|change| change.key == MIN_INSYNC && change.value.is_none());
+    if resets_minimum {
+        check_minimum_changes(&affected)?;
+    }
     alter(&mut cluster, &resource, &changes, Mode::ValidateOnly).await?;
     preview(&affected, &resource, &changes).print()?;
+    if resets_minimum {
+        output::note(&format!(
+            "a cluster always has one {MIN_INSYNC}: it gets the controller's static value, or else \
+             the default. `tidelog config get {MIN_INSYNC}` shows the result"
+        ));
+    }
     let what = format!("{} of {resource}", count(changes.len() as u64, "setting"));
     if args.change.should_apply(&format!("Change {what}?"))? {
         alter(&mut cluster, &resource, &changes, Mode::Apply).await?;
@@ -64,6 +79,23 @@ fn check_key(nodes: &NodeSettings, key: &str) -> Result<(), Failure> {
         ));
     }
     Ok(())
+}
+
+/// Rejects the removal of the cluster's `min.insync.replicas` if it would have no effect. Tidelog's
+/// controller stores its own static value instead, because all nodes must agree on one.
+fn check_minimum_changes(nodes: &[(i32, &Settings)]) -> Result<(), Failure> {
+    let returns = |it: &Setting| {
+        it.stored_at(Origin::Static).is_some_and(|own| own.value == it.current.value)
+    };
+    if !nodes.iter().all(|(_, settings)| settings.get(MIN_INSYNC).is_some_and(returns)) {
+        return Ok(());
+    }
+    let message = format!(
+        "{MIN_INSYNC} would keep its value: every node has the same one in its file, environment \
+         or flags"
+    );
+    let tip = format!("set another with `tidelog config set {MIN_INSYNC}=N`");
+    Err(Failure::new(Exit::Failed, message).tip(tip))
 }
 
 /// Also recognizes a listener's own key, which ends with the general one.
@@ -141,6 +173,7 @@ async fn alter(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::settings::tests::setting;
 
     #[test]
     fn a_minimum_that_needs_every_node_has_a_warning() {
@@ -149,6 +182,19 @@ mod tests {
         {
             let warning = min_insync_warning(&Change::set(MIN_INSYNC, minimum), nodes);
             assert_eq!(warning.is_some(), warns, "{minimum} of {nodes}");
+        }
+    }
+
+    #[test]
+    fn the_minimum_is_not_unset_if_the_controller_would_store_it_again() {
+        for (inherited, is_accepted) in [
+            ((Origin::Static, "2"), false),
+            ((Origin::Static, "1"), true),
+            ((Origin::Default, "1"), true),
+        ] {
+            let minimum = setting(&[(Origin::Cluster, "2"), inherited]);
+            let settings = [(MIN_INSYNC.to_owned(), minimum)].into();
+            assert_eq!(check_minimum_changes(&[(1, &settings)]).is_ok(), is_accepted);
         }
     }
 }
