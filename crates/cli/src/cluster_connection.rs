@@ -70,9 +70,9 @@ impl From<ClusterError> for Failure {
                 server,
                 source: source @ ClientError::Disconnected(_),
             } => Failure::from(&source).context(&server).tip(
-                "if this port requires a login (SASL), pass --command-config FILE with \
-                 security.protocol=SASL_PLAINTEXT or SASL_SSL. Otherwise the broker may have lost \
-                 its cluster: try another one",
+                "a broker closes its connections when it stops or loses the majority of its \
+                 cluster: `tidelog status` checks that. Or, if this port requires a login (SASL), \
+                 pass --command-config FILE with security.protocol=SASL_PLAINTEXT or SASL_SSL",
             ),
             ClusterError::BootstrapRequest { server, source }
             | ClusterError::Request { server, source } => Failure::from(&source).context(&server),

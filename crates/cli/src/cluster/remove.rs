@@ -13,6 +13,7 @@ use tidelog_types::{BrokerId, ErrorCode};
 
 use crate::{
     cluster_connection::connect,
+    cluster_facts::{QuorumFacts, collect},
     command_error::{Exit, Failure},
     common_args::BrokerArgs,
     config::requests::Resource,
@@ -68,14 +69,15 @@ pub struct RemoveArgs {
 
 pub(super) async fn run(args: &RemoveArgs) -> Result<(), Failure> {
     let (cluster, node) = (&mut connect(&args.brokers).await?, BrokerId(args.node));
-    let snapshot = Snapshot::read(cluster).await?;
+    let snapshot = name_lost_majority(Snapshot::read(cluster).await, args).await?;
     check_registered(&snapshot, node)?;
     if args.cancel {
         return cancel(cluster, &snapshot, node, args.change).await;
     }
-    let proposal = propose(snapshot, node)?;
+    let proposal = name_lost_majority(propose(snapshot, node), args).await?;
     if proposal.snapshot.configs.has_decommission() {
-        configs::validate(cluster, &decommission_change(node, true)).await?;
+        let validated = configs::validate(cluster, &decommission_change(node, true)).await;
+        name_lost_majority(validated, args).await?;
     }
     execute::show(cluster, &proposal, &args.reassign).await?;
     if !args.change.should_apply(&format!("Remove node {node}?"))? {
@@ -85,6 +87,27 @@ pub(super) async fn run(args: &RemoveArgs) -> Result<(), Failure> {
         true => decommission(cluster, &proposal, node, &args.reassign).await,
         false => remove_in_steps(cluster, &proposal.snapshot, node, &args.reassign).await,
     }
+}
+
+/// Replaces a failure if the cluster has no controller, because no other remedy works then.
+async fn name_lost_majority<T>(
+    result: Result<T, Failure>,
+    args: &RemoveArgs,
+) -> Result<T, Failure> {
+    if let Err(Failure::Message { exit: Exit::Failed | Exit::Unavailable, .. }) = &result
+        && let Ok((_, facts)) = Box::pin(collect(&args.brokers)).await
+        && let QuorumFacts::Leaderless { .. } = facts.quorum
+    {
+        let message = format!(
+            "cannot remove node {}: the cluster has no active controller, which needs a majority \
+             of the voters",
+            args.node
+        );
+        return Err(
+            Failure::new(Exit::Unavailable, message).tip("`tidelog status` says what to do")
+        );
+    }
+    result
 }
 
 fn check_registered(snapshot: &Snapshot, node: BrokerId) -> Result<(), Failure> {

@@ -1,6 +1,6 @@
 //! Reads and changes the settings that control placement and throttling.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kafka_protocol::messages::{
     DescribeConfigsRequest, IncrementalAlterConfigsRequest,
@@ -95,6 +95,17 @@ impl BrokerConfigs {
             Some((*id, key))
         })
     }
+}
+
+/// Returns those of these nodes that Tidelog's controller is removing.
+pub(crate) async fn leaving_nodes(
+    cluster: &Cluster,
+    ids: impl Iterator<Item = i32>,
+) -> Result<BTreeSet<i32>, Failure> {
+    let resources = Vec::from_iter(ids.map(Resource::Node));
+    let mut results = describe(cluster, &resources, &[DECOMMISSION]).await?;
+    results.retain(|it| placement(value(it, DECOMMISSION), None, None) == Placement::Draining);
+    Ok(results.iter().filter_map(|result| result.resource_name.parse().ok()).collect())
 }
 
 /// A broker is cordoned if all its log directories are. It accepts only its own in the list.

@@ -16,11 +16,13 @@ use super::{
 };
 use crate::{
     cluster::finalize_upgrade::Level,
-    cluster_facts::{self, ClusterFacts, Contact, NodeState, broker_list, describe_topic_configs},
+    cluster_facts::{
+        self, ClusterFacts, Contact, NodeState, QuorumFacts, broker_list, describe_topic_configs,
+    },
     command_error::{Exit, Failure},
     group::queries::{self, ListedGroupInfo, Listing},
     log_dirs::{self, BrokerLogDirs},
-    reassignment::throttle,
+    reassignment::{configs, throttle},
 };
 
 /// The maximum number of stalled groups that are described.
@@ -51,6 +53,7 @@ pub(super) async fn status(args: &StatusArgs) -> Result<Status, Failure> {
     checks.storage().await;
     checks.topic_configs().await;
     checks.throttle().await;
+    checks.removals().await;
     let admin = checks.admin_pages(args.admin.clone(), bootstrap_node).await;
     // The later checks replace the cached metadata of all topics, which this one needs.
     let transactions = blocking_transactions::find(&mut checks.cluster).await;
@@ -145,6 +148,15 @@ impl Checks {
         if reports.filter_map(|it| it.reassignment_idle).any(|it| it >= self.facts.stalled_after) {
             let is_throttled = throttle::is_set(&mut self.cluster).await;
             self.facts.is_throttled = self.or_default("throttle", is_throttled);
+        }
+    }
+
+    async fn removals(&mut self) {
+        let cluster = &self.facts.cluster;
+        if cluster.is_tidelog() && matches!(cluster.quorum, QuorumFacts::Led { .. }) {
+            let leaving =
+                configs::leaving_nodes(&self.cluster, cluster.nodes.keys().copied()).await;
+            self.facts.leaving = self.or_default("removals of nodes", leaving);
         }
     }
 

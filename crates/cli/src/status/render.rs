@@ -103,6 +103,7 @@ impl Status {
         cluster.nodes.iter().map(|(&id, node)| {
             let state = match cluster.state_of(id) {
                 NodeState::Up if node.unready_problem().is_some() => "unready",
+                NodeState::Up if self.facts.leaving.contains(&id) => "leaving",
                 NodeState::Up => "up",
                 NodeState::Fenced => "fenced",
                 NodeState::Unreachable => "unreachable",
@@ -142,7 +143,10 @@ impl Status {
         }
         text.extend(self.peer_tls().map(|tls| format!("peers    {}\n", peer_tls_text(tls))));
         let lags = Vec::from_iter(self.groups.iter().map(|(_, lag)| *lag));
-        text += &format!("groups   {}\n", lag_summary(&lags));
+        text += &match self.facts.cluster.quorum {
+            QuorumFacts::Leaderless { .. } if lags.is_empty() => "groups   unknown\n".to_owned(),
+            _ => format!("groups   {}\n", lag_summary(&lags)),
+        };
         let notes = self.unchecked.iter().map(|what| printable(what));
         text + &String::from_iter(notes.map(|what| format!("note     not checked: {what}\n")))
     }
@@ -195,7 +199,7 @@ impl Status {
 impl NodeRow<'_> {
     /// Behind an operator socket, the other brokers count as responding while they are up.
     fn responds(&self) -> bool {
-        matches!(self.state, "up" | "unready")
+        matches!(self.state, "up" | "unready" | "leaving")
     }
 
     fn to_cells(&self) -> Vec<String> {

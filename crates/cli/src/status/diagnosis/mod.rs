@@ -44,6 +44,8 @@ pub(super) struct StatusFacts {
     pub storage: BTreeMap<i32, Storage>,
     /// The settings of the topics that lack in-sync replicas or fill a disk.
     pub configs: BTreeMap<String, TopicConfig>,
+    /// The nodes that the controller is removing.
+    pub leaving: BTreeSet<i32>,
     /// Whether a throttle limits the reassignments. Queried only if one of them has stalled.
     pub is_throttled: bool,
     /// How long a group or a reassignment may make no progress.

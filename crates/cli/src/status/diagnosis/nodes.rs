@@ -24,7 +24,7 @@ pub(super) fn findings(facts: &StatusFacts) -> Vec<Finding> {
         let text = format!("{server} belongs to another cluster ({id}) than {}", cluster.server);
         Finding::problem("foreign_server", text, "remove it from the bootstrap servers")
     }));
-    findings.extend(cluster.nodes.iter().filter_map(|(id, node)| contact(cluster, *id, node)));
+    findings.extend(cluster.nodes.iter().filter_map(|(id, node)| contact(facts, *id, node)));
     findings.extend(no_controller(cluster));
     for (id, node) in &cluster.nodes {
         findings.extend(almost_full_disk(facts, *id, node));
@@ -41,7 +41,8 @@ pub(super) fn findings(facts: &StatusFacts) -> Vec<Finding> {
     findings
 }
 
-fn contact(cluster: &ClusterFacts, id: i32, node: &NodeFacts) -> Option<Finding> {
+fn contact(facts: &StatusFacts, id: i32, node: &NodeFacts) -> Option<Finding> {
+    let cluster = &facts.cluster;
     let at = node.address.as_ref().map_or(String::new(), |address| format!(" at {address}"));
     let why = node.contact.failure().unwrap_or_else(|| "the controller has fenced it".to_owned());
     match cluster.state_of(id) {
@@ -62,10 +63,20 @@ fn contact(cluster: &ClusterFacts, id: i32, node: &NodeFacts) -> Option<Finding>
                 }
                 _ => "its log says why it stopped: start it again",
             };
-            let remedy = format!(
-                "{start} with its own settings and directory. If it is gone for good, replace it, \
-                 or run `tidelog cluster remove {id}`"
-            );
+            let start = format!("{start} with its own settings and directory");
+            let remove = format!("replace it, or run `tidelog cluster remove {id}`");
+            let remedy = match &cluster.quorum {
+                // A removal needs a controller.
+                QuorumFacts::Leaderless { .. } => start,
+                _ if facts.leaving.contains(&id) => {
+                    "it is being removed: `tidelog cluster moves` shows the progress".to_owned()
+                }
+                QuorumFacts::Led { voters, .. } if voters.len() == 1 => format!(
+                    "{start}, unless `tidelog raft lead-alone` has excluded it. In that case, or \
+                     if it is gone for good, {remove}"
+                ),
+                _ => format!("{start}. If it is gone for good, {remove}"),
+            };
             Some(Finding::problem("node_down", format!("broker {id}{at} is down: {why}"), remedy))
         }
     }

@@ -63,9 +63,16 @@ fn offline_with_absent_replica(
     let text = summary(partitions, "without a leader")?;
     let replicas = partitions.iter().flat_map(|partition| &partition.replicas).copied();
     let absent = broker_list(replicas.filter(|id| !cluster.is_serving(*id)));
+    let has_running =
+        partitions.iter().flat_map(|it| &it.replicas).any(|id| cluster.is_serving(*id));
     let finding = |remedy| Finding::problem("partitions_offline", text, remedy);
     Some(match cluster.quorum {
         QuorumFacts::Leaderless { .. } => finding(format!("bring back {absent}")),
+        _ if !has_running => finding(format!(
+            "bring back {absent}, which loses nothing. If the disk is lost, so are the records: \
+             start the node on an empty directory with --set node.accept.loss=true, and then run \
+             `tidelog cluster recover`"
+        )),
         _ => finding(format!(
             "bring back {absent}, which loses nothing. If you can't, review what the other \
              replicas have"
@@ -157,15 +164,13 @@ fn lost_records(facts: &StatusFacts) -> Vec<Finding> {
         if storage.loss.truncated_files > 0 {
             let files = count(storage.loss.truncated_files, "file");
             let text = format!("broker {id} keeps {files} of records that an election lost");
-            let remedy = "on that node, save what you need with `tidelog wal truncated --records`, \
-                          then delete the files";
             let report = facts.cluster.nodes.get(id).and_then(|node| node.report.as_ref());
-            let command = report.map(|report| {
-                format!(
-                    "tidelog wal truncated --data-dir {} --delete",
-                    shell_word(&report.data_dir)
-                )
-            });
+            let data_dir = report.map_or("DIRECTORY".to_owned(), |it| shell_word(&it.data_dir));
+            let tool = format!("tidelog wal truncated --data-dir {data_dir}");
+            let remedy = format!(
+                "on that node, save what you need with `{tool} --records`, then delete the files"
+            );
+            let command = report.map(|_| format!("{tool} --delete"));
             findings
                 .push(Finding::problem("records_truncated", text, remedy).with_command(command));
         }
@@ -178,6 +183,15 @@ fn single_copies(cluster: &ClusterFacts) -> Option<Finding> {
     let names = abbreviated_list(&Vec::from_iter(&topics));
     let text = format!("{} with a single copy: {names}", count(topics.len() as u64, "topic"));
     let remedy = "add replicas, or the records are offline with their node and lost with its disk";
+    let absent =
+        Vec::from_iter(cluster.nodes.keys().copied().filter(|id| !cluster.is_serving(*id)));
+    let mut singles = cluster.partitions.iter().filter(|it| it.replicas.len() == 1);
+    let must_wait = cluster.nodes.len() - absent.len() < cluster.nodes.len().min(3)
+        || singles.any(|partition| absent.contains(&partition.replicas[0]));
+    if must_wait {
+        let remedy = format!("bring back {}. Then {remedy}", broker_list(absent));
+        return Some(Finding::problem("single_copy", text, remedy).warning_if(true));
+    }
     let command = more_replicas_command(topics, 2, cluster.nodes.len());
     Some(Finding::problem("single_copy", text, remedy).with_command(command).warning_if(true))
 }

@@ -272,3 +272,35 @@ fn a_stuck_group_is_a_problem_once_a_poll_would_have_ended() {
         ),
     ]);
 }
+
+#[test]
+fn a_remedy_is_offered_only_if_it_can_work_now() {
+    check(&[
+        (
+            lose_majority,
+            "node_down node_down majority_lost under_min_isr",
+            &["settings and directory\n$ none"],
+        ),
+        (
+            |it| {
+                it.cluster.partitions = vec![partition("t", &[3], &[3])];
+                it.cluster.kill_and_fence(3);
+            },
+            "node_down partitions_offline (single_copy)",
+            &["node.accept.loss=true", "recover`\n$ none", "broker 3. Then add", "disk\n$ none"],
+        ),
+        (
+            |it| {
+                it.cluster.kill_and_fence(3);
+                it.leaving.insert(3);
+            },
+            "node_down under_replicated",
+            &["there\nit is being removed"],
+        ),
+        (
+            |it| it.storage.entry(2).or_default().loss.truncated_files = 1,
+            "records_truncated",
+            &["`tidelog wal truncated --data-dir '/data dir' --records`"],
+        ),
+    ]);
+}
