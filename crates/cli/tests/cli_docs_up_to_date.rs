@@ -61,7 +61,10 @@ fn flag(argument: &Arg) -> String {
         return value(argument);
     }
     if takes_value && let Some(last) = names.last_mut() {
-        *last += &format!(" {}", value(argument));
+        *last += &match argument.is_require_equals_set() {
+            true => format!("[={}]", value(argument)),
+            false => format!(" {}", value(argument)),
+        };
     }
     names.join(", ")
 }

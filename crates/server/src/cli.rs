@@ -173,9 +173,12 @@ impl Cli {
 /// `--data-dir`.
 fn add_tip(mut error: clap::Error) -> clap::Error {
     let tip = match (error.kind(), error.get(ContextKind::InvalidArg)) {
-        (ErrorKind::ArgumentConflict, _) => Some(
-            "a command's options go behind it: tidelog raft status --data-dir DIRECTORY".to_owned(),
-        ),
+        (ErrorKind::ArgumentConflict, _) if error.get(ContextKind::InvalidSubcommand).is_some() => {
+            Some(
+                "a command's options go behind it: tidelog raft status --data-dir DIRECTORY"
+                    .to_owned(),
+            )
+        }
         (ErrorKind::UnknownArgument, Some(ContextValue::String(given)))
             if Path::new(given).is_dir() =>
         {
@@ -307,6 +310,19 @@ mod tests {
         let line = ["tidelog", "--data-dir", "d", "raft", "status"];
         let said = add_tip(Cli::try_parse_from(line).expect_err("no order")).to_string();
         assert!(said.contains("tip: a command's options go behind it: tidelog raft"), "{said}");
+        let line = ["tidelog", "status", "-w", "-o", "json"];
+        let said = add_tip(Cli::try_parse_from(line).expect_err("a conflict")).to_string();
+        assert!(!said.contains("tip:"), "{said}");
+    }
+
+    #[test]
+    fn wait_takes_the_next_word_only_where_that_is_no_operand() {
+        for line in
+            ["status --wait 5m", "status --wait=5m", "status --wait", "cluster can-stop --wait 2"]
+        {
+            let parsed = Cli::try_parse_from(["tidelog"].into_iter().chain(line.split(' ')));
+            assert!(parsed.is_ok(), "{line}: {parsed:?}");
+        }
     }
 
     #[test]

@@ -31,7 +31,7 @@ const EXIT_CODES: &str = "Exits with 0 if all is well or there are only warnings
 
 /// Arguments of `tidelog status`.
 #[derive(Debug, Args)]
-#[command(after_help = EXIT_CODES)]
+#[command(after_help = EXIT_CODES, mut_arg("wait", |wait| wait.require_equals(false)))]
 pub struct StatusArgs {
     /// Repeat the check every two seconds, until Ctrl-C
     #[arg(long, short, conflicts_with_all = ["wait", "output"])]
