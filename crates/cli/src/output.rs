@@ -126,6 +126,12 @@ pub fn printable(name: &str) -> String {
     name.chars().map(escape).collect()
 }
 
+/// Quotes a name whose ends would be invisible in a table: an empty one, or one with outer spaces.
+pub(crate) fn name_cell(name: &str) -> String {
+    let is_visible = !name.is_empty() && name.trim_matches(' ') == name;
+    if is_visible { name.to_owned() } else { shell_word(name) }
+}
+
 /// Escapes all control characters except line breaks.
 pub(crate) fn printable_lines(text: &str) -> String {
     text.split('\n').map(printable).collect::<Vec<_>>().join("\n")
@@ -226,5 +232,10 @@ mod tests {
         let text = format_json(&value);
         assert_eq!(text, "\"é\\n\\u009b\\u202e\"\n");
         assert_eq!(serde_json::from_str::<Value>(&text).expect("JSON"), value);
+    }
+
+    #[test]
+    fn blank_names_differ_in_a_table() {
+        assert_eq!(["", " ", "a ", "a b"].map(name_cell), ["''", "' '", "'a '", "a b"]);
     }
 }

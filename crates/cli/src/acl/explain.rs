@@ -171,7 +171,18 @@ fn to_request(query: &AuthorizerQuery) -> DescribeAclsRequest {
 }
 
 fn to_report(response: &DescribeAclsResponse) -> Result<AuthorizerReport, Failure> {
-    check(response.error_code, "cannot query the authorizer", response.error_message.as_deref())?;
+    match check(
+        response.error_code,
+        "cannot query the authorizer",
+        response.error_message.as_deref(),
+    ) {
+        // The usual tip would suggest this very command.
+        Err(Failure::Message { exit: exit @ Exit::Refused, message, .. }) => {
+            let tip = Some("run it as a user who has Describe on the cluster".to_owned());
+            return Err(Failure::Message { exit, message, tip });
+        }
+        checked => checked?,
+    }
     match AuthorizerReport::from_tagged_fields(&response.unknown_tagged_fields) {
         Ok(Some(report)) => Ok(report),
         Ok(None) => {

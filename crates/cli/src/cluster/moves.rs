@@ -104,7 +104,7 @@ pub(super) async fn run(args: &MovesArgs) -> Result<(), Failure> {
     if args.watch && !is_idle {
         execute::wait(cluster, Awaited::Idle, has_decommission).await?;
         remove_leftover_throttle(cluster, has_decommission).await?;
-        output::text(IDLE)?;
+        output::text("all moves have finished\n")?;
     }
     Ok(())
 }
@@ -251,5 +251,7 @@ node 1 is being removed, and has 2 replicas left
         let expected = "node 1 is being removed, and has 1 replica left\n\
                         t-0 can't move: too few brokers can take a replica\n";
         assert_eq!(to_text(&cluster, None), expected);
+        cluster.internal_topics.insert("t".to_owned());
+        assert_eq!(to_text(&cluster, None), "node 1 is being removed, and has 1 replica left\n");
     }
 }

@@ -126,7 +126,8 @@ pub(crate) async fn run(command: &BrokerConfigCommand) -> Result<(), Failure> {
 fn parse_pairs(pairs: &[String]) -> Result<Vec<Change>, Failure> {
     let parse = |(number, text): (usize, &String)| match parse_pair(text) {
         Ok((key, value)) => Ok(Change::set(&key, &value)),
-        Err(why) => Err(Failure::new(Exit::Usage, format!("setting number {number}: {why}"))),
+        Err(why) => Err(Failure::new(Exit::Usage, format!("argument {number}: {why}"))
+            .tip("join each key and its value with =, as in auto.create.topics.enable=false")),
     };
     (1..).zip(pairs).map(parse).collect()
 }

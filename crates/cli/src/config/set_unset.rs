@@ -12,7 +12,8 @@ use super::{
 use crate::{
     cluster_connection::connect,
     command_error::{Exit, Failure},
-    output::{self, count, shell_word},
+    output::{self, abbreviated_list, count, shell_word},
+    reassignment::snapshot::registered_brokers,
 };
 
 /// The end of the keys that throttle leaders and followers.
@@ -26,6 +27,9 @@ pub(super) async fn run(args: &TargetArgs, mut changes: Vec<Change>) -> Result<(
     cluster.refresh(Some(&[])).await?;
     let resource = args.node.map_or(Resource::Cluster, Resource::Node);
     let nodes = NodeSettings::fetch(&mut cluster, None).await?;
+    if let Some(id) = args.node.filter(|id| !nodes.by_id.contains_key(id)) {
+        check_registered(&cluster, id).await?;
+    }
     for change in &mut changes {
         check_key(&nodes, &change.key)?;
         change.is_secret = is_secret(&nodes, &change.key);
@@ -60,6 +64,15 @@ pub(super) async fn run(args: &TargetArgs, mut changes: Vec<Change>) -> Result<(
         output::text(&format!("changed {what}\n"))?;
     }
     Ok(())
+}
+
+async fn check_registered(cluster: &Cluster, id: i32) -> Result<(), Failure> {
+    let ids = Vec::from_iter(registered_brokers(cluster).await?.iter().map(|broker| broker.id.0));
+    if ids.contains(&id) {
+        return Ok(());
+    }
+    Err(Failure::new(Exit::NotFound, format!("the cluster has no node {id}"))
+        .tip(format!("its nodes are {}", abbreviated_list(&ids))))
 }
 
 /// Rejects a static or unknown key. Apache Kafka would store a misspelt key without an error.

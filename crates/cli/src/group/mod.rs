@@ -182,7 +182,7 @@ fn print_table(
     let or_none = |text: &str| if text.is_empty() { NONE.to_owned() } else { text.to_owned() };
     let row = |group: &queries::ListedGroupInfo| {
         let lag = lags.get(&group.name).map_or(NONE.to_owned(), i64::to_string);
-        vec![group.name.clone(), or_none(&group.state), or_none(&group.kind), lag]
+        vec![output::name_cell(&group.name), or_none(&group.state), or_none(&group.kind), lag]
     };
     output::table(&columns, groups.iter().map(row))
 }

@@ -150,10 +150,16 @@ pub(crate) fn first_obstacle(
     }
     // The controller plans with the same rules.
     let skipped = tidelog_balancer::plan(&snapshot.layout, Goal::Required).skipped;
+    // But it shrinks an internal topic that has more replicas than there are nodes left.
+    let staying = snapshot.layout.brokers.len() - snapshot.draining().len();
+    let shrinks = |key: &PartitionKey| {
+        snapshot.internal_topics.contains(&key.0)
+            && snapshot.partition(key).is_some_and(|it| it.replication_factor > staying)
+    };
     skipped.into_iter().find_map(|skipped| {
         let key = (skipped.topic, skipped.partition);
         let text = format!("{} can't move: {}", partition_name(&key), skipped.reason);
-        pending.contains(&key).then_some(text)
+        (pending.contains(&key) && !shrinks(&key)).then_some(text)
     })
 }
 

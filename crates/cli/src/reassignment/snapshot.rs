@@ -172,7 +172,8 @@ impl Snapshot {
     }
 }
 
-async fn registered_brokers(cluster: &Cluster) -> Result<Vec<Broker>, Failure> {
+/// Lists the brokers, with the fenced ones if the cluster reports them.
+pub(crate) async fn registered_brokers(cluster: &Cluster) -> Result<Vec<Broker>, Failure> {
     let version = cluster.version::<DescribeClusterRequest>(0..=FENCED_BROKERS_FROM).unwrap_or(0);
     let request = DescribeClusterRequest::default()
         .with_include_fenced_brokers(version >= FENCED_BROKERS_FROM);

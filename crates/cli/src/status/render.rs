@@ -158,7 +158,7 @@ impl Status {
         let row = |(group, lag): &(ListedGroupInfo, Option<i64>)| {
             let state = if group.state.is_empty() { NONE } else { &group.state };
             let lag = lag.map_or(NONE.to_owned(), |lag| lag.to_string());
-            vec![group.name.clone(), state.to_owned(), lag]
+            vec![output::name_cell(&group.name), state.to_owned(), lag]
         };
         Some(format_table(&columns, lagging.take(GROUPS_MAX).map(row)))
     }
