@@ -252,7 +252,7 @@ fn a_status_names_a_server_that_belongs_to_another_cluster() {
     let warning = status.lines().find(|line| line.contains(" belongs to another cluster ("));
     let names_both =
         |warning: &str| [&node, &other].iter().all(|it| warning.contains(&it.bootstrap()));
-    assert!(warning.is_some_and(names_both) && status.contains("1 of 1 answer"), "{status}");
+    assert!(warning.is_some_and(names_both) && status.contains("1 of 1 responding"), "{status}");
 }
 
 #[test]
@@ -403,8 +403,9 @@ fn a_status_says_whether_all_is_well_and_who_lags() {
     succeeds(&node, &["produce", "t", "--create"], "a\nb\nc\n");
     succeeds(&node, &["consume", "t", "--group", "late", "-n", "1"], "");
     let status = succeeds(&node, &["status"], "");
-    assert!(status.starts_with(&format!("{} is well\n", node.bootstrap())), "{status}");
-    for line in ["brokers  1 of 1 answer", " free  ", "groups   1 of 1 behind", "late   Empty    2"]
+    assert!(status.starts_with(&format!("{} is healthy\n", node.bootstrap())), "{status}");
+    for line in
+        ["brokers  1 of 1 responding", " free  ", "groups   1 of 1 behind", "late   Empty    2"]
     {
         assert!(status.contains(line), "no {line:?}: {status}");
     }

@@ -134,7 +134,7 @@ impl Level {
                 "{finalized} of {supported}; once all nodes are upgraded, run `tidelog cluster \
                  finalize-upgrade`"
             ),
-            false => format!("{finalized}, finalized"),
+            false => format!("{finalized} (metadata format); no upgrade to finalize"),
         }
     }
 }

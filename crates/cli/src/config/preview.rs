@@ -113,7 +113,9 @@ fn warnings(before: &Values<'_>, after: &Values<'_>) -> Vec<String> {
     // Only `delete` applies retention. An unreported policy may be that one.
     if has_policy(after, "delete") || !has_policy(after, "compact") {
         warnings.extend(retention_warning(before, after, &RETENTION_TIME, |ms| {
-            let age = humantime::format_duration(Duration::from_millis(ms));
+            let age = humantime::format_duration(Duration::from_millis(ms)).to_string();
+            let age =
+                age.replace("year", " year").replace("month", " month").replace("day", " day");
             format!("records older than {age} will be deleted")
         }));
         warnings.extend(retention_warning(before, after, &RETENTION_BYTES, |bytes| {

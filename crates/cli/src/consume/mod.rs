@@ -189,7 +189,7 @@ async fn committed_of_empty_group(
     partitions: &[Partition],
 ) -> Result<Offsets, Failure> {
     if let Some(group) = queries::describe(cluster, name).await? {
-        require_empty(&group, "read for by this command")?;
+        require_empty(&group, "consume with this group")?;
     }
     queries::stable_committed(cluster, name, partitions).await
 }

@@ -193,7 +193,7 @@ async fn delete(args: &DeleteArgs) -> Result<(), Failure> {
         let Some(group) = queries::describe(&mut cluster, name).await? else {
             return Err(queries::unknown_group(&mut cluster, name).await);
         };
-        require_empty(&group, "deleted")?;
+        require_empty(&group, "delete the group")?;
     }
     if !args.yes {
         let groups = count(args.groups.len() as u64, "group");
@@ -233,8 +233,7 @@ pub(crate) fn require_empty(group: &queries::Group, action: &str) -> Result<(), 
     }
     let count = count(group.members.len() as u64, "member");
     let what = format!("group {} has {count}: {}", group.name, members.join(", "));
-    Err(Failure::new(Exit::Failed, what)
-        .tip(format!("a group can be {action} once they have stopped")))
+    Err(Failure::new(Exit::Failed, what).tip(format!("stop them before you {action}")))
 }
 
 #[cfg(test)]

@@ -43,7 +43,7 @@ impl OffsetChange {
 pub(super) async fn run(args: &ResetArgs) -> Result<(), Failure> {
     let mut cluster = connect(&args.brokers).await?;
     match queries::describe(&mut cluster, &args.group).await? {
-        Some(group) => require_empty(&group, "moved")?,
+        Some(group) => require_empty(&group, "reset the group's offsets")?,
         None if args.create => {}
         None => {
             let failure = queries::unknown_group(&mut cluster, &args.group).await;

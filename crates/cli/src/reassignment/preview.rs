@@ -143,7 +143,7 @@ fn remarks(proposal: &Proposal) -> Vec<String> {
     }
     if !snapshot.running.is_empty() {
         let running = count(snapshot.running.len() as u64, "running move");
-        lines.push(format!("the numbers count {running} as done"));
+        lines.push(format!("this preview assumes that {running} will finish"));
     }
     let alive = snapshot.layout.brokers.iter().filter(|it| it.is_alive).map(|it| it.id);
     let silent: Vec<BrokerId> =
@@ -214,7 +214,7 @@ t-1        1,2   3,2  1.0 MiB
 t-0        1,2   2,1      0 B
 
 skipped 1 partition (it has no leader to copy from): t-2
-the numbers count 1 running move as done
+this preview assumes that 1 running move will finish
 sizes may be too low, because these nodes reported none: 3
 2 moves, 1.0 MiB to copy, 3 leader changes; at least 1m 4s at 16.0 KiB/s
 ";

@@ -26,8 +26,8 @@ use crate::{
     watch,
 };
 
-const EXIT_CODES: &str = "Exits with 0 if all is well or there are only warnings, 5 if there are \
-                          problems, and 4 if no broker responds.";
+const EXIT_CODES: &str = "Exits with 0 if the cluster is healthy or has only warnings, 5 if it \
+                          has problems, and 4 if no broker responds.";
 
 /// Arguments of `tidelog status`.
 #[derive(Debug, Args)]

@@ -39,8 +39,8 @@ impl Status {
     pub(super) fn to_text(&self, brokers: &BrokerArgs) -> String {
         let server = printable(&self.facts.cluster.server);
         let headline = match self.problems().count() {
-            0 => format!("{server} is well\n"),
-            problems => format!("{server} is not well: {}\n", count(problems as u64, "problem")),
+            0 => format!("{server} is healthy\n"),
+            problems => format!("{server} is not healthy: {}\n", count(problems as u64, "problem")),
         };
         let findings = self.findings.iter().map(|finding| finding_text(finding, brokers));
         let sections = [headline, self.node_table()].into_iter().chain(findings);
@@ -133,7 +133,7 @@ impl Status {
         let responding = self.node_rows().filter(NodeRow::responds).count();
         let (topics, partitions) = self.topics_and_partitions();
         let mut text =
-            format!("brokers  {responding} of {} answer\n", self.facts.cluster.nodes.len());
+            format!("brokers  {responding} of {} responding\n", self.facts.cluster.nodes.len());
         text.extend(self.level.map(|level| format!("level    {}\n", level.to_text())));
         text += &format!("topics   {topics} with {}\n", count(partitions as u64, "partition"));
         let moving = self.facts.cluster.partitions.iter().filter(|it| !it.adding.is_empty());

@@ -222,7 +222,10 @@ fn to_json(args: &TrimArgs, trims: &[Trim]) -> Value {
 
 fn to_text(args: &TrimArgs, trims: &[Trim]) -> String {
     let time = match args.before {
-        Position::Time(time) => format!("Before the first record from {} on:\n", show_time(&time)),
+        Position::Time(time) => format!(
+            "Each partition will start at its first record at or after {}:\n",
+            show_time(&time)
+        ),
         _ => String::new(),
     };
     let columns = ["partition", "start", "new start", "deleted", "kept"];

@@ -171,7 +171,7 @@ fn print_table(
     writeln!(
         out,
         "The cluster will go on with node {me} alone, and without these nodes:\n\n{rows}\n\n\
-         Lost are records that only they have, and changes of topics and settings that did not\n\
+         You lose records that only they have, and changes of topics and settings that did not\n\
          reach node {me}, which has everything up to index {index}. If one of them still runs, it\n\
          stops serving when it meets node {me}."
     )

@@ -31,7 +31,7 @@ pub(super) fn findings(facts: &StatusFacts) -> Vec<Finding> {
     }));
     let what = "with too few in-sync replicas for writes with acks=all";
     findings.extend(out_of_sync(cluster, "under_min_isr", &unwritable, what));
-    let what = "with fewer copies than they should have";
+    let what = "under-replicated";
     findings.extend(out_of_sync(cluster, "under_replicated", &degraded, what));
     findings.extend(stalled_reassignments(facts));
     findings.extend(lost_records(facts));
@@ -163,7 +163,8 @@ fn lost_records(facts: &StatusFacts) -> Vec<Finding> {
         }
         if storage.loss.truncated_files > 0 {
             let files = count(storage.loss.truncated_files, "file");
-            let text = format!("broker {id} keeps {files} of records that an election lost");
+            let text =
+                format!("broker {id} keeps {files} of records truncated after an unclean election");
             let report = facts.cluster.nodes.get(id).and_then(|node| node.report.as_ref());
             let data_dir = report.map_or("DIRECTORY".to_owned(), |it| shell_word(&it.data_dir));
             let tool = format!("tidelog wal truncated --data-dir {data_dir}");
