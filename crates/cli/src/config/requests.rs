@@ -71,13 +71,6 @@ pub(super) async fn describe_node(cluster: &mut Cluster, id: i32) -> Result<Sett
     settings_of(&Resource::Node(id), response.results.into_iter().next().ok_or_else(is_empty)?)
 }
 
-/// Fetches the settings that are stored for all brokers.
-pub(crate) async fn describe_cluster(cluster: &Cluster) -> Result<Settings, Failure> {
-    let request = describe_request(BROKER_RESOURCE, &[Resource::Cluster.name()]);
-    let result = cluster.send(&request, DESCRIBE_CONFIGS_VERSION).await?.results.pop();
-    settings_of(&Resource::Cluster, result.unwrap_or_default())
-}
-
 fn describe_request(kind: i8, names: &[String]) -> DescribeConfigsRequest {
     let resources = names.iter().map(|name| config_resource(kind, name, None));
     DescribeConfigsRequest::default()

@@ -107,7 +107,6 @@ async fn plan(
         Err(failure) if failure.is_refusal() && changes.is_empty() => BTreeMap::new(),
         described => described?,
     };
-    let is_shared = args.replicas.is_some() && has_shared_minimum(cluster).await;
     let preview = Preview::new("topic");
     let mut plan = Plan { settings: Vec::new(), partitions: Vec::new(), topics: 0, preview };
     let unknown = Settings::new();
@@ -122,20 +121,11 @@ async fn plan(
         let has_settings = plan.add_settings(name, settings, changes)?;
         let has_partitions = !is_exempt && plan.add_partitions(name, topic, args)?;
         plan.topics += u64::from(has_settings || has_partitions);
-        if let Some(warning) =
-            min_insync_warning(topic, settings, changes, args.replicas, is_shared)
-        {
+        if let Some(warning) = min_insync_warning(topic, settings, changes, args.replicas) {
             plan.preview.warn(name, warning);
         }
     }
     Ok(plan)
-}
-
-/// Returns whether the cluster may store a `min.insync.replicas`. A topic reports Tidelog's default
-/// with the same origin, but that default is 1 for fewer than three replicas.
-async fn has_shared_minimum(cluster: &Cluster) -> bool {
-    let stored = requests::describe_cluster(cluster).await.ok();
-    stored.is_none_or(|settings| settings.contains_key(MIN_INSYNC))
 }
 
 impl Plan {
@@ -252,7 +242,6 @@ fn min_insync_warning(
     settings: &Settings,
     changes: &[Change],
     factor: Option<u16>,
-    is_shared: bool,
 ) -> Option<String> {
     let setting = settings.get(MIN_INSYNC)?;
     let level: Level = match changes.iter().find(|change| change.key == MIN_INSYNC) {
@@ -262,15 +251,22 @@ fn min_insync_warning(
     let current = topic.partitions.iter().map(|partition| partition.replica_nodes.len()).min();
     let replicas = i64::try_from(factor.map(usize::from).or(current)?).ok()?;
     let minimum = level.number()?;
-    let is_fixed = level.origin != Origin::Cluster || is_shared;
+    // Tidelog reports its default like a value that is stored for the cluster.
+    let may_be_default = minimum == 2
+        && level.origin == Origin::Cluster
+        && setting.stored_at(Origin::Static).is_none();
+    let exception = match may_be_default {
+        true => ", unless it was never set: Tidelog's default is 1 for two replicas",
+        false => "",
+    };
     match replicas.cmp(&minimum) {
         Ordering::Less => Some(format!(
             "{MIN_INSYNC} is {minimum}, but with {}, acks=all waits for no more than {replicas}",
             count(replicas, "replica")
         )),
-        Ordering::Equal if replicas > 1 && is_fixed => Some(format!(
+        Ordering::Equal if replicas > 1 => Some(format!(
             "{MIN_INSYNC} equals the {replicas} replicas, so writes with acks=all fail while one \
-             of them is down"
+             of them is down{exception}"
         )),
         Ordering::Equal | Ordering::Greater => None,
     }
@@ -301,7 +297,7 @@ mod tests {
         let settings = [(MIN_INSYNC.to_owned(), setting(&[(Origin::Cluster, "2")]))].into();
         for (minimum, factor, expected) in [
             (None, None, None),
-            (None, Some(2), Some("equals the 2 replicas")),
+            (None, Some(2), Some("is down, unless it was never set")),
             (None, Some(1), Some("is 2, but with 1 replica,")),
             (Some("1"), Some(1), None),
             (Some("3"), None, Some("equals the 3 replicas")),
@@ -309,10 +305,13 @@ mod tests {
             (Some("4"), Some(5), None),
         ] {
             let changes = Vec::from_iter(minimum.map(|minimum| Change::set(MIN_INSYNC, minimum)));
-            let warning = min_insync_warning(&topic, &settings, &changes, factor, true);
+            let warning = min_insync_warning(&topic, &settings, &changes, factor);
             assert_eq!(warning.is_some(), expected.is_some(), "{minimum:?} {factor:?}");
             assert!(warning.zip(expected).is_none_or(|(text, part)| text.contains(part)));
         }
-        assert_eq!(min_insync_warning(&topic, &settings, &[], Some(2), false), None);
+        let explicit = setting(&[(Origin::Cluster, "2"), (Origin::Static, "2")]);
+        let settings = [(MIN_INSYNC.to_owned(), explicit)].into();
+        let warning = min_insync_warning(&topic, &settings, &[], Some(2));
+        assert!(warning.is_some_and(|text| text.ends_with("one of them is down")));
     }
 }
