@@ -85,7 +85,7 @@ impl Status {
 
     fn node_table(&self) -> String {
         let columns = [
-            ("node", Align::Right),
+            ("broker", Align::Right),
             ("address", Align::Left),
             ("state", Align::Left),
             ("role", Align::Left),
