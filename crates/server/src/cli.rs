@@ -282,7 +282,9 @@ mod tests {
                 continue;
             }
             let flag = |long| {
-                let found = command.get_arguments().find(|flag| flag.get_long() == Some(long));
+                let found = command.get_arguments().find(|flag| {
+                    flag.get_long_and_visible_aliases().is_some_and(|names| names.contains(&long))
+                });
                 found.unwrap_or_else(|| panic!("`{name}` lacks --{long}"))
             };
             let variable = |long| flag(long).get_env().and_then(|name| name.to_str());

@@ -79,7 +79,7 @@ pub struct VerifyArgs {
     #[arg(long, default_value = "1m", value_parser = parse_duration)]
     pub patience: Duration,
     /// How long to wait for a response before the connection is closed.
-    #[arg(long = "timeout", visible_alias = "request-timeout", value_name = "DURATION")]
+    #[arg(long, visible_alias = "timeout", value_name = "DURATION")]
     #[arg(default_value = "10s", value_parser = parse_timeout)]
     pub request_timeout: Duration,
     /// Write a report to this file as JSON.

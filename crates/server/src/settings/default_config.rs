@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use tidelog_broker::NodeSettings;
+use tidelog_net::ListenerLimits;
 use tidelog_types::{
     setting_definition::{Kind, Property},
     topic_settings::{Support, TopicSettings},
@@ -29,11 +30,12 @@ const TOPIC_HEADING: &str = "
 pub fn text() -> String {
     let mut text = HEADING.to_owned();
     for property in NodeSettings::properties() {
-        let (key, expected) = (property.key, property.expected());
-        let value = toml_value(property);
-        line(&mut text, format_args!("\n# {}\n# Accepts: {expected}.", property.doc));
-        let comment = if LEFT_UNSET.contains(&key) { "# " } else { "" };
-        line(&mut text, format_args!("{comment}\"{key}\" = {value}"));
+        let comment = if LEFT_UNSET.contains(&property.key) { "# " } else { "" };
+        setting(&mut text, property, comment, property.key);
+    }
+    // As comments, because the user may rename the listener.
+    for property in ListenerLimits::PROPERTIES {
+        setting(&mut text, property, "# ", &format!("listener.name.plaintext.{}", property.key));
     }
     text.push_str(TOPIC_HEADING);
     for property in TopicSettings::PROPERTIES {
@@ -51,6 +53,11 @@ pub fn text() -> String {
         }
     }
     text
+}
+
+fn setting(text: &mut String, property: &Property, comment: &str, key: &str) {
+    line(text, format_args!("\n# {}\n# Accepts: {}.", property.doc, property.expected()));
+    line(text, format_args!("{comment}\"{key}\" = {}", toml_value(property)));
 }
 
 fn toml_value(property: &Property) -> String {
@@ -100,6 +107,14 @@ mod tests {
             LoadedSettings::read_with(&args, []).settings.broker.broker_silence_timeout_ms,
             9000
         );
+    }
+
+    #[test]
+    fn the_limits_of_the_default_listener_are_there_as_comments() {
+        for key in ["max.connections", "max.connection.creation.rate"] {
+            let line = format!("\n# \"listener.name.plaintext.{key}\" = 2147483647\n");
+            assert!(text().contains(&line), "{key}");
+        }
     }
 
     #[test]
