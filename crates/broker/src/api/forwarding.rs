@@ -139,10 +139,13 @@ fn respond_later(
     response: impl Future<Output = Result<Outgoing, CloseReason>> + Send + 'static,
 ) -> Handled {
     let (mut reply, result) = oneshot::channel();
+    let mut decommissioned = cluster.decommissioned.subscribe();
     cluster.runtime.spawn(async move {
         let result = tokio::select! {
             result = response => result,
             () = reply.closed() => return, // the client disconnected, so drop its request
+            // A removed broker gets no more metadata, so the request would wait until its timeout.
+            _ = decommissioned.wait_for(|is_removed| *is_removed) => return,
         };
         let _ = reply.send(result);
     });
@@ -159,7 +162,7 @@ async fn forward_and_respond(
     mut context: RequestContext,
     original: RawRequest,
 ) -> Result<Outgoing, CloseReason> {
-    let cluster = broker.cluster.as_ref().expect("whoever is alone forwards nothing");
+    let cluster = broker.cluster.as_ref().expect("a single node forwards nothing");
     let request = peer_request(broker, &context, &original);
     match send_to_controller(cluster, context.header.api_key, request).await {
         Ok(response) => Ok(context.finish(&broker.metrics, Outgoing::from_forwarded(&response))),
