@@ -14,6 +14,7 @@ use std::{
 use kafka_protocol::messages::ApiVersionsRequest;
 use serde_json::Value;
 use tidelog_tests::{
+    alter_configs::{ConfigResource, alter},
     batch::Batch,
     cluster::{CLUSTER_TIMEOUT, Cluster},
     external_programs::wait_until,
@@ -34,7 +35,6 @@ const LOAD_PAUSE: Duration = Duration::from_millis(100);
 
 #[test]
 fn failing_nodes_raise_alerts_and_every_panel_has_data() {
-    // With one entry in memory, a node that returns causes the fallback reads that a panel shows.
     let options = options().set("raft.entries.memory.max", "1");
     let options = options.set("offsets.topic.num.partitions", "1");
     let mut cluster = Cluster::new(3, options.expect_log("this node's clock differs"));
@@ -58,6 +58,7 @@ fn failing_nodes_raise_alerts_and_every_panel_has_data() {
         });
         let prometheus = Prometheus::of(&cluster);
         fail_and_repair_nodes(&mut cluster, &prometheus);
+        cause_fallback_reads(&mut cluster);
         check_dashboard(&prometheus);
         prometheus.wait_for("tidelog_group_lag_records", || ());
         let lags = prometheus.query("last_over_time(tidelog_group_lag_records[1h])");
@@ -94,6 +95,21 @@ fn fail_and_repair_nodes(cluster: &mut Cluster, prometheus: &Prometheus) {
     cluster.restart();
     for alert in fired.into_iter().chain(["UnderReplicated"]) {
         prometheus.wait_until_resolved(alert, || ());
+    }
+}
+
+/// Makes the controller read entries for a follower from its log, as one panel shows.
+fn cause_fallback_reads(cluster: &mut Cluster) {
+    let (controller, follower) = (cluster.leader(), cluster.follower());
+    cluster[follower].kill();
+    change_metadata(&mut cluster[controller].wire(), 5);
+    cluster.restart();
+}
+
+fn change_metadata(wire: &mut Wire, changes: u64) {
+    for change in 0..changes {
+        let value = (1_000_000_000 + change).to_string();
+        alter(wire, ConfigResource::Topic(TOPIC), "retention.ms", Some(&value));
     }
 }
 

@@ -249,6 +249,7 @@ mod only_full {
                 let options =
                     options.set("advertised.listeners", &format!("PLAINTEXT://{inside},{more}"));
                 let options = options.expect_log("TLS").expect_log("settings without effect here");
+                let options = options.expect_log("the controller listener CONTROLLER is PLAINTEXT");
                 options.set("ssl.keystore.location", &keystore.display().to_string())
             });
         }

@@ -9,7 +9,6 @@ use std::{
 use bytes::Bytes;
 use kafka_protocol::messages::ProduceRequest;
 use tidelog_tests::{
-    alter_configs::{ConfigResource, alter},
     batch::Batch,
     cluster::{CLUSTER_TIMEOUT, Cluster},
     external_programs::{files_below, wait_until},
@@ -18,11 +17,11 @@ use tidelog_tests::{
     node::{Node, Options},
     small_disk::SmallDisk,
     topics::{NewTopic, wait_until_in_sync},
-    wire::{Wire, produce_request},
+    wire::produce_request,
 };
 
 use super::{
-    TOPIC,
+    TOPIC, change_metadata,
     prometheus::{Prometheus, instance, shorten_durations},
 };
 use crate::{long_timeouts, options};
@@ -186,13 +185,6 @@ fn fall_behind(cluster: &mut Cluster, changes: u64, slow_disks: &[File]) {
     let index = |node: usize| cluster[node].metric("tidelog_raft_applied_index").ok();
     let end = index(controller);
     wait_until("the follower catches up", CLUSTER_TIMEOUT, || index(follower) >= end);
-}
-
-fn change_metadata(wire: &mut Wire, changes: u64) {
-    for change in 0..changes {
-        let value = (1_000_000_000 + change).to_string();
-        alter(wire, ConfigResource::Topic(TOPIC), "retention.ms", Some(&value));
-    }
 }
 
 /// Ends the hang of a locked disk after [`SLOW_SYNC`].
