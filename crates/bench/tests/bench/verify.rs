@@ -142,7 +142,7 @@ fn broken_transaction_guarantees_are_found() {
         assert!(problems.iter().any(|line| line.starts_with(expected)), "{fault:?}: {verdict}");
     }
     // Reads inside transactions are checked like all other reads.
-    let expected = "given to transactional producer";
+    let expected = "delivered to transactional producer";
     let verdict = run_until_found(Fault::ServesTwice, "--transactions --consumers 0", expected);
     assert!(verdict.to_string().contains(expected), "{verdict}");
 }
