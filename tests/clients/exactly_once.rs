@@ -50,11 +50,6 @@ const VICTIMS: [Victim; 7] = [
 ];
 
 #[test]
-fn java_3_copies_exactly_once() {
-    on_three_nodes(|| java("java-3", "clients.Copier"));
-}
-
-#[test]
 fn java_4_copies_exactly_once() {
     on_three_nodes(|| java("java-newest", "clients.Copier"));
 }
@@ -74,13 +69,18 @@ fn kafka_streams_counts_exactly_once() {
     on_three_nodes(|| java("streams", "StreamsCounter"));
 }
 
-#[test]
-fn java_4_copies_exactly_once_on_one_node() {
-    on_one_node(|| java("java", "clients.Copier"));
-}
-
 mod only_full {
     use super::*;
+
+    #[test]
+    fn java_3_copies_exactly_once() {
+        on_three_nodes(|| java("java-3", "clients.Copier"));
+    }
+
+    #[test]
+    fn java_4_copies_exactly_once_on_one_node() {
+        on_one_node(|| java("java", "clients.Copier"));
+    }
 
     #[test]
     fn kafka_streams_counts_exactly_once_on_one_node() {

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use tidelog_tests::{
     batch::{self, Batch},
     external_programs::{files_below, run, tidelog, wait_until},
+    full_run::sized,
     node::{NODE_TIMEOUT, Node, Options},
     seeded_random::Random,
     wire::Wire,
@@ -21,9 +22,6 @@ const TOPICS: [&str; 3] = ["alpha", "beta", "gamma"];
 /// A topic whose records are all in segments before the others get any.
 const IDLE: &str = "idle";
 const BATCHES: usize = 150;
-/// The number of corruptions that a normal run tries. The environment variable `CHANGES` overrides
-/// it.
-const CHANGES: usize = 60;
 const BLOCK_BYTES: u64 = 4096;
 const OFFSET_OUT_OF_RANGE: i16 = 1;
 const OUT_OF_ORDER_SEQUENCE_NUMBER: i16 = 45;
@@ -215,7 +213,8 @@ fn change_files(mut random: Random, stop: Stop) {
     let pristine = tempfile::tempdir().expect("a temporary directory");
     copy(node.dir(), pristine.path());
     let mut outcomes = [0; 3];
-    let changes = std::env::var("CHANGES").map_or(CHANGES, |it| it.parse().expect("a number"));
+    let changes =
+        std::env::var("CHANGES").map_or(sized(20, 60), |it| it.parse().expect("a number"));
     for _ in 0..changes {
         fs::remove_dir_all(node.dir()).expect("a directory of ours");
         copy(pristine.path(), node.dir());

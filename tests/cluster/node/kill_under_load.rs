@@ -5,15 +5,13 @@ use std::{collections::BTreeSet, time::Duration};
 
 use tidelog_tests::{
     external_programs::wait_until,
+    full_run::sized,
     node::{Node, Options},
     producer_load::Load,
     seeded_random::Random,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Default number of kills per test.
-const KILLS: u32 = 20;
 
 /// Returns the number of kills from the `KILLS` environment variable, or `default` if it is unset.
 pub fn kills_or(default: u32) -> u32 {
@@ -24,13 +22,13 @@ pub fn kills_or(default: u32) -> u32 {
 #[test]
 fn acknowledged_records_survive_kills_under_load() {
     let random = Random::new("acknowledged_records_survive_kills_under_load");
-    kill_under_load(Options::default().small_bounds(), kills_or(KILLS), random);
+    kill_under_load(Options::default().small_bounds(), kills_or(sized(8, 20)), random);
 }
 
 #[test]
 fn acknowledged_records_survive_power_losses_under_load() {
     let random = Random::new("acknowledged_records_survive_power_losses_under_load");
-    kill_under_load(Options::default().small_bounds().held(), kills_or(KILLS), random);
+    kill_under_load(Options::default().small_bounds().held(), kills_or(sized(8, 20)), random);
 }
 
 #[test]
