@@ -472,7 +472,9 @@ impl Node {
 
 /// Returns whether a line is a WARN or ERROR line, a panic, or an allocation failure.
 pub fn is_warning_or_error(line: &str) -> bool {
-    let words = ["WARN", "ERROR", "panicked at", "stack backtrace", "memory allocation of"];
+    // A level ends with a space or a quote. A random id may contain its letters.
+    let levels = [" WARN ", "\"WARN\"", "ERROR ", "ERROR\""];
+    let words = [&levels[..], &["panicked at", "stack backtrace", "memory allocation of"]].concat();
     words.iter().any(|word| line.contains(word))
 }
 
