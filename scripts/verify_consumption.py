@@ -13,11 +13,16 @@ import argparse
 import os
 import sys
 import time
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from confluent_kafka import Consumer, TopicPartition
 
 SHOWN_MAX = 20
 BROKERS = "TIDELOG_BOOTSTRAP_SERVERS"
 # How long brokers may take to say what they have.
 ANSWER_SECONDS = 30
+RETRY_SECONDS = 0.1
 
 
 def check(acknowledged, consumed):
@@ -187,10 +192,23 @@ def find_ends(consumer, arguments, place):
     if topic.error is not None:
         raise Unusable(f"the topic {arguments.topic}: {topic.error.str()}; name another: --topic")
     places = [place(arguments.topic, partition) for partition in topic.partitions]
-    return {
-        place.partition: consumer.get_watermark_offsets(place, ANSWER_SECONDS)[1]
-        for place in places
-    }
+    return {place.partition: end_offset(consumer, place) for place in places}
+
+
+def end_offset(consumer: "Consumer", partition: "TopicPartition") -> int:
+    """Retries while the leader changes, as when a restarted node gets its partitions back."""
+    from confluent_kafka import KafkaError, KafkaException
+
+    passing = (KafkaError.NOT_LEADER_FOR_PARTITION, KafkaError.LEADER_NOT_AVAILABLE)
+    deadline = time.monotonic() + ANSWER_SECONDS
+    while True:
+        try:
+            return int(consumer.get_watermark_offsets(partition, ANSWER_SECONDS)[1])
+        except KafkaException as error:
+            if error.args[0].code() not in passing or time.monotonic() > deadline:
+                raise
+        time.sleep(RETRY_SECONDS)
+        consumer.list_topics(partition.topic, ANSWER_SECONDS)
 
 
 def parse_arguments():
