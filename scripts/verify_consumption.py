@@ -199,7 +199,11 @@ def end_offset(consumer: "Consumer", partition: "TopicPartition") -> int:
     """Retries while the leader changes, as when a restarted node gets its partitions back."""
     from confluent_kafka import KafkaError, KafkaException
 
-    passing = (KafkaError.NOT_LEADER_FOR_PARTITION, KafkaError.LEADER_NOT_AVAILABLE)
+    passing = (
+        KafkaError.LEADER_NOT_AVAILABLE,
+        KafkaError.NOT_LEADER_FOR_PARTITION,
+        KafkaError.OFFSET_NOT_AVAILABLE,
+    )
     deadline = time.monotonic() + ANSWER_SECONDS
     while True:
         try:
