@@ -302,6 +302,8 @@ fn a_full_disk_rejects_commits_keeps_members_and_defers_offset_deletion() {
         produce(&test, "topic", batch(&[&value]));
         send(&[("topic", 2)]) == COORDINATOR_NOT_AVAILABLE
     });
+    // The first write that fails may make the coordinator load its partition again.
+    until("the coordinator serves", || heartbeat(&test, &member) == NONE);
     let lost = test.metric("tidelog_group_coordinator_lost_total");
     for offset in 3..10 {
         assert_eq!(send(&[("topic", offset)]), COORDINATOR_NOT_AVAILABLE);
