@@ -317,13 +317,14 @@ impl Node {
     pub fn pause(&mut self) {
         self.signal(Signal::STOP);
         self.is_paused = true;
-        // Running threads don't stop instantly, so wait until all have stopped.
+        // Running threads don't stop instantly, so wait until all have stopped. A broker that was
+        // exiting becomes a zombie instead.
         let process = self.process.as_ref().expect("the broker runs").child.id();
         wait_until("all threads stand still", NODE_TIMEOUT, || {
             let threads = fs::read_dir(format!("/proc/{process}/task")).expect("a child of ours");
             threads.flatten().all(|thread| {
                 let stat = fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
-                stat.rsplit(") ").next().is_some_and(|rest| rest.starts_with('T'))
+                stat.rsplit(") ").next().is_some_and(|rest| rest.starts_with(['T', 'Z']))
             })
         });
     }
