@@ -21,6 +21,12 @@ use crate::{
 pub const STANDARD_AUTHORIZER: &str = "org.apache.kafka.metadata.authorizer.StandardAuthorizer";
 /// The timeout for a broker to become ready or to stop.
 pub const NODE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Defaults that make a broker independent of the machine's memory. The tail cache is small, so that
+/// a short load reaches the segments.
+const MEMORY_DEFAULTS: [(&str, &str); 2] = [
+    ("TIDELOG_FALLBACK_NODE_MEMORY_BYTES", "4294967296"),
+    ("TIDELOG_FALLBACK_WAL_TAIL_MAX_BYTES", "50331648"),
+];
 
 /// The settings, environment and expected log lines with which a broker is started.
 #[derive(Debug, Clone, Default)]
@@ -67,6 +73,11 @@ impl Options {
             .set("wal.file.bytes", "4194304")
             .set("wal.first.file.bytes", "1048576")
             .set("log.segment.bytes", "1048576")
+    }
+
+    /// Gives the broker the default budgets of a machine with this much memory.
+    pub fn memory(self, bytes: u64) -> Options {
+        self.set("node.memory.bytes", &bytes.to_string())
     }
 
     /// Holds writes in the process until they are synced, so that killing it simulates a power
@@ -229,6 +240,9 @@ impl Node {
         }
         for (key, value) in &self.options.settings {
             command.arg("--set").arg(format!("{key}={value}"));
+        }
+        if !self.options.settings.iter().any(|(key, _)| key == "node.memory.bytes") {
+            command.envs(MEMORY_DEFAULTS);
         }
         command.envs(self.options.env.iter().cloned());
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());

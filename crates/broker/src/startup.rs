@@ -126,7 +126,8 @@ impl Broker {
     /// See [`StartError`].
     pub fn start(parts: BrokerParts) -> Result<Arc<Broker>, StartError> {
         let sasl_listeners = SaslListeners::start(&parts.settings)?;
-        let walker = RecordWalker::start().map_err(StartError::Thread)?;
+        let walker = RecordWalker::start(parts.settings.timestamp_search_bytes())
+            .map_err(StartError::Thread)?;
         let recompressor = Recompressor::start().map_err(StartError::Thread)?;
         let BrokerParts { settings, identity, wal, raft, .. } = &parts;
         let (settings, identity) = (settings.clone(), identity.clone());

@@ -22,11 +22,11 @@ settings! {
         /// Memory for the requests of all connections, in bytes; -1 means 268435456. When it is
         /// full, clients wait. A single request may exceed it.
         queued_bytes_max: i64 = "queued.max.request.bytes",
-            Kind::Long { min: -1, max: i64::MAX }, "-1";
+            Kind::Long { min: -1, max: i64::MAX }, "268435456";
         /// Memory for the answers to all connections, in bytes, at least 4194304; -1 means
         /// 268435456. When it is full, consumers get smaller answers or wait.
         reply_bytes_max: i64 = "queued.max.response.bytes",
-            Kind::Long { min: -1, max: i64::MAX }, "-1";
+            Kind::Long { min: -1, max: i64::MAX }, "268435456";
         /// Requests of one connection that may wait for their answers before no more are read from
         /// it.
         requests_in_flight_max: u32 = "queued.max.requests",
@@ -175,7 +175,7 @@ mod tests {
 
     #[test]
     fn minus_one_selects_the_default_limit() {
-        let mut config = NetConfig::default();
+        let mut config = NetConfig { queued_bytes_max: -1, ..NetConfig::default() };
         assert_eq!((config.queued_bytes(), config.connections()), (256 << 20, usize::MAX));
         config.queued_bytes_max = 10;
         config.connections_max = 7;

@@ -7,6 +7,7 @@ x-node: &node
   pull_policy: never
   restart: on-failure
   stop_grace_period: 5m
+  mem_limit: 1g # a node fits its memory budgets to this
 
 # Other containers use the listener PLAINTEXT, and programs on the host the listener HOST.
 x-settings: &settings

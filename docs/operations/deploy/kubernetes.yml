@@ -81,6 +81,8 @@ spec:
             failureThreshold: 6
           resources:
             requests: {cpu: "1", memory: 2Gi}
+            # The node fits its memory budgets to the limit. It can't see the request.
+            limits: {memory: 2Gi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -29,6 +29,7 @@ mod logins;
 mod lost_transaction_records;
 mod malformed_requests;
 mod many_partitions;
+mod memory_budgets;
 mod memory_limits;
 mod misbehaving_clients;
 mod model;

@@ -6,12 +6,8 @@ use std::{io, sync::Arc, thread};
 use crossbeam::channel::{Receiver, Sender, bounded};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// The memory limit for all batches that are being read, queued or scanned.
-const MEMORY_BYTES: usize = 64 << 20;
 /// The memory that one permit stands for.
 const PERMIT_BYTES: usize = 64 << 10;
-/// The total number of permits. It also limits concurrent searches, since each takes at least one.
-const PERMITS: usize = MEMORY_BYTES / PERMIT_BYTES;
 
 type Walk = (Box<dyn FnOnce() + Send>, WalkerPermit);
 
@@ -20,6 +16,8 @@ type Walk = (Box<dyn FnOnce() + Send>, WalkerPermit);
 pub(crate) struct RecordWalker {
     walks: Sender<Walk>,
     memory: Arc<Semaphore>,
+    /// The total number of permits. It also limits concurrent searches, since each takes one.
+    permits: usize,
 }
 
 /// A memory reservation, held while batches wait to be scanned.
@@ -28,21 +26,23 @@ pub(crate) struct WalkerPermit {
 }
 
 impl RecordWalker {
-    /// Starts the walker thread.
+    /// Starts the walker thread. `memory_bytes` limits all batches that are being read, queued or
+    /// scanned.
     ///
     /// # Errors
     /// Fails if the thread can't be spawned.
-    pub fn start() -> io::Result<RecordWalker> {
-        let (walks, queue): (Sender<Walk>, Receiver<Walk>) = bounded(PERMITS);
+    pub fn start(memory_bytes: usize) -> io::Result<RecordWalker> {
+        let permits = memory_bytes / PERMIT_BYTES;
+        let (walks, queue): (Sender<Walk>, Receiver<Walk>) = bounded(permits);
         let run = move || queue.into_iter().for_each(|(walk, _permit)| walk());
         thread::Builder::new().name("record-walker".to_owned()).spawn(run)?;
-        Ok(RecordWalker { walks, memory: Arc::new(Semaphore::new(PERMITS)) })
+        Ok(RecordWalker { walks, memory: Arc::new(Semaphore::new(permits)), permits })
     }
 
     /// Waits for `bytes` of memory, in FIFO order. A request above the limit takes all of the
     /// memory.
     pub async fn reserve(&self, bytes: usize) -> WalkerPermit {
-        let permits = bytes.div_ceil(PERMIT_BYTES).clamp(1, PERMITS);
+        let permits = bytes.div_ceil(PERMIT_BYTES).clamp(1, self.permits);
         let permits = u32::try_from(permits).expect("a thousand");
         // The semaphore is never closed.
         WalkerPermit { _permit: Arc::clone(&self.memory).acquire_many_owned(permits).await.ok() }
@@ -66,9 +66,11 @@ mod tests {
 
     use super::*;
 
+    const MEMORY_BYTES: usize = 4 << 20;
+
     #[test]
     fn a_search_without_memory_waits_until_others_are_done() {
-        let walker = RecordWalker::start().expect("a thread");
+        let walker = RecordWalker::start(MEMORY_BYTES).expect("a thread");
         let mut context = Context::from_waker(Waker::noop());
         let mut enter = |bytes| match pin!(walker.reserve(bytes)).poll(&mut context) {
             Poll::Ready(permit) => Some(permit),

@@ -7,7 +7,7 @@ use tidelog_types::{
     topic_settings::{Support, TopicSettings},
 };
 
-use crate::config::{NodeSettings, topic_defaults::broker_synonyms};
+use crate::config::{NodeSettings, memory_budgets::default_rule, topic_defaults::broker_synonyms};
 
 /// Returns the node settings and the topic settings as Markdown tables.
 #[must_use]
@@ -48,10 +48,10 @@ fn append(note: &mut String, what: &str, reason: &str) {
 }
 
 fn row(text: &mut String, property: &Property, more: &[&str]) {
-    let default = match property.default {
+    let default = default_rule(property.key).unwrap_or_else(|| match property.default {
         "" => "(empty)".to_owned(),
         default => format!("`{default}`"),
-    };
+    });
     let (key, expected, more) = (property.key, property.expected(), more.join(" | "));
     let written = writeln!(text, "| `{key}` | {default} | {expected} | {more} |");
     assert!(written.is_ok(), "writing to a String cannot fail");

@@ -10,6 +10,7 @@ pub(crate) mod heartbeat_fencing_timeouts;
 mod listener_security;
 pub mod listener_settings;
 pub mod listeners;
+pub mod memory_budgets;
 pub(crate) mod node_authentication;
 mod placement_validation;
 pub mod seeds;
@@ -49,6 +50,9 @@ settings! {
         node_id: i32 = "node.id", Kind::Int { min: 0, max: INT_MAX }, "1";
         /// The directory for all data of this node. Only one is supported.
         log_dirs: String = "log.dirs", Kind::Text, "./tidelog-data";
+        /// The memory that the defaults of the memory budgets follow, in bytes; -1 means the
+        /// machine's memory or the container's limit. Set it if the node shares them with others.
+        node_memory_bytes: i64 = "node.memory.bytes", Kind::Long { min: -1, max: i64::MAX }, "-1";
         /// Lets an empty directory replace one that had the only complete replica of a partition.
         /// Those records are then lost. Remove the setting after the start.
         node_accept_loss: bool = "node.accept.loss", Kind::Boolean, "false";
@@ -354,7 +358,7 @@ settings! {
         /// Partitions in all fetch sessions together. Each takes about 500 bytes of memory.
         max_incremental_fetch_session_cache_partitions: i32 =
             "max.incremental.fetch.session.cache.partitions",
-            Kind::Int { min: 0, max: INT_MAX }, "100000";
+            Kind::Int { min: 0, max: INT_MAX }, "1000000";
         /// How long a fetch session can't be replaced, in milliseconds: after its last request, or
         /// after its first one if a larger session needs the place.
         min_incremental_fetch_session_eviction_ms: i64 =
@@ -448,7 +452,7 @@ settings! {
         /// Memory for recent records that are not in segment files yet, in bytes. Consumers that
         /// keep up read from it. When it is full, producers wait.
         wal_tail_max_bytes: i64 = "wal.tail.max.bytes",
-            Kind::Long { min: 65536, max: i64::MAX }, "50331648";
+            Kind::Long { min: 65536, max: i64::MAX }, "1073741824";
         /// Bytes of records that may wait to be written to the write-ahead log. Beyond that,
         /// producers wait.
         wal_queue_max_bytes: i64 = "wal.queue.max.bytes",
@@ -456,7 +460,7 @@ settings! {
         /// Disk space for the write-ahead log, in bytes; at least four files of `wal.file.bytes`.
         /// When it is full, producers wait until records are in segment files.
         wal_max_bytes: i64 = "wal.max.bytes",
-            Kind::Long { min: 1_048_576, max: i64::MAX }, "1073741824";
+            Kind::Long { min: 1_048_576, max: i64::MAX }, "2147483648";
         /// Size of one file of the write-ahead log, in bytes. Every batch must fit into a file.
         wal_file_bytes: i64 = "wal.file.bytes",
             Kind::Long { min: 1_048_576, max: 1_073_741_824 }, "67108864";

@@ -11,10 +11,11 @@ use std::{
 use anyhow::{Context as _, bail};
 use futures_util::future::select_all;
 use rustix::process::{Pid, Signal, kill_process};
+use tidelog_broker::config::memory_budgets::{NODE_MEMORY, NODE_MEMORY_MIN};
 use tokio::{io::AsyncReadExt as _, net::unix::pipe::Receiver};
 
 use super::node_layout::{self, Ports};
-use crate::runtime::banner::NOT_READY;
+use crate::{runtime::banner::NOT_READY, settings::memory_detection};
 
 /// The number of log lines shown for a node that has exited.
 const LAST_LINES: usize = 10;
@@ -55,8 +56,9 @@ impl Nodes {
     /// Starts a node for each of `ports`.
     pub fn start(dir: &Path, ports: &[Ports], set: &[String]) -> anyhow::Result<Nodes> {
         let program = env::current_exe().context("cannot find this program")?;
+        let set: Vec<String> = memory_share(ports.len()).into_iter().chain(set.to_vec()).collect();
         let node = |node| Node {
-            arguments: node_layout::arguments(dir, node, ports, set),
+            arguments: node_layout::arguments(dir, node, ports, &set),
             log: dir.join(format!("{}.log", node_layout::name(node))),
             process: None,
         };
@@ -158,6 +160,12 @@ impl Drop for Nodes {
     fn drop(&mut self) {
         self.kill();
     }
+}
+
+/// Returns the setting that gives each of several nodes an equal share of the machine's memory.
+fn memory_share(nodes: usize) -> Option<String> {
+    let bytes = memory_detection::detect().bytes / nodes as u64;
+    (nodes > 1).then(|| format!("{NODE_MEMORY}={}", bytes.max(NODE_MEMORY_MIN.unsigned_abs())))
 }
 
 impl Node {

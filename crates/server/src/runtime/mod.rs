@@ -5,6 +5,7 @@ pub mod banner;
 pub mod clock;
 pub mod component_lifecycle;
 pub mod file_descriptor_budget;
+pub mod idle_heap_trim;
 pub mod listener_tls;
 pub mod run_server;
 pub mod signals;

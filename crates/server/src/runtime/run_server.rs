@@ -36,6 +36,7 @@ use crate::{
         banner,
         component_lifecycle::{NodeParts, explain_full_disk, wal_config},
         file_descriptor_budget::{DescriptorNeeds, OpenFiles},
+        idle_heap_trim,
         listener_tls::ListenerTls,
         signals::{Signals, StartupSignals, Stopped},
         sockets::Sockets,
@@ -94,6 +95,7 @@ fn start_and_serve(
     });
     let runtime = runtime()?;
     let start = StartupSignals::begin(&runtime)?;
+    idle_heap_trim::start()?;
     let stage = Arc::new(NodeStatus::new(STARTING));
     let systemd = SystemdNotifier::start(&stage)?;
     let admin_address = sockets.admin.as_ref().map(StdListener::local_addr).transpose()?;

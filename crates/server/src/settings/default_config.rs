@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use tidelog_broker::NodeSettings;
+use tidelog_broker::{NodeSettings, config::memory_budgets::default_rule};
 use tidelog_net::ListenerLimits;
 use tidelog_types::{
     setting_definition::{Kind, Property},
@@ -30,7 +30,7 @@ const TOPIC_HEADING: &str = "
 pub fn text() -> String {
     let mut text = HEADING.to_owned();
     for property in NodeSettings::properties() {
-        let comment = if LEFT_UNSET.contains(&property.key) { "# " } else { "" };
+        let comment = if is_left_unset(property.key) { "# " } else { "" };
         setting(&mut text, property, comment, property.key);
     }
     // As comments, because the user may rename the listener.
@@ -55,8 +55,16 @@ pub fn text() -> String {
     text
 }
 
+/// A memory budget is left unset too, so that the file fits every machine.
+fn is_left_unset(key: &str) -> bool {
+    LEFT_UNSET.contains(&key) || default_rule(key).is_some()
+}
+
 fn setting(text: &mut String, property: &Property, comment: &str, key: &str) {
     line(text, format_args!("\n# {}\n# Accepts: {}.", property.doc, property.expected()));
+    if let Some(rule) = default_rule(key) {
+        line(text, format_args!("# Default: {rule}."));
+    }
     line(text, format_args!("{comment}\"{key}\" = {}", toml_value(property)));
 }
 
@@ -91,7 +99,7 @@ mod tests {
         assert_eq!((loaded.problems, loaded.warnings), (vec![], vec![]));
         let settings = loaded.settings;
         for property in NodeSettings::properties() {
-            let is_set = !LEFT_UNSET.contains(&property.key);
+            let is_set = !is_left_unset(property.key);
             assert_eq!(settings.is_explicit(property.key), is_set, "{}", property.key);
             assert_eq!(settings.get(property.key).as_deref(), Some(property.default));
         }

@@ -8,6 +8,7 @@ pub mod default_config;
 mod environment;
 mod file;
 mod listener_keys;
+pub mod memory_detection;
 pub mod report;
 mod secure_mode;
 mod security;
@@ -29,7 +30,7 @@ use tidelog_broker::config::{
 use tidelog_journal::env::os_file_system::StdFileSystem;
 use tidelog_types::setting_definition::{Kind, PropertyError};
 
-use self::{file::Format, unimplemented_kafka_keys::KeyClass};
+use self::{file::Format, memory_detection::DetectedMemory, unimplemented_kafka_keys::KeyClass};
 use crate::{
     cli::ServeArgs,
     data_dir::{identity::Identity, security_files::SecurityFiles},
@@ -120,6 +121,8 @@ pub struct LoadedSettings {
     pub settings: NodeSettings,
     /// The node's certificates and credentials, if `--secure` or its directory makes it secure.
     pub security_files: Option<SecurityFiles>,
+    /// The memory of the machine or the container; `None` if the budgets were not fitted to it.
+    detected_memory: Option<DetectedMemory>,
     /// The source of each explicit setting, by key.
     origins: BTreeMap<String, Origin>,
     /// Errors that prevent the node from starting.
@@ -154,9 +157,13 @@ struct EffectiveValue {
 }
 
 impl LoadedSettings {
-    /// Reads the file, the environment of this process and the flags.
+    /// Reads the file, the environment of this process and the flags. Fits the memory budgets that
+    /// they leave unset to the machine.
     pub fn read(args: &ServeArgs) -> LoadedSettings {
-        LoadedSettings::read_with(args, env::vars_os())
+        let mut loaded = LoadedSettings::read_with(args, env::vars_os());
+        let memory = memory_detection::detect();
+        loaded.settings.fit_to_memory(memory.bytes);
+        LoadedSettings { detected_memory: Some(memory), ..loaded }
     }
 
     fn read_with(
@@ -455,6 +462,7 @@ impl LoadedSettings {
         let problems = broker.cluster_problems().into_iter();
         found.extend(problems.map(|problem| (problem.key, problem.to_string())));
         found.extend(self.settings.authorizer_problem());
+        found.extend(self.settings.memory_problem());
         found.extend(broker.placement_problems());
         let remark = |(key, text)| Diagnostic { origin: self.origin(key).clone(), text };
         let found: Vec<Diagnostic> = found.into_iter().map(remark).collect();

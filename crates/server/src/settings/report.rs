@@ -5,10 +5,16 @@ use std::io::{self, Write};
 
 use comfy_table::{ContentArrangement, Table, presets::NOTHING};
 use serde_json::{Value, json};
-use tidelog_broker::{NodeSettings, config::topic_defaults::broker_synonyms};
+use tidelog_broker::{
+    NodeSettings,
+    config::{
+        memory_budgets::{NODE_MEMORY, budget_keys},
+        topic_defaults::broker_synonyms,
+    },
+};
 use tidelog_cli::printable;
 use tidelog_types::topic_settings::TopicSettings;
-use tracing::warn;
+use tracing::{info, warn};
 
 use super::{Diagnostic, LoadedSettings, NoEffectKey, Origin};
 use crate::tools::inspect::{Output, print_json};
@@ -36,6 +42,22 @@ pub fn warn(loaded: &LoadedSettings) {
     if let Some(text) = no_effect_warning(&loaded.no_effect) {
         warn!("{text}");
     }
+}
+
+/// Logs the memory that the budgets follow, where it was read, and the budgets.
+pub fn log_memory(loaded: &LoadedSettings) {
+    let Some(detected) = &loaded.detected_memory else { return };
+    let bytes = loaded.settings.broker.node_memory_bytes;
+    match &detected.file {
+        _ if bytes.unsigned_abs() != detected.bytes => {
+            info!(bytes, detected_bytes = detected.bytes, "using the memory of {NODE_MEMORY}");
+        }
+        Some(file) => info!(bytes, file = %file.display(), "detected the memory"),
+        None => info!(bytes, "assuming the memory, because /proc can't be read; set {NODE_MEMORY}"),
+    }
+    let budget = |key| Some(format!("{key}={}", loaded.settings.get(key)?));
+    let budgets: Vec<String> = budget_keys().filter_map(budget).collect();
+    info!("memory budgets: {}", budgets.join(" "));
 }
 
 fn no_effect_warning(idle: &[NoEffectKey]) -> Option<String> {

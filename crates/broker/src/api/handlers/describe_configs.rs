@@ -323,11 +323,9 @@ fn broker_synonyms(
     }
     let stored = image.configs().cluster_defaults().filter(|_| key == "default.replication.factor");
     let stored = stored.map(|defaults| defaults.replication_factor.to_string());
-    synonyms.push((
-        property.key,
-        stored.unwrap_or_else(|| property.default.to_owned()),
-        ConfigSource::Default,
-    ));
+    let fitted = broker.settings.fitted_default(key).map(|value| value.to_string());
+    let default = stored.or(fitted).unwrap_or_else(|| property.default.to_owned());
+    synonyms.push((property.key, default, ConfigSource::Default));
     synonyms
 }
 

@@ -1,0 +1,100 @@
+//! Tests that the default budgets follow the node's memory, and that an idle node gives it back.
+
+use std::process::Command;
+
+use serde_json::Value;
+use tidelog_tests::{
+    external_programs::{run, tidelog},
+    node::{Node, Options},
+};
+
+const MIB: u64 = 1 << 20;
+
+fn tidelog_output(arguments: &str) -> String {
+    let mut command = Command::new(tidelog());
+    command.args(arguments.split_whitespace());
+    run(command, "")
+}
+
+#[test]
+fn a_node_uses_logs_and_reports_the_budgets_of_its_memory() {
+    let node = Node::start(Options::default().memory(256 * MIB).set("wal.max.bytes", "536870912"));
+    node.wait_for_log("using the memory of node.memory.bytes");
+    for (key, metric, bytes, source) in [
+        ("wal.tail.max.bytes", "wal_tail", 32 * MIB, "default"),
+        ("wal.queue.max.bytes", "wal_queue_depth", 8 * MIB, "default"),
+        ("queued.max.request.bytes", "inflight_request", 16 * MIB, "default"),
+        ("queued.max.response.bytes", "inflight_response", 16 * MIB, "default"),
+        ("wal.max.bytes", "wal", 512 * MIB, "static"),
+    ] {
+        node.wait_for_log(&format!(" {key}={bytes}"));
+        let limit = node.metric(&format!("tidelog_{metric}_bytes_limit")).expect("a metric");
+        assert_eq!(limit as u64, bytes, "{key}");
+        let described = tidelog_output(&format!("config get {key} -b {}", node.bootstrap()));
+        assert!(
+            described.contains(&bytes.to_string()) && described.contains(source),
+            "{described}"
+        );
+    }
+}
+
+#[test]
+fn the_effective_settings_follow_the_detected_memory() {
+    let effective = |more: &str| {
+        let settings = tidelog_output(&format!("settings --effective -o json {more}"));
+        let settings: Vec<Value> = serde_json::from_str(&settings).expect("JSON");
+        ["node.memory.bytes", "wal.tail.max.bytes", "group.memory.max.bytes"].map(|key| {
+            let setting = settings.iter().find(|setting| setting["key"] == key).expect(key);
+            setting["value"].as_str().and_then(|text| text.parse::<u64>().ok()).expect(key)
+        })
+    };
+    let detected = effective("");
+    assert_eq!(effective(&format!("--set node.memory.bytes={}", detected[0])), detected);
+    assert_eq!(effective("--set node.memory.bytes=536870912"), [512 * MIB, 64 * MIB, 32 * MIB]);
+}
+
+mod only_full {
+    use std::time::Duration;
+
+    use tidelog_tests::external_programs::{bytes_on_disk, wait_until};
+
+    use super::*;
+
+    /// The memory of an idle node with the partitions of [`load`], without the binary's pages.
+    const IDLE_BYTES_MAX: u64 = 30 * MIB;
+
+    /// Produces to 1,000 partitions while consumers follow, until the node has received `bytes`.
+    /// The producers have more in flight than the node's memory. Then consumers read it all again.
+    fn load(node: &Node, bytes: u64) {
+        let bench = |load: &str| {
+            let topic = format!("-b {} --topic load --keep-topic --quiet", node.bootstrap());
+            tidelog_output(&format!("bench {topic} --concurrency 200 --warmup 0s {load}"))
+        };
+        while bytes_on_disk(&node.dir().join("topics")) < bytes {
+            let batches = "--message-size 10000 --batch-records 30";
+            bench(&format!("--mode produce-consume --partitions 1000 --duration 3s {batches}"));
+        }
+        bench("--mode consume --duration 5s");
+    }
+
+    #[test]
+    fn a_node_stays_within_256_mib_under_a_heavy_load() {
+        let node = Node::start(Options::default().memory(256 * MIB));
+        load(&node, 512 * MIB);
+        let peak = node.peak_resident_bytes();
+        eprintln!("peak: {} MiB", peak / MIB);
+        // The kernel needs the rest, for socket buffers and the page cache.
+        assert!(peak < 192 * MIB, "peak: {} MiB", peak / MIB);
+    }
+
+    #[test]
+    fn a_large_node_is_small_before_and_after_a_load() {
+        let node = Node::start(Options::default().memory(64 << 30));
+        assert!(node.anonymous_bytes() < IDLE_BYTES_MAX, "{} MiB", node.anonymous_bytes() / MIB);
+        load(&node, 256 * MIB);
+        eprintln!("peak: {} MiB", node.peak_resident_bytes() / MIB);
+        wait_until("the node gives its memory back", Duration::from_secs(120), || {
+            node.anonymous_bytes() < IDLE_BYTES_MAX
+        });
+    }
+}
