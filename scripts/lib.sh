@@ -50,3 +50,14 @@ print_help() { sed -n '2,/^[^#]/s/^# \{0,1\}//p' "$0"; }
 require_rust() {
     have cargo || die "Rust is missing: install it from https://rustup.rs, then run this again."
 }
+
+# The stock clients of the tests, as scripts/setup brings them too.
+install_python_clients() {
+    local python="$TOOLS/python/bin/python"
+    "$python" -c 'import confluent_kafka' 2>/dev/null && return
+    say "installing confluent-kafka"
+    python3 -c 'import ensurepip' 2>/dev/null || apt_install python3-venv
+    python3 -m venv "$TOOLS/python"
+    "$python" -m pip install -q --disable-pip-version-check --require-hashes \
+        -r "$ROOT/tests/clients/python/requirements.txt"
+}

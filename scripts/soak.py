@@ -1,408 +1,324 @@
 #!/usr/bin/env python3
-"""Runs a broker for long under mixed load, kills it once a minute, and checks that nothing is lost.
+"""Runs three nodes under mixed load, kills one every few minutes, and checks what they keep.
 
-    scripts/soak.py --binary target/release/tidelog --seconds 3600
+    scripts/soak --duration 45m
 
-* A stock idempotent producer writes numbered records to four partitions; a stock consumer reads
-  along. The numbers must come once, in order, at the offsets that were acknowledged.
-* Beside it: a topic with compressed batches that retention deletes from, topics that are created,
-  altered and deleted, records that are deleted, searches by timestamp.
-* Once a minute `kill -9`, at a random moment. Memory, descriptors, disk and the time until the
-  broker serves again are printed a minute a line, and must not grow.
-
-Needs confluent-kafka (pip install confluent-kafka), and Linux.
+Stock clients produce, consume in groups, and run transactions, while retention and compaction
+delete records. The run fails on a lost, duplicated, reordered or aborted record, on a wrong value
+of a compacted key or a wrong group offset, and if memory, descriptors or disk keep growing.
+docs/soak.md has the details.
 """
 
 import argparse
 import json
 import os
 import random
+import re
+import resource
 import shutil
 import signal
-import socket
-import subprocess
+import statistics
 import sys
 import tempfile
 import threading
 import time
-import urllib.request
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from soak_checks import Failed, Trend
+from soak_cluster import NODES, Cluster, Node, Usage
+
 try:
-    from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
-    from confluent_kafka.admin import (
-        AdminClient,
-        AlterConfigOpType,
-        ConfigEntry,
-        ConfigResource,
-        NewTopic,
-        OffsetSpec,
-        ResourceType,
-    )
+    from soak_loads import TIMEOUT_SECONDS, Loads
 except ImportError:
-    sys.exit("This script needs confluent-kafka: pip install confluent-kafka")
+    sys.exit("This script needs confluent-kafka: run scripts/soak, or pip install confluent-kafka")
 
-PARTITIONS = 4
-NUMBERED, RETAINED = "soak-numbered", "soak-retained"
-SEGMENT_BYTES = str(4 << 20)
-RETENTION_BYTES = str(64 << 20)
-READY_SECONDS_MAX = 30
-# How many segments are open depends on how long the broker has run since it was killed.
-SEGMENTS_MAX = 2 * PARTITIONS * (int(RETENTION_BYTES) // int(SEGMENT_BYTES))
-SLACK = {"MB resident": 16, "descriptors": SEGMENTS_MAX, "MB on disk": 16}
+# After this fraction of the run, one node is no longer killed: a restart would hide its leaks.
+SPARED_FROM = 0.25
+DOWN_SECONDS_MAX = 10
+# The number of samples, whatever the duration.
+SAMPLES = 120
+# A run needs this many retention periods to fill its logs before the trends are measured.
+RETENTIONS_MIN = 5
+# For each field of Usage: its name, the growth that counts as noise, and whether a kill resets it.
+RESOURCES = {
+    "resident_mb": ("memory, MiB", 8, True),
+    "descriptors": ("descriptors", 16, True),
+    "wal_mb": ("write-ahead log, MiB", 64, False),
+    "data_mb": ("other files, MiB", 16, False),
+}
+# A full run in which one of these counts is 0 has not tested what it should.
+REQUIRED_COUNTS = ["transactions_committed", "transactions_aborted", "offsets_checked",
+                   "removed_by_compaction", "deleted_from_first_partition"]
 
 
-def main():
+def main() -> int:
     arguments = parse_arguments()
-    random.seed(arguments.seed)
-    print(f"seed {arguments.seed}", flush=True)
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit("ended before its time"))
-    directory = Path(tempfile.mkdtemp(prefix="tidelog-soak-", dir=arguments.dir))
-    soak, failed = Soak(arguments, directory), True
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    home = Path(tempfile.mkdtemp(prefix="tidelog-soak-", dir=arguments.dir))
+    print(f"seed {arguments.seed}; the nodes' data and logs are in {home}", flush=True)
+    soak = Soak(arguments, home)
     try:
-        failed = soak.run()
+        soak.guard(soak.run)
+    except KeyboardInterrupt:
+        soak.fail("interrupted")
     finally:
         soak.end()
-        if failed:
-            print(f"the broker's data and log are kept in {directory}", flush=True)
-        else:
-            shutil.rmtree(directory)
-    return failed
-
-
-class Broker:
-    """The process under test: its ports and directory stay, the process comes and goes."""
-
-    def __init__(self, binary, directory):
-        self.port, self.admin = free_port(), free_port()
-        self.directory = directory / "data"
-        self.log = open(directory / "log", "ab")  # noqa: SIM115
-        self.command = [
-            binary, "serve", "--data-dir", str(self.directory),
-            "--listen", f"127.0.0.1:{self.port}", "--admin", f"127.0.0.1:{self.admin}",
-            "--set", "log.retention.check.interval.ms=5000",
-        ]
-        self.process = None
-
-    def start(self):
-        """Returns the seconds until the broker served."""
-        started = time.monotonic()
-        # In a session of its own, or Ctrl-C and `timeout` would end it under the loads.
-        self.process = subprocess.Popen(self.command, stdout=self.log, stderr=self.log,
-                                        start_new_session=True)
-        while not self.is_ready():
-            if self.process.poll() is not None:
-                raise SystemExit(f"the broker ended with {self.process.returncode}")
-            if time.monotonic() - started > READY_SECONDS_MAX:
-                raise SystemExit("the broker does not come up")
-            time.sleep(0.005)
-        return time.monotonic() - started
-
-    def is_ready(self):
-        try:
-            with urllib.request.urlopen(f"http://127.0.0.1:{self.admin}/readyz", timeout=1):
-                return True
-        except OSError:
-            return False
-
-    def kill(self):
-        if self.process:
-            self.process.kill()
-            self.process.wait()
-
-    def resident_mb(self):
-        for line in Path(f"/proc/{self.process.pid}/status").read_text().splitlines():
-            if line.startswith("VmRSS:"):
-                return int(line.split()[1]) // 1024
-        return 0
-
-    def descriptors(self):
-        return len(os.listdir(f"/proc/{self.process.pid}/fd"))
-
-    def disk_mb(self):
-        total = 0
-        for folder, _, names in os.walk(self.directory):
-            for name in names:
-                try:
-                    total += os.stat(os.path.join(folder, name)).st_blocks * 512
-                except FileNotFoundError:
-                    pass  # retention was quicker
-        return total >> 20
+    print(json.dumps(soak.report(), indent=2))
+    if soak.problems:
+        print(f"FAILED: {'; '.join(soak.problems)}\nThe nodes' data and logs are kept in {home}")
+        return 1
+    shutil.rmtree(home)
+    trends = "memory, descriptors and disk are flat" if soak.is_full_run else (
+        f"memory, descriptors and disk were not judged: that takes {RETENTIONS_MIN} x --retention")
+    print(f"PASSED: all records and offsets are right after {len(soak.restarts)} kills; {trends}")
+    return 0
 
 
 class Soak:
-    def __init__(self, arguments, directory):
-        self.arguments = arguments
-        self.broker = Broker(arguments.binary, directory)
-        self.stop, self.all_produced = threading.Event(), threading.Event()
-        self.has_ended = False
-        self.problems = []
-        self.acknowledged = [0] * PARTITIONS
-        self.consumed = [0] * PARTITIONS
-        self.churned = 0
+    """One run: the cluster, the threads that load and kill it, and the samples."""
 
-    def run(self):
-        self.broker.start()
-        self.create_topics()
-        loads = [self.produce_numbered, self.consume_numbered, self.produce_retained, self.churn]
-        # A broker that does not come up again ends the run, whoever still waits for it.
-        threads = [threading.Thread(target=self.guard, args=(load,), daemon=True)
-                   for load in loads]
+    def __init__(self, arguments: argparse.Namespace, home: Path) -> None:
+        self.arguments = arguments
+        self.is_full_run = arguments.duration >= RETENTIONS_MIN * arguments.retention
+        settings = [*node_settings(arguments.retention), *arguments.set]
+        self.cluster = Cluster(arguments.binary, home, settings)
+        self.loads = Loads(self.cluster.bootstrap, arguments.partitions, arguments.rate,
+                           arguments.retention)
+        self.kill_schedule = random.Random(arguments.seed)
+        self.spared = self.kill_schedule.choice(self.cluster.nodes)
+        self.started = time.monotonic()
+        self.samples: dict[int, list[tuple[float, Usage]]] = {number: [] for number in NODES}
+        # For each kill, the seconds from the restart until the node had caught up.
+        self.restarts: list[float] = []
+        self.problems: list[str] = []
+        self.has_ended = False
+        # Keeps a restart from leaving a process behind after the end.
+        self.restart_lock = threading.Lock()
+
+    def run(self) -> None:
+        self.cluster.start()
+        self.loads.create_topics()
+        self.started = time.monotonic()
+        producers = self.spawn([*self.loads.producers(self.arguments.binary), self.kill_nodes])
+        consumers = self.spawn(self.loads.consumers())
+        self.monitor()
+        self.loads.stop_producing.set()
+        self.wait_until("the producers end", lambda: not any(t.is_alive() for t in producers))
+        self.wait_until("the groups read every acknowledged record",
+                        lambda: not any(ledger.unread() for ledger in self.loads.ledgers))
+        self.loads.stop_consuming.set()
+        self.wait_until("the consumers end", lambda: not any(t.is_alive() for t in consumers))
+        if not self.problems:
+            self.judge()
+
+    def end(self) -> None:
+        """Kills all processes. The errors that this causes in the loads are no problems."""
+        with self.restart_lock:
+            self.has_ended = True
+        self.loads.stop_producing.set()
+        self.loads.stop_consuming.set()
+        self.cluster.kill()
+        if self.loads.verifier:
+            self.loads.verifier.kill()
+
+    def spawn(self, tasks: Sequence[Callable[[], None]]) -> list[threading.Thread]:
+        threads = [threading.Thread(target=self.guard, args=[task], daemon=True) for task in tasks]
         for thread in threads:
             thread.start()
-        samples = self.kill_every_minute()
-        self.stop.set()
-        for thread in threads:
-            thread.join()
-        self.broker.kill()
-        return self.verdict(samples)
+        return threads
 
-    def end(self):
-        """Whoever still waits for the broker, because the run was cut short, finds no problem."""
-        self.has_ended = True
-        self.stop.set()
-        self.broker.kill()
-
-    def guard(self, load):
+    def guard(self, task: Callable[[], None]) -> None:
         try:
-            load()
-        except Exception as error:  # noqa: BLE001 - a thread's end must end the run
-            self.problem(f"{load.__name__}: {error!r}")
-        if load == self.produce_numbered:
-            self.all_produced.set()
+            task()
+        except Failed as failure:
+            self.fail(str(failure))
+        except Exception as error:  # noqa: BLE001 - any error of a thread must end the run
+            self.fail(f"{getattr(task, 'func', task).__name__}: {error!r}")
 
-    def problem(self, text):
-        if self.has_ended:
-            return
-        self.problems.append(text)
-        print("PROBLEM", text, flush=True)
-        self.stop.set()
+    def fail(self, problem: str) -> None:
+        if not self.has_ended:
+            self.problems.append(problem)
+            self.say(f"PROBLEM {problem}")
 
-    def kill_every_minute(self):
-        samples, deadline = [], time.monotonic() + self.arguments.seconds
-        while time.monotonic() < deadline and not self.stop.is_set():
-            self.stop.wait(random.uniform(0.5, 1.5) * self.arguments.kill_seconds)
-            if self.broker.process.poll() is not None:
-                self.problem(f"the broker ended by itself: {self.broker.process.returncode}")
-                break
-            sample = [self.broker.resident_mb(), self.broker.descriptors(), self.broker.disk_mb()]
-            self.broker.kill()
-            sample.append(self.broker.start())
-            samples.append(sample)
-            resident, descriptors, disk, seconds = sample
-            print(
-                f"kill {len(samples)}: {resident} MB resident, {descriptors} descriptors, "
-                f"{disk} MB on disk, served again after {seconds:.2f} s; "
-                f"{sum(self.acknowledged)} acknowledged, {sum(self.consumed)} consumed, "
-                f"{self.churned} topics come and gone",
-                flush=True,
-            )
-        return samples
+    def kill_nodes(self) -> None:
+        schedule, stop = self.kill_schedule, self.loads.stop_producing
+        while not stop.wait(schedule.uniform(0.5, 1.5) * self.arguments.kill_every):
+            is_sparing = self.progress() >= SPARED_FROM
+            node = schedule.choice([node for node in self.cluster.nodes
+                                    if not (is_sparing and node is self.spared)])
+            down = schedule.uniform(0, min(DOWN_SECONDS_MAX, self.arguments.kill_every / 4))
+            node.check_process()
+            node.kill()
+            stop.wait(down)
+            self.restarts.append(self.restart(node))
+            self.say(f"kill {len(self.restarts)}: node {node.number} was down for {down:.1f} s, "
+                     f"and caught up {self.restarts[-1]:.1f} s later")
 
-    def settings(self, **more):
-        return {"bootstrap.servers": f"127.0.0.1:{self.broker.port}", **more}
+    def restart(self, node: Node) -> float:
+        started = time.monotonic()
+        with self.restart_lock:
+            if not self.has_ended:
+                node.start()
+        node.wait_until_ready()
+        return round(time.monotonic() - started, 2)
 
-    def create_topics(self):
-        admin = AdminClient(self.settings())
-        config = {"segment.bytes": SEGMENT_BYTES, "retention.bytes": RETENTION_BYTES}
-        topics = [NewTopic(name, PARTITIONS, 1, config=config) for name in (NUMBERED, RETAINED)]
-        for created in admin.create_topics(topics).values():
-            created.result()
+    def monitor(self) -> None:
+        """Samples the nodes until the time is up or a check fails, and prints once a minute."""
+        sample_at, print_at = 0.0, 60.0
+        while self.progress() < 1 and not self.problems:
+            for node in self.cluster.nodes:
+                node.check_process()
+            if self.progress() >= sample_at:
+                sample_at += max(1 / SAMPLES, 5 / self.arguments.duration)
+                for node in self.cluster.nodes:
+                    if usage := node.usage():
+                        self.samples[node.number].append((self.progress(), usage))
+            if time.monotonic() - self.started >= print_at:
+                print_at += 60
+                self.print_usage()
+            time.sleep(0.2)
 
-    def produce_numbered(self):
-        producer = Producer(self.settings(**{
-            "enable.idempotence": True, "linger.ms": 5, "message.timeout.ms": 120000,
-        }))
-        filler = b"." * 200
-        number, started = 0, time.monotonic()
-        while not self.stop.is_set():
-            for partition in range(PARTITIONS):
-                self.send(producer, partition, number, filler)
-            number += 1
-            ahead = number * PARTITIONS / self.arguments.rate - (time.monotonic() - started)
-            producer.poll(max(ahead, 0))
-        if producer.flush(120):
-            self.problem("records were never acknowledged")
+    def print_usage(self) -> None:
+        parts = []
+        for node in self.cluster.nodes:
+            usage = node.usage()
+            parts.append(f"node {node.number}: " + (
+                f"{usage.resident_mb} MiB, {usage.descriptors} descriptors, "
+                f"{usage.disk_mb} MiB on disk" if usage else "down"))
+        acknowledged, consumed = self.totals()
+        self.say(f"{'; '.join(parts)}; {acknowledged} acknowledged, {consumed} consumed")
 
-    def send(self, producer, partition, number, filler):
-        while True:
-            try:
-                producer.produce(
-                    NUMBERED, filler, str(number), partition, on_delivery=self.on_delivery
-                )
-                return
-            except BufferError:
-                producer.poll(0.1)
+    def wait_until(self, what: str, holds: Callable[[], bool]) -> None:
+        deadline = time.monotonic() + 2 * TIMEOUT_SECONDS
+        while not self.problems and not holds():
+            if time.monotonic() > deadline:
+                raise Failed(f"not within {2 * TIMEOUT_SECONDS} s: {what}")
+            time.sleep(0.1)
 
-    def on_delivery(self, error, message):
-        partition, number = message.partition(), int(message.key())
-        if error is not None:
-            self.problem(f"partition {partition}: {number} failed: {error}")
-        elif message.offset() != number:
-            self.problem(f"partition {partition}: {number} acknowledged at {message.offset()}")
-        else:
-            self.acknowledged[partition] = max(self.acknowledged[partition], number + 1)
+    def judge(self) -> None:
+        """Checks what can only be checked at the end."""
+        self.loads.count_deleted()
+        for node in self.cluster.nodes:
+            self.guard(node.check_process)
+            self.guard(node.check_log)
+        for ledger in self.loads.ledgers:
+            if ledger.consumed != ledger.acknowledged:
+                self.fail(f"{ledger.topic}: the group read records that were never acknowledged")
+        if self.is_full_run:
+            self.judge_full_run()
 
-    def consume_numbered(self):
-        consumer = Consumer(self.settings(**{
-            "group.id": "none", "enable.auto.commit": False, "auto.offset.reset": "error",
-        }))
-        consumer.assign([TopicPartition(NUMBERED, each, 0) for each in range(PARTITIONS)])
-        finish = None
-        while finish is None or time.monotonic() < finish:
-            if self.all_produced.is_set() and finish is None:
-                finish = time.monotonic() + 60
-            if finish and all(c >= a for c, a in zip(self.consumed, self.acknowledged)):
-                break
-            for message in consumer.consume(1000, 0.2):
-                self.on_message(message)
-        consumer.close()
-        for partition, (consumed, acknowledged) in enumerate(
-            zip(self.consumed, self.acknowledged)
-        ):
-            if consumed < acknowledged:
-                self.problem(f"partition {partition}: {acknowledged - consumed} records lost")
+    def judge_full_run(self) -> None:
+        for count in REQUIRED_COUNTS:
+            if not self.loads.counts[count]:
+                self.fail(f"{count} is 0")
+        for field, (name, slack, is_reset) in RESOURCES.items():
+            for node in [self.spared] if is_reset else self.cluster.nodes:
+                samples = [(at, getattr(usage, field)) for at, usage in self.samples[node.number]]
+                trend = Trend.of(samples, slack)
+                text = (f"node {node.number}, {name}: from {trend.early:.0f} to {trend.late:.0f} "
+                        f"(limit {trend.limit:.0f})")
+                if trend.is_flat:
+                    self.say(f"flat: {text}")
+                else:
+                    self.fail(f"not flat: {text}")
 
-    def on_message(self, message):
-        error = message.error()
-        if error is not None:
-            if error.code() in (KafkaError._AUTO_OFFSET_RESET, KafkaError.OFFSET_OUT_OF_RANGE):
-                self.problem(f"partition {message.partition()}: {error}")
-            return  # anything else is retried by the client
-        partition, expected = message.partition(), self.consumed[message.partition()]
-        found = (message.offset(), int(message.key()))
-        if found != (expected, expected):
-            self.problem(f"partition {partition}: {found} where {expected} was expected")
-        self.consumed[partition] = expected + 1
-
-    def produce_retained(self):
-        producer = Producer(self.settings(**{
-            "compression.type": "lz4", "linger.ms": 20, "acks": 1, "message.timeout.ms": 120000,
-        }))
-        while not self.stop.is_set():
-            for partition in range(PARTITIONS):
-                try:
-                    producer.produce(RETAINED, random.randbytes(1000), partition=partition)
-                except BufferError:
-                    producer.poll(0.1)
-            producer.poll(PARTITIONS / self.arguments.rate)
-        producer.flush(120)
-
-    def churn(self):
-        """Administers; a call that a kill cut short is tried again with the next topic."""
-        admin = AdminClient(self.settings(**{"socket.timeout.ms": 10000}))
-        while not self.stop.is_set():
-            name, done = f"soak-passing-{self.churned}", []
-            for call in (self.create, self.alter, self.trim, self.search, self.delete):
-                try:
-                    call(admin, name)
-                    done.append(call)
-                except KafkaException as error:
-                    # What was told to be there must be there, whatever was killed since.
-                    is_unknown = error.args[0].code() == KafkaError.UNKNOWN_TOPIC_OR_PART
-                    is_lost = is_unknown and call == self.alter and self.create in done
-                    if is_lost or not is_transient(error.args[0]):
-                        self.problem(f"{call.__name__} {name}: {error}")
-            self.churned += 1
-            self.stop.wait(0.5)
-
-    def create(self, admin, name):
-        admin.create_topics([NewTopic(name, 3, 1)])[name].result()
-
-    def alter(self, admin, name):
-        entry = ConfigEntry(
-            "retention.ms", str(random.randrange(1000, 10**9)),
-            incremental_operation=AlterConfigOpType.SET,
-        )
-        resource = ConfigResource(ResourceType.TOPIC, name, incremental_configs=[entry])
-        for altered in admin.incremental_alter_configs([resource]).values():
-            altered.result()
-
-    def trim(self, admin, _):
-        partition = TopicPartition(RETAINED, random.randrange(PARTITIONS), -1)
-        for trimmed in admin.delete_records([partition]).values():
-            trimmed.result()
-
-    def search(self, admin, _):
-        partition = TopicPartition(NUMBERED, random.randrange(PARTITIONS))
-        spec = OffsetSpec.for_timestamp(int(time.time() * 1000) - 5000)
-        for found in admin.list_offsets({partition: spec}).values():
-            found.result()
-
-    def delete(self, admin, name):
-        admin.delete_topics([name])[name].result()
-
-    def verdict(self, samples):
-        for place, (what, slack) in enumerate(SLACK.items()):
-            values = [sample[place] for sample in samples]
-            half = len(values) // 2
-            if half < 5:
-                break
-            # What still rises in the second half is a leak; the first half fills the bounds.
-            before, after = sorted(values[half // 2 : half]), sorted(values[half:])
-            middle = [each[len(each) // 2] for each in (before, after)]
-            if middle[1] > middle[0] * 1.25 + slack:
-                self.problem(f"{what} grew from {middle[0]} to {middle[1]}")
-        report = {
-            "kills": len(samples),
-            "acknowledged": sum(self.acknowledged),
-            "consumed": sum(self.consumed),
-            "topics_come_and_gone": self.churned,
-            "resident_mb": spread(samples, 0),
-            "descriptors": spread(samples, 1),
-            "disk_mb": spread(samples, 2),
-            "seconds_to_serve": spread(samples, 3),
+    def report(self) -> dict[str, object]:
+        usages = [usage for samples in self.samples.values() for _, usage in samples]
+        acknowledged, consumed = self.totals()
+        own, children = map(resource.getrusage, [resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN])
+        busy = sum(each.ru_utime + each.ru_stime for each in (own, children))
+        return {
+            "kills": len(self.restarts), "acknowledged": acknowledged, "consumed": consumed,
+            "topics_come_and_gone": 0, **self.loads.counts,
+            **{field: spread([getattr(usage, field) for usage in usages])
+               for field in ["resident_mb", "descriptors", "disk_mb"]},
+            "seconds_to_serve": spread(self.restarts),
+            "cores_used": round(busy / (time.monotonic() - self.started), 2),
+            "script_peak_resident_mb": own.ru_maxrss >> 10,
             "problems": self.problems,
         }
-        print(json.dumps(report, indent=2))
-        return 1 if self.problems else 0
+
+    def totals(self) -> tuple[int, int]:
+        ledgers = self.loads.ledgers
+        return (sum(sum(ledger.acknowledged) for ledger in ledgers),
+                sum(sum(ledger.consumed) for ledger in ledgers))
+
+    def progress(self) -> float:
+        return float((time.monotonic() - self.started) / self.arguments.duration)
+
+    def say(self, text: str) -> None:
+        minutes, seconds = divmod(int(time.monotonic() - self.started), 60)
+        print(f"{minutes // 60}:{minutes % 60:02}:{seconds:02} {text}", flush=True)
 
 
-def is_transient(error):
-    """Whether a kill explains it: the broker was not reached, was not ready, or was asked twice."""
-    return error.retriable() or error.code() in (
-        KafkaError._TIMED_OUT, KafkaError._TRANSPORT, KafkaError._ALL_BROKERS_DOWN,
-        KafkaError._NOENT,  # librdkafka's "No leaders found", while nobody answers it
-        KafkaError.REQUEST_TIMED_OUT, KafkaError.TOPIC_ALREADY_EXISTS,
-        KafkaError.FENCED_LEADER_EPOCH, KafkaError.NOT_LEADER_FOR_PARTITION,
-        KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError._UNKNOWN_TOPIC,
-        # As `retriable` says only of transactions.
-        KafkaError.NOT_CONTROLLER, KafkaError.LEADER_NOT_AVAILABLE,
-        KafkaError.BROKER_NOT_AVAILABLE, KafkaError.NETWORK_EXCEPTION,
-    )
+def node_settings(retention: float) -> list[str]:
+    """Limits that a run reaches within minutes, so that what still grows afterwards is a leak."""
+    period = int(retention * 1000)
+    return [f"{key}={value}" for key, value in {
+        "node.memory.bytes": 512 << 20,
+        "wal.max.bytes": 256 << 20,
+        "log.retention.ms": period,
+        "log.roll.ms": period // 2,
+        "log.roll.jitter.ms": period // 8,
+        "log.retention.check.interval.ms": period // 10,
+        "log.segment.delete.delay.ms": period // 10,
+        "log.cleaner.backoff.ms": period // 10,
+        "log.cleaner.delete.retention.ms": period,
+        "transactional.id.expiration.ms": 5 * TIMEOUT_SECONDS * 1000,
+        "transaction.remove.expired.transaction.cleanup.interval.ms": period,
+        "raft.snapshot.entries": 200,
+        "raft.log.tail.entries": 200,
+        "raft.entries.memory.max": 200,
+    }.items()]
 
 
-def spread(samples, place):
-    values = sorted(sample[place] for sample in samples)
+def spread(values: Sequence[float]) -> dict[str, float] | None:
     if not values:
         return None
-    return {"least": values[0], "median": values[len(values) // 2], "most": values[-1]}
+    return {"least": min(values), "median": statistics.median_high(values), "most": max(values)}
 
 
-def free_port():
-    """Below the range of outgoing connections, or a client could take it while the broker is down."""
-    while True:
-        port = random.randrange(12_000, 32_000)
-        with socket.socket() as listener:
-            try:
-                listener.bind(("127.0.0.1", port))
-                return port
-            except OSError:
-                pass  # taken
+def parse_duration(text: str) -> float:
+    """Parses `90`, `90s`, `45m`, `1h30m` or `2d` into seconds."""
+    part = r"(\d+(?:\.\d+)?)([smhd]|$)"
+    units = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}
+    seconds = sum(float(number) * units[unit] for number, unit in re.findall(part, text))
+    if not re.fullmatch(f"(?:{part})+", text) or not seconds:
+        raise argparse.ArgumentTypeError(f"{text!r}: expected a duration such as 90s, 45m or 24h")
+    return seconds
 
 
-def parse_arguments():
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("--binary", required=True, help="the tidelog to run")
-    parser.add_argument("--seconds", type=float, default=3600)
-    parser.add_argument("--kill-seconds", type=float, default=60, help="between two kills, about")
-    parser.add_argument("--rate", type=float, default=4000, help="numbered records a second")
-    parser.add_argument("--dir", help="where the data goes; the system's temporary directory")
-    parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
-    return parser.parse_args()
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="scripts/soak", description=__doc__,
+                                     formatter_class=argparse.RawDescriptionHelpFormatter)
+    add = parser.add_argument
+    add("--duration", "--seconds", type=parse_duration, default="1h", help="default: 1h")
+    add("--kill-every", "--kill-seconds", type=parse_duration, default="3m", metavar="DURATION",
+        help="the mean time between two kills; default: 3m")
+    add("--retention", type=parse_duration, default="2m", metavar="DURATION",
+        help="how long the topics keep records; default: 2m")
+    add("--partitions", type=int, default=1000, help="of all topics together; default: 1000")
+    add("--rate", type=float, default=1000, help="numbered records of 1 KB a second; default: 1000")
+    add("--set", action="append", default=[], metavar="KEY=VALUE", help="a setting of all nodes")
+    add("--binary", required=True, help="the tidelog to run; scripts/soak builds one by default")
+    add("--dir", help="where the data goes; default: the system's temporary directory")
+    add("--seed", type=int, default=random.randrange(1 << 32), help="decides the kills")
+    arguments = parser.parse_args()
+    for is_valid, error in [
+        (arguments.partitions >= 10, "--partitions: expected at least 10"),
+        (arguments.rate > 0, "--rate: expected a positive number"),
+        (arguments.retention >= 30, "--retention: expected at least 30s, to outlast a failover"),
+        (shutil.which(arguments.binary), f"--binary: {arguments.binary} is not a program"),
+        (os.path.isdir(arguments.dir or "."), f"--dir: {arguments.dir} is not a directory"),
+    ]:
+        if not is_valid:
+            parser.error(error)
+    return arguments
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    status = main()
+    sys.stdout.flush()
+    # After a failure, librdkafka's clients would wait for the killed nodes before they close.
+    os._exit(status)

@@ -94,7 +94,7 @@ fn a_comparison_publishes_only_three_undisturbed_rounds() {
 }
 
 #[test]
-fn a_soak_reports_what_no_kill_explains() {
+fn each_check_of_the_soak_can_fail() {
     unittest("test_soak");
 }
 

@@ -1,0 +1,141 @@
+"""The three nodes of a soak: their processes, their logs, and the resources that they use."""
+
+import os
+import random
+import re
+import socket
+import subprocess
+import time
+import urllib.request
+from dataclasses import dataclass
+from pathlib import Path
+
+from soak_checks import Failed
+
+NODES = (1, 2, 3)
+READY_SECONDS_MAX = 120
+# Below the ports of outgoing connections, or a client could take a port while its node is down.
+PORTS = range(7000, 9000)
+
+
+@dataclass(frozen=True)
+class Usage:
+    """The resources of one node at one time. Sizes are in MiB."""
+
+    resident_mb: int
+    descriptors: int
+    # The write-ahead log grows by whole files, which would hide a slow leak among the other files.
+    wal_mb: int
+    data_mb: int
+
+    @property
+    def disk_mb(self) -> int:
+        return self.wal_mb + self.data_mb
+
+
+class Node:
+    """One node. Its ports, directory and log stay while its process comes and goes."""
+
+    def __init__(self, number: int, command: list[str], admin_port: int, home: Path) -> None:
+        self.number, self.admin_port = number, admin_port
+        self.directory, self.log = home / f"node-{number}", home / f"node-{number}.log"
+        self.command = [*command, f"--node-id={number}", f"--data-dir={self.directory}",
+                        f"--admin=127.0.0.1:{admin_port}"]
+        self.process: subprocess.Popen[bytes] | None = None
+
+    def start(self) -> None:
+        with open(self.log, "ab") as log:
+            # In a session of its own, or Ctrl-C and `timeout` would end it under the loads.
+            self.process = subprocess.Popen(self.command, stdout=log, stderr=log,
+                                            start_new_session=True)
+
+    def kill(self) -> None:
+        process, self.process = self.process, None
+        if process:
+            process.kill()
+            process.wait()
+
+    def wait_until_ready(self) -> None:
+        """Waits until the node has caught up, or was killed."""
+        deadline = time.monotonic() + READY_SECONDS_MAX
+        while self.process and not self.is_ready():
+            self.check_process()
+            if time.monotonic() > deadline:
+                raise Failed(f"node {self.number} is not ready after {READY_SECONDS_MAX} s")
+            time.sleep(0.05)
+
+    def is_ready(self) -> bool:
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        try:
+            with opener.open(f"http://127.0.0.1:{self.admin_port}/readyz", timeout=5):
+                return True
+        except OSError:
+            return False
+
+    def check_process(self) -> None:
+        process = self.process
+        if process and process.poll() is not None and process is self.process:
+            raise Failed(f"node {self.number} exited by itself, with {process.returncode}")
+
+    def check_log(self) -> None:
+        with open(self.log, errors="replace") as lines:
+            for line in lines:
+                if re.search(r"\b(ERROR|panicked)\b", line):
+                    raise Failed(f"node {self.number} logged: {line.strip()}")
+
+    def usage(self) -> Usage | None:
+        """Returns None while the node is down."""
+        process = self.process
+        if not process:
+            return None
+        try:
+            pages = int(Path(f"/proc/{process.pid}/statm").read_text().split()[1])
+            descriptors = len(os.listdir(f"/proc/{process.pid}/fd"))
+        except OSError:
+            return None
+        # `du` counts a file once, so the second line lacks the first. It complains about files that
+        # retention deletes meanwhile.
+        sizes = subprocess.run(["du", "-sm", self.directory / "wal", self.directory],
+                               capture_output=True, text=True, check=False).stdout
+        wal_mb, data_mb = (int(line.split()[0]) for line in sizes.splitlines())
+        return Usage(pages * os.sysconf("SC_PAGE_SIZE") >> 20, descriptors, wal_mb, data_mb)
+
+
+class Cluster:
+    """Three nodes on loopback."""
+
+    def __init__(self, binary: str, home: Path, settings: list[str]) -> None:
+        clients, controllers, admins = (dict(zip(NODES, ports, strict=True))
+                                        for ports in free_ports(3, len(NODES)))
+        self.bootstrap = ",".join(f"127.0.0.1:{port}" for port in clients.values())
+        seeds = ",".join(f"127.0.0.1:{port}" for port in controllers.values())
+        flags = [f"--set={setting}" for setting in [*settings, f"cluster.seeds={seeds}"]]
+        self.nodes = []
+        for number in NODES:
+            listen = (f"--listen=PLAINTEXT://127.0.0.1:{clients[number]},"
+                      f"CONTROLLER://127.0.0.1:{controllers[number]}")
+            self.nodes.append(Node(number, [binary, "serve", listen, *flags], admins[number], home))
+
+    def start(self) -> None:
+        for node in self.nodes:
+            node.start()
+        for node in self.nodes:
+            node.wait_until_ready()
+
+    def kill(self) -> None:
+        for node in self.nodes:
+            node.kill()
+
+
+def free_ports(rows: int, columns: int) -> list[list[int]]:
+    free = filter(is_free, random.SystemRandom().sample(PORTS, len(PORTS)))
+    return [[next(free) for _ in range(columns)] for _ in range(rows)]
+
+
+def is_free(port: int) -> bool:
+    with socket.socket() as listener:
+        try:
+            listener.bind(("127.0.0.1", port))
+        except OSError:
+            return False
+        return True
