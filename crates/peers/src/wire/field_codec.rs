@@ -11,8 +11,9 @@ use tidelog_types::{
     Principal, ProducerEpoch, ProducerId, TopicIdPartition, Uuid,
 };
 
-/// Byte strings below this size are copied, which is cheaper than a separate buffer.
-const ZERO_COPY_BYTES_MIN: usize = 1024;
+/// Byte strings below this size are copied, which is cheaper than a separate buffer: one system
+/// call writes only 64 buffers.
+const ZERO_COPY_BYTES_MIN: usize = 8 << 10;
 
 /// The output of the encoder: a list of buffers, in which large byte strings are shared instead of
 /// copied.

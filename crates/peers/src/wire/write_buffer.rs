@@ -14,6 +14,8 @@ const BYTES_MAX: usize = 64 << 10;
 #[derive(Debug, Default)]
 pub(crate) struct WriteBuffer {
     chunks: VecDeque<Bytes>,
+    /// The total size of `chunks`.
+    bytes: usize,
 }
 
 impl WriteBuffer {
@@ -21,6 +23,7 @@ impl WriteBuffer {
     pub(crate) fn add(&mut self, frame: Frame) {
         let (bytes, limit) = (frame.body_bytes(), frame.kind.bytes_max());
         assert!(bytes <= limit, "a {:?} of {bytes} bytes, which nobody accepts", frame.kind);
+        self.bytes += HEADER_BYTES + bytes;
         let mut head = BytesMut::with_capacity(HEADER_BYTES);
         head.put_u32(1 + bytes as u32);
         head.put_u8(frame.kind as u8);
@@ -44,7 +47,7 @@ impl From<Frame> for WriteBuffer {
 
 impl Buf for WriteBuffer {
     fn remaining(&self) -> usize {
-        self.chunks.iter().map(Bytes::len).sum()
+        self.bytes
     }
 
     fn chunk(&self) -> &[u8] {
@@ -65,6 +68,7 @@ impl Buf for WriteBuffer {
                 self.chunks.pop_front();
             }
             bytes -= written;
+            self.bytes -= written;
         }
     }
 }
