@@ -243,6 +243,17 @@ impl Leader {
         Some(proposed.iter().map(|id| (*id, registration(id).unwrap_or(ANY_EPOCH))).collect())
     }
 
+    /// Returns whether all followers are in the ISR and have synced the whole log, with no ISR
+    /// change in flight. The passing of time alone then can't change the ISR.
+    pub(crate) fn is_fully_replicated(&self, log_end_offset: Offset) -> bool {
+        let is_complete = |(id, follower): (&BrokerId, &FollowerProgress)| {
+            follower.is_matched
+                && follower.durable_end == log_end_offset
+                && self.isr.confirmed().contains(id)
+        };
+        self.isr.proposed().is_none() && self.followers.iter().all(is_complete)
+    }
+
     /// Returns whether a follower is ready to join the ISR and no ISR change is in flight.
     #[must_use]
     pub fn can_expand_isr(&self, high_watermark: Offset) -> bool {

@@ -231,6 +231,7 @@ impl Partition {
             let done = waiter.and_then(|waiter| replica.wait(acks, end_offset, waiter));
             (batch.info(log.log_start_offset()), done)
         });
+        state.schedule_isr_check();
         drop(state);
         followers.iter().for_each(FetchWaiter::wake);
         let (info, done) = info?;

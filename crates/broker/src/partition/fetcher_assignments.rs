@@ -3,9 +3,8 @@
 //! The metadata publisher updates them, and one fetcher per leader reads them.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, HashMap, VecDeque},
     mem,
-    ops::Bound,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
@@ -29,6 +28,8 @@ pub(crate) struct LeaderAssignment {
     /// The leader's broker id.
     pub leader: BrokerId,
     state: Mutex<AssignmentState>,
+    /// When the last fetch was sent to the leader.
+    fetched_at: Mutex<Option<Instant>>,
     /// When the leader last responded to a fetch.
     responded_at: Mutex<Option<Instant>>,
     /// Notified when partitions are added or removed.
@@ -42,14 +43,18 @@ pub(crate) struct LeaderAssignment {
 #[derive(Default)]
 struct AssignmentState {
     /// The partitions that are currently followed at this leader.
-    followed: BTreeMap<TopicIdPartition, Arc<Partition>>,
+    followed: HashMap<TopicIdPartition, FollowedPartition>,
     changes: AssignmentChanges,
-    /// The partitions whose durable offsets must be reported. The offsets are read only when sent,
-    /// because a truncation may happen in between.
-    unreported: BTreeSet<TopicIdPartition>,
-    /// The last partition of the previous report. The next one starts after it, so that busy
-    /// partitions with low ids can't starve the others.
-    reported_last: TopicIdPartition,
+    /// The partitions whose durable offsets must be reported, oldest first, so that busy ones can't
+    /// starve the others. The offsets are read only when sent, because a truncation may happen in
+    /// between.
+    unreported: VecDeque<TopicIdPartition>,
+}
+
+struct FollowedPartition {
+    partition: Arc<Partition>,
+    /// Whether the partition is in the queue of unreported ones.
+    is_unreported: bool,
 }
 
 /// The partitions that were added or got a new leader epoch, and `None` for those that were
@@ -66,6 +71,7 @@ impl FetcherAssignments {
         let at = Arc::new(LeaderAssignment {
             leader,
             state: Mutex::default(),
+            fetched_at: Mutex::default(),
             responded_at: Mutex::default(),
             changed: Notify::new(),
             report_due: Notify::new(),
@@ -84,7 +90,8 @@ impl FetcherAssignments {
 impl LeaderAssignment {
     /// Starts following a partition from its current position.
     pub fn add(&self, partition: &Arc<Partition>) {
-        lock(&self.state).followed.insert(partition.id(), Arc::clone(partition));
+        let followed = FollowedPartition { partition: Arc::clone(partition), is_unreported: false };
+        lock(&self.state).followed.insert(partition.id(), followed);
         self.push_change(partition.id(), Some(Arc::clone(partition)));
         self.report_due.notify_one(); // starts the keepalives
     }
@@ -96,11 +103,7 @@ impl LeaderAssignment {
 
     /// Stops following a partition.
     pub fn remove(&self, id: TopicIdPartition) {
-        {
-            let mut state = lock(&self.state);
-            state.followed.remove(&id);
-            state.unreported.remove(&id);
-        }
+        lock(&self.state).followed.remove(&id);
         self.push_change(id, None);
     }
 
@@ -108,9 +111,21 @@ impl LeaderAssignment {
     pub fn mark_unreported(&self, ids: impl IntoIterator<Item = TopicIdPartition>) {
         let mut state = lock(&self.state);
         let AssignmentState { followed, unreported, .. } = &mut *state;
-        unreported.extend(ids.into_iter().filter(|id| followed.contains_key(id)));
+        unreported.extend(ids.into_iter().filter(|id| {
+            followed.get_mut(id).is_some_and(|it| !mem::replace(&mut it.is_unreported, true))
+        }));
         drop(state);
         self.report_due.notify_one();
+    }
+
+    /// Records that a fetch is being sent to the leader.
+    pub fn on_fetch(&self) {
+        *lock(&self.fetched_at) = Some(Instant::now());
+    }
+
+    /// Returns when the last fetch was sent to the leader.
+    pub fn fetched_at(&self) -> Option<Instant> {
+        *lock(&self.fetched_at)
     }
 
     /// Records that the leader has responded to a fetch.
@@ -130,19 +145,20 @@ impl LeaderAssignment {
 
     /// Takes the current durable offsets of up to `limit` unreported partitions.
     pub fn take_durable_offsets(&self, limit: usize) -> Vec<DurableOffsets> {
-        let partitions: Vec<Arc<Partition>> = {
-            let AssignmentState { followed, unreported, reported_last, .. } =
-                &mut *lock(&self.state);
-            let later = unreported.range((Bound::Excluded(*reported_last), Bound::Unbounded));
-            let taken = later.chain(unreported.range(..=*reported_last)).take(limit);
-            let taken: Vec<_> = taken.copied().collect();
-            for id in &taken {
-                unreported.remove(id);
+        let mut state = lock(&self.state);
+        let AssignmentState { followed, unreported, .. } = &mut *state;
+        let mut partitions = Vec::with_capacity(limit.min(unreported.len()));
+        for id in unreported.drain(..limit.min(unreported.len())) {
+            // The partition may have been removed since it was queued.
+            if let Some(followed) = followed.get_mut(&id).filter(|it| it.is_unreported) {
+                followed.is_unreported = false;
+                partitions.push(Arc::clone(&followed.partition));
             }
-            *reported_last =
-                taken.last().copied().filter(|_| !unreported.is_empty()).unwrap_or_default();
-            taken.iter().filter_map(|id| followed.get(id).cloned()).collect()
-        };
+        }
+        if !unreported.is_empty() {
+            self.report_due.notify_one(); // those taken may have nothing to report
+        }
+        drop(state);
         partitions.iter().filter_map(|partition| partition.durable_offsets()).collect()
     }
 

@@ -68,7 +68,10 @@ impl Partition {
         let now = self.shared.clock.elapsed();
         let mut state = self.shared.lock();
         let log_start = self.log.log_start_offset();
-        state.replica.check_position(follower, broker_epoch, position, log_start, now)
+        let checked =
+            state.replica.check_position(follower, broker_epoch, position, log_start, now);
+        state.schedule_isr_check();
+        checked
     }
 
     /// Reads whole batches, from the one that contains `from` to the log end, whether synced or
@@ -136,6 +139,7 @@ impl Partition {
         let mut state = self.shared.lock();
         let wakes = state.replica.on_durable_offsets(follower, broker_epoch, offsets, now);
         let high_watermark = state.replica.high_watermark();
+        state.schedule_isr_check();
         drop(state);
         wake_all(wakes.map_err(|error| error.error_code())?);
         Ok(high_watermark)

@@ -2,7 +2,7 @@
 //!
 //! Nothing waits, writes or wakes a task under that lock. Waiters are collected under it and woken
 //! afterwards. The lock order is `apply_lock`, `role_lock`, the replica state, the log, and last a
-//! fetch's set of changed partitions.
+//! fetch's set of changed partitions or the ISR watch.
 
 mod append;
 pub mod compaction_scheduler;
@@ -13,6 +13,7 @@ pub(crate) mod error_codes;
 mod fetch_watch;
 pub(crate) mod fetcher_assignments;
 mod follower;
+pub(crate) mod isr_watch;
 mod leader;
 mod log_comparison;
 pub(crate) mod log_conflict_queue;
@@ -53,6 +54,12 @@ use crate::{
     metrics::topics::TopicCounters,
     partition::purgatory::{FetchWaiter, ProduceWaiter},
 };
+
+#[cfg(test)]
+thread_local! {
+    /// How often this thread has locked a partition's state. Tests measure work by it.
+    pub(crate) static LOCKS_TAKEN: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}
 
 /// A partition with a log on this broker.
 pub struct Partition {
@@ -101,6 +108,8 @@ struct LockedReplica {
     replica: Replica<ProduceWaiter, FetchWaiter>,
     /// Set while this broker is a follower.
     on_durable: Option<OnDurable>,
+    /// Set once this broker has been the leader.
+    isr_watch: Option<isr_watch::IsrWatchLink>,
     /// The time from which the limit on open transactions may be logged again.
     next_limit_warning: Duration,
     /// When this replica last appended a leader's records, or else when it was opened.
@@ -283,6 +292,8 @@ impl LockedReplica {
 
 impl PartitionInner {
     fn lock(&self) -> MutexGuard<'_, LockedReplica> {
+        #[cfg(test)]
+        LOCKS_TAKEN.set(LOCKS_TAKEN.get() + 1);
         // Only a failed assertion can panic under this lock, and that ends the process.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -28,8 +28,9 @@ use crate::{
     metrics::{BrokerMetrics, topics::TopicCounters},
     partition::{
         Leadership, Partition, damaged_partition_report::DamagedPartitions,
-        fetcher_assignments::FetcherAssignments, log_conflict_queue::LogConflicts,
-        replication_throttle::Throttles, transaction_watch::TransactionWatch,
+        fetcher_assignments::FetcherAssignments, isr_watch::IsrWatch,
+        log_conflict_queue::LogConflicts, replication_throttle::Throttles,
+        transaction_watch::TransactionWatch,
     },
 };
 
@@ -104,6 +105,7 @@ pub struct ReplicaManager {
     topics: ArcSwap<Topics>,
     /// The followed partitions by leader, which the fetchers read.
     assignments: Arc<FetcherAssignments>,
+    isr_watch: Arc<IsrWatch>,
     throttles: Throttles,
     /// The topics with a replica that was reassigned here while its old log is still being deleted.
     pending_reopen: Mutex<BTreeSet<TopicId>>,
@@ -134,6 +136,7 @@ impl ReplicaManager {
             metrics,
             topics,
             assignments: Arc::default(),
+            isr_watch: Arc::default(),
             throttles: Throttles::default(),
             pending_reopen: Mutex::default(),
             conflicts: LogConflicts::default(),
@@ -170,6 +173,11 @@ impl ReplicaManager {
     /// reports them to the controller, which compares the replicas' logs to elect a leader.
     pub(crate) fn conflicts(&self) -> &LogConflicts {
         &self.conflicts
+    }
+
+    /// Returns the led partitions whose ISR may have to change.
+    pub(crate) fn isr_watch(&self) -> &IsrWatch {
+        &self.isr_watch
     }
 
     /// Returns the led partitions that may have open transactions.
@@ -353,6 +361,7 @@ impl ReplicaManager {
                     return Ok(HostedPartition::Leaderless(partition));
                 }
                 partition.lead(self.me, &leadership);
+                self.isr_watch.register(&partition);
                 Ok(HostedPartition::Leader(partition, leadership.leader_epoch))
             }
             Role::Follower(following) => {

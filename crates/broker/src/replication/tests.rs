@@ -1,5 +1,6 @@
 //! Tests of a leader serving a follower's fetches, without a network.
 
+mod idle_partitions;
 mod scripted_peers;
 mod silent_followers;
 
@@ -207,7 +208,7 @@ async fn a_record_is_acknowledged_once_the_follower_has_it_on_disk() {
     );
     assert_eq!(high_watermark(), Offset(1));
     // The next response has the new high watermark, although it has no records.
-    let response = fetched(followers.fetch(FOLLOWER, next(1, 1)).await);
+    let response = fetched(followers.fetch(FOLLOWER, next(1, LONG_WAIT_MS)).await);
     let FetchOutcome::Records { high_watermark, ref batches, .. } = response[0].outcome else {
         panic!("{response:?}")
     };

@@ -240,6 +240,13 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
         (request, self.advance_watermarks())
     }
 
+    /// Returns whether [`Replica::propose_isr_change`] must be called periodically. If not, that
+    /// stays so until an append, a metadata update or a follower's request.
+    #[must_use]
+    pub fn needs_isr_check(&self) -> bool {
+        self.leader().is_some_and(|leader| !leader.is_fully_replicated(self.log_end_offset))
+    }
+
     /// The longest lag among the followers that the high watermark waits for; `None` unless this
     /// broker leads.
     #[must_use]

@@ -21,12 +21,15 @@ use crate::{
 const PARTITIONS_MAX: usize = 10_000;
 /// The timeout for the leader's response to a report.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long after a fetch the first keepalive is due. An idle follower fetches again before then.
+const KEEPALIVE_AFTER_FETCH: Duration = MAX_WAIT.saturating_add(Duration::from_millis(100));
 
 /// Sends reports until the node stops. Offsets that change while one report is in flight go into
 /// the next.
 ///
-/// After [`MAX_WAIT`] without a report, it sends an empty one as a keepalive. A follower with a
-/// slow disk can't fetch more, and the leader must not mistake that for a lost connection.
+/// While the follower neither reports nor fetches, it sends an empty report every [`MAX_WAIT`] as a
+/// keepalive. A follower with a slow disk can't fetch more, and the leader must not mistake that
+/// for a lost connection.
 pub(crate) async fn run_offset_reporter(
     context: Arc<ReplicationContext>,
     assignment: Arc<LeaderAssignment>,
@@ -39,6 +42,9 @@ pub(crate) async fn run_offset_reporter(
     loop {
         let offsets = assignment.take_durable_offsets(PARTITIONS_MAX);
         let is_following = assignment.is_following();
+        if let Some(fetched_at) = assignment.fetched_at() {
+            keepalive_at = keepalive_at.max(fetched_at + KEEPALIVE_AFTER_FETCH);
+        }
         if offsets.is_empty() && !(is_following && Instant::now() >= keepalive_at) {
             tokio::select! {
                 biased;

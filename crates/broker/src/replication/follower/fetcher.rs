@@ -57,9 +57,10 @@ pub(crate) struct Fetcher {
     /// ones.
     to_send: BTreeSet<TopicIdPartition>,
     to_remove: Vec<TopicIdPartition>,
-    /// The partitions that are backing off, and until when. The leader returned an error, applying
-    /// the response failed, or they are throttled.
-    delayed: HashMap<TopicIdPartition, Instant>,
+    /// The partitions that are backing off, ordered by when they resume. The leader returned an
+    /// error, applying the response failed, or they are throttled. An entry counts only if it
+    /// matches the partition's `delayed_until`.
+    delayed: BTreeSet<(Instant, TopicIdPartition)>,
     /// The responses that are applied in the background because they need the disk, mostly
     /// truncations.
     background: JoinSet<(TopicIdPartition, Result<ApplyOutcome, ApplyError>)>,
@@ -89,6 +90,8 @@ struct PartitionFetchState {
     /// The leader epoch in which a position was last sent. From then on the leader may add this
     /// replica to the ISR at any time, so its log must not be discarded.
     sent_in: Option<LeaderEpoch>,
+    /// The end of the partition's latest backoff.
+    delayed_until: Option<Instant>,
 }
 
 impl PartitionFetchState {
@@ -150,7 +153,7 @@ impl Fetcher {
             partitions: HashMap::new(),
             to_send: BTreeSet::new(),
             to_remove: Vec::new(),
-            delayed: HashMap::new(),
+            delayed: BTreeSet::new(),
             background: JoinSet::new(),
             busy: HashSet::new(),
             partition_backoff: Backoff::default(),
@@ -191,7 +194,7 @@ impl Fetcher {
             return self.send_fetch().await;
         }
         let assignment = Arc::clone(&self.assignment);
-        let retry_at = self.delayed.values().min().copied();
+        let retry_at = self.delayed.first().map(|(until, _)| *until);
         let response = tokio::select! {
             biased;
             response = oldest_response(&mut self.in_flight) => response,
@@ -226,13 +229,17 @@ impl Fetcher {
     /// Applies the changes to the set of partitions that are followed at this leader.
     fn apply_assignments(&mut self) {
         for (id, partition) in self.assignment.take_changes() {
-            self.delayed.remove(&id);
             match partition {
                 Some(partition) => {
                     self.partition_backoff.reset();
                     let sent_in = self.partitions.get(&id).and_then(|state| state.sent_in);
-                    let (since, is_accepted) = (UNSENT, false);
-                    let state = PartitionFetchState { partition, since, is_accepted, sent_in };
+                    let state = PartitionFetchState {
+                        partition,
+                        since: UNSENT,
+                        is_accepted: false,
+                        sent_in,
+                        delayed_until: None,
+                    };
                     self.partitions.insert(id, state);
                     self.to_send.insert(id);
                 }
@@ -281,6 +288,7 @@ impl Fetcher {
             wait_ms: MAX_WAIT.as_millis() as u32,
         };
         self.number += 1;
+        self.assignment.on_fetch();
         let (cluster, leader) = (Arc::clone(&self.context.cluster), self.assignment.leader);
         let response = tokio::spawn(async move {
             let deadline = Instant::now() + MAX_WAIT + REQUEST_TIMEOUT;
@@ -424,16 +432,19 @@ impl Fetcher {
     fn delay(&mut self, id: TopicIdPartition, until: Instant) {
         if let Some(state) = self.partitions.get_mut(&id) {
             state.reset();
-            self.delayed.insert(id, until);
+            state.delayed_until = Some(until);
+            self.delayed.insert((until, id));
         }
     }
 
     /// Resumes fetching the partitions whose delay has passed, unless they are still throttled.
     fn resume_delayed(&mut self) {
         let now = Instant::now();
-        let due = self.delayed.extract_if(|_, until| *until <= now);
-        let due: Vec<_> = due.map(|(id, _)| id).collect();
-        for id in due {
+        while let Some(&(until, id)) = self.delayed.first().filter(|(until, _)| *until <= now) {
+            self.delayed.pop_first();
+            if self.partitions.get(&id).is_none_or(|state| state.delayed_until != Some(until)) {
+                continue;
+            }
             match self.context.throttled_until(id, 0) {
                 Some(until) => self.delay(id, until),
                 None => self.resend_position(id),

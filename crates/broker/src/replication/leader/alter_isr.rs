@@ -39,7 +39,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for a request that reports silent followers. A late report could move leadership
 /// away from a leader whose followers are back.
 const SILENCE_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often all partitions are checked within `replica.lag.time.max.ms`.
+/// How often the watched partitions are checked within `replica.lag.time.max.ms`.
 const SCANS_PER_LIMIT: u32 = 2;
 /// How often lagging partitions are checked within that time.
 const RECHECKS_PER_LIMIT: u32 = 15;
@@ -148,27 +148,29 @@ pub(crate) async fn run_isr_manager(
 
 /// Finds the followers that have to leave the ISR.
 #[derive(Default)]
-struct LagChecks {
+pub(crate) struct LagChecks {
     activity: FetchActivity,
     /// Partitions where a follower may exceed the lag limit before the next scan.
     lagging: Vec<Arc<Partition>>,
 }
 
 impl LagChecks {
-    /// Checks all partitions if `is_scan`, else the lagging ones. Yields now and then, because
-    /// other tasks run on this thread too.
-    async fn run(&mut self, context: &ReplicationContext, is_scan: bool) -> Vec<IsrRequest> {
+    /// Checks all watched partitions if `is_scan`, else the lagging ones. Yields now and then,
+    /// because other tasks run on this thread too.
+    pub async fn run(&mut self, context: &ReplicationContext, is_scan: bool) -> Vec<IsrRequest> {
         let (image, now) = (context.image.load_full(), context.clock.elapsed());
         let mut partitions = mem::take(&mut self.lagging);
         if is_scan {
-            let topics = context.replicas.topics();
-            partitions = topics.iter().flat_map(|topic| topic.led_partitions()).cloned().collect();
+            partitions = context.replicas.isr_watch().take();
             self.activity.on_metadata(&image, context.me, now);
         }
         self.activity.update(now, |id, within| context.cluster.lease.has_fetched(id, within));
         let mut requests = Vec::new();
         for (checked, partition) in (1..).zip(partitions) {
             requests.extend(self.check(context, &image, &partition, now));
+            if is_scan {
+                partition.on_isr_checked();
+            }
             if checked % CHECKS_PER_YIELD == 0 {
                 yield_now().await;
             }

@@ -20,7 +20,7 @@ use tokio::time::timeout_at;
 
 use super::{
     alter_isr::ExpansionCandidates,
-    fetch_session::{PRIORITY_CHECK_INTERVAL, Session, SessionGuard},
+    fetch_session::{Session, SessionGuard},
 };
 use crate::{
     metrics::BrokerMetrics,
@@ -142,10 +142,9 @@ impl FollowerService {
         loop {
             let wait = Arc::clone(guard.wait());
             guard.partitions.enqueue_all(wait.begin_read());
-            let is_over = !fetched.is_empty() || guard.must_respond() || Instant::now() >= deadline;
-            if is_over {
-                guard.partitions.enqueue_stale_offsets();
-            }
+            let now = Instant::now();
+            let is_over = guard.must_respond() || now >= deadline;
+            guard.partitions.enqueue_quiet(now);
             let throttle = FollowerThrottle { service: self, follower };
             fetched.extend(guard.read(bytes_max, &throttle).await);
             if is_over || !fetched.is_empty() {
@@ -156,10 +155,8 @@ impl FollowerService {
             // one.
             if !guard.must_respond() {
                 let outcome = poll_fn(|context| wait.poll(context));
-                let mut until = throttle.resumes_at().map_or(deadline, |at| at.min(deadline));
-                if guard.partitions.is_catching_up() {
-                    until = until.min(Instant::now() + PRIORITY_CHECK_INTERVAL);
-                }
+                let checks = [throttle.resumes_at(), guard.partitions.next_check_at()];
+                let until = checks.into_iter().flatten().fold(deadline, Instant::min);
                 let _ = timeout_at(until.into(), outcome).await; // the loop reads again either way
             }
         }

@@ -3,15 +3,18 @@
 //! A session's requests are handled in the order of their numbers. Partitions report changes to the
 //! session, so idle ones cost nothing. Partitions that didn't fit into one response come first in
 //! the next. Partitions where the follower is in sync go before those where it is catching up.
+//!
+//! A partition's high watermark is sent along with its next records. If none follow within half a
+//! second, it is sent alone.
 
 use std::{
-    collections::{BTreeSet, HashMap, VecDeque},
+    collections::{HashMap, VecDeque},
     mem,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicU64, Ordering},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use tidelog_replica::fetch_session::Slot;
@@ -36,7 +39,10 @@ const TURN_BYTES_MAX: usize = 1 << 20;
 const CATCH_UP_READ_TIME_MAX: Duration = Duration::from_millis(20);
 /// How often the priority of queued catch-up partitions is checked: the follower may have joined
 /// their ISR.
-pub(crate) const PRIORITY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+const PRIORITY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// How often the session looks for partitions that had uncommitted records and were not read for a
+/// whole interval.
+const QUIET_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// A request number that marks the session as ended.
 const ENDED: u64 = u64::MAX;
 
@@ -76,7 +82,9 @@ pub(crate) struct SessionPartitions {
     catch_up_queue: VecDeque<Slot>,
     priorities_checked_at: Duration,
     /// The partitions whose newest high watermark the follower may not know.
-    stale_offsets: BTreeSet<Slot>,
+    stale_offsets: Vec<Slot>,
+    /// When `stale_offsets` is checked for quiet partitions next.
+    quiet_check_at: Option<Instant>,
 }
 
 /// One partition of a session.
@@ -87,6 +95,10 @@ pub(crate) struct SessionPartition {
     pub sent_offsets: Option<(Offset, Offset)>,
     watch: Option<Watch>,
     is_queued: bool,
+    /// Whether the partition is in `stale_offsets`.
+    has_stale_offsets: bool,
+    /// Whether the partition was read since the last check for quiet partitions.
+    was_read: bool,
 }
 
 impl Session {
@@ -196,12 +208,13 @@ impl SessionGuard {
             if catch_up_bytes.is_some() && read.bytes > 0 {
                 self.session.catch_up().on_sent(id, fetch_offset, read.bytes, throttle.now());
             }
+            state.was_read = true;
             if read.leaves {
                 self.remove(id);
             } else if read.is_behind {
                 self.partitions.enqueue(slot);
-            } else if read.has_uncommitted {
-                self.partitions.stale_offsets.insert(slot);
+            } else if read.has_uncommitted && !mem::replace(&mut state.has_stale_offsets, true) {
+                self.partitions.stale_offsets.push(slot);
             }
             bytes += read.bytes;
             fetched.extend(read.outcome.map(|outcome| FetchedPartition {
@@ -276,6 +289,8 @@ impl SessionPartitions {
             sent_offsets: None,
             watch: None,
             is_queued: false,
+            has_stale_offsets: false,
+            was_read: false,
         };
         self.by_id.insert(position.id, slot);
         self.by_slot.insert(slot, state);
@@ -286,7 +301,6 @@ impl SessionPartitions {
     fn remove(&mut self, id: TopicIdPartition) {
         if let Some(slot) = self.by_id.remove(&id) {
             self.by_slot.remove(&slot);
-            self.stale_offsets.remove(&slot);
         }
     }
 
@@ -295,11 +309,30 @@ impl SessionPartitions {
         slots.into_iter().for_each(|slot| self.enqueue(slot));
     }
 
-    /// Queues the partitions whose offsets may have changed, because a response is being sent
-    /// anyway.
-    pub fn enqueue_stale_offsets(&mut self) {
-        let slots = mem::take(&mut self.stale_offsets);
-        self.enqueue_all(slots);
+    /// Queues the quiet partitions whose high watermark may have risen since they were last read,
+    /// if that check is due.
+    pub fn enqueue_quiet(&mut self, now: Instant) {
+        if self.quiet_check_at.is_some_and(|check_at| now < check_at) {
+            return;
+        }
+        self.quiet_check_at = Some(now + QUIET_CHECK_INTERVAL);
+        for slot in mem::take(&mut self.stale_offsets) {
+            let Some(state) = self.by_slot.get_mut(&slot) else { continue };
+            if mem::take(&mut state.was_read) {
+                self.stale_offsets.push(slot);
+            } else {
+                state.has_stale_offsets = false;
+                self.enqueue(slot);
+            }
+        }
+    }
+
+    /// Returns when the session must be read again although no partition has changed.
+    pub fn next_check_at(&self) -> Option<Instant> {
+        let quiet = self.quiet_check_at.filter(|_| !self.stale_offsets.is_empty());
+        let is_catching_up = !self.catch_up_queue.is_empty();
+        let priorities = is_catching_up.then(|| Instant::now() + PRIORITY_CHECK_INTERVAL);
+        quiet.into_iter().chain(priorities).min()
     }
 
     fn enqueue(&mut self, slot: Slot) {
@@ -307,11 +340,6 @@ impl SessionPartitions {
         if !mem::replace(&mut state.is_queued, true) {
             self.ready_queue.push_back(slot);
         }
-    }
-
-    /// Returns whether partitions are waiting for space in the catch-up window.
-    pub fn is_catching_up(&self) -> bool {
-        !self.catch_up_queue.is_empty()
     }
 
     /// Requeues the catch-up partitions so that their priority is checked again, if that is due.

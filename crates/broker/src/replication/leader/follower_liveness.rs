@@ -1,9 +1,12 @@
 //! Tracks which followers still fetch from this leader and which have gone silent.
 //!
-//! A follower sends a request at least every [`MAX_WAIT`], however slow its disk is. So a lagging
-//! follower is slow, and a silent one is dead or can't reach the leader.
+//! A follower sends a request about every [`MAX_WAIT`] or sooner, however slow its disk is. So a
+//! lagging follower is slow, and a silent one is dead or can't reach the leader.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use tidelog_metadata::{MetadataImage, record::PartitionRegistration};
 use tidelog_types::{BrokerEpoch, BrokerId};
@@ -47,7 +50,9 @@ impl FetchActivity {
         let before = std::mem::take(&mut self.followers);
         let partitions = image.topics().iter().flat_map(|topic| topic.partitions());
         let led = partitions.filter(|(_, state)| state.leader == Some(leader));
-        for id in led.flat_map(|(_, state)| &state.replicas).filter(|id| **id != leader) {
+        let mut replicas = BTreeSet::<BrokerId>::new();
+        led.for_each(|(_, state)| replicas.extend(&state.replicas));
+        for id in replicas.iter().filter(|id| **id != leader) {
             let broker = image.cluster().broker(*id).filter(|broker| broker.is_active());
             let Some(broker_epoch) = broker.map(|broker| broker.broker_epoch) else { continue };
             let known = before.get(id).filter(|known| known.broker_epoch == broker_epoch);

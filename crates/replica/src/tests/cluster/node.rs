@@ -174,7 +174,10 @@ impl Node {
             let broker = metadata.brokers[id.0 as usize];
             (!broker.is_fenced).then_some(BrokerEpoch(broker.epoch))
         };
-        self.replica.propose_isr_change(ID, (now, LAG_MAX), &eligible)
+        let needs_check = self.replica.needs_isr_check();
+        let (request, wakes) = self.replica.propose_isr_change(ID, (now, LAG_MAX), &eligible);
+        assert!(needs_check || request.is_none(), "the broker would skip {request:?}");
+        (request, wakes)
     }
 
     /// Takes a snapshot if all writes are synced, because a checkpoint only refers to durable data.

@@ -1,0 +1,67 @@
+//! The led partitions whose ISR may have to change. Only these get the periodic lag check.
+//!
+//! A partition adds itself after an append, a metadata update or a follower's request. It stays
+//! until all replicas are in the ISR and have all records, so idle partitions cost nothing.
+
+use std::{
+    mem,
+    sync::{Arc, Mutex, Weak},
+};
+
+use tidelog_journal::lock;
+
+use super::{LockedReplica, Partition};
+
+/// A list of partitions with a single reader. It has each partition at most once.
+#[derive(Default)]
+pub(crate) struct IsrWatch {
+    partitions: Mutex<Vec<Weak<Partition>>>,
+}
+
+/// What a partition needs to add itself to an [`IsrWatch`].
+pub(super) struct IsrWatchLink {
+    watch: Arc<IsrWatch>,
+    partition: Weak<Partition>,
+    /// Whether the partition is in the list, or the reader has taken it and not checked it yet.
+    is_listed: bool,
+}
+
+impl IsrWatch {
+    /// Watches a partition from now on. Call it after each [`Partition::lead`].
+    pub fn register(self: &Arc<Self>, partition: &Arc<Partition>) {
+        let mut state = partition.shared.lock();
+        state.isr_watch.get_or_insert_with(|| IsrWatchLink {
+            watch: Arc::clone(self),
+            partition: Arc::downgrade(partition),
+            is_listed: false,
+        });
+        state.schedule_isr_check();
+    }
+
+    /// Takes the partitions to check. The caller must call [`Partition::on_isr_checked`] for each.
+    pub fn take(&self) -> Vec<Arc<Partition>> {
+        let partitions = mem::take(&mut *lock(&self.partitions));
+        partitions.iter().filter_map(Weak::upgrade).collect()
+    }
+}
+
+impl Partition {
+    /// Returns the partition to its [`IsrWatch`] if it needs another check.
+    pub(crate) fn on_isr_checked(&self) {
+        let mut state = self.shared.lock();
+        state.isr_watch.iter_mut().for_each(|link| link.is_listed = false);
+        state.schedule_isr_check();
+    }
+}
+
+impl LockedReplica {
+    /// Adds the partition to its [`IsrWatch`] if its ISR may have to change.
+    pub(super) fn schedule_isr_check(&mut self) {
+        if let Some(link) = self.isr_watch.as_mut().filter(|link| !link.is_listed)
+            && self.replica.needs_isr_check()
+        {
+            link.is_listed = true;
+            lock(&link.watch.partitions).push(Weak::clone(&link.partition));
+        }
+    }
+}
