@@ -43,6 +43,7 @@ pub enum Command {
 
 /// The partition count of a newly created topic, unless `--partitions` is given.
 pub(crate) const PARTITIONS: i32 = 4;
+const TOPICS_MAX: usize = 100_000;
 
 /// The workload options, except for the number of client loops.
 #[derive(Debug, Clone, Args, Serialize)]
@@ -70,6 +71,10 @@ pub struct LoadArgs {
     /// The topic. A load that writes creates it if it is missing, and deletes it afterwards.
     #[arg(long, default_value = "bench")]
     pub topic: String,
+    /// Number of topics. With more than one, they are named TOPIC-0, TOPIC-1 and so on.
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    #[serde(skip_serializing_if = "is_one")]
+    pub topics: usize,
     /// What the client loops do.
     #[arg(long, value_enum, default_value_t = Mode::Produce)]
     pub mode: Mode,
@@ -101,9 +106,18 @@ pub struct LoadArgs {
     /// Bytes of each record's value. It is text that compresses about as well as logs.
     #[arg(long, default_value_t = 100)]
     pub message_size: usize,
-    /// Records in each request, which has one batch.
+    /// Records in each batch.
     #[arg(long, default_value_t = 100)]
     pub batch_records: usize,
+    /// Partitions that get a batch in each Produce request; at most all that its broker leads.
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    #[serde(skip_serializing_if = "is_one")]
+    pub partitions_per_request: usize,
+    /// With --mode produce-consume, start the consumers this long into the measured time, at the
+    /// log start offsets, and measure how they drain the backlog.
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    #[serde(serialize_with = "as_optional_seconds")]
+    pub backlog: Option<Duration>,
     /// Which acknowledgement to wait for.
     #[arg(long, value_enum, default_value_t = AcksArg::All)]
     pub acks: AcksArg,
@@ -123,7 +137,7 @@ pub struct LoadArgs {
     /// Number of different keys.
     #[arg(long, default_value_t = 10_000)]
     pub key_range: u64,
-    /// Partitions of the topic; 4 if it is created and this is not given. An existing topic must
+    /// Partitions of each topic; 4 if it is created and this is not given. An existing topic must
     /// have as many.
     #[arg(long)]
     pub partitions: Option<i32>,
@@ -322,6 +336,8 @@ impl LoadArgs {
             ("--connections", self.connections(concurrency)),
             ("--inflight", self.inflight),
             ("--batch-records", self.batch_records),
+            ("--partitions-per-request", self.partitions_per_request),
+            ("--topics", self.topics),
             ("--threads", self.threads),
         ];
         for (flag, value) in positive {
@@ -347,6 +363,7 @@ impl LoadArgs {
             "--acks 0 with --mode round-trip: records are known by their acknowledged offsets",
         );
         ensure!(!self.duration.is_zero(), "--duration 0: there is nothing to measure");
+        self.check_shape()?;
         command_config::check_servers(&self.bootstrap_servers)?;
         crate::load::transactions::check(self)?;
         #[cfg(feature = "rdkafka")]
@@ -354,6 +371,47 @@ impl LoadArgs {
             crate::load::rdkafka_producer::check(self, concurrency)?;
         }
         Ok(())
+    }
+
+    /// Rejects many topics, many partitions in a request or a backlog where the load can't use them.
+    fn check_shape(&self) -> Result<()> {
+        let has_one_topic = matches!(self.mode, Mode::Metadata | Mode::Transactions);
+        ensure!(
+            self.topics == 1 || !has_one_topic,
+            "--topics with --mode metadata or transactions, which use one topic: leave it out",
+        );
+        ensure!(self.topics <= TOPICS_MAX, "--topics {}: at most {TOPICS_MAX}", self.topics);
+        if self.partitions_per_request > 1 {
+            ensure!(
+                self.mode.writes() && !has_one_topic,
+                "--partitions-per-request needs --mode produce, produce-consume or round-trip",
+            );
+            ensure!(
+                self.key_distribution == KeyDistribution::None,
+                "--partitions-per-request with --key-distribution, where keys choose the \
+                 partitions: leave one out",
+            );
+        }
+        if let Some(backlog) = self.backlog {
+            ensure!(self.mode == Mode::ProduceConsume, "--backlog needs --mode produce-consume");
+            ensure!(
+                self.acks != AcksArg::None,
+                "--acks 0 with --backlog: the backlog is known by its acknowledged offsets",
+            );
+            ensure!(
+                backlog < self.duration,
+                "--backlog must be shorter than --duration, which includes the time to drain it",
+            );
+        }
+        Ok(())
+    }
+
+    /// Returns the names of the topics of a run on `topic`.
+    pub(crate) fn topic_names(&self, topic: &str) -> Vec<String> {
+        match self.topics {
+            1 => vec![topic.to_owned()],
+            count => (0..count).map(|number| format!("{topic}-{number}")).collect(),
+        }
     }
 
     pub(crate) fn connections(&self, concurrency: usize) -> usize {
@@ -422,6 +480,21 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
 
 fn as_seconds<S: Serializer>(duration: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_str(&format_args!("{}s", duration.as_secs_f64()))
+}
+
+fn as_optional_seconds<S: Serializer>(
+    duration: &Option<Duration>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    match duration {
+        Some(duration) => as_seconds(duration, serializer),
+        None => serializer.serialize_none(),
+    }
+}
+
+/// Reports omit such a default, so that they remain comparable with reports from before the flag.
+fn is_one(count: &usize) -> bool {
+    *count == 1
 }
 
 #[cfg(test)]

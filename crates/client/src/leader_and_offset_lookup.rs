@@ -110,7 +110,7 @@ pub async fn find_leader(client: &Client, topic: &str, partition: i32) -> Result
 }
 
 /// Requests the offset at `spec` from each leader. A response may omit partitions.
-pub async fn list_offsets(
+pub(crate) async fn list_offsets(
     leaders: &[Leader],
     topic: &str,
     spec: OffsetSpec,

@@ -32,9 +32,7 @@ pub use connection::{
     throttle_time,
 };
 pub use framed_socket::{Wire, is_closed_by_peer};
-pub use leader_and_offset_lookup::{
-    AttemptError, Leader, check_code, find_leader, find_leaders, list_offsets,
-};
+pub use leader_and_offset_lookup::{AttemptError, Leader, check_code, find_leader, find_leaders};
 pub use page_client::{Page, PageClient, PageError};
 pub use partitioner::partition_of_key;
 pub use resolve_and_connect::{ConnectError, connect_any, operator_socket};

@@ -8,7 +8,7 @@ use tidelog_tests::{
     node::{Node, Options},
 };
 
-const LOADS: [&str; 12] = [
+const LOADS: [&str; 15] = [
     "--concurrency 4 --connections 2 --inflight 3",
     "--idempotent --concurrency 4 --connections 2",
     "--acks 0",
@@ -21,6 +21,9 @@ const LOADS: [&str; 12] = [
     "--mode round-trip --rate 200",
     "--topic kept --keep-topic",
     "--mode consume --topic kept --check-crcs",
+    "--topics 3 --partitions-per-request 5 --idempotent --mode round-trip --rate 200 --check-crcs",
+    "--topics 2 --keep-topic --batch-records 1 --partitions-per-request 8 --rate 200",
+    "--topics 2 --mode produce-consume --backlog 50ms --rate 200 --fetch-bytes 1000",
 ];
 
 #[test]
@@ -37,5 +40,6 @@ fn every_load_runs_without_an_error() {
             .find(|line| line.starts_with("error, ") || line.starts_with("problem, "));
         assert_eq!(went_wrong, None, "{load}: {output_text}");
         assert!(output_text.contains("| requests/s "), "{load}: {output_text}");
+        assert_eq!(output_text.contains("| drain MiB/s "), load.contains("--backlog"), "{load}");
     }
 }

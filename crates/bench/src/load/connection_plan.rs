@@ -3,24 +3,25 @@
 use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
 use anyhow::{Result, ensure};
-use kafka_protocol::messages::TopicName;
 use tidelog_client::encode_request;
 use tidelog_types::ProducerId;
 
 use super::{
     connection::{ClientLoop, ConnectionOptions},
     connection_assignment::{ConnectionAssignment, assign_connections, assign_partitions},
-    consume::{Consumer, StopCondition},
+    consume::{BacklogShare, Consumer, StopCondition},
+    fetch_session::FetchSession,
     load_threads::ConnectionSpec,
     metadata_request_loop::MetadataClient,
     pacer::Pace,
-    produce::Producer,
+    produce::{BrokerLoad, Producer},
     produce_progress::{ProduceProgress, ProduceTracker},
-    produce_template::{ProduceTemplate, templates},
-    topic_admin::{Topic, producer_ids},
+    produce_template::templates,
+    topic_admin::{Topics, producer_ids},
 };
 use crate::{
     args::{AcksArg, LoadArgs, Mode},
+    measure::backlog_meter::BacklogMeter,
     request_builders::{self, METADATA_VERSION},
     run::runtime,
 };
@@ -28,18 +29,21 @@ use crate::{
 /// The inputs from which a workload's connections are planned.
 pub(crate) struct LoadPlan<'a> {
     pub args: &'a LoadArgs,
-    pub topic: &'a Topic,
+    pub topics: &'a Topics,
     pub concurrency: usize,
     /// The log start offset of each partition.
     pub starts: &'a BTreeMap<i32, i64>,
     /// The end offset of each partition before the run.
     pub ends: &'a BTreeMap<i32, i64>,
+    /// `Some` with `--backlog`.
+    pub backlog: Option<BacklogMeter>,
 }
 
 impl LoadPlan<'_> {
     /// Returns the connections that the workload needs, each with its client loops.
     pub fn connection_specs(&self) -> Result<Vec<ConnectionSpec>> {
-        let (leaders, connections) = (&self.topic.leaders, self.args.connections(self.concurrency));
+        let (leaders, connections) =
+            (&self.topics.leaders, self.args.connections(self.concurrency));
         let assignments = assign_connections(leaders, self.concurrency, connections);
         match self.args.mode {
             // Any broker can serve Metadata, so a connection to every leader is not required.
@@ -69,8 +73,13 @@ impl LoadPlan<'_> {
         }
     }
 
+    /// Returns the offsets at which tailing consumers start. A backlog includes older records.
+    pub fn tail_starts(&self) -> &BTreeMap<i32, i64> {
+        if self.backlog.is_some() { self.starts } else { self.ends }
+    }
+
     fn produce_tracker(&self) -> ProduceTracker {
-        ProduceTracker::new(self.ends.keys().copied())
+        ProduceTracker::new(self.ends)
     }
 
     fn producers(
@@ -78,17 +87,15 @@ impl LoadPlan<'_> {
         assignments: &[ConnectionAssignment],
         writing: &ProduceTracker,
     ) -> Result<Vec<ConnectionSpec>> {
-        let by_broker = self.templates(assignments)?;
+        let by_broker = self.broker_loads()?;
         let mut ids: Vec<Option<ProducerId>> = vec![None; self.concurrency];
         if self.args.idempotent {
             let allocated = runtime()?.block_on(producer_ids(self.args, self.concurrency))?;
             ids = allocated.into_iter().map(Some).collect();
         }
         let producer = |assignment: &ConnectionAssignment, client: usize| {
-            let templates = Arc::clone(&by_broker[&assignment.address]);
-            let mut producer = Producer::new(templates, client, ids[client], writing.clone());
-            producer.is_timed = self.args.mode == Mode::RoundTrip;
-            producer
+            let load = Arc::clone(&by_broker[assignment.address.as_str()]);
+            Producer::new(load, (client, self.concurrency), ids[client], writing.clone())
         };
         let mut specs = self.paced(assignments, producer);
         let expects_responses = self.args.acks != AcksArg::None;
@@ -96,25 +103,27 @@ impl LoadPlan<'_> {
         Ok(specs)
     }
 
-    /// Returns each broker's request templates, for the partitions that it leads.
-    fn templates(
-        &self,
-        assignments: &[ConnectionAssignment],
-    ) -> Result<BTreeMap<String, Arc<[ProduceTemplate]>>> {
-        let partitions: Vec<i32> = self.ends.keys().copied().collect();
-        let all = templates(self.args, &self.name(), &partitions)?;
-        let mut by_broker = BTreeMap::new();
-        for ConnectionAssignment { address, partitions, .. } in assignments {
-            let led = all.iter().filter(|template| partitions.contains(&template.partition));
-            let led: Arc<[ProduceTemplate]> = led.cloned().collect();
+    /// Returns each broker's batches, for the partitions that it leads.
+    fn broker_loads(&self) -> Result<BTreeMap<&str, Arc<BrokerLoad>>> {
+        let leaders = &self.topics.leaders;
+        let partitions: Vec<i32> = leaders.iter().map(|leader| leader.partition).collect();
+        let mut by_broker: BTreeMap<&str, Vec<_>> =
+            leaders.iter().map(|leader| (leader.address.as_str(), Vec::new())).collect();
+        for template in templates(self.args, &partitions) {
+            let address = leaders[template.partition as usize].address.as_str();
+            by_broker.entry(address).or_default().push(template);
+        }
+        let load = |(address, templates): (_, Vec<_>)| {
             ensure!(
-                !led.is_empty(),
+                !templates.is_empty(),
                 "--key-range {}: no key goes to a partition that {address} leads",
                 self.args.key_range,
             );
-            by_broker.insert(address.clone(), led);
-        }
-        Ok(by_broker)
+            let (args, topics) = (self.args.clone(), Arc::clone(&self.topics.set));
+            let backlog = self.backlog.clone();
+            Ok((address, Arc::new(BrokerLoad { args, topics, templates, backlog })))
+        };
+        by_broker.into_iter().map(load).collect()
     }
 
     /// Plans the consumer connections. A loop with nothing to read gets no connection and no share
@@ -126,11 +135,11 @@ impl LoadPlan<'_> {
         allow_overlap: bool,
         until: impl Fn(&BTreeMap<i32, i64>) -> StopCondition,
     ) -> Vec<ConnectionSpec> {
-        let (name, args) = (self.name(), Arc::new(self.args.clone()));
+        let args = Arc::new(self.args.clone());
         let of_client = |assignment: &ConnectionAssignment, client| -> BTreeMap<i32, i64> {
             let share = assign_partitions(assignments, assignment, client, allow_overlap);
-            let read = positions.iter().filter(|(partition, _)| share.contains(partition));
-            read.map(|(partition, position)| (*partition, *position)).collect()
+            let position = |partition| Some((partition, *positions.get(&partition)?));
+            share.into_iter().filter_map(position).collect()
         };
         let mut busy = assignments.to_vec();
         for (busy, assignment) in busy.iter_mut().zip(assignments) {
@@ -141,27 +150,34 @@ impl LoadPlan<'_> {
             let positions = of_client(assignment, client);
             Consumer {
                 args: Arc::clone(&args),
-                topic: name.clone(),
-                compacted: self.topic.compacted,
+                topics: Arc::clone(&self.topics.set),
+                compacted: self.topics.compacted,
                 until: until(&positions),
                 positions,
                 out_of_range: Vec::new(),
+                session: args.mode.consumes_concurrently().then(FetchSession::default),
+                backlog: self.backlog.clone().map(|meter| {
+                    meter.add_consumer();
+                    BacklogShare { meter, ends: None }
+                }),
             }
         })
     }
 
-    /// Plans consumers that tail the partitions from their initial end offsets, each on its own
+    /// Plans consumers that tail the partitions from [`Self::tail_starts`], each on its own
     /// connection. As in a consumer group, there are no more consumers than partitions.
     fn tailing_consumers(&self, written: &ProduceProgress) -> Vec<ConnectionSpec> {
-        let count = self.concurrency.min(self.topic.leaders.len());
-        let assignments = assign_connections(&self.topic.leaders, count, count);
+        let count = self.concurrency.min(self.topics.leaders.len());
+        let assignments = assign_connections(&self.topics.leaders, count, count);
         let is_timed = self.args.mode == Mode::RoundTrip;
         let until = |_: &_| {
             let (written, quiet_since) = (written.clone(), Instant::now());
             StopCondition::ProducersDone { written, quiet_since, is_timed }
         };
-        let mut specs = self.consumers(&assignments, self.ends, false, until);
-        specs.iter_mut().for_each(|spec| spec.paced = None);
+        let mut specs = self.consumers(&assignments, self.tail_starts(), false, until);
+        for spec in &mut specs {
+            (spec.paced, spec.start_delay) = (None, self.args.backlog);
+        }
         specs
     }
 
@@ -169,7 +185,7 @@ impl LoadPlan<'_> {
         &self,
         assignments: &[ConnectionAssignment],
     ) -> Result<Vec<ConnectionSpec>> {
-        let request = request_builders::metadata(&self.topic.name);
+        let request = request_builders::metadata(self.topics.set.first());
         let frame = encode_request(&request, METADATA_VERSION, 0, "tidelog-bench")?;
         Ok(self.paced(assignments, |_, _| MetadataClient { frame: frame.clone() }))
     }
@@ -191,11 +207,8 @@ impl LoadPlan<'_> {
                 expects_responses: true,
             },
             paced: pace.map(|pace| (pace, index)),
+            start_delay: None,
         };
         assignments.iter().enumerate().map(spec).collect()
-    }
-
-    fn name(&self) -> TopicName {
-        request_builders::topic_name(&self.topic.name)
     }
 }

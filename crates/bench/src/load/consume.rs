@@ -4,23 +4,28 @@ use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use kafka_protocol::messages::{FetchRequest, ListOffsetsRequest, TopicName};
+use kafka_protocol::messages::{FetchRequest, ListOffsetsRequest};
 use tidelog_client::{Wire, decode_response, encode_request};
 use tidelog_types::ErrorCode;
 
 use super::{
     connection::{ClientLoop, ResponseOutcome, TimedResponse},
+    fetch_session::FetchSession,
     produce_progress::ProduceProgress,
     response_parser::{
         BatchChecks, FetchedPartition, leading_throttle_time_ms, parse_fetch_response, walk_batches,
     },
     topic_admin::CATCH_UP_TIMEOUT,
+    topic_set::TopicSet,
 };
 use crate::{
     args::LoadArgs,
-    measure::thread_stats::{Stats, TimedBatch, Volume},
+    measure::{
+        backlog_meter::BacklogMeter,
+        thread_stats::{Stats, TimedBatch, Volume},
+    },
     report::Operation,
-    request_builders::{self, FETCH_VERSION, LIST_OFFSETS_VERSION, OffsetSpec},
+    request_builders::{FETCH_VERSION, LIST_OFFSETS_VERSION, OffsetSpec},
 };
 
 const CLIENT_ID: &str = "tidelog-bench";
@@ -31,11 +36,14 @@ const FETCH: u64 = 0;
 const FINAL_FETCH: u64 = 1;
 /// The ticket of a ListOffsets request for log start offsets.
 const LIST_START_OFFSETS: u64 = 2;
+/// The errors after which a consumer starts a new fetch session.
+const SESSION_ERRORS: [i16; 2] =
+    [ErrorCode::FetchSessionIdNotFound as i16, ErrorCode::InvalidFetchSessionEpoch as i16];
 
 /// An independent consumer.
 pub(crate) struct Consumer {
     pub args: Arc<LoadArgs>,
-    pub topic: TopicName,
+    pub topics: Arc<TopicSet>,
     /// The next fetch offset of each partition. Empty once the consumer has finished.
     pub positions: BTreeMap<i32, i64>,
     pub until: StopCondition,
@@ -44,6 +52,18 @@ pub(crate) struct Consumer {
     /// The partitions whose fetch offset was out of range. The consumer looks up their log start
     /// offsets next.
     pub out_of_range: Vec<i32>,
+    /// Only a tailing consumer has a session, because its set of partitions never changes.
+    pub session: Option<FetchSession>,
+    /// `Some` until the consumer has read its part of a backlog.
+    pub backlog: Option<BacklogShare>,
+}
+
+/// The part of a backlog that one consumer must read.
+pub(crate) struct BacklogShare {
+    pub meter: BacklogMeter,
+    /// The acknowledged end offsets at the consumer's first request, of the partitions that it has
+    /// not read that far. `None` before that request.
+    pub ends: Option<BTreeMap<i32, i64>>,
 }
 
 /// The condition on which a consumer stops reading.
@@ -60,9 +80,58 @@ pub(crate) enum StopCondition {
 }
 
 impl Consumer {
-    fn request(&self) -> FetchRequest {
-        let positions = self.positions.iter().map(|(partition, position)| (*partition, *position));
-        request_builders::fetch(self.topic.clone(), positions, self.args.fetch_bytes)
+    fn request(&mut self) -> FetchRequest {
+        let Consumer { args, topics, positions, session, .. } = self;
+        if let Some(session) = session {
+            return session.request(topics, positions, args.fetch_bytes);
+        }
+        let all: Vec<_> = positions.iter().map(|(partition, at)| (*partition, *at)).collect();
+        topics.fetch(&all, args.fetch_bytes)
+    }
+
+    /// Notes where the backlog ends, if this is the first request.
+    fn start_drain(&mut self) {
+        if let Some(BacklogShare { meter, ends: ends @ None }) = &mut self.backlog
+            && let StopCondition::ProducersDone { written, .. } = &self.until
+        {
+            meter.on_consumer_started(Instant::now());
+            let behind = self.positions.iter().filter_map(|(&partition, &position)| {
+                Some((partition, written.end(partition))).filter(|(_, end)| position < *end)
+            });
+            *ends = Some(behind.collect());
+        }
+    }
+
+    /// Counts a response towards the backlog, until the consumer has read its part or the time is up.
+    fn count_drained(&mut self, volume: Volume, now: Instant, stats: &Stats) {
+        if let Some(BacklogShare { meter, ends: Some(ends) }) = &self.backlog
+            && stats.is_measured(now)
+        {
+            meter.on_fetch(volume, ends.is_empty(), now);
+            if ends.is_empty() {
+                self.backlog = None;
+            }
+        }
+    }
+
+    fn position(&self, partition: i32) -> Result<i64> {
+        self.positions.get(&partition).copied().with_context(|| {
+            format!("a response for {}, which was not requested", self.topics.describe(partition))
+        })
+    }
+
+    /// Sets a partition's next fetch offset.
+    fn seek(&mut self, partition: i32, position: i64) {
+        if self.positions.insert(partition, position) != Some(position)
+            && let Some(session) = &mut self.session
+        {
+            session.on_position_changed(partition);
+        }
+        if let Some(BacklogShare { ends: Some(ends), .. }) = &mut self.backlog
+            && ends.get(&partition).is_some_and(|end| position >= *end)
+        {
+            ends.remove(&partition);
+        }
     }
 
     /// Validates one partition's fetched batches and advances its fetch offset.
@@ -72,9 +141,8 @@ impl Consumer {
         now: Instant,
         stats: &mut Stats,
     ) -> Result<Volume> {
-        let partition = fetched.partition;
-        let unasked = || format!("an answer for partition {partition}, not asked for");
-        let position = self.positions.get_mut(&partition).with_context(unasked)?;
+        let partition = self.topics.number(fetched.topic, fetched.partition)?;
+        let position = self.position(partition)?;
         let is_timed = matches!(self.until, StopCondition::ProducersDone { is_timed: true, .. });
         let on_batch = |base_offset, volume| {
             if is_timed {
@@ -82,11 +150,11 @@ impl Consumer {
             }
         };
         let checks = BatchChecks { crcs: self.args.check_crcs, gaps: self.compacted };
-        let batches = walk_batches(fetched.records, *position, checks, on_batch)?;
+        let batches = walk_batches(fetched.records, position, checks, on_batch)?;
         // The offsets are not checked against the high watermark: Kafka may report one that is
         // older than the records.
-        let passed = u64::try_from(batches.next_offset - *position)?;
-        *position = batches.next_offset;
+        let passed = u64::try_from(batches.next_offset - position)?;
+        self.seek(partition, batches.next_offset);
         stats.read(partition, batches.volume.records);
         stats.skipped(partition, passed - batches.volume.records);
         Ok(batches.volume)
@@ -97,20 +165,21 @@ impl Consumer {
     fn handle_start_offsets(&mut self, frame: &[u8], stats: &mut Stats) -> Result<ResponseOutcome> {
         let frame = Bytes::copy_from_slice(frame);
         let response = decode_response::<ListOffsetsRequest>(frame, LIST_OFFSETS_VERSION)?;
-        for started in response.topics.iter().flat_map(|topic| &topic.partitions) {
+        let topics = response.topics.iter();
+        for (topic, started) in topics.flat_map(|of| of.partitions.iter().map(move |p| (of, p))) {
             if started.error_code != 0 {
                 stats.failed(Operation::Fetch, started.error_code);
                 return Ok(ResponseOutcome::Rejected);
             }
-            let (partition, start) = (started.partition_index, started.offset);
-            let position = self.positions.get_mut(&partition).context("an answer not asked for")?;
+            let partition = self.topics.number(topic.name.as_bytes(), started.partition_index)?;
+            let (position, start) = (self.position(partition)?, started.offset);
             ensure!(
-                start > *position,
-                "partition {partition} starts at {start}, and its records from {position} on \
-                 are gone"
+                start > position,
+                "{} starts at {start}, and its records from {position} on are gone",
+                self.topics.describe(partition),
             );
-            stats.skipped(partition, u64::try_from(start - *position)?);
-            *position = start;
+            stats.skipped(partition, u64::try_from(start - position)?);
+            self.seek(partition, start);
             self.out_of_range.retain(|lost| *lost != partition);
             if let StopCondition::EndOffsets { starts, ends } = &mut self.until {
                 starts.insert(partition, start);
@@ -163,12 +232,12 @@ impl ClientLoop for Consumer {
 
     fn send_request(&mut self, correlation_id: i32, wire: &mut Wire) -> Result<u64> {
         if !self.out_of_range.is_empty() {
-            let lost = self.out_of_range.iter().copied();
-            let request =
-                request_builders::list_offsets(self.topic.clone(), lost, OffsetSpec::Start);
+            self.out_of_range.sort_unstable();
+            let request = self.topics.list_offsets(&self.out_of_range, OffsetSpec::Start);
             wire.push(encode_request(&request, LIST_OFFSETS_VERSION, correlation_id, CLIENT_ID)?);
             return Ok(LIST_START_OFFSETS);
         }
+        self.start_drain();
         let producers_finished = match &self.until {
             StopCondition::ProducersDone { written, .. } => written.producers_finished(),
             _ => false,
@@ -187,21 +256,28 @@ impl ClientLoop for Consumer {
             return self.handle_start_offsets(frame, stats);
         }
         let (mut volume, mut rejected) = (Volume::default(), false);
-        let code = parse_fetch_response(frame, |fetched| {
+        let status = parse_fetch_response(frame, |fetched| {
             if fetched.error_code == 0 {
                 volume += self.handle_partition(fetched, response.now, stats)?;
             } else if fetched.error_code == ErrorCode::OffsetOutOfRange.code() {
-                self.out_of_range.push(fetched.partition);
+                self.out_of_range.push(self.topics.number(fetched.topic, fetched.partition)?);
             } else {
                 stats.failed(Operation::Fetch, fetched.error_code);
                 rejected = true;
             }
             Ok(())
         })?;
-        if code != 0 {
-            stats.failed(Operation::Fetch, code);
+        if let Some(session) = &mut self.session {
+            session.on_response(if status.error_code == 0 { status.session_id } else { 0 });
+            if SESSION_ERRORS.contains(&status.error_code) {
+                return Ok(ResponseOutcome::Empty);
+            }
+        }
+        if status.error_code != 0 {
+            stats.failed(Operation::Fetch, status.error_code);
             rejected = true;
         }
+        self.count_drained(volume, response.now, stats);
         if rejected {
             return Ok(ResponseOutcome::Rejected);
         }

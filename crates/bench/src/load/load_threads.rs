@@ -12,6 +12,7 @@ use std::{
 use anyhow::{Context, Result, anyhow};
 use tidelog_client::{ClientConfig, Wire};
 use tokio::{
+    select,
     task::{JoinHandle, JoinSet, LocalSet, spawn_local},
     time::{sleep_until, timeout_at},
 };
@@ -55,10 +56,14 @@ pub(crate) struct ConnectionSpec {
     pub options: ConnectionOptions,
     /// The target rate and this connection's index in the schedule. `None` in a closed loop.
     pub paced: Option<(Pace, usize)>,
+    /// How long into the measured time the connection sends nothing.
+    pub start_delay: Option<Duration>,
 }
 
 /// The measurements of a finished run.
 pub(crate) struct LoadResult {
+    /// The end of the measured time.
+    pub ended: Instant,
     pub seconds: f64,
     pub collector: Collector,
     /// The broker's resource usage and metrics, or an error if monitoring failed before the run
@@ -134,7 +139,12 @@ pub(super) fn run_workers<S: Send + 'static>(
     for (_, thread) in workers {
         thread.join().map_err(|_| anyhow!("a load thread panicked"))??;
     }
-    Ok(LoadResult { seconds: window.seconds_until(ended), collector, broker: watch.finish() })
+    Ok(LoadResult {
+        ended,
+        seconds: window.seconds_until(ended),
+        collector,
+        broker: watch.finish(),
+    })
 }
 
 /// Returns the end of the measured time for a run that finished at `now`. A run that lost all its
@@ -229,14 +239,8 @@ async fn run_connections(
             }
         };
         let stats = Rc::clone(stats);
-        connections.push(Connection::new(
-            wire,
-            spec.clients,
-            spec.options,
-            schedule,
-            window,
-            stats,
-        ));
+        let connection = Connection::new(wire, spec.clients, spec.options, schedule, window, stats);
+        connections.push(start_at(spec.start_delay.map(|delay| window.start + delay), connection));
     }
     sleep_until(window.begin.into()).await;
     let flushing = spawn_local(report_intervals(Rc::clone(stats)));
@@ -256,6 +260,17 @@ async fn run_connections(
         pacing.await??;
     }
     Ok(())
+}
+
+/// Runs a connection from `start` on, or at once if there is none or the user stops the run.
+async fn start_at(start: Option<Instant>, connection: Connection) {
+    if let Some(start) = start {
+        select! {
+            () = sleep_until(start.into()) => {}
+            () = shutdown_signal::requested() => {}
+        }
+    }
+    connection.await;
 }
 
 /// Sends the statistics to the collector at the end of each interval, even if the connections are

@@ -5,17 +5,20 @@ mod connection;
 mod connection_assignment;
 mod connection_plan;
 mod consume;
+mod fetch_session;
 mod load_threads;
 mod metadata_request_loop;
 mod pacer;
 mod produce;
 mod produce_progress;
+mod produce_request;
 mod produce_template;
 #[cfg(feature = "rdkafka")]
 pub(crate) mod rdkafka_producer;
 mod record_generator;
 mod response_parser;
 pub(crate) mod topic_admin;
+mod topic_set;
 pub(crate) mod transactions;
 
 use std::{
@@ -30,7 +33,10 @@ use tidelog_client::MISSING_RIGHT_REMEDY;
 use crate::{
     args::{AcksArg, BrokerArgs, LoadArgs, Mode},
     durability_probe,
-    measure::{stats_collector::latency, thread_stats::Counts},
+    measure::{
+        backlog_meter::BacklogMeter, partition_counts::PartitionCounts, stats_collector::latency,
+        thread_stats::Counts,
+    },
     progress_display::Progress,
     report::{Run, Storage},
     request_builders::OffsetSpec,
@@ -39,7 +45,8 @@ use crate::{
 };
 use connection_plan::LoadPlan;
 use load_threads::{LoadResult, drive};
-use topic_admin::{CATCH_UP_TIMEOUT, Topic};
+use topic_admin::{CATCH_UP_TIMEOUT, Topics};
+use topic_set::TopicSet;
 
 /// The interval between ListOffsets polls while waiting for the high watermark to catch up.
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -48,8 +55,8 @@ const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const CPU_PERCENT_MAX: f64 = 90.0;
 const BUSIEST_THREAD: &str = "its busiest thread (--threads)";
 
-/// Runs a workload at one concurrency on one topic. Also returns the broker's durability settings
-/// for the topic.
+/// Runs a workload at one concurrency, on `topic` or on topics named after it. Also returns the
+/// broker's durability settings.
 pub(crate) fn measure(
     args: &LoadArgs,
     concurrency: usize,
@@ -58,18 +65,30 @@ pub(crate) fn measure(
     progress: Progress,
 ) -> Result<(Run, Storage)> {
     args.check(concurrency)?;
-    let topic = runtime()?.block_on(topic_admin::open_topic(args, topic))?;
+    let (names, mut created) = (args.topic_names(topic), Vec::new());
+    let topics = match runtime()?.block_on(topic_admin::open_topics(args, &names, &mut created)) {
+        Ok(topics) => topics,
+        Err(error) => {
+            // The original error matters more than a leftover topic.
+            let _ = delete_topics(args, &created);
+            return Err(error);
+        }
+    };
     // The durability settings are informational, so a failed lookup does not stop the run.
-    let storage = runtime()?.block_on(storage_of(args, &topic.name, broker)).unwrap_or_default();
-    let mut measured = measure_on(args, concurrency, &topic, broker, progress);
-    if topic.first_produce_ms.is_some()
-        && !args.keep_topic
-        && let Err(error) = runtime()?.block_on(topic_admin::delete_topic(args, &topic.name))
-        && let Ok(run) = &mut measured
-    {
-        run.problems.push(format!("topic {} is left behind: {error:#}", topic.name));
+    let storage = runtime()?.block_on(storage_of(args, &names[0], broker)).unwrap_or_default();
+    let measured = measure_on(args, concurrency, &topics, broker, progress);
+    let left_behind = if args.keep_topic { None } else { delete_topics(args, &created)? };
+    let mut run = measured?;
+    run.problems.extend(left_behind);
+    Ok((run, storage))
+}
+
+/// Deletes the topics that the run created. Returns a problem for those that remain.
+fn delete_topics(args: &LoadArgs, created: &[String]) -> Result<Option<String>> {
+    if created.is_empty() {
+        return Ok(None);
     }
-    Ok((measured?, storage))
+    Ok(runtime()?.block_on(topic_admin::delete_topics(args, created)))
 }
 
 async fn storage_of(args: &LoadArgs, topic: &str, broker: &BrokerArgs) -> Result<Storage> {
@@ -80,19 +99,24 @@ async fn storage_of(args: &LoadArgs, topic: &str, broker: &BrokerArgs) -> Result
 fn measure_on(
     args: &LoadArgs,
     concurrency: usize,
-    topic: &Topic,
+    topics: &Topics,
     broker: &BrokerArgs,
     progress: Progress,
 ) -> Result<Run> {
-    let offsets = |spec| runtime()?.block_on(topic_admin::offsets(args, topic, spec));
+    let offsets = |spec| runtime()?.block_on(topic_admin::offsets(args, topics, spec));
     let (starts, ends) = (offsets(OffsetSpec::Start)?, offsets(OffsetSpec::End)?);
     let empty = args.mode == Mode::Consume && starts == ends;
-    ensure!(!empty, "topic {} is empty: there is nothing to read", topic.name);
-    let plan = LoadPlan { args, topic, concurrency, starts: &starts, ends: &ends };
+    ensure!(!empty, "topic {} is empty: there is nothing to read", topics.set.first());
+    let backlog = args.backlog.map(|_| BacklogMeter::default());
+    let plan = LoadPlan { args, topics, concurrency, starts: &starts, ends: &ends, backlog };
     let (connections, driven) = drive_clients(&plan, broker, progress)?;
     let mut problems = problems(&plan, &driven, || offsets(OffsetSpec::End));
     let tool_cpu_percent = driven.tool_cpu_percent();
-    let notes = notes(args, &driven);
+    let backlog = plan.backlog.and_then(|meter| meter.result(driven.ended));
+    let mut notes = notes(args, &driven);
+    if backlog.is_some_and(|backlog| !backlog.is_drained) {
+        notes.push("the backlog was not drained while the producers ran (--duration)".to_owned());
+    }
     let broker = driven.broker.unwrap_or_else(|error| {
         problems.push(format!("the broker could not be watched to the end: {error:#}"));
         None
@@ -102,15 +126,17 @@ fn measure_on(
         concurrency: u32::try_from(concurrency)?,
         connections: u32::try_from(connections)?,
         seconds: driven.seconds,
-        partitions: u32::try_from(topic.leaders.len())?,
-        first_produce_ms: topic.first_produce_ms,
-        first_produce_of_loops_ms: topic
+        partitions: u32::try_from(topics.set.partitions_per_topic)?,
+        first_produce_ms: topics.first_produce_ms,
+        first_produce_of_loops_ms: topics
             .first_produce_ms
             .and(counts.first_produce_us.as_ref())
             .map(latency),
         late_ms: counts.late_us.as_ref().map(latency),
         tool_cpu_percent: Some(tool_cpu_percent),
-        skipped: counts.skipped.values().sum(),
+        skipped: counts.skipped.total(),
+        acknowledged_records: counts.acknowledged.total(),
+        backlog,
         operations: driven.collector.measured()?,
         errors: counts.errors.clone(),
         problems,
@@ -136,14 +162,14 @@ fn problems(
     }
     if args.mode.writes() && args.acks != AcksArg::None {
         problems.extend(match await_end_offsets(&counts.acknowledged, plan.ends, ends_now) {
-            Ok(ends_now) => check_offsets(counts, plan.ends, &ends_now),
+            Ok(ends_now) => check_offsets(&plan.topics.set, counts, plan.ends, &ends_now),
             Err(error) => vec![format!("what was written could not be checked: {error:#}")],
         });
     }
     if args.mode.consumes_concurrently() {
-        problems.extend(check_read(counts));
+        problems.extend(check_read(plan, counts));
     }
-    if args.mode == Mode::Consume && counts.read.values().all(|records| *records == 0) {
+    if args.mode == Mode::Consume && counts.read.total() == 0 {
         problems.push("the topic is not empty, and not one record of it was read".to_owned());
     }
     problems
@@ -209,15 +235,15 @@ fn drive_clients(
 /// Polls the end offsets until they cover all acknowledged records or the timeout expires. With
 /// `acks=1` the high watermark lags behind the acknowledgements.
 fn await_end_offsets(
-    acknowledged: &BTreeMap<i32, u64>,
+    acknowledged: &PartitionCounts,
     before: &BTreeMap<i32, i64>,
     ends_now: impl Fn() -> Result<BTreeMap<i32, i64>>,
 ) -> Result<BTreeMap<i32, i64>> {
     let deadline = Instant::now() + CATCH_UP_TIMEOUT;
     loop {
         let ends = ends_now()?;
-        let grown = |partition| ends.get(partition).map_or(0, |end| end - before[partition]);
-        let is_covered = |(partition, records): (_, &u64)| grown(partition) >= *records as i64;
+        let grown = |partition| ends.get(&partition).map_or(0, |end| end - before[&partition]);
+        let is_covered = |(partition, records)| grown(partition) >= records as i64;
         if acknowledged.iter().all(is_covered) || Instant::now() > deadline {
             return Ok(ends);
         }
@@ -228,25 +254,27 @@ fn await_end_offsets(
 /// Checks that each partition's end offset grew by at least its number of acknowledged records, and
 /// reports unexplained extra records.
 fn check_offsets(
+    topics: &TopicSet,
     counts: &Counts,
     before: &BTreeMap<i32, i64>,
     after: &BTreeMap<i32, i64>,
 ) -> Vec<String> {
     let mut problems = Vec::new();
-    let of = |counts: &BTreeMap<i32, u64>, partition| {
-        i64::try_from(counts.get(partition).copied().unwrap_or(0)).unwrap_or(i64::MAX)
+    let of = |counts: &PartitionCounts, partition: &i32| {
+        i64::try_from(counts.get(*partition)).unwrap_or(i64::MAX)
     };
     for (partition, start) in before {
         let there = after.get(partition).map_or(0, |end| end - start);
         let acknowledged = of(&counts.acknowledged, partition);
         let unknown = of(&counts.unknown, partition);
+        let partition = topics.describe(*partition);
         if there < acknowledged {
             problems.push(format!(
-                "partition {partition}: {acknowledged} records were acknowledged, {there} are there"
+                "{partition}: {acknowledged} records were acknowledged, {there} are there"
             ));
         } else if there > acknowledged + unknown && counts.errors.is_empty() {
             problems.push(format!(
-                "partition {partition}: {there} records are there, {acknowledged} were \
+                "{partition}: {there} records are there, {acknowledged} were \
                  acknowledged; does another producer write to it?"
             ));
         }
@@ -256,16 +284,15 @@ fn check_offsets(
 
 /// Checks that the tailing consumers read every acknowledged record, or skipped it because it was
 /// deleted.
-fn check_read(counts: &Counts) -> Vec<String> {
-    let of_partition = |(partition, acknowledged): (&i32, &u64)| {
-        let of = |counts: &BTreeMap<i32, u64>| counts.get(partition).copied().unwrap_or(0);
-        let read = of(&counts.read) + of(&counts.skipped);
-        (read < *acknowledged).then(|| {
-            format!(
-                "partition {partition}: {acknowledged} records were acknowledged, consumers got \
-                 {read}"
-            )
+fn check_read(plan: &LoadPlan<'_>, counts: &Counts) -> Vec<String> {
+    let of_partition = |(&partition, start): (&i32, &i64)| {
+        let older = start.abs_diff(plan.ends[&partition]);
+        let acknowledged = older + counts.acknowledged.get(partition);
+        let read = counts.read.get(partition) + counts.skipped.get(partition);
+        (read < acknowledged).then(|| {
+            let partition = plan.topics.set.describe(partition);
+            format!("{partition}: {acknowledged} records were acknowledged, consumers got {read}")
         })
     };
-    counts.acknowledged.iter().filter_map(of_partition).collect()
+    plan.tail_starts().iter().filter_map(of_partition).collect()
 }

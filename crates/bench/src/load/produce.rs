@@ -9,26 +9,38 @@ use tidelog_types::{ProducerEpoch, ProducerId};
 use super::{
     connection::{ClientLoop, ResponseOutcome, TimedResponse},
     produce_progress::ProduceTracker,
-    produce_template::{IdempotenceFields, ProduceTemplate},
+    produce_request::ProduceRequest,
+    produce_template::{BatchTemplate, IdempotenceFields},
     response_parser::{parse_produce_response, trailing_throttle_time_ms},
+    topic_set::TopicSet,
 };
 use crate::{
-    measure::thread_stats::{Stats, TimedBatch, Volume},
+    args::{LoadArgs, Mode},
+    measure::{
+        backlog_meter::BacklogMeter,
+        thread_stats::{Stats, TimedBatch, Volume},
+    },
     report::Operation,
-    run::now_ms,
 };
+
+/// What all producers of one broker share.
+pub(crate) struct BrokerLoad {
+    pub args: LoadArgs,
+    pub topics: Arc<TopicSet>,
+    /// The batches that each producer sends in a cycle. Without keys, there is one for each
+    /// partition that the broker leads, in ascending order.
+    pub templates: Vec<BatchTemplate>,
+    pub backlog: Option<BacklogMeter>,
+}
 
 /// An independent producer.
 pub(crate) struct Producer {
-    /// The requests that the producer sends in a cycle. Shared by all producers of the same broker.
-    templates: Arc<[ProduceTemplate]>,
+    load: Arc<BrokerLoad>,
     next_template: usize,
     /// For each partition, the lowest base offset that the next acknowledgement may have.
     next_offsets: Vec<i64>,
     /// The producer id and sequences, if the producer is idempotent.
     identity: Option<IdempotenceState>,
-    /// Whether the round-trip latency of this producer's batches is measured.
-    pub is_timed: bool,
     /// The scheduled time of the first request, set when its response arrives.
     began: Option<Instant>,
     is_acknowledged: bool,
@@ -44,33 +56,94 @@ struct IdempotenceState {
     next_sequences: Vec<i32>,
 }
 
+impl BrokerLoad {
+    /// Returns the batches of the request that starts at template `first`. The part that wraps
+    /// around comes first, so that the partitions ascend and no topic is listed twice.
+    fn batches(&self, first: usize) -> [&[BatchTemplate]; 2] {
+        let count = self.templates.len();
+        let end = first + self.args.partitions_per_request.min(count);
+        [&self.templates[..end.saturating_sub(count)], &self.templates[first..end.min(count)]]
+    }
+
+    /// Returns the batch for `partition` in the request that starts at template `first`.
+    fn find(&self, first: usize, partition: i32) -> Result<&BatchTemplate> {
+        let found = self.batches(first).into_iter().find_map(|batches| {
+            let index = batches.binary_search_by_key(&partition, |batch| batch.partition);
+            index.ok().map(|index| &batches[index])
+        });
+        found.with_context(|| {
+            format!("a response for {}, which was not requested", self.topics.describe(partition))
+        })
+    }
+}
+
 impl Producer {
-    /// Creates a producer. Each producer starts at a different template, so that producers do not
-    /// write to the same partition in lockstep.
+    /// Creates the producer of client loop `client`. The loops start evenly spread over the
+    /// templates, so that they do not write to the same partitions in lockstep.
     pub fn new(
-        templates: Arc<[ProduceTemplate]>,
-        index: usize,
+        load: Arc<BrokerLoad>,
+        (client, concurrency): (usize, usize),
         producer_id: Option<ProducerId>,
         writing: ProduceTracker,
     ) -> Producer {
-        let partitions = templates.iter().map(|template| template.partition + 1).max().unwrap_or(0);
-        let partitions = usize::try_from(partitions).unwrap_or(0);
+        let partitions = load.topics.partition_count();
         let identity = |producer_id| IdempotenceState {
             producer_id,
             producer_epoch: 0,
             next_sequences: vec![0; partitions],
         };
         Producer {
-            next_template: index % templates.len(),
-            templates,
+            next_template: client * load.templates.len() / concurrency,
+            load,
             next_offsets: vec![0; partitions],
             identity: producer_id.map(identity),
-            is_timed: false,
             began: None,
             is_acknowledged: false,
             writing,
         }
     }
+
+    /// Validates and counts each partition's result. Returns the first error code, if any.
+    fn handle_results(
+        &mut self,
+        frame: &[u8],
+        response: TimedResponse<'_>,
+        stats: &mut Stats,
+    ) -> Result<Option<i16>> {
+        let Producer { load, next_offsets, writing, .. } = self;
+        let (first, mut results, mut error_code) = (first_template(response.ticket), 0, None);
+        parse_produce_response(frame, |produced| {
+            let partition = load.topics.number(produced.topic, produced.partition)?;
+            let batch = load.find(first, partition)?;
+            results += 1;
+            if produced.error_code != 0 {
+                error_code.get_or_insert(produced.error_code);
+                return Ok(());
+            }
+            let (base_offset, next) = (produced.base_offset, &mut next_offsets[partition as usize]);
+            ensure!(base_offset >= *next, "offset {base_offset} is acknowledged after {next}");
+            *next = base_offset.saturating_add_unsigned(batch.records);
+            stats.acknowledged(partition, batch.records);
+            writing.acknowledged(partition, *next);
+            if load.args.mode == Mode::RoundTrip {
+                let (time, volume) = (response.intended, volume_of(batch));
+                stats.sent(TimedBatch { partition, base_offset, time, volume });
+            }
+            Ok(())
+        })?;
+        let sent: usize = load.batches(first).iter().map(|batches| batches.len()).sum();
+        ensure!(results == sent, "a response for {results} partitions to a request for {sent}");
+        Ok(error_code)
+    }
+}
+
+/// Returns the template at which a request starts, given its ticket.
+fn first_template(ticket: u64) -> usize {
+    ticket as u32 as usize
+}
+
+fn volume_of(batch: &BatchTemplate) -> Volume {
+    Volume { records: batch.records, bytes: batch.bytes }
 }
 
 impl ClientLoop for Producer {
@@ -86,16 +159,19 @@ impl ClientLoop for Producer {
         true
     }
 
-    /// Sends the next batch. The returned ticket encodes the template index and the producer epoch.
+    /// Sends the next batches. The ticket encodes the first template and the producer epoch.
     fn send_request(&mut self, correlation_id: i32, wire: &mut Wire) -> Result<u64> {
-        let index = self.next_template;
-        self.next_template = (self.next_template + 1) % self.templates.len();
-        let template = &self.templates[index];
-        let idempotence = self.identity.as_mut().map(|identity| identity.assign_sequence(template));
-        let epoch = idempotence.map_or(0, |idempotence| idempotence.producer_epoch.0);
-        let pieces = template.stamp(correlation_id, now_ms(), idempotence);
-        pieces.into_iter().for_each(|piece| wire.push(piece));
-        Ok((epoch as u64) << 32 | index as u64)
+        let Producer { load, next_template, identity, .. } = self;
+        let first = *next_template;
+        let batches: Vec<&BatchTemplate> = load.batches(first).into_iter().flatten().collect();
+        *next_template = (first + batches.len()) % load.templates.len();
+        ProduceRequest { args: &load.args, topics: &load.topics, batches: &batches }.encode(
+            correlation_id,
+            |batch| identity.as_mut().map(|identity| identity.assign_sequence(batch)),
+            |piece| wire.push(piece),
+        );
+        let epoch = identity.as_ref().map_or(0, |identity| identity.producer_epoch);
+        Ok((epoch as u64) << 32 | first as u64)
     }
 
     fn on_response(
@@ -103,29 +179,25 @@ impl ClientLoop for Producer {
         response: TimedResponse<'_>,
         stats: &mut Stats,
     ) -> Result<ResponseOutcome> {
-        let template = &self.templates[response.ticket as u32 as usize];
-        let volume = Volume { records: template.records, bytes: template.bytes };
+        let mut volume = Volume::default();
+        let batches = self.load.batches(first_template(response.ticket));
+        batches.into_iter().flatten().for_each(|batch| volume += volume_of(batch));
         let Some(frame) = response.frame else { return Ok(ResponseOutcome::Done(volume)) };
-        let produced = parse_produce_response(frame)?;
         let began = *self.began.get_or_insert(response.intended);
-        if produced.error_code != 0 {
-            stats.failed(Operation::Produce, produced.error_code);
+        if let Some(error_code) = self.handle_results(frame, response, stats)? {
+            stats.failed(Operation::Produce, error_code);
             if let Some(identity) = &mut self.identity {
                 identity.bump_epoch((response.ticket >> 32) as i16)?;
             }
             return Ok(ResponseOutcome::Rejected);
         }
-        let (base_offset, partition) = (produced.base_offset, template.partition);
-        let next = &mut self.next_offsets[partition as usize];
-        ensure!(base_offset >= *next, "offset {base_offset} is acknowledged after {next}");
-        *next = base_offset + template.records as i64;
-        stats.acknowledged(partition, template.records);
-        self.writing.acknowledged(partition, *next);
         if !mem::replace(&mut self.is_acknowledged, true) {
             stats.first_produce(response.now.saturating_duration_since(began));
         }
-        if self.is_timed {
-            stats.sent(TimedBatch { partition, base_offset, time: response.intended, volume });
+        if let Some(backlog) = &self.load.backlog
+            && stats.is_measured(response.intended)
+        {
+            backlog.on_produce(response.intended, response.now);
         }
         Ok(ResponseOutcome::Done(volume))
     }
@@ -135,17 +207,18 @@ impl ClientLoop for Producer {
     }
 
     fn on_abandoned(&mut self, ticket: u64, stats: &mut Stats) {
-        let template = &self.templates[ticket as u32 as usize];
-        stats.unknown(template.partition, template.records);
+        for batch in self.load.batches(first_template(ticket)).into_iter().flatten() {
+            stats.unknown(batch.partition, batch.records);
+        }
     }
 
     fn dependent_operation(&self) -> Option<Operation> {
-        self.is_timed.then_some(Operation::RoundTrip)
+        (self.load.args.mode == Mode::RoundTrip).then_some(Operation::RoundTrip)
     }
 }
 
 impl IdempotenceState {
-    fn assign_sequence(&mut self, template: &ProduceTemplate) -> IdempotenceFields {
+    fn assign_sequence(&mut self, template: &BatchTemplate) -> IdempotenceFields {
         let next = &mut self.next_sequences[template.partition as usize];
         let base_sequence = *next;
         // Sequence numbers wrap from `i32::MAX` to 0.

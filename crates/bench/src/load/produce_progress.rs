@@ -10,7 +10,7 @@ use std::{
 };
 
 /// By partition, the offset after the last acknowledged record.
-type Ends = BTreeMap<i32, AtomicI64>;
+type Ends = [AtomicI64];
 
 /// The producers' handle for publishing acknowledged offsets. Each producer holds a clone as long
 /// as it may write.
@@ -28,13 +28,14 @@ pub(crate) struct ProduceProgress {
 }
 
 impl ProduceTracker {
-    pub fn new(partitions: impl Iterator<Item = i32>) -> ProduceTracker {
-        let ends = partitions.map(|partition| (partition, AtomicI64::new(0))).collect();
-        ProduceTracker { ends: Arc::new(ends), alive: Arc::default() }
+    /// Starts at the end offsets from before the run.
+    pub fn new(ends: &BTreeMap<i32, i64>) -> ProduceTracker {
+        let ends = ends.values().copied().map(AtomicI64::new).collect();
+        ProduceTracker { ends, alive: Arc::default() }
     }
 
     pub fn acknowledged(&self, partition: i32, end: i64) {
-        self.ends[&partition].fetch_max(end, Ordering::Relaxed);
+        self.ends[partition as usize].fetch_max(end, Ordering::Relaxed);
     }
 
     pub fn progress(&self) -> ProduceProgress {
@@ -51,8 +52,11 @@ impl ProduceProgress {
     /// Returns whether the given fetch offsets are past all acknowledged records of their
     /// partitions.
     pub fn is_consumed(&self, positions: &BTreeMap<i32, i64>) -> bool {
-        positions
-            .iter()
-            .all(|(partition, position)| self.ends[partition].load(Ordering::Relaxed) <= *position)
+        positions.iter().all(|(partition, position)| self.end(*partition) <= *position)
+    }
+
+    /// Returns the offset after a partition's last acknowledged record.
+    pub fn end(&self, partition: i32) -> i64 {
+        self.ends[partition as usize].load(Ordering::Relaxed)
     }
 }

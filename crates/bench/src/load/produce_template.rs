@@ -1,19 +1,13 @@
-//! Pre-encoded Produce requests, in which only a few bytes are patched before each send.
+//! Pre-encoded record batches, in which only the header changes before each send.
 
-use anyhow::{Context, Result};
-use bytes::{Bytes, BytesMut};
-use kafka_protocol::messages::TopicName;
-use tidelog_client::{encode_request, partition_of_key};
+use bytes::Bytes;
+use tidelog_client::partition_of_key;
 use tidelog_protocol::{batch_builder::BatchBuilder, batch_validation::crc};
 use tidelog_types::{BATCH_HEADER_LEN, ProducerEpoch, ProducerId, batch_header::field};
 
-use super::{
-    record_generator::{KeyGenerator, TextGenerator},
-    response_parser::CORRELATION_ID_START,
-};
+use super::record_generator::{KeyGenerator, TextGenerator};
 use crate::{
     args::{KeyDistribution, LoadArgs},
-    request_builders::{self, PRODUCE_VERSION},
     run::now_ms,
 };
 
@@ -24,18 +18,18 @@ const KEYED_BATCHES_MIN: usize = 16;
 /// batch.
 const KEYED_BYTES_MAX: usize = 64 << 20;
 
-/// A pre-encoded Produce request with one batch for one partition.
+/// A pre-encoded batch for one partition.
 #[derive(Debug, Clone)]
-pub(crate) struct ProduceTemplate {
+pub(crate) struct BatchTemplate {
+    /// The partition's number in the run's topics.
     pub partition: i32,
     /// The number of records in the batch.
     pub records: u64,
     /// The total size of the records' keys and values.
     pub bytes: u64,
-    /// The request frame up to and including the batch header.
-    head: Bytes,
-    /// The batch's encoded records, which end the frame.
-    body: Bytes,
+    header: [u8; BATCH_HEADER_LEN],
+    /// The encoded records. Without keys, the templates of all partitions share these bytes.
+    pub body: Bytes,
 }
 
 /// The batch header fields that an idempotent producer sets.
@@ -46,23 +40,17 @@ pub(crate) struct IdempotenceFields {
     pub base_sequence: i32,
 }
 
-/// Builds the request templates in the order in which a producer would fill their batches. Batches
-/// without keys go to the partitions round-robin; a key always maps to the same partition, as in
-/// Kafka's clients.
-pub(crate) fn templates(
-    args: &LoadArgs,
-    topic: &TopicName,
-    partitions: &[i32],
-) -> Result<Vec<ProduceTemplate>> {
+/// Builds the batches in the order in which a producer would fill them. Batches without keys go to
+/// the partitions round-robin; a key always maps to the same partition, as in Kafka's clients.
+pub(crate) fn templates(args: &LoadArgs, partitions: &[i32]) -> Vec<BatchTemplate> {
     let mut text = TextGenerator::new(1);
     if args.key_distribution == KeyDistribution::None {
         let mut batch = OpenBatch::new(args);
         while !batch.is_full(args) {
             batch.push(None, &text.value(args.message_size));
         }
-        let (batch, bytes) = batch.finish();
-        let template =
-            |partition: &i32| ProduceTemplate::new(args, topic, *partition, batch.clone(), bytes);
+        let first = batch.finish(0);
+        let template = |&partition| BatchTemplate { partition, ..first.clone() };
         return partitions.iter().map(template).collect();
     }
     let mut keys = KeyGenerator::new(args, 2);
@@ -79,12 +67,11 @@ pub(crate) fn templates(
         filling[index].push(Some(&key), &text.value(args.message_size));
         if filling[index].is_full(args) {
             let full = std::mem::replace(&mut filling[index], OpenBatch::new(args));
-            let (batch, bytes) = full.finish();
             without_batch.remove(&index);
-            templates.push(ProduceTemplate::new(args, topic, partitions[index], batch, bytes)?);
+            templates.push(full.finish(partitions[index]));
         }
     }
-    Ok(templates)
+    templates
 }
 
 /// Returns how many keyed batches are needed to use each key once on average, within the memory
@@ -96,46 +83,14 @@ fn keyed_batches(args: &LoadArgs, partitions: usize) -> usize {
     wanted.min(KEYED_BYTES_MAX / batch_bytes.max(1)).max(1)
 }
 
-impl ProduceTemplate {
-    fn new(
-        args: &LoadArgs,
-        topic: &TopicName,
-        partition: i32,
-        batch: Bytes,
-        bytes: u64,
-    ) -> Result<ProduceTemplate> {
-        // Without keys, the templates of all partitions share these bytes.
-        let body = batch.slice(BATCH_HEADER_LEN..);
-        let request = request_builders::produce(
-            topic.clone(),
-            partition,
-            batch,
-            args.acks.wire(),
-            args.timeout_ms,
-        );
-        let frame = encode_request(&request, PRODUCE_VERSION, 0, "tidelog-bench")?;
-        let head = frame.len().checked_sub(body.len()).context("records end the frame")?;
-        Ok(ProduceTemplate {
-            partition,
-            records: args.batch_records as u64,
-            bytes,
-            head: Bytes::copy_from_slice(&frame[..head]),
-            body,
-        })
-    }
-
-    /// Patches in the correlation id, timestamps, producer fields and CRC, and returns the request
-    /// frame in two pieces.
+impl BatchTemplate {
+    /// Returns the batch's header with these timestamps and producer fields, and the matching CRC.
     pub fn stamp(
         &self,
-        correlation_id: i32,
         now_ms: i64,
         idempotence: Option<IdempotenceFields>,
-    ) -> [Bytes; 2] {
-        let mut head = BytesMut::from(&self.head[..]);
-        head[CORRELATION_ID_START..][..4].copy_from_slice(&correlation_id.to_be_bytes());
-        let header: &mut [u8; BATCH_HEADER_LEN] =
-            head.last_chunk_mut().expect("the head ends with the batch's header");
+    ) -> [u8; BATCH_HEADER_LEN] {
+        let mut header = self.header;
         let mut put = |position: usize, bytes: &[u8]| {
             header[position..][..bytes.len()].copy_from_slice(bytes);
         };
@@ -146,9 +101,9 @@ impl ProduceTemplate {
             put(field::PRODUCER_EPOCH, &idempotence.producer_epoch.0.to_be_bytes());
             put(field::BASE_SEQUENCE, &idempotence.base_sequence.to_be_bytes());
         }
-        let crc = crc(header, &self.body);
+        let crc = crc(&header, &self.body);
         header[field::CRC..][..4].copy_from_slice(&crc.to_be_bytes());
-        [head.freeze(), self.body.clone()]
+        header
     }
 }
 
@@ -177,9 +132,15 @@ impl OpenBatch {
         self.records == args.batch_records
     }
 
-    /// Returns the encoded batch and the total size of its keys and values.
-    fn finish(self) -> (Bytes, u64) {
-        (self.batch.build(), self.bytes as u64)
+    fn finish(self, partition: i32) -> BatchTemplate {
+        let batch = self.batch.build();
+        BatchTemplate {
+            partition,
+            records: self.records as u64,
+            bytes: self.bytes as u64,
+            header: *batch.first_chunk().expect("a batch begins with its header"),
+            body: batch.slice(BATCH_HEADER_LEN..),
+        }
     }
 }
 
@@ -188,7 +149,7 @@ pub(crate) mod tests {
     use std::collections::BTreeSet;
 
     use clap::{Parser, ValueEnum};
-    use kafka_protocol::{protocol::StrBytes, records::RecordBatchDecoder};
+    use kafka_protocol::records::RecordBatchDecoder;
     use tidelog_protocol::compression::decompress;
 
     use super::*;
@@ -200,13 +161,15 @@ pub(crate) mod tests {
         load: LoadArgs,
     }
 
-    fn templates_of(flags: &str, partitions: &[i32]) -> Vec<ProduceTemplate> {
-        let flags = ["bench"].into_iter().chain(flags.split_whitespace());
-        let topic = StrBytes::from_static_str("t").into();
-        templates(&Cli::parse_from(flags).load, &topic, partitions).expect("lawful parameters")
+    pub(crate) fn load(flags: &str) -> LoadArgs {
+        Cli::parse_from(["bench"].into_iter().chain(flags.split_whitespace())).load
     }
 
-    pub(crate) fn template(partition: i32, records: u64) -> ProduceTemplate {
+    fn templates_of(flags: &str, partitions: &[i32]) -> Vec<BatchTemplate> {
+        templates(&load(flags), partitions)
+    }
+
+    pub(crate) fn template(partition: i32, records: u64) -> BatchTemplate {
         let flags = format!("--batch-records {records} --message-size 1");
         templates_of(&flags, &[partition]).remove(0)
     }
@@ -224,11 +187,8 @@ pub(crate) mod tests {
             let flags = format!("--message-size 70 --batch-records 3 --compression {compression}");
             let template = templates_of(&flags, &[5]).remove(0);
             assert_eq!((template.partition, template.records, template.bytes), (5, 3, 210));
-            let frame = template.stamp(77, 1_700_000_000_000, Some(signature)).concat();
-            assert_eq!(frame[CORRELATION_ID_START..][..4], 77_i32.to_be_bytes());
-            assert_eq!(frame[..4], (frame.len() as u32 - 4).to_be_bytes());
-            let batch_start = frame.len() - template.body.len() - BATCH_HEADER_LEN;
-            let mut batch = Bytes::from(frame).split_off(batch_start);
+            let header = template.stamp(1_700_000_000_000, Some(signature));
+            let mut batch = Bytes::from([&header[..], &template.body].concat());
             let open = |bytes: &mut Bytes, _| Ok(decompress(codec.codec(), bytes, 1 << 20)?);
             let decoded =
                 RecordBatchDecoder::decode_with_custom_compression(&mut batch, Some(open));

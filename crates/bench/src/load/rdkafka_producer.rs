@@ -62,6 +62,11 @@ pub(crate) fn check(args: &LoadArgs, concurrency: usize) -> Result<()> {
         "--key-distribution with --client rdkafka, which sends records without keys: {own}",
     );
     ensure!(
+        args.topics == 1 && args.partitions_per_request == 1,
+        "--topics or --partitions-per-request with --client rdkafka, which sends one batch of one \
+         topic in each request: {own}",
+    );
+    ensure!(
         args.connections(concurrency) == concurrency && args.threads == 1,
         "--connections or --threads with --client rdkafka, whose producers have their own: {own}",
     );
@@ -98,18 +103,18 @@ pub(super) fn drive(
     broker: &BrokerArgs,
     progress: Progress,
 ) -> Result<(usize, LoadResult)> {
-    let LoadPlan { args, topic, concurrency, .. } = *plan;
+    let LoadPlan { args, topics, concurrency, .. } = *plan;
     let mut text = TextGenerator::new(1);
     let load = Arc::new(Workload {
         args: args.clone(),
-        topic: topic.name.clone(),
-        partitions: topic.leaders.iter().map(|leader| leader.partition).collect(),
+        topic: topics.set.first().to_owned(),
+        partitions: topics.leaders.iter().map(|leader| leader.partition).collect(),
         values: (0..args.batch_records).map(|_| text.value(args.message_size)).collect(),
     });
     let pace = args.rate.map(|rate| Pace { rate, connections: concurrency });
     let spec = |index| ProducerSpec { load: Arc::clone(&load), pace, index };
     let specs = (0..concurrency).map(spec).collect();
-    let leaders: BTreeSet<_> = topic.leaders.iter().map(|leader| &leader.address).collect();
+    let leaders: BTreeSet<_> = topics.leaders.iter().map(|leader| &leader.address).collect();
     Ok((concurrency * leaders.len(), run_workers(specs, run_producer, args, broker, progress)?))
 }
 
@@ -344,6 +349,8 @@ mod tests {
             "--key-distribution zipf",
             "--connections 2",
             "--threads 2",
+            "--topics 2",
+            "--partitions-per-request 2",
         ];
         for flags in refused {
             let error = load(flags).check(4).expect_err(flags).to_string();

@@ -12,16 +12,26 @@ use crate::request_builders::{FETCH_VERSION, METADATA_VERSION, PRODUCE_VERSION};
 /// The position of the correlation id in a request frame, after the length, API key and version.
 pub(crate) const CORRELATION_ID_START: usize = 8;
 
-/// The broker's result for the single batch of a Produce request.
+/// One partition of a Produce response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ProduceResult {
+pub(crate) struct ProduceResult<'a> {
+    pub topic: &'a [u8],
+    pub partition: i32,
     pub error_code: i16,
     pub base_offset: i64,
+}
+
+/// The top-level fields of a Fetch response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct FetchStatus {
+    pub error_code: i16,
+    pub session_id: i32,
 }
 
 /// One partition of a Fetch response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FetchedPartition<'a> {
+    pub topic: &'a [u8],
     pub partition: i32,
     pub error_code: i16,
     pub records: &'a [u8],
@@ -51,29 +61,40 @@ pub(crate) fn trailing_throttle_time_ms(frame: &[u8]) -> i32 {
     frame.last_chunk().map_or(0, |field| i32::from_be_bytes(*field))
 }
 
-/// Parses a Produce response of [`PRODUCE_VERSION`] for a single partition.
-pub(crate) fn parse_produce_response(frame: &[u8]) -> Result<ProduceResult> {
+/// Parses a Produce response of [`PRODUCE_VERSION`], and calls `on_partition` for each partition.
+pub(crate) fn parse_produce_response<'a>(
+    frame: &'a [u8],
+    mut on_partition: impl FnMut(ProduceResult<'a>) -> Result<()>,
+) -> Result<()> {
     let mut reader = Reader(frame);
     reader.take(4)?; // correlation id
-    ensure!(reader.int32()? == 1, "an answer for another number of topics");
-    reader.string()?;
-    ensure!(reader.int32()? == 1, "an answer for another number of partitions");
-    reader.take(4)?; // partition
-    Ok(ProduceResult { error_code: reader.int16()?, base_offset: reader.int64()? })
+    for _ in 0..reader.int32()? {
+        let topic = reader.string()?;
+        for _ in 0..reader.int32()? {
+            let (partition, error_code) = (reader.int32()?, reader.int16()?);
+            let base_offset = reader.int64()?;
+            reader.take(8 + 8)?; // log append time, log start offset
+            for _ in 0..reader.int32()? {
+                reader.take(4)?; // the index of a rejected record
+                reader.string()?; // its error message
+            }
+            reader.string()?; // error message
+            on_partition(ProduceResult { topic, partition, error_code, base_offset })?;
+        }
+    }
+    Ok(())
 }
 
-/// Parses a Fetch response of [`FETCH_VERSION`], calls `on_partition` for each partition, and
-/// returns the top-level error code.
+/// Parses a Fetch response of [`FETCH_VERSION`], and calls `on_partition` for each partition.
 pub(crate) fn parse_fetch_response<'a>(
     frame: &'a [u8],
     mut on_partition: impl FnMut(FetchedPartition<'a>) -> Result<()>,
-) -> Result<i16> {
+) -> Result<FetchStatus> {
     let mut reader = Reader(frame);
     reader.take(4 + 4)?; // correlation id, throttle time
-    let error_code = reader.int16()?;
-    reader.take(4)?; // session
+    let status = FetchStatus { error_code: reader.int16()?, session_id: reader.int32()? };
     for _ in 0..reader.int32()? {
-        reader.string()?;
+        let topic = reader.string()?;
         for _ in 0..reader.int32()? {
             let (partition, error_code) = (reader.int32()?, reader.int16()?);
             reader.take(8 + 8 + 8)?; // high watermark, last stable offset, log start offset
@@ -82,10 +103,10 @@ pub(crate) fn parse_fetch_response<'a>(
             reader.take(4)?; // preferred replica
             let length = usize::try_from(reader.int32()?).unwrap_or(0);
             let records = reader.take(length)?;
-            on_partition(FetchedPartition { partition, error_code, records })?;
+            on_partition(FetchedPartition { topic, partition, error_code, records })?;
         }
     }
-    Ok(error_code)
+    Ok(status)
 }
 
 /// Parses a Metadata response of [`METADATA_VERSION`] for a single topic, and returns the topic's
@@ -218,19 +239,27 @@ mod tests {
         let partition = produce_response::PartitionProduceResponse::default()
             .with_index(3)
             .with_error_code(6)
-            .with_base_offset(77);
+            .with_base_offset(77)
+            .with_record_errors(vec![produce_response::BatchIndexAndErrorMessage::default()])
+            .with_error_message(Some(StrBytes::from_static_str("why")));
         let topic = produce_response::TopicProduceResponse::default()
             .with_name(name())
-            .with_partition_responses(vec![partition]);
+            .with_partition_responses(vec![partition; 2]);
         let response =
             ProduceResponse::default().with_responses(vec![topic]).with_throttle_time_ms(250);
         let frame = frame(&response, PRODUCE_VERSION);
         assert_eq!(trailing_throttle_time_ms(&frame), 250);
         assert_eq!(correlation_id(&frame).ok(), Some(9));
-        let expected = ProduceResult { error_code: 6, base_offset: 77 };
-        assert_eq!(parse_produce_response(&frame).ok(), Some(expected));
-        for length in 0..29 {
-            assert!(parse_produce_response(&frame[..length]).is_err(), "cut to {length} bytes");
+        let mut seen = Vec::new();
+        let parsed = parse_produce_response(&frame, |result| {
+            seen.push(result);
+            Ok(())
+        });
+        let expected = ProduceResult { topic: b"t", partition: 3, error_code: 6, base_offset: 77 };
+        assert_eq!((parsed.ok(), seen), (Some(()), vec![expected; 2]));
+        for length in 0..frame.len() - 4 {
+            let parsed = parse_produce_response(&frame[..length], |_| Ok(()));
+            assert!(parsed.is_err(), "truncated to {length} bytes");
         }
     }
 
@@ -244,14 +273,14 @@ mod tests {
             .with_topic(name())
             .with_partitions(vec![partition]);
         let response = FetchResponse::default().with_error_code(5).with_responses(vec![topic]);
-        let frame = frame(&response.with_throttle_time_ms(250), FETCH_VERSION);
+        let frame = frame(&response.with_throttle_time_ms(250).with_session_id(8), FETCH_VERSION);
         assert_eq!(leading_throttle_time_ms(&frame), 250);
         let mut seen = Vec::new();
-        let error_code = parse_fetch_response(&frame, |partition| {
+        let status = parse_fetch_response(&frame, |partition| {
             seen.push((partition.partition, partition.records.len()));
             Ok(())
         });
-        assert_eq!(error_code.ok(), Some(5));
+        assert_eq!(status.ok(), Some(FetchStatus { error_code: 5, session_id: 8 }));
         assert_eq!(seen, [(2, batch(1).len())]);
     }
 

@@ -1,7 +1,8 @@
-//! Creates and deletes the benchmark topic, and looks up its partition leaders and offsets.
+//! Creates and deletes the benchmark topics, and looks up their partition leaders and offsets.
 
 use std::{
     collections::BTreeMap,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -13,20 +14,22 @@ use kafka_protocol::{
     protocol::StrBytes,
 };
 use tidelog_client::{
-    AttemptError, Client, ClientError, ConnectError, Leader, RetryPolicy, connect_any,
-    explain_code, find_leaders, is_authorization_code, is_retriable_code, list_offsets,
+    AttemptError, Client, ClientError, ConnectError, Leader, RetryPolicy, check_code, connect_any,
+    explain_code, find_leaders, is_authorization_code, is_retriable_code,
 };
 use tidelog_types::ProducerId;
 
-use super::{produce_template::templates, response_parser::parse_produce_response};
+use super::{
+    produce_request::ProduceRequest, produce_template::templates,
+    response_parser::parse_produce_response, topic_set::TopicSet,
+};
 use crate::{
     args::{AcksArg, KeyDistribution, LoadArgs, Mode, PARTITIONS},
     request_builders::{
         self, CREATE_TOPICS_VERSION, DELETE_TOPICS_VERSION, DESCRIBE_CONFIGS_VERSION,
-        INIT_PRODUCER_ID_VERSION, METADATA_VERSION, NewTopic, OffsetSpec, TOPIC_RESOURCE,
-        topic_name,
+        INIT_PRODUCER_ID_VERSION, LIST_OFFSETS_VERSION, METADATA_VERSION, NewTopic, OffsetSpec,
+        TOPIC_RESOURCE,
     },
-    run::now_ms,
 };
 
 /// The first ApiVersions version whose response includes feature levels.
@@ -36,6 +39,8 @@ const UNKNOWN_TOPIC: i16 = 3;
 const TOPIC_TIMEOUT_MS: i32 = 30_000;
 /// The maximum time to wait for a new topic to become writable.
 const TOPIC_READY_TIMEOUT: Duration = Duration::from_secs(20);
+/// The additional time for each partition. Apache Kafka creates their files one after the other.
+const PARTITION_READY_TIMEOUT: Duration = Duration::from_millis(20);
 pub(super) const RETRY: RetryPolicy = RetryPolicy {
     timeout: TOPIC_READY_TIMEOUT,
     backoff: Duration::from_millis(50),
@@ -45,15 +50,16 @@ pub(super) const RETRY: RetryPolicy = RetryPolicy {
 /// they were replicated.
 pub(crate) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// An existing topic and its partition leaders.
+/// A run's existing topics and their partition leaders.
 #[derive(Debug, Clone)]
-pub(crate) struct Topic {
-    pub name: String,
+pub(crate) struct Topics {
+    pub set: Arc<TopicSet>,
+    /// The leaders of all partitions, indexed and identified by their numbers in `set`.
     pub leaders: Vec<Leader>,
-    /// Whether the topic is compacted, so that its offsets may have gaps.
+    /// Whether a topic is compacted, so that its offsets may have gaps.
     pub compacted: bool,
-    /// The time from requesting the topic's creation to its first acknowledged record. `None` if
-    /// the topic already existed.
+    /// The time from requesting the first topic's creation to the first acknowledged record. `None`
+    /// if all topics already existed.
     pub first_produce_ms: Option<f64>,
 }
 
@@ -85,33 +91,74 @@ pub(crate) async fn features(client: &Client) -> Result<BTreeMap<String, i16>, C
     Ok(features.iter().map(|of| (of.name.to_string(), of.max_version_level)).collect())
 }
 
-/// Looks up a topic. Unless the run only consumes, creates a missing topic and waits until it
-/// accepts a record.
-pub(crate) async fn open_topic(args: &LoadArgs, name: &str) -> Result<Topic> {
+/// Looks up topics. Unless the run only consumes, creates the missing ones, adds their names to
+/// `created` even if it fails later, and waits until the last one accepts a record.
+pub(crate) async fn open_topics(
+    args: &LoadArgs,
+    names: &[String],
+    created: &mut Vec<String>,
+) -> Result<Topics> {
     let client = connect(args).await?;
-    let (leaders, first_produce_ms) = match find_leaders(&client, name, None).await {
-        Err(AttemptError::Code(UNKNOWN_TOPIC)) if args.mode != Mode::Consume => {
-            let start = Instant::now();
+    let mut start = None;
+    for name in names {
+        if is_missing(&client, args, name).await? {
+            start.get_or_insert_with(Instant::now);
             create_topic(&client, args, name).await?;
-            let leaders = match wait_until_writable(&client, args, name).await {
-                Ok(leaders) => leaders,
-                Err(error) => {
-                    // Best-effort cleanup: the original error matters more than a leftover topic.
-                    let _ = delete_topic(args, name).await;
-                    return Err(error);
-                }
-            };
-            (leaders, Some(start.elapsed().as_secs_f64() * 1000.0))
+            created.push(name.clone());
         }
-        Err(AttemptError::Code(UNKNOWN_TOPIC)) => {
+    }
+    let (set, leaders) = numbered_leaders(&client, args, names).await?;
+    if let Some(last) = created.last() {
+        let number = set.number(last.as_bytes(), 0)?;
+        first_produce(args, &set, &leaders[number as usize]).await?;
+    }
+    let first_produce_ms = start.map(|start| start.elapsed().as_secs_f64() * 1000.0);
+    let mut compacted = false;
+    if args.mode == Mode::Consume || args.mode.consumes_concurrently() {
+        for name in names {
+            compacted = compacted || is_compacted(&client, name).await;
+        }
+    }
+    Ok(Topics { set: Arc::new(set), leaders, compacted, first_produce_ms })
+}
+
+async fn is_missing(client: &Client, args: &LoadArgs, name: &str) -> Result<bool> {
+    match find_leaders(client, name, None).await {
+        Err(AttemptError::Code(UNKNOWN_TOPIC)) if args.mode == Mode::Consume => {
             bail!("topic {name} does not exist; `--mode produce --keep-topic` creates and fills it")
         }
-        Ok(_) | Err(AttemptError::Code(_)) => (leaders(&client, args, name).await?, None),
-        Err(error) => return Err(error.into()),
-    };
-    let reads = args.mode == Mode::Consume || args.mode.consumes_concurrently();
-    let compacted = reads && is_compacted(&client, name).await;
-    Ok(Topic { name: name.to_owned(), leaders, compacted, first_produce_ms })
+        Err(AttemptError::Code(UNKNOWN_TOPIC)) => Ok(true),
+        Ok(_) | Err(AttemptError::Code(_)) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Numbers the partitions of all topics, and returns their leaders in that order.
+async fn numbered_leaders(
+    client: &Client,
+    args: &LoadArgs,
+    names: &[String],
+) -> Result<(TopicSet, Vec<Leader>)> {
+    let (mut all, mut per_topic) = (Vec::new(), None);
+    for name in names {
+        let leaders = leaders(client, args, name).await?;
+        let (count, expected) = (leaders.len(), *per_topic.get_or_insert(leaders.len()));
+        ensure!(
+            count == expected,
+            "topic {name} has {count} partitions and {} has {expected}; name other topics",
+            names[0],
+        );
+        all.extend(leaders);
+    }
+    all.iter_mut().zip(0..).for_each(|(leader, number)| leader.partition = number);
+    Ok((TopicSet::new(names, i32::try_from(all.len() / names.len())?), all))
+}
+
+/// Returns the policy for requests that fail until the run's new partitions are ready.
+fn retry_until_ready(args: &LoadArgs) -> RetryPolicy {
+    let partitions = args.partitions.unwrap_or(PARTITIONS).unsigned_abs();
+    let partitions = partitions.saturating_mul(args.topics as u32);
+    RetryPolicy { timeout: TOPIC_READY_TIMEOUT + PARTITION_READY_TIMEOUT * partitions, ..RETRY }
 }
 
 /// Returns whether the topic is compacted. Returns false if the broker does not report the policy,
@@ -125,30 +172,44 @@ async fn is_compacted(client: &Client, topic: &str) -> bool {
     configs.any(|config| config.value.as_ref().is_some_and(|policy| policy.contains("compact")))
 }
 
-/// Waits until all partitions of a new topic have leaders and the first one has accepted a record.
-async fn wait_until_writable(client: &Client, args: &LoadArgs, topic: &str) -> Result<Vec<Leader>> {
-    let leaders = leaders(client, args, topic).await?;
-    first_produce(args, topic, &leaders[0]).await?;
-    Ok(leaders)
-}
-
 /// Allocates `count` producer ids for idempotent producers.
 pub(crate) async fn producer_ids(args: &LoadArgs, count: usize) -> Result<Vec<ProducerId>> {
     let client = connect(args).await?;
     let mut ids = Vec::with_capacity(count);
     for _ in 0..count {
         let request = request_builders::init_producer_id(None, i32::MAX);
-        let response = client.call(&request, INIT_PRODUCER_ID_VERSION).await?;
-        let code = response.error_code;
-        ensure!(code == 0, "--idempotent: InitProducerId answers {}", explain_code(code));
-        ids.push(ProducerId(response.producer_id.0));
+        // A new Kafka broker first has to get a block of ids from the controller.
+        let attempt = async || {
+            let response = client.call(&request, INIT_PRODUCER_ID_VERSION).await?;
+            check_code(response.error_code).map(|()| ProducerId(response.producer_id.0))
+        };
+        let id = RETRY.run(has_retriable_code, attempt).await;
+        ids.push(id.context("--idempotent: InitProducerId failed")?);
     }
     Ok(ids)
 }
 
-/// Deletes a topic that [`open_topic`] created, if the broker supports DeleteTopics.
-pub(crate) async fn delete_topic(args: &LoadArgs, name: &str) -> Result<()> {
-    let client = connect(args).await?;
+/// Deletes the topics that [`open_topics`] created. Returns a problem for those that remain.
+pub(crate) async fn delete_topics(args: &LoadArgs, names: &[String]) -> Option<String> {
+    let mut remaining = names;
+    let deleting = async {
+        let client = connect(args).await?;
+        while let [name, rest @ ..] = remaining {
+            delete_topic(&client, name).await?;
+            remaining = rest;
+        }
+        anyhow::Ok(())
+    };
+    let error = deleting.await.err()?;
+    Some(match remaining {
+        [] => return None,
+        [name] => format!("topic {name} is left behind: {error:#}"),
+        [first, .., last] => format!("topics {first} to {last} are left behind: {error:#}"),
+    })
+}
+
+/// Deletes a topic, if the broker supports DeleteTopics.
+async fn delete_topic(client: &Client, name: &str) -> Result<()> {
     if !client.serves::<DeleteTopicsRequest>().await? {
         return Ok(());
     }
@@ -192,8 +253,8 @@ async fn create_topic(client: &Client, args: &LoadArgs, name: &str) -> Result<()
 async fn leaders(client: &Client, args: &LoadArgs, topic: &str) -> Result<Vec<Leader>> {
     let may_pass =
         |error: &AttemptError| matches!(error, AttemptError::Code(_)) && !error.is_refusal();
-    let leaders = match RETRY.run(may_pass, async || find_leaders(client, topic, None).await).await
-    {
+    let attempt = async || find_leaders(client, topic, None).await;
+    let leaders = match retry_until_ready(args).run(may_pass, attempt).await {
         Err(error) if error.is_refusal() => bail!("topic {topic}: {error}"),
         Err(AttemptError::Code(code)) => {
             bail!("topic {topic} has not all its leaders: {}", explain_code(code))
@@ -222,8 +283,8 @@ fn check_shape(args: &LoadArgs, name: &str, leaders: &[Leader]) -> Result<()> {
 }
 
 /// Writes one batch to one partition, and retries until the leader accepts it.
-async fn first_produce(args: &LoadArgs, topic: &str, leader: &Leader) -> Result<()> {
-    let retries = RETRY.start();
+async fn first_produce(args: &LoadArgs, topics: &TopicSet, leader: &Leader) -> Result<()> {
+    let retries = retry_until_ready(args).start();
     let client = Client::connect(&leader.address, &args.client_config()).await?;
     let args = LoadArgs {
         acks: AcksArg::All,
@@ -231,16 +292,22 @@ async fn first_produce(args: &LoadArgs, topic: &str, leader: &Leader) -> Result<
         key_distribution: KeyDistribution::None,
         ..args.clone()
     };
-    let template = templates(&args, &topic_name(topic), &[leader.partition])?.remove(0);
+    let batches = [&templates(&args, &[leader.partition])[0]];
+    let request = ProduceRequest { args: &args, topics, batches: &batches };
     for correlation_id in 0.. {
-        let frame = template.stamp(correlation_id, now_ms(), None).concat().into();
-        let response = parse_produce_response(&client.exchange(frame, correlation_id).await?)?;
-        if response.error_code == 0 {
+        let (mut frame, mut code) = (Vec::new(), None);
+        request.encode(correlation_id, |_| None, |piece| frame.extend_from_slice(&piece));
+        parse_produce_response(&client.exchange(frame.into(), correlation_id).await?, |result| {
+            code = Some(result.error_code);
+            Ok(())
+        })?;
+        let code = code.context("a Produce response for no partition")?;
+        if code == 0 {
             break;
         }
-        let name = explain_code(response.error_code);
+        let (topic, name) = (topics.locate(leader.partition).0.as_str(), explain_code(code));
         let error = anyhow!("topic {topic} was created and takes no record: {name}");
-        if is_authorization_code(response.error_code) {
+        if is_authorization_code(code) {
             return Err(error);
         }
         retries.backoff(error).await?;
@@ -252,17 +319,38 @@ async fn first_produce(args: &LoadArgs, topic: &str, leader: &Leader) -> Result<
 /// that they lead a new topic's partitions.
 pub(crate) async fn offsets(
     args: &LoadArgs,
-    Topic { name, leaders, .. }: &Topic,
+    topics: &Topics,
     spec: OffsetSpec,
 ) -> Result<BTreeMap<i32, i64>> {
-    let config = args.client_config();
-    let should_retry =
-        |error: &_| matches!(error, AttemptError::Code(code) if is_retriable_code(*code));
-    let attempt = async || list_offsets(leaders, name, spec, &config).await;
-    let offsets = match RETRY.run(should_retry, attempt).await {
-        Err(AttemptError::Code(code)) => bail!("ListOffsets answers {}", explain_code(code)),
-        found => found?,
-    };
-    ensure!(offsets.len() == leaders.len(), "ListOffsets leaves partitions out");
+    let mut by_broker: BTreeMap<&str, Vec<i32>> = BTreeMap::new();
+    for leader in &topics.leaders {
+        by_broker.entry(&leader.address).or_default().push(leader.partition);
+    }
+    let mut offsets = BTreeMap::new();
+    for (address, partitions) in by_broker {
+        let client = Client::connect(address, &args.client_config()).await?;
+        let request = topics.set.list_offsets(&partitions, spec);
+        let attempt = async || {
+            let topics = client.call(&request, LIST_OFFSETS_VERSION).await?.topics;
+            let mut results = topics.iter().flat_map(|topic| &topic.partitions);
+            results.try_for_each(|result| check_code(result.error_code))?;
+            Ok(topics)
+        };
+        let listed = match retry_until_ready(args).run(has_retriable_code, attempt).await {
+            Err(AttemptError::Code(code)) => bail!("ListOffsets answers {}", explain_code(code)),
+            listed => listed?,
+        };
+        for topic in &listed {
+            for result in &topic.partitions {
+                let number = topics.set.number(topic.name.as_bytes(), result.partition_index)?;
+                offsets.insert(number, result.offset);
+            }
+        }
+    }
+    ensure!(offsets.len() == topics.leaders.len(), "ListOffsets leaves partitions out");
     Ok(offsets)
+}
+
+fn has_retriable_code(error: &AttemptError) -> bool {
+    matches!(error, AttemptError::Code(code) if is_retriable_code(*code))
 }

@@ -67,7 +67,7 @@ pub(super) fn drive(
     broker: &BrokerArgs,
     progress: Progress,
 ) -> Result<(usize, LoadResult)> {
-    let LoadPlan { args, topic, concurrency, .. } = *plan;
+    let LoadPlan { args, topics, concurrency, .. } = *plan;
     let brokers = brokers(args);
     let versions = transactional_client::versions(&brokers, args.transaction_version);
     let versions = runtime()?.block_on(versions).context("--mode transactions")?;
@@ -75,12 +75,12 @@ pub(super) fn drive(
     let threads = args.threads.min(concurrency);
     let spec = |thread| ThreadSpec {
         args: args.clone(),
-        topic: topic.name.clone(),
+        topic: topics.set.first().to_owned(),
         version,
         producers: (thread..concurrency).step_by(threads).collect(),
     };
     let specs = (0..threads).map(spec).collect();
-    let leaders: BTreeSet<_> = topic.leaders.iter().map(|leader| &leader.address).collect();
+    let leaders: BTreeSet<_> = topics.leaders.iter().map(|leader| &leader.address).collect();
     let connections = concurrency * (leaders.len() + 1);
     Ok((connections, run_workers(specs, run_thread, args, broker, progress)?))
 }

@@ -11,6 +11,7 @@ use hdrhistogram::Histogram;
 use rustix::time::{ClockId, clock_gettime};
 use tidelog_types::ErrorCode;
 
+use super::partition_counts::PartitionCounts;
 use crate::report::Operation;
 
 /// The highest latency that a histogram records: ten minutes, in microseconds. Histograms keep
@@ -79,13 +80,13 @@ pub(crate) struct Counts {
     /// Error counts, by error name.
     pub errors: BTreeMap<String, u64>,
     /// Records acknowledged, by partition.
-    pub acknowledged: BTreeMap<i32, u64>,
+    pub acknowledged: PartitionCounts,
     /// Records whose requests got no response, so that their outcome is unknown, by partition.
-    pub unknown: BTreeMap<i32, u64>,
+    pub unknown: PartitionCounts,
     /// Records that consumers received, by partition.
-    pub read: BTreeMap<i32, u64>,
+    pub read: PartitionCounts,
     /// Offsets that consumers skipped because their records no longer exist, by partition.
-    pub skipped: BTreeMap<i32, u64>,
+    pub skipped: PartitionCounts,
     /// The number of offsets that consumers had not yet read when they stopped.
     pub unread: u64,
     /// The number of responses with a throttle time.
@@ -178,6 +179,11 @@ impl Stats {
         self.cpu_time_before = cpu_time(self.cpu_clock);
     }
 
+    /// Returns whether `time` is in the measurement window.
+    pub fn is_measured(&self, time: Instant) -> bool {
+        self.window.contains(time)
+    }
+
     /// Records a successful response.
     pub fn record_success(
         &mut self,
@@ -215,11 +221,11 @@ impl Stats {
     }
 
     pub fn read(&mut self, partition: i32, records: u64) {
-        *self.counts.read.entry(partition).or_default() += records;
+        self.counts.read.add(partition, records);
     }
 
     pub fn skipped(&mut self, partition: i32, offsets: u64) {
-        *self.counts.skipped.entry(partition).or_default() += offsets;
+        self.counts.skipped.add(partition, offsets);
     }
 
     /// Records the number of offsets that a consumer had not yet read when it stopped.
@@ -266,11 +272,11 @@ impl Stats {
     }
 
     pub fn acknowledged(&mut self, partition: i32, records: u64) {
-        *self.counts.acknowledged.entry(partition).or_default() += records;
+        self.counts.acknowledged.add(partition, records);
     }
 
     pub fn unknown(&mut self, partition: i32, records: u64) {
-        *self.counts.unknown.entry(partition).or_default() += records;
+        self.counts.unknown.add(partition, records);
     }
 
     /// Returns the end of the current interval, or `None` once the measurement window has ended.
@@ -321,11 +327,11 @@ fn cpu_time(clock: ClockId) -> Duration {
     Duration::try_from(clock_gettime(clock)).expect("a clock that begins at 0")
 }
 
-fn histogram() -> Histogram<u64> {
+pub(super) fn histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(1, LATENCY_MAX_US, 3).expect("lawful bounds")
 }
 
-fn record(histogram_us: &mut Histogram<u64>, time: Duration) {
+pub(super) fn record(histogram_us: &mut Histogram<u64>, time: Duration) {
     histogram_us.saturating_record(u64::try_from(time.as_micros()).unwrap_or(u64::MAX));
 }
 
@@ -364,11 +370,13 @@ impl Counts {
         for (operation, tally) in &other.tallies {
             self.tallies.entry(*operation).or_default().merge(tally);
         }
-        add_all(&mut self.errors, &other.errors);
-        add_all(&mut self.acknowledged, &other.acknowledged);
-        add_all(&mut self.unknown, &other.unknown);
-        add_all(&mut self.read, &other.read);
-        add_all(&mut self.skipped, &other.skipped);
+        for (name, count) in &other.errors {
+            *self.errors.entry(name.clone()).or_default() += count;
+        }
+        self.acknowledged.merge(&other.acknowledged);
+        self.unknown.merge(&other.unknown);
+        self.read.merge(&other.read);
+        self.skipped.merge(&other.skipped);
         self.unread += other.unread;
         self.throttled += other.throttled;
         for (total, added) in [
@@ -379,12 +387,6 @@ impl Counts {
                 *total.get_or_insert_with(histogram) += added;
             }
         }
-    }
-}
-
-fn add_all<K: Ord + Clone>(to: &mut BTreeMap<K, u64>, from: &BTreeMap<K, u64>) {
-    for (key, count) in from {
-        *to.entry(key.clone()).or_default() += count;
     }
 }
 

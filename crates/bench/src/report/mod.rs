@@ -87,7 +87,7 @@ pub struct Run {
     pub concurrency: u32,
     /// The number of TCP connections that the client loops shared.
     pub connections: u32,
-    /// The partition count of the run's topic. It also appears in the report's settings.
+    /// The partition count of each of the run's topics. It also appears in the report's settings.
     #[serde(default)]
     pub partitions: u32,
     /// The measured duration, excluding the warm-up.
@@ -114,6 +114,12 @@ pub struct Run {
     /// away.
     #[serde(default)]
     pub skipped: u64,
+    /// All acknowledged records and transaction markers, including those outside the measured time.
+    #[serde(default)]
+    pub acknowledged_records: u64,
+    /// With `--backlog`, how the consumers drained it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backlog: Option<Backlog>,
     /// Error counts by Kafka's or the tool's error name, including errors outside the measurement
     /// window.
     pub errors: BTreeMap<String, u64>,
@@ -125,6 +131,25 @@ pub struct Run {
     pub notes: Vec<String>,
     /// The broker's resource usage and metrics during the run, if it was monitored.
     pub broker: Option<BrokerStats>,
+}
+
+/// How consumers that started late read the records that were acknowledged before they started.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub struct Backlog {
+    /// Whether they had read all of these records by the end of the measured time.
+    pub is_drained: bool,
+    /// The time from the consumers' start until they had read all, or until the measured time ended.
+    pub drain_seconds: f64,
+    /// The records that they read in this time, including newer ones.
+    pub records: u64,
+    /// The size of these records' batches.
+    pub bytes: u64,
+    /// The latency of the Produce requests that were acknowledged before the consumers started.
+    pub produce_before_ms: Option<Latency>,
+    /// The latency of the Produce requests that overlapped the drain.
+    pub produce_meanwhile_ms: Option<Latency>,
+    /// The number of Produce requests that overlapped the drain.
+    pub requests_meanwhile: u64,
 }
 
 /// A kind of operation whose latency is measured.

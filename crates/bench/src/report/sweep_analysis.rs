@@ -14,12 +14,17 @@ use super::{
 const BREAK_FACTOR: f64 = 2.0;
 /// Throughput below this fraction of the peak counts as a collapse.
 const COLLAPSE_SHARE: f64 = 0.9;
+/// Throughput still rises if the last step exceeds every earlier one by this factor.
+const RISE_FACTOR: f64 = 1.05;
 
 /// The notable steps of a concurrency sweep.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct SweepAnalysis {
     /// The step with the greatest throughput.
     pub peak: SweepStep,
+    /// Whether `peak` is the last step and clearly above all others, so that the real peak may lie
+    /// beyond the sweep.
+    pub still_rises: bool,
     /// The first step at which more clients add latency rather than throughput: its ratio of p99
     /// latency to throughput is more than twice that of the best earlier step.
     pub p99_breaks: Option<SweepStep>,
@@ -86,7 +91,10 @@ pub fn analyze_sweep(runs: &[Run]) -> Option<SweepAnalysis> {
     let collapses = steps.iter().copied().find(|step| {
         step.concurrency > peak.concurrency && step.per_second < COLLAPSE_SHARE * peak.per_second
     });
-    Some(SweepAnalysis { peak, p99_breaks, collapses })
+    let (last, earlier) = steps.split_last()?;
+    let is_exceeded = |step: &SweepStep| last.per_second > RISE_FACTOR * step.per_second;
+    let still_rises = !earlier.is_empty() && earlier.iter().all(is_exceeded);
+    Some(SweepAnalysis { peak, still_rises, p99_breaks, collapses })
 }
 
 /// Combines the rounds of one concurrency into a step with their median values.
@@ -117,7 +125,10 @@ fn step(run: &Run, operation: Operation) -> SweepStep {
 
 impl fmt::Display for SweepAnalysis {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(out, "Throughput peaks at {}.", self.peak)?;
+        match self.still_rises {
+            true => writeln!(out, "Throughput still rises at {}: add higher steps.", self.peak)?,
+            false => writeln!(out, "Throughput peaks at {}.", self.peak)?,
+        }
         match self.p99_breaks {
             Some(step) => writeln!(out, "p99 breaks at {step}.")?,
             None => writeln!(out, "p99 holds throughout.")?,
@@ -160,6 +171,19 @@ mod tests {
         };
         let operations = BTreeMap::from([(Operation::Produce, measured)]);
         Run { concurrency, seconds: 1.0, operations, ..Run::default() }
+    }
+
+    #[test]
+    fn the_last_step_is_no_peak_while_throughput_rises() {
+        for (rates, expected) in [
+            ([100, 200, 300], "Throughput still rises at 3 clients"),
+            ([100, 200, 205], "Throughput peaks at 3 clients"),
+            ([300, 100, 200], "Throughput peaks at 1 client"),
+        ] {
+            let runs: Vec<Run> = (1..).zip(rates).map(|(n, rate)| run((n, rate, 1.0))).collect();
+            let found = analyze_sweep(&runs).unwrap().to_string();
+            assert!(found.starts_with(expected), "{found}");
+        }
     }
 
     #[test]

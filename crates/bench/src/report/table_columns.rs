@@ -2,7 +2,7 @@
 //! numbers.
 
 use super::{
-    BrokerStats, Operation, ProcessUsage, Report, Run,
+    Backlog, BrokerStats, Operation, ProcessUsage, Report, Run,
     derived_metrics::{StepSummary, median},
     number_format::{measured, whole},
 };
@@ -62,6 +62,14 @@ const RESULTS: &[(&str, bool, Cell)] = &[
     }),
     ("new topic ms", false, |row| row.of_run(row.step.new_topic_ms).map(measured)),
     ("first produce ms", true, |row| row.of_run(row.step.first_produce_ms).map(measured)),
+    ("backlog drained in s", false, |row| {
+        row.backlog(|of| of.is_drained.then_some(of.drain_seconds))
+    }),
+    ("drain MiB/s", true, |row| {
+        row.backlog(|of| Some(mebibytes(of.bytes) / of.drain_seconds.max(1e-9)))
+    }),
+    ("p99 before the drain ms", true, |row| row.backlog(|of| Some(of.produce_before_ms?.p99))),
+    ("p99 during the drain ms", true, |row| row.backlog(|of| Some(of.produce_meanwhile_ms?.p99))),
     ("skipped offsets", false, |row| {
         row.of_run(row.runs.iter().map(|run| run.skipped as f64).find(|s| *s > 0.0)).map(whole)
     }),
@@ -156,6 +164,10 @@ impl Row<'_> {
 
     fn median_of(&self, of: impl Fn(&Run) -> Option<f64>) -> Option<f64> {
         median(self.runs.iter().filter_map(|run| of(run)))
+    }
+
+    fn backlog(&self, of: impl Fn(Backlog) -> Option<f64>) -> Option<String> {
+        self.of_run(self.median_of(|run| of(run.backlog?))).map(measured)
     }
 
     fn process(&self, of: impl Fn(ProcessUsage, &Run) -> f64) -> Option<String> {

@@ -148,6 +148,32 @@ fn idempotent_producers_keep_their_sequences_with_many_in_flight() {
 }
 
 #[test]
+fn requests_with_many_partitions_rotate_evenly_and_keep_their_sequences() {
+    for (per_request, batches) in [(3, 3), (100, 4)] {
+        let load = format!("--partitions-per-request {per_request} --idempotent --batch-records 2");
+        let (mock, _, run) = fill(Fault::None, 10, &load);
+        assert!(run.is_clean(), "{run:?}");
+        assert_eq!(produced(&run).records, produced(&run).requests * batches * 2);
+        let counts: Vec<usize> = mock.headers().iter().map(Vec::len).collect();
+        assert!(counts.iter().all(|count| count.abs_diff(counts[0]) <= 1), "{counts:?}");
+        for headers in mock.headers() {
+            let sequences = headers.iter().map(|header| header.base_sequence);
+            assert!(sequences.eq((0..).step_by(2).take(headers.len())), "{headers:?}");
+        }
+    }
+}
+
+#[test]
+fn one_rejected_partition_fails_its_request_and_the_others_are_still_checked() {
+    let (mock, broker) = start(Fault::RejectsOnePartition);
+    let run =
+        run(&format!("{broker} --partitions-per-request 4 --rate 1 --duration 100ms --warmup 0s"));
+    assert_eq!(run.errors, [("MESSAGE_TOO_LARGE".to_owned(), 1)].into());
+    assert_eq!((run.acknowledged_records, run.problems), (300, vec![]));
+    assert_eq!(mock.headers().iter().map(Vec::len).collect::<Vec<_>>(), [1, 0, 1, 1]);
+}
+
+#[test]
 fn concurrent_consumers_receive_and_time_every_record() {
     let broker = broker(Fault::None);
     for (mode, timed) in [("produce-consume", false), ("round-trip", true)] {
@@ -471,6 +497,12 @@ fn invalid_arguments_fail_immediately() {
         ),
         ("--inflight 0", "--inflight 0: at least 1 is needed"),
         ("--connections 3 --concurrency 2", "--connections 3: there are only 2 client loops"),
+        ("--topics 0", "--topics 0: at least 1 is needed"),
+        ("--topics 2 --mode metadata", "--topics with --mode metadata"),
+        ("--partitions-per-request 2 --mode consume", "--partitions-per-request needs --mode"),
+        ("--partitions-per-request 2 --key-distribution zipf", "--partitions-per-request with"),
+        ("--backlog 1s", "--backlog needs --mode produce-consume"),
+        ("--backlog 10s --mode produce-consume", "--backlog must be shorter than --duration"),
         ("--rate 0", "--rate 0: expected requests a second"),
         ("--duration 0s", "--duration 0: there is nothing to measure"),
     ] {
@@ -525,6 +557,9 @@ fn librdkafkas_mock_cluster_can_be_loaded_by_one_client() {
     let read_once = run(&uneven);
     assert!(read_once.is_clean(), "{read_once:?}");
     assert_eq!(read_once.connections, 4 + 3, "nobody reads what another one reads");
+    let many = "--topic many --topics 3 --partitions-per-request 3 --mode round-trip";
+    let many = run(&format!("{broker} {load} {many}"));
+    assert!(many.is_clean(), "{many:?}");
     let created = run(&format!("{broker} {load} --topic fresh"));
     assert!(created.is_clean() && created.first_produce_ms.is_some(), "{created:?}");
 }
