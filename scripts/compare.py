@@ -1,95 +1,81 @@
 #!/usr/bin/env python3
 """Runs the same loads in turn against Tidelog and Apache Kafka, and says how they compare.
 
-    scripts/compare                      every load once, for 5 s: some ten minutes
-    scripts/compare --full               every load, five rounds of 30 s: some two hours
-    scripts/compare --loads 128x100,1x1 --rounds 5 --duration 10
+    scripts/compare                      one round on one node: about ten minutes
+    scripts/compare --nodes 3            the same on three nodes, with fewer loads
+    scripts/compare --loads p100,32x1 --rounds 5 --duration 20
     scripts/compare --into docs/performance.md README.md      three rounds, then publishes
     scripts/compare --broker Other=127.0.0.1:9092     a third one, which runs already
     scripts/compare --show DIRECTORY     prints the tables of an earlier comparison again
 
-A round starts every broker on a fresh data directory, warms each up until it gets no faster, and
-then gives each load to one broker after the other, every time with a fresh topic. Two loads are not the load tool's:
-`stock` is eight producers of an ordinary client, `restart` a start after `kill -9`. The first table
-says of each goal whether it was reached. Brokers are paired by what an acknowledgement means:
+    p4, p100                 32 producers at full speed, batches of 16 KB, so many partitions
+    p1000, p10000            the same with 1 KB for each of 20 partitions in a request
+    1x1, 32x1, 256x1         single records of 100 B from so many connections
+    steady16, steady100, steady10000    a fixed rate with consumers attached
+    backlog                  consumers drain a backlog from the disk while producers go on
+    start, restart           a start with a new directory, and after `kill -9`
+    stock                    eight producers of an ordinary client
+
+All brokers have their default settings. Tidelog gets new nodes for each run. Kafka is started and
+warmed up once, and is stopped with SIGSTOP while another broker runs. Brokers are paired by what an
+acknowledgement means:
 
     X  Tidelog synced, Kafka as it comes: it acknowledges from the page cache
     F  both sync before they acknowledge (flush.messages=1 on Kafka's topic)
     P  both acknowledge from the page cache (wal.durability=page-cache)
 
-If other processes disturb a round of a load, that round is repeated for all brokers; after four
-attempts the script stops. --into publishes only figures from at least three undisturbed rounds
-without errors. The goals and the tables about Tidelog's disk use are printed, never published.
+If other processes disturb a round of a load, that round is repeated for all brokers, at most four
+times. Each round is saved at once: the same command with the same --out measures only the rounds
+that are missing or had errors. --into publishes only figures from at least three undisturbed rounds
+without errors. The goals and pair P are printed, never published.
 
 Whatever was started is ended, and its data removed. Needs Linux and Rust; scripts/compare brings
 the rest. TIDELOG_BIN=PATH names a release build of Tidelog that is there already.
 """
 
 import argparse
-import hashlib
 import json
 import math
-import os
-import platform
 import re
 import shutil
 import signal
-import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import ExitStack
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TypeVar
 
-from compare_brokers import (
-    JVM,
-    PARTITIONS,
-    RETENTION,
-    TOPIC,
-    Broker,
-    is_ready,
-    kafka,
-    settle,
-    tidelog,
-)
-from compare_disk import add_disk
+from compare_brokers import JVM, Broker, Cluster, await_brokers, is_ready, kafka_cluster
+from compare_clusters import FreshCluster, KeptCluster
+from compare_disk import DATA_BYTES_MAX, Disk
 from compare_documents import PARTS, markers, parts_of, put_into
-from compare_loads import LOADS, raft, run, stock_producers, warm_up_all
-from compare_publish import objections, published
-from compare_rounds import (
-    ROUNDS_MIN,
-    DisturbanceMeter,
-    TooBusy,
-    discard_round,
-    repeat_disturbed,
-)
+from compare_goals import goals
+from compare_loads import all_loads
+from compare_publish import SINGLE, objections, tables
+from compare_rounds import ROUNDS_MIN, TooBusy, repeat_disturbed
+from compare_runs import Host, raft, run, stock_producers, warm_up_cluster
+from compare_setup import add_places, build_name, checksum, file_system, machine, output
 from compare_summary import headlines
-from compare_tables import Results, markdown, read
+from compare_tables import Report, Results, figures, read
 
-MIB = 1 << 20
-DISK_BYTES = 20 << 30
-IDLE_SECONDS = 2
+Item = TypeVar("Item")
+
 ENDING = [signal.SIGINT, signal.SIGTERM, signal.SIGHUP]
-
-# The columns of the tables, and which is divided by which. Two may share a broker. Each takes the
-# loads in which what it promises makes a difference.
-SUBJECTS = [
-    {"name": "tidelog", "title": "Tidelog, synced", "broker": "tidelog", "loads": [*LOADS]},
-    {"name": "kafka", "title": "Kafka, page cache", "broker": "kafka", "loads": [*LOADS],
-     "pair": "X", "of": ["tidelog", "kafka"]},
-    {"name": "kafka-synced", "title": "Kafka, synced", "broker": "kafka",
-     "loads": [load for load in LOADS if load[0].isdigit()],
-     "topic": {"flush.messages": "1"}, "pair": "F", "of": ["tidelog", "kafka-synced"]},
-    {"name": "tidelog-cached", "title": "Tidelog, page cache", "broker": "tidelog-cached",
-     "loads": ["1x1", "32x1", "128x1"],
-     "pair": "P", "of": ["tidelog-cached", "kafka"]},
-]
+LOADS = [*all_loads()]
+STARTS = ["start", "restart"]
+# By the number of nodes.
+DEFAULT_LOADS = {1: [load for load in LOADS if load not in ["restart", "stock"]],
+                 3: ["256x1", "p100", "steady100", "p1000", "p10000"]}
+WARM_UP_SECONDS = {1: 90, 3: 150}
+# Neither affects a load. With the first, a deleted topic's files are gone before the next run. With
+# the second, the controller doesn't fence the brokers when they continue after SIGSTOP.
+KEPT_KAFKA = ["log.segment.delete.delay.ms=100", "broker.session.timeout.ms=3600000"]
 
 
-def main():
+def main() -> None:
     arguments = parse_arguments()
     out = arguments.show
     if not out:
@@ -98,324 +84,304 @@ def main():
         out = arguments.out or Path(tempfile.mkdtemp(prefix="tidelog-compare-"))
         out.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(prefix="compare-", dir=arguments.dir) as data:
-            check_disk(data, arguments.in_memory)
-            compare(arguments, out, Path(data))
-    results = Results(out)
-    tables = markdown(results, {load: title for load, (title, _) in LOADS.items()})
-    if not arguments.show:
-        draw(arguments.tidelog, out)
+            check_disk(Path(data), arguments.in_memory)
+            compare(arguments, out, Disk(Path(data)))
         say(f"what was measured is in {out}")
-    print(tables, flush=True)
+    results = Results(out, arguments.loads)
+    print(tables(results, is_published=False), goals(results), sep="\n", flush=True)
     if arguments.into:
-        publish(results, out, arguments.into)
+        publish(results, arguments.into)
 
 
-def publish(results: Results, out: Path, documents: list[Path]) -> None:
+def publish(results: Results, documents: list[Path]) -> None:
     if reasons := objections(results):
-        sys.exit("\n".join(["Nothing was published:", *reasons]))
-    picture = out / "report.svg"
+        sys.exit("\n".join(["Nothing was published:", *reasons,
+                            "The same command with --out DIRECTORY repeats the missing and failed "
+                            "rounds. --loads leaves loads out."]))
+    text = tables(results, is_published=True)
+    is_single = results.setup["nodes"] == 1
+    parts = {"generated": text, "figures": headlines(results)} if is_single else {"cluster": text}
     for document in documents:
-        tables = published(results)
-        if "generated" in parts_of(document):
-            copy = document.with_suffix(".svg")
-            copy.unlink(missing_ok=True)  # it shows the figures that are being replaced
-            if picture.exists():
-                shutil.copyfile(picture, copy)
-                tables += f"\n![Requests a second and latency, by number of clients]({copy.name})\n"
-        put_into(document, {"generated": tables, "figures": headlines(results)})
+        put_into(document, parts)
 
 
-def parse_arguments():
+def compare(arguments: argparse.Namespace, out: Path, disk: Disk) -> None:
+    """Measures the rounds that `out` doesn't have yet, all rounds of one load after another."""
+    subjects = chosen_subjects(arguments)
+    note_setup(out / "setup.json", setup(arguments, disk.directory, subjects))
+    numbers = range(1, arguments.rounds + 1)
+    rounds = [(load, number) for load in arguments.loads for number in numbers
+              if not is_measured(out, load, subjects, number)]
+    say(f"this takes about {minutes(arguments, subjects, rounds)} min; figures go to {out}")
+    with ExitStack() as stack:
+        comparison = Comparison(arguments, out, disk, subjects)
+        comparison.start_hosts(stack, {load for load, _ in rounds})
+        for load, number in rounds:
+            try:
+                comparison.measure_round(load, number)
+            except TooBusy as error:
+                say(str(error))
+    if arguments.raft:
+        say("reads of Raft's log")
+        write(out / "raft.tidelog.1.json", raft())
+
+
+@dataclass
+class Comparison:
+    """The brokers of a comparison, and the directory that their figures go to."""
+
+    arguments: argparse.Namespace
+    out: Path
+    disk: Disk
+    subjects: list[Report]
+    hosts: dict[str, Host] = field(default_factory=dict)
+
+    def start_hosts(self, stack: ExitStack, loads: set[str]) -> None:
+        """Starts Kafka if these loads need it, and warms up the brokers that are kept."""
+        arguments, disk = self.arguments, self.disk
+        self.hosts = {"tidelog": FreshCluster(arguments, disk),
+                      "tidelog-cached": FreshCluster(arguments, disk, "wal.durability=page-cache")}
+        clusters = {name: Cluster([Broker(address)], arguments.nodes)
+                    for name, address in other_brokers(arguments).items()}
+        if any(subject["broker"] == "kafka" and (loads & set(subject["loads"])) - set(STARTS)
+               for subject in self.subjects):
+            home = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=disk.directory)))
+            clusters["kafka"] = stack.enter_context(
+                kafka_cluster(arguments, home, arguments.nodes, *KEPT_KAFKA))
+            stack.callback(clusters["kafka"].send, signal.SIGKILL)  # its shutdown can take minutes
+            await_brokers(clusters["kafka"])
+            clusters["kafka"].send(signal.SIGSTOP)
+        for name, cluster in clusters.items():
+            self.hosts[name] = host = KeptCluster(cluster, disk)
+            if not cluster.home:
+                stack.callback(host.delete_topics)
+            say(f"warming up {name}")
+            write(self.out / f"warm.{name}.1.json", {"warm_up": warm_up_cluster(arguments, host)})
+
+    def measure_round(self, load: str, number: int) -> None:
+        """Gives a load to each broker, in changing order, and saves the undisturbed round."""
+        taking = [subject for subject in self.subjects if load in subject["loads"]]
+        measure = partial(self.attempt_round, load, number, rotated(taking, number))
+        reports = repeat_disturbed(f"round {number} of {load}", measure,
+                                   self.arguments.allow_disturbed)
+        for name, report in reports.items():
+            write(self.out / f"{load}.{name}.{number}.json", report)
+        if load == "stock":
+            write(self.out / f"stock.mock.{number}.json",
+                  stock_producers(self.arguments, "mock", "compare"))
+        if load == "p4" and not self.arguments.in_memory:
+            self.disk.settle()
+            write(self.out / f"disk.alone.{number}.json", {"mb": self.disk.write_rate()})
+
+    def attempt_round(self, name: str, number: int,
+                      subjects: list[Report]) -> tuple[dict[str, Report], float]:
+        """The reports by subject, and the worst disturbance of their runs."""
+        arguments, reports = self.arguments, {}
+        load = all_loads(arguments.nodes, arguments.duration)[name]
+        for subject in subjects:
+            host = self.hosts["tidelog" if name in STARTS else subject["broker"]]
+            reports[subject["name"]] = report = run(arguments, name, load, host, subject)
+            say(f"round {number}, {name}, {subject['title']}: {summary(figures(report))}")
+        return reports, max(report.get("strangers", 0) for report in reports.values())
+
+
+def chosen_subjects(arguments: argparse.Namespace) -> list[Report]:
+    """The columns of the tables, each with its loads and with the pair that its ratio is of."""
+    is_single = arguments.nodes == 1
+    # Three JVMs with 30,000 replicas need a machine each.
+    kafkas = [load for load in LOADS if is_single or not load.endswith("10000")]
+    known: list[Report] = [
+        {"name": "tidelog", "title": "Tidelog", "broker": "tidelog", "loads": LOADS},
+        {"name": "kafka", "title": "Kafka", "broker": "kafka", "loads": kafkas,
+         "pair": "X", "of": ["tidelog", "kafka"]},
+        {"name": "kafka-synced", "title": "Kafka, synced", "broker": "kafka",
+         "loads": ["32x1", "p100"], "topic": {"flush.messages": "1"},
+         "pair": "F", "of": ["tidelog", "kafka-synced"]},
+        {"name": "tidelog-cached", "title": "Tidelog, page cache", "broker": "tidelog-cached",
+         "loads": SINGLE, "pair": "P", "of": ["tidelog-cached", "kafka"]},
+    ]
+    names = {name for each in known if each.get("pair") in arguments.pairs for name in each["of"]}
+    others = [{"name": name, "title": f"{name}, as it is set up", "broker": name,
+               "loads": [load for load in LOADS if load not in STARTS], "of": ["tidelog", name]}
+              for name in other_brokers(arguments)]
+    return [subject for subject in known if subject["name"] in names] + others
+
+
+def other_brokers(arguments: argparse.Namespace) -> dict[str, str]:
+    return dict(broker.split("=", 1) for broker in arguments.broker)
+
+
+def is_measured(out: Path, load: str, subjects: list[Report], number: int) -> bool:
+    files = [out / f"{load}.{subject['name']}.{number}.json"
+             for subject in subjects if load in subject["loads"]]
+    return all(file.exists() and not read(file)["errors"] for file in files)
+
+
+def minutes(arguments: argparse.Namespace, subjects: list[Report],
+            rounds: list[tuple[str, int]]) -> int:
+    """An estimate, with some seconds around each run for its topics and its deferred writes."""
+    loads = all_loads()
+    runs = [loads[load] for load, _ in rounds for subject in subjects if load in subject["loads"]]
+    seconds = sum((load.warmup + load.duration) * arguments.duration + 6 for load in runs)
+    return math.ceil((seconds + arguments.warmup + 90) / 60)
+
+
+def summary(found: Report) -> str:
+    if found["errors"]:
+        return f"errors, {', '.join(found['errors'])[:500]}"
+    units = {"restart_ms": "ms", "start_ms": "ms", "rate": "requests/s", "mb": "MB/s",
+             "p99": "ms at the 99th percentile"}
+    return ", ".join(f"{found[key]:,.0f} {unit}" for key, unit in units.items() if key in found)
+
+
+def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="scripts/compare", description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--nodes", type=int, default=1, choices=[*DEFAULT_LOADS],
+                        help="of each broker; every node has a replica of every partition")
     parser.add_argument("--full", action="store_true", help="every load, 5 rounds of 30 s")
     parser.add_argument("--loads", help=f"some of {','.join(LOADS)}")
-    parser.add_argument("--pairs", default="X,F,P", help="only some of X, F and P")
+    parser.add_argument("--pairs", help="some of X, F and P; X,F on one node, X on three")
     parser.add_argument("--rounds", type=int, help=f"1 by default, {ROUNDS_MIN} with --into")
-    parser.add_argument("--allow-disturbed", action="store_true",
-                        help="keep disturbed rounds instead of repeating them; not with --into")
-    parser.add_argument("--duration", type=int, help="measured seconds of one run")
+    parser.add_argument("--duration", type=int, help="measured seconds of most runs (default: 8)")
+    parser.add_argument("--warmup", type=int, metavar="SECONDS",
+                        help="Kafka's shortest warm-up; 90 on one node, 150 on three")
     parser.add_argument("--broker", action="append", default=[], metavar="NAME=HOST:PORT",
                         help="compare with this one too; it must be running; may be repeated")
-    parser.add_argument("--dir", type=Path, default=tempfile.gettempdir(),
-                        help="where data directories go: on the disk that is to be measured")
     parser.add_argument("--in-memory", action="store_true",
                         help="let --dir be a tmpfs: shows what brokers do where no disk limits "
                              "them, and nothing about durability")
-    parser.add_argument("--out", type=Path, help="keep the figures here; rounds there add up")
+    parser.add_argument("--out", type=Path, help="keep the figures here, and use those it has")
     parser.add_argument("--show", type=Path, metavar="DIRECTORY", help="only print its tables")
-    parser.add_argument("--into", type=Path, metavar="FILE.md", nargs="+", default=[],
-                        help="publish the figures in these documents, and put "
-                             "the picture beside the one with the tables")
     parser.add_argument("--raft", action="store_true",
-                        help="time reads of Raft's log too, which `cargo bench` builds first; "
-                             "scripts/compare does so unless loads or TIDELOG_BIN are given")
-    parser.add_argument("--disk", type=Path, metavar="PROGRAM",
-                        help="a build of benches/disk.rs, which measures the disk behind each "
-                             "synced load; scripts/compare builds it unless TIDELOG_BIN is given")
-    parser.add_argument("--tidelog", help=argparse.SUPPRESS)
-    parser.add_argument("--kafka", type=Path, help=argparse.SUPPRESS)
+                        help="time reads of Raft's log too, which `cargo bench` builds first")
     parser.add_argument("--python", type=Path, help=argparse.SUPPRESS)
+    add_places(parser)
     arguments = parser.parse_args()
-    rounds, duration = (5, 30) if arguments.full else (ROUNDS_MIN if arguments.into else 1, 5)
-    arguments.rounds = arguments.rounds or rounds
-    arguments.duration = arguments.duration or duration
-    if arguments.in_memory:  # there is no disk
-        arguments.disk = None
-    if arguments.disk and not shutil.which(arguments.disk.absolute()):
-        parser.error(f"--disk {arguments.disk}: there is no such program")
-    asked = arguments.loads.split(",") if arguments.loads else [*LOADS]
-    arguments.loads = [load for load in LOADS if load in asked]
-    unknown = [load for load in asked if load not in LOADS]
-    if unknown:
-        parser.error(f"--loads: {', '.join(unknown)}: expected some of {', '.join(LOADS)}")
-    pairs = {subject["pair"] for subject in SUBJECTS if "pair" in subject}
+    add_defaults(arguments)
+    check_choices(parser, arguments)
+    check_documents(parser, arguments)
+    return arguments
+
+
+def add_defaults(arguments: argparse.Namespace) -> None:
+    nodes = arguments.nodes
+    rounds, duration = (5, 30) if arguments.full else (ROUNDS_MIN if arguments.into else 1, 8)
+    defaults = {"rounds": rounds, "duration": duration, "warmup": WARM_UP_SECONDS[nodes],
+                "pairs": "X,F" if nodes == 1 else "X"}
+    for name, value in defaults.items():
+        if getattr(arguments, name) is None:
+            setattr(arguments, name, value)
     arguments.pairs = set(arguments.pairs.split(","))
-    if not arguments.pairs <= pairs:
-        parser.error(f"--pairs: expected some of {', '.join(sorted(pairs))}")
-    if "open" in asked and not any(load.endswith("x100") for load in asked):
-        parser.error("--loads: `open` needs one such as 32x100 too, to know Kafka's best rate")
+    arguments.possible = [load for load in LOADS if nodes == 1 or load not in STARTS]
+    if arguments.loads:
+        arguments.loads = arguments.loads.split(",")
+    elif not arguments.show:
+        arguments.loads = arguments.possible if arguments.full else DEFAULT_LOADS[nodes]
+
+
+def check_choices(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> None:
+    if arguments.loads:
+        if unknown := [load for load in arguments.loads if load not in arguments.possible]:
+            parser.error(f"--loads: {', '.join(unknown)}: expected some of "
+                         f"{', '.join(arguments.possible)}")
+        arguments.loads = [load for load in LOADS if load in arguments.loads]
+    if not arguments.pairs <= set("XFP"):
+        parser.error("--pairs: expected some of X, F, P")
+    if arguments.rounds < 1 or arguments.duration < 1 or arguments.warmup < 0:
+        parser.error("--rounds and --duration must be at least 1, --warmup at least 0")
+    if not all(re.fullmatch(r"[^=]+=.+:\d+", broker) for broker in arguments.broker):
+        parser.error("--broker: expected NAME=HOST:PORT, such as Other=127.0.0.1:9092")
+    names = [broker.split("=", 1)[0] for broker in arguments.broker]
+    for name in names:  # it becomes a part of files' names
+        if not re.fullmatch(r"(?!tidelog|kafka|mock)[\w-]+", name) or names.count(name) > 1:
+            parser.error(f"--broker: {name!r}: expected a unique name of letters, digits, - and _ "
+                         "that doesn't begin with tidelog, kafka or mock")
+    for name, address in other_brokers(arguments).items():
+        if not is_ready(address):
+            parser.error(f"--broker {name}={address}: no broker responds there")
+
+
+def check_documents(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> None:
+    """Refuses, before anything is measured, a run whose figures can't be published."""
+    parts = ["generated", "figures"] if arguments.nodes == 1 else ["cluster"]
     for document in arguments.into:
-        if not parts_of(document):
-            expected = "\nor\n".join("".join(markers(part)) + f"around {what}"
-                                     for part, what in PARTS.items())
+        if not set(parts_of(document)) & set(PARTS if arguments.show else parts):
+            expected = "\nor\n".join("".join(markers(part)) + f"around {PARTS[part]}"
+                                     for part in parts)
             parser.error(f"--into {document}: expected a document with these lines, once:\n"
                          f"{expected}")
     if arguments.into and not arguments.show:
-        earlier = last_round(arguments.out) if arguments.out else 0
-        if earlier + arguments.rounds < ROUNDS_MIN:
+        if arguments.rounds < ROUNDS_MIN:
             parser.error(f"--into needs at least {ROUNDS_MIN} rounds")
         if arguments.allow_disturbed or arguments.in_memory or arguments.broker:
             parser.error("--into can't be used with --allow-disturbed, --in-memory or --broker")
         if "X" not in arguments.pairs:
             parser.error("--into needs X among the --pairs")
-    if not all(re.fullmatch(r"[^=]+=.+:\d+", broker) for broker in arguments.broker):
-        parser.error("--broker: expected NAME=HOST:PORT, such as Other=127.0.0.1:9092")
-    names = [broker.split("=", 1)[0] for broker in arguments.broker]
-    taken = [subject["name"] for subject in SUBJECTS]
-    for name in names:  # it becomes a part of files' names
-        if not re.fullmatch(r"[\w-]+", name) or name in taken or names.count(name) > 1:
-            parser.error(f"--broker: {name!r}: expected letters, digits, - and _, and none of "
-                         f"{', '.join(taken)} or another broker's name")
-    return arguments
 
 
-def draw(tidelog, out):
-    """The page and the picture of the load tool, throughput and latency by connections."""
-    files = []
-    for subject in json.loads((out / "setup.json").read_text())["subjects"]:
-        found = sorted(out.glob(f"*x100.{subject['name']}.*.json"))
-        reports = [json.loads(file.read_text()) for file in found]
-        reports = [report for report in reports if "runs" in report]
-        if reports:
-            files.append(out / f"{subject['name']}.json")
-            runs = [run for report in reports for run in report["runs"]]
-            write(files[-1], {**reports[0], "runs": runs})
-    if files:
-        drawn = ["--html", out / "report.html", "--svg", out / "report.svg"]
-        subprocess.run([tidelog, "bench", "report", *files, *drawn], check=True,
-                       stdout=subprocess.DEVNULL)
+def check_disk(data: Path, may_be_memory: bool) -> None:
+    if file_system(data) in ("tmpfs", "ramfs") and not may_be_memory:
+        sys.exit(f"{data} is memory, where syncing costs nothing: name a disk with --dir, "
+                 "or say --in-memory")
+    free = shutil.disk_usage(data).free
+    if free < DATA_BYTES_MAX:
+        sys.exit(f"{data} has {free // 10**9} GB free, and this needs {DATA_BYTES_MAX // 10**9}: "
+                 "name another disk with --dir")
 
 
-def end(*_):
+def note_setup(file: Path, setup: Report) -> None:
+    """Rounds add up only where everything but the day and the loads is the same."""
+    if file.exists():
+        earlier = json.loads(file.read_text())
+        names = sorted((setup.keys() | earlier.keys()) - {"day", "loads"})
+        if differing := [name for name in names if setup.get(name) != earlier.get(name)]:
+            sys.exit(f"{file.parent} has rounds of another setup ({', '.join(differing)}): name "
+                     "another --out")
+        setup["loads"] = [load for load in LOADS if load in [*setup["loads"], *earlier["loads"]]]
+    write(file, setup)
+
+
+def setup(arguments: argparse.Namespace, data: Path, subjects: list[Report]) -> Report:
+    """What a reader needs to judge the figures, or to measure them again."""
+    version = output(arguments.tidelog, "--version").split()[1]
+    kafka = next(arguments.kafka.glob("kafka-server-[0-9]*.jar")).stem.split("-")[-1]
+    java = output("java", "--version").splitlines()[0]
+    client = output(arguments.python, "-c", "import confluent_kafka as c; print(c.libversion()[0])")
+    build = checksum(arguments.tidelog)
+    described = {
+        "Build": build_name(build),
+        "Versions": f"Tidelog {version}, Apache Kafka {kafka} on {java}; "
+                    f"stock producers: librdkafka {client}",
+        "Machine": machine(data),
+        "Settings": f"the defaults; for Kafka also `{'` and `'.join(KEPT_KAFKA)}`",
+        "Kafka's Java": f"`{' '.join(JVM)}`",
+    }
+    return {"day": time.strftime("%Y-%m-%d"), "nodes": arguments.nodes,
+            "seconds": arguments.duration, "warmup": arguments.warmup, "loads": arguments.loads,
+            "brokers": arguments.broker, "build": build, "pairs": sorted(arguments.pairs),
+            "dir": str(arguments.dir), "in_memory": arguments.in_memory,
+            "described": described, "subjects": subjects}
+
+
+def end(*_: object) -> None:
     """Leaves every block, and so ends every broker; nothing may interrupt that."""
     for number in ENDING:
         signal.signal(number, signal.SIG_IGN)
     sys.exit("ended before all was measured")
 
 
-def compare(arguments, out, data):
-    """Adds rounds to those that are in `out` already."""
-    named = dict(broker.split("=", 1) for broker in arguments.broker)
-    for name, address in named.items():
-        if not is_ready(address):
-            sys.exit(f"--broker {name}={address}: nobody answers there")
-    pairs = [subject["of"] for subject in SUBJECTS if subject.get("pair") in arguments.pairs]
-    subjects = [subject for subject in SUBJECTS
-                if any(subject["name"] in pair for pair in pairs)] + [
-        {"name": name, "title": f"{name}, as it is set up", "broker": name,
-         "loads": [load for load in LOADS if load != "restart"],
-         "pair": "ratio", "of": ["tidelog", name]} for name in named
-    ]
-    note_setup(out / "setup.json", setup(arguments, data, subjects))
-    say(f"this takes about {minutes(arguments, subjects)} min; figures go to {out}")
-    first = 1 + last_round(out)
-    for number in range(first, first + arguments.rounds):
-        try:
-            with ExitStack() as stack:
-                brokers = {name: Broker(address) for name, address in named.items()}
-                brokers |= start_all(stack, arguments, data, out, number)
-                warm_up_all(arguments, out, brokers, subjects, number)
-                for turn, load in enumerate(rotated(arguments.loads, number - 1)):
-                    taking = [subject for subject in subjects if load in subject["loads"]]
-                    # Nobody is always the first, nor always behind the same load.
-                    measure = partial(measure_load, arguments, out, data, brokers,
-                                      rotated(taking, number + turn), load, number)
-                    repeat_disturbed(f"round {number} of {load}", measure,
-                                     arguments.allow_disturbed)
-                    if load == "stock":
-                        most = stock_producers(arguments, "mock", "compare", arguments.duration)
-                        write(out / f"stock.mock.{number}.json", most)
-        except TooBusy:
-            discard_round(out, number)
-            say(f"the finished rounds are in {out}; --out {out} adds more to them")
-            raise
-    if arguments.raft:
-        say("reads of Raft's log")
-        write(out / "raft.tidelog.1.json", raft())
-
-
-def last_round(out: Path) -> int:
-    return max((int(file.stem.split(".")[2]) for file in out.glob("*.*.*.json")), default=0)
-
-
-def measure_load(arguments: argparse.Namespace, out: Path, data: Path, brokers: dict[str, Broker],
-                 subjects: list[dict[str, Any]], load: str, number: int) -> tuple[None, float]:
-    """Runs one round of a load into its files, and returns the worst disturbance of its runs."""
-    shares = []
-    for subject in subjects:
-        file = out / f"{load}.{subject['name']}.{number}.json"
-        run(arguments, out, load, brokers[subject["broker"]], subject, file)
-        settle(brokers.values())
-        if arguments.disk and subject["name"] == "tidelog":
-            add_disk(arguments.disk, data, file)
-        found = read(file)
-        say(f"round {number}, {load}, {subject['title']}: {summary(found)}")
-        shares.append(found.get("strangers", 0))
-    return None, max(shares)
-
-
-def minutes(arguments, subjects):
-    """Roughly: beside each run lie a new topic and the wait until all is written, before them the
-    warm-up, and `restart` takes longer."""
-    runs = [(subject["broker"], load) for subject in subjects for load in arguments.loads
-            if load in subject["loads"]]
-    seconds = len(runs) * (arguments.duration + 6) + len(set(runs)) * 4 + 30
-    return math.ceil(arguments.rounds * seconds / 60)
-
-
-def summary(found):
-    if found["errors"]:
-        return f"errors, {', '.join(found['errors'])}"
-    return f"{found['restart_ms']:,.0f} ms" if "restart_ms" in found else f"{found['rate']:,.0f}/s"
-
-
-def start_all(stack, arguments, data, out, number):
-    """One broker after the other on a fresh directory, each looked at while it is idle."""
-    home = data / str(number)
-    stack.callback(shutil.rmtree, home, ignore_errors=True)
-    start = {
-        "tidelog": lambda home: tidelog(arguments, home),
-        "tidelog-cached": lambda home: tidelog(arguments, home, "wal.durability=page-cache"),
-        "kafka": lambda home: kafka(arguments, home),
-    }
-    brokers = {}
-    for name, starting in start.items():
-        measure = partial(measure_start, stack.enter_context(ExitStack()), starting, home / name,
-                          out / f"start.{name}.{number}.json")
-        brokers[name] = repeat_disturbed(f"round {number} of the start of {name}", measure,
-                                         arguments.allow_disturbed)
-    return brokers
-
-
-def measure_start(running: ExitStack, start: Callable[[Path], AbstractContextManager[Broker]],
-                  home: Path, file: Path) -> tuple[Broker, float]:
-    """Starts a broker on a new directory, in place of the previous attempt's."""
-    running.close()
-    shutil.rmtree(home, ignore_errors=True)
-    home.mkdir(parents=True)
-    meter = DisturbanceMeter()
-    broker = running.enter_context(start(home))
-    time.sleep(IDLE_SECONDS)  # so long it is left alone before its memory is read
-    idle = broker.process("status", "VmRSS") / 1024
-    share = meter.share(broker.cpu_seconds())
-    write(file, {"start_ms": broker.start_ms, "idle_mib": idle, "strangers": share})
-    return broker, share
-
-
-def rotated(items, places):
+def rotated(items: list[Item], places: int) -> list[Item]:
     places %= len(items)
     return items[places:] + items[:places]
 
 
-def check_disk(data, may_be_memory):
-    if file_system(data) in ("tmpfs", "ramfs") and not may_be_memory:
-        sys.exit(f"{data} is memory, where syncing costs nothing: name a disk with --dir, "
-                 "or say --in-memory")
-    free = shutil.disk_usage(data).free
-    if free < DISK_BYTES:
-        sys.exit(f"{data} has {free >> 30} GiB free, and this needs {DISK_BYTES >> 30}: "
-                 "name another disk with --dir")
-
-
-def file_system(path):
-    return output("df", "--output=fstype", path).split()[-1]
-
-
-def note_setup(file, setup):
-    """Rounds add up only where everything but the day is the same."""
-    if file.exists():
-        earlier = json.loads(file.read_text())
-        names = sorted(setup.keys() | earlier.keys())
-        differing = [name for name in names if setup.get(name) != earlier.get(name)]
-        if differing not in ([], ["day"]):
-            sys.exit(f"{file.parent} has rounds of another setup ({', '.join(differing)}): name "
-                     "another --out")
-    write(file, setup)
-
-
-def setup(arguments, data, subjects):
-    """What a stranger needs to judge the figures, or to get them again."""
-    version = output(arguments.tidelog, "--version").split()[1]
-    kafka = next(arguments.kafka.glob("kafka-server-[0-9]*.jar")).stem.split("-")[-1]
-    java = output("java", "--version").splitlines()[0]
-    client = output(arguments.python, "-c", "import confluent_kafka as c; print(c.libversion()[0])")
-    listed = [f"`{key}={value}`" for key, value in {**TOPIC, **RETENTION}.items()]
-    build = hashlib.sha256(Path(arguments.tidelog).read_bytes()).hexdigest()
-    described = {
-        "Build": build_name(build),
-        "Versions": f"Tidelog {version}, Apache Kafka {kafka} on {java}; "
-                    f"stock producers: librdkafka {client}",
-        "Machine": machine(data),
-        "All brokers": f"{PARTITIONS} partitions, {', '.join(listed)}",
-        "Kafka's Java": f"`{' '.join(JVM)}`",
-    }
-    return {"day": time.strftime("%Y-%m-%d"), "seconds": arguments.duration,
-            "loads": arguments.loads, "brokers": arguments.broker, "build": build,
-            "pairs": sorted(arguments.pairs), "dir": str(arguments.dir),
-            "in_memory": arguments.in_memory,
-            "described": described, "subjects": subjects}
-
-
-def machine(data: Path) -> str:
-    cpu = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
-    memory = re.search(r"MemTotal:\s+(\d+)", Path("/proc/meminfo").read_text())
-    assert memory, "/proc/meminfo has no MemTotal"
-    return (f"{cpu[1] if cpu else platform.machine()}, {os.cpu_count()} cores, "
-            f"{int(memory[1]) / MIB:.0f} GiB, Linux {platform.release()}, "
-            f"{file_system(data)}; brokers and clients share it")
-
-
-def build_name(sha256: str) -> str:
-    """The commit that scripts/compare built, or else the binary's checksum."""
-    root = Path(__file__).parents[1]
-    if os.environ.get("TIDELOG_BIN") or not (root / ".git").exists():
-        return f"a binary with SHA-256 `{sha256[:12]}`"
-    commit = output("git", "-C", root, "rev-parse", "--short", "HEAD")
-    changes = output("git", "-C", root, "status", "--porcelain", "crates", "Cargo.*")
-    return f"`{commit}`" + (" with local changes" if changes else "")
-
-
-def output(*command):
-    return subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
-
-
-def write(file, value):
+def write(file: Path, value: Report) -> None:
     file.write_text(json.dumps(value, indent=2, default=str) + "\n")
 
 
-def say(text):
+def say(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
 
 

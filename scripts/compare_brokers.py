@@ -6,21 +6,24 @@ import signal
 import socket
 import struct
 import subprocess
-import sys
 import tempfile
 import time
 import uuid
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-MIB = 1 << 20
 READY_SECONDS_MAX = 60
-SETTLE_SECONDS_MAX = 60
+STOP_SECONDS_MAX = 60
 PARTITIONS = 4
+# REQUEST_TIMED_OUT, INVALID_REPLICATION_FACTOR and NOT_CONTROLLER, which pass when a cluster has
+# formed or has continued after SIGSTOP.
+CONTROLLER_CHANGES = [7, 38, 41]
+# UNKNOWN_TOPIC_OR_PARTITION and TOPIC_ALREADY_EXISTS: an earlier attempt has succeeded.
+ALREADY_APPLIED = [3, 36]
 
-# Alike for all, so that a run of any length fits on the disk. Segments are as large as they come:
-# Kafka syncs each one that is full, and is not to pay for more of them than its users do.
-TOPIC = {"retention.bytes": str(256 * MIB)}
+# A short retention, for comparisons whose loads run too long for the disk. Segments keep their
+# default size, because Kafka syncs each one that is full.
+TOPIC = {"retention.bytes": str(256 << 20)}
 RETENTION = {"log.retention.check.interval.ms": "1000", "log.segment.delete.delay.ms": "1000"}
 
 # As Kafka's own scripts start it.
@@ -50,7 +53,28 @@ class Broker:
         return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
+class Cluster:
+    """The nodes of one cluster, and the directory with their data if this script started them."""
+
+    def __init__(self, nodes, replicas, home=None):
+        self.nodes, self.replicas, self.home = nodes, replicas, home
+
+    def cpu_seconds(self):
+        return sum(node.cpu_seconds() for node in self.nodes if node.pid)
+
+    def resident_mib(self):
+        return sum(node.process("status", "VmRSS") for node in self.nodes) / 1024
+
+    def send(self, number):
+        """Sends a signal to the nodes that this script started."""
+        for node in self.nodes:
+            if node.pid:
+                with suppress(ProcessLookupError):
+                    os.kill(node.pid, number)
+
+
 def tidelog(arguments, home, *settings, listener=None):
+    """One node that applies retention every second."""
     port, admin = free_port(), free_port()
     settings = [*settings, *(f"{key}={value}" for key, value in RETENTION.items())]
     command = [arguments.tidelog, "serve", "--data-dir", home / "data",
@@ -60,30 +84,58 @@ def tidelog(arguments, home, *settings, listener=None):
     return running("Tidelog", command, port, home / "log", f"http://127.0.0.1:{admin}/metrics")
 
 
+@contextmanager
 def kafka(arguments, home, *more):
-    port, controller = free_port(), free_port()
-    settings = {
-        "process.roles": "broker,controller",
-        "node.id": 1,
-        "controller.quorum.voters": f"1@127.0.0.1:{controller}",
-        "controller.listener.names": "CONTROLLER",
-        "listeners": f"PLAINTEXT://127.0.0.1:{port},CONTROLLER://127.0.0.1:{controller}",
-        "log.dirs": home / "data",
-        "offsets.topic.replication.factor": 1,
-        # Else retention begins half a minute after the start.
-        "log.initial.task.delay.ms": 1000,
-        **RETENTION,
-    }
-    properties = home / "server.properties"
-    lines = [*(f"{key}={value}" for key, value in settings.items()), *more]
-    properties.write_text("\n".join(lines))
-    java = ["java", *JVM, "-cp", f"{arguments.kafka}/*"]
-    done = subprocess.run([*java, "kafka.tools.StorageTool", "format", "-t", str(uuid.uuid4()),
-                           "-c", properties], capture_output=True, text=True, check=False)
-    if done.returncode:
-        said = f"{done.stdout}{done.stderr}"[-2000:]
-        raise DoesNotStart(f"Apache Kafka does not format its directory:\n{said}")
-    return running("Apache Kafka", [*java, "kafka.Kafka", properties], port, home / "log")
+    """One node that applies retention every second, from its start on."""
+    settings = [f"{key}={value}" for key, value in RETENTION.items()]
+    with kafka_cluster(arguments, home, 1, "log.initial.task.delay.ms=1000", *settings,
+                       *more) as cluster:
+        yield cluster.nodes[0]
+
+
+@contextmanager
+def tidelog_cluster(arguments, home, count, *more):
+    """Nodes with the default settings, and with `more`."""
+    ports = free_ports(3 * count)
+    seeds = ",".join(f"127.0.0.1:{port}" for port in ports[count:2 * count])
+    nodes = {}
+    for number in range(count):
+        client, controller, admin = ports[number::count]
+        listeners, settings = f"PLAINTEXT://127.0.0.1:{client}", [f"node.id={number + 1}", *more]
+        if count > 1:
+            listeners += f",CONTROLLER://127.0.0.1:{controller}"
+            settings.append(f"cluster.seeds={seeds}")
+        command = [arguments.tidelog, "serve", "--data-dir", home / f"node{number + 1}",
+                   "--admin", f"127.0.0.1:{admin}", f"--set=listeners={listeners}",
+                   *(f"--set={setting}" for setting in settings)]
+        nodes[client] = (command, home / f"{client}.log")
+    with running_together("Tidelog", nodes) as brokers:
+        yield Cluster(brokers, count, home)
+
+
+@contextmanager
+def kafka_cluster(arguments, home, count, *more):
+    """Nodes that are both broker and controller, with the default settings and with `more`."""
+    ports = free_ports(2 * count)
+    clients, controllers = ports[:count], ports[count:]
+    voters = ",".join(f"{number}@127.0.0.1:{port}" for number, port in enumerate(controllers, 1))
+    java, cluster_id = ["java", *JVM, "-cp", f"{arguments.kafka}/*"], str(uuid.uuid4())
+    nodes = {}
+    for number, (client, controller) in enumerate(zip(clients, controllers, strict=True), 1):
+        properties = home / f"server{number}.properties"
+        properties.write_text("\n".join([
+            "process.roles=broker,controller", f"node.id={number}",
+            f"controller.quorum.voters={voters}", "controller.listener.names=CONTROLLER",
+            f"listeners=PLAINTEXT://127.0.0.1:{client},CONTROLLER://127.0.0.1:{controller}",
+            f"log.dirs={home}/node{number}", f"offsets.topic.replication.factor={count}", *more]))
+        done = subprocess.run([*java, "kafka.tools.StorageTool", "format", "-t", cluster_id,
+                               "-c", properties], capture_output=True, text=True, check=False)
+        if done.returncode:
+            said = f"{done.stdout}{done.stderr}"[-2000:]
+            raise DoesNotStart(f"Apache Kafka does not format its directory:\n{said}")
+        nodes[client] = ([*java, "kafka.Kafka", properties], home / f"{client}.log")
+    with running_together("Apache Kafka", nodes) as brokers:
+        yield Cluster(brokers, count, home)
 
 
 @contextmanager
@@ -104,7 +156,7 @@ def running_together(name, nodes):
                 # Ctrl-C is for this process, which ends the others in turn.
                 processes[port] = subprocess.Popen(command, stdout=output, stderr=output,
                                                    start_new_session=True)
-            stack.callback(stop, processes[port])
+            stack.callback(stop, processes[port], STOP_SECONDS_MAX)
         brokers = []
         for port, process in processes.items():
             address, log = f"127.0.0.1:{port}", nodes[port][1]
@@ -125,10 +177,10 @@ def wait_until_ready(name, address, process, log):
         time.sleep(0.002)
 
 
-def stop(process):
+def stop(process, seconds=20):
     process.terminate()
     try:
-        process.wait(20)
+        process.wait(seconds)
     except subprocess.TimeoutExpired:
         process.kill()
         process.wait()
@@ -147,27 +199,56 @@ def killed_and_started_again(broker):
 
 
 @contextmanager
-def topic_of(broker, settings, replicas=1):
+def topic_of(broker, settings):
     """A fresh topic for the time of the block."""
-    topic = f"compare-{uuid.uuid4()}"
-    configs = b"".join(string(key) + string(value) for key, value in settings.items())
-    # One topic, nothing assigned by hand.
-    body = struct.pack(">i", 1) + string(topic) + struct.pack(">ihi", PARTITIONS, replicas, 0)
-    body += struct.pack(">i", len(settings)) + configs + struct.pack(">ib", 30_000, 0)
-    about_topic(broker, 19, 4, topic, body)
-    await_topic(broker, topic)
+    topic = new_topic_name()
+    create_topic(broker, topic, settings, PARTITIONS, 1)
     try:
         yield topic
     finally:
-        about_topic(broker, 20, 3, topic, struct.pack(">i", 1) + string(topic) + b"\0\0\x75\x30")
+        delete_topic(broker, topic)
 
 
-def about_topic(broker, api_key, version, topic, body):
-    """CreateTopics or DeleteTopics, whose answers have the error code at the same place."""
-    answer = call(broker.address, api_key, version, body)
-    code, = struct.unpack_from(">h", answer, 4 + 4 + len(string(topic)))
-    if code:
-        sys.exit(f"{broker.address} refuses topic {topic}: error {code}")
+def new_topic_name():
+    return f"compare-{uuid.uuid4().hex[:8]}"
+
+
+def create_topic(broker, topic, settings, partitions, replicas):
+    configs = b"".join(string(key) + string(value) for key, value in settings.items())
+    # One topic, nothing assigned by hand.
+    body = struct.pack(">i", 1) + string(topic) + struct.pack(">ihi", partitions, replicas, 0)
+    body += struct.pack(">i", len(settings)) + configs + struct.pack(">ib", 50_000, 0)
+    change_topic(broker, 19, 4, topic, body)
+    await_topic(broker, topic)
+
+
+def delete_topic(broker, topic):
+    body = struct.pack(">i", 1) + string(topic) + struct.pack(">i", 50_000)
+    change_topic(broker, 20, 3, topic, body)
+
+
+def change_topic(broker, api_key, version, topic, body):
+    """CreateTopics or DeleteTopics, whose responses have the error code at the same place."""
+    deadline, done = time.monotonic() + READY_SECONDS_MAX, [0]
+    while True:
+        response = call(broker.address, api_key, version, body)
+        code, = struct.unpack_from(">h", response, 4 + 4 + len(string(topic)))
+        if code in done:
+            return
+        if code not in CONTROLLER_CHANGES or time.monotonic() > deadline:
+            raise ConnectionError(f"{broker.address} refuses topic {topic}: error {code}")
+        done = [0, *ALREADY_APPLIED]
+        time.sleep(0.1)
+
+
+def await_brokers(cluster):
+    """Waits until the first node's metadata lists all nodes."""
+    address, deadline = cluster.nodes[0].address, time.monotonic() + READY_SECONDS_MAX
+    # After the throttle time, a Metadata response has the number of brokers.
+    while struct.unpack_from(">i", call(address, 3, 4, b"\0" * 5), 4)[0] < len(cluster.nodes):
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"{address} does not list all nodes of its cluster")
+        time.sleep(0.05)
 
 
 def await_topic(broker, topic):
@@ -208,20 +289,14 @@ def string(text):
     return struct.pack(">h", len(text.encode())) + text.encode()
 
 
-def settle(brokers):
-    """Waits until what the last load left to write is written, so that the next does not pay."""
-    ours = [broker for broker in brokers if broker.pid]
-    written, deadline = None, time.monotonic() + SETTLE_SECONDS_MAX
-    while time.monotonic() < deadline:
-        now = [broker.process("io", "write_bytes") // MIB for broker in ours]
-        if now == written:
-            break
-        written = now
-        time.sleep(1.5)  # longer than deleted files stay
-    os.sync()
-
-
 def free_port():
-    with socket.socket() as listener:
-        listener.bind(("127.0.0.1", 0))
-        return listener.getsockname()[1]
+    return free_ports(1)[0]
+
+
+def free_ports(count):
+    """Different ports, because each stays bound until all are found."""
+    with ExitStack() as stack:
+        listeners = [stack.enter_context(socket.socket()) for _ in range(count)]
+        for listener in listeners:
+            listener.bind(("127.0.0.1", 0))
+        return [listener.getsockname()[1] for listener in listeners]

@@ -24,9 +24,14 @@ from urllib.request import ProxyHandler, build_opener
 
 from compare import ENDING, check_disk, end, rotated, say
 from compare_brokers import PARTITIONS, TOPIC, Broker, killed_and_started_again, tidelog
-from compare_loads import LOADS
+from compare_loads import Load, short_records
 from compare_tables import amount
 
+# Named by connections and records in a request. All have 4 partitions and a short retention.
+LOADS = {f"{connections}x{records}": short_records(connections, records)
+         for records in [100, 1] for connections in [1, 8, 32, 128, 256]}
+LOADS["transactions"] = Load("64 transactional producers", [
+    "--mode", "transactions", "--concurrency", 64, "--batch-records", 10])
 TURN_SECONDS = 0.5
 # Fresh starts of each build in a round.
 STARTS = 10
@@ -95,13 +100,12 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--before", type=Path, required=True, metavar="PROGRAM",
                         help="a release build to compare with")
     parser.add_argument("--loads", default="32x100,128x100",
-                        help="connections x records a request (default: %(default)s)")
+                        help=f"some of {','.join(LOADS)} (default: %(default)s)")
     add_turn_flags(parser)
     arguments = parser.parse_args()
-    possible = [name for name in LOADS if name[0].isdigit()]
     arguments.loads = arguments.loads.split(",")
-    if not set(arguments.loads) <= set(possible):
-        parser.error(f"--loads: expected some of {', '.join(possible)}")
+    if not set(arguments.loads) <= set(LOADS):
+        parser.error(f"--loads: expected some of {', '.join(LOADS)}")
     if arguments.rounds < 1 or arguments.duration < 1 or arguments.warmup < 0:
         parser.error("--rounds and --duration must be at least 1, --warmup at least 0")
     if not shutil.which(arguments.before.absolute()):
@@ -143,7 +147,7 @@ def measure_starts(arguments: argparse.Namespace, builds: dict[str, Path],
 
 def measure_load(arguments: argparse.Namespace, builds: dict[str, Path], what: str,
                  figures: Figures) -> None:
-    title = LOADS[what][0]
+    title = LOADS[what].title
     with ExitStack() as stack:
         both = {name: stack.enter_context(under_load(arguments, program, what))
                 for name, program in builds.items()}
@@ -189,8 +193,9 @@ def fresh_node(arguments: argparse.Namespace, program: Path) -> Iterator[Broker]
 @contextmanager
 def under_load(arguments: argparse.Namespace, program: Path, what: str) -> Iterator[Contestant]:
     """A fresh node and its load, both stopped."""
+    api = "EndTxn" if what == "transactions" else "Produce"
     with (fresh_node(arguments, program) as node,
-          loaded(arguments, node, ["-b", node.address, *LOADS[what][1]], "Produce") as contestant):
+          loaded(arguments, node, ["-b", node.address, *LOADS[what].flags], api) as contestant):
         yield contestant
 
 

@@ -24,20 +24,14 @@ from functools import partial
 from pathlib import Path
 
 from compare import ENDING, end, say
-from compare_brokers import Broker, stop
-from compare_cluster import (
-    KAFKA,
-    NODES,
-    STARTS,
-    THREE,
-    Cluster,
-    add_places,
-    check_publishing,
-    conditions,
-)
+from compare_brokers import Broker, Cluster, kafka_cluster, stop, tidelog_cluster
 from compare_documents import put_into
 from compare_rounds import P99_SAMPLES_MIN, DisturbanceMeter, repeat_disturbed
+from compare_setup import add_places, check_publishing, conditions
 
+NODES = 3
+THREE, KAFKA = "Tidelog, 3 nodes", "Kafka, 3 nodes"
+STARTS = {KAFKA: kafka_cluster, THREE: tidelog_cluster}
 # Writing goes on so long before the leader is looked at, and then before it is killed.
 SECONDS_BEFORE, SECONDS_BEFORE_KILL = 1.0, 0.1
 MEASURED = ["shortest, ms", "median, ms", "99th percentile, ms", "longest, ms", "lost", "twice"]
@@ -51,7 +45,7 @@ def main() -> None:
     for name, kills in [(KAFKA, arguments.kafka_kills), (THREE, arguments.kills)]:
         with ExitStack() as stack:
             home = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=arguments.dir)))
-            cluster = stack.enter_context(STARTS[name](arguments, home))
+            cluster = stack.enter_context(STARTS[name](arguments, home, NODES))
             checks: list[tuple[int, int]] = []
             measure = partial(one_round, arguments, cluster, stack, checks)
             gaps = [repeat_disturbed(f"kill {number} of {name}", measure, arguments.allow_disturbed)

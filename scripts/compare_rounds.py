@@ -4,6 +4,7 @@ import os
 import sys
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
 
@@ -14,6 +15,8 @@ ATTEMPTS_MAX = 4
 STRANGERS_MAX = 0.15
 # With fewer samples, the 99th percentile is just the maximum.
 P99_SAMPLES_MIN = 100
+# PF_KTHREAD in the flags of /proc/PID/stat.
+KERNEL_THREAD_FLAG = 0x0020_0000
 
 Result = TypeVar("Result")
 
@@ -35,20 +38,26 @@ def repeat_disturbed(name: str, measure: Callable[[], tuple[Result, float]],
               f"took {share:.0%} of the processors", file=sys.stderr, flush=True)
     raise TooBusy(f"{name} was disturbed {ATTEMPTS_MAX} times: other processes took "
                   f"{', '.join(shares)} of the processors, and the limit is {STRANGERS_MAX:.0%}. "
-                  "Nothing was published. Stop other work on this machine, or use "
+                  "Stop other work on this machine, or use "
                   "--allow-disturbed to print figures without publishing them.")
 
 
 class DisturbanceMeter:
-    """Measures the processor time that neither this script nor the brokers under test use."""
+    """Measures the processor time that neither this script nor the brokers under test use.
+
+    Kernel threads don't count, because they write the brokers' page cache to disk.
+    """
 
     def __init__(self, broker_cpu_seconds: float = 0) -> None:
         self.started = time.monotonic()
+        self.kernel_threads = kernel_thread_seconds()
         self.other_seconds = busy_seconds_outside_script() - broker_cpu_seconds
 
     def share(self, broker_cpu_seconds: float) -> float:
         """The share of all processors since the meter was created."""
         used = busy_seconds_outside_script() - broker_cpu_seconds - self.other_seconds
+        used -= sum(seconds - self.kernel_threads.get(pid, 0)
+                    for pid, seconds in kernel_thread_seconds().items())
         return max(used, 0) / (time.monotonic() - self.started) / (os.cpu_count() or 1)
 
 
@@ -60,8 +69,12 @@ def busy_seconds_outside_script() -> float:
     return busy / os.sysconf("SC_CLK_TCK") - sum(os.times()[:4])
 
 
-def discard_round(out: Path, number: int) -> None:
-    """Removes an unfinished round, so that a later run with the same `--out` measures it again."""
-    for file in out.glob(f"*.*.{number}.json"):
-        if not file.name.startswith("raft."):  # belongs to no round
-            file.unlink()
+def kernel_thread_seconds() -> dict[str, float]:
+    """The processor time of each kernel thread, by process id. A container shows none."""
+    found = {}
+    for file in Path("/proc").glob("[0-9]*/stat"):
+        with suppress(OSError):  # the process has ended
+            fields = file.read_text(errors="replace").rsplit(")", 1)[1].split()
+            if int(fields[6]) & KERNEL_THREAD_FLAG:
+                found[file.parent.name] = int(fields[12]) / os.sysconf("SC_CLK_TCK")
+    return found

@@ -18,9 +18,12 @@ from pathlib import Path
 from compare import ENDING, check_disk, end, rotated, say
 from compare_brokers import PARTITIONS, TOPIC, Broker, call, free_port, string, tidelog
 from compare_builds import Figures, add_turn_flags, loaded, measure_turns, table
-from compare_loads import HISTORY, LOADS, bench
+from compare_loads import HISTORY, Load, short_records
+from compare_runs import bench
 
 ACLS, ACLS_PER_REQUEST = 10_000, 1000
+LOADS = {"32x100": short_records(32, 100),
+         "fetch": Load("catch-up, 4 MiB a fetch", ["--mode", "consume", "--repeat"])}
 WITHOUT, WITH = "without", "with"
 SETTINGS = [f"log.{key}={value}" for key, value in TOPIC.items()]
 # A node, and the flags with which the load tool reaches it.
@@ -37,9 +40,9 @@ def main() -> None:
     for number in range(arguments.rounds):
         for feature, start, what in [("TLS", with_tls, "32x100"), ("TLS", with_tls, "fetch"),
                                      (f"{ACLS:,} ACLs", with_acls, "32x100")]:
-            title = f"{feature}, {LOADS[what][0]}"
+            title = f"{feature}, {LOADS[what].title}"
             say(f"round {number + 1}, {title}")
-            starts = dict(rotated([(WITHOUT, plain), (WITH, start)], number))
+            starts: dict[str, Start] = dict(rotated([(WITHOUT, plain), (WITH, start)], number))
             measure(arguments, starts, what, title, figures)
     print(table(figures, WITHOUT, WITH))
 
@@ -65,7 +68,8 @@ def measure(arguments: argparse.Namespace, starts: dict[str, Start], what: str, 
             if what == "fetch":
                 bench(arguments, node, "bench", [*HISTORY, "--partitions", PARTITIONS, "--keep-topic"])
             api = "Fetch" if what == "fetch" else "Produce"
-            both[name] = stack.enter_context(loaded(arguments, node, [*flags, *LOADS[what][1]], api))
+            flags = [*flags, *LOADS[what].flags]
+            both[name] = stack.enter_context(loaded(arguments, node, flags, api))
         measure_turns(arguments, both, title, figures)
 
 

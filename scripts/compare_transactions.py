@@ -19,11 +19,11 @@ from typing import Any, NamedTuple
 
 from compare import ENDING, check_disk, end, rotated, say
 from compare_brokers import PARTITIONS, TOPIC, Broker, kafka, tidelog, topic_of
-from compare_cluster import add_places, check_publishing, conditions, ratio, with_range
 from compare_documents import put_into
-from compare_loads import bench
 from compare_rounds import P99_SAMPLES_MIN, ROUNDS_MIN, DisturbanceMeter, repeat_disturbed
-from compare_tables import table
+from compare_runs import bench
+from compare_setup import add_places, check_publishing, conditions
+from compare_tables import ratio, table, with_range
 from compare_warmup import SLICE_SECONDS, has_settled, warm_up
 
 RECORDS, RECORD_BYTES = 10, 100
@@ -172,7 +172,7 @@ def figures_table(measured: Measured) -> str:
                 if name != TIDELOG:
                     cells.append(ratio(values.get(TIDELOG), values.get(name)))
             lines.append(cells)
-    return str(table(lines))
+    return table(lines)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,6 @@
-"""How scripts/compare warms up, keeps schedules and writes documents; and that the README's figures
-are those of docs/performance.md."""
+"""How scripts/compare warms up and writes documents, and that the README's figures are those of
+docs/performance.md."""
 
-import json
 import re
 import subprocess
 import sys
@@ -9,42 +8,13 @@ import tempfile
 import unittest
 from itertools import count
 from pathlib import Path
-from typing import Any
 
 ROOT = Path(__file__).resolve().parents[3]
 sys.path.insert(0, str(ROOT / "scripts"))
 
 from compare_builds import Figures, answered, table
 from compare_documents import markers, part_in, parts_of, put_into
-from compare_loads import LOADS, half_of_slowest_best, warming
-from compare_tables import BEHIND, Results, markdown
 from compare_warmup import SLICES_MAX, warm_up
-
-SUBJECTS = [
-    {"name": "tidelog", "title": "Tidelog"},
-    {"name": "kafka", "title": "Kafka", "pair": "X", "of": ["tidelog", "kafka"]},
-]
-
-
-def results(loads: list[str], **files: dict[str, Any]) -> Results:
-    """A comparison with one round; `trip_kafka` is what Kafka did in the load `trip`."""
-    setup = {"day": "2026-01-02", "seconds": 5, "loads": loads, "brokers": [],
-             "described": {"Machine": "a box, 2 cores"}, "subjects": SUBJECTS}
-    with tempfile.TemporaryDirectory() as home:
-        Path(home, "setup.json").write_text(json.dumps(setup))
-        for name, found in files.items():
-            load, subject = name.rsplit("_", 1)
-            file = Path(home, f"{load.strip('_')}.{subject}.1.json")
-            file.write_text(json.dumps(found))
-        return Results(Path(home))
-
-
-def trip(rate: int, p50: float) -> dict[str, Any]:
-    """What the load tool reports of 5,000 round trips a second."""
-    latency = {"p50": p50, "p99": 2 * p50, "p999": 3 * p50}
-    operation = {"requests": rate, "bytes": 0, "latency_ms": latency}
-    return {"settings": {"rate": "5000"},
-            "runs": [{"seconds": 1, "operations": {"round-trip": operation}, "errors": {}}]}
 
 
 def unknown_figures(text: str, tables: str) -> set[str]:
@@ -68,11 +38,6 @@ class WarmUp(unittest.TestCase):
         doubling = (2.0**each for each in count())
         self.assertEqual(len(warm_up(doubling.__next__)), SLICES_MAX)
 
-    def test_every_load_is_prepared_by_one_that_the_load_tool_makes(self) -> None:
-        for load in LOADS:
-            self.assertIn(warming(load), [None, "32x100", "32x1", "trip", "fetch"], load)
-        self.assertEqual([warming("256x100"), warming("1x1")], ["32x100", "32x1"])
-
 
 class Builds(unittest.TestCase):
     def test_a_ratio_is_taken_within_each_round(self) -> None:
@@ -86,25 +51,6 @@ class Builds(unittest.TestCase):
         with self.assertRaisesRegex(SystemExit, "KAFKA_STORAGE_ERROR"):
             answered(page + 'tidelog_request_errors_total{api="Produce",'
                             'error="KAFKA_STORAGE_ERROR"} 1\n', "Produce")
-
-
-class Schedule(unittest.TestCase):
-    def test_round_trips_are_asked_for_at_half_of_what_the_slowest_broker_can(self) -> None:
-        with tempfile.TemporaryDirectory() as home:
-            for name, rates in [("kafka.1", [4000, 9760]), ("tidelog.1", [21000]), ("kafka.2", [1])]:
-                file = Path(home, f"warm.{name}.json")
-                file.write_text(json.dumps({"warm_up": {"trip": rates}}))
-            Path(home, "warm.cached.1.json").write_text(json.dumps({"warm_up": {"32x1": [1]}}))
-            self.assertEqual(half_of_slowest_best(Path(home)), 4900)
-
-    def test_a_broker_that_falls_behind_is_marked_and_not_compared(self) -> None:
-        for rate, latency, ratio in [(4990, "600 / 1,200 / 1,800", "**0.0017×**"),
-                                     (4700, f"600 / 1,200 / 1,800 {BEHIND}", "–")]:
-            with self.subTest(rate):
-                found = results(["trip"], trip_tidelog=trip(5000, 1), trip_kafka=trip(rate, 600))
-                shown = markdown(found, {"trip": "Trip"})
-                self.assertIn(f"| Trip | 1.00 / 2.00 / 3.00 | {latency} | {ratio} |", shown)
-                self.assertEqual("fell behind the schedule" in shown, BEHIND in latency)
 
 
 class Documents(unittest.TestCase):

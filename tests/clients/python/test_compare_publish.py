@@ -3,12 +3,10 @@
 import argparse
 import contextlib
 import io
-import json
 import subprocess
 import sys
 import tempfile
 import unittest
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -17,15 +15,18 @@ ROOT = Path(__file__).resolve().parents[3]
 sys.path.insert(0, str(ROOT / "scripts"))
 
 import compare
-import compare_cluster
 import compare_failover
 import compare_transactions
 from compare_documents import markers, part_in
-from compare_rounds import ATTEMPTS_MAX, TooBusy
+from compare_rounds import ATTEMPTS_MAX
 from compare_tables import Results
 
-SETUP = {"day": "2026-01-02", "seconds": 5, "loads": ["32x100"], "brokers": [],
-         "described": {"Build": "`abc`", "Machine": "a box"}, "subjects": compare.SUBJECTS[:2]}
+ARGUMENTS = argparse.Namespace(nodes=1, broker=[], pairs={"X"}, loads=["p100"], rounds=2, duration=1,
+                               warmup=0, raft=False, allow_disturbed=False)
+SETUP = {"day": "2026-01-02", "nodes": 1, "seconds": 5, "warmup": 90, "loads": ["start", "p100"],
+         "pairs": ["X"], "brokers": [], "in_memory": False,
+         "described": {"Build": "`abc`", "Machine": "a box"},
+         "subjects": compare.chosen_subjects(ARGUMENTS)}
 
 
 def run_script(name: str, *flags: str | Path) -> subprocess.CompletedProcess[str]:
@@ -44,43 +45,53 @@ class InDirectory(unittest.TestCase):
 
 
 class Publishing(InDirectory):
-    def publish(self, rounds: int = 3, **last_run: Any) -> subprocess.CompletedProcess[str]:
+    def publish(self, rounds: int = 3, nodes: int = 1, flags: tuple[str, ...] = (),
+                **last_run: Any) -> subprocess.CompletedProcess[str]:
         """Publishes made-up rounds; `last_run` overrides figures of Tidelog's last run."""
-        compare.write(self.out / "setup.json", SETUP)
+        compare.write(self.out / "setup.json", {**SETUP, "nodes": nodes})
         for number in range(1, rounds + 1):
-            for name, scale in [("tidelog", 2), ("kafka", 1)]:
+            for name, scale in [("tidelog", 1), ("kafka", 2)]:
                 quiet = {"errors": [], "strangers": 0.1}
-                found = {**quiet, "rate": 100 * scale * number, "p99": scale, "samples": 100,
-                         "groups": 5, **(last_run if (name, number) == ("tidelog", rounds) else {})}
-                compare.write(self.out / f"32x100.{name}.{number}.json", found)
+                found = {**quiet, "rate": scale, "mb": 100 * scale * number, "p99": scale,
+                         **(last_run if (name, number) == ("tidelog", rounds) else {})}
+                compare.write(self.out / f"p100.{name}.{number}.json", found)
                 compare.write(self.out / f"start.{name}.{number}.json",
-                              {**quiet, "start_ms": 100 / scale, "idle_mib": 40 / scale})
-        return run_script("compare.py", "--show", self.out, "--into", self.page)
+                              {**quiet, "start_ms": 50 * scale, "idle_mib": 20 * scale})
+        return run_script("compare.py", "--show", self.out, "--into", self.page, *flags)
 
-    def test_three_rounds_are_published_with_ranges_and_internal_tables_are_printed(self) -> None:
+    def test_three_rounds_are_published_with_ranges_and_the_goals_are_printed(self) -> None:
         done = self.publish()
         self.assertEqual((done.returncode, done.stderr), (0, ""))
         tables = part_in(self.page, "generated")
-        self.assertIn("| 32 × 5 in flight, 100 × 100 B: requests/s | 400 (200–600) | 200 (100–300) "
-                      "| **2.0×** (2.0–2.0) |", tables.splitlines())
-        for heading in ["Goals", "share of what the disk gives"]:
-            self.assertEqual((heading in done.stdout, heading in tables), (True, False))
+        self.assertIn("| 100 partitions, batches of 16 KB: MB/s | 200 (100–300) | 400 (200–600) "
+                      "| **0.50×** (0.50–0.50) |", tables.splitlines())
+        self.assertEqual(("Goals" in done.stdout, "Goals" in tables), (True, False))
         self.assertEqual(part_in(self.page, "figures").replace("\n  ", " ").splitlines(), [
-            "* **Write:** 400 requests a second from 32 clients, each with 100 records of 100 "
-            "bytes. Apache Kafka: 200.",
-            "* **Start:** 50.0 ms until the first answer, and 20.0 MiB of memory when idle. Apache "
-            "Kafka: 100 ms and 40.0 MiB.",
-            "* **Kafka was better** in every round for: 32 × 5 in flight, 100 × 100 B: 99th "
-            "percentile, ms.",
-            "* **Measured on** a box. Medians of 3 rounds of 5 s on 2026-01-02. Build: `abc`.",
+            "* **Write** to 100 partitions with default settings, in batches of 16 KB: 200 MB/s, "
+            "99th percentile 1.00 ms. Apache Kafka: 400 MB/s and 2.00 ms.",
+            "* **Start:** 50.0 ms until the first response, and 20.0 MiB of memory when idle. "
+            "Apache Kafka: 100 ms and 40.0 MiB.",
+            "* **Kafka wrote faster** in every round with: 100 partitions, batches of 16 KB.",
+            "* **Measured on** a box. Medians of 3 rounds on 2026-01-02. Build: `abc`.",
         ])
+
+    def test_three_nodes_have_their_own_part_and_no_headline(self) -> None:
+        self.assertEqual(self.publish(nodes=3).returncode, 0)
+        changed = [part_in(self.page, part) != "old\n"
+                   for part in ["generated", "figures", "cluster"]]
+        self.assertEqual(changed, [False, False, True])
+
+    def test_a_failed_load_can_be_left_out(self) -> None:
+        self.assertEqual(self.publish(flags=("--loads", "start"), errors=["gone"]).returncode, 0)
+        self.assertNotIn("100 partitions", self.page.read_text())
 
     def test_too_few_disturbed_or_failed_rounds_leave_the_document_unchanged(self) -> None:
         cases: list[tuple[int, dict[str, Any], str]] = [
-            (2, {}, "32x100 of tidelog has 2 of the 3 rounds needed"),
+            (2, {}, "p100 of tidelog has 2 of the 3 rounds needed"),
             (3, {"strangers": 0.2}, "others took up to 20%"),
-            (3, {"errors": ["gone"]}, "in 32x100 of tidelog, round 3: gone"),
-            (3, {"warm_up": {"32x100": [1, 2, 4]}}, "Still warming up"),
+            (3, {"strangers": None}, "p100 of tidelog was not checked for disturbance"),
+            (3, {"errors": ["gone"]}, "in p100 of tidelog, round 3: gone"),
+            (3, {"warm_up": {"large": [1, 2, 4]}}, "Still warming up"),
         ]
         for rounds, last_run, reason in cases:
             with self.subTest(reason):
@@ -92,7 +103,6 @@ class Publishing(InDirectory):
         for script, flag, reason in [
             ("compare.py", "--rounds=2", "at least 3 rounds"),
             ("compare.py", "--allow-disturbed", "can't be used with"),
-            ("compare_cluster.py", "--rounds=2", "at least 3 rounds"),
             ("compare_transactions.py", "--rounds=2", "at least 3 rounds"),
             ("compare_transactions.py", "--rounds=3", "transactions: begin"),
             ("compare_failover.py", "--kafka-kills=1", "at least 3 rounds"),
@@ -103,16 +113,10 @@ class Publishing(InDirectory):
                 self.assertEqual(done.returncode, 2)
                 self.assertIn(reason, done.stderr)
 
-    def test_a_99th_percentile_needs_a_hundred_samples(self) -> None:
-        self.assertEqual(self.publish(samples=99).returncode, 0)
-        self.assertNotIn("99th", self.page.read_text())
+    def test_a_99th_percentile_of_failovers_needs_a_hundred_kills(self) -> None:
         self.assertEqual(compare_failover.summary([1, 3, 2], [(0, 0), (1, 2)]),
                          ["1,000", "2,000", "–", "3,000", "1", "2"])
         self.assertEqual(compare_failover.summary([1.0] * 99 + [2.0], [])[2], "1,000")
-        rounds = [{"rate": rate, "p50": 1.0, "p99": 2, "cpu": 1, "samples": 99}
-                  for rate in [1, 2, 3]]
-        table = compare_cluster.table({("1x1", name): rounds for name in compare_cluster.STARTS})
-        self.assertIn("| 2.00 (1.00–3.00) | 1.00 (1.00–1.00) | – |", table)
 
     def test_transactions_are_compared_with_both_kafkas_unless_a_run_had_errors(self) -> None:
         load = compare_transactions.Load(64, 2)
@@ -136,40 +140,27 @@ class Publishing(InDirectory):
 
 
 class Repeating(InDirectory):
-    def measure(self, shares: list[float], start_shares: list[float]) -> None:
-        """Two rounds against mock brokers. A run's rate is its position among all runs."""
-        runs = enumerate(shares, 1)
-
-        def run(*arguments: Any) -> None:
-            rate, share = next(runs)
-            arguments[-1].write_text(json.dumps({"rate": rate, "errors": [], "strangers": share}))
-
-        @contextlib.contextmanager
-        def start(*_: Any) -> Iterator[mock.Mock]:
-            yield mock.Mock(start_ms=1, process=lambda *_: 1024)
-
-        meter = mock.Mock()
-        meter.return_value.share.side_effect = start_shares + [0] * 6
-        arguments = argparse.Namespace(broker=[], pairs={"X"}, loads=["32x100"], rounds=2,
-                                       disk=None, duration=1, raft=False, allow_disturbed=False)
-        with contextlib.redirect_stderr(io.StringIO()), mock.patch.multiple(
-                compare, run=run, tidelog=start, kafka=start, DisturbanceMeter=meter,
-                IDLE_SECONDS=0, setup=lambda *_: SETUP, settle=mock.Mock(),
-                warm_up_all=mock.Mock()):
-            compare.compare(arguments, self.out, self.out / "data")
+    def measure(self, shares: list[float], failing: int = 0) -> list[dict[int, float]]:
+        """Kafka's and Tidelog's rates in two rounds. A run's rate is its position among the runs."""
+        runs = [{"rate": rate, "errors": ["gone"] * (rate == failing), "strangers": share}
+                for rate, share in enumerate(shares, 1)]
+        with (contextlib.redirect_stderr(io.StringIO()),
+              mock.patch.multiple(compare, run=mock.Mock(side_effect=runs), setup=lambda *_: SETUP),
+              mock.patch.object(compare.Comparison, "start_hosts",
+                                lambda self, *_: self.hosts.update(tidelog=None, kafka=None))):
+            compare.compare(ARGUMENTS, self.out, mock.Mock())
+        return [Results(self.out).values("p100", name, "rate") for name in ["kafka", "tidelog"]]
 
     def test_a_disturbed_round_is_repeated_for_all_brokers(self) -> None:
-        self.measure([0, 0.5, 0, 0, 0, 0], start_shares=[0.5, 0.1])
-        results = Results(self.out)
-        self.assertEqual([results.values("32x100", name, "rate") for name in ["kafka", "tidelog"]],
-                         [{1: 3, 2: 6}, {1: 4, 2: 5}])
-        self.assertEqual(results.values("start", "tidelog", "strangers"), {1: 0.1, 2: 0})
+        self.assertEqual(self.measure([0, 0.5, 0, 0, 0, 0]), [{1: 3, 2: 6}, {1: 4, 2: 5}])
 
-    def test_a_round_that_stays_disturbed_is_an_error_and_is_not_kept(self) -> None:
-        message = f"round 2 of 32x100 was disturbed {ATTEMPTS_MAX} times"
-        with self.assertRaisesRegex(TooBusy, message):
-            self.measure([0, 0] + [0, 0.5] * ATTEMPTS_MAX, start_shares=[])
-        self.assertEqual(compare.last_round(self.out), 1)
+    def test_a_round_that_stays_disturbed_is_not_kept_and_a_second_call_measures_it(self) -> None:
+        self.assertEqual(self.measure([0, 0.5] * ATTEMPTS_MAX + [0, 0]), [{2: 10}, {2: 9}])
+        self.assertEqual(self.measure([0, 0]), [{1: 1, 2: 10}, {1: 2, 2: 9}])
+
+    def test_a_second_call_repeats_only_the_round_with_errors(self) -> None:
+        self.assertEqual(self.measure([0] * 4, failing=4), [{1: 1, 2: 4}, {1: 2, 2: 3}])
+        self.assertEqual(self.measure([0] * 2), [{1: 1, 2: 2}, {1: 2, 2: 1}])
 
 
 if __name__ == "__main__":

@@ -1,0 +1,246 @@
+"""Measures one load on one broker: with the load tool, with stock producers, or by a start."""
+
+import argparse
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from compare_brokers import (
+    PARTITIONS,
+    Broker,
+    Cluster,
+    DoesNotStart,
+    kafka,
+    killed_and_started_again,
+    tidelog,
+)
+from compare_clusters import FreshCluster, KeptCluster, Topics
+from compare_disk import Disk, evict, read_rate
+from compare_loads import Flags, Load, warm_up_loads
+from compare_rounds import DisturbanceMeter
+from compare_tables import Report, figures
+from compare_warmup import SLICE_SECONDS, warm_up
+
+Host = FreshCluster | KeptCluster
+
+# A broker counts as idle so long after its start.
+IDLE_SECONDS = 2
+LONG_SLICE_SECONDS = 5
+# A run ends early at this share of the limit on data, which leaves room for deferred writes.
+FULL_SHARE = 0.85
+# What a broker holds when it is killed: 1 GB of values.
+GIGABYTE: Flags = ["--concurrency", 8, "--batch-records", 1000, "--message-size", 100,
+                   "--rate", 1000, "--warmup", "0s", "--duration", "10s",
+                   "--partitions", PARTITIONS, "--keep-topic"]
+# The loads `start` and `restart` start brokers of their own.
+STARTS = {"tidelog": tidelog, "kafka": kafka}
+
+
+def warm_up_cluster(arguments: argparse.Namespace, host: KeptCluster) -> dict[str, list[float]]:
+    """Runs all kinds of load for --warmup seconds, then each until it gets no faster. Returns the
+    rates of that second part. Each slice has its own topic, so the disk holds little."""
+    def rate(load: Load, seconds: int) -> float:
+        flags = [*load.flags, "--warmup", "0s", "--duration", seconds]
+        with host.prepared(load.partitions, {}) as (cluster, topics):
+            report = bench(arguments, cluster.nodes[0], topics.name, flags, host.disk)
+        return float(figures(report)["rate"])
+
+    loads, deadline = warm_up_loads(), time.monotonic() + arguments.warmup
+    while time.monotonic() < deadline:
+        for load in loads.values():
+            rate(load, LONG_SLICE_SECONDS)
+    if not arguments.warmup:
+        return {}
+    return {name: warm_up(partial(rate, load, SLICE_SECONDS)) for name, load in loads.items()}
+
+
+def run(arguments: argparse.Namespace, name: str, load: Load, host: Host,
+        subject: Report) -> Report:
+    """The load tool's report or figures. They list a broker's failure as an error."""
+    try:
+        if name in ["start", "restart"]:
+            host.disk.settle()
+            with tempfile.TemporaryDirectory(dir=host.disk.directory) as home:
+                measure = measure_start if name == "start" else measure_restart
+                return measure(arguments, subject["name"], Path(home))
+        with host.prepared(load.partitions, subject.get("topic", {})) as (cluster, topics):
+            if name == "stock":
+                return measure_stock(arguments, host.disk, cluster, topics)
+            return measure_load(arguments, load, host, cluster, topics)
+    except (OSError, DoesNotStart) as error:
+        return failure(f"the broker failed: {error}")
+
+
+def measure_load(arguments: argparse.Namespace, load: Load, host: Host, cluster: Cluster,
+                 topics: Topics) -> Report:
+    """The load tool's report, with what the load cost the nodes and the disk."""
+    disk = host.disk
+    put_on = partial(bench, arguments, cluster.nodes[0], topics.name, disk=disk)
+    prepare_topics(load, cluster, topics, disk, put_on)
+    cpu_before, written_before = cluster.cpu_seconds(), disk.written_bytes()
+    meter = DisturbanceMeter(cpu_before)
+    report = put_on([*topics.flags(), *load.timed_flags(arguments.duration)])
+    if not cluster.home:  # an unknown process can't be told from the others on this machine
+        return report
+    written_by_end, cpu_seconds = disk.written_bytes(), cluster.cpu_seconds()
+    report["strangers"] = meter.share(cpu_seconds)
+    cost = {"cpu_seconds": cpu_seconds - cpu_before, "resident_mib": cluster.resident_mib()}
+    host.flush()
+    written = disk.written_bytes()
+    report["cost"] = {**cost, "written_bytes": (written - written_before) / cluster.replicas,
+                      "deferred_bytes": (written - written_by_end) / cluster.replicas}
+    return report
+
+
+def prepare_topics(load: Load, cluster: Cluster, topics: Topics, disk: Disk,
+                   put_on: Callable[..., Report]) -> None:
+    """Writes to every partition, so that all replicas exist, then the load's history if any."""
+    put_on([*topics.flags(), "--partitions-per-request", topics.partitions, "--batch-records", 1,
+            "--inflight", 1, "--warmup", "0s", "--duration", "50ms"], is_checked=False)
+    if load.history:
+        report = put_on([*topics.flags(), *load.history])
+        if errors := figures(report)["errors"]:
+            raise ConnectionError(f"the backlog was not written: {', '.join(errors)}")
+    disk.settle()
+    if load.history and cluster.home:
+        evict(cluster.home)
+
+
+def bench(arguments: argparse.Namespace, broker: Broker, topic: str, flags: Flags,
+          disk: Disk | None = None, is_checked: bool = True) -> Report:
+    """The load tool's report, or figures with an error. Ends the load before `disk` is too full."""
+    with tempfile.TemporaryDirectory() as home:
+        file, log = Path(home, "report.json"), Path(home, "log")
+        words = [arguments.tidelog, "bench", *flags, "--quiet", "--report", file, "--timeout", "2m",
+                 "--bootstrap-servers", broker.address, "--topic", topic]
+        command = [str(word) for word in words]
+        with log.open("w") as output:
+            tool = subprocess.Popen(command, stdout=output, stderr=output)
+        is_shortened = wait_or_interrupt(tool, disk)
+        if tool.returncode and is_checked and not is_shortened:
+            print(f"{' '.join(command)}\n{log.read_text()[-4000:]}", file=sys.stderr, flush=True)
+        if not file.exists():
+            return failure("the load tool has measured nothing")
+        return {**json.loads(file.read_text()), "is_shortened": is_shortened}
+
+
+def wait_or_interrupt(tool: subprocess.Popen[bytes], disk: Disk | None) -> bool:
+    """Waits for the load tool. Returns whether it was interrupted because of its data's size."""
+    is_interrupted = False
+    try:
+        while tool.poll() is None:
+            if disk and not is_interrupted and disk.used_share() > FULL_SHARE:
+                tool.send_signal(signal.SIGINT)
+                is_interrupted = True
+            time.sleep(0.05)
+    finally:
+        tool.kill()
+    return is_interrupted
+
+
+def failure(why: str) -> Report:
+    return {"rate": 0, "errors": [why]}
+
+
+def measure_stock(arguments: argparse.Namespace, disk: Disk, cluster: Cluster,
+                  topics: Topics) -> Report:
+    """The figures of an ordinary client's producers. A request is a record here."""
+    disk.settle()
+    before = cluster.cpu_seconds()
+    meter = DisturbanceMeter(before)
+    measured = stock_producers(arguments, cluster.nodes[0].address, topics.name)
+    if cluster.home and measured["rate"]:
+        measured["cpu"] = 1e6 * (cluster.cpu_seconds() - before) / measured["records"]
+        measured["strangers"] = meter.share(cluster.cpu_seconds())
+    return measured
+
+
+def stock_producers(arguments: argparse.Namespace, address: str, topic: str) -> Report:
+    """With the address `mock`, they use their client's test broker, which shows their own limit."""
+    program = [arguments.python, Path(__file__).with_name("compare_stock.py")]
+    producers = subprocess.Popen([*program, address, topic, str(arguments.duration)],
+                                 stdout=subprocess.PIPE, text=True, start_new_session=True)
+    try:
+        printed, _ = producers.communicate()
+    finally:
+        with suppress(ProcessLookupError):  # its own processes, if it was ended before them
+            os.killpg(producers.pid, signal.SIGKILL)
+    if producers.returncode:
+        return failure("the stock producers have failed")
+    return dict(json.loads(printed))
+
+
+def measure_start(arguments: argparse.Namespace, name: str, home: Path) -> Report:
+    """The time until a new broker's first response, and its memory when it is idle."""
+    meter = DisturbanceMeter()
+    with STARTS[name](arguments, home) as broker:
+        time.sleep(IDLE_SECONDS)
+        return {"start_ms": broker.start_ms, "idle_mib": broker.process("status", "VmRSS") / 1024,
+                "errors": [], "strangers": meter.share(broker.cpu_seconds())}
+
+
+def measure_restart(arguments: argparse.Namespace, name: str, home: Path) -> Report:
+    """How long a killed broker takes until its first response, and to read from the disk.
+
+    It is killed with an empty log too: what that takes has nothing to do with recovering records.
+    """
+    meter = DisturbanceMeter()
+    with STARTS[name](arguments, home) as fresh, killed_and_started_again(fresh) as broker:
+        written = figures(bench(arguments, broker, "history", GIGABYTE))
+        errors = written["errors"]
+        if (megabytes := 10 * written.get("mb", 0)) < 900:
+            errors.append(f"only {megabytes:.0f} MB were written before")
+        with killed_and_started_again(broker) as again:
+            found = {} if arguments.in_memory else read_cold(arguments, again, home, errors)
+    return {"restart_ms": again.start_ms, "empty_restart_ms": broker.start_ms,
+            "recovery_ms": max(again.start_ms - broker.start_ms, 0), "errors": errors, **found,
+            "strangers": meter.share(0)}
+
+
+def read_cold(arguments: argparse.Namespace, broker: Broker, home: Path,
+              errors: list[str]) -> Report:
+    """MB/s of reading the history with an empty page cache, and its share of the disk's rate."""
+    Disk(home).settle()
+    sizes = evict(home)
+    found = figures(bench(arguments, broker, "history", ["--mode", "consume", "--duration", "60s"]))
+    errors.extend(found["errors"])
+    rate, disk = found.get("mb", 0), read_rate(max(sizes, key=sizes.__getitem__))
+    return {"cold": rate, "cold_share": disk and rate / disk}
+
+
+def raft() -> Report:
+    """Reads of Raft's log, which no client sees: `cargo bench` times them."""
+    command = ["cargo", "bench", "-q", "-p", "tidelog-benches", "--bench", "raft_storage", "--",
+               "--warm-up-time", "1", "--measurement-time", "2"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False,
+                          cwd=Path(__file__).parent)
+    if done.returncode:
+        print(done.stderr, file=sys.stderr)
+        return failure("`cargo bench` has failed")
+    return times(done.stdout + done.stderr)
+
+
+def times(printed: str) -> Report:
+    """What the benchmark prints: a middle between two bounds, and percentiles of cold reads."""
+    found: Report = {"errors": []}
+    for key, pattern in {
+        "memory_us": r"raft_storage/memory/1\s+time:\s+\[\S+ \S+ (\S+) (\S+)",
+        "kept_us": r"raft_storage/lru/1\s+time:\s+\[\S+ \S+ (\S+) (\S+)",
+        "files_us": r"cold/1000 from the disk: .*p99 ([\d.]+)(\S+)",
+    }.items():
+        match = re.search(pattern, printed)
+        if not match:
+            found["errors"].append(f"`cargo bench` does not say {key}")
+            continue
+        number, unit = match.groups()
+        found[key] = float(number) * {"ps": 1e-6, "ns": 1e-3, "µs": 1, "ms": 1e3, "s": 1e6}[unit]
+    return found
