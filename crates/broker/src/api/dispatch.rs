@@ -114,7 +114,8 @@ fn dispatch(
         return Ok(Handled::Close(CloseReason::Unauthorized));
     };
     let quotas = throttling::quotas_of(broker, &header, &principal, &connection.state.quotas);
-    let mut context = RequestContext::new(header, Origin::Connection(connection), principal, now);
+    let origin = Origin::Connection(connection);
+    let mut context = RequestContext::new(header, bytes, origin, principal, now);
     context.quotas = quotas;
     broker.record_if_anonymous(&context);
     match original {
@@ -142,7 +143,8 @@ pub(crate) fn handle_forwarded(
     let origin =
         Origin::Forwarded { listener: request.listener.as_str().into(), client: request.client };
     let quotas = throttling::quotas_of(broker, &header, &principal, &QuotaCache::default());
-    let mut context = RequestContext::new(header, origin, principal, Instant::now());
+    let bytes = request.frame.len();
+    let mut context = RequestContext::new(header, bytes, origin, principal, Instant::now());
     context.quotas = quotas;
     context.failure_slot = Some(Arc::clone(failure_slot));
     handle(broker, context, body)

@@ -39,6 +39,8 @@ pub(crate) struct RequestContext {
     pub origin: Origin,
     /// The client's identity.
     pub principal: Principal,
+    /// The size of the request's frame, which any slice of it keeps in memory.
+    pub frame_bytes: usize,
     /// The client's quotas, if it has any.
     pub quotas: Option<Arc<ClientQuotas>>,
     /// The raw request, kept in case it must be forwarded to the controller.
@@ -82,6 +84,7 @@ impl RequestContext {
     /// Creates the context for a request that was read from its connection at `started`.
     pub fn new(
         header: RequestHeader,
+        frame_bytes: usize,
         origin: Origin,
         principal: Principal,
         started: Instant,
@@ -90,6 +93,7 @@ impl RequestContext {
             header,
             origin,
             principal,
+            frame_bytes,
             quotas: None,
             raw_request: None,
             forward_error: None,

@@ -297,7 +297,8 @@ impl Partition {
     }
 }
 
-/// Splits the leader's bytes into batches and verifies their checksums.
+/// Splits the leader's bytes into batches and verifies their checksums. The batches are copies,
+/// because a slice in the tail cache would keep the whole fetch response in memory.
 fn read_batches(pieces: &[Bytes]) -> Result<Vec<Entry>, ApplyError> {
     let mut entries = Vec::new();
     for piece in pieces {
@@ -308,7 +309,8 @@ fn read_batches(pieces: &[Bytes]) -> Result<Vec<Entry>, ApplyError> {
             return Err(ApplyError::NotABatch { bytes: piece.len() - bytes });
         }
     }
-    for entry in &entries {
+    for entry in &mut entries {
+        entry.records = Bytes::copy_from_slice(&entry.records);
         let BatchHeader { base_offset, crc: stated, .. } = entry.batch_header();
         let computed = batch_validation::crc(&entry.header, &entry.records);
         if computed != stated {

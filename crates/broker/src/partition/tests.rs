@@ -172,6 +172,18 @@ fn a_record_is_committed_once_it_is_on_both_disks() {
 }
 
 #[test]
+fn a_follower_keeps_no_fetch_response_in_memory() {
+    let follower = TestBroker::new(TWO);
+    let leader = TestBroker::new(ONE);
+    leader.lead(3);
+    follower.follow(3);
+    leader.append(batch(0), None).unwrap();
+    let response = leader.answer(&follower);
+    assert_eq!(follower.apply(response.clone(), 3).unwrap(), ApplyOutcome::Appended);
+    assert!(matches!(response, FetchOutcome::Records { batches, .. } if batches[0].is_unique()));
+}
+
+#[test]
 fn a_former_leader_truncates_its_diverging_records_and_keeps_its_producer_state() {
     let (mut old, mut new) = (TestBroker::new(ONE), TestBroker::new(TWO));
     old.lead(0);

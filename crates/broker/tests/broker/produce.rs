@@ -7,8 +7,10 @@ use tidelog_net::request_handler_trait::CloseReason;
 use tidelog_protocol::kafka_protocol::messages::InitProducerIdRequest;
 
 use crate::{
-    harness::{BrokerTest, NOW_MS, resolve},
-    record_helpers::{Fetch, batch, batches, first, idempotent, produce, produce_request},
+    harness::{BrokerTest, NOW_MS, encode, resolve},
+    record_helpers::{
+        Fetch, batch, batches, first, idempotent, produce, produce_request, produced,
+    },
 };
 
 #[test]
@@ -44,6 +46,21 @@ fn a_failed_partition_does_not_affect_the_others() {
     let results = &response.responses[0].partition_responses;
     let results: Vec<_> = results.iter().map(|a| (a.index, a.error_code, a.base_offset)).collect();
     assert_eq!(results, [(0, 0, 0), (5, 3, -1), (1, 0, 0)]);
+}
+
+#[test]
+fn a_cached_batch_keeps_its_request_in_memory_only_if_it_fills_it() {
+    let test = BrokerTest::new();
+    test.create_topic("topic", 2, &[]);
+    for (value_bytes, is_kept) in
+        [(&[100][..], true), (&[3000], true), (&[1500, 1500], false), (&[500, 1000], false)]
+    {
+        let batches = value_bytes.iter().map(|bytes| batch(&[&"x".repeat(*bytes)]));
+        let batches: Vec<(i32, Bytes)> = (0..).zip(batches).collect();
+        let frame = encode(9, &produce_request("topic", -1, &batches));
+        assert_eq!(produced(test.send_frame(frame.clone())).0, 0);
+        assert_eq!(!frame.is_unique(), is_kept, "{value_bytes:?}");
+    }
 }
 
 #[test]

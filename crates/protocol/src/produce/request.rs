@@ -33,16 +33,14 @@ pub struct ProduceRequest {
 pub struct PartitionRecords {
     /// The partition index.
     pub index: i32,
-    /// The unvalidated records, which should be exactly one batch. They are a slice of the frame,
-    /// or a copy if smaller than a quarter of the frame, so that a small batch never pins a large
-    /// frame.
+    /// The unvalidated records, which should be exactly one batch. They are a slice of the frame.
     pub records: Option<Bytes>,
 }
 
 impl ProduceRequest {
     /// Decodes a request body. Trailing bytes are ignored, as in Kafka.
     ///
-    /// Allocates at most twice the body size plus 64 KiB.
+    /// Allocates at most the body size plus 64 KiB.
     ///
     /// # Errors
     /// If the request is malformed or needs too much memory. The caller must close the connection.
@@ -57,7 +55,6 @@ impl ProduceRequest {
             flexible,
             has_ids: version >= TOPIC_ID_VERSION,
             body_bytes: body.len(),
-            // The other half of the memory bound is reserved for copied records.
             memory_bytes_max: body.len() + SLACK_BYTES,
         };
         let topics = Topics::decode(
@@ -65,10 +62,7 @@ impl ProduceRequest {
             &body,
             &mut reader,
             |reader| read_partition(flexible, reader),
-            |(index, range)| PartitionRecords {
-                index,
-                records: range.map(|r| slice_or_copy(&body, r)),
-            },
+            |(index, range)| PartitionRecords { index, records: range.map(|r| body.slice(r)) },
         )?;
         if flexible {
             reader.skip_tagged_fields()?;
@@ -93,11 +87,4 @@ fn read_partition(
         reader.skip_tagged_fields()?;
     }
     Ok((index, records))
-}
-
-fn slice_or_copy(body: &Bytes, range: Range<usize>) -> Bytes {
-    match range.len() < body.len() / 4 {
-        true => Bytes::copy_from_slice(&body[range]),
-        false => body.slice(range),
-    }
 }

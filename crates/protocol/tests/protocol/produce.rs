@@ -93,26 +93,6 @@ fn a_flood_of_partitions_without_records_is_rejected() {
     }
 }
 
-#[test]
-fn a_small_batch_does_not_pin_a_large_frame() {
-    let records = |index, bytes| {
-        PartitionProduceData::default()
-            .with_index(index)
-            .with_records(Some(Bytes::from(vec![index as u8; bytes])))
-    };
-    let topic =
-        TopicProduceData::default().with_partition_data(vec![records(1, 100), records(2, 10_000)]);
-    let request = codec::ProduceRequest::default().with_topic_data(vec![topic]);
-    let body = Bytes::from(encode(&request, 9));
-    let decoded = ProduceRequest::decode(9, body.clone()).unwrap();
-    let (_, partitions) = decoded.topics().next().unwrap();
-    let shared = partitions.iter().map(|partition| {
-        let records = partition.records.as_ref().unwrap();
-        body.as_ptr_range().contains(&records.as_ptr())
-    });
-    assert_eq!(shared.collect::<Vec<_>>(), [false, true]);
-}
-
 fn encode(request: &codec::ProduceRequest, version: i16) -> Vec<u8> {
     let mut body = Vec::new();
     request.encode(&mut body, version).expect("a sample fits its version");

@@ -44,9 +44,11 @@ use crate::{
     },
 };
 
-/// Batches may keep their request frame in memory if it exceeds their reservation by at most one
-/// part in this many.
-const PINNED_DIVISOR: u64 = 8;
+/// A batch stays in its request's frame if the rest of the frame is at most the batch's size
+/// divided by this, plus [`PINNED_BYTES`]. No memory limit counts that rest.
+const PINNED_DIVISOR: usize = 8;
+/// Enough for the other fields of a typical request.
+const PINNED_BYTES: usize = 96;
 
 /// The partition that a batch is for, or the reason why the producer can't write to it.
 type Target<'a> = Result<(&'a Topic, &'a Arc<Partition>), ErrorCode>;
@@ -62,11 +64,6 @@ struct ProducePlan {
 impl ProducePlan {
     fn partitions(&self) -> impl Iterator<Item = &PlannedPartition> {
         self.topics.iter().flat_map(|(_, partitions)| partitions)
-    }
-
-    fn entries_mut(&mut self) -> impl Iterator<Item = &mut Entry> {
-        let partitions = self.topics.iter_mut().flat_map(|(_, partitions)| partitions);
-        partitions.filter_map(|planned| planned.batch.as_mut().ok().map(|(_, entry)| entry))
     }
 }
 
@@ -103,7 +100,6 @@ pub(crate) fn handle(
     // Drop the reply's reference to the frame. If the log copies the batches, the next request then
     // reuses the same memory while it is still in the CPU cache.
     context.header.client_id = None;
-    let frame = body.clone();
     let request = ProduceRequest::decode(context.version(), body)?;
     if let Err(code) = transactional::authorize(broker, &context, &request) {
         return Ok(reject_all(broker, context, &request, code));
@@ -114,29 +110,23 @@ pub(crate) fn handle(
     let mut plan = plan(broker, &context, &request, acks);
     Ok(match transactional::unverified_producer(&request, &plan) {
         Err(code) => reject_all(broker, context, &request, code),
-        Ok(None) => execute(Arc::clone(broker), context, plan, frame),
+        Ok(None) => execute(Arc::clone(broker), context, plan),
         Ok(Some(producer)) => {
             let broker = Arc::clone(broker);
             // The connection reads nothing meanwhile, so no later batch can overtake these.
             Handled::Wait(Box::pin(async move {
                 transactional::verify(&broker, context.version(), &producer, &mut plan).await;
-                execute(broker, context, plan, frame)
+                execute(broker, context, plan)
             }))
         }
     })
 }
 
 /// Appends the plan's batches, at once unless they need decompression or memory is short.
-fn execute(
-    broker: Arc<Broker>,
-    context: RequestContext,
-    mut plan: ProducePlan,
-    frame: Bytes,
-) -> Handled {
+fn execute(broker: Arc<Broker>, context: RequestContext, plan: ProducePlan) -> Handled {
     if plan.partitions().any(|planned| planned.decompression.is_some()) {
-        return Handled::Wait(Box::pin(decompress_and_append(broker, context, plan, frame)));
+        return Handled::Wait(Box::pin(decompress_and_append(broker, context, plan)));
     }
-    copy_out_of(&mut plan, &frame);
     if plan.bytes == 0 {
         return append_all(broker, context, plan, None);
     }
@@ -168,7 +158,7 @@ fn plan(
             let (sent, error) = check_earlier_rejection(rejections, topic, target, records);
             let one = match error {
                 Some(code) => PlannedPartition::failed(records.index, BatchFailure::new(code)),
-                None => plan_partition(target, records, context.version(), now_ms),
+                None => plan_partition(target, records, context, now_ms),
             };
             let one = PlannedPartition { sent, ..one };
             plan.bytes += one.memory_bytes();
@@ -204,7 +194,7 @@ fn batch_header(records: &PartitionRecords) -> Option<BatchHeader> {
 fn plan_partition(
     target: Target<'_>,
     records: &PartitionRecords,
-    version: i16,
+    context: &RequestContext,
     now_ms: i64,
 ) -> PlannedPartition {
     let index = records.index;
@@ -212,15 +202,24 @@ fn plan_partition(
         Ok(found) => found,
         Err(code) => return PlannedPartition::failed(index, BatchFailure::new(code)),
     };
-    let rules = rules(topic, version, now_ms);
+    let rules = rules(topic, context.version(), now_ms);
     match batch_validation::validate(records.records.clone().unwrap_or_default(), &rules) {
         Ok(entry) => {
             let decompression = decompression_for(topic, rules, &entry);
-            let batch = Ok((Arc::clone(partition), entry));
+            let batch = Ok((Arc::clone(partition), detach(entry, context.frame_bytes)));
             PlannedPartition { index, sent: None, batch, decompression }
         }
         Err(error) => PlannedPartition::failed(index, BatchFailure::of(&error)),
     }
+}
+
+/// Copies a batch out of its frame, unless it fills most of it. The tail cache counts only the
+/// batch, and may keep it long after the request's other batches are evicted.
+fn detach(mut entry: Entry, frame_bytes: usize) -> Entry {
+    if frame_bytes > entry.len() + entry.len() / PINNED_DIVISOR + PINNED_BYTES {
+        entry.records = Bytes::copy_from_slice(&entry.records);
+    }
+    entry
 }
 
 /// Returns how a batch must be decompressed, or `None` if it is stored exactly as the producer sent
@@ -268,33 +267,16 @@ fn rules(topic: &Topic, produce_version: i16, now_ms: i64) -> BatchRules {
     }
 }
 
-fn copy_out_of(plan: &mut ProducePlan, frame: &Bytes) {
-    if frame.len() as u64 > plan.bytes + plan.bytes / PINNED_DIVISOR {
-        copy_out(plan.entries_mut(), frame);
-    }
-}
-
-/// Copies batches out of a frame, much of which is not appended. Otherwise they would keep more
-/// memory alive than is reserved for them.
-fn copy_out<'a>(entries: impl Iterator<Item = &'a mut Entry>, frame: &Bytes) {
-    let range = frame.as_ptr_range();
-    for entry in entries.filter(|entry| range.contains(&entry.records.as_ptr())) {
-        entry.records = Bytes::copy_from_slice(&entry.records);
-    }
-}
-
 /// Decompresses the batches on the recompressor, then appends as usual. Keeps the recompressor's
 /// permit until WAL memory is reserved.
 async fn decompress_and_append(
     broker: Arc<Broker>,
     context: RequestContext,
     mut plan: ProducePlan,
-    frame: Bytes,
 ) -> Handled {
-    let bytes_max = decompressed_request_bytes_max(frame.len());
+    let bytes_max = decompressed_request_bytes_max(context.frame_bytes);
     let decompressed = broker.recompressor.run(move || {
         decompress_all(&mut plan, bytes_max);
-        copy_out_of(&mut plan, &frame);
         plan
     });
     let Some((plan, _permit)) = decompressed.await else {
@@ -605,22 +587,4 @@ fn reject_with_storage_error(
         }
     }
     append_all(broker, context, plan, None)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use tidelog_types::BATCH_HEADER_LEN;
-
-    #[test]
-    fn a_batch_that_is_copied_out_releases_its_frame() {
-        let frame = Bytes::from(vec![7; 1000]);
-        let entry = |records| Entry { header: [0; BATCH_HEADER_LEN], records };
-        let mut entries = [entry(frame.slice(100..300)), entry(Bytes::from(vec![8; 10]))];
-        let copied_before = entries[1].records.as_ptr();
-        copy_out(entries.iter_mut(), &frame);
-        assert!(frame.is_unique(), "nobody else has the frame");
-        assert_eq!(entries[0].records, vec![7; 200]);
-        assert_eq!(entries[1].records.as_ptr(), copied_before);
-    }
 }
