@@ -14,4 +14,20 @@ pub trait Clock: Send + Sync {
     }
     /// Returns the monotonic time since an arbitrary instant in this process.
     fn elapsed(&self) -> Duration;
+    /// Returns all three times, for a caller that needs them together.
+    fn read(&self) -> ClockReading {
+        let (wall_ms, expiry_ms) = (self.wall_ms(), self.expiry_ms());
+        ClockReading { wall_ms, expiry_ms, elapsed: self.elapsed() }
+    }
+}
+
+/// The times of a [`Clock`] at one instant.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ClockReading {
+    /// See [`Clock::wall_ms`].
+    pub wall_ms: i64,
+    /// See [`Clock::expiry_ms`].
+    pub expiry_ms: i64,
+    /// See [`Clock::elapsed`].
+    pub elapsed: Duration,
 }

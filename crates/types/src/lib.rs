@@ -28,7 +28,7 @@ pub mod transaction_messages;
 
 pub use acks::Acks;
 pub use batch_header::{BATCH_HEADER_LEN, BatchHeader, Compression};
-pub use clock::Clock;
+pub use clock::{Clock, ClockReading};
 pub use error_code::ErrorCode;
 pub use file_region::FileBytes;
 pub use ids::{BrokerId, ProducerEpoch, ProducerId, TopicId, TopicIdPartition, Uuid};

@@ -10,7 +10,7 @@ use std::{
 
 use prometheus::IntGauge;
 use tidelog_journal::lock;
-use tidelog_types::Clock;
+use tidelog_types::{Clock, ClockReading};
 use tracing::{info, warn};
 
 use crate::common::safe_deletion_time::{ClusterTime, SKEW_MAX_MS, TimeSource, VoterClock};
@@ -157,16 +157,27 @@ impl Clock for ClusterClock {
     }
 
     fn expiry_ms(&self) -> i64 {
-        let elapsed_ms = milliseconds(self.elapsed());
-        if elapsed_ms >= self.next_update_ms.load(Ordering::Acquire) {
-            self.update();
-        }
-        let offset_ms = self.expiry_offset_ms.load(Ordering::Relaxed);
-        self.machine.wall_ms().min(milliseconds(self.elapsed()).saturating_add(offset_ms)).max(0)
+        self.read().expiry_ms
     }
 
     fn elapsed(&self) -> Duration {
         self.machine.elapsed()
+    }
+
+    fn read(&self) -> ClockReading {
+        let elapsed = self.elapsed();
+        if milliseconds(elapsed) >= self.next_update_ms.load(Ordering::Acquire) {
+            self.update();
+        }
+        let machine_ms = self.machine.wall_ms();
+        let with_offset = |offset_ms: &AtomicI64| {
+            milliseconds(elapsed).saturating_add(offset_ms.load(Ordering::Relaxed))
+        };
+        ClockReading {
+            wall_ms: machine_ms.max(with_offset(&self.timestamp_offset_ms)),
+            expiry_ms: machine_ms.min(with_offset(&self.expiry_offset_ms)).max(0),
+            elapsed,
+        }
     }
 }
 

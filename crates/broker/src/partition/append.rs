@@ -5,7 +5,7 @@ use std::time::Duration;
 use tidelog_protocol::batch_builder::marker_batch;
 use tidelog_replica::{AppendVerdict, Replica, TransactionError, VerificationGuard};
 use tidelog_types::{
-    Acks, BatchHeader, Entry, ErrorCode, LeaderEpoch, Offset,
+    Acks, BatchHeader, ClockReading, Entry, ErrorCode, LeaderEpoch, Offset,
     transaction_messages::{
         CoordinatorPosition, EndTxnMarker, MarkerRequest, OpenTransaction, ProducerIdAndEpoch,
         TransactionResult, TransactionVersion,
@@ -212,8 +212,7 @@ impl Partition {
         reservation: &mut Reservation,
         write: impl FnOnce(&mut Appender<'_>) -> Result<AppendedBatch, AppendError>,
     ) -> Result<AppendInfo, AppendError> {
-        let clock = &self.shared.clock;
-        let (now_ms, expiry_ms, now) = (clock.wall_ms(), clock.expiry_ms(), clock.elapsed());
+        let ClockReading { wall_ms: now_ms, expiry_ms, elapsed: now } = self.shared.clock.read();
         let mut state = self.shared.lock();
         if !state.leads_in(expected_epoch) {
             return Err(AppendError::NotLeader);
