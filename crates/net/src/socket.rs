@@ -1,6 +1,7 @@
 //! A client connection's transport: every read and write of a connection goes through [`Socket`].
 //!
-//! No call blocks: one that can't proceed returns `WouldBlock`.
+//! No call blocks: one that can't proceed returns `WouldBlock`. It uses `recv` and `sendmsg`, which
+//! skip the file system's permission checks and notifications that `read` and `writev` pass.
 
 use std::{
     io::{self, IoSlice, Write},
@@ -12,7 +13,7 @@ use rustix::{
     buffer::spare_capacity,
     event::{PollFd, PollFlags, Timespec, poll},
     fs::sendfile,
-    net::{SendAncillaryBuffer, SendFlags, sendmsg},
+    net::{RecvFlags, SendAncillaryBuffer, SendFlags, recv, sendmsg},
 };
 use tidelog_security::tls::TlsSession;
 use tidelog_types::FileBytes;
@@ -66,13 +67,17 @@ impl Socket {
         if self.has_tls_ended() {
             return Ok(0);
         }
-        try_read(&self.stream, buffer.len(), || Ok(rustix::io::read(&self.stream, buffer)?))
+        try_read(&self.stream, buffer.len(), || {
+            Ok(recv(&self.stream, buffer, RecvFlags::empty())?.0)
+        })
     }
 
     /// Reads once into the spare capacity of `body`, where the caller expects `wanted` bytes.
     pub fn read_spare(&mut self, body: &mut Vec<u8>, wanted: usize) -> io::Result<usize> {
         assert!(self.tls.is_none(), "ciphertext is never read into a request");
-        try_read(&self.stream, wanted, || Ok(rustix::io::read(&self.stream, spare_capacity(body))?))
+        try_read(&self.stream, wanted, || {
+            Ok(recv(&self.stream, spare_capacity(body), RecvFlags::empty())?.0)
+        })
     }
 
     /// As [`Socket::read`], and then passes all plaintext that can be decrypted to `on_plaintext`.
@@ -123,10 +128,7 @@ impl Socket {
         if self.tls.is_some() {
             return self.write(slices);
         }
-        let mut control = SendAncillaryBuffer::default();
-        self.stream.try_io(Interest::WRITABLE, || {
-            Ok(sendmsg(&self.stream, slices, &mut control, SendFlags::MORE | SendFlags::NOSIGNAL)?)
-        })
+        self.stream.send(slices, SendFlags::MORE)
     }
 
     /// Sends file bytes from the page cache with `sendfile`.
@@ -176,6 +178,11 @@ impl Drop for Socket {
 }
 
 impl Stream {
+    fn send(&self, slices: &[IoSlice<'_>], flags: SendFlags) -> io::Result<usize> {
+        let (mut control, flags) = (SendAncillaryBuffer::default(), flags | SendFlags::NOSIGNAL);
+        self.try_io(Interest::WRITABLE, || Ok(sendmsg(self, slices, &mut control, flags)?))
+    }
+
     fn try_io<T>(&self, interest: Interest, call: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         match self {
             Stream::Tcp(stream) => stream.try_io(interest, call),
@@ -199,10 +206,7 @@ impl Write for Stream {
     }
 
     fn write_vectored(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
-        match self {
-            Stream::Tcp(stream) => stream.try_write_vectored(slices),
-            Stream::Unix(stream) => stream.try_write_vectored(slices),
-        }
+        self.send(slices, SendFlags::empty())
     }
 
     fn flush(&mut self) -> io::Result<()> {
