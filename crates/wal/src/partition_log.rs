@@ -378,7 +378,9 @@ impl Log {
         }
         drop(queue);
         drop(state);
-        self.shared.bells.writer.ring();
+        if !reservation.defers_wakeup {
+            self.shared.bells.writer.ring();
+        }
         Ok(())
     }
 

@@ -35,6 +35,12 @@ impl Doorbell {
         }
     }
 
+    /// Returns whether `ring` was called since the last wait or the last call of this function.
+    #[cfg(test)]
+    pub(crate) fn take_signal(&self) -> bool {
+        self.is_rung.swap(false, Ordering::SeqCst)
+    }
+
     /// Sleeps until `ring` is called or `timeout` has passed.
     pub(crate) fn wait(&self, timeout: Duration) {
         self.is_asleep.store(true, Ordering::SeqCst);

@@ -290,6 +290,19 @@ impl Wal {
         self.shared.budget.try_reserve(bytes)
     }
 
+    /// Runs `append`, and wakes the WAL writer only afterwards. An idle writer then syncs all its
+    /// batches in one group, instead of starting a group with the first.
+    pub fn append_together<T>(
+        &self,
+        mut reservation: Reservation,
+        append: impl FnOnce(&mut Reservation) -> T,
+    ) -> T {
+        reservation.defers_wakeup = true;
+        let appended = append(&mut reservation);
+        self.shared.bells.writer.ring();
+        appended
+    }
+
     /// Returns the total and the free bytes of the data directory's file system. Each is `None` if
     /// the system does not report it.
     #[must_use]

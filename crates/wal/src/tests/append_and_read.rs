@@ -207,3 +207,22 @@ fn a_memory_pass_spills_the_fullest_log_and_eventually_the_others() {
     let expected = [[true, false]; 4].into_iter().chain([[true, true]; 2]);
     assert!(visited.iter().copied().eq(expected), "{visited:?}");
 }
+
+#[test]
+fn batches_that_are_appended_together_wake_the_writer_after_the_last() {
+    let fs: Arc<dyn FileSystem> = Arc::new(MemFileSystem::new());
+    let node = Node::open(&fs, small_config()).unwrap();
+    let logs = [0, 1].map(|partition| node.log(partition).0);
+    let writer = &node.wal.shared().bells.writer;
+    writer.take_signal();
+    let reservation = node.wal.try_reserve(1000).unwrap().unwrap();
+    let was_woken_early = node.wal.append_together(reservation, |reservation| {
+        for log in &logs {
+            log.append(EPOCH, [batch(Offset(0), 1, 100, 1)], reservation).unwrap();
+        }
+        writer.take_signal()
+    });
+    assert_eq!((was_woken_early, writer.take_signal()), (false, true));
+    node.append(&logs[0], 1, 100, 2);
+    assert!(writer.take_signal(), "any other append wakes the writer itself");
+}

@@ -20,6 +20,8 @@ use crate::error::StorageError;
 pub struct Reservation {
     budget: Arc<MemoryBudget>,
     bytes: u64,
+    /// Whether appends leave waking the WAL writer to `Wal::append_together`.
+    pub(crate) defers_wakeup: bool,
 }
 
 impl Reservation {
@@ -214,7 +216,7 @@ impl MemoryBudget {
         assert!(self.fits(state, ahead, bytes), "a reservation is granted when there is room");
         state.queue_bytes += bytes;
         state.tail_bytes += bytes;
-        Reservation { budget: Arc::clone(self), bytes }
+        Reservation { budget: Arc::clone(self), bytes, defers_wakeup: false }
     }
 
     /// Returns the wakers of the waiters that now fit and have not been woken yet.

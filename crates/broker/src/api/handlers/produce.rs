@@ -338,34 +338,48 @@ fn append_all(
     broker: Arc<Broker>,
     context: RequestContext,
     plan: ProducePlan,
-    mut reservation: Option<Reservation>,
+    reservation: Option<Reservation>,
 ) -> Handled {
     let wait = wait_for(&plan, &context.connection().state.rejections);
-    let topics = Vec::with_capacity(plan.topics.len());
-    let mut response = ProduceResponse { topics, ..ProduceResponse::default() };
+    let (acks, timeout_ms) = (plan.acks, plan.timeout_ms);
+    let response = match reservation {
+        Some(reservation) => broker.wal.append_together(reservation, |reservation| {
+            append_batches(&broker, plan, &wait, Some(reservation))
+        }),
+        None => append_batches(&broker, plan, &wait, None),
+    };
+    let deadline = match acks {
+        Acks::All => context.started().checked_add(timeout(timeout_ms)),
+        Acks::None | Acks::Leader => None,
+    };
+    respond(ProduceReply { broker, context, response, wait, deadline }, acks)
+}
+
+fn append_batches(
+    broker: &Broker,
+    plan: ProducePlan,
+    wait: &Arc<ProduceWait>,
+    mut reservation: Option<&mut Reservation>,
+) -> ProduceResponse {
+    let mut topics = Vec::with_capacity(plan.topics.len());
     let mut slot = 0;
     for (topic, planned) in plan.topics {
         let mut partitions = Vec::with_capacity(planned.len());
         for PlannedPartition { index, batch, .. } in planned {
-            let waiter = ProduceWaiter { wait: Arc::clone(&wait), slot };
+            let waiter = ProduceWaiter { wait: Arc::clone(wait), slot };
             let placed = batch.and_then(|(partition, entry)| {
                 let reservation = reservation.as_mut().expect("what is appended was reserved");
-                append(&broker, &partition, entry, plan.acks, waiter, reservation)
+                append(broker, &partition, entry, plan.acks, waiter, reservation)
             });
             partitions.push(placed.map_or_else(
-                |failure| failed(index, failure, &wait, slot),
+                |failure| failed(index, failure, wait, slot),
                 |placed| appended(index, placed),
             ));
             slot += 1;
         }
-        response.topics.push(ProduceTopicResponse { topic, partitions });
+        topics.push(ProduceTopicResponse { topic, partitions });
     }
-    drop(reservation);
-    let deadline = match plan.acks {
-        Acks::All => context.started().checked_add(timeout(plan.timeout_ms)),
-        Acks::None | Acks::Leader => None,
-    };
-    respond(ProduceReply { broker, context, response, wait, deadline }, plan.acks)
+    ProduceResponse { topics, ..ProduceResponse::default() }
 }
 
 fn wait_for(plan: &ProducePlan, rejections: &Arc<Rejections>) -> Arc<ProduceWait> {
