@@ -176,7 +176,8 @@ impl Fetch {
                         self.targets = wanted.unwrap_or_else(|| mem::take(&mut self.targets));
                         // Other fetches may have used up the quota while this one waited.
                         self.limits.restrict(self.context.fetch_allowance());
-                        let round = ReadRound::new(&self.replies, self.connection_id);
+                        let round =
+                            ReadRound::new(&self.replies, self.connection_id, self.targets.len());
                         self.state = FetchPhase::Reading(round);
                     }
                     Err(_) => return Poll::Ready(self.encode(self.scope.superseded_response())),

@@ -219,11 +219,15 @@ impl Fetch {
 }
 
 impl ReadRound {
-    pub(super) fn new(replies: &Arc<ReplyBudget>, connection_id: u64) -> ReadRound {
+    pub(super) fn new(
+        replies: &Arc<ReplyBudget>,
+        connection_id: u64,
+        partitions: usize,
+    ) -> ReadRound {
         ReadRound {
             memory: ReplyReservation::new(replies, connection_id),
-            responses: Vec::new(),
-            seen: Vec::new(),
+            responses: Vec::with_capacity(partitions),
+            seen: Vec::with_capacity(partitions),
             bytes: 0,
             is_urgent: false,
             cold: None,

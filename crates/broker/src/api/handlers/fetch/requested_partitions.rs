@@ -326,22 +326,36 @@ fn find_all(
     request: &FetchRequest,
 ) -> Vec<FetchTarget> {
     let topics = broker.replicas.topics();
-    let mut wanted = Vec::new();
-    let mut seen = BTreeSet::new();
+    let count = request.topics().map(|(_, partitions)| partitions.len()).sum();
+    let mut wanted = Vec::with_capacity(count);
     for (topic, partitions) in request.topics() {
         let hosted = access.topic(broker, context, &topics, topic);
         for partition in partitions {
             let hosted =
                 hosted.and_then(|topic| replica_selector::readable(topic, partition.partition));
-            let hosted = hosted.and_then(|found| match seen.insert(found.id()) {
-                true => Ok(found),
-                false => Err(LookupError::Duplicate),
-            });
             let (hosted, request) = (hosted.cloned(), *partition);
             wanted.push(FetchTarget { partition: hosted, request, is_gone: false });
         }
     }
+    reject_duplicates(&mut wanted);
     wanted
+}
+
+/// Fails each target whose partition an earlier one has. It compares addresses, because reading
+/// the ids of thousands of partitions would miss the CPU cache for each.
+fn reject_duplicates(wanted: &mut [FetchTarget]) {
+    let mut found = Vec::with_capacity(wanted.len());
+    found.extend(
+        wanted.iter().enumerate().filter_map(|(index, target)| {
+            Some((Arc::as_ptr(target.partition.as_ref().ok()?), index))
+        }),
+    );
+    found.sort_unstable();
+    for same in found.chunk_by(|a, b| a.0 == b.0) {
+        for (_, index) in &same[1..] {
+            wanted[*index].partition = Err(LookupError::Duplicate);
+        }
+    }
 }
 
 /// Watches every partition that the round read. Returns `None` if one has changed since.
