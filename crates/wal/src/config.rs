@@ -26,6 +26,15 @@ pub struct WalConfig {
     pub dir: PathBuf,
     /// The limit on bytes in memory that are not yet in segments. Appends wait at the limit.
     pub tail_bytes_max: u64,
+    /// The part of `tail_bytes_max` that suffices while few partitions are written to. The rest is
+    /// for many partitions with few bytes each, and for bursts.
+    pub tail_bytes_base: u64,
+    /// How long batches may stay unspilled while they take more than `tail_bytes_base`. They are
+    /// spilled after once or twice this time.
+    pub unspilled_age_max: Duration,
+    /// The bytes that a spill pass leaves in the page cache before it syncs them. The WAL's syncs
+    /// queue behind that writeback.
+    pub spill_dirty_bytes_max: u64,
     /// The limit on bytes queued for the WAL writer. Appends wait at the limit.
     /// `wal.queue.max.bytes`
     pub queue_bytes_max: u64,
@@ -74,6 +83,9 @@ impl WalConfig {
         WalConfig {
             dir: dir.into(),
             tail_bytes_max: 48 << 20,
+            tail_bytes_base: 48 << 20,
+            unspilled_age_max: Duration::from_secs(30),
+            spill_dirty_bytes_max: 2 << 20,
             queue_bytes_max: 32 << 20,
             wal_bytes_max: 1 << 30,
             file_bytes: 64 << 20,
@@ -104,6 +116,11 @@ impl WalConfig {
     #[must_use]
     pub(crate) fn files_bytes_max(&self) -> u64 {
         self.files_max() as u64 * self.file_bytes
+    }
+
+    /// Returns the tail cache's size while few partitions are written to.
+    pub(crate) fn tail_base(&self) -> u64 {
+        self.tail_bytes_base.min(self.tail_bytes_max)
     }
 
     /// Rounds the file sizes to whole blocks, as group commits and direct I/O require.

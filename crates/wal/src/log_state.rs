@@ -339,12 +339,11 @@ impl LogState {
         (entries, end)
     }
 
-    /// Returns whether a spill pass would free memory of this log: it has unspilled batches up to
-    /// `movable_through`, or a segment truncation that blocks them and can now be completed.
-    pub(crate) fn is_spillable(&self, movable_through: u64) -> bool {
-        let next = self.tail.unspilled().next().map(|entry| entry.sequence);
-        let first = self.segment_truncation.map(|truncation| truncation.sequence).or(next);
-        !self.has_pending_truncation() && first.is_some_and(|first| first <= movable_through)
+    /// Returns whether a segment truncation blocks this log's spill, and a checkpoint of the frames
+    /// up to `sequence` would complete it.
+    pub(crate) fn is_truncation_ready(&self, sequence: u64) -> bool {
+        !self.has_pending_truncation()
+            && self.segment_truncation.is_some_and(|truncation| truncation.sequence <= sequence)
     }
 
     /// Records that compaction is about to leave holes below `end`. Durable with the next

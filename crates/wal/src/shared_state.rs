@@ -62,6 +62,7 @@ pub(crate) struct WalShared {
     pub(crate) write_times: Mutex<WriteTimes>,
     /// Whether the writer should sync, so that a spill can proceed under page-cache durability.
     pub(crate) sync_wanted: AtomicBool,
+    /// Whether the writer has found no WAL file ready.
     pub(crate) spill_wanted: AtomicBool,
     /// The tail cache size, in bytes, at which the writer wakes the spill thread.
     pub(crate) spill_due_bytes: AtomicU64,
@@ -69,6 +70,7 @@ pub(crate) struct WalShared {
     log_spills_wanted: AtomicBool,
     /// Whether a client's `DeleteRecords` request is waiting for one of the requested spills.
     pub(crate) is_client_waiting: AtomicBool,
+    /// Whether the next pass must spill all logs.
     pub(crate) checkpoint_wanted: AtomicBool,
     /// Whether a snapshot includes records that are not durable yet. A checkpoint after the next
     /// sync records it.

@@ -7,6 +7,7 @@
 
 mod enforce_retention;
 mod partition_selection;
+mod pass_schedule;
 pub(crate) mod plan;
 mod rename_stray_log_dirs;
 mod store_aborts;
@@ -33,12 +34,12 @@ use self::plan::{checkpoint_partition, from_checkpoint_on, select};
 pub(crate) use self::rename_stray_log_dirs::was_renamed_as_stray;
 use self::{
     enforce_retention::RetentionScan,
-    partition_selection::{IdleDetector, RecentPasses, SpillScope},
+    pass_schedule::PassSchedule,
     plan::{
         CheckpointContext, FollowUpPass, LogDisposition, NewEntry, PartitionOutcome, PassStart,
         SpillEffect, SpilledBatches, up_to_checkpoint,
     },
-    tail_cache_eviction::Evictable,
+    tail_cache_eviction::{Evictable, EvictionPace, MemoryPeaks},
 };
 // Tests use wrappers of these functions that can plant a bug by disabling one crash rule.
 #[cfg(test)]
@@ -51,7 +52,9 @@ use crate::{
     log_state::SegmentTruncation,
     partition_log::Snapshot,
     read::tail_cache::TailEntry,
-    segment::{AdoptOutcome, SegmentError, Segments, SegmentsConfig, UnreadableEnd},
+    segment::{
+        AdoptOutcome, SegmentError, Segments, SegmentsConfig, UnreadableEnd, dirty_bytes_of,
+    },
     shared_state::{DiskUser, LogInner, WalShared, partition_dir},
     threads::Step,
 };
@@ -82,13 +85,12 @@ pub(crate) struct Spill {
     evictable_bytes: u64,
     /// Whether most of the bytes in the last pass were in early files and needed no copy.
     is_mostly_early: bool,
-    /// The durable sequences at which the most recent passes began.
-    recent_passes: RecentPasses,
+    schedule: PassSchedule,
+    peaks: MemoryPeaks,
     /// The durable sequence of the last pass that was checkpointed.
     last_pass: u64,
     /// The last checkpoint's durable sequence, if that checkpoint left no frame unspilled.
     fully_spilled_through: Option<u64>,
-    idle_detector: IdleDetector,
     /// The number of the last checkpoint, even if writing it failed.
     checkpoint_number: u64,
     /// Whether the WAL is closing and everything is checkpointed.
@@ -138,14 +140,14 @@ impl Spill {
             segments.has_untrimmed().then_some(*id)
         };
         Spill {
-            recent_passes: RecentPasses::default(),
+            schedule: PassSchedule::new(),
+            peaks: MemoryPeaks::default(),
             untrimmed: segments.iter().filter_map(if_untrimmed).collect(),
             last_trimmed: None,
             is_trimming: false,
             unmeasured: segments.keys().copied().collect(),
             last_pass: 0,
             fully_spilled_through: None,
-            idle_detector: IdleDetector::default(),
             checkpoint_number,
             shared,
             files,
@@ -169,12 +171,17 @@ impl Spill {
             None => {
                 let is_scanning =
                     !self.shared.is_writer_done() && (self.step_retention() | self.measure_some());
-                self.evict_if_due();
-                match self.due_scope(is_scanning) {
-                    Ok(scope) => self.begin_pass(scope),
-                    Err(_) if is_scanning => return Ok(Step::Worked),
+                match self.due_logs(is_scanning) {
+                    Ok(logs) => self.begin_pass(logs),
                     Err(Step::Done) => return Ok(Step::Done),
-                    Err(step) => return self.trim_while_idle(step),
+                    Err(step) => {
+                        self.evict_between_passes();
+                        return if is_scanning {
+                            Ok(Step::Worked)
+                        } else {
+                            self.trim_while_idle(step)
+                        };
+                    }
                 }
             }
         };
@@ -192,6 +199,7 @@ impl Spill {
     /// Handles a retriable disk error. On a full disk, frees what it can and retries later; during
     /// shutdown, reports the error instead.
     fn on_disk_error(&mut self, error: DiskError, was_reclaim: bool) -> Result<Step, Fatal> {
+        self.evict(0);
         if matches!(error, DiskError::DiskFull { .. }) {
             self.undo_partial_spill()?;
             self.trim_all()?;
@@ -212,24 +220,20 @@ impl Spill {
             *lock(&self.shared.close_error) = Some(error);
             self.is_flushed = true;
         }
-        self.shared.spill_wanted.store(true, Ordering::Release);
+        self.shared.checkpoint_wanted.store(true, Ordering::Release);
         Ok(Step::Idle)
     }
 
-    fn begin_pass(&mut self, scope: SpillScope) -> SpillPass {
+    fn begin_pass(&mut self, logs: Vec<Arc<LogInner>>) -> SpillPass {
         if self.shared.config.durability == Durability::PageCache {
             // Only synced batches can be spilled, so request a sync for the next pass to benefit
             // from.
             self.shared.sync_wanted.store(true, Ordering::Release);
             self.shared.bells.writer.ring();
         }
-        let logs = self.pick(self.shared.all_logs(), scope);
-        let logs = logs.into_iter().map(|log| (log.id, log)).collect();
-        let pass = self.new_pass(logs, up_to_checkpoint());
-        if scope != SpillScope::Requested {
-            self.recent_passes.record(pass.pass_start.durable_sequence);
-        }
-        pass
+        self.peaks.record(self.shared.budget.pressure().tail_bytes);
+        self.schedule.on_pass();
+        self.new_pass(logs.into_iter().map(|log| (log.id, log)).collect(), up_to_checkpoint())
     }
 
     fn new_pass(
@@ -251,7 +255,7 @@ impl Spill {
         match effect {
             SpillEffect::WriteSegments => self.write_segments(pass),
             SpillEffect::WriteSnapshots => self.write_snapshots(pass),
-            SpillEffect::SyncSegments => self.sync_segments(pass),
+            SpillEffect::SyncSegments => self.sync_segments(pass.parts.keys().copied()),
             SpillEffect::PrepareCheckpoint => {
                 self.prepare_checkpoint(pass);
                 Ok(())
@@ -274,11 +278,21 @@ impl Spill {
     // ---- effects before the checkpoint
 
     fn write_segments(&mut self, pass: &mut SpillPass) -> Result<(), DiskError> {
+        let mut pace = self.eviction_pace(pass);
+        let (mut unsynced, mut dirty_bytes) = (Vec::new(), 0);
         for log in pass.logs.values() {
-            if let Some(part) = self.write_partition(log, pass.pass_start)? {
-                pass.parts.insert(log.id, part);
+            let Some(part) = self.write_partition(log, pass.pass_start, &mut pace)? else {
+                continue;
+            };
+            dirty_bytes += dirty_bytes_of(part.spilled.batch_bytes - part.early_bytes);
+            pass.parts.insert(log.id, part);
+            unsynced.push(log.id);
+            if dirty_bytes >= self.shared.config.spill_dirty_bytes_max {
+                self.sync_segments(unsynced.drain(..))?;
+                dirty_bytes = 0;
             }
         }
+        self.evict(0);
         self.update_early_share(pass);
         Ok(())
     }
@@ -287,6 +301,7 @@ impl Spill {
         &mut self,
         log: &Arc<LogInner>,
         pass_start: PassStart,
+        pace: &mut EvictionPace,
     ) -> Result<Option<PartitionSpill>, DiskError> {
         let selected = {
             let state = log.state();
@@ -304,8 +319,11 @@ impl Spill {
         let batches = selected.entries;
         let early = batches.iter().filter(|batch| batch.early.is_some());
         let early_bytes = early.map(|batch| batch.entry.len() as u64).sum();
-        if !batches.is_empty() {
-            self.append(log, selected.spilled_end, &batches)?;
+        let mut end = selected.spilled_end;
+        for chunk in pace.chunks(&batches) {
+            self.append(log, end, chunk)?;
+            end = chunk[chunk.len() - 1].last.plus(1);
+            self.evict(pace.on_written(chunk));
         }
         if let Some(segments) = self.segments.get_mut(&log.id)
             && selected.end > segments.end_offset()
@@ -397,9 +415,12 @@ impl Spill {
         Ok(self.segments.get_mut(&log.id).expect("it was put there above"))
     }
 
-    fn sync_segments(&mut self, pass: &SpillPass) -> Result<(), DiskError> {
-        for id in pass.parts.keys() {
-            if let Some(segments) = self.segments.get_mut(id) {
+    fn sync_segments(
+        &mut self,
+        ids: impl Iterator<Item = TopicIdPartition>,
+    ) -> Result<(), DiskError> {
+        for id in ids {
+            if let Some(segments) = self.segments.get_mut(&id) {
                 segments.sync()?;
             }
         }
@@ -571,11 +592,10 @@ impl Spill {
         self.shared.pool.recycle_below(oldest_needed)?;
         self.shared.bells.writer.ring();
         self.shared.bells.filler.ring();
-        self.evict();
         self.trim_some()?; // in case the spill thread is never idle
         if pass.is_reclaim {
             // The next pass finds out whether enough space was freed.
-            self.shared.spill_wanted.store(true, Ordering::Release);
+            self.shared.checkpoint_wanted.store(true, Ordering::Release);
         } else {
             self.shared.set_disk_full(DiskUser::Spill, None);
         }

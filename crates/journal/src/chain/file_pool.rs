@@ -111,6 +111,12 @@ impl FilePool {
         self.lock().wants_file(&self.config)
     }
 
+    /// Returns whether all allowed files are live, so that only recycling can free one.
+    #[must_use]
+    pub fn is_exhausted(&self) -> bool {
+        self.lock().live.len() >= self.config.files_max
+    }
+
     /// Opens a file for direct writes, if the chain is configured for them and the file system
     /// supports them.
     pub(super) fn open_direct(&self, file: &ChainFile) -> Option<Arc<dyn File>> {

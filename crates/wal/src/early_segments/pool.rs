@@ -35,8 +35,9 @@ const FILES_MAX: usize = 12;
 /// Recycled files may take at most the disk's free space divided by this.
 const RECYCLED_SPACE_DIVISOR: u64 = 4;
 /// Early files are used only while the free disk space is at least this multiple of the WAL's
-/// maximum size.
+/// maximum size, or [`FREE_BYTES_ENOUGH`].
 const FREE_SPACE_FACTOR: u64 = 4;
+const FREE_BYTES_ENOUGH: u64 = 4 << 30;
 /// How long pooled files are kept after the last request for one.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 const EXTENSION: &str = "log";
@@ -73,7 +74,7 @@ impl EarlyFilePool {
     pub(crate) fn new(config: &WalConfig, next_number: u64) -> EarlyFilePool {
         let (files, last_request, is_disabled) = (VecDeque::new(), None, false);
         let ready = Mutex::new(ReadyFiles { files, next_number, last_request, is_disabled });
-        let free_min = FREE_SPACE_FACTOR * config.wal_bytes_max;
+        let free_min = free_bytes_min(config);
         EarlyFilePool {
             dir: dir_in(&config.dir),
             wal_dir: wal_dir(config),
@@ -247,6 +248,10 @@ impl ReadyFiles {
     }
 }
 
+fn free_bytes_min(config: &WalConfig) -> u64 {
+    FREE_BYTES_ENOUGH.min(FREE_SPACE_FACTOR.saturating_mul(config.wal_bytes_max))
+}
+
 /// Returns the directory that holds a data directory's early files.
 pub(crate) fn dir_in(data_dir: &Path) -> PathBuf {
     data_dir.join("early")
@@ -269,8 +274,7 @@ pub(crate) fn clean_up(
     is_needed: impl Fn(u64) -> bool,
 ) -> Result<u64, DiskError> {
     let dir = dir_in(&config.dir);
-    let may_wait =
-        fs.free_bytes(&dir).unwrap_or(u64::MAX) >= FREE_SPACE_FACTOR * config.wal_bytes_max;
+    let may_wait = fs.free_bytes(&dir).unwrap_or(u64::MAX) >= free_bytes_min(config);
     let mut next = 0;
     for path in fs.list(&dir).map_err(|error| DiskError::of("cannot list", &dir, error))? {
         let number = path.file_prefix().and_then(|stem| stem.to_str()?.parse().ok());

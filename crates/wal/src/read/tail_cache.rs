@@ -43,6 +43,8 @@ pub(crate) struct Tail {
     entries: VecDeque<TailEntry>,
     /// The number of entries at the front that have already been spilled to segments.
     spilled: usize,
+    /// The total size of the batches after those.
+    unspilled_bytes: u64,
 }
 
 impl Tail {
@@ -51,6 +53,7 @@ impl Tail {
             self.entries.back().is_none_or(|back| back.last < entry.base),
             "a batch starts behind the one before"
         );
+        self.unspilled_bytes += entry.entry.len() as u64;
         self.entries.push_back(entry);
     }
 
@@ -73,6 +76,9 @@ impl Tail {
         let (mut bytes, mut inside) = (0, None);
         while let Some(back) = self.entries.pop_back_if(|back| back.last >= to) {
             bytes += back.bytes();
+            if self.entries.len() >= self.spilled {
+                self.unspilled_bytes -= back.entry.len() as u64;
+            }
             inside = (back.base < to).then_some(back.base);
         }
         self.spilled = self.spilled.min(self.entries.len());
@@ -83,8 +89,7 @@ impl Tail {
     /// Removes all batches and returns the bytes freed.
     pub(crate) fn clear(&mut self) -> u64 {
         let bytes = self.bytes();
-        self.entries.clear();
-        self.spilled = 0;
+        *self = Tail::default();
         bytes
     }
 
@@ -97,7 +102,10 @@ impl Tail {
             self.spilled -= 1;
             bytes += front.bytes();
         }
-        assert!(self.spilled <= self.entries.len(), "only what is spilled was forgotten");
+        assert!(self.spilled <= self.entries.len(), "only spilled batches are evicted");
+        if self.entries.len() <= self.entries.capacity() / 4 {
+            self.entries.shrink_to(2 * self.entries.len());
+        }
         bytes
     }
 
@@ -105,6 +113,8 @@ impl Tail {
     pub(crate) fn mark_spilled(&mut self, end: Offset) {
         let spilled = self.entries.partition_point(|entry| entry.base < end);
         assert!(spilled >= self.spilled, "what is in segments stays there");
+        let batches = self.entries.range(self.spilled..spilled);
+        self.unspilled_bytes -= batches.map(|entry| entry.entry.len() as u64).sum::<u64>();
         self.spilled = spilled;
     }
 
@@ -138,7 +148,17 @@ impl Tail {
         self.entries.iter().map(TailEntry::bytes).sum()
     }
 
+    /// Returns the total size of the batches that are not yet in segments.
     pub(crate) fn unspilled_bytes(&self) -> u64 {
-        self.unspilled().map(|entry| entry.entry.len() as u64).sum()
+        self.unspilled_bytes
+    }
+
+    /// Returns the memory of the unspilled batches whose frames are at or below `sequence`. It
+    /// visits only the later batches.
+    pub(crate) fn unspilled_memory_through(&self, sequence: u64) -> u64 {
+        let unspilled = self.entries.range(self.spilled..);
+        let all = self.unspilled_bytes + unspilled.len() as u64 * Entry::memory_bytes_of(0);
+        let later = unspilled.rev().take_while(|entry| entry.sequence > sequence);
+        all - later.map(TailEntry::bytes).sum::<u64>()
     }
 }

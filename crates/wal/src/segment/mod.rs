@@ -66,6 +66,7 @@ pub(crate) use self::{
     swap_compacted::{CompactedSegment, CompactedWriter, swap_range_of},
     timestamp_search::{MaxTimestampCandidates, TimestampCandidates},
     verified_reader::{ReadRequest, SegmentRead},
+    write::dirty_bytes_of,
 };
 use tidelog_journal::{env::OpenMode, error::Fatal};
 

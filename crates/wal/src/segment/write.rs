@@ -20,6 +20,19 @@ const DIRECT_BYTES_MIN: u64 = 256 << 10;
 /// The size of one direct write.
 const CHUNK_BYTES: usize = 1 << 20;
 
+/// The bytes that any append dirties besides its batches: the last page of the segment, a page of
+/// its index, and their inodes.
+const DIRTY_OVERHEAD_BYTES: u64 = 12 << 10;
+
+/// Estimates the bytes that an append of `bytes` leaves in the page cache for the next sync.
+pub(crate) fn dirty_bytes_of(bytes: u64) -> u64 {
+    DIRTY_OVERHEAD_BYTES + if is_direct(bytes) { 0 } else { bytes }
+}
+
+fn is_direct(bytes: u64) -> bool {
+    bytes >= DIRECT_BYTES_MIN
+}
+
 /// Writes the entries' bytes at `position`, which is the file's end.
 pub(crate) fn write_entries(
     files: &FileCache,
@@ -29,7 +42,7 @@ pub(crate) fn write_entries(
     entries: &[Entry],
 ) -> io::Result<()> {
     let bytes: u64 = entries.iter().map(|entry| entry.len() as u64).sum();
-    if bytes >= DIRECT_BYTES_MIN
+    if is_direct(bytes)
         && let Some(direct) = files.write_direct(path)?
     {
         match write_direct(files, &*direct, file, position, entries) {

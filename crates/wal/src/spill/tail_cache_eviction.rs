@@ -1,13 +1,21 @@
-//! The tail cache's memory thresholds: when to spill batches, and when to evict spilled ones.
+//! Evicts spilled batches from the tail cache, and returns its memory when the load drops.
+//!
+//! While passes follow each other, the batches of one pass are evicted in step with the writes of
+//! the next. Producers that wait for memory then get it at the rate of the spill, instead of all
+//! at once and then not at all.
 
 use std::sync::{Arc, atomic::Ordering};
 
 use tidelog_types::Offset;
 
 use super::{Spill, SpillPass};
-use crate::{
-    read::tail_cache::TailEntry, shared_state::LogInner, write::memory_reservations::MemoryPressure,
-};
+use crate::{read::tail_cache::TailEntry, shared_state::LogInner};
+
+/// Batches are evicted in steps of the tail cache's base size divided by this, so that the newest
+/// stay cached. An idle node keeps one step.
+const EVICTION_DIVISOR: u64 = 16;
+/// The drop in the tail cache's size that is worth returning to the operating system.
+const RELEASE_BYTES_MIN: u64 = 4 << 20;
 
 /// A run of one log's batches that are already in segments but still cached.
 #[derive(Debug)]
@@ -17,25 +25,70 @@ pub(super) struct Evictable {
     pub(super) bytes: u64,
 }
 
-/// Batches are evicted in steps of the tail cache's limit divided by this, so that the newest stay
-/// cached.
-const EVICTION_DIVISOR: u64 = 16;
+/// Spreads the eviction of earlier passes' batches over the writes of one pass.
+#[derive(Debug)]
+pub(super) struct EvictionPace {
+    /// The evictable bytes when the pass began.
+    evictable_bytes: u64,
+    pass_bytes: u64,
+    written_bytes: u64,
+    /// The most bytes that are written between two evictions.
+    chunk_bytes: u64,
+}
 
-impl Spill {
-    /// Returns the unspilled bytes at which a pass starts. A pass that copies batches competes with
-    /// the WAL for the disk, so it starts sooner. A pass that mostly adopts early files costs about
-    /// ten syncs regardless of its size.
-    pub(super) fn unspilled_bytes_max(&self) -> u64 {
-        self.shared.config.tail_bytes_max / if self.is_mostly_early { 2 } else { 4 }
+impl EvictionPace {
+    /// Splits a partition's batches into the chunks after which the spill evicts.
+    pub(super) fn chunks<'a>(&self, batches: &'a [TailEntry]) -> Vec<&'a [TailEntry]> {
+        let mut bytes = 0;
+        let ends_chunk = |batch: &TailEntry| {
+            bytes += if batch.early.is_some() { 0 } else { batch.bytes() };
+            let is_full = bytes >= self.chunk_bytes;
+            bytes = if is_full { 0 } else { bytes };
+            is_full
+        };
+        batches.split_inclusive(ends_chunk).collect()
     }
 
+    /// Records a written chunk, and returns the evictable bytes that must still be kept.
+    pub(super) fn on_written(&mut self, chunk: &[TailEntry]) -> u64 {
+        self.written_bytes += chunk.iter().map(TailEntry::bytes).sum::<u64>();
+        let remaining = u128::from(self.pass_bytes.saturating_sub(self.written_bytes));
+        (u128::from(self.evictable_bytes) * remaining / u128::from(self.pass_bytes.max(1))) as u64
+    }
+}
+
+/// The tail cache's largest sizes, in bytes.
+#[derive(Debug, Default)]
+pub(super) struct MemoryPeaks {
+    since_release: u64,
+    in_period: u64,
+}
+
+impl MemoryPeaks {
+    pub(super) fn record(&mut self, bytes: u64) {
+        self.since_release = self.since_release.max(bytes);
+        self.in_period = self.in_period.max(bytes);
+    }
+
+    /// Ends a period, and returns whether it needed less than half of the memory that is held.
+    fn end_period(&mut self, bytes: u64) -> bool {
+        let needed = std::mem::take(&mut self.in_period).max(bytes);
+        let has_dropped = self.since_release >= 2 * needed + RELEASE_BYTES_MIN;
+        if has_dropped {
+            self.since_release = needed;
+        }
+        has_dropped
+    }
+}
+
+impl Spill {
     /// Groups batches into the steps in which they will be evicted after the spill.
     pub(super) fn eviction_steps(
         &self,
         log: &Arc<LogInner>,
         batches: &[TailEntry],
     ) -> Vec<Evictable> {
-        let step_bytes = self.shared.config.tail_bytes_max / EVICTION_DIVISOR;
+        let step_bytes = self.shared.config.tail_base() / EVICTION_DIVISOR;
         let mut steps: Vec<Evictable> = Vec::new();
         for batch in batches {
             let (through, bytes) = (batch.last, batch.bytes());
@@ -48,6 +101,18 @@ impl Spill {
         steps
     }
 
+    pub(super) fn eviction_pace(&self, pass: &SpillPass) -> EvictionPace {
+        let through = pass.pass_start.durable_sequence;
+        let bytes = |log: &Arc<LogInner>| log.state().tail.unspilled_memory_through(through);
+        self.shared.staging.shrink_area();
+        EvictionPace {
+            evictable_bytes: self.evictable_bytes,
+            pass_bytes: pass.logs.values().map(bytes).sum(),
+            written_bytes: 0,
+            chunk_bytes: self.shared.config.tail_base() / 4,
+        }
+    }
+
     pub(super) fn update_early_share(&mut self, pass: &SpillPass) {
         let all: u64 = pass.parts.values().map(|part| part.spilled.batch_bytes).sum();
         let early: u64 = pass.parts.values().map(|part| part.early_bytes).sum();
@@ -56,39 +121,86 @@ impl Spill {
         }
     }
 
-    /// Between passes, evicts spilled batches if the tail cache is large, and sets the size at
-    /// which the writer wakes the spill thread.
-    pub(super) fn evict_if_due(&mut self) {
-        let evicts_at = self.shared.config.tail_bytes_max / 8 * 5;
-        let pressure = self.shared.budget.pressure();
-        if pressure.tail_bytes >= evicts_at {
-            self.evict();
-        }
-        let spills_at = self.evictable_bytes + self.unspilled_bytes_max();
-        let due = if self.evictable.is_empty() { spills_at } else { spills_at.min(evicts_at) };
+    /// Evicts while no pass is due, and sets the size at which the writer wakes the spill thread.
+    pub(super) fn evict_between_passes(&mut self) {
+        self.evict(0);
+        let spills_at = self.evictable_bytes + self.unspilled_bytes_due();
+        let evicts_at = self.shared.config.tail_base() / 8 * 5;
+        let has_surplus = self.evictable_bytes > self.spilled_bytes_kept();
+        let due = if has_surplus { spills_at.min(evicts_at) } else { spills_at };
         self.shared.spill_due_bytes.store(due, Ordering::SeqCst);
     }
 
-    /// Evicts spilled batches while memory is tight. Otherwise they stay cached for readers that
-    /// lag slightly.
-    pub(super) fn evict(&mut self) {
-        if !self.can_evict(self.shared.budget.pressure()) {
-            return;
-        }
-        self.shared.staging.shrink_area();
-        while self.can_evict(self.shared.budget.pressure())
-            && let Some(next) = self.evictable.pop_front()
-        {
-            assert!(next.bytes <= self.evictable_bytes, "what was noted is counted");
-            self.evictable_bytes -= next.bytes;
-            let bytes = next.log.state().tail.evict(next.through);
-            self.shared.budget.release(0, bytes);
+    /// Evicts spilled batches while memory is tight, but leaves `kept_bytes` of them. Otherwise
+    /// they stay cached for readers that lag slightly.
+    pub(super) fn evict(&mut self, kept_bytes: u64) {
+        while self.evictable_bytes > kept_bytes && self.is_memory_tight() {
+            self.evict_oldest();
         }
         self.shared.staging.shrink_heap();
     }
 
-    pub(super) fn can_evict(&self, pressure: MemoryPressure) -> bool {
-        let is_tight = pressure.tail_bytes > self.shared.config.tail_bytes_max / 2;
-        (is_tight || pressure.waits_for_tail) && !self.evictable.is_empty()
+    /// Evicts nearly everything, because the node is idle.
+    pub(super) fn release_idle_memory(&mut self) {
+        while self.evictable_bytes > self.shared.config.tail_base() / EVICTION_DIVISOR {
+            self.evict_oldest();
+        }
+        self.evictable.shrink_to_fit();
+        self.peaks.in_period = 0;
+        self.release_memory_if_load_dropped();
+    }
+
+    /// Returns the freed memory to the operating system, unless the last period needed it.
+    pub(super) fn release_memory_if_load_dropped(&mut self) {
+        let tail_bytes = self.shared.budget.pressure().tail_bytes;
+        self.shared.metrics.wal_tail_bytes.set(tail_bytes as i64);
+        if self.peaks.end_period(tail_bytes) {
+            self.shared.staging.release_unused();
+        }
+    }
+
+    fn evict_oldest(&mut self) {
+        let next = self.evictable.pop_front().expect("the evictable bytes belong to steps");
+        self.evictable_bytes -= next.bytes;
+        let bytes = next.log.state().tail.evict(next.through);
+        self.shared.budget.release(0, bytes);
+    }
+
+    fn is_memory_tight(&self) -> bool {
+        let pressure = self.shared.budget.pressure();
+        let is_large = pressure.tail_bytes > self.shared.config.tail_base() / 2;
+        pressure.waits_for_tail || (is_large && self.evictable_bytes > self.spilled_bytes_kept())
+    }
+
+    /// Returns the spilled bytes that stay cached even if deferred partitions fill the tail cache.
+    fn spilled_bytes_kept(&self) -> u64 {
+        self.shared.config.tail_bytes_max / EVICTION_DIVISOR
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::support::batch;
+
+    #[test]
+    fn the_previous_pass_is_evicted_in_step_with_the_writes() {
+        let entry = |offset| TailEntry::new(batch(Offset(offset), 1, 1000 - 256 - 61, 1), 1);
+        let batches: Vec<TailEntry> = (0..10).map(entry).collect();
+        let (evictable_bytes, pass_bytes, chunk_bytes) = (500, 10_000, 4000);
+        let mut pace = EvictionPace { evictable_bytes, pass_bytes, written_bytes: 0, chunk_bytes };
+        let chunks = pace.chunks(&batches);
+        let kept: Vec<u64> = chunks.into_iter().map(|chunk| pace.on_written(chunk)).collect();
+        assert_eq!(kept, [300, 100, 0]);
+    }
+
+    #[test]
+    fn memory_is_released_once_after_a_whole_period_that_needed_less_than_half() {
+        let mut peaks = MemoryPeaks::default();
+        let released = [800, 500, 300, 300, 20, 1, 0].map(|mib: u64| {
+            peaks.record(mib << 20);
+            peaks.end_period(0)
+        });
+        assert_eq!(released, [false, false, true, false, true, true, false]);
     }
 }

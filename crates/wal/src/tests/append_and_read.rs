@@ -181,7 +181,7 @@ fn a_shortened_preallocated_wal_file_is_not_used() {
 }
 
 #[test]
-fn a_memory_pass_spills_the_fullest_log_and_eventually_the_others() {
+fn a_memory_pass_spills_the_fullest_log_and_the_others_once_the_wal_is_long() {
     let mem = MemFileSystem::new();
     let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
     let config = WalConfig { wal_bytes_max: 64 * (24 << 10), ..small_config() };
@@ -204,7 +204,7 @@ fn a_memory_pass_spills_the_fullest_log_and_eventually_the_others() {
         });
         visited.push(moved);
     }
-    let expected = [[true, false]; 4].into_iter().chain([[true, true]; 2]);
+    let expected = [[true, false]; 2].into_iter().chain([[true, true]; 4]);
     assert!(visited.iter().copied().eq(expected), "{visited:?}");
 }
 

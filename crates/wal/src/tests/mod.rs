@@ -11,6 +11,7 @@ mod disk_full;
 mod early_files;
 mod follower_log;
 mod fuzz_corpus;
+mod many_partitions;
 mod model;
 mod planted_bug_detection;
 pub(crate) mod planted_bugs;

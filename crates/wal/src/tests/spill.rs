@@ -31,28 +31,6 @@ fn unspilled(node: &Node, partition: i32) -> u64 {
 }
 
 #[test]
-fn a_memory_pass_spills_the_fullest_log_and_any_skipped_four_times() {
-    let mut node = open();
-    let logs = [0, 1, 2].map(|partition| node.log(partition).0);
-    node.append(&logs[0], 1, 100, 1);
-    node.append(&logs[1], 1, 7500, 1);
-    let mut moved = Vec::new();
-    for tag in 0..6 {
-        spill_if_due(&mut node);
-        assert!((0..2).all(|partition| unspilled(&node, partition) > 0), "nothing is due yet");
-        node.append(&logs[2], 1, 9000, tag);
-        node.write().unwrap();
-        spill_if_due(&mut node);
-        let is_moved = |partition: &i32| unspilled(&node, *partition) == 0;
-        moved.push((0..3).filter(is_moved).collect::<Vec<_>>());
-        if moved[moved.len() - 1].len() > 1 {
-            break;
-        }
-    }
-    assert_eq!(moved, [vec![2], vec![2], vec![2], vec![2], vec![0, 1, 2]]);
-}
-
-#[test]
 fn appends_that_outrun_the_spill_wait_and_memory_stays_within_its_limit() {
     let mut node = open();
     let (log, _) = node.log(0);

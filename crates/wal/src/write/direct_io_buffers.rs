@@ -28,9 +28,9 @@ use crate::{config::WalConfig, log_state::LogState};
 const AREA_BYTES_MAX: u64 = 1 << 30;
 /// A partition stays busy for this multiple of the unsynced bytes that made it busy.
 const BUSY_FACTOR: u64 = 32;
-/// The staging area keeps its size divided by this as spare pages, because the tail cache's size
-/// varies by that much.
-const SPARE_DIVISOR: usize = 4;
+/// The staging area keeps the tail cache's base size divided by this as spare pages, because the
+/// tail cache's size varies by that much.
+const SPARE_DIVISOR: u64 = 4;
 /// The heap is trimmed once the staging area has grown by this many bytes.
 const TRIM_BYTES: usize = 8 << 20;
 
@@ -41,6 +41,7 @@ pub(crate) type StagedEntry = (Entry, Option<Staged>);
 #[derive(Debug)]
 pub(crate) struct TailStaging {
     area_bytes: usize,
+    spare_bytes: usize,
     /// The unsynced bytes at which a partition counts as busy.
     busy_bytes_min: u64,
     /// The staging area, allocated for the first staged batch. `None` if the allocation failed.
@@ -63,6 +64,7 @@ impl TailStaging {
     pub(crate) fn new(config: &WalConfig) -> TailStaging {
         TailStaging {
             area_bytes: config.tail_bytes_max.min(AREA_BYTES_MAX) as usize,
+            spare_bytes: (config.tail_base() / SPARE_DIVISOR) as usize,
             busy_bytes_min: config.early_bytes_min,
             area: OnceLock::new(),
             least_bytes: AtomicUsize::new(0),
@@ -98,8 +100,18 @@ impl TailStaging {
 
     /// Frees the area's unused pages. Call it before batches leave the tail, which is longest then.
     pub(crate) fn shrink_area(&self) {
+        self.shrink_area_to(self.spare_bytes);
+    }
+
+    /// Frees all unused pages of the area and of the heap, because the load has dropped.
+    pub(crate) fn release_unused(&self) {
+        self.shrink_area_to(0);
+        heap_trim::trim();
+    }
+
+    fn shrink_area_to(&self, spare_bytes: usize) {
         if let Some(Some(area)) = self.area.get() {
-            area.shrink(self.area_bytes / SPARE_DIVISOR);
+            area.shrink(spare_bytes);
             self.least_bytes.fetch_min(area.memory_bytes(), Ordering::Relaxed);
         }
     }

@@ -125,6 +125,9 @@ impl World {
                 },
                 reused_bytes_min: 1,
                 early_bytes_min: if seed.is_multiple_of(2) { 150 } else { u64::MAX },
+                // Frequent passes over some of the partitions, in several chunks and syncs.
+                tail_bytes_base: if seed % 7 < 2 { 4 << 10 } else { u64::MAX },
+                spill_dirty_bytes_max: if seed.is_multiple_of(7) { 1 } else { u64::MAX },
                 ..small_config()
             },
             random: Random::new(seed),

@@ -1,0 +1,274 @@
+//! Decides when a spill pass runs: for memory, for WAL files, on request, or because of age.
+
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Instant,
+};
+
+use super::{
+    Spill,
+    partition_selection::{SpillCandidate, SpillSizes},
+};
+use crate::{config::Durability, shared_state::LogInner, threads::Step};
+
+/// The number of consecutive checks without new durable frames, about a second apart, after which
+/// the WAL counts as idle.
+const POLLS_UNTIL_IDLE: u32 = 5;
+
+/// What the spill thread remembers between its checks. A check that finds none of these limits
+/// reached visits no log.
+#[derive(Debug)]
+pub(super) struct PassSchedule {
+    /// The bytes of the deferred partitions at the last survey of the logs.
+    deferred_bytes: u64,
+    /// The unspilled bytes below which another survey is not worth its cost.
+    surveyed_bytes: u64,
+    /// The WAL's size above which its oldest files are overdue, as of the last survey.
+    wal_bytes_due: u64,
+    /// Frames up to this sequence are to be spilled, in as many passes as that takes.
+    overdue_through: Option<u64>,
+    /// The start of the current aging period, and the durable sequence at that time.
+    period_start: (Instant, u64),
+    idle_detector: IdleDetector,
+}
+
+impl PassSchedule {
+    pub(super) fn new() -> PassSchedule {
+        PassSchedule {
+            deferred_bytes: 0,
+            surveyed_bytes: 0,
+            wal_bytes_due: 0,
+            overdue_through: None,
+            period_start: (Instant::now(), 0),
+            idle_detector: IdleDetector::default(),
+        }
+    }
+
+    /// Discards the last survey, which a pass outdates.
+    pub(super) fn on_pass(&mut self) {
+        (self.deferred_bytes, self.surveyed_bytes, self.wal_bytes_due) = (0, 0, 0);
+    }
+
+    fn make_overdue(&mut self, sequence: u64) {
+        self.overdue_through = self.overdue_through.max(Some(sequence));
+    }
+}
+
+/// Detects that the WAL is idle, because its durable sequence has stopped advancing.
+#[derive(Debug, Default)]
+struct IdleDetector {
+    durable_sequence: u64,
+    polls: u32,
+}
+
+impl IdleDetector {
+    /// Records one check, and returns whether the WAL has been idle long enough. The count then
+    /// restarts.
+    fn poll(&mut self, durable_sequence: u64) -> bool {
+        if durable_sequence != self.durable_sequence {
+            *self = IdleDetector { durable_sequence, polls: 0 };
+        }
+        self.polls = (self.polls + 1) % POLLS_UNTIL_IDLE;
+        self.polls == 0
+    }
+}
+
+impl Spill {
+    /// Returns the logs of the pass that is due, or as the error the step result to return if none
+    /// is.
+    pub(super) fn due_logs(&mut self, is_scanning: bool) -> Result<Vec<Arc<LogInner>>, Step> {
+        let shared = Arc::clone(&self.shared);
+        if shared.is_writer_done() {
+            return if self.is_flushed { Err(Step::Done) } else { Ok(shared.all_logs()) };
+        }
+        // A retention scan in progress may request more spills, so wait and spill them together,
+        // unless a `DeleteRecords` client is waiting.
+        let may_wait = is_scanning && !shared.is_client_waiting.swap(false, Ordering::AcqRel);
+        let has_log_requests = !may_wait && shared.take_log_spills();
+        if shared.checkpoint_wanted.swap(false, Ordering::AcqRel) {
+            return Ok(shared.all_logs());
+        }
+        self.end_period_if_due();
+        if let Some(mut logs) = self.survey().or_else(|| has_log_requests.then(Vec::new)) {
+            let is_requested = |log: &&Arc<LogInner>| log.is_spill_wanted.load(Ordering::Acquire);
+            logs.extend(shared.logs().values().filter(is_requested).cloned());
+            return Ok(logs);
+        }
+        if is_scanning || self.is_trimming {
+            return Err(Step::Idle);
+        }
+        self.due_logs_if_idle().ok_or(Step::Idle)
+    }
+
+    /// Returns the unspilled bytes at which a pass may be due for memory.
+    pub(super) fn unspilled_bytes_due(&self) -> u64 {
+        let (sizes, schedule) = (self.sizes(), &self.schedule);
+        let due = (schedule.deferred_bytes + sizes.pass_min).max(schedule.surveyed_bytes);
+        due.min(sizes.unspilled_max)
+    }
+
+    fn sizes(&self) -> SpillSizes {
+        SpillSizes::new(&self.shared.config, self.shared.logs().len(), self.is_mostly_early)
+    }
+
+    /// Returns the tail cache's bytes that are not in segments, including those only reserved.
+    fn unspilled_bytes(&self) -> u64 {
+        self.shared.budget.pressure().tail_bytes.saturating_sub(self.evictable_bytes)
+    }
+
+    /// Returns the logs of a pass that frees memory or WAL files, if one is due.
+    fn survey(&mut self) -> Option<Vec<Arc<LogInner>>> {
+        let shared = Arc::clone(&self.shared);
+        let (sizes, unspilled) = (self.sizes(), self.unspilled_bytes());
+        let is_short = unspilled >= sizes.unspilled_max || shared.budget.pressure().waits_for_tail;
+        // A writer that merely waits for the filler needs no recycled file.
+        let needs_file = shared.spill_wanted.swap(false, Ordering::AcqRel)
+            && (shared.pool.is_exhausted() || shared.is_disk_full());
+        let has_overdue = needs_file || self.schedule.overdue_through.is_some();
+        if !(is_short
+            || has_overdue
+            || self.is_wal_long()
+            || unspilled >= self.unspilled_bytes_due())
+        {
+            return None;
+        }
+        let (logs, candidates) = self.candidates();
+        let deferred = sizes.deferred_bytes(&candidates);
+        self.schedule.deferred_bytes = deferred;
+        self.schedule.wal_bytes_due = sizes.wal_bytes_due(&shared.config, candidates.len());
+        if deferred >= sizes.pass_min {
+            self.schedule.surveyed_bytes = unspilled + sizes.pass_min / 4;
+        }
+        let recycles = needs_file || self.is_wal_long();
+        if recycles {
+            self.schedule.make_overdue(self.last_sequence_to_recycle());
+        }
+        let is_overdue = |through: &u64| candidates.iter().any(|log| log.oldest_needed <= *through);
+        self.schedule.overdue_through = self.schedule.overdue_through.filter(is_overdue);
+
+        let spillable: u64 = candidates.iter().map(|candidate| candidate.bytes).sum();
+        let is_tail_long = is_short || unspilled >= deferred + sizes.pass_min;
+        let wanted = if is_short { spillable } else { spillable - deferred }.div_ceil(2);
+        let frees_memory = is_tail_long && (wanted > 0 || self.can_checkpoint_free_memory());
+        let overdue_through = self.schedule.overdue_through;
+        (recycles || overdue_through.is_some() || frees_memory).then(|| {
+            let picked = sizes.pick(&candidates, overdue_through.unwrap_or(0), wanted);
+            picked.into_iter().map(|index| Arc::clone(&logs[index])).collect()
+        })
+    }
+
+    /// Returns the logs that have frames to spill and can be spilled now.
+    fn candidates(&self) -> (Vec<Arc<LogInner>>, Vec<SpillCandidate>) {
+        let through = self.spillable_through();
+        let with_candidate = |log: Arc<LogInner>| {
+            let state = log.state();
+            let is_truncating =
+                state.has_pending_truncation() || state.segment_truncation.is_some();
+            let candidate = SpillCandidate {
+                oldest_needed: state
+                    .oldest_needed
+                    .filter(|_| !is_truncating && !log.is_removed())?,
+                bytes: state.tail.unspilled_memory_through(through),
+                has_early_file: !state.early_files.is_empty(),
+            };
+            drop(state);
+            Some((log, candidate))
+        };
+        self.shared.all_logs().into_iter().filter_map(with_candidate).unzip()
+    }
+
+    fn is_wal_long(&self) -> bool {
+        self.shared.pool.live_bytes() > self.schedule.wal_bytes_due
+            && self.shared.durable_sequence() > self.last_pass
+    }
+
+    /// Returns the last sequence of the oldest WAL files that make it too long, and at least of
+    /// the oldest file.
+    fn last_sequence_to_recycle(&self) -> u64 {
+        let files = self.shared.pool.live_files();
+        let mut bytes: u64 = files.iter().map(|file| file.bytes).sum();
+        let durable_sequence = self.shared.durable_sequence();
+        for (oldest, next) in files.iter().zip(files.iter().skip(1)) {
+            bytes -= oldest.bytes;
+            if bytes <= self.schedule.wal_bytes_due {
+                return durable_sequence.min(next.header.first_sequence - 1);
+            }
+        }
+        durable_sequence
+    }
+
+    /// Returns whether a checkpoint would free the memory of a removed log, or complete a
+    /// truncation that blocks a log's spill. No pass can free bytes that are only reserved or not
+    /// yet synced, and its checkpoint would then just take disk time from the WAL.
+    fn can_checkpoint_free_memory(&self) -> bool {
+        let spillable_through = self.spillable_through();
+        self.shared.all_logs().iter().any(|log| {
+            let state = log.state();
+            match log.is_removed() {
+                // The cleaner requests a checkpoint when it releases the log.
+                true if log.is_cleaning.load(Ordering::SeqCst) => false,
+                true => !log.is_deleting() && state.last_sequence <= spillable_through,
+                false => state.is_truncation_ready(spillable_through),
+            }
+        })
+    }
+
+    /// Returns the last frame that a pass could spill. Under page-cache durability that is every
+    /// frame, because starting a pass requests a sync.
+    fn spillable_through(&self) -> u64 {
+        match self.shared.config.durability {
+            Durability::Synced => self.shared.durable_sequence(),
+            Durability::PageCache => u64::MAX,
+        }
+    }
+
+    /// Shrinks a large tail cache under a light load, which keeps the WAL from ever being idle.
+    fn end_period_if_due(&mut self) {
+        let (started, sequence) = self.schedule.period_start;
+        if started.elapsed() < self.shared.config.unspilled_age_max {
+            return;
+        }
+        self.schedule.period_start = (Instant::now(), self.shared.durable_sequence());
+        if self.unspilled_bytes() > self.shared.config.tail_bytes_base / 4 {
+            self.schedule.make_overdue(sequence);
+        }
+        self.release_memory_if_load_dropped();
+    }
+
+    /// Spills everything once the WAL is idle, because batches in segments cannot be lost with the
+    /// WAL. Afterwards it releases the tail cache's memory.
+    fn due_logs_if_idle(&mut self) -> Option<Vec<Arc<LogInner>>> {
+        let durable_sequence = self.shared.durable_sequence();
+        if !self.schedule.idle_detector.poll(durable_sequence) {
+            return None;
+        }
+        if self.unspilled_bytes() > self.sizes().pass_max {
+            // One long pass would make producers wait if the load returned.
+            self.schedule.make_overdue(durable_sequence);
+            if let Some(logs) = self.survey() {
+                return Some(logs);
+            }
+        }
+        let logs = self.shared.all_logs();
+        let holds_early_file = |log: &Arc<LogInner>| !log.state().early_files.is_empty();
+        if self.fully_spilled_through != Some(durable_sequence) || logs.iter().any(holds_early_file)
+        {
+            return Some(logs);
+        }
+        self.release_idle_memory();
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_wal_is_idle_after_several_polls_without_new_durable_frames() {
+        let mut detector = IdleDetector::default();
+        let idle = [7, 7, 7, 8, 8, 8, 8, 8, 8, 8].map(|sequence| detector.poll(sequence));
+        assert_eq!(idle.iter().position(|idle| *idle), Some(7));
+        assert!(!idle[8] && !idle[9], "the count restarts");
+    }
+}
