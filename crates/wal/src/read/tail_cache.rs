@@ -10,6 +10,9 @@ use tidelog_types::{Entry, Offset};
 
 use crate::early_segments::EarlyLocation;
 
+/// The number of newest batches in which a read looks for its start before it searches all.
+const NEWEST_SEARCHED: usize = 4;
+
 /// A batch in the tail cache.
 #[derive(Debug, Clone)]
 pub(crate) struct TailEntry {
@@ -132,7 +135,13 @@ impl Tail {
         segments_end: Offset,
     ) -> Option<impl Iterator<Item = &TailEntry>> {
         self.entries.front().filter(|front| front.base.min(segments_end) <= offset)?;
-        Some(self.entries.range(self.entries.partition_point(|entry| entry.last < offset)..))
+        // Most readers keep up, and each step of a binary search would miss the CPU cache.
+        let is_read = |entry: &TailEntry| entry.last < offset;
+        let start = match self.entries.iter().rev().take(NEWEST_SEARCHED).position(is_read) {
+            Some(unread) => self.entries.len() - unread,
+            None => self.entries.partition_point(is_read),
+        };
+        Some(self.entries.range(start..))
     }
 
     pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = &TailEntry> {
