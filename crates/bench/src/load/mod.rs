@@ -1,6 +1,7 @@
 //! Runs a workload: prepares the topic, assigns client loops to connections, and validates the
 //! results.
 
+mod batch_crc;
 mod connection;
 mod connection_assignment;
 mod connection_plan;

@@ -2,10 +2,13 @@
 
 use bytes::Bytes;
 use tidelog_client::partition_of_key;
-use tidelog_protocol::{batch_builder::BatchBuilder, batch_validation::crc};
+use tidelog_protocol::batch_builder::BatchBuilder;
 use tidelog_types::{BATCH_HEADER_LEN, ProducerEpoch, ProducerId, batch_header::field};
 
-use super::record_generator::{KeyGenerator, TextGenerator};
+use super::{
+    batch_crc::RecordsCrc,
+    record_generator::{KeyGenerator, TextGenerator},
+};
 use crate::{
     args::{KeyDistribution, LoadArgs},
     run::now_ms,
@@ -30,6 +33,7 @@ pub(crate) struct BatchTemplate {
     header: [u8; BATCH_HEADER_LEN],
     /// The encoded records. Without keys, the templates of all partitions share these bytes.
     pub body: Bytes,
+    body_crc: RecordsCrc,
 }
 
 /// The batch header fields that an idempotent producer sets.
@@ -101,7 +105,7 @@ impl BatchTemplate {
             put(field::PRODUCER_EPOCH, &idempotence.producer_epoch.0.to_be_bytes());
             put(field::BASE_SEQUENCE, &idempotence.base_sequence.to_be_bytes());
         }
-        let crc = crc(&header, &self.body);
+        let crc = self.body_crc.with_header(&header);
         header[field::CRC..][..4].copy_from_slice(&crc.to_be_bytes());
         header
     }
@@ -140,6 +144,7 @@ impl OpenBatch {
             bytes: self.bytes as u64,
             header: *batch.first_chunk().expect("a batch begins with its header"),
             body: batch.slice(BATCH_HEADER_LEN..),
+            body_crc: RecordsCrc::new(&batch[BATCH_HEADER_LEN..]),
         }
     }
 }

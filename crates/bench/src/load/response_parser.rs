@@ -174,12 +174,16 @@ pub(crate) fn walk_batches(
 struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
+    #[inline]
     fn take(&mut self, count: usize) -> Result<&'a [u8]> {
-        let (taken, rest) = self.0.split_at_checked(count).context("the answer ends too soon")?;
+        let Some((taken, rest)) = self.0.split_at_checked(count) else {
+            bail!("the answer ends too soon");
+        };
         self.0 = rest;
         Ok(taken)
     }
 
+    #[inline]
     fn array<const N: usize>(&mut self) -> Result<[u8; N]> {
         Ok(self.take(N)?.try_into()?)
     }
