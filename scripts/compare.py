@@ -60,6 +60,7 @@ from compare_runs import Host, raft, run, stock_producers, warm_up_cluster
 from compare_setup import add_places, build_name, checksum, file_system, machine, output
 from compare_summary import headlines
 from compare_tables import Report, Results, figures, read
+from compare_warmup import has_settled
 
 Item = TypeVar("Item")
 
@@ -69,7 +70,7 @@ STARTS = ["start", "restart"]
 # By the number of nodes.
 DEFAULT_LOADS = {1: [load for load in LOADS if load not in ["restart", "stock"]],
                  3: ["256x1", "p100", "steady100", "p1000", "p10000"]}
-WARM_UP_SECONDS = {1: 90, 3: 150}
+WARM_UP_SECONDS = {1: 90, 3: 180}
 # Neither affects a load. With the first, a deleted topic's files are gone before the next run. With
 # the second, the controller doesn't fence the brokers when they continue after SIGSTOP.
 KEPT_KAFKA = ["log.segment.delete.delay.ms=100", "broker.session.timeout.ms=3600000"]
@@ -156,7 +157,11 @@ class Comparison:
             if not cluster.home:
                 stack.callback(host.delete_topics)
             say(f"warming up {name}")
-            write(self.out / f"warm.{name}.1.json", {"warm_up": warm_up_cluster(arguments, host)})
+            rates = warm_up_cluster(arguments, host)
+            say(f"the last requests/s of {name}'s warm-up: {rates}")
+            if arguments.into and not all(map(has_settled, rates.values())):
+                sys.exit(f"{name} still gets faster, so nothing could be published: run this again")
+            write(self.out / f"warm.{name}.1.json", {"warm_up": rates})
 
     def measure_round(self, load: str, number: int) -> None:
         """Gives a load to each broker, in changing order, and saves the undisturbed round."""
@@ -222,8 +227,8 @@ def minutes(arguments: argparse.Namespace, subjects: list[Report],
     """An estimate, with some seconds around each run for its topics and its deferred writes."""
     loads = all_loads()
     runs = [loads[load] for load, _ in rounds for subject in subjects if load in subject["loads"]]
-    seconds = sum((load.warmup + load.duration) * arguments.duration + 6 for load in runs)
-    return math.ceil((seconds + arguments.warmup + 90) / 60)
+    seconds = sum((load.warmup + load.duration) * arguments.duration + 7 for load in runs)
+    return math.ceil((seconds + arguments.warmup + 120) / 60)
 
 
 def summary(found: Report) -> str:
@@ -246,7 +251,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--rounds", type=int, help=f"1 by default, {ROUNDS_MIN} with --into")
     parser.add_argument("--duration", type=int, help="measured seconds of most runs (default: 8)")
     parser.add_argument("--warmup", type=int, metavar="SECONDS",
-                        help="Kafka's shortest warm-up; 90 on one node, 150 on three")
+                        help="Kafka's shortest warm-up; 90 on one node, 180 on three")
     parser.add_argument("--broker", action="append", default=[], metavar="NAME=HOST:PORT",
                         help="compare with this one too; it must be running; may be repeated")
     parser.add_argument("--in-memory", action="store_true",

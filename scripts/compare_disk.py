@@ -11,7 +11,7 @@ from pathlib import Path
 MB = 10**6
 # No comparison keeps more data than this.
 DATA_BYTES_MAX = 20 * 10**9
-BLOCK_BYTES = 4 << 20
+BLOCK_BYTES, BLOCKS_PER_SYNC = 4 << 20, 16
 PROBE_SECONDS, PROBE_BYTES_MAX = 2, 4 * 10**9
 # The disk is quiet once it writes less than this many bytes in this time.
 QUIET_BYTES, QUIET_SECONDS = MB, 0.3
@@ -59,7 +59,7 @@ class Disk:
             with open(opened, "wb", buffering=0) as file:
                 begun, written = time.monotonic(), 0
                 while time.monotonic() < begun + PROBE_SECONDS and written < PROBE_BYTES_MAX:
-                    written += file.write(block)
+                    written += sum(file.write(block) for _ in range(BLOCKS_PER_SYNC))
                     os.fdatasync(file)
                 return written / MB / (time.monotonic() - begun)
 

@@ -33,7 +33,7 @@ class Load(NamedTuple):
     flags: Flags
     partitions: int = PARTITIONS
     # The unmeasured and the measured time of a run, as multiples of --duration.
-    warmup: float = 0.25
+    warmup: float = 0.5
     duration: float = 1
     # The load that fills the topic first. Its records are then dropped from the page cache.
     history: Flags | None = None
@@ -70,7 +70,7 @@ def warm_up_loads() -> dict[str, Load]:
 
 def single_records(connections: int) -> Load:
     title = f"single records, {connections} connection{'s' * (connections > 1)}"
-    return Load(title, short_records(connections, 1).flags, warmup=0.125, duration=0.5)
+    return Load(title, short_records(connections, 1).flags, warmup=0.125, duration=0.375)
 
 
 def short_records(connections: int, records: int) -> Load:
@@ -82,18 +82,19 @@ def short_records(connections: int, records: int) -> Load:
 
 
 def large_batches(partitions: int) -> Load:
-    return Load(f"{partitions} partitions, batches of 16 KB", [*LARGE, *FLAT_OUT], partitions, 0.5)
+    return Load(f"{partitions} partitions, batches of 16 KB", [*LARGE, *FLAT_OUT], partitions)
 
 
 def small_batches(partitions: int) -> Load:
     """The warm-up is longer, because this load takes longer to fill a broker's memory."""
     title = f"{partitions:,} partitions, 1 KB to each of 20"
-    return Load(title, [*SMALL, *FLAT_OUT], partitions, 1)
+    return Load(title, [*SMALL, *FLAT_OUT], partitions, warmup=1)
 
 
 def steady(partitions: int, rate: int, shape: Flags, records: int) -> Load:
     title = f"{partitions:,} partitions, steady {rate * records * RECORD_BYTES / 1e6:.0f} MB/s"
-    return Load(title, [*shape, *ATTACHED, "--mode", "round-trip", "--rate", rate], partitions)
+    flags = [*shape, *ATTACHED, "--mode", "round-trip", "--rate", rate]
+    return Load(title, flags, partitions, warmup=0.25, duration=0.75)
 
 
 def backlog(nodes: int, seconds: float) -> Load:

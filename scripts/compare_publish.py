@@ -127,7 +127,8 @@ def question_table(results: Results, rows: list[Row], subjects: list[dict[str, s
         for subject in subjects:
             lines[-1].append(results.cell(row.load, subject["name"], row.key))
             if "of" in subject:
-                lines[-1].append(results.ratio(row.load, subject["of"], row.key))
+                ratio = results.ratio(row.load, subject["of"], row.key)
+                lines[-1].append("–" if row.key == "deferred" else ratio)  # it is a share itself
     return table(lines)
 
 
@@ -146,7 +147,7 @@ def described(results: Results) -> str:
              *(f"* {what}: {value}" for what, value in setup["described"].items())]
     if results.values("disk", "alone", "mb"):
         lines.append(f"* Disk: writes a new file at {results.cell('disk', 'alone', 'mb')} MB/s "
-                     "without a broker, with a sync after each 4 MiB")
+                     "without a broker, with a sync after each 64 MiB")
     shortened = [f"{load} of {subject}" for load, subject in sorted(results.rounds)
                  if any(results.values(load, subject, "is_shortened").values())]
     if shortened:

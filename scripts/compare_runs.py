@@ -35,6 +35,8 @@ Host = FreshCluster | KeptCluster
 # A broker counts as idle so long after its start.
 IDLE_SECONDS = 2
 LONG_SLICE_SECONDS = 5
+# A run waits, up to a limit, while its nodes use this many processors without a load.
+BUSY_PROCESSORS, BUSY_SAMPLE_SECONDS, BUSY_SECONDS_MAX = 0.5, 0.2, 8
 # A run ends early at this share of the limit on data, which leaves room for deferred writes.
 FULL_SHARE = 0.85
 # What a broker holds when it is killed: 1 GB of values.
@@ -56,8 +58,8 @@ def warm_up_cluster(arguments: argparse.Namespace, host: KeptCluster) -> dict[st
 
     loads, deadline = warm_up_loads(), time.monotonic() + arguments.warmup
     while time.monotonic() < deadline:
-        for load in loads.values():
-            rate(load, LONG_SLICE_SECONDS)
+        rates = {name: round(rate(load, LONG_SLICE_SECONDS)) for name, load in loads.items()}
+        print(f"warm-up, requests/s: {rates}", file=sys.stderr, flush=True)
     if not arguments.warmup:
         return {}
     return {name: warm_up(partial(rate, load, SLICE_SECONDS)) for name, load in loads.items()}
@@ -111,8 +113,19 @@ def prepare_topics(load: Load, cluster: Cluster, topics: Topics, disk: Disk,
         if errors := figures(report)["errors"]:
             raise ConnectionError(f"the backlog was not written: {', '.join(errors)}")
     disk.settle()
+    await_idle(cluster)
     if load.history and cluster.home:
         evict(cluster.home)
+
+
+def await_idle(cluster: Cluster) -> None:
+    """Waits for the work that follows SIGCONT or a new topic: elections, fetchers, compilation."""
+    deadline = time.monotonic() + BUSY_SECONDS_MAX
+    while time.monotonic() < deadline:
+        before = cluster.cpu_seconds()
+        time.sleep(BUSY_SAMPLE_SECONDS)
+        if cluster.cpu_seconds() - before < BUSY_PROCESSORS * BUSY_SAMPLE_SECONDS:
+            return
 
 
 def bench(arguments: argparse.Namespace, broker: Broker, topic: str, flags: Flags,
