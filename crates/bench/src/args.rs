@@ -373,7 +373,7 @@ impl LoadArgs {
         Ok(())
     }
 
-    /// Rejects many topics, many partitions in a request or a backlog where the load can't use them.
+    /// Rejects `--topics`, `--partitions-per-request` and `--backlog` where they don't apply.
     fn check_shape(&self) -> Result<()> {
         let has_one_topic = matches!(self.mode, Mode::Metadata | Mode::Transactions);
         ensure!(

@@ -102,7 +102,7 @@ impl Consumer {
         }
     }
 
-    /// Counts a response towards the backlog, until the consumer has read its part or the time is up.
+    /// Counts a response towards the backlog, until this part is read or the time is up.
     fn count_drained(&mut self, volume: Volume, now: Instant, stats: &Stats) {
         if let Some(BacklogShare { meter, ends: Some(ends) }) = &self.backlog
             && stats.is_measured(now)

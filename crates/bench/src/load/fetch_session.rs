@@ -40,7 +40,7 @@ impl FetchSession {
         self.changed.insert(partition);
     }
 
-    /// Applies a response's session id, which is 0 if the broker has refused or evicted the session.
+    /// Applies a response's session id, which is 0 if the broker refused or evicted the session.
     pub fn on_response(&mut self, session_id: i32) {
         self.id = session_id;
         self.epoch = if session_id == 0 { 0 } else { self.epoch.checked_add(1).unwrap_or(1) };

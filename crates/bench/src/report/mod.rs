@@ -138,7 +138,7 @@ pub struct Run {
 pub struct Backlog {
     /// Whether they had read all of these records by the end of the measured time.
     pub is_drained: bool,
-    /// The time from the consumers' start until they had read all, or until the measured time ended.
+    /// The time from the consumers' start until they had read all, or the measured time ended.
     pub drain_seconds: f64,
     /// The records that they read in this time, including newer ones.
     pub records: u64,
