@@ -232,8 +232,11 @@ class Loads:
                 return
 
     def consume_in_group(self, ledger: Ledger, rejoins: bool) -> None:
+        # Retention may delete the markers and aborted records that follow a committed offset. The
+        # records' numbers still show a loss.
+        reset = {"auto.offset.reset": "earliest"} if ledger is self.transactional else {}
         while not self.stop_consuming.is_set():
-            member = Member(self.consumer(ledger.topic), ledger, self.lock)
+            member = Member(self.consumer(ledger.topic, reset), ledger, self.lock)
             leaves_at = time.monotonic() + random.uniform(0.5, 1.5) * self.retention
             while not self.stop_consuming.is_set() and not (rejoins and has_passed(leaves_at)):
                 member.read(COMMIT_SECONDS)
