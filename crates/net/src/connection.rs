@@ -394,7 +394,7 @@ impl<S: Service> Connection<S> {
         let config = &listener.limits.config;
         let trickles =
             || decoder.allocated_bytes() > 0 && trickles(socket, decoder.missing_bytes(), config);
-        if !account.may_read(trickles) {
+        if !account.may_use_reserve(|| socket.unread_bytes()) && !account.may_read(trickles) {
             // If the client left in mid-request, the request never completes, so do not wait for
             // memory.
             let is_over = trickles() && socket.is_peer_closed();

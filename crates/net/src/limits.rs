@@ -29,6 +29,10 @@ use crate::{
 
 /// One waiting connection is woken per this many free bytes, the typical size of a first read.
 const WOKEN_BYTES: u64 = 64 * 1024;
+/// Small requests have a reserve of `1 / RESERVE_DIVISOR` of the request memory, in addition to it.
+const RESERVE_DIVISOR: u64 = 8;
+/// The most unread bytes with which a connection may use the reserve.
+const SMALL_BYTES_MAX: u64 = 64 * 1024;
 /// The number of extra local connections allowed, so that an operator can fix a limit that is too
 /// low.
 const LOCAL_MIN: usize = 5;
@@ -72,6 +76,8 @@ pub struct Limits {
     used: AtomicU64,
     /// The part of `used` that belongs to partially received requests.
     unfinished: AtomicU64,
+    /// The bytes of complete requests in the reserve. They are not part of `used`.
+    reserve_used: AtomicU64,
     /// The connections waiting for request memory, by id.
     waiting: Mutex<BTreeMap<u64, Arc<ConnectionHandle>>>,
     has_waiters: AtomicBool,
@@ -137,6 +143,7 @@ impl Limits {
             bound,
             used: AtomicU64::new(0),
             unfinished: AtomicU64::new(0),
+            reserve_used: AtomicU64::new(0),
             waiting: Mutex::default(),
             has_waiters: AtomicBool::new(false),
             evicting: AtomicU64::new(0),
@@ -259,7 +266,7 @@ impl Limits {
     /// Bytes that requests hold now.
     #[must_use]
     pub fn request_bytes(&self) -> u64 {
-        self.used.load(Ordering::SeqCst)
+        self.used.load(Ordering::SeqCst) + self.reserve_used.load(Ordering::SeqCst)
     }
 
     pub(crate) fn next_listener(&self) -> u64 {
@@ -288,7 +295,9 @@ impl Limits {
         } else if unfinished > self.bound / 4 {
             let is_evicting = self.evicting.load(Ordering::SeqCst) != 0 || self.evict(now);
             let may_grant = self.granted.load(Ordering::SeqCst) == 0;
-            if !is_evicting && may_grant && unfinished >= used {
+            // Long polls always hold some memory, so don't wait for all complete requests.
+            let is_stuck = used.saturating_sub(unfinished) <= self.bound / 8;
+            if !is_evicting && may_grant && is_stuck {
                 self.grant(now);
             }
         }
@@ -358,12 +367,42 @@ pub(crate) struct MemoryAccount {
     /// The parts of `held` and of the partial request that count against the limit.
     counted: u64,
     unfinished: u64,
+    /// Whether the last read used the reserve, and the part of `held` that counts against it.
+    uses_reserve: bool,
+    in_reserve: u64,
     waits: bool,
 }
 
 impl MemoryAccount {
     pub fn new(limits: Arc<Limits>, handle: Arc<ConnectionHandle>) -> MemoryAccount {
-        MemoryAccount { limits, handle, held: 0, counted: 0, unfinished: 0, waits: false }
+        MemoryAccount {
+            limits,
+            handle,
+            held: 0,
+            counted: 0,
+            unfinished: 0,
+            uses_reserve: false,
+            in_reserve: 0,
+            waits: false,
+        }
+    }
+
+    /// Returns whether the connection may read one small request although the memory is used up.
+    /// Otherwise producers, which always have more to send, would starve fetches and heartbeats.
+    pub fn may_use_reserve(&mut self, unread_bytes: impl FnOnce() -> u64) -> bool {
+        let Limits { bound, used, reserve_used, .. } = &*self.limits;
+        let reserve = bound / RESERVE_DIVISOR;
+        // The bytes may turn out to be the start of a large request, which then counts as `used`.
+        let is_over = |used: u64| used.checked_sub(*bound).is_some_and(|excess| excess < reserve);
+        let may_use = self.held == 0
+            && is_over(used.load(Ordering::SeqCst))
+            && reserve_used.load(Ordering::SeqCst) < reserve
+            && unread_bytes() <= SMALL_BYTES_MAX;
+        if may_use {
+            self.uses_reserve = true;
+            self.stop_waiting();
+        }
+        may_use
     }
 
     /// Returns whether the connection may read. If not, its task is woken when memory is free. A
@@ -383,6 +422,7 @@ impl MemoryAccount {
                 self.stop_waiting();
             }
         }
+        self.uses_reserve &= self.waits;
         !self.waits
     }
 
@@ -440,8 +480,11 @@ impl MemoryAccount {
         if goes_beyond && unfinished == 0 {
             exchange(&self.limits.granted, self.handle.id, 0);
         }
+        self.uses_reserve &= held > 0 && unfinished == 0;
+        let in_reserve = if self.uses_reserve { held } else { 0 };
+        move_to(&self.limits.reserve_used, &mut self.in_reserve, in_reserve);
         let (counted, unfinished) =
-            if goes_beyond && unfinished > 0 { (0, 0) } else { (held, unfinished) };
+            if goes_beyond && unfinished > 0 { (0, 0) } else { (held - in_reserve, unfinished) };
         move_to(&self.limits.unfinished, &mut self.unfinished, unfinished);
         let released = counted < self.counted;
         if held != self.held {
@@ -662,6 +705,44 @@ mod tests {
         assert_eq!((test.limits.request_bytes(), small.may_read(|| false)), (9000, false));
         large.set_usage(0, 0);
         assert!(small.may_read(|| false));
+    }
+
+    #[test]
+    fn small_requests_pass_a_full_budget_until_their_reserve_is_full() {
+        let test = LimitsTest::new(1000);
+        let [mut producer, mut first, mut second] = [(); 3].map(|()| test.account());
+        assert!(!first.may_use_reserve(|| 10), "the budget has room");
+        producer.set_usage(1000, 0);
+        assert!(!first.may_use_reserve(|| SMALL_BYTES_MAX + 1));
+        assert!(first.may_use_reserve(|| 10));
+        first.set_usage(100, 0);
+        assert!(!first.may_use_reserve(|| 10), "one request for each connection");
+        assert!(second.may_use_reserve(|| 10));
+        second.set_usage(100, 0);
+        assert!(!test.account().may_use_reserve(|| 10));
+        producer.set_usage(999, 0);
+        assert!(producer.may_read(|| false), "the reserve takes nothing from the budget");
+        drop((first, second));
+        assert_eq!(test.limits.request_bytes(), 999);
+    }
+
+    #[test]
+    fn partial_requests_cannot_grow_through_the_reserve() {
+        let test = LimitsTest::new(1000);
+        let [mut producer, mut partial, mut next] = [(); 3].map(|()| test.account());
+        producer.set_usage(1000, 0);
+        assert!(partial.may_use_reserve(|| 10));
+        partial.set_usage(125, 125);
+        assert!(!next.may_use_reserve(|| 10));
+    }
+
+    #[test]
+    fn a_long_poll_does_not_block_partial_requests() {
+        let test = LimitsTest::new(1000);
+        let [mut consumer, mut producer] = [test.account(), test.account()];
+        consumer.set_usage(50, 0);
+        producer.set_usage(1000, 1000);
+        assert!(producer.may_read(|| false));
     }
 
     #[test]
