@@ -43,7 +43,7 @@ RETENTIONS_MIN = 5
 # For each field of Usage: its name, the growth that counts as noise, and whether a kill resets it.
 RESOURCES = {
     "resident_mb": ("memory, MiB", 8, True),
-    "descriptors": ("descriptors", 16, True),
+    "uncached_descriptors": ("descriptors without cached segments", 16, True),
     "wal_mb": ("write-ahead log, MiB", 64, False),
     "data_mb": ("other files, MiB", 16, False),
 }
@@ -187,7 +187,8 @@ class Soak:
                 f"{usage.resident_mb} MiB, {usage.descriptors} descriptors, "
                 f"{usage.disk_mb} MiB on disk" if usage else "down"))
         acknowledged, consumed = self.totals()
-        self.say(f"{'; '.join(parts)}; {acknowledged} acknowledged, {consumed} consumed")
+        self.say(f"{'; '.join(parts)}; {acknowledged} acknowledged, {consumed} consumed; "
+                 f"this script: {resource.getrusage(resource.RUSAGE_SELF).ru_maxrss >> 10} MiB")
 
     def wait_until(self, what: str, holds: Callable[[], bool]) -> None:
         deadline = time.monotonic() + 2 * TIMEOUT_SECONDS

@@ -24,6 +24,9 @@ class Usage:
 
     resident_mb: int
     descriptors: int
+    # Without existing segment files, whose bounded cache varies by a thousand. A leaked one counts
+    # once retention has deleted it.
+    uncached_descriptors: int
     # The write-ahead log grows by whole files, which would hide a slow leak among the other files.
     wal_mb: int
     data_mb: int
@@ -90,15 +93,19 @@ class Node:
             return None
         try:
             pages = int(Path(f"/proc/{process.pid}/statm").read_text().split()[1])
-            descriptors = len(os.listdir(f"/proc/{process.pid}/fd"))
+            files = [link_target(link) for link in Path(f"/proc/{process.pid}/fd").iterdir()]
         except OSError:
             return None
+        topics = str(self.directory.resolve() / "topics")
+        uncached = [file for file in files
+                    if file and (not file.startswith(topics) or file.endswith(" (deleted)"))]
         # `du` counts a file once, so the second line lacks the first. It complains about files that
         # retention deletes meanwhile.
         sizes = subprocess.run(["du", "-sm", self.directory / "wal", self.directory],
                                capture_output=True, text=True, check=False).stdout
         wal_mb, data_mb = (int(line.split()[0]) for line in sizes.splitlines())
-        return Usage(pages * os.sysconf("SC_PAGE_SIZE") >> 20, descriptors, wal_mb, data_mb)
+        return Usage(pages * os.sysconf("SC_PAGE_SIZE") >> 20, len(files), len(uncached), wal_mb,
+                     data_mb)
 
 
 class Cluster:
@@ -125,6 +132,14 @@ class Cluster:
     def kill(self) -> None:
         for node in self.nodes:
             node.kill()
+
+
+def link_target(link: Path) -> str:
+    """Returns "" if the descriptor was closed meanwhile."""
+    try:
+        return os.readlink(link)
+    except OSError:
+        return ""
 
 
 def free_ports(rows: int, columns: int) -> list[list[int]]:
