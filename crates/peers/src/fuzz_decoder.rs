@@ -54,8 +54,8 @@ impl StreamDecoder {
         let mut codec = FrameCodec::new(match kind {
             StreamKind::Hello => &[FrameKind::Hello],
             StreamKind::Welcome => &[FrameKind::Welcome, FrameKind::Refusal],
-            StreamKind::Raft => &[FrameKind::Ping, FrameKind::Raft],
-            StreamKind::Requests => &[FrameKind::Ping, FrameKind::Request],
+            StreamKind::Raft => &[FrameKind::Ping, FrameKind::SlowPing, FrameKind::Raft],
+            StreamKind::Requests => &[FrameKind::Ping, FrameKind::SlowPing, FrameKind::Request],
             StreamKind::Responses => &[FrameKind::Ack, FrameKind::Response],
             StreamKind::Records => &[FrameKind::Ack, FrameKind::Response, FrameKind::Records],
         });

@@ -426,6 +426,13 @@ impl Peers {
         BrokenLinks { outbound: down(PeersInner::is_up), inbound: down(PeersInner::is_inbound_up) }
     }
 
+    /// Returns the factor by which to lengthen a polling interval, if each poll visits every peer
+    /// or every node polls the same one. It is 1 with up to six nodes, and grows with more.
+    #[must_use]
+    pub fn idle_slowdown(&self) -> u32 {
+        self.shared.idle_slowdown()
+    }
+
     /// How long a node takes to acknowledge a message: the median of the last 100. `None`
     /// until it was reached.
     #[must_use]

@@ -4,7 +4,10 @@ use std::{
     collections::BTreeMap,
     mem,
     net::SocketAddr,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{
+        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
+        atomic::{AtomicUsize, Ordering},
+    },
     time::{Duration, Instant},
 };
 
@@ -28,7 +31,8 @@ use crate::{
     metrics::PeerMetrics,
     network::{
         backoff_and_log_limits::RejectionLogLimiter, incoming_connections::InboundConnections,
-        outgoing_connections::PeerClient, simulated_network::SimulatedNetwork, tls::TlsEndpoint,
+        outgoing_connections::PeerClient, ping_schedule::idle_slowdown,
+        simulated_network::SimulatedNetwork, tls::TlsEndpoint,
     },
     raft::snapshot_receiver::SnapshotReceiver,
     requests::request::PeerService,
@@ -76,6 +80,7 @@ pub(crate) trait RaftGroup: Send + Sync {
     fn report(&self, report: TransportReport);
     /// Returns the Raft id of the current leader, if known.
     fn leader(&self) -> Option<u64>;
+    fn is_voter(&self, raft_id: u64) -> bool;
 }
 
 impl RaftGroup for RaftHandle {
@@ -89,6 +94,10 @@ impl RaftGroup for RaftHandle {
 
     fn leader(&self) -> Option<u64> {
         self.status().leader
+    }
+
+    fn is_voter(&self, raft_id: u64) -> bool {
+        RaftHandle::is_voter(self, raft_id)
     }
 }
 
@@ -126,6 +135,9 @@ pub(crate) struct PeersInner {
     pub(crate) metrics: PeerMetrics,
     pub(crate) runtime: Handle,
     pub(crate) stopping: CancellationToken,
+    pub(crate) started_at: tokio::time::Instant,
+    /// The number of other members in the metadata.
+    member_count: AtomicUsize,
 }
 
 impl PeersInner {
@@ -155,6 +167,8 @@ impl PeersInner {
             metrics,
             runtime,
             stopping: CancellationToken::new(),
+            started_at: tokio::time::Instant::now(),
+            member_count: AtomicUsize::new(0),
         }
     }
 
@@ -247,6 +261,17 @@ impl PeersInner {
         }
         drop(me);
         self.book().raft_id(node)
+    }
+
+    /// Returns the factor by which this node lengthens its idle intervals.
+    pub(crate) fn idle_slowdown(&self) -> u32 {
+        idle_slowdown(self.member_count.load(Ordering::Relaxed))
+    }
+
+    /// Returns whether this node or the peer votes in the metadata group.
+    pub(crate) fn has_voter_on_link(&self, raft_id: u64) -> bool {
+        let ends = [lock(&self.me).raft_id, raft_id];
+        self.attached().is_some_and(|attached| ends.iter().any(|id| attached.group.is_voter(*id)))
     }
 
     /// Whether heartbeats and votes reach a node.
@@ -381,6 +406,7 @@ impl PeersInner {
     pub(crate) fn set_members(self: &Arc<PeersInner>, mut members: Vec<KnownPeer>) {
         let my_raft_id = self.me().raft_id;
         members.retain(|member| member.raft_id != my_raft_id);
+        self.member_count.store(members.len(), Ordering::Relaxed);
         let mut book = self.book();
         book.set_members(members);
         let raft_ids = book.raft_ids();

@@ -214,6 +214,12 @@ impl RaftHandle {
         lock(&self.shared.group).clone()
     }
 
+    /// Returns whether a member votes, according to [`RaftHandle::group`].
+    #[must_use]
+    pub fn is_voter(&self, raft_id: u64) -> bool {
+        lock(&self.shared.group).voters.contains(&raft_id)
+    }
+
     /// Sets the desired membership. Only the leader acts on it, and discards it on losing
     /// leadership, so call this again on each new leader.
     pub fn set_desired_members(&self, desired: DesiredMembership) {
@@ -231,6 +237,13 @@ impl RaftHandle {
     /// Changes the length of a tick, which all members should do together.
     pub fn set_tick(&self, tick: Duration) {
         lock(&self.shared.control).tick = Some(tick);
+        self.shared.wake();
+    }
+
+    /// Sets the longest time between a leader's heartbeats to a learner that has the whole log. It
+    /// starts as zero, which means as often as to voters. Setting it to zero sends one immediately.
+    pub fn set_learner_heartbeat_interval(&self, interval: Duration) {
+        lock(&self.shared.control).learner_heartbeat_interval = Some(interval);
         self.shared.wake();
     }
 
@@ -326,6 +339,7 @@ pub(crate) struct ControlRequests {
     pub(crate) desired: Option<DesiredMembership>,
     pub(crate) transfer_to: Option<u64>,
     pub(crate) tick: Option<Duration>,
+    pub(crate) learner_heartbeat_interval: Option<Duration>,
 }
 
 /// The state that the Raft thread shares with the handles.

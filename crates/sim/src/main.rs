@@ -95,6 +95,10 @@ struct Arguments {
     /// The planted bugs that `--every-lapse` skips.
     #[arg(long, value_delimiter = ',', requires = "every_lapse")]
     but: Vec<Lapse>,
+    /// Injects no faults, and counts the messages and wakeups of this many idle nodes.
+    #[arg(long, value_name = "NODES", value_parser = clap::value_parser!(u8).range(4..=100))]
+    #[arg(conflicts_with_all = ["seeds", "every_lapse", "minimize"])]
+    idle: Option<u8>,
 }
 
 fn main() -> ExitCode {
@@ -131,14 +135,20 @@ fn run_one(arguments: &Arguments) {
     arguments.lapse.into_iter().for_each(planted_bugs::enable);
     libc_overrides::begin(seed);
     thread::spawn(resource_limits::watch_for_endless_loop);
-    let (mode, without) = (arguments.mode, arguments.without.clone());
+    let (mode, without, idle) = (arguments.mode, arguments.without.clone(), arguments.idle);
     // Use a new thread, whose thread-local random state has not been seeded yet.
     let playing = thread::Builder::new().stack_size(STACK_BYTES).spawn(move || {
+        if let Some(nodes) = idle {
+            let simulation = Simulation::new(Scenario::idle(seed, nodes.into()));
+            return eprint!("{}", simulation.count_idle_cost());
+        }
         let scenario = Scenario::new(seed, mode);
         let faults = fault_plan::plan(&scenario).into_iter().enumerate();
         let faults = faults.filter(|(number, _)| !without.contains(number));
         Simulation::new(scenario).run(faults.map(|(_, fault)| fault).collect());
     });
     playing.expect("the system gives a thread").join().expect("a panic ends the process");
-    eprintln!("{}", situation_coverage::line());
+    if idle.is_none() {
+        eprintln!("{}", situation_coverage::line());
+    }
 }

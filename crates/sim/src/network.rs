@@ -103,6 +103,8 @@ struct NetworkState {
     in_flight: BTreeMap<u64, InFlightRequest>,
     /// The last contact for each pair of receiver and sender, since both have been up.
     contacts: BTreeMap<(u64, u64), PeerContact>,
+    /// The Raft messages, requests and responses that each node has sent or received.
+    message_counts: BTreeMap<u64, u64>,
 }
 
 /// The times at which a node last received traffic from one peer.
@@ -196,6 +198,7 @@ impl Network {
             last_arrival: BTreeMap::new(),
             in_flight: BTreeMap::new(),
             contacts: BTreeMap::new(),
+            message_counts: BTreeMap::new(),
         })))
     }
 
@@ -285,6 +288,11 @@ impl Network {
         self.state().in_flight.values().filter(|asked| asked.from == raft_id).count()
     }
 
+    /// Returns the number of delivered messages that a node has sent or received, without pings.
+    pub fn message_count(&self, raft_id: u64) -> u64 {
+        self.state().message_counts.get(&raft_id).copied().unwrap_or(0)
+    }
+
     /// When the next packet arrives.
     pub fn next_at(&self) -> Option<Duration> {
         self.state().packets.keys().next().map(|(at, _)| *at)
@@ -320,7 +328,7 @@ impl Network {
                     return None;
                 }
                 let asked = state.in_flight.remove(&request_id)?;
-                state.record_contact((asked.to, asked.from));
+                state.record_message((asked.to, asked.from));
                 let _ = asked.reply.send(Ok(response)); // the sender may have timed out
             }
             Packet::Cancel { to, handler } => {
@@ -368,7 +376,7 @@ impl Network {
         if let Some(response) = early_response {
             state.post(Duration::ZERO, Packet::Response { request_id, response });
         }
-        state.record_contact(link);
+        state.record_message(link);
         let answering = runtime.spawn(async move {
             let answer = answer.await;
             network.send_response(request_id, answer);
@@ -500,7 +508,7 @@ impl NetworkState {
         }
         let link = (message.from, message.to);
         endpoint.raft.step(message);
-        self.record_contact(link);
+        self.record_message(link);
     }
 
     /// Node `to` tries to reconnect to `from`, whose process has ended.
@@ -515,6 +523,14 @@ impl NetworkState {
         if heard.is_some_and(|heard| std::mem::take(&mut heard.has_connected)) {
             self.endpoints[&to].peers.set_reachable(from, false);
         }
+    }
+
+    /// Records that a Raft message, a request or a response has arrived.
+    fn record_message(&mut self, (from, to): (u64, u64)) {
+        for raft_id in [from, to] {
+            *self.message_counts.entry(raft_id).or_default() += 1;
+        }
+        self.record_contact((from, to));
     }
 
     /// Records that node `to` received traffic from node `from`.

@@ -165,6 +165,8 @@ pub struct Running {
     /// The number of transactions that the broker has aborted as hanging.
     pub hanging_aborts: IntCounter,
     raft: SteppedNode,
+    /// How often the Raft thread would have woken because its deadline had come.
+    pub raft_timer_wakeups: u64,
     /// The channels through which the simulator relays Raft events to the broker.
     events: (Receiver<RaftEvent>, Sender<RaftEvent>),
     outbox: Receiver<Envelope>,
@@ -375,6 +377,7 @@ impl Node {
             wal_metrics,
             hanging_aborts,
             raft,
+            raft_timer_wakeups: 0,
             events: (from_raft, to_broker),
             outbox,
             incarnation_id,
@@ -471,6 +474,7 @@ impl Running {
         scenario: &Scenario,
         disk: DiskTiming,
     ) -> anyhow::Result<()> {
+        self.raft_timer_wakeups += u64::from(Instant::now() >= self.raft.next_tick());
         while self.raft.step_raft(Instant::now()) {}
         if self.raft_sync_ends_at.is_none() && self.raft.has_writes() {
             self.raft_sync_ends_at = Some(disk.now + disk.sync_takes);

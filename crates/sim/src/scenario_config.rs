@@ -137,6 +137,18 @@ impl Scenario {
         scenario
     }
 
+    /// Returns a cluster of this many nodes with default settings, which all start together.
+    pub fn idle(seed: u64, nodes: usize) -> Scenario {
+        Scenario {
+            nodes,
+            timings: Timings::Default { is_real_time: true },
+            has_racks: false,
+            transactions: None,
+            auto_balances: false,
+            ..Scenario::new(seed, Mode::Liveness)
+        }
+    }
+
     /// Whether the controller may move replicas by itself.
     pub fn has_automatic_moves(&self) -> bool {
         self.auto_balances || self.decommissions

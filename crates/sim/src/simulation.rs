@@ -2,6 +2,7 @@
 //! time.
 
 mod fault_injection;
+mod idle_cost;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -54,6 +55,8 @@ pub struct Simulation {
     nodes: Vec<Node>,
     clients: BTreeMap<TopicIdPartition, PartitionClients>,
     producers_started: i64,
+    /// Whether the scenario's topics are created.
+    creates_topics: bool,
     /// Whether producers create new batches.
     is_producing: bool,
     group: Group,
@@ -95,6 +98,7 @@ impl Simulation {
             nodes,
             clients: BTreeMap::new(),
             producers_started: 0,
+            creates_topics: true,
             is_producing: false,
             group: Group::new(),
             transaction_clients: None,
@@ -370,7 +374,7 @@ impl Simulation {
             Mode::Liveness => self.nodes.len(),
         };
         let is_first = self.model.metadata().topics().is_empty();
-        if self.has_topics().is_ok() || is_first && self.alive() < needed {
+        if !self.creates_topics || self.has_topics().is_ok() || is_first && self.alive() < needed {
             return;
         }
         for controller in self.controllers() {

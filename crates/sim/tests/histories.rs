@@ -80,3 +80,16 @@ fn a_failing_run_is_reported_and_minimized() {
         text(&short.stderr).contains("To see the history: cargo run -p tidelog-sim -- --seed 0")
     );
 }
+
+#[test]
+fn an_idle_learner_has_no_more_to_do_in_a_larger_cluster() {
+    let sizes: &[&str] = if is_full_run() { &["7", "50", "100"] } else { &["7"] };
+    for nodes in sizes {
+        let output = simulate(&["--idle", nodes]);
+        let report = text(&output.stderr);
+        assert!(output.status.success(), "{report}");
+        let learner = report.lines().find_map(|line| line.strip_prefix("learner")).unwrap();
+        let rates: Vec<u64> = learner.split_whitespace().map(|it| it.parse().unwrap()).collect();
+        assert!(rates[0] <= 22 && rates[1] == 0, "{nodes} nodes:\n{report}");
+    }
+}

@@ -20,7 +20,10 @@ use arc_swap::ArcSwap;
 use tidelog_metadata::{MetadataImage, image::TopicImage, record::PartitionRegistration};
 use tidelog_peers::Request;
 use tidelog_types::{BrokerId, TopicIdPartition};
-use tokio::time::sleep;
+use tokio::{
+    sync::Notify,
+    time::{sleep, timeout},
+};
 use tracing::warn;
 
 use crate::partition::replica_manager::ReplicaManager;
@@ -57,6 +60,8 @@ pub(crate) struct BrokerLease {
     renewed_ms: AtomicU64,
     /// Whether a heartbeat response showed that other brokers may lead, with no renewal since.
     is_revoked: AtomicBool,
+    /// Notified when the lease may end sooner than it was going to.
+    shortened: Notify,
     /// When each follower last sent a fetch, durable offsets or a keepalive.
     fetched_at: Mutex<BTreeMap<BrokerId, Instant>>,
     /// Like `fetched_at`, but without keepalives, which a follower also sends while it can't store
@@ -77,6 +82,7 @@ impl Default for BrokerLease {
             session_ms: AtomicU64::new(0),
             renewed_ms: AtomicU64::new(0),
             is_revoked: AtomicBool::new(false),
+            shortened: Notify::new(),
             fetched_at: Mutex::default(),
             replicated_at: Mutex::default(),
             resumed_at: Mutex::default(),
@@ -95,7 +101,10 @@ impl BrokerLease {
         let sent_at = grant.sent_at.saturating_duration_since(self.started_at);
         let confirmed_at = sent_at.saturating_sub(grant.quorum_age);
         self.renewed_ms.fetch_max(milliseconds(confirmed_at), Ordering::Relaxed);
-        self.lease_ms.store(milliseconds(grant.silence / 6 * 5), Ordering::Relaxed);
+        let lease_ms = milliseconds(grant.silence / 6 * 5);
+        if self.lease_ms.swap(lease_ms, Ordering::Relaxed) > lease_ms {
+            self.shortened.notify_one();
+        }
         self.session_ms.store(milliseconds(session), Ordering::Relaxed);
         self.is_revoked.store(false, Ordering::Relaxed);
     }
@@ -105,6 +114,7 @@ impl BrokerLease {
     pub fn revoke(&self) {
         let had_lease = self.session_ms.load(Ordering::Relaxed) > 0;
         self.is_revoked.store(had_lease, Ordering::Relaxed);
+        self.shortened.notify_one();
     }
 
     /// Records a request from another broker. A follower keeps fetching for as long as it follows
@@ -156,6 +166,12 @@ impl BrokerLease {
         let until = self.renewed_ms.load(Ordering::Relaxed).saturating_add(within_ms);
         let overdue = self.started_at.elapsed().checked_sub(Duration::from_millis(until))?;
         (self.session_ms.load(Ordering::Relaxed) > 0).then_some(overdue)
+    }
+
+    /// Returns the time until the lease expires, unless it is renewed or revoked.
+    fn remaining(&self) -> Duration {
+        let until = self.renewed_ms.load(Ordering::Relaxed).saturating_add(self.duration_ms());
+        Duration::from_millis(until).saturating_sub(self.started_at.elapsed())
     }
 
     fn duration_ms(&self) -> u64 {
@@ -239,6 +255,8 @@ impl BrokerLease {
         loop {
             sleep(CHECK_INTERVAL).await;
             if !self.is_expired() && checks_with_rivals == 0 {
+                let wait = self.remaining().saturating_sub(CHECK_INTERVAL);
+                let _ = timeout(wait, self.shortened.notified()).await; // either ends the wait
                 continue;
             }
             checks_with_rivals = match self.mark_rivals(me, &image.load(), replicas) {

@@ -29,7 +29,8 @@ const REGISTER_BACKOFF: Duration = Duration::from_millis(200);
 const FENCED_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval between checks whether the Raft leader has changed.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Time between two checks whether a link to another broker has gone down or up.
+/// Time between two checks whether a link to another broker has gone down or up, in a small
+/// cluster.
 const LINK_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// How long the renewal of an expired lease waits for the metadata to catch up. After that, the
 /// next heartbeat retries.
@@ -228,7 +229,7 @@ impl LifecycleManager {
     /// Waits until the set of broken links differs from the set last reported to the controller.
     async fn links_change(&self, reported: &BrokenLinks) {
         loop {
-            sleep(LINK_CHECK_INTERVAL).await;
+            sleep(LINK_CHECK_INTERVAL * self.cluster.peers.idle_slowdown()).await;
             if self.cluster.peers.broken_links() != *reported {
                 return;
             }

@@ -10,7 +10,7 @@ use tokio::{task::JoinSet, time::sleep};
 
 use super::Cluster;
 
-/// Time between two rounds of requests.
+/// Time between two rounds of requests, in a small cluster.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between two rounds while no majority of voters has responded.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
@@ -27,7 +27,8 @@ pub(super) async fn poll_voter_clocks(cluster: Arc<Cluster>) {
         let requests: JoinSet<()> =
             others.map(|voter| request_time(Arc::clone(&cluster), voter)).collect();
         requests.join_all().await;
-        sleep(if cluster.clock.is_known() { POLL_INTERVAL } else { RETRY_BACKOFF }).await;
+        let interval = POLL_INTERVAL * cluster.peers.idle_slowdown();
+        sleep(if cluster.clock.is_known() { interval } else { RETRY_BACKOFF }).await;
     }
 }
 

@@ -122,7 +122,7 @@ pub(crate) async fn keep_greeting(shared: Arc<PeersInner>, seed: String) {
             (Ok(peer), None) => {
                 last_warning = None;
                 while shared.is_up(peer.raft_id) {
-                    sleep(BACKOFF_MAX).await;
+                    sleep(BACKOFF_MAX * shared.idle_slowdown()).await;
                 }
             }
             // Connection failures to known peers are logged elsewhere. A rejection here points to a

@@ -3,7 +3,7 @@
 use std::{
     io,
     os::fd::AsFd as _,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
@@ -23,7 +23,7 @@ use tokio_util::{
 
 use crate::{
     metrics::PeerMetrics,
-    network::tls,
+    network::{ping_schedule::SLOW_PING_INTERVAL_MAX, tls},
     wire::{
         ConnectionError, FETCH_BYTES_MAX, Frame, FrameCodec, FrameKind, PROTOCOL_VERSION_MIN,
         Purpose, WriteBuffer,
@@ -34,7 +34,8 @@ use crate::{
 /// election timeouts where a higher thread priority isn't permitted; with shorter election
 /// timeouts, Raft does not wait for this connection.
 pub(crate) const OUTBOUND_TIMEOUT: Duration = Duration::from_secs(1);
-/// The read timeout of an accepted connection, on which the peer pings at least once a second.
+/// The read timeout of an accepted connection, on which the peer pings at least once a second
+/// unless its last frame was a slow ping.
 const INBOUND_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long a rejected peer may take to close its connection.
 const LINGER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -66,15 +67,45 @@ pub(crate) struct Writer {
 
 /// The time at which the last byte was received on a connection. Clones share the value.
 #[derive(Debug, Clone)]
-pub(crate) struct LastReceived(Arc<Mutex<Instant>>);
+pub(crate) struct LastReceived(Arc<Mutex<Reception>>);
+
+#[derive(Debug, Clone, Copy)]
+struct Reception {
+    at: Instant,
+    /// The silence that the peer announced with its last frame.
+    announced_silence: Duration,
+}
+
+impl Reception {
+    fn now() -> Reception {
+        Reception { at: Instant::now(), announced_silence: Duration::ZERO }
+    }
+}
 
 impl LastReceived {
     pub(crate) fn get(&self) -> Instant {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.reception().at
+    }
+
+    /// Returns when the peer will have been silent for `timeout` longer than it announced.
+    pub(crate) fn deadline(&self, timeout: Duration) -> Instant {
+        let Reception { at, announced_silence } = *self.reception();
+        at + announced_silence + timeout
     }
 
     fn update(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+        *self.reception() = Reception::now();
+    }
+
+    fn on_frame(&self, kind: FrameKind) {
+        self.reception().announced_silence = match kind {
+            FrameKind::SlowPing => SLOW_PING_INTERVAL_MAX,
+            _ => Duration::ZERO,
+        };
+    }
+
+    fn reception(&self) -> MutexGuard<'_, Reception> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -86,7 +117,7 @@ pub(crate) fn split(
     metrics: &PeerMetrics,
 ) -> (Reader, Writer) {
     let is_plaintext = matches!(stream, Either::Left(_));
-    let last_received = LastReceived(Arc::new(Mutex::new(Instant::now())));
+    let last_received = LastReceived(Arc::new(Mutex::new(Reception::now())));
     let (read_half, write_half) = tokio::io::split(stream);
     let (received, sent) = (metrics.received_bytes.clone(), metrics.sent_bytes.clone());
     let updater = last_received.clone();
@@ -184,11 +215,15 @@ impl Reader {
     /// Cancel-safe.
     pub(crate) async fn read_with_timeout(&mut self) -> Result<Frame, ConnectionError> {
         loop {
-            let deadline = self.last_received.get() + INBOUND_TIMEOUT;
+            let deadline = self.last_received.deadline(INBOUND_TIMEOUT);
             match timeout_at(deadline, self.frames.next()).await {
-                Ok(frame) => return frame.unwrap_or(Err(ConnectionError::Closed)),
+                Ok(frame) => {
+                    let frame = frame.unwrap_or(Err(ConnectionError::Closed))?;
+                    self.last_received.on_frame(frame.kind);
+                    return Ok(frame);
+                }
                 // a large frame is still arriving
-                Err(_) if self.last_received.get() + INBOUND_TIMEOUT > deadline => {}
+                Err(_) if self.last_received.deadline(INBOUND_TIMEOUT) > deadline => {}
                 Err(_) => return Err(ConnectionError::TimedOut(INBOUND_TIMEOUT)),
             }
         }

@@ -26,8 +26,8 @@ use crate::{
     network::{
         connection::{LastReceived, OUTBOUND_TIMEOUT, Reader, Writer, move_to_current_runtime},
         inbound_security::read_hello,
-        outbound_write_loop::PING_INTERVAL,
         pending_handshakes::PendingHandshakes,
+        ping_schedule::PING_INTERVAL,
     },
     requests::{
         follower_connection::serve_follower,
@@ -109,10 +109,14 @@ impl InboundConnections {
 
     /// Whether a node's connection for Raft heartbeats is open, and its pings arrive.
     pub(crate) fn is_up(&self, raft_id: u64) -> bool {
-        lock(&self.by_node).get(&(raft_id, Purpose::Urgent)).is_some_and(|accepted| {
-            !accepted.task.is_finished()
-                && accepted.last_received.get().elapsed() < PING_INTERVAL + OUTBOUND_TIMEOUT
-        })
+        self.heartbeat_deadline(raft_id).is_some_and(|at| tokio::time::Instant::now() < at)
+    }
+
+    /// Returns when the next frame is overdue on a node's open connection for Raft heartbeats.
+    pub(crate) fn heartbeat_deadline(&self, raft_id: u64) -> Option<tokio::time::Instant> {
+        let by_node = lock(&self.by_node);
+        let open = by_node.get(&(raft_id, Purpose::Urgent)).filter(|it| !it.task.is_finished())?;
+        Some(open.last_received.deadline(PING_INTERVAL + OUTBOUND_TIMEOUT))
     }
 
     fn is_full(&self) -> bool {
@@ -288,7 +292,7 @@ async fn serve_raft(
     peer: &NodeInfo,
 ) -> Result<(), ConnectionError> {
     let to = shared.me().raft_id;
-    reader.accept(&[FrameKind::Ping, FrameKind::Raft]);
+    reader.accept(&[FrameKind::Ping, FrameKind::SlowPing, FrameKind::Raft]);
     loop {
         let frame = reader.read_with_timeout().await?;
         if frame.kind == FrameKind::Raft {
@@ -319,7 +323,7 @@ async fn serve_requests(
     (mut reader, mut writer): (Reader, Writer),
     peer: &NodeInfo,
 ) -> Result<(), ConnectionError> {
-    reader.accept(&[FrameKind::Ping, FrameKind::Request]);
+    reader.accept(&[FrameKind::Ping, FrameKind::SlowPing, FrameKind::Request]);
     let version = reader.version;
     let mut in_flight = FuturesUnordered::new();
     let mut slots_used = 0;
@@ -340,7 +344,7 @@ async fn serve_requests(
             }
         };
         outgoing.add(Frame::ACK);
-        if frame.kind == FrameKind::Ping {
+        if frame.kind != FrameKind::Request {
             continue;
         }
         match RpcRequest::parse(&frame, version)? {

@@ -9,6 +9,7 @@ pub(crate) mod kafka_client_rejection;
 pub(crate) mod outbound_write_loop;
 pub(crate) mod outgoing_connections;
 pub(crate) mod pending_handshakes;
+pub(crate) mod ping_schedule;
 pub(crate) mod round_trip_times;
 pub(crate) mod simulated_network;
 pub(crate) mod tls;

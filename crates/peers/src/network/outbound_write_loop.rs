@@ -4,21 +4,23 @@
 use std::{
     collections::VecDeque,
     convert::Infallible,
-    future::Future,
+    future::{Future, poll_fn},
     sync::{Mutex, MutexGuard, PoisonError},
+    task::{Context, Poll},
     time::Duration,
 };
 
 use futures_util::FutureExt as _;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until};
 
 use crate::{
-    network::connection::{LastReceived, OUTBOUND_TIMEOUT, Reader, Writer, transfer_timeout},
+    network::{
+        connection::{LastReceived, OUTBOUND_TIMEOUT, Reader, Writer, transfer_timeout},
+        ping_schedule::PingSchedule,
+    },
     wire::{ConnectionError, Frame, FrameKind, WriteBuffer},
 };
 
-/// A ping is sent after this long without any other frame.
-pub(crate) const PING_INTERVAL: Duration = Duration::from_millis(500);
 /// An on-demand connection is closed after this long with nothing but pings. It exceeds the timeout
 /// of any request.
 const IDLE_MAX: Duration = Duration::from_secs(120);
@@ -30,6 +32,8 @@ pub(crate) trait FrameSource: Send {
     /// Returns the next frame, encoded in this protocol version, or `None` once the source is
     /// closed. Cancel-safe.
     fn next(&mut self, version: u32) -> impl Future<Output = Option<Frame>> + Send;
+    /// Returns whether a caller waits for a response to a frame that was sent.
+    fn awaits_response(&self) -> bool;
 }
 
 /// Handles the acknowledgements and responses that arrive on an outbound connection.
@@ -46,6 +50,7 @@ pub(crate) async fn run(
     (mut reader, mut writer): (Reader, Writer),
     source: &mut impl FrameSource,
     handler: &impl ResponseHandler,
+    pings: &PingSchedule,
     close_when_idle: bool,
 ) -> Result<Infallible, ConnectionError> {
     let acks =
@@ -54,7 +59,7 @@ pub(crate) async fn run(
     tokio::select! {
         biased; // process received acks before checking the timeout
         broken = read(&mut reader, handler, &acks) => broken,
-        broken = write(&mut writer, version, source, &acks, close_when_idle) => broken,
+        broken = write(&mut writer, version, source, &acks, pings, close_when_idle) => broken,
         broken = acks.timed_out() => Err(broken),
     }
 }
@@ -79,20 +84,28 @@ async fn write(
     version: u32,
     source: &mut impl FrameSource,
     acks: &AckTracker,
+    pings: &PingSchedule,
     close_when_idle: bool,
 ) -> Result<Infallible, ConnectionError> {
     let mut last_used = Instant::now();
+    let mut ping_at = last_used + pings.delay();
     loop {
-        let frame = match timeout(PING_INTERVAL, source.next(version)).await {
-            Ok(Some(frame)) => {
+        let queued = tokio::select! {
+            biased;
+            frame = source.next(version) => Some(frame.ok_or(ConnectionError::Idle)?),
+            () = sleep_until(ping_at) => None,
+            () = pings.probe_requested() => None,
+        };
+        let frame;
+        (frame, ping_at) = match queued {
+            Some(frame) => {
                 last_used = Instant::now();
-                frame
+                (frame, last_used + pings.delay())
             }
-            Ok(None) => return Err(ConnectionError::Idle),
-            Err(_) if close_when_idle && last_used.elapsed() > IDLE_MAX => {
+            None if close_when_idle && last_used.elapsed() > IDLE_MAX => {
                 return Err(ConnectionError::Idle);
             }
-            Err(_) => Frame::PING,
+            None => pings.next(version, source.awaits_response()),
         };
         acks.sent(frame.len())?;
         let mut frames = WriteBuffer::from(frame);
@@ -101,6 +114,7 @@ async fn write(
         {
             acks.sent(frame.len())?;
             frames.add(frame);
+            ping_at = Instant::now() + pings.delay(); // the frame cancels a slow ping
         }
         writer.write(frames).await?;
     }
@@ -136,16 +150,14 @@ impl AckTracker {
     /// meantime.
     async fn timed_out(&self) -> ConnectionError {
         loop {
-            let now = Instant::now();
-            let oldest = self.frames().front().copied();
-            let (deadline, limit) = match oldest {
-                Some((sent, bytes)) => {
-                    let limit = transfer_timeout(OUTBOUND_TIMEOUT, bytes);
-                    (sent.max(self.last_received.get()) + limit, limit)
-                }
-                None => (now + OUTBOUND_TIMEOUT, OUTBOUND_TIMEOUT),
+            // No waker is needed: `run` polls this right after the writer, which adds the frames.
+            let oldest = |_: &mut Context<'_>| {
+                self.frames().front().copied().map_or(Poll::Pending, Poll::Ready)
             };
-            if deadline <= now {
+            let (sent, bytes) = poll_fn(oldest).await;
+            let limit = transfer_timeout(OUTBOUND_TIMEOUT, bytes);
+            let deadline = sent.max(self.last_received.get()) + limit;
+            if deadline <= Instant::now() {
                 return ConnectionError::TimedOut(limit);
             }
             sleep_until(deadline).await;

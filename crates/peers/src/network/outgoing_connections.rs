@@ -23,6 +23,7 @@ use crate::{
         connection::{LastReceived, Reader, Writer},
         dial::dial,
         outbound_write_loop::{self, FrameSource, ResponseHandler},
+        ping_schedule::PingSchedule,
         round_trip_times::RoundTrips,
     },
     raft::{
@@ -61,6 +62,8 @@ pub(crate) struct LinkState {
     round_trips: Mutex<RoundTrips>,
     /// Wakes the connection tasks to reconnect without waiting for their backoff.
     reconnect_now: Notify,
+    /// Makes the connection for heartbeats and votes ping now, because another one has failed.
+    pub(crate) probe: Notify,
 }
 
 impl PeerClient {
@@ -71,6 +74,7 @@ impl PeerClient {
             last_received: Mutex::default(),
             round_trips: Mutex::default(),
             reconnect_now: Notify::new(),
+            probe: Notify::new(),
         });
         let start_raft_connection = |purpose| {
             let (outbox, receiver) = raft_outbox();
@@ -125,6 +129,11 @@ impl PeerClient {
     /// Cuts the reconnect backoff short, because the peer may have come back or moved.
     pub(crate) fn reconnect_now(&self) {
         self.link.reconnect_now.notify_waiters();
+    }
+
+    #[cfg(test)]
+    pub(crate) fn link(&self) -> Arc<LinkState> {
+        Arc::clone(&self.link)
     }
 
     pub(crate) fn is_up(&self) -> bool {
@@ -226,6 +235,8 @@ impl ConnectionTask {
             }
             if self.purpose == Purpose::Urgent {
                 self.mark_down(&broken);
+            } else if !matches!(broken, ConnectionError::Idle) {
+                self.link.probe.notify_one();
             }
             self.back_off(started, &broken, was_open).await;
         }
@@ -248,7 +259,9 @@ impl ConnectionTask {
             self.log.up(&self.shared, self.link.raft_id);
         }
         let is_plaintext = connection.0.is_plaintext;
-        let running = outbound_write_loop::run(connection, queue, handler, close_when_idle);
+        let (shared, link) = (Arc::clone(&self.shared), Arc::clone(&self.link));
+        let pings = PingSchedule { shared, link, purpose: self.purpose };
+        let running = outbound_write_loop::run(connection, queue, handler, &pings, close_when_idle);
         let Err(broken) = self.shared.run_connection(node_id, is_plaintext, running).await;
         connections.iter().for_each(IntGauge::dec);
         self.last_up = Instant::now();

@@ -98,6 +98,10 @@ impl FrameSource for OutboxReceiver {
         }
         Some(raft_frame(&messages))
     }
+
+    fn awaits_response(&self) -> bool {
+        false
+    }
 }
 
 impl SendQueue for OutboxReceiver {

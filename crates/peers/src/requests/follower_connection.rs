@@ -58,7 +58,7 @@ async fn read_requests(
     peer: &NodeInfo,
     replies: mpsc::Sender<QueuedFrame>,
 ) -> Result<(), ConnectionError> {
-    reader.accept(&[FrameKind::Ping, FrameKind::Request]);
+    reader.accept(&[FrameKind::Ping, FrameKind::SlowPing, FrameKind::Request]);
     let version = reader.version;
     let fetches = Arc::new(Semaphore::new(FETCHES_MAX));
     let mut handlers = FuturesUnordered::new();

@@ -159,6 +159,10 @@ impl FrameSource for RequestQueue {
             waiting.remove(&number);
         }
     }
+
+    fn awaits_response(&self) -> bool {
+        !lock(&self.responses.0.waiting).is_empty()
+    }
 }
 
 impl SendQueue for RequestQueue {

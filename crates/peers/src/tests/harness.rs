@@ -205,6 +205,7 @@ pub(super) struct Recorder {
     pub(super) leader: AtomicU64,
     /// Nonzero if the node responds to requests as the active controller.
     pub(super) leads: AtomicU64,
+    pub(super) voters: Mutex<Vec<u64>>,
 }
 
 impl Recorder {
@@ -229,6 +230,10 @@ impl RaftGroup for Arc<Recorder> {
 
     fn leader(&self) -> Option<u64> {
         Some(self.leader.load(Ordering::Relaxed)).filter(|leader| *leader != 0)
+    }
+
+    fn is_voter(&self, raft_id: u64) -> bool {
+        lock(&self.voters).contains(&raft_id)
     }
 }
 

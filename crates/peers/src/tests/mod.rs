@@ -12,4 +12,5 @@ mod raft_group;
 mod raft_transport;
 mod replica_fetch;
 mod request_routing;
+mod slow_pings;
 mod stale_directory;

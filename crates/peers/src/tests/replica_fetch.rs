@@ -30,7 +30,7 @@ use super::{
 };
 use crate::{
     KnownPeer, NodeInfo, PROTOCOL_VERSION, PeerService, Request, Response, RpcError,
-    network::outbound_write_loop::PING_INTERVAL,
+    network::ping_schedule::PING_INTERVAL,
     shared_state::lock,
     wire::{Frame, FrameCodec, FrameKind, Purpose, RpcRequest, RpcResponse},
 };

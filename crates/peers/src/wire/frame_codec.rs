@@ -35,13 +35,15 @@ pub(crate) enum FrameKind {
     Response = 8,
     /// A fetch response with records.
     Records = 9,
+    /// A ping after which the sender may be silent for long. Has no body. From version 4 on.
+    SlowPing = 10,
 }
 
 impl FrameKind {
     /// Returns the maximum body size for this frame kind.
     pub(crate) fn bytes_max(self) -> usize {
         match self {
-            FrameKind::Ack | FrameKind::Ping => 0,
+            FrameKind::Ack | FrameKind::Ping | FrameKind::SlowPing => 0,
             FrameKind::Refusal => 4 << 10,
             FrameKind::Hello => 64 << 10,
             FrameKind::Welcome => 512 << 10,
@@ -64,6 +66,7 @@ pub(crate) struct Frame {
 impl Frame {
     pub(crate) const ACK: Frame = Frame::of(FrameKind::Ack, Bytes::new());
     pub(crate) const PING: Frame = Frame::of(FrameKind::Ping, Bytes::new());
+    pub(crate) const SLOW_PING: Frame = Frame::of(FrameKind::SlowPing, Bytes::new());
 
     pub(crate) const fn of(kind: FrameKind, body: Bytes) -> Frame {
         Frame { kind, body, more: Vec::new() }

@@ -54,6 +54,9 @@ impl Node {
         if let Some(tick) = requests.tick {
             self.clock.set_tick(tick);
         }
+        if let Some(interval) = requests.learner_heartbeat_interval {
+            self.set_learner_heartbeat_interval(interval);
+        }
         if let Some(to) = requests.transfer_to
             && self.raw.raft.state == StateRole::Leader
         {

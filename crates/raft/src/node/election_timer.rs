@@ -114,11 +114,12 @@ impl Node {
         self.clock.next + if self.is_idle() { IDLE_TICK_DELAY } else { Duration::ZERO }
     }
 
-    /// Returns whether this node leads a group of one, and waits for neither its disk nor the
-    /// application. It then needs few ticks, because new work wakes its thread.
+    /// Returns whether this node is a learner or leads a group of one, and waits for neither its
+    /// disk nor the application. It then needs few ticks, because new work wakes its thread.
     fn is_idle(&self) -> bool {
         let raft = &self.raw.raft;
         let is_alone = raft.state == StateRole::Leader && raft.prs().iter().len() == 1;
+        let is_learner = raft.state == StateRole::Follower && !raft.promotable();
         let waits_for_disk = self.unpersisted.oldest().is_some()
             || self.raw.has_ready()
             || self.snapshot.unrecorded.is_some()
@@ -126,8 +127,8 @@ impl Node {
         // Two things expire by tick count: a snapshot in flight to a removed peer, and a lengthened
         // election timeout.
         let counts_ticks = !self.snapshots_in_flight.is_empty() || self.clock.timeout_factor > 1;
-        let has_work = !self.undelivered.is_empty() || self.membership.is_due;
-        is_alone && !waits_for_disk && !counts_ticks && !has_work
+        let has_work = !self.undelivered.is_empty() || is_alone && self.membership.is_due;
+        (is_alone || is_learner) && !waits_for_disk && !counts_ticks && !has_work
     }
 
     pub(super) fn tick(&mut self, now: Instant) {

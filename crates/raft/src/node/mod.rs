@@ -6,6 +6,7 @@ mod conf_changes;
 mod disk_stall;
 mod election_timer;
 mod fast_failover;
+mod learner_heartbeats;
 mod proposals;
 mod snapshot_policy;
 
@@ -24,7 +25,8 @@ use tracing::{debug, error, info};
 
 use self::{
     conf_changes::MembershipTracker, disk_stall::DiskStallDetector, election_timer::TickClock,
-    fast_failover::FastFailover, snapshot_policy::SnapshotProgress,
+    fast_failover::FastFailover, learner_heartbeats::LearnerHeartbeats,
+    snapshot_policy::SnapshotProgress,
 };
 use crate::{
     LogConflict, Transport,
@@ -75,6 +77,7 @@ pub(crate) struct Node {
     clock: TickClock,
     disk: DiskStallDetector,
     failover: FastFailover,
+    learner_heartbeats: LearnerHeartbeats,
     /// The peers with a snapshot in flight, each with the tick at which the transfer times out.
     snapshots_in_flight: Vec<(u64, u64)>,
     snapshot: SnapshotProgress,
@@ -132,6 +135,7 @@ impl Node {
             clock,
             disk,
             failover: FastFailover::default(),
+            learner_heartbeats: LearnerHeartbeats::default(),
             snapshots_in_flight: Vec::new(),
             snapshot: SnapshotProgress::default(),
         };
@@ -367,7 +371,8 @@ impl Node {
             MessageType::MsgHeartbeatResponse => true,
             _ => false,
         };
-        let heartbeats = self.raw.raft.msgs.extract_if(.., may_overtake).collect();
+        let mut heartbeats = self.raw.raft.msgs.extract_if(.., may_overtake).collect();
+        self.skip_learner_heartbeats(&mut heartbeats);
         self.send(heartbeats);
     }
 

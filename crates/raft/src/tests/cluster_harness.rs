@@ -75,6 +75,8 @@ pub(super) struct Peer {
     pub(super) leads: Option<u64>,
     pub(super) dropped: Vec<u64>,
     pub(super) restored: u64,
+    /// The number of messages that were delivered to the node.
+    pub(super) received: u64,
     /// Whether the application responds to snapshot requests.
     pub(super) takes_snapshots: bool,
     /// Whether the application currently leaves events unread.
@@ -430,6 +432,7 @@ impl Cluster {
         if let Some(running) = receiver {
             running.parts.handle.step(envelope.message);
         }
+        self.peer(to).received += u64::from(delivered);
         let Some(sender) = &self.peer(from).running else { return };
         if is_snapshot {
             sender.parts.handle.report(TransportReport::Snapshot { raft_id: to, delivered });
@@ -460,6 +463,7 @@ impl Peer {
             leads: None,
             dropped: Vec::new(),
             restored: 0,
+            received: 0,
             takes_snapshots: true,
             is_owner_busy: false,
             disk_hangs: false,

@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// Returns a group of `nodes` members, including the founder.
-fn group_of(nodes: u64, tune: impl Fn(&mut RaftConfig) + 'static) -> Cluster {
+pub(super) fn group_of(nodes: u64, tune: impl Fn(&mut RaftConfig) + 'static) -> Cluster {
     let mut cluster = Cluster::found(tune);
     cluster.propose(5, 8);
     (1..nodes).for_each(|_| {

@@ -10,6 +10,7 @@ mod fast_failover;
 mod follower_catch_up;
 mod force_sole_voter;
 mod fuzz_corpus;
+mod idle_learners;
 mod invalid_messages;
 mod invariant_checker;
 mod membership;

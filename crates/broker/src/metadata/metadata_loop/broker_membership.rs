@@ -38,7 +38,7 @@ pub(crate) struct Members {
     /// The timer for the periodic checks.
     pub ticks: Receiver<Instant>,
     pub(super) cluster: Arc<Cluster>,
-    raft: RaftHandle,
+    pub(super) raft: RaftHandle,
     pub(super) me: BrokerId,
     /// The name of the controller listener.
     listener: String,
@@ -57,6 +57,8 @@ pub(crate) struct Members {
     pub(super) last_rebalance: LastRebalance,
     pub(super) stability: BrokerStability,
     pub(super) better_controller: Option<BetterController>,
+    /// The interval of Raft heartbeats to idle learners, as last set.
+    pub(super) learner_heartbeat_interval: Duration,
     /// Whether a request for a block of producer ids is in flight.
     is_requesting_ids: bool,
 }
@@ -108,6 +110,7 @@ impl Members {
             last_rebalance: LastRebalance::default(),
             stability: BrokerStability::default(),
             better_controller: None,
+            learner_heartbeat_interval: Duration::ZERO,
             is_requesting_ids: false,
         }
     }

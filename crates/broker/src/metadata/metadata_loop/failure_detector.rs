@@ -21,8 +21,12 @@ use super::{RunningLoop, broker_membership::Members};
 /// The shortest silence timeout, in Raft ticks: a lease must outlast the election of a controller.
 const SILENT_TICKS: u32 = 40;
 
-/// A live node sends a message at least this often: the Raft leader sends it a heartbeat every 50
-/// ms, or every tick if ticks are longer.
+/// The minimum number of Raft heartbeats to an idle learner in a silence timeout. A lease ends a
+/// sixth of that timeout before it, so a longer gap could fence a broker that still has its lease.
+const LEARNER_HEARTBEATS_PER_TIMEOUT: u32 = 10;
+
+/// While a broker is leaving, a live node sends a message at least this often: the Raft leader
+/// sends it a heartbeat every 50 ms, or every tick if ticks are longer.
 const CONTACT_WINDOW: Duration = Duration::from_millis(200);
 const CONTACT_WINDOW_TICKS: u32 = 4;
 
@@ -135,7 +139,19 @@ impl Members {
         for (id, ..) in &expired {
             dead.entry(*id).or_insert_with(Instant::now);
         }
+        self.pace_learner_heartbeats(image);
         expired
+    }
+
+    /// Gives idle learners few Raft heartbeats, unless a decision waits for their responses.
+    fn pace_learner_heartbeats(&mut self, image: &MetadataImage) {
+        let interval = match self.liveness.dead.is_empty() && self.liveness.leaving.is_empty() {
+            true => self.silence_max(image) / LEARNER_HEARTBEATS_PER_TIMEOUT,
+            false => Duration::ZERO,
+        };
+        if std::mem::replace(&mut self.learner_heartbeat_interval, interval) != interval {
+            self.raft.set_learner_heartbeat_interval(interval);
+        }
     }
 
     /// Returns whether every other unfenced broker has sent a message since `since`, ignoring dead
@@ -208,6 +224,7 @@ impl RunningLoop {
         let window = CONTACT_WINDOW.max(members.tick(&self.image) * CONTACT_WINDOW_TICKS);
         let now = Instant::now();
         let requested_at = *members.liveness.leaving.entry(except).or_insert(now);
+        members.pace_learner_heartbeats(&self.image);
         let since = now.checked_sub(window).map_or(requested_at, |window| window.max(requested_at));
         let sessions = members.sessions.as_ref().expect("a leader has sessions");
         members.liveness.dead.is_empty()

@@ -239,3 +239,18 @@ fn a_replica_leads_again_once_its_broker_can_read_it_and_leader_rebalancing_is_o
         assert_eq!(brokers.leader_isr_elr(), (Some(leader), PAIR.to_vec(), Vec::new()));
     }
 }
+
+#[test]
+fn learners_get_every_heartbeat_while_fencing_waits_for_signs_of_life() {
+    let mut brokers = ThreeBrokers::new();
+    let interval = |brokers: &ThreeBrokers| {
+        brokers.test.state.inputs.members.as_ref().unwrap().learner_heartbeat_interval.as_millis()
+    };
+    brokers.tick();
+    let idle = interval(&brokers);
+    brokers.kill(PAIR[0]); // the ISR would shrink to one replica
+    let waiting = interval(&brokers);
+    brokers.contacts.record(PAIR[1]);
+    (0..2).for_each(|_| brokers.tick());
+    assert_eq!([idle, waiting, interval(&brokers)], [150, 0, 150]);
+}
