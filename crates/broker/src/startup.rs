@@ -488,5 +488,6 @@ fn controller_config(settings: &NodeSettings) -> ControllerConfig {
         broker_settings: NodeSettings::properties().map(setting).collect(),
         listener_settings: ListenerKey::properties().collect(),
         explicit: keys.filter(|key| settings.is_explicit(key)).collect(),
+        limits: settings.cluster_limits(),
     }
 }

@@ -27,7 +27,7 @@ use crate::{
 const COPIES_PER_BROKER_MAX: usize = 32;
 /// The maximum number of moves that one round starts.
 const STARTS_MAX: usize = 1000;
-/// The time between two rounds. A round reads every partition, so each one adds to it.
+/// The time between two rounds. A round may read every partition, so each one adds to it.
 const ROUND_INTERVAL: Duration = Duration::from_millis(250);
 const ROUND_INTERVAL_PER_PARTITION: Duration = Duration::from_micros(10);
 /// The number of rounds from one plan to the next, unless a broker's state changes.
@@ -72,7 +72,6 @@ struct LastPlan {
 }
 
 /// Which brokers have replicas, and which are copying some.
-#[derive(Default)]
 struct Survey {
     holders: BTreeSet<BrokerId>,
     copies: BTreeMap<BrokerId, usize>,
@@ -213,16 +212,17 @@ impl AutoBalancer {
             false
         });
         // A move that is rejected leaves its partition as it is, for the next plan.
-        controller.alter_reassignments(&starts, true).records
+        controller.start_automatic_moves(&starts).records
     }
 }
 
 impl Survey {
     fn of(image: &MetadataImage) -> Survey {
-        let mut survey = Survey::default();
-        for (_, state) in image.topics().iter().flat_map(|topic| topic.partitions()) {
-            survey.holders.extend(&state.replicas);
-            survey.has_reassignments |= state.is_reassigning();
+        let holders = image.topics().replica_counts().map(|(id, _)| id).collect();
+        let has_reassignments = image.topics().has_reassignments();
+        let mut survey = Survey { holders, copies: BTreeMap::new(), has_reassignments };
+        let topics = image.topics().iter().take_while(|_| has_reassignments);
+        for (_, state) in topics.flat_map(|topic| topic.partitions()) {
             // Nothing is copied from an offline partition, so it must not hold up others.
             for id in copying(state).filter(|_| state.leader.is_some()) {
                 *survey.copies.entry(id).or_default() += 1;

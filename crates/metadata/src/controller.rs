@@ -7,7 +7,7 @@ use tidelog_types::{setting_definition::Property, topic_settings::TopicSettings}
 
 use crate::{
     broker_connectivity::Reachability,
-    control::{configs::BrokerSetting, replication::DamagedReplicas},
+    control::{configs::BrokerSetting, limits::ClusterLimits, replication::DamagedReplicas},
     delta::MetadataDelta,
     image::MetadataImage,
     record::MetadataRecord,
@@ -42,6 +42,8 @@ pub struct ControllerConfig {
     pub listener_settings: Vec<&'static Property>,
     /// The keys of the broker settings that the operator set.
     pub explicit: BTreeSet<&'static str>,
+    /// How large the cluster may grow.
+    pub limits: ClusterLimits,
 }
 
 impl ControllerConfig {
@@ -59,6 +61,7 @@ impl Default for ControllerConfig {
             broker_settings: Vec::new(),
             listener_settings: Vec::new(),
             explicit: BTreeSet::new(),
+            limits: ClusterLimits::NONE,
         }
     }
 }
@@ -104,6 +107,11 @@ impl Controller {
     /// Replaces the topic settings that apply unless a topic overrides them.
     pub fn set_topic_defaults(&mut self, defaults: TopicSettings) {
         self.config.topic_defaults = defaults;
+    }
+
+    /// Replaces the limits on the cluster's size.
+    pub fn set_limits(&mut self, limits: ClusterLimits) {
+        self.config.limits = limits;
     }
 
     /// Returns the controller's view of the connectivity between brokers.

@@ -29,7 +29,7 @@ pub enum ControllerError {
     /// A config is unknown, has an invalid value, or is not supported yet.
     #[error("{0}")]
     InvalidConfig(String),
-    /// The request exceeds a per-request limit.
+    /// The request exceeds a limit on one request or on the cluster.
     #[error("{0}")]
     PolicyViolation(String),
     /// No topic has this name.

@@ -37,6 +37,7 @@ pub use control::{
     configs::{AlterConfigs, Alteration, BrokerSetting, ConfigOperation},
     decommission::Decommissions,
     features::{FeatureUpdate, UpgradeType},
+    limits::ClusterLimits,
     producer_ids::ProducerIdBlock,
     reassignment_throttle::ThrottleExpiry,
     replication::{

@@ -23,6 +23,7 @@ mod released_formats;
 mod replication_defaults;
 mod restored_directories;
 mod scram_users;
+mod size_limits;
 mod sole_voter;
 mod systemd_notify;
 mod voter_changes;

@@ -3,6 +3,7 @@
 //! Every key here is used. A setting that isn't implemented yet is not in the table.
 
 pub mod authorizer_settings;
+mod cluster_limits;
 pub mod cluster_validation;
 pub mod config_doc;
 pub(crate) mod dynamic_config;
@@ -148,6 +149,17 @@ settings! {
         /// leadership returns to the node, in percent.
         leader_imbalance_per_broker_percentage: i32 = "leader.imbalance.per.broker.percentage",
             Kind::Int { min: 0, max: 100 }, "0";
+        /// Most partitions in the cluster, without those of internal topics. Requests for more are
+        /// refused. The default is the [tested limit](performance.md#tested-limits).
+        cluster_partitions_max: u64 = "cluster.partitions.max",
+            Kind::Int { min: 1, max: INT_MAX }, "100000", dynamic;
+        /// Most replicas on one node, without those of internal topics. Requests that would put
+        /// more there are refused. The active controller's value applies to all nodes.
+        broker_replicas_max: u64 = "broker.replicas.max",
+            Kind::Int { min: 1, max: INT_MAX }, "100000", dynamic;
+        /// Most nodes in the cluster, including those that are down. A further node can't join.
+        cluster_nodes_max: u64 = "cluster.nodes.max",
+            Kind::Int { min: 1, max: 1000 }, "100", dynamic;
         /// Lets the controller move replicas by itself: a new node gets its share, and the replicas
         /// of a node that is gone are rebuilt on others. Set it for all nodes.
         auto_balance_enable: bool = "auto.balance.enable", Kind::Boolean, "false", dynamic;

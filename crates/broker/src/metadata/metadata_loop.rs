@@ -111,6 +111,8 @@ struct ActiveController {
     best_logs: BestLogs,
     decommissions: Decommissions,
     throttle_expiry: ThrottleExpiry,
+    /// The last metadata index at which no topic could get missing replicas.
+    fully_grown_at: Option<u64>,
 }
 
 struct PendingProposal {
@@ -157,7 +159,9 @@ impl RunningLoop {
             Some(members) => (members.requests.clone(), members.ticks.clone()),
             None => (never(), never()),
         };
+        let no_ticks = never();
         loop {
+            let ticks = if self.active.is_some() { &ticks } else { &no_ticks };
             select! {
                 recv(events) -> event => match event {
                     Ok(event) => self.on_event(event)?,
@@ -210,6 +214,7 @@ impl RunningLoop {
             best_logs,
             decommissions: Decommissions::default(),
             throttle_expiry: ThrottleExpiry::default(),
+            fully_grown_at: None,
         });
         self.bootstrap()?;
         // Before the registration, so that the users exist when the node becomes ready.
@@ -341,7 +346,7 @@ impl RunningLoop {
 
     fn on_new_image(&mut self, image: MetadataImage, delta: MetadataDelta, replies: Vec<OnCommit>) {
         self.image = Arc::new(image);
-        self.update_topic_defaults(&delta);
+        self.update_controller_settings(&delta);
         if let Some(members) = &mut self.inputs.members {
             members.apply_delta(&self.image, &delta);
         }
@@ -356,15 +361,17 @@ impl RunningLoop {
         }
     }
 
-    /// Updates the controller's topic defaults if a broker setting has changed.
-    fn update_topic_defaults(&mut self, delta: &MetadataDelta) {
+    /// Updates the controller's topic defaults and limits if a broker setting has changed.
+    fn update_controller_settings(&mut self, delta: &MetadataDelta) {
         if !delta.configs.iter().any(|changed| matches!(changed, ConfigResource::Broker(_))) {
             return;
         }
         let me = self.inputs.registration.broker_id;
         let settings = dynamic_config::effective(&self.inputs.settings, &self.image, me);
         self.inputs.controller.topic_defaults = topic_defaults(&settings);
+        self.inputs.controller.limits = settings.cluster_limits();
         if let Some(active) = &mut self.active {
+            active.controller.set_limits(self.inputs.controller.limits);
             active.controller.set_topic_defaults(self.inputs.controller.topic_defaults.clone());
         }
     }

@@ -63,6 +63,8 @@ pub enum Role {
     Leaderless,
     /// The broker has no replica.
     Absent,
+    /// Neither the partition's state nor its topic's settings have changed.
+    Unchanged,
 }
 
 /// Extracts the topic settings that the log itself applies.
@@ -268,6 +270,11 @@ impl ReplicaManager {
         mem::take(&mut *self.lock_pending_reopen())
     }
 
+    /// Returns whether [`ReplicaManager::take_pending_reopen`] would return a topic.
+    pub fn has_pending_reopen(&self) -> bool {
+        !self.lock_pending_reopen().is_empty()
+    }
+
     fn lock_pending_reopen(&self) -> MutexGuard<'_, BTreeSet<TopicId>> {
         // Nothing panics under this lock.
         self.pending_reopen.lock().unwrap_or_else(PoisonError::into_inner)
@@ -345,8 +352,11 @@ impl ReplicaManager {
             self.wal.update_settings(change.id, change.settings);
             return Ok(change.before.clone());
         }
-        self.stop_following(change.id, change.before);
+        if role != Role::Unchanged {
+            self.stop_following(change.id, change.before);
+        }
         match role {
+            Role::Unchanged => Ok(change.before.clone()),
             Role::Leader(leadership) => {
                 let partition = self.open(change, recovered(change.id))?;
                 let leader_epoch = leadership.leader_epoch;

@@ -123,6 +123,7 @@ impl Controller {
         self.check_not_decommissioned(request)?;
         self.check_directory_is_not_replaced(request)?;
         self.check_id_is_free(request, own)?;
+        self.check_node_limit(request.broker_id)?;
         self.check_addresses(request.broker_id, &request.endpoints)?;
 
         let mut records = self.plan_cluster_level(own)?;

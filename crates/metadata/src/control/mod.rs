@@ -9,6 +9,7 @@ pub mod decommission;
 pub mod features;
 pub mod fencing;
 pub mod leadership_handoff;
+pub mod limits;
 mod placement_settings;
 pub mod producer_ids;
 pub mod quorum_settings;

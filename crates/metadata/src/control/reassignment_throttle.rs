@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::{
     controller::Controller,
     image::MetadataImage,
-    record::{ConfigResource, MetadataRecord, PartitionRegistration},
+    record::{ConfigResource, MetadataRecord},
 };
 
 /// The key of the broker setting that limits the rate at which adding replicas copy.
@@ -45,6 +45,6 @@ impl ThrottleExpiry {
 
 /// Returns whether a reassignment is in progress, or a decommission will start more.
 fn has_moves(image: &MetadataImage) -> bool {
-    image.partition_states().any(PartitionRegistration::is_reassigning)
+    image.topics().has_reassignments()
         || image.draining_brokers().any(|broker_id| !image.is_drained(broker_id))
 }

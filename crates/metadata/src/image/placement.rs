@@ -48,12 +48,7 @@ impl MetadataImage {
     #[must_use]
     pub fn is_drained(&self, broker_id: BrokerId) -> bool {
         self.placement(broker_id) == Placement::Draining
-            && self.partition_states().all(|state| !state.replicas.contains(&broker_id))
-    }
-
-    /// Returns the state of every partition.
-    pub(crate) fn partition_states(&self) -> impl Iterator<Item = &PartitionRegistration> {
-        self.topics.iter().flat_map(|topic| topic.partitions()).map(|(_, state)| &**state)
+            && self.topics.replica_counts().all(|(id, _)| id != broker_id)
     }
 
     /// Returns a function that counts the brokers on which a partition with the given replicas can

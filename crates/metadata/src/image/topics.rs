@@ -4,7 +4,7 @@
 use std::{ops::Bound, sync::Arc};
 
 use imbl::{OrdMap, Vector};
-use tidelog_types::{TopicId, TopicIdPartition};
+use tidelog_types::{BrokerId, TopicId, TopicIdPartition};
 
 use crate::record::{MetadataRecord, PartitionChange, PartitionRegistration};
 
@@ -14,7 +14,7 @@ const DELETED_MAX: usize = 10_000;
 
 /// All topics.
 ///
-/// Invariant: `names`, `collision_names` and `partition_count` are derived from `topics`.
+/// Invariant: `names`, `collision_names` and the counts are derived from `topics`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct TopicsImage {
     topics: OrdMap<TopicId, Arc<TopicImage>>,
@@ -23,6 +23,10 @@ pub struct TopicsImage {
     /// becomes `_`.
     collision_names: OrdMap<String, Arc<str>>,
     partition_count: u64,
+    /// The number of partitions with a reassignment in progress.
+    reassigning_count: u64,
+    /// The number of replicas on each broker that has any.
+    replica_counts: OrdMap<BrokerId, u64>,
     /// The id and name of the most recently deleted topics, oldest first.
     deleted: Vector<(TopicId, Arc<str>)>,
 }
@@ -134,6 +138,17 @@ impl TopicsImage {
         self.partition_count
     }
 
+    /// Returns whether any partition has a reassignment in progress.
+    #[must_use]
+    pub fn has_reassignments(&self) -> bool {
+        self.reassigning_count > 0
+    }
+
+    /// Returns the number of replicas on each broker that has any, ordered by broker id.
+    pub fn replica_counts(&self) -> impl Iterator<Item = (BrokerId, u64)> {
+        self.replica_counts.iter().map(|(id, count)| (*id, *count))
+    }
+
     /// Returns the existing topic whose name collides with `name` in metric names, where `.` and
     /// `_` are equivalent.
     #[must_use]
@@ -169,14 +184,22 @@ impl TopicsImage {
         assert_eq!(partition, topic.partition_count(), "a topic's partitions come in order");
         assert_partition_invariants(registration);
         topic.partitions.push_back(Arc::new(registration.clone()));
-        self.partition_count += 1;
+        self.count(registration);
     }
 
     pub(super) fn replay_change(&mut self, change: &PartitionChange) {
         let number = usize::try_from(change.partition).expect("partitions are counted from 0");
         let topic = self.topic_mut(change.topic_id);
         let partition = topic.partitions.get_mut(number).expect("only a partition changes");
+        let lists = [&change.replicas, &change.adding_replicas, &change.removing_replicas];
+        if lists.iter().all(|list| list.is_none()) {
+            return Arc::make_mut(partition).replay(change);
+        }
+        let before = Arc::clone(partition);
         Arc::make_mut(partition).replay(change);
+        let after = Arc::clone(partition);
+        self.uncount(&before);
+        self.count(&after);
     }
 
     pub(super) fn replay_remove(&mut self, topic_id: TopicId) -> Arc<TopicImage> {
@@ -185,7 +208,7 @@ impl TopicsImage {
         if let Some(key) = collision_key(&topic.name) {
             self.collision_names.remove(&key);
         }
-        self.partition_count -= topic.partitions.len() as u64;
+        topic.partitions.iter().for_each(|state| self.uncount(state));
         self.deleted.push_back((topic_id, Arc::clone(&topic.name)));
         if self.deleted.len() > DELETED_MAX {
             self.deleted.pop_front();
@@ -205,6 +228,24 @@ impl TopicsImage {
             for (partition, registration) in topic.partitions() {
                 let registration = registration.as_ref().clone();
                 records.push(MetadataRecord::Partition { topic_id, partition, registration });
+            }
+        }
+    }
+
+    fn count(&mut self, state: &PartitionRegistration) {
+        self.partition_count += 1;
+        self.reassigning_count += u64::from(state.is_reassigning());
+        state.replicas.iter().for_each(|id| *self.replica_counts.entry(*id).or_insert(0) += 1);
+    }
+
+    fn uncount(&mut self, state: &PartitionRegistration) {
+        self.partition_count -= 1;
+        self.reassigning_count -= u64::from(state.is_reassigning());
+        for id in &state.replicas {
+            let count = self.replica_counts.get_mut(id).expect("every replica is counted");
+            *count -= 1;
+            if *count == 0 {
+                self.replica_counts.remove(id);
             }
         }
     }

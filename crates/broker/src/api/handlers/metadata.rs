@@ -28,6 +28,7 @@ use tidelog_types::{
     BrokerId, ErrorCode, TopicId, Uuid,
     acl::{AclOperation, Resource},
 };
+use tracing::warn;
 
 use crate::api::{
     broker::Broker,
@@ -250,7 +251,12 @@ fn create_errors(created: WaitOutcome<Result<Vec<CreateTopicResult>, ErrorCode>>
 
 fn create_error(created: CreateTopicResult) -> Option<(String, ErrorCode)> {
     let CreateTopicResult { name, result } = created;
-    result.err().map(|error| (name, error.error_code()))
+    let error = result.err()?;
+    if error.error_code() == ErrorCode::PolicyViolation {
+        // A Metadata response has no room for the reason.
+        warn!(topic = name, %error, "refused to create a topic that a client asked for");
+    }
+    Some((name, error.error_code()))
 }
 
 fn respond(

@@ -22,16 +22,31 @@ impl RunningLoop {
     /// Adds replicas to under-replicated internal and early topics, starts automatic moves, and
     /// restores preferred leaders.
     pub(super) fn run_periodic_tasks(&mut self) {
-        let controller = &self.active.as_ref().expect("only a leader has chores").controller;
-        let grown = controller.grow_internal_topics().records;
+        self.grow_topics();
+        self.move_replicas();
+        self.balance_leaders();
+    }
+
+    /// Adds missing replicas. The check reads whole topics, so it runs only after a change.
+    fn grow_topics(&mut self) {
+        let index = Some(self.image.index());
+        let active = self.active.as_ref().expect("only a leader has chores");
+        if active.fully_grown_at == index {
+            return;
+        }
+        let ticket = self.next_ticket;
+        let grown = active.controller.grow_internal_topics().records;
         if !grown.is_empty() {
             let partitions = grown.len();
             info!(partitions, "adding replicas to internal topics");
             self.propose(grown, Vec::new());
         }
         self.grow_early_topics();
-        self.move_replicas();
-        self.balance_leaders();
+        let active = self.active.as_mut().expect("only a leader has chores");
+        // A proposal that fails or is dropped leaves the index as it is.
+        if active.parked.is_empty() && self.next_ticket == ticket {
+            active.fully_grown_at = index;
+        }
     }
 
     fn grow_early_topics(&mut self) {

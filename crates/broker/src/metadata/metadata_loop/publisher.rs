@@ -284,11 +284,14 @@ impl Publisher {
                 TopicDelta::Created | TopicDelta::Changed(_) => {
                     let topic = self.image.topics().get_by_id(*topic_id);
                     let topic = topic.expect("a topic that changed is there");
-                    if matches!(change, TopicDelta::Created) {
+                    let spec = if let TopicDelta::Changed(changed) = change {
+                        self.partial_spec(topic, |index| changed.contains(&index))
+                    } else {
                         let partitions = topic.partition_count();
                         info!(topic = topic.name(), %topic_id, partitions, "created a topic");
-                    }
-                    specs.insert(*topic_id, self.spec(topic));
+                        self.spec(topic)
+                    };
+                    specs.insert(*topic_id, spec);
                 }
             }
         }
@@ -301,6 +304,10 @@ impl Publisher {
     }
 
     fn spec(&self, topic: &TopicImage) -> TopicSpec {
+        self.partial_spec(topic, |_| true)
+    }
+
+    fn partial_spec(&self, topic: &TopicImage, is_changed: impl Fn(i32) -> bool) -> TopicSpec {
         let overrides = self.image.configs().topic(topic.name());
         let settings = self.topic_defaults.with_overrides(overrides);
         let settings = settings.unwrap_or_else(|error| {
@@ -309,11 +316,12 @@ impl Publisher {
         });
         let min_insync =
             self.image.configs().min_insync(topic.name(), settings.min_insync_replicas);
-        let role = |state: &PartitionRegistration| match self.is_own_id {
+        let role = |index, state: &PartitionRegistration| match self.is_own_id {
+            _ if !is_changed(index) => Role::Unchanged,
             true => role(state, self.me, min_insync),
             false => Role::Leaderless,
         };
-        let partitions = topic.partitions().map(|(_, state)| role(state)).collect();
+        let partitions = topic.partitions().map(|(index, state)| role(index, state)).collect();
         TopicSpec { id: topic.topic_id(), name: topic.shared_name(), settings, partitions }
     }
 }

@@ -7,7 +7,7 @@ use std::{
     io, process,
     sync::Arc,
     thread::{self, JoinHandle},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender, bounded};
@@ -108,11 +108,17 @@ impl Publication {
 }
 
 fn run(mut publisher: Publisher, publications: &Receiver<Publication>) {
+    let mut reopened_at = Instant::now();
     loop {
-        match publications.recv_timeout(REOPEN_INTERVAL) {
+        let is_pending = publisher.parts.replicas.has_pending_reopen();
+        match publications.recv_timeout(if is_pending { REOPEN_INTERVAL } else { Duration::MAX }) {
             Ok(publication) => publication.publish(&mut publisher),
-            Err(RecvTimeoutError::Timeout) => publisher.reopen_pending(),
+            Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return,
+        }
+        if is_pending && reopened_at.elapsed() >= REOPEN_INTERVAL {
+            publisher.reopen_pending();
+            reopened_at = Instant::now();
         }
     }
 }

@@ -115,7 +115,7 @@ fn a_cordoned_broker_gets_no_new_partitions() {
     let planned = test.controller.grow_internal_topics();
     test.play(planned);
     assert_eq!(test.partition(OFFSETS, 0).adding_replicas, ids(&[2]));
-    assert!(test.image.partition_states().all(|state| !state.replicas.contains(&BrokerId(3))));
+    assert_eq!(test.controller.replicas_on(BrokerId(3)).count(), 0);
 
     alter(&mut test, change(Some(3), CORDONED_LOG_DIRS, None)).unwrap();
     assert!(test.create(&[topic("three", 1, 3)])[0].result.is_ok());

@@ -9,6 +9,7 @@ use super::{
     topic_name::is_internal_topic,
 };
 use crate::{
+    control::limits::Usage,
     controller::{Controller, ControllerResult},
     error::ControllerError,
     image::TopicImage,
@@ -48,10 +49,11 @@ impl Controller {
         let mut occurrences: BTreeMap<&str, usize> = BTreeMap::new();
         topics.iter().for_each(|topic| *occurrences.entry(&topic.name).or_insert(0) += 1);
         let (mut records, mut response) = (Vec::new(), Vec::new());
+        let mut usage = self.usage(self.config.limits);
         for topic in topics {
             let result = match occurrences.remove(topic.name.as_str()) {
                 None => continue, // the first occurrence has the result
-                Some(1) => self.add_partitions(topic, &mut records),
+                Some(1) => self.add_partitions(topic, &mut usage, &mut records),
                 Some(_) => Err(invalid_request("Duplicate topic name.")),
             };
             response.push(CreatePartitionsResult { name: topic.name.clone(), result });
@@ -67,6 +69,7 @@ impl Controller {
     fn add_partitions(
         &self,
         request: &CreatePartitions,
+        usage: &mut Usage,
         records: &mut Vec<MetadataRecord>,
     ) -> Result<(), ControllerError> {
         let topic = self.image.topics().get(&request.name);
@@ -84,6 +87,7 @@ impl Controller {
                 assignments.clone()
             }
         };
+        usage.add_partitions(&replicas)?;
         let topic_id = topic.topic_id();
         for (partition, replicas) in (topic.partition_count()..).zip(replicas) {
             let registration = self.new_partition(replicas);

@@ -8,7 +8,10 @@ use tidelog_types::{
 
 use super::topic_name::{check_topic_name, is_internal_topic};
 use crate::{
-    control::configs::{check_topic_configs, topic_config_records},
+    control::{
+        configs::{check_topic_configs, topic_config_records},
+        limits::Usage,
+    },
     controller::{Controller, ControllerResult},
     error::ControllerError,
     image::topics::collision_key,
@@ -94,6 +97,7 @@ struct CreateTopicsPlan<'a> {
     collision_names: BTreeMap<String, String>,
     topic_ids: BTreeSet<TopicId>,
     partitions: usize,
+    usage: Usage,
     records: Vec<MetadataRecord>,
 }
 
@@ -114,6 +118,7 @@ impl Controller {
             collision_names: BTreeMap::new(),
             topic_ids: BTreeSet::new(),
             partitions: 0,
+            usage: self.usage(self.config.limits),
             records: Vec::new(),
         };
         let mut occurrences: BTreeMap<&str, usize> = BTreeMap::new();
@@ -153,6 +158,9 @@ impl Controller {
                 self.check_assignments(assignments)?
             }
         };
+        if !topic.is_internal {
+            plan.usage.add_partitions(&replicas)?;
+        }
         let created = CreatedTopic {
             topic_id: self.unused_topic_id(plan),
             num_partitions: replicas.len() as i32,

@@ -7,8 +7,10 @@ use tidelog_types::{BrokerId, TopicIdPartition};
 use super::{
     create_topics::invalid_request,
     partition_change::{diff_partition, update_leader_and_isr},
+    topic_name::is_internal_topic,
 };
 use crate::{
+    control::limits::{ClusterLimits, Usage},
     controller::{Controller, ControllerResult},
     error::ControllerError,
     record::{MetadataRecord, PartitionChange, PartitionRegistration},
@@ -38,11 +40,28 @@ impl Controller {
         requests: &[Reassignment],
         allow_factor_change: bool,
     ) -> ControllerResult<Vec<Result<(), ControllerError>>> {
-        let mut seen = BTreeSet::new();
+        self.plan_reassignments(requests, allow_factor_change, self.config.limits)
+    }
+
+    /// Plans the controller's own moves. No limit applies, so that none blocks a repair.
+    pub(crate) fn start_automatic_moves(
+        &self,
+        requests: &[Reassignment],
+    ) -> ControllerResult<Vec<Result<(), ControllerError>>> {
+        self.plan_reassignments(requests, true, ClusterLimits::NONE)
+    }
+
+    fn plan_reassignments(
+        &self,
+        requests: &[Reassignment],
+        allow_factor_change: bool,
+        limits: ClusterLimits,
+    ) -> ControllerResult<Vec<Result<(), ControllerError>>> {
+        let (mut seen, mut usage) = (BTreeSet::new(), self.usage(limits));
         let (mut records, mut response) = (Vec::new(), Vec::new());
         for request in requests {
             let planned = match seen.insert((&request.topic, request.partition)) {
-                true => self.plan_reassignment(request, allow_factor_change),
+                true => self.plan_reassignment(request, allow_factor_change, &mut usage),
                 false => Err(invalid_request("The partition is named twice.")),
             };
             response.push(planned.map(|change| {
@@ -56,6 +75,7 @@ impl Controller {
         &self,
         request: &Reassignment,
         allow_factor_change: bool,
+        usage: &mut Usage,
     ) -> Result<Option<PartitionChange>, ControllerError> {
         let topic = self.image.topics().get(&request.topic);
         let found = topic.and_then(|topic| Some((topic, topic.partition(request.partition)?)));
@@ -73,6 +93,9 @@ impl Controller {
                 start_reassignment(&mut after, replicas);
                 let (topic_id, partition) = (topic.topic_id(), request.partition);
                 self.check_keeps_intact_replica(TopicIdPartition { topic_id, partition }, &after)?;
+                if !is_internal_topic(&request.topic) {
+                    usage.add_reassignment(before, replicas)?;
+                }
             }
         }
         if request.replicas.is_none() {

@@ -6,7 +6,7 @@ use crate::error::ControllerError;
 pub const TOPIC_NAME_BYTES_MAX: usize = 249;
 
 /// Kafka's internal topics, which only brokers create and write.
-const INTERNAL_TOPICS: [&str; 3] =
+pub(crate) const INTERNAL_TOPICS: [&str; 3] =
     ["__consumer_offsets", "__transaction_state", "__share_group_state"];
 
 /// Returns whether this is an internal topic, which only brokers create and write.
