@@ -5,6 +5,7 @@ from pathlib import Path
 # What may stand between `<!-- NAME: begin -->` and `<!-- NAME: end -->`.
 PARTS = {"generated": "the tables of one node", "figures": "the headline figures",
          "cluster": "the figures of three nodes",
+         "scale": "the figures of large clusters",
          "transactions": "the figures of transactions",
          "failover": "how long writing stops when a leader dies",
          "failover-all": "the same with partitions on all nodes"}
