@@ -1,7 +1,7 @@
 //! A partition leader's tracking of its followers: the high watermark bound, and ISR shrinks and
 //! expansions.
 
-use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};
+use std::{collections::BTreeSet, ops::RangeInclusive, time::Duration};
 
 use tidelog_types::{
     BrokerEpoch, BrokerId, ErrorCode, LeaderEpoch, Offset, PartitionEpoch,
@@ -48,8 +48,9 @@ pub struct Leader {
     /// Whether the controller rejected the last proposal as stale. No proposal is sent until newer
     /// metadata arrives.
     awaits_metadata: bool,
-    /// The progress of all other replicas and of any other ISR member.
-    followers: BTreeMap<BrokerId, FollowerProgress>,
+    /// The progress of all other replicas and of any other ISR member. It is a list, because a
+    /// map's smallest node would take more memory than the rest of a partition.
+    followers: Vec<(BrokerId, FollowerProgress)>,
     min_isr: usize,
 }
 
@@ -69,7 +70,7 @@ impl Leader {
             start_offset: log_end_offset,
             isr: Isr::new(&leadership.isr),
             awaits_metadata: false,
-            followers: BTreeMap::new(),
+            followers: Vec::new(),
             min_isr: 1,
         };
         leader.update_replicas(leadership, log_end_offset, now);
@@ -122,20 +123,20 @@ impl Leader {
     /// Returns the low watermark: the lowest log start offset among the leader and the maximal ISR.
     #[must_use]
     pub fn low_watermark(&self, log_start: Offset) -> Offset {
-        let others = self.followers.iter().filter(|(id, _)| self.isr.maximal_contains(**id));
+        let others = self.followers.iter().filter(|(id, _)| self.isr.maximal_contains(*id));
         others.map(|(_, follower)| follower.log_start).fold(log_start, Offset::min)
     }
 
     /// Records that a follower's log matches the leader's up to `fetch_offset`.
     pub(crate) fn on_match(&mut self, follower: BrokerId, fetch_offset: Offset) {
-        let progress = self.followers.get_mut(&follower).expect("it was registered before");
+        let progress = self.progress_mut(follower).expect("it was registered before");
         progress.is_matched = true;
         progress.durable_end = progress.durable_end.min(fetch_offset);
     }
 
     /// Records that a follower with an empty log starts to replicate the whole log.
     pub(crate) fn begin_full_copy(&mut self, follower: BrokerId, log_end: Offset, now: Duration) {
-        let progress = self.followers.get_mut(&follower).expect("it was registered before");
+        let progress = self.progress_mut(follower).expect("it was registered before");
         progress.begin_full_copy(log_end, now);
     }
 
@@ -157,7 +158,7 @@ impl Leader {
         now: Duration,
     ) -> Result<&mut FollowerProgress, FollowerError> {
         let progress =
-            self.followers.get_mut(&follower).ok_or(FollowerError::NotAFollower { follower })?;
+            self.progress_mut(follower).ok_or(FollowerError::NotAFollower { follower })?;
         match progress.broker_epoch {
             Some(current) if current > broker_epoch => {
                 return Err(FollowerError::StaleBroker { follower, broker_epoch, current });
@@ -232,26 +233,33 @@ impl Leader {
         }
         if self.isr.propose(&joining, &leaving) {
             for id in &joining {
-                self.followers.get_mut(id).expect("it was just looked at").on_join(now);
+                self.progress_mut(*id).expect("it was just looked at").on_join(now);
             }
         }
         let proposed = self.isr.proposed().filter(|_| !self.awaits_metadata)?;
-        let registration = |id: &BrokerId| match self.followers.get(id) {
+        let registration = |id: &BrokerId| match self.progress(*id) {
             Some(follower) => follower.broker_epoch,
             None => eligible(*id),
         };
         Some(proposed.iter().map(|id| (*id, registration(id).unwrap_or(ANY_EPOCH))).collect())
     }
 
-    /// Returns whether all followers are in the ISR and have synced the whole log, with no ISR
-    /// change in flight. The passing of time alone then can't change the ISR.
-    pub(crate) fn is_fully_replicated(&self, log_end_offset: Offset) -> bool {
-        let is_complete = |(id, follower): (&BrokerId, &FollowerProgress)| {
-            follower.is_matched
-                && follower.durable_end == log_end_offset
-                && self.isr.confirmed().contains(id)
-        };
-        self.isr.proposed().is_none() && self.followers.iter().all(is_complete)
+    /// Returns whether the passing of time alone can't change the ISR: its members are enough and
+    /// have synced the whole log, no other follower is eligible, and no change is in flight.
+    pub(crate) fn is_isr_stable(
+        &self,
+        log_end_offset: Offset,
+        is_eligible: impl Fn(BrokerId) -> bool,
+    ) -> bool {
+        let is_stable =
+            |(id, follower): &(BrokerId, FollowerProgress)| match self.isr.confirmed().contains(id)
+            {
+                true => follower.is_matched && follower.durable_end == log_end_offset,
+                false => !follower.is_joining && !is_eligible(*id),
+            };
+        self.isr.proposed().is_none()
+            && !self.is_under_min_isr()
+            && self.followers.iter().all(is_stable)
     }
 
     /// Returns whether a follower is ready to join the ISR and no ISR change is in flight.
@@ -291,7 +299,7 @@ impl Leader {
             // Only these errors prove that no controller has committed the proposal.
             Err(ErrorCode::IneligibleReplica | ErrorCode::OperationNotAttempted) => {
                 self.isr.withdraw();
-                self.followers.values_mut().for_each(|follower| follower.is_joining = false);
+                self.followers.iter_mut().for_each(|(_, follower)| follower.is_joining = false);
             }
             Err(
                 ErrorCode::FencedLeaderEpoch
@@ -358,10 +366,18 @@ impl Leader {
 
     /// Returns the followers that the high watermark waits for: the maximal ISR and those about to
     /// join.
-    fn awaited_followers(&self) -> impl Iterator<Item = (&BrokerId, &FollowerProgress)> {
+    fn awaited_followers(&self) -> impl Iterator<Item = &(BrokerId, FollowerProgress)> {
         self.followers
             .iter()
-            .filter(|(id, follower)| follower.is_joining || self.isr.maximal_contains(**id))
+            .filter(|(id, follower)| follower.is_joining || self.isr.maximal_contains(*id))
+    }
+
+    fn progress(&self, follower: BrokerId) -> Option<&FollowerProgress> {
+        self.followers.iter().find(|(id, _)| *id == follower).map(|(_, progress)| progress)
+    }
+
+    fn progress_mut(&mut self, follower: BrokerId) -> Option<&mut FollowerProgress> {
+        self.followers.iter_mut().find(|(id, _)| *id == follower).map(|(_, progress)| progress)
     }
 
     fn apply_committed_isr(
@@ -375,9 +391,14 @@ impl Leader {
         self.partition_epoch = partition_epoch;
         self.isr = Isr::new(isr);
         self.awaits_metadata = false;
-        for id in isr.iter().filter(|id| **id != self.me) {
-            let new = || FollowerProgress::new(true, log_end_offset, now);
-            self.followers.entry(*id).or_insert_with(new).is_joining = false;
+        let me = self.me;
+        for id in isr.iter().filter(|id| **id != me) {
+            match self.progress_mut(*id) {
+                Some(follower) => follower.is_joining = false,
+                None => {
+                    self.followers.push((*id, FollowerProgress::new(true, log_end_offset, now)))
+                }
+            }
         }
     }
 
@@ -391,13 +412,15 @@ impl Leader {
         );
         self.min_isr = leadership.min_insync_replicas.min(leadership.replicas.len()).max(1);
         let others = leadership.replicas.iter().chain(&leadership.isr).filter(|id| **id != self.me);
-        let previous = std::mem::take(&mut self.followers);
+        let others: BTreeSet<&BrokerId> = others.collect();
         self.followers = others
+            .into_iter()
             .map(|id| {
                 let new =
                     || FollowerProgress::new(leadership.isr.contains(id), log_end_offset, now);
-                (*id, previous.get(id).copied().unwrap_or_else(new))
+                (*id, self.progress(*id).copied().unwrap_or_else(new))
             })
             .collect();
+        self.followers.shrink_to_fit();
     }
 }

@@ -7,6 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 use tidelog_protocol::batch_validation;
 use tidelog_replica::{
     FollowerAppendPlan, FollowerStep, RecoveredLog, Replica, replica::may_truncate,
@@ -194,7 +195,7 @@ impl Partition {
         else {
             return Ok(());
         };
-        let headers: Vec<BatchHeader> = entries.iter().map(Entry::batch_header).collect();
+        let headers: SmallVec<[BatchHeader; 2]> = entries.iter().map(Entry::batch_header).collect();
         let log_start = self.log.log_start_offset();
         let planned = state.replica.plan_follower_append(&headers, log_start, log_start_offset);
         let FollowerAppendPlan { skip, restart_at } = planned?;
@@ -205,7 +206,8 @@ impl Partition {
         let markers: BTreeMap<usize, _> =
             entries.iter().enumerate().filter_map(marker_of).collect();
         if skip < entries.len() {
-            self.log.append_as_follower(entries.split_off(skip), reservation)?;
+            entries.drain(..skip);
+            self.log.append_as_follower(entries, reservation)?;
             state.last_fetched_at = self.shared.clock.elapsed();
         }
         let replica = &mut state.replica;

@@ -1,7 +1,8 @@
 //! The led partitions whose ISR may have to change. Only these get the periodic lag check.
 //!
 //! A partition adds itself after an append, a metadata update or a follower's request. It stays
-//! until all replicas are in the ISR and have all records, so idle partitions cost nothing.
+//! until the ISR has all records and all eligible replicas. So idle partitions cost nothing, even
+//! while a follower is down.
 
 use std::{
     mem,
@@ -9,6 +10,7 @@ use std::{
 };
 
 use tidelog_journal::lock;
+use tidelog_types::BrokerId;
 
 use super::{LockedReplica, Partition};
 
@@ -27,7 +29,8 @@ pub(super) struct IsrWatchLink {
 }
 
 impl IsrWatch {
-    /// Watches a partition from now on. Call it after each [`Partition::lead`].
+    /// Watches a partition from now on. Call it after each [`Partition::lead`], and whenever a
+    /// broker has become eligible for the ISR.
     pub fn register(self: &Arc<Self>, partition: &Arc<Partition>) {
         let mut state = partition.shared.lock();
         state.isr_watch.get_or_insert_with(|| IsrWatchLink {
@@ -47,18 +50,22 @@ impl IsrWatch {
 
 impl Partition {
     /// Returns the partition to its [`IsrWatch`] if it needs another check.
-    pub(crate) fn on_isr_checked(&self) {
+    pub(crate) fn on_isr_checked(&self, eligible: &[BrokerId]) {
         let mut state = self.shared.lock();
         state.isr_watch.iter_mut().for_each(|link| link.is_listed = false);
-        state.schedule_isr_check();
+        state.schedule_isr_check_with(|id| eligible.contains(&id));
     }
 }
 
 impl LockedReplica {
     /// Adds the partition to its [`IsrWatch`] if its ISR may have to change.
     pub(super) fn schedule_isr_check(&mut self) {
+        self.schedule_isr_check_with(|_| true);
+    }
+
+    fn schedule_isr_check_with(&mut self, is_eligible: impl Fn(BrokerId) -> bool) {
         if let Some(link) = self.isr_watch.as_mut().filter(|link| !link.is_listed)
-            && self.replica.needs_isr_check()
+            && self.replica.needs_isr_check(is_eligible)
         {
             link.is_listed = true;
             lock(&link.watch.partitions).push(Weak::clone(&link.partition));

@@ -178,7 +178,7 @@ impl ReplicaManager {
     }
 
     /// Returns the led partitions whose ISR may have to change.
-    pub(crate) fn isr_watch(&self) -> &IsrWatch {
+    pub(crate) fn isr_watch(&self) -> &Arc<IsrWatch> {
         &self.isr_watch
     }
 

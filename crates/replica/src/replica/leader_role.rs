@@ -241,10 +241,11 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
     }
 
     /// Returns whether [`Replica::propose_isr_change`] must be called periodically. If not, that
-    /// stays so until an append, a metadata update or a follower's request.
+    /// stays so until an append, a metadata update, a follower's request, or until another broker
+    /// becomes eligible for the ISR.
     #[must_use]
-    pub fn needs_isr_check(&self) -> bool {
-        self.leader().is_some_and(|leader| !leader.is_fully_replicated(self.log_end_offset))
+    pub fn needs_isr_check(&self, is_eligible: impl Fn(BrokerId) -> bool) -> bool {
+        self.leader().is_some_and(|leader| !leader.is_isr_stable(self.log_end_offset, is_eligible))
     }
 
     /// The longest lag among the followers that the high watermark waits for; `None` unless this

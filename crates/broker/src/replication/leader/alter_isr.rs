@@ -152,6 +152,8 @@ pub(crate) struct LagChecks {
     activity: FetchActivity,
     /// Partitions where a follower may exceed the lag limit before the next scan.
     lagging: Vec<Arc<Partition>>,
+    /// The brokers that were eligible for an ISR at the last scan.
+    eligible: Vec<BrokerId>,
 }
 
 impl LagChecks {
@@ -161,6 +163,7 @@ impl LagChecks {
         let (image, now) = (context.image.load_full(), context.clock.elapsed());
         let mut partitions = mem::take(&mut self.lagging);
         if is_scan {
+            self.update_eligible(context, &image).await;
             partitions = context.replicas.isr_watch().take();
             self.activity.on_metadata(&image, context.me, now);
         }
@@ -169,13 +172,35 @@ impl LagChecks {
         for (checked, partition) in (1..).zip(partitions) {
             requests.extend(self.check(context, &image, &partition, now));
             if is_scan {
-                partition.on_isr_checked();
+                partition.on_isr_checked(&self.eligible);
             }
             if checked % CHECKS_PER_YIELD == 0 {
                 yield_now().await;
             }
         }
         requests
+    }
+
+    /// Watches all partitions again if a broker has become eligible. It may be able to join the ISR
+    /// of idle partitions, about which it sends no requests.
+    async fn update_eligible(&mut self, context: &ReplicationContext, image: &MetadataImage) {
+        let alive = image.cluster().alive().map(|broker| broker.broker_id);
+        let eligible = alive.filter(|id| context.eligible(image, *id).is_some()).collect();
+        let before = mem::replace(&mut self.eligible, eligible);
+        if self.eligible.iter().all(|id| before.contains(id)) {
+            return;
+        }
+        let topics = Vec::from_iter(context.replicas.topics().iter().cloned());
+        let mut registered = 0;
+        for topic in topics {
+            for partition in topic.led_partitions() {
+                context.replicas.isr_watch().register(partition);
+                registered += 1;
+                if registered % CHECKS_PER_YIELD == 0 {
+                    yield_now().await;
+                }
+            }
+        }
     }
 
     fn check(

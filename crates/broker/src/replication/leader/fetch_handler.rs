@@ -26,7 +26,7 @@ use crate::{
     metrics::BrokerMetrics,
     partition::{
         Partition,
-        replica_manager::ReplicaManager,
+        replica_manager::{ReplicaManager, Topics},
         replication_throttle::{Throttle, Throttles, lists_replica},
     },
     replication::response_bytes_max,
@@ -86,8 +86,9 @@ impl FollowerService {
         broker_epoch: BrokerEpoch,
         held: &[DurableOffsets],
     ) -> Response {
+        let topics = self.replicas.topics();
         let count = |held: &DurableOffsets| -> Result<Offset, ErrorCode> {
-            let partition = self.led_partition(held.id)?;
+            let partition = led_partition(&topics, held.id)?;
             let high_watermark = partition.on_durable_offsets(follower, broker_epoch, held)?;
             if partition.can_expand_isr() {
                 self.candidates.add(held.id);
@@ -170,22 +171,22 @@ impl FollowerService {
         broker_epoch: BrokerEpoch,
         position: &FetchPosition,
     ) -> Result<Arc<Partition>, FetchOutcome> {
-        let partition = self.led_partition(position.id).map_err(FetchOutcome::Rejected)?;
+        let topics = self.replicas.topics();
+        let partition = led_partition(&topics, position.id).map_err(FetchOutcome::Rejected)?;
         let checked = partition.check_position(follower, broker_epoch, position);
         if checked.is_err()
             && let Some(leader_epoch) = partition.epoch_with_follower_ahead()
         {
             self.replicas.conflicts().report(position.id, leader_epoch);
         }
-        checked.map(|()| partition)
+        checked.map(|()| Arc::clone(partition))
     }
+}
 
-    fn led_partition(&self, id: TopicIdPartition) -> Result<Arc<Partition>, ErrorCode> {
-        let topics = self.replicas.topics();
-        // Followers may learn of a new topic before its leader does.
-        let topic = topics.with_id(id.topic_id).ok_or(ErrorCode::UnknownTopicId)?;
-        topic.partition(id.partition).cloned().map_err(|error| error.error_code())
-    }
+fn led_partition(topics: &Topics, id: TopicIdPartition) -> Result<&Arc<Partition>, ErrorCode> {
+    // Followers may learn of a new topic before its leader does.
+    let topic = topics.with_id(id.topic_id).ok_or(ErrorCode::UnknownTopicId)?;
+    topic.partition(id.partition).map_err(|error| error.error_code())
 }
 
 /// The leader's replication throttles for one follower. They apply only where that follower is out

@@ -49,7 +49,7 @@ impl Replicated {
     /// Returns the partitions that a lag check visits now.
     fn check_watched(&self) -> Vec<i32> {
         let watched = self.leader.replicas.isr_watch().take();
-        watched.iter().for_each(|partition| partition.on_isr_checked());
+        watched.iter().for_each(|partition| partition.on_isr_checked(&[FOLLOWER]));
         watched.iter().map(|partition| partition.id().partition).collect()
     }
 }

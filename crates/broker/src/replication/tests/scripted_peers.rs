@@ -260,6 +260,18 @@ async fn an_idle_follower_joins_the_isr_once_the_leader_learns_that_it_is_unfenc
 }
 
 #[tokio::test]
+async fn the_lag_check_skips_an_idle_partition_until_its_absent_follower_is_eligible_again() {
+    let node = alone_in_sync();
+    let Fixture { context, _events } = Fixture::new(LEADER, &node, |_| None);
+    let mut checks = alter_isr::LagChecks::default();
+    assert_eq!(checks.run(&context, true).await, []);
+    assert_eq!(node.replicas.isr_watch().take().len(), 0);
+    context.cluster.lease.on_peer_request(FOLLOWER, &Request::Fetch(next(1, 0)));
+    let proposals = checks.run(&context, true).await;
+    assert_eq!(proposals[0].isr, [(LEADER, BrokerEpoch(-1)), (FOLLOWER, BROKER_EPOCH)]);
+}
+
+#[tokio::test]
 async fn a_failed_isr_expansion_is_proposed_again_with_newer_metadata() {
     let rejected = IsrResponse { id: id(0), result: Err(ErrorCode::IneligibleReplica) };
     for failure in [

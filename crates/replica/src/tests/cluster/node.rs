@@ -174,7 +174,7 @@ impl Node {
             let broker = metadata.brokers[id.0 as usize];
             (!broker.is_fenced).then_some(BrokerEpoch(broker.epoch))
         };
-        let needs_check = self.replica.needs_isr_check();
+        let needs_check = self.replica.needs_isr_check(|id| eligible(id).is_some());
         let (request, wakes) = self.replica.propose_isr_change(ID, (now, LAG_MAX), &eligible);
         assert!(needs_check || request.is_none(), "the broker would skip {request:?}");
         (request, wakes)
