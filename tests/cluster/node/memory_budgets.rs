@@ -56,7 +56,7 @@ fn the_effective_settings_follow_the_detected_memory() {
 mod only_full {
     use std::time::Duration;
 
-    use tidelog_tests::external_programs::{bytes_on_disk, wait_until};
+    use tidelog_tests::external_programs::{bytes_on_disk, finish, wait_until};
 
     use super::*;
 
@@ -68,7 +68,13 @@ mod only_full {
     fn load(node: &Node, bytes: u64) {
         let bench = |load: &str| {
             let topic = format!("-b {} --topic load --keep-topic --quiet", node.bootstrap());
-            tidelog_output(&format!("bench {topic} --concurrency 200 --warmup 0s {load}"))
+            let mut command = Command::new(tidelog());
+            command.args(format!("bench {topic} --concurrency 200 --warmup 0s {load}").split(' '));
+            // The exit code doesn't count: a slow machine may finish no request in time.
+            let output = finish(command, "");
+            let report = String::from_utf8_lossy(&output.stdout);
+            let is_bad = |line: &str| line.starts_with("error, ") || line.starts_with("problem, ");
+            assert!(report.contains("requests/s") && !report.lines().any(is_bad), "{output:?}");
         };
         while bytes_on_disk(&node.dir().join("topics")) < bytes {
             let batches = "--message-size 10000 --batch-records 30";
