@@ -29,8 +29,8 @@ pub struct WalConfig {
     /// The part of `tail_bytes_max` that suffices while few partitions are written to. The rest is
     /// for many partitions with few bytes each, and for bursts.
     pub tail_bytes_base: u64,
-    /// How long batches may stay unspilled while they take more than `tail_bytes_base`. They are
-    /// spilled after once or twice this time.
+    /// How long batches may stay unspilled while they take more than a quarter of
+    /// `tail_bytes_base`. They are spilled after once or twice this time.
     pub unspilled_age_max: Duration,
     /// The bytes that a spill pass leaves in the page cache before it syncs them. The WAL's syncs
     /// queue behind that writeback.

@@ -70,7 +70,7 @@ pub(crate) struct WalShared {
     log_spills_wanted: AtomicBool,
     /// Whether a client's `DeleteRecords` request is waiting for one of the requested spills.
     pub(crate) is_client_waiting: AtomicBool,
-    /// Whether the next pass must spill all logs.
+    /// Whether a checkpoint is wanted, and all logs are to be spilled.
     pub(crate) checkpoint_wanted: AtomicBool,
     /// Whether a snapshot includes records that are not durable yet. A checkpoint after the next
     /// sync records it.

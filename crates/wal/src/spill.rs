@@ -284,7 +284,7 @@ impl Spill {
             let Some(part) = self.write_partition(log, pass.pass_start, &mut pace)? else {
                 continue;
             };
-            dirty_bytes += dirty_bytes_of(part.spilled.batch_bytes - part.early_bytes);
+            dirty_bytes += dirty_bytes_of(&self.files, part.spilled.batch_bytes - part.early_bytes);
             pass.parts.insert(log.id, part);
             unsynced.push(log.id);
             if dirty_bytes >= self.shared.config.spill_dirty_bytes_max {

@@ -188,10 +188,8 @@ impl Wal {
             self.shared.request_checkpoint();
         }
         // Every startup creates a WAL file. Without a checkpoint, one unspilled batch would pin the
-        // nearly empty files of all later startups. A large tail cache is spilled in steps instead.
-        let is_small =
-            self.shared.budget.pressure().tail_bytes <= self.shared.config.tail_bytes_base;
-        if is_small && self.shared.pool.live_files().len() > FILES_AFTER_START_MAX {
+        // nearly empty files of all later startups.
+        if self.shared.pool.live_files().len() > FILES_AFTER_START_MAX {
             self.shared.request_checkpoint();
         }
     }

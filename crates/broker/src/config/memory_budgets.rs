@@ -99,8 +99,8 @@ impl NodeSettings {
         let memory_bytes = self.memory_bytes()?;
         match key {
             NODE_MEMORY => (!self.is_explicit(key)).then_some(memory_bytes),
-            // The spill starts when the WAL is half full, so a smaller WAL would leave a part of
-            // the tail cache unused.
+            // With many partitions, the unspilled batches span twice their size in the WAL. A
+            // smaller WAL would leave a part of the tail cache unused.
             WAL_SIZE => Some(self.broker.wal_tail_max_bytes.saturating_mul(2).max(WAL_BYTES_MIN)),
             _ => Some(share_of(key)?.of(memory_bytes)),
         }

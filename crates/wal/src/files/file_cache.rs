@@ -152,7 +152,7 @@ impl FileCache {
     /// Returns the cached direct I/O read descriptor for a file, or `None` if the file system does
     /// not support direct I/O.
     pub(crate) fn read_direct(&self, id: FileId, path: &Path) -> io::Result<Option<Arc<dyn File>>> {
-        if self.is_direct_io_disabled.load(Ordering::Relaxed) {
+        if !self.allows_direct_io() {
             return Ok(None);
         }
         match self.read_as(id, path, Caching::Direct) {
@@ -235,7 +235,7 @@ impl FileCache {
     /// Opens a file for direct writes. Returns `None` if the file system does not support direct
     /// I/O or no descriptor is available.
     pub(crate) fn write_direct(&self, path: &Path) -> io::Result<Option<Arc<dyn File>>> {
-        if self.is_direct_io_disabled.load(Ordering::Relaxed) {
+        if !self.allows_direct_io() {
             return Ok(None);
         }
         match self.open(path, OpenMode::Write, Caching::Direct) {
@@ -246,6 +246,11 @@ impl FileCache {
             Err(error) if classify(&error) == FsErrorClass::TooManyOpenFiles => Ok(None),
             opened => opened.map(Some),
         }
+    }
+
+    /// Returns false once the file system has rejected direct I/O.
+    pub(crate) fn allows_direct_io(&self) -> bool {
+        !self.is_direct_io_disabled.load(Ordering::Relaxed)
     }
 
     /// Records that the file system does not support direct I/O.

@@ -25,12 +25,9 @@ const CHUNK_BYTES: usize = 1 << 20;
 const DIRTY_OVERHEAD_BYTES: u64 = 12 << 10;
 
 /// Estimates the bytes that an append of `bytes` leaves in the page cache for the next sync.
-pub(crate) fn dirty_bytes_of(bytes: u64) -> u64 {
-    DIRTY_OVERHEAD_BYTES + if is_direct(bytes) { 0 } else { bytes }
-}
-
-fn is_direct(bytes: u64) -> bool {
-    bytes >= DIRECT_BYTES_MIN
+pub(crate) fn dirty_bytes_of(files: &FileCache, bytes: u64) -> u64 {
+    let is_direct = bytes >= DIRECT_BYTES_MIN && files.allows_direct_io();
+    DIRTY_OVERHEAD_BYTES + if is_direct { 0 } else { bytes }
 }
 
 /// Writes the entries' bytes at `position`, which is the file's end.
@@ -42,7 +39,7 @@ pub(crate) fn write_entries(
     entries: &[Entry],
 ) -> io::Result<()> {
     let bytes: u64 = entries.iter().map(|entry| entry.len() as u64).sum();
-    if is_direct(bytes)
+    if bytes >= DIRECT_BYTES_MIN
         && let Some(direct) = files.write_direct(path)?
     {
         match write_direct(files, &*direct, file, position, entries) {

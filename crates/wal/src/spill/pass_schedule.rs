@@ -86,7 +86,7 @@ impl Spill {
         let may_wait = is_scanning && !shared.is_client_waiting.swap(false, Ordering::AcqRel);
         let has_log_requests = !may_wait && shared.take_log_spills();
         if shared.checkpoint_wanted.swap(false, Ordering::AcqRel) {
-            return Ok(shared.all_logs());
+            return Ok(self.spill_everything());
         }
         self.end_period_if_due();
         if let Some(mut logs) = self.survey().or_else(|| has_log_requests.then(Vec::new)) {
@@ -235,25 +235,36 @@ impl Spill {
         self.release_memory_if_load_dropped();
     }
 
+    /// Returns the logs of the first of the passes that spill all logs. One long pass would make
+    /// producers wait, and on a full disk it would need space for everything at once.
+    fn spill_everything(&mut self) -> Vec<Arc<LogInner>> {
+        let mut logs = self.shared.all_logs();
+        if self.unspilled_bytes() > self.sizes().pass_max {
+            let sequence = self.shared.durable_sequence();
+            self.schedule.make_overdue(sequence);
+            // These have no batches to write, but may need a snapshot or a new log start offset.
+            logs.retain(|log| log.state().oldest_needed.is_none_or(|oldest| oldest > sequence));
+            logs.extend(self.survey().unwrap_or_default());
+        }
+        logs
+    }
+
     /// Spills everything once the WAL is idle, because batches in segments cannot be lost with the
     /// WAL. Afterwards it releases the tail cache's memory.
     fn due_logs_if_idle(&mut self) -> Option<Vec<Arc<LogInner>>> {
-        let durable_sequence = self.shared.durable_sequence();
-        if !self.schedule.idle_detector.poll(durable_sequence) {
+        let sequence = self.shared.durable_sequence();
+        // Waiting producers wake this thread many times during one sync.
+        let is_writing = self.shared.queue().next_sequence > sequence + 1;
+        if (is_writing && !self.shared.is_disk_full())
+            || !self.schedule.idle_detector.poll(sequence)
+        {
             return None;
         }
-        if self.unspilled_bytes() > self.sizes().pass_max {
-            // One long pass would make producers wait if the load returned.
-            self.schedule.make_overdue(durable_sequence);
-            if let Some(logs) = self.survey() {
-                return Some(logs);
-            }
-        }
-        let logs = self.shared.all_logs();
         let holds_early_file = |log: &Arc<LogInner>| !log.state().early_files.is_empty();
-        if self.fully_spilled_through != Some(durable_sequence) || logs.iter().any(holds_early_file)
+        if self.fully_spilled_through != Some(sequence)
+            || self.shared.all_logs().iter().any(holds_early_file)
         {
-            return Some(logs);
+            return Some(self.spill_everything());
         }
         self.release_idle_memory();
         None

@@ -150,6 +150,27 @@ fn an_idle_node_spills_in_several_passes_and_releases_the_memory() {
 }
 
 #[test]
+fn wakeups_during_one_sync_do_not_make_the_node_idle() {
+    let mut test = Test::open(100, config());
+    test.produce(0..100, SMALL);
+    test.node.append(&test.logs[0], 1, SMALL, 2);
+    (0..20).for_each(|_| test.run_spill());
+    assert_eq!(test.visits, [0; 100]);
+}
+
+#[test]
+fn a_nearly_full_disk_takes_the_tail_cache_pass_by_pass() {
+    let mut test = Test::open(100, config());
+    (0..4).for_each(|_| test.produce(0..100, 3000));
+    let files = test.mem.files().into_iter();
+    let used: usize = files.map(|file| test.mem.contents(file).unwrap().len()).sum();
+    test.mem.set_capacity(used as u64 + TAIL_BYTES / 4);
+    test.node.wal.shared().request_checkpoint();
+    test.run_spill();
+    assert!(test.visits.iter().sum::<u64>() >= 20, "{:?}", test.visits);
+}
+
+#[test]
 fn a_pass_syncs_before_much_is_dirty() {
     let syncs = [u64::MAX, 130 << 10].map(|spill_dirty_bytes_max| {
         let mut test = Test::open(100, WalConfig { spill_dirty_bytes_max, ..config() });
