@@ -150,7 +150,7 @@ settings! {
         leader_imbalance_per_broker_percentage: i32 = "leader.imbalance.per.broker.percentage",
             Kind::Int { min: 0, max: 100 }, "0";
         /// Most partitions in the cluster, without those of internal topics. Requests for more are
-        /// refused. The default is the [tested limit](performance.md#tested-limits).
+        /// [refused](performance.md#size-limits).
         cluster_partitions_max: u64 = "cluster.partitions.max",
             Kind::Int { min: 1, max: INT_MAX }, "100000", dynamic;
         /// Most replicas on one node, without those of internal topics. Requests that would put
