@@ -55,12 +55,15 @@ impl Broker {
         cluster.runtime.spawn(async move {
             sleep(DETECTION_DELAY).await;
             let cluster = broker.cluster.as_ref().expect("it was there a moment ago");
-            let has_new_leaders = |_: &u64| {
+            let has_new_leaders = || {
                 let dead = cluster.peers.dead();
                 dead.is_empty() || !broker.are_led_by(&topics, |leader| dead.contains(&leader))
             };
             let mut published = cluster.published.subscribe();
-            let _ = timeout(ELECTION_TIMEOUT, published.wait_for(has_new_leaders)).await;
+            // `wait_for` would scan the partitions under a lock that the publisher needs.
+            let elected =
+                async { while !has_new_leaders() && published.changed().await.is_ok() {} };
+            let _ = timeout(ELECTION_TIMEOUT, elected).await;
             let _ = sender.send(()); // the client may have disconnected
         });
         Some(receiver)
