@@ -157,6 +157,7 @@ impl Partition {
         let mut state = self.shared.lock();
         let (request, wakes) =
             state.replica.propose_isr_change(self.id(), (now, lag_max), eligible);
+        state.schedule_isr_check(); // only the lag check repeats a proposal that was lost
         drop(state);
         wake_all(wakes);
         request
