@@ -108,7 +108,10 @@ impl MetadataImage {
         if before.awaits_best_log() {
             return ElectionReason::BestLog;
         }
-        if change.leader.flatten().is_some_and(|to| before.isr_and_elr().all(|id| id != to)) {
+        // The replica that completes a reassignment joins the ISR and may lead in the same change.
+        let has_caught_up = event.is_none() && before.leader.is_some() && change.replicas.is_some();
+        let was_out_of_sync = |to| before.isr_and_elr().all(|id| id != to);
+        if !has_caught_up && change.leader.flatten().is_some_and(was_out_of_sync) {
             return ElectionReason::Unclean;
         }
         let Some(from) = before.leader else { return ElectionReason::ReplicaReturned };
@@ -191,5 +194,14 @@ mod tests {
                 LeaderChange { partition, from: Some(one), to: Some(two), leader_epoch, reason };
             assert_eq!(test.image.leader_changes(&records, cause), [expected]);
         }
+
+        // A replica may join the ISR in the change that completes the reassignment.
+        let records = reassign(&test, &[two]).records;
+        let MetadataRecord::PartitionChange(change) = &records[0] else { panic!("{records:?}") };
+        let topic = test.image.topics().get_by_id(change.topic_id).unwrap();
+        let mut before = PartitionRegistration::clone(topic.partition(0).unwrap());
+        before.isr.retain(|id| *id == one);
+        let reason = test.image.election_reason(&before, change, None, None);
+        assert_eq!(reason, ElectionReason::Reassigned);
     }
 }
