@@ -120,8 +120,7 @@ fn run(args: &ServeArgs) -> ExitCode {
         Err(error) => return fail(format, &error, USAGE),
     };
     report::warn(&loaded);
-    report::log_memory(&loaded);
-    match run_server::run(settings, &tls, level) {
+    match run_server::run(&loaded, &tls, level) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => fail(format, &with_causes(&error), 1),
     }

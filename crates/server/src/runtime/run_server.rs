@@ -41,6 +41,7 @@ use crate::{
         signals::{Signals, StartupSignals, Stopped},
         sockets::Sockets,
     },
+    settings::{LoadedSettings, report},
 };
 
 /// How long the data runtime's tasks are waited for once the listeners have stopped.
@@ -52,8 +53,8 @@ const STARTING: &str = "starting";
 ///
 /// # Errors
 /// If the node cannot start or cannot stop cleanly.
-pub fn run(settings: &NodeSettings, tls: &ListenerTls, level: Level) -> anyhow::Result<()> {
-    match start_and_serve(settings.clone(), tls, level) {
+pub fn run(loaded: &LoadedSettings, tls: &ListenerTls, level: Level) -> anyhow::Result<()> {
+    match start_and_serve(loaded, tls, level) {
         Err(error) if error.is::<Stopped>() => {
             info!("stopped");
             Ok(())
@@ -62,11 +63,8 @@ pub fn run(settings: &NodeSettings, tls: &ListenerTls, level: Level) -> anyhow::
     }
 }
 
-fn start_and_serve(
-    mut settings: NodeSettings,
-    tls: &ListenerTls,
-    level: Level,
-) -> anyhow::Result<()> {
+fn start_and_serve(loaded: &LoadedSettings, tls: &ListenerTls, level: Level) -> anyhow::Result<()> {
+    let mut settings = loaded.settings.clone();
     let registry = Registry::new();
     let dir = settings.broker.data_dir()?;
     let reserve = ReserveFileSystem::new(file_system()?, &dir);
@@ -83,6 +81,7 @@ fn start_and_serve(
         open_files.client_limits(),
     )?;
     let reloader = tls.start_reloading(&settings, &registry)?;
+    report::log_memory(loaded);
     log_client_limit(&settings, &open_files);
     if let Some(risk) = StdFileSystem.sync_risk(&dir) {
         warn!(dir = %dir.display(), "a power failure can lose acknowledged records: {risk}");
