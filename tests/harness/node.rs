@@ -21,8 +21,8 @@ use crate::{
 pub const STANDARD_AUTHORIZER: &str = "org.apache.kafka.metadata.authorizer.StandardAuthorizer";
 /// The timeout for a broker to become ready or to stop.
 pub const NODE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Defaults that make a broker independent of the machine's memory. The tail cache is small, so that
-/// a short load reaches the segments.
+/// Defaults that make a broker independent of the machine's memory. The tail cache is small, so
+/// that a short load reaches the segments.
 const MEMORY_DEFAULTS: [(&str, &str); 2] = [
     ("TIDELOG_FALLBACK_NODE_MEMORY_BYTES", "4294967296"),
     ("TIDELOG_FALLBACK_WAL_TAIL_MAX_BYTES", "50331648"),

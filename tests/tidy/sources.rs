@@ -34,6 +34,8 @@ const ALLOWED: &[(&str, &str)] = &[
     ("crates/bench/", "thread::sleep("),
     // The watchdog needs real time, and every deadline in the simulator reads the simulated clock.
     ("crates/sim/src/resource_limits.rs", "thread::sleep("),
+    // No event reports that the process is quiet, so this thread samples its usage.
+    ("crates/server/src/runtime/idle_heap_trim.rs", "thread::sleep("),
 ];
 
 /// Crates without clocks, threads, files or sockets, whose iteration order must be deterministic.

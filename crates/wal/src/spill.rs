@@ -325,6 +325,7 @@ impl Spill {
             end = chunk[chunk.len() - 1].last.plus(1);
             self.evict(pace.on_written(chunk));
         }
+        assert!(end <= selected.end, "the chunks hold only the selected batches");
         if let Some(segments) = self.segments.get_mut(&log.id)
             && selected.end > segments.end_offset()
         {

@@ -104,7 +104,7 @@ pub(crate) mod tests {
         let topics = two_topics();
         for number in 0..6 {
             let (topic, index) = topics.locate(number);
-            assert_eq!(topics.number(topic.as_bytes(), index).unwrap(), number);
+            assert_eq!(topics.number(topic.as_bytes(), index).expect("it exists"), number);
         }
         assert_eq!(topics.describe(4), "partition 1 of b");
         for (topic, index) in [("a", 3), ("b", -1), ("c", 0)] {

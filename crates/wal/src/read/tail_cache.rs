@@ -119,6 +119,7 @@ impl Tail {
         let batches = self.entries.range(self.spilled..spilled);
         self.unspilled_bytes -= batches.map(|entry| entry.entry.len() as u64).sum::<u64>();
         self.spilled = spilled;
+        assert!(spilled < self.entries.len() || self.unspilled_bytes == 0, "the sum is exact");
     }
 
     /// Returns the batches that are not yet in segments, oldest first.

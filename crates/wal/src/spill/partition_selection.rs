@@ -48,6 +48,7 @@ impl SpillSizes {
     /// files costs about ten syncs regardless of its size.
     pub(super) fn new(config: &WalConfig, logs: usize, is_mostly_early: bool) -> SpillSizes {
         let (base, limit) = (config.tail_base(), config.tail_bytes_max);
+        assert!(base <= limit, "the base size is a part of the tail cache's limit");
         let write_min = base / WRITE_DIVISOR;
         let pass_min = (logs as u64 * write_min / OVERHEAD_DIVISOR).clamp(base / 4, limit / 4);
         SpillSizes {
@@ -98,6 +99,7 @@ impl SpillSizes {
             bytes += candidate.bytes;
             cost += candidate.bytes.max(self.write_min / OVERHEAD_DIVISOR);
         }
+        assert!(wanted == 0 || picked.is_empty() == candidates.is_empty(), "a pass frees memory");
         picked
     }
 }

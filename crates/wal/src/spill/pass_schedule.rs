@@ -151,6 +151,10 @@ impl Spill {
         let wanted = if is_short { spillable } else { spillable - deferred }.div_ceil(2);
         let frees_memory = is_tail_long && (wanted > 0 || self.can_checkpoint_free_memory());
         let overdue_through = self.schedule.overdue_through;
+        assert!(
+            overdue_through <= Some(shared.durable_sequence()),
+            "overdue frames can be spilled"
+        );
         (recycles || overdue_through.is_some() || frees_memory).then(|| {
             let picked = sizes.pick(&candidates, overdue_through.unwrap_or(0), wanted);
             picked.into_iter().map(|index| Arc::clone(&logs[index])).collect()

@@ -161,6 +161,7 @@ impl Spill {
 
     fn evict_oldest(&mut self) {
         let next = self.evictable.pop_front().expect("the evictable bytes belong to steps");
+        assert!(next.bytes <= self.evictable_bytes, "every step is counted");
         self.evictable_bytes -= next.bytes;
         let bytes = next.log.state().tail.evict(next.through);
         self.shared.budget.release(0, bytes);
