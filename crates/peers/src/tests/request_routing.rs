@@ -103,7 +103,8 @@ async fn a_replaced_node_gets_a_response_from_the_controller() {
 async fn a_request_that_may_have_been_executed_is_not_retried() {
     let [(one, first), (two, second)] = [listener(), listener()];
     let proxy = TcpProxy::to(&first);
-    let asked = Node::start(member(1, &first), one);
+    // The node advertises the proxy, because its peers prefer the advertised address.
+    let asked = Node::start(member(1, &proxy.address), one);
     asked.group.leads.store(1, Ordering::Relaxed);
     let client =
         Node::start(NodeInfo { seeds: vec![proxy.address.clone()], ..member(2, &second) }, two);
