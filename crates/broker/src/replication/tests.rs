@@ -24,6 +24,7 @@ use crate::{
     common::clock::SystemClock,
     partition::{
         ApplyOutcome, Leadership, Partition,
+        purgatory::{ProduceWait, ProduceWaiter},
         replica_manager::{LeaderAndEpoch, Role, TopicSpec},
     },
 };
@@ -107,15 +108,19 @@ impl Node {
         Arc::clone(topic.local_partitions().nth(index).expect("a partition"))
     }
 
-    /// Appends one record of so many bytes, and waits until it is on disk.
+    /// Appends one record of so many bytes, and waits until the replica knows that it is on disk.
     fn append(&self, partition: usize, bytes: usize) {
         let value = vec![b'x'; bytes];
         let entry = BatchBuilder::new(0).record(0, None, Some(&value)).entry();
         let reserved = self.wal.try_reserve(entry.memory_bytes()).expect("an open log");
         let partition = self.partition(partition);
         let mut reservation = reserved.expect("there is room");
-        partition.append(entry, Acks::Leader, None, &mut reservation).expect("a leader");
-        self.wait_until_durable(&partition);
+        let wait = ProduceWait::new(1);
+        let waiter = ProduceWaiter { wait: Arc::clone(&wait), slot: 0 };
+        partition.append(entry, Acks::Leader, Some(waiter), &mut reservation).expect("a leader");
+        while !wait.is_complete() {
+            std::thread::yield_now();
+        }
     }
 
     fn wait_until_durable(&self, partition: &Partition) {
