@@ -228,6 +228,19 @@ async fn one_record(partition: i32) -> FetchedPartition {
     FetchedPartition { id: id(partition), ..sent.remove(0) }
 }
 
+/// Returns a follower with one synced record in each partition, and with nothing to report. Its WAL
+/// is closed, so that no late sync callback queues a report.
+async fn synced_follower(partitions: u8) -> Node {
+    let node = Node::follower(partitions.into());
+    for partition in 0..partitions {
+        assert_eq!(node.apply(one_record(partition.into()).await), ApplyOutcome::Appended);
+    }
+    node.wal.flush_and_close().expect("a healthy disk");
+    let assignment = node.replicas.fetcher_assignments().for_leader(LEADER);
+    assert_eq!(assignment.take_durable_offsets(usize::MAX).len(), usize::from(partitions));
+    node
+}
+
 #[tokio::test]
 async fn only_a_follower_that_fetches_may_join_the_isr() {
     let node = alone_in_sync();
@@ -316,10 +329,7 @@ async fn an_isr_change_takes_effect_once_its_metadata_is_published() {
 
 #[tokio::test]
 async fn a_report_that_the_leader_rejects_for_one_partition_delays_no_other() {
-    let node = Node::follower(2);
-    for partition in 0..2 {
-        assert_eq!(node.apply(one_record(partition).await), ApplyOutcome::Appended);
-    }
+    let node = synced_follower(2).await;
     let assignment = node.replicas.fetcher_assignments().for_leader(LEADER);
     let (sent, received) = std::sync::mpsc::sync_channel(100);
     let more = Arc::clone(&assignment);
@@ -334,7 +344,10 @@ async fn a_report_that_the_leader_rejects_for_one_partition_delays_no_other() {
             _ => Ok(Offset::ZERO),
         };
         let results = ids.iter().map(judge).collect();
-        sent.send(ids).expect("the test waits");
+        // An empty report is a keepalive, which a slow run may send at any point.
+        if !ids.is_empty() {
+            sent.send(ids).expect("the test waits");
+        }
         Some(Response::DurableOffsets(results))
     };
     let Fixture { context, _events } = Fixture::new(FOLLOWER, &node, refuses_the_first);
@@ -349,10 +362,7 @@ async fn a_report_that_the_leader_rejects_for_one_partition_delays_no_other() {
 
 #[tokio::test]
 async fn busy_partitions_take_turns_in_reports_that_are_too_small_for_all() {
-    let node = Node::follower(3);
-    for partition in 0..3 {
-        assert_eq!(node.apply(one_record(partition).await), ApplyOutcome::Appended);
-    }
+    let node = synced_follower(3).await;
     let assignment = node.replicas.fetcher_assignments().for_leader(LEADER);
     let reports = [(); 3].map(|()| {
         assignment.mark_unreported((0..3).map(id));
