@@ -2,7 +2,6 @@
 
 use std::{
     fs,
-    net::{Ipv4Addr, TcpListener},
     path::{Path, PathBuf},
     process::{Command, Output},
     thread,
@@ -12,24 +11,24 @@ use std::{
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
+use crate::reserved_ports::reserve;
+
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/cluster");
 
 /// A temporary copy of the scripts and node settings. Dropping it stops all nodes.
 struct Scripts(TempDir);
 
 impl Scripts {
-    fn new() -> Scripts {
+    fn new(ports: [u16; 9]) -> Scripts {
         let scripts = Scripts(tempfile::tempdir().expect("a directory"));
         for name in ["start.sh", "stop.sh"] {
             fs::copy(Path::new(SCRIPTS).join(name), scripts.path(name)).expect("a script");
         }
         let default_ports = [1, 2, 3].map(|node| [9091 + node, 19091 + node, 9643 + node]).concat();
-        let free = [(); 9].map(|()| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port"));
         for node in [1, 2, 3] {
             let name = format!("node{node}.toml");
             let mut text = fs::read_to_string(Path::new(SCRIPTS).join(&name)).expect("settings");
-            for (default_ports, free) in default_ports.iter().zip(&free) {
-                let port = free.local_addr().expect("an address").port();
+            for (default_ports, port) in default_ports.iter().zip(ports) {
                 // Bracket the new port, so that a later replacement can't mistake it for a default
                 // port.
                 text = text.replace(&format!(":{default_ports}"), &format!(":<{port}>"));
@@ -74,7 +73,8 @@ impl Drop for Scripts {
 
 #[test]
 fn a_failed_node_stops_the_others_only_if_the_cluster_has_never_come_up() {
-    let scripts = Scripts::new();
+    let (_reserved, ports) = reserve::<9>();
+    let scripts = Scripts::new(ports);
     let settings = scripts.path("node2.toml");
     let right = fs::read_to_string(&settings).expect("text");
     let wrong = format!("{right}\"num.partitions\" = \"many\"\n");

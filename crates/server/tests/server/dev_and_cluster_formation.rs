@@ -3,7 +3,7 @@
 use std::{
     fs::{self, File},
     io::{BufRead as _, BufReader, Read as _, Write as _},
-    net::{Ipv4Addr, TcpListener, TcpStream},
+    net::{Ipv4Addr, TcpStream},
     path::{Path, PathBuf},
     process::{Child, Command, Output, Stdio},
     thread,
@@ -12,6 +12,8 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
+
+use crate::reserved_ports::reserve;
 
 /// A timeout far longer than any step of these tests takes.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -187,9 +189,7 @@ fn without_standard_input_a_node_is_restarted_by_hand_and_keeps_its_data() {
 #[test]
 fn a_node_waiting_for_its_cluster_reports_it_and_stops_on_sigterm() {
     let dir = tempfile::tempdir().expect("a directory");
-    let ports = [(); 4].map(|()| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port"));
-    let [clients, controller, admin, nobody] =
-        ports.map(|port| port.local_addr().expect("an address").port());
+    let (_reserved, [clients, controller, admin, nobody]) = reserve::<4>();
     let data = dir.path().join("data");
     let mut node = Running::start(tidelog().arg("serve").arg("--data-dir").arg(&data).args([
         "--listen",
@@ -329,8 +329,7 @@ impl NodeConfig {
 #[test]
 fn former_standalone_nodes_are_not_ready_together_until_one_is_wiped_and_joins() {
     let dir = tempfile::tempdir().expect("a directory");
-    let ports = [(); 6].map(|()| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port"));
-    let ports = ports.map(|port| port.local_addr().expect("an address").port());
+    let (_reserved, ports) = reserve::<6>();
     let nodes = [1, 2].map(|number| {
         let [clients, controller, admin] = [0, 1, 2].map(|port| ports[3 * (number - 1) + port]);
         let data = dir.path().join(format!("node-{number}"));

@@ -2,3 +2,4 @@
 
 mod cluster_start_script;
 mod dev_and_cluster_formation;
+mod reserved_ports;
