@@ -309,14 +309,12 @@ mod tests {
         client
     }
 
-    /// Sends a complete request and returns how long the response took.
-    fn served_after(address: SocketAddr) -> Duration {
-        let start = Instant::now();
+    /// Sends a complete request and waits for its response.
+    fn assert_served(address: SocketAddr) {
         let mut answer = String::new();
         let mut client = send(address, b"GET /healthz HTTP/1.1\r\nhost: a\r\n\r\n");
         client.read_to_string(&mut answer).expect("an answer in time");
         assert!(answer.starts_with("HTTP/1.1 200") && answer.ends_with("ok\n"), "{answer}");
-        start.elapsed()
     }
 
     #[test]
@@ -327,8 +325,10 @@ mod tests {
             connection_time_max: LONG,
         };
         let address = start_server(bounds);
+        let start = Instant::now();
         let halves = [send(address, &REQUEST[..10]), send(address, &REQUEST[..10])];
-        let waited = served_after(address);
+        assert_served(address);
+        let waited = start.elapsed();
         assert!(waited >= Duration::from_millis(200), "there was room for it after {waited:?}");
         for mut half in halves {
             let mut answer = Vec::new();
@@ -369,7 +369,7 @@ mod tests {
             // The connection is closed, or reset because the server left the request unread.
             let _ = send(address, first).read_to_end(&mut answer);
             assert_eq!(answer, b"", "{first:?}");
-            served_after(address);
+            assert_served(address);
         }
     }
 
@@ -381,8 +381,10 @@ mod tests {
             connection_time_max: Duration::from_millis(500),
         };
         let address = start_server(bounds);
+        let start = Instant::now();
         let mut deaf = send(address, REQUEST);
-        let waited = served_after(address);
+        assert_served(address);
+        let waited = start.elapsed();
         assert!(waited >= Duration::from_millis(300), "the answer was taken in {waited:?}");
         let mut answer = Vec::new();
         let ended = deaf.read_to_end(&mut answer);
