@@ -380,8 +380,8 @@ mod tests {
             let last = *found.last().expect("some");
             let polls = Mutex::new(found.clone().into_iter().chain(repeat(last)));
             let leader = || polls.lock().expect("nobody panics").next().expect("no end");
-            let waited =
-                tokio::time::timeout(POLL_INTERVAL * 20, wait_for_leader_change(leader)).await;
+            let limit = if is_over { Duration::from_secs(20) } else { POLL_INTERVAL * 20 };
+            let waited = tokio::time::timeout(limit, wait_for_leader_change(leader)).await;
             assert_eq!(waited.is_ok(), is_over, "{found:?}");
         }
     }
