@@ -63,7 +63,7 @@ mod only_full {
     /// The memory of an idle node with the partitions of [`load`], without the binary's pages.
     const IDLE_BYTES_MAX: u64 = 30 * MIB;
 
-    /// Produces to 1,000 partitions while consumers follow, until the node has received `bytes`.
+    /// Produces to 1,000 partitions while consumers follow, until the segments hold `bytes`.
     /// The producers have more in flight than the node's memory. Then consumers read it all again.
     fn load(node: &Node, bytes: u64) {
         let bench = |load: &str| {
@@ -73,14 +73,20 @@ mod only_full {
             // The exit code doesn't count: a slow machine may finish no request in time.
             let output = finish(command, "");
             let report = String::from_utf8_lossy(&output.stdout);
-            let is_bad = |line: &str| line.starts_with("error, ") || line.starts_with("problem, ");
+            // A tailing consumer gives up after 3 s of empty responses, which it gets while other
+            // consumers hold the response memory. The last run reads those records too.
+            let is_bad = |line: &str| {
+                line.starts_with("error, ")
+                    || (line.starts_with("problem, ") && !line.contains("consumers got"))
+                    || line.contains("the topic was not read to its end")
+            };
             assert!(report.contains("requests/s") && !report.lines().any(is_bad), "{output:?}");
         };
         while bytes_on_disk(&node.dir().join("topics")) < bytes {
             let batches = "--message-size 10000 --batch-records 30";
             bench(&format!("--mode produce-consume --partitions 1000 --duration 3s {batches}"));
         }
-        bench("--mode consume --duration 5s");
+        bench("--mode consume --duration 3m"); // ends when all is read
     }
 
     #[test]
