@@ -93,10 +93,12 @@ mod only_full {
     fn a_node_stays_within_256_mib_under_a_heavy_load() {
         let node = Node::start(Options::default().memory(256 * MIB));
         load(&node, 512 * MIB);
-        let peak = node.peak_resident_bytes();
-        eprintln!("peak: {} MiB", peak / MIB);
-        // The kernel needs the rest, for socket buffers and the page cache.
-        assert!(peak < 192 * MIB, "peak: {} MiB", peak / MIB);
+        // The binary's pages don't count: a test build has several times as many as a release.
+        let binary = node.resident_bytes().saturating_sub(node.anonymous_bytes());
+        let peak = node.peak_resident_bytes().saturating_sub(binary);
+        eprintln!("peak: {} MiB, and {} MiB of the binary", peak / MIB, binary / MIB);
+        // The rest is for a release's binary, the socket buffers and the page cache.
+        assert!(peak < 176 * MIB, "peak: {} MiB", peak / MIB);
     }
 
     #[test]
@@ -105,8 +107,14 @@ mod only_full {
         assert!(node.anonymous_bytes() < IDLE_BYTES_MAX, "{} MiB", node.anonymous_bytes() / MIB);
         load(&node, 256 * MIB);
         eprintln!("peak: {} MiB", node.peak_resident_bytes() / MIB);
+        let mut printed_mib = 0;
         wait_until("the node gives its memory back", Duration::from_secs(120), || {
-            node.anonymous_bytes() < IDLE_BYTES_MAX
+            let bytes = node.anonymous_bytes();
+            if bytes / MIB != printed_mib {
+                printed_mib = bytes / MIB;
+                eprintln!("after the load: {printed_mib} MiB");
+            }
+            bytes < IDLE_BYTES_MAX
         });
     }
 }
