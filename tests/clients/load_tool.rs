@@ -10,9 +10,10 @@ use std::{
 
 use tempfile::NamedTempFile;
 use tidelog_tests::{
-    external_programs::{java, run, tidelog, tool},
+    external_programs::{finish, java, run, tidelog, tool},
     full_run::sized,
     node::{Node, Options},
+    short_loads::run_until_measured,
 };
 
 /// The minimum number of rounds for which the two tools alternate.
@@ -25,7 +26,7 @@ const RATES_APART: f64 = 1.1;
 const MEDIANS_APART: (f64, f64) = (2.0, 1.0);
 
 /// Flags that send one record per request, like a producer with `linger.ms=0`.
-const ONE_BY_ONE: &str = "--batch-records 1 --message-size 100 --duration 2s --rate";
+const ONE_BY_ONE: &str = "--batch-records 1 --message-size 100 --rate";
 
 /// The throughput and median latency that a load tool reports.
 #[derive(Debug, Clone, Copy)]
@@ -36,9 +37,9 @@ struct Measurement {
 
 #[test]
 fn the_load_tool_and_librdkafka_agree_on_a_rate_and_its_latency() {
-    const LOAD: &str = "--rate 200 --concurrency 2 --batch-records 10 --duration 1s --warmup 300ms";
+    const LOAD: &str = "--rate 200 --concurrency 2 --batch-records 10 --warmup 300ms";
     let node = Node::start(Options::default());
-    let with = |client| bench(&node, &format!("{LOAD} --client {client}"));
+    let with = |client| bench(&node, 1000, &format!("{LOAD} --client {client}"));
     assert_agreement(0.0, || with("own"), || with("rdkafka"));
 }
 
@@ -64,7 +65,7 @@ fn the_load_tool_and_kafkas_own_agree_on_a_rate_and_its_latency() {
         }
     };
     // Kafka's tool reports whole milliseconds, rounded down.
-    assert_agreement(1.0, || bench(&node, &format!("{ONE_BY_ONE} 500")), theirs);
+    assert_agreement(1.0, || bench(&node, 2000, &format!("{ONE_BY_ONE} 500")), theirs);
 }
 
 #[test]
@@ -86,7 +87,7 @@ fn the_load_tool_and_librdkafkas_own_agree_on_a_rate_and_its_latency() {
         latencies.sort_by(f64::total_cmp);
         Measurement { records_per_second, median_ms: latencies[latencies.len() / 2] / 1000.0 }
     };
-    assert_agreement(0.0, theirs, || bench(&node, &format!("{ONE_BY_ONE} {}", rate.get())));
+    assert_agreement(0.0, theirs, || bench(&node, 2000, &format!("{ONE_BY_ONE} {}", rate.get())));
 }
 
 /// A node with the topic that the load goes to.
@@ -135,11 +136,15 @@ fn assert_agreement(
     }
 }
 
-fn bench(node: &Node, flags: &str) -> Measurement {
-    let mut bench = Command::new(tidelog());
-    bench.args(["bench", "--quiet", "--bootstrap-servers", &node.bootstrap()]);
-    bench.args(flags.split(' '));
-    let output = run(bench, "");
+fn bench(node: &Node, duration_ms: u64, flags: &str) -> Measurement {
+    let output = run_until_measured(duration_ms, |duration| {
+        let mut bench = Command::new(tidelog());
+        bench.args(["bench", "--quiet", "--bootstrap-servers", &node.bootstrap()]);
+        bench.args(duration.split(' ')).args(flags.split(' '));
+        let output = finish(bench, "");
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).expect("text");
+        (output.status.code().expect("no signal"), text)
+    });
     let row = |name: &str| {
         let row = output.lines().find_map(|line| line.strip_prefix(&format!("| {name} ")));
         number(row.unwrap_or_else(|| panic!("no {name} in {output}")).trim_end_matches(" |"))

@@ -24,6 +24,7 @@ mod process_log;
 pub mod producer_load;
 pub mod replica_comparison;
 pub mod seeded_random;
+pub mod short_loads;
 pub mod small_disk;
 pub mod status;
 pub mod topics;

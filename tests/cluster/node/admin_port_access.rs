@@ -11,6 +11,7 @@ use tidelog_tests::{
     http,
     node::{NODE_TIMEOUT, Node, Options},
     ports,
+    short_loads::run_until_measured,
 };
 
 const USERS: &str =
@@ -218,10 +219,11 @@ fn status_and_bench_read_the_pages_with_the_clients_settings() {
         let (code, output) = closed.command("alice", &format!("status --admin {}", closed.url));
         assert!(code != 0 && output.contains("User:alice lacks Describe"), "{scheme}: {output}");
 
-        let load = "--duration 1s --warmup 0s --rate 10 --quiet --report report.json";
-        let (code, output) =
-            closed.command("root", &format!("bench {load} --metrics {}/metrics", closed.url));
-        assert_eq!(code, 0, "{scheme}: {output}");
+        let load = "--warmup 0s --rate 10 --quiet --report report.json";
+        run_until_measured(1000, |duration| {
+            let line = format!("bench {duration} {load} --metrics {}/metrics", closed.url);
+            closed.command("root", &line)
+        });
         let report = fs::read_to_string(closed.dir.path().join("report.json")).unwrap();
         assert!(report.contains("tidelog_storage_free_bytes") && !report.contains("hunter2"));
     }

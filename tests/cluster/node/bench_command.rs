@@ -4,8 +4,9 @@
 use std::process::Command;
 
 use tidelog_tests::{
-    external_programs::{run, tidelog},
+    external_programs::{finish, tidelog},
     node::{Node, Options},
+    short_loads::run_until_measured,
 };
 
 const LOADS: [&str; 15] = [
@@ -31,10 +32,15 @@ fn every_load_runs_without_an_error() {
     let node = Node::start(Options::default());
     assert_eq!(node.wire().create_topic("asked-for", &[]).expect("an answer"), 0);
     for load in LOADS.into_iter().chain(["--mode metadata --topic asked-for"]) {
-        let mut bench = Command::new(tidelog());
-        bench.args(["bench", "--quiet", "--bootstrap-servers", &node.bootstrap()]);
-        bench.args("--duration 200ms --warmup 0s".split(' ')).args(load.split(' '));
-        let output_text = run(bench, "");
+        let output_text = run_until_measured(200, |duration| {
+            let mut bench = Command::new(tidelog());
+            bench.args(["bench", "--quiet", "--bootstrap-servers", &node.bootstrap()]);
+            bench.args(format!("{duration} --warmup 0s {load}").split(' '));
+            eprintln!("{duration} {load}");
+            let output = finish(bench, "");
+            let text = String::from_utf8([output.stdout, output.stderr].concat()).expect("text");
+            (output.status.code().expect("no signal"), text)
+        });
         let went_wrong = output_text
             .lines()
             .find(|line| line.starts_with("error, ") || line.starts_with("problem, "));

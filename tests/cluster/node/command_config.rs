@@ -13,6 +13,7 @@ use tidelog_tests::{
     external_programs::{finish, tidelog, wait_until},
     node::{NODE_TIMEOUT, Node, Options},
     ports,
+    short_loads::run_until_measured,
 };
 
 /// A node whose SASL_SSL listener knows `alice`. She has all rights for names that begin with `a`.
@@ -183,8 +184,10 @@ fn loads_run_over_tls_and_wait_for_a_quota() {
         "",
     );
     closed.operate("quota set --user alice --produce 20000 --fetch 20000");
-    let load = "--mode produce-consume --partitions 1 --inflight 1 --warmup 0s --duration 1s";
-    let output = closed.succeeds(&format!("bench --topic a {load} --report report.json"), "");
+    let load = "--mode produce-consume --partitions 1 --inflight 1 --warmup 0s";
+    let output = run_until_measured(1000, |duration| {
+        closed.run(&format!("bench --topic a {load} {duration} --report report.json"), "", "")
+    });
     assert!(output.contains("a quota limits this load"), "{output}");
     let report = fs::read_to_string(closed.dir.path().join("report.json")).unwrap();
     assert!(report.contains("client.properties") && !report.contains("hunter2"), "{report}");
