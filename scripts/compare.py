@@ -70,10 +70,11 @@ STARTS = ["start", "restart"]
 # By the number of nodes.
 DEFAULT_LOADS = {1: [load for load in LOADS if load not in ["restart", "stock"]],
                  3: ["256x1", "p100", "steady100", "p1000", "p10000"]}
-WARM_UP_SECONDS = {1: 90, 3: 180}
-# Neither affects a load. With the first, a deleted topic's files are gone before the next run. With
-# the second, the controller doesn't fence the brokers when they continue after SIGSTOP.
-KEPT_KAFKA = ["log.segment.delete.delay.ms=100", "broker.session.timeout.ms=3600000"]
+WARM_UP_SECONDS = {1: 60, 3: 180}
+# None affects a load. With the first two, a deleted topic's files are gone at once, from the start
+# on. With the third, the controller doesn't fence the brokers when they continue after SIGSTOP.
+KEPT_KAFKA = ["log.segment.delete.delay.ms=100", "log.initial.task.delay.ms=1000",
+              "broker.session.timeout.ms=3600000"]
 
 
 def main() -> None:
@@ -251,7 +252,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--rounds", type=int, help=f"1 by default, {ROUNDS_MIN} with --into")
     parser.add_argument("--duration", type=int, help="measured seconds of most runs (default: 8)")
     parser.add_argument("--warmup", type=int, metavar="SECONDS",
-                        help="Kafka's shortest warm-up; 90 on one node, 180 on three")
+                        help="Kafka's shortest warm-up; 60 on one node, 180 on three")
     parser.add_argument("--broker", action="append", default=[], metavar="NAME=HOST:PORT",
                         help="compare with this one too; it must be running; may be repeated")
     parser.add_argument("--in-memory", action="store_true",
@@ -360,7 +361,7 @@ def setup(arguments: argparse.Namespace, data: Path, subjects: list[Report]) -> 
         "Versions": f"Tidelog {version}, Apache Kafka {kafka} on {java}; "
                     f"stock producers: librdkafka {client}",
         "Machine": machine(data),
-        "Settings": f"the defaults; for Kafka also `{'` and `'.join(KEPT_KAFKA)}`",
+        "Settings": f"the defaults; for Kafka also `{'`, `'.join(KEPT_KAFKA)}`",
         "Kafka's Java": f"`{' '.join(JVM)}`",
     }
     return {"day": time.strftime("%Y-%m-%d"), "nodes": arguments.nodes,

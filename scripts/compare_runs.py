@@ -28,13 +28,14 @@ from compare_disk import Disk, evict, read_rate
 from compare_loads import Flags, Load, warm_up_loads
 from compare_rounds import DisturbanceMeter
 from compare_tables import Report, figures
-from compare_warmup import SLICE_SECONDS, warm_up
+from compare_warmup import SLICE_SECONDS, has_settled, warm_up
 
 Host = FreshCluster | KeptCluster
 
 # A broker counts as idle so long after its start.
 IDLE_SECONDS = 2
 LONG_SLICE_SECONDS = 5
+WARM_UP_SERIES_MAX = 3
 # A run waits, up to a limit, while its nodes use this many processors without a load.
 BUSY_PROCESSORS, BUSY_SAMPLE_SECONDS, BUSY_SECONDS_MAX = 0.5, 0.2, 8
 # A run ends early at this share of the limit on data, which leaves room for deferred writes.
@@ -53,7 +54,9 @@ def warm_up_cluster(arguments: argparse.Namespace, host: KeptCluster) -> dict[st
     def rate(load: Load, seconds: int) -> float:
         flags = [*load.flags, "--warmup", "0s", "--duration", seconds]
         with host.prepared(load.partitions, {}) as (cluster, topics):
-            report = bench(arguments, cluster.nodes[0], topics.name, flags, host.disk)
+            put_on = partial(bench, arguments, cluster.nodes[0], topics.name, disk=host.disk)
+            write_to_all(topics, put_on)  # followers take up to seconds to fetch a new topic
+            report = put_on(flags)
         return float(figures(report)["rate"])
 
     loads, deadline = warm_up_loads(), time.monotonic() + arguments.warmup
@@ -62,7 +65,16 @@ def warm_up_cluster(arguments: argparse.Namespace, host: KeptCluster) -> dict[st
         print(f"warm-up, requests/s: {rates}", file=sys.stderr, flush=True)
     if not arguments.warmup:
         return {}
-    return {name: warm_up(partial(rate, load, SLICE_SECONDS)) for name, load in loads.items()}
+    return {name: until_settled(partial(rate, load, SLICE_SECONDS)) for name, load in loads.items()}
+
+
+def until_settled(measure: Callable[[], float]) -> list[float]:
+    """The rates of the first series of slices that settles, or else those of the last one."""
+    for _ in range(WARM_UP_SERIES_MAX):
+        rates = warm_up(measure)
+        if has_settled(rates):
+            break
+    return rates
 
 
 def run(arguments: argparse.Namespace, name: str, load: Load, host: Host,
@@ -106,8 +118,7 @@ def measure_load(arguments: argparse.Namespace, load: Load, host: Host, cluster:
 def prepare_topics(load: Load, cluster: Cluster, topics: Topics, disk: Disk,
                    put_on: Callable[..., Report]) -> None:
     """Writes to every partition, so that all replicas exist, then the load's history if any."""
-    put_on([*topics.flags(), "--partitions-per-request", topics.partitions, "--batch-records", 1,
-            "--inflight", 1, "--warmup", "0s", "--duration", "50ms"], is_checked=False)
+    write_to_all(topics, put_on)
     if load.history:
         report = put_on([*topics.flags(), *load.history])
         if errors := figures(report)["errors"]:
@@ -116,6 +127,12 @@ def prepare_topics(load: Load, cluster: Cluster, topics: Topics, disk: Disk,
     await_idle(cluster)
     if load.history and cluster.home:
         evict(cluster.home)
+
+
+def write_to_all(topics: Topics, put_on: Callable[..., Report]) -> None:
+    """Returns once every replica of every partition has a record."""
+    put_on([*topics.flags(), "--partitions-per-request", topics.partitions, "--batch-records", 1,
+            "--inflight", 1, "--warmup", "0s", "--duration", "50ms"], is_checked=False)
 
 
 def await_idle(cluster: Cluster) -> None:
