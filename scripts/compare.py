@@ -24,10 +24,11 @@ acknowledgement means:
     F  both sync before they acknowledge (flush.messages=1 on Kafka's topic)
     P  both acknowledge from the page cache (wal.durability=page-cache)
 
-If other processes disturb a round of a load, that round is repeated for all brokers, at most four
-times. Each round is saved at once: the same command with the same --out measures only the rounds
-that are missing or had errors. --into publishes only figures from at least three undisturbed rounds
-without errors. The goals and pair P are printed, never published.
+A run that other processes disturb is repeated once. If that is disturbed too, its round is repeated
+for all brokers, at most four times. Each round is saved at once: a later call with the same --out
+measures only the rounds that are missing or had errors, and may name other --loads. --into
+publishes only the loads with at least three undisturbed rounds without errors, and names the
+others. The goals and pair P are printed, never published.
 
 Whatever was started is ended, and its data removed. Needs Linux and Rust; scripts/compare brings
 the rest. TIDELOG_BIN=PATH names a release build of Tidelog that is there already.
@@ -55,7 +56,7 @@ from compare_documents import PARTS, markers, parts_of, put_into
 from compare_goals import goals
 from compare_loads import all_loads
 from compare_publish import SINGLE, objections, tables
-from compare_rounds import ROUNDS_MIN, TooBusy, repeat_disturbed
+from compare_rounds import ROUNDS_MIN, STRANGERS_MAX, TooBusy, repeat_disturbed
 from compare_runs import Host, raft, run, stock_producers, warm_up_cluster
 from compare_setup import add_places, build_name, checksum, file_system, machine, output
 from compare_summary import headlines
@@ -188,6 +189,8 @@ class Comparison:
             host = self.hosts["tidelog" if name in STARTS else subject["broker"]]
             reports[subject["name"]] = report = run(arguments, name, load, host, subject)
             say(f"round {number}, {name}, {subject['title']}: {summary(figures(report))}")
+            if report.get("strangers", 0) > STRANGERS_MAX and not arguments.allow_disturbed:
+                break  # the round will be discarded
         return reports, max(report.get("strangers", 0) for report in reports.values())
 
 

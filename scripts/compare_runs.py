@@ -26,7 +26,7 @@ from compare_brokers import (
 from compare_clusters import FreshCluster, KeptCluster, Topics
 from compare_disk import Disk, evict, read_rate
 from compare_loads import Flags, Load, warm_up_loads
-from compare_rounds import DisturbanceMeter
+from compare_rounds import STRANGERS_MAX, DisturbanceMeter
 from compare_tables import Report, figures
 from compare_warmup import SLICE_SECONDS, has_settled, warm_up
 
@@ -79,7 +79,26 @@ def until_settled(measure: Callable[[], float]) -> list[float]:
 
 def run(arguments: argparse.Namespace, name: str, load: Load, host: Host,
         subject: Report) -> Report:
-    """The load tool's report or figures. They list a broker's failure as an error."""
+    """The load tool's report or figures. They list a broker's failure as an error.
+
+    A disturbed run is repeated once, which costs less than repeating its round. So is a failed run
+    of a kept cluster, because SIGSTOP may have caused the failure. Tidelog's failures stand.
+    """
+    report = run_once(arguments, name, load, host, subject)
+    share, errors = report.get("strangers", 0), figures(report)["errors"]
+    if errors:
+        is_repeated, why = isinstance(host, KeptCluster), ", ".join(errors)[:500]
+    else:
+        is_repeated = share > STRANGERS_MAX and not arguments.allow_disturbed
+        why = f"other processes took {share:.0%} of the processors"
+    if not is_repeated:
+        return report
+    print(f"{name} of {subject['name']} is repeated: {why}", file=sys.stderr, flush=True)
+    return run_once(arguments, name, load, host, subject)
+
+
+def run_once(arguments: argparse.Namespace, name: str, load: Load, host: Host,
+             subject: Report) -> Report:
     try:
         if name in ["start", "restart"]:
             host.disk.settle()
