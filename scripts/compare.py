@@ -55,7 +55,7 @@ from compare_disk import DATA_BYTES_MAX, Disk
 from compare_documents import PARTS, markers, parts_of, put_into
 from compare_goals import goals
 from compare_loads import all_loads
-from compare_publish import SINGLE, objections, tables
+from compare_publish import SINGLE, objections, tables, why_incomplete
 from compare_rounds import ROUNDS_MIN, STRANGERS_MAX, TooBusy, repeat_disturbed
 from compare_runs import Host, raft, run, stock_producers, warm_up_cluster
 from compare_setup import add_places, build_name, checksum, file_system, machine, output
@@ -92,8 +92,27 @@ def main() -> None:
         say(f"what was measured is in {out}")
     results = Results(out, arguments.loads)
     print(tables(results, is_published=False), goals(results), sep="\n", flush=True)
-    if arguments.into:
+    if arguments.into and arguments.show:
         publish(results, arguments.into)
+    elif arguments.into:
+        publish_complete_loads(out, arguments.loads, arguments.into)
+
+
+def publish_complete_loads(out: Path, loads: list[str], documents: list[Path]) -> None:
+    """One failed load doesn't void the others. The published conditions name it, and say why."""
+    reasons = {load: objections(Results(out, [load])) for load in loads}
+    complete = [load for load in loads if not reasons[load]]
+    results = Results(out, complete or loads)
+    left_out = [f"`{load}`, because {why_incomplete(Results(out, [load]), load)}"
+                for load in loads if reasons[load]]
+    if left_out:
+        results.setup["described"]["Left out"] = "; ".join(left_out)
+    publish(results, documents)
+    if left_out:
+        sys.exit("\n".join([f"Only {','.join(complete)} were published:",
+                            *(line for lines in reasons.values() for line in lines),
+                            f"The same command with --out {out} repeats the missing and failed "
+                            "rounds."]))
 
 
 def publish(results: Results, documents: list[Path]) -> None:

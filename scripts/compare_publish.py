@@ -81,6 +81,13 @@ def objections(results: Results) -> list[str]:
     return found
 
 
+def why_incomplete(results: Results, load: str) -> str:
+    failed = [subject["title"] for subject in results.setup["subjects"]
+              if any(found.get("errors")
+                     for found in results.rounds.get((load, subject["name"]), {}).values())]
+    return f"{' and '.join(failed)} had errors" if failed else "too few rounds were undisturbed"
+
+
 def warnings(results: Results) -> list[str]:
     """Why not to trust some of the figures, a line each."""
     lines = []
