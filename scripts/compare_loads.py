@@ -37,6 +37,8 @@ class Load(NamedTuple):
     duration: float = 1
     # The load that fills the topic first. Its records are then dropped from the page cache.
     history: Flags | None = None
+    # Whether the disk's writes are counted, which means waiting for the deferred ones.
+    counts_writes: bool = False
 
     def timed_flags(self, seconds: float) -> Flags:
         return [*self.flags, "--warmup", self.warmup * seconds,
@@ -82,13 +84,14 @@ def short_records(connections: int, records: int) -> Load:
 
 
 def large_batches(partitions: int) -> Load:
-    return Load(f"{partitions} partitions, batches of 16 KB", [*LARGE, *FLAT_OUT], partitions)
+    return Load(f"{partitions} partitions, batches of 16 KB", [*LARGE, *FLAT_OUT], partitions,
+                counts_writes=True)
 
 
 def small_batches(partitions: int) -> Load:
     """The warm-up is longer, because this load takes longer to fill a broker's memory."""
     title = f"{partitions:,} partitions, 1 KB to each of 20"
-    return Load(title, [*SMALL, *FLAT_OUT], partitions, warmup=1)
+    return Load(title, [*SMALL, *FLAT_OUT], partitions, warmup=1, counts_writes=True)
 
 
 def steady(partitions: int, rate: int, shape: Flags, records: int) -> Load:

@@ -127,10 +127,14 @@ def measure_load(arguments: argparse.Namespace, load: Load, host: Host, cluster:
     written_by_end, cpu_seconds = disk.written_bytes(), cluster.cpu_seconds()
     report["strangers"] = meter.share(cpu_seconds)
     cost = {"cpu_seconds": cpu_seconds - cpu_before, "resident_mib": cluster.resident_mib()}
-    host.flush()
-    written = disk.written_bytes()
-    report["cost"] = {**cost, "written_bytes": (written - written_before) / cluster.replicas,
-                      "deferred_bytes": (written - written_by_end) / cluster.replicas}
+    report["cost"] = {**cost, "written_bytes": 0}
+    if load.counts_writes:
+        host.flush()
+        written = disk.written_bytes()
+        report["cost"] |= {"written_bytes": (written - written_before) / cluster.replicas,
+                           "deferred_bytes": (written - written_by_end) / cluster.replicas}
+    elif isinstance(host, FreshCluster):
+        cluster.send(signal.SIGKILL)  # a shutdown would write files that are removed at once
     return report
 
 
