@@ -23,7 +23,7 @@ from compare_brokers import (
     killed_and_started_again,
     tidelog,
 )
-from compare_clusters import FreshCluster, KeptCluster, Topics
+from compare_clusters import TOPIC_PARTITIONS_MAX, FreshCluster, KeptCluster, Topics
 from compare_disk import Disk, evict, read_rate
 from compare_loads import Flags, Load, warm_up_loads
 from compare_rounds import STRANGERS_MAX, DisturbanceMeter
@@ -36,6 +36,9 @@ Host = FreshCluster | KeptCluster
 IDLE_SECONDS = 2
 LONG_SLICE_SECONDS = 5
 WARM_UP_SERIES_MAX = 3
+# Tidelog creates a partition's files at its first spill, which an idle node starts within this
+# time. Kafka creates them with the topic. Neither is to do that during a run with many partitions.
+IDLE_SPILL_SECONDS = 7
 # A run waits, up to a limit, while its nodes use this many processors without a load.
 BUSY_PROCESSORS, BUSY_SAMPLE_SECONDS, BUSY_SECONDS_MAX = 0.5, 0.2, 8
 # A run ends early at this share of the limit on data, which leaves room for deferred writes.
@@ -118,7 +121,7 @@ def measure_load(arguments: argparse.Namespace, load: Load, host: Host, cluster:
     """The load tool's report, with what the load cost the nodes and the disk."""
     disk = host.disk
     put_on = partial(bench, arguments, cluster.nodes[0], topics.name, disk=disk)
-    prepare_topics(load, cluster, topics, disk, put_on)
+    prepare_topics(load, cluster, topics, host, put_on)
     cpu_before, written_before = cluster.cpu_seconds(), disk.written_bytes()
     meter = DisturbanceMeter(cpu_before)
     report = put_on([*topics.flags(), *load.timed_flags(arguments.duration)])
@@ -138,15 +141,18 @@ def measure_load(arguments: argparse.Namespace, load: Load, host: Host, cluster:
     return report
 
 
-def prepare_topics(load: Load, cluster: Cluster, topics: Topics, disk: Disk,
+def prepare_topics(load: Load, cluster: Cluster, topics: Topics, host: Host,
                    put_on: Callable[..., Report]) -> None:
     """Writes to every partition, so that all replicas exist, then the load's history if any."""
+    is_new = isinstance(host, FreshCluster)
     write_to_all(topics, put_on)
+    if is_new and load.counts_writes and load.partitions > TOPIC_PARTITIONS_MAX:
+        time.sleep(IDLE_SPILL_SECONDS)
     if load.history:
         report = put_on([*topics.flags(), *load.history])
         if errors := figures(report)["errors"]:
             raise ConnectionError(f"the backlog was not written: {', '.join(errors)}")
-    disk.settle()
+    host.disk.settle()
     await_idle(cluster)
     if load.history and cluster.home:
         evict(cluster.home)
