@@ -23,7 +23,14 @@ from pathlib import Path
 from urllib.request import ProxyHandler, build_opener
 
 from compare import ENDING, check_disk, end, rotated, say
-from compare_brokers import PARTITIONS, TOPIC, Broker, killed_and_started_again, tidelog
+from compare_brokers import (
+    PARTITIONS,
+    TOPIC,
+    Broker,
+    DoesNotStart,
+    killed_and_started_again,
+    tidelog,
+)
 from compare_loads import Load, short_records
 from compare_tables import amount
 
@@ -40,6 +47,10 @@ IDLE_SECONDS = 2
 BEFORE, AFTER = "before", "after"
 # For each row, one figure of each build for each round.
 Figures = dict[str, dict[str, list[float]]]
+
+
+class LoadFailed(SystemExit):
+    """A load has no figures. The other loads can still be measured."""
 
 
 @dataclass
@@ -59,7 +70,7 @@ class Contestant:
         self.seconds += time.monotonic() - begun
         self.send(signal.SIGSTOP)
         if self.load.poll() is not None:
-            raise SystemExit(f"the load tool has ended with {self.load.returncode}")
+            raise LoadFailed(f"the load tool has ended with {self.load.returncode}")
 
     def send(self, what: signal.Signals) -> None:
         os.kill(self.node.pid, what)
@@ -79,18 +90,45 @@ def main() -> None:
     check_disk(arguments.dir, arguments.in_memory)
     for ending in [*ENDING, signal.SIGQUIT]:
         signal.signal(ending, end)
-    figures: Figures = defaultdict(lambda: defaultdict(list))
+    figures: Figures = {}
+    try:
+        failures = measure_rounds(arguments, figures)
+    finally:
+        print(table(figures, BEFORE, AFTER), flush=True)
+    if failures:
+        raise SystemExit("\n".join(failures))
+
+
+def measure_rounds(arguments: argparse.Namespace, figures: Figures) -> list[str]:
+    """Adds to `figures` after each load. Returns why loads have failed."""
+    failures = []
     with tempfile.TemporaryDirectory(dir=arguments.dir) as copies:
         # How much of a program counts as resident depends on how it got into the page cache.
         builds = {name: Path(shutil.copy(program, Path(copies, name)))
                   for name, program in [(BEFORE, arguments.before), (AFTER, arguments.tidelog)]}
         for number in range(arguments.rounds):
             in_turn = {name: builds[name] for name in rotated([*builds], number)}
-            measure_starts(arguments, in_turn, figures)
+            with collected_into(figures) as found:
+                measure_starts(arguments, in_turn, found)
             for what in arguments.loads:
                 say(f"round {number + 1}, {what}")
-                measure_load(arguments, in_turn, what, figures)
-    print(table(figures, BEFORE, AFTER))
+                try:
+                    with collected_into(figures) as found:
+                        measure_load(arguments, in_turn, what, found)
+                except (LoadFailed, DoesNotStart, OSError) as error:
+                    failures.append(f"round {number + 1} of {what} has failed: {error}")
+                    say(failures[-1])
+    return failures
+
+
+@contextmanager
+def collected_into(figures: Figures) -> Iterator[Figures]:
+    """Adds the block's figures only if it succeeds, so that both builds have the same rounds."""
+    found: Figures = defaultdict(lambda: defaultdict(list))
+    yield found
+    for title, by_build in found.items():
+        for name, values in by_build.items():
+            figures.setdefault(title, {}).setdefault(name, []).extend(values)
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -167,7 +205,7 @@ def measure_turns(arguments: argparse.Namespace, both: dict[str, Contestant], ti
         requests, used, seconds = (
             now - then for now, then in zip(one.counters(), begun[name], strict=True))
         if not requests:
-            raise SystemExit(f'{title}: the node "{name}" has answered no request')
+            raise LoadFailed(f'{title}: the node "{name}" has answered no request')
         figures[f"{title}: requests/s"][name].append(requests / seconds)
         figures[f"{title}: processor time, µs a request"][name].append(1e6 * used / requests)
 
@@ -222,7 +260,7 @@ def answered(metrics: str, api: str) -> float:
     """Requests that a node has answered. Refusing is cheap, so a refusal is an error."""
     refused = re.search(rf'^tidelog_request_errors_total\{{api="{api}".*', metrics, re.MULTILINE)
     if refused:
-        raise SystemExit(f"a node has refused records: {refused[0]}")
+        raise LoadFailed(f"a node has refused records: {refused[0]}")
     found = re.search(rf'^tidelog_requests_total\{{api="{api}"\}} (\S+)', metrics, re.MULTILINE)
     return float(found[1]) if found else 0
 
