@@ -46,7 +46,10 @@ class Broker:
 
     def process(self, file, field):
         text = Path(f"/proc/{self.pid}/{file}").read_text()
-        return int(re.search(rf"^{field}:\s+(\d+)", text, re.MULTILINE)[1])
+        found = re.search(rf"^{field}:\s+(\d+)", text, re.MULTILINE)
+        if not found:  # a zombie has no memory
+            raise ProcessLookupError(f"the node at {self.address} has exited")
+        return int(found[1])
 
     def cpu_seconds(self):
         fields = Path(f"/proc/{self.pid}/stat").read_text().rsplit(")", 1)[1].split()
