@@ -24,6 +24,9 @@ const HANGS: &str = "a write to the metadata log is overdue: the disk hangs or i
 #[test]
 fn another_controller_takes_over_while_the_controllers_disk_hangs() {
     let options = Options::default().held().expect_node_failures().expect_log(HANGS);
+    // A full run creates topics for ten minutes, which can exceed the default size limits.
+    let limits = ["cluster.partitions.max", "broker.replicas.max"];
+    let options = limits.iter().fold(options, |options, key| options.set(key, "10000000"));
     let mut cluster = Cluster::new(3, options);
     let disks = hanging_disks(&mut cluster);
     cluster.restart();
