@@ -143,7 +143,8 @@ pub fn voters(node: &Node) -> usize {
 
 #[test]
 fn every_broker_accepts_every_request() {
-    let nodes = start_three_nodes();
+    // No request is retried, so a short stall must not fence a broker.
+    let nodes = start_three_nodes_with(&[("broker.session.timeout.ms", "9000")]);
     wait_until("three are there", || nodes.iter().all(|node| node.alive().len() == 3));
     let mut producer_ids = BTreeSet::new();
     for (node, name) in nodes.iter().zip(["a", "b", "c"]) {
@@ -176,7 +177,12 @@ fn the_cluster_recovers_quickly_from_the_death_of_the_controller() {
         nodes[0].test.create_topic(name, 1, &[]);
     }
     nodes[0].test.create_topic("on-all", 3, &[]);
-    let leader = nodes.iter().position(Node::leads).expect("somebody leads");
+    let mut leader = None;
+    wait_until("a node leads", || {
+        leader = nodes.iter().position(Node::leads);
+        leader.is_some()
+    });
+    let leader = leader.expect("it was just found");
     let dead = nodes.remove(leader);
     dead.kill();
     for (node, name) in nodes.iter().zip(["after", "later"]) {
