@@ -8,6 +8,7 @@ restarts all nodes. 100,000 partitions need about 8 GB of disk and a million ino
 
 import argparse
 import os
+import re
 import signal
 import statistics
 import struct
@@ -34,10 +35,11 @@ PARTITIONS_PER_TOPIC = 1000
 WRITERS = 4
 STEP_SECONDS_MAX = 600
 POLL_SECONDS = 0.02
+SPILL_POLL_SECONDS = 1
 # Nodes are ready a little before the last of them has become a voter or a learner.
 FORMATION_SECONDS = 1
-# All nodes share one machine's memory and disk.
-SETTINGS = {"wal.tail.max.bytes": 48 << 20, "wal.file.bytes": 8 << 20}
+# All nodes share one disk.
+SETTINGS = {"wal.file.bytes": 8 << 20}
 PRODUCE, METADATA, CREATE_TOPICS = 0, 3, 19
 
 # Partition indexes by topic.
@@ -72,6 +74,11 @@ class Node:
                 return str(response.read().decode())
         except OSError:
             return None
+
+    def spilled_bytes(self) -> float:
+        found = re.search(r"^tidelog_wal_spill_bytes_total (.+)$", self.page("/metrics") or "",
+                          re.MULTILINE)
+        return float(found[1]) if found else 0
 
     def cpu_seconds(self) -> float:
         """Reads the scheduler's nanoseconds, because clock ticks are too coarse for idle nodes."""
@@ -179,6 +186,10 @@ def measure(arguments: argparse.Namespace, nodes: list[Node],
     started = time.monotonic()
     write(nodes, partitions)
     yield "first write to each partition, s", since(started)
+    # A node is idle only once it has moved the records from its WAL to segment files.
+    stored = count * REPLICAS * len(BATCH)
+    wait_for("all records are in segment files",
+             lambda: sum(node.spilled_bytes() for node in nodes) >= stored, SPILL_POLL_SECONDS)
     Disk(arguments.dir).settle()
     yield "processor of an idle node, %", idle_percent(arguments, nodes)
     yield "memory of an idle node, MB", spread([node.memory_bytes() / 1e6 for node in nodes], 0)

@@ -15,6 +15,9 @@ use crate::config::WalConfig;
 const WRITE_DIVISOR: u64 = 96;
 /// A visit without bytes, or an entry in the checkpoint, counts as `write_min` divided by this.
 const OVERHEAD_DIVISOR: u64 = 32;
+/// Visits to nearly empty partitions are spread over at most this many passes. Each pass writes a
+/// checkpoint of all partitions, so more passes would make the cost quadratic.
+const VISIT_PASSES_MAX: u64 = 8;
 /// The number of WAL files that a few partitions may keep from being recycled.
 const WAL_FILES_MIN: u64 = 3;
 
@@ -38,6 +41,8 @@ pub(super) struct SpillSizes {
     pub(super) pass_min: u64,
     /// A pass takes no further partition beyond this, because it frees memory only at its end.
     pub(super) pass_max: u64,
+    /// What a visit to a partition with fewer bytes counts against `pass_max`.
+    pub(super) visit_min: u64,
     /// Memory is short when this much is unspilled. No partition is deferred then.
     pub(super) unspilled_max: u64,
 }
@@ -51,10 +56,13 @@ impl SpillSizes {
         assert!(base <= limit, "the base size is a part of the tail cache's limit");
         let write_min = base / WRITE_DIVISOR;
         let pass_min = (logs as u64 * write_min / OVERHEAD_DIVISOR).clamp(base / 4, limit / 4);
+        let pass_max = (limit / 8).max(base / 2);
+        let visit_max = VISIT_PASSES_MAX * pass_max / logs.max(1) as u64;
         SpillSizes {
             write_min,
             pass_min: if is_mostly_early { 2 * pass_min } else { pass_min },
-            pass_max: (limit / 8).max(base / 2),
+            pass_max,
+            visit_min: (write_min / OVERHEAD_DIVISOR).min(visit_max),
             unspilled_max: limit / 4 * 3,
         }
     }
@@ -97,7 +105,7 @@ impl SpillSizes {
             }
             picked.push(index);
             bytes += candidate.bytes;
-            cost += candidate.bytes.max(self.write_min / OVERHEAD_DIVISOR);
+            cost += candidate.bytes.max(self.visit_min);
         }
         assert!(wanted == 0 || picked.is_empty() == candidates.is_empty(), "a pass frees memory");
         picked
@@ -110,7 +118,7 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
     const SIZES: SpillSizes =
-        SpillSizes { write_min: 64, pass_min: 0, pass_max: 100, unspilled_max: 0 };
+        SpillSizes { write_min: 64, pass_min: 0, pass_max: 100, visit_min: 2, unspilled_max: 0 };
 
     fn copied((bytes, oldest_needed): (u64, u64)) -> SpillCandidate {
         SpillCandidate { bytes, oldest_needed, has_early_file: false }
@@ -119,6 +127,15 @@ mod tests {
     fn config(tail_mib: u64, wal_mib: u64) -> WalConfig {
         let (tail_bytes_max, wal_bytes_max) = (tail_mib * MIB, wal_mib * MIB);
         WalConfig { tail_bytes_max, wal_bytes_max, ..WalConfig::new("/data") }
+    }
+
+    #[test]
+    fn the_number_of_passes_does_not_grow_with_the_number_of_partitions() {
+        for partitions in [20_000, 100_000] {
+            let sizes = SpillSizes::new(&config(48, 1024), partitions, false);
+            let picked = sizes.pick(&vec![copied((100, 1)); partitions], 1, 0);
+            assert_eq!(partitions.div_ceil(picked.len()), 8, "{partitions} partitions");
+        }
     }
 
     #[test]
