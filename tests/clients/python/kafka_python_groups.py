@@ -182,18 +182,24 @@ class Program:
         consumer = KafkaConsumer(
             bootstrap_servers=self.bootstrap,
             group_id="kafka-python-patterns",
+            auto_offset_reset="earliest",
             heartbeat_interval_ms=100,
             metadata_max_age_ms=200,
         )
         consumer.subscribe(pattern="^kafka-python-pattern-.*")
+        producer = KafkaProducer(bootstrap_servers=self.bootstrap)
         expected = set()
-        deadline = time.monotonic() + PATIENCE_SECONDS
         for topic in ["kafka-python-pattern-a", "kafka-python-pattern-b"]:
             self.creates(topic, partitions=1)
             expected.add(TopicPartition(topic, 0))
-            while consumer.assignment() != expected:
-                assert time.monotonic() < deadline, f"{consumer.assignment()}, not {expected}"
-                consumer.poll(timeout_ms=500)
+            producer.send(topic, b"work").get(PATIENCE_SECONDS)
+            # One long poll: if a poll times out during the join that a new topic causes,
+            # kafka-python never applies the new assignment.
+            polled = consumer.poll(timeout_ms=PATIENCE_SECONDS * 1000)
+            equal("polled", [TopicPartition(topic, 0)], list(polled))
+            equal("assigned", expected, consumer.assignment())
+            consumer.commit()
+        producer.close()
         consumer.close()
 
 
