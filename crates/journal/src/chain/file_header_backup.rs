@@ -87,6 +87,21 @@ impl FileList {
         Ok(newest)
     }
 
+    /// Syncs the existing list file, drops its cached pages, and reads it like [`FileList::read`].
+    pub(super) fn reload(
+        fs: &dyn FileSystem,
+        dir: &Path,
+        owner: [u8; 4],
+    ) -> Result<(FileList, u64), DiskError> {
+        let path = dir.join(NAME);
+        let opened = fs.open(&path, OpenMode::Write, Caching::Buffered);
+        let file = opened.map_err(|error| DiskError::of("cannot open", &path, error))?;
+        file.sync().map_err(|error| Fatal::new("cannot sync", &path, error))?;
+        file.drop_cache().map_err(|error| Fatal::new("cannot forget pages of", &path, error))?;
+        drop(file);
+        FileList::read(fs, dir, owner)
+    }
+
     fn encode(&self, owner: [u8; 4]) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(BLOCK_BYTES as usize);
         bytes.extend_from_slice(&MAGIC);

@@ -62,8 +62,13 @@ impl FoundFiles {
         owner: [u8; 4],
         oldest_needed: u64,
     ) -> Result<FoundFiles, DiskError> {
-        let list = FileList::read(fs, dir, owner)?;
+        let mut list = FileList::read(fs, dir, owner)?;
         let mut slots = Slots::read(fs, dir, owner, OpenMode::Write)?;
+        // A file gets its own header only after the list is synced. Without that header, a power
+        // loss could bring back the previous list, whose files this process takes for free.
+        if list.0.files.last().is_some_and(|newest| !slots.has_own_header(newest)) {
+            list = FileList::reload(fs, dir, owner)?;
+        }
         slots.reload_newest(&list.0, owner)?;
         FoundFiles::build_chain(slots, list, oldest_needed, dir)
     }
@@ -198,6 +203,10 @@ impl Slots {
         }
         let next_slot = files.keys().next_back().map_or(0, |slot| slot + 1);
         Ok(Slots { files, unfinished, next_slot })
+    }
+
+    fn has_own_header(&self, listed: &ListedFile) -> bool {
+        self.files.get(&listed.slot).is_some_and(|file| file.header == Some(listed.header))
     }
 
     /// Syncs the newest file, drops its cached pages and rereads its header. It is the only file

@@ -304,22 +304,46 @@ mod tests {
     use super::*;
     use crate::env::{Caching, mem::MemFileSystem};
 
+    fn config() -> ChainConfig {
+        ChainConfig {
+            dir: "/log".into(),
+            owner: *b"TEST",
+            file_bytes: 4 * BLOCK_BYTES,
+            first_file_bytes: 4 * BLOCK_BYTES,
+            files_max: 4,
+            files_ready: 1,
+            files_recycled_max: 2,
+            writes: Caching::Buffered,
+        }
+    }
+
+    /// Recovery reuses the files outside the chain, so none of them may become part of it again.
+    #[test]
+    fn the_chain_that_is_found_after_a_kill_survives_a_power_loss() {
+        for (calls, seed) in (1..40).flat_map(|calls| (0..8).map(move |seed| (calls, seed))) {
+            let mem = MemFileSystem::new();
+            mem.create_dir_all("/log".as_ref()).unwrap();
+            mem.sync_dir("/".as_ref()).unwrap();
+            let open = || recover(Arc::new(mem.clone()), config(), 0);
+            let start = |sequence| open()?.resume(sequence, HeaderCopies::default()).map(drop);
+            let headers = || Vec::from_iter(open().unwrap().files.iter().map(|file| file.header));
+            start(1).unwrap();
+            mem.crash_at(mem.calls() + calls);
+            assert!(start(2).is_ok() || mem.is_off());
+            mem.kill();
+            mem.crash_at(u64::MAX);
+            let found = headers();
+            mem.crash(seed);
+            assert_eq!(headers(), found, "killed at call {calls}, seed {seed}");
+        }
+    }
+
     #[test]
     fn a_damaged_header_is_rewritten_even_if_the_stamp_is_readable() {
         let mem = MemFileSystem::new();
         let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
         let start = |sequence| {
-            let config = ChainConfig {
-                dir: "/log".into(),
-                owner: *b"TEST",
-                file_bytes: 4 * BLOCK_BYTES,
-                first_file_bytes: 4 * BLOCK_BYTES,
-                files_max: 4,
-                files_ready: 1,
-                files_recycled_max: 2,
-                writes: Caching::Buffered,
-            };
-            let chain = recover(Arc::clone(&fs), config, 1).unwrap();
+            let chain = recover(Arc::clone(&fs), config(), 1).unwrap();
             let numbers: Vec<u64> = chain.files.iter().map(|file| file.header.number).collect();
             drop(chain.resume(sequence, HeaderCopies::default()).unwrap());
             numbers
@@ -340,17 +364,7 @@ mod tests {
             mem.create_dir_all("/log".as_ref()).unwrap();
             mem.sync_dir("/".as_ref()).unwrap();
             let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
-            let config = ChainConfig {
-                dir: "/log".into(),
-                owner: *b"TEST",
-                file_bytes: 4 * BLOCK_BYTES,
-                first_file_bytes: 4 * BLOCK_BYTES,
-                files_max: 4,
-                files_ready: 1,
-                files_recycled_max: 2,
-                writes: Caching::Buffered,
-            };
-            let chain = recover(Arc::clone(&fs), config.clone(), 0).unwrap();
+            let chain = recover(Arc::clone(&fs), config(), 0).unwrap();
             let (pool, mut writer) = chain.resume(1, HeaderCopies::default()).unwrap();
             for sequence in 2..4 {
                 writer.append(vec![IoSlice::new(&[7; 64])], 64, &[]).unwrap();
@@ -364,7 +378,7 @@ mod tests {
             drop((pool, writer));
             // The file list includes the reused file, but its new header may not be on disk.
             mem.crash(seed);
-            let chain = recover(Arc::clone(&fs), config, 0).unwrap();
+            let chain = recover(Arc::clone(&fs), config(), 0).unwrap();
             let numbers: Vec<u64> = chain.files.iter().map(|file| file.header.number).collect();
             assert_eq!(numbers, [2, 3, 4], "seed {seed}");
         }
