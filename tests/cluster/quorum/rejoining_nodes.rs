@@ -59,7 +59,7 @@ fn a_node_that_was_cut_off_catches_up_from_the_log_and_after_compaction_from_one
     };
     // First fall behind the in-memory window, then behind the start of the compacted log.
     for (changes, snapshots) in [(8 * WINDOW, 0), (3 * TAIL, 1)] {
-        let (before, from_files) = ((installed(), sent()), read_from_files(&cluster[controller]));
+        let (before, from_files) = ((installed(), sent()), read_from_files(&cluster));
         cluster.links().set_links_of(isolated, LinkState::Silent);
         // Wait until the node is fenced, or the changes would already be in flight to it.
         wait_until_fenced(&cluster, controller, &[isolated]);
@@ -67,8 +67,11 @@ fn a_node_that_was_cut_off_catches_up_from_the_log_and_after_compaction_from_one
         // The log is compacted only while changes keep coming.
         wait_until("the log is as short as it should be", CLUSTER_TIMEOUT, || {
             alter_config_repeatedly(&mut cluster[controller].wire(), "changed", SNAPSHOT_EVERY);
-            let first = metric(&cluster[controller], "tidelog_raft_first_index");
-            snapshots == 0 || first > metric(&cluster[isolated], "tidelog_raft_applied_index") + 1
+            let next = metric(&cluster[isolated], "tidelog_raft_applied_index") + 1;
+            // After a stall, either of the connected nodes may be the controller.
+            let mut connected = cluster.numbers().filter(|node| *node != isolated);
+            let is_compacted = |node| metric(&cluster[node], "tidelog_raft_first_index") > next;
+            snapshots == 0 || connected.all(is_compacted)
         });
         let end = metric(&cluster[controller], "tidelog_raft_commit_index");
         assert!(
@@ -81,18 +84,19 @@ fn a_node_that_was_cut_off_catches_up_from_the_log_and_after_compaction_from_one
         });
         let after = (installed(), sent());
         assert_eq!((after.0 - before.0, after.1 - before.1), (snapshots, snapshots), "{changes}");
-        let is_from_files = read_from_files(&cluster[controller]) > from_files;
+        let is_from_files = read_from_files(&cluster) > from_files;
         assert!(is_from_files || snapshots > 0, "memory can't have had all of it");
     }
     wait_until_fenced(&cluster, isolated, &[]);
     common_image(&cluster);
 }
 
-/// Returns how often the controller read entries that were no longer in memory to send them.
-fn read_from_files(leader: &Node) -> u64 {
-    let reads =
-        |result| metric(leader, &format!("tidelog_raft_wal_fallback_total{{result=\"{result}\"}}"));
-    reads("disk") + reads("cache")
+/// Returns how often a controller read entries that were no longer in memory to send them.
+fn read_from_files(cluster: &Cluster) -> u64 {
+    let reads = |node, result| {
+        metric(&cluster[node], &format!("tidelog_raft_wal_fallback_total{{result=\"{result}\"}}"))
+    };
+    cluster.numbers().map(|node| reads(node, "disk") + reads(node, "cache")).sum()
 }
 
 #[test]
