@@ -82,8 +82,12 @@ fn a_node_that_was_cut_off_catches_up_from_the_log_and_after_compaction_from_one
         wait_until("it catches up", CLUSTER_TIMEOUT, || {
             metric(&cluster[isolated], "tidelog_raft_applied_index") >= end
         });
-        let after = (installed(), sent());
-        assert_eq!((after.0 - before.0, after.1 - before.1), (snapshots, snapshots), "{changes}");
+        assert_eq!(installed() - before.0, snapshots, "after {changes} changes");
+        // The controller may repeat a snapshot until the follower's response arrives. The follower
+        // ignores the copy. The sender counts a snapshot only after the transfer has ended.
+        wait_until("a snapshot is sent only if one is needed", CLUSTER_TIMEOUT, || {
+            (sent() - before.1).min(1) == snapshots
+        });
         let is_from_files = read_from_files(&cluster) > from_files;
         assert!(is_from_files || snapshots > 0, "memory can't have had all of it");
     }
