@@ -14,6 +14,9 @@ use crate::{config::Durability, shared_state::LogInner, threads::Step};
 /// The number of consecutive checks without new durable frames, about a second apart, after which
 /// the WAL counts as idle.
 const POLLS_UNTIL_IDLE: u32 = 5;
+/// A partition is overdue once the WAL has one later frame for this many bytes of the tail cache's
+/// limit. Recovery needs memory for each of those frames, even for the spilled ones.
+const TAIL_BYTES_PER_FRAME: u64 = 128;
 
 /// What the spill thread remembers between its checks. A check that finds none of these limits
 /// reached visits no log.
@@ -142,6 +145,11 @@ impl Spill {
         let recycles = needs_file || self.is_wal_long();
         if recycles {
             self.schedule.make_overdue(self.last_sequence_to_recycle());
+        }
+        let frames_max = shared.config.tail_bytes_max / TAIL_BYTES_PER_FRAME;
+        let durable_sequence = shared.durable_sequence();
+        if candidates.iter().any(|log| log.oldest_needed + frames_max < durable_sequence) {
+            self.schedule.make_overdue(durable_sequence - frames_max / 2);
         }
         let is_overdue = |through: &u64| candidates.iter().any(|log| log.oldest_needed <= *through);
         self.schedule.overdue_through = self.schedule.overdue_through.filter(is_overdue);

@@ -181,3 +181,15 @@ fn a_pass_syncs_before_much_is_dirty() {
     });
     assert_eq!(syncs[1] - syncs[0], 9, "one sync for every ten partitions");
 }
+
+#[test]
+fn quiet_partitions_do_not_make_recovery_scan_more_frames_than_fit_in_memory() {
+    let roomy = WalConfig { file_bytes: 4 << 20, wal_bytes_max: 64 << 20, ..config() };
+    let mut test = Test::open(2, roomy);
+    test.produce(1..2, 1);
+    for (frames, spilled_end) in [(TAIL_BYTES / 256, 0), (TAIL_BYTES / 128, 1)] {
+        (0..frames / 128).for_each(|_| test.produce([0; 128].into_iter(), 1));
+        assert_eq!(test.spilled_ends()[1], Offset(spilled_end));
+    }
+    assert!(test.wal_bytes_peak <= 12 << 20, "the WAL's size made nothing overdue");
+}
