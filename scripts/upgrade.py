@@ -27,6 +27,8 @@ LOAD = ["bench", "verify", "--concurrency=6", "--partitions=3", "--replication-f
         "--consumers=2", "--rate=200", "--duration=8s", "--request-timeout=2s"]
 TRANSACTIONS = ["bench", "verify", "--transactions", "--concurrency=2", "--partitions=3",
                 "--replication-factor=3", "--rate=100", "--duration=3s"]
+GROUP_SETTING = ["group", "config", "queue", "share.auto.offset.reset=earliest"]
+SHARE_CONSUMER = ["consume", "kept", "--share-group=queue", "--max=5", "--follow"]
 KEPT_TOPICS = {"kept": "delete", "compacted": "compact"}
 RECORDS_PER_STEP = 300
 
@@ -130,8 +132,10 @@ def upgrade(cluster: Cluster, old: Path, new: Path) -> None:
             if node != NODES[-1] and level["supported"] > before:  # an old node still runs
                 cluster.run("cluster", "finalize-upgrade", "--yes", succeeds=False)
                 if name == "old":  # the next downgrade shows that this stored nothing
-                    cluster.run(*TRANSACTIONS, succeeds=False)
-    cluster.run(*TRANSACTIONS)  # the first transaction switches them on
+                    for use in (TRANSACTIONS, GROUP_SETTING, SHARE_CONSUMER):
+                        cluster.run(*use, succeeds=False)
+    for use in (TRANSACTIONS, GROUP_SETTING, SHARE_CONSUMER):
+        cluster.run(*use)  # the first use switches each feature on
     with under_load(cluster, "finalize"):
         cluster.run("cluster", "finalize-upgrade", "--yes")
     level = cluster.level()

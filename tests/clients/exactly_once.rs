@@ -73,6 +73,15 @@ mod only_full {
     use super::*;
 
     #[test]
+    fn java_4_copies_exactly_once_with_the_consumer_protocol() {
+        on_three_nodes(|| {
+            let mut command = java("java-newest", "clients.Copier");
+            command.env("GROUP_PROTOCOL", "consumer");
+            command
+        });
+    }
+
+    #[test]
     fn java_3_copies_exactly_once() {
         on_three_nodes(|| java("java-3", "clients.Copier"));
     }
@@ -158,6 +167,7 @@ fn on_one_node(command: fn() -> Command) {
 fn options() -> Options {
     Options::default()
         .set("group.initial.rebalance.delay.ms", "0")
+        .set("group.consumer.session.timeout.ms", "6000")
         .set("offsets.topic.num.partitions", "1")
         .set("offsets.topic.segment.bytes", "16384")
         .set("transaction.state.log.num.partitions", "1")

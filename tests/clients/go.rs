@@ -39,12 +39,11 @@ fn sarama_consumes_in_a_group() {
     assert_passes(Command::new(tool("go/sarama-groups")), &grouping_node());
 }
 
-/// KMinion and Redpanda Console display this guessed version. It stays below 3.7, which also offers
-/// the consumer protocol of KIP-848.
+/// KMinion and Redpanda Console display this guessed version.
 #[test]
 fn franz_go_guesses_the_newest_kafka_version_with_no_additional_apis() {
     let node = Node::start(Options::default());
     let mut program = Command::new(tool("go/franz-version"));
     program.arg(node.bootstrap());
-    assert_eq!(run(program, ""), "between v3.6 and v3.7\n");
+    assert_eq!(run(program, ""), "at least v3.9\n");
 }

@@ -16,6 +16,7 @@ mod kafkajs;
 mod kcat;
 mod listeners;
 mod load_tool;
+mod modern_groups;
 mod moving_from_kafka;
 mod python;
 mod quickstart;

@@ -18,6 +18,7 @@ const FOLDERS: &[&str] = &[
     "metadata",
     "coordinator",
     "transactions",
+    "share",
     "security",
     "api",
     "startup",

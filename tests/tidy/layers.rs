@@ -30,7 +30,11 @@ const LAYERS: &[Layer] = &[
         ours: &["types", "protocol", "security"],
         effects: &["tokio", "rustix", "socket2"],
     },
-    Layer { name: "client", ours: &["types", "security"], effects: &["tokio", "rustix"] },
+    Layer {
+        name: "client",
+        ours: &["types", "protocol", "security"],
+        effects: &["tokio", "rustix"],
+    },
     Layer {
         name: "peers",
         ours: &["types", "journal", "raft", "security"],

@@ -38,6 +38,7 @@ pub mod metrics;
 pub mod partition;
 mod replication;
 mod security;
+mod share;
 mod startup;
 mod transactions;
 
@@ -54,6 +55,7 @@ pub use metrics::BrokerMetrics;
 pub use partition::damaged_partition_report::{DamagedPartitions, PartitionNames};
 pub use security::audit_log::{AuditSink, AuditStream};
 pub use security::logins::LoginStartError;
+pub use share::{ShareFetchLimits, ShareGroups, ShareRequest, ShareSession};
 pub use startup::{BrokerParts, StartError, metadata_events, simulated_broker::SteppedBroker};
 pub use tokio::runtime;
 pub use transactions::{Transactions, TxnOffsetCommit};

@@ -5,6 +5,7 @@ pub(crate) mod coordinator;
 pub(crate) mod groups;
 pub(crate) mod logins;
 pub(crate) mod series_table;
+pub mod share_groups;
 pub(crate) mod topics;
 pub(crate) mod transaction_coordinator;
 

@@ -21,7 +21,7 @@ use tidelog_peers::Peers;
 use tidelog_raft::{RaftEvent, RaftHandle};
 use tidelog_types::{BrokerId, Clock, TopicIdPartition, setting_definition::Property};
 use tidelog_wal::{RecoveredPartition, Wal};
-use tokio::runtime::Handle;
+use tokio::{runtime::Handle, sync::Semaphore};
 
 use crate::{
     api::{
@@ -69,11 +69,14 @@ use crate::{
         logins::{LoginStartError, Logins, LoginsParts, SaslListeners},
         quotas::Quotas,
     },
+    share::{ShareGroups, ShareParts},
     transactions::{MarkerQueue, TransactionTasks, Transactions, TransactionsParts},
 };
 
 /// Capacity of the queue of metadata events that wait to be applied.
 const METADATA_EVENTS_MAX: usize = 1024;
+/// The most subscription patterns that wait to be resolved again.
+const PATTERN_REFRESHES_MAX: usize = 64;
 
 /// The components and settings that a broker is started with.
 pub struct BrokerParts {
@@ -142,6 +145,7 @@ impl Broker {
             groups.handle.clone(),
             service.as_ref(),
         );
+        let shares = shared.share_groups(&settings.broker, groups.handle.clone(), service.as_ref());
         let SharedState { image, replicas, metrics, controller, clock, cluster, .. } = shared;
         let (session_clock, session_metrics) = (Arc::clone(&clock), Arc::clone(&metrics));
         let fetch_sessions = FetchSessions::new(&settings.broker, session_clock, session_metrics);
@@ -176,6 +180,10 @@ impl Broker {
             quotas,
             recompressor,
             groups,
+            shares,
+            heartbeat_pacer: Mutex::default(),
+            pattern_turn: Arc::new(Semaphore::new(1)),
+            pattern_refreshes: Arc::new(Semaphore::new(PATTERN_REFRESHES_MAX)),
             transaction_coordinator,
             transactions,
             transaction_tasks,
@@ -257,6 +265,22 @@ impl SharedState {
         let (mailbox, markers) = (&self.transactions_mailbox, Arc::clone(&self.markers));
         let effects = Arc::new(move |shard, effect| markers.push(shard, effect));
         transaction::coordinator(settings, mailbox, self.hosted(), &self.metrics, effects)
+    }
+
+    /// Builds the partition leaders' side of share groups.
+    fn share_groups(
+        &self,
+        settings: &BrokerSettings,
+        groups: CoordinatorHandle<GroupRequest, GroupResponse>,
+        service: Option<&ClusterService>,
+    ) -> Arc<ShareGroups> {
+        let (replicas, wal, clock) = self.hosted();
+        let (image, metrics) = (Arc::clone(&self.image), Arc::clone(&self.metrics));
+        let (me, cluster) = (self.me, self.cluster.clone());
+        let parts = ShareParts { me, image, replicas, wal, clock, metrics, cluster, groups };
+        let shares = Arc::new(ShareGroups::new(parts, settings));
+        service.inspect(|service| service.accept_share_requests(&shares));
+        shares
     }
 
     /// Connects the coordinators to the partition leaders.

@@ -17,9 +17,13 @@ use std::{
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use kafka_protocol::{
-    messages::{ApiVersionsRequest, ApiVersionsResponse, RequestHeader, ResponseHeader},
+    messages::{
+        ApiVersionsRequest, ApiVersionsResponse, RequestHeader, ResponseHeader, ShareFetchRequest,
+        ShareFetchResponse,
+    },
     protocol::{Decodable, Encodable, HeaderVersion, Request, StrBytes},
 };
+use tidelog_protocol::share_groups::with_record_limit;
 use tokio::{
     sync::{mpsc, oneshot},
     time::{Instant, sleep_until, timeout},
@@ -208,6 +212,21 @@ impl Client {
         let frame = encode_request(request, version, correlation_id, &self.config.client_id)?;
         let response = self.exchange(frame, correlation_id).await?;
         decode_response::<R>(response, version)
+    }
+
+    /// Sends ShareFetch in version 2, which the codec lacks, so that the broker locks no more than
+    /// `max_records` (KIP-1206).
+    ///
+    /// # Errors
+    /// As [`Client::call`].
+    pub async fn share_fetch(
+        &self,
+        request: &ShareFetchRequest,
+    ) -> Result<ShareFetchResponse, ClientError> {
+        let correlation_id = self.correlation_ids.fetch_add(1, Ordering::Relaxed);
+        let frame = encode_request(request, 1, correlation_id, &self.config.client_id)?;
+        let frame = with_record_limit(&frame).expect("the codec has written a whole request");
+        decode_response::<ShareFetchRequest>(self.exchange(frame, correlation_id).await?, 1)
     }
 
     /// Sends a raw, length-prefixed frame whose header carries `correlation_id`. Returns the

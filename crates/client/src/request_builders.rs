@@ -45,6 +45,8 @@ pub const DESCRIBE_CONFIGS_VERSION: i16 = 1;
 pub const TOPIC_RESOURCE: i8 = 2;
 /// The resource type of a broker in DescribeConfigs.
 pub const BROKER_RESOURCE: i8 = 4;
+/// The resource type of a group in DescribeConfigs.
+pub const GROUP_RESOURCE: i8 = 32;
 /// The time for which the broker may delay a fetch that finds no records.
 const MAX_WAIT_MS: i32 = 100;
 

@@ -8,9 +8,12 @@
 //!   records among them are durable. A shard loaded from the records has their generations and
 //!   offsets, and gives each member a full session timeout to heartbeat.
 //! - A plan is computed on a copy of the one group that it concerns. The copy shares the members,
-//!   so the cost of a request does not grow with the group's size. A heartbeat needs no copy.
+//!   so the cost of a request does not grow with the group's size. Only an assignor's does.
+//! - A partition of a consumer group has at most one owner. It gets the next one only after the
+//!   record of its release.
 //! - Every request gets exactly one response, in some plan.
 
+pub mod modern_request;
 pub mod partitioner;
 pub mod record;
 pub mod request;
@@ -19,15 +22,18 @@ pub mod shard;
 pub mod state_change_events;
 pub mod transaction;
 
+mod assignor;
+mod cluster_metadata;
 mod group;
 mod memory_estimate;
 #[cfg(test)]
 mod tests;
 
+pub use cluster_metadata::ClusterMetadata;
 pub use memory_estimate::MemoryGrowth;
 pub use partitioner::partition_for;
 pub use record::{GroupRecord, RecordError};
 pub use request::{GroupRequest, GroupResponse, Now, RequestId};
-pub use settings::GroupSettings;
+pub use settings::{GroupSettings, MigrationPolicy};
 pub use shard::{GroupShard, GroupSummary, Planned, Rebalance, RebalanceCause};
 pub use state_change_events::Event;

@@ -3,6 +3,10 @@
 //! Most of it is client-supplied: names, member metadata and offset metadata. The constants cover
 //! the fixed overhead, and a test compares them with the process's resident memory.
 
+use std::sync::Arc;
+
+use crate::record::modern::ModernRecord;
+
 /// The fixed overhead of a group in bytes, excluding its id, members and offsets.
 pub(crate) const GROUP_BYTES: usize = 1_024;
 /// The fixed overhead of a member in bytes, excluding client-supplied data.
@@ -26,6 +30,16 @@ pub(crate) const PENDING_OFFSET_BYTES: usize = TOPIC_BYTES + OFFSET_BYTES;
 pub(crate) const OPEN_TRANSACTION_BYTES: usize = 1_024;
 /// The fixed overhead in bytes of each offset in such a transaction, excluding group id and topic.
 pub(crate) const OFFSET_KEY_BYTES: usize = 128;
+/// What a consumer group or share group adds to [`GROUP_BYTES`]: the roots of its maps.
+pub(crate) const MODERN_GROUP_BYTES: usize = 8_192;
+/// The fixed overhead in bytes of each record of such a group.
+const MODERN_RECORD_BYTES: usize = 512;
+/// The fixed overhead in bytes of a name in such a record, with its entry in an index.
+const NAME_BYTES: usize = 96;
+/// The bytes of a partition in a target assignment.
+const TARGET_PARTITION_BYTES: usize = 32;
+/// The bytes of a partition that a member owns, with its entry in the index of owners.
+const OWNED_PARTITION_BYTES: usize = 112;
 
 /// The memory that a request adds to a shard.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -34,4 +48,36 @@ pub struct MemoryGrowth {
     pub bytes: usize,
     /// Whether the request creates a new group, member or transactional id.
     pub adds_entry: bool,
+    /// Whether the request only continues a rebalance, and at most doubles its group. Refusing it
+    /// would fail every member's heartbeat, and the whole group would expire.
+    pub is_essential: bool,
+}
+
+/// Returns the memory that a record takes in its group. It is 0 only for a tombstone.
+pub(crate) fn modern_record_bytes(record: &ModernRecord) -> usize {
+    fn names<'a>(names: impl IntoIterator<Item = &'a Arc<str>>) -> usize {
+        names.into_iter().map(|name| NAME_BYTES + name.len()).sum()
+    }
+    let variable = match record {
+        ModernRecord::Epoch(value) => value.map(|_| 0),
+        ModernRecord::TargetEpoch(value) => value.map(|_| 0),
+        ModernRecord::Member(id, value) => value.as_ref().map(|it| {
+            let optional = [&it.instance_id, &it.rack_id, &it.pattern, &it.assignor];
+            let protocols = it.classic.iter().flat_map(|classic| classic.protocols.iter());
+            names([id, &it.client_id, &it.client_host])
+                + names(optional.into_iter().flatten().chain(it.topics.iter()))
+                + protocols.map(|(name, metadata)| names([name]) + metadata.len()).sum::<usize>()
+        }),
+        ModernRecord::Target(id, value) => {
+            value.as_ref().map(|it| id.len() + it.len() * TARGET_PARTITION_BYTES)
+        }
+        ModernRecord::Assignment(id, value) => {
+            value.as_ref().map(|it| id.len() + it.owned().count() * OWNED_PARTITION_BYTES)
+        }
+        ModernRecord::Pattern(pattern, value) => {
+            value.as_ref().map(|it| pattern.len() + names(&it.topics))
+        }
+        ModernRecord::ShareState(_, value) => value.as_ref().map(|it| size_of_val(&*it.batches)),
+    };
+    variable.map_or(0, |bytes| MODERN_RECORD_BYTES + bytes)
 }

@@ -1,12 +1,19 @@
 //! The requests and responses of a group shard, independent of API versions.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use tidelog_types::share_messages::{ShareSnapshot, ShareStateRequest};
 use tidelog_types::transaction_messages::{
     CoordinatorPosition, MarkerRequest, OpenTransaction, ProducerIdAndEpoch, TransactionVersion,
 };
-use tidelog_types::{ErrorCode, LeaderEpoch, Offset, TopicId, Uuid};
+use tidelog_types::{ErrorCode, LeaderEpoch, Offset, TopicId, TopicIdPartition, Uuid};
+
+use crate::modern_request::{
+    DescribedModernGroup, GroupError, GroupKind, HeartbeatResult, MemberHeartbeat, ShareOffset,
+    ShareOffsetsRequest,
+};
+use crate::record::modern::ResolvedPattern;
 
 /// Identifies a request to a shard. The caller uses it to route the response to the client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,6 +69,23 @@ pub enum GroupRequest {
         /// The group id.
         group_id: String,
     },
+    /// ConsumerGroupHeartbeat or ShareGroupHeartbeat.
+    MemberHeartbeat(GroupKind, Box<MemberHeartbeat>),
+    /// The topics of a pattern that a heartbeat's result called stale.
+    UpdatePattern {
+        /// The id of the consumer group.
+        group_id: String,
+        /// The pattern.
+        pattern: Arc<str>,
+        /// The topics that match it.
+        resolved: ResolvedPattern,
+    },
+    /// ConsumerGroupDescribe or ShareGroupDescribe for the group with this id.
+    DescribeModern(GroupKind, String),
+    /// A partition leader loads or writes a share group's progress.
+    ShareState(ShareStateRequest),
+    /// An administrator's request for the offsets of the share group with this id.
+    ShareOffsets(String, ShareOffsetsRequest),
 }
 
 /// The response to a [`GroupRequest`].
@@ -93,6 +117,16 @@ pub enum GroupResponse {
     Describe(Result<DescribedGroup, ErrorCode>),
     /// The DeleteGroups response's error code.
     Delete(ErrorCode),
+    /// The ConsumerGroupHeartbeat or ShareGroupHeartbeat response.
+    MemberHeartbeat(Result<HeartbeatResult, GroupError>),
+    /// The pattern's topics are stored, or no member needs them any more.
+    PatternUpdated,
+    /// The ConsumerGroupDescribe or ShareGroupDescribe response.
+    DescribeModern(Result<DescribedModernGroup, GroupError>),
+    /// The state for a load, and `None` for a write.
+    ShareState(Result<Option<ShareSnapshot>, ErrorCode>),
+    /// All offsets that the share group had before the request, ordered by partition.
+    ShareOffsets(Result<Vec<(TopicIdPartition, ShareOffset)>, GroupError>),
 }
 
 /// A JoinGroup request: a client asks to become or remain a member.
@@ -357,9 +391,10 @@ pub struct ListedGroup {
     pub group_id: String,
     /// The protocol type. Empty for a group that only stores offsets.
     pub protocol_type: String,
-    /// `Empty`, `PreparingRebalance`, `CompletingRebalance`, `Stable` or `Dead`.
+    /// `Empty`, `PreparingRebalance`, `CompletingRebalance`, `Assigning`, `Reconciling` or
+    /// `Stable`.
     pub state: &'static str,
-    /// The group type, which is always `classic`.
+    /// `classic`, `consumer` or `share`.
     pub group_type: &'static str,
 }
 

@@ -1,6 +1,8 @@
 //! The group coordinator's settings.
 
-use std::time::Duration;
+use std::{fmt, time::Duration};
+
+use tidelog_types::setting_definition::PropertyValue;
 
 /// The limits and periods of a shard, each under Kafka's key where it has one.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -13,6 +15,12 @@ pub struct GroupSettings {
     pub initial_rebalance_delay: Duration,
     /// The maximum number of members in a group. `group.max.size`
     pub group_size_max: usize,
+    /// The same for a consumer group. `group.consumer.max.size`
+    pub consumer_group_size_max: usize,
+    /// The same for a share group. `group.share.max.size`
+    pub share_group_size_max: usize,
+    /// The conversions of groups that have members. `group.consumer.migration.policy`
+    pub migration_policy: MigrationPolicy,
     /// The maximum length of an offset's metadata, in UTF-16 code units.
     /// `offset.metadata.max.bytes`
     pub offset_metadata_chars_max: usize,
@@ -26,7 +34,7 @@ pub struct GroupSettings {
 }
 
 impl Default for GroupSettings {
-    /// Returns Kafka's defaults, except for `group.max.size`, which Kafka leaves unlimited.
+    /// Returns Kafka's defaults, except for the group sizes that Kafka leaves unlimited.
     fn default() -> GroupSettings {
         const MINUTE: Duration = Duration::from_secs(60);
         GroupSettings {
@@ -34,10 +42,50 @@ impl Default for GroupSettings {
             session_timeout_max: 30 * MINUTE,
             initial_rebalance_delay: Duration::from_secs(3),
             group_size_max: 10_000,
+            consumer_group_size_max: 10_000,
+            share_group_size_max: 200,
+            migration_policy: MigrationPolicy::Bidirectional,
             offset_metadata_chars_max: 4096,
             offsets_retention: 7 * 24 * 60 * MINUTE,
             offsets_retention_check_interval: 10 * MINUTE,
             group_record_bytes_max: 1_000_000,
         }
+    }
+}
+
+/// The directions in which a group with members may change its protocol.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MigrationPolicy {
+    /// Both directions.
+    Bidirectional,
+    /// Only from a classic group to a consumer group.
+    Upgrade,
+    /// Only from a consumer group to a classic group.
+    Downgrade,
+    /// Neither. The protocols can't be mixed in a group.
+    Disabled,
+}
+
+impl MigrationPolicy {
+    pub(crate) fn allows_upgrade(self) -> bool {
+        matches!(self, MigrationPolicy::Bidirectional | MigrationPolicy::Upgrade)
+    }
+
+    pub(crate) fn allows_downgrade(self) -> bool {
+        matches!(self, MigrationPolicy::Bidirectional | MigrationPolicy::Downgrade)
+    }
+}
+
+impl PropertyValue for MigrationPolicy {
+    fn read(text: &str) -> Option<MigrationPolicy> {
+        use MigrationPolicy::{Bidirectional, Disabled, Downgrade, Upgrade};
+        let mut all = [Bidirectional, Upgrade, Downgrade, Disabled].into_iter();
+        all.find(|policy| policy.to_string().eq_ignore_ascii_case(text))
+    }
+}
+
+impl fmt::Display for MigrationPolicy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&format!("{self:?}").to_ascii_lowercase())
     }
 }

@@ -1,5 +1,7 @@
 //! The groups of one partition of the offsets topic.
 
+mod group_entry;
+mod modern_groups;
 pub(crate) mod transactional_producers;
 mod transactions;
 
@@ -11,15 +13,15 @@ use std::time::Duration;
 use tidelog_types::transaction_messages::CoordinatorPosition;
 use tidelog_types::{ErrorCode, Offset, TopicId};
 
+use crate::cluster_metadata::{ClusterMetadata, MetadataSnapshot};
 use crate::group::classic::{
     check_group_id, check_join, heartbeat, join_error, leave_unknown_group,
 };
 use crate::group::group_change_planner::{PlanBuilder, volatile};
 use crate::group::in_memory_change::GroupChange;
-use crate::group::list_describe_delete::{self, CLASSIC};
-use crate::group::offsets::{self, Offsets};
-use crate::group::{Group, offset_expiration};
+use crate::group::{Group, offsets};
 use crate::memory_estimate::{GROUP_BYTES, MemoryGrowth};
+use crate::modern_request::GroupKind;
 use crate::record::GroupRecord;
 use crate::request::{
     CommitOffsets, DeleteOffsets, GroupRequest, GroupResponse, JoinGroup, LeaveGroup,
@@ -27,6 +29,7 @@ use crate::request::{
 };
 use crate::settings::GroupSettings;
 use crate::state_change_events::{Event, ShardChange, Volatile};
+use group_entry::GroupEntry;
 use transactional_producers::TransactionalProducers;
 
 /// The maximum number of groups whose timers one call of [`GroupShard::plan_due`] processes.
@@ -44,6 +47,7 @@ const REASON_BYTES_MAX: usize = 255;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupShard {
     settings: GroupSettings,
+    metadata: MetadataSnapshot,
     groups: BTreeMap<Arc<str>, GroupEntry>,
     producers: TransactionalProducers,
     /// The earliest deadline of each group that has a timer.
@@ -52,13 +56,6 @@ pub struct GroupShard {
     /// loading finishes.
     sweep: Option<(Duration, Option<Arc<str>>)>,
     memory_bytes: usize,
-}
-
-/// A group and its offsets, which are created and removed together.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct GroupEntry {
-    group: Group,
-    offsets: Offsets,
 }
 
 /// The events and responses that result from a request or from expired timers.
@@ -74,7 +71,7 @@ pub struct Planned {
     pub replies: Vec<(RequestId, GroupResponse)>,
     /// The rebalances that begin, for metrics and logs.
     pub rebalances: Vec<Rebalance>,
-    /// The memory that a request adds. Not set for timer plans, which are never rejected.
+    /// The memory that the plan adds. Only a request's plan is ever rejected for it.
     pub growth: MemoryGrowth,
 }
 
@@ -83,7 +80,7 @@ pub struct Planned {
 pub struct Rebalance {
     /// The id of the rebalancing group.
     pub group_id: Arc<str>,
-    /// The generation that ends; 0 for a group that had none.
+    /// The generation or group epoch that ends; 0 for a group that had none.
     pub generation_id: i32,
     /// The event that triggered the rebalance.
     pub cause: RebalanceCause,
@@ -110,11 +107,15 @@ pub enum RebalanceCause {
     AssignmentTooLarge,
     /// The loaded group has more members than are allowed now.
     OverCapacity,
+    /// A subscribed topic was created, deleted or given more partitions.
+    TopicsChanged,
+    /// A member of a consumer group did not give up its partitions in time.
+    RevocationExpired,
 }
 
 impl RebalanceCause {
     /// All causes, for registering metrics.
-    pub const ALL: [RebalanceCause; 8] = [
+    pub const ALL: [RebalanceCause; 10] = [
         RebalanceCause::MemberJoined,
         RebalanceCause::MemberRejoined,
         RebalanceCause::StaticMemberReplaced,
@@ -123,6 +124,8 @@ impl RebalanceCause {
         RebalanceCause::SyncExpired,
         RebalanceCause::AssignmentTooLarge,
         RebalanceCause::OverCapacity,
+        RebalanceCause::TopicsChanged,
+        RebalanceCause::RevocationExpired,
     ];
 
     /// Returns the cause as a metric label value.
@@ -137,6 +140,8 @@ impl RebalanceCause {
             RebalanceCause::SyncExpired => "sync_expired",
             RebalanceCause::AssignmentTooLarge => "assignment_too_large",
             RebalanceCause::OverCapacity => "over_capacity",
+            RebalanceCause::TopicsChanged => "topics_changed",
+            RebalanceCause::RevocationExpired => "revocation_expired",
         }
     }
 }
@@ -152,19 +157,28 @@ pub struct GroupSummary<'a> {
     pub group_type: &'static str,
     /// The number of members.
     pub members: usize,
-    offsets: &'a Offsets,
+    entry: &'a GroupEntry,
+    metadata: &'a MetadataSnapshot,
 }
 
 impl<'a> GroupSummary<'a> {
-    /// Returns the committed offsets as `(topic, partition, offset)`.
+    /// Returns the committed offsets as `(topic, partition, offset)`. For a share group, that is
+    /// the start offset plus the finished records after it, from which its lag follows.
     pub fn offsets(&self) -> impl Iterator<Item = (&'a str, i32, Offset)> + use<'a> {
-        self.offsets.iter().map(|(topic, partition, value)| (&**topic, partition, value.offset))
+        let GroupSummary { entry, metadata, .. } = *self;
+        let shared = entry.modern.iter().flat_map(|group| group.share_offsets());
+        let shared = shared.filter_map(|(id, it)| {
+            let offset = it.start_offset?.plus(it.finished_count);
+            Some((metadata.topic_name(id.topic_id)?, id.partition, offset))
+        });
+        let committed = entry.offsets.iter();
+        committed.map(|(topic, partition, value)| (&**topic, partition, value.offset)).chain(shared)
     }
 
     /// Returns the number of partitions with a committed offset.
     #[must_use]
     pub fn offsets_len(&self) -> usize {
-        self.offsets.len()
+        self.entry.offsets.len()
     }
 }
 
@@ -174,7 +188,13 @@ impl GroupShard {
     pub fn new(settings: GroupSettings) -> GroupShard {
         let (groups, due) = (BTreeMap::new(), BTreeSet::new());
         let producers = TransactionalProducers::default();
-        GroupShard { settings, groups, producers, due, sweep: None, memory_bytes: 0 }
+        let metadata = MetadataSnapshot::default();
+        GroupShard { settings, metadata, groups, producers, due, sweep: None, memory_bytes: 0 }
+    }
+
+    /// Replaces the metadata. A group notices a change of its topics at its next heartbeat.
+    pub fn set_metadata(&mut self, metadata: Arc<dyn ClusterMetadata>) {
+        self.metadata = MetadataSnapshot(metadata);
     }
 
     /// Updates the size limit for group metadata records. Existing groups are not affected.
@@ -192,6 +212,9 @@ impl GroupShard {
         now: Now,
         position: CoordinatorPosition,
     ) -> Planned {
+        if let Some(planned) = self.plan_classic_member(id, request, now) {
+            return planned;
+        }
         match request {
             GroupRequest::Join(request) => self.plan_join(id, request, now),
             GroupRequest::Sync(request) => self.plan_sync(id, request, now),
@@ -210,13 +233,16 @@ impl GroupShard {
             GroupRequest::AbortHanging(hanging) => self.plan_abort_hanging(id, *hanging, position),
             GroupRequest::FetchOffsets(request) => {
                 let entry = self.groups.get(request.group_id.as_str());
-                let fetched = offsets::fetch(entry.map(|entry| &entry.offsets), request);
-                self.respond(id, GroupResponse::FetchOffsets(Ok(fetched)))
+                let modern = entry.and_then(GroupEntry::modern);
+                let checked = modern.map_or(Ok(()), |group| group.check_fetch(request));
+                let fetched =
+                    checked.map(|()| offsets::fetch(entry.map(|it| &it.offsets), request));
+                self.respond(id, GroupResponse::FetchOffsets(fetched))
             }
             GroupRequest::DeleteOffsets(request) => self.plan_delete_offsets(id, request),
             GroupRequest::List(request) => {
                 let groups = self.groups.iter();
-                let listed = groups.filter_map(|(id, entry)| entry.group.listed(id, request));
+                let listed = groups.filter_map(|(id, entry)| entry.listed(id, request));
                 self.respond(id, GroupResponse::List(listed.collect()))
             }
             GroupRequest::Describe { group_id } => {
@@ -224,6 +250,27 @@ impl GroupShard {
                 self.respond(id, GroupResponse::Describe(group.map(Group::described)))
             }
             GroupRequest::Delete { group_id } => self.plan_delete(id, group_id),
+            GroupRequest::MemberHeartbeat(kind, request) => {
+                self.plan_member_heartbeat(id, *kind, request, now)
+            }
+            GroupRequest::UpdatePattern { group_id, pattern, resolved } => {
+                let group = self.existing(GroupKind::Consumer, group_id);
+                let (planned, _) = self.try_plan(group_id, group, now, |planner| {
+                    planner.update_pattern(pattern, resolved);
+                    Ok(())
+                });
+                planned.with_reply(id, GroupResponse::PatternUpdated)
+            }
+            GroupRequest::DescribeModern(kind, group_id) => {
+                let described = self.existing(*kind, group_id).map(|group| group.described());
+                self.respond(id, GroupResponse::DescribeModern(described))
+            }
+            GroupRequest::ShareState(request) => {
+                self.plan_share_state(id, request, now, position.offset)
+            }
+            GroupRequest::ShareOffsets(group_id, request) => {
+                self.plan_share_offsets(id, group_id, request, now)
+            }
         }
     }
 
@@ -243,6 +290,9 @@ impl GroupShard {
             Event::Volatile(Volatile(ShardChange::Group { group_id, change })) => {
                 self.with_group(group_id, |entry| entry.group.apply(change));
             }
+            Event::Volatile(Volatile(ShardChange::Modern { kind, group_id, change })) => {
+                self.with_group(group_id, |entry| entry.with_modern(*kind, |it| it.apply(change)));
+            }
             Event::Volatile(Volatile(ShardChange::Swept { up_to, next })) => {
                 self.sweep = Some((*next, up_to.clone()));
             }
@@ -260,6 +310,9 @@ impl GroupShard {
             GroupRecord::GroupMetadata { group_id, value } => {
                 self.with_group(group_id, |entry| entry.group.replay(value.as_ref()));
             }
+            GroupRecord::Modern { kind, group_id, record } => {
+                self.with_group(group_id, |entry| entry.with_modern(*kind, |it| it.replay(record)));
+            }
             GroupRecord::Unknown { .. } => {}
         }
     }
@@ -268,12 +321,17 @@ impl GroupShard {
     #[must_use]
     pub fn plan_loaded(&self, now: Now) -> Planned {
         let mut planned = Planned::default();
-        for (group_id, entry) in
-            self.groups.iter().filter(|(_, entry)| !entry.group.members.is_empty())
-        {
-            let mut builder = self.plan_builder(group_id, Some(entry), now);
-            builder.start_sessions();
-            planned.append(builder.into_planned());
+        for (group_id, entry) in &self.groups {
+            for group in &entry.modern {
+                let mut planner = self.modern_planner(group_id, group.clone(), now);
+                planner.finish_loading();
+                planned.append(planner.into_planned());
+            }
+            if entry.modern().is_none() && !entry.group.members.is_empty() {
+                let mut builder = self.plan_builder(group_id, Some(entry), now);
+                builder.start_sessions();
+                planned.append(builder.into_planned());
+            }
         }
         let next = now.elapsed + self.settings.offsets_retention_check_interval;
         planned.events.push(swept(None, next));
@@ -287,8 +345,10 @@ impl GroupShard {
     /// offset in this shard was committed with.
     #[must_use]
     pub fn plan_reconcile(&self, topic_id_of: impl Fn(&str) -> Option<TopicId>) -> Planned {
-        let groups = self.groups.iter();
-        let records = groups.flat_map(|(id, entry)| entry.offsets.reconcile(id, &topic_id_of));
+        let records = self.groups.iter().flat_map(|(id, entry)| {
+            let offsets = entry.offsets.reconcile(id, &topic_id_of);
+            offsets.into_iter().chain(self.stale_share_states(id, entry))
+        });
         Planned::default().with_records(records.collect())
     }
 
@@ -307,9 +367,16 @@ impl GroupShard {
         let mut planned = Planned::default();
         let due = self.due.iter().take_while(|(deadline, _)| *deadline <= now.elapsed);
         for (_, group_id) in due.take(DUE_GROUPS_MAX) {
-            let mut builder = self.plan_builder(group_id, self.groups.get(group_id), now);
-            builder.fire_expired_timers(DUE_TIMERS_MAX);
-            planned.append(builder.into_planned());
+            let entry = self.groups.get(group_id);
+            if let Some(group) = entry.and_then(GroupEntry::modern) {
+                let mut planner = self.modern_planner(group_id, group.clone(), now);
+                planner.expire_members(DUE_TIMERS_MAX);
+                planned.append(planner.into_planned());
+            } else {
+                let mut builder = self.plan_builder(group_id, entry, now);
+                builder.fire_expired_timers(DUE_TIMERS_MAX);
+                planned.append(builder.into_planned());
+            }
         }
         match &self.sweep {
             Some((next, after)) if planned.events.is_empty() && *next <= now.elapsed => {
@@ -335,10 +402,11 @@ impl GroupShard {
     pub fn groups(&self) -> impl Iterator<Item = GroupSummary<'_>> {
         self.groups.iter().map(|(group_id, entry)| GroupSummary {
             group_id,
-            state: entry.group.state.name(),
-            group_type: CLASSIC,
-            members: entry.group.members.len(),
-            offsets: &entry.offsets,
+            state: entry.state(),
+            group_type: entry.group_type(),
+            members: entry.member_count(),
+            entry,
+            metadata: &self.metadata,
         })
     }
 
@@ -380,42 +448,39 @@ impl GroupShard {
     }
 
     fn plan_commit(&self, id: RequestId, request: &CommitOffsets, now: Now) -> Planned {
-        let group = self.group(&request.group_id);
-        if let Err(error) = offsets::check_commit(group, request) {
+        let entry = self.groups.get(request.group_id.as_str());
+        if let Err(error) = GroupEntry::check_commit(entry, request) {
             let codes = vec![error; request.offsets.len()];
             return self.respond(id, GroupResponse::CommitOffsets(codes));
         }
         let group_id = self.intern_group_id(&request.group_id);
         let (records, codes) = offsets::commit(&self.settings, &group_id, request, now);
-        let entry = self.groups.get(&group_id);
         let bytes = offsets::growth_of(entry.map(|entry| &entry.offsets), &records);
         let mut planned =
             self.respond(id, GroupResponse::CommitOffsets(codes)).with_records(records);
         planned.growth.bytes = bytes;
-        let renewal = group.and_then(|group| group.renewal(&request.member_id, now));
+        let renewal = entry.and_then(|entry| entry.group.renewal(&request.member_id, now));
         let planned = self.with_change(planned, &request.group_id, renewal);
         self.with_new_group(planned, &request.group_id)
     }
 
     fn plan_delete_offsets(&self, id: RequestId, request: &DeleteOffsets) -> Planned {
         let found = self.groups.get_key_value(request.group_id.as_str());
-        let checked = check_group_id(&request.group_id)
-            .and_then(|()| offsets::check_delete(found.map(|(_, entry)| &entry.group)));
-        match (checked, found) {
-            (Ok(group), Some((group_id, entry))) => {
-                let (records, codes) = offsets::delete(group_id, group, &entry.offsets, request);
+        let deleted = check_group_id(&request.group_id).and_then(|()| {
+            let (group_id, entry) = found.ok_or(ErrorCode::GroupIdNotFound)?;
+            Ok(offsets::delete(group_id, &entry.protected_topics()?, &entry.offsets, request))
+        });
+        match deleted {
+            Ok((records, codes)) => {
                 self.respond(id, GroupResponse::DeleteOffsets(Ok(codes))).with_records(records)
             }
-            (Err(error), _) => self.respond(id, GroupResponse::DeleteOffsets(Err(error))),
-            (Ok(_), None) => unreachable!("a group that was checked is there"),
+            Err(error) => self.respond(id, GroupResponse::DeleteOffsets(Err(error))),
         }
     }
 
     fn plan_delete(&self, id: RequestId, group_id: &str) -> Planned {
         let found = self.groups.get_key_value(group_id).ok_or(ErrorCode::GroupIdNotFound);
-        let deleted = found.and_then(|(group_id, entry)| {
-            list_describe_delete::delete(group_id, &entry.group, &entry.offsets)
-        });
+        let deleted = found.and_then(|(group_id, entry)| entry.delete(group_id));
         match deleted {
             Ok(records) => {
                 self.respond(id, GroupResponse::Delete(ErrorCode::None)).with_records(records)
@@ -429,13 +494,7 @@ impl GroupShard {
         let (mut records, mut offsets_seen, mut last) = (Vec::new(), 0, None);
         let mut rest = self.groups.range((from, Bound::Unbounded));
         for (group_id, entry) in rest.by_ref().take(SWEPT_GROUPS_MAX) {
-            records.extend(offset_expiration::expire(
-                &self.settings,
-                group_id,
-                &entry.group,
-                &entry.offsets,
-                now,
-            ));
+            records.extend(entry.expire(&self.settings, group_id, now));
             offsets_seen += entry.offsets.len();
             last = Some(group_id.clone());
             if offsets_seen >= SWEPT_OFFSETS_MAX {
@@ -452,8 +511,9 @@ impl GroupShard {
         planned
     }
 
+    /// Returns the group if it is a classic one.
     fn group(&self, group_id: &str) -> Option<&Group> {
-        self.groups.get(group_id).map(|entry| &entry.group)
+        self.groups.get(group_id).filter(|it| it.modern().is_none()).map(|entry| &entry.group)
     }
 
     /// Returns the group id as an `Arc`, reusing the existing group's allocation if there is one.
@@ -506,12 +566,12 @@ impl GroupShard {
             self.memory_bytes += GROUP_BYTES + group_id.len();
         }
         let entry = self.groups.get_mut(group_id).expect("a group that is there");
-        let before = entry.group.next_due().map(|(deadline, _)| *deadline);
+        let before = entry.next_deadline();
         self.memory_bytes -= entry.memory_bytes();
         change(entry);
         self.memory_bytes += entry.memory_bytes();
-        let after = entry.group.next_due().map(|(deadline, _)| *deadline);
-        if entry.group.is_unused() && entry.offsets.is_empty() {
+        let after = entry.next_deadline();
+        if entry.is_unused() {
             assert_eq!(after, None, "a group that is nothing waits for nothing");
             self.groups.remove(group_id);
             self.memory_bytes -= GROUP_BYTES + group_id.len();
@@ -523,15 +583,14 @@ impl GroupShard {
     }
 }
 
-impl GroupEntry {
-    fn memory_bytes(&self) -> usize {
-        self.group.memory_bytes() + self.offsets.memory_bytes()
-    }
-}
-
 impl Planned {
     fn with_records(mut self, records: Vec<GroupRecord>) -> Planned {
         self.events.extend(records.into_iter().map(Event::Record));
+        self
+    }
+
+    fn with_reply(mut self, id: RequestId, response: GroupResponse) -> Planned {
+        self.replies.push((id, response));
         self
     }
 
@@ -545,6 +604,7 @@ impl Planned {
         self.events.extend(other.events);
         self.replies.extend(other.replies);
         self.rebalances.extend(other.rebalances);
+        self.growth.bytes += other.growth.bytes;
     }
 }
 

@@ -7,6 +7,8 @@ use tidelog_types::transaction_messages::{CoordinatorPosition, EndTxnMarker, Pro
 use tidelog_types::{Offset, ProducerId};
 
 use crate::group::in_memory_change::GroupChange;
+use crate::group::modern::ModernChange;
+use crate::modern_request::GroupKind;
 use crate::record::GroupRecord;
 
 /// A state change of a group shard. Replaying events is the only way to change a shard.
@@ -51,6 +53,8 @@ pub(crate) enum ShardChange {
         /// The change to apply to the group.
         change: GroupChange,
     },
+    /// A change to a consumer group or a share group.
+    Modern { kind: GroupKind, group_id: Arc<str>, change: ModernChange },
     /// A transaction coordinator confirmed the transaction that a producer has just opened.
     Verified {
         /// The transaction's producer.

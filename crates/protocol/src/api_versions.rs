@@ -145,14 +145,21 @@ apis! {
     UnregisterBroker = 64, advertised 0, served 0 to 0, flexible 0, frame MIB, Forward;
     DescribeTransactions = 65, advertised 0, served 0 to 0, flexible 0, frame MIB, Local;
     ListTransactions = 66, advertised 0, served 0 to 2, flexible 0, frame MIB, Local;
+    ConsumerGroupHeartbeat = 68, advertised 0, served 0 to 1, flexible 0, frame MIB,
+        ForwardToCreate;
     ConsumerGroupDescribe = 69, advertised 0, served 0 to 1, flexible 0, frame MIB, Local;
     ListConfigResources = 74, advertised 0, served 0 to 1, flexible 0, frame MIB, Local;
     DescribeTopicPartitions = 75, advertised 0, served 0 to 0, flexible 0, frame MIB, Local;
+    ShareGroupHeartbeat = 76, advertised 1, served 1 to 1, flexible 1, frame MIB, ForwardToCreate;
     ShareGroupDescribe = 77, advertised 1, served 1 to 1, flexible 1, frame MIB, Local;
+    ShareFetch = 78, advertised 1, served 1 to 2, flexible 1, frame MIB, Local;
+    ShareAcknowledge = 79, advertised 1, served 1 to 2, flexible 1, frame MIB, Local;
     AddRaftVoter = 80, advertised 0, served 0 to 0, flexible 0, frame MIB, Forward;
     RemoveRaftVoter = 81, advertised 0, served 0 to 0, flexible 0, frame MIB, Forward;
     StreamsGroupDescribe = 89, advertised 0, served 0 to 0, flexible 0, frame MIB, Local;
-    DescribeShareGroupOffsets = 90, advertised 0, served 0 to 0, flexible 0, frame MIB, Local;
+    DescribeShareGroupOffsets = 90, advertised 0, served 0 to 1, flexible 0, frame MIB, Local;
+    AlterShareGroupOffsets = 91, advertised 0, served 0 to 0, flexible 0, frame MIB,
+        ForwardToCreate;
     DeleteShareGroupOffsets = 92, advertised 0, served 0 to 0, flexible 0, frame MIB, Local;
 }
 
@@ -496,6 +503,11 @@ mod tests {
             (ApiKey::ListTransactions, codec_range::<codec::ListTransactionsRequest>()),
             (ApiKey::ConsumerGroupDescribe, codec_range::<codec::ConsumerGroupDescribeRequest>()),
             (ApiKey::ShareGroupDescribe, codec_range::<codec::ShareGroupDescribeRequest>()),
+            (ApiKey::ConsumerGroupHeartbeat, codec_range::<codec::ConsumerGroupHeartbeatRequest>()),
+            (ApiKey::ShareGroupHeartbeat, codec_range::<codec::ShareGroupHeartbeatRequest>()),
+            (ApiKey::ShareFetch, codec_range::<codec::ShareFetchRequest>()),
+            (ApiKey::ShareAcknowledge, codec_range::<codec::ShareAcknowledgeRequest>()),
+            (ApiKey::AlterShareGroupOffsets, codec_range::<codec::AlterShareGroupOffsetsRequest>()),
             (ApiKey::AddRaftVoter, codec_range::<codec::AddRaftVoterRequest>()),
             (ApiKey::RemoveRaftVoter, codec_range::<codec::RemoveRaftVoterRequest>()),
             (
@@ -511,8 +523,15 @@ mod tests {
         assert_eq!(codec.len() + 1, TABLE.len());
         for (key, (min, max, flexible_from)) in codec {
             let api = key.api();
-            let is_behind =
-                matches!(key, ApiKey::ListOffsets | ApiKey::OffsetCommit | ApiKey::OffsetFetch);
+            let is_behind = matches!(
+                key,
+                ApiKey::ListOffsets
+                    | ApiKey::OffsetCommit
+                    | ApiKey::OffsetFetch
+                    | ApiKey::ShareFetch
+                    | ApiKey::ShareAcknowledge
+                    | ApiKey::DescribeShareGroupOffsets
+            );
             let max = if is_behind { max + 1 } else { max };
             assert_eq!((api.served_min, api.max), (min, max), "{}", api.name);
             assert_eq!(api.flexible_from, flexible_from, "{}", api.name);

@@ -4,14 +4,9 @@ use crate::api_versions::{Api, TABLE};
 
 /// Client APIs that Kafka 4.2 serves and Tidelog doesn't: key, name and versions.
 const NOT_SERVED: &[(i16, &str, &str)] = &[
-    (68, "ConsumerGroupHeartbeat", "0–1"),
     (71, "GetTelemetrySubscriptions", "0"),
     (72, "PushTelemetry", "0"),
-    (76, "ShareGroupHeartbeat", "1"),
-    (78, "ShareFetch", "1–2"),
-    (79, "ShareAcknowledge", "1–2"),
     (88, "StreamsGroupHeartbeat", "0"),
-    (91, "AlterShareGroupOffsets", "0"),
 ];
 
 /// Returns the name of an API that Kafka serves and this broker doesn't.

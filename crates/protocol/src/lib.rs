@@ -35,6 +35,7 @@ pub mod request;
 pub mod request_schema_check;
 mod request_topic_arrays;
 pub mod response;
+pub mod share_groups;
 pub mod streams_groups;
 pub mod throttle_time;
 pub mod wrong_protocol_detection;

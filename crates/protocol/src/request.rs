@@ -4,14 +4,14 @@ use bytes::Bytes;
 use kafka_protocol::messages::{
     AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, AddRaftVoterRequest,
     AlterClientQuotasRequest, AlterConfigsRequest, AlterPartitionReassignmentsRequest,
-    AlterReplicaLogDirsRequest, AlterUserScramCredentialsRequest, ApiVersionsRequest,
-    ConsumerGroupDescribeRequest, CreateAclsRequest, CreateDelegationTokenRequest,
-    CreatePartitionsRequest, CreateTopicsRequest, DeleteAclsRequest, DeleteGroupsRequest,
-    DeleteRecordsRequest, DeleteShareGroupOffsetsRequest, DeleteTopicsRequest, DescribeAclsRequest,
-    DescribeClientQuotasRequest, DescribeClusterRequest, DescribeConfigsRequest,
-    DescribeDelegationTokenRequest, DescribeGroupsRequest, DescribeLogDirsRequest,
-    DescribeProducersRequest, DescribeQuorumRequest, DescribeShareGroupOffsetsRequest,
-    DescribeTopicPartitionsRequest, DescribeTransactionsRequest,
+    AlterReplicaLogDirsRequest, AlterShareGroupOffsetsRequest, AlterUserScramCredentialsRequest,
+    ApiVersionsRequest, ConsumerGroupDescribeRequest, ConsumerGroupHeartbeatRequest,
+    CreateAclsRequest, CreateDelegationTokenRequest, CreatePartitionsRequest, CreateTopicsRequest,
+    DeleteAclsRequest, DeleteGroupsRequest, DeleteRecordsRequest, DeleteShareGroupOffsetsRequest,
+    DeleteTopicsRequest, DescribeAclsRequest, DescribeClientQuotasRequest, DescribeClusterRequest,
+    DescribeConfigsRequest, DescribeDelegationTokenRequest, DescribeGroupsRequest,
+    DescribeLogDirsRequest, DescribeProducersRequest, DescribeQuorumRequest,
+    DescribeShareGroupOffsetsRequest, DescribeTopicPartitionsRequest, DescribeTransactionsRequest,
     DescribeUserScramCredentialsRequest, ElectLeadersRequest, EndTxnRequest,
     ExpireDelegationTokenRequest, FindCoordinatorRequest, HeartbeatRequest,
     IncrementalAlterConfigsRequest, InitProducerIdRequest, JoinGroupRequest, LeaveGroupRequest,
@@ -19,10 +19,12 @@ use kafka_protocol::messages::{
     ListPartitionReassignmentsRequest, ListTransactionsRequest, MetadataRequest,
     OffsetCommitRequest, OffsetDeleteRequest, OffsetFetchRequest, OffsetForLeaderEpochRequest,
     RemoveRaftVoterRequest, RenewDelegationTokenRequest, SaslAuthenticateRequest,
-    SaslHandshakeRequest, ShareGroupDescribeRequest, SyncGroupRequest, TxnOffsetCommitRequest,
-    UnregisterBrokerRequest, UpdateFeaturesRequest, WriteTxnMarkersRequest,
+    SaslHandshakeRequest, ShareAcknowledgeRequest, ShareFetchRequest, ShareGroupDescribeRequest,
+    ShareGroupHeartbeatRequest, SyncGroupRequest, TxnOffsetCommitRequest, UnregisterBrokerRequest,
+    UpdateFeaturesRequest, WriteTxnMarkersRequest,
 };
 use kafka_protocol::protocol::Decodable;
+use tidelog_types::share_messages::Acknowledgement;
 
 use crate::{
     api_versions::ApiKey,
@@ -31,7 +33,7 @@ use crate::{
     header::decode_request_header,
     offset_requests_v10,
     produce::ProduceRequest,
-    request_schema_check, streams_groups,
+    request_schema_check, share_groups, streams_groups,
 };
 
 /// A request type of the kafka-protocol crate, linked to its API key.
@@ -81,9 +83,11 @@ codec_requests! {
     AlterConfigsRequest: AlterConfigs,
     AlterPartitionReassignmentsRequest: AlterPartitionReassignments,
     AlterReplicaLogDirsRequest: AlterReplicaLogDirs,
+    AlterShareGroupOffsetsRequest: AlterShareGroupOffsets,
     AlterUserScramCredentialsRequest: AlterUserScramCredentials,
     ApiVersionsRequest: ApiVersions,
     ConsumerGroupDescribeRequest: ConsumerGroupDescribe,
+    ConsumerGroupHeartbeatRequest: ConsumerGroupHeartbeat,
     CreateAclsRequest: CreateAcls,
     CreateDelegationTokenRequest: CreateDelegationToken,
     CreatePartitionsRequest: CreatePartitions,
@@ -137,7 +141,18 @@ codec_requests! {
     RenewDelegationTokenRequest: RenewDelegationToken,
     SaslAuthenticateRequest: SaslAuthenticate,
     SaslHandshakeRequest: SaslHandshake,
+    ShareAcknowledgeRequest: ShareAcknowledge {
+        fn decode_checked(version: i16, body: Bytes) -> Result<Self, Malformed> {
+            share_groups::decode(Self::API, version, &body)
+        }
+    },
+    ShareFetchRequest: ShareFetch {
+        fn decode_checked(version: i16, body: Bytes) -> Result<Self, Malformed> {
+            share_groups::decode(Self::API, version, &body)
+        }
+    },
     ShareGroupDescribeRequest: ShareGroupDescribe,
+    ShareGroupHeartbeatRequest: ShareGroupHeartbeat,
     SyncGroupRequest: SyncGroup,
     TxnOffsetCommitRequest: TxnOffsetCommit,
     UnregisterBrokerRequest: UnregisterBroker,
@@ -159,6 +174,11 @@ pub fn cost(frame: &Bytes) -> u64 {
     match ApiKey::from_wire(key) {
         None | Some(ApiKey::Produce) => 0,
         Some(ApiKey::Fetch) => FETCH_COST_FACTOR * frame.len() as u64,
+        // Each byte can become an acknowledgement of its own.
+        Some(ApiKey::ShareFetch | ApiKey::ShareAcknowledge) => {
+            (codec_cost(frame.clone()).unwrap_or(0) + size_of::<Acknowledgement>() * frame.len())
+                as u64
+        }
         Some(_) => codec_cost(frame.clone()).unwrap_or(0) as u64,
     }
 }
@@ -182,6 +202,7 @@ pub fn decode<R: CodecRequest>(version: i16, body: Bytes) -> Result<R, RequestEr
 pub(crate) fn codec_version(api: ApiKey, version: i16) -> i16 {
     match api {
         ApiKey::ListOffsets => version.min(10),
+        ApiKey::DescribeShareGroupOffsets => 0, // only its response differs
         _ => version,
     }
 }

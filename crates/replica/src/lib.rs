@@ -23,6 +23,7 @@ pub mod producer_epoch_snapshot;
 pub mod producer_state;
 pub mod purgatory;
 pub mod replica;
+pub mod share_partition;
 pub mod transactions;
 
 mod bytes_reader;

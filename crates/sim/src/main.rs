@@ -22,6 +22,7 @@ mod invariants;
 mod libc_overrides;
 mod liveness;
 mod logging;
+mod modern_groups;
 mod network;
 mod node;
 mod planted_bugs;
@@ -71,6 +72,9 @@ struct Arguments {
     /// Skips the seeds in which the controller moves no replicas by itself.
     #[arg(long, requires = "seeds")]
     only_balancing: bool,
+    /// Skips the seeds without a consumer group and a share group.
+    #[arg(long, requires = "seeds")]
+    only_groups: bool,
     /// Prints one line for each seed that fails, and continues.
     #[arg(long, requires = "seeds")]
     keep_going: bool,
@@ -111,6 +115,7 @@ fn main() -> ExitCode {
                 let scenario = Scenario::new(*seed, mode);
                 (!arguments.only_transactions || scenario.transactions.is_some())
                     && (!arguments.only_balancing || scenario.has_automatic_moves())
+                    && (!arguments.only_groups || scenario.has_modern_groups)
             };
             seed_runner::run_all(history, range.clone().filter(is_wanted), arguments.keep_going)
         }

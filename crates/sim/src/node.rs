@@ -73,10 +73,14 @@ const PING_INTERVAL: Duration = Duration::from_millis(500);
 const ORDINARY_TICK_MS: &str = "34";
 
 /// Small limits, so that a short history reaches them.
-const SETTINGS: [(&str, &str); 11] = [
+const SETTINGS: [(&str, &str); 15] = [
     ("auto.balance.rebuild.delay.ms", "500"),
     ("group.initial.rebalance.delay.ms", "0"),
     ("group.min.session.timeout.ms", "100"),
+    ("group.consumer.session.timeout.ms", "800"),
+    ("group.share.session.timeout.ms", "800"),
+    ("group.share.record.lock.duration.ms", "400"),
+    ("group.share.delivery.count.limit", "25"),
     ("offsets.retention.check.interval.ms", "500"),
     ("log.index.interval.bytes", "512"),
     ("log.segment.delete.delay.ms", "100"),

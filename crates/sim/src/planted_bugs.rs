@@ -30,6 +30,7 @@ use tidelog_types::{
     replication_messages::{
         DurableOffsets, FetchOutcome, FetchedPartition, IsrRequest, IsrResponse, IsrState,
     },
+    share_messages::ShareStateOperation,
 };
 use tidelog_wal::{BatchRewriter, DecompressedBatch, RecoveredPartition, Snapshot};
 
@@ -111,6 +112,10 @@ pub enum Lapse {
     RacksIgnored,
     /// Brokers report no free disk space to the balancer.
     FreeSpaceHidden,
+    /// A coordinator takes a partition for released as soon as its owner knows of the revocation.
+    RevocationNotAwaited,
+    /// A coordinator confirms a share group's snapshot, but stores only its start offset.
+    AcknowledgementsNotStored,
     /// A coordinator confirms every transactional write.
     VerificationAlwaysAgrees,
     /// EndTxn succeeds before the Prepare record is committed.
@@ -180,6 +185,8 @@ impl Lapse {
             Lapse::FencedTooSoon => (StableLeaders, &[Availability]),
             Lapse::RacksIgnored => (VoterRacks, &[]),
             Lapse::FreeSpaceHidden => (Balance, &[]),
+            Lapse::RevocationNotAwaited => (OneOwner, &[]),
+            Lapse::AcknowledgementsNotStored => (FinalAcknowledgement, &[]),
             Lapse::VerificationAlwaysAgrees => (Verification, &[TransactionTimeout, Convergence]),
             Lapse::EndTxnAnsweredEarly => (DurableOutcome, &[]),
             Lapse::MarkerAcknowledgedEarly => (DurableMarkers, &[Verification]),
@@ -418,6 +425,11 @@ pub fn forged_response(request: &Request) -> Option<Response> {
 pub fn tamper_request(from: u64, mut request: Request) -> Request {
     transactions::tamper_request(&mut request);
     match (LEFT_OUT.get(), &mut request) {
+        (Some(Lapse::AcknowledgementsNotStored), Request::ShareState(request)) => {
+            if let ShareStateOperation::Write(snapshot) = &mut request.operation {
+                snapshot.batches.clear();
+            }
+        }
         (Some(Lapse::ReceivedIsHeld), Request::DurableOffsets { partitions, .. }) => {
             let memory = memory();
             for DurableOffsets { id, durable_end_offset, .. } in partitions {

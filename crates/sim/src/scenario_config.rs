@@ -57,6 +57,8 @@ pub struct Scenario {
     pub auto_balances: bool,
     /// Whether an operator decommissions a node.
     pub decommissions: bool,
+    /// Whether a consumer group (KIP-848) and a share group read the topic.
+    pub has_modern_groups: bool,
 }
 
 /// The parameters of a scenario with transactions.
@@ -123,6 +125,7 @@ impl Scenario {
             transactions: None,
             auto_balances: false,
             decommissions: false,
+            has_modern_groups: StdRng::seed_from_u64(seed ^ 0x932).random_ratio(1, 4),
         };
         let random = &mut StdRng::seed_from_u64(seed ^ 0x7a25);
         // Transactions make a run up to three times as expensive.

@@ -111,6 +111,8 @@ fn detect_lapse(lapse: Lapse) -> Result<(u64, String), String> {
         let scenario = Scenario::new(*seed, expected.mode);
         scenario.transactions.is_some() == expected.has_transactions
             && scenario.has_automatic_moves() == (expected.check == Check::Balance)
+            && scenario.has_modern_groups
+                == matches!(expected.check, Check::OneOwner | Check::FinalAcknowledgement)
     };
     let prefix = format!("{} ", name(&lapse));
     let known = LAPSE_SEEDS.lines().find_map(|line| line.strip_prefix(&prefix)?.parse().ok());

@@ -22,6 +22,7 @@ use crate::{
     invariants::ClusterModel,
     liveness::{self, Availability, CHECK_INTERVAL, StaleLeaders, Topology, WRITE_WITHIN},
     logging,
+    modern_groups::ModernGroups,
     network::Network,
     node::{Node, Running},
     planted_bugs::{self, Lapse},
@@ -62,6 +63,8 @@ pub struct Simulation {
     group: Group,
     /// Set once the topics exist, if the scenario has transactions.
     transaction_clients: Option<TransactionClients>,
+    /// Set once the topics exist, if the scenario has such groups.
+    modern_groups: Option<ModernGroups>,
     model: ClusterModel,
     /// Set while faults last in liveness mode.
     availability: Option<Availability>,
@@ -102,6 +105,7 @@ impl Simulation {
             is_producing: false,
             group: Group::new(),
             transaction_clients: None,
+            modern_groups: None,
             model: ClusterModel::new(scenario.clone()),
             availability: None,
             stale_leaders: StaleLeaders::default(),
@@ -124,6 +128,8 @@ impl Simulation {
             .scenario
             .transactions
             .map(|plan| TransactionClients::new(self.scenario.seed, &plan));
+        self.modern_groups =
+            self.scenario.has_modern_groups.then(|| ModernGroups::new(&self.scenario));
         let began = self.now;
         for Fault { at, what } in faults {
             self.run_to(began + at);
@@ -174,6 +180,11 @@ impl Simulation {
             is_read.then_some(()).ok_or_else(|| "nobody answers its members".to_owned())
         });
         self.finish_transactions();
+        self.run_until(Check::Convergence, "the modern groups have settled", |world| {
+            let mut groups = world.modern_groups.iter();
+            groups.try_for_each(|groups| groups.have_settled(world.model.metadata(), world.now))
+        });
+        self.modern_groups = None;
         if self.scenario.has_automatic_moves() {
             self.run_until(Check::Balance, "the controller has ended its moves", |world| {
                 world.has_topics()?;
@@ -301,6 +312,9 @@ impl Simulation {
         self.availability.iter_mut().for_each(|rule| rule.step(nodes, model, random));
         self.group.step(nodes, model.metadata(), random, self.now);
         self.transaction_clients.iter_mut().for_each(|clients| clients.step(nodes, model));
+        if let Some(groups) = &mut self.modern_groups {
+            groups.step(nodes, model.metadata(), self.now, self.is_producing);
+        }
     }
 
     fn run_timed_checks(&mut self) {

@@ -103,6 +103,10 @@ pub enum Situation {
     UnstableOffset,
     /// A transaction committed an offset that a later record had already replaced.
     EarlierOffsetCommittedLater,
+    /// A member gave up a partition at its coordinator's request.
+    PartitionRevoked,
+    /// A share consumer's acknowledgement was confirmed.
+    AcknowledgementConfirmed,
 }
 
 /// One bit for each situation that this process has reached.

@@ -84,6 +84,10 @@ pub enum Check {
     ExactlyOnce,
     /// Without faults, no transaction stays open for 10 s longer than its timeout.
     TransactionTimeout,
+    /// No two members of a consumer group own a partition at the same time.
+    OneOwner,
+    /// A fetch that begins after a record's acceptance or rejection was confirmed doesn't get it.
+    FinalAcknowledgement,
 }
 
 /// Fails the simulation with a violation of `$check` unless `$holds` is true.

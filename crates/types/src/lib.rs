@@ -12,6 +12,7 @@ pub mod client_quota;
 pub mod clock;
 pub mod error_code;
 pub mod file_region;
+pub mod group_config;
 pub mod ids;
 pub mod offsets_and_epochs;
 pub mod principal;
@@ -23,6 +24,7 @@ pub mod replication_messages;
 pub mod scram_credential;
 pub mod secret;
 pub mod setting_definition;
+pub mod share_messages;
 pub mod topic_settings;
 pub mod transaction_messages;
 

@@ -152,7 +152,7 @@ const SUPPORT: &[(&str, Support)] = &[
     ("compression.type", Support::Honoured),
     ("compression.zstd.level", Support::Honoured),
     ("delete.retention.ms", Support::Honoured),
-    ("errors.deadletterqueue.group.enable", Support::NotYet("there are no share groups")),
+    ("errors.deadletterqueue.group.enable", Support::Honoured),
     ("file.delete.delay.ms", Support::Honoured),
     ("flush.messages", FLUSH_IGNORED),
     ("flush.ms", FLUSH_IGNORED),

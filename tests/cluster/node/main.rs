@@ -42,4 +42,5 @@ mod released_formats;
 mod request_pipelining;
 mod secure_listeners;
 mod security_settings;
+mod share_groups;
 mod unsupported_clients;

@@ -4,15 +4,17 @@
 use kafka_protocol::messages::{
     AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, AddRaftVoterRequest,
     AlterClientQuotasRequest, AlterPartitionReassignmentsRequest, AlterReplicaLogDirsRequest,
-    AlterUserScramCredentialsRequest, ApiKey, BrokerId, ConsumerGroupDescribeRequest,
-    CreateAclsRequest, CreateDelegationTokenRequest, DeleteAclsRequest,
-    DeleteShareGroupOffsetsRequest, DescribeAclsRequest, DescribeClientQuotasRequest,
-    DescribeDelegationTokenRequest, DescribeShareGroupOffsetsRequest, DescribeTransactionsRequest,
+    AlterShareGroupOffsetsRequest, AlterUserScramCredentialsRequest, ApiKey, BrokerId,
+    ConsumerGroupDescribeRequest, ConsumerGroupHeartbeatRequest, CreateAclsRequest,
+    CreateDelegationTokenRequest, DeleteAclsRequest, DeleteShareGroupOffsetsRequest,
+    DescribeAclsRequest, DescribeClientQuotasRequest, DescribeDelegationTokenRequest,
+    DescribeShareGroupOffsetsRequest, DescribeTransactionsRequest,
     DescribeUserScramCredentialsRequest, ElectLeadersRequest, EndTxnRequest,
     ExpireDelegationTokenRequest, GroupId, ListPartitionReassignmentsRequest,
     ListTransactionsRequest, RemoveRaftVoterRequest, RenewDelegationTokenRequest,
-    SaslAuthenticateRequest, SaslHandshakeRequest, ShareGroupDescribeRequest, TransactionalId,
-    TxnOffsetCommitRequest, UnregisterBrokerRequest, WriteTxnMarkersRequest,
+    SaslAuthenticateRequest, SaslHandshakeRequest, ShareAcknowledgeRequest, ShareFetchRequest,
+    ShareGroupDescribeRequest, ShareGroupHeartbeatRequest, TransactionalId, TxnOffsetCommitRequest,
+    UnregisterBrokerRequest, WriteTxnMarkersRequest,
     add_partitions_to_txn_request::{AddPartitionsToTxnTopic, AddPartitionsToTxnTransaction},
     add_raft_voter_request::Listener,
     alter_client_quotas_request::{EntityData, EntryData, OpData},
@@ -163,6 +165,36 @@ fn group_frame(api: ApiKey, version: i16) -> Option<Vec<u8>> {
         ApiKey::ConsumerGroupDescribe => {
             frame(&ConsumerGroupDescribeRequest::default().with_group_ids(groups), version)
         }
+        ApiKey::ConsumerGroupHeartbeat => {
+            let request = ConsumerGroupHeartbeatRequest::default()
+                .with_group_id(text("consumers").into())
+                .with_member_id(text("member"))
+                .with_rebalance_timeout_ms(1000)
+                .with_subscribed_topic_names(Some(vec![victim()]))
+                .with_subscribed_topic_regex((version >= 1).then(|| text("v.*")))
+                .with_topic_partitions(Some(Vec::new()));
+            frame(&request, version)
+        }
+        ApiKey::ShareGroupHeartbeat => {
+            let request = ShareGroupHeartbeatRequest::default()
+                .with_group_id(text("sharers").into())
+                .with_member_id(text("member"))
+                .with_subscribed_topic_names(Some(vec![victim()]));
+            frame(&request, version)
+        }
+        ApiKey::ShareFetch => {
+            let request = ShareFetchRequest::default()
+                .with_group_id(Some(text("sharers").into()))
+                .with_member_id(Some(text("member")));
+            with_flags(frame(&request, version), version, 2)
+        }
+        ApiKey::ShareAcknowledge => {
+            with_flags(frame(&ShareAcknowledgeRequest::default(), version), version, 1)
+        }
+        ApiKey::AlterShareGroupOffsets => frame(
+            &AlterShareGroupOffsetsRequest::default().with_group_id(text("idle").into()),
+            version,
+        ),
         ApiKey::ShareGroupDescribe => {
             frame(&ShareGroupDescribeRequest::default().with_group_ids(groups), version)
         }
@@ -186,4 +218,11 @@ pub fn unknown_frame(key: i16, version: i16) -> Vec<u8> {
     assert_eq!((key, version), (89, 0), "give it an honest request here");
     // StreamsGroupDescribe: no client id, one group of one letter, no operations.
     vec![0, 89, 0, 0, 0, 0, 0, 1, 255, 255, 0, 2, 2, b'a', 0, 0]
+}
+
+/// Adds the flags of version 2 to a share request. It ends with as many empty arrays, and its tags.
+fn with_flags(mut frame: Vec<u8>, version: i16, flags: usize) -> Vec<u8> {
+    let position = frame.len() - flags - 1;
+    frame.splice(position..position, vec![0; if version == 2 { flags } else { 0 }]);
+    frame
 }

@@ -23,11 +23,12 @@ use tidelog_raft::RaftHandle;
 use tidelog_security::sasl::LoginError;
 use tidelog_types::{BrokerId, Clock, Principal, Secret, TopicIdPartition, Uuid};
 use tidelog_wal::Wal;
+use tokio::sync::Semaphore;
 
 use super::{
-    fetch_sessions::FetchSessions, node_report::ProcessInfo, recompressor::Recompressor,
-    request_context::RequestContext, throttling, timestamp_scan_thread::RecordWalker,
-    unsupported_feature_logging::UnsupportedFeatureLog,
+    fetch_sessions::FetchSessions, heartbeat_pacer::HeartbeatPacer, node_report::ProcessInfo,
+    recompressor::Recompressor, request_context::RequestContext, throttling,
+    timestamp_scan_thread::RecordWalker, unsupported_feature_logging::UnsupportedFeatureLog,
 };
 use crate::{
     common::timer_thread::TimerThread,
@@ -41,6 +42,7 @@ use crate::{
     },
     replication::Replication,
     security::{audit_log::AuditLog, authorizer::Authorizer, logins::Logins, quotas::Quotas},
+    share::ShareGroups,
     transactions::{TransactionTasks, Transactions},
 };
 
@@ -69,6 +71,12 @@ pub struct Broker {
     pub(crate) quotas: Quotas,
     pub(crate) recompressor: Recompressor,
     pub(crate) groups: GroupCoordinator,
+    pub(crate) shares: Arc<ShareGroups>,
+    pub(crate) heartbeat_pacer: Mutex<HeartbeatPacer>,
+    /// Lets one subscription pattern be resolved at a time.
+    pub(crate) pattern_turn: Arc<Semaphore>,
+    /// Bounds the tasks that resolve a pattern without a waiting client.
+    pub(crate) pattern_refreshes: Arc<Semaphore>,
     pub(crate) transaction_coordinator: TransactionCoordinator,
     pub(crate) transactions: Arc<Transactions>,
     pub(crate) transaction_tasks: TransactionTasks,
@@ -211,6 +219,7 @@ impl Broker {
     /// a new coordinator.
     pub fn stop_coordinators(&self) {
         self.transaction_tasks.stop();
+        self.shares.stop();
         self.groups.stop();
         self.transaction_coordinator.stop();
     }

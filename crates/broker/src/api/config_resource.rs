@@ -99,7 +99,7 @@ pub(crate) fn resource(kind: i8, name: &str) -> Result<ConfigResource, ResourceE
             "loggers have no levels of their own: set logging.level of the broker".to_owned(),
         ),
         CLIENT_METRICS => reject("client metrics are not collected yet".to_owned()),
-        GROUP => reject("groups have no settings of their own yet".to_owned()),
+        GROUP => Ok(ConfigResource::Group(name.to_owned())),
         other => reject(format!("Unknown resource type {other}")),
     }
 }
@@ -281,7 +281,7 @@ mod tests {
             (BROKER, "one", None, false),
             (BROKER_LOGGER, "1", None, false),
             (CLIENT_METRICS, "m", None, false),
-            (GROUP, "g", None, false),
+            (GROUP, "g", Some(ConfigResource::Group("g".to_owned())), true),
             (0, "", None, false),
             (-1, "t", None, false),
         ] {

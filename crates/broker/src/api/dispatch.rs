@@ -30,10 +30,11 @@ use super::{
         describe_log_dirs, describe_producers, describe_quorum, describe_topic_partitions,
         describe_transactions, elect_leaders, end_txn, fetch, find_coordinator, heartbeat,
         incremental_alter_configs, init_producer_id, join_group, leave_group,
-        list_config_resources, list_groups, list_offsets, list_transactions, metadata,
-        offset_commit, offset_delete, offset_fetch, offset_for_leader_epoch, produce, raft_voters,
-        reassignments, sasl, scram_credentials, sync_group, txn_offset_commit, unregister_broker,
-        unsupported_group_apis, update_features, write_txn_markers,
+        list_config_resources, list_groups, list_offsets, list_transactions, member_heartbeat,
+        metadata, modern_group_describe, offset_commit, offset_delete, offset_fetch,
+        offset_for_leader_epoch, produce, raft_voters, reassignments, sasl, scram_credentials,
+        share_fetch, share_group_offsets, streams_group_describe, sync_group, txn_offset_commit,
+        unregister_broker, update_features, write_txn_markers,
     },
     request_context::{ClientConnection, ConnectionState, Origin, RequestContext, close_reason},
     throttling,
@@ -258,6 +259,11 @@ fn access_rule_for(api_key: ApiKey) -> AccessRule {
         | ApiKey::ShareGroupDescribe
         | ApiKey::StreamsGroupDescribe
         | ApiKey::DescribeShareGroupOffsets
+        | ApiKey::ConsumerGroupHeartbeat
+        | ApiKey::ShareGroupHeartbeat
+        | ApiKey::ShareFetch
+        | ApiKey::ShareAcknowledge
+        | ApiKey::AlterShareGroupOffsets
         | ApiKey::DeleteShareGroupOffsets => InHandler,
     }
 }
@@ -323,10 +329,15 @@ fn handler_for(api_key: ApiKey) -> Handler {
         ApiKey::UnregisterBroker => unregister_broker::handle,
         ApiKey::AddRaftVoter => raft_voters::add,
         ApiKey::RemoveRaftVoter => raft_voters::remove,
-        ApiKey::ConsumerGroupDescribe => unsupported_group_apis::describe_consumer_groups,
-        ApiKey::ShareGroupDescribe => unsupported_group_apis::describe_share_groups,
-        ApiKey::StreamsGroupDescribe => unsupported_group_apis::describe_streams_groups,
-        ApiKey::DescribeShareGroupOffsets => unsupported_group_apis::describe_share_offsets,
-        ApiKey::DeleteShareGroupOffsets => unsupported_group_apis::delete_share_offsets,
+        ApiKey::ConsumerGroupHeartbeat => member_heartbeat::consumer,
+        ApiKey::ConsumerGroupDescribe => modern_group_describe::consumer,
+        ApiKey::ShareGroupHeartbeat => member_heartbeat::share,
+        ApiKey::ShareGroupDescribe => modern_group_describe::share,
+        ApiKey::ShareFetch => share_fetch::fetch,
+        ApiKey::ShareAcknowledge => share_fetch::acknowledge,
+        ApiKey::DescribeShareGroupOffsets => share_group_offsets::describe,
+        ApiKey::AlterShareGroupOffsets => share_group_offsets::alter,
+        ApiKey::DeleteShareGroupOffsets => share_group_offsets::delete,
+        ApiKey::StreamsGroupDescribe => streams_group_describe::handle,
     }
 }

@@ -6,6 +6,7 @@ use tidelog_coordinator::{GroupRequest, GroupResponse};
 use tidelog_net::request_handler_trait::{CloseReason, Handled};
 use tidelog_protocol::Outgoing;
 use tidelog_types::{ErrorCode, TopicIdPartition};
+use tokio::time::timeout;
 
 use super::{
     broker::Broker,
@@ -55,4 +56,18 @@ where
         Ok((TopicIdPartition { topic_id, partition }, request))
     });
     call_coordinator(broker, &broker.groups.handle, calls, timeout, finish)
+}
+
+/// Sends one request to a group's shard, for a handler that has more to do afterwards.
+pub(crate) async fn call_group(
+    broker: &Broker,
+    group_id: &str,
+    request: GroupRequest,
+) -> ShardResult {
+    let image = broker.image.load_full();
+    let shard = offsets_topic::find(&image).zip(partition_of(&image, group_id));
+    let shard = shard.map(|(topic_id, partition)| TopicIdPartition { topic_id, partition });
+    let shard = shard.filter(|it| !broker.may_be_deposed(*it)).ok_or(ErrorCode::NotCoordinator)?;
+    let response = timeout(COMMIT_TIMEOUT, broker.groups.handle.call(shard.partition, request));
+    response.await.unwrap_or(Err(ErrorCode::CoordinatorNotAvailable))
 }

@@ -10,6 +10,7 @@ use tidelog_protocol::{
     fetch::FetchResponse,
     leader_hint::{CurrentLeader, NodeEndpoint},
     produce::ProduceResponse,
+    share_groups::ShareResponse,
 };
 use tidelog_types::{BrokerId, ErrorCode};
 
@@ -52,6 +53,19 @@ pub(crate) fn hint_fetch(broker: &Broker, context: &RequestContext, response: &m
                 let leader = hints.leader(broker, context, &topic.topic, partition.partition);
                 partition.current_leader = leader;
             }
+        }
+    }
+    response.node_endpoints = hints.endpoints(broker, context);
+}
+
+/// Adds the current leader of each partition for which a share consumer contacted the wrong broker.
+pub(crate) fn hint_share(broker: &Broker, context: &RequestContext, response: &mut ShareResponse) {
+    let mut hints = Hints::default();
+    for (id, partition) in &mut response.partitions {
+        if partition.fetch_error.into_iter().chain(partition.acknowledge_error).any(is_misdirected)
+        {
+            let topic = TopicRef::Id(id.topic_id);
+            partition.current_leader = hints.leader(broker, context, &topic, id.partition);
         }
     }
     response.node_endpoints = hints.endpoints(broker, context);

@@ -23,6 +23,7 @@ use crate::{
     lifecycle::{BrokerRequest, Cluster, LifecycleManager},
     metadata::controller_handle::FailureSlot,
     replication::{Replication, ReplicationContext},
+    share::ShareGroups,
     transactions::Transactions,
 };
 
@@ -34,6 +35,7 @@ pub(crate) struct ClusterService {
     replication: Arc<OnceLock<Arc<Replication>>>,
     /// Set once the coordinators run.
     transactions: Arc<OnceLock<Weak<Transactions>>>,
+    shares: Arc<OnceLock<Weak<ShareGroups>>>,
     /// Set once the broker serves requests.
     broker: Arc<OnceLock<Weak<Broker>>>,
 }
@@ -45,6 +47,7 @@ impl ClusterService {
             cluster: Arc::clone(cluster),
             replication: Arc::default(),
             transactions: Arc::default(),
+            shares: Arc::default(),
             broker: Arc::default(),
         };
         cluster.join(registering, Arc::new(service.clone()));
@@ -61,6 +64,11 @@ impl ClusterService {
     pub fn accept_transactions(&self, transactions: &Arc<Transactions>) {
         let first = self.transactions.set(Arc::downgrade(transactions));
         assert!(first.is_ok(), "a broker starts once");
+    }
+
+    /// Starts accepting share state and dead letters.
+    pub fn accept_share_requests(&self, shares: &Arc<ShareGroups>) {
+        assert!(self.shares.set(Arc::downgrade(shares)).is_ok(), "a broker starts once");
     }
 
     /// Starts accepting client requests that other brokers forward.
@@ -123,6 +131,10 @@ async fn handle_peer_request(
             | Request::FindTransactions { .. }),
             _,
         ) => serve_transactions(service, request).await,
+        (request @ (Request::ShareState(_) | Request::AppendDeadLetters { .. }), _) => {
+            let response = serve_shares(service, request).await;
+            response.unwrap_or_else(|code| rejection(code, code.text().to_owned()))
+        }
         _ if !cluster.is_active_controller() => cluster.not_leader(),
         (Request::Forward(request), _) => {
             serve_forwarded(service, Principal::anonymous(), request).await
@@ -167,6 +179,14 @@ async fn serve_transactions(service: &ClusterService, request: Request) -> Respo
     response.await.unwrap_or_else(|_| unavailable())
 }
 
+/// Serves a request about share groups, also on the client runtime.
+async fn serve_shares(service: &ClusterService, request: Request) -> Result<Response, ErrorCode> {
+    let unavailable = ErrorCode::CoordinatorNotAvailable;
+    let shares = service.shares.get().and_then(Weak::upgrade).ok_or(unavailable)?;
+    let response = service.cluster.runtime.spawn(async move { shares.serve_broker(request).await });
+    response.await.unwrap_or(Err(unavailable))
+}
+
 /// Serves a forwarded client request, also on the client runtime.
 async fn serve_forwarded(
     service: &ClusterService,
@@ -204,6 +224,8 @@ async fn send_to_metadata_thread(cluster: &Cluster, from: &NodeInfo, request: Re
         | Request::LogOffsets(_)
         | Request::DescribeLogs { .. }
         | Request::DiskUsage
+        | Request::ShareState(_)
+        | Request::AppendDeadLetters { .. }
         | Request::WriteMarkers(_)
         | Request::Verify(_)
         | Request::FindTransactions { .. } => {

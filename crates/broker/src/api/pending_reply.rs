@@ -1,7 +1,6 @@
-//! Pending replies, which wait for a result from another thread.
+//! Pending replies, which wait for a result from another thread or for a future.
 
 use std::{
-    future::Future as _,
     pin::Pin,
     task::{Context, Poll},
     time::{Duration, Instant},
@@ -59,6 +58,20 @@ where
     Handled::Reply(Reply::Pending(Box::new(awaited)))
 }
 
+/// Returns a response that is already encoded.
+pub(crate) fn ready(response: Result<Outgoing, CloseReason>) -> Handled {
+    response.map_or_else(Handled::Close, |outgoing| Handled::Reply(Reply::Ready(outgoing)))
+}
+
+/// Responds with a future's result. The future starts once the connection's earlier responses are
+/// complete, and is dropped if the client disconnects or the broker shuts down.
+pub(crate) fn respond_with(
+    response: impl Future<Output = Result<Outgoing, CloseReason>> + Send + 'static,
+) -> Handled {
+    let reply = FutureReply { response: Box::pin(response), shutdown_at: None };
+    Handled::Reply(Reply::Pending(Box::new(reply)))
+}
+
 /// Converts a request's `timeout_ms`. A negative value becomes zero.
 pub(crate) fn timeout(milliseconds: i32) -> Duration {
     Duration::from_millis(u64::try_from(milliseconds).unwrap_or(0))
@@ -93,5 +106,28 @@ where
 
     fn expire(&mut self) -> Poll<Result<Outgoing, CloseReason>> {
         self.finish(WaitOutcome::TimedOut)
+    }
+}
+
+struct FutureReply {
+    response: Pin<Box<dyn Future<Output = Result<Outgoing, CloseReason>> + Send>>,
+    shutdown_at: Option<Instant>,
+}
+
+impl PendingReply for FutureReply {
+    fn poll_reply(&mut self, context: &mut Context<'_>) -> Poll<Result<Outgoing, CloseReason>> {
+        self.response.as_mut().poll(context)
+    }
+
+    fn deadline(&self) -> Option<Instant> {
+        self.shutdown_at
+    }
+
+    fn expire(&mut self) -> Poll<Result<Outgoing, CloseReason>> {
+        Poll::Ready(Err(CloseReason::Shutdown))
+    }
+
+    fn on_shutdown(&mut self) {
+        self.shutdown_at.get_or_insert_with(Instant::now);
     }
 }

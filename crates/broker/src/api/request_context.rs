@@ -22,6 +22,7 @@ use crate::{
         connection_login::ConnectionLogin,
         quotas::{ClientQuotas, QuotaCache},
     },
+    share::ShareSession,
 };
 
 /// The maximum number of topics, partitions or other items in a request that the generic codec
@@ -76,6 +77,8 @@ pub struct ConnectionState {
     /// Unused on a listener without SASL.
     pub(crate) login: Mutex<ConnectionLogin>,
     pub(crate) quotas: QuotaCache,
+    /// The share sessions that were opened on this connection, and end with it.
+    pub(crate) share_sessions: Mutex<Vec<Arc<ShareSession>>>,
     /// Set by ApiVersions.
     pub(crate) counted: Mutex<Option<CountedConnection>>,
 }

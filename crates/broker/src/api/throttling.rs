@@ -101,7 +101,7 @@ impl RequestContext {
     pub(super) fn throttle_response(&self, response: &mut Outgoing) {
         let Some(quotas) = &self.quotas else { return };
         let mutation_delay = match self.header.api_key {
-            ApiKey::Produce | ApiKey::Fetch => return,
+            ApiKey::Produce | ApiKey::Fetch | ApiKey::ShareFetch => return,
             ApiKey::CreateTopics | ApiKey::DeleteTopics | ApiKey::CreatePartitions => {
                 quotas.throttle(QuotaKind::ControllerMutation)
             }

@@ -3,13 +3,14 @@
 use std::fmt::Write as _;
 
 use tidelog_types::{
+    group_config::GroupConfig,
     setting_definition::Property,
     topic_settings::{Support, TopicSettings},
 };
 
 use crate::config::{NodeSettings, memory_budgets::default_rule, topic_defaults::broker_synonyms};
 
-/// Returns the node settings and the topic settings as Markdown tables.
+/// Returns the settings of nodes, topics and groups as Markdown tables.
 #[must_use]
 pub fn tables() -> String {
     let mut text = "## A node's settings\n\n\
@@ -40,6 +41,12 @@ pub fn tables() -> String {
         }
         row(&mut text, property, &[&note]);
     }
+    text.push_str(
+        "\n## A group's settings\n\n\
+         | key | default | accepts | what it does |\n\
+         |---|---|---|---|\n",
+    );
+    GroupConfig::PROPERTIES.iter().for_each(|property| row(&mut text, property, &[property.doc]));
     text
 }
 

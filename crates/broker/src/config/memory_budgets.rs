@@ -18,7 +18,7 @@ const WAL_BYTES_MIN: i64 = GIB;
 
 /// The budgets that are a share of the memory. Together they are about half of it. The rest is for
 /// the partitions' state, the allocator's overhead, socket buffers and the page cache.
-const BUDGETS: [(&str, Share); 9] = [
+const BUDGETS: [(&str, Share); 10] = [
     // A start after a crash replays what the tail cache held, so a larger one would slow it down.
     ("wal.tail.max.bytes", Share::bytes(8, 24 * MIB, GIB)),
     // Queued records are part of the tail cache. A longer queue would only add latency.
@@ -27,6 +27,7 @@ const BUDGETS: [(&str, Share); 9] = [
     ("queued.max.response.bytes", Share::bytes(16, 8 * MIB, 256 * MIB)),
     ("group.memory.max.bytes", Share::bytes(16, 8 * MIB, 256 * MIB)),
     ("transaction.memory.max.bytes", Share::bytes(16, 8 * MIB, 256 * MIB)),
+    ("share.memory.max.bytes", Share::bytes(64, 2 * MIB, 64 * MIB)),
     ("log.cleaner.dedupe.buffer.size", Share::bytes(16, 4 * MIB, 128 * MIB)),
     ("raft.cold.cache.bytes", Share::bytes(64, 2 * MIB, 16 * MIB)),
     (

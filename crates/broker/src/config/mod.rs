@@ -7,6 +7,7 @@ mod cluster_limits;
 pub mod cluster_validation;
 pub mod config_doc;
 pub(crate) mod dynamic_config;
+pub(crate) mod group_config;
 pub(crate) mod heartbeat_fencing_timeouts;
 mod listener_security;
 pub mod listener_settings;
@@ -22,6 +23,7 @@ use std::{
     path::PathBuf,
 };
 
+use tidelog_coordinator::MigrationPolicy;
 use tidelog_net::config::NetConfig;
 use tidelog_raft::RaftSettings;
 use tidelog_security::{sasl::SaslSettings, tls::TlsSettings};
@@ -409,8 +411,52 @@ settings! {
         /// Longest `session.timeout.ms` that a consumer may ask for, in milliseconds.
         group_max_session_timeout_ms: i32 = "group.max.session.timeout.ms",
             Kind::Int { min: 1, max: INT_MAX }, "1800000";
-        /// Most members of one group. Others are refused.
+        /// Most members of one classic group. Others are refused.
         group_max_size: i32 = "group.max.size", Kind::Int { min: 1, max: INT_MAX }, "10000";
+        /// Default of a group's `consumer.session.timeout.ms`.
+        group_consumer_session_timeout_ms: u32 = "group.consumer.session.timeout.ms",
+            Kind::Int { min: 1, max: INT_MAX }, "45000";
+        /// Default of a group's `consumer.heartbeat.interval.ms`.
+        group_consumer_heartbeat_interval_ms: u32 = "group.consumer.heartbeat.interval.ms",
+            Kind::Int { min: 1, max: INT_MAX }, "5000";
+        /// Default of a group's `consumer.assignment.interval.ms`.
+        group_consumer_assignment_interval_ms: u32 = "group.consumer.assignment.interval.ms",
+            Kind::Int { min: 0, max: INT_MAX }, "1000";
+        /// Most members of one consumer group. Others are refused.
+        group_consumer_max_size: usize = "group.consumer.max.size",
+            Kind::Int { min: 1, max: INT_MAX }, "10000";
+        /// Whether a classic group with members may become a consumer group (`upgrade`), and back
+        /// (`downgrade`).
+        group_consumer_migration_policy: MigrationPolicy = "group.consumer.migration.policy",
+            Kind::Form("bidirectional, upgrade, downgrade or disabled"), "bidirectional";
+        /// Default of a group's `share.session.timeout.ms`.
+        group_share_session_timeout_ms: u32 = "group.share.session.timeout.ms",
+            Kind::Int { min: 1, max: INT_MAX }, "45000";
+        /// Default of a group's `share.heartbeat.interval.ms`.
+        group_share_heartbeat_interval_ms: u32 = "group.share.heartbeat.interval.ms",
+            Kind::Int { min: 1, max: INT_MAX }, "5000";
+        /// Default of a group's `share.assignment.interval.ms`.
+        group_share_assignment_interval_ms: u32 = "group.share.assignment.interval.ms",
+            Kind::Int { min: 0, max: INT_MAX }, "1000";
+        /// Most members of one share group. Others are refused.
+        group_share_max_size: usize = "group.share.max.size",
+            Kind::Int { min: 1, max: INT_MAX }, "200";
+        /// Default of a group's `share.delivery.count.limit`.
+        group_share_delivery_count_limit: u16 = "group.share.delivery.count.limit",
+            Kind::Int { min: 2, max: 25 }, "5";
+        /// Default of a group's `share.partition.max.record.locks`.
+        group_share_partition_max_record_locks: u32 = "group.share.partition.max.record.locks",
+            Kind::Int { min: 100, max: 10_000 }, "2000";
+        /// Default of a group's `share.record.lock.duration.ms`.
+        group_share_record_lock_duration_ms: u32 = "group.share.record.lock.duration.ms",
+            Kind::Int { min: 1, max: INT_MAX }, "30000";
+        /// Most share consumers that fetch from this node.
+        group_share_max_share_sessions: usize = "group.share.max.share.sessions",
+            Kind::Int { min: 1, max: INT_MAX }, "2000";
+        /// Memory for the sessions and record locks of share consumers, in bytes. New sessions are
+        /// refused at three quarters of it, and no new records are delivered while it is full.
+        share_memory_max_bytes: i64 = "share.memory.max.bytes",
+            Kind::Long { min: 65_536, max: i64::MAX }, "67108864";
         /// Memory for all groups, their members and offsets, in bytes. New groups and members are
         /// refused when it is almost full; raise it if `tidelog_group_memory_refusals_total` rises.
         group_memory_max_bytes: i64 = "group.memory.max.bytes",

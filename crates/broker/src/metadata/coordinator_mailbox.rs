@@ -2,13 +2,18 @@
 
 use std::sync::{Mutex, PoisonError};
 
+use arc_swap::ArcSwap;
 use tokio::sync::Notify;
+
+use super::coordinator_metadata::CoordinatorMetadata;
 
 /// The state that the coordinator loop shares with the metadata thread.
 #[derive(Debug, Default)]
 pub(crate) struct CoordinatorMailbox {
     /// Notified when the metadata has changed or the loop must stop.
     pub notify: Notify,
+    /// The newest metadata. It is stored before the partitions' roles change.
+    pub metadata: ArcSwap<CoordinatorMetadata>,
     state: Mutex<MailboxState>,
 }
 

@@ -3,5 +3,6 @@
 
 pub(crate) mod controller_handle;
 pub(crate) mod coordinator_mailbox;
+pub(crate) mod coordinator_metadata;
 pub(crate) mod metadata_loop;
 mod queue_byte_limit;

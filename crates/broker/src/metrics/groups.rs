@@ -9,6 +9,7 @@ use tidelog_protocol::node_report_tagged_field::StalledGroup;
 use super::{
     coordinator::{CoordinatorMetrics, register},
     series_table::{SeriesTable, gauge_table},
+    share_groups::ShareMetrics,
 };
 
 const TOPIC: &str = "__consumer_offsets";
@@ -18,6 +19,8 @@ const TOPIC: &str = "__consumer_offsets";
 pub struct GroupMetrics {
     /// The set that the coordinator runtime updates.
     pub runtime: Arc<CoordinatorMetrics>,
+    /// The set that the leaders of share groups' partitions update.
+    pub share: ShareMetrics,
     /// The estimated memory use of all groups.
     pub memory_bytes: IntGauge,
     /// The number of committed offsets.
@@ -39,8 +42,15 @@ pub struct GroupMetrics {
 }
 
 /// The states of a group.
-pub const STATES: [&str; 5] =
-    ["Empty", "PreparingRebalance", "CompletingRebalance", "Stable", "Dead"];
+pub const STATES: [&str; 7] = [
+    "Empty",
+    "PreparingRebalance",
+    "CompletingRebalance",
+    "Stable",
+    "Dead",
+    "Assigning",
+    "Reconciling",
+];
 
 impl GroupMetrics {
     /// Creates all metrics and registers them.
@@ -56,6 +66,7 @@ impl GroupMetrics {
         let (lag_records, lag_seconds) = register_lag(registry)?;
         Ok(GroupMetrics {
             runtime: Arc::new(CoordinatorMetrics::register(registry, "group", TOPIC)?),
+            share: ShareMetrics::register(registry)?,
             stalled: Mutex::default(),
             memory_bytes: gauge(
                 "tidelog_group_memory_bytes",

@@ -5,6 +5,7 @@
 //! fetch's set of changed partitions or the ISR watch.
 
 mod append;
+pub(crate) mod batch_reads;
 pub mod compaction_scheduler;
 mod consumer_reads;
 pub(crate) mod damaged_partition_report;

@@ -36,6 +36,7 @@ use crate::{
         compaction_scheduler, replica_manager::ReplicaManager, retention_scheduler::Retention,
     },
     replication::ReplicationContext,
+    share::ShareGroups,
     startup::{BrokerParts, MetadataComponents, assemble},
     transactions::{TransactionTasks, Transactions},
 };
@@ -53,6 +54,7 @@ pub struct SteppedBroker {
     transaction_coordinator: TransactionHandle,
     transactions: Arc<Transactions>,
     _transaction_tasks: TransactionTasks,
+    shares: Arc<ShareGroups>,
     retention: Retention,
     registered: Receiver<Result<(), MetadataLoopError>>,
     /// Taken when replication starts, which is after registration.
@@ -86,6 +88,7 @@ impl SteppedBroker {
             groups.clone(),
             Some(&service),
         );
+        let shares = shared.share_groups(&settings, groups.clone(), Some(&service));
         let (me, leased) = (context.me, Arc::clone(&cluster));
         let (image, replicas) = (Arc::clone(&shared.image), Arc::clone(&shared.replicas));
         runtime.spawn(async move { leased.lease.watch(me, &image, &replicas, || {}).await });
@@ -101,6 +104,7 @@ impl SteppedBroker {
             transaction_coordinator,
             transactions,
             _transaction_tasks: transaction_tasks,
+            shares,
             retention,
             registered,
             replication_context: Some(context),
@@ -174,6 +178,12 @@ impl SteppedBroker {
     #[must_use]
     pub fn transactions(&self) -> &Arc<Transactions> {
         &self.transactions
+    }
+
+    /// Returns the part of the broker that serves share consumers.
+    #[must_use]
+    pub fn shares(&self) -> &Arc<ShareGroups> {
+        &self.shares
     }
 
     /// Creates topics, if this broker is the active controller.

@@ -122,18 +122,26 @@ fn check_api(test: &BrokerTest, key: ApiKey, version: i16, id: uuid::Uuid) {
         ApiKey::AlterClientQuotas | ApiKey::DescribeClientQuotas => {
             quotas::check_api(test, version)
         }
+        ApiKey::ConsumerGroupHeartbeat
+        | ApiKey::ShareGroupHeartbeat
+        | ApiKey::ShareFetch
+        | ApiKey::ShareAcknowledge
+        | ApiKey::AlterShareGroupOffsets
+        | ApiKey::ConsumerGroupDescribe
+        | ApiKey::ShareGroupDescribe
+        | ApiKey::DescribeShareGroupOffsets
+        | ApiKey::DeleteShareGroupOffsets => {
+            crate::modern_group_apis::check_api(test, key, version)
+        }
         ApiKey::AddRaftVoter
         | ApiKey::AlterPartitionReassignments
         | ApiKey::AlterReplicaLogDirs
         | ApiKey::AlterUserScramCredentials
-        | ApiKey::ConsumerGroupDescribe
         | ApiKey::CreateAcls
         | ApiKey::CreateDelegationToken
         | ApiKey::DeleteAcls
-        | ApiKey::DeleteShareGroupOffsets
         | ApiKey::DescribeAcls
         | ApiKey::DescribeDelegationToken
-        | ApiKey::DescribeShareGroupOffsets
         | ApiKey::DescribeUserScramCredentials
         | ApiKey::ElectLeaders
         | ApiKey::ExpireDelegationToken
@@ -142,7 +150,6 @@ fn check_api(test: &BrokerTest, key: ApiKey, version: i16, id: uuid::Uuid) {
         | ApiKey::RenewDelegationToken
         | ApiKey::SaslAuthenticate
         | ApiKey::SaslHandshake
-        | ApiKey::ShareGroupDescribe
         | ApiKey::StreamsGroupDescribe
         | ApiKey::UnregisterBroker => {
             unsupported_apis::check_api(test, key, version);
@@ -362,7 +369,7 @@ fn an_unknown_api_versions_version_gets_the_supported_range_in_version_0() {
 #[test]
 fn an_unsupported_or_malformed_request_closes_the_connection() {
     let test = BrokerTest::new();
-    let heartbeat = vec![0, 68, 0, 0, 0, 0, 0, 42, 255, 255]; // ConsumerGroupHeartbeat
+    let heartbeat = vec![0, 88, 0, 0, 0, 0, 0, 42, 255, 255]; // StreamsGroupHeartbeat
     for (frame, reason) in [
         (&heartbeat[..], CloseReason::Unsupported),
         (&[0, 3, 0, 99, 0, 0, 0, 42, 255, 255], CloseReason::Unsupported),

@@ -18,6 +18,7 @@ mod groups;
 mod harness;
 mod list_offsets;
 mod listeners;
+mod modern_group_apis;
 mod peer_failures;
 mod produce;
 mod quotas;

@@ -8,14 +8,13 @@ use tidelog_protocol::{
     ApiKey,
     kafka_protocol::messages::{
         AddRaftVoterRequest, AlterPartitionReassignmentsRequest, AlterReplicaLogDirsRequest,
-        AlterUserScramCredentialsRequest, BrokerId, ConsumerGroupDescribeRequest,
-        CreateAclsRequest, CreateDelegationTokenRequest, DeleteAclsRequest,
-        DeleteShareGroupOffsetsRequest, DescribeAclsRequest, DescribeConfigsRequest,
-        DescribeDelegationTokenRequest, DescribeLogDirsRequest, DescribeShareGroupOffsetsRequest,
-        DescribeUserScramCredentialsRequest, ElectLeadersRequest, ExpireDelegationTokenRequest,
-        GroupId, ListPartitionReassignmentsRequest, RemoveRaftVoterRequest,
-        RenewDelegationTokenRequest, SaslAuthenticateRequest, SaslHandshakeRequest,
-        ShareGroupDescribeRequest, TopicName, UnregisterBrokerRequest,
+        AlterUserScramCredentialsRequest, BrokerId, CreateAclsRequest,
+        CreateDelegationTokenRequest, DeleteAclsRequest, DescribeAclsRequest,
+        DescribeConfigsRequest, DescribeDelegationTokenRequest, DescribeLogDirsRequest,
+        DescribeShareGroupOffsetsRequest, DescribeUserScramCredentialsRequest, ElectLeadersRequest,
+        ExpireDelegationTokenRequest, ListPartitionReassignmentsRequest, RemoveRaftVoterRequest,
+        RenewDelegationTokenRequest, SaslAuthenticateRequest, SaslHandshakeRequest, TopicName,
+        UnregisterBrokerRequest,
         alter_partition_reassignments_request::{ReassignablePartition, ReassignableTopic},
         alter_replica_log_dirs_request::{AlterReplicaLogDir, AlterReplicaLogDirTopic},
         create_acls_request::AclCreation,
@@ -32,7 +31,6 @@ use crate::harness::{BrokerTest, resolve, text};
 
 const NONE: i16 = 0;
 const UNKNOWN_TOPIC_OR_PARTITION: i16 = 3;
-const INVALID_GROUP_ID: i16 = 24;
 const ILLEGAL_SASL_STATE: i16 = 34;
 const INVALID_REPLICA_ASSIGNMENT: i16 = 39;
 const INVALID_REQUEST: i16 = 42;
@@ -124,16 +122,6 @@ pub fn check_api(test: &BrokerTest, key: ApiKey, version: i16) {
             let request = RemoveRaftVoterRequest::default().with_cluster_id(None).with_voter_id(7);
             (test.call(version, &request).error_code, VOTER_NOT_FOUND)
         }
-        ApiKey::ConsumerGroupDescribe => {
-            let request = ConsumerGroupDescribeRequest::default()
-                .with_group_ids(vec![GroupId(text("classic"))]);
-            (test.call(version, &request).groups[0].error_code, GROUP_ID_NOT_FOUND)
-        }
-        ApiKey::ShareGroupDescribe => {
-            let request =
-                ShareGroupDescribeRequest::default().with_group_ids(vec![GroupId::default()]);
-            (test.call(version, &request).groups[0].error_code, INVALID_GROUP_ID)
-        }
         ApiKey::StreamsGroupDescribe => {
             // Encoded by hand because the codec lacks this API: a null client id, one one-letter
             // group, no operations.
@@ -143,16 +131,6 @@ pub fn check_api(test: &BrokerTest, key: ApiKey, version: i16) {
             // The error code follows the length, correlation id, tags, throttle time and group
             // count.
             (i16::from_be_bytes([answer[14], answer[15]]), GROUP_ID_NOT_FOUND)
-        }
-        ApiKey::DescribeShareGroupOffsets => {
-            let group = DescribeShareGroupOffsetsRequestGroup::default().with_topics(None);
-            let request = DescribeShareGroupOffsetsRequest::default().with_groups(vec![group]);
-            (test.call(version, &request).groups[0].error_code, NONE)
-        }
-        ApiKey::DeleteShareGroupOffsets => {
-            let request =
-                DeleteShareGroupOffsetsRequest::default().with_group_id(GroupId(text("absent")));
-            (test.call(version, &request).error_code, GROUP_ID_NOT_FOUND)
         }
         other => panic!("{other:?} is checked elsewhere"),
     };
@@ -261,15 +239,12 @@ fn a_share_group_that_does_not_exist_has_no_offsets() {
 }
 
 #[test]
-fn loggers_client_metrics_and_groups_have_no_settings_of_their_own() {
+fn loggers_and_client_metrics_have_no_settings_of_their_own() {
     const BROKER_LOGGER: i8 = 8;
     let test = BrokerTest::new();
-    for (kind, resource, expected) in [
-        (BROKER_LOGGER, "1", NONE),
-        (BROKER_LOGGER, "2", INVALID_REQUEST),
-        (16, "metrics", NONE),
-        (32, "group", NONE),
-    ] {
+    for (kind, resource, expected) in
+        [(BROKER_LOGGER, "1", NONE), (BROKER_LOGGER, "2", INVALID_REQUEST), (16, "metrics", NONE)]
+    {
         let resource = DescribeConfigsResource::default()
             .with_resource_type(kind)
             .with_resource_name(text(resource))

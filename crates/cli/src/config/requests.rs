@@ -11,7 +11,7 @@ use kafka_protocol::messages::{
 use tidelog_client::{
     Client, Cluster,
     request_builders::{
-        BROKER_RESOURCE, DESCRIBE_CONFIGS_VERSION, TOPIC_RESOURCE, config_resource,
+        BROKER_RESOURCE, DESCRIBE_CONFIGS_VERSION, GROUP_RESOURCE, TOPIC_RESOURCE, config_resource,
     },
 };
 
@@ -33,6 +33,7 @@ const DELETE: i8 = 1;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Resource {
     Topic(String),
+    Group(String),
     Node(i32),
     /// The default of all brokers.
     Cluster,
@@ -59,6 +60,13 @@ pub(crate) async fn describe_topics(
         }
     }
     Ok(described)
+}
+
+/// Fetches all settings of a group.
+pub(crate) async fn describe_group(cluster: &Cluster, name: &str) -> Result<Settings, Failure> {
+    let request = describe_request(GROUP_RESOURCE, &[name.to_owned()]);
+    let result = cluster.send(&request, DESCRIBE_CONFIGS_VERSION).await?.results.pop();
+    settings_of(&Resource::Group(name.to_owned()), result.unwrap_or_default())
 }
 
 /// Fetches all settings of a broker. Only the broker itself knows its static ones.
@@ -111,7 +119,7 @@ fn level_of(resource: &Resource, key: &str, synonym: &DescribeConfigsSynonym) ->
         (Resource::Topic(_), Some(number @ 1..)) => {
             Some(number.saturating_mul(unit_ms(&synonym.name)).to_string())
         }
-        (Resource::Topic(_), _) => value,
+        (Resource::Topic(_) | Resource::Group(_), _) => value,
         (Resource::Node(_) | Resource::Cluster, _) => return None,
     };
     Some(Level { origin: Origin::from_wire(synonym.source), value })
@@ -171,6 +179,7 @@ impl Resource {
     pub fn origin(&self) -> Origin {
         match self {
             Resource::Topic(_) => Origin::Topic,
+            Resource::Group(_) => Origin::Group,
             Resource::Node(_) => Origin::Node,
             Resource::Cluster => Origin::Cluster,
         }
@@ -179,13 +188,14 @@ impl Resource {
     pub fn kind(&self) -> i8 {
         match self {
             Resource::Topic(_) => TOPIC_RESOURCE,
+            Resource::Group(_) => GROUP_RESOURCE,
             Resource::Node(_) | Resource::Cluster => BROKER_RESOURCE,
         }
     }
 
     pub fn name(&self) -> String {
         match self {
-            Resource::Topic(name) => name.clone(),
+            Resource::Topic(name) | Resource::Group(name) => name.clone(),
             Resource::Node(id) => id.to_string(),
             Resource::Cluster => String::new(),
         }
@@ -196,6 +206,7 @@ impl fmt::Display for Resource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Resource::Topic(name) => write!(f, "topic {name}"),
+            Resource::Group(name) => write!(f, "group {name}"),
             Resource::Node(id) => write!(f, "node {id}"),
             Resource::Cluster => f.write_str("the cluster"),
         }

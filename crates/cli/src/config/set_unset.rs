@@ -177,7 +177,7 @@ async fn alter(
     cluster.refresh(Some(&[])).await?;
     let own = match resource {
         Resource::Node(id) => cluster.broker(BrokerId(*id)).await.ok(),
-        Resource::Cluster | Resource::Topic(_) => None,
+        Resource::Cluster | Resource::Topic(_) | Resource::Group(_) => None,
     };
     let client = own.as_ref().unwrap_or(&cluster.bootstrap);
     requests::alter(cluster, client, &[(resource.clone(), changes.to_vec())], mode).await

@@ -37,6 +37,7 @@ pub(crate) struct Level {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Origin {
     Topic,
+    Group,
     Node,
     Cluster,
     /// A file, a variable or a flag with which the broker was started.
@@ -104,6 +105,7 @@ impl Origin {
             2 => Origin::Node,
             3 => Origin::Cluster,
             4 => Origin::Static,
+            8 => Origin::Group,
             _ => Origin::Default,
         }
     }
@@ -111,6 +113,7 @@ impl Origin {
     pub fn name(self) -> &'static str {
         match self {
             Origin::Topic => "topic",
+            Origin::Group => "group",
             Origin::Node => "node",
             Origin::Cluster => "cluster",
             Origin::Static => "static",

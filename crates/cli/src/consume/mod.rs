@@ -2,6 +2,7 @@
 
 mod format;
 pub(crate) mod partition_buffer;
+mod share_member;
 mod topic_reader;
 
 use std::io::{self, BufWriter, Write as _};
@@ -14,7 +15,7 @@ use crate::{
     cluster_connection::connect,
     command_error::{Exit, Failure},
     common_args::BrokerArgs,
-    group::{queries, require_empty},
+    group::{queries, require_empty, share::SHARE},
     offset_argument::{self, Position},
     offset_lookup::{self, Isolation, OffsetRange, Offsets, Partition},
     output::{note, shell_flag, shell_operand},
@@ -34,6 +35,7 @@ Examples:
   tidelog consume orders --from \"yesterday 12:00\" --until today
   tidelog consume orders --format '%d %k %s\\n'   with times and keys
   tidelog consume orders --group billing -n 100  the next hundred for this group
+  tidelog consume jobs --share-group workers -f  as one of several workers on a queue
   tidelog consume orders -o json                 for programs";
 
 /// Arguments of `tidelog consume`.
@@ -79,6 +81,11 @@ pub struct ConsumeArgs {
     /// offset begin at --from
     #[arg(long, short, value_name = "GROUP")]
     pub group: Option<String>,
+    /// Join this share group, and accept each record once it is printed. Without --follow, stop
+    /// when no record has come for two seconds
+    #[arg(long, value_name = "GROUP",
+        conflicts_with_all = ["group", "from", "until", "partition", "read_uncommitted"])]
+    pub share_group: Option<String>,
     /// Also print records of transactions that are open or were aborted
     #[arg(long)]
     pub read_uncommitted: bool,
@@ -99,6 +106,9 @@ pub enum ConsumeOutput {
 
 pub(crate) async fn run(args: &ConsumeArgs) -> Result<(), Failure> {
     let format = args.format()?;
+    if let Some(group) = &args.share_group {
+        return share_member::run(args, group, &format).await;
+    }
     let (reader, committed) = open(args).await?;
     shutdown_signal::listen(|| ())?;
     print(args, &format, reader, committed).await
@@ -189,6 +199,10 @@ async fn committed_of_empty_group(
     partitions: &[Partition],
 ) -> Result<Offsets, Failure> {
     if let Some(group) = queries::describe(cluster, name).await? {
+        if group.kind == SHARE {
+            let failure = Failure::new(Exit::Usage, format!("{name} is a share group"));
+            return Err(failure.tip("use --share-group instead of --group"));
+        }
         require_empty(&group, "consume with this group")?;
     }
     queries::stable_committed(cluster, name, partitions).await

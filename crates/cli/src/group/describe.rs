@@ -30,6 +30,8 @@ use crate::{
 struct GroupProgress {
     group: Group,
     committed: Offsets,
+    /// The unfinished records of a share group.
+    share_lags: Offsets,
     ranges: BTreeMap<Partition, ReportedRange>,
     oldest_unread: OldestUnread,
     now_ms: i64,
@@ -58,15 +60,17 @@ async fn screen(cluster: &mut Cluster, args: &DescribeArgs) -> Result<String, Fa
 struct Row<'a> {
     partition: &'a Partition,
     committed: Option<i64>,
+    share_lag: Option<i64>,
     range: ReportedRange,
-    member: Option<&'a Member>,
+    /// Only the members of a share group share a partition.
+    members: Vec<&'a Member>,
     /// The age of the oldest unread record, if it was read.
     oldest_age_ms: Option<i64>,
 }
 
 impl Row<'_> {
     fn lag(&self) -> Option<i64> {
-        lag::of_partition(self.committed, self.range)
+        self.share_lag.or(lag::of_partition(self.committed, self.range))
     }
 
     /// Returns the age of the oldest unread record, or 0 if there is none.
@@ -104,28 +108,29 @@ impl GroupProgress {
         let Some(group) = queries::describe(cluster, name).await? else {
             return Err(queries::unknown_group(cluster, name).await);
         };
-        let committed = queries::committed(cluster, name).await?;
+        let (committed, share_lags) = queries::progress(cluster, name, group.kind).await?;
         let owned = group.members.iter().flat_map(|member| member.partitions.iter().cloned());
         let partitions: BTreeSet<Partition> = committed.keys().cloned().chain(owned).collect();
         let offsets = committed.iter().map(|(partition, offset)| (partition, *offset));
         let ranges = queries::offset_ranges(cluster, &partitions, offsets).await?;
         let oldest_unread = oldest_unread::find(cluster, &first_unread(&committed, &ranges)).await;
         let now_ms = Utc::now().timestamp_millis();
-        Ok(GroupProgress { group, committed, ranges, oldest_unread, now_ms })
+        Ok(GroupProgress { group, committed, share_lags, ranges, oldest_unread, now_ms })
     }
 
     fn rows(&self) -> Vec<Row<'_>> {
-        let members = self.group.members.iter();
-        let owners: BTreeMap<&Partition, &Member> = members
-            .flat_map(|member| member.partitions.iter().map(move |partition| (partition, member)))
-            .collect();
+        let mut owners: BTreeMap<&Partition, Vec<&Member>> = BTreeMap::new();
+        for member in &self.group.members {
+            member.partitions.iter().for_each(|it| owners.entry(it).or_default().push(member));
+        }
         let partitions: BTreeSet<&Partition> =
             self.committed.keys().chain(owners.keys().copied()).collect();
         let row = |partition| Row {
             partition,
             committed: self.committed.get(partition).copied(),
+            share_lag: self.share_lags.get(partition).copied(),
             range: self.ranges[partition],
-            member: owners.get(partition).copied(),
+            members: owners.get(partition).cloned().unwrap_or_default(),
             oldest_age_ms: (self.oldest_unread.timestamps_ms.get(partition))
                 .map(|timestamp_ms| self.now_ms - timestamp_ms),
         };
@@ -143,7 +148,7 @@ impl GroupProgress {
                 "end": row.end(),
                 "lag": row.lag(),
                 "lag_seconds": row.lag_seconds(),
-                "member": row.member.map(|member| &member.id),
+                "member": row.members.first().map(|member| &member.id),
             })
         };
         let member = |member: &Member| {
@@ -174,13 +179,16 @@ impl GroupProgress {
         let (group, rows) = (&self.group, self.rows());
         let known: i64 = rows.iter().filter_map(Row::lag).sum();
         let lag = match lag::of_group(rows.iter().map(|row| (row.committed, row.range))) {
-            Some(lag) => format!("{} behind", count(lag, "record")),
+            Some(_) => format!("{} behind", count(known, "record")),
             None if known > 0 => format!("at least {} behind", count(known, "record")),
             None => "lag unknown".to_owned(),
         };
         let members = count(group.members.len() as u64, "member");
         let state = group.state.to_lowercase();
         let mut text = format!("{}: {lag}, {members}, {state}\n", printable(&group.name));
+        if group.kind != "classic" {
+            text += &format!("type: {}\n", group.kind);
+        }
         text += &self.age_text(&rows);
         match rows.iter().filter(|row| row.lacks_commit()).count() {
             _ if rows.is_empty() => text += "nothing committed yet\n",
@@ -225,7 +233,11 @@ impl GroupProgress {
                 shown(row.end()),
                 shown(row.lag()),
                 shown(row.lag_seconds()),
-                row.member.map_or(NONE.to_owned(), Member::show),
+                match row.members[..] {
+                    [] => NONE.to_owned(),
+                    [only] => only.show(),
+                    _ => count(row.members.len() as u64, "member"),
+                },
             ]
         };
         text + &format_table(&columns, rows.iter().map(row))
@@ -294,6 +306,7 @@ mod tests {
                     (key, ReportedRange::Known(OffsetRange { start: *start, end: *end }))
                 })
                 .collect(),
+            share_lags: Offsets::new(),
             oldest_unread: OldestUnread::default(),
             now_ms: 100_000,
         }

@@ -1,11 +1,13 @@
-//! `tidelog group`: lists, describes, resets and deletes consumer groups.
+//! `tidelog group`: lists, describes, configures, resets and deletes groups of every type.
 
 mod caught_up;
+mod config;
 mod describe;
 mod lag;
 mod oldest_unread;
 pub(crate) mod queries;
 mod reset;
+pub(crate) mod share;
 
 use std::collections::BTreeMap;
 
@@ -27,7 +29,8 @@ use crate::{
 
 const DESCRIBE_HELP: &str = "\
 LAG is the number of records behind the committed offset. SECONDS is the age of the first of them,
-by its timestamp and this machine's clock.";
+by its timestamp and this machine's clock. For a share group, the offset is that of the first
+unfinished record, and LAG counts only the unfinished ones.";
 
 const RESET_EXAMPLES: &str = "\
 Stop the group's members first. Without --yes, the command shows what would change and asks.
@@ -48,6 +51,9 @@ pub enum GroupCommand {
     /// Shows a group's offset, lag in records and seconds, and member for each partition
     #[command(after_help = DESCRIBE_HELP)]
     Describe(DescribeArgs),
+    /// Shows or changes the settings of a consumer group or share group
+    #[command(after_help = config::EXAMPLES)]
+    Config(config::ConfigArgs),
     /// Moves a group to another place in a topic, such as a time
     #[command(after_help = RESET_EXAMPLES)]
     Reset(ResetArgs),
@@ -136,6 +142,7 @@ pub(crate) async fn run(command: &GroupCommand) -> Result<(), Failure> {
     match command {
         GroupCommand::List(args) => list(args).await,
         GroupCommand::Describe(args) => describe::run(args).await,
+        GroupCommand::Config(args) => config::run(args).await,
         GroupCommand::Reset(args) => reset::run(args).await,
         GroupCommand::Delete(args) => delete(args).await,
     }

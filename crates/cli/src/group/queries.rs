@@ -13,7 +13,7 @@ use kafka_protocol::{
     protocol::Decodable as _,
 };
 use tidelog_client::{
-    Client, ClientError, Cluster, Retries, RetryPolicy,
+    Client, ClientError, Cluster, Retries, RetryPolicy, is_retriable_code,
     request_builders::{CoordinatorType, OFFSET_FETCH_VERSION, OffsetSpec, group_id, topic_name},
 };
 use tidelog_types::ErrorCode;
@@ -22,6 +22,7 @@ use tokio::task::JoinSet;
 use super::{
     caught_up,
     lag::{self, ReportedRange},
+    share::{self, SHARE},
 };
 use crate::{
     cluster_connection::backoff_or_fail,
@@ -142,12 +143,14 @@ async fn list_on_broker(
     Ok(groups.collect())
 }
 
-/// Describes a group of either the classic or the consumer protocol. Returns `None` if the group
-/// doesn't exist.
+/// Describes a classic, consumer or share group. Returns `None` if the group doesn't exist.
 pub(crate) async fn describe(cluster: &mut Cluster, name: &str) -> Result<Option<Group>, Failure> {
     let client = cluster.coordinator(CoordinatorType::Group, name).await?;
     let version = cluster.version::<ConsumerGroupDescribeRequest>(0..=0);
-    describe_at(&client, version, name, cluster.retry.start()).await
+    match describe_at(&client, version, name, cluster.retry.start()).await? {
+        Some(group) => Ok(Some(group)),
+        None => share::describe(cluster, name).await,
+    }
 }
 
 /// Describes a group at its coordinator. `version` is the ConsumerGroupDescribe version, if the
@@ -159,12 +162,16 @@ async fn describe_at(
     deadline: Retries,
 ) -> Result<Option<Group>, Failure> {
     let what = format!("group {name}");
-    if let Some(version) = version {
+    while let Some(version) = version {
         let request = ConsumerGroupDescribeRequest::default().with_group_ids(vec![group_id(name)]);
         let response = client.call(&request, version).await;
         let response = response.map_err(|error| Failure::from(&error).context(&what))?;
         let described = response.groups.into_iter().next();
-        // On any error, the group is of another type or doesn't exist: fall back to DescribeGroups.
+        let code = described.as_ref().map_or(0, |described| described.error_code);
+        if is_retriable_code(code) || code == ErrorCode::TopicAuthorizationFailed.code() {
+            backoff_or_fail(deadline, code, &what).await?;
+            continue;
+        }
         if let Some(described) = described.filter(|described| described.error_code == 0) {
             return Ok(Some(Group {
                 name: name.to_owned(),
@@ -173,6 +180,7 @@ async fn describe_at(
                 members: described.members.iter().map(consumer_member).collect(),
             }));
         }
+        break; // the group is of another type, or doesn't exist
     }
     let request = DescribeGroupsRequest::default().with_groups(vec![group_id(name)]);
     let described = loop {
@@ -231,7 +239,7 @@ fn classic_member(member: &DescribedGroupMember) -> Member {
 }
 
 /// Strips the slash that Java puts before an address without a host name.
-fn host(client_host: &str) -> String {
+pub(super) fn host(client_host: &str) -> String {
     client_host.trim_start_matches('/').to_owned()
 }
 
@@ -246,6 +254,19 @@ fn assigned(member: &DescribedGroupMember) -> Option<BTreeSet<Partition>> {
         topic.partitions.iter().map(|partition| (topic.topic.to_string(), *partition))
     });
     Some(partitions.collect())
+}
+
+/// Fetches the committed offsets of a group of this type, or a share group's start offsets and lag.
+pub(super) async fn progress(
+    cluster: &mut Cluster,
+    group: &str,
+    kind: &str,
+) -> Result<(Offsets, Offsets), Failure> {
+    if kind != SHARE {
+        return Ok((committed(cluster, group).await?, Offsets::new()));
+    }
+    let client = cluster.coordinator(CoordinatorType::Group, group).await?;
+    share::progress(&client, group).await.map(|progress| (progress.starts, progress.lags))
 }
 
 /// Fetches a group's committed offsets.
@@ -341,6 +362,8 @@ pub(crate) async fn lags(
 ) -> Result<BTreeMap<String, i64>, Failure> {
     let version = cluster.version::<ConsumerGroupDescribeRequest>(0..=0);
     let mut positions: BTreeMap<String, GroupPositions> = BTreeMap::new();
+    let (shared, groups): (Vec<_>, Vec<_>) =
+        groups.iter().cloned().partition(|it| it.kind == SHARE);
     for chunk in groups.chunks(GROUPS_AT_ONCE) {
         let mut requests = JoinSet::new();
         for group in chunk {
@@ -366,7 +389,16 @@ pub(crate) async fn lags(
             positions.iter().map(|(partition, committed)| (*committed, ranges[partition]));
         Some((name, lag::of_group(partitions)?))
     };
-    Ok(positions.into_iter().filter_map(lag).collect())
+    let mut lags: BTreeMap<_, _> = positions.into_iter().filter_map(lag).collect();
+    for group in shared {
+        if let Ok(client) = cluster.broker(group.coordinator).await
+            && let Ok(progress) = share::progress(&client, &group.name).await
+            && progress.lags.len() == progress.starts.len()
+        {
+            lags.insert(group.name, progress.lags.values().sum());
+        }
+    }
+    Ok(lags)
 }
 
 /// Fetches a group's partitions and committed offsets. Returns `None` if the offset fetch fails.

@@ -9,7 +9,7 @@ use tidelog_client::{
 };
 use tidelog_types::ErrorCode;
 
-use super::{ResetArgs, queries, require_empty};
+use super::{ResetArgs, queries, require_empty, share};
 use crate::{
     cluster_connection::connect,
     command_error::{Exit, Failure},
@@ -42,15 +42,15 @@ impl OffsetChange {
 
 pub(super) async fn run(args: &ResetArgs) -> Result<(), Failure> {
     let mut cluster = connect(&args.brokers).await?;
-    match queries::describe(&mut cluster, &args.group).await? {
-        Some(group) => require_empty(&group, "reset the group's offsets")?,
-        None if args.create => {}
+    let kind = match queries::describe(&mut cluster, &args.group).await? {
+        Some(group) => require_empty(&group, "reset the group's offsets").map(|()| group.kind)?,
+        None if args.create => "classic",
         None => {
             let failure = queries::unknown_group(&mut cluster, &args.group).await;
             return Err(failure.append_tip("--create makes a new one"));
         }
-    }
-    let moves = plan(&mut cluster, args).await?;
+    };
+    let moves = plan(&mut cluster, args, kind).await?;
     if args.output == Output::Json {
         output::json(&to_json(args, &moves))?;
     } else {
@@ -63,15 +63,23 @@ pub(super) async fn run(args: &ResetArgs) -> Result<(), Failure> {
         confirm(&format!("Move group {}?", args.group), "nothing is changed")?;
         cluster = connect(&args.brokers).await?;
     }
-    commit(&mut cluster, &args.group, &moves).await?;
+    let offsets = moves.into_iter().map(|moved| (moved.partition, moved.to)).collect();
+    match kind {
+        share::SHARE => share::reset(&mut cluster, &args.group, &offsets).await?,
+        _ => commit_offsets(&mut cluster, &args.group, &offsets).await?,
+    }
     if args.output == Output::Table {
         output::text(&format!("moved group {}\n", printable(&args.group)))?;
     }
     Ok(())
 }
 
-async fn plan(cluster: &mut Cluster, args: &ResetArgs) -> Result<Vec<OffsetChange>, Failure> {
-    let committed = queries::committed(cluster, &args.group).await?;
+async fn plan(
+    cluster: &mut Cluster,
+    args: &ResetArgs,
+    kind: &str,
+) -> Result<Vec<OffsetChange>, Failure> {
+    let (committed, _) = queries::progress(cluster, &args.group, kind).await?;
     cluster.find_topics(&args.topic).await?;
     let mut partitions = Vec::new();
     for topic in &args.topic {
@@ -118,11 +126,6 @@ pub(crate) async fn commit_offsets(
         return Err(Failure::from_code(code, what, None));
     }
     Ok(())
-}
-
-async fn commit(cluster: &mut Cluster, group: &str, moves: &[OffsetChange]) -> Result<(), Failure> {
-    let offsets = moves.iter().map(|moved| (moved.partition.clone(), moved.to)).collect();
-    commit_offsets(cluster, group, &offsets).await
 }
 
 fn to_json(args: &ResetArgs, moves: &[OffsetChange]) -> Value {

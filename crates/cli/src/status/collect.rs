@@ -200,7 +200,8 @@ impl Checks {
             };
             let partition = (stall.topic.clone(), stall.partition);
             let member = group.members.iter().find(|it| it.partitions.contains(&partition));
-            if member.is_some() || group.state.ends_with("Rebalance") {
+            let is_rebalancing = !["Stable", "Empty"].contains(&group.state.as_str());
+            if member.is_some() || is_rebalancing {
                 let member = member.map(queries::Member::show);
                 self.facts.stuck_groups.push(StuckGroup { stall, member });
             }

@@ -50,6 +50,7 @@ impl<'a> PlanBuilder<'a> {
     pub(crate) fn into_planned(self) -> Planned {
         let PlanBuilder { group, before, planned, .. } = self;
         let growth = MemoryGrowth {
+            is_essential: false,
             bytes: group.memory_bytes().saturating_sub(before.memory_bytes),
             adds_entry: group.members.len() > before.members
                 || group.pending_members.len() > before.pending_members,
@@ -68,14 +69,23 @@ impl<'a> PlanBuilder<'a> {
         self.planned.events.push(Event::Record(GroupRecord::GroupMetadata { group_id, value }));
     }
 
+    /// Adds an event that doesn't concern the classic group.
+    pub(crate) fn push(&mut self, event: Event) {
+        self.planned.events.push(event);
+    }
+
     pub(crate) fn reply(&mut self, id: RequestId, response: GroupResponse) {
         self.planned.replies.push((id, response));
     }
 
     /// Adds the cause of a new rebalance to the plan, for metrics and logs.
     pub(crate) fn note_rebalance(&mut self, cause: RebalanceCause) {
+        self.note_rebalance_of(self.group.generation_id, cause);
+    }
+
+    /// As [`PlanBuilder::note_rebalance`], with the generation or group epoch that ends.
+    pub(crate) fn note_rebalance_of(&mut self, generation_id: i32, cause: RebalanceCause) {
         let group_id = self.group_id.clone();
-        let generation_id = self.group.generation_id;
         self.planned.rebalances.push(Rebalance { group_id, generation_id, cause, reason: None });
     }
 

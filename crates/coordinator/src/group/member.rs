@@ -144,11 +144,11 @@ fn unique_protocols(request: &JoinGroup) -> impl Iterator<Item = (&str, &Bytes)>
     protocols.filter(move |(name, _)| names.insert(*name))
 }
 
-fn from_ms(milliseconds: i32) -> Duration {
+pub(crate) fn from_ms(milliseconds: i32) -> Duration {
     Duration::from_millis(u64::try_from(milliseconds).unwrap_or(0))
 }
 
 /// Converts to milliseconds, saturating at `i32::MAX` (about 24 days).
-fn to_ms(duration: Duration) -> i32 {
+pub(crate) fn to_ms(duration: Duration) -> i32 {
     i32::try_from(duration.as_millis()).unwrap_or(i32::MAX)
 }

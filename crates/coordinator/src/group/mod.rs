@@ -6,8 +6,8 @@
 pub(crate) mod classic;
 pub(crate) mod group_change_planner;
 pub(crate) mod in_memory_change;
-pub(crate) mod list_describe_delete;
 pub(crate) mod member;
+pub(crate) mod modern;
 pub(crate) mod offset_expiration;
 pub(crate) mod offsets;
 pub(crate) mod pending_offsets;
@@ -43,6 +43,8 @@ pub(crate) struct Group {
     pub(crate) pending_members: OrdMap<Arc<str>, Duration>,
     /// Whether the log has a group metadata record for this group, not only offsets.
     pub(crate) is_recorded: bool,
+    /// Whether the record names no leader, because it was converted from a consumer group.
+    pub(crate) needs_assignment: bool,
     /// The number of members with a pending JoinGroup.
     joins_waiting: usize,
     /// The number of members that have not sent SyncGroup in this generation.
@@ -191,6 +193,7 @@ impl Group {
             return;
         };
         self.is_recorded = true;
+        self.needs_assignment = value.leader.is_none() && !value.members.is_empty();
         self.generation_id = value.generation_id;
         self.protocol_type =
             Some(value.protocol_type.clone()).filter(|protocol_type| !protocol_type.is_empty());

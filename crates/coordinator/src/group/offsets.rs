@@ -7,6 +7,7 @@ use tidelog_types::transaction_messages::TransactionResult;
 use tidelog_types::{ErrorCode, LeaderEpoch, ProducerId, TopicId};
 
 use super::pending_offsets::PendingOffsets;
+use super::subscription::Subscription;
 use super::{Group, GroupState};
 use crate::memory_estimate::{OFFSET_BYTES, TOPIC_BYTES};
 use crate::record::{GroupRecord, OffsetCommitValue, STRING_BYTES_MAX};
@@ -200,23 +201,6 @@ pub(crate) fn check_commit(
     Ok(())
 }
 
-/// Checks whether a transaction may commit offsets to a group. Producers from before KIP-447 name
-/// no member, and any group accepts them. A rebalance rejects nothing: the next owner of a
-/// partition waits for its pending offset.
-pub(crate) fn check_txn_commit(
-    group: Option<&Group>,
-    request: &CommitOffsets,
-) -> Result<(), ErrorCode> {
-    let names_no_member = request.generation_id < 0
-        && request.member_id.is_empty()
-        && request.group_instance_id.is_none();
-    match check_commit(group, request) {
-        Err(ErrorCode::UnknownMemberId) if names_no_member => Ok(()),
-        Err(ErrorCode::RebalanceInProgress) => Ok(()),
-        checked => checked,
-    }
-}
-
 /// Returns the records for a validated commit, and an error code for each offset.
 pub(crate) fn commit(
     settings: &GroupSettings,
@@ -312,24 +296,13 @@ fn fetched(topic: &str, partition: i32, value: Option<&OffsetCommitValue>) -> Fe
     }
 }
 
-/// Checks whether a group allows OffsetDelete. A group with members must use the consumer protocol,
-/// so that its subscriptions are known.
-pub(crate) fn check_delete(group: Option<&Group>) -> Result<&Group, ErrorCode> {
-    let group = group.ok_or(ErrorCode::GroupIdNotFound)?;
-    if group.state != GroupState::Empty && !group.uses_consumer_protocol() {
-        return Err(ErrorCode::NonEmptyGroup);
-    }
-    Ok(group)
-}
-
 /// Returns the tombstones for a validated OffsetDelete, and an error code for each partition.
 pub(crate) fn delete(
     group_id: &Arc<str>,
-    group: &Group,
+    subscription: &Subscription,
     offsets: &Offsets,
     request: &DeleteOffsets,
 ) -> (Vec<GroupRecord>, Vec<ErrorCode>) {
-    let subscription = group.subscription();
     let mut records = Vec::new();
     let mut codes = Vec::with_capacity(request.partitions.len());
     for (topic, partition) in &request.partitions {

@@ -10,7 +10,7 @@ use bytes::{Buf, Bytes};
 use super::Group;
 
 /// The protocol type whose subscriptions can be read.
-const CONSUMER: &str = "consumer";
+pub(crate) const CONSUMER: &str = "consumer";
 
 /// The topics that a group subscribes to, as far as they are known.
 #[derive(Debug, Clone, PartialEq, Eq)]

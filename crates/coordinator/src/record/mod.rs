@@ -1,9 +1,11 @@
 //! The records of the offsets topic, in Kafka's formats so that Kafka's tools can read them.
 //!
 //! Every record has a key and, unless it is a tombstone, a value. Both begin with a version. Key
-//! versions 0 and 1 are offset commits, and 2 is classic group metadata. Higher key versions,
-//! written by newer Kafka releases, are preserved but not interpreted.
+//! versions 0 and 1 are offset commits, and 2 is classic group metadata. `modern_codec.rs` lists
+//! those of consumer groups and share groups. All others are preserved but not interpreted.
 
+pub mod modern;
+mod modern_codec;
 pub(crate) mod reader;
 #[cfg(test)]
 mod tests;
@@ -15,6 +17,8 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use thiserror::Error;
 use tidelog_types::{LeaderEpoch, Offset, TopicId};
 
+use crate::modern_request::GroupKind;
+use modern::ModernRecord;
 use reader::Reader;
 use writer::Writer;
 
@@ -51,6 +55,15 @@ pub enum GroupRecord {
         group_id: Arc<str>,
         /// The group metadata, or `None` for a tombstone.
         value: Option<GroupMetadataValue>,
+    },
+    /// A record of a consumer group or a share group.
+    Modern {
+        /// The group's kind.
+        kind: GroupKind,
+        /// The group id.
+        group_id: Arc<str>,
+        /// The rest of the key, and the value.
+        record: ModernRecord,
     },
     /// A record with an unknown key version, from another group type or a newer release.
     Unknown {
@@ -156,6 +169,9 @@ impl GroupRecord {
             GroupRecord::GroupMetadata { group_id, value } => {
                 (encode_group_key(group_id), value.as_ref().map(GroupMetadataValue::encode))
             }
+            GroupRecord::Modern { kind, group_id, record } => {
+                modern_codec::encode(*kind, group_id, record)
+            }
             GroupRecord::Unknown { key, value } => (key.clone(), value.clone()),
         }
     }
@@ -179,7 +195,8 @@ impl GroupRecord {
                 value: value.map(GroupMetadataValue::decode).transpose()?,
             }),
             version if version > GROUP_METADATA_KEY => {
-                Ok(GroupRecord::Unknown { key: key.clone(), value: value.cloned() })
+                let unknown = || GroupRecord::Unknown { key: key.clone(), value: value.cloned() };
+                Ok(modern_codec::decode(version, &mut reader, value)?.unwrap_or_else(unknown))
             }
             _ => Err(RecordError::Invalid { field: "the version of a key" }),
         }

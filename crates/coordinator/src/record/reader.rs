@@ -1,6 +1,7 @@
 //! Decodes Kafka's primitive types from untrusted record bytes.
 
 use bytes::{Buf, Bytes};
+use tidelog_types::Uuid;
 
 use super::{RecordError, STRING_BYTES_MAX};
 
@@ -42,6 +43,11 @@ impl Reader {
         self.rest.try_get_i64().map_err(|_| RecordError::Truncated { field })
     }
 
+    pub(crate) fn uuid(&mut self, field: &'static str) -> Result<Uuid, RecordError> {
+        let number = self.rest.try_get_u128().map_err(|_| RecordError::Truncated { field })?;
+        Ok(Uuid(number.to_be_bytes()))
+    }
+
     pub(crate) fn string(&mut self, field: &'static str) -> Result<String, RecordError> {
         self.nullable_string(field)?.ok_or(RecordError::Invalid { field })
     }
@@ -62,10 +68,39 @@ impl Reader {
     }
 
     pub(crate) fn bytes(&mut self, field: &'static str) -> Result<Bytes, RecordError> {
+        self.nullable_bytes(field)?.ok_or(RecordError::Invalid { field })
+    }
+
+    pub(crate) fn nullable_bytes(
+        &mut self,
+        field: &'static str,
+    ) -> Result<Option<Bytes>, RecordError> {
         let length =
             if self.flexible { self.compact_length(field)? } else { i64::from(self.i32(field)?) };
-        let bytes = self.take(length, field)?.ok_or(RecordError::Invalid { field })?;
-        Ok(Bytes::copy_from_slice(&bytes))
+        Ok(self.take(length, field)?.map(|bytes| Bytes::copy_from_slice(&bytes)))
+    }
+
+    /// Reads an array. It allocates only for the elements that it has read.
+    pub(crate) fn list<T, C: FromIterator<T>>(
+        &mut self,
+        field: &'static str,
+        mut read: impl FnMut(&mut Reader) -> Result<T, RecordError>,
+    ) -> Result<C, RecordError> {
+        (0..self.count(field, 1)?).map(|_| read(self)).collect()
+    }
+
+    /// Reads the tagged fields, and returns the value of tag 0 if there is one.
+    pub(crate) fn first_tag<T>(
+        &mut self,
+        read: impl FnOnce(&mut Reader) -> Result<T, RecordError>,
+    ) -> Result<Option<T>, RecordError> {
+        let mut first = None;
+        self.tagged_fields(|tag, field| {
+            if tag == 0 {
+                first = Some(Reader::with_flexible(field, true));
+            }
+        })?;
+        first.as_mut().map(read).transpose()
     }
 
     /// Reads an array length, and checks that the input can hold that many elements of `bytes_min`

@@ -193,8 +193,16 @@ fn an_array_length_is_checked_against_the_input() {
 }
 
 #[test]
-fn unknown_record_types_are_preserved() {
+fn the_key_of_a_consumer_group_member_is_that_of_kafka() {
     let key = kafka()["consumer-group-member-key"].clone();
+    let record = GroupRecord::decode(&key, None).unwrap();
+    assert!(matches!(record, GroupRecord::Modern { record: ModernRecord::Member(..), .. }));
+    assert_eq!(record.encode(), (key, None));
+}
+
+#[test]
+fn unknown_record_types_are_preserved() {
+    let key = Bytes::from_static(b"\0\x11\0\x01g"); // a Streams group
     for value in [None, Some(Bytes::from_static(b"whatever"))] {
         let record = GroupRecord::decode(&key, value.as_ref()).unwrap();
         assert_eq!(record, GroupRecord::Unknown { key: key.clone(), value: value.clone() });

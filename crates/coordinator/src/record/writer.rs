@@ -1,4 +1,4 @@
-//! Encodes length-prefixed strings and bytes in Kafka's non-flexible and flexible formats.
+//! Encodes primitive types and arrays in Kafka's non-flexible and flexible formats.
 
 use bytes::{BufMut, BytesMut};
 
@@ -39,9 +39,52 @@ impl<'a> Writer<'a> {
     }
 
     pub(crate) fn bytes(&mut self, bytes: &[u8]) {
-        assert!(!self.flexible, "values with bytes are written in a rigid version");
-        self.into.put_i32(i32::try_from(bytes.len()).expect("a frame is below 2 GiB"));
+        self.length(bytes.len());
+        self.raw(bytes);
+    }
+
+    pub(crate) fn raw(&mut self, bytes: &[u8]) {
         self.into.put_slice(bytes);
+    }
+
+    pub(crate) fn i32(&mut self, number: i32) {
+        self.into.put_i32(number);
+    }
+
+    pub(crate) fn i64(&mut self, number: i64) {
+        self.into.put_i64(number);
+    }
+
+    pub(crate) fn list<T>(
+        &mut self,
+        items: impl ExactSizeIterator<Item = T>,
+        mut write: impl FnMut(&mut Self, T),
+    ) {
+        self.length(items.len());
+        items.for_each(|item| write(self, item));
+    }
+
+    /// Ends a flexible struct that has no tagged fields.
+    pub(crate) fn no_tags(&mut self) {
+        assert!(self.flexible, "only flexible versions have tagged fields");
+        self.uvarint(0);
+    }
+
+    /// Ends a flexible struct whose only tagged field has tag 0.
+    pub(crate) fn first_tag(&mut self, write: impl FnOnce(&mut Writer<'_>)) {
+        assert!(self.flexible, "only flexible versions have tagged fields");
+        let mut field = BytesMut::new();
+        write(&mut Writer::new(&mut field, true));
+        [1, 0, field.len() as u64].into_iter().for_each(|number| self.uvarint(number));
+        self.raw(&field);
+    }
+
+    /// Writes the length of an array or of bytes.
+    fn length(&mut self, length: usize) {
+        match self.flexible {
+            true => self.uvarint(length as u64 + 1),
+            false => self.i32(i32::try_from(length).expect("a frame is below 2 GiB")),
+        }
     }
 
     pub(crate) fn uvarint(&mut self, mut value: u64) {

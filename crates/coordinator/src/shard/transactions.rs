@@ -12,7 +12,7 @@ use tidelog_types::transaction_messages::{
 use tidelog_types::{ErrorCode, LeaderEpoch, Offset, ProducerId};
 
 use super::transactional_producers::key_bytes;
-use super::{GroupShard, Planned};
+use super::{GroupEntry, GroupShard, Planned};
 use crate::group::classic::check_group_id;
 use crate::group::offsets;
 use crate::group::pending_offsets::pending_bytes;
@@ -56,7 +56,8 @@ impl GroupShard {
             let guard = VerificationGuard(position);
             return self.respond(id, GroupResponse::VerificationRequired(guard));
         }
-        if let Err(code) = offsets::check_txn_commit(self.group(&commit.group_id), commit) {
+        if let Err(code) = GroupEntry::check_txn_commit(self.groups.get(&*commit.group_id), commit)
+        {
             return reject(code);
         }
         let group_id = self.intern_group_id(&commit.group_id);

@@ -7,6 +7,7 @@ mod join;
 mod leave;
 mod list_describe_delete;
 mod memory_estimate;
+mod modern;
 mod offset_expiration;
 mod offsets;
 mod randomized_invariants;
@@ -16,6 +17,7 @@ mod sync;
 mod transactions;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -47,6 +49,8 @@ struct GroupTest {
     /// The events that are records or markers. An event's index is its offset.
     log: Vec<Event>,
     leader_epoch: LeaderEpoch,
+    /// The partition count of the cluster's only topic.
+    partitions: i32,
     now: Now,
     request_count: u64,
     responses: BTreeMap<RequestId, GroupResponse>,
@@ -67,6 +71,7 @@ impl GroupTest {
             shard: GroupShard::new(settings.clone()),
             settings,
             log: Vec::new(),
+            partitions: 0,
             leader_epoch: LeaderEpoch(0),
             now,
             request_count: 0,
@@ -149,6 +154,7 @@ impl GroupTest {
 
     fn loaded_from(&self, log: &[Event]) -> GroupShard {
         let mut shard = GroupShard::new(self.settings.clone());
+        shard.set_metadata(Arc::new(modern::OneTopic(self.partitions)));
         for mut event in log.iter().cloned() {
             if let Event::Record(record) | Event::TxnRecord { record, .. } = &mut event {
                 let (key, value) = record.encode();

@@ -391,8 +391,11 @@ fn plan_new_id(builder: &mut PlanBuilder, request: &InitProducerId) -> Transacti
     let now_ms = builder.now.wall_ms;
     let empty = TransactionMetadata::empty(producer, request.expected, request.timeout_ms, now_ms);
     builder.write(request.transactional_id.as_str().into(), Some(empty));
-    builder.plan.growth =
-        MemoryGrowth { bytes: id_bytes(&request.transactional_id), adds_entry: true };
+    builder.plan.growth = MemoryGrowth {
+        bytes: id_bytes(&request.transactional_id),
+        adds_entry: true,
+        is_essential: false,
+    };
     TransactionResponse::Producer(Ok(producer))
 }
 

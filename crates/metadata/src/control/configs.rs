@@ -1,13 +1,14 @@
-//! Validation and planning of changes to topic and broker configs (KIP-226, KIP-339).
+//! Validation and planning of changes to topic, broker and group configs (KIP-226, KIP-339).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use tidelog_types::{
+    group_config::GroupConfig,
     setting_definition::{Kind, Property, PropertyError, nearest},
     topic_settings::TopicSettings,
 };
 
-use super::replication::MIN_INSYNC;
+use super::{features::GROUP_FEATURE, replication::MIN_INSYNC};
 use crate::{
     controller::{Controller, ControllerResult},
     error::ControllerError,
@@ -16,6 +17,10 @@ use crate::{
 
 /// Maximum size of a stored config value, in bytes.
 const VALUE_BYTES_MAX: usize = 4096;
+/// The most groups with settings, and the longest id of one. Any id can have settings, so nothing
+/// else bounds them.
+const CONFIGURED_GROUPS_MAX: usize = 10_000;
+const GROUP_ID_BYTES_MAX: usize = 1024;
 
 /// The definition and static value of a broker setting, which the controller needs to validate
 /// changes.
@@ -86,10 +91,12 @@ impl Controller {
         let mut records = Vec::new();
         let mut altered = BTreeSet::new();
         let mut response = Vec::new();
+        let mut groups = None;
         for AlterConfigs { resource, alteration } in requests {
             assert!(altered.insert(resource), "{resource:?} is altered twice by one request");
             response.push(self.alter(resource, alteration).and_then(|mut planned| {
                 self.check_placement_settings(&records, &planned)?;
+                self.count_group(resource, &mut groups)?;
                 records.append(&mut planned);
                 Ok(())
             }));
@@ -99,6 +106,26 @@ impl Controller {
             false => self.add_config_effects(&mut records),
         }
         ControllerResult { records, response }
+    }
+
+    /// Counts a group that gets its first setting, and rejects one beyond the limit.
+    fn count_group(
+        &self,
+        resource: &ConfigResource,
+        groups: &mut Option<usize>,
+    ) -> Result<(), ControllerError> {
+        let configs = self.image.configs();
+        if !matches!(resource, ConfigResource::Group(_)) || configs.get(resource).is_some() {
+            return Ok(());
+        }
+        let groups = groups.get_or_insert_with(|| configs.groups().count());
+        *groups += 1;
+        if *groups <= CONFIGURED_GROUPS_MAX {
+            return Ok(());
+        }
+        Err(ControllerError::InvalidRequest(format!(
+            "{CONFIGURED_GROUPS_MAX} groups have settings already: delete those of unused groups"
+        )))
     }
 
     /// Validates the changes to one resource's configs and returns their records.
@@ -122,10 +149,15 @@ impl Controller {
                 records.push(MetadataRecord::Config { resource, key, value });
             }
         }
-        if let ConfigResource::Topic(_) = resource {
-            self.check_topic_consistency(&altered(set, &records))?;
+        match resource {
+            ConfigResource::Topic(_) => {
+                self.check_topic_consistency(&altered(set, &records)).map(|()| records)
+            }
+            ConfigResource::Broker(_) => Ok(records),
+            ConfigResource::Group(_) => {
+                self.behind_feature(GROUP_FEATURE, "The settings of groups", records)
+            }
         }
-        Ok(records)
     }
 
     /// Rejects a topic's overrides if they conflict with each other or with the defaults.
@@ -153,7 +185,14 @@ impl Controller {
             {
                 Err(ControllerError::UnknownBroker { broker_id: *broker_id })
             }
-            ConfigResource::Topic(_) | ConfigResource::Broker(_) => Ok(()),
+            ConfigResource::Group(id) if !(1..=GROUP_ID_BYTES_MAX).contains(&id.len()) => {
+                let text =
+                    format!("a group with settings needs an id of 1 to {GROUP_ID_BYTES_MAX} bytes");
+                Err(ControllerError::InvalidRequest(text))
+            }
+            ConfigResource::Topic(_) | ConfigResource::Broker(_) | ConfigResource::Group(_) => {
+                Ok(())
+            }
         }
     }
 
@@ -185,6 +224,11 @@ impl Controller {
         match resource {
             ConfigResource::Topic(_) => check_topic_config(key, &value)?,
             ConfigResource::Broker(_) => check_broker_config(property, &value)?,
+            ConfigResource::Group(_) => {
+                check_broker_config(property, &value)?;
+                let parsed = GroupConfig::default().set(key, &value);
+                parsed.map_err(|error| ControllerError::InvalidConfig(error.to_string()))?;
+            }
         }
         Ok(property.canonical(&value))
     }
@@ -214,6 +258,11 @@ impl Controller {
                     .ok_or_else(|| unknown(key, TopicSettings::PROPERTIES))?;
                 let default = self.config.topic_defaults.get(key);
                 Ok((property, default.expect("a topic's setting has a value")))
+            }
+            ConfigResource::Group(_) => {
+                let property = GroupConfig::PROPERTIES.iter().find(|property| property.key == key);
+                let property = property.ok_or_else(|| unknown(key, GroupConfig::PROPERTIES))?;
+                Ok((property, property.default.to_owned()))
             }
             ConfigResource::Broker(_) => {
                 let settings = &self.config.broker_settings;

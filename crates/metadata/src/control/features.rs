@@ -45,6 +45,19 @@ pub const TRANSACTION_LEVEL: i16 = 2;
 /// The feature that allows users, ACLs and quotas to be stored. The first of them raises it to 1.
 pub const SECURITY_FEATURE: &str = "tidelog.security.version";
 
+/// The feature that allows consumer groups (KIP-848) and the settings of groups to be stored.
+pub const GROUP_FEATURE: &str = "group.version";
+
+/// The group level of new clusters. An upgraded cluster rises to it at the first use.
+pub const GROUP_LEVEL: i16 = 1;
+
+/// The feature that allows share groups (KIP-932) to be stored.
+pub const SHARE_FEATURE: &str = "share.version";
+
+/// The share level of new clusters: Kafka's level with dead letters. An upgraded cluster rises to
+/// it at the first use.
+pub const SHARE_LEVEL: i16 = 2;
+
 /// All features that this release supports.
 pub const FEATURES: &[Feature] = &[
     Feature {
@@ -60,6 +73,18 @@ pub const FEATURES: &[Feature] = &[
         bootstrap_level: TRANSACTION_LEVEL,
     },
     Feature { name: SECURITY_FEATURE, min_level: 0, max_level: 1, bootstrap_level: 0 },
+    Feature {
+        name: GROUP_FEATURE,
+        min_level: 0,
+        max_level: GROUP_LEVEL,
+        bootstrap_level: GROUP_LEVEL,
+    },
+    Feature {
+        name: SHARE_FEATURE,
+        min_level: 0,
+        max_level: SHARE_LEVEL,
+        bootstrap_level: SHARE_LEVEL,
+    },
 ];
 
 /// A request to change the finalized level of one feature.
@@ -161,19 +186,27 @@ impl Controller {
     /// If a registered broker can't read them.
     pub fn behind_security_feature(
         &self,
-        mut records: Vec<MetadataRecord>,
+        records: Vec<MetadataRecord>,
     ) -> Result<Vec<MetadataRecord>, ControllerError> {
         assert!(records.iter().all(MetadataRecord::is_security_record));
-        if records.is_empty() || self.image.features().level(SECURITY_FEATURE) > 0 {
+        self.behind_feature(SECURITY_FEATURE, "Users, ACLs and quotas", records)
+    }
+
+    /// Puts the record that raises `feature` to level 1 before `records`, unless it is on already.
+    pub(super) fn behind_feature(
+        &self,
+        feature: &str,
+        what: &str,
+        mut records: Vec<MetadataRecord>,
+    ) -> Result<Vec<MetadataRecord>, ControllerError> {
+        if records.is_empty() || self.image.features().level(feature) > 0 {
             return Ok(records);
         }
-        let (name, level) = (SECURITY_FEATURE.to_owned(), 1);
+        let (name, level) = (feature.to_owned(), 1);
         let update =
             FeatureUpdate { name: name.clone(), level, upgrade_type: UpgradeType::Upgrade };
         self.check_update(&update).map_err(|reason| {
-            ControllerError::UnsupportedFeature(format!(
-                "Users, ACLs and quotas need {SECURITY_FEATURE} {level}. {reason}"
-            ))
+            ControllerError::UnsupportedFeature(format!("{what} need {feature} {level}. {reason}"))
         })?;
         records.insert(0, MetadataRecord::FeatureLevel { name, level });
         Ok(records)
@@ -237,11 +270,16 @@ mod tests {
     fn a_new_cluster_begins_with_its_feature_levels_once() {
         let mut test = ControllerTest::empty();
         let planned = test.controller.bootstrap(CLUSTER);
-        let levels = [(METADATA_FEATURE, 3), (TRANSACTION_FEATURE, 2)];
-        let [metadata, transaction] =
+        let levels = [
+            (GROUP_FEATURE, 1),
+            (SHARE_FEATURE, 2),
+            (METADATA_FEATURE, 3),
+            (TRANSACTION_FEATURE, 2),
+        ];
+        let [group, share, metadata, transaction] =
             levels.map(|(name, level)| MetadataRecord::FeatureLevel { name: name.into(), level });
         let cluster = MetadataRecord::Cluster { cluster_id: CLUSTER };
-        assert_eq!(planned.records, [metadata, transaction, cluster]);
+        assert_eq!(planned.records, [metadata, transaction, group, share, cluster]);
         test.play(planned);
         assert_eq!(test.image.features().iter().collect::<Vec<_>>(), levels);
         assert_eq!(test.controller.bootstrap(CLUSTER).records, vec![]);

@@ -1,4 +1,4 @@
-//! The part of the metadata image that holds the config overrides of topics and brokers.
+//! The part of the metadata image that holds the config overrides of topics, brokers and groups.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -33,6 +33,15 @@ impl ConfigsImage {
     /// Returns all resources that have config overrides.
     pub fn resources(&self) -> impl Iterator<Item = &ConfigResource> {
         self.resources.keys()
+    }
+
+    /// Returns the ids of the groups that have config overrides.
+    pub fn groups(&self) -> impl Iterator<Item = &str> {
+        let groups = self.resources.range(ConfigResource::Group(String::new())..);
+        groups.filter_map(|(resource, _)| match resource {
+            ConfigResource::Group(id) => Some(id.as_str()),
+            ConfigResource::Topic(_) | ConfigResource::Broker(_) => None,
+        })
     }
 
     /// The defaults that the cluster was formed with. `None` for a cluster that began with fewer

@@ -19,6 +19,7 @@ pub use configs::ConfigsImage;
 pub use features::FeaturesImage;
 pub use producer_ids::ProducerIdsImage;
 pub use scram::ScramImage;
+use tidelog_types::BrokerId;
 pub use topics::{TopicImage, TopicsImage};
 
 use crate::{
@@ -228,6 +229,14 @@ impl MetadataImage {
     pub fn all_brokers_support_security(&self) -> bool {
         let mut brokers = self.cluster.brokers();
         brokers.all(|broker| broker.features.iter().any(|it| it.name == SECURITY_FEATURE))
+    }
+
+    /// Returns a registered broker whose release lacks a feature.
+    #[must_use]
+    pub fn broker_without(&self, feature: &str) -> Option<BrokerId> {
+        let mut brokers = self.cluster.brokers();
+        let outdated = brokers.find(|it| it.features.iter().all(|has| has.name != feature));
+        outdated.map(|broker| broker.broker_id)
     }
 
     /// Returns records that rebuild this image from an empty one, except for the counters that are

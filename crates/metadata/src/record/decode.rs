@@ -7,7 +7,7 @@ use super::{
     ClusterDefaults, ConfigResource, Endpoint, LeaderRecoveryState, MetadataRecord,
     PartitionChange, PartitionRegistration, RegisterBroker, SecurityProtocol, SupportedFeature,
     codec::reject_unknown_fields,
-    encode::{BROKER_RESOURCE, TOPIC_RESOURCE},
+    encode::{BROKER_RESOURCE, GROUP_RESOURCE, TOPIC_RESOURCE},
     proto::{self, Record_oneof_kind as Kind},
     security_codec,
 };
@@ -188,6 +188,7 @@ fn config(mut m: proto::Config) -> Result<MetadataRecord, DecodeError> {
     reject_unknown_fields("Config", &m)?;
     let resource = match (m.get_resource_type(), m.get_resource_name()) {
         (TOPIC_RESOURCE, name) => ConfigResource::Topic(name.to_owned()),
+        (GROUP_RESOURCE, id) => ConfigResource::Group(id.to_owned()),
         (BROKER_RESOURCE, "") => ConfigResource::Broker(None),
         (BROKER_RESOURCE, name) => {
             let id = name.parse().map_err(|_| invalid("Config", "resource_name", name))?;

@@ -105,12 +105,14 @@ pub(super) fn record_to_proto(record: &MetadataRecord) -> proto::Record {
 /// Kafka's numeric ids of the config resource types.
 pub(super) const TOPIC_RESOURCE: i32 = 2;
 pub(super) const BROKER_RESOURCE: i32 = 4;
+pub(super) const GROUP_RESOURCE: i32 = 32;
 
 fn resource_to_proto(resource: &ConfigResource) -> (i32, String) {
     match resource {
         ConfigResource::Topic(name) => (TOPIC_RESOURCE, name.clone()),
         ConfigResource::Broker(Some(id)) => (BROKER_RESOURCE, id.to_string()),
         ConfigResource::Broker(None) => (BROKER_RESOURCE, String::new()),
+        ConfigResource::Group(id) => (GROUP_RESOURCE, id.clone()),
     }
 }
 

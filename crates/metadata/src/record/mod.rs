@@ -422,13 +422,15 @@ impl PartitionChange {
     }
 }
 
-/// The topic or broker that a config belongs to.
+/// The topic, broker or group that a config belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ConfigResource {
     /// A topic, identified by name as in Kafka. Its configs are deleted with it.
     Topic(String),
     /// One broker, or with `None` the cluster-wide default for all brokers.
     Broker(Option<BrokerId>),
+    /// A group, which need not exist. Its configs need `group.version`, and outlive the group.
+    Group(String),
 }
 
 impl fmt::Display for ConfigResource {
@@ -437,6 +439,7 @@ impl fmt::Display for ConfigResource {
             ConfigResource::Topic(name) => write!(f, "topic {name}"),
             ConfigResource::Broker(Some(id)) => write!(f, "broker {id}"),
             ConfigResource::Broker(None) => write!(f, "all brokers"),
+            ConfigResource::Group(id) => write!(f, "group {id:?}"),
         }
     }
 }

@@ -9,6 +9,7 @@ use tidelog_types::{
         BrokenLinks, DamagedReplica, DurableOffsets, FetchRecords, FetchedPartition, IsrRequest,
         IsrResponse, LogConflict, LogSummary,
     },
+    share_messages::{ShareSnapshot, ShareStateRequest},
     transaction_messages::{CoordinatorPosition, MarkerRequest, TransactionQuery, VerifyRequest},
 };
 
@@ -94,6 +95,15 @@ pub enum Request {
         queries: Vec<TransactionQuery>,
         /// Whether each shard must first commit a write, which proves that it wasn't deposed.
         after_write: bool,
+    },
+    /// A partition leader loads or stores a share group's progress at the group's coordinator.
+    ShareState(ShareStateRequest),
+    /// A partition leader sends a share group's dead letters to the leader of their partition.
+    AppendDeadLetters {
+        /// The partition of the dead-letter topic.
+        partition: TopicIdPartition,
+        /// One record batch.
+        batch: Bytes,
     },
 }
 
@@ -237,6 +247,10 @@ pub enum Response {
     Verified(Vec<Result<CoordinatorPosition, ErrorCode>>),
     /// For each query, whether an unfinished transaction in one of the shards may match it.
     TransactionsFound(Vec<bool>),
+    /// The state for a load, `None` for a write, or the reason why the leader must drop its state.
+    ShareState(Result<Option<ShareSnapshot>, ErrorCode>),
+    /// The dead letters are on all in-sync replicas.
+    DeadLettersAppended,
     /// The request was not executed, because the node is not the active controller.
     NotLeader {
         /// The Raft id of the active controller, if known.

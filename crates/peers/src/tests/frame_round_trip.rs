@@ -10,6 +10,9 @@ use tidelog_types::{
         BrokenLinks, DamagedReplica, DurableOffsets, FetchOutcome, FetchPosition, FetchRecords,
         FetchedPartition, IsrRequest, IsrResponse, IsrState,
     },
+    share_messages::{
+        DeliveryState, ShareSnapshot, ShareStateOperation, ShareStateRequest, StateBatch,
+    },
     transaction_messages::{
         CoordinatorPosition, MarkerRequest, ProducerIdAndEpoch, TransactionQuery,
         TransactionResult, TransactionVersion, VerifyRequest,
@@ -140,9 +143,25 @@ impl MessageGenerator {
         }
     }
 
+    fn share_snapshot(&mut self) -> ShareSnapshot {
+        let states = [DeliveryState::Available, DeliveryState::Finished, DeliveryState::Archiving];
+        ShareSnapshot {
+            state_epoch: self.0.random(),
+            snapshot_epoch: self.0.random(),
+            leader_epoch: self.epoch(),
+            start_offset: self.0.random::<bool>().then(|| self.offset()),
+            batches: self.many(|generator| StateBatch {
+                first_offset: generator.offset(),
+                last_offset: generator.offset(),
+                state: states[generator.0.random_range(0..3)],
+                delivery_count: generator.0.random(),
+            }),
+        }
+    }
+
     fn request(&mut self, kind: u64) -> Request {
         let (broker_id, broker_epoch) = (self.broker_id(), self.broker_epoch());
-        match kind % 10 {
+        match kind % 12 {
             0 => Request::Register(self.bytes()),
             1 => Request::Heartbeat(Heartbeat {
                 broker_id,
@@ -204,6 +223,15 @@ impl MessageGenerator {
                 }),
                 after_write: self.0.random(),
             },
+            9 => Request::ShareState(ShareStateRequest {
+                group_id: "workers".to_owned(),
+                partition: self.id(),
+                operation: match self.0.random() {
+                    true => ShareStateOperation::Load(self.epoch()),
+                    false => ShareStateOperation::Write(self.share_snapshot()),
+                },
+            }),
+            10 => Request::AppendDeadLetters { partition: self.id(), batch: self.bytes() },
             _ => Request::AlterIsr {
                 broker_id,
                 broker_epoch,
@@ -220,7 +248,7 @@ impl MessageGenerator {
     }
 
     fn rpc_request(&mut self, kind: u64) -> RpcRequest {
-        match kind % 13 {
+        match kind % 15 {
             0 => RpcRequest::SnapshotBegin {
                 group: self.0.random(),
                 message: self.bytes(),
@@ -235,7 +263,7 @@ impl MessageGenerator {
 
     fn rpc_response(&mut self, kind: u64) -> RpcResponse {
         let index = self.0.random();
-        RpcResponse::Response(match kind % 13 {
+        RpcResponse::Response(match kind % 15 {
             0 => return RpcResponse::SnapshotReceived(index),
             1 => Response::Registered { broker_epoch: self.broker_epoch(), index },
             2 => Response::Heartbeat {
@@ -259,6 +287,8 @@ impl MessageGenerator {
                 false => Err(generator.code()),
             })),
             11 => Response::TransactionsFound(self.many(|generator| generator.0.random())),
+            12 => Response::ShareState(Ok(Some(self.share_snapshot()))),
+            13 => Response::DeadLettersAppended,
             _ => Response::IsrAltered { results: self.many(MessageGenerator::isr_response), index },
         })
     }

@@ -6,6 +6,9 @@ use tidelog_types::{
         BrokenLinks, DamagedReplica, DurableOffsets, FetchOutcome, FetchPosition, FetchRecords,
         FetchedPartition, IsrRequest, IsrResponse, IsrState, LogConflict, LogSummary,
     },
+    share_messages::{
+        DeliveryState, ShareSnapshot, ShareStateOperation, ShareStateRequest, StateBatch,
+    },
     transaction_messages::{
         CoordinatorPosition, MarkerRequest, ProducerIdAndEpoch, TransactionQuery,
         TransactionResult, TransactionVersion, VerifyRequest,
@@ -131,6 +134,8 @@ enums! {
         31 @ 4 => Verify(request),
         32 @ 4 => FindTransactions { shards, queries, after_write },
         40 @ 4 => ForwardAs { principal, request },
+        50 @ 4 => ShareState(request),
+        51 @ 4 => AppendDeadLetters { partition, batch },
     }
     RpcResponse {
         1 => Response(answer),
@@ -154,6 +159,8 @@ enums! {
         30 @ 4 => MarkersWritten(codes),
         31 @ 4 => Verified(results),
         32 @ 4 => TransactionsFound(found),
+        50 @ 4 => ShareState(result),
+        51 @ 4 => DeadLettersAppended,
     }
     FetchOutcome {
         1 => Records { high_watermark, log_start_offset, batches, min_replica_offset @ 4 },
@@ -168,6 +175,15 @@ enums! {
     TransactionVersion {
         1 => V1,
         2 => V2,
+    }
+    ShareStateOperation {
+        1 => Load(leader_epoch),
+        2 => Write(snapshot),
+    }
+    DeliveryState {
+        0 => Available,
+        2 => Finished,
+        3 => Archiving,
     }
 }
 
@@ -196,4 +212,7 @@ structs! {
     MarkerRequest { partition, leader_epoch, producer, result, version, prepared_at }
     VerifyRequest { transactional_id, producer, partitions, version }
     TransactionQuery { producer_id, partition }
+    ShareStateRequest { group_id, partition, operation }
+    ShareSnapshot { state_epoch, snapshot_epoch, leader_epoch, start_offset, batches }
+    StateBatch { first_offset, last_offset, state, delivery_count }
 }

@@ -1,7 +1,11 @@
 //! The schemas of all requests that the kafka-protocol crate decodes.
 
 use kafka_protocol::messages::{
-    alter_configs_request, create_partitions_request as create_partitions,
+    alter_configs_request,
+    alter_share_group_offsets_request::{
+        AlterShareGroupOffsetsRequestPartition, AlterShareGroupOffsetsRequestTopic,
+    },
+    consumer_group_heartbeat_request, create_partitions_request as create_partitions,
     create_topics_request::{CreatableReplicaAssignment, CreatableTopic, CreatableTopicConfig},
     delete_records_request::{DeleteRecordsPartition, DeleteRecordsTopic},
     delete_topics_request::DeleteTopicState,
@@ -19,6 +23,7 @@ use kafka_protocol::messages::{
         OffsetFetchRequestGroup, OffsetFetchRequestTopic, OffsetFetchRequestTopics,
     },
     offset_for_leader_epoch_request::{OffsetForLeaderPartition, OffsetForLeaderTopic},
+    share_acknowledge_request, share_fetch_request,
     sync_group_request::SyncGroupRequestAssignment,
     update_features_request::FeatureUpdateKey,
 };
@@ -50,11 +55,13 @@ pub(super) fn of(api: ApiKey) -> &'static [Field] {
         ApiKey::AlterConfigs => ALTER_CONFIGS,
         ApiKey::AlterPartitionReassignments => ALTER_PARTITION_REASSIGNMENTS,
         ApiKey::AlterReplicaLogDirs => ALTER_REPLICA_LOG_DIRS,
+        ApiKey::AlterShareGroupOffsets => ALTER_SHARE_GROUP_OFFSETS,
         ApiKey::AlterUserScramCredentials => ALTER_USER_SCRAM_CREDENTIALS,
         ApiKey::ApiVersions => API_VERSIONS,
         ApiKey::ConsumerGroupDescribe
         | ApiKey::ShareGroupDescribe
         | ApiKey::StreamsGroupDescribe => GROUP_DESCRIBE,
+        ApiKey::ConsumerGroupHeartbeat => CONSUMER_GROUP_HEARTBEAT,
         ApiKey::CreateAcls => CREATE_ACLS,
         ApiKey::CreateDelegationToken => CREATE_DELEGATION_TOKEN,
         ApiKey::CreatePartitions => CREATE_PARTITIONS,
@@ -99,6 +106,9 @@ pub(super) fn of(api: ApiKey) -> &'static [Field] {
         ApiKey::RemoveRaftVoter => REMOVE_RAFT_VOTER,
         ApiKey::SaslAuthenticate => SASL_AUTHENTICATE,
         ApiKey::SaslHandshake => SASL_HANDSHAKE,
+        ApiKey::ShareAcknowledge => SHARE_ACKNOWLEDGE,
+        ApiKey::ShareFetch => SHARE_FETCH,
+        ApiKey::ShareGroupHeartbeat => SHARE_GROUP_HEARTBEAT,
         ApiKey::SyncGroup => SYNC_GROUP,
         ApiKey::TxnOffsetCommit => TXN_OFFSET_COMMIT,
         ApiKey::UnregisterBroker => UNREGISTER_BROKER,
@@ -120,7 +130,31 @@ const ALTER_CONFIGS: &[Field] = &[
     BOOLEAN,
 ];
 
+const ALTER_SHARE_GROUP_OFFSETS: &[Field] = &[
+    TEXT,
+    list::<AlterShareGroupOffsetsRequestTopic>(
+        NEVER_NULL,
+        &[TEXT, list::<AlterShareGroupOffsetsRequestPartition>(NEVER_NULL, &[INT32, INT64])],
+    ),
+];
+
 const API_VERSIONS: &[Field] = &[TEXT.since(3), TEXT.since(3)];
+
+const CONSUMER_GROUP_HEARTBEAT: &[Field] = &[
+    TEXT,
+    TEXT,
+    INT32,
+    TEXT_OR_NULL,
+    TEXT_OR_NULL,
+    INT32,
+    texts(MAY_BE_NULL),
+    TEXT_OR_NULL.since(1),
+    TEXT_OR_NULL,
+    list::<consumer_group_heartbeat_request::TopicPartitions>(
+        MAY_BE_NULL,
+        &[UUID, int32s(NEVER_NULL)],
+    ),
+];
 
 const CREATE_PARTITIONS: &[Field] = &[
     list::<create_partitions::CreatePartitionsTopic>(
@@ -314,6 +348,46 @@ const OFFSET_FOR_LEADER_EPOCH: &[Field] = &[
         &[TEXT, list::<OffsetForLeaderPartition>(NEVER_NULL, &[INT32, INT32, INT32])],
     ),
 ];
+
+/// A partition of ShareAcknowledge or ShareFetch, with its acknowledgements.
+const SHARE_PARTITION: &[Field] = &[
+    INT32,
+    list::<share_fetch_request::AcknowledgementBatch>(NEVER_NULL, &[INT64, INT64, int8s()]),
+];
+
+const SHARE_ACKNOWLEDGE: &[Field] = &[
+    TEXT_OR_NULL,
+    TEXT_OR_NULL,
+    INT32,
+    BOOLEAN.since(2),
+    list::<share_acknowledge_request::AcknowledgeTopic>(
+        NEVER_NULL,
+        &[
+            UUID,
+            list::<share_acknowledge_request::AcknowledgePartition>(NEVER_NULL, SHARE_PARTITION),
+        ],
+    ),
+];
+
+const SHARE_FETCH: &[Field] = &[
+    TEXT_OR_NULL,
+    TEXT_OR_NULL,
+    INT32,
+    INT32,
+    INT32,
+    INT32,
+    INT32,
+    INT32,
+    INT8.since(2),
+    BOOLEAN.since(2),
+    list::<share_fetch_request::FetchTopic>(
+        NEVER_NULL,
+        &[UUID, list::<share_fetch_request::FetchPartition>(NEVER_NULL, SHARE_PARTITION)],
+    ),
+    list::<share_fetch_request::ForgottenTopic>(NEVER_NULL, &[UUID, int32s(NEVER_NULL)]),
+];
+
+const SHARE_GROUP_HEARTBEAT: &[Field] = &[TEXT, TEXT, INT32, TEXT_OR_NULL, texts(MAY_BE_NULL)];
 
 const SYNC_GROUP: &[Field] = &[
     TEXT,

@@ -83,6 +83,9 @@ fn decode_within_bound<R: Sample>(version: i16, body: Vec<u8>) {
     match cost {
         Ok(cost) => {
             assert!(decoded.is_ok(), "the codec refuses what the walk allows: {context}");
+            // These two are decoded from a copy, and `request::cost` adds a multiple of their size.
+            let is_copied = matches!(R::API, ApiKey::ShareFetch | ApiKey::ShareAcknowledge);
+            let peak = peak.saturating_sub(if is_copied { bytes } else { 0 });
             // The first slice of a `Bytes` frame allocates a few bytes for its reference count.
             assert!(peak <= cost.bytes_in_memory + 64, "{peak} of {cost:?} for {context}");
         }

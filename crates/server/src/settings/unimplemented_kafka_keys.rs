@@ -37,7 +37,7 @@ const ELECTION: &str =
 const LITERAL: &str = "values are taken as written; put the value itself here";
 const NO_PLUGINS: &str = "Java classes cannot be loaded, so nothing would enforce it; remove it";
 const FIXED_WINDOW: &str = "replication throttles have a fixed window";
-const NO_SHARING: &str = "there are no share groups";
+const NO_SHARE_COORDINATOR: &str = "the group coordinator stores the state of share groups";
 const NO_TIERS: &str = "there is no tiered storage";
 const NO_TIERS_TO_ENABLE: &str = "there is no tiered storage; set false";
 const NO_KERBEROS: &str =
@@ -56,7 +56,7 @@ const BETWEEN_NODES: &str = "connections between nodes don't use Kafka's protoco
 const ELECTIONS: &str = "the length of elections follows raft.tick.ms";
 const COMPLETE: &str = "replicas that have every acknowledged record can always be elected";
 const COPYING: &str = "nodes copy records from each other as fast as their disks allow";
-const CLASSIC: &str = "groups use the classic protocol only";
+const FIXED_BOUNDS: &str = "assignors and the bounds of group settings are built in";
 const CLEANER: &str = "compaction has one thread, which sizes its buffers itself";
 const LIKE_RECORDS: &str = "offsets are stored like any other record";
 const METADATA: &str = "the metadata log has its own settings, which begin with raft.";
@@ -175,16 +175,16 @@ const KEYS: &[(&str, KeyClass)] = &[
     ("add.partitions.to.txn.*", NoEffect("the coordinator holds a request that comes too early")),
     ("producer.id.expiration.*", NoEffect("producers are always remembered for 24 hours")),
     // Groups.
-    ("group.consumer.*", NoEffect(CLASSIC)),
-    ("group.coordinator.*", NoEffect(CLASSIC)),
-    ("group.share.*", NoEffect(NO_SHARING)),
-    ("group.streams.*", NoEffect(CLASSIC)),
+    ("group.consumer.*", NoEffect(FIXED_BOUNDS)),
+    ("group.coordinator.*", NoEffect("one thread serves classic, consumer and share groups")),
+    ("group.share.*", NoEffect(FIXED_BOUNDS)),
+    ("group.streams.*", NoEffect("there are no Streams groups")),
     ("offsets.commit.*", NoEffect(LIKE_RECORDS)),
     ("offsets.load.buffer.size", NoEffect(LIKE_RECORDS)),
     ("offsets.topic.compression.codec", NoEffect("offsets are stored uncompressed")),
     ("share.coordinator.state.topic.min.isr", Satisfied),
     ("share.coordinator.state.topic.replication.factor", Satisfied),
-    ("share.*", NoEffect(NO_SHARING)),
+    ("share.*", NoEffect(NO_SHARE_COORDINATOR)),
     // Threads, queues and quotas.
     ("background.threads", NoEffect(THREADS)),
     ("num.io.threads", NoEffect(THREADS)),

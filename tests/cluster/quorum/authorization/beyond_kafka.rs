@@ -1,10 +1,10 @@
 //! Tests of authorization that a comparison of single responses can't cover.
 
 use kafka_protocol::messages::{
-    CreateAclsRequest, DescribeQuorumRequest, DescribeTopicPartitionsRequest,
-    DescribeTransactionsRequest, FetchRequest, FindCoordinatorRequest, InitProducerIdRequest,
-    ListGroupsRequest, ListTransactionsRequest, MetadataRequest, OffsetFetchRequest,
-    TransactionalId,
+    ConsumerGroupHeartbeatRequest, CreateAclsRequest, DescribeQuorumRequest,
+    DescribeTopicPartitionsRequest, DescribeTransactionsRequest, FetchRequest,
+    FindCoordinatorRequest, InitProducerIdRequest, ListGroupsRequest, ListTransactionsRequest,
+    MetadataRequest, OffsetFetchRequest, TransactionalId,
 };
 use tidelog_tests::{
     alter_configs::{
@@ -56,6 +56,21 @@ fn a_fetch_session_obeys_its_owners_current_rights_and_serves_no_other_user() {
         fixture.admin(1).call(&CreateAclsRequest::default().with_creations(vec![deny]), 3);
     assert_eq!(created.unwrap().results[0].error_code, 0);
     assert_eq!(poll(&mut owners, 3), (0, vec![TOPIC_AUTHORIZATION_FAILED]));
+}
+
+#[test]
+fn a_pattern_finds_only_the_topics_that_the_member_may_describe() {
+    let member = User::With(vec!["Read G", "Describe T"]);
+    let (_cluster, fixture) = one_node(&[&member]);
+    let join = ConsumerGroupHeartbeatRequest::default()
+        .with_group_id(group_id("mine-missing"))
+        .with_member_id(text("member"))
+        .with_rebalance_timeout_ms(1000)
+        .with_subscribed_topic_regex(Some(text(".*-topic")))
+        .with_topic_partitions(Some(Vec::new()));
+    let assignment = fixture.log_in(1, &member).call(&join, 1).unwrap().assignment.unwrap();
+    let topics: Vec<_> = assignment.topic_partitions.iter().map(|it| it.topic_id).collect();
+    assert_eq!(topics, [fixture.admin(1).topic_id("mine-topic").unwrap()]);
 }
 
 /// Clients are idempotent by default, and CLUSTER_AUTHORIZATION_FAILED ends a librdkafka producer

@@ -279,6 +279,35 @@ fn newer_groups() -> Vec<Scenario> {
             ShareGroupDescribeRequest::default().with_group_ids(GROUPS.map(group_id).into())
         }),
         streams.versions(0..=0),
+        // With the rights, these requests fail later, and so change nothing.
+        Scenario::new("Read G, Describe T", |_, _| {
+            ConsumerGroupHeartbeatRequest::default()
+                .with_group_id(group_id("mine-missing"))
+                .with_member_epoch(-3)
+                .with_subscribed_topic_names(Some(vec![text("mine-topic").into()]))
+        }),
+        Scenario::new("Read G, Describe T", |_, _| {
+            ShareGroupHeartbeatRequest::default()
+                .with_group_id(group_id("mine-missing"))
+                .with_member_id(text("member"))
+                .with_member_epoch(-3)
+                .with_subscribed_topic_names(Some(vec![text("mine-topic").into()]))
+        }),
+        Scenario::new("Read G", |_, _| {
+            ShareFetchRequest::default()
+                .with_group_id(Some(group_id("mine-missing")))
+                .with_member_id(Some(text("member")))
+                .with_share_session_epoch(1)
+        }),
+        Scenario::new("Read G", |_, _| {
+            ShareAcknowledgeRequest::default()
+                .with_group_id(Some(group_id("mine-missing")))
+                .with_member_id(Some(text("member")))
+                .with_share_session_epoch(1)
+        }),
+        Scenario::new("Read G", |_, _| {
+            AlterShareGroupOffsetsRequest::default().with_group_id(group_id("mine-group"))
+        }),
         Scenario::new("Describe G, Describe T", |fixture, _| {
             use describe_share_group_offsets_request::*;
             // For my existing topic, Kafka would need its share coordinator.
@@ -408,10 +437,10 @@ fn configs() -> Vec<Scenario> {
         alter_brokers.differs("[40]", "ok"),
         increment_brokers,
         describe_groups,
-        // Tidelog has no settings for groups and client metrics.
-        alter_groups.differs("mine-group; mine-missing", "42 mine-group; 42 mine-missing"),
-        increment_groups.differs("mine-group; mine-missing", "42 mine-group; 42 mine-missing"),
+        alter_groups,
+        increment_groups,
         describe_metrics,
+        // Tidelog has no settings for client metrics.
         alter_metrics.differs("[metrics]", "[42 metrics]"),
         increment_metrics.differs("[metrics]", "[42 metrics]"),
         Scenario::new("DescribeConfigs C", |_, version| {

@@ -24,6 +24,7 @@ use tidelog_protocol::{RequestError, request};
 use tidelog_types::{
     BrokerId, ErrorCode,
     acl::AclOperation,
+    group_config::GroupConfig,
     setting_definition::{Kind, Property},
     topic_settings::TopicSettings,
 };
@@ -31,7 +32,7 @@ use tidelog_types::{
 use crate::{
     api::{
         broker::Broker,
-        config_resource::{self, BROKER, BROKER_LOGGER, CLIENT_METRICS, GROUP, ResourceError},
+        config_resource::{self, BROKER, BROKER_LOGGER, CLIENT_METRICS, ResourceError},
         request_context::{RequestContext, message},
     },
     config::{
@@ -56,6 +57,7 @@ pub(crate) enum ConfigSource {
     DynamicDefaultBroker = 3,
     StaticBroker = 4,
     Default = 5,
+    Group = 8,
 }
 
 /// One setting in a DescribeConfigs response.
@@ -144,7 +146,7 @@ fn describe(
     config_resource::authorize(broker, context, operation, kind, &wanted.resource_name)?;
     let kind = match kind {
         // These resources have no settings, and none can be set.
-        CLIENT_METRICS | GROUP => return Ok(Vec::new()),
+        CLIENT_METRICS => return Ok(Vec::new()),
         // Every broker describes its own loggers.
         BROKER_LOGGER => BROKER,
         other => other,
@@ -164,7 +166,22 @@ fn describe(
         }
         ConfigResource::Broker(Some(_)) => Ok(node(broker, image)),
         ConfigResource::Broker(None) => Ok(all_nodes(broker, image)),
+        resource @ ConfigResource::Group(_) => Ok(group(broker, image, &resource)),
     }
+}
+
+/// Describes a group's settings. Some fall back to the broker's key with the prefix `group.`
+fn group(broker: &Broker, image: &MetadataImage, group: &ConfigResource) -> Vec<DescribedConfig> {
+    let describe = |property: &'static Property| {
+        let own = image.configs().get(group).and_then(|overrides| overrides.get(property.key));
+        let own = own.map(|value| (property.key, value.to_owned(), ConfigSource::Group));
+        let inherited = match NodeSettings::property(&format!("group.{}", property.key)) {
+            Some(of_broker) => broker_synonyms(broker, image, of_broker.key, of_broker),
+            None => vec![(property.key, property.default.to_owned(), ConfigSource::Default)],
+        };
+        DescribedConfig::of(property, false, own.into_iter().chain(inherited).collect())
+    };
+    GroupConfig::PROPERTIES.iter().map(describe).collect()
 }
 
 /// Returns the broker of a request that names only [`PLACEMENT_KEYS`].

@@ -219,8 +219,8 @@ fn coordinator(found: Result<CoordinatorAddress, ErrorCode>) -> Coordinator {
     }
 }
 
-/// Returns the error for an unsupported key type. Share groups are planned, so their error is
-/// retriable.
+/// Returns the error for an unsupported key type. Only Kafka's brokers look for a share
+/// coordinator, and Tidelog has none.
 fn unsupported_key_error(key_type: i8, version: i16) -> ErrorCode {
     match key_type {
         SHARE if version >= SHARE_FROM => ErrorCode::CoordinatorNotAvailable,

@@ -58,14 +58,15 @@ pub(crate) fn handle(
     Ok(context.respond(&broker.metrics, &response))
 }
 
-/// Returns the names of all resources of one type. Loggers, client metrics and groups have no
-/// settings yet.
+/// Returns the names of all resources of one type. Groups are listed if they have settings.
+/// Loggers and client metrics have none.
 fn names(image: &MetadataImage, kind: i8) -> Vec<StrBytes> {
     let brokers = image.cluster().brokers().map(|broker| broker.broker_id.to_string());
     let topics = image.topics().iter().map(|topic| topic.name().to_owned());
     match kind {
         TOPIC => topics.map(StrBytes::from_string).collect(),
         BROKER => brokers.map(StrBytes::from_string).collect(),
+        GROUP => image.configs().groups().map(|id| StrBytes::from_string(id.to_owned())).collect(),
         _ => Vec::new(),
     }
 }

@@ -20,7 +20,7 @@ use tidelog_net::request_handler_trait::{CloseReason, Handled, PendingReply, Rep
 use tidelog_protocol::{
     Outgoing, RequestError, TopicRef,
     batch_validation::{
-        self, BatchError, BatchRules, TimestampType, check_header_timestamps, needs_timestamp_scan,
+        self, BatchError, BatchRules, check_header_timestamps, needs_timestamp_scan,
     },
     produce::{
         PartitionRecords, ProducePartitionResponse, ProduceRequest, ProduceResponse,
@@ -202,7 +202,7 @@ fn plan_partition(
         Ok(found) => found,
         Err(code) => return PlannedPartition::failed(index, BatchFailure::new(code)),
     };
-    let rules = rules(topic, context.version(), now_ms);
+    let rules = topic.batch_rules(context.version(), now_ms);
     match batch_validation::validate(records.records.clone().unwrap_or_default(), &rules) {
         Ok(entry) => {
             let decompression = decompression_for(topic, rules, &entry);
@@ -248,23 +248,6 @@ fn find(topic: Result<&Arc<Topic>, LookupError>, index: i32) -> Target<'_> {
     }
     let partition = topic.partition_for_client(index).map_err(|error| error.error_code())?;
     Ok((topic, partition))
-}
-
-fn rules(topic: &Topic, produce_version: i16, now_ms: i64) -> BatchRules {
-    let settings = &topic.settings;
-    BatchRules {
-        batch_bytes_max: u64::from(settings.max_message_bytes),
-        segment_bytes: u64::from(settings.segment_bytes),
-        timestamp_type: match settings.is_log_append_time() {
-            true => TimestampType::LogAppendTime,
-            false => TimestampType::CreateTime,
-        },
-        timestamp_before_max_ms: settings.message_timestamp_before_max_ms,
-        timestamp_after_max_ms: settings.message_timestamp_after_max_ms,
-        now_ms,
-        produce_version,
-        needs_keys: settings.is_compacted(),
-    }
 }
 
 /// Decompresses the batches on the recompressor, then appends as usual. Keeps the recompressor's

@@ -7,17 +7,16 @@ use std::{
 };
 
 use tidelog_peers::{LogOffsets, NextRecord, OffsetsQuery, Request, Response};
-use tidelog_protocol::batch_validation;
 use tidelog_replica::StableRange;
-use tidelog_types::{
-    BatchHeader, BrokerId, Entry, LeaderEpoch, Offset, transaction_messages::AbortedTransaction,
-};
-use tidelog_wal::{ColdReply, ReadError, ReadOutcome};
-use tokio::{sync::oneshot, task::JoinSet, time::timeout_at};
+use tidelog_types::{BatchHeader, BrokerId, Entry, LeaderEpoch, Offset};
+use tokio::{task::JoinSet, time::timeout_at};
 
 use crate::{
     lifecycle::Cluster,
-    partition::{OffsetSnapshot, Partition, replica_manager::ReplicaManager},
+    partition::{
+        OffsetSnapshot, Partition, batch_reads::has_records_to_consume,
+        replica_manager::ReplicaManager,
+    },
 };
 
 /// The sizes of one search's reads. Most searches end at their first or second batch. A later
@@ -34,7 +33,7 @@ const QUERIES_MAX: usize = 5_000;
 
 /// Returns one result per query, from the partition's leader. If the leader doesn't respond, or
 /// runs a release without this request, a local replica is used instead.
-pub(super) async fn query(
+pub(crate) async fn query(
     replicas: &ReplicaManager,
     cluster: Option<&Arc<Cluster>>,
     queries: &[OffsetsQuery],
@@ -142,7 +141,13 @@ impl RecordSearch {
             let undecided =
                 StableRange { end_offset: view.high_watermark, ..StableRange::default() };
             let mut range = stable.unwrap_or(undecided);
-            let Some(batches) = self.read(partition, offset, &mut range, bytes_max).await else {
+            if Instant::now() >= self.deadline {
+                self.cold_reads_left = 0;
+            }
+            let read =
+                partition.read_batches(offset, &mut range, bytes_max, &mut self.cold_reads_left);
+            let batches = timeout_at(self.deadline.into(), read).await.ok().and_then(Result::ok);
+            let Some(batches) = batches.filter(|batches| !batches.is_empty()) else {
                 break;
             };
             for batch in batches.iter().map(Entry::batch_header) {
@@ -154,65 +159,6 @@ impl RecordSearch {
         }
         NextRecord { offset, timestamp_ms: None, is_stable: false }
     }
-
-    /// Reads the first batches of a range, and adds those of their aborts to it that are in files.
-    /// Returns `None` if the range is empty or can't be read now.
-    async fn read(
-        &mut self,
-        partition: &Partition,
-        from: Offset,
-        range: &mut StableRange,
-        bytes_max: usize,
-    ) -> Option<Vec<Entry>> {
-        let (log, mut upper) = (partition.log(), range.end_offset);
-        if from >= upper {
-            return None;
-        }
-        if !range.abort_files.is_empty() {
-            match log.read_with_aborts(from..upper, bytes_max, true, &range.abort_files).ok()? {
-                ReadOutcome::Entries(entries) => return Some(entries),
-                // This read may return the batches as a file range, so they are read again below.
-                ReadOutcome::Cold(cold) => {
-                    let read = self.read_disk(|done| log.send_cold(cold, done)).await?;
-                    range.aborts.extend(read.aborts);
-                    upper = read.next_offset;
-                }
-            }
-        }
-        match log.read(from, upper, bytes_max, true).ok()? {
-            ReadOutcome::Entries(entries) => Some(entries),
-            ReadOutcome::Cold(cold) => {
-                let pieces = self.read_disk(|done| log.read_cold(cold, done)).await?;
-                Some(pieces.into_iter().flat_map(batch_validation::split).collect())
-            }
-        }
-    }
-
-    /// Starts a disk read unless the lookup has reached a limit, and waits for the result.
-    async fn read_disk<T: Send + 'static>(
-        &mut self,
-        start: impl FnOnce(Box<dyn ColdReply<T>>) -> Result<(), ReadError>,
-    ) -> Option<T> {
-        if Instant::now() >= self.deadline {
-            return None;
-        }
-        self.cold_reads_left = self.cold_reads_left.checked_sub(1)?;
-        let (sender, receiver) = oneshot::channel();
-        let done = move |result: Result<T, ReadError>| {
-            let _ = sender.send(result); // the lookup may have timed out
-        };
-        start(Box::new(done)).ok()?;
-        timeout_at(self.deadline.into(), receiver).await.ok()?.ok()?.ok()
-    }
-}
-
-/// Returns whether a batch has records for a `read_committed` consumer.
-fn has_records_to_consume(batch: &BatchHeader, aborts: &[AbortedTransaction]) -> bool {
-    let is_in = |abort: &AbortedTransaction| {
-        abort.producer_id == batch.producer_id
-            && (abort.first_offset..abort.marker_offset).contains(&batch.base_offset)
-    };
-    batch.records_count > 0 && !batch.is_control() && !aborts.iter().any(is_in)
 }
 
 /// Returns a batch's timestamp. In a compacted batch with tombstones, the base timestamp holds the

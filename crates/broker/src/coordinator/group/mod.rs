@@ -137,6 +137,9 @@ fn group_settings(settings: &BrokerSettings) -> GroupSettings {
         session_timeout_max: milliseconds(settings.group_max_session_timeout_ms.into()),
         initial_rebalance_delay: milliseconds(settings.group_initial_rebalance_delay_ms.into()),
         group_size_max: count(settings.group_max_size),
+        consumer_group_size_max: settings.group_consumer_max_size,
+        share_group_size_max: settings.group_share_max_size,
+        migration_policy: settings.group_consumer_migration_policy,
         offset_metadata_chars_max: count(settings.offset_metadata_max_bytes),
         offsets_retention: minutes(settings.offsets_retention_minutes),
         offsets_retention_check_interval: milliseconds(

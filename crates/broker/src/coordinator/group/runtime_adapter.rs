@@ -1,6 +1,6 @@
 //! Adapts `GroupShard` to the coordinator runtime.
 
-use std::{convert::Infallible, time::Duration};
+use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use tidelog_coordinator::{
     Event, GroupRecord, GroupRequest, GroupResponse, GroupSettings, GroupShard, Now, Planned,
@@ -10,6 +10,7 @@ use tidelog_types::{ErrorCode, Offset, TopicId, transaction_messages::Coordinato
 
 use crate::{
     coordinator::runtime::shard_trait::{Logged, LoggedRecord, Plan, Shard},
+    metadata::coordinator_metadata::CoordinatorMetadata,
     partition::replica_manager::Topics,
 };
 
@@ -98,6 +99,10 @@ impl Shard for GroupShard {
         GroupShard::plan_reconcile(self, |name| Some(topics.named(name).ok()?.id)).into()
     }
 
+    fn set_metadata(&mut self, metadata: Arc<CoordinatorMetadata>) {
+        GroupShard::set_metadata(self, metadata);
+    }
+
     fn set_batch_bytes_max(&mut self, bytes: usize) {
         self.set_group_record_bytes_max(bytes - FRAME_BYTES_MAX.min(bytes / 2));
     }
@@ -116,7 +121,12 @@ impl Shard for GroupShard {
             GroupRequest::CommitOffsets(_) | GroupRequest::CommitTxnOffsets(_) => {
                 ErrorCode::InvalidCommitOffsetSize
             }
+            GroupRequest::MemberHeartbeat(..) => ErrorCode::MessageTooLarge,
             GroupRequest::Join(_)
+            | GroupRequest::UpdatePattern { .. }
+            | GroupRequest::DescribeModern(..)
+            | GroupRequest::ShareState(_)
+            | GroupRequest::ShareOffsets(..)
             | GroupRequest::Sync(_)
             | GroupRequest::Heartbeat(_)
             | GroupRequest::Leave(_)
@@ -131,7 +141,12 @@ impl Shard for GroupShard {
     }
 
     fn finishes_work(request: &GroupRequest) -> bool {
-        matches!(request, GroupRequest::WriteMarker(_) | GroupRequest::AbortHanging(_))
+        matches!(
+            request,
+            GroupRequest::WriteMarker(_)
+                | GroupRequest::AbortHanging(_)
+                | GroupRequest::ShareState(_)
+        )
     }
 }
 

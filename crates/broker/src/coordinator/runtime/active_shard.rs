@@ -118,6 +118,7 @@ impl<S: Shard> ActiveShard<S> {
         end_offset: Offset,
     ) -> ActiveShard<S> {
         shard.set_batch_bytes_max(batch_bytes_max);
+        shard.set_metadata(context.metadata.load_full());
         let wait = ProduceWait::surviving_full_disk(1);
         partition.await_committed(leader_epoch, ProduceWaiter { wait: Arc::clone(&wait), slot: 0 });
         let loaded = InFlightAppend { wait, batches: 1, outputs: Outputs::default() };
@@ -143,8 +144,9 @@ impl<S: Shard> ActiveShard<S> {
         active
     }
 
-    /// Applies a change of `max.message.bytes`.
-    pub fn set_batch_bytes_max(&mut self, batch_bytes_max: usize) {
+    /// Applies the newest metadata, in which the log has this `max.message.bytes`.
+    pub fn on_metadata(&mut self, batch_bytes_max: usize) {
+        self.shard.set_metadata(self.context.metadata.load_full());
         self.batch_bytes_max = batch_bytes_max;
         self.shard.set_batch_bytes_max(batch_bytes_max);
     }
@@ -196,6 +198,10 @@ impl<S: Shard> ActiveShard<S> {
         self.next_request += 1;
         let plan = self.shard.plan(id, request, now, self.position());
         if let Some(code) = self.check_writable(request, &plan, append_error) {
+            // The request may have been a heartbeat, whose member must not expire for this.
+            if append_error.is_some() {
+                self.timers_paused_until = now.elapsed + OVERDUE_MAX;
+            }
             return reply.respond(Err(code));
         }
         if !finishes_work && !memory.admits(plan.growth) {

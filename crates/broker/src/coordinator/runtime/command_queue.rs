@@ -71,6 +71,13 @@ impl<Request, Response> CoordinatorHandle<Request, Response> {
         }
     }
 
+    /// Sends one request to a shard, and waits for its response.
+    pub async fn call(&self, partition: i32, request: Request) -> Result<Response, ErrorCode> {
+        let (sender, receiver) = oneshot::channel();
+        self.send(vec![ShardRequest { partition, request, reply: ReplyTo(sender) }]).await;
+        receiver.await.unwrap_or(Err(ErrorCode::NotCoordinator))
+    }
+
     /// Queues the requests, waiting for capacity.
     pub async fn send(&self, requests: ShardRequests<Request, Response>) {
         if let Err(mpsc::error::SendError(requests)) = self.commands.send(requests).await {

@@ -61,8 +61,17 @@ pub(crate) type StatsReporter<S> = Box<dyn FnMut(&mut dyn Iterator<Item = &S>) +
 /// Runs the coordinator loop until the broker stops.
 pub(crate) async fn run_coordinator<S: Shard>(parts: Coordinator<S>) {
     let Coordinator { settings, replicas, wal, clock, metrics, reporter, effects, .. } = parts;
-    let context =
-        Arc::new(ShardContext { settings, replicas, wal, clock, metrics, reporter, effects });
+    let metadata = Default::default();
+    let context = Arc::new(ShardContext {
+        settings,
+        metadata,
+        replicas,
+        wal,
+        clock,
+        metrics,
+        reporter,
+        effects,
+    });
     let Coordinator { shared, mut commands, mut report_stats, .. } = parts;
     let mut shards = Shards::new(Arc::clone(&context), parts.memory_bytes_max);
     let mut batch = Vec::new();
@@ -157,6 +166,7 @@ impl<S: Shard> Shards<S> {
         let topics = self.context.replicas.topics();
         let topic = topics.named(S::TOPIC).ok();
         let led = topic.map(|topic| led_partitions(topic)).unwrap_or_default();
+        self.context.metadata.store(shared.metadata.load_full());
         let is_lost = |index: &i32, owned: &mut OwnedShard<S>| {
             led.get(index).is_none_or(|led| !owned.is_of(led))
         };

@@ -19,6 +19,7 @@ impl MemoryBudget {
     pub fn admits(&self, growth: MemoryGrowth) -> bool {
         let reserved = if growth.adds_entry { self.bytes_max / 10 } else { 0 };
         growth.bytes == 0
+            || growth.is_essential
             || self.used_bytes.saturating_add(growth.bytes) <= self.bytes_max - reserved
     }
 }
@@ -39,7 +40,7 @@ mod tests {
             (5000, 1, false, false),
         ] {
             let memory = MemoryBudget { bytes_max: 1000, used_bytes };
-            let growth = MemoryGrowth { bytes, adds_entry };
+            let growth = MemoryGrowth { bytes, adds_entry, is_essential: false };
             assert_eq!(memory.admits(growth), admits, "{memory:?} {growth:?}");
         }
     }

@@ -81,7 +81,7 @@ impl<S: Shard> OwnedShard<S> {
     pub fn on_metadata(&mut self, batch_bytes_max: usize, has_deletions: bool) {
         self.led.batch_bytes_max = batch_bytes_max;
         if let Phase::Serving(serving) = &mut self.phase {
-            serving.set_batch_bytes_max(batch_bytes_max);
+            serving.on_metadata(batch_bytes_max);
             if has_deletions {
                 serving.on_topics_deleted();
             }

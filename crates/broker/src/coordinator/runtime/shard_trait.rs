@@ -9,7 +9,9 @@ use tidelog_types::{
     transaction_messages::{CoordinatorPosition, EndTxnMarker, ProducerIdAndEpoch},
 };
 
-use crate::partition::replica_manager::Topics;
+use crate::{
+    metadata::coordinator_metadata::CoordinatorMetadata, partition::replica_manager::Topics,
+};
 
 /// The state machine of one partition. It is pure: it neither waits nor writes, and planning
 /// changes nothing.
@@ -79,6 +81,9 @@ pub(crate) trait Shard: Send + 'static {
 
     /// Plans the removal of state for topics that no longer exist.
     fn plan_reconcile(&self, topics: &Topics) -> Plan<Self>;
+
+    /// Replaces the metadata that the shard plans with.
+    fn set_metadata(&mut self, _: Arc<CoordinatorMetadata>) {}
 
     /// Sets the maximum batch size of the shard's log. `max.message.bytes`
     fn set_batch_bytes_max(&mut self, bytes: usize);

@@ -48,9 +48,7 @@ pub(crate) fn is_enabled(image: &MetadataImage) -> bool {
 
 /// Returns a registered broker whose release has no transactions. They stay off while there is one.
 pub(crate) fn outdated_broker(image: &MetadataImage) -> Option<BrokerId> {
-    let mut brokers = image.cluster().brokers();
-    let outdated = brokers.find(|it| it.features.iter().all(|has| has.name != TRANSACTION_FEATURE));
-    outdated.map(|broker| broker.broker_id)
+    image.broker_without(TRANSACTION_FEATURE)
 }
 
 /// Returns the partition that stores a transactional id, or `None` if the topic doesn't exist yet.

@@ -10,7 +10,7 @@ use std::{
 use arc_swap::ArcSwap;
 use tidelog_metadata::{
     MetadataDelta, MetadataImage, MinInsync, RegisterBrokerRequest, TopicDelta,
-    control::features::{METADATA_FEATURE, TRANSACTION_FEATURE},
+    control::features::{GROUP_FEATURE, METADATA_FEATURE, SHARE_FEATURE, TRANSACTION_FEATURE},
     image::{BrokerRegistration, TopicImage},
     record::{ConfigResource, PartitionRegistration},
 };
@@ -23,10 +23,13 @@ use crate::{
         NodeSettings,
         authorizer_settings::OBSERVE,
         dynamic_config::{self, DynamicOverrides},
+        group_config::group_defaults,
         topic_defaults::topic_defaults,
     },
     lifecycle::{Cluster, startup_signal::StartupSignal},
-    metadata::coordinator_mailbox::CoordinatorMailbox,
+    metadata::{
+        coordinator_mailbox::CoordinatorMailbox, coordinator_metadata::CoordinatorMetadata,
+    },
     metrics::BrokerMetrics,
     partition::{
         Leadership,
@@ -124,9 +127,7 @@ impl Publisher {
         if all_changed || !was_registered {
             specs = self.image.topics().iter().map(|topic| self.spec(topic)).collect();
         }
-        if let Some(cluster) = &self.parts.cluster {
-            cluster.next_image.store(Arc::clone(&self.image));
-        }
+        self.announce_image();
         if !was_registered {
             self.parts.replicas.begin_startup_checks(specs.iter().map(|spec| spec.id).collect());
         }
@@ -148,6 +149,17 @@ impl Publisher {
         }
     }
 
+    /// Passes the image to the components that must never be behind the partitions' roles.
+    fn announce_image(&self) {
+        if let Some(cluster) = &self.parts.cluster {
+            cluster.next_image.store(Arc::clone(&self.image));
+        }
+        let group_defaults = group_defaults(&self.parts.settings.broker);
+        let metadata =
+            Arc::new(CoordinatorMetadata { image: Arc::clone(&self.image), group_defaults });
+        self.parts.coordinators.iter().for_each(|it| it.metadata.store(Arc::clone(&metadata)));
+    }
+
     fn notify_coordinators(&self, has_deletions: bool) {
         self.parts.coordinators.iter().for_each(|mailbox| mailbox.published(has_deletions));
     }
@@ -164,6 +176,14 @@ impl Publisher {
         let [from, to] = [before, &self.image].map(|of| of.features().level(TRANSACTION_FEATURE));
         if from == 0 && to > 0 {
             info!("transactions are on: no node can be downgraded to a release without them");
+        }
+        for feature in [GROUP_FEATURE, SHARE_FEATURE] {
+            if before.features().level(feature) == 0 && self.image.features().level(feature) > 0 {
+                info!(
+                    feature,
+                    "a feature is on: no node can be downgraded to a release without it"
+                );
+            }
         }
     }
 

@@ -6,7 +6,10 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
-use tidelog_protocol::TopicRef;
+use tidelog_protocol::{
+    TopicRef,
+    batch_validation::{BatchRules, TimestampType},
+};
 use tidelog_types::{BrokerId, ErrorCode, LeaderEpoch, TopicId, topic_settings::TopicSettings};
 
 use crate::{
@@ -151,6 +154,24 @@ impl Topics {
 }
 
 impl Topic {
+    /// Returns what the topic's settings require of a new batch.
+    pub(crate) fn batch_rules(&self, produce_version: i16, now_ms: i64) -> BatchRules {
+        let settings = &self.settings;
+        BatchRules {
+            batch_bytes_max: u64::from(settings.max_message_bytes),
+            segment_bytes: u64::from(settings.segment_bytes),
+            timestamp_type: match settings.is_log_append_time() {
+                true => TimestampType::LogAppendTime,
+                false => TimestampType::CreateTime,
+            },
+            timestamp_before_max_ms: settings.message_timestamp_before_max_ms,
+            timestamp_after_max_ms: settings.message_timestamp_after_max_ms,
+            now_ms,
+            produce_version,
+            needs_keys: settings.is_compacted(),
+        }
+    }
+
     /// Returns a partition that this broker leads.
     ///
     /// # Errors

@@ -262,7 +262,7 @@ impl PlanBuilder<'_> {
 }
 
 /// Generates a member id from the instance id or client id, followed by a random UUID.
-fn new_member_id(request: &JoinGroup) -> Arc<str> {
+pub(crate) fn new_member_id(request: &JoinGroup) -> Arc<str> {
     let name = request.group_instance_id.as_deref().unwrap_or(&request.client_id);
     let name = &name[..name.floor_char_boundary(MEMBER_ID_NAME_BYTES_MAX)];
     format!("{name}-{}", format_uuid(request.new_member)).into()

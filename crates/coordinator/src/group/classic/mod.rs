@@ -1,5 +1,6 @@
 //! The classic group membership protocol: JoinGroup, SyncGroup, Heartbeat and LeaveGroup.
 
+mod describe;
 mod heartbeat;
 mod join;
 mod leave;
@@ -17,7 +18,7 @@ use crate::request::Now;
 pub(crate) use heartbeat::heartbeat;
 #[cfg(test)]
 pub(crate) use join::{PENDING_MEMBERS_MAX, PROTOCOLS_MAX};
-pub(crate) use join::{check_join, join_error};
+pub(crate) use join::{check_join, join_error, new_member_id};
 pub(crate) use leave::leave_unknown_group;
 pub(crate) use sync::sync_error;
 

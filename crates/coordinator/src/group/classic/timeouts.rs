@@ -14,6 +14,8 @@ impl PlanBuilder<'_> {
         self.change(GroupChange::SessionsBegan { at: self.now.elapsed });
         if self.group.members.len() > self.settings.group_size_max {
             self.begin_rebalance(RebalanceCause::OverCapacity);
+        } else if self.group.needs_assignment {
+            self.begin_rebalance(RebalanceCause::MemberLeft);
         }
     }
 

@@ -140,7 +140,7 @@ fn a_transaction_stops_growing_while_its_largest_record_still_fits() {
 fn only_new_ids_and_new_partitions_need_memory() {
     let new_id = ShardTest::new().plan(&init(None).into()).growth;
     let idle_bytes = ShardTest::at_epoch(5).shard.memory_bytes();
-    assert_eq!(new_id, MemoryGrowth { bytes: idle_bytes, adds_entry: true });
+    assert_eq!(new_id, MemoryGrowth { bytes: idle_bytes, adds_entry: true, is_essential: false });
 
     for state in TransactionState::ALL {
         let test = ShardTest::in_state(state, 5, V1);

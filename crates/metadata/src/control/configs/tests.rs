@@ -195,7 +195,7 @@ fn an_invalid_config_is_rejected_and_its_resource_is_unchanged() {
     ] {
         let valid = match resource {
             ConfigResource::Topic(_) => ("segment.bytes", to("4096")),
-            ConfigResource::Broker(_) => ("some.number", to("5")),
+            _ => ("some.number", to("5")),
         };
         let key = change.0;
         let mut changes = vec![change];

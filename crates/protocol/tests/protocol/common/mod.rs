@@ -3,6 +3,7 @@
 pub mod counting_allocator;
 pub mod random_admin_requests;
 pub mod random_group_requests;
+mod random_modern_group_requests;
 pub mod random_requests;
 pub mod request_corruption;
 

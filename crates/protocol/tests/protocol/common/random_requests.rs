@@ -36,7 +36,11 @@ pub trait Sample: CodecRequest + Encodable + Debug + PartialEq {
     /// a lower number.
     fn encode_in(&self, version: i16) -> Vec<u8> {
         let mut body = Vec::new();
-        let version = if Self::API == ApiKey::ListOffsets { version.min(10) } else { version };
+        let version = match Self::API {
+            ApiKey::ListOffsets => version.min(10),
+            ApiKey::DescribeShareGroupOffsets => 0,
+            _ => version,
+        };
         self.encode(&mut body, version).expect("a sample fits its version");
         body
     }
@@ -56,6 +60,11 @@ macro_rules! for_every_codec_request {
         $function::<m::AlterReplicaLogDirsRequest>($($argument),*);
         $function::<m::AlterUserScramCredentialsRequest>($($argument),*);
         $function::<m::ApiVersionsRequest>($($argument),*);
+        $function::<m::ConsumerGroupHeartbeatRequest>($($argument),*);
+        $function::<m::ShareGroupHeartbeatRequest>($($argument),*);
+        $function::<m::ShareFetchRequest>($($argument),*);
+        $function::<m::ShareAcknowledgeRequest>($($argument),*);
+        $function::<m::AlterShareGroupOffsetsRequest>($($argument),*);
         $function::<m::ConsumerGroupDescribeRequest>($($argument),*);
         $function::<m::CreateAclsRequest>($($argument),*);
         $function::<m::CreateDelegationTokenRequest>($($argument),*);

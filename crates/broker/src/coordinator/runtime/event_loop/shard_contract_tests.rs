@@ -71,7 +71,7 @@ impl Recorder {
             replies: Vec::new(),
             effects: logged.first().map(|_| position).into_iter().collect(),
             notices: Vec::new(),
-            growth: MemoryGrowth { bytes: logged.len() * RECORD_BYTES, adds_entry: false },
+            growth: MemoryGrowth { bytes: logged.len() * RECORD_BYTES, ..MemoryGrowth::default() },
         }
     }
 }
@@ -186,6 +186,7 @@ impl Fixture {
         let effects = Arc::new(Mutex::new(Vec::new()));
         let sink = Arc::clone(&effects);
         let context = Arc::new(ShardContext {
+            metadata: Default::default(),
             settings: Arc::default(),
             replicas: Arc::new(replicas),
             wal,

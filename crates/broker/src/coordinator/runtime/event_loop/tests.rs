@@ -70,6 +70,7 @@ impl ShardsTest {
             replicas.topics().named(OFFSETS).and_then(|topic| topic.partition(0).cloned());
         let replicas = Arc::new(replicas);
         let context = ShardContext {
+            metadata: Default::default(),
             settings: GroupSettings::default(),
             replicas: Arc::clone(&replicas),
             wal,

@@ -24,13 +24,17 @@ public final class Copier {
         Map<String, Object> producing = Map.of(
             "bootstrap.servers", arguments[0],
             "transactional.id", "copier");
-        Map<String, Object> consuming = Map.of(
+        Map<String, Object> consuming = new HashMap<>(Map.of(
             "bootstrap.servers", arguments[0],
             "group.id", "copier",
-            "group.instance.id", "copier",
+            "group.protocol", System.getenv().getOrDefault("GROUP_PROTOCOL", "classic"),
             "isolation.level", "read_committed",
             "auto.offset.reset", "earliest",
-            "enable.auto.commit", false);
+            "enable.auto.commit", false));
+        // Only a classic group lets a static member replace its killed predecessor.
+        if (consuming.get("group.protocol").equals("classic")) {
+            consuming.put("group.instance.id", "copier");
+        }
         var producer = new KafkaProducer<>(producing, new StringSerializer(), new StringSerializer());
         var consumer =
             new KafkaConsumer<>(consuming, new StringDeserializer(), new StringDeserializer());

@@ -1,0 +1,34 @@
+//! Presents a metadata image to the group shards, which don't know the metadata crate.
+
+use std::sync::Arc;
+
+use tidelog_coordinator::ClusterMetadata;
+use tidelog_metadata::MetadataImage;
+use tidelog_types::{TopicId, group_config::GroupConfig};
+
+use crate::config::group_config::group_config;
+
+/// An image, and this broker's defaults for the settings of groups.
+#[derive(Debug, Default)]
+pub(crate) struct CoordinatorMetadata {
+    pub image: Arc<MetadataImage>,
+    pub group_defaults: GroupConfig,
+}
+
+impl ClusterMetadata for CoordinatorMetadata {
+    fn version(&self) -> u64 {
+        self.image.index()
+    }
+
+    fn topic(&self, name: &str) -> Option<(TopicId, i32)> {
+        self.image.topics().get(name).map(|topic| (topic.topic_id(), topic.partition_count()))
+    }
+
+    fn topic_name(&self, topic_id: TopicId) -> Option<&str> {
+        self.image.topics().get_by_id(topic_id).map(|topic| topic.name())
+    }
+
+    fn group_config(&self, group_id: &str) -> GroupConfig {
+        group_config(&self.group_defaults, &self.image, group_id)
+    }
+}

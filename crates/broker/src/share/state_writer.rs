@@ -1,0 +1,123 @@
+//! The task of a share group's partition: loads its state, stores each change, and expires locks.
+//!
+//! One write is in flight at a time, and the next holds all changes since. So the coordinator's
+//! load doesn't grow with the number of records or consumers.
+
+use std::{mem, sync::Arc, time::Duration};
+
+use tidelog_journal::lock;
+use tidelog_replica::share_partition::SharePartition;
+use tidelog_types::{
+    ErrorCode, Offset,
+    group_config::AutoOffsetReset,
+    share_messages::{ShareSnapshot, ShareStateOperation},
+};
+use tokio::time::timeout;
+use tracing::{debug, warn};
+
+use super::{ShareGroups, dead_letters, led_partition::LedPartition};
+use crate::partition::{batch_reads::read_disk, error_codes};
+
+/// How often an idle task checks whether it is still needed.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of idle checks for which pending dead letters keep a partition without sessions
+/// loaded. After that, the next fetch resumes them.
+const DEAD_LETTER_CHECKS_MAX: u32 = 60;
+/// The references to a partition without sessions: that of the table, and that of its task.
+const OWN_REFERENCES: usize = 2;
+
+pub(super) async fn run(shares: Arc<ShareGroups>, led: Arc<LedPartition>) {
+    let mut is_stopping = shares.is_stopping.subscribe();
+    let outcome = tokio::select! {
+        biased;
+        _ = is_stopping.wait_for(|is_stopping| *is_stopping) => Ok(()),
+        outcome = load_and_write(&shares, &led) => outcome,
+        never = dead_letters::run(&shares, &led) => match never {},
+    };
+    let (group, partition) = (led.group_id.as_str(), led.partition.log().name());
+    debug!(group, partition, ?outcome, "dropped the state of a share group");
+    led.set_records(None);
+    let (key, mut partitions) =
+        ((led.group_id.clone(), led.partition.id()), lock(&shares.partitions));
+    if partitions.get(&key).is_some_and(|current| Arc::ptr_eq(current, &led)) {
+        partitions.remove(&key);
+    }
+}
+
+/// Returns once no session needs the partition, or with the reason why its state is invalid.
+async fn load_and_write(shares: &ShareGroups, led: &Arc<LedPartition>) -> Result<(), ErrorCode> {
+    let mut header = load(shares, led).await?;
+    let (mut stored, mut idle_checks, mut exhausted) = (0, 0, 0);
+    loop {
+        led.offsets()?;
+        let next_expiry = expire_locks(shares, led);
+        let loaded = "only this task drops the state";
+        let (is_archiving, version) = led.read(|it| it.archiving().next().is_some()).expect(loaded);
+        if version > stored {
+            let ((start, batches), version) = led.read(SharePartition::snapshot).expect(loaded);
+            let (total, _) = led.read(SharePartition::exhausted_records).expect(loaded);
+            shares.metrics().exhausted.inc_by(total - mem::replace(&mut exhausted, total));
+            header.snapshot_epoch = header.snapshot_epoch.wrapping_add(1);
+            let snapshot = ShareSnapshot { start_offset: Some(start), batches, ..header };
+            shares.call_coordinator(led, ShareStateOperation::Write(snapshot)).await?;
+            (stored, idle_checks) = (version, 0);
+            led.stored.send_replace(Some(stored));
+        } else if idle_checks > if is_archiving { DEAD_LETTER_CHECKS_MAX } else { 0 } {
+            return Ok(());
+        } else {
+            let was_unused = Arc::strong_count(led) <= OWN_REFERENCES;
+            let _ = timeout(next_expiry.min(IDLE_CHECK_INTERVAL), led.changed.notified()).await;
+            idle_checks += u32::from(was_unused);
+        }
+    }
+}
+
+/// Loads the state, and returns its epochs.
+async fn load(shares: &ShareGroups, led: &LedPartition) -> Result<ShareSnapshot, ErrorCode> {
+    let loaded = shares.call_coordinator(led, ShareStateOperation::Load(led.leader_epoch)).await?;
+    let loaded = loaded.filter(ShareSnapshot::is_well_formed).ok_or(ErrorCode::InvalidRequest)?;
+    let start_offset = match loaded.start_offset {
+        Some(start_offset) => start_offset,
+        None => initial_offset(shares, led).await?,
+    };
+    let mut records = SharePartition::new(start_offset, &loaded.batches);
+    if records.truncate(led.offsets()?.log_end_offset) {
+        let (group, partition) = (led.group_id.as_str(), led.partition.log().name());
+        warn!(group, partition, "a share group was beyond the end of the log and continues there");
+    }
+    led.set_records(Some(records));
+    // This stores an initial offset, and lets pending dead letters resume.
+    led.request_write();
+    Ok(ShareSnapshot { batches: Vec::new(), ..loaded })
+}
+
+/// Applies `share.auto.offset.reset`. A duration selects the start of a batch.
+async fn initial_offset(shares: &ShareGroups, led: &LedPartition) -> Result<Offset, ErrorCode> {
+    let view = led.offsets()?;
+    let (start, end) = (view.log_start_offset, view.high_watermark);
+    match shares.config(&led.group_id).share_auto_offset_reset {
+        AutoOffsetReset::Earliest => Ok(start),
+        _ if !view.is_high_watermark_current => Err(ErrorCode::OffsetNotAvailable),
+        AutoOffsetReset::Latest => Ok(end),
+        AutoOffsetReset::ByDuration(age) => {
+            let age_ms = i64::try_from(age.as_millis()).unwrap_or(i64::MAX);
+            let since_ms = shares.parts.clock.wall_ms().saturating_sub(age_ms).max(0);
+            let search = read_disk(|done| {
+                led.partition.log().find_by_timestamp(since_ms, start, end, done);
+                Ok(())
+            });
+            let batches = search.await.map_err(|error| error_codes::read(&error))?;
+            Ok(batches.first().map_or(end, |batch| batch.batch_header().base_offset.max(start)))
+        }
+    }
+}
+
+/// Releases the expired locks, and returns the time until the next one expires.
+fn expire_locks(shares: &ShareGroups, led: &LedPartition) -> Duration {
+    let (now, earliest) = (shares.now(), led.read(|it| it.locks().map(|lock| lock.until).min()));
+    let Some((Some(earliest), _)) = earliest else { return Duration::MAX };
+    if earliest <= now {
+        shares.release(led, |lock| lock.until <= now);
+    }
+    earliest.saturating_sub(now)
+}

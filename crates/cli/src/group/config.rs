@@ -1,0 +1,77 @@
+//! `tidelog group config`: shows and changes the settings of a consumer group or share group.
+
+use clap::Args;
+use serde_json::json;
+
+use crate::{
+    cluster_connection::connect,
+    command_error::Failure,
+    common_args::{BrokerArgs, Output, parse_pair},
+    config::{
+        requests::{self, Mode, Resource},
+        settings::{Change, Origin, check_distinct},
+    },
+    name_suggestions,
+    output::{self, Align},
+};
+
+pub(super) const EXAMPLES: &str = "\
+The group need not exist yet. Classic groups ignore these settings.
+
+Examples:
+  tidelog group config billing
+  tidelog group config jobs share.auto.offset.reset=earliest share.delivery.count.limit=3
+  tidelog group config jobs --unset share.delivery.count.limit";
+
+/// Arguments of `tidelog group config`.
+#[derive(Debug, Args)]
+pub struct ConfigArgs {
+    /// The group
+    #[arg(value_name = "GROUP")]
+    pub group: String,
+    /// The settings to change, and their new values
+    #[arg(value_name = "KEY=VALUE", value_parser = parse_pair)]
+    pub pairs: Vec<(String, String)>,
+    /// Remove the group's own value of a setting; can be repeated
+    #[arg(long, value_name = "KEY")]
+    pub unset: Vec<String>,
+    /// How to print
+    #[arg(long, short, value_enum, default_value_t)]
+    pub output: Output,
+    /// The brokers.
+    #[command(flatten)]
+    pub brokers: BrokerArgs,
+}
+
+/// Applies the changes and prints the changed settings. Without changes, it prints all settings.
+pub(super) async fn run(args: &ConfigArgs) -> Result<(), Failure> {
+    let set = args.pairs.iter().map(|(key, value)| Change::set(key, value));
+    let changes: Vec<_> = set.chain(args.unset.iter().map(|key| Change::unset(key))).collect();
+    check_distinct(&changes)?;
+    let mut cluster = connect(&args.brokers).await?;
+    cluster.refresh(Some(&[])).await?;
+    let mut settings = requests::describe_group(&cluster, &args.group).await?;
+    for change in &changes {
+        let Some(setting) = settings.get_mut(&change.key) else {
+            return Err(name_suggestions::unknown(
+                "setting",
+                &change.key,
+                settings.keys().map(String::as_str),
+            ));
+        };
+        setting.current = setting.after(change, Origin::Group);
+    }
+    if !changes.is_empty() {
+        settings.retain(|key, _| changes.iter().any(|change| change.key == *key));
+        let (client, group) = (cluster.controller().await?, Resource::Group(args.group.clone()));
+        requests::alter(&cluster, &client, &[(group, changes)], Mode::Apply).await?;
+    }
+    let rows = settings.iter().map(|(key, it)| (key, &it.current, it.current.origin.name()));
+    if args.output == Output::Json {
+        let rows =
+            rows.map(|(key, it, from)| json!({ "key": key, "value": it.value, "origin": from }));
+        return output::json(&rows.collect());
+    }
+    let rows = rows.map(|(key, it, origin)| vec![key.clone(), it.show(false), origin.to_owned()]);
+    output::table(&["setting", "value", "origin"].map(|name| (name, Align::Left)), rows)
+}

@@ -1,0 +1,50 @@
+//! What administrators, metrics and the expiration of offsets see of a modern group.
+
+use super::ModernGroup;
+use crate::group::subscription::Subscription;
+use crate::modern_request::{DescribedModernGroup, DescribedModernMember, GroupKind};
+
+impl ModernGroup {
+    /// Returns Kafka's name for the group's state.
+    pub(crate) fn state(&self) -> &'static str {
+        let is_reconciled = |member_id: &_| self.is_reconciled(&self.assignment_of(member_id));
+        match self.kind {
+            _ if self.members.is_empty() => "Empty",
+            GroupKind::Consumer if self.is_assigning() => "Assigning",
+            GroupKind::Consumer if !self.members.keys().all(|id| is_reconciled(id)) => {
+                "Reconciling"
+            }
+            GroupKind::Consumer | GroupKind::Share => "Stable",
+        }
+    }
+
+    pub(crate) fn described(&self) -> DescribedModernGroup {
+        let members = self.members.iter().map(|(member_id, subscription)| {
+            let current = self.assignment_of(member_id);
+            DescribedModernMember {
+                member_id: member_id.clone(),
+                member_epoch: current.epoch,
+                subscription: subscription.clone(),
+                owned: current.owned().copied().collect(),
+                target: self.target_of(member_id),
+            }
+        });
+        DescribedModernGroup {
+            state: self.state(),
+            group_epoch: self.group_epoch(),
+            assignment_epoch: self.assignment_epoch(),
+            assignor: self.assignor().name(),
+            members: members.collect(),
+        }
+    }
+
+    /// Returns the union of the members' subscriptions.
+    pub(crate) fn subscription(&self) -> Subscription {
+        Subscription::Topics(self.index.topics.keys().map(ToString::to_string).collect())
+    }
+
+    /// Returns when the last member left, which caused the last assignment.
+    pub(crate) fn empty_since_ms(&self) -> Option<i64> {
+        self.target_epoch.filter(|_| self.members.is_empty()).map(|target| target.timestamp_ms)
+    }
+}

@@ -1,0 +1,59 @@
+//! Decides which clients may commit and fetch the offsets of a modern group.
+
+use tidelog_types::{ErrorCode, TopicIdPartition};
+
+use super::ModernGroup;
+use crate::modern_request::GroupKind;
+use crate::request::{CommitOffsets, FetchOffsets, OffsetToCommit};
+
+impl ModernGroup {
+    /// Accepts a member's current epoch. An older epoch may commit the partitions that the member
+    /// has owned ever since (KIP-1251). A non-member may commit only while the group is empty.
+    pub(crate) fn check_commit(&self, request: &CommitOffsets) -> Result<(), ErrorCode> {
+        self.check_has_offsets()?;
+        let sent = request.generation_id;
+        if sent < 0 && self.members.is_empty() {
+            return Ok(());
+        }
+        let current = self.assignment_of(&self.find_member(&request.member_id, None)?);
+        let is_still_owned = |&OffsetToCommit { topic_id, partition, .. }: &OffsetToCommit| {
+            let id = TopicIdPartition { topic_id, partition };
+            let since = current.assigned.get(&id).or(current.revoking.get(&id));
+            since.is_some_and(|since| (*since..current.epoch).contains(&sent))
+        };
+        if sent == current.epoch || request.offsets.iter().all(is_still_owned) {
+            return Ok(());
+        }
+        Err(self.stale_epoch_error(&request.member_id))
+    }
+
+    /// Accepts earlier epochs too, unlike Kafka. Some clients take the error for a missing
+    /// offset, and skip records.
+    pub(crate) fn check_fetch(&self, request: &FetchOffsets) -> Result<(), ErrorCode> {
+        self.check_has_offsets()?;
+        let Some(member_id) = request.member_id.as_ref().filter(|_| request.member_epoch >= 0)
+        else {
+            return Ok(());
+        };
+        let current = self.assignment_of(&self.find_member(member_id, None)?);
+        if request.member_epoch <= current.epoch {
+            return Ok(());
+        }
+        Err(self.stale_epoch_error(member_id))
+    }
+
+    /// Rejects a share group, which has no committed offsets.
+    pub(crate) fn check_has_offsets(&self) -> Result<(), ErrorCode> {
+        match self.kind {
+            GroupKind::Consumer => Ok(()),
+            GroupKind::Share => Err(ErrorCode::GroupIdNotFound),
+        }
+    }
+
+    fn stale_epoch_error(&self, member_id: &str) -> ErrorCode {
+        match self.members[member_id].classic {
+            Some(_) => ErrorCode::IllegalGeneration,
+            None => ErrorCode::StaleMemberEpoch,
+        }
+    }
+}

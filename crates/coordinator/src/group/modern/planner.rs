@@ -1,0 +1,216 @@
+//! Builds a plan for one modern group on a copy of it: adds, replaces and removes members, and runs
+//! their timeouts.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tidelog_types::ErrorCode;
+
+use super::{MemberTimeouts, ModernChange, ModernGroup};
+use crate::cluster_metadata::ClusterMetadata;
+use crate::group::group_change_planner::PlanBuilder;
+use crate::group::member::from_ms;
+use crate::modern_request::{GroupError, GroupKind};
+use crate::record::GroupRecord;
+use crate::record::modern::{MemberSubscription, ModernRecord};
+use crate::shard::{Planned, RebalanceCause};
+use crate::state_change_events::{Event, ShardChange, Volatile};
+
+/// A plan under construction for a modern group.
+pub(crate) struct ModernPlanner<'a> {
+    /// Collects the plan, and holds the classic group of the same id for conversions.
+    pub(crate) base: PlanBuilder<'a>,
+    pub(super) metadata: &'a dyn ClusterMetadata,
+    pub(super) group: ModernGroup,
+    pub(super) timing: GroupTiming,
+    /// Whether the request is the heartbeat of a member whose subscription is unchanged.
+    pub(super) is_plain_heartbeat: bool,
+    initial_bytes: usize,
+    initial_members: usize,
+}
+
+/// The settings of a group that apply to its kind.
+pub(super) struct GroupTiming {
+    pub(super) session_timeout: Duration,
+    pub(super) heartbeat_interval: Duration,
+    pub(super) assignment_interval: Duration,
+}
+
+impl<'a> ModernPlanner<'a> {
+    pub(crate) fn new(
+        base: PlanBuilder<'a>,
+        metadata: &'a dyn ClusterMetadata,
+        group: ModernGroup,
+    ) -> ModernPlanner<'a> {
+        let config = metadata.group_config(&base.group_id);
+        let milliseconds = match group.kind {
+            GroupKind::Consumer => [
+                config.consumer_session_timeout_ms,
+                config.consumer_heartbeat_interval_ms,
+                config.consumer_assignment_interval_ms,
+            ],
+            GroupKind::Share => [
+                config.share_session_timeout_ms,
+                config.share_heartbeat_interval_ms,
+                config.share_assignment_interval_ms,
+            ],
+        };
+        let [session_timeout, heartbeat_interval, assignment_interval] =
+            milliseconds.map(|ms| Duration::from_millis(ms.into()));
+        let timing = GroupTiming { session_timeout, heartbeat_interval, assignment_interval };
+        let (initial_bytes, initial_members) = (group.memory_bytes(), group.member_count());
+        ModernPlanner {
+            base,
+            metadata,
+            group,
+            timing,
+            is_plain_heartbeat: false,
+            initial_bytes,
+            initial_members,
+        }
+    }
+
+    pub(crate) fn into_planned(self) -> Planned {
+        let mut planned = self.base.into_planned();
+        let bytes = planned.growth.bytes + self.group.memory_bytes();
+        planned.growth.bytes = bytes.saturating_sub(self.initial_bytes);
+        planned.growth.is_essential = self.is_plain_heartbeat && bytes <= 2 * self.initial_bytes;
+        planned.growth.adds_entry |= self.group.member_count() > self.initial_members;
+        planned
+    }
+
+    /// Removes what an interrupted plan left behind, and starts every member's timeouts.
+    pub(crate) fn finish_loading(&mut self) {
+        if !self.group.exists() {
+            return self.delete_group();
+        }
+        if self.base.group.is_recorded {
+            self.base.record(None);
+        }
+        let loaded = self.group.clone();
+        for member_id in loaded.targets.keys().chain(loaded.assignments.keys()) {
+            if !loaded.members.contains_key(member_id) {
+                self.remove_member(member_id);
+            }
+        }
+        for member_id in loaded.members.keys() {
+            self.renew_session(member_id, !loaded.assignment_of(member_id).revoking.is_empty());
+        }
+        self.after_removals(RebalanceCause::TopicsChanged);
+    }
+
+    /// Removes up to `members_max` members whose timeouts have expired.
+    pub(crate) fn expire_members(&mut self, members_max: usize) {
+        let (now, before) = (self.base.now.elapsed, self.group.clone());
+        let expired = before.deadlines.iter().take_while(|(deadline, _)| *deadline <= now);
+        let mut cause = RebalanceCause::RevocationExpired;
+        for (_, member_id) in expired.take(members_max) {
+            if before.timeouts[member_id].session <= now {
+                cause = RebalanceCause::SessionExpired;
+            }
+            self.remove_member(member_id);
+        }
+        self.after_removals(cause);
+    }
+
+    pub(super) fn record(&mut self, record: ModernRecord) {
+        self.group.replay(&record);
+        let (kind, group_id) = (self.group.kind, self.base.group_id.clone());
+        self.base.push(Event::Record(GroupRecord::Modern { kind, group_id, record }));
+    }
+
+    pub(super) fn change(&mut self, change: ModernChange) {
+        self.group.apply(&change);
+        let (kind, group_id) = (self.group.kind, self.base.group_id.clone());
+        self.base.push(Event::Volatile(Volatile(ShardChange::Modern { kind, group_id, change })));
+    }
+
+    pub(super) fn delete_group(&mut self) {
+        self.group.clone().tombstones().for_each(|tombstone| self.record(tombstone));
+        assert!(!self.group.has_records(), "every record has a tombstone");
+    }
+
+    /// Rejects a new member of a full group.
+    pub(super) fn check_capacity(&self, member_id: &str) -> Result<(), GroupError> {
+        let (kind, settings) = (self.group.kind, self.base.settings);
+        let size_max = match kind {
+            GroupKind::Consumer => settings.consumer_group_size_max,
+            GroupKind::Share => settings.share_group_size_max,
+        };
+        if self.group.member_count() < size_max || self.group.members.contains_key(member_id) {
+            return Ok(());
+        }
+        let key = format!("group.{}.max.size", kind.name());
+        let message = format!("The group has reached {size_max} members. Raise {key} for more.");
+        Err(GroupError::new(ErrorCode::GroupMaxSizeReached, message))
+    }
+
+    /// Stores a member's subscription if it has changed.
+    pub(super) fn set_member(&mut self, member_id: &Arc<str>, member: MemberSubscription) {
+        if self.group.members.get(member_id).is_none_or(|known| **known != member) {
+            self.record(ModernRecord::Member(member_id.clone(), Some(Arc::new(member))));
+            self.remove_unused_patterns();
+        }
+    }
+
+    /// Passes a static member's partitions to its new member id. The caller then adds the member.
+    pub(super) fn replace_static_member(&mut self, old: &Arc<str>, new: &Arc<str>) {
+        let (target, assignment) = (self.group.target_of(old), self.group.assignment_of(old));
+        self.remove_member(old);
+        self.remove_member(new);
+        self.record(ModernRecord::Target(new.clone(), Some(target)));
+        self.record(ModernRecord::Assignment(new.clone(), Some(assignment)));
+    }
+
+    pub(super) fn remove_member(&mut self, member_id: &Arc<str>) {
+        if self.group.members.contains_key(member_id) {
+            self.record(ModernRecord::Member(member_id.clone(), None));
+        }
+        if self.group.targets.contains_key(member_id) {
+            self.record(ModernRecord::Target(member_id.clone(), None));
+        }
+        if self.group.assignments.contains_key(member_id) {
+            self.record(ModernRecord::Assignment(member_id.clone(), None));
+        }
+    }
+
+    /// Starts the rebalance that removed members call for. The next heartbeat runs the assignor,
+    /// because a plan without a request can't be rejected for its size.
+    pub(super) fn after_removals(&mut self, cause: RebalanceCause) {
+        if self.downgrade() {
+            return;
+        }
+        self.remove_unused_patterns();
+        self.update_epoch(cause);
+        if self.group.members.is_empty() && self.group.is_assigning() {
+            self.assign();
+        }
+    }
+
+    /// Restarts a member's session. Its rebalance timeout runs for as long as it `must_act`.
+    pub(super) fn renew_session(&mut self, member_id: &Arc<str>, must_act: bool) {
+        let member = &self.group.members[member_id];
+        let own = member.classic.as_ref().map(|classic| from_ms(classic.session_timeout_ms));
+        let session = self.base.after(own.unwrap_or(self.timing.session_timeout));
+        let running = self.group.timeouts.get(member_id).and_then(|timeouts| timeouts.rebalance);
+        let rebalance = running.unwrap_or(self.base.after(from_ms(member.rebalance_timeout_ms)));
+        let timeouts = MemberTimeouts { session, rebalance: must_act.then_some(rebalance) };
+        self.change(ModernChange::Timeouts(member_id.clone(), timeouts));
+    }
+}
+
+impl ModernGroup {
+    /// Returns the id of a member that exists and still holds its instance id.
+    pub(super) fn find_member(
+        &self,
+        member_id: &str,
+        instance_id: Option<&str>,
+    ) -> Result<Arc<str>, ErrorCode> {
+        let found = match instance_id {
+            Some(instance_id) => self.static_member(instance_id),
+            None => self.members.get_key_value(member_id).map(|(id, _)| id.clone()),
+        };
+        let found = found.ok_or(ErrorCode::UnknownMemberId)?;
+        if *found == *member_id { Ok(found) } else { Err(ErrorCode::FencedInstanceId) }
+    }
+}

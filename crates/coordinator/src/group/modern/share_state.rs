@@ -1,0 +1,136 @@
+//! Stores a share group's progress for the partition leaders, and resets it for administrators.
+
+use std::sync::Arc;
+
+use tidelog_types::share_messages::{ShareSnapshot, ShareStateOperation, ShareStateRequest};
+use tidelog_types::{ErrorCode, LeaderEpoch, Offset, TopicId, TopicIdPartition};
+
+use super::{ModernGroup, ModernPlanner};
+use crate::modern_request::{GroupError, GroupKind, ShareOffset, ShareOffsetsRequest};
+use crate::record::modern::ModernRecord;
+use crate::shard::RebalanceCause;
+
+/// The state epoch of a state that no leader has loaded.
+const NOT_LOADED: i32 = -1;
+
+impl ModernPlanner<'_> {
+    /// Plans a leader's load or write, and returns the state for a load. `log_offset` is that of
+    /// the plan's first record. It makes a state epoch unique, even if the group was deleted since.
+    pub(crate) fn share_state(
+        &mut self,
+        request: &ShareStateRequest,
+        log_offset: Offset,
+    ) -> Result<Option<ShareSnapshot>, ErrorCode> {
+        let stored = self.group.share_states.get(&request.partition);
+        let stored = stored.ok_or(ErrorCode::FencedStateEpoch)?;
+        match &request.operation {
+            ShareStateOperation::Load(epoch) if *epoch < stored.leader_epoch => {
+                Err(ErrorCode::FencedLeaderEpoch)
+            }
+            ShareStateOperation::Load(epoch) => {
+                let loaded = ShareSnapshot {
+                    state_epoch: log_offset.0 as i32 & i32::MAX,
+                    snapshot_epoch: 0,
+                    leader_epoch: *epoch,
+                    ..ShareSnapshot::clone(stored)
+                };
+                self.store(request.partition, loaded.clone());
+                Ok(Some(loaded))
+            }
+            ShareStateOperation::Write(written) if !written.is_well_formed() => {
+                Err(ErrorCode::InvalidRequest)
+            }
+            // A write that timed out may arrive after a later one.
+            ShareStateOperation::Write(written)
+                if written.state_epoch != stored.state_epoch
+                    || written.snapshot_epoch.wrapping_sub(stored.snapshot_epoch) < 0 =>
+            {
+                Err(ErrorCode::FencedStateEpoch)
+            }
+            ShareStateOperation::Write(written) => {
+                self.store(request.partition, written.clone());
+                Ok(None)
+            }
+        }
+    }
+
+    /// Plans an administrator's request, and returns the offsets from before it.
+    pub(crate) fn share_offsets(
+        &mut self,
+        request: &ShareOffsetsRequest,
+    ) -> Result<Vec<(TopicIdPartition, ShareOffset)>, GroupError> {
+        let before = self.group.share_offsets().collect();
+        match request {
+            ShareOffsetsRequest::Describe => {}
+            _ if !self.group.members.is_empty() => {
+                let message = "The group has members. Stop them before you change its offsets.";
+                return Err(GroupError::new(ErrorCode::NonEmptyGroup, message));
+            }
+            ShareOffsetsRequest::Alter(offsets) => {
+                self.after_removals(RebalanceCause::TopicsChanged);
+                for (id, start_offset) in offsets {
+                    let name = self.metadata.topic_name(id.topic_id);
+                    let topic = name.and_then(|name| self.metadata.topic(name));
+                    let (_, count) = topic.ok_or(ErrorCode::UnknownTopicOrPartition)?;
+                    self.create_share_states(id.topic_id, count);
+                    self.store(*id, initial_state(Some(*start_offset)));
+                }
+            }
+            ShareOffsetsRequest::Delete(topics) => {
+                let deleted = self.group.share_tombstones(|topic_id| topics.contains(&topic_id));
+                deleted.into_iter().for_each(|tombstone| self.record(tombstone));
+            }
+        }
+        Ok(before)
+    }
+
+    /// Creates the missing states of a topic. Partitions that were added to a topic that the group
+    /// already reads start at offset 0, or their first records would be skipped.
+    pub(super) fn create_share_states(&mut self, topic_id: TopicId, partition_count: i32) {
+        let id = |partition| TopicIdPartition { topic_id, partition };
+        let states = self.group.share_states.clone();
+        let highest = states.range(id(0)..=id(i32::MAX)).next_back().map(|(it, _)| it.partition);
+        // After a crash in between, the rest must get the same start. So added partitions are
+        // created upwards, and the others downwards.
+        let first_added = highest.map_or(partition_count, |highest| highest.saturating_add(1));
+        if !states.contains_key(&id(0)) {
+            let lower = (0..first_added.min(partition_count)).rev().map(id);
+            let missing = lower.filter(|id| !states.contains_key(id));
+            missing.for_each(|id| self.store(id, initial_state(None)));
+        }
+        for partition in first_added..partition_count {
+            self.store(id(partition), initial_state(Some(Offset::ZERO)));
+        }
+    }
+
+    fn store(&mut self, id: TopicIdPartition, state: ShareSnapshot) {
+        assert_eq!(self.group.kind, GroupKind::Share, "only share groups have this state");
+        assert!(state.is_well_formed(), "a stored state can be loaded");
+        self.record(ModernRecord::ShareState(id, Some(Arc::new(state))));
+    }
+}
+
+impl ModernGroup {
+    pub(crate) fn share_offsets(&self) -> impl Iterator<Item = (TopicIdPartition, ShareOffset)> {
+        self.share_states.iter().map(|(id, state)| {
+            let (start_offset, finished_count) = (state.start_offset, state.finished_count());
+            (*id, ShareOffset { start_offset, finished_count })
+        })
+    }
+
+    /// Returns the tombstones for the states of the selected topics.
+    pub(crate) fn share_tombstones(&self, selects: impl Fn(TopicId) -> bool) -> Vec<ModernRecord> {
+        let selected = self.share_states.keys().filter(|id| selects(id.topic_id));
+        selected.map(|id| ModernRecord::ShareState(*id, None)).collect()
+    }
+}
+
+fn initial_state(start_offset: Option<Offset>) -> ShareSnapshot {
+    ShareSnapshot {
+        state_epoch: NOT_LOADED,
+        snapshot_epoch: 0,
+        leader_epoch: LeaderEpoch::NONE,
+        start_offset,
+        batches: Vec::new(),
+    }
+}

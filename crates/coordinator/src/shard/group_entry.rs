@@ -1,0 +1,190 @@
+//! What a shard stores under one group id, and the rules that depend on the group's kind.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tidelog_types::ErrorCode;
+
+use crate::group::modern::ModernGroup;
+use crate::group::offset_expiration::{self, RetentionStart};
+use crate::group::offsets::{self, Offsets, tombstone};
+use crate::group::subscription::Subscription;
+use crate::group::{Group, GroupState};
+use crate::modern_request::GroupKind;
+use crate::record::{GroupRecord, modern::ModernRecord};
+use crate::request::{CommitOffsets, ListGroups, ListedGroup, Now};
+use crate::settings::GroupSettings;
+
+/// A group and its offsets, which are created and removed together.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct GroupEntry {
+    /// The classic group. It is unused while a modern group exists.
+    pub(super) group: Group,
+    /// At most one group of each kind. Once the shard is loaded, there is at most one in all.
+    pub(super) modern: Vec<ModernGroup>,
+    pub(super) offsets: Offsets,
+}
+
+impl GroupEntry {
+    /// Returns the consumer group or share group of this id, if it is one.
+    pub(super) fn modern(&self) -> Option<&ModernGroup> {
+        self.modern.iter().find(|group| group.exists())
+    }
+
+    /// Changes the modern group of this kind, which is kept for as long as it has records.
+    pub(super) fn with_modern(&mut self, kind: GroupKind, change: impl FnOnce(&mut ModernGroup)) {
+        let index = self.modern.iter().position(|group| group.kind == kind).unwrap_or_else(|| {
+            self.modern.reserve_exact(1);
+            self.modern.push(ModernGroup::new(kind));
+            self.modern.len() - 1
+        });
+        change(&mut self.modern[index]);
+        self.modern.retain(ModernGroup::has_records);
+    }
+
+    pub(super) fn is_unused(&self) -> bool {
+        self.group.is_unused() && self.modern.is_empty() && self.offsets.is_empty()
+    }
+
+    pub(super) fn memory_bytes(&self) -> usize {
+        let modern: usize = self.modern.iter().map(ModernGroup::memory_bytes).sum();
+        self.group.memory_bytes() + modern + self.offsets.memory_bytes()
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Duration> {
+        match self.modern() {
+            Some(group) => group.next_deadline(),
+            None => self.group.next_due().map(|(deadline, _)| *deadline),
+        }
+    }
+
+    pub(super) fn state(&self) -> &'static str {
+        self.modern().map_or(self.group.state.name(), ModernGroup::state)
+    }
+
+    pub(super) fn group_type(&self) -> &'static str {
+        self.modern().map_or("classic", |group| group.kind.name())
+    }
+
+    pub(super) fn member_count(&self) -> usize {
+        self.modern().map_or(self.group.members.len(), ModernGroup::member_count)
+    }
+
+    /// Returns the group's ListGroups entry if it matches the request's state and type filters.
+    pub(super) fn listed(&self, group_id: &str, request: &ListGroups) -> Option<ListedGroup> {
+        let (state, group_type) = (self.state(), self.group_type());
+        let matches = |filter: &[String], value: &str| {
+            filter.is_empty() || filter.iter().any(|filter| filter.eq_ignore_ascii_case(value))
+        };
+        let protocol_type = self.modern().map(|_| group_type);
+        let protocol_type = protocol_type.or(self.group.protocol_type.as_deref());
+        (matches(&request.states, state) && matches(&request.types, group_type)).then(|| {
+            let protocol_type = protocol_type.unwrap_or_default().to_owned();
+            ListedGroup { group_id: group_id.to_owned(), protocol_type, state, group_type }
+        })
+    }
+
+    /// Checks whether a client may commit offsets to a group, which need not exist.
+    pub(super) fn check_commit(
+        entry: Option<&GroupEntry>,
+        request: &CommitOffsets,
+    ) -> Result<(), ErrorCode> {
+        match entry.and_then(GroupEntry::modern) {
+            Some(group) => group.check_commit(request),
+            None => offsets::check_commit(entry.map(|entry| &entry.group), request),
+        }
+    }
+
+    /// Checks whether a transaction may commit offsets to a group. Producers from before KIP-447
+    /// name no member, and any group accepts them. A rebalance rejects nothing: the next owner of a
+    /// partition waits for its pending offset.
+    pub(super) fn check_txn_commit(
+        entry: Option<&GroupEntry>,
+        request: &CommitOffsets,
+    ) -> Result<(), ErrorCode> {
+        let names_no_member = request.generation_id < 0
+            && request.member_id.is_empty()
+            && request.group_instance_id.is_none();
+        match GroupEntry::check_commit(entry, request) {
+            Err(ErrorCode::UnknownMemberId) if names_no_member => Ok(()),
+            Err(ErrorCode::RebalanceInProgress) => Ok(()),
+            // Producers know only the classic protocol's code.
+            Err(ErrorCode::StaleMemberEpoch) => Err(ErrorCode::IllegalGeneration),
+            checked => checked,
+        }
+    }
+
+    /// Returns the topics whose offsets OffsetDelete must keep. A classic group with members must
+    /// use the consumer protocol, so that its subscriptions are known.
+    pub(super) fn protected_topics(&self) -> Result<Subscription, ErrorCode> {
+        match self.modern() {
+            Some(group) => group.check_has_offsets().map(|()| group.subscription()),
+            None if self.is_empty() || self.group.uses_consumer_protocol() => {
+                Ok(self.group.subscription())
+            }
+            None => Err(ErrorCode::NonEmptyGroup),
+        }
+    }
+
+    /// Returns the tombstones that delete an empty group and its offsets, pending ones included.
+    /// The group's tombstones come last, so a crash midway still leaves a valid group.
+    pub(super) fn delete(&self, group_id: &Arc<str>) -> Result<Vec<GroupRecord>, ErrorCode> {
+        if !self.is_empty() {
+            return Err(ErrorCode::NonEmptyGroup);
+        }
+        let offsets = self.offsets.partitions();
+        let offsets = offsets.map(|(topic, partition)| tombstone(group_id, topic, partition));
+        Ok(offsets.chain(self.group_tombstones(group_id)).collect())
+    }
+
+    /// Returns the tombstones of the expired offsets, and of the group if nothing else remains. A
+    /// share group's progress never expires, as in Kafka.
+    pub(super) fn expire(
+        &self,
+        settings: &GroupSettings,
+        group_id: &Arc<str>,
+        now: Now,
+    ) -> Vec<GroupRecord> {
+        let (start, subscription, may_end) = match self.modern() {
+            Some(group) => (
+                RetentionStart::CommitOrLater(group.empty_since_ms()),
+                group.subscription(),
+                group.share_offsets().next().is_none(),
+            ),
+            None => {
+                let subscription = self.group.subscription();
+                let may_end = self.group.is_recorded && self.group.pending_members.is_empty();
+                (self.group.retention_start(&subscription), subscription, may_end)
+            }
+        };
+        let offsets = &self.offsets;
+        let mut records =
+            offset_expiration::expire(settings, group_id, start, &subscription, offsets, now);
+        let has_no_offsets = records.len() == offsets.len() && offsets.pending.is_empty();
+        if may_end && self.is_empty() && has_no_offsets {
+            records.extend(self.group_tombstones(group_id));
+        }
+        records
+    }
+
+    fn is_empty(&self) -> bool {
+        self.member_count() == 0 && self.group.state == GroupState::Empty
+    }
+
+    fn group_tombstones(&self, group_id: &Arc<str>) -> Vec<GroupRecord> {
+        match self.modern() {
+            Some(group) => records_of(group.kind, group_id, group.tombstones()),
+            None => vec![GroupRecord::GroupMetadata { group_id: group_id.clone(), value: None }],
+        }
+    }
+}
+
+/// Adds the group's kind and id to its records.
+pub(super) fn records_of(
+    kind: GroupKind,
+    group_id: &Arc<str>,
+    records: impl IntoIterator<Item = ModernRecord>,
+) -> Vec<GroupRecord> {
+    let complete = |record| GroupRecord::Modern { kind, group_id: group_id.clone(), record };
+    records.into_iter().map(complete).collect()
+}

@@ -1,0 +1,162 @@
+//! The settings that each consumer group and share group can override, with Kafka's keys.
+
+use std::{fmt, time::Duration};
+
+use crate::{
+    setting_definition::{Kind, PropertyValue},
+    settings,
+};
+
+const SESSION_MS: Kind = Kind::Int { min: 6_000, max: 1_800_000 };
+const HEARTBEAT_MS: Kind = Kind::Int { min: 50, max: 60_000 };
+const ASSIGNMENT_MS: Kind = Kind::Int { min: 0, max: 15_000 };
+
+/// The prefix of every dead-letter topic. The broker writes to them with its own rights.
+pub const DEAD_LETTER_PREFIX: &str = "dlq.";
+
+settings! {
+    /// The effective settings of one group.
+    pub struct GroupConfig {
+        /// Longest time between two assignments of a consumer group, in milliseconds. A group waits
+        /// 1 ms for each 100 partitions, up to this.
+        consumer_assignment_interval_ms: u32 =
+            "consumer.assignment.interval.ms", ASSIGNMENT_MS, "1000";
+        /// Longest time between two heartbeats of a consumer, in milliseconds. The coordinator
+        /// requests shorter intervals unless it is busy.
+        consumer_heartbeat_interval_ms: u32 =
+            "consumer.heartbeat.interval.ms", HEARTBEAT_MS, "5000";
+        /// Time without a heartbeat after which a consumer is removed, in milliseconds.
+        consumer_session_timeout_ms: u32 = "consumer.session.timeout.ms", SESSION_MS, "45000";
+        /// Whether a dead letter has the original key and value, besides the headers that locate
+        /// the record.
+        dead_letter_copies_record: bool =
+            "errors.deadletterqueue.copy.record.enable", Kind::Boolean, "false";
+        /// Topic for the records that a share group rejects or gives up. Its name must start with
+        /// `dlq.`, and it needs `errors.deadletterqueue.group.enable`.
+        dead_letter_topic: DeadLetterTopic = "errors.deadletterqueue.topic.name",
+            Kind::Form("nothing, or a topic name of the form dlq.NAME"), "";
+        /// Longest time between two assignments of a share group, in milliseconds.
+        share_assignment_interval_ms: u32 = "share.assignment.interval.ms", ASSIGNMENT_MS, "1000";
+        /// Where a share group starts in a topic that it has not read before.
+        share_auto_offset_reset: AutoOffsetReset = "share.auto.offset.reset",
+            Kind::Form("latest, earliest, or a duration such as by_duration:P1DT12H"), "latest";
+        /// Deliveries after which a share group gives a record up.
+        share_delivery_count_limit: u16 =
+            "share.delivery.count.limit", Kind::Int { min: 2, max: 25 }, "5";
+        /// Longest time between two heartbeats of a share consumer, in milliseconds.
+        share_heartbeat_interval_ms: u32 = "share.heartbeat.interval.ms", HEARTBEAT_MS, "5000";
+        /// Whether a share group gets the records of open and aborted transactions.
+        share_isolation_level: String = "share.isolation.level",
+            Kind::Choice(&["read_uncommitted", "read_committed"]), "read_uncommitted";
+        /// Most records of one partition that are delivered but not finished.
+        share_partition_max_record_locks: u32 =
+            "share.partition.max.record.locks", Kind::Int { min: 100, max: 10_000 }, "2000";
+        /// Time after which a record that is neither acknowledged nor renewed is delivered again,
+        /// in milliseconds.
+        share_record_lock_duration_ms: u32 =
+            "share.record.lock.duration.ms", Kind::Int { min: 1_000, max: 3_600_000 }, "30000";
+        /// Whether share consumers may renew their locks.
+        share_renew_acknowledge_enable: bool =
+            "share.renew.acknowledge.enable", Kind::Boolean, "true";
+        /// Time without a heartbeat after which a share consumer is removed, in milliseconds.
+        share_session_timeout_ms: u32 = "share.session.timeout.ms", SESSION_MS, "45000";
+    }
+}
+
+/// The name of a dead-letter topic, or `None` if the group has none.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DeadLetterTopic(pub Option<String>);
+
+/// Where a share group starts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AutoOffsetReset {
+    /// At the end of the log.
+    Latest,
+    /// At the start of the log.
+    Earliest,
+    /// At the first record that is at most this old.
+    ByDuration(Duration),
+}
+
+impl PropertyValue for DeadLetterTopic {
+    fn read(text: &str) -> Option<DeadLetterTopic> {
+        let is_legal = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+        let is_valid =
+            text.starts_with(DEAD_LETTER_PREFIX) && text.len() <= 249 && text.bytes().all(is_legal);
+        (is_valid || text.is_empty()).then(|| DeadLetterTopic(is_valid.then(|| text.to_owned())))
+    }
+}
+
+impl fmt::Display for DeadLetterTopic {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.0.as_deref().unwrap_or_default())
+    }
+}
+
+impl PropertyValue for AutoOffsetReset {
+    fn read(text: &str) -> Option<AutoOffsetReset> {
+        match text {
+            "latest" => Some(AutoOffsetReset::Latest),
+            "earliest" => Some(AutoOffsetReset::Earliest),
+            _ => iso_duration(text.strip_prefix("by_duration:")?).map(AutoOffsetReset::ByDuration),
+        }
+    }
+}
+
+impl fmt::Display for AutoOffsetReset {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            AutoOffsetReset::Latest => f.write_str("latest"),
+            AutoOffsetReset::Earliest => f.write_str("earliest"),
+            AutoOffsetReset::ByDuration(age) => write!(f, "by_duration:PT{}S", age.as_secs_f64()),
+        }
+    }
+}
+
+/// Parses `PnDTnHnMnS`, in which each part is optional.
+fn iso_duration(text: &str) -> Option<Duration> {
+    let text = text.to_ascii_uppercase();
+    let parts = text.strip_prefix('P').filter(|parts| parts.ends_with(['D', 'H', 'M', 'S']))?;
+    let (date, time) = parts.split_once('T').unwrap_or((parts, ""));
+    let sum = |mut rest: &str, units: &[(char, f64)]| {
+        let mut total = Duration::ZERO;
+        for (unit, seconds) in units {
+            let Some((number, after)) = rest.split_once(*unit) else { continue };
+            let part = Duration::try_from_secs_f64(number.parse::<f64>().ok()? * seconds).ok()?;
+            (total, rest) = (total.checked_add(part)?, after);
+        }
+        rest.is_empty().then_some(total)
+    };
+    let time = sum(time, &[('H', 3_600.0), ('M', 60.0), ('S', 1.0)])?;
+    sum(date, &[('D', 86_400.0)])?.checked_add(time)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations_are_parsed_as_in_java() {
+        for (text, milliseconds) in [
+            ("P1DT12H", Some(129_600_000)),
+            ("pt1m0.5s", Some(60_500)),
+            ("P2D", Some(172_800_000)),
+            ("P", None),
+            ("P1DT", None),
+            ("P1M", None),
+            ("PT-1S", None),
+            ("PT1S1M", None),
+            ("1h", None),
+        ] {
+            assert_eq!(iso_duration(text), milliseconds.map(Duration::from_millis), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_dead_letter_topic_needs_the_prefix() {
+        for (text, is_valid) in [("", true), ("dlq.a", true), ("orders", false), ("dlq.a b", false)]
+        {
+            assert_eq!(DeadLetterTopic::read(text).is_some(), is_valid, "{text}");
+        }
+    }
+}
