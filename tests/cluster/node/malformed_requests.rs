@@ -75,8 +75,9 @@ fn no_request_of_any_version_breaks_the_broker_or_fills_its_memory() {
     }
     eprintln!("{} bad requests", attack.sent);
     assert!(attack.sent > 10_000, "only {} bad requests", attack.sent);
-    // Some mutated requests name another topic, which the broker then creates.
-    let is_odd = |line: &String| line.contains(" INFO ") && !line.contains("created a topic");
+    // Some mutated requests name another topic, group or member, which the broker then creates.
+    let is_change = |line: &str| line.contains("created a topic") || line.contains("rebalancing");
+    let is_odd = |line: &String| line.contains(" INFO ") && !is_change(line);
     let odd = node.log().into_iter().filter(is_odd).count();
     assert!(odd <= LOG_LINES_MAX, "{odd} lines in the log:\n{}", node.log_text());
 }
