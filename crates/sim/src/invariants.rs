@@ -137,6 +137,7 @@ impl ClusterModel {
         self.for_each_replica(nodes, ClusterModel::observe_high_watermark);
         if self.partitions.values().any(|log| log.committed_end < log.high_watermark) {
             self.transactions.on_missed_batch();
+            self.for_each_replica(nodes, ClusterModel::observe_follower);
         }
     }
 
@@ -253,17 +254,38 @@ impl ClusterModel {
 
     /// Extends the committed log to this replica's high watermark. Consumers can read below any
     /// replica's high watermark, so those records are committed.
-    fn observe_high_watermark(&mut self, Replica { node, partition, .. }: Replica<'_>) {
+    fn observe_high_watermark(&mut self, replica @ Replica { partition, .. }: Replica<'_>) {
         let Ok(OffsetSnapshot { high_watermark, .. }) = partition.local_offsets(LeaderEpoch::NONE)
         else {
             return;
         };
         let committed_log = self.partitions.get_mut(&partition.id()).expect("the partition exists");
         committed_log.high_watermark = committed_log.high_watermark.max(high_watermark);
-        if high_watermark <= committed_log.committed_end {
+        self.read_committed(replica, high_watermark);
+    }
+
+    /// Reads the committed batches that are damaged on the leader from a follower. Retention may
+    /// delete them before that follower receives the high watermark.
+    fn observe_follower(&mut self, replica @ Replica { partition, state, .. }: Replica<'_>) {
+        let (committed_log, log) = (&self.partitions[&partition.id()], partition.log());
+        let epoch = partition.durable_offsets().map(|offsets| offsets.leader_epoch);
+        if epoch == Some(state.leader_epoch)
+            && log.log_start_offset() <= committed_log.committed_end
+        {
+            self.read_committed(
+                replica,
+                committed_log.high_watermark.min(log.durable_end_offset()),
+            );
+        }
+    }
+
+    /// Extends the committed log with this replica's batches below `end`.
+    fn read_committed(&mut self, Replica { node, partition, .. }: Replica<'_>, end: Offset) {
+        let committed_log = self.partitions.get_mut(&partition.id()).expect("the partition exists");
+        if end <= committed_log.committed_end {
             return;
         }
-        let range = (committed_log.committed_end, high_watermark);
+        let range = (committed_log.committed_end, end);
         let Some(found) = headers(&self.damage, node, partition, range) else { return };
         for header in found.headers {
             let marker = found.markers.get(&header.base_offset).copied();

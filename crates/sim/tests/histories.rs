@@ -93,3 +93,8 @@ fn an_idle_learner_has_no_more_to_do_in_a_larger_cluster() {
         assert!(rates[0] <= 22 && rates[1] == 0, "{nodes} nodes:\n{report}");
     }
 }
+
+#[test]
+fn the_model_follows_a_damaged_leader_whose_followers_lack_the_high_watermark() {
+    assert!(!unreached("safety", "10933..10934", &[]).contains("damage-found"));
+}
