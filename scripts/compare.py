@@ -7,10 +7,11 @@
     scripts/compare --into docs/performance.md README.md      three rounds, then publishes
     scripts/compare --broker Other=127.0.0.1:9092     a third one, which runs already
     scripts/compare --show DIRECTORY     prints the tables of an earlier comparison again
+    scripts/compare MODE --help          builds, failover, groups, scale, security or transactions
 
-    p4, p100                 32 producers at full speed, batches of 16 KB, so many partitions
+    p4, p100                 32 producers at full speed, batches of 16 KB, 4 or 100 partitions
     p1000, p10000            the same with 1 KB for each of 20 partitions in a request
-    1x1, 32x1, 256x1         single records of 100 B from so many connections
+    1x1, 32x1, 256x1         single records of 100 B from 1, 32 or 256 connections
     steady16, steady100, steady10000    a fixed rate with consumers attached
     backlog                  consumers drain a backlog from the disk while producers go on
     start, restart           a start with a new directory, and after `kill -9`
@@ -20,7 +21,7 @@ All brokers have their default settings. Tidelog gets new nodes for each run. Ka
 warmed up once, and is stopped with SIGSTOP while another broker runs. Brokers are paired by what an
 acknowledgement means:
 
-    X  Tidelog synced, Kafka as it comes: it acknowledges from the page cache
+    X  Tidelog synced, Kafka with its defaults: it acknowledges from the page cache
     F  both sync before they acknowledge (flush.messages=1 on Kafka's topic)
     P  both acknowledge from the page cache (wal.durability=page-cache)
 
@@ -30,7 +31,7 @@ measures only the rounds that are missing or had errors, and may name other --lo
 publishes only the loads with at least three undisturbed rounds without errors, and names the
 others. The goals and pair P are printed, never published.
 
-Whatever was started is ended, and its data removed. Needs Linux and Rust; scripts/compare brings
+Whatever was started is ended, and its data removed. Needs Linux and Rust; scripts/compare installs
 the rest. TIDELOG_BIN=PATH names a release build of Tidelog that is there already.
 """
 

@@ -17,12 +17,20 @@ from functools import partial
 from pathlib import Path
 
 from compare import ENDING, end, rotated, say
-from compare_brokers import kafka, killed_and_started_again, tidelog
+from compare_brokers import Broker, kafka, killed_and_started_again, tidelog
 from compare_warmup import SLICE_SECONDS, warm_up
 
 COMMITS = "offset commits a second, 32 connections"
 SETTLING = "seconds until {:,} members share the work"
 OUTAGE = "seconds without a commit after `kill -9` and a start"
+# The loads of GroupLoad.java, by title.
+JAVA_LOADS = {
+    "seconds until all partitions are read after a join or leave (KIP-848)": ["rebalance"],
+    "records a second, 4 share consumers": ["share"],
+}
+JAVA_SECONDS_MAX = 300
+ONE_NODE = ["share.coordinator.state.topic.replication.factor=1",
+            "share.coordinator.state.topic.min.isr=1"]
 # A new group waits for more members, three seconds and longer: that is not what is to be timed.
 AT_ONCE = "group.initial.rebalance.delay.ms=0"
 # Else members wait to be connected, which is not timed either.
@@ -30,8 +38,8 @@ BACKLOG = "socket.listen.backlog.size=1024"
 # What starts each, with which settings.
 SUBJECTS = {
     "Tidelog, synced": [tidelog, AT_ONCE],
-    "Kafka, page cache": [kafka, AT_ONCE, BACKLOG],
-    "Kafka, synced": [kafka, AT_ONCE, BACKLOG, "log.flush.interval.messages=1"],
+    "Kafka, page cache": [kafka, AT_ONCE, BACKLOG, *ONE_NODE],
+    "Kafka, synced": [kafka, AT_ONCE, BACKLOG, *ONE_NODE, "log.flush.interval.messages=1"],
 }
 OUTAGE_SECONDS_MAX = 60
 
@@ -51,6 +59,7 @@ def main():
     loads = {
         COMMITS: ["commits", 32, arguments.duration],
         SETTLING.format(arguments.members): ["members", arguments.members],
+        **JAVA_LOADS,
     }
     with ExitStack() as stack:
         brokers, measured = {}, {}
@@ -58,11 +67,13 @@ def main():
             home = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=arguments.dir)))
             brokers[name] = stack.enter_context(start(arguments, home, *settings))
             warm_up(partial(load, arguments, brokers[name], ["commits", 32, SLICE_SECONDS]))
+            java_load(arguments, brokers[name], ["share"])  # warms up
         for number in range(arguments.rounds):
             for title, flags in loads.items():
                 for name in rotated([*brokers], number):  # nobody is always the first
                     os.sync()  # what the last load left is not for the next to write
-                    figure = load(arguments, brokers[name], flags)
+                    run = java_load if title in JAVA_LOADS else load
+                    figure = run(arguments, brokers[name], flags)
                     say(f"{name}: {figure} {title}")
                     measured.setdefault((title, name), []).append(figure)
         for name, broker in brokers.items():
@@ -77,6 +88,15 @@ def load(arguments, broker, flags):
     if done.returncode:
         raise SystemExit(f"{flags} against {broker.address}:\n{done.stderr[-2000:]}")
     return number_in(done.stderr)
+
+
+def java_load(arguments: argparse.Namespace, broker: Broker, flags: list[str]) -> float:
+    program = Path(__file__).parent / "kafka/GroupLoad.java"
+    done = subprocess.run(["java", "-cp", f"{arguments.kafka}/*", program, broker.address, *flags],
+                          capture_output=True, text=True, timeout=JAVA_SECONDS_MAX, check=False)
+    if done.returncode:
+        raise SystemExit(f"{flags} against {broker.address}:\n{done.stderr[-2000:]}")
+    return number_in(done.stdout)
 
 
 def command(arguments, broker, flags):
