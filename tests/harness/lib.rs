@@ -8,6 +8,7 @@ pub mod alter_configs;
 pub mod apache_kafka;
 pub mod batch;
 pub mod cluster;
+pub mod console;
 pub mod external_programs;
 pub mod failover_client;
 pub mod full_run;

@@ -61,19 +61,25 @@ const LAYERS: &[Layer] = &[
         name: "server",
         ours: &[
             "types", "protocol", "metadata", "journal", "wal", "raft", "peers", "net", "broker",
-            "bench", "cli", "security",
+            "bench", "cli", "console", "security",
         ],
         effects: &["tokio", "axum", "hyper", "clap", "rustix", "crossbeam"],
     },
     Layer {
         name: "bench",
-        ours: &["types", "protocol", "net", "client", "security"],
+        ours: &["types", "protocol", "net", "client", "security", "chart"],
         effects: &["tokio", "clap", "rustix", "rdkafka"],
     },
     Layer {
         name: "cli",
         ours: &["types", "protocol", "balancer", "client", "security"],
         effects: &["tokio", "clap"],
+    },
+    Layer { name: "chart", ours: &[], effects: &[] },
+    Layer {
+        name: "console",
+        ours: &["protocol", "client", "cli", "chart"],
+        effects: &["tokio", "axum"],
     },
     Layer {
         name: "sim",

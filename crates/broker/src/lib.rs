@@ -4,7 +4,7 @@
 //! * This crate decides no rule of replication, metadata or the protocol. The cores decide, and
 //!   this crate carries out their decisions.
 //! * This crate opens no file and no socket. No task blocks, and none is spawned per client
-//!   request, except to end a transaction.
+//!   request, except to end a transaction or for the console.
 //! * A produce request costs one counter, and no channel or timer. No task is woken under a lock.
 //! * Readers of the metadata image and the partition map take no lock. One thread writes them.
 //! * A partition is served only once this broker leads it in a leader epoch of the current process.
@@ -24,7 +24,7 @@
 //! | `replication` | the `leader`'s and the `follower`'s side of replica fetches |
 //! | `lifecycle` | registration, heartbeats, the lease and controlled shutdown |
 //! | `partition` | hosted partitions, the replica manager, the purgatory, retention, compaction |
-//! | `metrics` | the broker's metrics |
+//! | `metrics` | the broker's metrics, and its recent `activity` for the console |
 //! | `config` | static, dynamic and topic settings |
 //! | `common` | clocks, blocking work, random ids and shared limits |
 
@@ -51,7 +51,7 @@ pub use common::{clock::SystemClock, random_uuid};
 pub use config::NodeSettings;
 pub use lifecycle::startup_signal::MetadataLoopError;
 pub use metadata::metadata_loop::ReconfigureCallback;
-pub use metrics::BrokerMetrics;
+pub use metrics::{BrokerMetrics, activity::traffic_history::StorageMetrics};
 pub use partition::damaged_partition_report::{DamagedPartitions, PartitionNames};
 pub use security::audit_log::{AuditSink, AuditStream};
 pub use security::logins::LoginStartError;

@@ -1,5 +1,6 @@
 //! The broker's metrics. Labelled metrics are resolved once, never per request.
 
+pub(crate) mod activity;
 pub(crate) mod client_software;
 pub(crate) mod coordinator;
 pub(crate) mod groups;
@@ -24,6 +25,9 @@ use tidelog_protocol::{ApiKey, api_versions::TABLE};
 use tidelog_types::ErrorCode;
 
 use self::{
+    activity::{
+        connected_clients::ConnectedClients, event_log::EventLog, traffic_history::TrafficHistory,
+    },
     client_software::ClientSoftwareMetrics,
     groups::GroupMetrics,
     logins::LoginMetrics,
@@ -46,6 +50,9 @@ const UNCLEAN_ELECTION_REPORTED_FOR: Duration = Duration::from_secs(60 * 60);
 pub struct BrokerMetrics {
     apis: Vec<ApiMetrics>,
     last_unclean_election: Mutex<Option<Instant>>,
+    pub(crate) traffic_history: Mutex<TrafficHistory>,
+    pub(crate) events: Mutex<EventLog>,
+    pub(crate) clients: Arc<ConnectedClients>,
     /// The metrics of Produce requests.
     pub produce: ProduceMetrics,
     /// The metrics of Fetch requests.
@@ -234,6 +241,9 @@ impl BrokerMetrics {
         Ok(BrokerMetrics {
             apis: register_apis(registry)?,
             last_unclean_election: Mutex::default(),
+            traffic_history: Mutex::default(),
+            events: Mutex::default(),
+            clients: Arc::default(),
             produce: ProduceMetrics::register(registry)?,
             fetch: FetchMetrics::register(registry)?,
             topics: TopicMetrics::register(registry)?,

@@ -26,6 +26,7 @@ use tokio::{runtime::Handle, sync::Semaphore};
 use crate::{
     api::{
         broker::{Broker, BrokerIdentity},
+        console_relay::ConsoleRelay,
         fetch_sessions::FetchSessions,
         peer_service::ClusterService,
         recompressor::Recompressor,
@@ -136,6 +137,7 @@ impl Broker {
         let (settings, identity) = (settings.clone(), identity.clone());
         let (wal, raft) = (wal.clone(), raft.clone());
         let audit = Arc::new(AuditLog::new(parts.audit_sink.clone(), Arc::clone(&parts.clock)));
+        let console = ConsoleRelay::new(&settings, &identity.endpoints, parts.runtime.clone());
         let (shared, service, thread) = start_metadata_thread(parts)?;
         let background =
             Background::start(&settings.broker, &shared).map_err(StartError::Thread)?;
@@ -188,6 +190,8 @@ impl Broker {
             transactions,
             transaction_tasks,
             _timers: timers,
+            traffic_sampler: OnceLock::new(),
+            console,
             has_caught_up: AtomicBool::new(false),
             process: OnceLock::new(),
             thread: Mutex::new(Some(thread)),

@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Backoff between retries, such as while a new topic has no leader yet.
-const RETRY_BACKOFF: Duration = Duration::from_millis(100);
+pub(crate) const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 /// How long a broker's storage error is retried before it is reported. A busy disk recovers within
 /// this time; corruption does not.
 pub(crate) const STORAGE_ERROR_TIMEOUT: Duration = Duration::from_secs(2);

@@ -9,7 +9,7 @@ use crate::output::printable;
 
 /// Exit codes, as documented in `docs/command-line.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Exit {
+pub enum Exit {
     /// The broker returned an error, an operation failed, or the user declined a prompt.
     Failed,
     /// TLS or the login failed, or the user lacks a right.
@@ -41,17 +41,19 @@ impl Exit {
 
 /// The reason why a command ended early. The methods escape their text, which may hold any name.
 #[derive(Debug)]
-pub(crate) enum Failure {
+pub enum Failure {
     /// The reader of standard output closed the pipe, as `head` does. The command exits with
     /// success.
     BrokenPipe,
     /// Exit with this code and print nothing more.
     Silent(Exit),
     /// An error message, with an optional tip on how to fix the problem.
+    #[allow(missing_docs, reason = "the variant describes its fields")]
     Message { exit: Exit, message: String, tip: Option<String> },
 }
 
 impl Failure {
+    /// Builds a failure without a tip.
     pub fn new(exit: Exit, message: impl Into<String>) -> Failure {
         Failure::Message { exit, message: printable(&message.into()), tip: None }
     }
@@ -115,7 +117,7 @@ impl Failure {
         matches!(self, Failure::Message { exit: Exit::Refused, .. })
     }
 
-    pub fn exit_code(&self) -> ExitCode {
+    pub(crate) fn exit_code(&self) -> ExitCode {
         match self {
             Failure::BrokenPipe => ExitCode::SUCCESS,
             Failure::Silent(exit) | Failure::Message { exit, .. } => ExitCode::from(exit.code()),

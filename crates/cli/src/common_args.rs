@@ -87,7 +87,7 @@ pub fn parse_timeout(text: &str) -> Result<Duration, String> {
 }
 
 /// Parses `KEY=VALUE`. The value may contain further `=` signs.
-pub(crate) fn parse_pair(text: &str) -> Result<(String, String), String> {
+pub fn parse_pair(text: &str) -> Result<(String, String), String> {
     let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
     let key = key.trim();
     if key.is_empty() {

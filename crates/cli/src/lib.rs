@@ -13,6 +13,10 @@
 //! Architecture invariant: a name or a value from the cluster is printed as text. `output` and
 //! `Failure` escape its control characters.
 //!
+//! [`session`] offers the same queries and changes to the web console. It runs inside a node, so
+//! the code behind it must not print, and must bound what it allocates for bytes that a client
+//! chose.
+//!
 //! Never in this crate: code that a broker needs, a data directory, a thread per connection.
 
 mod acl;
@@ -38,6 +42,7 @@ mod raft_status;
 mod reassignment;
 #[cfg(test)]
 mod scripted_broker;
+pub mod session;
 mod status;
 mod topic;
 mod transaction;

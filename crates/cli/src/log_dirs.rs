@@ -7,6 +7,7 @@ use futures_util::future::join_all;
 use kafka_protocol::messages::{
     BrokerId, DescribeLogDirsRequest, DescribeLogDirsResponse,
     describe_log_dirs_request::DescribableLogDirTopic,
+    metadata_response::MetadataResponsePartition,
 };
 use tidelog_client::{Cluster, is_authorization_code, request_builders::topic_name};
 use tokio::time::timeout;
@@ -87,6 +88,12 @@ impl LogDirs {
     /// Returns the size of one broker's replica.
     pub fn replica_bytes(&self, broker_id: i32, partition: &Partition) -> Option<u64> {
         self.brokers.get(&broker_id)?.replicas.get(partition).copied()
+    }
+
+    /// Returns the size of the leader's replica, or else of the largest one.
+    pub fn leader_bytes(&self, topic: &str, partition: &MetadataResponsePartition) -> Option<u64> {
+        let key = (topic.to_owned(), partition.partition_index);
+        self.replica_bytes(partition.leader_id.0, &key).or_else(|| self.partition_bytes(&key))
     }
 
     /// Returns the size of a partition's largest replica.

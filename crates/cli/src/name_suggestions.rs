@@ -8,6 +8,8 @@ use crate::command_error::{Exit, Failure};
 const NAMES_MAX: usize = 3;
 /// The minimum similarity at which a name counts as a likely typo; 1 means identical.
 const SIMILARITY_MIN: f64 = 0.6;
+/// The longest name that is compared. A comparison takes memory for each pair of characters.
+const NAME_BYTES_MAX: usize = 255;
 
 /// Builds the error for an unknown name, with similar names as a tip.
 pub(crate) fn unknown<'a>(
@@ -37,6 +39,7 @@ fn nearest<'a>(name: &str, names: impl IntoIterator<Item = &'a str>) -> Vec<&'a 
     };
     let mut near: Vec<(f64, &str)> = names
         .into_iter()
+        .filter(|other| name.len().max(other.len()) <= NAME_BYTES_MAX)
         .map(similarity)
         .filter(|(similarity, _)| *similarity >= SIMILARITY_MIN)
         .collect();

@@ -30,7 +30,7 @@ pub enum Position {
 }
 
 /// Parses a position from the command line. Times without a zone are local.
-pub(crate) fn parse(text: &str) -> Result<Position, String> {
+pub fn parse(text: &str) -> Result<Position, String> {
     read(text, &Local::now())
 }
 

@@ -27,7 +27,7 @@ pub(crate) type Offsets = BTreeMap<Partition, i64>;
 /// The isolation level, which determines a partition's end offset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(i8)]
-pub(crate) enum Isolation {
+pub enum Isolation {
     /// Read up to the high watermark.
     ReadUncommitted = 0,
     /// Read up to the last stable offset, where the first open transaction begins.
@@ -36,7 +36,8 @@ pub(crate) enum Isolation {
 
 /// A partition's start offset (inclusive) and end offset (exclusive).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct OffsetRange {
+#[allow(missing_docs, reason = "the type describes its fields")]
+pub struct OffsetRange {
     pub start: i64,
     pub end: i64,
 }
@@ -102,7 +103,7 @@ pub(crate) async fn resolve(
 }
 
 impl OffsetRange {
-    pub fn has_records(self) -> bool {
+    pub(crate) fn has_records(self) -> bool {
         self.start < self.end
     }
 

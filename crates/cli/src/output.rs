@@ -98,13 +98,13 @@ pub(crate) fn abbreviated_list(all: &[impl ToString]) -> String {
 }
 
 /// Formats a count with its noun: `1 record`, `2 records`.
-pub(crate) fn count(number: impl Into<i128>, thing: &str) -> String {
+pub fn count(number: impl Into<i128>, thing: &str) -> String {
     let number = number.into();
     format!("{number} {thing}{}", if number == 1 { "" } else { "s" })
 }
 
 /// Formats a size in binary units: `512 B`, `1.5 KiB`, `20.0 GiB`.
-pub(crate) fn bytes(bytes: u64) -> String {
+pub fn bytes(bytes: u64) -> String {
     let (mut size, mut unit) = (bytes as f64, "B");
     for larger in ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"] {
         // From here on, the size would be rounded to 1024.0.
@@ -168,7 +168,7 @@ pub(crate) fn shell_word(name: &str) -> String {
 }
 
 /// Returns whether a character can control a terminal, break a line or reorder the text around it.
-fn is_control(letter: char) -> bool {
+pub fn is_control(letter: char) -> bool {
     // Unicode's property Bidi_Control.
     let is_bidirectional = matches!(
         letter,

@@ -8,7 +8,7 @@ use kafka_protocol::messages::{
     describe_quorum_response::{PartitionData, ReplicaState},
 };
 use serde_json::{Value, json};
-use tidelog_client::{is_retriable_code, request_builders::topic_name};
+use tidelog_client::{Cluster, is_retriable_code, request_builders::topic_name};
 use tidelog_types::ErrorCode;
 
 use crate::{
@@ -43,15 +43,14 @@ pub(crate) struct Member {
 }
 
 pub(crate) async fn run(brokers: &BrokerArgs, output: Output) -> Result<(), Failure> {
-    let quorum = describe_quorum(brokers).await?;
+    let quorum = describe_quorum(&connect(brokers).await?).await?;
     match output {
         Output::Json => output::json(&quorum.to_json()),
         Output::Table => output::text(&quorum.to_text()),
     }
 }
 
-async fn describe_quorum(brokers: &BrokerArgs) -> Result<Quorum, Failure> {
-    let cluster = connect(brokers).await?;
+pub(crate) async fn describe_quorum(cluster: &Cluster) -> Result<Quorum, Failure> {
     let version = cluster.version::<DescribeQuorumRequest>(0..=2).ok_or_else(|| {
         let what = format!("{} does not tell who keeps its metadata", cluster.server);
         Failure::new(Exit::Failed, what).tip("Apache Kafka does from version 3.3 on")
@@ -149,7 +148,7 @@ impl Quorum {
         }
     }
 
-    fn to_json(&self) -> Value {
+    pub fn to_json(&self) -> Value {
         let member = |member: &Member| {
             json!({
                 "node": member.node,
@@ -280,7 +279,8 @@ mod tests {
             command_config: None,
             timeout: Duration::from_secs(60),
         };
-        let failure = describe_quorum(&args).await.expect_err("there is no leader");
+        let cluster = connect(&args).await.expect("a broker");
+        let failure = describe_quorum(&cluster).await.expect_err("there is no leader");
         assert!(failure.to_string().contains(message), "{failure}");
         assert_eq!(requests.load(Ordering::Relaxed), 1);
     }

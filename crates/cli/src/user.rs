@@ -1,7 +1,7 @@
 //! `tidelog user`: lists, creates and deletes SCRAM users, and changes their passwords.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs,
     io::{self, IsTerminal as _},
     path::PathBuf,
@@ -18,7 +18,7 @@ use kafka_protocol::{
     },
     protocol::StrBytes,
 };
-use serde_json::json;
+use serde_json::{Value, json};
 use tidelog_client::Cluster;
 use tidelog_security::sasl::{generate_password, scram};
 use tidelog_types::{
@@ -124,15 +124,25 @@ pub(crate) async fn run(command: &UserCommand) -> Result<(), Failure> {
 }
 
 async fn list(args: &ListArgs) -> Result<(), Failure> {
-    let mut users = describe(&connect(&args.brokers).await?, None).await?;
-    users.sort_by(|one, other| one.user.cmp(&other.user));
-    let names = |user| mechanisms(user).into_iter().map(ScramMechanism::name).collect::<Vec<_>>();
+    let users = listed(&connect(&args.brokers).await?).await?;
     if args.output == Output::Json {
-        let users = users.iter().map(|it| json!({ "name": &*it.user, "mechanisms": names(it) }));
-        return output::json(&users.collect());
+        return output::json(&to_json(&users));
     }
-    let rows = users.iter().map(|it| vec![it.user.to_string(), names(it).join(",")]);
+    let rows = users.into_iter().map(|(name, mechanisms)| vec![name, mechanisms.join(",")]);
     output::table(&[("name", Align::Left), ("mechanisms", Align::Left)], rows)
+}
+
+/// Returns the names of each user's mechanisms.
+pub(crate) async fn listed(
+    cluster: &Cluster,
+) -> Result<BTreeMap<String, Vec<&'static str>>, Failure> {
+    let users = describe(cluster, None).await?;
+    let names = |user| mechanisms(user).into_iter().map(ScramMechanism::name).collect();
+    Ok(users.iter().map(|it| (it.user.to_string(), names(it))).collect())
+}
+
+pub(crate) fn to_json(users: &BTreeMap<String, Vec<&str>>) -> Value {
+    users.iter().map(|(name, names)| json!({ "name": name, "mechanisms": names })).collect()
 }
 
 async fn create(args: &PasswordArgs, password: Secret) -> Result<(), Failure> {

@@ -29,7 +29,7 @@ use tokio::{
     time::{Instant, sleep_until, timeout},
 };
 
-use crate::{ClientSecurity, ConnectError, SecurityError, Wire};
+use crate::{ClientSecurity, ConnectError, Relay, SecurityError, Wire};
 
 /// The maximum number of requests queued for sending.
 const CALLS_MAX: usize = 1024;
@@ -47,6 +47,8 @@ pub struct ClientConfig {
     pub response_bytes_max: usize,
     /// How to encrypt and to log in.
     pub security: ClientSecurity,
+    /// Carries the requests of each [`Client`], which then opens no connection.
+    pub relay: Option<Arc<dyn Relay>>,
 }
 
 impl Default for ClientConfig {
@@ -57,6 +59,7 @@ impl Default for ClientConfig {
             request_timeout: Duration::from_secs(30),
             response_bytes_max: 256 << 20,
             security: ClientSecurity::default(),
+            relay: None,
         }
     }
 }
@@ -140,11 +143,17 @@ impl From<io::Error> for ClientError {
 #[derive(Debug, Clone)]
 pub struct Client {
     config: Arc<ClientConfig>,
-    calls: mpsc::Sender<Call>,
+    route: Route,
     correlation_ids: Arc<AtomicI32>,
     /// The time until which the broker has asked for no requests.
     throttled_until: Arc<Mutex<Instant>>,
-    is_local: bool,
+}
+
+/// How a client's requests reach its broker.
+#[derive(Debug, Clone)]
+enum Route {
+    Socket { calls: mpsc::Sender<Call>, is_local: bool },
+    Relay { relay: Arc<dyn Relay>, server: Arc<str> },
 }
 
 /// The API versions that a broker supports, by API key.
@@ -166,16 +175,21 @@ impl Client {
     /// # Errors
     /// [`ConnectError`].
     pub async fn connect(server: &str, config: &ClientConfig) -> Result<Client, ConnectError> {
-        let wire = Wire::connect(server, config).await?;
-        let is_local = wire.is_local();
-        let (calls, waiting) = mpsc::channel(CALLS_MAX);
-        tokio::spawn(run_client(wire, waiting));
+        let route = match config.relay.clone() {
+            Some(relay) => Route::Relay { relay, server: server.into() },
+            None => {
+                let wire = Wire::connect(server, config).await?;
+                let is_local = wire.is_local();
+                let (calls, waiting) = mpsc::channel(CALLS_MAX);
+                tokio::spawn(run_client(wire, waiting));
+                Route::Socket { calls, is_local }
+            }
+        };
         Ok(Client {
             config: Arc::new(config.clone()),
-            calls,
+            route,
             correlation_ids: Arc::default(),
             throttled_until: Arc::new(Mutex::new(Instant::now())),
-            is_local,
         })
     }
 
@@ -190,13 +204,13 @@ impl Client {
     /// Returns whether the connection has closed, for example after an idle timeout.
     #[must_use]
     pub fn is_closed(&self) -> bool {
-        self.calls.is_closed()
+        matches!(&self.route, Route::Socket { calls, .. } if calls.is_closed())
     }
 
-    /// Returns whether the broker is on this machine.
+    /// Returns whether the client has a socket to a broker on this machine.
     #[must_use]
     pub fn is_local(&self) -> bool {
-        self.is_local
+        matches!(self.route, Route::Socket { is_local: true, .. })
     }
 
     /// Sends a request and waits for its response.
@@ -239,11 +253,18 @@ impl Client {
         if throttled_until > Instant::now() {
             sleep_until(throttled_until).await;
         }
-        let (sender, receiver) = oneshot::channel();
-        let call = Call { frame, correlation_id, response_sender: sender };
         let exchange = async {
-            self.calls.send(call).await.map_err(|_| disconnected())?;
-            receiver.await.map_err(|_| disconnected())?
+            match &self.route {
+                Route::Relay { relay, server } => {
+                    Ok(relay.exchange(server, frame.slice(4..)).await?)
+                }
+                Route::Socket { calls, .. } => {
+                    let (response_sender, response) = oneshot::channel();
+                    let call = Call { frame, correlation_id, response_sender };
+                    calls.send(call).await.map_err(|_| disconnected())?;
+                    response.await.map_err(|_| disconnected())?
+                }
+            }
         };
         let request_timeout = self.config.request_timeout;
         timeout(request_timeout, exchange)

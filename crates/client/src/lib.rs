@@ -1,11 +1,11 @@
-//! A Kafka client for the `tidelog` commands and the load tool.
+//! A Kafka client for the `tidelog` commands, the web console and the load tool.
 //!
 //! [`Cluster`] caches metadata and connections, and reports a lost connection to its caller.
 //! [`RetryingClient`] caches neither, and retries on the next bootstrap server, so it survives
 //! broker restarts. Both take a [`RetryPolicy`].
 //!
 //! Architecture invariant: every connection to a broker is opened by [`Wire::connect`], so each
-//! has the TLS and the login of its [`ClientSecurity`].
+//! has the TLS and the login of its [`ClientSecurity`]. A client with a [`Relay`] opens none.
 //!
 //! This crate contains no group membership, no record batching and no code that a broker needs.
 
@@ -17,6 +17,7 @@ mod leader_and_offset_lookup;
 mod login;
 mod page_client;
 mod partitioner;
+mod relay;
 pub mod request_builders;
 mod resolve_and_connect;
 mod retry;
@@ -35,6 +36,7 @@ pub use framed_socket::{Wire, is_closed_by_peer};
 pub use leader_and_offset_lookup::{AttemptError, Leader, check_code, find_leader, find_leaders};
 pub use page_client::{Page, PageClient, PageError};
 pub use partitioner::partition_of_key;
+pub use relay::{Relay, RelayedResponse};
 pub use resolve_and_connect::{ConnectError, connect_any, operator_socket};
 pub use retry::{Retries, RetryPolicy, is_retriable_code};
 pub use retrying_client::{OperationError, RetryingClient};

@@ -46,6 +46,9 @@ pub enum Transport {
     },
     /// The Unix socket in the data directory.
     Operator,
+    /// The web console of this node or of another one, which has verified this user's login.
+    /// Responses must not contain file ranges.
+    Console(Principal),
 }
 
 /// The login and throttling state that a service sets and its connection obeys.

@@ -11,6 +11,7 @@
 //! - Served and advertised versions come from one table, [`api_versions::TABLE`].
 
 pub mod acl_messages;
+pub mod activity_tagged_field;
 pub mod api_versions;
 pub mod authorizer_tagged_fields;
 pub mod batch_builder;

@@ -16,12 +16,12 @@ tidelog_journal::metrics_table! {
     /// Handles of every metric of one Raft node; clones share them.
     pub struct RaftMetrics {
         /// Reads of metadata log entries that were in memory.
-        pub(crate) entries_hit: IntCounter = counter("tidelog_raft_entries_hit_total");
+        pub entries_hit: IntCounter = counter("tidelog_raft_entries_hit_total");
         /// Reads of metadata log entries that had left memory, from the cache or from disk.
-        pub(crate) fallback_cache: IntCounter =
+        pub fallback_cache: IntCounter =
             counter_of("tidelog_raft_wal_fallback_total", "cache");
         /// Reads of metadata log entries that had left memory, from the cache or from disk.
-        pub(crate) fallback_disk: IntCounter =
+        pub fallback_disk: IntCounter =
             counter_of("tidelog_raft_wal_fallback_total", "disk");
         /// Time to read metadata log entries that had left memory, in seconds.
         pub(crate) fallback_seconds: Histogram =

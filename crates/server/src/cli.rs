@@ -143,7 +143,7 @@ pub struct ServeArgs {
     /// other machines (advertised.listeners)
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
     pub advertise: Vec<String>,
-    /// Address for metrics and health pages, with https:// for TLS; ""
+    /// Address of the console, metrics and health, with https:// for TLS; ""
     /// turns them off (admin.listener)
     #[arg(long, value_name = "HOST:PORT")]
     pub admin: Option<String>,

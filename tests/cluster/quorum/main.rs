@@ -6,6 +6,7 @@
 mod authorization;
 mod cluster_formation;
 mod cluster_restore;
+mod console_access;
 mod controller_kills;
 mod deployment_files;
 mod hanging_controller_disk;

@@ -3,15 +3,13 @@
 use std::collections::BTreeSet;
 
 use anyhow::Result;
+use tidelog_chart::{Axis, Chart, Line, Style, number_format::clients};
 
 use super::{
     Operation, Report, Run, Second,
-    chart_axis::Axis,
     chart_time_axis::{Timeline, highest, mean},
     derived_metrics::{StepSummary, measured_fraction},
     latency_histograms::curve,
-    line_chart::{Chart, Line, Style},
-    number_format::clients,
 };
 
 /// Returns the charts that show how a broker scales with the number of clients.

@@ -1,10 +1,8 @@
 //! The time axis of a chart, which places the seconds of all runs end to end.
 
-use super::{
-    Report, Run,
-    chart_axis::Axis,
-    line_chart::{Chart, Line},
-};
+use tidelog_chart::{Axis, Chart, Line};
+
+use super::{Report, Run};
 
 /// The maximum number of points in a line; more would be indistinguishable.
 const POINTS_MAX: usize = 150;

@@ -11,12 +11,9 @@ use std::{
 
 use anyhow::{Result, ensure};
 use comfy_table::{CellAlignment, Table, presets::ASCII_MARKDOWN};
+use tidelog_chart::number_format::{change, clients, measured};
 
-use super::{
-    Durability, Operation, OperationResult, Report, Run, Second,
-    derived_metrics::median,
-    number_format::{change, clients, measured},
-};
+use super::{Durability, Operation, OperationResult, Report, Run, Second, derived_metrics::median};
 
 /// The settings that may differ between compared reports: the target, the client, the concurrency
 /// and the monitoring.

@@ -8,17 +8,17 @@ use std::{
 
 use anyhow::Result;
 use maud::{DOCTYPE, Markup, PreEscaped, html};
+use tidelog_chart::{
+    CHART_CSS, Chart, Line,
+    number_format::{clients, measured, whole},
+};
 
 use super::{
     Operation, Report, chart_builders,
     derived_metrics::StepSummary,
-    line_chart::{Chart, HEIGHT, Line, WIDTH},
-    number_format::{clients, measured, whole},
     table_columns::{self, Column},
 };
 
-/// The stylesheet for charts, also used by the standalone SVG.
-pub(super) const CHART_CSS: &str = include_str!("chart.css");
 const PAGE_CSS: &str = include_str!("page.css");
 
 /// Renders the HTML page for one report, or for several side by side.
@@ -199,15 +199,7 @@ fn figures(charts: &[Chart]) -> Markup {
     html! {
         div class="charts" {
             @for chart in charts.iter().filter(|chart| !chart.is_empty()) {
-                figure {
-                    figcaption {
-                        (chart.title)
-                        @if !chart.note.is_empty() { small { (chart.note) } }
-                    }
-                    @if chart.lines.len() > 1 { (chart.legend()) }
-                    svg class="chart" viewBox={ "0 0 " (WIDTH) " " (HEIGHT) } role="img"
-                        aria-label=(chart.title) { (chart.draw()) (chart.draw_values()) }
-                }
+                (chart.figure())
             }
         }
     }

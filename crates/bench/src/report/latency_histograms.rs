@@ -5,8 +5,9 @@ use std::io::Cursor;
 use anyhow::{Context, Result, anyhow};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use hdrhistogram::{Histogram, serialization::Deserializer};
+use tidelog_chart::ONE_IN_MAX;
 
-use super::{Operation, OperationResult, Report, chart_axis::ONE_IN_MAX};
+use super::{Operation, OperationResult, Report};
 
 impl OperationResult {
     /// Decodes the latency histogram, in microseconds.

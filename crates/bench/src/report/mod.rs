@@ -3,7 +3,6 @@
 //! Measuring code fills in a [`Report`], and rendering and comparison code reads nothing else. It
 //! is stored as JSON, and this file is the only documentation of its fields.
 
-mod chart_axis;
 mod chart_builders;
 mod chart_time_axis;
 pub mod compare_command;
@@ -13,8 +12,6 @@ mod durability_guarantee;
 mod html;
 mod json_reader;
 mod latency_histograms;
-mod line_chart;
-mod number_format;
 mod readme_svg;
 pub mod report_command;
 mod sweep_analysis;
@@ -30,10 +27,10 @@ pub(crate) use derived_metrics::measured_fraction;
 pub use durability_guarantee::{Durability, Storage};
 pub use html::page;
 pub use json_reader::read_all;
-pub(crate) use number_format::clients;
 pub use readme_svg::picture;
 pub use sweep_analysis::{SweepAnalysis, SweepStep, analyze_sweep};
 pub use text::{side_by_side, table};
+pub(crate) use tidelog_chart::number_format::clients;
 
 /// The report's schema version. Incremented when a field changes its meaning or is removed, but not
 /// when one is added.

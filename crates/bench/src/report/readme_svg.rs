@@ -2,12 +2,9 @@
 //! per report.
 
 use maud::{Markup, PreEscaped, html};
+use tidelog_chart::{CHART_CSS, HEIGHT, Line, WIDTH};
 
-use super::{
-    Operation, Report, chart_builders,
-    html::CHART_CSS,
-    line_chart::{HEIGHT, Line, WIDTH},
-};
+use super::{Operation, Report, chart_builders};
 
 /// The margin around and between the charts.
 const MARGIN: f64 = 20.0;

@@ -3,11 +3,9 @@
 
 use std::fmt;
 
-use super::{
-    Operation, OperationResult, Report, Run,
-    derived_metrics::median,
-    number_format::{clients, measured, whole},
-};
+use tidelog_chart::number_format::{clients, measured, whole};
+
+use super::{Operation, OperationResult, Report, Run, derived_metrics::median};
 
 /// Latency has degraded at a step whose ratio of p99 latency to throughput exceeds the best earlier
 /// step's by this factor.

@@ -1,10 +1,11 @@
 //! Defines the columns of the result tables, so that the terminal and the HTML page show the same
 //! numbers.
 
+use tidelog_chart::number_format::{measured, whole};
+
 use super::{
     Backlog, BrokerStats, Operation, ProcessUsage, Report, Run,
     derived_metrics::{StepSummary, median},
-    number_format::{measured, whole},
 };
 
 /// The Tidelog counter that increases once per WAL sync.

@@ -4,10 +4,10 @@
 use std::fmt::Write as _;
 
 use comfy_table::{CellAlignment, Table, presets::ASCII_MARKDOWN};
+use tidelog_chart::number_format::clients;
 
 use super::{
     Operation, OperationResult, Report, Run,
-    number_format::clients,
     table_columns::{self, Column},
 };
 use crate::run::default_settings;

@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use tidelog_protocol::ApiKey;
+use tidelog_metadata::is_internal_topic;
 use tidelog_types::{
     Principal,
     acl::{AclOperation, Resource, ResourceType},
@@ -36,6 +36,9 @@ impl Broker {
         resource: Resource<'_>,
     ) -> bool {
         let Some(authorizer) = &self.authorizer else { return true };
+        if context.is_from_console() && is_optional_detail(operation, resource) {
+            return authorizer.is_authorized(action(context, operation, resource));
+        }
         authorizer.authorize(action(context, operation, resource), source(context))
     }
 
@@ -89,14 +92,21 @@ impl Broker {
     /// Remembers the request's client for `tidelog acl preview`, if it has not logged in.
     pub(super) fn record_if_anonymous(&self, context: &RequestContext) {
         let Some(authorizer) = &self.authorizer else { return };
-        // Every client sends these before it logs in.
-        let is_before_login = matches!(
-            context.header.api_key,
-            ApiKey::ApiVersions | ApiKey::SaslHandshake | ApiKey::SaslAuthenticate
-        );
-        if context.principal.is_anonymous() && !is_before_login {
+        if context.principal.is_anonymous() && !context.precedes_login() {
             authorizer.record_anonymous(context.client_address().ip(), source(context));
         }
+    }
+}
+
+/// Returns whether a console page requests this only to show it if it is allowed. Such a refusal is
+/// not recorded, or an open page would raise the alert for refused requests.
+fn is_optional_detail(operation: AclOperation, resource: Resource<'_>) -> bool {
+    match (operation, resource.resource_type) {
+        (AclOperation::DescribeConfigs, _) | (AclOperation::Describe, ResourceType::Cluster) => {
+            true
+        }
+        (AclOperation::Describe, ResourceType::Topic) => is_internal_topic(resource.name),
+        _ => false,
     }
 }
 

@@ -26,9 +26,10 @@ use tidelog_wal::Wal;
 use tokio::sync::Semaphore;
 
 use super::{
-    fetch_sessions::FetchSessions, heartbeat_pacer::HeartbeatPacer, node_report::ProcessInfo,
-    recompressor::Recompressor, request_context::RequestContext, throttling,
-    timestamp_scan_thread::RecordWalker, unsupported_feature_logging::UnsupportedFeatureLog,
+    console_relay::ConsoleRelay, fetch_sessions::FetchSessions, heartbeat_pacer::HeartbeatPacer,
+    node_report::ProcessInfo, recompressor::Recompressor, request_context::RequestContext,
+    throttling, timestamp_scan_thread::RecordWalker,
+    unsupported_feature_logging::UnsupportedFeatureLog,
 };
 use crate::{
     common::timer_thread::TimerThread,
@@ -82,6 +83,9 @@ pub struct Broker {
     pub(crate) transaction_tasks: TransactionTasks,
     /// The threads of retention, compaction and sampled metrics.
     pub(crate) _timers: Vec<TimerThread>,
+    /// Set by the server once the broker has started.
+    pub(crate) traffic_sampler: OnceLock<TimerThread>,
+    pub(crate) console: ConsoleRelay,
     /// Whether all local replicas have been in sync at some point since startup.
     pub(crate) has_caught_up: AtomicBool,
     /// Set by the server once the broker has started.

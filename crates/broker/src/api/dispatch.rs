@@ -119,6 +119,7 @@ fn dispatch(
     let mut context = RequestContext::new(header, bytes, origin, principal, now);
     context.quotas = quotas;
     broker.record_if_anonymous(&context);
+    context.list_connection(&broker.metrics);
     match original {
         Some(original) if forwarding::is_controller_only(api_key) => {
             return forwarding::to_controller(broker, context, original);

@@ -1,11 +1,13 @@
 //! The broker's APIs for clients and for other nodes: dispatch, handlers and the state they share.
 
 mod access_checks;
+mod activity_report;
 mod authorization;
 pub(crate) mod broker;
 mod change_audit;
 mod cluster_refusals;
 mod config_resource;
+pub(crate) mod console_relay;
 pub(crate) mod dispatch;
 pub(crate) mod fetch_sessions;
 mod forwarding;

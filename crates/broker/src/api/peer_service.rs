@@ -16,7 +16,7 @@ use tidelog_protocol::Outgoing;
 use tidelog_types::{ErrorCode, Principal};
 use tokio::{sync::oneshot, time::timeout_at};
 
-use super::{broker::Broker, dispatch, forwarding::is_for_next_controller};
+use super::{broker::Broker, console_relay, dispatch, forwarding::is_for_next_controller};
 use crate::{
     common::spawn_blocking::spawn_blocking,
     coordinator::group::lag_offset_lookup::look_up,
@@ -135,6 +135,9 @@ async fn handle_peer_request(
             let response = serve_shares(service, request).await;
             response.unwrap_or_else(|code| rejection(code, code.text().to_owned()))
         }
+        (Request::Console { principal, request }, _) => {
+            serve_console(service, principal, request).await
+        }
         _ if !cluster.is_active_controller() => cluster.not_leader(),
         (Request::Forward(request), _) => {
             serve_forwarded(service, Principal::anonymous(), request).await
@@ -187,6 +190,21 @@ async fn serve_shares(service: &ClusterService, request: Request) -> Result<Resp
     response.await.unwrap_or(Err(unavailable))
 }
 
+/// Serves a request of another node's console, also on the client runtime.
+async fn serve_console(
+    service: &ClusterService,
+    principal: Principal,
+    request: ClientRequest,
+) -> Response {
+    let failed = |why: &str| rejection(ErrorCode::UnknownServerError, why.to_owned());
+    let Some(broker) = service.broker() else { return failed("it starts or stops") };
+    match service.cluster.runtime.spawn(console_relay::execute(broker, principal, request)).await {
+        Ok(Ok(frame)) => Response::Forwarded { frame, index: 0 },
+        Ok(Err(error)) => failed(&error.to_string()),
+        Err(_) => failed("it is stopping"),
+    }
+}
+
 /// Serves a forwarded client request, also on the client runtime.
 async fn serve_forwarded(
     service: &ClusterService,
@@ -220,6 +238,7 @@ async fn send_to_metadata_thread(cluster: &Cluster, from: &NodeInfo, request: Re
         | Request::DurableOffsets { .. }
         | Request::Forward(_)
         | Request::ForwardAs { .. }
+        | Request::Console { .. }
         | Request::Time
         | Request::LogOffsets(_)
         | Request::DescribeLogs { .. }

@@ -3,20 +3,26 @@
 
 use std::{
     net::SocketAddr,
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, OnceLock},
     time::Instant,
 };
 
 use kafka_protocol::protocol::{Encodable, StrBytes};
-use tidelog_net::request_handler_trait::{CloseReason, ConnectionInfo, Handled, Reply};
-use tidelog_protocol::{Outgoing, RequestError, RequestHeader, response};
+use tidelog_net::{
+    Transport,
+    request_handler_trait::{CloseReason, ConnectionInfo, Handled, Reply},
+};
+use tidelog_protocol::{ApiKey, Outgoing, RequestError, RequestHeader, response};
 use tidelog_types::{ErrorCode, Principal};
 use tracing::error;
 
 use super::forwarding::RawRequest;
 use crate::{
     metadata::controller_handle::FailureSlot,
-    metrics::{BrokerMetrics, client_software::CountedConnection},
+    metrics::{
+        BrokerMetrics, activity::connected_clients::ListedConnection,
+        client_software::CountedConnection,
+    },
     partition::rejected_batches::Rejections,
     security::{
         connection_login::ConnectionLogin,
@@ -81,6 +87,8 @@ pub struct ConnectionState {
     pub(crate) share_sessions: Mutex<Vec<Arc<ShareSession>>>,
     /// Set by ApiVersions.
     pub(crate) counted: Mutex<Option<CountedConnection>>,
+    /// Set by the first request after the login.
+    listed: OnceLock<ListedConnection>,
 }
 
 impl RequestContext {
@@ -134,6 +142,27 @@ impl RequestContext {
         match &self.origin {
             Origin::Connection(connection) => connection,
             Origin::Forwarded { .. } => unreachable!("dispatch rejects this API when forwarded"),
+        }
+    }
+
+    /// Returns whether a web console has sent the request.
+    pub fn is_from_console(&self) -> bool {
+        let Origin::Connection(connection) = &self.origin else { return false };
+        matches!(connection.info.transport, Transport::Console(_))
+    }
+
+    /// Returns whether clients send this kind of request before they have logged in.
+    pub fn precedes_login(&self) -> bool {
+        use ApiKey::{ApiVersions, SaslAuthenticate, SaslHandshake};
+        matches!(self.header.api_key, ApiVersions | SaslHandshake | SaslAuthenticate)
+    }
+
+    /// Adds the request's connection to the list of connected clients, unless it is there.
+    pub fn list_connection(&self, metrics: &BrokerMetrics) {
+        if !self.precedes_login() && !self.is_from_console() {
+            let ClientConnection { info, state } = self.connection();
+            let client_id = || self.header.client_id.as_deref().unwrap_or_default();
+            state.listed.get_or_init(|| metrics.clients.add(info, &self.principal, client_id()));
         }
     }
 

@@ -169,13 +169,24 @@ settings! {
         /// nodes, in milliseconds. Set it for all nodes.
         auto_balance_rebuild_delay_ms: u64 = "auto.balance.rebuild.delay.ms",
             Kind::Long { min: 500, max: i64::MAX }, "900000", dynamic;
-        /// Address of the HTTP pages with metrics and health, as HOST:PORT; empty turns them off.
+        /// Address of the web console, metrics and health, as HOST:PORT; empty turns them off.
         /// With https://HOST:PORT they use TLS, by the node's `ssl.*` settings and those that start
         /// with `listener.name.admin.`
         admin_listener: String = "admin.listener", Kind::Text, "127.0.0.1:9644";
         /// Lets anyone who reaches `admin.listener` read the metrics, which name topics and groups.
         /// Otherwise a reader needs what a Kafka client needs to describe the cluster.
         admin_metrics_anonymous: bool = "admin.metrics.anonymous", Kind::Boolean, "false";
+        /// Serves the web console at `admin.listener`.
+        console_enable: bool = "console.enable", Kind::Boolean, "true";
+        /// Lets the console's users change topics, produce records and reset groups, as far as
+        /// their ACLs allow.
+        console_write: bool = "console.write", Kind::Boolean, "false";
+        /// Shows records to console users who have not logged in, even if other machines can reach
+        /// `admin.listener`.
+        console_records_anonymous: bool = "console.records.anonymous", Kind::Boolean, "false";
+        /// Further host names under which browsers may open the console, such as that of a proxy.
+        /// IP addresses, localhost and this node's advertised hosts always work.
+        console_hosts: String = "console.hosts", Kind::List(&[]), "";
         /// The format of log lines: text for people, or one JSON object per line for programs. What
         /// a node prints on standard output is always text.
         logging_format: String = "logging.format", Kind::Choice(&["plain", "json"]), "plain";

@@ -28,6 +28,7 @@ use crossbeam::{
     channel::{Receiver, never},
     select,
 };
+use tidelog_journal::lock;
 use tidelog_metadata::{
     AlterScramCredential, AutoBalancer, Controller, ControllerConfig, ControllerResult,
     Decommissions, ElectionReason, LeaderChange, MetadataDelta, MetadataImage, MetadataRecord,
@@ -187,7 +188,15 @@ impl RunningLoop {
                 return self.on_committed(index, term, data);
             }
             RaftEvent::Leader { term } => self.on_leader(term)?,
-            RaftEvent::Follower { leader, .. } => self.on_follower(leader),
+            RaftEvent::Follower { leader, term } => {
+                self.on_follower(leader);
+                let mut brokers = self.image.cluster().brokers();
+                if let Some(broker) =
+                    leader.and_then(|id| brokers.find(|it| it.raft_id == Some(id)))
+                {
+                    lock(&self.inputs.metrics.events).record_controller(broker.broker_id, term);
+                }
+            }
             RaftEvent::Restore { index, data, .. } => self.on_restore(index, &data)?,
             RaftEvent::SnapshotRequested { index } => {
                 // Empty entries don't change the image, so the image is also valid at their index.
@@ -205,6 +214,7 @@ impl RunningLoop {
         let image = Arc::clone(&self.image);
         let controller = Controller::with_config(image, self.inputs.controller.clone());
         let me = self.inputs.registration.broker_id;
+        lock(&self.inputs.metrics.events).record_controller(me, term);
         let best_logs = BestLogs::new(&self.image, me, self.inputs.members.as_ref());
         self.active = Some(ActiveController {
             term,

@@ -7,6 +7,7 @@ use tidelog_coordinator::RebalanceCause;
 use tidelog_protocol::node_report_tagged_field::StalledGroup;
 
 use super::{
+    activity::lag_history::LagHistory,
     coordinator::{CoordinatorMetrics, register},
     series_table::{SeriesTable, gauge_table},
     share_groups::ShareMetrics,
@@ -35,6 +36,7 @@ pub struct GroupMetrics {
     pub lags_omitted: IntGauge,
     /// The groups that made no progress up to the latest lag measurement, for `tidelog status`.
     pub stalled: Mutex<Vec<StalledGroup>>,
+    pub(crate) lag_history: Mutex<LagHistory>,
     /// The number of groups in each state, in the order of [`STATES`].
     groups: Vec<IntGauge>,
     /// The number of rebalances by cause, in the order of [`RebalanceCause::ALL`].
@@ -68,6 +70,7 @@ impl GroupMetrics {
             runtime: Arc::new(CoordinatorMetrics::register(registry, "group", TOPIC)?),
             share: ShareMetrics::register(registry)?,
             stalled: Mutex::default(),
+            lag_history: Mutex::default(),
             memory_bytes: gauge(
                 "tidelog_group_memory_bytes",
                 "Memory for groups, members and offsets, in bytes, estimated every few seconds. At \

@@ -65,6 +65,11 @@ impl TopicCounters {
         self.fetch_errors.fetch_add(partitions, Relaxed);
     }
 
+    /// Returns the produced bytes, the produced records and the fetched bytes.
+    pub(crate) fn totals(&self) -> [u64; 3] {
+        [&self.produce_bytes, &self.produce_records, &self.fetch_bytes].map(|it| it.load(Relaxed))
+    }
+
     /// Returns the bytes and the errors so far, by which topics are ranked.
     fn traffic(&self) -> (u64, u64) {
         let bytes = self.produce_bytes.load(Relaxed) + self.fetch_bytes.load(Relaxed);

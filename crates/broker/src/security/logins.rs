@@ -150,14 +150,14 @@ impl Logins {
         login: &Mutex<ConnectionLogin>,
         api_key: ApiKey,
     ) -> Option<Principal> {
-        if self.config(&info.listener).is_none() {
-            return Some(match &info.transport {
-                Transport::Operator => Principal::operator(),
-                Transport::Tls { certificate: Some(principal) } => principal.clone(),
-                Transport::Tls { certificate: None } | Transport::Plaintext => {
-                    Principal::anonymous()
-                }
-            });
+        match &info.transport {
+            Transport::Console(principal) => return Some(principal.clone()),
+            _ if self.config(&info.listener).is_some() => {}
+            Transport::Operator => return Some(Principal::operator()),
+            Transport::Tls { certificate: Some(principal) } => return Some(principal.clone()),
+            Transport::Tls { certificate: None } | Transport::Plaintext => {
+                return Some(Principal::anonymous());
+            }
         }
         let (now, image) = (self.parts.clock.elapsed(), self.parts.image.load());
         let admitted = lock(login).admit(api_key, now, image.scram());

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use kafka_protocol::messages::{CreateAclsRequest, DeleteAclsRequest};
+use kafka_protocol::messages::{CreateAclsRequest, DeleteAclsRequest, DescribeAclsResponse};
 use serde_json::{Value, json};
 use tidelog_client::Cluster;
 use tidelog_protocol::acl_messages::{self, InvalidAclField};
 use tidelog_types::{
+    ErrorCode,
     acl::{Acl, AclOperation, AclPermission, PatternType, Resource, ResourceType, WILDCARD},
     acl_filter::{AclFilter, PatternFilter},
 };
@@ -56,6 +57,16 @@ pub(super) async fn list(args: &ListArgs) -> Result<(), Failure> {
         }
         Output::Table => output::text(&table(&acls)),
     }
+}
+
+/// Returns all ACLs, or null if the broker has no authorizer.
+pub(crate) async fn all(cluster: &Cluster) -> Result<Value, Failure> {
+    let request = acl_messages::to_describe_request(&AclFilter::default());
+    let response = cluster.send(&request, ACLS_VERSION).await?;
+    if response.error_code == ErrorCode::SecurityDisabled.code() {
+        return Ok(Value::Null);
+    }
+    Ok(BTreeSet::from_iter(acls_of(&response)?).iter().map(to_json).collect())
 }
 
 /// Deletes exactly the ACLs that it has shown, even if more match by then.
@@ -196,14 +207,17 @@ async fn describe(cluster: &Cluster, filters: &[AclFilter]) -> Result<Vec<Acl>, 
     let mut acls = BTreeSet::new();
     for filter in filters {
         let request = acl_messages::to_describe_request(filter);
-        let response = cluster.send(&request, ACLS_VERSION).await?;
-        check(response.error_code, "cannot list ACLs", response.error_message.as_deref())?;
-        let unknown = |error: InvalidAclField| {
-            Failure::new(Exit::Failed, format!("the broker has an unknown kind of ACL: {error}"))
-        };
-        acls.extend(acl_messages::from_resources(&response.resources).map_err(unknown)?);
+        acls.extend(acls_of(&cluster.send(&request, ACLS_VERSION).await?)?);
     }
     Ok(acls.into_iter().collect())
+}
+
+fn acls_of(response: &DescribeAclsResponse) -> Result<Vec<Acl>, Failure> {
+    check(response.error_code, "cannot list ACLs", response.error_message.as_deref())?;
+    let unknown = |error: InvalidAclField| {
+        Failure::new(Exit::Failed, format!("the broker has an unknown kind of ACL: {error}"))
+    };
+    acl_messages::from_resources(&response.resources).map_err(unknown)
 }
 
 fn table(acls: &[Acl]) -> String {

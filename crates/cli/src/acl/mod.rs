@@ -1,7 +1,7 @@
 //! `tidelog acl`: adds, lists and deletes ACLs, and explains the authorizer's decisions.
 
 mod explain;
-mod manage;
+pub(crate) mod manage;
 mod remedy;
 
 use std::{net::IpAddr, time::Duration};

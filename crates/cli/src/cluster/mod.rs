@@ -2,7 +2,7 @@
 
 mod can_stop;
 pub(crate) mod finalize_upgrade;
-mod moves;
+pub(crate) mod moves;
 mod rebalance;
 mod recover;
 mod remove;

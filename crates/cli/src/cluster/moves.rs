@@ -109,6 +109,13 @@ pub(super) async fn run(args: &MovesArgs) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Describes the running moves, and changes nothing.
+pub(crate) async fn describe(cluster: &mut Cluster) -> Result<Value, Failure> {
+    let snapshot = Snapshot::read(cluster).await?;
+    let rate = if snapshot.is_idle() { None } else { throttle::rate(cluster, &snapshot).await? };
+    Ok(to_json(&snapshot, rate))
+}
+
 /// A user who may only look gets the list anyway.
 async fn remove_leftover_throttle(
     cluster: &mut Cluster,

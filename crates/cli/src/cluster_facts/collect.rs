@@ -37,10 +37,18 @@ const FENCED_BROKERS_VERSION: i16 = 2;
 /// # Errors
 /// Fails if no bootstrap server returns metadata.
 pub(crate) async fn collect(args: &BrokerArgs) -> Result<(Cluster, ClusterFacts), Failure> {
-    let (mut cluster, mut facts) = check_nodes(args).await?;
+    collect_on(connect(args).await?, &args.bootstrap_servers).await
+}
+
+/// As [`collect`], for a client that is connected to one of these bootstrap servers.
+pub(crate) async fn collect_on(
+    cluster: Cluster,
+    servers: &[String],
+) -> Result<(Cluster, ClusterFacts), Failure> {
+    let (mut cluster, mut facts) = check_nodes(cluster, servers).await?;
     if let Some(address) = better_informed_server(&facts).filter(|_| !cluster.is_operator()) {
-        let args = BrokerArgs { bootstrap_servers: vec![address], ..args.clone() };
-        let (other_cluster, other) = check_nodes(&args).await?;
+        let informed = Cluster::connect(vec![address], cluster.config, cluster.retry).await?;
+        let (other_cluster, other) = check_nodes(informed, &[]).await?;
         cluster = other_cluster;
         facts.nodes = other.nodes;
     }
@@ -77,12 +85,14 @@ pub(crate) fn partitions_of(metadata: &MetadataResponse) -> Vec<PartitionFacts> 
     partitions
 }
 
-async fn check_nodes(args: &BrokerArgs) -> Result<(Cluster, ClusterFacts), Failure> {
-    let mut cluster = connect(args).await?;
+async fn check_nodes(
+    mut cluster: Cluster,
+    servers: &[String],
+) -> Result<(Cluster, ClusterFacts), Failure> {
     cluster.refresh(Some(&[])).await?;
     let (mut nodes, may_describe_cluster) = list_nodes(&cluster).await;
     let probes = join_all(nodes.iter().map(|(id, node)| probe_node(&cluster, *id, node)));
-    let (probed, foreign_servers) = join(probes, foreign_servers(&cluster, args, &nodes)).await;
+    let (probed, foreign_servers) = join(probes, foreign_servers(&cluster, servers, &nodes)).await;
     for ((id, node), probed) in nodes.iter_mut().zip(probed) {
         match probed {
             Ok(Responder { client, report }) => {
@@ -147,13 +157,13 @@ async fn probe_node(cluster: &Cluster, id: i32, node: &NodeFacts) -> Result<Resp
 /// Returns the bootstrap servers of other clusters. Advertised addresses have their own probes.
 async fn foreign_servers(
     cluster: &Cluster,
-    args: &BrokerArgs,
+    servers: &[String],
     nodes: &BTreeMap<i32, NodeFacts>,
 ) -> Vec<(String, String)> {
     let is_known = |server: &String| {
         *server == cluster.server || nodes.values().any(|it| it.address.as_ref() == Some(server))
     };
-    let unknown = args.bootstrap_servers.iter().filter(|server| !is_known(server));
+    let unknown = servers.iter().filter(|server| !is_known(server));
     let probes = unknown.map(|server| async move {
         match probe(cluster, server, UNLISTED_TIMEOUT).await {
             Err(Contact::ForeignCluster(id)) => Some((server.clone(), id)),

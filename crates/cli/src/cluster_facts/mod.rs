@@ -11,7 +11,7 @@ mod topic_configs;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub(crate) use collect::{collect, partitions_of};
+pub(crate) use collect::{collect, collect_on, partitions_of};
 use tidelog_protocol::node_report_tagged_field::{NodeProblem, NodeProblemKind, NodeReport};
 pub(crate) use topic_configs::{TopicConfig, describe_topic_configs};
 
@@ -58,11 +58,14 @@ pub(crate) struct NodeFacts {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) enum Contact {
     Responds,
-    /// Its address is unknown, or the command uses another node's operator socket.
+    /// Its address is unknown, the command uses another node's operator socket, or its release
+    /// serves no console.
     #[default]
     NotTried,
     /// No connection was established, for this reason.
     Unreachable(String),
+    /// The console's node got no response from it, for this reason.
+    NotRelayed(String),
     /// The server accepts connections and sends nothing, as a paused or starting process does.
     Silent,
     /// The server closes the connection or sends something else than a response, for this reason.
@@ -169,7 +172,9 @@ impl Contact {
     pub fn failure(&self) -> Option<String> {
         match self {
             Contact::Responds | Contact::NotTried => None,
-            Contact::Unreachable(reason) | Contact::WrongProtocol(reason) => Some(reason.clone()),
+            Contact::Unreachable(reason)
+            | Contact::NotRelayed(reason)
+            | Contact::WrongProtocol(reason) => Some(reason.clone()),
             Contact::Silent => Some("it accepts connections, but doesn't respond".to_owned()),
             Contact::Rejected { problem, .. } => Some(problem.clone()),
             Contact::ForeignCluster(id) => {

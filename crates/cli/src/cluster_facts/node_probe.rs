@@ -1,6 +1,9 @@
 //! Connects to one broker as a client would, and finds out who responds there.
 
-use std::time::{Duration, Instant};
+use std::{
+    io,
+    time::{Duration, Instant},
+};
 
 use chrono::Utc;
 use kafka_protocol::messages::DescribeClusterRequest;
@@ -29,6 +32,11 @@ pub(super) async fn probe(
 ) -> Result<Responder, Contact> {
     let limit = limit.min(cluster.config.request_timeout);
     match probe_once(cluster, address, limit).await {
+        Err(contact @ (Contact::WrongProtocol(_) | Contact::Silent))
+            if cluster.config.relay.is_some() =>
+        {
+            Err(Contact::NotRelayed(contact.failure().unwrap_or_default()))
+        }
         // A node closes all of its connections when it stops, and when its lease expires.
         Err(Contact::WrongProtocol(_)) => probe_once(cluster, address, limit).await,
         probed => probed,
@@ -81,6 +89,9 @@ fn contact_of(error: ClientError) -> Contact {
         ClientError::Security(error) if error.is_retriable => Contact::WrongProtocol(error.problem),
         ClientError::Security(error) => {
             Contact::Rejected { problem: error.problem, remedy: error.remedy }
+        }
+        ClientError::Disconnected(cause) if cause.kind() == io::ErrorKind::Unsupported => {
+            Contact::NotTried
         }
         ClientError::Disconnected(cause) => Contact::WrongProtocol(describe_io_error(&cause)),
         other => Contact::WrongProtocol(other.to_string()),

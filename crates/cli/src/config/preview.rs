@@ -2,6 +2,8 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use serde_json::{Value, json};
+
 use super::settings::{Change, Level, Origin, Settings, unit_ms};
 use crate::{
     command_error::Failure,
@@ -69,6 +71,14 @@ impl Preview {
 
     pub fn warn(&mut self, name: &str, warning: String) {
         self.warnings.entry(warning).or_default().push(name.to_owned());
+    }
+
+    /// Returns the rows and the warnings of a preview for one topic or node.
+    pub fn to_json(&self) -> Value {
+        let changes =
+            self.rows.keys().map(|[key, old, new]| json!({ "key": key, "old": old, "new": new }));
+        let warnings = Vec::from_iter(self.warnings.keys());
+        json!({ "changes": Value::from_iter(changes), "warnings": warnings })
     }
 
     /// Prints the table to standard output, and the warnings to standard error.

@@ -41,8 +41,10 @@ pub(crate) enum Resource {
 
 /// Whether the controller stores a valid change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Mode {
+pub enum Mode {
+    /// It only checks the change.
     ValidateOnly,
+    /// It stores the change.
     Apply,
 }
 

@@ -47,11 +47,11 @@ pub(crate) enum Origin {
 
 /// A requested change of one setting.
 #[derive(Clone)]
-pub(crate) struct Change {
-    pub key: String,
+pub struct Change {
+    pub(crate) key: String,
     /// `None` removes the stored value.
-    pub value: Option<String>,
-    pub is_secret: bool,
+    pub(crate) value: Option<String>,
+    pub(crate) is_secret: bool,
 }
 
 impl Setting {
@@ -123,10 +123,12 @@ impl Origin {
 }
 
 impl Change {
+    /// Stores a value.
     pub fn set(key: &str, value: &str) -> Change {
         Change { key: key.to_owned(), value: Some(value.to_owned()), is_secret: false }
     }
 
+    /// Removes the stored value, so that the default applies.
     pub fn unset(key: &str) -> Change {
         Change { key: key.to_owned(), value: None, is_secret: false }
     }

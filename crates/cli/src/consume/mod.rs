@@ -3,7 +3,7 @@
 mod format;
 pub(crate) mod partition_buffer;
 mod share_member;
-mod topic_reader;
+pub(crate) mod topic_reader;
 
 use std::io::{self, BufWriter, Write as _};
 
@@ -23,7 +23,7 @@ use crate::{
 };
 use format::{Format, PLACEHOLDERS, RecordSource, Token};
 use partition_buffer::PartitionBuffer;
-use topic_reader::{FailedPartition, REFRESH_INTERVAL, Reader};
+use topic_reader::{FailedPartition, REFRESH_INTERVAL, ReadLimits, Reader};
 
 /// The maximum number of unreadable partitions listed in an error, after the first.
 const UNREADABLE_LISTED_MAX: usize = 9;
@@ -178,7 +178,7 @@ async fn open(args: &ConsumeArgs) -> Result<(Reader, Offsets), Failure> {
         PartitionBuffer::new(partition.1, *start, (!args.follow).then_some(end), log_end)
     };
     let logs: Vec<PartitionBuffer> = starts.iter().map(log).collect();
-    Ok((Reader::new(cluster, args.topic.clone(), isolation, logs), committed))
+    Ok((Reader::new(cluster, args.topic.clone(), isolation, logs, ReadLimits::COMMAND), committed))
 }
 
 /// Explains why the command will stop before the newest records of some partitions.
@@ -247,6 +247,7 @@ async fn print(
     refresh_timer.reset();
     let mut read = Ok(());
     while remaining > 0 && read.is_ok() && !reader.is_done() && !shutdown_signal::is_requested() {
+        reader.notes.drain(..).for_each(|text| note(&text));
         if let Some((partition, record)) = reader.next() {
             let source = RecordSource { topic: &args.topic, partition };
             format.write(&mut out, source, &record, &args.null)?;
@@ -265,6 +266,7 @@ async fn print(
         };
     }
     out.flush()?;
+    reader.notes.drain(..).for_each(|text| note(&text));
     if let Some(group) = &args.group {
         // Commit even after a read error: printed records count as consumed.
         read = read.and(reader.commit(group, &mut committed).await);

@@ -12,8 +12,10 @@ use tidelog_protocol::{
 };
 use tidelog_types::{BATCH_HEADER_LEN, BatchHeader, Entry, batch_header::BATCH_OVERHEAD_LEN};
 
-/// The maximum decompressed size of one batch.
-const DECOMPRESSED_BYTES_MAX: usize = 1 << 30;
+/// The number of records that are decoded at a time. A batch may have millions.
+const DECODED_RECORDS_MAX: usize = 1024;
+/// The default limit on the decompressed size of one batch.
+pub(super) const DECOMPRESSED_BYTES_MAX: usize = 1 << 30;
 /// How long fetches below the log end may return nothing before the remaining offsets are assumed
 /// to be compacted away.
 const EMPTY_FETCH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -21,27 +23,31 @@ const EMPTY_FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 const ABORTED: i16 = 0;
 
 /// One partition's fetch position, and the fetched records that are not yet printed.
-#[derive(Debug)]
-pub(crate) struct PartitionBuffer {
-    pub partition: i32,
+pub struct PartitionBuffer {
+    pub(crate) partition: i32,
     /// The offset to fetch next.
-    pub position: i64,
+    pub(crate) position: i64,
     /// The offset to stop at, exclusive. `None` with `--follow`.
     end: Option<i64>,
     /// The next offset to return. A fetched batch may begin with earlier records, which are
     /// skipped.
     next: i64,
     batches: VecDeque<Entry>,
+    /// The base offset and the remaining records of the batch that is being decoded.
+    open_batch: Option<(i64, UndecodedRecords)>,
     records: VecDeque<KeyedRecord>,
+    pub(crate) decompressed_bytes_max: usize,
     /// Whether the last fetch reached the end of the partition.
-    pub is_at_end: bool,
+    pub(crate) is_at_end: bool,
     /// The time since which fetches below the log end have returned no records.
     empty_since: Option<Instant>,
     /// The time since which fetches have failed with a storage error.
     storage_error_since: Option<Instant>,
     /// Whether the next batch is unreadable, so that fetching has stopped.
-    pub is_failed: bool,
+    pub(crate) is_failed: bool,
 }
+
+type UndecodedRecords = Box<dyn Iterator<Item = Result<KeyedRecord, RecordsError>>>;
 
 /// An aborted transaction: its producer id and its first offset.
 pub(crate) type Aborted = (i64, i64);
@@ -66,7 +72,9 @@ impl PartitionBuffer {
             end,
             next: start,
             batches: VecDeque::new(),
+            open_batch: None,
             records: VecDeque::new(),
+            decompressed_bytes_max: DECOMPRESSED_BYTES_MAX,
             is_at_end: start >= end.unwrap_or(log_end),
             empty_since: None,
             storage_error_since: None,
@@ -75,17 +83,17 @@ impl PartitionBuffer {
     }
 
     /// Returns whether this partition will yield no more records.
-    pub fn is_done(&self) -> bool {
+    pub(crate) fn is_done(&self) -> bool {
         (self.is_at_end && self.end.is_some() || self.is_failed) && self.is_empty()
     }
 
     /// Returns whether all fetched records have been consumed.
-    pub fn is_empty(&self) -> bool {
-        self.batches.is_empty() && self.records.is_empty()
+    pub(crate) fn is_empty(&self) -> bool {
+        self.batches.is_empty() && self.open_batch.is_none() && self.records.is_empty()
     }
 
     /// Returns the offset to resume from. Records that were fetched but not popped count as unread.
-    pub fn resume_offset(&self) -> i64 {
+    pub(crate) fn resume_offset(&self) -> i64 {
         match self.is_empty() {
             true => self.position.min(self.end.unwrap_or(i64::MAX)).max(self.next),
             false => self.next,
@@ -93,24 +101,24 @@ impl PartitionBuffer {
     }
 
     /// Moves the fetch position forward to `offset`, because the records before it were deleted.
-    pub fn skip_to(&mut self, offset: i64) {
+    pub(crate) fn skip_to(&mut self, offset: i64) {
         (self.position, self.next) = (offset, self.next.max(offset));
     }
 
     /// Records a fetch that returned nothing although the broker reports a higher end offset.
-    pub fn on_empty_fetch(&mut self, now: Instant) {
+    pub(crate) fn on_empty_fetch(&mut self, now: Instant) {
         let since = *self.empty_since.get_or_insert(now);
         self.is_at_end = now.duration_since(since) >= EMPTY_FETCH_TIMEOUT;
     }
 
     /// Records a storage error from the broker. Returns how long such errors have lasted.
-    pub fn on_storage_error(&mut self, now: Instant) -> Duration {
+    pub(crate) fn on_storage_error(&mut self, now: Instant) -> Duration {
         now.duration_since(*self.storage_error_since.get_or_insert(now))
     }
 
     /// Buffers the batches of a fetch response; `log_end` is the end offset that the broker
     /// reported. Drops control batches and batches of aborted transactions.
-    pub fn apply_fetch(
+    pub(crate) fn apply_fetch(
         &mut self,
         mut bytes: Bytes,
         aborted: &[Aborted],
@@ -140,33 +148,48 @@ impl PartitionBuffer {
     }
 
     /// Returns the next record, if it has been fetched.
-    pub fn peek(&mut self) -> Result<Option<&KeyedRecord>, DecodeError> {
-        while self.records.is_empty() {
-            let Some(entry) = self.batches.pop_front() else { return Ok(None) };
-            if let Err(source) = self.decode_batch(&entry) {
-                // A later run resumes at this batch.
-                let offset = entry.batch_header().base_offset.0;
-                self.batches.clear();
-                self.position = offset;
-                return Err(DecodeError::Records { offset, source });
-            }
+    pub(crate) fn peek(&mut self) -> Result<Option<&KeyedRecord>, DecodeError> {
+        while self.records.is_empty() && !self.is_empty() {
+            self.decode_some()?;
         }
         Ok(self.records.front())
     }
 
-    fn decode_batch(&mut self, batch: &Entry) -> Result<(), RecordsError> {
-        for record in Records::open(batch, DECOMPRESSED_BYTES_MAX)?.keyed() {
-            let record = record?;
+    /// Decodes the next records, unless some are waiting. It opens one batch at most.
+    pub(super) fn decode_some(&mut self) -> Result<(), DecodeError> {
+        if !self.records.is_empty() {
+            return Ok(());
+        }
+        if self.open_batch.is_none()
+            && let Some(batch) = self.batches.pop_front()
+        {
+            let offset = batch.batch_header().base_offset.0;
+            let opened = Records::open(&batch, self.decompressed_bytes_max);
+            let records = opened.map_err(|source| self.stop_at(offset, source))?;
+            self.open_batch = Some((offset, Box::new(records.keyed())));
+        }
+        let Some((base_offset, mut rest)) = self.open_batch.take() else { return Ok(()) };
+        while self.records.len() < DECODED_RECORDS_MAX {
+            let Some(record) = rest.next() else { return Ok(()) };
+            let record = record.map_err(|source| self.stop_at(base_offset, source))?;
             let offset = record.info.offset.0;
             if offset >= self.next && self.end.is_none_or(|end| offset < end) {
                 self.records.push_back(record);
             }
         }
+        self.open_batch = Some((base_offset, rest));
         Ok(())
     }
 
+    /// Drops the batches behind an unreadable one, at which a later run resumes.
+    fn stop_at(&mut self, offset: i64, source: RecordsError) -> DecodeError {
+        self.batches.clear();
+        self.position = offset;
+        DecodeError::Records { offset, source }
+    }
+
     /// Removes and returns the record that [`PartitionBuffer::peek`] returned.
-    pub fn pop(&mut self) -> Option<KeyedRecord> {
+    pub(crate) fn pop(&mut self) -> Option<KeyedRecord> {
         let record = self.records.pop_front()?;
         self.next = record.info.offset.0 + 1;
         Some(record)

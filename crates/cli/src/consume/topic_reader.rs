@@ -15,17 +15,14 @@ use tidelog_protocol::record_iterator::KeyedRecord;
 use tidelog_types::ErrorCode;
 use tokio::task::JoinSet;
 
-use super::partition_buffer::PartitionBuffer;
+use super::partition_buffer::{DECOMPRESSED_BYTES_MAX, PartitionBuffer};
 use crate::{
     cluster_connection::{STORAGE_ERROR_TIMEOUT, no_leader},
     command_error::{Exit, Failure, STORAGE_ERROR_TEXT, explain},
     group::commit_offsets,
     offset_lookup::{self, Isolation, OffsetRange, Offsets},
-    output::note,
 };
 
-/// The size limit of one fetch response, over all its partitions.
-const FETCH_BYTES_MAX: i32 = 32 << 20;
 /// The lower and upper bound of the per-partition fetch size.
 const PARTITION_BYTES: (i32, i32) = (64 << 10, 4 << 20);
 /// How long a broker may hold a fetch that has no data yet (`max_wait_ms`).
@@ -33,12 +30,35 @@ const WAIT_MS: i32 = 500;
 /// How often `--follow` checks for new partitions.
 pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
+/// How much a [`Reader`] may read at once.
+#[derive(Debug, Clone, Copy)]
+pub struct ReadLimits {
+    /// The size limit of one fetch response, over all its partitions.
+    pub fetch_bytes_max: i32,
+    /// The size limit of one decompressed batch.
+    pub decompressed_bytes_max: usize,
+    /// The reader skips records that are further than this behind the end of their partition.
+    pub lag_max: i64,
+}
+
+impl ReadLimits {
+    pub(super) const COMMAND: ReadLimits = ReadLimits {
+        fetch_bytes_max: 32 << 20,
+        decompressed_bytes_max: DECOMPRESSED_BYTES_MAX,
+        lag_max: i64::MAX,
+    };
+}
+
 /// A consumer of one topic that merges the records of its partitions.
-pub(super) struct Reader {
+pub struct Reader {
     cluster: Cluster,
     topic: String,
     isolation: Isolation,
+    limits: ReadLimits,
     logs: BTreeMap<i32, PartitionBuffer>,
+    /// The last partition for which each leader returned records. Its next fetch begins after that
+    /// one, so that full responses starve no partition.
+    last_served: BTreeMap<BrokerId, i32>,
     /// In-flight fetches, at most one per leader: a second one would queue behind the first.
     fetches: JoinSet<CompletedFetch>,
     busy: BTreeSet<BrokerId>,
@@ -49,11 +69,16 @@ pub(super) struct Reader {
     run: Option<(i32, i64)>,
     /// Partitions that became unreadable, in order of discovery.
     pub failed: Vec<FailedPartition>,
+    /// Messages that the caller should take and show.
+    pub notes: Vec<String>,
+    /// The size of all batches fetched so far.
+    pub fetched_bytes: u64,
 }
 
 /// The offset at which a partition became unreadable, and the reason.
 #[derive(Debug)]
-pub(super) struct FailedPartition {
+#[allow(missing_docs, reason = "the type describes its fields")]
+pub struct FailedPartition {
     pub partition: i32,
     pub offset: i64,
     pub why: String,
@@ -65,29 +90,35 @@ struct CompletedFetch {
 }
 
 impl Reader {
-    pub fn new(
+    pub(crate) fn new(
         cluster: Cluster,
         topic: String,
         isolation: Isolation,
         logs: impl IntoIterator<Item = PartitionBuffer>,
+        limits: ReadLimits,
     ) -> Reader {
-        let logs = logs.into_iter().map(|log| (log.partition, log)).collect();
+        let mut logs = BTreeMap::from_iter(logs.into_iter().map(|log| (log.partition, log)));
+        logs.values_mut().for_each(|it| it.decompressed_bytes_max = limits.decompressed_bytes_max);
         Reader {
             cluster,
             topic,
             isolation,
+            limits,
             logs,
+            last_served: BTreeMap::new(),
             fetches: JoinSet::new(),
             busy: BTreeSet::new(),
             retry_deadline: None,
             run: None,
             failed: Vec::new(),
+            notes: Vec::new(),
+            fetched_bytes: 0,
         }
     }
 
     /// Returns the next record in timestamp order, once every partition with more data has a record
     /// buffered. On a tie, the partition that was read last wins.
-    pub fn next(&mut self) -> Option<(i32, KeyedRecord)> {
+    pub(super) fn next(&mut self) -> Option<(i32, KeyedRecord)> {
         let continues_run = match self.run {
             Some((partition, until)) => self.peek(partition).is_some_and(|time| time <= until),
             None => false,
@@ -98,6 +129,36 @@ impl Reader {
         let (partition, _) = self.run?;
         let record = self.logs.get_mut(&partition).and_then(PartitionBuffer::pop);
         record.map(|record| (partition, record))
+    }
+
+    /// Returns some fetched records of one partition, or `None` if a fetch is needed. It doesn't
+    /// merge the partitions, so the reader's memory doesn't grow with their number.
+    pub fn next_chunk(&mut self) -> Option<(i32, Vec<KeyedRecord>)> {
+        let (&partition, log) = self.logs.iter_mut().find(|(_, log)| !log.is_empty())?;
+        let decoded = log.decode_some();
+        let records = std::iter::from_fn(|| log.pop()).collect();
+        if let Err(error) = decoded {
+            self.fail_partition(partition, error.to_string());
+        }
+        Some((partition, records))
+    }
+
+    /// Stops reading a partition whose further records the caller doesn't need.
+    pub fn remove(&mut self, partition: i32) {
+        self.logs.remove(&partition);
+    }
+
+    /// Returns the offset of the next record in each partition that is not finished.
+    pub fn unfinished(&self) -> impl Iterator<Item = (i32, i64)> {
+        self.logs
+            .values()
+            .filter(|log| !log.is_done())
+            .map(|log| (log.partition, log.resume_offset()))
+    }
+
+    /// Returns whether the last fetch of each partition has reached its end.
+    pub fn is_at_end(&self) -> bool {
+        self.logs.values().all(|log| log.is_at_end)
     }
 
     /// Returns the partition with the earliest record, and the earliest timestamp among the other
@@ -151,14 +212,18 @@ impl Reader {
         let is_first = self.failed.is_empty();
         self.failed.push(FailedPartition { partition, offset, why });
         if is_first && !self.is_done() {
-            note(&format!(
+            self.notes.push(format!(
                 "partition {partition} cannot be read at offset {offset}; other partitions go on"
             ));
         }
     }
 
     /// Commits the group's offsets for the records returned since the last commit.
-    pub async fn commit(&mut self, group: &str, committed: &mut Offsets) -> Result<(), Failure> {
+    pub(super) async fn commit(
+        &mut self,
+        group: &str,
+        committed: &mut Offsets,
+    ) -> Result<(), Failure> {
         let next =
             |log: &PartitionBuffer| ((self.topic.clone(), log.partition), log.resume_offset());
         let mut moved: Offsets = self.logs.values().map(next).collect();
@@ -180,7 +245,7 @@ impl Reader {
             let CompletedFetch { leader, response } = joined.expect("a fetch does not panic");
             self.busy.remove(&leader);
             match response {
-                Ok(response) => self.handle_response(response).await?,
+                Ok(response) => self.handle_response(leader, response).await?,
                 Err(error @ (ClientError::Disconnected(_) | ClientError::TimedOut(_))) => {
                     self.cluster.disconnect(leader);
                     self.backoff_and_refresh(self.cluster.request_failure(leader, &error).into())
@@ -193,7 +258,7 @@ impl Reader {
     }
 
     /// Refreshes the metadata and starts reading any new partitions.
-    pub async fn discover_partitions(&mut self) -> Result<(), Failure> {
+    pub(super) async fn discover_partitions(&mut self) -> Result<(), Failure> {
         self.cluster.find_topics(std::slice::from_ref(&self.topic)).await?;
         for partition in self.cluster.partitions(&self.topic) {
             let new = || PartitionBuffer::new(partition, 0, None, 0);
@@ -205,7 +270,7 @@ impl Reader {
     /// Returns whether the leader rejects all fetches of the partition because of corruption. Such
     /// a leader returns a storage error even for an offset beyond the end, which is otherwise out
     /// of range.
-    pub async fn is_offline(&mut self, partition: i32) -> bool {
+    pub(super) async fn is_offline(&mut self, partition: i32) -> bool {
         let Some(leader) = self.cluster.leader(&self.topic, partition) else { return false };
         let Ok(client) = self.cluster.broker(leader).await else { return false };
         let request = fetch(topic_name(&self.topic), [(partition, i64::MAX)], PARTITION_BYTES.0);
@@ -224,17 +289,22 @@ impl Reader {
             wanted.entry(leader).or_default().push((log.partition, log.position));
         }
         wanted.retain(|leader, _| !self.busy.contains(leader));
-        for (leader, positions) in wanted {
+        for (leader, mut positions) in wanted {
             let client = match self.cluster.broker(leader).await {
                 Ok(client) => client,
                 Err(refusal) if refusal.is_refusal() => return Err(refusal.into()),
                 // The broker was reachable before, and may come back.
                 Err(failure) => return self.backoff_and_refresh(failure.into()).await,
             };
-            let share = FETCH_BYTES_MAX / i32::try_from(positions.len()).unwrap_or(i32::MAX);
+            let last_served = self.last_served.get(&leader).copied();
+            let served =
+                positions.partition_point(|(partition, _)| Some(*partition) <= last_served);
+            positions.rotate_left(served);
+            let bytes_max = self.limits.fetch_bytes_max;
+            let share = bytes_max / i32::try_from(positions.len()).unwrap_or(i32::MAX);
             let share = share.clamp(PARTITION_BYTES.0, PARTITION_BYTES.1);
             let request = fetch(topic_name(&self.topic), positions, share)
-                .with_max_bytes(FETCH_BYTES_MAX)
+                .with_max_bytes(bytes_max)
                 .with_max_wait_ms(WAIT_MS)
                 .with_isolation_level(self.isolation as i8);
             self.busy.insert(leader);
@@ -248,7 +318,11 @@ impl Reader {
         Ok(())
     }
 
-    async fn handle_response(&mut self, response: FetchResponse) -> Result<(), Failure> {
+    async fn handle_response(
+        &mut self,
+        leader: BrokerId,
+        response: FetchResponse,
+    ) -> Result<(), Failure> {
         self.run = None;
         if response.error_code != 0 {
             let failure = Failure::from_code(response.error_code, "a fetch is refused", None);
@@ -256,13 +330,17 @@ impl Reader {
         }
         let mut partitions: Vec<PartitionData> =
             response.responses.into_iter().flat_map(|topic| topic.partitions).collect();
+        let has_records =
+            |partition: &&PartitionData| !partition.records.iter().all(Bytes::is_empty);
+        let last_served = partitions.iter().rfind(has_records).map(|it| it.partition_index);
+        self.last_served.extend(last_served.map(|partition| (leader, partition)));
         let mut retriable = None;
         for partition in &mut partitions {
             match partition.error_code {
                 // A throttled fetch is empty even if there are records.
                 0 if response.throttle_time_ms > 0
                     && partition.records.iter().all(Bytes::is_empty) => {}
-                0 => self.buffer_records(partition),
+                0 => self.buffer_records(partition, last_served.is_some()),
                 code if code == ErrorCode::OffsetOutOfRange.code() => {
                     self.skip_to_log_start(partition.partition_index).await?;
                 }
@@ -298,7 +376,7 @@ impl Reader {
             && log.is_some_and(|log| log.on_storage_error(Instant::now()) >= timeout)
     }
 
-    fn buffer_records(&mut self, partition: &mut PartitionData) {
+    fn buffer_records(&mut self, partition: &mut PartitionData, may_be_full: bool) {
         let Some(log) = self.logs.get_mut(&partition.partition_index) else { return };
         let records = partition.records.take().unwrap_or_default();
         let log_end = match self.isolation {
@@ -306,15 +384,18 @@ impl Reader {
             Isolation::ReadUncommitted => partition.high_watermark,
         };
         if records.is_empty() && log.position < log_end {
-            // Either a busy broker had no space in this response, or the records were compacted
-            // away.
-            log.on_empty_fetch(Instant::now());
+            // Either the broker had no space in this response, or the records were compacted away.
+            if !may_be_full {
+                log.on_empty_fetch(Instant::now());
+            }
             return;
         }
+        self.fetched_bytes += records.len() as u64;
         let aborted = partition.aborted_transactions.iter().flatten();
         let aborted: Vec<_> = aborted.map(|of| (of.producer_id.0, of.first_offset)).collect();
-        if let Err(error) = log.apply_fetch(records, &aborted, log_end) {
-            self.fail_partition(partition.partition_index, error.to_string());
+        match log.apply_fetch(records, &aborted, log_end) {
+            Ok(()) => log.position = log.position.max(log_end.saturating_sub(self.limits.lag_max)),
+            Err(error) => self.fail_partition(partition.partition_index, error.to_string()),
         }
     }
 
@@ -336,7 +417,7 @@ impl Reader {
                 format!("{what}, before offset {lost}: records were lost, or it is a new topic");
             return Err(Failure::new(Exit::Failed, what));
         }
-        note(&format!(
+        self.notes.push(format!(
             "partition {partition}: offsets {lost} to {} were deleted unread",
             start - 1
         ));

@@ -18,16 +18,19 @@ use super::{
 };
 use crate::{
     cluster_connection::connect,
-    command_error::Failure,
+    command_error::{Exit, Failure},
     common_args::Output,
     offset_lookup::{OffsetRange, Offsets, Partition},
     output::{self, Align, NONE, abbreviated_list, count, format_json, format_table, printable},
-    transaction::show_age,
+    transaction::{queries::partitions_json, show_age},
     watch,
 };
 
+/// The most assigned partitions that the console describes. A client may invent any number.
+const CONSOLE_PARTITIONS_MAX: usize = 20_000;
+
 /// A group with its committed offsets and the offset ranges of its partitions.
-struct GroupProgress {
+pub(crate) struct GroupProgress {
     group: Group,
     committed: Offsets,
     /// The unfinished records of a share group.
@@ -104,10 +107,15 @@ impl Row<'_> {
 }
 
 impl GroupProgress {
-    async fn fetch(cluster: &mut Cluster, name: &str) -> Result<GroupProgress, Failure> {
+    pub async fn fetch(cluster: &mut Cluster, name: &str) -> Result<GroupProgress, Failure> {
         let Some(group) = queries::describe(cluster, name).await? else {
             return Err(queries::unknown_group(cluster, name).await);
         };
+        let assigned: usize = group.members.iter().map(|member| member.partitions.len()).sum();
+        if cluster.config.relay.is_some() && assigned > CONSOLE_PARTITIONS_MAX {
+            let why = format!("group {name} has {assigned} partitions, too many for a page");
+            return Err(Failure::new(Exit::Failed, why).tip("`tidelog group describe` shows it"));
+        }
         let (committed, share_lags) = queries::progress(cluster, name, group.kind).await?;
         let owned = group.members.iter().flat_map(|member| member.partitions.iter().cloned());
         let partitions: BTreeSet<Partition> = committed.keys().cloned().chain(owned).collect();
@@ -137,7 +145,7 @@ impl GroupProgress {
         partitions.into_iter().map(row).collect()
     }
 
-    fn to_json(&self) -> Value {
+    pub fn to_json(&self) -> Value {
         let rows = self.rows();
         let partition = |row: &Row<'_>| {
             json!({
@@ -156,6 +164,7 @@ impl GroupProgress {
                 "id": member.id,
                 "client_id": member.client_id,
                 "host": member.host,
+                "partitions": partitions_json(&Vec::from_iter(member.partitions.iter().cloned())),
             })
         };
         // Report no total if any lag is unknown: monitoring must not see the sum drop because

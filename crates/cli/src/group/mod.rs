@@ -2,11 +2,11 @@
 
 mod caught_up;
 mod config;
-mod describe;
+pub(crate) mod describe;
 mod lag;
 mod oldest_unread;
 pub(crate) mod queries;
-mod reset;
+pub(crate) mod reset;
 pub(crate) mod share;
 
 use std::collections::BTreeMap;
@@ -168,7 +168,7 @@ async fn list(args: &ListArgs) -> Result<(), Failure> {
     }
 }
 
-fn to_json(groups: &[queries::ListedGroupInfo], lags: &BTreeMap<String, i64>) -> Value {
+pub(crate) fn to_json(groups: &[queries::ListedGroupInfo], lags: &BTreeMap<String, i64>) -> Value {
     let group = |group: &queries::ListedGroupInfo| {
         let lag = lags.get(&group.name);
         json!({"group": group.name, "state": group.state, "type": group.kind, "lag": lag})

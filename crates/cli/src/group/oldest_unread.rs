@@ -13,7 +13,8 @@ use crate::{consume::partition_buffer::PartitionBuffer, offset_lookup::Partition
 
 /// The most partitions that are read for one group.
 const PARTITIONS_MAX: usize = 1_000;
-/// No more partitions of a group are read once the responses add up to this size.
+/// No more partitions of a group are read once the responses add up to this size, and no
+/// batch is decompressed beyond it.
 const BYTES_MAX: usize = 32 << 20;
 /// The number of partitions that are read concurrently.
 const PARTITIONS_AT_ONCE: usize = 16;
@@ -82,6 +83,7 @@ pub(super) async fn find(cluster: &mut Cluster, offsets: &[(&Partition, i64)]) -
 async fn read(client: &Client, (topic, index): &Partition, offset: i64) -> Option<FirstRecord> {
     let mut first = FirstRecord::default();
     let mut buffer = PartitionBuffer::new(*index, offset, None, i64::MAX);
+    buffer.decompressed_bytes_max = BYTES_MAX;
     for _ in 0..FETCHES_MAX {
         let request = fetch(topic_name(topic), [(*index, buffer.position)], FETCH_BYTES);
         let response = client.call(&request.with_max_wait_ms(0), FETCH_VERSION).await.ok()?;

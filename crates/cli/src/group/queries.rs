@@ -3,14 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Buf as _;
-use kafka_protocol::{
-    messages::{
-        BrokerId, ConsumerGroupDescribeRequest, ConsumerProtocolAssignment, DescribeGroupsRequest,
-        ListGroupsRequest, OffsetFetchRequest, OffsetFetchResponse,
-        consumer_group_describe_response, describe_groups_response::DescribedGroupMember,
-        offset_fetch_request::OffsetFetchRequestTopic,
-    },
-    protocol::Decodable as _,
+use kafka_protocol::messages::{
+    BrokerId, ConsumerGroupDescribeRequest, DescribeGroupsRequest, ListGroupsRequest,
+    OffsetFetchRequest, OffsetFetchResponse, consumer_group_describe_response,
+    describe_groups_response::DescribedGroupMember, offset_fetch_request::OffsetFetchRequestTopic,
 };
 use tidelog_client::{
     Client, ClientError, Cluster, Retries, RetryPolicy, is_retriable_code,
@@ -41,8 +37,8 @@ const STABLE_OFFSET_FETCH_VERSION: i16 = 7;
 pub(crate) const OFFSETS_TOPIC: &str = "__consumer_offsets";
 /// The maximum number of groups whose offsets are fetched concurrently.
 const GROUPS_AT_ONCE: usize = 100;
-/// The newest version of the consumer protocol's assignment that this client can decode.
-const ASSIGNMENT_VERSION_MAX: i16 = 3;
+/// The maximum length of a topic's name.
+const TOPIC_BYTES_MAX: u16 = 249;
 
 /// One group in a ListGroups response.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -244,16 +240,20 @@ pub(super) fn host(client_host: &str) -> String {
 }
 
 /// Decodes the partitions assigned to a classic member. Returns `None` for non-consumer groups,
-/// whose assignments have another format.
+/// whose assignments have another format. A client wrote the bytes, and the codec would allocate
+/// for whatever count they claim.
 fn assigned(member: &DescribedGroupMember) -> Option<BTreeSet<Partition>> {
-    let mut bytes = member.member_assignment.clone();
-    let version = bytes.try_get_i16().ok()?.min(ASSIGNMENT_VERSION_MAX);
-    let assignment = ConsumerProtocolAssignment::decode(&mut bytes, version).ok()?;
-    let topics = assignment.assigned_partitions.iter();
-    let partitions = topics.flat_map(|topic| {
-        topic.partitions.iter().map(|partition| (topic.topic.to_string(), *partition))
-    });
-    Some(partitions.collect())
+    let mut bytes = &member.member_assignment[..];
+    bytes.try_get_i16().ok().filter(|version| *version >= 0)?;
+    let mut partitions = BTreeSet::new();
+    for _ in 0..bytes.try_get_i32().ok()? {
+        let length = bytes.try_get_u16().ok().filter(|length| *length <= TOPIC_BYTES_MAX)?;
+        let topic = str::from_utf8(bytes.split_off(..length.into())?).ok()?;
+        for _ in 0..bytes.try_get_i32().ok()? {
+            partitions.insert((topic.to_owned(), bytes.try_get_i32().ok()?));
+        }
+    }
+    Some(partitions)
 }
 
 /// Fetches the committed offsets of a group of this type, or a share group's start offsets and lag.
@@ -466,7 +466,9 @@ mod tests {
 
     use bytes::{BufMut as _, BytesMut};
     use kafka_protocol::{
-        messages::{ApiKey, consumer_protocol_assignment::TopicPartition},
+        messages::{
+            ApiKey, ConsumerProtocolAssignment, consumer_protocol_assignment::TopicPartition,
+        },
         protocol::Encodable as _,
     };
     use tidelog_client::request_builders::{METADATA_VERSION, topic_name};
@@ -476,6 +478,12 @@ mod tests {
         common_args::BrokerArgs,
         scripted_broker::{ScriptedBroker, bind, encoded, metadata},
     };
+
+    #[test]
+    fn an_assignment_that_claims_more_topics_than_it_has_is_unreadable() {
+        let bytes = bytes::Bytes::from_static(&[0, 0, 0x7f, 0xff, 0xff, 0xff]);
+        assert_eq!(assigned(&DescribedGroupMember::default().with_member_assignment(bytes)), None);
+    }
 
     #[tokio::test]
     async fn a_leaderless_partition_is_not_reported_as_deleted() {
@@ -505,7 +513,7 @@ mod tests {
         for version in [0, 1, 3, 9] {
             let mut bytes = BytesMut::new();
             bytes.put_i16(version);
-            let known = version.min(ASSIGNMENT_VERSION_MAX);
+            let known = version.min(3);
             assignment.encode(&mut bytes, known).expect("a lawful assignment");
             let member = DescribedGroupMember::default().with_member_assignment(bytes.freeze());
             let expected = [("t".to_owned(), 0), ("t".to_owned(), 2)].into();

@@ -23,13 +23,23 @@ use crate::{
 
 /// A group's offset in one partition, before and after the reset.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct OffsetChange {
+pub(crate) struct OffsetChange {
     partition: Partition,
     from: Option<i64>,
     to: i64,
 }
 
 impl OffsetChange {
+    pub fn to_json(&self) -> Value {
+        json!({
+            "topic": self.partition.0,
+            "partition": self.partition.1,
+            "from": self.from,
+            "to": self.to,
+            "change": self.change(),
+        })
+    }
+
     fn change(&self) -> String {
         match self.from.map(|from| self.to - from) {
             None => "new".to_owned(),
@@ -42,15 +52,14 @@ impl OffsetChange {
 
 pub(super) async fn run(args: &ResetArgs) -> Result<(), Failure> {
     let mut cluster = connect(&args.brokers).await?;
-    let kind = match queries::describe(&mut cluster, &args.group).await? {
-        Some(group) => require_empty(&group, "reset the group's offsets").map(|()| group.kind)?,
-        None if args.create => "classic",
-        None => {
-            let failure = queries::unknown_group(&mut cluster, &args.group).await;
-            return Err(failure.append_tip("--create makes a new one"));
+    let found = EmptyGroup::find(&mut cluster, &args.group, args.create).await;
+    let group = found.map_err(|failure| match failure {
+        Failure::Message { exit: Exit::NotFound, .. } => {
+            failure.append_tip("--create makes a new one")
         }
-    };
-    let moves = plan(&mut cluster, args, kind).await?;
+        _ => failure,
+    })?;
+    let moves = group.plan(&mut cluster, &args.topic, &args.partition, args.to).await?;
     if args.output == Output::Json {
         output::json(&to_json(args, &moves))?;
     } else {
@@ -64,37 +73,68 @@ pub(super) async fn run(args: &ResetArgs) -> Result<(), Failure> {
         cluster = connect(&args.brokers).await?;
     }
     let offsets = moves.into_iter().map(|moved| (moved.partition, moved.to)).collect();
-    match kind {
-        share::SHARE => share::reset(&mut cluster, &args.group, &offsets).await?,
-        _ => commit_offsets(&mut cluster, &args.group, &offsets).await?,
-    }
+    group.commit(&mut cluster, &offsets).await?;
     if args.output == Output::Table {
         output::text(&format!("moved group {}\n", printable(&args.group)))?;
     }
     Ok(())
 }
 
-async fn plan(
-    cluster: &mut Cluster,
-    args: &ResetArgs,
-    kind: &str,
-) -> Result<Vec<OffsetChange>, Failure> {
-    let (committed, _) = queries::progress(cluster, &args.group, kind).await?;
-    cluster.find_topics(&args.topic).await?;
-    let mut partitions = Vec::new();
-    for topic in &args.topic {
-        partitions.extend(select_partitions(cluster, topic, &args.partition)?);
+/// A group that had no members when it was described.
+pub(crate) struct EmptyGroup<'a> {
+    name: &'a str,
+    kind: &'static str,
+}
+
+impl<'a> EmptyGroup<'a> {
+    /// Fails if the group has members, or if it doesn't exist and may not be created.
+    pub async fn find(
+        cluster: &mut Cluster,
+        name: &'a str,
+        may_create: bool,
+    ) -> Result<Self, Failure> {
+        let kind = match queries::describe(cluster, name).await? {
+            Some(group) => {
+                require_empty(&group, "reset the group's offsets").map(|()| group.kind)?
+            }
+            None if may_create => "classic",
+            None => return Err(queries::unknown_group(cluster, name).await),
+        };
+        Ok(EmptyGroup { name, kind })
     }
-    let ranges =
-        offset_lookup::offset_ranges(cluster, &partitions, Isolation::ReadUncommitted).await?;
-    let targets = offset_lookup::resolve(cluster, &ranges, args.to).await?;
-    Ok(targets
-        .into_iter()
-        .map(|(partition, to)| {
-            let from = committed.get(&partition).copied();
-            OffsetChange { partition, from, to }
-        })
-        .collect())
+
+    /// Resolves `to` in the `requested` partitions of each topic, or in all of them.
+    pub async fn plan(
+        &self,
+        cluster: &mut Cluster,
+        topics: &[String],
+        requested: &[i32],
+        to: Position,
+    ) -> Result<Vec<OffsetChange>, Failure> {
+        let (committed, _) = queries::progress(cluster, self.name, self.kind).await?;
+        cluster.find_topics(topics).await?;
+        let mut partitions = Vec::new();
+        for topic in topics {
+            partitions.extend(select_partitions(cluster, topic, requested)?);
+        }
+        let ranges =
+            offset_lookup::offset_ranges(cluster, &partitions, Isolation::ReadUncommitted).await?;
+        let targets = offset_lookup::resolve(cluster, &ranges, to).await?;
+        Ok(targets
+            .into_iter()
+            .map(|(partition, to)| {
+                let from = committed.get(&partition).copied();
+                OffsetChange { partition, from, to }
+            })
+            .collect())
+    }
+
+    pub async fn commit(&self, cluster: &mut Cluster, offsets: &Offsets) -> Result<(), Failure> {
+        match self.kind {
+            share::SHARE => share::reset(cluster, self.name, offsets).await,
+            _ => commit_offsets(cluster, self.name, offsets).await,
+        }
+    }
 }
 
 /// Commits offsets without a member id, which brokers accept only for an empty group.
@@ -129,15 +169,7 @@ pub(crate) async fn commit_offsets(
 }
 
 fn to_json(args: &ResetArgs, moves: &[OffsetChange]) -> Value {
-    let moved = |moved: &OffsetChange| {
-        json!({
-            "topic": moved.partition.0,
-            "partition": moved.partition.1,
-            "from": moved.from,
-            "to": moved.to,
-        })
-    };
-    let partitions: Vec<Value> = moves.iter().map(moved).collect();
+    let partitions: Vec<Value> = moves.iter().map(OffsetChange::to_json).collect();
     json!({ "group": args.group, "dry_run": args.dry_run, "partitions": partitions })
 }
 

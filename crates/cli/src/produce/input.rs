@@ -24,11 +24,14 @@ const BUFFER_BYTES: usize = 256 << 10;
 
 /// A record that is to be written.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct NewRecord {
-    /// The record's line number in the input, from 1.
+pub struct NewRecord {
+    /// The record's line number in the input, from 1; 0 if it comes from no input.
     pub line: u64,
+    /// The key, or `None` for null.
     pub key: Option<Vec<u8>>,
+    /// The value, or `None` for null.
     pub value: Option<Vec<u8>>,
+    /// The name and the value of each header.
     pub headers: Vec<(String, Option<Vec<u8>>)>,
     /// The original timestamp, if the record is copied from another topic.
     pub timestamp_ms: Option<i64>,

@@ -1,6 +1,6 @@
 //! `tidelog produce`: writes input lines to a topic and reports how many were written.
 
-mod input;
+pub(crate) mod input;
 mod partitioner;
 mod report;
 mod request_sender;
@@ -12,7 +12,8 @@ use std::{
 };
 
 use clap::{Args, ValueEnum};
-use tidelog_client::{request_builders::NewTopic, shutdown_signal};
+use serde_json::Value;
+use tidelog_client::{Cluster, request_builders::NewTopic, shutdown_signal};
 use tidelog_types::Compression;
 use tokio::{select, sync::mpsc::Receiver};
 
@@ -168,16 +169,41 @@ async fn open(args: &ProduceArgs) -> Result<(Writer, Partitioner), Failure> {
         }
         result => result?,
     }
-    let requested: Vec<i32> = args.partition.into_iter().collect();
-    let wanted = select_partitions(&cluster, &args.topic, &requested)?;
-    let wanted: Vec<i32> = wanted.into_iter().map(|(_, partition)| partition).collect();
-    let reachable = cluster.reachable(&args.topic, &wanted).await?;
-    let partitions: Vec<i32> = cluster.partitions(&args.topic).into_iter().collect();
-    // Consecutive runs start at different partitions.
-    let sticky_index = usize::try_from(now_ms()).unwrap_or(0);
-    let partitioner = Partitioner::new(partitions, reachable, args.partition, sticky_index);
+    let partitioner = partitioner_for(&mut cluster, &args.topic, args.partition).await?;
     let writer = Writer::new(cluster, args.topic.clone(), args.compression.into()).await?;
     Ok((writer, partitioner))
+}
+
+/// Writes one record to an existing topic, and returns the report as JSON.
+pub(crate) async fn one(
+    mut cluster: Cluster,
+    topic: &str,
+    partition: Option<i32>,
+    record: NewRecord,
+) -> Result<Value, Failure> {
+    cluster.find_topics(&[topic.to_owned()]).await?;
+    let mut partitioner = partitioner_for(&mut cluster, topic, partition).await?;
+    let mut writer = Writer::new(cluster, topic.to_owned(), Compression::None).await?;
+    match writer.write(partitioner.assign(vec![record], now_ms())).await {
+        Ok(()) => Ok(report::to_json(topic, &writer.written)),
+        Err(write) if write.in_doubt.is_empty() => Err(write.failure),
+        Err(write) => Err(write.failure.tip("the record may be written: check before you retry")),
+    }
+}
+
+/// Sets up the partitioner for a topic in the cached metadata.
+async fn partitioner_for(
+    cluster: &mut Cluster,
+    topic: &str,
+    fixed: Option<i32>,
+) -> Result<Partitioner, Failure> {
+    let wanted = select_partitions(cluster, topic, fixed.as_slice())?;
+    let wanted: Vec<i32> = wanted.into_iter().map(|(_, partition)| partition).collect();
+    let reachable = cluster.reachable(topic, &wanted).await?;
+    let partitions: Vec<i32> = cluster.partitions(topic).into_iter().collect();
+    // Consecutive runs start at different partitions.
+    let sticky_index = usize::try_from(now_ms()).unwrap_or(0);
+    Ok(Partitioner::new(partitions, reachable, fixed, sticky_index))
 }
 
 struct Producer<'a> {

@@ -39,7 +39,7 @@ pub(super) struct IncompleteWrite {
     pub failure: Failure,
     missing: Vec<u64>,
     /// Lines whose produce request got no response; they may be in the topic.
-    in_doubt: Vec<u64>,
+    pub in_doubt: Vec<u64>,
 }
 
 impl IncompleteWrite {
@@ -95,7 +95,10 @@ impl IncompleteWrite {
 impl Failure {
     /// Prefixes the message with the line numbers of the rejected batch.
     pub(super) fn with_lines(self, batch: &Batch) -> Failure {
-        self.context(&describe_lines(&batch.lines().collect::<Vec<u64>>()))
+        match &batch.lines().collect::<Vec<u64>>()[..] {
+            [0] => self,
+            lines => self.context(&describe_lines(lines)),
+        }
     }
 }
 

@@ -1,6 +1,9 @@
 //! Makes the requests of `tidelog status`. Once there is metadata, a failed check is a finding.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use kafka_protocol::messages::BrokerId;
 use tidelog_client::{Cluster, PageError};
@@ -37,13 +40,20 @@ struct Checks {
 
 /// Checks the cluster and diagnoses it.
 pub(super) async fn status(args: &StatusArgs) -> Result<Status, Failure> {
-    let (cluster, found) = match cluster_facts::collect(&args.brokers).await {
-        Ok(collected) => collected,
-        Err(failure) => return Err(admin_port::explain_unavailable(failure, args).await),
-    };
+    match cluster_facts::collect(&args.brokers).await {
+        Ok(collected) => Ok(check(collected, args.stalled_after, args.admin.clone()).await),
+        Err(failure) => Err(admin_port::explain_unavailable(failure, args).await),
+    }
+}
+
+/// Runs the checks that follow those of the nodes. `admin` is an admin port that the user named.
+pub(super) async fn check(
+    (cluster, found): (Cluster, ClusterFacts),
+    stalled_after: Duration,
+    admin: Option<String>,
+) -> Status {
     let (unchecked, bootstrap_node) =
         (unchecked(&cluster, &found), cluster.metadata.controller_id.0);
-    let stalled_after = args.stalled_after;
     let facts = StatusFacts { cluster: found, stalled_after, ..StatusFacts::default() };
     let mut checks = Checks { cluster, facts, unchecked };
     let responding =
@@ -54,7 +64,7 @@ pub(super) async fn status(args: &StatusArgs) -> Result<Status, Failure> {
     checks.topic_configs().await;
     checks.throttle().await;
     checks.removals().await;
-    let admin = checks.admin_pages(args.admin.clone(), bootstrap_node).await;
+    let admin = checks.admin_pages(admin, bootstrap_node).await;
     // The later checks replace the cached metadata of all topics, which this one needs.
     let transactions = blocking_transactions::find(&mut checks.cluster).await;
     checks.facts.blocking_transactions = checks.or_default("open transactions", transactions);
@@ -62,15 +72,7 @@ pub(super) async fn status(args: &StatusArgs) -> Result<Status, Failure> {
     let groups = checks.groups().await;
     let groups = checks.or_default("groups", groups);
     let Checks { facts, unchecked, .. } = checks;
-    Ok(Status {
-        findings: diagnose(&facts),
-        facts,
-        level,
-        bootstrap_node,
-        admin,
-        groups,
-        unchecked,
-    })
+    Status { findings: diagnose(&facts), facts, level, bootstrap_node, admin, groups, unchecked }
 }
 
 /// Describes the checks that this connection can't make.
@@ -102,8 +104,10 @@ impl Checks {
         let cluster = &self.facts.cluster;
         // A node that is not up is the likely cause, and has a finding of its own.
         let is_explained = cluster.nodes.keys().any(|id| cluster.state_of(*id) != NodeState::Up);
+        let has_older_release = self.cluster.config.relay.is_some()
+            && cluster.nodes.values().any(|node| node.contact == Contact::NotTried);
         if let Err(Failure::Message { exit, message, .. }) = &result {
-            match *exit == Exit::Refused || is_explained {
+            match *exit == Exit::Refused || is_explained || has_older_release {
                 true => self.unchecked.push(format!("{what}: {message}")),
                 false => {
                     self.facts.failed_checks.push(format!("cannot check the {what}: {message}"))
@@ -214,7 +218,12 @@ impl Checks {
             let gaps = Failure::new(Exit::Unavailable, gaps.join("; "));
             self.or_default::<()>("groups of some brokers", Err(gaps));
         }
-        let lags = queries::lags(&mut self.cluster, &groups).await?;
+        // The console shows the lags that the coordinators measure, which take no request per
+        // group.
+        let lags = match self.cluster.config.relay {
+            None => queries::lags(&mut self.cluster, &groups).await?,
+            Some(_) => BTreeMap::new(),
+        };
         let with_lag = |group: ListedGroupInfo| {
             let lag = lags.get(&group.name).copied();
             (group, lag)

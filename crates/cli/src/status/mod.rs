@@ -11,6 +11,8 @@ use std::time::Duration;
 use clap::Args;
 pub(crate) use diagnosis::more_replicas_command;
 pub(crate) use render::{DEFAULT_SERVER, with_connection_flags};
+use serde_json::Value;
+use tidelog_client::Cluster;
 
 use self::{
     admin_port::AdminPages,
@@ -18,6 +20,7 @@ use self::{
 };
 use crate::{
     cluster::finalize_upgrade::Level,
+    cluster_facts,
     command_error::{Exit, Failure},
     common_args::{BrokerArgs, Output},
     group::queries::ListedGroupInfo,
@@ -26,6 +29,8 @@ use crate::{
     watch,
 };
 
+/// The default of `--stalled-after`.
+const STALLED_AFTER: &str = "1m";
 const EXIT_CODES: &str = "Exits with 0 if the cluster is healthy or has only warnings, 5 if it \
                           has problems, and 4 if no broker responds.";
 
@@ -40,7 +45,7 @@ pub struct StatusArgs {
     #[command(flatten)]
     pub wait: WaitArgs,
     /// How long a group or a move may make no progress before it is reported
-    #[arg(long, value_name = "DURATION", default_value = "1m")]
+    #[arg(long, value_name = "DURATION", default_value = STALLED_AFTER)]
     #[arg(value_parser = humantime::parse_duration)]
     pub stalled_after: Duration,
     /// Also read a node's admin port, which responds even while the node serves no client
@@ -80,6 +85,15 @@ pub(crate) async fn run(args: &StatusArgs) -> Result<(), Failure> {
         Output::Table => output::text(&status.to_text(&args.brokers))?,
     }
     first_problem(&status).map_or(Ok(()), |_| Err(Failure::Silent(Exit::Unhealthy)))
+}
+
+/// Checks a connected cluster with the default arguments.
+pub(crate) async fn check_for_console(cluster: Cluster) -> Result<Value, Failure> {
+    let (bootstrap_servers, timeout) = (vec![cluster.server.clone()], cluster.retry.timeout);
+    let brokers = BrokerArgs { bootstrap_servers, command_config: None, timeout };
+    let stalled_after = humantime::parse_duration(STALLED_AFTER).expect("a valid default");
+    let collected = cluster_facts::collect_on(cluster, &[]).await?;
+    Ok(collect::check(collected, stalled_after, None).await.to_json(&brokers))
 }
 
 impl Status {

@@ -6,6 +6,7 @@ use kafka_protocol::messages::{
     CreatePartitionsRequest, create_partitions_request::CreatePartitionsTopic,
     metadata_response::MetadataResponseTopic,
 };
+use serde_json::Value;
 use tidelog_client::{Cluster, request_builders::topic_name};
 
 use super::{AlterArgs, rejection, request_failure};
@@ -39,13 +40,24 @@ struct Plan {
     preview: Preview,
 }
 
+/// The requested numbers of partitions and replicas.
+#[derive(Clone, Copy)]
+struct TargetCounts {
+    partitions: Option<i32>,
+    replicas: Option<u16>,
+    /// Whether they apply to all topics. Those that can't have them are then skipped.
+    is_for_all: bool,
+}
+
 pub(super) async fn run(args: &AlterArgs) -> Result<(), Failure> {
     let set = args.config.iter().map(|(key, value)| Change::set(key, value));
     let changes: Vec<Change> = set.chain(args.unset.iter().map(|key| Change::unset(key))).collect();
     check_distinct(&changes)?;
     let mut cluster = connect(&args.brokers).await?;
     let topics = select_topics(&mut cluster, args).await?;
-    let mut plan = plan(&cluster, args, &topics, &changes).await?;
+    let counts =
+        TargetCounts { partitions: args.partitions, replicas: args.replicas, is_for_all: args.all };
+    let mut plan = plan(&cluster, counts, &topics, &changes).await?;
     let mut partitions = cluster.metadata.topics.iter().flat_map(|topic| &topic.partitions);
     if let Some(factor) = args.replicas.map(usize::from)
         && partitions.any(|partition| partition.replica_nodes.len() > factor)
@@ -83,6 +95,26 @@ pub(super) async fn run(args: &AlterArgs) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Changes the settings and the partition count of one topic, and returns the preview.
+pub(crate) async fn one(
+    cluster: &mut Cluster,
+    name: &str,
+    changes: &[Change],
+    partitions: Option<i32>,
+    mode: Mode,
+) -> Result<Value, Failure> {
+    check_distinct(changes)?;
+    let names = [name.to_owned()];
+    cluster.find_topics(&names).await?;
+    let counts = TargetCounts { partitions, replicas: None, is_for_all: false };
+    let plan = plan(cluster, counts, &names, changes).await?;
+    plan.send(cluster, Mode::ValidateOnly).await?;
+    if mode == Mode::Apply {
+        plan.send(cluster, mode).await?;
+    }
+    Ok(plan.preview.to_json())
+}
+
 /// Refreshes the metadata, and returns the sorted names of the selected topics.
 async fn select_topics(cluster: &mut Cluster, args: &AlterArgs) -> Result<Vec<String>, Failure> {
     match args.all {
@@ -98,7 +130,7 @@ async fn select_topics(cluster: &mut Cluster, args: &AlterArgs) -> Result<Vec<St
 
 async fn plan(
     cluster: &Cluster,
-    args: &AlterArgs,
+    counts: TargetCounts,
     names: &[String],
     changes: &[Change],
 ) -> Result<Plan, Failure> {
@@ -116,12 +148,12 @@ async fn plan(
     for (name, topic) in topics {
         let settings = settings.get(name).unwrap_or(&unknown);
         // The coordinators' topics need replicas too, but they depend on their other properties.
-        let is_exempt = args.all && topic.is_internal;
+        let is_exempt = counts.is_for_all && topic.is_internal;
         let changes = if is_exempt { &[] } else { changes };
         let has_settings = plan.add_settings(name, settings, changes)?;
-        let has_partitions = !is_exempt && plan.add_partitions(name, topic, args)?;
+        let has_partitions = !is_exempt && plan.add_partitions(name, topic, counts)?;
         plan.topics += u64::from(has_settings || has_partitions);
-        if let Some(warning) = min_insync_warning(topic, settings, changes, args.replicas) {
+        if let Some(warning) = min_insync_warning(topic, settings, changes, counts.replicas) {
             plan.preview.warn(name, warning);
         }
     }
@@ -158,11 +190,11 @@ impl Plan {
         &mut self,
         name: &str,
         topic: &MetadataResponseTopic,
-        args: &AlterArgs,
+        counts: TargetCounts,
     ) -> Result<bool, Failure> {
         let old = i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX);
-        let new = args.partitions.unwrap_or(old);
-        if new < old && !args.all {
+        let new = counts.partitions.unwrap_or(old);
+        if new < old && !counts.is_for_all {
             let why = format!("topic {name} has {old} partitions, and none can be removed");
             let tip = "create a topic with fewer partitions, and copy the records to it";
             return Err(Failure::new(Exit::Failed, why).tip(tip));

@@ -85,31 +85,41 @@ pub(super) async fn delete(args: &DeleteArgs) -> Result<(), Failure> {
         .filter_map(|name| deletion_warning(name))
         .for_each(|text| output::note(&text));
     if !args.yes {
-        // Don't wait for leaders: a leaderless partition may be the reason for deleting the topic.
-        let (partitions, starts, ends) = available_ranges(&mut cluster, &args.topics).await;
-        let records = records(&partitions, &starts, &ends);
+        let records = describe_records(&mut cluster, &args.topics).await;
         let question = format!("Delete {} with {records}?", args.topics.join(", "));
         confirm(&question, "nothing is deleted")?;
         cluster = connect(&args.brokers).await?;
     }
     for name in &args.topics {
-        let request: DeleteTopicsRequest = delete_topic(name, cluster.config.timeout_ms());
-        let controller = cluster.controller().await?;
-        let what = format!("cannot delete topic {name}");
-        let response = controller.call(&request, DELETE_TOPICS_VERSION).await;
-        let response = response.map_err(|error| request_failure(&cluster, &error, &what))?;
-        let code = response.responses.first().map_or(-1, |topic| topic.error_code);
-        if code != 0 {
-            return Err(rejection(&cluster, code, what, None));
-        }
+        delete_one(&mut cluster, name).await?;
         output::text(&format!("deleted topic {name}\n"))?;
     }
     Ok(())
 }
 
+pub(crate) async fn delete_one(cluster: &mut Cluster, name: &str) -> Result<(), Failure> {
+    let request: DeleteTopicsRequest = delete_topic(name, cluster.config.timeout_ms());
+    let controller = cluster.controller().await?;
+    let what = format!("cannot delete topic {name}");
+    let response = controller.call(&request, DELETE_TOPICS_VERSION).await;
+    let response = response.map_err(|error| request_failure(cluster, &error, &what))?;
+    let code = response.responses.first().map_or(-1, |topic| topic.error_code);
+    if code != 0 {
+        return Err(rejection(cluster, code, what, None));
+    }
+    Ok(())
+}
+
+/// Describes how many records these topics have. It doesn't wait for leaders, because a leaderless
+/// partition may be the reason for deleting a topic.
+pub(crate) async fn describe_records(cluster: &mut Cluster, topics: &[String]) -> String {
+    let (partitions, starts, ends) = available_ranges(cluster, topics).await;
+    records(&partitions, &starts, &ends)
+}
+
 /// Returns what deleting a coordinator's topic costs. Brokers allow the deletion, because it is the
 /// last resort when the topic's partitions are lost.
-fn deletion_warning(topic: &str) -> Option<String> {
+pub(crate) fn deletion_warning(topic: &str) -> Option<String> {
     let cost = match topic {
         OFFSETS_TOPIC => "makes all groups forget their offsets",
         STATE_TOPIC => {

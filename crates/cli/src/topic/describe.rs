@@ -24,39 +24,19 @@ use crate::{
 struct TopicDescription<'a> {
     name: &'a str,
     partitions: Vec<&'a MetadataResponsePartition>,
-    starts: &'a Offsets,
-    ends: &'a Offsets,
-    log_dirs: &'a LogDirs,
+    logs: &'a LogFacts,
     configs: BTreeMap<String, String>,
 }
 
 pub(super) async fn run(args: &DescribeArgs) -> Result<(), Failure> {
     let mut cluster = connect(&args.brokers).await?;
-    cluster.refresh(Some(&args.topics)).await?;
-    for name in &args.topics {
-        if cluster.partitions(name).is_empty() {
-            cluster.find_topics(&args.topics).await?;
-        }
-    }
-    let (_, starts, ends) = available_ranges(&mut cluster, &args.topics).await;
-    let log_dirs = log_dirs::describe(&mut cluster, Some(&args.topics)).await;
-    if log_dirs.is_refused {
+    let logs = LogFacts::fetch(&mut cluster, &args.topics).await?;
+    if logs.dirs.is_refused {
         output::note("the sizes are left out: they need the right to describe the cluster");
     }
     let mut described = Vec::new();
     for name in &args.topics {
-        let configs = configs(&cluster, name).await?;
-        let found = cluster.topic(name).into_iter().flat_map(|topic| &topic.partitions);
-        let mut partitions: Vec<_> = found.collect();
-        partitions.sort_by_key(|partition| partition.partition_index);
-        described.push(TopicDescription {
-            name,
-            partitions,
-            starts: &starts,
-            ends: &ends,
-            log_dirs: &log_dirs,
-            configs,
-        });
+        described.push(logs.describe(&cluster, name).await?);
     }
     match args.output {
         Output::Json => output::json(&described.iter().map(TopicDescription::to_json).collect()),
@@ -64,6 +44,42 @@ pub(super) async fn run(args: &DescribeArgs) -> Result<(), Failure> {
             let texts: Vec<String> = described.iter().map(TopicDescription::to_text).collect();
             output::text(&texts.join("\n"))
         }
+    }
+}
+
+/// Describes one topic as JSON.
+pub(crate) async fn one(cluster: &mut Cluster, name: &str) -> Result<Value, Failure> {
+    let logs = LogFacts::fetch(cluster, &[name.to_owned()]).await?;
+    Ok(logs.describe(cluster, name).await?.to_json())
+}
+
+/// The offsets and sizes of the partitions of some topics.
+struct LogFacts {
+    starts: Offsets,
+    ends: Offsets,
+    dirs: LogDirs,
+}
+
+impl LogFacts {
+    async fn fetch(cluster: &mut Cluster, topics: &[String]) -> Result<LogFacts, Failure> {
+        cluster.refresh(Some(topics)).await?;
+        if topics.iter().any(|name| cluster.partitions(name).is_empty()) {
+            cluster.find_topics(topics).await?;
+        }
+        let (_, starts, ends) = available_ranges(cluster, topics).await;
+        Ok(LogFacts { starts, ends, dirs: log_dirs::describe(cluster, Some(topics)).await })
+    }
+
+    async fn describe<'a>(
+        &'a self,
+        cluster: &'a Cluster,
+        name: &'a str,
+    ) -> Result<TopicDescription<'a>, Failure> {
+        let mut partitions =
+            Vec::from_iter(cluster.topic(name).into_iter().flat_map(|it| &it.partitions));
+        partitions.sort_by_key(|partition| partition.partition_index);
+        let configs = configs(cluster, name).await?;
+        Ok(TopicDescription { name, partitions, logs: self, configs })
     }
 }
 
@@ -85,14 +101,11 @@ async fn configs(cluster: &Cluster, topic: &str) -> Result<BTreeMap<String, Stri
 impl TopicDescription<'_> {
     fn offset_range(&self, partition: &MetadataResponsePartition) -> (Option<i64>, Option<i64>) {
         let partition = (self.name.to_owned(), partition.partition_index);
-        (self.starts.get(&partition).copied(), self.ends.get(&partition).copied())
+        (self.logs.starts.get(&partition).copied(), self.logs.ends.get(&partition).copied())
     }
 
-    /// Returns the size of the leader's replica, or else of the largest one.
     fn bytes(&self, partition: &MetadataResponsePartition) -> Option<u64> {
-        let key = (self.name.to_owned(), partition.partition_index);
-        let of_leader = self.log_dirs.replica_bytes(partition.leader_id.0, &key);
-        of_leader.or_else(|| self.log_dirs.partition_bytes(&key))
+        self.logs.dirs.leader_bytes(self.name, partition)
     }
 
     /// Returns the size of one copy of the topic, if that of every partition is known.

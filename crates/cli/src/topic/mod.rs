@@ -1,13 +1,17 @@
 //! `tidelog topic`: lists, creates, describes, alters, trims and deletes topics.
 
-mod alter;
+pub(crate) mod alter;
 mod create_delete;
-mod describe;
+pub(crate) mod describe;
 mod trim;
 
 use clap::{ArgGroup, Args, Subcommand};
-pub(crate) use create_delete::{create_one, rejection, request_failure};
+pub(crate) use create_delete::{
+    create_one, delete_one, deletion_warning, describe_records, rejection, request_failure,
+};
+use kafka_protocol::messages::metadata_response::MetadataResponsePartition;
 use serde_json::{Value, json};
+use tidelog_client::Cluster;
 
 use crate::{
     cluster_connection::connect,
@@ -206,30 +210,9 @@ pub(crate) async fn run(command: &TopicCommand) -> Result<(), Failure> {
 async fn list(args: &ListArgs) -> Result<(), Failure> {
     let mut cluster = connect(&args.brokers).await?;
     cluster.refresh(None).await?;
-    let shown = cluster.metadata.topics.iter().filter(|topic| args.internal || !topic.is_internal);
-    let mut topics: Vec<(&str, usize, usize, bool)> = shown
-        .filter_map(|topic| {
-            let replicas = topic.partitions.iter().map(|partition| partition.replica_nodes.len());
-            let replicas = replicas.max().unwrap_or(0);
-            Some((
-                topic.name.as_ref()?.as_str(),
-                topic.partitions.len(),
-                replicas,
-                topic.is_internal,
-            ))
-        })
-        .collect();
-    topics.sort_unstable();
+    let topics = listed(&cluster, args.internal);
     if args.output == Output::Json {
-        let topic = |(name, partitions, replicas, is_internal): &(&str, usize, usize, bool)| {
-            json!({
-                "topic": name,
-                "partitions": partitions,
-                "replicas": replicas,
-                "internal": is_internal,
-            })
-        };
-        return output::json(&Value::Array(topics.iter().map(topic).collect()));
+        return output::json(&topics.iter().map(ListedTopic::to_json).collect());
     }
     if topics.is_empty() {
         output::note(
@@ -239,8 +222,41 @@ async fn list(args: &ListArgs) -> Result<(), Failure> {
     }
     let columns =
         [("topic", Align::Left), ("partitions", Align::Right), ("replicas", Align::Right)];
-    let row = |(name, partitions, replicas, _): (&str, usize, usize, bool)| {
-        vec![name.to_owned(), partitions.to_string(), replicas.to_string()]
+    let row = |it: ListedTopic<'_>| {
+        vec![it.name.to_owned(), it.partitions.len().to_string(), it.replicas().to_string()]
     };
     output::table(&columns, topics.into_iter().map(row))
+}
+
+/// A topic in the cached metadata.
+pub(crate) struct ListedTopic<'a> {
+    pub name: &'a str,
+    pub partitions: &'a [MetadataResponsePartition],
+    is_internal: bool,
+}
+
+/// Returns the topics in the cached metadata, sorted by name.
+pub(crate) fn listed(cluster: &Cluster, includes_internal: bool) -> Vec<ListedTopic<'_>> {
+    let shown = cluster.metadata.topics.iter().filter(|it| includes_internal || !it.is_internal);
+    let mut topics = Vec::from_iter(shown.filter_map(|topic| {
+        let name = topic.name.as_ref()?.as_str();
+        Some(ListedTopic { name, partitions: &topic.partitions, is_internal: topic.is_internal })
+    }));
+    topics.sort_unstable_by_key(|topic| topic.name);
+    topics
+}
+
+impl ListedTopic<'_> {
+    fn replicas(&self) -> usize {
+        self.partitions.iter().map(|partition| partition.replica_nodes.len()).max().unwrap_or(0)
+    }
+
+    pub fn to_json(&self) -> Value {
+        json!({
+            "topic": self.name,
+            "partitions": self.partitions.len(),
+            "replicas": self.replicas(),
+            "internal": self.is_internal,
+        })
+    }
 }

@@ -152,7 +152,7 @@ async fn describe(args: &DescribeArgs) -> Result<(), Failure> {
     }
 }
 
-fn to_json(transactions: &[Transaction]) -> Value {
+pub(crate) fn to_json(transactions: &[Transaction]) -> Value {
     transactions.iter().map(Transaction::to_json).collect()
 }
 

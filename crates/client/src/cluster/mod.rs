@@ -6,7 +6,10 @@ use std::{
 };
 
 use kafka_protocol::{
-    messages::{BrokerId, MetadataResponse, metadata_response::MetadataResponseTopic},
+    messages::{
+        BrokerId, MetadataResponse,
+        metadata_response::{MetadataResponsePartition, MetadataResponseTopic},
+    },
     protocol::Request,
 };
 
@@ -257,15 +260,14 @@ impl Cluster {
     pub fn is_deleted(&self, topic: &str, partition: i32) -> bool {
         let Some(topic) = self.topic(topic) else { return true };
         match topic.error_code {
-            0 => !topic.partitions.iter().any(|found| found.partition_index == partition),
+            0 => find_partition(topic, partition).is_none(),
             code => code == UNKNOWN_TOPIC,
         }
     }
 
     /// Returns a partition's leader, if the metadata lists that broker.
     pub fn leader(&self, topic: &str, partition: i32) -> Option<BrokerId> {
-        let mut partitions = self.topic(topic)?.partitions.iter();
-        let found = partitions.find(|found| found.partition_index == partition)?;
+        let found = find_partition(self.topic(topic)?, partition)?;
         self.metadata.brokers.iter().find(|b| b.node_id == found.leader_id).map(|b| b.node_id)
     }
 
@@ -443,4 +445,10 @@ impl Cluster {
     pub fn version<R: Request>(&self, supported: std::ops::RangeInclusive<i16>) -> Option<i16> {
         self.versions.newest(R::KEY, supported)
     }
+}
+
+/// Tidelog lists partitions in order, so the first candidate is usually the right one.
+fn find_partition(topic: &MetadataResponseTopic, index: i32) -> Option<&MetadataResponsePartition> {
+    let expected = topic.partitions.get(usize::try_from(index).ok()?);
+    expected.into_iter().chain(&topic.partitions).find(|it| it.partition_index == index)
 }

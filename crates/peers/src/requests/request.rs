@@ -32,6 +32,13 @@ pub enum Request {
         /// The client's request.
         request: ClientRequest,
     },
+    /// Relays a request of a console's user. Any node authorizes and executes it.
+    Console {
+        /// The user, whose login the sending node has verified.
+        principal: Principal,
+        /// The console's request.
+        request: ClientRequest,
+    },
     /// Allocates a block of producer ids to a broker.
     ProducerIds {
         /// The requesting broker.
@@ -107,7 +114,7 @@ pub enum Request {
     },
 }
 
-/// A client's request that only the active controller can handle.
+/// A client's request that another node must handle.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClientRequest {
     /// The Kafka request as received, without its length prefix.

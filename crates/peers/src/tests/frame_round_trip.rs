@@ -185,6 +185,9 @@ impl MessageGenerator {
                 let request = ClientRequest { client, ..client_request(self.bytes()) };
                 match self.0.random() {
                     true => Request::Forward(request),
+                    false if self.0.random() => {
+                        Request::Console { principal: Principal::anonymous(), request }
+                    }
                     false => Request::ForwardAs { principal: Principal::user("CN=a:ü"), request },
                 }
             }

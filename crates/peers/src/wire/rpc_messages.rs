@@ -134,6 +134,7 @@ enums! {
         31 @ 4 => Verify(request),
         32 @ 4 => FindTransactions { shards, queries, after_write },
         40 @ 4 => ForwardAs { principal, request },
+        41 @ 4 => Console { principal, request },
         50 @ 4 => ShareState(request),
         51 @ 4 => AppendDeadLetters { partition, batch },
     }

@@ -11,6 +11,7 @@ use std::{
 };
 
 use anyhow::{anyhow, bail};
+use tidelog_console::HOME;
 use tidelog_types::Secret;
 
 use crate::{
@@ -118,10 +119,11 @@ pub fn arguments(dir: &Path, node: usize, ports: &[Ports], set: &[String]) -> Ve
         arguments.extend([flag.to_owned(), value]);
     }
     // Replicate by default, so that killing a node loses no records.
-    let replicas = [format!("default.replication.factor={}", ports.len().min(3))];
+    let replicas = format!("default.replication.factor={}", ports.len().min(3));
+    let defaults = [replicas, "console.write=true".to_owned()];
     let ours =
         [format!("cluster.seeds={seeds}"), "controller.listener.names=CONTROLLER".to_owned()];
-    for setting in replicas.into_iter().chain(set.iter().cloned()).chain(ours) {
+    for setting in defaults.into_iter().chain(set.iter().cloned()).chain(ours) {
         arguments.extend(["--set".to_owned(), setting]);
     }
     arguments
@@ -198,11 +200,13 @@ pub fn ready_banner(
         "{nodes} ready; Ctrl-C ends {}\n\
          \x20 data      {}{fate}\n\
          \x20 metrics   {}\n\
+         \x20 console   http://127.0.0.1:{}{HOME}\n\
          \x20 brokers   {brokers}\n\
          {examples}{}",
         if ports.len() == 1 { "it" } else { "them" },
         dir.display(),
         admins.join(" "),
+        ports[0].admin,
         failure.unwrap_or_default(),
     )
 }

@@ -1,7 +1,7 @@
 //! Decides who may read the admin pages that name topics and groups.
 //!
-//! A reader needs Describe on the cluster. Anonymous readers count only if a Kafka listener admits
-//! anonymous clients too, so the admin port is never the way around a login.
+//! The metrics need Describe on the cluster. Anonymous readers count only if a Kafka listener
+//! admits anonymous clients too, so the admin port is never the way around a login.
 
 use std::{
     net::SocketAddr,
@@ -36,6 +36,26 @@ pub struct Reader {
     pub address: SocketAddr,
     /// How the client has connected.
     pub channel: Channel,
+}
+
+impl Reader {
+    /// Returns whether the connection may carry a password or a token.
+    pub fn is_private(&self) -> bool {
+        match self.channel {
+            Channel::Probe => false,
+            Channel::Plain => self.address.ip().to_canonical().is_loopback(),
+            Channel::Tls(_) => true,
+        }
+    }
+
+    /// Returns the principal of the client's certificate. Fails on the channel for probes.
+    fn certificate(&self) -> Result<Option<Principal>, Denial> {
+        match &self.channel {
+            Channel::Probe => Err(Denial::NeedsTls),
+            Channel::Plain => Ok(None),
+            Channel::Tls(certificate) => Ok(certificate.clone()),
+        }
+    }
 }
 
 /// How a client has connected.
@@ -89,11 +109,7 @@ impl AdminAccess {
         reader: &Reader,
         authorization: Option<&HeaderValue>,
     ) -> Result<(), Denial> {
-        let (certificate, is_private) = match &reader.channel {
-            Channel::Probe => return Err(Denial::NeedsTls),
-            Channel::Plain => (None, reader.address.ip().to_canonical().is_loopback()),
-            Channel::Tls(certificate) => (certificate.clone(), true),
-        };
+        let certificate = reader.certificate()?;
         let broker = self.broker.get().and_then(Weak::upgrade);
         let may_read = |principal: &Principal| match &broker {
             _ if !self.has_authorizer => Ok(true),
@@ -105,12 +121,35 @@ impl AdminAccess {
         if self.is_public || (self.admits_anonymous && may_read(&Principal::anonymous())?) {
             return Ok(());
         }
-        let principal = match authorization {
-            Some(_) if !is_private => return Err(Denial::NeedsTls),
-            Some(value) => log_in(broker.as_deref().ok_or(NOT_SERVING)?, value, reader).await?,
-            None => certificate.ok_or(Denial::NeedsLogin { is_private })?,
-        };
+        let principal = authenticate(broker.as_deref(), reader, authorization, certificate).await?;
         if may_read(&principal)? { Ok(()) } else { Err(Denial::LacksRight(principal)) }
+    }
+
+    /// Returns the broker and the principal of a console's user, whose rights the broker checks for
+    /// each request. `admin.metrics.anonymous` has no effect here.
+    pub async fn identify(
+        &self,
+        reader: &Reader,
+        authorization: Option<&HeaderValue>,
+    ) -> Result<(Arc<Broker>, Principal), Denial> {
+        let known = reader.certificate()?.or(self.admits_anonymous.then(Principal::anonymous));
+        let broker = self.broker.get().and_then(Weak::upgrade).ok_or(NOT_SERVING)?;
+        let principal = authenticate(Some(&broker), reader, authorization, known).await?;
+        Ok((broker, principal))
+    }
+}
+
+/// Verifies the `Authorization` header. Without one, returns the principal that is `known`.
+async fn authenticate(
+    broker: Option<&Broker>,
+    reader: &Reader,
+    authorization: Option<&HeaderValue>,
+    known: Option<Principal>,
+) -> Result<Principal, Denial> {
+    match (authorization, reader.is_private()) {
+        (Some(_), false) => Err(Denial::NeedsTls),
+        (Some(value), true) => log_in(broker.ok_or(NOT_SERVING)?, value, reader).await,
+        (None, is_private) => known.ok_or(Denial::NeedsLogin { is_private }),
     }
 }
 

@@ -1,4 +1,4 @@
-//! The read-only HTTP server for metrics and health checks, on loopback by default.
+//! The HTTP server for metrics, health checks and the console, on loopback by default.
 //!
 //! It runs on its own thread, so that its system calls don't delay Kafka clients and it still
 //! responds when the broker doesn't. Connections are limited in number and duration, so an
@@ -9,6 +9,7 @@
 use std::{
     io,
     net::{SocketAddr, TcpListener as StdListener},
+    pin::pin,
     sync::Arc,
     thread,
     time::{Duration, Instant},
@@ -18,7 +19,7 @@ use axum::{
     Extension, Router,
     extract::State,
     http::{HeaderMap, StatusCode, header},
-    response::{IntoResponse, Response},
+    response::{IntoResponse, Redirect, Response},
     routing::get,
 };
 use hyper::server::conn::http1;
@@ -27,6 +28,7 @@ use hyper_util::{
     service::TowerToHyperService,
 };
 use prometheus::{Registry, TextEncoder};
+use tidelog_console::{ConnectionSlot, HOME};
 use tidelog_net::ClientLog;
 use tidelog_protocol::wrong_protocol_detection::ForeignProtocol;
 use tidelog_security::tls::{self, ServerTls};
@@ -49,7 +51,7 @@ use crate::monitoring::{
 const HEADER_BYTES_MAX: usize = 64 << 10;
 /// The timeout for a client's first bytes, for its handshake, and for its request's header.
 const HEADER_TIME_MAX: Duration = Duration::from_secs(5);
-/// The maximum lifetime of a connection.
+/// The maximum lifetime of a connection, unless the console extends it.
 const CONNECTION_TIME_MAX: Duration = Duration::from_secs(15);
 /// The number of leading bytes that identify a client of another protocol.
 const START_BYTES: usize = 8;
@@ -79,6 +81,8 @@ pub struct AdminState {
     pub access: Arc<AdminAccess>,
     /// The TLS configuration, if the pages are served over HTTPS.
     pub tls: Option<Arc<ServerTls>>,
+    /// The routes of the web console, if it is on.
+    pub console: Option<Router>,
 }
 
 /// What the connections of the admin port share.
@@ -130,8 +134,7 @@ impl AdminServer {
                 Ok((socket, peer)) => {
                     let server = Arc::clone(&self);
                     tokio::spawn(async move {
-                        let connection = server.serve_connection(socket, peer);
-                        let _ = timeout(server.bounds.connection_time_max, connection).await;
+                        server.serve_in_time(socket, peer).await;
                         drop(permit);
                     });
                 }
@@ -140,16 +143,27 @@ impl AdminServer {
         }
     }
 
-    async fn serve_connection(&self, socket: TcpStream, peer: SocketAddr) {
+    async fn serve_in_time(&self, socket: TcpStream, peer: SocketAddr) {
+        let slot = ConnectionSlot::default();
+        let routes = self.routes.clone().layer(Extension(slot.clone()));
+        let mut connection = pin!(self.serve_connection(routes, socket, peer));
+        if timeout(self.bounds.connection_time_max, &mut connection).await.is_err() {
+            let _ = timeout(slot.extra_time(), connection).await;
+        }
+    }
+
+    async fn serve_connection(&self, routes: Router, socket: TcpStream, peer: SocketAddr) {
         let mut start = [0; START_BYTES];
         let peeked = timeout(self.bounds.header_time_max, socket.peek(&mut start)).await;
         let Ok(Ok(length)) = peeked else { return };
         match (ForeignProtocol::at_http_port(&start[..length]), &self.tls) {
-            (None, None) => self.serve_request(socket, peer, Channel::Plain).await,
-            (None, Some(_)) => self.serve_request(socket, peer, Channel::Probe).await,
+            (None, None) => self.serve_request(routes, socket, peer, Channel::Plain).await,
+            (None, Some(_)) => self.serve_request(routes, socket, peer, Channel::Probe).await,
             (Some(ForeignProtocol::Tls), Some(tls)) => {
                 match timeout(self.bounds.header_time_max, handshake(tls, socket)).await {
-                    Ok(Ok((stream, channel))) => self.serve_request(stream, peer, channel).await,
+                    Ok(Ok((stream, channel))) => {
+                        self.serve_request(routes, stream, peer, channel).await
+                    }
                     Ok(Err(error)) => self.log_failed_handshake(peer, &error),
                     Err(timed_out) => self.log_failed_handshake(peer, &timed_out.into()),
                 }
@@ -160,11 +174,12 @@ impl AdminServer {
 
     async fn serve_request(
         &self,
+        routes: Router,
         stream: impl AsyncRead + AsyncWrite + Unpin,
         address: SocketAddr,
         channel: Channel,
     ) {
-        let routes = self.routes.clone().layer(Extension(Reader { address, channel }));
+        let routes = routes.layer(Extension(Reader { address, channel }));
         let connection = http1::Builder::new()
             .timer(TokioTimer::new())
             .header_read_timeout(self.bounds.header_time_max)
@@ -212,6 +227,7 @@ async fn handshake(
 }
 
 fn routes(state: AdminState) -> Router {
+    let console = state.console.clone().unwrap_or_default();
     Router::new()
         .route("/", get(index))
         .route("/metrics", get(metrics))
@@ -219,12 +235,22 @@ fn routes(state: AdminState) -> Router {
         .route("/readyz", get(readyz))
         .route("/version", get(version))
         .with_state(Arc::new(state))
+        .merge(console)
 }
 
-async fn index() -> &'static str {
-    "tidelog\n/metrics  Prometheus text\n/healthz  the process lives\n\
-     /readyz   clients are served, writes too; names damaged partitions\n\
-     /version  what this is\n"
+/// Sends a browser to the console, and lists the pages for any other client.
+async fn index(State(state): State<Arc<AdminState>>, headers: HeaderMap) -> Response {
+    const PAGES: &str = "tidelog\n/metrics  Prometheus text\n/healthz  the process lives\n\
+        /readyz   clients are served, writes too; names damaged partitions\n\
+        /version  what this is\n";
+    let is_browser = headers
+        .get(header::ACCEPT)
+        .is_some_and(|it| it.as_bytes().starts_with(b"text/html,application/xhtml+xml"));
+    match (&state.console, is_browser) {
+        (None, _) => PAGES.into_response(),
+        (Some(_), true) => Redirect::temporary(HOME).into_response(),
+        (Some(_), false) => format!("{PAGES}{HOME} the web console\n").into_response(),
+    }
 }
 
 async fn metrics(
@@ -297,7 +323,8 @@ mod tests {
         let address = listener.local_addr().expect("a bound socket");
         let stage = Arc::new(NodeStatus::new("starting"));
         let access = Arc::new(AdminAccess::of(&tidelog_broker::NodeSettings::default()));
-        let state = AdminState { registry, stage, refresh: Box::new(|| {}), access, tls };
+        let state =
+            AdminState { registry, stage, refresh: Box::new(|| {}), access, tls, console: None };
         start_with_limits(bounds, listener, state).expect("a thread");
         address
     }

@@ -1,7 +1,8 @@
-//! Logging, metrics and health endpoints.
+//! Logging, and the admin port: metrics, health and the web console.
 
 pub mod admin_access;
 pub mod audit_files;
+pub mod console_routes;
 pub mod log_throttle;
 pub mod logging;
 pub mod metrics_health_http;

@@ -1,8 +1,9 @@
 //! The startup banner: the node's addresses and example commands.
 
-use std::{env, io, path::Path};
+use std::{env, io, net::SocketAddr, path::Path};
 
-use tidelog_broker::config::Endpoint;
+use tidelog_broker::config::{BrokerSettings, Endpoint};
+use tidelog_console::HOME;
 use tidelog_metadata::record::SecurityProtocol;
 
 use crate::{
@@ -24,12 +25,12 @@ pub fn print(
     dir: (&Path, bool),
     identity: &Identity,
     listeners: &[ListenerAddresses],
-    admin_url: Option<String>,
+    admin_lines: Option<String>,
 ) {
     // Use the program name as typed, since the binary may not be on the `PATH`.
     let program = env::args().next().unwrap_or_else(|| "tidelog".to_owned());
     let out = &mut io::stdout().lock();
-    let _ = write(out, &program, problem.as_deref(), dir, identity, listeners, admin_url);
+    let _ = write(out, &program, problem.as_deref(), dir, identity, listeners, admin_lines);
 }
 
 fn write(
@@ -39,7 +40,7 @@ fn write(
     (dir, is_new): (&Path, bool),
     identity: &Identity,
     listeners: &[ListenerAddresses],
-    admin_url: Option<String>,
+    admin_lines: Option<String>,
 ) -> io::Result<()> {
     let (cluster_id, node_id) = (identity.cluster_id, identity.node_id);
     // Point out a new directory, since its path may be mistyped.
@@ -73,9 +74,7 @@ fn write(
         };
         writeln!(out, "            other machines need --advertise {address}")?;
     }
-    if let Some(url) = admin_url {
-        writeln!(out, "  metrics   {url}/metrics")?;
-    }
+    write!(out, "{}", admin_lines.unwrap_or_default())?;
     let first = listeners.iter().find_map(|it| Some((it.advertised.as_ref()?, &it.config)));
     // Show example commands only if the node is ready.
     if let Some((Endpoint { host, port }, config)) = first.filter(|_| problem.is_none()) {
@@ -98,6 +97,18 @@ fn write(
         writeln!(out, "  consume   {program} consume greetings{broker}")?;
     }
     out.flush()
+}
+
+/// Returns the banner's lines with the URLs of the admin port.
+pub fn admin_lines(address: SocketAddr, settings: &BrokerSettings) -> String {
+    let scheme = if settings.admin_has_tls() { "https" } else { "http" };
+    // Browsers refuse to open an unspecified address.
+    let host = match address.ip().is_unspecified() {
+        true => format!("localhost:{}", address.port()),
+        false => address.to_string(),
+    };
+    let console = settings.console_enable.then(|| format!("  console   {scheme}://{host}{HOME}\n"));
+    format!("  metrics   {scheme}://{address}/metrics\n{}", console.unwrap_or_default())
 }
 
 /// Returns the commands with which each kind of client logs in as the first user. They name the
@@ -132,7 +143,7 @@ mod tests {
     use crate::data_dir::identity::JoinMode;
 
     fn listener(name: &str, listening: &str, advertised: Option<(&str, u16)>) -> ListenerAddresses {
-        let listening: std::net::SocketAddr = listening.parse().expect("an address");
+        let listening: SocketAddr = listening.parse().expect("an address");
         let config = ListenerConfig {
             name: name.to_owned(),
             address: Endpoint { host: String::new(), port: listening.port() },

@@ -10,7 +10,7 @@ use std::{
 use prometheus::{IntGauge, Registry};
 use tidelog_broker::{
     Broker, BrokerIdentity, BrokerMetrics, BrokerParts, DISK_HANGS, NodeSettings, ProcessInfo,
-    ReconfigureCallback, config::BrokerSettings, metadata_events,
+    ReconfigureCallback, StorageMetrics, config::BrokerSettings, metadata_events,
 };
 use tidelog_journal::{
     env::{FileSystem, disk_reserve::ReserveFileSystem},
@@ -123,6 +123,10 @@ impl NodeParts<'_> {
         let (log_metrics, metrics) =
             (WalMetrics::register(registry)?, RaftMetrics::register(registry)?);
         let uncleanable = log_metrics.cleaner_uncleanable.clone();
+        let sampled = StorageMetrics {
+            wal_syncs: log_metrics.wal_fsync_duration.clone(),
+            raft: metrics.clone(),
+        };
         let ((wal, recovered), raft) = recover(
             || Wal::open(self.wal, Arc::clone(fs), log_metrics),
             || RaftNode::start(config, Arc::clone(fs), transport, events, metrics),
@@ -171,6 +175,7 @@ impl NodeParts<'_> {
             }
             Ok(broker) => {
                 let broker = broker?;
+                broker.start_traffic_sampler(sampled)?;
                 let foreign_cluster = peers
                     .clone()
                     .map(|peers| ForeignClusterCheck::new(peers, identity.cluster_id, &dir));

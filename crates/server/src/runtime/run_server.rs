@@ -26,6 +26,7 @@ use crate::{
     },
     monitoring::{
         admin_access::AdminAccess,
+        console_routes,
         logging::Level,
         metrics_health_http::{self, AdminState},
         readiness::{LifecycleState, NodeStatus},
@@ -98,16 +99,22 @@ fn start_and_serve(loaded: &LoadedSettings, tls: &ListenerTls, level: Level) -> 
     let stage = Arc::new(NodeStatus::new(STARTING));
     let systemd = SystemdNotifier::start(&stage)?;
     let admin_address = sockets.admin.as_ref().map(StdListener::local_addr).transpose()?;
-    let scheme = if tls.admin.is_some() { "https" } else { "http" };
-    let admin_url = admin_address.map(|address| format!("{scheme}://{address}"));
+    let admin_lines = admin_address.map(|address| banner::admin_lines(address, &settings.broker));
     let access = Arc::new(AdminAccess::of(&settings));
     if let Some(admin) = sockets.admin.take() {
+        let port = (admin.local_addr()?.ip(), open_files.admin);
         let state = AdminState {
             registry: registry.clone(),
             stage: Arc::clone(&stage),
             refresh: register_process_metrics(&registry, &fs, &dir)?,
             access: Arc::clone(&access),
             tls: tls.admin.clone(),
+            console: console_routes::routes(
+                &settings,
+                &sockets.addresses,
+                port,
+                Arc::clone(&access),
+            ),
         };
         metrics_health_http::start(admin, open_files.admin, state)?;
     }
@@ -154,7 +161,7 @@ fn start_and_serve(loaded: &LoadedSettings, tls: &ListenerTls, level: Level) -> 
     node.share_process_info(Arc::clone(&sockets.limits), &reloader);
     let signals = start.end(&runtime)?;
     let problem = node.problem()();
-    banner::print(problem, (&dir, known.is_none()), &identity, &sockets.addresses, admin_url);
+    banner::print(problem, (&dir, known.is_none()), &identity, &sockets.addresses, admin_lines);
     stage.set_state(LifecycleState::Serving(node.health()));
     systemd.ready();
     let (broker, limits) = (Arc::clone(&node.broker), Arc::clone(&sockets.limits));

@@ -12,7 +12,9 @@ use kafka_protocol::{
 };
 use tidelog_metadata::MetadataImage;
 use tidelog_net::request_handler_trait::Handled;
-use tidelog_protocol::{RequestError, node_report_tagged_field::NodeReport, request};
+use tidelog_protocol::{
+    RequestError, activity_tagged_field as activity, node_report_tagged_field::NodeReport, request,
+};
 use tidelog_types::{ErrorCode, acl::Resource};
 
 use crate::api::{
@@ -56,6 +58,12 @@ pub(crate) fn handle(
         && broker.may_list(&context, Resource::CLUSTER)
     {
         response.unknown_tagged_fields = broker.node_report(&context).to_tagged_fields();
+    }
+    if context.is_from_console()
+        && let Some(query) = activity::from_tagged_fields(&request.unknown_tagged_fields)
+    {
+        let report = broker.activity_report(&context, &query);
+        response.unknown_tagged_fields.extend(activity::to_tagged_fields(&report));
     }
     Ok(context.respond(&broker.metrics, &response))
 }

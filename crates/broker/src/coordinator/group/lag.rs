@@ -25,7 +25,13 @@ use super::{
 };
 use crate::{
     lifecycle::Cluster,
-    metrics::{groups::GroupMetrics, keep_first},
+    metrics::{
+        activity::{
+            self,
+            lag_history::{GroupTopic, LagSample},
+        },
+        groups::GroupMetrics,
+    },
     partition::replica_manager::ReplicaManager,
 };
 
@@ -86,6 +92,16 @@ pub(crate) struct Lag {
 }
 
 impl Lag {
+    /// Returns the records that the group can still read, and the timestamp of the first.
+    fn sample(&self, cache: &UnreadCache) -> LagSample {
+        let unread = cache.get(&self.series).map(|(_, record)| record);
+        if unread.map_or(self.next, |record| record.offset) >= self.high_watermark {
+            return LagSample::CAUGHT_UP;
+        }
+        let oldest_ms = unread.and_then(|record| record.timestamp_ms).filter(|ms| *ms >= 0);
+        LagSample { records: Some(self.high_watermark.0 - self.next.0), oldest_ms }
+    }
+
     /// Returns the backlog if every consumer can read its first record. No open transaction is then
     /// in the way.
     fn backlog(&self, cache: &UnreadCache) -> Option<Backlog> {
@@ -112,15 +128,21 @@ impl LagMeter {
         let mut cache = UnreadCache::new();
         let mut stalls = StallDetector::default();
         for LagInput { offsets, active_groups } in queue {
+            let mut partition_counts: BTreeMap<GroupTopic, usize> = BTreeMap::new();
+            for GroupOffset { group_id, topic, .. } in &offsets {
+                *partition_counts.entry((Arc::clone(group_id), topic.clone())).or_default() += 1;
+            }
             let lags = runtime.block_on(self.lags(offsets));
             cache = runtime.block_on(self.export(&lags, &cache));
+            let samples = sum_by_topic(partition_counts, &lags, &cache);
+            lock(&self.metrics.lag_history).record(activity::now_ms() / 1000, samples);
             let active = lags.iter().filter(|lag| active_groups.contains(&lag.series.0));
             let backlogs = active.filter_map(|lag| lag.backlog(&cache));
             *lock(&self.metrics.stalled) = stalls.observe(backlogs, self.clock.elapsed());
         }
     }
 
-    /// Returns the largest lags, at most `series_max` of them.
+    /// Returns the lags in the partitions whose leaders respond, largest first.
     pub(crate) async fn lags(&self, progress: Vec<GroupOffset>) -> Vec<Lag> {
         let topics = Arc::clone(&self.replicas.topics());
         let progress = progress.into_iter().filter_map(|progress| {
@@ -140,7 +162,6 @@ impl LagMeter {
         });
         let mut lags: Vec<Lag> = lags.collect();
         lags.sort_by(|a, b| b.records.cmp(&a.records).then_with(|| a.series.cmp(&b.series)));
-        keep_first(&mut lags, self.series_max, &self.metrics.lags_omitted);
         lags
     }
 
@@ -174,8 +195,10 @@ impl LagMeter {
         lag_offset_lookup::query(&self.replicas, self.cluster.as_ref(), &queries).await
     }
 
-    /// Replaces the lag series. Returns the records to cache for the next measurement.
+    /// Exports the first `series_max` lags. Returns the records to cache for the next measurement.
     pub(crate) async fn export(&self, lags: &[Lag], cache: &UnreadCache) -> UnreadCache {
+        let (lags, omitted) = lags.split_at(lags.len().min(self.series_max));
+        self.metrics.lags_omitted.set(omitted.len() as i64);
         let cache = self.first_unread(lags, cache).await;
         let now_ms = self.clock.wall_ms();
         let (mut records, mut ages) = (Vec::new(), Vec::new());
@@ -199,4 +222,24 @@ impl LagMeter {
         self.metrics.lag_seconds.replace(ages);
         cache
     }
+}
+
+/// Sums the lags of each group in each topic. The sum is unknown if a partition is missing.
+fn sum_by_topic(
+    partition_counts: BTreeMap<GroupTopic, usize>,
+    lags: &[Lag],
+    cache: &UnreadCache,
+) -> BTreeMap<GroupTopic, LagSample> {
+    let mut sums: BTreeMap<(&str, &str), (LagSample, usize)> = BTreeMap::new();
+    for lag @ Lag { series: (group_id, topic, _), .. } in lags {
+        let (sum, count) = sums.entry((group_id, topic)).or_insert((LagSample::CAUGHT_UP, 0));
+        sum.add(lag.sample(cache));
+        *count += 1;
+    }
+    let complete = partition_counts.into_iter().map(|(key, expected)| {
+        let sum = sums.get(&(&*key.0, &*key.1)).filter(|(_, count)| *count == expected);
+        let sample = sum.map(|(sample, _)| *sample).unwrap_or_default();
+        (key, sample)
+    });
+    complete.collect()
 }

@@ -8,6 +8,7 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
+use tidelog_journal::lock;
 use tidelog_metadata::{
     MetadataDelta, MetadataImage, MinInsync, RegisterBrokerRequest, TopicDelta,
     control::features::{GROUP_FEATURE, METADATA_FEATURE, SHARE_FEATURE, TRANSACTION_FEATURE},
@@ -144,8 +145,9 @@ impl Publisher {
         if let Some(cluster) = &self.parts.cluster {
             cluster.published.send_replace(self.image.index());
         }
-        if !was_registered {
-            self.on_registered();
+        match was_registered {
+            true => lock(&self.parts.metrics.events).record_delta([&before, &self.image], delta),
+            false => self.on_registered(),
         }
     }
 

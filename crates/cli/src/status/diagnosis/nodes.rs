@@ -90,6 +90,7 @@ fn unreachable(cluster: &ClusterFacts, id: i32, node: &NodeFacts, why: &str) -> 
     let address = node.address.as_deref().unwrap_or_default();
     let (kind, remedy) = match &node.contact {
         Contact::Rejected { remedy, .. } => ("node_rejects_client", (*remedy).to_owned()),
+        Contact::NotRelayed(_) => ("node_cut_off", CUT_OFF_REMEDY.to_owned()),
         Contact::WrongProtocol(_) => (
             "wrong_protocol",
             "give that listener the same security protocol as on the other nodes, and check that \

@@ -184,7 +184,7 @@ impl Fetch {
             Ok(ReadOutcome::Cold(_)) if !self.is_next => PartitionRead::Deferred,
             Ok(ReadOutcome::Cold(read)) => {
                 let read = match self.context.connection().info.transport {
-                    Transport::Tls { .. } => read.without_sendfile(),
+                    Transport::Tls { .. } | Transport::Console(_) => read.without_sendfile(),
                     Transport::Plaintext | Transport::Operator => read,
                 };
                 start_disk_read(partition, *view, range, read, request)

@@ -1,7 +1,7 @@
 //! Formats numbers for display, with significant digits and thousands separators.
 
 /// Formats a rounded integer with thousands separators: `98,700`.
-pub(super) fn whole(value: f64) -> String {
+pub fn whole(value: f64) -> String {
     let digits = format!("{:.0}", value.abs());
     let mut text = String::new();
     for (index, digit) in digits.chars().enumerate() {
@@ -15,7 +15,7 @@ pub(super) fn whole(value: f64) -> String {
 
 /// Formats with three significant digits, keeping all digits before the point: `0.218`, `5.36`,
 /// `17.2`, `1,204`.
-pub(super) fn measured(value: f64) -> String {
+pub fn measured(value: f64) -> String {
     match value.abs() {
         0.0 => "0".to_owned(),
         size if size < 0.9995 => format!("{value:.3}"),
@@ -26,7 +26,7 @@ pub(super) fn measured(value: f64) -> String {
 }
 
 /// Formats compactly for an axis tick: `0.5`, `20`, `150k`, `2.5M`.
-pub(super) fn short(value: f64) -> String {
+pub fn short(value: f64) -> String {
     let (value, unit) = match value.abs() {
         size if size >= 1e9 => (value / 1e9, "G"),
         size if size >= 1e6 => (value / 1e6, "M"),
@@ -38,13 +38,13 @@ pub(super) fn short(value: f64) -> String {
 }
 
 /// Formats a concurrency as a client count: `1 client`, `8 clients`.
-pub(crate) fn clients(concurrency: u32) -> String {
+pub fn clients(concurrency: u32) -> String {
     let clients = if concurrency == 1 { "client" } else { "clients" };
     format!("{concurrency} {clients}")
 }
 
 /// Formats a relative change as a signed percentage: `+4.2%`.
-pub(super) fn change(ratio: f64) -> String {
+pub fn change(ratio: f64) -> String {
     format!("{:+.1}%", ratio * 100.0)
 }
 

@@ -6,14 +6,14 @@ use std::{collections::BTreeMap, fmt::Write as _};
 
 use maud::{Markup, html};
 
-use super::{chart_axis::Axis, number_format::measured};
+use crate::{axis::Axis, number_format::measured};
 
 /// The number of distinguishable line colours. Further lines reuse them.
 const COLOURS: usize = 8;
 /// The width of a chart, in SVG units.
-pub(super) const WIDTH: f64 = 560.0;
+pub const WIDTH: f64 = 560.0;
 /// The height of a chart, in SVG units.
-pub(super) const HEIGHT: f64 = 308.0;
+pub const HEIGHT: f64 = 308.0;
 const LEFT: f64 = 54.0;
 const RIGHT: f64 = WIDTH - 16.0;
 const TOP: f64 = 38.0;
@@ -21,12 +21,16 @@ const BOTTOM: f64 = HEIGHT - 44.0;
 
 /// A line chart: its title, axes and data series.
 #[derive(Debug, Clone)]
-pub(super) struct Chart {
+pub struct Chart {
+    /// What the chart shows.
     pub title: String,
     /// A caption that explains how to read the chart.
     pub note: String,
+    /// The horizontal axis.
     pub x: Axis,
+    /// The vertical axis.
     pub y: Axis,
+    /// The data series, in drawing order.
     pub lines: Vec<Line>,
     /// The start position and label of each section of the x axis.
     pub sections: Vec<(f64, String)>,
@@ -34,10 +38,12 @@ pub(super) struct Chart {
 
 /// One data series of a chart.
 #[derive(Debug, Clone)]
-pub(super) struct Line {
+pub struct Line {
+    /// The name in the legend.
     pub name: String,
     /// The colour index. Related lines share a colour.
     pub colour: usize,
+    /// How the line is drawn.
     pub style: Style,
     /// The (x, y) points in drawing order. A missing y leaves a gap in the line.
     pub points: Vec<(f64, Option<f64>)>,
@@ -48,8 +54,10 @@ pub(super) struct Line {
 
 /// The stroke style of a line, apart from its colour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Style {
+pub enum Style {
+    /// A solid line.
     Plain,
+    /// A dashed line.
     Dashed,
     /// A solid line with a marker at each point.
     Marked,
@@ -62,9 +70,24 @@ impl Chart {
         self.lines.iter().all(|line| points(line) == 0)
     }
 
+    /// Renders the chart for an HTML page, with its caption, legend and tooltips.
+    pub fn figure(&self) -> Markup {
+        html! {
+            figure {
+                figcaption {
+                    (self.title)
+                    @if !self.note.is_empty() { small { (self.note) } }
+                }
+                @if self.lines.len() > 1 { (self.legend()) }
+                svg class="chart" viewBox={ "0 0 " (WIDTH) " " (HEIGHT) } role="img"
+                    aria-label=(self.title) { (self.draw()) (self.draw_values()) }
+            }
+        }
+    }
+
     /// Renders the legend. If the lines differ in colour, dashed lines are omitted, because each
     /// has a solid line of the same colour.
-    pub fn legend(&self) -> Markup {
+    fn legend(&self) -> Markup {
         let coloured = self.lines.iter().any(|line| line.colour != self.lines[0].colour);
         let named = |line: &&Line| !(coloured && line.style == Style::Dashed);
         html! {
@@ -155,7 +178,7 @@ impl Chart {
 
     /// Renders the hover tooltips: a vertical strip for each x that shows its values. Renders
     /// nothing if the points are already labelled.
-    pub fn draw_values(&self) -> Markup {
+    fn draw_values(&self) -> Markup {
         if self.lines.iter().any(|line| !line.labels.is_empty()) {
             return html! {};
         }

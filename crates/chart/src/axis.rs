@@ -1,13 +1,13 @@
 //! Chart axes: scales, ticks and value formatting.
 
-use super::number_format::{clients, measured, short, whole};
+use crate::number_format::{clients, measured, short, whole};
 
 /// The highest percentile that is drawn, 99.999%, expressed as "one in N requests is slower".
-pub(super) const ONE_IN_MAX: f64 = 1e5;
+pub const ONE_IN_MAX: f64 = 1e5;
 
 /// The x or y axis of a chart.
 #[derive(Debug, Clone)]
-pub(super) struct Axis {
+pub struct Axis {
     /// The axis label, including the unit.
     pub name: String,
     /// The tick values and their labels.
@@ -83,7 +83,8 @@ impl Axis {
         Axis::new("percentile", ticks, text, [1.0, to], f64::log10)
     }
 
-    fn new(
+    /// Creates an axis on which the position of a value is proportional to its `curve`.
+    pub fn new(
         name: &str,
         ticks: Vec<(f64, String)>,
         text: fn(f64) -> String,

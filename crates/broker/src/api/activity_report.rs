@@ -1,0 +1,124 @@
+//! Samples this node's traffic, and reports its recent activity to a console's user.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use tidelog_journal::lock;
+use tidelog_protocol::activity_tagged_field::{ActivityQuery, ActivityReport, Lag, Window};
+use tidelog_types::acl::{AclOperation, Resource};
+
+use super::{broker::Broker, request_context::RequestContext};
+use crate::{
+    common::timer_thread::TimerThread,
+    metrics::activity::{lag_history::GroupTopic, now_ms, traffic_history::StorageMetrics},
+};
+
+/// The maximum number of clients in a report.
+const CLIENTS_MAX: usize = 2_000;
+const SAMPLE_INTERVAL_MS: i64 = 1000 * Window::FINE_STEP_S;
+
+impl Broker {
+    /// Starts the thread that samples the traffic. All nodes sample at the same times of day.
+    ///
+    /// # Errors
+    /// Fails if the thread can't be spawned.
+    pub fn start_traffic_sampler(&self, storage: StorageMetrics) -> io::Result<()> {
+        let (metrics, replicas) = (Arc::clone(&self.metrics), Arc::clone(&self.replicas));
+        let thread = TimerThread::start("history", Duration::ZERO, move || {
+            // Round, because the timer and the time of day drift apart.
+            let number = (now_ms() + SAMPLE_INTERVAL_MS / 2) / SAMPLE_INTERVAL_MS;
+            let topics = Arc::clone(&replicas.topics());
+            let used = topics.iter().filter(|topic| !topic.counters.is_unused());
+            let totals = used.map(|it| (Arc::clone(&it.name), it.counters.totals())).collect();
+            let mut history = lock(&metrics.traffic_history);
+            history.sample_node(number * Window::FINE_STEP_S, &metrics, &storage);
+            history.sample_topics(Instant::now(), totals);
+            let delay_ms = (number + 1) * SAMPLE_INTERVAL_MS - now_ms();
+            Duration::from_millis(delay_ms.clamp(1, 2 * SAMPLE_INTERVAL_MS).unsigned_abs())
+        })?;
+        assert!(self.traffic_sampler.set(thread).is_ok(), "a broker starts once");
+        Ok(())
+    }
+
+    /// Builds the report. It names only topics and groups that the user may describe.
+    pub(crate) fn activity_report(
+        &self,
+        context: &RequestContext,
+        query: &ActivityQuery,
+    ) -> ActivityReport {
+        let mut report = match self.may_list(context, Resource::CLUSTER) {
+            true => self.cluster_activity(context, query),
+            false => ActivityReport::default(),
+        };
+        if query.lags {
+            let current = Arc::clone(&lock(&self.metrics.coordinator.lag_history).current);
+            for (key @ (group, topic), lag) in current.iter() {
+                let Some(redact) = self.lag_access(context, key) else { continue };
+                let topics = report.lags.entry(group.to_string()).or_default();
+                topics.insert(topic.clone(), redact(*lag));
+            }
+        }
+        if let Some((group, window)) = &query.lag_history {
+            report.lag_history = self.lag_history(context, group, *window).unwrap_or_default();
+        }
+        report
+    }
+
+    /// Returns the parts that need Describe on the cluster, as the metrics do.
+    fn cluster_activity(&self, context: &RequestContext, query: &ActivityQuery) -> ActivityReport {
+        let is_visible = |topic: &str| self.may_list(context, Resource::topic(topic));
+        let mut report = ActivityReport { may_describe_cluster: true, ..ActivityReport::default() };
+        if let Some(window) = query.traffic {
+            report.traffic = lock(&self.metrics.traffic_history).intervals(window);
+        }
+        if query.topic_rates {
+            let rates = Arc::clone(&lock(&self.metrics.traffic_history).topic_rates);
+            let visible = rates.iter().filter(|(topic, _)| is_visible(topic));
+            report.topic_rates = visible.map(|(topic, rate)| (topic.to_string(), *rate)).collect();
+        }
+        if query.clients {
+            (report.clients, report.clients_omitted) = self.metrics.clients.top(CLIENTS_MAX);
+        }
+        if query.events {
+            report.events = lock(&self.metrics.events).newest_first();
+            report.events.retain(|event| event.topic.as_deref().is_none_or(is_visible));
+        }
+        report
+    }
+
+    /// Sums a group's history over its visible topics. Returns `None` if one of them has none.
+    fn lag_history(
+        &self,
+        context: &RequestContext,
+        group: &str,
+        window: Window,
+    ) -> Option<BTreeMap<i64, Lag>> {
+        let history = lock(&self.metrics.coordinator.lag_history);
+        let mut totals: BTreeMap<i64, Lag> = BTreeMap::new();
+        for (key, _) in history.current.iter().filter(|((id, _), _)| **id == *group) {
+            let Some(redact) = self.lag_access(context, key) else { continue };
+            for (time_s, lag) in history.series(key, window)? {
+                let lag = redact(lag);
+                totals.entry(time_s).and_modify(|total| *total = total.plus(lag)).or_insert(lag);
+            }
+        }
+        Some(totals)
+    }
+
+    /// Returns `None` if OffsetFetch would hide this lag. Otherwise returns a function that removes
+    /// the age, which comes from a record, unless the user may read the topic.
+    fn lag_access(
+        &self,
+        context: &RequestContext,
+        (group, topic): &GroupTopic,
+    ) -> Option<impl Fn(Lag) -> Lag + use<>> {
+        let (group, topic) = (Resource::group(group), Resource::topic(topic));
+        let may_read = self.is_authorized(context, AclOperation::Read, topic);
+        let redact = move |lag: Lag| Lag { seconds: lag.seconds.filter(|_| may_read), ..lag };
+        (self.may_list(context, group) && self.may_list(context, topic)).then_some(redact)
+    }
+}

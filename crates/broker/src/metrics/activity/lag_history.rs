@@ -1,0 +1,99 @@
+//! The lag of each group in each topic, now and over the last hours.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use tidelog_protocol::activity_tagged_field::{Lag, Window};
+
+use super::timeline::Timeline;
+
+/// The maximum number of pairs of group and topic with a history. Each takes up to 20 KiB.
+const TIMELINES_MAX: usize = 1_000;
+/// A sample that is older than this was measured again, without a change.
+const UNCHANGED_AFTER_S: i64 = 2 * Window::FINE_STEP_S;
+
+/// A group id and a topic name.
+pub(crate) type GroupTopic = (Arc<str>, String);
+
+/// One measurement. It has a timestamp and no age, so that it stays the same for a stopped group.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct LagSample {
+    /// The number of unread records, if it is known.
+    pub records: Option<i64>,
+    /// The timestamp of the oldest unread record, if it is known; `i64::MAX` if there is none.
+    pub oldest_ms: Option<i64>,
+}
+
+impl LagSample {
+    pub const CAUGHT_UP: LagSample = LagSample { records: Some(0), oldest_ms: Some(i64::MAX) };
+
+    /// Adds the lag in another partition.
+    pub fn add(&mut self, other: LagSample) {
+        self.records = self.records.zip(other.records).map(|(a, b)| a.saturating_add(b));
+        self.oldest_ms = self.oldest_ms.min(other.oldest_ms);
+    }
+
+    fn at(self, time_s: i64) -> Lag {
+        Lag { records: self.records, seconds: self.oldest_ms.map(|ms| (time_s - ms / 1000).max(0)) }
+    }
+}
+
+/// The lags of the groups that this node coordinates.
+#[derive(Debug, Default)]
+pub(crate) struct LagHistory {
+    /// The latest measurement.
+    pub current: Arc<Vec<(GroupTopic, Lag)>>,
+    timelines: BTreeMap<GroupTopic, Timeline<LagSample>>,
+}
+
+impl LagHistory {
+    /// Adds a measurement of all groups, and forgets those that it lacks.
+    pub fn record(&mut self, now_s: i64, samples: BTreeMap<GroupTopic, LagSample>) {
+        self.timelines.retain(|key, _| samples.contains_key(key));
+        for (key, sample) in &samples {
+            if self.timelines.len() < TIMELINES_MAX || self.timelines.contains_key(key) {
+                self.timelines.entry(key.clone()).or_default().record(now_s, *sample);
+            }
+        }
+        self.current = Arc::new(samples.into_iter().map(|(key, it)| (key, it.at(now_s))).collect());
+    }
+
+    /// Returns a group's lag in a topic at the end of each interval, if it has a history.
+    pub fn series(&self, key: &GroupTopic, window: Window) -> Option<Vec<(i64, Lag)>> {
+        let timeline = self.timelines.get(key)?;
+        let point = |end_s| {
+            let &(changed_s, sample) = timeline.at(end_s)?;
+            let measured_s = if end_s - changed_s > UNCHANGED_AFTER_S { end_s } else { changed_s };
+            Some((end_s, sample.at(measured_s)))
+        };
+        Some(window.ends().filter_map(point).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_records_of_a_stopped_group_age_and_a_deleted_group_is_forgotten() {
+        let (key, mut history): (GroupTopic, _) = (("g".into(), "t".into()), LagHistory::default());
+        let behind = LagSample { records: Some(3), oldest_ms: Some(237_000) };
+        for (now_s, sample) in [(118, LagSample::CAUGHT_UP), (238, behind), (358, behind)] {
+            history.record(now_s, [(key.clone(), sample)].into());
+        }
+        let lag = |records, seconds| Lag { records: Some(records), seconds: Some(seconds) };
+        let window = Window::before(361, Window::COARSE_STEP_S);
+        let expected = vec![(120, lag(0, 0)), (240, lag(3, 1)), (360, lag(3, 123))];
+        assert_eq!(history.series(&key, window), Some(expected));
+        history.record(363, BTreeMap::new());
+        assert_eq!(history.series(&key, window), None);
+    }
+
+    #[test]
+    fn groups_over_the_limit_have_a_lag_but_no_history() {
+        let sample = |id: usize| ((id.to_string().into(), "t".to_owned()), LagSample::CAUGHT_UP);
+        let mut history = LagHistory::default();
+        history.record(5, (0..=TIMELINES_MAX).map(sample).collect());
+        let sizes = (history.current.len(), history.timelines.len());
+        assert_eq!(sizes, (TIMELINES_MAX + 1, TIMELINES_MAX));
+    }
+}

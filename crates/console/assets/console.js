@@ -1,0 +1,102 @@
+// Live updates. The server renders all HTML; this script only merges it into the open page.
+
+const REFRESH_MIN_MS = 2500;
+const REFRESH_MAX_MS = 10000;
+// A page that is expensive to build is refreshed less often.
+const PAUSE_PER_LOAD_TIME = 100;
+const LOAD_TIMEOUT_MS = 30000;
+
+const main = document.querySelector("main");
+const offline = document.getElementById("offline");
+const pause = document.getElementById("pause");
+let isPaused = false;
+
+function parse(html) {
+  return new DOMParser().parseFromString(html, "text/html");
+}
+
+// Changes only what differs, so that focus, scroll positions and typed text stay.
+function merge(current, next) {
+  if (current.isEqualNode(next)) return;
+  if (current.nodeType !== Node.ELEMENT_NODE) {
+    current.nodeValue = next.nodeValue;
+    return;
+  }
+  for (const name of current.getAttributeNames()) {
+    if (!next.hasAttribute(name)) current.removeAttribute(name);
+  }
+  for (const { name, value } of next.attributes) current.setAttribute(name, value);
+  mergeChildren(current, next);
+}
+
+function mergeChildren(current, next) {
+  const unused = [...current.childNodes];
+  for (const child of [...next.childNodes]) {
+    const index = unused.findIndex((it) => it.nodeName === child.nodeName && it.id === child.id);
+    if (index < 0) {
+      current.insertBefore(child, unused[0] ?? null);
+    } else {
+      unused.splice(0, index).forEach((it) => it.remove());
+      merge(unused.shift(), child);
+    }
+  }
+  unused.forEach((it) => it.remove());
+}
+
+async function refresh() {
+  try {
+    // The page's own URL may have a password in it, which fetch rejects.
+    const url = location.origin + location.pathname + location.search;
+    const response = await fetch(url, { signal: AbortSignal.timeout(LOAD_TIMEOUT_MS) });
+    const next = parse(await response.text()).querySelector("main");
+    offline.hidden = next !== null && response.status !== 429;
+    if (offline.hidden && !isPaused) merge(main, next);
+  } catch {
+    offline.hidden = false;
+  }
+}
+
+async function refreshWhileLive() {
+  let loadMs = 0;
+  while (main.hasAttribute("data-live")) {
+    pause?.toggleAttribute("hidden", false);
+    const delayMs = Math.min(Math.max(PAUSE_PER_LOAD_TIME * loadMs, REFRESH_MIN_MS), REFRESH_MAX_MS);
+    await new Promise((resolve) => setTimeout(resolve, delayMs));
+    const start = performance.now();
+    if (!isPaused && !document.hidden) await refresh();
+    loadMs = performance.now() - start;
+  }
+  pause?.toggleAttribute("hidden", true);
+}
+
+// Shows the progress of a tail or a search. Closing the stream stops it on the server.
+function followScan(scan) {
+  const isRunning = () => scan.firstElementChild.dataset.state === "running";
+  if (!isRunning()) return;
+  const events = new EventSource(location.origin + scan.dataset.events);
+  const stop = () => {
+    events.close();
+    scan.classList.remove("open");
+  };
+  scan.classList.add("open");
+  events.onmessage = ({ data }) => {
+    mergeChildren(scan, parse(data).body);
+    if (!isRunning()) stop();
+  };
+  events.onerror = () => {
+    stop();
+    offline.hidden = false;
+  };
+  addEventListener("pagehide", stop);
+  document.getElementById("stop").addEventListener("click", () => {
+    stop();
+    scan.querySelector("a.idle")?.focus();
+  });
+}
+
+pause?.addEventListener("click", () => {
+  isPaused = !isPaused;
+  pause.textContent = isPaused ? "Resume" : "Pause";
+});
+await refreshWhileLive();
+document.querySelectorAll("#scan").forEach(followScan);

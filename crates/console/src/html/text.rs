@@ -1,0 +1,92 @@
+//! Renders users' text so that every character is visible and none has an effect.
+
+use maud::{Markup, html};
+use serde_json::Value;
+use tidelog_cli::session::is_control;
+
+use super::string;
+
+/// The length at which a name is abbreviated. No topic has a longer one.
+const NAME_BYTES_MAX: usize = 255;
+
+/// Renders a name on one line, isolated from the direction of the text around it.
+pub(crate) fn name(name: &str) -> Markup {
+    let shown = &name[..name.floor_char_boundary(NAME_BYTES_MAX)];
+    html! {
+        bdi { (escape(shown, is_control)) }
+        @if shown.len() < name.len() { "…" }
+        @if name.trim_matches(' ').is_empty() { span.soft { "(blank)" } }
+    }
+}
+
+/// Renders text whose line breaks and tabs are kept, and marks each occurrence of `search`.
+pub(crate) fn block(text: &str, search: &str) -> Markup {
+    let is_hidden = |letter| is_control(letter) && !matches!(letter, '\n' | '\t');
+    if search.is_empty() {
+        return escape(text, is_hidden);
+    }
+    html! {
+        @for (index, part) in text.split(search).enumerate() {
+            @if index > 0 { mark { (escape(search, is_hidden)) } }
+            (escape(part, is_hidden))
+        }
+    }
+}
+
+/// Renders a command's message, which may have any name in it, as a sentence.
+pub(crate) fn sentence(message: &Value) -> Markup {
+    block(&punctuate(string(message)), "")
+}
+
+/// Renders a message as a sentence, in bold up to its details.
+pub(crate) fn headline(message: &Value) -> Markup {
+    let text = punctuate(string(message));
+    let (lead, details) = text.split_at(text.find(": ").map_or(text.len(), |colon| colon + 1));
+    html! { strong { (block(lead, "")) } (block(details, "")) }
+}
+
+/// Renders the console's own text as a sentence. Text between backticks is code.
+pub(crate) fn hint(text: &'static str) -> Markup {
+    html! {
+        @for (index, part) in punctuate(text).split('`').enumerate() {
+            @if index % 2 == 1 { code { (part) } } @else { (part) }
+        }
+    }
+}
+
+fn punctuate(message: &str) -> String {
+    let mut text = message.to_owned();
+    // A setting's key or an address keeps its case.
+    let first_word = text.split(' ').next().unwrap_or_default().trim_end_matches([':', ',']);
+    if !first_word.is_empty() && first_word.bytes().all(|byte| byte.is_ascii_lowercase()) {
+        text[..1].make_ascii_uppercase();
+    }
+    if text.ends_with(['.', '?']) { text } else { text + "." }
+}
+
+fn escape(text: &str, is_hidden: fn(char) -> bool) -> Markup {
+    html! {
+        @for part in text.split_inclusive(is_hidden) {
+            (part.trim_end_matches(is_hidden))
+            @if let Some(hidden) = part.chars().next_back().filter(|last| is_hidden(*last)) {
+                span.escape { (hidden.escape_default()) }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn markup_and_control_characters_become_visible_text() {
+        let bracketed = |it: Markup| {
+            it.into_string().replace("<span class=\"escape\">", "[").replace("</span>", "]")
+        };
+        assert_eq!(bracketed(name("<b>\n\u{202e}x")), r"<bdi>&lt;b&gt;[\n][\u{202e}]x</bdi>");
+        assert_eq!(bracketed(block("a\r\n<b", "<")), "a[\\r]\n<mark>&lt;</mark>b");
+        assert_eq!(bracketed(sentence(&"run `<a>`".into())), "Run `&lt;a&gt;`.");
+        assert_eq!(bracketed(sentence(&"über".into())), "über.");
+    }
+}

@@ -1,0 +1,24 @@
+//! The web console: pages about a cluster, rendered on the server. Start at [`Console::respond`].
+//!
+//! Architecture invariants:
+//! * This crate reads no state of the broker and checks no ACL. It sends Kafka requests as its
+//!   user, through the queries of the `tidelog` commands.
+//! * A page is a function of its JSON, so both have the same data.
+//! * No user's text reaches a page unescaped: `maud::PreEscaped` is never used.
+//! * Pages are built on a thread of their own, so they delay neither Kafka clients nor probes.
+
+mod assets;
+mod browser_checks;
+mod cluster_activity;
+mod html;
+mod page;
+mod pages;
+mod records;
+mod routes;
+mod service;
+mod urls;
+mod visit;
+
+pub use service::{ConnectionSlot, Console, ConsoleConfig, LoginFailure, User};
+pub use tidelog_client::{Relay, RelayedResponse};
+pub use urls::HOME;

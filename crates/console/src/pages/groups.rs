@@ -1,0 +1,120 @@
+//! The list of groups, and a group's lag, members and partitions.
+
+use std::collections::BTreeMap;
+
+use maud::html;
+use serde_json::json;
+use tidelog_protocol::activity_tagged_field::{ActivityQuery, Lag};
+
+use super::ROWS;
+use crate::{
+    cluster_activity::{add_group_lags, window},
+    html::{
+        charts::{self, TimeChart},
+        layout, string,
+        table::{Cell, Column, Table, partition_list},
+    },
+    page::{PageResult, Refresh, show},
+    urls,
+    visit::Visit,
+};
+
+const GROUPS: Table = Table {
+    id: "groups",
+    title: "State and lag",
+    columns: &[
+        ("group", "Group", Cell::Group),
+        ("state", "State", Cell::State),
+        ("lag", "Lag", Cell::Count),
+        ("lag_seconds", "Behind by", Cell::Seconds),
+        ("type", "Type", Cell::Name),
+        ("topics", "Topics", Cell::Topic),
+    ],
+    sort: "group",
+    rows_per_page: ROWS,
+    empty: "no group yet that you may see. `tidelog consume TOPIC --group NAME` creates one",
+};
+const FIGURES: [Column; 4] = [
+    ("state", "State", Cell::State),
+    ("type", "Type", Cell::Name),
+    ("lag", "Lag", Cell::Count),
+    ("lag_seconds", "Behind by", Cell::Seconds),
+];
+const CHARTS: [TimeChart; 2] = [
+    TimeChart { title: "Unread records", units: &[("records", 1.0)], lines: &[("lag", "lag")] },
+    TimeChart {
+        title: "Age of the oldest unread record",
+        units: &[("seconds", 1.0), ("hours", 3_600.0)],
+        lines: &[("lag_seconds", "age")],
+    },
+];
+const NO_HISTORY: &str = "no history yet. It begins some seconds after the first commit, for up \
+                          to 1,000 pairs of group and topic on each node";
+const MEMBERS: Table = Table {
+    id: "members",
+    title: "Members",
+    columns: &[
+        ("client_id", "Client id", Cell::Name),
+        ("host", "Host", Cell::Name),
+        ("partitions", "Partitions", Cell::Custom(partition_list)),
+        ("id", "Member id", Cell::Name),
+    ],
+    sort: "client_id",
+    rows_per_page: 20,
+    empty: "no members. A consumer that joins continues at the committed offsets",
+};
+const PARTITIONS: Table = Table {
+    id: "partitions",
+    title: "Partitions",
+    columns: &[
+        ("topic", "Topic", Cell::Topic),
+        ("partition", "Partition", Cell::Id),
+        ("lag", "Lag", Cell::Count),
+        ("lag_seconds", "Behind by", Cell::Seconds),
+        ("committed", "Committed", Cell::Id),
+        ("end", "End offset", Cell::Id),
+        ("member", "Member id", Cell::Name),
+    ],
+    sort: "topic",
+    rows_per_page: ROWS,
+    empty: "the group has committed no offset in a topic that you may see",
+};
+
+pub(crate) async fn list(visit: &Visit) -> PageResult {
+    let mut session = visit.session().await?;
+    let (mut groups, gaps) = session.groups().await?;
+    let query = ActivityQuery { lags: true, ..ActivityQuery::default() };
+    add_group_lags(&mut groups, &session.activity(&query).await?);
+    let gaps = Vec::from_iter(gaps.iter().map(|gap| format!("some groups may be missing: {gap}")));
+    let data = json!({ "groups": groups, "gaps": gaps });
+    show(visit, "Groups", Refresh::Live, &data, |visit, data| {
+        html! {
+            (layout::heading(visit, "Groups", &[]))
+            (layout::warnings(&data["gaps"]))
+            (GROUPS.render(visit, &data["groups"]))
+        }
+    })
+}
+
+pub(crate) async fn group(visit: &Visit, group: &str) -> PageResult {
+    let lag_history = Some((group.to_owned(), window(visit)?));
+    let mut session = visit.session().await?;
+    let mut data = session.group(group).await?;
+    let activity =
+        session.activity(&ActivityQuery { lag_history, ..ActivityQuery::default() }).await?;
+    let history = BTreeMap::from_iter(activity.reports.into_values().flat_map(|it| it.lag_history));
+    let points = history.into_iter().map(|(time_s, Lag { records, seconds })| {
+        json!({ "time_ms": time_s * 1000, "lag": records, "lag_seconds": seconds })
+    });
+    data["history"] = points.collect();
+    show(visit, group, Refresh::Live, &data, |visit, data| {
+        let group = string(&data["group"]);
+        html! {
+            (layout::heading(visit, group, &[("Reset offsets", urls::group(group) + "/reset")]))
+            (layout::figures(data, &FIGURES))
+            (charts::section(visit, "Lag", &CHARTS, &data["history"], NO_HISTORY))
+            (MEMBERS.render(visit, &data["members"]))
+            (PARTITIONS.render(visit, &data["partitions"]))
+        }
+    })
+}

@@ -1,0 +1,17 @@
+//! The pages. Each collects its data as JSON, and has a view that renders it.
+
+pub(crate) mod cluster;
+pub(crate) mod group_reset;
+pub(crate) mod groups;
+pub(crate) mod overview;
+pub(crate) mod produce;
+pub(crate) mod records;
+pub(crate) mod topic_changes;
+pub(crate) mod topics;
+
+/// The number of rows on a page of a page's main table.
+const ROWS: usize = 50;
+const NO_SAMPLES: &str =
+    "no samples yet. The first point takes up to 10 seconds, or 4 minutes in the 6 h range";
+const NEEDS_DESCRIBE: &str = "this needs the right to describe the cluster. An administrator can \
+                              grant it with `tidelog acl add`";

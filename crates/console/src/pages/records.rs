@@ -1,0 +1,252 @@
+//! A topic's records: the newest, from a position, a search, a live tail, or a single one.
+
+use std::{convert::Infallible, time::Duration};
+
+use axum::{
+    http::StatusCode,
+    response::{IntoResponse as _, Response, Sse, sse::Event},
+};
+use futures_util::stream;
+use maud::{Markup, html};
+use serde_json::{Value, json};
+use tidelog_cli::{
+    local_time,
+    session::{Isolation, Position, count, parse_position},
+};
+use tokio::{sync::mpsc, task::spawn_local};
+
+use super::topics::header;
+use crate::{
+    html::{
+        forms::{checkbox, input},
+        items, layout, string,
+        table::Cell,
+        text::{block, hint},
+    },
+    page::{PageError, PageResult, Refresh, error_box, show},
+    records::scan::{Scan, ScanKind, ScanRequest},
+    urls,
+    visit::{Format, Visit},
+};
+
+/// How long a scan runs before its page is sent, and between two updates of that page.
+const UPDATE_INTERVAL: Duration = Duration::from_millis(400);
+
+pub(crate) async fn list(visit: &Visit, topic: &str) -> PageResult {
+    let opened = async { Scan::open(visit, request_of(visit, topic)?).await }.await;
+    let mut scan = match (opened, visit.query.format()) {
+        (opened, Format::Events) => return Ok(events(visit.clone(), topic.to_owned(), opened)),
+        (Ok(scan), _) => scan,
+        (Err(error), _) => return error.within(visit, topic, json!({ "topic": topic }), list_view),
+    };
+    if visit.query.format() == Format::Json {
+        scan.finish().await;
+    } else if !visit.query.is_on("tail") {
+        scan.run_for(UPDATE_INTERVAL).await;
+    }
+    match &scan.error {
+        Some(error) => error.within(visit, topic, data_of(&scan, topic), list_view),
+        None => show(visit, topic, Refresh::Never, &data_of(&scan, topic), list_view),
+    }
+}
+
+pub(crate) async fn one(visit: &Visit, topic: &str, partition: i32, offset: i64) -> PageResult {
+    let request = ScanRequest {
+        topic,
+        partition: Some(partition),
+        kind: ScanKind::Single(offset),
+        search: "",
+        isolation: Isolation::ReadUncommitted,
+        cursor: None,
+    };
+    let mut scan = Scan::open(visit, request).await?;
+    scan.finish().await;
+    let data = data_of(&scan, topic);
+    scan.error.map_or(Ok(()), Err)?;
+    if items(&data["records"]).is_empty() && items(&data["notes"]).is_empty() {
+        let message = format!("found no record at offset {offset} of {topic}-{partition}");
+        let tip = "it may be deleted, compacted, not yet written, or a transaction marker";
+        return Err(PageError::new(StatusCode::NOT_FOUND, message, tip));
+    }
+    show(visit, topic, Refresh::Never, &data, |visit, data| {
+        html! {
+            (header(visit, data))
+            (layout::warnings(&data["notes"]))
+            div.card { (record_list(data, "", "`tidelog consume` prints all of it")) }
+        }
+    })
+}
+
+fn request_of<'a>(visit: &'a Visit, topic: &'a str) -> Result<ScanRequest<'a>, PageError> {
+    let (query, search) = (&visit.query, visit.query.get("search"));
+    let cursor = query.read("cursor", urls::parse_offsets)?;
+    let kind = match query.read("from", parse_position)? {
+        _ if query.is_on("tail") => ScanKind::Tail,
+        None if search.is_empty() && cursor.is_none() => ScanKind::Newest,
+        from => ScanKind::From(from.unwrap_or(Position::Start)),
+    };
+    let isolation = match query.is_on("uncommitted") {
+        true => Isolation::ReadUncommitted,
+        false => Isolation::ReadCommitted,
+    };
+    Ok(ScanRequest {
+        topic,
+        partition: query.number("partition", 0)?,
+        kind,
+        search,
+        isolation,
+        cursor,
+    })
+}
+
+fn data_of(scan: &Scan, topic: &str) -> Value {
+    let mut data = scan.to_json();
+    data["topic"] = topic.into();
+    data
+}
+
+/// Streams the results as HTML whenever they change, until the scan ends or the browser leaves.
+fn events(visit: Visit, topic: String, opened: Result<Scan, PageError>) -> Response {
+    let (updates, mut queue) = mpsc::channel::<Result<Event, Infallible>>(1);
+    spawn_local(async move {
+        let send = |data: &Value| updates.send(Ok(Event::default().data(results(&visit, data).0)));
+        let run = async {
+            let mut scan = match opened {
+                Ok(scan) => scan,
+                Err(error) => return send(&json!({ "error": error.to_json() })).await,
+            };
+            let mut sent = Value::Null;
+            while sent.is_null() || sent["state"] == "running" {
+                scan.run_for(UPDATE_INTERVAL).await;
+                let data = data_of(&scan, &topic);
+                match data == sent {
+                    // Proxies close a silent connection.
+                    true => updates.send(Ok(Event::DEFAULT_KEEP_ALIVE)).await?,
+                    false => send(&data).await?,
+                }
+                sent = data;
+            }
+            Ok(())
+        };
+        tokio::select! {
+            _ = run => {}
+            () = updates.closed() => {}
+        }
+    });
+    let events = Sse::new(stream::poll_fn(move |context| queue.poll_recv(context)));
+    ([("x-accel-buffering", "no"), ("cache-control", "no-store")], events).into_response()
+}
+
+fn list_view(visit: &Visit, data: &Value) -> Markup {
+    let query = &visit.query;
+    // A tail begins where this page has found the end, so that it misses nothing.
+    let cursor = if query.is_on("tail") { string(&data["cursor"]) } else { query.get("cursor") };
+    let events = visit.url_with(&[("format", "events"), ("cursor", cursor)]);
+    html! {
+        (header(visit, data))
+        form.query action=(visit.path) role="search" {
+            (input(query, "search", "Search", "exact text in a key, value or header"))
+            (input(query, "from", "From", "start, an offset, -1h, 2026-12-22T12:00"))
+            (input(query, "partition", "Partition", "all"))
+            div.actions { button.primary { "Show" } button name="tail" value="1" { "Live tail" } }
+            (checkbox(query, "uncommitted", "Include open and aborted transactions"))
+        }
+        div #scan data-events=(events) { (results(visit, data)) }
+    }
+}
+
+/// Renders what a running scan keeps replacing. The script shows `.streaming` in place of `.idle`.
+fn results(visit: &Visit, data: &Value) -> Markup {
+    let (state, search) = (string(&data["state"]), visit.query.get("search"));
+    let (is_tail, found) = (visit.query.is_on("tail"), items(&data["records"]).len() as u64);
+    let summary = match state {
+        "" => return html! { div { (error_box(&data["error"])) } },
+        "finished" if data["is_newest"] == true => "Newest records".to_owned(),
+        "finished" => count(found, if search.is_empty() { "record" } else { "matching record" }),
+        "byte_limit" => "Stopped at the limit on bytes".to_owned(),
+        "time_limit" => "Stopped at the limit on time".to_owned(),
+        _ => "Stopped".to_owned(),
+    };
+    let nothing = match (state, search) {
+        _ if is_tail => "no new record yet. The latest 50 appear here as they arrive",
+        ("finished", "") => "no record here. Try `start` in From, or produce one",
+        ("finished", _) => "no record has this text. Upper and lower case differ",
+        _ => "nothing found so far",
+    };
+    let next = data["cursor"].as_str().map(|cursor| visit.url_with(&[("cursor", cursor)]));
+    let next_label = if state == "finished" { "Next page" } else { "Continue" };
+    html! {
+        section.card data-state=(state) {
+            div.heading {
+                h2 aria-live="polite" {
+                    span.idle { (summary) }
+                    span.streaming { @if is_tail { "Live tail" } @else { "Searching" } }
+                }
+                div.actions {
+                    @if !is_tail {
+                        progress.streaming value=(data["progress"]) aria-label="Progress" {}
+                    }
+                    span.soft {
+                        (Cell::Count.show(&data["read_records"])) " scanned · "
+                        (Cell::Bytes.show(&data["read_bytes"]))
+                    }
+                    button.streaming #stop type="button" { "Stop" }
+                    @if let Some(url) = next { a.button.idle href=(url) { (next_label) } }
+                }
+            }
+            (error_box(&data["error"]))
+            (layout::warnings(&data["notes"]))
+            @if found == 0 && data["error"].is_null() { (layout::empty(nothing)) }
+            (record_list(data, search, "the record's own page shows more"))
+        }
+    }
+}
+
+/// Renders the data's `records`. `more` says where to find the rest of a truncated one.
+fn record_list(data: &Value, search: &str, more: &'static str) -> Markup {
+    let show = |excerpt| field(excerpt, search, more);
+    html! {
+        @for record in items(&data["records"]) {
+            @let (partition, offset) = (&record["partition"], &record["offset"]);
+            article.record id={ "record-" (partition) "-" (offset) } {
+                p {
+                    a href=(urls::record(string(&data["topic"]), partition, offset)) {
+                        "Partition " (partition) ", offset " (offset)
+                    }
+                    @if let Some(time_ms @ 0..) = record["timestamp"].as_i64() {
+                        time.soft { (local_time(time_ms)) }
+                    }
+                }
+                dl {
+                    @if !record["key"].is_null() { dt { "Key" } dd.key { (show(&record["key"])) } }
+                    dt { "Value" } dd.value { (show(&record["value"])) }
+                    @for header in items(&record["headers"]) {
+                        dt { "Header" }
+                        dd.header { (show(&header["name"])) "=" (show(&header["value"])) }
+                    }
+                    @if record["headers_omitted"] != 0 {
+                        dt { "Headers" } dd.soft { (record["headers_omitted"]) " more" }
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn field(excerpt: &Value, search: &str, more: &'static str) -> Markup {
+    let is_hex = excerpt["format"] == "hex";
+    html! {
+        @if excerpt.is_null() { span.badge { "null" } }
+        @else if excerpt["bytes"] == 0 { span.badge { "empty" } }
+        @else {
+            @if is_hex { span.badge { "hex" } }
+            samp { (block(string(&excerpt["text"]), if is_hex { "" } else { search })) }
+        }
+        @if excerpt["truncated"] == true {
+            small.soft {
+                "The beginning of " (Cell::Bytes.show(&excerpt["bytes"])) ". "
+                (hint(more))
+            }
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! Maps a path to its page, and applies the settings that switch pages off.
+
+use axum::{http::StatusCode, response::Response};
+
+use crate::{
+    page::{PageError, PageResult, redirect},
+    pages::{cluster, group_reset, groups, overview, produce, records, topic_changes, topics},
+    urls,
+    visit::Visit,
+};
+
+pub(crate) async fn respond(visit: &Visit) -> Response {
+    let segments = urls::segments(&visit.path);
+    let path = Vec::from_iter(segments.iter().map(String::as_str));
+    let result = match path[..] {
+        ["new-topic"] | ["topics", _, "alter" | "delete" | "produce"] | ["groups", _, "reset"] => {
+            change(visit, &path).await
+        }
+        _ if visit.form.is_some() => Err(PageError::wrong_method()),
+        ["topics", topic, "records", ref rest @ ..] => read_records(visit, topic, rest).await,
+        _ => view(visit, &path).await,
+    };
+    result.unwrap_or_else(|error| error.respond(visit.query.format(), Some(visit)))
+}
+
+async fn view(visit: &Visit, path: &[&str]) -> PageResult {
+    let _permit = visit.limits.pages.acquire().await;
+    match path {
+        [] => overview::page(visit).await,
+        ["topics"] => topics::list(visit).await,
+        ["topics", topic] => topics::partitions(visit, topic).await,
+        ["topics", topic, "settings"] => topics::settings(visit, topic).await,
+        ["groups"] => groups::list(visit).await,
+        ["groups", group] => groups::group(visit, group).await,
+        ["cluster"] => cluster::quorum_and_moves(visit).await,
+        ["cluster", "clients"] => cluster::clients(visit).await,
+        ["cluster", "transactions"] => cluster::transactions(visit).await,
+        ["cluster", "access"] => cluster::users_and_acls(visit).await,
+        ["login"] if visit.user.can_log_in && visit.user.name.is_none() => {
+            let tip = "reload the page, and enter the name and the password of a Kafka user";
+            Err(PageError::new(StatusCode::UNAUTHORIZED, "you have not logged in", tip))
+        }
+        ["login"] => redirect(visit, urls::HOME),
+        _ => Err(no_such_page()),
+    }
+}
+
+async fn read_records(visit: &Visit, topic: &str, rest: &[&str]) -> PageResult {
+    if !visit.may_read_records {
+        let message = "records are hidden, because other machines can reach this port";
+        let tip = "log in, or start the node with `console.records.anonymous=true`";
+        return Err(PageError::new(StatusCode::FORBIDDEN, message, tip));
+    }
+    match rest {
+        [] => records::list(visit, topic).await,
+        [partition, offset] => match (partition.parse(), offset.parse()) {
+            (Ok(partition), Ok(offset)) => records::one(visit, topic, partition, offset).await,
+            _ => Err(no_such_page()),
+        },
+        _ => Err(no_such_page()),
+    }
+}
+
+async fn change(visit: &Visit, path: &[&str]) -> PageResult {
+    if !visit.may_write {
+        let tip = "use the `tidelog` commands, or start the node with `console.write=true`";
+        return Err(PageError::new(StatusCode::FORBIDDEN, "this console is read-only", tip));
+    }
+    let _permit = visit.limits.pages.acquire().await;
+    match path {
+        ["new-topic"] => topic_changes::create(visit).await,
+        [_, topic, "alter"] => topic_changes::alter(visit, topic).await,
+        [_, topic, "delete"] => topic_changes::delete(visit, topic).await,
+        [_, topic, "produce"] => produce::page(visit, topic).await,
+        [_, group, "reset"] => group_reset::page(visit, group).await,
+        _ => Err(no_such_page()),
+    }
+}
+
+fn no_such_page() -> PageError {
+    PageError::new(StatusCode::NOT_FOUND, "there is no such page", "choose one from the menu")
+}

@@ -1,0 +1,191 @@
+//! Admits HTTP requests to the console, and passes them to the console's thread.
+
+use std::{
+    io,
+    sync::{Arc, OnceLock},
+    thread,
+    time::Duration,
+};
+
+use axum::{
+    body::to_bytes,
+    extract::Request,
+    http::{Method, StatusCode},
+    response::Response,
+};
+use tidelog_client::Relay;
+use tokio::{
+    runtime::Builder,
+    sync::{OnceCell, OwnedSemaphorePermit, Semaphore, mpsc, oneshot},
+    task::{LocalSet, spawn_local},
+};
+
+use crate::{
+    assets, browser_checks,
+    page::PageError,
+    records::scan::TAIL_TIME_MAX,
+    routes,
+    visit::{Fields, Visit, WorkLimits},
+};
+
+/// The size limit of a form, which may hold a record or the offsets of all partitions of a topic.
+const FORM_BYTES_MAX: usize = 512 << 10;
+/// The maximum number of pages that are built at once. Each may hold the metadata of all topics.
+const PAGES_MAX: usize = 4;
+/// The maximum number of tails and searches.
+const SCANS_MAX: usize = 8;
+
+/// The settings of one node's console.
+#[derive(Debug, Clone)]
+pub struct ConsoleConfig {
+    /// Whether users may change anything.
+    pub allows_writes: bool,
+    /// Whether users who have not logged in may read records.
+    pub shows_records_anonymously: bool,
+    /// The accepted names in `Host`, apart from IP addresses and `localhost`.
+    pub hosts: Vec<String>,
+    /// How many connections of the admin port the console may occupy.
+    pub connections_max: usize,
+}
+
+/// The user of one HTTP request.
+#[derive(Debug, Clone)]
+pub struct User {
+    /// The principal, or `None` for a user who has not logged in.
+    pub name: Option<String>,
+    /// Whether the node has users, and this connection may carry a password.
+    pub can_log_in: bool,
+    /// This node's advertised address.
+    pub server: String,
+    /// Sends Kafka requests as this user.
+    pub relay: Arc<dyn Relay>,
+}
+
+/// The reason why a request has no [`User`].
+#[derive(Debug)]
+pub struct LoginFailure {
+    /// The response's status. With 401, the browser asks for a password.
+    pub status: StatusCode,
+    /// What has failed.
+    pub message: String,
+    /// What the user should do.
+    pub tip: &'static str,
+}
+
+/// Counts a connection against the console's limit, from its request until the last clone is
+/// dropped.
+#[derive(Debug, Clone, Default)]
+pub struct ConnectionSlot(Arc<OnceLock<OwnedSemaphorePermit>>);
+
+impl ConnectionSlot {
+    /// Returns how much longer than others this connection may stay open.
+    #[must_use]
+    pub fn extra_time(&self) -> Duration {
+        self.0.get().map_or(Duration::ZERO, |_| TAIL_TIME_MAX)
+    }
+}
+
+/// A request for the console's thread.
+type PageJob = (Visit, oneshot::Sender<Response>);
+
+/// One node's console.
+pub struct Console {
+    config: ConsoleConfig,
+    connections: Arc<Semaphore>,
+    limits: Arc<WorkLimits>,
+    /// The queue of the thread, which starts with the first page.
+    jobs: OnceCell<mpsc::Sender<PageJob>>,
+}
+
+impl Console {
+    /// Creates a console. It costs nothing until it is used.
+    #[must_use]
+    pub fn new(config: ConsoleConfig) -> Console {
+        let scans = Arc::new(Semaphore::new((config.connections_max / 2).clamp(1, SCANS_MAX)));
+        let limits = Arc::new(WorkLimits { pages: Semaphore::new(PAGES_MAX), scans });
+        let connections = Arc::new(Semaphore::new(config.connections_max));
+        Console { config, connections, limits, jobs: OnceCell::new() }
+    }
+
+    /// Responds to a request below [`crate::HOME`]. `login` runs only if the request needs a user.
+    pub async fn respond(
+        &self,
+        request: Request,
+        slot: &ConnectionSlot,
+        login: impl Future<Output = Result<User, LoginFailure>>,
+    ) -> Response {
+        let format = Fields::of_query(request.uri()).format();
+        let mut response = match assets::response(request.uri().path()) {
+            Some(asset) => asset,
+            None => match self.serve(request, slot, login).await {
+                Ok(response) => response,
+                Err(error) => error.respond(format, None),
+            },
+        };
+        browser_checks::protect(response.headers_mut());
+        response
+    }
+
+    async fn serve(
+        &self,
+        request: Request,
+        slot: &ConnectionSlot,
+        login: impl Future<Output = Result<User, LoginFailure>>,
+    ) -> Result<Response, PageError> {
+        let (head, body) = request.into_parts();
+        browser_checks::check(&self.config.hosts, &head.method, &head.headers)?;
+        let user = login.await.map_err(|it| PageError::new(it.status, it.message, it.tip))?;
+        let body = to_bytes(body, FORM_BYTES_MAX).await.map_err(|_| {
+            let message = format!("the form is incomplete or over {} KiB", FORM_BYTES_MAX >> 10);
+            PageError::new(StatusCode::PAYLOAD_TOO_LARGE, message, "use the `tidelog` command")
+        })?;
+        let form = match head.method {
+            Method::GET | Method::HEAD => None,
+            Method::POST => Some(Fields::parse(&body)),
+            _ => return Err(PageError::wrong_method()),
+        };
+        let permit = Arc::clone(&self.connections).try_acquire_owned();
+        let permit = permit.map_err(|_| PageError::busy("too many pages are loading"))?;
+        slot.0.get_or_init(|| permit);
+        let visit = Visit {
+            path: head.uri.path().to_owned(),
+            query: Fields::of_query(&head.uri),
+            form,
+            may_write: self.config.allows_writes,
+            may_read_records: user.name.is_some() || self.config.shows_records_anonymously,
+            user,
+            limits: Arc::clone(&self.limits),
+        };
+        let jobs = self.jobs.get_or_try_init(|| async { start_thread() }).await;
+        let jobs =
+            jobs.map_err(|error| PageError::busy(format!("cannot start a thread: {error}")))?;
+        let (reply, response) = oneshot::channel();
+        // A job that can't be queued is dropped, and so is its reply.
+        let _ = jobs.send((visit, reply)).await;
+        response.await.map_err(|_| {
+            let tip = "the node's log has the details";
+            PageError::new(StatusCode::INTERNAL_SERVER_ERROR, "this page has failed", tip)
+        })
+    }
+}
+
+fn start_thread() -> io::Result<mpsc::Sender<PageJob>> {
+    let (jobs, mut queue) = mpsc::channel(PAGES_MAX);
+    let runtime = Builder::new_current_thread().enable_time().build()?;
+    let run = move || {
+        LocalSet::new().block_on(&runtime, async {
+            while let Some(job) = queue.recv().await {
+                spawn_local(run_job(job));
+            }
+        });
+    };
+    thread::Builder::new().name("console".to_owned()).spawn(run).map(|_| jobs)
+}
+
+async fn run_job((visit, mut reply): PageJob) {
+    tokio::select! {
+        response = routes::respond(&visit) => drop(reply.send(response)),
+        // A change may take several requests, so it goes on even if the browser has left.
+        () = reply.closed(), if visit.form.is_none() => {}
+    }
+}

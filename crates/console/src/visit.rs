@@ -1,0 +1,121 @@
+//! One HTTP request as the pages see it: its user, its URL and its form.
+
+use std::{collections::BTreeMap, fmt::Display, str::FromStr, sync::Arc};
+
+use axum::http::Uri;
+use tidelog_cli::session::Session;
+use tokio::sync::Semaphore;
+
+use crate::{User, page::PageError};
+
+/// The maximum number of fields that are read from a query or a form.
+const FIELDS_MAX: usize = 64;
+/// The query field that names the change which has led to a page.
+pub(crate) const NOTICE: &str = "done";
+
+/// An admitted request.
+#[derive(Clone)]
+pub(crate) struct Visit {
+    /// The URL's path, still percent-encoded.
+    pub path: String,
+    pub query: Fields,
+    /// The fields of a POST request.
+    pub form: Option<Fields>,
+    pub user: User,
+    /// Whether the settings allow changes. The user's ACLs apply too.
+    pub may_write: bool,
+    /// Whether the settings allow this user to see records. The user's ACLs apply too.
+    pub may_read_records: bool,
+    pub limits: Arc<WorkLimits>,
+}
+
+/// The permits that all requests share.
+pub(crate) struct WorkLimits {
+    pub pages: Semaphore,
+    pub scans: Arc<Semaphore>,
+}
+
+/// The representation that a request asks for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Format {
+    Html,
+    Json,
+    /// Server-sent events with the progress of a tail or a search.
+    Events,
+}
+
+/// The fields of a query or a form. An empty field counts as absent.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Fields(BTreeMap<String, String>);
+
+impl Visit {
+    pub async fn session(&self) -> Result<Session, PageError> {
+        Ok(Session::open(self.user.server.clone(), Arc::clone(&self.user.relay)).await?)
+    }
+
+    /// Returns this page's URL with some fields of its query replaced.
+    pub fn url_with(&self, changes: &[(&str, &str)]) -> String {
+        let mut fields = BTreeMap::from_iter(self.query.lasting());
+        fields.extend(changes.iter().copied());
+        fields.retain(|_, value| !value.is_empty());
+        match form_urlencoded::Serializer::new(String::new()).extend_pairs(fields).finish() {
+            query if query.is_empty() => self.path.clone(),
+            query => format!("{}?{query}", self.path),
+        }
+    }
+}
+
+impl Fields {
+    pub fn parse(encoded: &[u8]) -> Fields {
+        Fields(form_urlencoded::parse(encoded).into_owned().take(FIELDS_MAX).collect())
+    }
+
+    pub fn of_query(uri: &Uri) -> Fields {
+        Fields::parse(uri.query().unwrap_or_default().as_bytes())
+    }
+
+    pub fn get(&self, name: &str) -> &str {
+        self.0.get(name).map_or("", String::as_str)
+    }
+
+    /// Returns whether a switch is on.
+    pub fn is_on(&self, name: &str) -> bool {
+        !["", "0", "false"].contains(&self.get(name))
+    }
+
+    /// Returns the fields that links and forms pass on.
+    pub fn lasting(&self) -> impl Iterator<Item = (&str, &str)> {
+        let fields = self.0.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+        fields.filter(|(name, _)| !["format", NOTICE].contains(name))
+    }
+
+    /// Parses a field, unless it is blank.
+    pub fn read<T>(
+        &self,
+        name: &str,
+        parse: impl Fn(&str) -> Result<T, String>,
+    ) -> Result<Option<T>, PageError> {
+        let text = Some(self.get(name).trim()).filter(|text| !text.is_empty());
+        text.map(parse).transpose().map_err(|why| PageError::invalid(name, why))
+    }
+
+    /// Parses an integer of at least `min`, unless the field is blank.
+    pub fn number<T: FromStr + PartialOrd + Display>(
+        &self,
+        name: &str,
+        min: T,
+    ) -> Result<Option<T>, PageError> {
+        self.read(name, |text| {
+            let number = text.parse().ok().filter(|number| *number >= min);
+            number.ok_or_else(|| format!("expected a whole number from {min} on, not {text}"))
+        })
+    }
+
+    pub fn format(&self) -> Format {
+        match self.get("format") {
+            "json" => Format::Json,
+            "events" => Format::Events,
+            _ => Format::Html,
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! Connects the web console to the admin port, the node's logins and its broker.
+
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
+
+use axum::{
+    Extension, Router,
+    body::Bytes,
+    extract::{Request, State},
+    http::{StatusCode, header},
+    response::{Redirect, Response},
+    routing::any,
+};
+use tidelog_broker::{Broker, NodeSettings, config::BrokerSettings};
+use tidelog_console::{
+    ConnectionSlot, Console, ConsoleConfig, HOME, LoginFailure, Relay, RelayedResponse, User,
+};
+use tidelog_types::Principal;
+
+use crate::{
+    monitoring::admin_access::{AdminAccess, Denial, Reader},
+    runtime::sockets::ListenerAddresses,
+};
+
+/// What the console's requests share.
+struct ConsoleState {
+    console: Console,
+    access: Arc<AdminAccess>,
+    /// Whether a listener has users with passwords or tokens.
+    has_logins: bool,
+}
+
+/// Sends Kafka requests through this node's broker, as one user.
+struct UserRelay {
+    broker: Arc<Broker>,
+    user: (Principal, SocketAddr),
+}
+
+/// Returns the console's routes for an admin port that listens on `ip` and admits this many
+/// connections, unless the console is switched off.
+pub fn routes(
+    settings: &NodeSettings,
+    listeners: &[ListenerAddresses],
+    (ip, connections_max): (IpAddr, usize),
+    access: Arc<AdminAccess>,
+) -> Option<Router> {
+    let settings = Some(&settings.broker).filter(|settings| settings.console_enable)?;
+    let mut config = console_config(settings, ip, connections_max);
+    config.hosts.extend(listeners.iter().filter_map(|it| Some(it.advertised.clone()?.host)));
+    let console = Console::new(config);
+    let has_logins = listeners.iter().any(|listener| listener.config.security_protocol.has_sasl());
+    let routes = Router::new()
+        .route("/console", any(Redirect::temporary(HOME)))
+        .route(HOME, any(serve))
+        .route("/console/{*page}", any(serve));
+    Some(routes.with_state(Arc::new(ConsoleState { console, access, has_logins })))
+}
+
+fn console_config(settings: &BrokerSettings, ip: IpAddr, connections_max: usize) -> ConsoleConfig {
+    let named = settings.console_hosts.split(',').map(|host| host.trim().to_owned());
+    let mut hosts = Vec::from_iter(named.filter(|host| !host.is_empty()));
+    // A further name suggests a proxy, through which other machines reach a loopback port.
+    let is_local = ip.to_canonical().is_loopback() && hosts.is_empty();
+    hosts.extend(settings.admin().ok().flatten().map(|endpoint| endpoint.host));
+    ConsoleConfig {
+        allows_writes: settings.console_write,
+        shows_records_anonymously: is_local || settings.console_records_anonymous,
+        hosts,
+        // The others stay free for probes and scrapes.
+        connections_max: connections_max / 2,
+    }
+}
+
+async fn serve(
+    State(state): State<Arc<ConsoleState>>,
+    Extension(reader): Extension<Reader>,
+    Extension(slot): Extension<ConnectionSlot>,
+    request: Request,
+) -> Response {
+    let authorization = request.headers().get(header::AUTHORIZATION).cloned();
+    // On a node without users, the header is meant for a proxy.
+    let authorization = authorization.filter(|_| state.has_logins);
+    let login = async {
+        let identified = state.access.identify(&reader, authorization.as_ref()).await;
+        let (broker, principal) = identified.map_err(login_failure)?;
+        let client = SocketAddr::new(reader.address.ip().to_canonical(), reader.address.port());
+        Ok(User {
+            name: (!principal.is_anonymous()).then(|| principal.as_str().to_owned()),
+            can_log_in: state.has_logins && reader.is_private(),
+            server: broker.relay_address(),
+            relay: Arc::new(UserRelay { broker, user: (principal, client) }),
+        })
+    };
+    state.console.respond(request, &slot, login).await
+}
+
+fn login_failure(denial: Denial) -> LoginFailure {
+    const LOG_IN: &str = "reload the page, and enter the name and the password of a Kafka user. A \
+                          client certificate or a bearer token works too";
+    const USE_TLS: &str = "open it with https://, which needs `admin.listener=https://HOST:PORT`";
+    let (status, message, tip) = match &denial {
+        Denial::NeedsLogin { is_private: true } => {
+            (StatusCode::UNAUTHORIZED, "the console needs a login", LOG_IN)
+        }
+        Denial::LoginFailed(reason) => (StatusCode::UNAUTHORIZED, reason.as_str(), LOG_IN),
+        Denial::NeedsLogin { is_private: false } | Denial::NeedsTls => {
+            (StatusCode::FORBIDDEN, "the console needs an encrypted connection", USE_TLS)
+        }
+        Denial::LacksRight(_) => (StatusCode::FORBIDDEN, "you lack a right", LOG_IN),
+        Denial::Unavailable(reason) => {
+            (StatusCode::SERVICE_UNAVAILABLE, *reason, "/readyz and the node's log say more")
+        }
+    };
+    LoginFailure { status, message: message.to_owned(), tip }
+}
+
+impl Relay for UserRelay {
+    fn exchange<'a>(&'a self, server: &'a str, request: Bytes) -> RelayedResponse<'a> {
+        Box::pin(Arc::clone(&self.broker).relay(self.user.clone(), server, request))
+    }
+}
+
+impl std::fmt::Debug for UserRelay {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("UserRelay").field(&self.user).finish()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn by_default_only_a_loopback_port_shows_records_without_a_login() {
+        for (ip, expected) in [
+            ("127.0.0.1", true),
+            ("::1", true),
+            ("0.0.0.0", false),
+            ("::", false),
+            ("192.0.2.1", false),
+        ] {
+            let config = console_config(&NodeSettings::default().broker, ip.parse().unwrap(), 4);
+            assert_eq!(config.shows_records_anonymously, expected, "{ip}");
+        }
+    }
+}

@@ -1,0 +1,37 @@
+//! Tests the web console in headless Chromium. `node/console.js` has the steps and their checks.
+
+use tidelog_tests::{
+    cluster::Cluster, interactive_process::InteractiveProcess, producer_load::Load,
+    status::run_line, topics::wait_until_in_sync,
+};
+
+use crate::{kafkajs::kafkajs, quick_groups};
+
+#[test]
+fn a_user_runs_a_cluster_under_load_from_the_console() {
+    let options = quick_groups().expect_node_failures().expect_torn_tails();
+    let mut cluster = Cluster::start(3, options.set("console.write", "true"));
+    let bootstrap = cluster.bootstrap();
+    let mut program = kafkajs("console.js");
+    program.arg(format!("http://127.0.0.1:{}/console/", cluster[1].admin_port())).arg(&bootstrap);
+    let mut browser = InteractiveProcess::start(program);
+    let mut run =
+        |steps: &[&str]| steps.iter().for_each(|it| assert_eq!(browser.request(it), "ok"));
+
+    run(&["tour empty"]);
+    let mut load = Load::start_with(&bootstrap, "load", &["--rate", "300"]);
+    load.wait_for_each(1);
+    run(&["createTopic", "produceAndSearch", "tail"]);
+    let consume = || run_line(&format!("tidelog consume orders --group billing -b {bootstrap}"));
+    let (exit, records) = consume();
+    assert_eq!((exit, records.lines().count()), (0, 6), "{records}");
+    run(&["resetGroup", "hostileText", "tables", "tour full", "watchOverview"]);
+
+    wait_until_in_sync(&cluster, "orders", 3);
+    cluster[3].kill();
+    run(&["nodeIsDown 3"]);
+    cluster[3].restart();
+    run(&["hasRecovered", "deleteTopic"]);
+    browser.finish();
+    load.finish_and_verify(&bootstrap);
+}

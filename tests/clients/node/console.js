@@ -1,0 +1,266 @@
+// Uses the web console in headless Chromium. Each line of the input names a step and its arguments,
+// and gets the response "ok". Any error in the browser's console ends the program.
+//
+// usage: node console.js CONSOLE_URL BOOTSTRAP_SERVERS
+// SCREENSHOTS=FOLDER saves each page in light and dark, at 1280 and 390 pixels.
+
+const assert = require("node:assert/strict");
+const { execSync } = require("node:child_process");
+const readline = require("node:readline");
+const { Kafka, logLevel } = require("kafkajs");
+const { chromium } = require("playwright-core");
+
+const [home, bootstrap] = process.argv.slice(2);
+const TIMEOUT_MS = 120000;
+const MARKUP = `"'></title><img src=x onerror=alert(1)><script>alert(2)</script>`;
+const HOSTILE = `${MARKUP}\x1b[2J\0\r\u202e`;
+const SHOWN = MARKUP + String.raw`\u{1b}[2J\u{0}\r\u{202e}`;
+const INVALID_UTF8 = Buffer.from([0x3c, 0xff, 0xc3, 0x28]);
+
+const problems = [];
+let context, page;
+
+const kafka = (clientId) =>
+  new Kafka({
+    clientId,
+    brokers: bootstrap.split(","),
+    logLevel: logLevel.NOTHING,
+    connectionTimeout: 30000,
+    retry: { retries: 20, maxRetryTime: 2000 },
+  });
+const open = (path, tab = page) => tab.goto(home + path);
+const see = (selector, hasText, tab = page) => tab.locator(selector, { hasText }).first().waitFor();
+const texts = (selector) => page.locator(selector).allTextContents();
+
+// Activates a link or a button with the keyboard, and waits for the next page.
+async function follow(role, name, tab = page) {
+  const control = tab.getByRole(role, { name, exact: true }).first();
+  await Promise.all([tab.waitForEvent("load"), control.press("Enter")]);
+}
+
+async function submit(button, fields, tab = page) {
+  for (const [name, value] of Object.entries(fields)) {
+    await tab.locator(`[name="${name}"]:visible`).fill(value);
+  }
+  await follow("button", button, tab);
+}
+
+// Chromium logs an error for each page with an error status. This expects exactly that one.
+async function expectStatus(status, action) {
+  await Promise.all([context.waitForEvent("console"), action()]);
+  assert.match(problems.pop(), new RegExp(`status of ${status}`));
+}
+
+// Checks that the open page fits both widths, and that no user's text has become markup.
+async function inspect(name) {
+  for (const width of [390, 1280]) {
+    await page.setViewportSize({ width, height: 500 });
+    const used = await page.evaluate(() => document.documentElement.scrollWidth);
+    assert(used <= width, `${name} is ${used} pixels wide`);
+    for (const colorScheme of process.env.SCREENSHOTS ? ["dark", "light"] : []) {
+      await page.emulateMedia({ colorScheme });
+      const path = `${process.env.SCREENSHOTS}/${name}-${width}-${colorScheme}.png`;
+      await page.screenshot({ path, fullPage: true, caret: "initial" });
+    }
+  }
+  assert.equal(await page.locator("main img, body script, [onerror]").count(), 0, name);
+  assert.doesNotMatch(await page.content(), /[\x1b\0\u202e\ufffd]/, name);
+}
+
+async function produce(tab, fields) {
+  await open("topics/orders/produce", tab);
+  await submit("Write the record", fields, tab);
+  await see(".box", "The record was written", tab);
+}
+
+const steps = {
+  async tour(state) {
+    const cluster = ["", "/clients", "/transactions", "/access"].map((tab) => `cluster${tab}`);
+    for (const path of ["", "?range=6h", "topics", "groups", ...cluster]) {
+      await open(path);
+      await inspect(`${state}-${path.replace(/\W/g, "_") || "overview"}`);
+      const json = new URL(await page.getByText("This page as JSON").getAttribute("href"), home);
+      assert.equal((await (await fetch(json)).json()).error, undefined);
+    }
+  },
+
+  async createTopic() {
+    await open("topics");
+    await follow("link", "Create a topic");
+    const fields = { name: "orders", partitions: "3", settings: `retention.ms=${MARKUP}` };
+    await expectStatus(400, () => submit("Create the topic", fields));
+    await see("[role=alert]", "retention.ms");
+    await inspect("create-rejected");
+    await submit("Create the topic", { settings: "retention.ms=86400000" });
+    assert.equal(await page.locator("#partitions tbody tr").count(), 3);
+    await inspect("empty-topic");
+    await follow("link", "Records");
+    await see(".empty", "No record here");
+    await inspect("empty-records");
+    await follow("link", "Produce");
+    await inspect("produce");
+  },
+
+  async produceAndSearch() {
+    const value = '{"item":"anchor","count":2}';
+    await produce(page, { key: "customer-7", value, headers: "trace=4bf9", partition: "0" });
+    assert.deepEqual(await texts(".value"), ['{\n  "item": "anchor",\n  "count": 2\n}']);
+    await inspect("record");
+    await produce(page, { value: "another record", partition: "1" });
+    await follow("link", "Records");
+    for (const search of ["customer-7", "trace", "4bf9", "anchor"]) {
+      await submit("Show", { search });
+      await see("h2 .idle", "1 matching record");
+      assert.deepEqual([await texts(".key"), await texts("mark")], [["customer-7"], [search]]);
+    }
+    await inspect("search");
+  },
+
+  async tail() {
+    await submit("Live tail", { search: "" });
+    await inspect("empty-tail");
+    const other = await context.newPage();
+    for (const partition of ["0", "1", "2"]) {
+      await produce(other, { value: `live ${partition}`, partition });
+      await see(".value", `live ${partition}`);
+    }
+    assert.deepEqual(await texts(".value"), ["live 2", "live 1", "live 0"]);
+    await inspect("tail");
+    await page.getByRole("button", { name: "Stop" }).press("Enter");
+    await see("h2 .idle", "Stopped");
+    await produce(other, { value: "while stopped", partition: "0" });
+    await other.close();
+    await follow("link", "Continue");
+    await see(".value", "while stopped");
+    await open("topics/load/records?tail=1");
+    await page.locator(".record").nth(49).waitFor();
+  },
+
+  async resetGroup() {
+    await open("groups");
+    await follow("link", "billing");
+    await inspect("empty-group");
+    await follow("link", "Reset offsets");
+    await submit("Preview", { to: "start" });
+    const effects = ["3 records", "2 records", "1 record"].map((it) => `${it} read again`);
+    assert.deepEqual(await texts("td:last-child"), effects);
+    assert.equal((await (await fetch(`${home}groups/billing?format=json`)).json()).lag, 0);
+    await inspect("reset");
+    await follow("button", "Reset the offsets");
+    await see(".figures div", /^Lag6$/);
+  },
+
+  // The clients stay connected, so that the later pages show them too.
+  async hostileText() {
+    const client = kafka(HOSTILE);
+    const producer = client.producer();
+    await producer.connect();
+    const record = (it) => ({ partition: 2, key: it, value: it, headers: { [HOSTILE]: it } });
+    await open("topics/orders/records?tail=1");
+    await producer.send({ topic: "orders", messages: [INVALID_UTF8, HOSTILE].map(record) });
+    for (const name of ["hostile-tail", "hostile-records"]) {
+      await see(".value", SHOWN);
+      const hex = "3c ff c3 28";
+      const expected = [SHOWN, SHOWN, SHOWN, SHOWN, hex, hex, SHOWN, hex];
+      assert.deepEqual((await texts("samp")).slice(0, 8), expected);
+      await inspect(name);
+      await open("topics/orders/records");
+    }
+
+    const consumer = client.consumer({ groupId: HOSTILE });
+    await consumer.subscribe({ topic: "load" });
+    await consumer.run({ eachBatch: async () => {} });
+    await open("groups");
+    await Promise.all([page.waitForEvent("load"), page.getByText(SHOWN).click()]);
+    await see("h1", SHOWN);
+    await see("#members td", SHOWN);
+    await see("#charts figure", "Unread records");
+    await inspect("hostile-group");
+    await follow("link", "Reset offsets");
+    await expectStatus(400, () => submit("Preview", { to: "end" }));
+    await see("[role=alert]", `has 1 member: ${SHOWN}`);
+    await inspect("hostile-reset");
+    await open("cluster/clients");
+    await see("td", SHOWN);
+
+    const transactional = client.producer({ transactionalId: HOSTILE, transactionTimeout: 900000 });
+    await transactional.connect();
+    await (await transactional.transaction()).send({ topic: "orders", messages: [{ value: "" }] });
+    await open("cluster/transactions");
+    await see("td", SHOWN);
+  },
+
+  async tables() {
+    await open("topics/orders/alter");
+    await submit("Preview", { settings: "retention.ms=3600000", partitions: "52" });
+    await see(".warning", "Records older than 1h will be deleted");
+    await inspect("alter");
+    await follow("button", "Apply the changes");
+    await inspect("settings");
+    await submit("Filter", { "settings.filter": "3600000" });
+    assert.deepEqual((await texts("td")).slice(0, 3), ["retention.ms", "3600000", "topic"]);
+    await follow("link", "Partitions");
+    await follow("link", "Partition ↑");
+    await follow("link", "Next");
+    assert.deepEqual(await texts("#partitions td:first-child"), ["1", "0"]);
+    await inspect("topic");
+  },
+
+  async watchOverview() {
+    await open("");
+    await see("h1", "The cluster is healthy");
+    await see("#charts figure", /produced [1-9]/);
+    await see("#busiest td", "load");
+    await see("#lagging td", "billing");
+    await page.locator('[name="events.filter"]').fill("typed");
+  },
+
+  async nodeIsDown(node) {
+    await see("#health .box", new RegExp(`Broker ${node} at \\S+ is down.*start it again`));
+    await see("h1", "The cluster is not healthy");
+    await see("#events td", `left the ISR`);
+    await inspect("node-down");
+  },
+
+  async hasRecovered() {
+    await see("h1", "The cluster is healthy");
+    // The page was never reloaded.
+    assert.equal(await page.locator(":focus").inputValue(), "typed");
+  },
+
+  async deleteTopic() {
+    await open("topics/orders/delete");
+    await expectStatus(400, () => submit("Delete the topic", { name: "order" }));
+    await inspect("delete");
+    await submit("Delete the topic", { name: "orders" });
+    await expectStatus(404, () => open("topics/orders"));
+    await inspect("not-found");
+  },
+};
+
+async function main() {
+  const browser = await chromium.launch({
+    executablePath: execSync("command -v chromium", { encoding: "utf8" }).trim(),
+    args: ["--disable-gpu", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"],
+  });
+  context = await browser.newContext();
+  context.setDefaultTimeout(TIMEOUT_MS);
+  context.on("console", (it) => it.type() === "error" && problems.push(it.text()));
+  context.on("weberror", (it) => problems.push(it.error().stack));
+  context.on("dialog", (it) => problems.push(`a dialog: ${it.message()}`) && it.dismiss());
+  context.on("request", (it) => it.url().startsWith(home) || problems.push(it.url()));
+  page = await context.newPage();
+  for await (const line of readline.createInterface({ input: process.stdin })) {
+    const [step, ...values] = line.split(" ");
+    await steps[step](...values);
+    assert.deepEqual(problems, [], line);
+    console.log("ok");
+  }
+  await browser.close();
+  process.exit(0);
+}
+
+main().catch(async (error) => {
+  console.error(error, problems, page?.url(), await page?.innerText("body").catch(String));
+  process.exit(1);
+});

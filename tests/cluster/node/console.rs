@@ -1,0 +1,152 @@
+//! Tests the web console's settings, its limits, and paging through records.
+
+use std::{
+    io::{BufRead as _, BufReader, Write as _},
+    net::TcpStream,
+};
+
+use kafka_protocol::messages::ListGroupsRequest;
+use serde_json::json;
+use tidelog_tests::{
+    console::{Console, column},
+    external_programs::wait_until,
+    http,
+    node::{NODE_TIMEOUT, Node, Options},
+    status::run_line,
+    wire::encode,
+};
+
+fn run(node: &Node, script: &str) {
+    let prelude = format!("set -e; export TIDELOG_BOOTSTRAP_SERVERS={}", node.bootstrap());
+    let (exit, output) = run_line(&format!("{prelude}; {script}"));
+    assert_eq!(exit, 0, "{output}");
+}
+
+#[test]
+fn changes_and_records_are_served_only_as_the_settings_allow() {
+    let mut node = Node::start(Options::default());
+    run(&node, "echo payload | tidelog produce t --create");
+    let console = Console::of(&node, &[]);
+    let named = Console::of(&node, &["--header", "Host: proxy.example"]);
+    let foreign = Console::of(&node, &["--data", "name=t", "--header", "Origin: http://other"]);
+    let mut restart_with = |key, value| {
+        node.terminate();
+        node.change(|options| options.set(key, value));
+        node.restart();
+    };
+    let readable = || {
+        let pages = ["", "?format=json", "?format=events", "/0/0"];
+        pages.map(|page| console.get(&format!("topics/t/records{page}"))).map(|(status, _)| status)
+    };
+    for form in
+        ["new-topic", "topics/t/alter", "topics/t/delete", "topics/t/produce", "groups/g/reset"]
+    {
+        let (status, body) = console.post(form, "name=t&confirm=1");
+        assert!(status == 403 && body.contains("console.write=true"), "{form}: {body}");
+    }
+    assert_eq!((readable(), named.get("").0), ([200; 4], 403));
+    restart_with("console.hosts", "other.example, proxy.example");
+    assert_eq!((readable(), named.get("").0), ([403; 4], 200));
+    restart_with("console.records.anonymous", "true");
+    assert_eq!(readable(), [200; 4]);
+    restart_with("console.write", "true");
+    assert_eq!(foreign.get("topics/t/delete").0, 403);
+    assert_eq!(console.get("topics/t/delete?name=t").0, 200);
+    assert_eq!(console.post("topics/t/delete", "name=t").0, 303, "the topic was still there");
+    restart_with("console.enable", "false");
+    assert_eq!(console.get("").0, 404);
+}
+
+#[test]
+fn the_pages_of_a_search_have_each_match_once() {
+    let mut node = Node::start(Options::default());
+    // Each partition has more than one fetch returns.
+    run(
+        &node,
+        "tidelog topic create t -p 5; seq -f '%g:#' 9000 | sed \"s/$/$(printf %0500d 0)/\" | \
+         tidelog produce t -K :",
+    );
+    node.terminate();
+    node.restart();
+    let console = Console::of(&node, &[]);
+    let (mut found, mut cursor) = (Vec::new(), json!(""));
+    while let Some(next) = cursor.as_str() {
+        let page = console.json(&format!("topics/t/records?search=77&cursor={next}"));
+        let keys = column(&page["records"], "/key/text");
+        found.extend(keys.iter().map(|key| key.as_str().unwrap().parse::<u32>().unwrap()));
+        cursor = page["cursor"].clone();
+    }
+    found.sort_unstable();
+    assert_eq!(found, Vec::from_iter((1..=9000).filter(|key| key.to_string().contains("77"))));
+    for (from, first) in [("7", json!(7)), ("-1h", json!(0)), ("2999-01-01", json!(null))] {
+        let page = console.json(&format!("topics/t/records?partition=1&from={from}"));
+        assert_eq!((&page["state"], &page["records"][0]["offset"]), (&json!("finished"), &first));
+    }
+}
+
+#[test]
+fn a_search_stops_at_its_limits_and_says_so() {
+    let node = Node::start(Options::default());
+    let produce = |megabytes, topic| {
+        format!(
+            "head -c {megabytes}M /dev/zero | tidelog produce {topic} --create --input whole -z \
+             zstd"
+        )
+    };
+    run(&node, &[produce(17, "large"), produce(15, "many")].join("; "));
+    let mut wire = node.wire();
+    let mut batch = wire.fetch("many", 0, 1).unwrap().records.to_vec();
+    // Without a producer id, epoch and sequence, the copies are no duplicates.
+    batch[43..57].fill(0xff);
+    tidelog_tests::batch::update_crc(&mut batch);
+    (0..80).for_each(|_| assert_eq!(wire.produce("many", batch.clone().into()).unwrap().0, 0));
+
+    let console = Console::of(&node, &[]);
+    let large = console.json("topics/large/records");
+    assert!(large["notes"].to_string().contains("was not read from offset 0"), "{large}");
+    let many = console.json("topics/many/records?search=x");
+    let is_at_byte_limit = many["state"] == "byte_limit" && many["cursor"] == "0.69";
+    assert!(is_at_byte_limit || many["state"] == "time_limit", "{many}");
+    let value = &console.json("topics/many/records/0/0")["records"][0]["value"];
+    assert_eq!((&value["bytes"], &value["truncated"]), (&json!(15 << 20), &json!(true)));
+}
+
+#[test]
+fn tails_are_limited_and_end_with_their_connections() {
+    let node = Node::start(Options::default());
+    run(&node, "tidelog topic create t");
+    let open_tail = || {
+        let mut socket = TcpStream::connect(("127.0.0.1", node.admin_port())).unwrap();
+        let path = "/console/topics/t/records?tail=1&format=events";
+        write!(socket, "GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
+        let mut lines = BufReader::new(&socket).lines().map(Result::unwrap);
+        assert!(lines.any(|line| line.starts_with("content-security-policy: default-src 'none'")));
+        lines.any(|line| line.contains("data-state=\"running\"")).then_some(socket)
+    };
+    let mut tails = Vec::from_iter(std::iter::from_fn(open_tail).take(9));
+    let console = Console::of(&node, &[]);
+    assert_eq!((tails.len(), console.get("topics/t/records").0), (8, 429));
+    assert_eq!(
+        (console.get("topics").0, http::get(node.admin_port(), "/readyz").unwrap().0),
+        (200, 200)
+    );
+    tails.pop();
+    wait_until("the tail has ended", NODE_TIMEOUT, || console.get("topics/t/records").0 == 200);
+}
+
+#[test]
+fn a_client_is_listed_while_it_is_connected_and_only_with_a_valid_id() {
+    let node = Node::start(Options::default());
+    let console = Console::of(&node, &[]);
+    let connections = || column(&console.json("cluster/clients")["clients"], "/connections");
+    let mut wires = [node.wire(), node.wire(), node.wire()];
+    let mut request = encode(&ListGroupsRequest::default(), 0, 1);
+    for (wire, last_byte_of_id) in wires.iter_mut().zip([b'a', b'a', 0xff]) {
+        *request.last_mut().unwrap() = last_byte_of_id;
+        wire.send_frame(&request).unwrap();
+        assert_eq!(wire.receive_frame().is_ok(), last_byte_of_id.is_ascii());
+    }
+    assert_eq!(connections(), [2]);
+    drop(wires);
+    wait_until("no client is listed", NODE_TIMEOUT, || connections().is_empty());
+}

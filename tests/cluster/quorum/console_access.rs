@@ -1,0 +1,151 @@
+//! Tests that every node's console shows and changes only what its user's ACLs allow.
+
+use std::fs;
+
+use serde_json::{Value, json};
+use tidelog_tests::{
+    cluster::{CLUSTER_TIMEOUT, Cluster},
+    console::{Console, column},
+    external_programs::wait_until,
+    node::{Node, Options},
+    status::run_line,
+};
+
+/// `alice` may read the topic `open` with the group `shared`. `ops` may describe both, and the
+/// cluster. Everything else is for `root` alone.
+const FIXTURE: &str = "
+    tidelog acl add --user alice --consumer --topic open --group shared
+    tidelog acl add --user ops --operation describe --cluster --topic open --group shared
+    tidelog topic create open hidden -p 3 -r 3
+    for partition in 0 1 2; do
+        echo open-value | tidelog produce open -p $partition
+        echo hidden-value | tidelog produce hidden -p $partition
+    done
+    tidelog group reset shared --create -t open -t hidden --to start --yes
+    tidelog group reset other --create -t open --to start --yes";
+const PAGES: [&str; 16] = [
+    "",
+    "topics?internal=1",
+    "topics/open",
+    "topics/open/settings",
+    "topics/open/records",
+    "topics/open/records/1/0",
+    "topics/open/records?format=events",
+    "topics/hiden",
+    "groups",
+    "groups/shared",
+    "groups/shared/reset",
+    "groups/othe",
+    "cluster",
+    "cluster/clients",
+    "cluster/transactions",
+    "cluster/access",
+];
+
+fn start_cluster() -> Cluster {
+    let users = ["root", "alice", "ops", "nobody"];
+    let users = users.map(|name| format!("SCRAM-SHA-256=[name={name},password=secret]"));
+    let options = Options::default()
+        .arguments(&["serve"])
+        .set("admin.metrics.anonymous", "true")
+        .set("sasl.enabled.mechanisms", "SCRAM-SHA-256")
+        .set("sasl.scram.initial.users", &users.join(" "))
+        .set("authorizer.class.name", "org.apache.kafka.metadata.authorizer.StandardAuthorizer")
+        .set("super.users", "User:root")
+        .set("console.write", "true");
+    let mut cluster = Cluster::new(3, options.expect_node_failures().expect_log("PLAINTEXT"));
+    for number in cluster.numbers() {
+        let (controller, node) = (cluster.address(number), &mut cluster[number]);
+        let listeners = format!("SASL_PLAINTEXT://{},CONTROLLER://{controller}", node.bootstrap());
+        let (dir, admin) =
+            (node.dir().display().to_string(), format!("127.0.0.1:{}", node.admin_port()));
+        node.change(|it| it.set("listeners", &listeners).set("advertised.listeners", &listeners));
+        node.change(|it| it.set("log.dirs", &dir).set("admin.listener", &admin));
+    }
+    cluster.restart();
+    for number in cluster.numbers() {
+        wait_until("the users exist", CLUSTER_TIMEOUT, || {
+            console(&cluster[number], "root").get("").0 == 200
+        });
+    }
+    let config = cluster.scratch_path("root.properties");
+    let login = "security.protocol=SASL_PLAINTEXT\nsasl.mechanism=SCRAM-SHA-256\n\
+                 sasl.username=root\nsasl.password=secret";
+    fs::write(&config, login).expect("a writable directory");
+    let (exit, output) = run_line(&format!(
+        "set -e; export TIDELOG_COMMAND_CONFIG={} TIDELOG_BOOTSTRAP_SERVERS={} {FIXTURE}",
+        config.display(),
+        cluster.bootstrap()
+    ));
+    assert_eq!(exit, 0, "{output}");
+    cluster
+}
+
+fn console(node: &Node, user: &str) -> Console {
+    Console::of(node, &["--user", &format!("{user}:secret")])
+}
+
+/// Returns which of some telling texts appear anywhere in a user's pages or their JSON.
+fn seen_by(user: &Console) -> Vec<&'static str> {
+    let all = PAGES.map(|page| user.get(page).1 + &user.json(page).to_string()).concat();
+    let texts = [
+        "\"hidden\"",
+        "hidden?",
+        "\"other\"",
+        "other?",
+        "open-value",
+        "\"nobody\"",
+        "retention.ms",
+        "\"produce_p99_ms\"",
+        "\"__consumer_offsets\"",
+    ];
+    texts.into_iter().filter(|text| all.contains(text)).collect()
+}
+
+#[test]
+fn a_user_sees_and_changes_only_what_kafkas_protocol_allows() {
+    let cluster = start_cluster();
+    let [root, alice, ops] = ["root", "alice", "ops"].map(|user| console(&cluster[1], user));
+    let last_lag = |user: &Console| {
+        let history = &user.json("groups/shared")["history"];
+        let seconds = column(history, "/lag_seconds").pop();
+        (column(history, "/lag").pop(), seconds.as_ref().is_some_and(Value::is_number))
+    };
+    wait_until("the lags are measured", CLUSTER_TIMEOUT, || {
+        column(&root.json("groups")["groups"], "/lag") == [3, 6]
+            && last_lag(&root) == (Some(json!(6)), true)
+    });
+    assert_eq!([&alice, &ops].map(last_lag), [(Some(json!(3)), true), (Some(json!(3)), false)]);
+    // Describe on the cluster lists all groups, but reveals none of their offsets.
+    assert_eq!(column(&ops.json("groups")["groups"], "/lag"), [Value::Null, json!(3)]);
+    wait_until("only root sees the traffic of the hidden topic", CLUSTER_TIMEOUT, || {
+        assert_eq!(root.post("topics/hidden/produce", "value=more").0, 303);
+        let is_busy = root.json("")["busiest_topics"].to_string().contains("hidden");
+        assert!(!ops.json("").to_string().contains("hidden"));
+        is_busy
+    });
+    assert_eq!(seen_by(&root).len(), 9, "each text is somewhere");
+
+    for node in cluster.numbers().map(|number| &cluster[number]) {
+        let [alice, ops, nobody] = ["alice", "ops", "nobody"].map(|user| console(node, user));
+        assert_eq!(seen_by(&nobody), [""; 0]);
+        assert_eq!(seen_by(&alice), ["open-value"]);
+        assert_eq!(seen_by(&ops), ["\"other\"", "\"nobody\"", "\"produce_p99_ms\""]);
+        assert_eq!(column(&alice.json("topics/open/records")["records"], "/offset"), [0; 3]);
+        for page in ["topics/hidden", "topics/hidden/records", "topics/absent", "groups/other"] {
+            assert_eq!(alice.get(page).0, 403, "{page}");
+        }
+        for (page, form) in [
+            ("new-topic", "name=new"),
+            ("topics/open/alter", "partitions=4&confirm=1"),
+            ("topics/open/delete", "name=open"),
+            ("topics/open/produce", "partition=0"),
+            ("groups/shared/reset", "topic=hidden&offsets=0.1&confirm=1"),
+        ] {
+            assert_eq!(alice.post(page, form).0, 403, "{page}");
+        }
+        for stranger in [Console::of(node, &[]), Console::of(node, &["--user", "root:wrong"])] {
+            assert_eq!(stranger.get("").0, 401);
+        }
+    }
+}
