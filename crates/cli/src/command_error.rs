@@ -12,6 +12,8 @@ use crate::output::printable;
 pub enum Exit {
     /// The broker returned an error, an operation failed, or the user declined a prompt.
     Failed,
+    /// The broker kept returning an error that ends when the cluster recovers.
+    Retriable,
     /// TLS or the login failed, or the user lacks a right.
     Refused,
     /// The command line is invalid.
@@ -29,7 +31,7 @@ pub enum Exit {
 impl Exit {
     fn code(self) -> u8 {
         match self {
-            Exit::Failed | Exit::Refused => 1,
+            Exit::Failed | Exit::Retriable | Exit::Refused => 1,
             Exit::Usage => 2,
             Exit::NotFound => 3,
             Exit::Unavailable => 4,
@@ -72,6 +74,7 @@ impl Failure {
         let exit = match ErrorCode::from_wire(code) {
             Some(ErrorCode::UnknownTopicOrPartition | ErrorCode::GroupIdNotFound) => Exit::NotFound,
             Some(ErrorCode::RequestTimedOut) => Exit::Unavailable,
+            Some(code) if code.is_retriable() => Exit::Retriable,
             _ => Exit::Failed,
         };
         Failure::new(exit, message)

@@ -77,7 +77,7 @@ fn read_time<Z: TimeZone>(
         return Ok(DateTime::from_timestamp_millis(milliseconds).map(|time| time.fixed_offset()));
     }
     let ago = text.strip_prefix('-').or_else(|| text.strip_suffix("ago")).map(str::trim);
-    if let Some(ago) = ago.and_then(|ago| humantime::parse_duration(ago).ok()) {
+    if let Some(ago) = ago.and_then(parse_duration) {
         return Ok(before(now, ago).map(|time| time.fixed_offset()));
     }
     // ISO 8601 requires upper case and a `T`, but users type a space.
@@ -89,6 +89,13 @@ fn read_time<Z: TimeZone>(
     }
     let Some(local) = read_local(text, &iso, now) else { return Ok(None) };
     resolve_local_time(local, now.timezone().from_local_datetime(&local)).map(Some)
+}
+
+/// `humantime` panics at 2^64 seconds, which so short a text with such numbers can't reach.
+fn parse_duration(text: &str) -> Option<Duration> {
+    let mut numbers = text.split(char::is_alphabetic);
+    let is_small = text.len() <= 64 && numbers.all(|number| number.trim().len() <= 10);
+    is_small.then(|| humantime::parse_duration(text).ok())?
 }
 
 fn before<Z: TimeZone>(now: &DateTime<Z>, ago: Duration) -> Option<DateTime<Z>> {
@@ -176,6 +183,15 @@ mod tests {
             ("@1766404800123", time("2025-12-22T12:00:00.123+00:00")),
         ] {
             assert_eq!(read(text, &now()), Ok(expected), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_duration_that_overflows_is_an_error() {
+        for text in
+            ["-18446744073709551615s 1000ms", "-1844674407 3709551615s 1000ms", "-9999999999y"]
+        {
+            assert!(parse(text).is_err(), "{text}");
         }
     }
 

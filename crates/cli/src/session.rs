@@ -92,7 +92,7 @@ impl Session {
         Ok(found)
     }
 
-    /// `tidelog topic list --internal`, with each topic's `bytes` as in `tidelog topic describe`.
+    /// `tidelog topic list --internal`, with each topic's `bytes` and the `state` of its replicas.
     pub async fn topics(&mut self) -> Result<Vec<Value>, Failure> {
         self.cluster.refresh(None).await?;
         let log_dirs = log_dirs::describe(&mut self.cluster, None).await;
@@ -100,6 +100,14 @@ impl Session {
             let sizes = topic.partitions.iter().map(|it| log_dirs.leader_bytes(topic.name, it));
             let mut row = topic.to_json();
             row["bytes"] = sizes.sum::<Option<u64>>().into();
+            let partitions = || topic.partitions.iter();
+            row["state"] = if partitions().any(|it| it.leader_id.0 < 0) {
+                "offline".into()
+            } else if partitions().any(|it| it.isr_nodes.len() < it.replica_nodes.len()) {
+                "not in sync".into()
+            } else {
+                "in sync".into()
+            };
             row
         });
         Ok(listed.collect())
@@ -173,6 +181,17 @@ impl Session {
         let ranges = offset_lookup::offset_ranges(cluster, &partitions, isolation).await?;
         let offsets = offset_lookup::resolve(cluster, &ranges, position).await?;
         Ok(offsets.iter().map(|(key, offset)| (key.1, (ranges[key], *offset))).collect())
+    }
+
+    /// Names the located partitions in which an open transaction hides the newest records, if any.
+    pub async fn blocked(
+        &mut self,
+        topic: &str,
+        partitions: impl Iterator<Item = i32>,
+    ) -> Option<String> {
+        let partitions = Vec::from_iter(partitions.map(|index| (topic.to_owned(), index)));
+        let blocked = offset_lookup::blocked_partitions(&mut self.cluster, &partitions).await;
+        blocked.first().map(|_| transaction::show_partitions(&blocked))
     }
 
     /// Starts to read partitions that [`Session::locate`] has found.

@@ -23,10 +23,14 @@ pub(crate) fn may_describe_cluster(activity: &ClusterActivity) -> bool {
     activity.reports.values().all(|report| report.may_describe_cluster)
 }
 
-/// Returns a note for each node that has sent no report.
+/// Returns the reasons why a page may be incomplete or stale.
 pub(crate) fn gaps(activity: &ClusterActivity) -> Vec<String> {
-    let gap = |id| format!("node {id} has sent no figures, so its share is missing");
-    activity.missing.iter().map(gap).collect()
+    let missing = activity.missing.iter().map(|id| format!("the figures of node {id} are missing"));
+    let cut_off = activity.reports.iter().find(|(_, report)| report.lacks_controller);
+    let stale = cut_off.map(|(id, _)| {
+        format!("node {id} has no controller, so this page may be out of date. See the overview")
+    });
+    stale.into_iter().chain(missing).collect()
 }
 
 /// Returns the cluster's rates and percentiles in each interval, oldest first.

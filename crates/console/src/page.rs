@@ -87,6 +87,14 @@ impl PageError {
         PageError::new(StatusCode::METHOD_NOT_ALLOWED, "this page doesn't take that method", tip)
     }
 
+    /// Adds advice for the case that the cluster was not available.
+    pub fn if_unavailable(mut self, advice: &str) -> PageError {
+        if self.status == StatusCode::SERVICE_UNAVAILABLE {
+            self.tip = format!("{}. {advice}", self.tip);
+        }
+        self
+    }
+
     pub fn to_json(&self) -> Value {
         json!({ "message": self.message, "tip": self.tip })
     }
@@ -127,9 +135,11 @@ impl From<Failure> for PageError {
         };
         let (status, default_tip) = match exit {
             Exit::Refused => (StatusCode::FORBIDDEN, ""),
-            Exit::NotFound => (StatusCode::NOT_FOUND, "check the name; it may have been deleted"),
+            Exit::NotFound => {
+                (StatusCode::NOT_FOUND, "check the spelling, or choose from the list")
+            }
             Exit::Failed | Exit::Usage => (StatusCode::BAD_REQUEST, ""),
-            Exit::Unavailable | Exit::Unhealthy | Exit::Interrupted => {
+            Exit::Unavailable | Exit::Retriable | Exit::Unhealthy | Exit::Interrupted => {
                 (StatusCode::SERVICE_UNAVAILABLE, "the overview names the nodes that are down")
             }
         };

@@ -13,6 +13,7 @@ use axum::{
     http::{Method, StatusCode},
     response::Response,
 };
+use percent_encoding::percent_decode;
 use tidelog_client::Relay;
 use tokio::{
     runtime::Builder,
@@ -141,6 +142,12 @@ impl Console {
         })?;
         let form = match head.method {
             Method::GET | Method::HEAD => None,
+            Method::POST if percent_decode(&body).decode_utf8().is_err() => {
+                return Err(PageError::invalid(
+                    "form",
+                    "expected UTF-8; `tidelog produce` takes any bytes",
+                ));
+            }
             Method::POST => Some(Fields::parse(&body)),
             _ => return Err(PageError::wrong_method()),
         };

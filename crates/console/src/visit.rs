@@ -80,7 +80,7 @@ impl Fields {
 
     /// Returns whether a switch is on.
     pub fn is_on(&self, name: &str) -> bool {
-        !["", "0", "false"].contains(&self.get(name))
+        ["1", "true"].contains(&self.get(name))
     }
 
     /// Returns the fields that links and forms pass on.
@@ -107,7 +107,7 @@ impl Fields {
     ) -> Result<Option<T>, PageError> {
         self.read(name, |text| {
             let number = text.parse().ok().filter(|number| *number >= min);
-            number.ok_or_else(|| format!("expected a whole number from {min} on, not {text}"))
+            number.ok_or_else(|| format!("expected a whole number of at least {min}, not {text}"))
         })
     }
 

@@ -63,6 +63,8 @@ impl Window {
 pub struct ActivityReport {
     /// Whether the user has the right that traffic, rates, clients and events need.
     pub may_describe_cluster: bool,
+    /// Whether the node knows no controller, so that its metadata may be stale.
+    pub lacks_controller: bool,
     /// The traffic in each interval in which the node ran, by the interval's end.
     pub traffic: BTreeMap<i64, Traffic>,
     /// The rates of the topics that have traffic.

@@ -22,6 +22,16 @@ fn run(node: &Node, script: &str) {
     assert_eq!(exit, 0, "{output}");
 }
 
+/// Starts a tail of the topic `t`, and returns its further lines unless the node has refused it.
+fn open_tail(node: &Node) -> Option<impl Iterator<Item = String>> {
+    let mut socket = TcpStream::connect(("127.0.0.1", node.admin_port())).expect("a running node");
+    let path = "/console/topics/t/records?tail=1&format=events";
+    write!(socket, "GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n").expect("a running node");
+    let mut lines = BufReader::new(socket).lines().map_while(Result::ok);
+    assert!(lines.any(|line| line.starts_with("content-security-policy: default-src 'none'")));
+    lines.any(|line| line.contains("data-state=\"running\"")).then_some(lines)
+}
+
 #[test]
 fn changes_and_records_are_served_only_as_the_settings_allow() {
     let mut node = Node::start(Options::default());
@@ -35,8 +45,10 @@ fn changes_and_records_are_served_only_as_the_settings_allow() {
         node.restart();
     };
     let readable = || {
-        let pages = ["", "?format=json", "?format=events", "/0/0"];
-        pages.map(|page| console.get(&format!("topics/t/records{page}"))).map(|(status, _)| status)
+        let pages = ["?format=json", "?format=events", "/0/0"];
+        pages
+            .map(|page| console.get(&format!("topics/t/records{page}")))
+            .map(|(_, body)| body.contains("payload"))
     };
     for form in
         ["new-topic", "topics/t/alter", "topics/t/delete", "topics/t/produce", "groups/g/reset"]
@@ -44,11 +56,11 @@ fn changes_and_records_are_served_only_as_the_settings_allow() {
         let (status, body) = console.post(form, "name=t&confirm=1");
         assert!(status == 403 && body.contains("console.write=true"), "{form}: {body}");
     }
-    assert_eq!((readable(), named.get("").0), ([200; 4], 403));
+    assert_eq!((readable(), named.get("").0), ([true; 3], 403));
     restart_with("console.hosts", "other.example, proxy.example");
-    assert_eq!((readable(), named.get("").0), ([403; 4], 200));
+    assert_eq!((readable(), named.get("").0), ([false; 3], 200));
     restart_with("console.records.anonymous", "true");
-    assert_eq!(readable(), [200; 4]);
+    assert_eq!(readable(), [true; 3]);
     restart_with("console.write", "true");
     assert_eq!(foreign.get("topics/t/delete").0, 403);
     assert_eq!(console.get("topics/t/delete?name=t").0, 200);
@@ -85,6 +97,52 @@ fn the_pages_of_a_search_have_each_match_once() {
 }
 
 #[test]
+fn older_records_are_found_across_the_gaps_of_compaction() {
+    let node = Node::start(Options::default().set("log.cleaner.backoff.ms", "100"));
+    run(
+        &node,
+        "tidelog topic create t -c cleanup.policy=compact -c segment.ms=1 -c \
+         min.cleanable.dirty.ratio=0",
+    );
+    run(&node, "{ seq -f %g:kept 70; seq -f same:%g 500; } | tidelog produce t -K :");
+    let console = Console::of(&node, &[]);
+    wait_until("the topic is compacted", NODE_TIMEOUT, || {
+        run(&node, "echo same:last | tidelog produce t -K :");
+        console.get("topics/t/records/0/70").0 == 404
+    });
+    let (mut offsets, mut cursor) = (Vec::new(), json!("0.500"));
+    for expected in [50, 20] {
+        let page = console.json(&format!("topics/t/records?cursor={}", cursor.as_str().unwrap()));
+        assert_eq!(column(&page["records"], "").len(), expected);
+        offsets.extend(column(&page["records"], "/offset"));
+        cursor = page["cursor"].clone();
+    }
+    assert_eq!((json!(offsets), cursor), ((0..70).rev().collect(), json!(null)));
+}
+
+#[test]
+fn invalid_input_is_named_and_changes_nothing() {
+    let node = Node::start(Options::default().set("console.write", "true"));
+    run(&node, "tidelog topic create t -p 1; tidelog group reset g --create -t t --to end --yes");
+    let console = Console::of(&node, &[]);
+    for (page, form, expected) in [
+        ("new-topic", "name=u&partition=4", "partition is no field"),
+        ("new-topic", "name=u&replicas=0", "at least 1"),
+        ("topics/t/produce", "value=%ff", "expected UTF-8"),
+        ("topics/t/produce", "headers=a%3D1%0Ab", "Headers, line 2"),
+        ("topics/t/alter", "partitions=5&confirm=no", "nothing has changed yet"),
+        ("groups/g/reset", "topic=t&offsets=0.9&confirm=1", "the topic lacks some"),
+        ("groups/g/reset", "topic=t&to=-18446744073709551615s+1000ms", "expected start, end"),
+    ] {
+        let (_, body) = console.post(page, form);
+        assert!(body.contains(expected), "{form}: {body}");
+    }
+    assert_eq!(column(&console.json("topics")["topics"], "/partitions"), [1]);
+    let partition = &console.json("groups/g")["partitions"][0];
+    assert_eq!([&partition["committed"], &partition["end"]], [0, 0]);
+}
+
+#[test]
 fn a_search_stops_at_its_limits_and_says_so() {
     let node = Node::start(Options::default());
     let produce = |megabytes, topic| {
@@ -115,15 +173,7 @@ fn a_search_stops_at_its_limits_and_says_so() {
 fn tails_are_limited_and_end_with_their_connections() {
     let node = Node::start(Options::default());
     run(&node, "tidelog topic create t");
-    let open_tail = || {
-        let mut socket = TcpStream::connect(("127.0.0.1", node.admin_port())).unwrap();
-        let path = "/console/topics/t/records?tail=1&format=events";
-        write!(socket, "GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
-        let mut lines = BufReader::new(&socket).lines().map(Result::unwrap);
-        assert!(lines.any(|line| line.starts_with("content-security-policy: default-src 'none'")));
-        lines.any(|line| line.contains("data-state=\"running\"")).then_some(socket)
-    };
-    let mut tails = Vec::from_iter(std::iter::from_fn(open_tail).take(9));
+    let mut tails = Vec::from_iter(std::iter::from_fn(|| open_tail(&node)).take(9));
     let console = Console::of(&node, &[]);
     assert_eq!((tails.len(), console.get("topics/t/records").0), (8, 429));
     assert_eq!(
@@ -132,6 +182,17 @@ fn tails_are_limited_and_end_with_their_connections() {
     );
     tails.pop();
     wait_until("the tail has ended", NODE_TIMEOUT, || console.get("topics/t/records").0 == 200);
+}
+
+#[test]
+fn a_tail_and_its_cursor_cover_partitions_that_are_added_later() {
+    let node = Node::start(Options::default());
+    run(&node, "tidelog topic create t -p 1");
+    let mut tail = open_tail(&node).unwrap();
+    run(&node, "tidelog topic alter t -p 2 --yes; echo payload | tidelog produce t -p 1");
+    assert!(tail.any(|line| line.contains("payload")));
+    let continued = Console::of(&node, &[]).json("topics/t/records?tail=1&cursor=0.0");
+    assert_eq!(column(&continued["records"], "/value/text"), ["payload"]);
 }
 
 #[test]

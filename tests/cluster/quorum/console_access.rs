@@ -16,12 +16,12 @@ use tidelog_tests::{
 const FIXTURE: &str = "
     tidelog acl add --user alice --consumer --topic open --group shared
     tidelog acl add --user ops --operation describe --cluster --topic open --group shared
-    tidelog topic create open hidden -p 3 -r 3
+    tidelog topic create open payroll -p 3 -r 3
     for partition in 0 1 2; do
         echo open-value | tidelog produce open -p $partition
-        echo hidden-value | tidelog produce hidden -p $partition
+        echo payroll-value | tidelog produce payroll -p $partition
     done
-    tidelog group reset shared --create -t open -t hidden --to start --yes
+    tidelog group reset shared --create -t open -t payroll --to start --yes
     tidelog group reset other --create -t open --to start --yes";
 const PAGES: [&str; 16] = [
     "",
@@ -31,7 +31,7 @@ const PAGES: [&str; 16] = [
     "topics/open/records",
     "topics/open/records/1/0",
     "topics/open/records?format=events",
-    "topics/hiden",
+    "topics/payrol",
     "groups",
     "groups/shared",
     "groups/shared/reset",
@@ -89,8 +89,7 @@ fn console(node: &Node, user: &str) -> Console {
 fn seen_by(user: &Console) -> Vec<&'static str> {
     let all = PAGES.map(|page| user.get(page).1 + &user.json(page).to_string()).concat();
     let texts = [
-        "\"hidden\"",
-        "hidden?",
+        "payroll",
         "\"other\"",
         "other?",
         "open-value",
@@ -114,25 +113,26 @@ fn a_user_sees_and_changes_only_what_kafkas_protocol_allows() {
     wait_until("the lags are measured", CLUSTER_TIMEOUT, || {
         column(&root.json("groups")["groups"], "/lag") == [3, 6]
             && last_lag(&root) == (Some(json!(6)), true)
+&& [&alice, &ops].map(last_lag) == [(Some(json!(3)), true), (Some(json!(3)), false)]
+// Describe on the cluster lists all groups, but reveals none of their offsets.
+&& column(&ops.json("groups")["groups"], "/lag") == [Value::Null, json!(3)]
     });
-    assert_eq!([&alice, &ops].map(last_lag), [(Some(json!(3)), true), (Some(json!(3)), false)]);
-    // Describe on the cluster lists all groups, but reveals none of their offsets.
-    assert_eq!(column(&ops.json("groups")["groups"], "/lag"), [Value::Null, json!(3)]);
-    wait_until("only root sees the traffic of the hidden topic", CLUSTER_TIMEOUT, || {
-        assert_eq!(root.post("topics/hidden/produce", "value=more").0, 303);
-        let is_busy = root.json("")["busiest_topics"].to_string().contains("hidden");
-        assert!(!ops.json("").to_string().contains("hidden"));
+    wait_until("only root sees the traffic of the payroll topic", CLUSTER_TIMEOUT, || {
+        assert_eq!(root.post("topics/payroll/produce", "value=more").0, 303);
+        let is_busy = root.json("")["busiest_topics"].to_string().contains("payroll");
+        assert!(!ops.json("").to_string().contains("payroll"));
         is_busy
     });
-    assert_eq!(seen_by(&root).len(), 9, "each text is somewhere");
+    assert_eq!(seen_by(&root).len(), 8, "each text is somewhere");
 
     for node in cluster.numbers().map(|number| &cluster[number]) {
         let [alice, ops, nobody] = ["alice", "ops", "nobody"].map(|user| console(node, user));
+        assert_eq!(nobody.get("").0, 200);
         assert_eq!(seen_by(&nobody), [""; 0]);
         assert_eq!(seen_by(&alice), ["open-value"]);
         assert_eq!(seen_by(&ops), ["\"other\"", "\"nobody\"", "\"produce_p99_ms\""]);
         assert_eq!(column(&alice.json("topics/open/records")["records"], "/offset"), [0; 3]);
-        for page in ["topics/hidden", "topics/hidden/records", "topics/absent", "groups/other"] {
+        for page in ["topics/payroll", "topics/payroll/records", "topics/absent", "groups/other"] {
             assert_eq!(alice.get(page).0, 403, "{page}");
         }
         for (page, form) in [
@@ -140,7 +140,7 @@ fn a_user_sees_and_changes_only_what_kafkas_protocol_allows() {
             ("topics/open/alter", "partitions=4&confirm=1"),
             ("topics/open/delete", "name=open"),
             ("topics/open/produce", "partition=0"),
-            ("groups/shared/reset", "topic=hidden&offsets=0.1&confirm=1"),
+            ("groups/shared/reset", "topic=payroll&offsets=0.1&confirm=1"),
         ] {
             assert_eq!(alice.post(page, form).0, 403, "{page}");
         }

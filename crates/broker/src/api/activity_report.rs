@@ -72,6 +72,7 @@ impl Broker {
     fn cluster_activity(&self, context: &RequestContext, query: &ActivityQuery) -> ActivityReport {
         let is_visible = |topic: &str| self.may_list(context, Resource::topic(topic));
         let mut report = ActivityReport { may_describe_cluster: true, ..ActivityReport::default() };
+        report.lacks_controller = self.raft.status().leader.is_none();
         if let Some(window) = query.traffic {
             report.traffic = lock(&self.metrics.traffic_history).intervals(window);
         }

@@ -23,6 +23,7 @@ use tidelog_net::{
 use tidelog_peers::{ClientRequest, Request, Response, RpcError};
 use tidelog_types::{BrokerId, Principal};
 use tokio::{runtime::Handle, sync::Semaphore, time::timeout};
+use tracing::debug;
 
 use super::{broker::Broker, dispatch::BrokerService, peer_service::complete};
 use crate::config::{NodeSettings, listeners::Listeners};
@@ -155,7 +156,8 @@ fn relayed_frame(response: Result<Response, RpcError>) -> io::Result<Bytes> {
             Err(io::Error::new(io::ErrorKind::Unsupported, "it runs a release without a console"))
         }
         Err(RpcError::NotSent { why } | RpcError::NoResponse { why }) => {
-            Err(io::Error::new(io::ErrorKind::HostUnreachable, why))
+            debug!(why, "a request of the console got no response");
+            Err(io::Error::other("its controller listener doesn't respond"))
         }
     }
 }

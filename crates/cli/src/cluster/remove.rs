@@ -94,7 +94,9 @@ async fn name_lost_majority<T>(
     result: Result<T, Failure>,
     args: &RemoveArgs,
 ) -> Result<T, Failure> {
-    if let Err(Failure::Message { exit: Exit::Failed | Exit::Unavailable, .. }) = &result
+    if let Err(Failure::Message {
+        exit: Exit::Failed | Exit::Retriable | Exit::Unavailable, ..
+    }) = &result
         && let Ok((_, facts)) = Box::pin(collect(&args.brokers)).await
         && let QuorumFacts::Leaderless { .. } = facts.quorum
     {

@@ -32,9 +32,7 @@ pub(super) async fn probe(
 ) -> Result<Responder, Contact> {
     let limit = limit.min(cluster.config.request_timeout);
     match probe_once(cluster, address, limit).await {
-        Err(contact @ (Contact::WrongProtocol(_) | Contact::Silent))
-            if cluster.config.relay.is_some() =>
-        {
+        Err(contact @ (Contact::WrongProtocol(_) | Contact::Silent)) if cluster.is_relayed() => {
             Err(Contact::NotRelayed(contact.failure().unwrap_or_default()))
         }
         // A node closes all of its connections when it stops, and when its lease expires.

@@ -111,6 +111,11 @@ impl PartitionBuffer {
         self.is_at_end = now.duration_since(since) >= EMPTY_FETCH_TIMEOUT;
     }
 
+    /// Records a fetch whose response may have had no room for this partition's new records.
+    pub(super) fn on_left_out(&mut self) {
+        self.is_at_end &= self.empty_since.is_some();
+    }
+
     /// Records a storage error from the broker. Returns how long such errors have lasted.
     pub(crate) fn on_storage_error(&mut self, now: Instant) -> Duration {
         now.duration_since(*self.storage_error_since.get_or_insert(now))

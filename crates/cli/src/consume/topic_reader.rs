@@ -143,6 +143,12 @@ impl Reader {
         Some((partition, records))
     }
 
+    /// Starts to read a further partition, or a finished one again.
+    pub fn add(&mut self, mut log: PartitionBuffer) {
+        log.decompressed_bytes_max = self.limits.decompressed_bytes_max;
+        self.logs.insert(log.partition, log);
+    }
+
     /// Stops reading a partition whose further records the caller doesn't need.
     pub fn remove(&mut self, partition: i32) {
         self.logs.remove(&partition);
@@ -258,11 +264,12 @@ impl Reader {
     }
 
     /// Refreshes the metadata and starts reading any new partitions.
-    pub(super) async fn discover_partitions(&mut self) -> Result<(), Failure> {
+    pub async fn discover_partitions(&mut self) -> Result<(), Failure> {
         self.cluster.find_topics(std::slice::from_ref(&self.topic)).await?;
         for partition in self.cluster.partitions(&self.topic) {
-            let new = || PartitionBuffer::new(partition, 0, None, 0);
-            self.logs.entry(partition).or_insert_with(new);
+            if !self.logs.contains_key(&partition) {
+                self.add(PartitionBuffer::new(partition, 0, None, 0));
+            }
         }
         Ok(())
     }
@@ -385,8 +392,18 @@ impl Reader {
         };
         if records.is_empty() && log.position < log_end {
             // Either the broker had no space in this response, or the records were compacted away.
-            if !may_be_full {
-                log.on_empty_fetch(Instant::now());
+            let was_at_end = log.is_at_end;
+            if may_be_full {
+                log.on_left_out()
+            } else {
+                log.on_empty_fetch(Instant::now())
+            }
+            if log.is_at_end && !was_at_end {
+                self.notes.push(format!(
+                    "partition {} returns nothing from offset {} on: the records are compacted \
+                     away, or its leader is overloaded",
+                    log.partition, log.position
+                ));
             }
             return;
         }

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kafka_protocol::messages::{FetchRequest, fetch_response::PartitionData};
+use kafka_protocol::messages::{BrokerId, FetchRequest, fetch_response::PartitionData};
 use tidelog_client::{
     Cluster,
     request_builders::{FETCH_VERSION, fetch, topic_name},
@@ -21,6 +21,8 @@ const LAG_MAX: i64 = 1_000;
 /// The most that is read behind one committed offset.
 const PARTITION_BYTES_MAX: i32 = 16 << 10;
 const FETCH_BYTES_MAX: i32 = 32 << 20;
+/// The most partitions in a fetch of the console, behind which heartbeats may wait.
+const RELAYED_PARTITIONS_MAX: usize = 32;
 
 /// Returns, for each partition that has one, the lowest of the `committed` offsets that is below
 /// the end but has no record to read behind it. Omits a partition that cannot be read.
@@ -52,18 +54,8 @@ pub(super) async fn find(
 /// Fetches from the offsets, and returns those behind which no record is left.
 async fn without_records(cluster: &mut Cluster, offsets: &Offsets, ends: &Offsets) -> Offsets {
     let mut found = Offsets::new();
-    for (leader, topics) in by_leader(cluster, offsets.keys()) {
-        let Some(leader) = leader else { continue };
+    for (leader, request) in requests(cluster, offsets) {
         let Ok(client) = cluster.broker(leader).await else { continue };
-        let topics = topics.into_iter().flat_map(|(topic, partitions)| {
-            let position = |index| (index, offsets[&(topic.to_owned(), index)]);
-            fetch(topic_name(topic), partitions.into_iter().map(position), PARTITION_BYTES_MAX)
-                .topics
-        });
-        let request = FetchRequest::default()
-            .with_max_bytes(FETCH_BYTES_MAX)
-            .with_isolation_level(Isolation::ReadCommitted as i8)
-            .with_topics(topics.collect());
         let Ok(response) = client.call(&request, FETCH_VERSION).await else { continue };
         for topic in response.responses {
             for fetched in topic.partitions {
@@ -77,6 +69,29 @@ async fn without_records(cluster: &mut Cluster, offsets: &Offsets, ends: &Offset
         }
     }
     found
+}
+
+fn requests(cluster: &Cluster, offsets: &Offsets) -> Vec<(BrokerId, FetchRequest)> {
+    let partitions_max = if cluster.is_relayed() { RELAYED_PARTITIONS_MAX } else { usize::MAX };
+    let mut requests = Vec::new();
+    for (leader, topics) in by_leader(cluster, offsets.keys()) {
+        let Some(leader) = leader else { continue };
+        let led = topics
+            .iter()
+            .flat_map(|(topic, led)| led.iter().map(|index| (topic.to_string(), *index)));
+        for partitions in Vec::from_iter(led).chunks(partitions_max) {
+            let topics = partitions.chunk_by(|a, b| a.0 == b.0).flat_map(|of_topic| {
+                let positions = of_topic.iter().map(|partition| (partition.1, offsets[partition]));
+                fetch(topic_name(&of_topic[0].0), positions, PARTITION_BYTES_MAX).topics
+            });
+            let request = FetchRequest::default()
+                .with_max_bytes(FETCH_BYTES_MAX)
+                .with_isolation_level(Isolation::ReadCommitted as i8)
+                .with_topics(topics.collect());
+            requests.push((leader, request));
+        }
+    }
+    requests
 }
 
 /// Returns whether a fetch from `offset` reached `end` without a record that a consumer would get.

@@ -112,7 +112,7 @@ impl GroupProgress {
             return Err(queries::unknown_group(cluster, name).await);
         };
         let assigned: usize = group.members.iter().map(|member| member.partitions.len()).sum();
-        if cluster.config.relay.is_some() && assigned > CONSOLE_PARTITIONS_MAX {
+        if cluster.is_relayed() && assigned > CONSOLE_PARTITIONS_MAX {
             let why = format!("group {name} has {assigned} partitions, too many for a page");
             return Err(Failure::new(Exit::Failed, why).tip("`tidelog group describe` shows it"));
         }

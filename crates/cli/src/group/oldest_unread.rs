@@ -1,6 +1,9 @@
 //! Reads the timestamp of a group's oldest unread record in each partition, for its lag in seconds.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::{Duration, Instant},
+};
 
 use futures_util::future::join_all;
 use kafka_protocol::messages::{BrokerId, fetch_response::PartitionData};
@@ -18,6 +21,8 @@ const PARTITIONS_MAX: usize = 1_000;
 const BYTES_MAX: usize = 32 << 20;
 /// The number of partitions that are read concurrently.
 const PARTITIONS_AT_ONCE: usize = 16;
+/// The console reads fewer at once, because heartbeats may wait behind them, and not for long.
+const RELAYED_LIMITS: (usize, Duration) = (2, Duration::from_secs(1));
 /// The size of one fetch. A broker exceeds it only to return one whole batch.
 const FETCH_BYTES: i32 = 4 << 10;
 /// The most fetches for one partition. A fetch may return only transaction markers.
@@ -45,7 +50,10 @@ pub(super) async fn find(cluster: &mut Cluster, offsets: &[(&Partition, i64)]) -
     let offsets = &offsets[..offsets.len().min(PARTITIONS_MAX)];
     let (mut found, mut fetched_bytes) = (OldestUnread::default(), 0);
     let mut clients: BTreeMap<BrokerId, Option<Client>> = BTreeMap::new();
-    for chunk in offsets.chunks(PARTITIONS_AT_ONCE) {
+    let (at_once, time_max) =
+        if cluster.is_relayed() { RELAYED_LIMITS } else { (PARTITIONS_AT_ONCE, Duration::MAX) };
+    let started = Instant::now();
+    for chunk in offsets.chunks(at_once) {
         let mut reads = Vec::new();
         for &(partition, offset) in chunk {
             let leader = cluster.leader(&partition.0, partition.1);
@@ -71,7 +79,7 @@ pub(super) async fn find(cluster: &mut Cluster, offsets: &[(&Partition, i64)]) -
             found.timestamps_ms.extend(first.timestamp_ms.map(|ms| (partition.clone(), ms)));
             found.refused_topics.extend(first.is_refused.then(|| partition.0.clone()));
         }
-        if fetched_bytes >= BYTES_MAX {
+        if fetched_bytes >= BYTES_MAX || started.elapsed() >= time_max {
             break;
         }
     }

@@ -39,6 +39,8 @@ pub(crate) const OFFSETS_TOPIC: &str = "__consumer_offsets";
 const GROUPS_AT_ONCE: usize = 100;
 /// The maximum length of a topic's name.
 const TOPIC_BYTES_MAX: u16 = 249;
+/// The memory for a classic group's decoded assignments, enough for 100,000 usual partitions.
+const ASSIGNMENT_BYTES_MAX: usize = 16 << 20;
 
 /// One group in a ListGroups response.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -194,11 +196,12 @@ async fn describe_at(
     if described.group_state.as_str() == "Dead" {
         return Ok(None);
     }
+    let mut bytes_left = ASSIGNMENT_BYTES_MAX;
     Ok(Some(Group {
         name: name.to_owned(),
         state: described.group_state.to_string(),
         kind: "classic",
-        members: described.members.iter().map(classic_member).collect(),
+        members: described.members.iter().map(|it| classic_member(it, &mut bytes_left)).collect(),
     }))
 }
 
@@ -225,12 +228,12 @@ fn consumer_member(member: &consumer_group_describe_response::Member) -> Member 
     }
 }
 
-fn classic_member(member: &DescribedGroupMember) -> Member {
+fn classic_member(member: &DescribedGroupMember, bytes_left: &mut usize) -> Member {
     Member {
         id: member.member_id.to_string(),
         client_id: member.client_id.to_string(),
         host: host(&member.client_host),
-        partitions: assigned(member).unwrap_or_default(),
+        partitions: assigned(member, bytes_left).unwrap_or_default(),
     }
 }
 
@@ -242,7 +245,7 @@ pub(super) fn host(client_host: &str) -> String {
 /// Decodes the partitions assigned to a classic member. Returns `None` for non-consumer groups,
 /// whose assignments have another format. A client wrote the bytes, and the codec would allocate
 /// for whatever count they claim.
-fn assigned(member: &DescribedGroupMember) -> Option<BTreeSet<Partition>> {
+fn assigned(member: &DescribedGroupMember, bytes_left: &mut usize) -> Option<BTreeSet<Partition>> {
     let mut bytes = &member.member_assignment[..];
     bytes.try_get_i16().ok().filter(|version| *version >= 0)?;
     let mut partitions = BTreeSet::new();
@@ -250,6 +253,7 @@ fn assigned(member: &DescribedGroupMember) -> Option<BTreeSet<Partition>> {
         let length = bytes.try_get_u16().ok().filter(|length| *length <= TOPIC_BYTES_MAX)?;
         let topic = str::from_utf8(bytes.split_off(..length.into())?).ok()?;
         for _ in 0..bytes.try_get_i32().ok()? {
+            *bytes_left = bytes_left.checked_sub(size_of::<Partition>() + topic.len())?;
             partitions.insert((topic.to_owned(), bytes.try_get_i32().ok()?));
         }
     }
@@ -482,7 +486,10 @@ mod tests {
     #[test]
     fn an_assignment_that_claims_more_topics_than_it_has_is_unreadable() {
         let bytes = bytes::Bytes::from_static(&[0, 0, 0x7f, 0xff, 0xff, 0xff]);
-        assert_eq!(assigned(&DescribedGroupMember::default().with_member_assignment(bytes)), None);
+        assert_eq!(
+            assigned(&DescribedGroupMember::default().with_member_assignment(bytes), &mut 1000),
+            None
+        );
     }
 
     #[tokio::test]
@@ -517,8 +524,13 @@ mod tests {
             assignment.encode(&mut bytes, known).expect("a lawful assignment");
             let member = DescribedGroupMember::default().with_member_assignment(bytes.freeze());
             let expected = [("t".to_owned(), 0), ("t".to_owned(), 2)].into();
-            assert_eq!(assigned(&member), Some(expected), "version {version}");
+            assert_eq!(assigned(&member, &mut 1000), Some(expected), "version {version}");
+            assert_eq!(assigned(&member, &mut 40), None, "it takes too much memory");
         }
-        assert_eq!(assigned(&DescribedGroupMember::default()), None, "nothing is assigned yet");
+        assert_eq!(
+            assigned(&DescribedGroupMember::default(), &mut 0),
+            None,
+            "nothing is assigned yet"
+        );
     }
 }

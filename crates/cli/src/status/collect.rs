@@ -104,7 +104,7 @@ impl Checks {
         let cluster = &self.facts.cluster;
         // A node that is not up is the likely cause, and has a finding of its own.
         let is_explained = cluster.nodes.keys().any(|id| cluster.state_of(*id) != NodeState::Up);
-        let has_older_release = self.cluster.config.relay.is_some()
+        let has_older_release = self.cluster.is_relayed()
             && cluster.nodes.values().any(|node| node.contact == Contact::NotTried);
         if let Err(Failure::Message { exit, message, .. }) = &result {
             match *exit == Exit::Refused || is_explained || has_older_release {
@@ -220,9 +220,9 @@ impl Checks {
         }
         // The console shows the lags that the coordinators measure, which take no request per
         // group.
-        let lags = match self.cluster.config.relay {
-            None => queries::lags(&mut self.cluster, &groups).await?,
-            Some(_) => BTreeMap::new(),
+        let lags = match self.cluster.is_relayed() {
+            false => queries::lags(&mut self.cluster, &groups).await?,
+            true => BTreeMap::new(),
         };
         let with_lag = |group: ListedGroupInfo| {
             let lag = lags.get(&group.name).copied();

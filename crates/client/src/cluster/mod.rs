@@ -83,7 +83,7 @@ pub struct Cluster {
     /// The connection to `server`.
     pub bootstrap: Client,
     versions: ServedVersions,
-    /// The most recent Metadata response.
+    /// The most recent Metadata response, with its topics sorted by name.
     pub metadata: MetadataResponse,
     clients: BTreeMap<i32, Client>,
     /// The brokers that get no further requests, with the reason.
@@ -137,6 +137,7 @@ impl Cluster {
         if is_brokers_only {
             metadata.topics = std::mem::take(&mut self.metadata.topics);
         }
+        metadata.topics.sort_by(|a, b| a.name.cmp(&b.name));
         self.metadata = metadata;
         Ok(())
     }
@@ -173,10 +174,10 @@ impl Cluster {
 
     /// Returns the cached metadata of a topic.
     pub fn topic(&self, name: &str) -> Option<&MetadataResponseTopic> {
-        let is_named = |topic: &&MetadataResponseTopic| {
-            topic.name.as_ref().is_some_and(|found| found.as_str() == name)
-        };
-        self.metadata.topics.iter().find(is_named)
+        let topics = &self.metadata.topics;
+        let found = topics
+            .binary_search_by_key(&Some(name), |it| it.name.as_ref().map(|name| name.as_str()));
+        topics.get(found.ok()?)
     }
 
     /// Refreshes the metadata until it has all of these topics. Their partitions may lack leaders:
@@ -413,6 +414,11 @@ impl Cluster {
     /// Returns whether the connection goes through a node's operator socket.
     pub fn is_operator(&self) -> bool {
         operator_socket(&self.server).is_some()
+    }
+
+    /// Returns whether the client runs inside a node, where it shares memory and connections.
+    pub fn is_relayed(&self) -> bool {
+        self.config.relay.is_some()
     }
 
     /// Returns false for the other nodes of an operator socket's cluster.

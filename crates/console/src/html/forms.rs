@@ -20,19 +20,33 @@ pub(crate) enum Submitted {
     Done(String),
 }
 
+/// The definition of a form.
+pub(crate) struct Form {
+    /// The names of all fields that a request may have.
+    pub fields: &'static [&'static str],
+    pub view: View,
+}
+
 /// Shows a form, or passes its fields to `submit` and shows the outcome.
 pub(crate) async fn serve(
     visit: &Visit,
     title: &str,
     mut data: Value,
-    view: View,
+    Form { fields, view }: Form,
     submit: impl AsyncFnOnce(&Fields) -> Result<Submitted, PageError>,
 ) -> PageResult {
     if let Some(form) = &visit.form {
+        if let Some((name, _)) = form.lasting().find(|(name, _)| !fields.contains(name)) {
+            let why = format!("{name} is no field; expected {}, URL-encoded", fields.join(", "));
+            return Err(PageError::invalid("form", why));
+        }
         match submit(form).await {
             Ok(Submitted::Preview(preview)) => data["preview"] = preview,
             Ok(Submitted::Done(url)) => return redirect(visit, &url),
-            Err(error) => return error.within(visit, title, data, view),
+            Err(error) => {
+                let advice = "A change may still take effect, so check before you repeat it";
+                return error.if_unavailable(advice).within(visit, title, data, view);
+            }
         }
     }
     show(visit, title, Refresh::Never, &data, view)

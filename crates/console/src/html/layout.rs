@@ -44,8 +44,7 @@ pub(crate) fn document(
                 a.skip href="#content" { "Skip to the content" }
                 (menu(visit))
                 p #offline role="status" hidden {
-                    "This page is out of date: its node doesn't respond. Any other node has the "
-                    "same console."
+                    "This page has lost contact with its node. Reload it, or use another node."
                 }
                 main #content data-live[refresh == Refresh::Live] {
                     @if let Some(text) = visit.and_then(notice) {

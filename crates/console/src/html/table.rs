@@ -264,11 +264,11 @@ fn duration(seconds: u64) -> String {
     }
 }
 
-/// Returns the colour class of a state of a node, a group or a transaction.
+/// Returns the colour class of a state of a node, a topic, a group or a transaction.
 fn tone(state: &str) -> &'static str {
     match state {
-        "up" | "Stable" => "good",
-        "down" | "fenced" | "unreachable" => "problem",
+        "up" | "in sync" | "Stable" => "good",
+        "down" | "offline" | "fenced" | "unreachable" => "problem",
         "Empty" | "Ongoing" => "",
         _ => "warning",
     }

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use axum::http::StatusCode;
 use maud::{Markup, html};
 use serde_json::{Value, json};
-use tidelog_cli::session::ClusterActivity;
 use tidelog_protocol::activity_tagged_field::{ActivityQuery, ClientIdentity};
 
 use super::{NEEDS_DESCRIBE, NO_SAMPLES, ROWS};
@@ -16,7 +15,7 @@ use crate::{
         items, layout,
         table::{Cell, Column, Table, partition_list},
     },
-    page::{PageError, PageResult, Refresh, or_error, show},
+    page::{PageError, PageResult, Refresh, error_box, or_error, show},
     urls,
     visit::Visit,
 };
@@ -134,7 +133,10 @@ pub(crate) async fn quorum_and_moves(visit: &Visit) -> PageResult {
     let window = cluster_activity::window(visit)?;
     let (mut session, mut other) = (visit.session().await?, visit.session().await?);
     let query = ActivityQuery { traffic: Some(window), ..ActivityQuery::default() };
-    let activity = require_describe(session.activity(&query).await?)?;
+    let activity = session.activity(&query).await?;
+    if !may_describe_cluster(&activity) {
+        return refusal(visit);
+    }
     // Without a controller, each of them waits for its timeout.
     let (quorum, moves) = tokio::join!(session.quorum(), other.moves());
     let data = json!({
@@ -168,7 +170,10 @@ pub(crate) async fn quorum_and_moves(visit: &Visit) -> PageResult {
 
 pub(crate) async fn clients(visit: &Visit) -> PageResult {
     let query = ActivityQuery { clients: true, ..ActivityQuery::default() };
-    let activity = require_describe(visit.session().await?.activity(&query).await?)?;
+    let activity = visit.session().await?.activity(&query).await?;
+    if !may_describe_cluster(&activity) {
+        return refusal(visit);
+    }
     let mut clients: BTreeMap<&ClientIdentity, BTreeMap<i32, u64>> = BTreeMap::new();
     let mut gaps = gaps(&activity);
     for (node, report) in &activity.reports {
@@ -202,7 +207,10 @@ pub(crate) async fn transactions(visit: &Visit) -> PageResult {
 
 pub(crate) async fn users_and_acls(visit: &Visit) -> PageResult {
     let mut session = visit.session().await?;
-    require_describe(session.activity(&ActivityQuery::default()).await?)?;
+    let activity = session.activity(&ActivityQuery::default()).await?;
+    if !may_describe_cluster(&activity) {
+        return refusal(visit);
+    }
     let data =
         json!({ "users": or_error(session.users().await), "acls": or_error(session.acls().await) });
     show(visit, "Users and ACLs", Refresh::Never, &data, |visit, data| {
@@ -216,13 +224,14 @@ pub(crate) async fn users_and_acls(visit: &Visit) -> PageResult {
 }
 
 /// Replaces a page that the nodes would leave empty by the reason.
-fn require_describe(activity: ClusterActivity) -> Result<ClusterActivity, PageError> {
-    match may_describe_cluster(&activity) {
-        true => Ok(activity),
-        false => {
-            Err(PageError::new(StatusCode::FORBIDDEN, "you may not see this page", NEEDS_DESCRIBE))
-        }
-    }
+fn refusal(visit: &Visit) -> PageResult {
+    let error = PageError::new(StatusCode::FORBIDDEN, "you may not see this page", NEEDS_DESCRIBE);
+    error.within(
+        visit,
+        "Cluster",
+        json!({}),
+        |visit, data| html! { (header(visit, data)) (error_box(&data["error"])) },
+    )
 }
 
 fn header(visit: &Visit, data: &Value) -> Markup {

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use maud::{Markup, html};
 use serde_json::{Value, json};
-use tidelog_cli::session::parse_position;
+use tidelog_cli::session::{Isolation, Position, parse_position};
 
 use crate::{
     html::{
-        forms::{self, CONFIRM, Submitted, input},
+        forms::{self, CONFIRM, Form, Submitted, input},
         items, string,
         table::{self, Cell, Column},
     },
@@ -38,6 +38,20 @@ pub(crate) async fn page(visit: &Visit, group: &str) -> PageResult {
         // The previewed offsets apply, even if `end` or `-1h` means other ones by now.
         if form.is_on(CONFIRM) {
             let offsets = form.read("offsets", urls::parse_offsets)?.ok_or(missing("offsets"))?;
+            let ends = session
+                .locate(
+                    &topic,
+                    form.number("partition", 0)?,
+                    Position::End,
+                    Isolation::ReadUncommitted,
+                )
+                .await?;
+            if offsets
+                .iter()
+                .any(|(index, offset)| ends.get(index).is_none_or(|(_, end)| offset > end))
+            {
+                return Err(PageError::invalid("offsets", "the topic lacks some; preview again"));
+            }
             session.reset(group, &topic, offsets).await?;
             return Ok(Submitted::Done(urls::group(group) + "?done=reset"));
         }
@@ -48,7 +62,8 @@ pub(crate) async fn page(visit: &Visit, group: &str) -> PageResult {
             urls::encode_offsets(items(&changes).iter().map(|it| (&it["partition"], &it["to"])));
         Ok(Submitted::Preview(json!({ "partitions": changes, "offsets": offsets })))
     };
-    forms::serve(visit, group, data, view, submit).await
+    let form = Form { fields: &["topic", "to", "partition", "offsets", CONFIRM], view };
+    forms::serve(visit, group, data, form, submit).await
 }
 
 fn view(visit: &Visit, data: &Value) -> Markup {

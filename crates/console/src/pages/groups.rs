@@ -8,7 +8,7 @@ use tidelog_protocol::activity_tagged_field::{ActivityQuery, Lag};
 
 use super::ROWS;
 use crate::{
-    cluster_activity::{add_group_lags, window},
+    cluster_activity::{add_group_lags, gaps, window},
     html::{
         charts::{self, TimeChart},
         layout, string,
@@ -32,7 +32,7 @@ const GROUPS: Table = Table {
     ],
     sort: "group",
     rows_per_page: ROWS,
-    empty: "no group yet that you may see. `tidelog consume TOPIC --group NAME` creates one",
+    empty: "found no group that you may see. `tidelog consume TOPIC --group NAME` creates one",
 };
 const FIGURES: [Column; 4] = [
     ("state", "State", Cell::State),
@@ -82,10 +82,12 @@ const PARTITIONS: Table = Table {
 
 pub(crate) async fn list(visit: &Visit) -> PageResult {
     let mut session = visit.session().await?;
-    let (mut groups, gaps) = session.groups().await?;
+    let (mut groups, unlisted) = session.groups().await?;
     let query = ActivityQuery { lags: true, ..ActivityQuery::default() };
-    add_group_lags(&mut groups, &session.activity(&query).await?);
-    let gaps = Vec::from_iter(gaps.iter().map(|gap| format!("some groups may be missing: {gap}")));
+    let activity = session.activity(&query).await?;
+    add_group_lags(&mut groups, &activity);
+    let mut gaps = gaps(&activity);
+    gaps.extend(unlisted.iter().map(|gap| format!("some groups may be missing: {gap}")));
     let data = json!({ "groups": groups, "gaps": gaps });
     show(visit, "Groups", Refresh::Live, &data, |visit, data| {
         html! {
@@ -102,6 +104,7 @@ pub(crate) async fn group(visit: &Visit, group: &str) -> PageResult {
     let mut data = session.group(group).await?;
     let activity =
         session.activity(&ActivityQuery { lag_history, ..ActivityQuery::default() }).await?;
+    data["gaps"] = gaps(&activity).into();
     let history = BTreeMap::from_iter(activity.reports.into_values().flat_map(|it| it.lag_history));
     let points = history.into_iter().map(|(time_s, Lag { records, seconds })| {
         json!({ "time_ms": time_s * 1000, "lag": records, "lag_seconds": seconds })
@@ -111,6 +114,7 @@ pub(crate) async fn group(visit: &Visit, group: &str) -> PageResult {
         let group = string(&data["group"]);
         html! {
             (layout::heading(visit, group, &[("Reset offsets", urls::group(group) + "/reset")]))
+            (layout::warnings(&data["gaps"]))
             (layout::figures(data, &FIGURES))
             (charts::section(visit, "Lag", &CHARTS, &data["history"], NO_HISTORY))
             (MEMBERS.render(visit, &data["members"]))

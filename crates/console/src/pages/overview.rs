@@ -69,7 +69,7 @@ const BUSIEST: Table = Table {
     ],
     sort: "",
     rows_per_page: TOP,
-    empty: "no traffic in the last seconds. `tidelog bench` makes some",
+    empty: "no traffic in the last seconds. A topic appears here while clients use it",
 };
 const LAGGING: Table = Table {
     id: "lagging",
@@ -147,7 +147,7 @@ fn view(visit: &Visit, data: &Value) -> Markup {
     };
     let no_chart = if sees_all { NO_SAMPLES } else { NEEDS_DESCRIBE };
     html! {
-        (health(&data["status"], sees_all))
+        (health(visit, &data["status"], sees_all))
         (charts::section(visit, &title, &CHARTS, &data["traffic"], no_chart))
         (NODES.render(visit, &data["status"]["brokers"]))
         div.columns {
@@ -158,7 +158,7 @@ fn view(visit: &Visit, data: &Value) -> Markup {
     }
 }
 
-fn health(status: &Value, sees_all: bool) -> Markup {
+fn health(visit: &Visit, status: &Value, sees_all: bool) -> Markup {
     let (problems, nodes) = (items(&status["problems"]).len() as u64, items(&status["brokers"]));
     let responding = nodes.iter().filter(|node| node["answers"] == true).count();
     let number = |key: &str| status[key].as_u64().unwrap_or_default();
@@ -167,13 +167,16 @@ fn health(status: &Value, sees_all: bool) -> Markup {
             h1.good[problems == 0].problem[problems > 0] aria-live="polite" {
                 @if problems > 0 { "The cluster is not healthy: " (count(problems, "problem")) }
                 @else if sees_all { "The cluster is healthy" }
-                @else { "What you may see of the cluster is healthy" }
+                @else { "No problem is visible with your rights" }
             }
             p.soft {
                 (responding) " of " (count(nodes.len() as u64, "node")) " responding · "
                 (count(number("topics"), "topic")) " with "
-                (count(number("partitions"), "partition")) " · "
-                (count(items(&status["groups"]).len() as u64, "group"))
+                (count(number("partitions"), "partition"))
+                @if let groups @ 1.. = items(&status["groups"]).len() {
+                    " · " (count(groups as u64, "group"))
+                }
+                @if visit.user.name.is_some() { " · counting only what you may describe" }
             }
             @for finding in items(&status["findings"]) {
                 div class={ "box " (string(&finding["severity"])) } {

@@ -6,7 +6,7 @@ use tidelog_cli::session::NewRecord;
 
 use super::topics::header;
 use crate::{
-    html::forms::{self, Submitted, checkbox, input, text_area},
+    html::forms::{self, Form, Submitted, checkbox, input, text_area},
     page::{PageError, PageResult},
     urls,
     visit::{Fields, Visit},
@@ -23,7 +23,8 @@ pub(crate) async fn page(visit: &Visit, topic: &str) -> PageResult {
         };
         Ok(Submitted::Done(url + "?done=produce"))
     };
-    forms::serve(visit, topic, json!({ "topic": topic }), view, submit).await
+    let form = Form { fields: &["key", "value", "null", "headers", "partition"], view };
+    forms::serve(visit, topic, json!({ "topic": topic }), form, submit).await
 }
 
 fn record_of(form: &Fields) -> Result<NewRecord, PageError> {

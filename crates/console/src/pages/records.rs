@@ -31,13 +31,18 @@ use crate::{
 
 /// How long a scan runs before its page is sent, and between two updates of that page.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(400);
+/// Below a longer list, the link to the next page is repeated.
+const RECORDS_ON_SCREEN: u64 = 5;
 
 pub(crate) async fn list(visit: &Visit, topic: &str) -> PageResult {
     let opened = async { Scan::open(visit, request_of(visit, topic)?).await }.await;
     let mut scan = match (opened, visit.query.format()) {
         (opened, Format::Events) => return Ok(events(visit.clone(), topic.to_owned(), opened)),
         (Ok(scan), _) => scan,
-        (Err(error), _) => return error.within(visit, topic, json!({ "topic": topic }), list_view),
+        (Err(error), _) => {
+            let error = error.if_unavailable("Choose a partition to read those that are available");
+            return error.within(visit, topic, json!({ "topic": topic }), list_view);
+        }
     };
     if visit.query.format() == Format::Json {
         scan.finish().await;
@@ -63,6 +68,9 @@ pub(crate) async fn one(visit: &Visit, topic: &str, partition: i32, offset: i64)
     scan.finish().await;
     let data = data_of(&scan, topic);
     scan.error.map_or(Ok(()), Err)?;
+    if data["state"] != "finished" {
+        return Err(PageError::busy("the record was not read in time"));
+    }
     if items(&data["records"]).is_empty() && items(&data["notes"]).is_empty() {
         let message = format!("found no record at offset {offset} of {topic}-{partition}");
         let tip = "it may be deleted, compacted, not yet written, or a transaction marker";
@@ -82,7 +90,7 @@ fn request_of<'a>(visit: &'a Visit, topic: &'a str) -> Result<ScanRequest<'a>, P
     let cursor = query.read("cursor", urls::parse_offsets)?;
     let kind = match query.read("from", parse_position)? {
         _ if query.is_on("tail") => ScanKind::Tail,
-        None if search.is_empty() && cursor.is_none() => ScanKind::Newest,
+        None if search.is_empty() => ScanKind::Newest,
         from => ScanKind::From(from.unwrap_or(Position::Start)),
     };
     let isolation = match query.is_on("uncommitted") {
@@ -161,7 +169,7 @@ fn results(visit: &Visit, data: &Value) -> Markup {
     let (is_tail, found) = (visit.query.is_on("tail"), items(&data["records"]).len() as u64);
     let summary = match state {
         "" => return html! { div { (error_box(&data["error"])) } },
-        "finished" if data["is_newest"] == true => "Newest records".to_owned(),
+        "finished" if data["is_newest"] == true => count(found, "record") + ", newest first",
         "finished" => count(found, if search.is_empty() { "record" } else { "matching record" }),
         "byte_limit" => "Stopped at the limit on bytes".to_owned(),
         "time_limit" => "Stopped at the limit on time".to_owned(),
@@ -174,7 +182,12 @@ fn results(visit: &Visit, data: &Value) -> Markup {
         _ => "nothing found so far",
     };
     let next = data["cursor"].as_str().map(|cursor| visit.url_with(&[("cursor", cursor)]));
-    let next_label = if state == "finished" { "Next page" } else { "Continue" };
+    let next_label = match state {
+        "finished" if data["is_newest"] == true => "Older records",
+        "finished" => "Next page",
+        _ => "Continue",
+    };
+    let next = html! { @if let Some(url) = next { a.button.idle href=(url) { (next_label) } } };
     html! {
         section.card data-state=(state) {
             div.heading {
@@ -191,13 +204,16 @@ fn results(visit: &Visit, data: &Value) -> Markup {
                         (Cell::Bytes.show(&data["read_bytes"]))
                     }
                     button.streaming #stop type="button" { "Stop" }
-                    @if let Some(url) = next { a.button.idle href=(url) { (next_label) } }
+                    (next)
                 }
             }
             (error_box(&data["error"]))
             (layout::warnings(&data["notes"]))
             @if found == 0 && data["error"].is_null() { (layout::empty(nothing)) }
             (record_list(data, search, "the record's own page shows more"))
+            @if found > RECORDS_ON_SCREEN && data["cursor"].is_string() {
+                div.pager.idle { (next) }
+            }
         }
     }
 }

@@ -8,7 +8,7 @@ use tidelog_client::request_builders::NewTopic;
 use super::topics::header;
 use crate::{
     html::{
-        forms::{self, CONFIRM, Submitted, input, text_area},
+        forms::{self, CONFIRM, Form, Submitted, input, text_area},
         items, layout, string,
         table::{self, Cell, Column},
         text::sentence,
@@ -35,7 +35,8 @@ pub(crate) async fn create(visit: &Visit) -> PageResult {
         visit.session().await?.create_topic(&new).await?;
         Ok(Submitted::Done(urls::topic(new.name) + "?done=create"))
     };
-    forms::serve(visit, "Create a topic", json!({}), create_view, submit).await
+    let form = Form { fields: &["name", "partitions", "replicas", "settings"], view: create_view };
+    forms::serve(visit, "Create a topic", json!({}), form, submit).await
 }
 
 fn create_view(visit: &Visit, data: &Value) -> Markup {
@@ -68,7 +69,8 @@ pub(crate) async fn alter(visit: &Visit, topic: &str) -> PageResult {
             Mode::Apply => Submitted::Done(urls::topic(topic) + "/settings?done=alter"),
         })
     };
-    forms::serve(visit, topic, json!({ "topic": topic }), alter_view, submit).await
+    let form = Form { fields: &["settings", "unset", "partitions", CONFIRM], view: alter_view };
+    forms::serve(visit, topic, json!({ "topic": topic }), form, submit).await
 }
 
 fn alter_view(visit: &Visit, data: &Value) -> Markup {
@@ -105,7 +107,8 @@ pub(crate) async fn delete(visit: &Visit, topic: &str) -> PageResult {
         session.delete_topic(topic).await?;
         Ok(Submitted::Done(urls::page("topics?done=delete")))
     };
-    forms::serve(visit, topic, data, delete_view, submit).await
+    let form = Form { fields: &["name"], view: delete_view };
+    forms::serve(visit, topic, data, form, submit).await
 }
 
 fn delete_view(visit: &Visit, data: &Value) -> Markup {

@@ -23,6 +23,7 @@ const TOPICS: Table = Table {
     title: "Size, rate and lag",
     columns: &[
         ("topic", "Topic", Cell::Topic),
+        ("state", "State", Cell::State),
         ("partitions", "Partitions", Cell::Count),
         ("replicas", "Replicas", Cell::Count),
         ("bytes", "Size", Cell::Bytes),
@@ -103,7 +104,8 @@ pub(crate) async fn list(visit: &Visit) -> PageResult {
         let lags = by_topic.remove(name).unwrap_or_default();
         set_rate(row, has_rates.then_some(rate));
         row["groups"] = lags.len().into();
-        set_lag(row, lags.into_iter().max_by_key(|lag| lag.records));
+        // An unknown lag may be the highest.
+        set_lag(row, lags.into_iter().max_by_key(|lag| lag.records.unwrap_or(i64::MAX)));
     }
     let mut data = json!({ "gaps": gaps(&activity) });
     data["topics"] = topics.into();

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use memchr::memmem::Finder;
 use serde_json::{Value, json};
 use tidelog_cli::session::{
-    FailedPartition, Isolation, PartitionBuffer, Position, ReadLimits, Reader,
+    FailedPartition, Isolation, OffsetRange, PartitionBuffer, Position, ReadLimits, Reader,
 };
 use tidelog_protocol::record_iterator::KeyedRecord;
 use tokio::{
@@ -31,6 +31,8 @@ const FETCH_BYTES_MAX: i32 = 512 << 10;
 const DECOMPRESSED_BYTES_MAX: usize = 16 << 20;
 /// The delay between a tail's fetches, so that it doesn't wake up for every record.
 const TAIL_DELAY: Duration = Duration::from_millis(200);
+/// How often a tail checks for new partitions.
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(5);
 const RECORDS_PER_PAGE: i64 = 50;
 /// How much of a key or a value is shown in a list, and on the record's own page.
 const LISTED_BYTES_MAX: usize = 2 << 10;
@@ -56,8 +58,40 @@ pub(crate) struct ScanRequest<'a> {
     /// The text that a key, a value or a header must contain.
     pub search: &'a str,
     pub isolation: Isolation,
-    /// The unfinished partitions of the previous page, with their next offsets.
+    /// The unfinished partitions of the previous page, with the offsets at which it stopped.
     pub cursor: Option<BTreeMap<i32, i64>>,
+}
+
+/// The offsets that a scan reads in one partition. A tail goes on after the end.
+struct Span {
+    log_start: i64,
+    start: i64,
+    end: i64,
+}
+
+impl Span {
+    /// `resumed` is the partition's entry in the cursor, if there is a cursor.
+    fn new(kind: ScanKind, log: OffsetRange, start: i64, resumed: Option<Option<i64>>) -> Span {
+        // A partition that the cursor omits is new to a tail, and finished otherwise.
+        let omitted = if matches!(kind, ScanKind::From(_)) { log.end } else { log.start };
+        let from = resumed.map_or(start, |offset| offset.unwrap_or(omitted).min(log.end));
+        let (start, end) = match kind {
+            // One more than fits shows that the partition has enough records.
+            ScanKind::Newest => (log.start.max(from - RECORDS_PER_PAGE - 1), from),
+            ScanKind::Single(offset) => (from, log.end.min(offset.saturating_add(1))),
+            ScanKind::From(_) | ScanKind::Tail => (from, log.end),
+        };
+        Span { log_start: log.start, start, end: end.max(start) }
+    }
+
+    fn buffer(&self, partition: i32, kind: ScanKind) -> PartitionBuffer {
+        PartitionBuffer::new(
+            partition,
+            self.start,
+            (kind != ScanKind::Tail).then_some(self.end),
+            self.end,
+        )
+    }
 }
 
 /// A running scan. Dropping it stops it.
@@ -66,12 +100,14 @@ pub(crate) struct Scan {
     reader: Reader,
     finder: Finder<'static>,
     selection: Selection<RecordExcerpt>,
-    /// The offset at which each partition ended when the scan began.
-    ends: BTreeMap<i32, i64>,
-    total_offsets: i64,
+    spans: BTreeMap<i32, Span>,
+    /// The partitions that end at an open transaction.
+    blocked: Option<String>,
     read_records: i64,
     read_bytes: u64,
     deadline: Instant,
+    /// When a tail of all partitions next checks for new ones.
+    next_discovery: Option<Instant>,
     pub error: Option<PageError>,
     _permit: OwnedSemaphorePermit,
 }
@@ -83,28 +119,25 @@ impl Scan {
         let permit =
             permit.map_err(|_| PageError::busy("too many tails and searches are running"))?;
         let (position, keep, time_max) = match kind {
-            ScanKind::Newest => {
-                (Position::BeforeEnd(RECORDS_PER_PAGE), Keep::Latest, SEARCH_TIME_MAX)
-            }
+            ScanKind::Newest => (Position::End, Keep::Latest, SEARCH_TIME_MAX),
             ScanKind::From(position) => (position, Keep::Earliest, SEARCH_TIME_MAX),
             ScanKind::Single(offset) => (Position::Offset(offset), Keep::Earliest, SEARCH_TIME_MAX),
             ScanKind::Tail => (Position::End, Keep::Latest, TAIL_TIME_MAX),
         };
         let mut session = visit.session().await?;
-        let (mut buffers, mut ends, mut total_offsets) = (Vec::new(), BTreeMap::new(), 0);
-        for (index, (range, start)) in session.locate(topic, partition, position, isolation).await?
-        {
-            let start = cursor.as_ref().map_or(start, |it| *it.get(&index).unwrap_or(&range.end));
-            let start = start.min(range.end);
-            let end = match kind {
-                ScanKind::Single(offset) => Some(range.end.min(offset.saturating_add(1))),
-                ScanKind::Tail => None,
-                ScanKind::Newest | ScanKind::From(_) => Some(range.end),
-            };
-            buffers.push(PartitionBuffer::new(index, start, end, range.end));
-            ends.insert(index, range.end);
-            total_offsets += range.end - start;
-        }
+        let located = session.locate(topic, partition, position, isolation).await?;
+        let spans = located.into_iter().map(|(index, (log, start))| {
+            let resumed = cursor.as_ref().map(|cursor| cursor.get(&index).copied());
+            (index, Span::new(kind, log, start, resumed))
+        });
+        let spans = BTreeMap::from_iter(spans);
+        let buffers = spans.iter().map(|(index, span)| span.buffer(*index, kind)).collect();
+        let blocked = match isolation {
+            Isolation::ReadCommitted if kind != ScanKind::Tail => {
+                session.blocked(topic, spans.keys().copied()).await
+            }
+            _ => None,
+        };
         // A plain tail shows only the latest records, so it needn't read the others.
         let may_skip = kind == ScanKind::Tail && search.is_empty();
         let limits = ReadLimits {
@@ -117,11 +150,12 @@ impl Scan {
             reader: session.into_reader(topic, isolation, buffers, limits),
             finder: Finder::new(search).into_owned(),
             selection: Selection::new(keep, RECORDS_PER_PAGE as usize),
-            ends,
-            total_offsets,
+            spans,
+            blocked,
             read_records: 0,
             read_bytes: 0,
             deadline: Instant::now() + time_max,
+            next_discovery: (kind == ScanKind::Tail && partition.is_none()).then(Instant::now),
             error: None,
             _permit: permit,
         })
@@ -172,6 +206,11 @@ impl Scan {
         {
             sleep(TAIL_DELAY).await;
         }
+        if let Some(due) = self.next_discovery.as_mut().filter(|due| **due <= Instant::now()) {
+            *due = Instant::now() + DISCOVERY_INTERVAL;
+            // If the failure lasts, the fetches report it.
+            let _ = self.reader.discover_partitions().await;
+        }
         if let Ok(Err(failure)) = timeout_at(self.deadline, self.reader.fetch()).await {
             self.error = Some(failure.into());
         }
@@ -182,6 +221,21 @@ impl Scan {
             records.iter().for_each(|record| self.offer(partition, record));
             // A small response may decompress to gigabytes, and other pages share this thread.
             yield_now().await;
+        }
+        if self.kind == ScanKind::Newest && self.reader.is_done() && self.reader.failed.is_empty() {
+            self.widen_sparse_spans();
+        }
+    }
+
+    /// Reads further back where compaction or transactions have left too few records.
+    fn widen_sparse_spans(&mut self) {
+        for (index, span) in &mut self.spans {
+            if span.start > span.log_start && !self.selection.deferred.contains_key(index) {
+                span.start =
+                    span.log_start.max(span.end - (span.end - span.start).saturating_mul(4));
+                self.selection.forget(*index);
+                self.reader.add(span.buffer(*index, self.kind));
+            }
         }
     }
 
@@ -213,13 +267,22 @@ impl Scan {
     /// Returns the records and the progress so far, with the `cursor` at which to continue.
     pub fn to_json(&self) -> Value {
         let mut next = BTreeMap::from_iter(self.reader.unfinished());
-        let unread: i64 = next.iter().map(|(index, offset)| self.ends[index] - offset).sum();
-        let progress = 1.0 - unread as f64 / self.total_offsets.max(1) as f64;
-        next.extend(&self.selection.deferred);
+        let unread: i64 = next
+            .iter()
+            .filter_map(|(index, offset)| Some(self.spans.get(index)?.end - offset))
+            .sum();
+        let total: i64 = self.spans.values().map(|span| span.end - span.start).sum();
+        let progress = 1.0 - unread as f64 / total.max(1) as f64;
+        if self.kind != ScanKind::Tail {
+            next.extend(&self.selection.deferred);
+        }
         let can_continue =
-            matches!(self.kind, ScanKind::From(_) | ScanKind::Tail) && !next.is_empty();
+            !next.is_empty() && (self.kind != ScanKind::Newest || self.reader.is_done());
         let mut cursor = can_continue.then(|| urls::encode_offsets(next));
         let mut notes = self.reader.notes.clone();
+        notes.extend(self.blocked.iter().map(|partitions| {
+            format!("an open transaction hides the newest records of {partitions}")
+        }));
         for FailedPartition { partition, offset, why } in self.reader.failed.iter().take(NOTES_MAX)
         {
             notes.push(format!(

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 pub(super) enum Keep {
     /// The earliest, in ascending order. The next page continues after them.
     Earliest,
-    /// The latest, in descending order.
+    /// The latest, in descending order. The next page ends before them.
     Latest,
 }
 
@@ -22,7 +22,7 @@ pub(super) struct Selection<T> {
     /// The highest time so far in each partition. Ranking by it keeps a partition in offset order,
     /// whatever timestamps its producers chose.
     times: BTreeMap<i32, i64>,
-    /// The partitions that have nothing more for this page, with the offset for the next one.
+    /// The partitions with records that don't fit, and the offset at which the next page adjoins.
     pub deferred: BTreeMap<i32, i64>,
 }
 
@@ -49,13 +49,23 @@ impl<T> Selection<T> {
         match self.keep {
             _ if !is_full => None,
             Keep::Earliest => self.kept.pop_last().map(|(displaced, _)| self.defer(displaced)),
-            Keep::Latest => self.kept.pop_first().and(None),
+            Keep::Latest => {
+                let ((_, partition, offset), _) = self.kept.pop_first()?;
+                self.deferred.insert(partition, offset + 1);
+                None
+            }
         }
     }
 
     fn defer(&mut self, (_, partition, offset): Rank) -> i32 {
         self.deferred.entry(partition).and_modify(|it| *it = offset.min(*it)).or_insert(offset);
         partition
+    }
+
+    /// Drops a partition's records, so that it can be offered again from an earlier offset.
+    pub fn forget(&mut self, partition: i32) {
+        self.kept.retain(|rank, _| rank.1 != partition);
+        self.times.remove(&partition);
     }
 
     pub fn is_empty(&self) -> bool {
@@ -106,5 +116,6 @@ mod tests {
     fn the_latest_records_of_all_partitions_come_newest_first() {
         let page = page(Keep::Latest, 3, [(0, 0), (1, 0), (2, 0)].into());
         assert_eq!(page.records(), [(2, 2, &30), (0, 4, &21), (0, 3, &20)]);
+        assert_eq!(page.deferred, [(0, 3), (1, 4), (2, 2)].into());
     }
 }
