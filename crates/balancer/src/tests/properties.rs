@@ -203,8 +203,12 @@ fn draining_copies_only_the_replicas_of_that_broker() {
     }
 }
 
-#[test]
-fn a_cluster_of_100_000_partitions_and_30_brokers_is_balanced() {
-    let layout = Random::new(0).layout(&"-".repeat(30), 27, 1000, 100);
-    assert!(balance(&layout, 0) <= 105);
+mod only_full {
+    use super::*;
+
+    #[test]
+    fn a_cluster_of_100_000_partitions_and_30_brokers_is_balanced() {
+        let layout = Random::new(0).layout(&"-".repeat(30), 27, 1000, 100);
+        assert!(balance(&layout, 0) <= 105);
+    }
 }

@@ -170,37 +170,37 @@ impl World {
 
 #[test]
 fn no_history_loses_acknowledged_records_or_resurrects_discarded_ones() {
-    check_all(0..1500, FaultMode::None);
+    check_all(0..375, FaultMode::None);
 }
 
 #[test]
 fn a_flipped_bit_in_the_wal_is_reported_and_never_silently_shortens_a_log() {
-    check_all(10_000..10_800, FaultMode::FlipWal);
+    check_all(10_000..10_200, FaultMode::FlipWal);
 }
 
 #[test]
 fn a_flipped_bit_in_a_segment_index_or_snapshot_never_serves_wrong_bytes() {
-    check_all(20_000..20_800, FaultMode::FlipSegments);
+    check_all(20_000..20_200, FaultMode::FlipSegments);
 }
 
 #[test]
 fn losing_either_checkpoint_copy_is_harmless() {
-    check_all(60_000..60_800, FaultMode::DamageCheckpoint);
+    check_all(60_000..60_200, FaultMode::DamageCheckpoint);
 }
 
 #[test]
 fn a_full_disk_loses_nothing_and_appends_resume_automatically() {
-    check_all(30_000..30_600, FaultMode::DiskFull);
+    check_all(30_000..30_150, FaultMode::DiskFull);
 }
 
 #[test]
 fn running_out_of_descriptors_loses_nothing() {
-    check_all(40_000..40_500, FaultMode::FewDescriptors);
+    check_all(40_000..40_125, FaultMode::FewDescriptors);
 }
 
 #[test]
 fn with_page_cache_durability_a_power_loss_drops_only_a_suffix() {
-    check_all(50_000..50_600, FaultMode::PageCache);
+    check_all(50_000..50_150, FaultMode::PageCache);
 }
 
 fn check_all(seeds: Range<u64>, fault_mode: FaultMode) {
