@@ -145,16 +145,15 @@ impl Chart {
                 continue;
             };
             let _ = write!(path, "{pen}{},{}", self.x(x), self.y(y));
-            // Add a zero-length segment, or an isolated point would not be drawn.
-            path += if pen == 'M' { "h0" } else { "" };
             pen = 'L';
         }
+        // A point between two gaps has no line, so it needs a marker in any style.
+        let runs = line.points.split(|(_, y)| y.is_none());
+        let marked = runs.filter(|run| line.style == Style::Marked || run.len() == 1);
         html! {
             path class=(line.class()) d=(path) {}
-            @if line.style == Style::Marked {
-                @for (x, y) in line.points.iter().filter_map(|(x, y)| Some((*x, (*y)?))) {
-                    (mark(line.colour, self.x(x), self.y(y)))
-                }
+            @for (x, y) in marked.flatten().filter_map(|(x, y)| Some((*x, (*y)?))) {
+                (mark(line.colour, self.x(x), self.y(y)))
             }
         }
     }

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use futures_util::future::join_all;
 use kafka_protocol::messages::{BrokerId, ListOffsetsRequest, ListOffsetsResponse};
 use tidelog_client::{
     Cluster, is_retriable_code,
@@ -187,14 +188,15 @@ impl OffsetLookup {
     }
 }
 
-/// Lists offsets in a single attempt, and returns those that were available.
+/// Lists offsets in a single attempt, from all leaders at once, and returns those that were
+/// available.
 pub(crate) async fn list_once(
     cluster: &mut Cluster,
     partitions: &[Partition],
     spec: OffsetSpec,
     isolation: Isolation,
 ) -> OffsetLookup {
-    let mut lookup = OffsetLookup::default();
+    let (mut lookup, mut calls) = (OffsetLookup::default(), Vec::new());
     for (leader, topics) in by_leader(cluster, partitions) {
         let Some(leader) = leader else {
             for (topic, partitions) in topics {
@@ -210,14 +212,18 @@ pub(crate) async fn list_once(
             .with_isolation_level(isolation as i8)
             .with_topics(topics.collect());
         match cluster.broker(leader).await {
-            Ok(client) => match client.call(&request, LIST_OFFSETS_VERSION).await {
-                Ok(response) => lookup.add_response(&response),
-                Err(error) => {
-                    cluster.disconnect(leader);
-                    lookup.set_error(cluster.request_failure(leader, &error).into(), Duration::MAX);
-                }
-            },
+            Ok(client) => calls
+                .push(async move { (leader, client.call(&request, LIST_OFFSETS_VERSION).await) }),
             Err(unreachable) => lookup.set_error(unreachable.into(), cluster.failover_timeout()),
+        }
+    }
+    for (leader, response) in join_all(calls).await {
+        match response {
+            Ok(response) => lookup.add_response(&response),
+            Err(error) => {
+                cluster.disconnect(leader);
+                lookup.set_error(cluster.request_failure(leader, &error).into(), Duration::MAX);
+            }
         }
     }
     lookup
@@ -242,9 +248,8 @@ pub(crate) fn by_leader<'a>(
     partitions: impl IntoIterator<Item = &'a Partition>,
 ) -> BTreeMap<Option<BrokerId>, BTreeMap<&'a str, Vec<i32>>> {
     let mut by_leader: BTreeMap<_, BTreeMap<&str, Vec<i32>>> = BTreeMap::new();
-    let leaders = cluster.leaders();
     for (topic, partition) in partitions {
-        let leader = leaders.get(&(topic.as_str(), *partition)).copied();
+        let leader = cluster.leader(topic, *partition);
         by_leader.entry(leader).or_default().entry(topic).or_default().push(*partition);
     }
     by_leader

@@ -272,18 +272,6 @@ impl Cluster {
         self.metadata.brokers.iter().find(|b| b.node_id == found.leader_id).map(|b| b.node_id)
     }
 
-    /// Returns [`Cluster::leader`] of every partition that has one, without a search for each.
-    pub fn leaders(&self) -> BTreeMap<(&str, i32), BrokerId> {
-        let brokers: BTreeSet<BrokerId> = self.metadata.brokers.iter().map(|b| b.node_id).collect();
-        let mut leaders = BTreeMap::new();
-        for topic in &self.metadata.topics {
-            let Some(name) = &topic.name else { continue };
-            let led = topic.partitions.iter().filter(|of| brokers.contains(&of.leader_id));
-            leaders.extend(led.map(|of| ((name.as_str(), of.partition_index), of.leader_id)));
-        }
-        leaders
-    }
-
     /// Returns the given partitions whose leaders are reachable; at least one. Waits while no
     /// partition has a leader, and waits briefly for unreachable leaders to be replaced.
     ///
