@@ -11,7 +11,7 @@ export CARGO_TERM_COLOR="${CARGO_TERM_COLOR:-never}"
 # loses unsynced writes, and is inactive until a test enables it. `rdkafka` is a C library for the
 # load tool.
 # shellcheck disable=SC2034
-WORKSPACE=(--workspace --features tidelog-server/held)
+WORKSPACE=(--workspace --features tidelog-server/power-loss)
 # shellcheck disable=SC2034
 RDKAFKA=(--features tidelog-server/rdkafka)
 

@@ -51,7 +51,7 @@ pub fn tidelog() -> &'static Path {
         }
         let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
         let built = Command::new(cargo)
-            .args(["build", "-p", "tidelog-server", "--features", "held"])
+            .args(["build", "-p", "tidelog-server", "--features", "power-loss"])
             .current_dir(root())
             .status();
         assert!(built.expect("cargo runs").success(), "the broker does not build");

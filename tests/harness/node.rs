@@ -84,7 +84,7 @@ impl Options {
     /// loss.
     pub fn held(self) -> Options {
         const SAID: &str = "the file system holds writes back until they are synced";
-        let mut options = self.env("TIDELOG_TEST_FILE_SYSTEM", "held").expect_log(SAID);
+        let mut options = self.env("TIDELOG_TEST_FILE_SYSTEM", "power-loss").expect_log(SAID);
         // Require the log line: on a build without `held`, the test would silently not simulate a
         // power loss.
         options.required.push(SAID.to_owned());

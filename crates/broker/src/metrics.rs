@@ -19,7 +19,7 @@ use prometheus::{
     Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts,
     Registry,
 };
-use tidelog_journal::{lock, metrics_table};
+use tidelog_base::{lock, metrics_table};
 use tidelog_net::request_handler_trait::Phase;
 use tidelog_protocol::{ApiKey, api_versions::TABLE};
 use tidelog_types::ErrorCode;

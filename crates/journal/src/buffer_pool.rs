@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use memmap2::{Advice, MmapMut};
 
-use crate::lock;
+use tidelog_base::lock;
 
 /// Buffer capacities are rounded up to a multiple of this, so that a buffer fits later reads too.
 const STEP_BYTES: usize = 512 << 10;

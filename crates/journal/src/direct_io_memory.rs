@@ -13,7 +13,9 @@ use std::{
 
 use memmap2::{Advice, MmapMut, MmapRaw, UncheckedAdvice};
 
-use crate::{buffer_pool::HUGE_PAGE_BYTES, env::DIRECT_ALIGN, lock};
+use tidelog_base::lock;
+
+use crate::{buffer_pool::HUGE_PAGE_BYTES, env::DIRECT_ALIGN};
 
 /// The maximum size of a piece. Each stager holds one, which is half empty on average.
 const PIECE_BYTES_MAX: usize = 256 << 10;

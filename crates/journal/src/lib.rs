@@ -22,8 +22,4 @@ pub mod direct_io_memory;
 pub mod direct_write;
 pub mod env;
 pub mod error;
-pub mod metrics_macro;
-mod mutex_ignore_poison;
 pub mod recovery;
-
-pub use mutex_ignore_poison::lock;

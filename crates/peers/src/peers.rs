@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidelog_journal::env::thread_priority;
+use tidelog_base::thread_priority;
 use tidelog_raft::{RaftHandle, Transport};
 use tidelog_types::{BrokerId, Uuid, replication_messages::BrokenLinks};
 use tokio::runtime::{Builder, Handle};

@@ -12,7 +12,7 @@ const FALLBACK_SECONDS: &[f64] =
 const PROPOSE_SECONDS: &[f64] =
     &[0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0];
 
-tidelog_journal::metrics_table! {
+tidelog_base::metrics_table! {
     /// Handles of every metric of one Raft node; clones share them.
     pub struct RaftMetrics {
         /// Reads of metadata log entries that were in memory.

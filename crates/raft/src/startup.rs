@@ -13,9 +13,10 @@ use raft::{
     GetEntriesContext, RawNode, Storage as _,
     eraftpb::{Entry, Snapshot},
 };
+use tidelog_base::thread_priority;
 use tidelog_journal::{
     chain::ChainWriter,
-    env::{FileSystem, thread_priority},
+    env::FileSystem,
     error::{Fatal, die},
 };
 use tracing::debug;

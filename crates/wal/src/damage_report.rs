@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use tidelog_journal::lock;
+use tidelog_base::lock;
 use tidelog_types::Offset;
 
 use crate::{

@@ -1,7 +1,7 @@
 //! The Prometheus metrics of the storage engine. Their handles are resolved once, at registration.
 
 use prometheus::{Gauge, Histogram, HistogramOpts, IntCounter, IntGauge, Registry};
-use tidelog_journal::metrics_table;
+use tidelog_base::metrics_table;
 
 use crate::config::WalConfig;
 

@@ -11,8 +11,9 @@ use std::{
     time::Instant,
 };
 
+use tidelog_base::lock;
 use tidelog_journal::{
-    chain::FilePool, direct_io_memory::Staged, env::FileSystem, error::DiskError, lock,
+    chain::FilePool, direct_io_memory::Staged, env::FileSystem, error::DiskError,
 };
 use tidelog_types::{Entry, LeaderEpoch, Offset, TopicIdPartition};
 

@@ -23,10 +23,8 @@ use std::{
     time::Instant,
 };
 
-use tidelog_journal::{
-    error::{DiskError, Fatal},
-    lock,
-};
+use tidelog_base::lock;
+use tidelog_journal::error::{DiskError, Fatal};
 use tidelog_types::{Entry, Offset, TopicIdPartition};
 
 #[cfg(not(test))]

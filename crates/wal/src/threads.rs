@@ -8,10 +8,8 @@ use std::{
     time::Duration,
 };
 
-use tidelog_journal::{
-    env::thread_priority,
-    error::{Fatal, die},
-};
+use tidelog_base::thread_priority;
+use tidelog_journal::error::{Fatal, die};
 
 use crate::{
     shared_state::{Doorbells, WalShared},

@@ -12,10 +12,10 @@ use std::{
 };
 
 use bytes::Bytes;
+use tidelog_base::lock;
 use tidelog_journal::{
     env::{Caching, FileSystem, OpenMode, write_all_at},
     error::{FsErrorClass, classify},
-    lock,
 };
 use tidelog_types::{LeaderEpoch, Offset, TopicIdPartition, Uuid};
 use tracing::warn;

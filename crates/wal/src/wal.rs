@@ -11,7 +11,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidelog_journal::{env::FileSystem, error::DiskError, lock};
+use tidelog_base::lock;
+use tidelog_journal::{env::FileSystem, error::DiskError};
 use tidelog_types::{TopicIdPartition, replication_messages::DamagedReplica};
 
 use crate::{

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidelog_journal::lock;
+use tidelog_base::lock;
 use tidelog_protocol::activity_tagged_field::{ActivityQuery, ActivityReport, Lag, Window};
 use tidelog_types::acl::{AclOperation, Resource};
 

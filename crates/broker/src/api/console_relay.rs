@@ -14,7 +14,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use tidelog_journal::lock;
+use tidelog_base::lock;
 use tidelog_metadata::record::Endpoint;
 use tidelog_net::{
     ConnectionControl, ReplyBudget, Transport,

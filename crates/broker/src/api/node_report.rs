@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tidelog_journal::lock;
+use tidelog_base::lock;
 use tidelog_metadata::MetadataImage;
 use tidelog_protocol::node_report_tagged_field::{
     NodeProblem, NodeProblemKind as Kind, NodeReport, OfflineLog, PeerTlsState,

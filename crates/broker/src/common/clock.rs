@@ -9,7 +9,7 @@ use std::{
 };
 
 use prometheus::IntGauge;
-use tidelog_journal::lock;
+use tidelog_base::lock;
 use tidelog_types::{Clock, ClockReading};
 use tracing::{info, warn};
 

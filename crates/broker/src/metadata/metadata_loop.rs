@@ -28,7 +28,7 @@ use crossbeam::{
     channel::{Receiver, never},
     select,
 };
-use tidelog_journal::lock;
+use tidelog_base::lock;
 use tidelog_metadata::{
     AlterScramCredential, AutoBalancer, Controller, ControllerConfig, ControllerResult,
     Decommissions, ElectionReason, LeaderChange, MetadataDelta, MetadataImage, MetadataRecord,

@@ -6,7 +6,7 @@ use std::{
 };
 
 use prometheus::{IntGauge, Registry};
-use tidelog_journal::lock;
+use tidelog_base::lock;
 
 use super::series_table::{SeriesTable, gauge_table};
 

@@ -1,7 +1,7 @@
 //! The metrics of logins.
 
 use prometheus::{IntCounter, IntCounterVec};
-use tidelog_journal::metrics_table;
+use tidelog_base::metrics_table;
 
 use super::{counter, counters};
 

@@ -8,7 +8,7 @@ use std::{
 };
 
 use prometheus::IntGauge;
-use tidelog_journal::metrics_table;
+use tidelog_base::metrics_table;
 
 use super::{
     keep_first,

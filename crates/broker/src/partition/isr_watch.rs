@@ -9,7 +9,7 @@ use std::{
     sync::{Arc, Mutex, Weak},
 };
 
-use tidelog_journal::lock;
+use tidelog_base::lock;
 use tidelog_types::BrokerId;
 
 use super::{LockedReplica, Partition};

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, mem, sync::Mutex};
 
-use tidelog_journal::lock;
+use tidelog_base::lock;
 use tidelog_types::TopicIdPartition;
 use tokio::sync::Notify;
 

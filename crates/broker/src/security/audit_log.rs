@@ -136,7 +136,7 @@ fn push_json_string(line: &mut String, text: &str) {
 mod tests {
     use std::sync::Mutex;
 
-    use tidelog_journal::lock;
+    use tidelog_base::lock;
 
     use super::*;
 

@@ -11,7 +11,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use tidelog_journal::lock;
+use tidelog_base::lock;
 use tidelog_metadata::{MetadataImage, record::SecurityProtocol};
 use tidelog_net::{ClientLog, ConnectionInfo, Transport};
 use tidelog_protocol::ApiKey;

@@ -12,7 +12,7 @@ use std::{
 };
 
 use prometheus::IntCounter;
-use tidelog_journal::lock;
+use tidelog_base::lock;
 use tidelog_metadata::image::{ClientQuotasImage, client_quotas::AppliedQuota};
 use tidelog_types::{Clock, Principal, client_quota::QuotaKind};
 use tracing::info;

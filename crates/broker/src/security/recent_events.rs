@@ -12,7 +12,7 @@ use std::{
 };
 
 use lru::LruCache;
-use tidelog_journal::lock;
+use tidelog_base::lock;
 
 /// The maximum number of events. The least recent one is evicted.
 const EVENTS_MAX: usize = 10_000;

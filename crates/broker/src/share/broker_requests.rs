@@ -7,8 +7,8 @@ use std::{
 };
 
 use bytes::Bytes;
+use tidelog_base::lock;
 use tidelog_coordinator::{GroupRequest, GroupResponse, GroupShard, partition_for};
-use tidelog_journal::lock;
 use tidelog_peers::{Request, Response};
 use tidelog_protocol::{ApiKey, batch_validation};
 use tidelog_types::{

@@ -7,7 +7,7 @@ use std::{
     sync::{Arc, Mutex, atomic::AtomicUsize},
 };
 
-use tidelog_journal::lock;
+use tidelog_base::lock;
 use tidelog_replica::share_partition::SharePartition;
 use tidelog_types::{ErrorCode, LeaderEpoch};
 use tokio::sync::{Notify, Semaphore, watch};

@@ -23,8 +23,8 @@ use std::{
 
 use arc_swap::ArcSwap;
 use prometheus::IntGauge;
+use tidelog_base::lock;
 use tidelog_coordinator::{GroupRequest, GroupResponse};
-use tidelog_journal::lock;
 use tidelog_metadata::MetadataImage;
 use tidelog_replica::share_partition::ShareLimits;
 use tidelog_types::{

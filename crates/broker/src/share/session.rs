@@ -7,8 +7,8 @@ use std::{
     time::Duration,
 };
 
+use tidelog_base::lock;
 use tidelog_coordinator::modern_request::GroupError;
-use tidelog_journal::lock;
 use tidelog_protocol::share_groups::ShareResponse;
 use tidelog_replica::share_partition::{RecordLock, SharePartition};
 use tidelog_types::{

@@ -5,7 +5,7 @@
 
 use std::{mem, sync::Arc, time::Duration};
 
-use tidelog_journal::lock;
+use tidelog_base::lock;
 use tidelog_replica::share_partition::SharePartition;
 use tidelog_types::{
     ErrorCode, Offset,

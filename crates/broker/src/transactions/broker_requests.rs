@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidelog_journal::lock;
+use tidelog_base::lock;
 use tidelog_peers::{Request, Response};
 use tidelog_types::{BrokerId, ErrorCode};
 use tokio::{

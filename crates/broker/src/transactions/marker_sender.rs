@@ -11,11 +11,11 @@ use std::{
     time::{Duration, Instant},
 };
 
+use tidelog_base::lock;
 use tidelog_coordinator::transaction::{
     TransactionRequest,
     request::{TopicPartition, WriteMarkers},
 };
-use tidelog_journal::lock;
 use tidelog_peers::{Request, Response};
 use tidelog_types::{
     BrokerId, ErrorCode, TopicIdPartition,

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::lock;
+use tidelog_base::lock;
 
 /// The base rate of zero-filling, in bytes per second, which is low enough not to delay other
 /// writes.

@@ -8,15 +8,13 @@ pub mod disk_reserve;
 #[cfg(any(test, feature = "test-fs"))]
 pub mod fault_injection;
 mod fsync_guarantees;
-pub mod heap_trim;
 #[cfg(any(test, feature = "test-fs"))]
 pub mod mem;
 pub mod os_file_system;
 mod other_open_handles;
 mod page_cache_residency;
-#[cfg(any(test, feature = "held"))]
+#[cfg(any(test, feature = "power-loss"))]
 pub mod power_loss_fs;
-pub mod thread_priority;
 
 use ::std::{
     fmt,

@@ -5,8 +5,9 @@ use std::{path::Path, slice, sync::Arc};
 
 use anyhow::{anyhow, bail};
 use prometheus::Registry;
+use tidelog_base::thread_priority;
 use tidelog_broker::{NodeSettings, random_uuid};
-use tidelog_journal::env::{FileSystem, thread_priority};
+use tidelog_journal::env::FileSystem;
 use tidelog_peers::{FormError, Formed, NodeInfo, PeerMetrics, PeerTls, Peers};
 use tidelog_raft::{RaftHandle, Transport, eraftpb::Message};
 use tidelog_security::tls::NodeTls;

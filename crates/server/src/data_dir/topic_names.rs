@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidelog_journal::lock;
+use tidelog_base::lock;
 use tidelog_metadata::{MetadataRecord, decode_records, snapshot};
 use tidelog_raft::eraftpb::EntryType;
 use tidelog_types::TopicId;

@@ -12,8 +12,8 @@ use std::{
 
 use anyhow::Context as _;
 use prometheus::{IntCounter, Registry};
+use tidelog_base::lock;
 use tidelog_broker::{AuditSink, AuditStream, NodeSettings};
-use tidelog_journal::lock;
 use tracing::error;
 
 /// The file of each stream, in the order of [`AuditStream`]'s variants.

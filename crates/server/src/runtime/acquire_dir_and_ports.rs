@@ -130,7 +130,7 @@ pub fn lock(fs: &dyn FileSystem, dir: &Path) -> anyhow::Result<Box<dyn Send + Sy
 ///
 /// # Errors
 /// Only in test builds, if `TIDELOG_TEST_FILE_SYSTEM` has an unknown value.
-#[cfg(not(feature = "held"))]
+#[cfg(not(feature = "power-loss"))]
 pub fn file_system() -> anyhow::Result<Arc<dyn FileSystem>> {
     Ok(Arc::new(StdFileSystem))
 }
@@ -140,12 +140,12 @@ pub fn file_system() -> anyhow::Result<Arc<dyn FileSystem>> {
 ///
 /// # Errors
 /// If `TIDELOG_TEST_FILE_SYSTEM` has an unknown value.
-#[cfg(feature = "held")]
+#[cfg(feature = "power-loss")]
 pub fn file_system() -> anyhow::Result<Arc<dyn FileSystem>> {
     use tidelog_journal::env::power_loss_fs::HeldFileSystem;
 
     match std::env::var("TIDELOG_TEST_FILE_SYSTEM").as_deref() {
-        Ok("held") => {
+        Ok("power-loss") => {
             tracing::info!(
                 "the file system holds writes back until they are synced: for tests only"
             );

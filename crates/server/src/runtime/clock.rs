@@ -6,13 +6,13 @@ use tidelog_broker::SystemClock;
 use tidelog_types::Clock;
 
 /// Returns the system clock.
-#[cfg(not(feature = "held"))]
+#[cfg(not(feature = "power-loss"))]
 pub fn machine_clock() -> Arc<dyn Clock> {
     Arc::new(SystemClock::default())
 }
 
 /// Returns the system clock, set ahead by `TIDELOG_TEST_CLOCK_AHEAD_MS`.
-#[cfg(feature = "held")]
+#[cfg(feature = "power-loss")]
 pub fn machine_clock() -> Arc<dyn Clock> {
     struct Ahead(SystemClock, i64);
 

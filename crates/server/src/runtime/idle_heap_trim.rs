@@ -6,7 +6,7 @@
 use std::{fs, io, thread, time::Duration};
 
 use rustix::param::{clock_ticks_per_second, page_size};
-use tidelog_journal::env::heap_trim;
+use tidelog_base::heap_trim;
 
 /// The interval between two samples of the process's usage.
 const INTERVAL: Duration = Duration::from_secs(2);

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidelog_journal::lock;
+use tidelog_base::lock;
 use tokio::{
     runtime::Runtime,
     signal::unix::{Signal, SignalKind, signal},

@@ -367,7 +367,7 @@ mod tests {
             ("TIDELOG_NOBODYS", "1"),
             ("TIDELOG_NUM_PARTITONS", "3"),
             ("TIDELOG_PORT", "9092"),
-            ("TIDELOG_TEST_FILE_SYSTEM", "held"),
+            ("TIDELOG_TEST_FILE_SYSTEM", "power-loss"),
         ]);
         let said =
             |remarks: &[Diagnostic]| remarks.iter().map(Diagnostic::to_string).collect::<Vec<_>>();

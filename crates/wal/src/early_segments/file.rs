@@ -10,12 +10,12 @@ use std::{
     },
 };
 
+use tidelog_base::lock;
 use tidelog_journal::{
     buffer_pool::DiskBuffer,
     direct_write::DirectWrite,
     env::{Caching, DIRECT_ALIGN, File, FileSystem, OpenMode, write_all_at},
     error::{DiskError, Fatal},
-    lock,
 };
 use tidelog_types::Offset;
 

@@ -14,11 +14,11 @@ use std::{
 };
 
 use lru::LruCache;
+use tidelog_base::lock;
 use tidelog_journal::{
     buffer_pool::DiskBuffers,
     env::{Caching, File, FileSystem, OpenMode},
     error::{FsErrorClass, classify},
-    lock,
 };
 use tidelog_types::FileBytes;
 

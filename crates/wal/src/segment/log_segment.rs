@@ -10,10 +10,8 @@ use std::{
     },
 };
 
-use tidelog_journal::{
-    env::{Caching, File, OpenMode, write_all_at},
-    lock,
-};
+use tidelog_base::lock;
+use tidelog_journal::env::{Caching, File, OpenMode, write_all_at};
 use tidelog_types::{BATCH_HEADER_LEN, Offset};
 
 use super::{

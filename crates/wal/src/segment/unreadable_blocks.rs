@@ -10,10 +10,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+use tidelog_base::lock;
 use tidelog_journal::{
     env::{File, read_exact_at},
     error::is_unreadable,
-    lock,
 };
 
 /// The unit in which the kernel reports read errors.

@@ -14,10 +14,8 @@ use std::{
     },
 };
 
-use tidelog_journal::{
-    error::{DiskError, Fatal},
-    lock,
-};
+use tidelog_base::lock;
+use tidelog_journal::error::{DiskError, Fatal};
 use tidelog_types::{BatchHeader, Offset, TopicIdPartition};
 
 use super::{Spill, SpillPass, observe_high_watermark};

@@ -6,10 +6,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidelog_journal::{
-    env::{Caching, FileSystem, OpenMode, mem::MemFileSystem},
-    lock,
-};
+use tidelog_base::lock;
+use tidelog_journal::env::{Caching, FileSystem, OpenMode, mem::MemFileSystem};
 use tidelog_types::Offset;
 
 use super::support::*;

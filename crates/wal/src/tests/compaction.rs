@@ -16,11 +16,11 @@ use std::{
 };
 
 use bytes::Bytes;
+use tidelog_base::lock;
 use tidelog_journal::{
     checksum::crc32c,
     env::{FileSystem, fault_injection::FaultFileSystem, mem::MemFileSystem},
     error::Fatal,
-    lock,
 };
 use tidelog_types::{
     BATCH_HEADER_LEN, BatchHeader, Entry, LeaderEpoch, Offset, ProducerId,

@@ -3,10 +3,8 @@
 
 use std::sync::{Arc, Mutex};
 
-use tidelog_journal::{
-    env::{FileSystem, mem::MemFileSystem},
-    lock,
-};
+use tidelog_base::lock;
+use tidelog_journal::env::{FileSystem, mem::MemFileSystem};
 use tidelog_types::{Offset, replication_messages::DamagedReplica};
 
 use super::support::*;

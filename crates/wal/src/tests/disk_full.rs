@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use tidelog_base::lock;
 use tidelog_journal::{
     env::{FileSystem, mem::MemFileSystem},
     error::DiskError,
-    lock,
 };
 use tidelog_types::Offset;
 

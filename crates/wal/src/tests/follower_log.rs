@@ -3,13 +3,11 @@
 
 use std::sync::Arc;
 
-use tidelog_journal::{
-    env::{
-        FileSystem,
-        fault_injection::{Call, Fault, FaultFileSystem},
-        mem::MemFileSystem,
-    },
-    lock,
+use tidelog_base::lock;
+use tidelog_journal::env::{
+    FileSystem,
+    fault_injection::{Call, Fault, FaultFileSystem},
+    mem::MemFileSystem,
 };
 use tidelog_types::{Entry, LeaderEpoch, Offset};
 

@@ -7,13 +7,11 @@ use std::sync::{
 };
 
 use bytes::Bytes;
-use tidelog_journal::{
-    env::{
-        FileSystem,
-        fault_injection::{Call, Fault, FaultFileSystem},
-        mem::MemFileSystem,
-    },
-    lock,
+use tidelog_base::lock;
+use tidelog_journal::env::{
+    FileSystem,
+    fault_injection::{Call, Fault, FaultFileSystem},
+    mem::MemFileSystem,
 };
 use tidelog_types::Offset;
 

@@ -7,10 +7,10 @@ use std::{
     thread,
 };
 
+use tidelog_base::lock;
 use tidelog_journal::{
     env::{FileSystem, os_file_system::StdFileSystem},
     error::DiskError,
-    lock,
 };
 use tidelog_types::Offset;
 

@@ -4,13 +4,11 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
-use tidelog_journal::{
-    env::{
-        FileSystem,
-        fault_injection::{Call, Fault, FaultFileSystem},
-        mem::MemFileSystem,
-    },
-    lock,
+use tidelog_base::lock;
+use tidelog_journal::env::{
+    FileSystem,
+    fault_injection::{Call, Fault, FaultFileSystem},
+    mem::MemFileSystem,
 };
 use tidelog_types::Offset;
 

@@ -3,10 +3,8 @@
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use tidelog_journal::{
-    env::{Caching, FileSystem, OpenMode, mem::MemFileSystem},
-    lock,
-};
+use tidelog_base::lock;
+use tidelog_journal::env::{Caching, FileSystem, OpenMode, mem::MemFileSystem};
 use tidelog_types::Offset;
 
 use super::support::*;

@@ -3,11 +3,11 @@
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use tidelog_base::lock;
 use tidelog_journal::{
     checksum::crc32c,
     env::FileSystem,
     error::{DiskError, Fatal},
-    lock,
 };
 use tidelog_types::{
     BATCH_HEADER_LEN, BatchHeader, Entry, LeaderEpoch, Offset, ProducerEpoch, ProducerId,

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use tidelog_base::lock;
 use tidelog_journal::{
     env::{
         FileSystem,
@@ -10,7 +11,6 @@ use tidelog_journal::{
         mem::MemFileSystem,
     },
     error::{DiskError, Fatal},
-    lock,
 };
 use tidelog_types::Offset;
 

@@ -72,7 +72,7 @@ fn unreadable_segments_affect_neither_startup_nor_other_partitions() {
         assert!(fs.faults_triggered() > 0, "{case}");
         fs.clear();
         let observer = node.log(0).1;
-        *tidelog_journal::lock(&observer.high_watermark) = Offset(11);
+        *tidelog_base::lock(&observer.high_watermark) = Offset(11);
         node.wal.update_settings(id(0), settings);
         node.retain(1_000_000).unwrap();
         assert_eq!(damaged.log_start_offset(), Offset(11), "{case}");
@@ -131,7 +131,7 @@ fn files_are_synced_one_by_one_if_a_file_system_sync_is_unreliable() {
                 make_durable(&mut node, &log);
                 let state =
                     crate::Snapshot { end_offset: log.log_end_offset(), bytes: vec![7; 50].into() };
-                *tidelog_journal::lock(&observer.snapshot) = Some(state);
+                *tidelog_base::lock(&observer.snapshot) = Some(state);
             }
             node.spill().unwrap();
             drop(node);

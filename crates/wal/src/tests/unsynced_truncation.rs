@@ -2,10 +2,8 @@
 
 use std::sync::Arc;
 
-use tidelog_journal::{
-    env::{FileSystem, mem::MemFileSystem},
-    lock,
-};
+use tidelog_base::lock;
+use tidelog_journal::env::{FileSystem, mem::MemFileSystem};
 use tidelog_types::{Entry, Offset};
 
 use super::support::*;

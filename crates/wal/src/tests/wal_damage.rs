@@ -176,8 +176,8 @@ fn a_group_that_hits_a_full_disk_is_written_once_there_is_space() {
     node.append(&log, 1, 100, 2);
     node.append(&log, 1, 5000, 3);
     node.write().unwrap();
-    let acknowledged = || *tidelog_journal::lock(&observer.durable_end);
-    assert_eq!((acknowledged(), *tidelog_journal::lock(&observer.disk_full_count)), (Offset(1), 1));
+    let acknowledged = || *tidelog_base::lock(&observer.durable_end);
+    assert_eq!((acknowledged(), *tidelog_base::lock(&observer.disk_full_count)), (Offset(1), 1));
     assert!(node.wal.append_error().is_some(), "more is refused");
     faults.clear();
     run_until_idle(&mut node);

@@ -16,10 +16,8 @@ use std::sync::{
 
 use bytes::{Buf as _, Bytes};
 use smallvec::SmallVec;
-use tidelog_journal::{
-    direct_io_memory::{Staged, Stager, StagingArea},
-    env::heap_trim,
-};
+use tidelog_base::heap_trim;
+use tidelog_journal::direct_io_memory::{Staged, Stager, StagingArea};
 use tidelog_types::{BATCH_HEADER_LEN, Entry};
 
 use crate::{config::WalConfig, log_state::LogState};

@@ -12,10 +12,10 @@ use std::{
     time::Instant,
 };
 
+use tidelog_base::lock;
 use tidelog_journal::{
     chain::{ChainWriter, header_to_copy},
     error::{DiskError, Fatal},
-    lock,
 };
 use tidelog_types::{BATCH_HEADER_LEN, Entry, LeaderEpoch, Offset, TopicIdPartition};
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tidelog_journal::lock;
+use tidelog_base::lock;
 use tidelog_metadata::control::features::FEATURES;
 use tidelog_net::request_handler_trait::{CloseReason, Handled, Reply};
 use tidelog_protocol::{

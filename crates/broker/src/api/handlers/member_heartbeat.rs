@@ -8,13 +8,13 @@ use kafka_protocol::messages::{
     TopicName,
     consumer_group_heartbeat_response::{Assignment, TopicPartitions},
 };
+use tidelog_base::lock;
 use tidelog_coordinator::{
     GroupRequest, GroupResponse,
     modern_request::{
         GroupError, GroupKind, HeartbeatResult, JOIN_EPOCH, MemberHeartbeat, by_topic,
     },
 };
-use tidelog_journal::lock;
 use tidelog_net::request_handler_trait::{CloseReason, Handled};
 use tidelog_protocol::{Outgoing, RequestError, request};
 use tidelog_types::{

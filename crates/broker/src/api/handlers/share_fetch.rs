@@ -4,8 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use kafka_protocol::messages::{ShareAcknowledgeRequest, ShareFetchRequest};
+use tidelog_base::lock;
 use tidelog_coordinator::{modern_request::GroupError, record::STRING_BYTES_MAX};
-use tidelog_journal::lock;
 use tidelog_net::{ReplyReservation, request_handler_trait::Handled};
 use tidelog_protocol::{
     ApiKey, Outgoing, RequestError, TopicRef, request,

@@ -14,7 +14,7 @@ use std::{
 };
 
 use crossbeam::channel::{Receiver, Sender, bounded};
-use tidelog_journal::lock;
+use tidelog_base::lock;
 use tidelog_peers::{LogOffsets, NextRecord, OffsetsQuery};
 use tidelog_types::{Clock, Offset, TopicIdPartition};
 use tokio::runtime::{Builder, Runtime};

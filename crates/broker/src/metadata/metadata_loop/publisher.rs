@@ -8,7 +8,7 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use tidelog_journal::lock;
+use tidelog_base::lock;
 use tidelog_metadata::{
     MetadataDelta, MetadataImage, MinInsync, RegisterBrokerRequest, TopicDelta,
     control::features::{GROUP_FEATURE, METADATA_FEATURE, SHARE_FEATURE, TRANSACTION_FEATURE},

@@ -6,7 +6,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use tidelog_journal::lock;
+use tidelog_base::lock;
 use tidelog_net::request_handler_trait::ConnectionInfo;
 use tidelog_protocol::activity_tagged_field::ClientIdentity;
 use tidelog_types::Principal;

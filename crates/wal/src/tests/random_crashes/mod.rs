@@ -27,11 +27,11 @@ use std::{
     time::Duration,
 };
 
+use tidelog_base::lock;
 use tidelog_journal::{
     chain::{self, ChainConfig, ChainFile, FileHeader, FoundFiles},
     env::{FileSystem, fault_injection::FaultFileSystem, mem::MemFileSystem},
     error::{DiskError, Fatal},
-    lock,
 };
 use tidelog_types::{Entry, Offset, TopicIdPartition};
 

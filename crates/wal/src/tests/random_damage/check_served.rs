@@ -7,10 +7,10 @@ use std::{
     sync::{Arc, Mutex},
 };
 
+use tidelog_base::lock;
 use tidelog_journal::{
     env::{FileSystem, mem::MemFileSystem},
     error::DiskError,
-    lock,
 };
 use tidelog_types::{BatchHeader, Entry, Offset};
 

@@ -4,7 +4,8 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
-use tidelog_journal::{checksum::crc32c, env::mem::MemFileSystem, lock};
+use tidelog_base::lock;
+use tidelog_journal::{checksum::crc32c, env::mem::MemFileSystem};
 use tidelog_types::{BATCH_HEADER_LEN, Entry, Offset};
 
 use super::{

@@ -1,0 +1,16 @@
+//! Utilities that several crates share.
+//!
+//! Architecture invariant: nothing here knows Kafka, opens a file or socket, or depends on another
+//! Tidelog crate. The pure cores don't use this crate.
+
+mod backoff;
+mod duration;
+pub mod heap_trim;
+pub mod metrics;
+mod mutex;
+pub mod open_files;
+pub mod thread_priority;
+
+pub use backoff::Backoff;
+pub use duration::{parse_duration, parse_timeout};
+pub use mutex::lock;
