@@ -15,8 +15,8 @@ use std::{
 
 use bytes::Bytes;
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
+use tidelog_base::lock;
 use tidelog_broker::config::authorizer_settings::STANDARD_AUTHORIZER;
-use tidelog_journal::lock;
 use tidelog_protocol::kafka_protocol::messages::{
     CreateAclsRequest, FindCoordinatorRequest, GroupId, MetadataRequest, OffsetCommitRequest,
     TopicName,

@@ -6,7 +6,7 @@
 Stock clients produce, consume in groups, and run transactions, while retention and compaction
 delete records. The run fails on a lost, duplicated, reordered or aborted record, on a wrong value
 of a compacted key or a wrong group offset, and if memory, descriptors or disk keep growing.
-docs/soak.md has the details.
+docs/internals/soak.md has the details.
 """
 
 import argparse

@@ -1,7 +1,7 @@
 //! The checkpoint file: the WAL sequence at which recovery starts, and each partition's state at
 //! that point.
 //!
-//! Only one thread writes it. `docs/formats.md` documents the layout.
+//! Only one thread writes it. `docs/internals/formats.md` documents the layout.
 
 mod redundant_copies;
 

@@ -1,7 +1,7 @@
 //! The on-disk format of a WAL frame: one change to one partition, plus the sequence that was
 //! durable when it was written.
 //!
-//! `docs/formats.md` documents the same layout.
+//! `docs/internals/formats.md` documents the same layout.
 //!
 //! A batch has its own CRC over almost all its bytes, which was verified or computed before it
 //! reached the WAL. The frame's payload CRC covers only that CRC and the bytes before it. So no
