@@ -12,10 +12,8 @@ import re
 import signal
 import statistics
 import struct
-import subprocess
 import tempfile
 import time
-import urllib.request
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -24,13 +22,15 @@ from functools import partial
 from pathlib import Path
 
 from compare import ENDING, end, say
-from compare_brokers import call, free_port, string
+from compare_brokers import call, string
 from compare_disk import Disk
 from compare_documents import parts_of, put_into
 from compare_setup import conditions
+from soak_checks import Failed
+from soak_cluster import Cluster, Node
 
 PART = "scale"
-REPLICAS, SEEDS = 3, 3
+REPLICAS = 3
 PARTITIONS_PER_TOPIC = 1000
 WRITERS = 4
 STEP_SECONDS_MAX = 600
@@ -39,58 +39,12 @@ SPILL_POLL_SECONDS = 1
 # Nodes are ready a little before the last of them has become a voter or a learner.
 FORMATION_SECONDS = 1
 # All nodes share one disk.
-SETTINGS = {"wal.file.bytes": 8 << 20}
+SETTINGS = [f"wal.file.bytes={8 << 20}"]
 PRODUCE, METADATA, CREATE_TOPICS = 0, 3, 19
 
 # Partition indexes by topic.
 Partitions = dict[str, list[int]]
 Figures = dict[str, str]
-
-
-class Node:
-    """One node's addresses and its process, which can be killed and started again."""
-
-    def __init__(self, command: list[str], ports: list[int], log: Path) -> None:
-        self.address, self.admin = f"127.0.0.1:{ports[0]}", f"127.0.0.1:{ports[2]}"
-        self.command, self.log = command, log
-        self.start()
-
-    def start(self) -> None:
-        with self.log.open("ab") as output:
-            self.process = subprocess.Popen(self.command, stdout=output, stderr=output,
-                                            start_new_session=True)
-
-    def kill(self) -> None:
-        self.process.kill()
-        self.process.wait()
-
-    def page(self, path: str) -> str | None:
-        """Returns an admin page, or None unless its status is 200."""
-        if self.process.poll() is not None:
-            raise SystemExit(f"a node has ended:\n{self.log.read_text(errors='replace')[-2000:]}")
-        try:
-            opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-            with opener.open(f"http://{self.admin}{path}", timeout=10) as response:
-                return str(response.read().decode())
-        except OSError:
-            return None
-
-    def spilled_bytes(self) -> float:
-        found = re.search(r"^tidelog_wal_spill_bytes_total (.+)$", self.page("/metrics") or "",
-                          re.MULTILINE)
-        return float(found[1]) if found else 0
-
-    def cpu_seconds(self) -> float:
-        """Reads the scheduler's nanoseconds, because clock ticks are too coarse for idle nodes."""
-        threads = Path(f"/proc/{self.process.pid}/task").glob("*/schedstat")
-        return sum(int(thread.read_text().split()[0]) for thread in threads) / 1e9
-
-    def memory_bytes(self) -> int:
-        pages = Path(f"/proc/{self.process.pid}/statm").read_text().split()[1]
-        return int(pages) * os.sysconf("SC_PAGE_SIZE")
-
-    def descriptors(self) -> int:
-        return len(os.listdir(f"/proc/{self.process.pid}/fd"))
 
 
 def main() -> None:
@@ -152,26 +106,16 @@ def sizes(text: str) -> list[int]:
 @contextmanager
 def cluster(arguments: argparse.Namespace, count: int) -> Iterator[list[Node]]:
     """Starts the nodes. They are killed at the end, because their data is deleted anyway."""
-    distinct: set[int] = set()
-    while len(distinct) < 3 * count:
-        distinct.add(free_port())
-    ports = [sorted(distinct)[number::count] for number in range(count)]
-    seeds = ",".join(f"127.0.0.1:{controller}" for _, controller, _ in ports[:SEEDS])
-    nodes: list[Node] = []
     with tempfile.TemporaryDirectory(dir=arguments.dir) as home:
+        started = Cluster(str(arguments.tidelog), Path(home), SETTINGS + arguments.set, count)
         try:
-            for node_id, (client, controller, admin) in enumerate(ports, 1):
-                listeners = f"PLAINTEXT://127.0.0.1:{client},CONTROLLER://127.0.0.1:{controller}"
-                own = {"node.id": node_id, "listeners": listeners, "cluster.seeds": seeds}
-                settings = [f"{key}={value}" for key, value in {**SETTINGS, **own}.items()]
-                command = [str(arguments.tidelog), "serve", "--data-dir", f"{home}/{node_id}",
-                           "--admin", f"127.0.0.1:{admin}",
-                           *(f"--set={setting}" for setting in settings + arguments.set)]
-                nodes.append(Node(command, ports[node_id - 1], Path(home, f"{node_id}.log")))
-            yield nodes
+            for node in started.nodes:
+                node.start()
+            yield started.nodes
+        except Failed as failure:
+            raise SystemExit(str(failure)) from None
         finally:
-            for node in nodes:
-                node.kill()
+            started.kill()
 
 
 def measure(arguments: argparse.Namespace, nodes: list[Node],
@@ -189,11 +133,11 @@ def measure(arguments: argparse.Namespace, nodes: list[Node],
     # A node is idle only once it has moved the records from its WAL to segment files.
     stored = count * REPLICAS * len(BATCH)
     wait_for("all records are in segment files",
-             lambda: sum(node.spilled_bytes() for node in nodes) >= stored, SPILL_POLL_SECONDS)
+             lambda: sum(spilled_bytes(node) for node in nodes) >= stored, SPILL_POLL_SECONDS)
     Disk(arguments.dir).settle()
     yield "processor of an idle node, %", idle_percent(arguments, nodes)
-    yield "memory of an idle node, MB", spread([node.memory_bytes() / 1e6 for node in nodes], 0)
-    yield "descriptors of an idle node", spread([node.descriptors() for node in nodes], 0)
+    yield "memory of an idle node, MB", spread([memory_bytes(node) / 1e6 for node in nodes], 0)
+    yield "descriptors of an idle node", spread([descriptors(node) for node in nodes], 0)
     yield from fail_over(nodes, partitions)
     for node in nodes:
         node.kill()
@@ -212,7 +156,7 @@ def fail_over(nodes: list[Node], partitions: Partitions) -> Iterator[tuple[str, 
     led = {topic: indexes for topic, indexes in led.items() if indexes}
     first_topic = next(iter(led))
     started = time.monotonic()
-    victim.process.kill()
+    os.kill(victim.pid, signal.SIGKILL)
     write(nodes, {first_topic: led[first_topic][:1]}, victim)
     yield "failover until the first write, s", since(started)
     write(nodes, led, victim)
@@ -225,10 +169,31 @@ def fail_over(nodes: list[Node], partitions: Partitions) -> Iterator[tuple[str, 
 
 
 def idle_percent(arguments: argparse.Namespace, nodes: list[Node]) -> str:
-    before, started = [node.cpu_seconds() for node in nodes], time.monotonic()
+    before, started = [cpu_seconds(node) for node in nodes], time.monotonic()
     time.sleep(arguments.idle)
-    used = [node.cpu_seconds() - earlier for node, earlier in zip(nodes, before, strict=True)]
+    used = [cpu_seconds(node) - earlier for node, earlier in zip(nodes, before, strict=True)]
     return spread([100 * seconds / (time.monotonic() - started) for seconds in used], 1)
+
+
+def spilled_bytes(node: Node) -> float:
+    found = re.search(r"^tidelog_wal_spill_bytes_total (.+)$", node.page("/metrics") or "",
+                      re.MULTILINE)
+    return float(found[1]) if found else 0
+
+
+def cpu_seconds(node: Node) -> float:
+    """Reads the scheduler's nanoseconds, because clock ticks are too coarse for idle nodes."""
+    threads = Path(f"/proc/{node.pid}/task").glob("*/schedstat")
+    return sum(int(thread.read_text().split()[0]) for thread in threads) / 1e9
+
+
+def memory_bytes(node: Node) -> int:
+    pages = Path(f"/proc/{node.pid}/statm").read_text().split()[1]
+    return int(pages) * os.sysconf("SC_PAGE_SIZE")
+
+
+def descriptors(node: Node) -> int:
+    return len(os.listdir(f"/proc/{node.pid}/fd"))
 
 
 def create(nodes: list[Node], count: int) -> Partitions:

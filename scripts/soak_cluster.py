@@ -1,4 +1,4 @@
-"""The three nodes of a soak: their processes, their logs, and the resources that they use."""
+"""The nodes of a soak, an upgrade or a scale test: their processes, logs and resources."""
 
 import os
 import random
@@ -39,12 +39,18 @@ class Usage:
 class Node:
     """One node. Its ports, directory and log stay while its process comes and goes."""
 
-    def __init__(self, number: int, command: list[str], admin_port: int, home: Path) -> None:
-        self.number, self.admin_port = number, admin_port
+    def __init__(self, number: int, command: list[str], address: str, admin_port: int,
+                 home: Path) -> None:
+        self.number, self.address, self.admin_port = number, address, admin_port
         self.directory, self.log = home / f"node-{number}", home / f"node-{number}.log"
         self.command = [*command, f"--node-id={number}", f"--data-dir={self.directory}",
                         f"--admin=127.0.0.1:{admin_port}"]
         self.process: subprocess.Popen[bytes] | None = None
+
+    @property
+    def pid(self) -> int:
+        assert self.process, f"node {self.number} is not running"
+        return self.process.pid
 
     def start(self) -> None:
         with open(self.log, "ab") as log:
@@ -61,24 +67,26 @@ class Node:
     def wait_until_ready(self) -> None:
         """Waits until the node has caught up, or was killed."""
         deadline = time.monotonic() + READY_SECONDS_MAX
-        while self.process and not self.is_ready():
-            self.check_process()
+        while self.process and self.page("/readyz") is None:
             if time.monotonic() > deadline:
                 raise Failed(f"node {self.number} is not ready after {READY_SECONDS_MAX} s")
             time.sleep(0.05)
 
-    def is_ready(self) -> bool:
+    def page(self, path: str) -> str | None:
+        """Returns an admin page, or None unless its status is 200. Fails if the node has exited."""
+        self.check_process()
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         try:
-            with opener.open(f"http://127.0.0.1:{self.admin_port}/readyz", timeout=5):
-                return True
+            with opener.open(f"http://127.0.0.1:{self.admin_port}{path}", timeout=10) as response:
+                return str(response.read().decode())
         except OSError:
-            return False
+            return None
 
     def check_process(self) -> None:
         process = self.process
         if process and process.poll() is not None and process is self.process:
-            raise Failed(f"node {self.number} exited by itself, with {process.returncode}")
+            raise Failed(f"node {self.number} exited by itself, with {process.returncode}:\n"
+                         + self.log.read_text(errors="replace")[-2000:])
 
     def check_log(self) -> None:
         with open(self.log, errors="replace") as lines:
@@ -109,19 +117,20 @@ class Node:
 
 
 class Cluster:
-    """Three nodes on loopback."""
+    """Nodes on loopback. The first three are the seeds."""
 
-    def __init__(self, binary: str, home: Path, settings: list[str]) -> None:
-        clients, controllers, admins = (dict(zip(NODES, ports, strict=True))
-                                        for ports in free_ports(3, len(NODES)))
+    def __init__(self, binary: str, home: Path, settings: list[str],
+                 count: int = len(NODES)) -> None:
+        clients, controllers, admins = (dict(enumerate(ports, 1)) for ports in free_ports(3, count))
         self.bootstrap = ",".join(f"127.0.0.1:{port}" for port in clients.values())
-        seeds = ",".join(f"127.0.0.1:{port}" for port in controllers.values())
+        seeds = ",".join(f"127.0.0.1:{controllers[number]}" for number in NODES)
         flags = [f"--set={setting}" for setting in [*settings, f"cluster.seeds={seeds}"]]
         self.nodes = []
-        for number in NODES:
-            listen = (f"--listen=PLAINTEXT://127.0.0.1:{clients[number]},"
-                      f"CONTROLLER://127.0.0.1:{controllers[number]}")
-            self.nodes.append(Node(number, [binary, "serve", listen, *flags], admins[number], home))
+        for number, port in clients.items():
+            address = f"127.0.0.1:{port}"
+            listen = f"--listen=PLAINTEXT://{address},CONTROLLER://127.0.0.1:{controllers[number]}"
+            command = [binary, "serve", listen, *flags]
+            self.nodes.append(Node(number, command, address, admins[number], home))
 
     def start(self) -> None:
         for node in self.nodes:
