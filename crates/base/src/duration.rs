@@ -26,7 +26,6 @@ pub fn parse_timeout(text: &str) -> Result<Duration, String> {
 }
 
 /// `humantime` panics if its sum reaches 2^64 seconds, so it gets one number and unit at a time.
-#[allow(clippy::disallowed_methods, reason = "one term can't reach the overflow")]
 fn sum_of_terms(mut text: &str) -> Option<Duration> {
     let mut sum = Duration::ZERO;
     loop {

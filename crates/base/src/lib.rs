@@ -6,6 +6,7 @@
 mod backoff;
 mod duration;
 pub mod heap_trim;
+mod log_throttle;
 pub mod metrics;
 mod mutex;
 pub mod open_files;
@@ -13,4 +14,5 @@ pub mod thread_priority;
 
 pub use backoff::Backoff;
 pub use duration::{parse_duration, parse_timeout};
+pub use log_throttle::{ClientLog, LogThrottle, RepeatFilter};
 pub use mutex::lock;

@@ -82,8 +82,11 @@ mod tests {
             (may, nice(), thread::spawn(nice).join().expect("a nice value"))
         })
         .join()
-        .expect("an answer");
+        .expect("no panic");
         assert_eq!(may, can_raise_priority());
-        assert_eq!((&*own, &*childs), (if may { "-10" } else { "0" }, "0"));
+        // The kernel resets a raised priority to 0, even if this test runs under `nice`.
+        let inherited = nice();
+        let expected = if may { ("-10", "0") } else { (&*inherited, &*inherited) };
+        assert_eq!((&*own, &*childs), expected);
     }
 }

@@ -23,6 +23,7 @@ use kafka_protocol::{
     },
     protocol::{Decodable, Encodable, HeaderVersion, Request, StrBytes},
 };
+use tidelog_base::lock;
 use tidelog_protocol::share_groups::with_record_limit;
 use tokio::{
     sync::{mpsc, oneshot},
@@ -197,7 +198,7 @@ impl Client {
     /// connection for so long, and that must not count towards a request's timeout.
     pub fn throttle(&self, throttle_time_ms: i32) {
         let end = Instant::now() + throttle_time(throttle_time_ms);
-        let mut until = self.throttled_until.lock().expect("no holder panics");
+        let mut until = lock(&self.throttled_until);
         *until = end.max(*until);
     }
 
@@ -249,7 +250,7 @@ impl Client {
     /// # Errors
     /// [`ClientError::Disconnected`], [`ClientError::TimedOut`] or [`ClientError::Security`].
     pub async fn exchange(&self, frame: Bytes, correlation_id: i32) -> Result<Bytes, ClientError> {
-        let throttled_until = *self.throttled_until.lock().expect("no holder panics");
+        let throttled_until = *lock(&self.throttled_until);
         if throttled_until > Instant::now() {
             sleep_until(throttled_until).await;
         }

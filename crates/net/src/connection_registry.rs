@@ -5,11 +5,13 @@ use std::{
     hash::Hash,
     net::IpAddr,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicU8, AtomicU64, Ordering},
     },
     task::Waker,
 };
+
+use tidelog_base::lock;
 
 /// A command to a connection's task. A higher value overrides a lower one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -278,11 +280,6 @@ fn count_down<K: Eq + Hash>(counts: &mut HashMap<K, usize>, key: &K) {
     if *count == 0 {
         counts.remove(key);
     }
-}
-
-/// Locks a mutex and ignores poisoning. No holder can leave a change half-applied.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -2,12 +2,11 @@
 
 use std::time::Instant;
 
+use tidelog_base::ClientLog;
 use tidelog_protocol::{Outgoing, wrong_protocol_detection::ForeignProtocol};
 use tracing::info;
 
-use crate::{
-    client_log_throttle::ClientLog, connection_info::ConnectionInfo, listener::ListenerSecurity,
-};
+use crate::{connection_info::ConnectionInfo, listener::ListenerSecurity};
 
 /// Logs the protocol mismatch, once per client. [`ForeignProtocol::Kafka`] stands for any plaintext
 /// on a TLS listener.

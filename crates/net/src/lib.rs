@@ -13,7 +13,6 @@
 //! Never in it: opening files (it only sends from open ones), the log, SASL, authorization,
 //! retries.
 
-pub mod client_log_throttle;
 pub mod config;
 mod connection;
 mod connection_info;
@@ -33,7 +32,6 @@ mod response_queue;
 mod socket;
 mod tls_handshake;
 
-pub use client_log_throttle::ClientLog;
 pub use config::{ListenerLimits, NetConfig};
 pub use connection_info::{ConnectionControl, ConnectionInfo, Transport};
 pub use limits::Limits;

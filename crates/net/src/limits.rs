@@ -12,14 +12,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tidelog_base::lock;
 
 use crate::{
     config::{ListenerLimits, NetConfig},
     connection_rate::{CreationRate, IpCreationRates},
-    connection_registry::{
-        AdmissionLimits, ConnectionCommand, ConnectionHandle, Connections, lock,
-    },
+    connection_registry::{AdmissionLimits, ConnectionCommand, ConnectionHandle, Connections},
     connection_timeouts::Timeouts,
     metrics::NetMetrics,
     pending_logins::{PendingLogin, PendingLogins},
@@ -535,21 +533,6 @@ fn move_to(counter: &AtomicU64, from: &mut u64, to: u64) {
         assert!(before >= *from - to, "more was given back than was taken");
     }
     *from = to;
-}
-
-/// Raises the process's open file limit to the hard limit.
-///
-/// Returns the resulting limit.
-pub fn raise_open_files() -> u64 {
-    let limit = getrlimit(Resource::Nofile);
-    let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
-    // If this fails, the old limit stays and is returned.
-    let _ = setrlimit(Resource::Nofile, raised);
-    open_files_max()
-}
-
-fn open_files_max() -> u64 {
-    getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ use std::{
 };
 
 use socket2::{Domain, Protocol, Type};
+use tidelog_base::LogThrottle;
 use tidelog_security::tls::ServerTls;
 use tokio::{
     net::{TcpListener, TcpStream},
@@ -31,7 +32,7 @@ use crate::{
     connection_registry::{ConnectionCommand, ConnectionHandle, Refusal},
     limits::Limits,
     metrics::ListenerMetrics,
-    rejection_logging::{LogThrottle, RejectionLog},
+    rejection_logging::RejectionLog,
     request_handler_trait::{CloseReason, Service},
     socket::Socket,
     tls_handshake::{Handshake, HandshakeThreads},

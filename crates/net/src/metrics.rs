@@ -3,6 +3,7 @@
 use prometheus::{
     Counter, CounterVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
 };
+use tidelog_base::metrics::{counters, gauge, gauges, register};
 
 use crate::{connection_registry::Refusal, request_handler_trait::CloseReason};
 
@@ -52,69 +53,97 @@ impl NetMetrics {
     /// # Errors
     /// When a name is registered already.
     pub fn register(registry: &Registry) -> Result<NetMetrics, prometheus::Error> {
-        let per = Registrar { registry };
         Ok(NetMetrics {
-            connections: per.gauges("tidelog_connections", "Open connections.")?,
-            accepted: per.counters(
+            connections: gauges(
+                registry,
+                "tidelog_connections",
+                "Open connections.",
+                &["listener"],
+            )?,
+            accepted: counters(
+                registry,
                 "tidelog_connections_total",
                 "Connections accepted. A high rate means clients that connect for each request or \
                  fail.",
-                &[],
+                &["listener"],
             )?,
-            refused: per.counters(
+            refused: counters(
+                registry,
                 "tidelog_connections_refused_total",
                 "Connections refused, by the limit that was reached.",
-                &["reason"],
+                &["listener", "reason"],
             )?,
-            closed: per.counters(
+            closed: counters(
+                registry,
                 "tidelog_connections_closed_total",
                 "Connections closed, by reason.",
-                &["reason"],
+                &["listener", "reason"],
             )?,
-            accept_errors: per.counters(
+            accept_errors: counters(
+                registry,
                 "tidelog_accept_errors_total",
                 "Connections that the system could not hand over, mostly for lack of file \
                  descriptors.",
-                &[],
+                &["listener"],
             )?,
-            accept_throttled: per.seconds(
-                "tidelog_accept_throttled_seconds_total",
-                "Seconds without new connections, because of a limit on their rate.",
+            accept_throttled: register(
+                registry,
+                CounterVec::new(
+                    Opts::new(
+                        "tidelog_accept_throttled_seconds_total",
+                        "Seconds without new connections, because of a limit on their rate.",
+                    ),
+                    &["listener"],
+                )?,
             )?,
-            requests: per.counters("tidelog_network_requests_total", "Requests received.", &[])?,
-            received_bytes: per.counters(
+            requests: counters(
+                registry,
+                "tidelog_network_requests_total",
+                "Requests received.",
+                &["listener"],
+            )?,
+            received_bytes: counters(
+                registry,
                 "tidelog_network_received_bytes_total",
                 "Bytes received from clients.",
-                &[],
+                &["listener"],
             )?,
-            sent_bytes: per.counters(
+            sent_bytes: counters(
+                registry,
                 "tidelog_network_sent_bytes_total",
                 "Bytes sent to clients.",
-                &[],
+                &["listener"],
             )?,
-            in_flight: per.gauges(
+            in_flight: gauges(
+                registry,
                 "tidelog_inflight_requests",
                 "Requests that were received and not answered yet.",
+                &["listener"],
             )?,
-            in_flight_bytes: per.gauge(
+            in_flight_bytes: gauge(
+                registry,
                 "tidelog_inflight_request_bytes",
                 "Memory for requests that arrive or are handled, in bytes. At the limit, clients \
                  wait.",
             )?,
-            in_flight_bytes_max: per.gauge(
+            in_flight_bytes_max: gauge(
+                registry,
                 "tidelog_inflight_request_bytes_limit",
                 "Limit of the memory for requests, in bytes (queued.max.request.bytes).",
             )?,
-            reply_bytes: per.gauge(
+            reply_bytes: gauge(
+                registry,
                 "tidelog_inflight_response_bytes",
                 "Memory for answers being prepared or sent, in bytes. At the limit, consumers \
                  wait.",
             )?,
-            reply_bytes_max: per.gauge(
+            reply_bytes_max: gauge(
+                registry,
                 "tidelog_inflight_response_bytes_limit",
                 "Limit of the memory for answers, in bytes (queued.max.response.bytes).",
             )?,
-            connections_max: per.gauge(
+            connections_max: gauge(
+                registry,
                 "tidelog_connections_limit",
                 "Limit of open connections (max.connections).",
             )?,
@@ -158,41 +187,5 @@ impl ListenerMetrics {
     pub(crate) fn closed(&self, reason: CloseReason) {
         let counter = self.closed.iter().find(|(known, _)| *known == reason);
         counter.expect("every reason has a counter").1.inc();
-    }
-}
-
-struct Registrar<'a> {
-    registry: &'a Registry,
-}
-
-impl Registrar<'_> {
-    fn gauge(&self, name: &str, help: &str) -> Result<IntGauge, prometheus::Error> {
-        let metric = IntGauge::new(name, help)?;
-        self.registry.register(Box::new(metric.clone()))?;
-        Ok(metric)
-    }
-
-    fn gauges(&self, name: &str, help: &str) -> Result<IntGaugeVec, prometheus::Error> {
-        let metric = IntGaugeVec::new(Opts::new(name, help), &["listener"])?;
-        self.registry.register(Box::new(metric.clone()))?;
-        Ok(metric)
-    }
-
-    fn seconds(&self, name: &str, help: &str) -> Result<CounterVec, prometheus::Error> {
-        let metric = CounterVec::new(Opts::new(name, help), &["listener"])?;
-        self.registry.register(Box::new(metric.clone()))?;
-        Ok(metric)
-    }
-
-    fn counters(
-        &self,
-        name: &str,
-        help: &str,
-        labels: &[&str],
-    ) -> Result<IntCounterVec, prometheus::Error> {
-        let labels = [&["listener"], labels].concat();
-        let metric = IntCounterVec::new(Opts::new(name, help), &labels)?;
-        self.registry.register(Box::new(metric.clone()))?;
-        Ok(metric)
     }
 }

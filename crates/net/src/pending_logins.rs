@@ -10,7 +10,9 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use crate::connection_registry::{ConnectionCommand, ConnectionHandle, lock};
+use tidelog_base::lock;
+
+use crate::connection_registry::{ConnectionCommand, ConnectionHandle};
 
 /// The largest frame, and the most bytes of a TLS handshake, that a client may send before login.
 pub(crate) const LOGIN_BYTES_MAX: usize = 64 * 1024;

@@ -1,12 +1,8 @@
 //! Rate-limited logging of rejected requests, failed handshakes and connections at a limit.
 
-use std::{
-    collections::BTreeMap,
-    net::SocketAddr,
-    sync::{Mutex, PoisonError},
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, net::SocketAddr, sync::Mutex, time::Instant};
 
+use tidelog_base::{ClientLog, LogThrottle, lock};
 use tidelog_protocol::{
     ApiKey, api_versions::Api, compatibility_doc_tables::not_served_name, frame::FrameError,
     header::client_id_of, wrong_protocol_detection::ForeignProtocol,
@@ -14,16 +10,13 @@ use tidelog_protocol::{
 use tracing::{field, info, warn};
 
 use crate::{
-    client_log_throttle::ClientLog,
-    connection_registry::{Refusal, lock},
+    connection_registry::Refusal,
     http_tls_rejection,
     listener::ListenerSecurity,
     request_handler_trait::{CloseReason, ConnectionInfo},
     tls_handshake::HandshakeError,
 };
 
-/// The minimum interval between log lines about the same limit.
-const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// The maximum number of bytes of a client id to log.
 const NAME_BYTES_MAX: usize = 100;
 
@@ -98,7 +91,7 @@ impl RejectionLog {
     /// recently.
     pub fn log_closed(&self, peer: SocketAddr, reason: CloseReason, now: Instant) {
         let Some(setting) = limit_of(reason) else { return };
-        let mut closed = self.closed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut closed = lock(&self.closed);
         let Some(suppressed) = closed.entry(reason).or_default().should_log(now) else { return };
         drop(closed);
         info!(%peer, %reason, setting, suppressed, "closed a connection that reached a limit");
@@ -137,9 +130,7 @@ impl RejectionLog {
     }
 
     fn log_oversized(&self, peer: SocketAddr, bytes: i64, bytes_max: usize, now: Instant) {
-        let mut throttle = self.oversized.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(suppressed) = throttle.should_log(now) else { return };
-        drop(throttle);
+        let Some(suppressed) = lock(&self.oversized).should_log(now) else { return };
         info!(%peer, bytes, bytes_max, suppressed, "refused a request that is too large");
     }
 }
@@ -168,39 +159,5 @@ fn limit_of(reason: CloseReason) -> Option<&'static str> {
         | CloseReason::Idle
         | CloseReason::Superseded
         | CloseReason::Shutdown => None,
-    }
-}
-
-/// Allows one log line per [`LOG_INTERVAL`] and counts the suppressed ones.
-#[derive(Debug, Default)]
-pub(crate) struct LogThrottle {
-    last_logged: Option<Instant>,
-    suppressed: u64,
-}
-
-impl LogThrottle {
-    /// Decides whether to log now. If so, returns the number of lines suppressed since the last
-    /// one.
-    pub fn should_log(&mut self, now: Instant) -> Option<u64> {
-        let lately = |logged_at: Instant| now.saturating_duration_since(logged_at) < LOG_INTERVAL;
-        if self.last_logged.is_some_and(lately) {
-            self.suppressed += 1;
-            return None;
-        }
-        self.last_logged = Some(now);
-        Some(std::mem::take(&mut self.suppressed))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_limit_is_logged_once_a_minute_with_the_suppressed_count() {
-        let (mut pacer, start) = (LogThrottle::default(), Instant::now());
-        let told =
-            [0, 1, 59, 60, 61, 200].map(|s| pacer.should_log(start + Duration::from_secs(s)));
-        assert_eq!(told, [Some(0), None, None, Some(2), None, Some(1)]);
     }
 }

@@ -15,8 +15,7 @@ use std::{
 };
 
 use prometheus::IntGauge;
-
-use crate::connection_registry::lock;
+use tidelog_base::lock;
 
 /// Responses wait while fewer than this many bytes are free.
 pub(crate) const REPLY_BYTES_MIN: u64 = 1 << 20;

@@ -13,12 +13,12 @@ use std::{
 };
 
 use rustls::{ContentType, ServerConnection};
+use tidelog_base::lock;
 use tidelog_security::tls::{ServerTls, TlsError, TlsSession, remedy};
 use tidelog_types::Principal;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{
-    connection_registry::lock,
     pending_logins::{LOGIN_BYTES_MAX, LOGIN_READ_BYTES},
     socket::Socket,
 };

@@ -6,7 +6,8 @@ mod common;
 use std::{io::Write, net::TcpStream};
 
 use common::{Action, NetTest, request};
-use tidelog_net::{NetConfig, limits::raise_open_files};
+use tidelog_base::open_files::raise_open_files;
+use tidelog_net::NetConfig;
 
 /// Connections of each kind.
 const CONNECTIONS: usize = 3_000;

@@ -6,9 +6,11 @@ use prometheus::{
     Gauge, GaugeVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
     core::Collector as _,
 };
+use tidelog_base::{
+    lock,
+    metrics::{counter, counters, gauge, gauges, register},
+};
 use tidelog_types::BrokerId;
-
-use crate::shared_state::lock;
 
 /// Handles of every metric of the connections between nodes; clones share them.
 #[derive(Debug, Clone)]
@@ -33,85 +35,76 @@ impl PeerMetrics {
     /// # Errors
     /// When one of the names is already registered.
     pub fn register(registry: &Registry) -> Result<PeerMetrics, prometheus::Error> {
-        let metrics = PeerMetrics {
-            connections: IntGaugeVec::new(
-                Opts::new(
-                    "tidelog_peer_connections",
-                    "Working connections that this node opened to another one. With 0, it can't \
+        Ok(PeerMetrics {
+            connections: gauges(
+                registry,
+                "tidelog_peer_connections",
+                "Working connections that this node opened to another one. With 0, it can't \
                      reach that node.",
-                ),
                 &["peer"],
             )?,
-            messages_dropped: IntCounterVec::new(
-                Opts::new(
-                    "tidelog_peer_messages_dropped_total",
-                    "Raft messages to another node that were dropped, because it was not connected \
+            messages_dropped: counters(
+                registry,
+                "tidelog_peer_messages_dropped_total",
+                "Raft messages to another node that were dropped, because it was not connected \
                      or too many waited.",
-                ),
                 &["peer"],
             )?,
-            round_trip: GaugeVec::new(
-                Opts::new(
-                    "tidelog_peer_round_trip_seconds",
-                    "Time until another node acknowledges a message, in seconds: the 99th \
+            round_trip: register(
+                registry,
+                GaugeVec::new(
+                    Opts::new(
+                        "tidelog_peer_round_trip_seconds",
+                        "Time until another node acknowledges a message, in seconds: the 99th \
                      percentile of the last 100.",
-                ),
-                &["peer"],
+                    ),
+                    &["peer"],
+                )?,
             )?,
-            plaintext_connections: Arc::new(Mutex::new(IntGaugeVec::new(
-                Opts::new(
-                    "tidelog_peer_plaintext_connections",
-                    "Open plaintext connections to and from another node. Counted only if this \
+            plaintext_connections: Arc::new(Mutex::new(gauges(
+                registry,
+                "tidelog_peer_plaintext_connections",
+                "Open plaintext connections to and from another node. Counted only if this \
                      node has TLS.",
-                ),
                 &["peer"],
             )?)),
-            tls_enabled: IntGauge::new(
+            tls_enabled: gauge(
+                registry,
                 "tidelog_peer_tls_enabled",
                 "1 if this node uses mutual TLS with the other nodes that have it.",
             )?,
-            tls_required: IntGauge::new(
+            tls_required: gauge(
+                registry,
                 "tidelog_peer_tls_required",
                 "1 if this node refuses nodes without TLS.",
             )?,
-            received_bytes: IntCounter::new(
+            received_bytes: counter(
+                registry,
                 "tidelog_peer_received_bytes_total",
                 "Bytes received from other nodes.",
             )?,
-            sent_bytes: IntCounter::new(
+            sent_bytes: counter(
+                registry,
                 "tidelog_peer_sent_bytes_total",
                 "Bytes sent to other nodes.",
             )?,
-            refused: IntCounter::new(
+            refused: counter(
+                registry,
                 "tidelog_peer_connections_refused_total",
                 "Connections to the controller listener that were refused, or closed because of \
                  what was sent. The log says why.",
             )?,
-            snapshots_sent: IntCounter::new(
+            snapshots_sent: counter(
+                registry,
                 "tidelog_peer_snapshots_sent_total",
                 "Snapshots of the metadata that arrived at another node.",
             )?,
-            snapshots_failed: IntCounter::new(
+            snapshots_failed: counter(
+                registry,
                 "tidelog_peer_snapshots_failed_total",
                 "Snapshots of the metadata that did not arrive at another node. Raft tries again.",
             )?,
-        };
-        registry.register(Box::new(metrics.connections.clone()))?;
-        registry.register(Box::new(metrics.messages_dropped.clone()))?;
-        registry.register(Box::new(metrics.round_trip.clone()))?;
-        registry.register(Box::new(lock(&metrics.plaintext_connections).clone()))?;
-        registry.register(Box::new(metrics.tls_enabled.clone()))?;
-        registry.register(Box::new(metrics.tls_required.clone()))?;
-        for counter in [
-            &metrics.received_bytes,
-            &metrics.sent_bytes,
-            &metrics.refused,
-            &metrics.snapshots_sent,
-            &metrics.snapshots_failed,
-        ] {
-            registry.register(Box::new(counter.clone()))?;
-        }
-        Ok(metrics)
+        })
     }
 
     pub(crate) fn connections(&self, peer: BrokerId) -> IntGauge {

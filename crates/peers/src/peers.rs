@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidelog_base::thread_priority;
+use tidelog_base::{lock, thread_priority};
 use tidelog_raft::{RaftHandle, Transport};
 use tidelog_types::{BrokerId, Uuid, replication_messages::BrokenLinks};
 use tokio::runtime::{Builder, Handle};
@@ -33,7 +33,7 @@ use crate::{
         request::{PeerService, Request, Response, RpcError},
         request_routing,
     },
-    shared_state::{Attached, PeersInner, PeersOptions, RaftGroup, lock},
+    shared_state::{Attached, PeersInner, PeersOptions, RaftGroup},
     wire::fits_in_hello,
 };
 

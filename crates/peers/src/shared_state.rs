@@ -3,14 +3,15 @@
 use std::{
     collections::BTreeMap,
     mem,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::{
-        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
+        Arc, Mutex, MutexGuard, OnceLock,
         atomic::{AtomicUsize, Ordering},
     },
     time::{Duration, Instant},
 };
 
+use tidelog_base::{RepeatFilter, lock};
 use tidelog_raft::{RaftHandle, TransportReport, eraftpb::Message};
 use tidelog_types::{BrokerId, Uuid};
 use tokio::{
@@ -30,9 +31,8 @@ use crate::{
     },
     metrics::PeerMetrics,
     network::{
-        backoff_and_log_limits::RejectionLogLimiter, incoming_connections::InboundConnections,
-        outgoing_connections::PeerClient, ping_schedule::idle_slowdown,
-        simulated_network::SimulatedNetwork, tls::TlsEndpoint,
+        incoming_connections::InboundConnections, outgoing_connections::PeerClient,
+        ping_schedule::idle_slowdown, simulated_network::SimulatedNetwork, tls::TlsEndpoint,
     },
     raft::snapshot_receiver::SnapshotReceiver,
     requests::request::PeerService,
@@ -131,7 +131,7 @@ pub(crate) struct PeersInner {
     /// Limits the number of requests that are handled concurrently.
     pub(crate) requests: Semaphore,
     pub(crate) options: PeersOptions,
-    rejection_log: RejectionLogLimiter,
+    rejection_log: Mutex<RepeatFilter<(IpAddr, String)>>,
     pub(crate) metrics: PeerMetrics,
     pub(crate) runtime: Handle,
     pub(crate) stopping: CancellationToken,
@@ -163,7 +163,7 @@ impl PeersInner {
             peer_died: Notify::new(),
             requests: Semaphore::new(REQUESTS_MAX),
             options,
-            rejection_log: RejectionLogLimiter::default(),
+            rejection_log: Mutex::new(RepeatFilter::new(Duration::from_mins(1))),
             metrics,
             runtime,
             stopping: CancellationToken::new(),
@@ -209,7 +209,7 @@ impl PeersInner {
     /// Counts and logs a rejected connection, at most once a minute per address and reason.
     pub(crate) fn log_rejection(&self, from: SocketAddr, why: &str) {
         self.metrics.refused.inc();
-        if self.rejection_log.should_log(from.ip(), why, Instant::now()) {
+        if lock(&self.rejection_log).should_log((from.ip(), why.to_owned()), Instant::now()) {
             warn!(%from, why, "closed a connection to the controller listener");
         }
     }
@@ -419,12 +419,6 @@ impl PeersInner {
             self.outgoing(raft_id);
         }
     }
-}
-
-/// Locks a mutex and ignores poisoning. That is safe because the guarded state is always changed in
-/// a single step.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

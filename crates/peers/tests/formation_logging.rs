@@ -5,12 +5,13 @@
 use std::{
     fmt::{self, Write as _},
     net::TcpListener,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     thread,
     time::{Duration, Instant},
 };
 
 use prometheus::Registry;
+use tidelog_base::lock;
 use tidelog_peers::{FormError, NodeInfo, PeerMetrics, Peers};
 use tidelog_types::{BrokerId, Uuid};
 use tokio::{net::TcpSocket, runtime::Builder};
@@ -28,7 +29,7 @@ struct Log {
 
 impl Log {
     fn lines(&self) -> Vec<String> {
-        self.lines.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.lines).clone()
     }
 
     fn assert_lines(&self, expected: &[String]) {
@@ -58,7 +59,7 @@ impl Subscriber for Log {
         let mut message = Message::default();
         event.record(&mut message);
         if message.0.starts_with("waiting for ") {
-            self.lines.lock().unwrap_or_else(PoisonError::into_inner).push(message.0);
+            lock(&self.lines).push(message.0);
         }
     }
 

@@ -11,9 +11,9 @@ use std::{
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use tidelog_base::lock;
+use tidelog_base::{lock, ClientLog};
 use tidelog_metadata::{MetadataImage, record::SecurityProtocol};
-use tidelog_net::{ClientLog, ConnectionInfo, Transport};
+use tidelog_net::{ConnectionInfo, Transport};
 use tidelog_protocol::ApiKey;
 use tidelog_security::sasl::{
     Authenticated, CredentialStore, KeyRefresher, LoginError, Mechanism, Rejection,

@@ -8,13 +8,14 @@ use std::{
     time::Duration,
 };
 
+use tidelog_base::lock;
 use tokio::{
     sync::watch,
     task::spawn_blocking,
     time::{Instant, timeout},
 };
 
-use crate::{shared_state::lock, wire::ConnectionError};
+use crate::wire::ConnectionError;
 
 /// The maximum number of concurrent DNS lookups, each on its own thread.
 pub(crate) const CONCURRENT_LOOKUPS_MAX: usize = 8;

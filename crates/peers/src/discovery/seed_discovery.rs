@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
+use tidelog_base::{Backoff, RepeatFilter};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{info, warn};
 
@@ -14,7 +15,7 @@ use crate::{
         },
     },
     network::{
-        backoff_and_log_limits::{Backoff, LogThrottle},
+        backoff::{BACKOFF_MIN, jittered},
         dial::{greet, greet_for_state},
     },
     shared_state::PeersInner,
@@ -32,8 +33,8 @@ pub(crate) async fn form(
     shared: &Arc<PeersInner>,
 ) -> Result<(FormationDecision, u32), [SeedCluster; 2]> {
     let me = shared.me();
-    let mut backoff = Backoff::new(BACKOFF_MAX);
-    let mut throttle = LogThrottle::new(REPEAT_AFTER);
+    let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
+    let mut throttle = RepeatFilter::new(REPEAT_AFTER);
     loop {
         let started = Instant::now();
         let responses = join_all(me.seeds.iter().map(|seed| async {
@@ -61,10 +62,10 @@ pub(crate) async fn form(
                 return Ok((decided, newest.unwrap_or(0)));
             }
         };
-        if throttle.is_due(&whom, Instant::now().into_std()) {
+        if throttle.should_log_state(whom.clone(), Instant::now().into_std()) {
             info!(errors, "waiting for {whom}");
         }
-        sleep_until(started + backoff.delay()).await;
+        sleep_until(started + jittered(backoff.delay())).await;
     }
 }
 
@@ -94,7 +95,7 @@ pub(crate) async fn survey(shared: &Arc<PeersInner>, limit: Duration) -> Survey 
 /// Greets one seed whenever this node is not connected to it. This is how nodes find each other
 /// after all their addresses have changed.
 pub(crate) async fn keep_greeting(shared: Arc<PeersInner>, seed: String) {
-    let mut backoff = Backoff::new(BACKOFF_MAX);
+    let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
     let mut last_warning = None;
     loop {
         let started = Instant::now();
@@ -133,6 +134,6 @@ pub(crate) async fn keep_greeting(shared: Arc<PeersInner>, seed: String) {
             }
             (Err(_), _) => {}
         }
-        sleep_until(started + backoff.delay()).await;
+        sleep_until(started + jittered(backoff.delay())).await;
     }
 }

@@ -3,12 +3,13 @@
 use std::{
     io,
     os::fd::AsFd as _,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
 use bytes::Buf as _;
 use futures_util::StreamExt as _;
+use tidelog_base::lock;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf},
     net::TcpStream,
@@ -105,7 +106,7 @@ impl LastReceived {
     }
 
     fn reception(&self) -> MutexGuard<'_, Reception> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

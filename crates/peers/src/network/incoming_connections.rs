@@ -11,6 +11,7 @@ use std::{
 
 use bytes::Buf as _;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use tidelog_base::lock;
 use tidelog_types::{ErrorCode, Uuid};
 use tokio::{
     net::{TcpListener, TcpStream},
@@ -34,7 +35,7 @@ use crate::{
         request::{Request, Response},
         rpc_client::{SLOTS_MAX, slots_for},
     },
-    shared_state::{PeersInner, lock},
+    shared_state::PeersInner,
     wire::{
         ConnectionError, Frame, FrameKind, GROUP, Hello, Purpose, RpcRequest, RpcResponse, Welcome,
         WriteBuffer, raft_messages, rejection_frame,

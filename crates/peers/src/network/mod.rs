@@ -1,6 +1,6 @@
 //! Connections between nodes: dialing, accepting, reconnecting and detecting failures.
 
-pub(crate) mod backoff_and_log_limits;
+pub(crate) mod backoff;
 pub(crate) mod connection;
 pub(crate) mod dial;
 pub(crate) mod inbound_security;

@@ -5,12 +5,13 @@ use std::{
     collections::VecDeque,
     convert::Infallible,
     future::{Future, poll_fn},
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Mutex, MutexGuard},
     task::{Context, Poll},
     time::Duration,
 };
 
 use futures_util::FutureExt as _;
+use tidelog_base::lock;
 use tokio::time::{Instant, sleep_until};
 
 use crate::{
@@ -165,6 +166,6 @@ impl AckTracker {
     }
 
     fn frames(&self) -> MutexGuard<'_, VecDeque<(Instant, usize)>> {
-        self.unacknowledged.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.unacknowledged)
     }
 }

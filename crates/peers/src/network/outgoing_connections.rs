@@ -9,6 +9,7 @@ use std::{
 };
 
 use prometheus::IntGauge;
+use tidelog_base::{Backoff, RepeatFilter, lock};
 use tidelog_raft::{TransportReport, eraftpb::Message};
 use tokio::{
     runtime::Handle,
@@ -19,7 +20,7 @@ use tracing::{info, warn};
 
 use crate::{
     network::{
-        backoff_and_log_limits::{Backoff, LogThrottle},
+        backoff::{BACKOFF_MIN, jittered},
         connection::{LastReceived, Reader, Writer},
         dial::dial,
         outbound_write_loop::{self, FrameSource, ResponseHandler},
@@ -31,7 +32,7 @@ use crate::{
         snapshot_sender::{SnapshotSender, spawn_snapshot_sender},
     },
     requests::rpc_client::{RpcClient, rpc_client},
-    shared_state::{PeersInner, lock},
+    shared_state::PeersInner,
     wire::{ConnectionError, Frame, Lane, Purpose},
 };
 
@@ -185,8 +186,8 @@ impl ConnectionTask {
             shared: Arc::clone(shared),
             link: Arc::clone(link),
             purpose,
-            backoff: Backoff::new(RECONNECT_MAX),
-            log: ConnectionLog { throttle: LogThrottle::new(REPEAT_AFTER) },
+            backoff: Backoff::new(BACKOFF_MIN, RECONNECT_MAX),
+            log: ConnectionLog { throttle: RepeatFilter::new(REPEAT_AFTER) },
             last_up: Instant::now(),
         }
     }
@@ -286,12 +287,12 @@ impl ConnectionTask {
         let delay = match broken {
             // The timeout was delay enough, and only a new attempt can detect that the link has
             // recovered.
-            ConnectionError::TimedOut(_) => Backoff::FIRST,
-            _ => self.backoff.delay(),
+            ConnectionError::TimedOut(_) => BACKOFF_MIN,
+            _ => jittered(self.backoff.delay()),
         };
         tokio::select! {
             () = sleep_until(started + delay) => {}
-            () = self.link.reconnect_now.notified() => sleep_until(started + Backoff::FIRST).await,
+            () = self.link.reconnect_now.notified() => sleep_until(started + BACKOFF_MIN).await,
         }
     }
 }
@@ -325,7 +326,7 @@ impl ResponseHandler for RaftAckHandler {
 
 /// Logs when a peer connects or disconnects, and periodically while it stays unreachable.
 struct ConnectionLog {
-    throttle: LogThrottle,
+    throttle: RepeatFilter<String>,
 }
 
 impl ConnectionLog {
@@ -342,7 +343,7 @@ impl ConnectionLog {
         let Some((node_id, addresses)) = shared.book().log_fields(raft_id) else { return };
         let why = broken.to_string();
         if matches!(broken, ConnectionError::Idle)
-            || !self.throttle.is_due(&why, Instant::now().into_std())
+            || !self.throttle.should_log_state(why.clone(), Instant::now().into_std())
         {
             return;
         }

@@ -5,12 +5,17 @@ use std::{
     time::{Duration, Instant},
 };
 
+use tidelog_base::Backoff;
 use tidelog_types::BrokerId;
 use tokio::time::{sleep_until, timeout, timeout_at};
 
 use crate::{
     discovery::address_book::NODES_MAX,
-    network::{backoff_and_log_limits::Backoff, dial::greet, incoming_connections::handle_request},
+    network::{
+        backoff::{BACKOFF_MIN, jittered},
+        dial::greet,
+        incoming_connections::handle_request,
+    },
     requests::request::{Request, Response, RpcError},
     shared_state::PeersInner,
     wire::{RpcRequest, RpcResponse},
@@ -76,7 +81,7 @@ pub(crate) async fn send_to_controller(
     request: Request,
     deadline: Instant,
 ) -> Result<Response, RpcError> {
-    let mut backoff = Backoff::new(BACKOFF_MAX);
+    let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
     // Start at a random peer: unreachable peers may use up the whole deadline, so the next request
     // should try others first.
     let mut turn = rand::random_range(0..NODES_MAX);
@@ -104,7 +109,7 @@ pub(crate) async fn send_to_controller(
                 }
             }
         }
-        let retry_at = (started + backoff.delay()).min(deadline);
+        let retry_at = (started + jittered(backoff.delay())).min(deadline);
         sleep_until(retry_at.into()).await;
     }
     Err(RpcError::NotSent { why: format!("no metadata leader was found in time: {why}") })

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use tidelog_base::lock;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use crate::{
@@ -17,7 +18,6 @@ use crate::{
         outgoing_connections::SendQueue,
     },
     requests::request::{Request, RpcError},
-    shared_state::lock,
     wire::{ConnectionError, Frame, PROTOCOL_VERSION, RpcRequest, RpcResponse},
 };
 

@@ -17,6 +17,7 @@ use std::{
 
 use bytes::Bytes;
 use prometheus::Registry;
+use tidelog_base::lock;
 use tidelog_raft::{
     TransportReport,
     eraftpb::{Message, MessageType},
@@ -32,7 +33,7 @@ use tokio::{
 use crate::{
     ClientRequest, NodeInfo, PeerMetrics, PeerService, PeerTls, Peers, Request, Response,
     discovery::dns::Resolver,
-    shared_state::{PeersOptions, RaftGroup, lock},
+    shared_state::{PeersOptions, RaftGroup},
 };
 
 pub(super) use crate::discovery::node_info::member;

@@ -10,6 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use tidelog_base::lock;
 use tidelog_security::tls::{CertificateAuthority, NodeTls, TlsSettings};
 use tidelog_types::{
     BrokerEpoch, BrokerId, LeaderEpoch, Offset, Principal, Secret, TopicIdPartition, Uuid,
@@ -24,7 +25,7 @@ use crate::{
     FETCH_BYTES_MAX, KnownPeer, NodeInfo, NodePrincipals, PeerService, PeerTls, Request, Response,
     RpcError, StaleDirectory,
     network::{pending_handshakes::HANDSHAKES_MAX, tls::HANDSHAKE_RECORD},
-    shared_state::{PeersOptions, lock},
+    shared_state::PeersOptions,
     wire::Purpose,
 };
 

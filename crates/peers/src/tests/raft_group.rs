@@ -5,7 +5,7 @@ use std::{
     future::Future,
     net::TcpListener,
     pin::Pin,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     thread,
     time::{Duration, Instant},
 };
@@ -14,6 +14,7 @@ use bytes::Bytes;
 use crossbeam::channel::{Receiver, bounded};
 use prometheus::Registry;
 use tempfile::TempDir;
+use tidelog_base::lock;
 use tidelog_journal::env::os_file_system::StdFileSystem;
 use tidelog_peers::{
     Formed, KnownPeer, NodeInfo, PeerMetrics, PeerService, Peers, Request, Response,
@@ -96,7 +97,7 @@ impl Node {
     }
 
     fn numbers(&self) -> Vec<u32> {
-        self.numbers.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.numbers).clone()
     }
 
     fn stop(&self) {
@@ -109,7 +110,7 @@ fn apply(events: &Receiver<RaftEvent>, raft: &RaftHandle, state: &Mutex<Vec<u32>
     let number = |bytes: &[u8]| u32::from_le_bytes(bytes.try_into().expect("four bytes"));
     let mut applied = 0;
     for event in events {
-        let mut numbers = state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut numbers = lock(state);
         match event {
             RaftEvent::Committed { index, data, .. } => {
                 // Skip duplicates: the test proposes a number again if it does not see the commit.

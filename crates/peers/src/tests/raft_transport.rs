@@ -7,6 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use tidelog_base::lock;
 use tidelog_raft::{
     TransportReport,
     eraftpb::{Entry, Message, MessageType},
@@ -16,11 +17,7 @@ use tidelog_types::{BrokerId, Uuid};
 use super::harness::{
     NameServer, Node, ProxyMode, TcpProxy, eventually, listener, member, refusing_address,
 };
-use crate::{
-    KnownPeer, NodeInfo,
-    discovery::dns::Resolver,
-    shared_state::{PeersOptions, lock},
-};
+use crate::{KnownPeer, NodeInfo, discovery::dns::Resolver, shared_state::PeersOptions};
 
 /// Starts two nodes. The second is reached through a proxy.
 fn pair() -> (Node, Node, TcpProxy) {

@@ -14,6 +14,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
+use tidelog_base::lock;
 use tidelog_raft::eraftpb::MessageType;
 use tidelog_types::{
     BrokerEpoch, BrokerId, LeaderEpoch, Offset, TopicIdPartition, Uuid,
@@ -31,7 +32,6 @@ use super::{
 use crate::{
     KnownPeer, NodeInfo, PROTOCOL_VERSION, PeerService, Request, Response, RpcError,
     network::ping_schedule::PING_INTERVAL,
-    shared_state::lock,
     wire::{Frame, FrameCodec, FrameKind, Purpose, RpcRequest, RpcResponse},
 };
 

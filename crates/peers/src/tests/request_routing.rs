@@ -5,12 +5,13 @@ use std::{
     time::{Duration, Instant},
 };
 
+use tidelog_base::lock;
 use tidelog_types::{BrokerEpoch, BrokerId, ErrorCode, Uuid};
 
 use super::harness::{
     Node, ProxyMode, TcpProxy, client_request, listener, member, refusing_address,
 };
-use crate::{KnownPeer, NodeInfo, Request, Response, RpcError, shared_state::lock};
+use crate::{KnownPeer, NodeInfo, Request, Response, RpcError};
 
 fn request(number: i32) -> Request {
     Request::ProducerIds { broker_id: BrokerId(number), broker_epoch: BrokerEpoch(5) }

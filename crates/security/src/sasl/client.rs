@@ -96,12 +96,6 @@ impl SaslClientConfig {
         self.mechanism
     }
 
-    /// Returns whether [`Self::start`] and [`Self::http_authorization`] may wait for I/O.
-    #[must_use]
-    pub fn may_block(&self) -> bool {
-        matches!(self.credentials, Credentials::Token { .. })
-    }
-
     /// Starts a login.
     ///
     /// # Errors

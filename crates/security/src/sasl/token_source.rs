@@ -2,12 +2,13 @@
 
 use std::{
     fmt::Write as _,
-    sync::{Mutex, PoisonError},
+    sync::Mutex,
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use serde::Deserialize;
+use tidelog_base::lock;
 use tidelog_types::Secret;
 
 use super::{endpoint::Endpoint, jwt::unverified_expiry};
@@ -44,7 +45,7 @@ impl TokenSource {
         if self.endpoint.is_file() {
             return self.checked(&String::from_utf8_lossy(&self.endpoint.get()?));
         }
-        let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = lock(&self.cached);
         if let Some(fresh) = cached.as_ref().filter(|c| c.fetched_at.elapsed() < c.reuse_for) {
             return Ok(fresh.token.clone());
         }

@@ -11,7 +11,8 @@ use std::{
     time::Duration,
 };
 
-use prometheus::{IntGaugeVec, Opts, Registry};
+use prometheus::{IntGaugeVec, Registry};
+use tidelog_base::metrics::gauges;
 use tracing::{error, info};
 
 use super::{CertificateSummary, Store, TlsError, certificate::format_time};
@@ -149,22 +150,21 @@ struct CertificateMetrics {
 
 impl CertificateMetrics {
     fn register(registry: &Registry) -> Result<CertificateMetrics, prometheus::Error> {
-        let gauge = |name: &str, help: &str, labels: &[&str]| {
-            let gauge = IntGaugeVec::new(Opts::new(name, help), labels)?;
-            registry.register(Box::new(gauge.clone())).map(|()| gauge)
-        };
         Ok(CertificateMetrics {
-            expiry: gauge(
+            expiry: gauges(
+                registry,
                 "tidelog_tls_certificate_expiry_timestamp_seconds",
                 "When a certificate in a listener's keystore or truststore expires, in Unix time.",
                 &["listener", "store", "subject"],
             )?,
-            lifetime: gauge(
+            lifetime: gauges(
+                registry,
                 "tidelog_tls_certificate_lifetime_seconds",
                 "The length of a certificate's validity period.",
                 &["listener", "store", "subject"],
             )?,
-            reload_failing: gauge(
+            reload_failing: gauges(
+                registry,
                 "tidelog_tls_reload_failing",
                 "1 while a listener's keystore or truststore is unusable and the old one stays.",
                 &["listener"],

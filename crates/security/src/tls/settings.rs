@@ -56,20 +56,6 @@ settings! {
 }
 
 impl TlsSettings {
-    /// Returns whether any setting names a private key or its certificate.
-    #[must_use]
-    pub fn has_keystore(&self) -> bool {
-        let locations = [&self.keystore_location, &self.certificate_location, &self.key_location];
-        let texts = [&self.keystore_key, &self.keystore_certificate_chain];
-        locations.iter().any(|path| !path.is_empty()) || texts.iter().any(|text| !text.is_empty())
-    }
-
-    /// Returns whether any setting names trusted certificates.
-    #[must_use]
-    pub fn has_truststore(&self) -> bool {
-        !self.truststore_location.is_empty() || !self.truststore_certificates.is_empty()
-    }
-
     /// Returns whether a server asks its clients for a certificate.
     #[must_use]
     pub fn requests_client_certificate(&self) -> bool {

@@ -12,7 +12,7 @@ use std::{
 
 use anyhow::Context as _;
 use prometheus::{IntCounter, Registry};
-use tidelog_base::lock;
+use tidelog_base::{lock, metrics::counter};
 use tidelog_broker::{AuditSink, AuditStream, NodeSettings};
 use tracing::error;
 
@@ -51,8 +51,7 @@ impl AuditFiles {
     ) -> anyhow::Result<Option<AuditFiles>> {
         let help =
             "Lines missing from the audit log, because its disk was full, failed or too slow.";
-        let dropped = IntCounter::new("tidelog_audit_lines_dropped_total", help)?;
-        registry.register(Box::new(dropped.clone()))?;
+        let dropped = counter(registry, "tidelog_audit_lines_dropped_total", help)?;
         let is_enabled = match settings.broker.audit_log_enable.as_str() {
             "auto" => settings.has_security(),
             value => value == "true",

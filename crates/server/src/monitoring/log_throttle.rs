@@ -1,12 +1,8 @@
 //! Rate-limits repeated log lines per call site, so that they don't drown out the other lines.
 
-use std::{
-    collections::HashMap,
-    fmt,
-    sync::{Mutex, PoisonError},
-    time::{Duration, Instant},
-};
+use std::{collections::HashMap, fmt, sync::Mutex, time::Instant};
 
+use tidelog_base::{LogThrottle, lock};
 use tracing::{Event, Level, Subscriber, callsite::Identifier};
 use tracing_subscriber::{
     fmt::{
@@ -16,12 +12,10 @@ use tracing_subscriber::{
     registry::LookupSpan,
 };
 
-/// The maximum number of lines per call site within [`WINDOW`]. Further lines are only counted.
+/// The maximum number of lines per call site and minute. Further lines are only counted.
 const LINES_MAX: u64 = 20;
-/// The period after which a call site's line count is reset.
-const WINDOW: Duration = Duration::from_secs(60);
 
-/// A log format that wraps `F` and writes at most [`LINES_MAX`] lines per [`WINDOW`] and call site.
+/// A log format that wraps `F` and writes at most [`LINES_MAX`] lines per minute and call site.
 /// DEBUG and TRACE lines are never suppressed.
 pub struct Throttled<F> {
     format: F,
@@ -39,7 +33,7 @@ impl<F> Throttled<F> {
         if *event.metadata().level() > Level::INFO {
             return Some(SuppressionNote::None);
         }
-        let mut call_sites = self.call_sites.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut call_sites = lock(&self.call_sites);
         call_sites.entry(event.metadata().callsite()).or_default().admit(Instant::now())
     }
 }
@@ -110,45 +104,28 @@ where
 
 /// The throttling state of one logging call site.
 #[derive(Debug, Default)]
-struct CallSite {
-    window_start: Option<Instant>,
-    written: u64,
-    suppressed: u64,
-}
+struct CallSite(LogThrottle<LINES_MAX>);
 
 impl CallSite {
     /// Counts a line. Returns `None` if it is suppressed, otherwise the note to write after it.
     fn admit(&mut self, now: Instant) -> Option<SuppressionNote> {
-        let is_over = |began: Instant| now.saturating_duration_since(began) >= WINDOW;
-        if self.window_start.is_none_or(is_over) {
-            self.window_start = Some(now);
-            self.written = 1;
-            return Some(match std::mem::take(&mut self.suppressed) {
-                0 => SuppressionNote::None,
-                count => SuppressionNote::WereSuppressed(count),
-            });
-        }
-        if self.written < LINES_MAX {
-            self.written += 1;
-            let is_last = self.written == LINES_MAX;
-            return Some(if is_last {
-                SuppressionNote::WillBeSuppressed
-            } else {
-                SuppressionNote::None
-            });
-        }
-        self.suppressed += 1;
-        None
+        Some(match self.0.should_log(now)? {
+            0 if self.0.is_exhausted() => SuppressionNote::WillBeSuppressed,
+            0 => SuppressionNote::None,
+            count => SuppressionNote::WereSuppressed(count),
+        })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::{io, sync::Arc};
+    use std::{io, sync::Arc, time::Duration};
 
     use tracing_subscriber::layer::SubscriberExt as _;
 
     use super::*;
+
+    const WINDOW: Duration = Duration::from_secs(60);
 
     /// An in-memory writer that captures the log output.
     #[derive(Clone, Default)]

@@ -5,9 +5,10 @@
 use std::{
     env::{self, VarError},
     io::{self, IsTerminal as _},
-    sync::{Mutex, PoisonError},
+    sync::Mutex,
 };
 
+use tidelog_base::lock;
 use tracing::info;
 use tracing_subscriber::{
     EnvFilter, Registry,
@@ -56,7 +57,7 @@ impl Level {
     /// Applies a dynamic change of `logging.level`. `None` restores the startup level.
     pub fn apply(&self, changed: Option<&str>) {
         let wanted = changed.unwrap_or(&self.started_with);
-        let mut in_force = self.in_force.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut in_force = lock(&self.in_force);
         if *in_force == wanted {
             return;
         }
@@ -112,9 +113,9 @@ pub fn log_fatal_json(message: &str) {
 fn filter(text: &str) -> Result<EnvFilter, &'static str> {
     const EXPECTED: &str =
         "expected off, error, warn, info, debug or trace, or module=level, separated by commas";
-    let is_lawful = |part: &str| part.contains('=') || part.parse::<LevelFilter>().is_ok();
+    let is_valid = |part: &str| part.contains('=') || part.parse::<LevelFilter>().is_ok();
     let parts: Vec<&str> = text.split(',').map(str::trim).collect();
-    if !parts.iter().all(|part| !part.is_empty() && is_lawful(part)) {
+    if !parts.iter().all(|part| !part.is_empty() && is_valid(part)) {
         return Err(EXPECTED);
     }
     EnvFilter::try_new(parts.join(",")).map_err(|_| EXPECTED)

@@ -28,8 +28,8 @@ use hyper_util::{
     service::TowerToHyperService,
 };
 use prometheus::{Registry, TextEncoder};
+use tidelog_base::ClientLog;
 use tidelog_console::{ConnectionSlot, HOME};
-use tidelog_net::ClientLog;
 use tidelog_protocol::wrong_protocol_detection::ForeignProtocol;
 use tidelog_security::tls::{self, ServerTls};
 use tokio::{

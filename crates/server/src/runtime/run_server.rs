@@ -6,11 +6,11 @@ use anyhow::{Context as _, bail};
 use futures_util::future::{try_join, try_join_all};
 use prometheus::{IntGauge, Opts, Registry, process_collector::ProcessCollector};
 use rustix::fs::statvfs;
+use tidelog_base::{metrics, open_files::raise_open_files};
 use tidelog_broker::{Broker, BrokerService, NodeSettings, ReconfigureCallback, random_uuid};
 use tidelog_journal::env::{
     FileSystem, disk_reserve::ReserveFileSystem, os_file_system::StdFileSystem,
 };
-use tidelog_net::limits::raise_open_files;
 use tidelog_wal::WalConfig;
 use tokio::{
     runtime::{Builder, Runtime},
@@ -275,11 +275,9 @@ fn register_process_metrics(
     info.set(1);
     registry.register(Box::new(info))?;
     let help = "Free space on the data directory's disk, in bytes.";
-    let free = IntGauge::new("tidelog_storage_free_bytes", help)?;
-    registry.register(Box::new(free.clone()))?;
+    let free = metrics::gauge(registry, "tidelog_storage_free_bytes", help)?;
     let help = "Size of the data directory's disk, in bytes.";
-    let total = IntGauge::new("tidelog_storage_total_bytes", help)?;
-    registry.register(Box::new(total.clone()))?;
+    let total = metrics::gauge(registry, "tidelog_storage_total_bytes", help)?;
     // CPU time, memory and descriptors, under the standard Prometheus names.
     registry.register(Box::new(ProcessCollector::for_self()))?;
     let (fs, dir) = (Arc::clone(fs), dir.to_owned());
