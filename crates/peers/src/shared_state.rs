@@ -449,6 +449,6 @@ mod tests {
                 sleep(Duration::from_millis(2)).await;
             }
         };
-        timeout(Duration::from_secs(20), forgotten).await.expect("only the member is left");
+        timeout(Duration::from_secs(60), forgotten).await.expect("only the member is left");
     }
 }

@@ -342,7 +342,7 @@ mod tests {
             let line = ["tidelog"].iter().chain(line);
             let mut problems = Vec::new();
             let given =
-                Cli::try_parse_from(line).expect("lawful flags").serve.to_settings(&mut problems);
+                Cli::try_parse_from(line).expect("valid flags").serve.to_settings(&mut problems);
             let given = given.iter().map(|g| format!("{}: {}={}", g.origin, g.key, g.value));
             (
                 given.collect::<Vec<_>>(),

@@ -41,7 +41,7 @@ async fn calls_of_all_clones_are_pipelined_and_answered_in_order() {
     }
     for (call, (id, padding)) in calls.into_iter().zip(responses) {
         broker.write_all(&frame(id, padding)).await.expect("an open connection");
-        let answer = call.await.expect("no panic").expect("an answer");
+        let answer = call.await.expect("no panic").expect("a response");
         assert!(answer == frame(id, padding)[4..], "response {id}");
     }
     drop(client);
@@ -90,7 +90,7 @@ async fn a_call_times_out() {
     for id in 2..1000 {
         match client.exchange(frame(id, 0), id).await {
             Err(ClientError::TimedOut(_)) => {} // a busy machine
-            next => return assert_eq!(next.expect("an answer")[..4], id.to_be_bytes()),
+            next => return assert_eq!(next.expect("a response")[..4], id.to_be_bytes()),
         }
     }
     panic!("no later request got a response");

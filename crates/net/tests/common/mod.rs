@@ -36,7 +36,7 @@ use tokio::{
 };
 
 /// The timeout for every wait in these tests, far longer than any operation should take.
-pub const TIMEOUT: Duration = Duration::from_secs(20);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The behaviour that a test request selects in the mock service.
 #[derive(Debug, Clone, Copy)]

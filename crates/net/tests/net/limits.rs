@@ -26,7 +26,7 @@ async fn served(test: &NetTest, count: usize) -> Vec<Peer> {
 /// Returns the default config with one setting overridden.
 fn with(key: &str, value: &str) -> NetConfig {
     let mut config = NetConfig::default();
-    config.set(key, value).expect("a lawful value");
+    config.set(key, value).expect("a valid value");
     config
 }
 

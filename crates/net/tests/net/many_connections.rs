@@ -37,9 +37,7 @@ enum ClientOutcome {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_clients_under_a_small_memory_limit_finish_and_leak_nothing() {
-    let seed = std::env::var("SEED").ok().and_then(|seed| seed.parse().ok());
-    let seed = seed.unwrap_or_else(|| u64::from(std::process::id()));
-    eprintln!("SEED={seed}");
+    let seed = tidelog_testkit::seed();
     let config = NetConfig {
         request_bytes_max: 1 << 20,
         queued_bytes_max: 600_000,

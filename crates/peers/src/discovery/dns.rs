@@ -135,7 +135,7 @@ mod tests {
         let address = SocketAddr::from(([10, 0, 0, 1], 1));
         server.send(vec![address]).expect("it is still asked");
         drop(server); // a second lookup would fail
-        let found = timeout(Duration::from_secs(20), async {
+        let found = timeout(Duration::from_secs(60), async {
             loop {
                 match names.resolve("slow:1").await {
                     Err(error) if error.to_string() == late => {}

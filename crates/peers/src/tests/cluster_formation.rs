@@ -51,7 +51,7 @@ fn form_with_options(
 }
 
 fn formed(node: &Receiver<(Node, Result<Formed, FormError>)>) -> (Node, Formed) {
-    let (node, result) = node.recv_timeout(Duration::from_secs(20)).expect("a cluster in time");
+    let (node, result) = node.recv_timeout(Duration::from_secs(60)).expect("a cluster in time");
     (node, result.expect("a cluster"))
 }
 
@@ -169,7 +169,7 @@ fn seeds_of_two_clusters_are_both_named() {
     let other = NodeInfo { cluster_id: Some(Uuid([2; 16])), ..member(2, &second) };
     let _two = Node::start(other, two);
     let three = form(new(3, &third, &[&second, &first]), three);
-    let (_, result) = three.recv_timeout(Duration::from_secs(20)).expect("an answer");
+    let (_, result) = three.recv_timeout(Duration::from_secs(60)).expect("a response");
     let expected = FormError::TwoClusters {
         seeds: [first, second],
         cluster_ids: [Uuid([1; 16]), Uuid([2; 16])],

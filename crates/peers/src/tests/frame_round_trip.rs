@@ -3,6 +3,7 @@
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use rand::{Rng as _, RngCore as _, SeedableRng as _, rngs::StdRng};
+use tidelog_testkit::SeedGuard;
 use tidelog_types::{
     BATCH_HEADER_LEN, BrokerEpoch, BrokerId, ErrorCode, LeaderEpoch, Offset, PartitionEpoch,
     Principal, ProducerEpoch, ProducerId, TopicIdPartition, Uuid,
@@ -20,10 +21,7 @@ use tidelog_types::{
 };
 use tokio_util::codec::Decoder as _;
 
-use super::{
-    harness::client_request,
-    protocol_violations::{Seed, seeds},
-};
+use super::{harness::client_request, protocol_violations::seeds};
 use crate::{
     ClientRequest, Heartbeat, PROTOCOL_VERSION, Request, Response,
     wire::{Frame, FrameCodec, FrameKind, RpcRequest, RpcResponse, WriteBuffer},
@@ -323,7 +321,7 @@ impl MessageGenerator {
 #[test]
 fn requests_and_responses_survive_a_round_trip() {
     for seed in seeds() {
-        let _seed = Seed(seed);
+        let _seed = SeedGuard(seed);
         let mut generator = MessageGenerator(StdRng::seed_from_u64(seed));
         let number = generator.0.next_u64();
         let question = generator.rpc_request(seed);

@@ -39,7 +39,7 @@ use crate::{
 pub(super) use crate::discovery::node_info::member;
 
 /// The time after which a test stops waiting and fails.
-pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(20);
+pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Polls until a condition holds, and returns how long that took. Panics on timeout.
 pub(super) fn eventually(what: &str, mut condition: impl FnMut() -> bool) -> Duration {

@@ -12,6 +12,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use protobuf::Message as _;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use tidelog_raft::eraftpb::{Entry, Message, MessageType};
+use tidelog_testkit::{SeedGuard, sized};
 use tidelog_types::{BrokerId, Uuid, replication_messages::FetchRecords};
 use tokio_util::codec::Decoder as _;
 
@@ -23,9 +24,6 @@ use crate::{
         raft_frame,
     },
 };
-
-/// The default number of corrupted sessions. `TIDELOG_SEEDS` overrides it.
-const DEFAULT_SEED_COUNT: u64 = 300;
 
 pub(super) fn hello(me: NodeInfo, purpose: Purpose) -> Frame {
     Hello::new(me, purpose).frame()
@@ -174,7 +172,7 @@ fn invalid_bytes_close_only_their_own_connection() {
 fn corrupted_sessions_do_not_affect_other_peers() {
     let (node, mut bystander, me, _nobody) = setup();
     for seed in seeds() {
-        let _seed = Seed(seed);
+        let _seed = SeedGuard(seed);
         let mut rng = StdRng::seed_from_u64(seed);
         let (hello, mut rest) = random_session(&mut rng, &me, node.me.raft_id);
         corrupt(&mut rng, &mut rest);
@@ -272,24 +270,9 @@ fn corrupt(rng: &mut StdRng, bytes: &mut Vec<u8>) {
     }
 }
 
-/// Returns the random seeds to run, from `TIDELOG_SEEDS`: a count like `5000` or a range like
-/// `17..18`.
+/// Returns the seeds of the random cases.
 pub(super) fn seeds() -> std::ops::Range<u64> {
-    let Ok(asked) = std::env::var("TIDELOG_SEEDS") else { return 0..DEFAULT_SEED_COUNT };
-    let (first, end) = asked.split_once("..").unwrap_or(("0", &asked));
-    let number = |text: &str| text.parse().expect("TIDELOG_SEEDS is a number or a range");
-    number(first)..number(end)
-}
-
-/// A guard that prints the random seed if the test panics.
-pub(super) struct Seed(pub(super) u64);
-
-impl Drop for Seed {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            eprintln!("failed with seed {}", self.0);
-        }
-    }
+    tidelog_testkit::seeds(0, sized(300, 1000))
 }
 
 #[tokio::test]

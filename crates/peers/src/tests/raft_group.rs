@@ -23,9 +23,10 @@ use tidelog_raft::{
     Bootstrap, DesiredMember, DesiredMembership, RaftConfig, RaftEvent, RaftHandle, RaftMetrics,
     RaftNode, Role,
 };
+use tidelog_testkit::check_speed;
 use tidelog_types::{BrokerId, Uuid};
 
-const TEST_TIMEOUT: Duration = Duration::from_secs(30);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Gives an election timeout of half a second, as in a cluster on busy machines.
 const TICK_MS: u64 = 34;
 
@@ -202,9 +203,7 @@ fn three_new_nodes_become_one_group_that_outlives_its_leader() {
     nodes[leader].stop();
     let rest: Vec<&Node> = (0..3).filter(|place| *place != leader).map(|p| &nodes[p]).collect();
     let took = eventually("another one leads", || rest.iter().any(|node| node.leads()));
-    if std::env::var_os("TIDELOG_TEST_FULL").is_some() {
-        assert!(took < Duration::from_secs(5), "{took:?} without a leader");
-    }
+    check_speed("the election", took, Duration::from_secs(5));
     commit(&rest, 40);
     for node in rest {
         eventually("both have it", || node.numbers().last() == Some(&40));

@@ -12,6 +12,7 @@ use tidelog_raft::{
     TransportReport,
     eraftpb::{Entry, Message, MessageType},
 };
+use tidelog_testkit::check_speed;
 use tidelog_types::{BrokerId, Uuid};
 
 use super::harness::{
@@ -63,9 +64,7 @@ fn heal_after(silence: Duration) {
     });
     proxy.mode.send_replace(ProxyMode::Forward);
     let healed = one.reaches(&two);
-    if std::env::var_os("TIDELOG_TEST_FULL").is_some() {
-        assert!(healed < Duration::from_secs(1), "{healed:?} after a silence of {silence:?}");
-    }
+    check_speed(&format!("reconnecting after {silence:?}"), healed, Duration::from_secs(1));
 }
 
 #[test]

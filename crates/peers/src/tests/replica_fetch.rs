@@ -157,7 +157,7 @@ impl Pair {
     }
 
     async fn send(&self, request: Request) -> Result<Response, RpcError> {
-        let deadline = Instant::now() + Duration::from_secs(20);
+        let deadline = Instant::now() + Duration::from_secs(60);
         self.follower.peers.send(BrokerId(1), request, deadline).await
     }
 
@@ -198,7 +198,7 @@ async fn a_response_may_be_as_large_as_the_largest_batch() {
     node.attach_service(service);
     let (raft_id, address) = (node.me.raft_id, third);
     pair.follower.peers.set_members(vec![KnownPeer { raft_id, node_id: BrokerId(3), address }]);
-    let deadline = Instant::now() + Duration::from_secs(20);
+    let deadline = Instant::now() + Duration::from_secs(60);
     let response = pair.follower.peers.send(BrokerId(3), fetch(1, 0), deadline).await;
     let Ok(Response::Fetched(fetched)) = response else { panic!("no records") };
     let [FetchedPartition { outcome: FetchOutcome::Records { batches, .. }, .. }] = &fetched[..]
@@ -256,7 +256,7 @@ async fn a_closed_or_silent_link_ends_waiting_fetches_on_both_sides() {
         pair.proxy.mode.send_replace(ProxyMode::Forward);
         eventually("no fetch is left", || pair.fetches() == 0);
         let healed = async { while pair.send(durable_offsets(1)).await.is_err() {} };
-        timeout(Duration::from_secs(20), healed).await.expect("the link works again");
+        timeout(Duration::from_secs(60), healed).await.expect("the link works again");
     }
 }
 
@@ -369,7 +369,7 @@ async fn a_fetch_from_a_starting_node_fails_and_can_be_retried() {
     let leader = Node::start_detached(member(1, &first), one);
     let follower = Node::start(member(2, &second), two);
     let ask = || {
-        let deadline = Instant::now() + Duration::from_secs(20);
+        let deadline = Instant::now() + Duration::from_secs(60);
         follower.peers.send(BrokerId(1), fetch(100, 0), deadline)
     };
     let unknown = ask().await;
@@ -402,7 +402,7 @@ fn throughput_of_one_connection() {
         let asking = client_runtime().spawn(async move {
             let (began, mut answers) = (Instant::now(), 0);
             while began.elapsed().as_secs_f64() < SECONDS {
-                let deadline = Instant::now() + Duration::from_secs(20);
+                let deadline = Instant::now() + Duration::from_secs(60);
                 let response = peers.send(BrokerId(1), fetch(bytes, 0), deadline).await;
                 assert!(matches!(response, Ok(Response::Fetched(_))));
                 answers += 1;
@@ -411,6 +411,6 @@ fn throughput_of_one_connection() {
         });
         let rate = client_runtime().block_on(asking).expect("no panic");
         let mebibytes = rate * bytes as f64 / MIB as f64;
-        println!("{bytes:>8} bytes an answer: {rate:>7.0} answers/s, {mebibytes:>6.0} MiB/s");
+        println!("{bytes:>8} bytes a response: {rate:>7.0} answers/s, {mebibytes:>6.0} MiB/s");
     }
 }

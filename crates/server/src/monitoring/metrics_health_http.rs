@@ -314,7 +314,7 @@ mod tests {
     fn start_server_with(bounds: HttpLimits, tls: Option<Arc<ServerTls>>) -> SocketAddr {
         let registry = Registry::new();
         let large = IntGaugeVec::new(Opts::new("large", "Fills a page."), &["number"])
-            .expect("a lawful name");
+            .expect("a valid name");
         for number in 0..16_000 {
             large.with_label_values(&[format!("{number:01000}")]).set(number);
         }
@@ -340,7 +340,7 @@ mod tests {
     fn assert_served(address: SocketAddr) {
         let mut answer = String::new();
         let mut client = send(address, b"GET /healthz HTTP/1.1\r\nhost: a\r\n\r\n");
-        client.read_to_string(&mut answer).expect("an answer in time");
+        client.read_to_string(&mut answer).expect("a response in time");
         assert!(answer.starts_with("HTTP/1.1 200") && answer.ends_with("ok\n"), "{answer}");
     }
 

@@ -172,7 +172,7 @@ mod tests {
         for (key, value) in
             [("log.dirs", &*dir), ("listeners", listener), ("admin.listener", admin)]
         {
-            settings.set(key, value).expect("lawful");
+            settings.set(key, value).expect("valid");
         }
         settings
     }
@@ -187,7 +187,7 @@ mod tests {
         let claim = |dir: &Path, listeners: &str, admin: &str| {
             let mut settings = settings(dir, listeners, admin);
             if listeners.contains("CONTROLLER") {
-                settings.set("cluster.seeds", "127.0.0.1:1,127.0.0.1:2").expect("lawful");
+                settings.set("cluster.seeds", "127.0.0.1:1,127.0.0.1:2").expect("valid");
             }
             let registry = Registry::new();
             let connection_slots = DescriptorLimits::default();

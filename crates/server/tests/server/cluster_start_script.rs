@@ -11,7 +11,7 @@ use std::{
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-use crate::reserved_ports::reserve;
+use crate::{LONG_TIMEOUTS, reserved_ports::reserve};
 
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/cluster");
 
@@ -46,7 +46,7 @@ impl Scripts {
     fn run(&self, name: &str) -> (bool, String) {
         let mut script = Command::new("bash");
         script.arg(self.path(name)).env("TIDELOG_BIN", env!("CARGO_BIN_EXE_tidelog"));
-        let Output { status, stderr, .. } = script.output().expect("it runs");
+        let Output { status, stderr, .. } = script.envs(LONG_TIMEOUTS).output().expect("it runs");
         (status.success(), String::from_utf8(stderr).expect("text"))
     }
 

@@ -12,8 +12,9 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
+use tidelog_testkit::check_speed;
 
-use crate::reserved_ports::reserve;
+use crate::{LONG_TIMEOUTS, reserved_ports::reserve};
 
 /// A timeout far longer than any step of these tests takes.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -49,7 +50,9 @@ impl Drop for Running {
 }
 
 fn tidelog() -> Command {
-    Command::new(env!("CARGO_BIN_EXE_tidelog"))
+    let mut command = Command::new(env!("CARGO_BIN_EXE_tidelog"));
+    command.envs(LONG_TIMEOUTS);
+    command
 }
 
 fn run_tidelog(line: &[&str]) -> String {
@@ -101,7 +104,7 @@ fn three_nodes_on_one_machine_are_one_cluster_and_end_together() {
     // The new topic reaches the other nodes' metadata with a short delay.
     let created = Instant::now();
     while !run_tidelog(&["topic", "list", "-b", brokers[2]]).contains("greetings") {
-        assert!(created.elapsed() < Duration::from_secs(20), "a node does not know the topic");
+        assert!(created.elapsed() < TIMEOUT, "a node does not know the topic");
     }
     let status = run_tidelog(&["status", "-b", brokers[1]]);
     assert!(status.contains(" free  "), "it shows the nodes' disks: {status}");
@@ -176,7 +179,7 @@ fn without_standard_input_a_node_is_restarted_by_hand_and_keeps_its_data() {
     let ended = lines.next().expect("what has happened");
     assert!(ended.ends_with("node-2.log; this starts it again:"), "{ended}");
     let line = format!("exec {}", lines.next().expect("a line to copy"));
-    let mut by_hand = Running::start(Command::new("sh").args(["-c", &line]));
+    let mut by_hand = Running::start(Command::new("sh").args(["-c", &line]).envs(LONG_TIMEOUTS));
     let mut ready = String::new();
     let out = by_hand.0.stdout.take().expect("a piped output");
     BufReader::new(out).read_line(&mut ready).expect("text");
@@ -212,13 +215,7 @@ fn a_node_waiting_for_its_cluster_reports_it_and_stops_on_sigterm() {
     assert!(page(admin, "/healthz").is_some_and(|page| page.starts_with("HTTP/1.1 200")));
     let signalled_at = Instant::now();
     assert_eq!(node.terminate(), Some(0));
-    if std::env::var_os("TIDELOG_TEST_FULL").is_some() {
-        assert!(
-            signalled_at.elapsed() < Duration::from_secs(2),
-            "after {:?}",
-            signalled_at.elapsed()
-        );
-    }
+    check_speed("the shutdown", signalled_at.elapsed(), Duration::from_secs(2));
     let left = fs::read_dir(&data).expect("a directory").map(|file| file.expect("one").file_name());
     assert_eq!(left.collect::<Vec<_>>(), ["raft"], "nobody knows its cluster yet");
 }

@@ -2,9 +2,9 @@
 
 mod fuzz_corpus;
 mod handshakes;
+mod java;
 mod keystores;
 mod names;
-mod only_full;
 mod reloading;
 
 use std::{fs, process::Command, sync::Arc, time::Duration};

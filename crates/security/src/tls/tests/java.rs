@@ -1,4 +1,4 @@
-//! Checks against `keytool` and Java, which start too slowly for the default run.
+//! Checks against `keytool` and Java.
 
 use super::{names::SUBJECTS, *};
 
@@ -7,6 +7,7 @@ const KEYTOOL: &str =
 
 /// Confluent's recipe: `keytool` makes the key and a request, and `openssl x509` signs it.
 #[test]
+#[ignore = "needs a JDK"]
 fn keystores_from_keytool_work_for_servers_clients_and_nodes() {
     let files = Files::new();
     files.run(&format!(
@@ -53,6 +54,7 @@ fn keystores_from_keytool_work_for_servers_clients_and_nodes() {
 }
 
 #[test]
+#[ignore = "needs a JDK"]
 fn java_prints_the_expected_subjects() {
     let files = Files::new();
     names::write_subjects(&files);
