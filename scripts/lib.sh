@@ -6,6 +6,12 @@ TARGET="${CARGO_TARGET_DIR:-$ROOT/target}"
 # Clients, jars and tools of the tests live here, never in the system.
 # shellcheck disable=SC2034
 TOOLS="$TARGET/tools"
+# Where the machine's Go is too old, scripts/setup puts a newer one here.
+PATH="$TOOLS/go-toolchain/bin:$PATH"
+# `power-loss` is a file system that loses unsynced writes. It is inactive until a test enables it.
+TEST_FEATURES=(--features tidelog-server/power-loss --features tidelog-tests/smoke)
+# shellcheck disable=SC2034
+LATEST_RELEASE=79e0991
 
 say() {
     if [ -t 1 ]; then
@@ -51,13 +57,8 @@ require_rust() {
     have cargo || die "Rust is missing: install it from https://rustup.rs, then run this again."
 }
 
-# The stock clients of the tests, as scripts/setup brings them too.
-install_python_clients() {
-    local python="$TOOLS/python/bin/python"
-    "$python" -c 'import confluent_kafka' 2>/dev/null && return
-    say "installing confluent-kafka"
-    python3 -c 'import ensurepip' 2>/dev/null || apt_install python3-venv
-    python3 -m venv "$TOOLS/python"
-    "$python" -m pip install -q --disable-pip-version-check --require-hashes \
-        -r "$ROOT/tests/clients/python/requirements.txt"
+# Builds $TARGET/debug/tidelog. Naming a test makes cargo enable the features of the tests'
+# dependencies, so that scripts/test reuses the whole build.
+build_unoptimised() {
+    cargo build --manifest-path "$ROOT/Cargo.toml" "${TEST_FEATURES[@]}" --bin tidelog --test tidy
 }

@@ -7,14 +7,6 @@
 
 export CARGO_TERM_COLOR="${CARGO_TERM_COLOR:-never}"
 
-# Both scripts use the same features, so that they share build output. `held` is a file system that
-# loses unsynced writes, and is inactive until a test enables it. `rdkafka` is a C library for the
-# load tool.
-# shellcheck disable=SC2034
-WORKSPACE=(--workspace --features tidelog-server/power-loss)
-# shellcheck disable=SC2034
-RDKAFKA=(--features tidelog-server/rdkafka)
-
 SCRATCH="$(mktemp -d)"
 # One line for each result: the verdict, a tab and the text. It is a file because steps run in
 # subshells. .ci/run passes one file to both scripts, so that the last summary is complete.
@@ -93,11 +85,14 @@ summarize() {
     results passed | sed 's/^/passed   /'
     results skipped | sed 's/^/SKIPPED  /'
     results failed | sed 's/^/FAILED   /'
+    if [ -n "$(results tests)" ]; then
+        echo "$(($(results tests | paste -sd +))) passed, $(results failed | wc -l) failed"
+    fi
     if [ -z "$(results failed)" ]; then
         printf '\nNothing failed.\n'
         return
     fi
-    printf '\nTo repeat what failed:\n'
+    [ -z "$(results repeat)" ] || printf '\nTo repeat what failed:\n'
     results repeat | sed 's/^/  /'
     return 1
 }

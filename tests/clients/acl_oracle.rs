@@ -7,9 +7,9 @@ use tidelog_metadata::{
     Controller, MetadataImage, MetadataRecord,
     image::acls::{AuthorizerConfig, Requester},
 };
+use tidelog_testkit::sized;
 use tidelog_tests::{
     external_programs::{java, run},
-    full_run::sized,
     seeded_random::Random,
 };
 use tidelog_types::{

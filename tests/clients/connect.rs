@@ -22,6 +22,7 @@ use tidelog_tests::{
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[test]
+#[ignore = "needs Kafka Connect"]
 fn connect_copies_every_line_while_its_workers_and_its_broker_come_and_go() {
     let mut node = Node::start(Options::default().set("group.initial.rebalance.delay.ms", "100"));
     let mut lines = Lines::next_to(node.dir());

@@ -69,61 +69,65 @@ fn kafka_streams_counts_exactly_once() {
     on_three_nodes(|| java("streams", "StreamsCounter"));
 }
 
-mod only_full {
-    use super::*;
+#[test]
+#[ignore = "slow, or needs the applications"]
+fn java_4_copies_exactly_once_with_the_consumer_protocol() {
+    on_three_nodes(|| {
+        let mut command = java("java-newest", "clients.Copier");
+        command.env("GROUP_PROTOCOL", "consumer");
+        command
+    });
+}
 
-    #[test]
-    fn java_4_copies_exactly_once_with_the_consumer_protocol() {
-        on_three_nodes(|| {
-            let mut command = java("java-newest", "clients.Copier");
-            command.env("GROUP_PROTOCOL", "consumer");
-            command
-        });
-    }
+#[test]
+#[ignore = "slow, or needs the applications"]
+fn java_3_copies_exactly_once() {
+    on_three_nodes(|| java("java-3", "clients.Copier"));
+}
 
-    #[test]
-    fn java_3_copies_exactly_once() {
-        on_three_nodes(|| java("java-3", "clients.Copier"));
-    }
+#[test]
+#[ignore = "slow, or needs the applications"]
+fn java_4_copies_exactly_once_on_one_node() {
+    on_one_node(|| java("java", "clients.Copier"));
+}
 
-    #[test]
-    fn java_4_copies_exactly_once_on_one_node() {
-        on_one_node(|| java("java", "clients.Copier"));
-    }
+#[test]
+#[ignore = "slow, or needs the applications"]
+fn kafka_streams_counts_exactly_once_on_one_node() {
+    on_one_node(|| java("streams", "StreamsCounter"));
+}
 
-    #[test]
-    fn kafka_streams_counts_exactly_once_on_one_node() {
-        on_one_node(|| java("streams", "StreamsCounter"));
-    }
+#[test]
+#[ignore = "slow, or needs the applications"]
+fn a_connect_source_copies_exactly_once() {
+    on_both(|| java("connect", "ConnectCopier"));
+}
 
-    #[test]
-    fn a_connect_source_copies_exactly_once() {
-        on_both(|| java("connect", "ConnectCopier"));
-    }
+#[test]
+#[ignore = "slow, or needs the applications"]
+fn flinks_sink_copies_exactly_once() {
+    on_both(|| java("flink", "FlinkCopier"));
+}
 
-    #[test]
-    fn flinks_sink_copies_exactly_once() {
-        on_both(|| java("flink", "FlinkCopier"));
-    }
+#[test]
+#[ignore = "slow, or needs the applications"]
+fn spring_kafka_copies_exactly_once() {
+    on_both(|| java("spring", "SpringCopier"));
+}
 
-    #[test]
-    fn spring_kafka_copies_exactly_once() {
-        on_both(|| java("spring", "SpringCopier"));
-    }
+#[test]
+#[ignore = "slow, or needs the applications"]
+fn quix_streams_copies_exactly_once() {
+    on_both(|| {
+        let mut command = Command::new(tool("quix/bin/python"));
+        command.arg(root().join("tests/clients/applications/quix_copier.py"));
+        command
+    });
+}
 
-    #[test]
-    fn quix_streams_copies_exactly_once() {
-        on_both(|| {
-            let mut command = Command::new(tool("quix/bin/python"));
-            command.arg(root().join("tests/clients/applications/quix_copier.py"));
-            command
-        });
-    }
-
-    fn on_both(command: fn() -> Command) {
-        on_three_nodes(command);
-        on_one_node(command);
-    }
+fn on_both(command: fn() -> Command) {
+    on_three_nodes(command);
+    on_one_node(command);
 }
 
 fn on_three_nodes(command: fn() -> Command) {

@@ -285,7 +285,7 @@ fn kafka_dump_log_reads_compacted_segments_and_the_offsets_in_them() {
     let mut node = Node::start(options);
     let mut wire = node.wire();
     let settings = [("cleanup.policy", "compact"), ("segment.bytes", "65536")];
-    assert_eq!(wire.create_topic("compacted", &settings).expect("an answer"), 0);
+    assert_eq!(wire.create_topic("compacted", &settings).expect("a response"), 0);
     await_coordinator(&mut wire, "compacted");
     for round in 0..ROUNDS {
         let key = |number| ((number as i64 + round) % 170).to_be_bytes().to_vec();
@@ -293,8 +293,8 @@ fn kafka_dump_log_reads_compacted_segments_and_the_offsets_in_them() {
             keys: (0..RECORDS).map(key).collect(),
             ..Batch::new(vec![vec![7; 100]; RECORDS])
         };
-        assert_eq!(wire.produce("compacted", batch.encode().freeze()).expect("an answer").0, 0);
-        assert_eq!(commit(&mut wire, "dumped", "compacted", round).expect("an answer"), 0);
+        assert_eq!(wire.produce("compacted", batch.encode().freeze()).expect("a response").0, 0);
+        assert_eq!(commit(&mut wire, "dumped", "compacted", round).expect("a response"), 0);
     }
     let logs =
         ["compacted", "__consumer_offsets"].map(|topic| node.dir().join(node.topic_folder(topic)));

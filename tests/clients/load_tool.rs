@@ -9,9 +9,9 @@ use std::{
 };
 
 use tempfile::NamedTempFile;
+use tidelog_testkit::sized;
 use tidelog_tests::{
     external_programs::{finish, java, run, tidelog, tool},
-    full_run::sized,
     node::{Node, Options},
     short_loads::run_until_measured,
 };
@@ -36,6 +36,7 @@ struct Measurement {
 }
 
 #[test]
+#[ignore = "needs a build with the feature rdkafka"]
 fn the_load_tool_and_librdkafka_agree_on_a_rate_and_its_latency() {
     const LOAD: &str = "--rate 200 --concurrency 2 --batch-records 10 --warmup 300ms";
     let node = Node::start(Options::default());
@@ -93,7 +94,7 @@ fn the_load_tool_and_librdkafkas_own_agree_on_a_rate_and_its_latency() {
 /// A node with the topic that the load goes to.
 fn node_with_topic() -> Node {
     let node = Node::start(Options::default());
-    assert_eq!(node.wire().create_topic("bench", &[]).expect("an answer"), 0);
+    assert_eq!(node.wire().create_topic("bench", &[]).expect("a response"), 0);
     node
 }
 

@@ -20,7 +20,6 @@ mod load_tool;
 mod modern_groups;
 mod moving_from_kafka;
 mod python;
-mod quickstart;
 mod recompression;
 mod rust;
 mod security;

@@ -11,12 +11,12 @@ use std::{
 };
 
 use serde_json::Value;
+use tidelog_testkit::sized;
 use tidelog_tests::{
     cluster::Cluster,
     external_programs::{
         PROGRAM_TIMEOUT, finish, java, kafka_tools, on_path, python, run, tidelog, tool, wait_until,
     },
-    full_run::sized,
     node::Options,
     topics::{NewTopic, leader_of, wait_until_in_sync},
 };

@@ -35,33 +35,30 @@ producer.flush()
 producer.abort_transaction()
 ";
 
-mod only_full {
-    use super::*;
+#[test]
+#[ignore = "needs Apache Kafka"]
+fn records_settings_acls_and_offsets_move_from_kafka_and_back() {
+    let kafka = start_kafka();
+    let options = AUTHORIZER.iter().fold(crate::quick_groups(), |it, (k, v)| it.set(k, v));
+    let cluster =
+        Cluster::start(3, options.expect_log("CONTROLLER is PLAINTEXT").expect_node_failures());
+    let mut shell = Shell::new(format!("127.0.0.1:{}", kafka.port()), cluster[1].bootstrap());
+    fill_old_cluster(&shell);
 
-    #[test]
-    fn records_settings_acls_and_offsets_move_from_kafka_and_back() {
-        let kafka = start_kafka();
-        let options = AUTHORIZER.iter().fold(crate::quick_groups(), |it, (k, v)| it.set(k, v));
-        let cluster =
-            Cluster::start(3, options.expect_log("CONTROLLER is PLAINTEXT").expect_node_failures());
-        let mut shell = Shell::new(format!("127.0.0.1:{}", kafka.port()), cluster[1].bootstrap());
-        fill_old_cluster(&shell);
+    let mirror_maker = MirrorMaker::start(&shell, 1);
+    shell.wait_for("tidelog acl list -b $NEW", |acls| acls.contains("User:billing"));
+    check_topic_settings(&shell);
+    check_acls(&shell);
+    shell.wait_until_translated("lagging");
+    shell.produce("$OLD", 1000..1100);
+    shell.run("tidelog consume orders --group lagging --max 60 -b $OLD");
+    cut_over(&shell, mirror_maker, 1100..1200);
+    check_lagging_group(&shell);
 
-        let mirror_maker = MirrorMaker::start(&shell, 1);
-        shell.wait_for("tidelog acl list -b $NEW", |acls| acls.contains("User:billing"));
-        check_topic_settings(&shell);
-        check_acls(&shell);
-        shell.wait_until_translated("lagging");
-        shell.produce("$OLD", 1000..1100);
-        shell.run("tidelog consume orders --group lagging --max 60 -b $OLD");
-        cut_over(&shell, mirror_maker, 1100..1200);
-        check_lagging_group(&shell);
-
-        shell.run("tidelog topic delete orders --yes -b $OLD");
-        (shell.old, shell.new) = (shell.new, shell.old);
-        let mirror_maker = MirrorMaker::start(&shell, 2);
-        cut_over(&shell, mirror_maker, 1200..1300);
-    }
+    shell.run("tidelog topic delete orders --yes -b $OLD");
+    (shell.old, shell.new) = (shell.new, shell.old);
+    let mirror_maker = MirrorMaker::start(&shell, 2);
+    cut_over(&shell, mirror_maker, 1200..1300);
 }
 
 fn start_kafka() -> ApacheKafka {

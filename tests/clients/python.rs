@@ -1,8 +1,10 @@
 //! librdkafka through confluent-kafka, and the clients that are written in Python: kafka-python and
 //! aiokafka.
 
+use std::process::Command;
+
 use tidelog_tests::{
-    external_programs::{python, root, run, tool},
+    external_programs::{python, root, run, tidelog, tool},
     node::{Node, Options},
 };
 
@@ -98,28 +100,21 @@ fn each_check_of_the_soak_can_fail() {
     unittest("test_soak");
 }
 
-mod only_full {
-    use std::process::Command;
-
-    use tidelog_tests::external_programs::tidelog;
-
-    use super::*;
-
-    #[test]
-    fn quotas_hold_over_a_minute_and_no_consumer_leaves_its_group() {
-        const BYTES_PER_SECOND: &str = "500000";
-        let node = grouping_node();
-        for topic in ["backlog", "throttled"] {
-            assert_eq!(node.wire().create_topic(topic, &[]).unwrap(), 0);
-        }
-        for client_id in ["producer", "librdkafka", "kafka-python"] {
-            let mut set = Command::new(tidelog());
-            set.args(["quota", "set", "-b", &node.bootstrap(), "--client-id", client_id]);
-            set.args(["--produce", BYTES_PER_SECOND, "--fetch", BYTES_PER_SECOND]);
-            run(set, "");
-        }
-        confluent(&node, "quota_over_a_minute.py", &[BYTES_PER_SECOND]);
+#[test]
+#[ignore = "takes over a minute"]
+fn quotas_hold_over_a_minute_and_no_consumer_leaves_its_group() {
+    const BYTES_PER_SECOND: &str = "500000";
+    let node = grouping_node();
+    for topic in ["backlog", "throttled"] {
+        assert_eq!(node.wire().create_topic(topic, &[]).unwrap(), 0);
     }
+    for client_id in ["producer", "librdkafka", "kafka-python"] {
+        let mut set = Command::new(tidelog());
+        set.args(["quota", "set", "-b", &node.bootstrap(), "--client-id", client_id]);
+        set.args(["--produce", BYTES_PER_SECOND, "--fetch", BYTES_PER_SECOND]);
+        run(set, "");
+    }
+    confluent(&node, "quota_over_a_minute.py", &[BYTES_PER_SECOND]);
 }
 
 fn unittest(module: &str) {

@@ -6,11 +6,15 @@ check.py HOST:PORT expected.json        exits with 0 when nothing is lost or cha
 It compares the cluster id, the topics' own settings, the committed offsets of every group, and of
 every partition the log start, the log end and all records: offset, key, value, headers, timestamp.
 A compacted topic may be compacted further, so only the last value of each key counts there.
+Where the topic `jobs` exists, it also compares users, ACLs, quotas and a share group, which it reads
+with the binary in $TIDELOG.
 The commits are old: start the broker with offsets.retention.minutes=2147483647.
 """
 
 import hashlib
 import json
+import os
+import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -20,6 +24,7 @@ from confluent_kafka import Consumer, ConsumerGroupTopicPartitions, TopicPartiti
 from confluent_kafka.admin import AdminClient, ConfigResource, ConfigSource, ResourceType
 
 PATIENCE_SECONDS = 20
+SHARE_GROUP = "workers"
 
 Facts = dict[str, Any]
 
@@ -60,7 +65,28 @@ def facts(address: str) -> Facts:
         }
         topics[name] = {"settings": own, "partitions": partitions}
     consumer.close()
-    return {"cluster_id": metadata.cluster_id, "topics": topics, "groups": group_facts(admin)}
+    found = {"cluster_id": metadata.cluster_id, "topics": topics, "groups": group_facts(admin)}
+    return found | command_facts(address) if "jobs" in names else found
+
+
+def command_facts(address: str) -> Facts:
+    def rows(command: str) -> list[Facts]:
+        arguments = [os.environ["TIDELOG"], *command.split(), "-o", "json", "-b", address]
+        return json.loads(subprocess.check_output(arguments))
+
+    def columns(table: list[Facts], names: str) -> list[str]:
+        selected = ([row[name] for name in names.split()] for row in table)
+        return sorted(json.dumps(values, sort_keys=True) for values in selected)
+
+    partitions = rows(f"group describe {SHARE_GROUP}")[0]["partitions"]
+    settings = [row for row in rows(f"group config {SHARE_GROUP}") if row["origin"] == "group"]
+    return {
+        "users": columns(rows("user list"), "name mechanisms"),
+        "acls": columns(rows("acl list"), "principal permission operation resource pattern host"),
+        "quotas": columns(rows("quota list"), "entity quotas"),
+        "share": columns(partitions, "topic partition committed"),
+        "share_settings": columns(settings, "key value"),
+    }
 
 
 def own_settings(admin: AdminClient, topic: str) -> dict[str, str]:
@@ -107,6 +133,8 @@ def partition_facts(consumer: Consumer, topic: str, partition: int, is_compacted
 def group_facts(admin: AdminClient) -> dict[str, Facts]:
     groups = {}
     for group in sorted(listed.group_id for listed in admin.list_consumer_groups().result().valid):
+        if group == SHARE_GROUP:
+            continue
         request = [ConsumerGroupTopicPartitions(group)]
         answer = admin.list_consumer_group_offsets(request)[group].result()
         groups[group] = {

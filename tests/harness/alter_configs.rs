@@ -47,6 +47,6 @@ pub fn alter_request(
 /// # Panics
 /// If the node does not respond.
 pub fn alter(wire: &mut Wire, resource: ConfigResource<'_>, key: &str, value: Option<&str>) -> i16 {
-    let response = wire.call(&alter_request(resource, key, value), 1).expect("an answer");
+    let response = wire.call(&alter_request(resource, key, value), 1).expect("a response");
     response.responses[0].error_code
 }

@@ -15,32 +15,32 @@ use tempfile::TempDir;
 use crate::{
     external_programs::wait_until,
     network_faults::Links,
-    node::{Node, Options},
+    node::{Node, Options, SLOW_PEER_WARNINGS},
     ports,
 };
 
 /// The timeout for a cluster to form or to recover.
 pub const CLUSTER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The warnings that nodes log when a peer is down, partitioned or slow.
-const NODE_DOWN_WARNINGS: [&str; 9] = [
-    "not connected to another node; trying again",
+/// The warnings that nodes log when a broker is fenced.
+const FENCING_WARNINGS: [&str; 3] = [
     "fencing a broker: moving its partition leaderships to other brokers",
     "the controller fenced this broker: its heartbeats were missing for too long",
-    "a heartbeat to the controller failed",
-    "not registered with the cluster yet; trying again",
     "lease expired: other brokers may lead this broker's partitions by now",
-    "cannot send a metadata snapshot to another node",
-    // A node is paused during a handshake, or connections queue up while it is paused.
-    "no sign of life for",
-    "too many connections say nothing",
 ];
 
 impl Options {
     /// Allows the warnings that nodes log while a peer is unavailable.
     #[must_use]
     pub fn expect_node_failures(self) -> Options {
-        NODE_DOWN_WARNINGS.iter().fold(self, |options, warning| options.expect_log(warning))
+        FENCING_WARNINGS.into_iter().chain(SLOW_PEER_WARNINGS).fold(self, Options::expect_log)
+    }
+
+    /// Uses [real timeouts](Options::real_timeouts) with a short broker session, so that a silent
+    /// node is fenced quickly.
+    pub fn short_sessions(self) -> Options {
+        let options = self.real_timeouts().set("broker.session.timeout.ms", "1500");
+        options.set("broker.heartbeat.interval.ms", "300")
     }
 
     /// Leaves a leadership where a failure has moved it, for a test that acts on a known leader.
@@ -246,7 +246,7 @@ impl Cluster {
         self.numbers().filter_map(term).max().map(|(_, number)| number)
     }
 
-    /// Kills all nodes at the same instant. With the `held` file system this simulates a power
+    /// Kills all nodes at the same instant. With [`Options::power_loss`] this simulates a power
     /// loss.
     pub fn kill(&mut self) {
         self.freeze();

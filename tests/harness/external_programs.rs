@@ -41,8 +41,7 @@ pub fn tool(path: &str) -> PathBuf {
 
 /// Returns the broker's binary: `TIDELOG_BIN` if set, otherwise built once per test process.
 ///
-/// It is built with the `held` file system, which is inactive until an environment variable enables
-/// it.
+/// It is built with the feature `power-loss`, which is inactive until a test enables it.
 pub fn tidelog() -> &'static Path {
     static BINARY: OnceLock<PathBuf> = OnceLock::new();
     BINARY.get_or_init(|| {

@@ -77,7 +77,7 @@ pub fn committed(wire: &mut Wire, group: &str, topic: &str) -> Option<i64> {
         .with_group_id(group_id(group))
         .with_topics(Some(vec![topic]));
     let request = OffsetFetchRequest::default().with_groups(vec![group]);
-    let response = wire.call(&request, 8).expect("an answer").groups.remove(0);
+    let response = wire.call(&request, 8).expect("a response").groups.remove(0);
     let is_here = response.error_code == 0;
     is_here.then(|| response.topics[0].partitions[0].committed_offset)
 }
@@ -88,9 +88,9 @@ pub fn await_coordinator(wire: &mut Wire, topic: &str) {
     let keys = vec![group_id("nobody").0];
     let find = FindCoordinatorRequest::default().with_coordinator_keys(keys);
     wait_until("a coordinator", COORDINATOR_TIMEOUT, || {
-        let found = wire.call(&find, 4).expect("an answer");
+        let found = wire.call(&find, 4).expect("a response");
         let is_there = found.coordinators[0].error_code == 0;
-        is_there && !RETRIABLE.contains(&commit(wire, "nobody", topic, 0).expect("an answer"))
+        is_there && !RETRIABLE.contains(&commit(wire, "nobody", topic, 0).expect("a response"))
     });
 }
 
@@ -100,7 +100,7 @@ pub fn await_coordinator(wire: &mut Wire, topic: &str) {
 /// If the request fails.
 pub fn coordinator(wire: &mut Wire, group: &str) -> Option<usize> {
     let request = FindCoordinatorRequest::default().with_coordinator_keys(vec![group_id(group).0]);
-    let found = wire.call(&request, 4).expect("an answer").coordinators.remove(0);
+    let found = wire.call(&request, 4).expect("a response").coordinators.remove(0);
     (found.error_code == 0).then_some(found.node_id.0 as usize)
 }
 
@@ -114,7 +114,7 @@ pub fn group_coordinated_by(wire: &mut Wire, node: usize) -> String {
     let request = FindCoordinatorRequest::default().with_coordinator_keys(keys);
     let mut group = None;
     wait_until("groups are looked after", COORDINATOR_TIMEOUT, || {
-        let found = wire.call(&request, 4).expect("an answer").coordinators;
+        let found = wire.call(&request, 4).expect("a response").coordinators;
         let its = found.iter().find(|it| it.error_code == 0 && it.node_id.0 == node as i32);
         group = its.map(|it| it.key.to_string());
         group.is_some()
@@ -134,7 +134,7 @@ pub fn join_alone(member: &mut Wire, group: &str, topic: &str) -> StrBytes {
         .with_rebalance_timeout_ms(30_000)
         .with_protocol_type(StrBytes::from_static_str("consumer"))
         .with_protocols(vec![protocol]);
-    let joined = member.call(&join, 3).expect("an answer");
+    let joined = member.call(&join, 3).expect("a response");
     assert_eq!(joined.error_code, 0);
     let partitions =
         TopicPartition::default().with_topic(topic_name(topic)).with_partitions(vec![0]);
@@ -150,7 +150,7 @@ pub fn join_alone(member: &mut Wire, group: &str, topic: &str) -> StrBytes {
         .with_generation_id(joined.generation_id)
         .with_member_id(joined.member_id.clone())
         .with_assignments(vec![assignment]);
-    assert_eq!(member.call(&sync, 2).expect("an answer").error_code, 0);
+    assert_eq!(member.call(&sync, 2).expect("a response").error_code, 0);
     joined.member_id
 }
 

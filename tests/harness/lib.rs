@@ -1,23 +1,24 @@
 //! The harness for end-to-end tests: starts, monitors and stops real broker processes.
 //!
-//! Architecture invariant: black box. Nothing here uses a Tidelog crate; tests observe only the
-//! broker's sockets, log and exit status. Only processes that a test started are killed, by pid,
-//! and traffic goes only to the loopback address.
+//! Architecture invariant: black box. Nothing here uses the product's crates; tests observe only
+//! the broker's sockets, log and exit status. Only processes that a test started are killed, by
+//! pid, and traffic goes only to the loopback address.
 
 pub mod alter_configs;
 pub mod apache_kafka;
 pub mod batch;
 pub mod cluster;
+pub mod cluster_under_load;
 pub mod console;
 pub mod external_programs;
 pub mod failover_client;
-pub mod full_run;
 pub mod groups;
 pub mod hanging_disks;
 pub mod http;
 pub mod interactive_process;
 pub mod java_service;
 pub mod keyed_writer;
+mod machine_lock;
 pub mod network_faults;
 pub mod node;
 pub mod ports;

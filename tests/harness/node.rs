@@ -13,19 +13,37 @@ use rustix::process::{Pid, Resource, Rlimit, Signal, getuid, kill_process, prlim
 use tempfile::TempDir;
 
 use crate::{
-    external_programs, external_programs::wait_until, http, ports, process_log::ProcessLog,
-    wire::Wire,
+    external_programs, external_programs::wait_until, http, machine_lock, ports,
+    process_log::ProcessLog, wire::Wire,
 };
 
 /// The value of `authorizer.class.name` that turns ACLs on.
 pub const STANDARD_AUTHORIZER: &str = "org.apache.kafka.metadata.authorizer.StandardAuthorizer";
 /// The timeout for a broker to become ready or to stop.
-pub const NODE_TIMEOUT: Duration = Duration::from_secs(30);
+pub const NODE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Defaults that make a broker independent of the machine's memory. The tail cache is small, so
 /// that a short load reaches the segments.
 const MEMORY_DEFAULTS: [(&str, &str); 2] = [
     ("TIDELOG_FALLBACK_NODE_MEMORY_BYTES", "4294967296"),
     ("TIDELOG_FALLBACK_WAL_TAIL_MAX_BYTES", "50331648"),
+];
+/// Defaults with which no node is fenced and no follower leaves the ISR because it is slow. Only a
+/// crash or a stop changes leaders, however busy the machine is.
+const LONG_TIMEOUTS: [(&str, &str); 4] = [
+    ("TIDELOG_FALLBACK_BROKER_SESSION_TIMEOUT_MS", "600000"),
+    ("TIDELOG_FALLBACK_REPLICA_LAG_TIME_MAX_MS", "600000"),
+    ("TIDELOG_FALLBACK_RAFT_SYNC_TIMEOUT_MS", "600000"),
+    ("TIDELOG_FALLBACK_AUTO_LEADER_REBALANCE_ENABLE", "false"),
+];
+/// The warnings that a slow peer can cause even with [`LONG_TIMEOUTS`].
+pub(crate) const SLOW_PEER_WARNINGS: [&str; 6] = [
+    "not connected to another node; trying again",
+    "a heartbeat to the controller failed",
+    "not registered with the cluster yet; trying again",
+    "cannot send a metadata snapshot to another node",
+    // A node is paused during a handshake, or connections queue up while it is paused.
+    "no sign of life for",
+    "too many connections say nothing",
 ];
 
 /// The settings, environment and expected log lines with which a broker is started.
@@ -39,6 +57,8 @@ pub struct Options {
     listener: Option<String>,
     /// Shell commands to run before the shell execs the broker.
     before: Vec<String>,
+    /// Whether the broker has the timeouts that users get, and not [`LONG_TIMEOUTS`].
+    has_real_timeouts: bool,
     /// Whether the broker runs in its own mount namespace.
     has_own_mounts: bool,
     /// Command-line arguments that replace the default ones for the directory and ports.
@@ -65,6 +85,13 @@ impl Options {
         self
     }
 
+    /// Uses the timeouts and the leader rebalancing that users get, for a test of those features.
+    /// The test then runs alone, and must allow any warnings about slow peers itself.
+    pub fn real_timeouts(mut self) -> Options {
+        self.has_real_timeouts = true;
+        self
+    }
+
     /// Sets size limits so small that a few megabytes cause rolls, spills and file recycling.
     pub fn small_bounds(self) -> Options {
         self.set("wal.tail.max.bytes", "4194304")
@@ -82,11 +109,11 @@ impl Options {
 
     /// Holds writes in the process until they are synced, so that killing it simulates a power
     /// loss.
-    pub fn held(self) -> Options {
+    pub fn power_loss(self) -> Options {
         const SAID: &str = "the file system holds writes back until they are synced";
         let mut options = self.env("TIDELOG_TEST_FILE_SYSTEM", "power-loss").expect_log(SAID);
-        // Require the log line: on a build without `held`, the test would silently not simulate a
-        // power loss.
+        // Require the log line: on a build without the feature `power-loss`, the test would
+        // silently lose nothing.
         options.required.push(SAID.to_owned());
         options
     }
@@ -170,6 +197,7 @@ impl Node {
 
     /// Creates a broker for the given directory, without starting it.
     pub fn at(dir: PathBuf, options: Options) -> Node {
+        machine_lock::acquire(options.has_real_timeouts);
         Node {
             options,
             dir,
@@ -243,6 +271,9 @@ impl Node {
         }
         if !self.options.settings.iter().any(|(key, _)| key == "node.memory.bytes") {
             command.envs(MEMORY_DEFAULTS);
+        }
+        if !self.options.has_real_timeouts {
+            command.envs(LONG_TIMEOUTS);
         }
         command.envs(self.options.env.iter().cloned());
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -416,7 +447,7 @@ impl Node {
 
     /// Returns the folder with a topic's partitions, relative to any node's data directory.
     pub fn topic_folder(&self, topic: &str) -> PathBuf {
-        let id = self.wire().topic_id(topic).expect("an answer");
+        let id = self.wire().topic_id(topic).expect("a response");
         Path::new("topics").join(URL_SAFE_NO_PAD.encode(id.as_bytes()))
     }
 
@@ -477,11 +508,12 @@ impl Node {
 
     /// Returns the warnings and errors that the test did not allow.
     pub fn unexpected_warnings(&self) -> Vec<String> {
-        let log = self.log();
-        let complaints = log.into_iter().filter(|line| is_warning_or_error(line));
-        let unlisted = complaints
-            .filter(|line| !self.options.expected.iter().any(|expected| line.contains(expected)));
-        unlisted.collect()
+        let mut allowed: Vec<&str> = self.options.expected.iter().map(String::as_str).collect();
+        if !self.options.has_real_timeouts {
+            allowed.extend(SLOW_PEER_WARNINGS);
+        }
+        let warnings = self.log().into_iter().filter(|line| is_warning_or_error(line));
+        warnings.filter(|line| !allowed.iter().any(|text| line.contains(text))).collect()
     }
 }
 

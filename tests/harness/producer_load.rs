@@ -181,3 +181,10 @@ impl AckCounter {
 fn size(path: &Path) -> u64 {
     fs::metadata(path).map_or(0, |metadata| metadata.len())
 }
+
+/// The arguments with which `scripts/produce_bulk.py` fails a full run if a partition acknowledges
+/// nothing for so many seconds.
+#[must_use]
+pub fn pause_limit(seconds: &str) -> [&str; 2] {
+    ["--pause-max", tidelog_testkit::sized("inf", seconds)]
+}

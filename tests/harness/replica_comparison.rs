@@ -42,7 +42,7 @@ pub fn assert_agree(cluster: &mut Cluster, topics: &[(&str, CompareMode)]) {
             let node = cluster.numbers().find(|node| cluster[*node].is_running());
             let node = &cluster[node.expect("some node runs")];
             let folder = node.topic_folder(topic);
-            (topic, folder, partitions(node, topic).expect("an answer"), mode)
+            (topic, folder, partitions(node, topic).expect("a response"), mode)
         })
         .collect();
     // After a clean shutdown, all records are in segment files.

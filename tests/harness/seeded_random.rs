@@ -1,19 +1,13 @@
 //! Reproducible randomness: `TIDELOG_SEED=<number>` replays the seed that a test printed.
 
-use std::{
-    env,
-    time::{SystemTime, UNIX_EPOCH},
-};
-
 /// A small random number generator (splitmix64), not cryptographically secure.
 pub struct Random(u64);
 
 impl Random {
-    /// Seeds from `TIDELOG_SEED`, or else from the clock, and prints the seed for a replay.
+    /// Seeds from the run's seed, which it prints, and from a name, so that tests differ.
     pub fn new(test: &str) -> Random {
-        let seed = seed_from_env().unwrap_or_else(from_clock);
-        eprintln!("{test}: TIDELOG_SEED={seed}");
-        Random(seed)
+        let mix = |seed: u64, byte| Random(seed ^ u64::from(byte)).bits();
+        Random(test.bytes().fold(tidelog_testkit::seed(), mix))
     }
 
     /// Creates a generator with a fixed seed.
@@ -40,14 +34,4 @@ impl Random {
     pub fn index(&mut self, len: usize) -> usize {
         usize::try_from(self.below(len as u64)).expect("an index fits a usize")
     }
-}
-
-/// Returns the seed in `TIDELOG_SEED`, if it is set.
-pub fn seed_from_env() -> Option<u64> {
-    env::var("TIDELOG_SEED").ok().map(|text| text.parse().expect("TIDELOG_SEED is a number"))
-}
-
-fn from_clock() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("a clock after 1970");
-    u64::from(now.subsec_nanos()) ^ now.as_secs()
 }

@@ -85,7 +85,7 @@ impl NewTopic {
         let name = &*self.0.name;
         let (mut wire, mut is_retry) = (node.wire(), false);
         wait_until(&format!("{name} is created"), CLUSTER_TIMEOUT, || {
-            let created = self.try_to_create(&mut wire).expect("an answer");
+            let created = self.try_to_create(&mut wire).expect("a response");
             match created.error_code {
                 0 => true,
                 TOPIC_ALREADY_EXISTS if is_retry => true,

@@ -21,28 +21,34 @@ const LAYERS: &[Layer] = &[
     Layer { name: "metadata", ours: &["types", "balancer"], effects: &[] },
     Layer { name: "replica", ours: &["types"], effects: &[] },
     Layer { name: "coordinator", ours: &["types", "metadata"], effects: &[] },
-    Layer { name: "journal", ours: &["types"], effects: &["rustix", "libc"] },
-    Layer { name: "wal", ours: &["types", "journal"], effects: &["crossbeam", "libc"] },
-    Layer { name: "raft", ours: &["types", "journal"], effects: &["crossbeam", "tokio", "raft"] },
-    Layer { name: "security", ours: &["types"], effects: &[] },
+    Layer { name: "base", ours: &[], effects: &["rustix", "libc"] },
+    Layer { name: "journal", ours: &["base", "types"], effects: &["rustix", "libc"] },
+    Layer { name: "wal", ours: &["base", "types", "journal"], effects: &["crossbeam", "libc"] },
+    Layer {
+        name: "raft",
+        ours: &["base", "types", "journal"],
+        effects: &["crossbeam", "tokio", "raft"],
+    },
+    Layer { name: "security", ours: &["base", "types"], effects: &[] },
     Layer {
         name: "net",
-        ours: &["types", "protocol", "security"],
+        ours: &["base", "types", "protocol", "security"],
         effects: &["tokio", "rustix", "socket2"],
     },
     Layer {
         name: "client",
-        ours: &["types", "protocol", "security"],
+        ours: &["base", "types", "protocol", "security"],
         effects: &["tokio", "rustix"],
     },
     Layer {
         name: "peers",
-        ours: &["types", "journal", "raft", "security"],
+        ours: &["base", "types", "raft", "security"],
         effects: &["crossbeam", "tokio"],
     },
     Layer {
         name: "broker",
         ours: &[
+            "base",
             "types",
             "protocol",
             "metadata",
@@ -60,30 +66,36 @@ const LAYERS: &[Layer] = &[
     Layer {
         name: "server",
         ours: &[
-            "types", "protocol", "metadata", "journal", "wal", "raft", "peers", "net", "broker",
-            "bench", "cli", "console", "security",
+            "base", "types", "protocol", "metadata", "journal", "wal", "raft", "peers", "net",
+            "broker", "bench", "admin", "cli", "console", "security",
         ],
         effects: &["tokio", "axum", "hyper", "clap", "rustix", "crossbeam"],
     },
     Layer {
         name: "bench",
-        ours: &["types", "protocol", "net", "client", "security", "chart"],
-        effects: &["tokio", "clap", "rustix", "rdkafka"],
+        ours: &["base", "types", "protocol", "client", "security", "chart"],
+        effects: &["tokio", "clap", "rustix", "rdkafka", "indicatif"],
     },
     Layer {
         name: "cli",
-        ours: &["types", "protocol", "balancer", "client", "security"],
-        effects: &["tokio", "clap"],
+        ours: &["base", "types", "protocol", "balancer", "client", "security", "admin"],
+        effects: &["tokio", "clap", "dialoguer", "indicatif"],
+    },
+    Layer {
+        name: "admin",
+        ours: &["base", "types", "protocol", "balancer", "client", "security"],
+        effects: &["tokio"],
     },
     Layer { name: "chart", ours: &[], effects: &[] },
     Layer {
         name: "console",
-        ours: &["protocol", "client", "cli", "chart"],
+        ours: &["base", "protocol", "client", "admin", "chart"],
         effects: &["tokio", "axum"],
     },
     Layer {
         name: "sim",
         ours: &[
+            "base",
             "types",
             "protocol",
             "metadata",
@@ -99,8 +111,11 @@ const LAYERS: &[Layer] = &[
     },
 ];
 
+/// The workspace crates that only a crate's tests may use, besides `testkit`.
+const ONLY_IN_TESTS: &[(&str, &str)] = &[("peers", "journal"), ("bench", "net")];
+
 /// Test and benchmark packages, which may depend on any crate.
-const EXEMPT_PACKAGES: &[&str] = &["tidelog-tests", "tidelog-benches"];
+const EXEMPT_PACKAGES: &[&str] = &["tidelog-tests", "tidelog-testkit", "tidelog-benches"];
 
 /// External crates that provide a runtime, threads, sockets, files or a command line. Each name
 /// also matches its family: `crossbeam` covers `crossbeam-channel`.
@@ -109,8 +124,10 @@ const EFFECTS: &[&str] = &[
     "axum",
     "clap",
     "crossbeam",
+    "dialoguer",
     "figment",
     "hyper",
+    "indicatif",
     "libc",
     "mio",
     "nix",
@@ -165,8 +182,9 @@ impl Layer {
     fn allows(&self, dependency: &str, kind: DependencyKind) -> bool {
         if let Some(ours) = dependency.strip_prefix("tidelog-") {
             // A crate may depend on itself to enable test features in its own tests.
-            let itself = ours == self.name && kind == DependencyKind::Development;
-            return itself || self.ours.contains(&ours);
+            let in_tests = [self.name, "testkit"].contains(&ours)
+                || ONLY_IN_TESTS.contains(&(self.name, ours));
+            return (in_tests && kind == DependencyKind::Development) || self.ours.contains(&ours);
         }
         let Some(family) = EFFECTS.iter().find(|effect| is_family(dependency, effect)) else {
             return true;

@@ -23,6 +23,7 @@ const BANNED: &[(&str, &str)] = &[
     ("unbounded()", "unbounded: everything that waits is bounded"),
     ("std::sync::mpsc::channel(", "mpsc::channel is not bounded: use sync_channel"),
     ("block_in_place(", "block_in_place: a task never blocks"),
+    ("humantime::parse_duration", "it can panic: use tidelog_base::parse_duration"),
     ("thread::sleep(", "thread::sleep: wait for a condition or a deadline"),
 ];
 
@@ -30,6 +31,7 @@ const BANNED: &[(&str, &str)] = &[
 const ALLOWED: &[(&str, &str)] = &[
     // The cache gets its bound right after creation, which avoids preallocating for it.
     ("crates/wal/src/files/file_cache.rs", "LruCache::unbounded()"),
+    ("crates/base/src/duration.rs", "humantime::parse_duration"),
     // The load tool sleeps to pace its requests.
     ("crates/bench/", "thread::sleep("),
     // The watchdog needs real time, and every deadline in the simulator reads the simulated clock.
@@ -37,6 +39,13 @@ const ALLOWED: &[(&str, &str)] = &[
     // No event reports that the process is quiet, so this thread samples its usage.
     ("crates/server/src/runtime/idle_heap_trim.rs", "thread::sleep("),
 ];
+
+/// Crates that serve many users inside a node, and so own neither the terminal nor the process.
+const IN_A_NODE: &[&str] = &["admin", "console"];
+const TERMINAL_AND_PROCESS: &[&str] =
+    &["print!(", "println!(", "stdin()", "stdout()", "stderr()", "process::exit("];
+/// What makes a static mutable.
+const MUTABLE: &[&str] = &["mut ", "Atomic", "Cell", "Mutex", "OnceLock", "RwLock"];
 
 /// Crates without clocks, threads, files or sockets, whose iteration order must be deterministic.
 const PURE: &[&str] = &["types", "protocol", "balancer", "metadata", "replica", "coordinator"];
@@ -180,11 +189,17 @@ fn check_rust(file: &Source, problems: &mut Vec<String>) {
         check_line(line, &mut |problem| problems.push(format!("{file_path}:{number}: {problem}")));
     }
     let pure = file.crate_name().is_some_and(|name| PURE.contains(&name));
+    let in_a_node = file.crate_name().is_some_and(|name| IN_A_NODE.contains(&name));
     for (number, line) in (1..).zip(lines).filter(|(_, line)| !is_comment(line)) {
         let allowed =
             ALLOWED.iter().any(|(below, word)| file.path.starts_with(below) && line.contains(word));
         for (_, why) in BANNED.iter().filter(|(banned, _)| !allowed && line.contains(banned)) {
             problems.push(format!("{file_path}:{number}: {why}"));
+        }
+        if in_a_node && uses_process_state(line) {
+            problems.push(format!(
+                "{file_path}:{number}: no terminal, exit or mutable static inside a node"
+            ));
         }
         if pure && (line.contains("HashMap") || line.contains("HashSet")) {
             problems.push(format!(
@@ -192,6 +207,12 @@ fn check_rust(file: &Source, problems: &mut Vec<String>) {
             ));
         }
     }
+}
+
+fn uses_process_state(line: &str) -> bool {
+    let has_any = |words: &[&str]| words.iter().any(|word| line.contains(word));
+    let is_static = line.split_whitespace().any(|word| word == "static");
+    has_any(TERMINAL_AND_PROCESS) || is_static && has_any(MUTABLE)
 }
 
 fn check_line(line: &str, problem: &mut dyn FnMut(String)) {

@@ -13,16 +13,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidelog_tests::{
-    cluster::CLUSTER_TIMEOUT,
-    external_programs::{finish, java, python, run, tidelog, tool, wait_until},
-    full_run::sized,
-};
-
-use crate::{java::run_tools, kafkajs::kafkajs};
 use deployment::{Listeners, password};
 use keys::{Keys, STORE_PASSWORD};
 use program::{CERTIFICATE, Program, Task};
+use tidelog_testkit::sized;
+use tidelog_tests::{
+    cluster::CLUSTER_TIMEOUT,
+    external_programs::{finish, java, python, run, tidelog, tool, wait_until},
+};
+
+use crate::{java::run_tools, kafkajs::kafkajs};
 
 /// The quota of the client id `throttled`, for each user.
 const QUOTA_BYTES_PER_SECOND: u64 = 10_000;
@@ -126,15 +126,12 @@ fn seven_libraries_log_in_and_meet_a_wrong_password_a_missing_right_and_a_quota(
     check_all(&keys, &listeners);
 }
 
-mod only_full {
-    use super::*;
-
-    #[test]
-    fn the_libraries_behave_in_the_same_way_with_apache_kafka() {
-        let keys = Keys::generate(&users());
-        let (_kafka, listeners) = deployment::start_kafka(&keys, &users());
-        check_all(&keys, &listeners);
-    }
+#[test]
+#[ignore = "needs Apache Kafka"]
+fn the_libraries_behave_in_the_same_way_with_apache_kafka() {
+    let keys = Keys::generate(&users());
+    let (_kafka, listeners) = deployment::start_kafka(&keys, &users());
+    check_all(&keys, &listeners);
 }
 
 fn users() -> [&'static str; 7] {

@@ -30,7 +30,7 @@ const LOADS: [&str; 15] = [
 #[test]
 fn every_load_runs_without_an_error() {
     let node = Node::start(Options::default());
-    assert_eq!(node.wire().create_topic("asked-for", &[]).expect("an answer"), 0);
+    assert_eq!(node.wire().create_topic("asked-for", &[]).expect("a response"), 0);
     for load in LOADS.into_iter().chain(["--mode metadata --topic asked-for"]) {
         let output_text = run_until_measured(200, |duration| {
             let mut bench = Command::new(tidelog());

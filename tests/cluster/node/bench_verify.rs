@@ -16,7 +16,7 @@ const LOAD: &str = "bench verify --duration 8s --round 3s --concurrency 6 --part
 #[test]
 fn bench_verify_finds_everything_there_after_power_losses() {
     let mut random = Random::new("bench_verify_finds_everything_there_after_power_losses");
-    let mut node = Node::start(Options::default().small_bounds().held().expect_torn_tails());
+    let mut node = Node::start(Options::default().small_bounds().power_loss().expect_torn_tails());
     let mut command = Command::new(external_programs::tidelog());
     command.args(LOAD.split_whitespace()).arg(node.bootstrap());
     let load = thread::spawn(move || external_programs::run(command, ""));

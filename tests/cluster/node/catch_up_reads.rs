@@ -21,7 +21,7 @@ fn old_records_are_sent_with_sendfile_and_are_the_same_for_all_consumers() {
     let mut node =
         Node::start(Options::default().small_bounds().set("log.segment.bytes", "8388608"));
     let mut wire = node.wire();
-    assert_eq!(wire.create_topic("old", &[]).expect("an answer"), 0);
+    assert_eq!(wire.create_topic("old", &[]).expect("a response"), 0);
     for number in 0..BATCHES {
         let values = vec![vec![number; BATCH_BYTES / 2], vec![!number; BATCH_BYTES / 2]];
         let (error_code, _) = wire.produce("old", Batch::new(values).encode().freeze()).unwrap();
@@ -45,7 +45,7 @@ fn old_records_are_sent_with_sendfile_and_are_the_same_for_all_consumers() {
 fn read_all(wire: &mut Wire) -> Vec<(i64, Bytes)> {
     let (mut batches, mut offset) = (Vec::new(), 0);
     while offset < 2 * i64::from(BATCHES) {
-        let fetched = wire.fetch("old", offset, FETCH_BYTES).expect("an answer");
+        let fetched = wire.fetch("old", offset, FETCH_BYTES).expect("a response");
         assert_eq!(fetched.error_code, 0);
         batches.extend(split(fetched.records));
         offset = next_offset(&batches.last().expect("there is more").1);
@@ -54,7 +54,7 @@ fn read_all(wire: &mut Wire) -> Vec<(i64, Bytes)> {
 }
 
 fn sent_bytes(node: &Node) -> u64 {
-    let (_, metrics) = http::get(node.admin_port(), "/metrics").expect("an answer");
+    let (_, metrics) = http::get(node.admin_port(), "/metrics").expect("a response");
     let line = metrics.lines().find_map(|line| line.strip_prefix(SENT));
     line.expect("the metric is there").parse().expect("a number")
 }

@@ -221,7 +221,7 @@ fn a_lag_is_unknown_before_the_first_commit_and_leaves_deleted_records_out() {
     let topic =
         DeleteRecordsTopic::default().with_name(topic_name("t")).with_partitions(vec![partition]);
     let delete = DeleteRecordsRequest::default().with_topics(vec![topic]).with_timeout_ms(30_000);
-    let deleted = wire.call(&delete, 2).expect("an answer");
+    let deleted = wire.call(&delete, 2).expect("a response");
     assert_eq!(deleted.topics[0].partitions[0].low_watermark, 60);
     let described = succeeds(&node, &["group", "describe", "reader"], "");
     assert!(described.starts_with("reader: 40 records behind, 0 members, empty\n"), "{described}");

@@ -38,7 +38,7 @@ fn the_newest_value_of_each_key_survives_kills_while_it_is_compacted() {
 #[test]
 fn the_newest_value_of_each_key_survives_power_losses_while_it_is_compacted() {
     let test = "the_newest_value_of_each_key_survives_power_losses_while_it_is_compacted";
-    kill_while_compacting(options().held(), 8, Random::new(test));
+    kill_while_compacting(options().power_loss(), 8, Random::new(test));
 }
 
 fn options() -> Options {
@@ -51,7 +51,7 @@ fn options() -> Options {
 
 fn kill_while_compacting(options: Options, kills: u32, mut random: Random) {
     let mut node = Node::start(options);
-    assert_eq!(node.wire().create_topic(TOPIC, &COMPACTED).expect("an answer"), 0);
+    assert_eq!(node.wire().create_topic(TOPIC, &COMPACTED).expect("a response"), 0);
     // Every acknowledged record, by offset.
     let mut written: BTreeMap<i64, (Vec<u8>, Vec<u8>)> = BTreeMap::new();
     let mut removed = 0;
@@ -88,7 +88,7 @@ fn fill(wire: &mut Wire, random: &mut Random, written: &mut BTreeMap<i64, (Vec<u
         let values: Vec<Vec<u8>> =
             (0..count).map(|_| format!("{:0100}", random.bits()).into_bytes()).collect();
         let batch = Batch { keys: keys.clone(), ..Batch::new(values.clone()) };
-        let (code, base) = wire.produce(TOPIC, batch.encode().freeze()).expect("an answer");
+        let (code, base) = wire.produce(TOPIC, batch.encode().freeze()).expect("a response");
         assert_eq!(code, 0);
         written.extend((base..).zip(keys.into_iter().zip(values)));
     }
@@ -103,10 +103,10 @@ fn check(wire: &mut Wire, written: &BTreeMap<i64, (Vec<u8>, Vec<u8>)>) {
     }
     let (mut next, mut last) = (0, -1);
     let mut found: BTreeMap<Vec<u8>, i64> = BTreeMap::new();
-    let (code, end) = wire.list_offset(TOPIC, -1).expect("an answer");
+    let (code, end) = wire.list_offset(TOPIC, -1).expect("a response");
     assert_eq!(code, 0);
     while next < end {
-        let fetched = wire.fetch(TOPIC, next, 200_000).expect("an answer");
+        let fetched = wire.fetch(TOPIC, next, 200_000).expect("a response");
         assert_eq!(fetched.error_code, 0, "a fetch of {next}");
         let batches = batch::split(fetched.records);
         assert!(!batches.is_empty(), "nothing from {next} to {end}");
@@ -141,7 +141,7 @@ fn passes(node: &Node) -> f64 {
 }
 
 fn metric(node: &Node, name: &str) -> f64 {
-    let (_, metrics) = http::get(node.admin_port(), "/metrics").expect("an answer");
+    let (_, metrics) = http::get(node.admin_port(), "/metrics").expect("a response");
     let line = metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     line.expect("a metric of this name").parse().expect("a number")
 }
@@ -150,10 +150,10 @@ fn metric(node: &Node, name: &str) -> f64 {
 #[test]
 fn the_end_offset_of_a_leader_epoch_is_known_after_all_its_records_are_compacted() {
     let mut node = Node::start(options());
-    assert_eq!(node.wire().create_topic(TOPIC, &COMPACTED).expect("an answer"), 0);
+    assert_eq!(node.wire().create_topic(TOPIC, &COMPACTED).expect("a response"), 0);
     let mut ends = Vec::new();
     for _ in 0..3 {
-        let epoch = node.wire().leader_epoch(TOPIC).expect("an answer");
+        let epoch = node.wire().leader_epoch(TOPIC).expect("a response");
         let mut end = 0;
         while end < (ends.len() as i64 + 1) * 3_000 {
             end = write_every_key(&mut node.wire());
@@ -185,13 +185,13 @@ fn the_end_offset_of_a_leader_epoch_is_known_after_all_its_records_are_compacted
 fn write_every_key(wire: &mut Wire) -> i64 {
     let keys: Vec<Vec<u8>> = (0..KEYS).map(|key| key.to_be_bytes().to_vec()).collect();
     let batch = Batch { keys: keys.clone(), ..Batch::new(vec![vec![7; 100]; keys.len()]) };
-    let (code, base) = wire.produce(TOPIC, batch.encode().freeze()).expect("an answer");
+    let (code, base) = wire.produce(TOPIC, batch.encode().freeze()).expect("a response");
     assert_eq!(code, 0);
     base + KEYS as i64
 }
 
 fn first_offset(wire: &mut Wire) -> i64 {
-    let fetched = wire.fetch(TOPIC, 0, 1_000_000).expect("an answer");
+    let fetched = wire.fetch(TOPIC, 0, 1_000_000).expect("a response");
     let mut batches = batch::split(fetched.records).into_iter();
     batches.find_map(|(_, bytes)| Some(batch::records(&bytes).first()?.0)).unwrap_or(0)
 }
@@ -204,7 +204,7 @@ fn epoch_end(wire: &mut Wire, epoch: i32) -> (i32, i64) {
         .with_topic(topic_name(TOPIC))
         .with_partitions(vec![partition.with_current_leader_epoch(-1)]);
     let request = OffsetForLeaderEpochRequest::default().with_topics(vec![topic]);
-    let response = wire.call(&request, 4).expect("an answer");
+    let response = wire.call(&request, 4).expect("a response");
     let partition_result = &response.topics[0].partitions[0];
     assert_eq!(partition_result.error_code, 0);
     (partition_result.leader_epoch, partition_result.end_offset)
@@ -220,10 +220,10 @@ fn compacted_topics_reject_records_without_a_key() {
         ("compacted", policy("compact"), INVALID_RECORD),
         ("both", policy("compact,delete"), INVALID_RECORD),
     ] {
-        assert_eq!(wire.create_topic(topic, &policy).expect("an answer"), 0, "{topic}");
+        assert_eq!(wire.create_topic(topic, &policy).expect("a response"), 0, "{topic}");
         let keyless: Bytes = Batch::new(vec![b"x".to_vec()]).encode().freeze();
-        assert_eq!(wire.produce(topic, keyless).expect("an answer").0, code, "{topic}");
+        assert_eq!(wire.produce(topic, keyless).expect("a response").0, code, "{topic}");
         let keyed = Batch { keys: vec![Vec::new()], ..Batch::new(vec![b"x".to_vec()]) };
-        assert_eq!(wire.produce(topic, keyed.encode().freeze()).expect("an answer").0, 0);
+        assert_eq!(wire.produce(topic, keyed.encode().freeze()).expect("a response").0, 0);
     }
 }

@@ -26,7 +26,7 @@ fn a_small_batch_that_unpacks_to_256_mib_costs_little_memory() {
     {
         let node = Node::start(Options::default());
         let mut wire = node.wire();
-        assert_eq!(wire.create_topic("bomb", &[]).expect("an answer"), 0);
+        assert_eq!(wire.create_topic("bomb", &[]).expect("a response"), 0);
         let idle = node.resident_bytes();
         assert!(packed.len() < 10_000_000, "{name}: {} bytes", packed.len());
         let start = &packed[..packed.len().min(900_000)];

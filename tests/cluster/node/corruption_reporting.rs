@@ -14,10 +14,10 @@ use kafka_protocol::messages::{
     OffsetForLeaderEpochRequest,
     offset_for_leader_epoch_request::{OffsetForLeaderPartition, OffsetForLeaderTopic},
 };
+use tidelog_testkit::check_speed;
 use tidelog_tests::{
     batch::Batch,
     external_programs::{files_below, finish, tidelog, wait_until},
-    full_run::check_speed,
     http,
     node::{NODE_TIMEOUT, Node, Options},
     status::{wait_for_finding, wait_until_fixed},
@@ -38,7 +38,7 @@ fn offset_for_leader_epoch(wire: &mut Wire, topic: &str) -> i16 {
         .with_topic(topic_name(topic))
         .with_partitions(vec![OffsetForLeaderPartition::default()]);
     let request = OffsetForLeaderEpochRequest::default().with_topics(vec![topic]);
-    wire.call(&request, 4).expect("an answer").topics[0].partitions[0].error_code
+    wire.call(&request, 4).expect("a response").topics[0].partitions[0].error_code
 }
 
 fn batch(filler: u8, bytes: usize) -> Bytes {
@@ -47,7 +47,7 @@ fn batch(filler: u8, bytes: usize) -> Bytes {
 
 fn create(wire: &mut Wire, topics: &[&str]) {
     for topic in topics {
-        assert_eq!(wire.create_topic(topic, &[]).expect("an answer"), 0);
+        assert_eq!(wire.create_topic(topic, &[]).expect("a response"), 0);
     }
 }
 
@@ -62,7 +62,7 @@ fn value_range(path: &Path, filler: u8) -> Option<(usize, usize)> {
 
 /// Returns the metrics for unavailable partitions and for partitions with some unreadable records.
 fn damage_metrics(node: &Node) -> (f64, f64) {
-    let (_, page) = http::get(node.admin_port(), "/metrics").expect("an answer");
+    let (_, page) = http::get(node.admin_port(), "/metrics").expect("a response");
     let value = |name: &str| {
         let line = page.lines().find_map(|line| line.strip_prefix(name)).expect("a metric");
         line.trim().parse::<f64>().expect("a number")
@@ -72,7 +72,7 @@ fn damage_metrics(node: &Node) -> (f64, f64) {
 
 /// Asserts that `/readyz`, `tidelog status` and `tidelog wal inspect` all report `text`.
 fn assert_reported(node: &Node, text: &str) {
-    let (status, ready) = http::get(node.admin_port(), "/readyz").expect("an answer");
+    let (status, ready) = http::get(node.admin_port(), "/readyz").expect("a response");
     assert!(status == 200 && ready.starts_with("ready\n"), "{status} {ready}");
     let run = |arguments: &[&str]| {
         let output = Command::new(tidelog()).args(arguments).output().expect("tidelog runs");
@@ -106,7 +106,7 @@ fn a_damaged_record_is_counted_and_named_once_it_was_read_and_after_a_restart() 
     create(&mut wire, &["orders", "whole"]);
     for _ in 0..30 {
         for (topic, filler) in [("orders", b'o'), ("whole", b'w')] {
-            assert_eq!(wire.produce(topic, batch(filler, VALUE_BYTES)).expect("an answer").0, 0);
+            assert_eq!(wire.produce(topic, batch(filler, VALUE_BYTES)).expect("a response").0, 0);
         }
     }
     assert!(node.terminate().success());
@@ -120,7 +120,7 @@ fn a_damaged_record_is_counted_and_named_once_it_was_read_and_after_a_restart() 
     node.restart();
     assert_eq!(damage_metrics(&node), (0.0, 0.0), "nobody has read it");
     let refused = (0..30).filter(|offset| {
-        let fetched = node.wire().fetch("orders", *offset, 1).expect("an answer");
+        let fetched = node.wire().fetch("orders", *offset, 1).expect("a response");
         assert!([0, KAFKA_STORAGE_ERROR].contains(&fetched.error_code), "{fetched:?}");
         fetched.error_code != 0
     });
@@ -143,9 +143,9 @@ fn stopped_with_segments(options: Options) -> (Node, Vec<PathBuf>) {
     let mut node = Node::start(options);
     let mut wire = node.wire();
     let small = [("segment.bytes", "1048576")];
-    assert_eq!(wire.create_topic("orders", &small).expect("an answer"), 0);
+    assert_eq!(wire.create_topic("orders", &small).expect("a response"), 0);
     for _ in 0..ORDERS {
-        assert_eq!(wire.produce("orders", batch(b'o', VALUE_BYTES)).expect("an answer").0, 0);
+        assert_eq!(wire.produce("orders", batch(b'o', VALUE_BYTES)).expect("a response").0, 0);
     }
     assert!(node.terminate().success());
     let mut segments = files_below(&node.dir().join("topics"));
@@ -158,7 +158,7 @@ fn stopped_with_segments(options: Options) -> (Node, Vec<PathBuf>) {
 /// Returns the offsets in this range of `orders` that can't be read.
 fn unreadable_offsets(node: &Node, offsets: Range<i64>) -> Vec<i64> {
     let mut wire = node.wire();
-    offsets.filter(|at| wire.fetch("orders", *at, 1).expect("an answer").error_code != 0).collect()
+    offsets.filter(|at| wire.fetch("orders", *at, 1).expect("a response").error_code != 0).collect()
 }
 
 #[test]
@@ -250,7 +250,7 @@ fn a_partition_that_may_have_lost_records_is_counted_and_named_after_each_start(
     let mut wire = node.wire();
     create(&mut wire, &["lost", "whole"]);
     let mut produce = |topic, filler, bytes| {
-        assert_eq!(wire.produce(topic, batch(filler, bytes)).expect("an answer").0, 0);
+        assert_eq!(wire.produce(topic, batch(filler, bytes)).expect("a response").0, 0);
     };
     produce("whole", b'w', 100);
     (0..20).for_each(|_| produce("lost", b'l', 20_000));
@@ -271,12 +271,12 @@ fn a_partition_that_may_have_lost_records_is_counted_and_named_after_each_start(
         assert_reported(&node, "lost-0");
         let mut wire = node.wire();
         assert_eq!(
-            wire.produce("lost", batch(b'n', 10)).expect("an answer").0,
+            wire.produce("lost", batch(b'n', 10)).expect("a response").0,
             KAFKA_STORAGE_ERROR
         );
         // Fetches also fail at the partition's apparent end offset and beyond it.
         for offset in [0, 21, 1000] {
-            let fetched = wire.fetch("lost", offset, 1).expect("an answer");
+            let fetched = wire.fetch("lost", offset, 1).expect("a response");
             assert_eq!(fetched.error_code, KAFKA_STORAGE_ERROR, "at {offset}");
         }
         assert_eq!(offset_for_leader_epoch(&mut wire, "lost"), KAFKA_STORAGE_ERROR);
@@ -290,7 +290,7 @@ fn a_partition_that_may_have_lost_records_is_counted_and_named_after_each_start(
             logged.contains("tidelog wal accept-loss") && !logged.contains("--from"),
             "{logged}"
         );
-        assert_eq!(wire.produce("whole", batch(b'n', 10)).expect("an answer").0, 0);
+        assert_eq!(wire.produce("whole", batch(b'n', 10)).expect("a response").0, 0);
         assert!(node.log_text().contains("partition=\"lost-0\""), "{}", node.log_text());
         node.kill();
     }
@@ -313,7 +313,7 @@ fn a_consumer_prints_what_can_be_read_and_then_says_where_damage_begins() {
         for (partition, filler) in [(0, b'p'), (1, b'q')] {
             let mut request = produce_request("pay", batch(filler, VALUE_BYTES), -1);
             request.topic_data[0].partition_data[0].index = partition;
-            let response = wire.call(&request, 9).expect("an answer");
+            let response = wire.call(&request, 9).expect("a response");
             assert_eq!(response.responses[0].partition_responses[0].error_code, 0);
         }
     }

@@ -9,10 +9,10 @@ use std::{
 };
 
 use bytes::Bytes;
+use tidelog_testkit::sized;
 use tidelog_tests::{
     batch::{self, Batch},
     external_programs::{files_below, run, tidelog, wait_until},
-    full_run::sized,
     node::{NODE_TIMEOUT, Node, Options},
     seeded_random::Random,
     wire::Wire,
@@ -58,9 +58,9 @@ fn accept_loss_discards_lost_records_and_the_partition_continues() {
         Batch { producer_id, producer_epoch, base_sequence, ..Batch::new(values) }.encode().freeze()
     };
     for topic in ["lossy", "whole"] {
-        assert_eq!(wire.create_topic(topic, &[]).expect("an answer"), 0);
+        assert_eq!(wire.create_topic(topic, &[]).expect("a response"), 0);
         for sequence in [0, 3, 6] {
-            assert_eq!(wire.produce(topic, batch(topic, 0, sequence)).expect("an answer").0, 0);
+            assert_eq!(wire.produce(topic, batch(topic, 0, sequence)).expect("a response").0, 0);
         }
     }
     let refused = accept_loss(&node, &["--yes"]);
@@ -95,9 +95,9 @@ fn accept_loss_discards_lost_records_and_the_partition_continues() {
     let mut wire = node.wire();
     assert_eq!(consume(&node, "lossy").lines().count(), 6, "it ends, and has all that is left");
     assert_eq!(consume(&node, "whole").lines().count(), 9);
-    let (code, _) = wire.produce("lossy", batch("lossy", 0, 9)).expect("an answer");
+    let (code, _) = wire.produce("lossy", batch("lossy", 0, 9)).expect("a response");
     assert_eq!(code, OUT_OF_ORDER_SEQUENCE_NUMBER, "what it sent before is gone");
-    let (code, offset) = wire.produce("lossy", batch("lossy", 1, 0)).expect("an answer");
+    let (code, offset) = wire.produce("lossy", batch("lossy", 1, 0)).expect("a response");
     assert!(code == 0 && offset >= 9, "the producer starts over: {code}, {offset}");
     assert_eq!(consume(&node, "lossy").lines().count(), 9);
 }
@@ -108,8 +108,8 @@ fn a_partition_with_unknown_losses_continues_above_every_acknowledged_offset() {
     let mut wire = node.wire();
     let batch = || Batch::new(vec![vec![b'v'; 100]]).encode().freeze();
     for topic in ["lossy", "whole"] {
-        assert_eq!(wire.create_topic(topic, &[]).expect("an answer"), 0);
-        assert_eq!(wire.produce(topic, batch()).expect("an answer"), (0, 0));
+        assert_eq!(wire.create_topic(topic, &[]).expect("a response"), 0);
+        assert_eq!(wire.produce(topic, batch()).expect("a response"), (0, 0));
     }
     let topic_id = wire.topic_id("lossy").expect("an id");
     node.kill();
@@ -130,8 +130,8 @@ fn a_partition_with_unknown_losses_continues_above_every_acknowledged_offset() {
     }
     node.restart();
     let mut wire = node.wire();
-    assert_eq!(wire.produce("lossy", batch()).expect("an answer"), (0, 1 << 32));
-    assert_eq!(wire.produce("whole", batch()).expect("an answer"), (0, 1));
+    assert_eq!(wire.produce("lossy", batch()).expect("a response"), (0, 1 << 32));
+    assert_eq!(wire.produce("whole", batch()).expect("a response"), (0, 1));
     assert_eq!(consume(&node, "lossy").lines().count(), 1);
 }
 
@@ -139,9 +139,9 @@ fn a_partition_with_unknown_losses_continues_above_every_acknowledged_offset() {
 fn accept_loss_rejects_a_missing_wal_directory() {
     let mut node = Node::start(Options::default().expect_torn_tails());
     let mut wire = node.wire();
-    assert_eq!(wire.create_topic("kept", &[]).expect("an answer"), 0);
+    assert_eq!(wire.create_topic("kept", &[]).expect("a response"), 0);
     let batch = Batch::new(vec![vec![b'v'; 100]]).encode().freeze();
-    assert_eq!(wire.produce("kept", batch).expect("an answer"), (0, 0));
+    assert_eq!(wire.produce("kept", batch).expect("a response"), (0, 0));
     node.kill();
     // As if the disk of wal/ were not mounted.
     let (wal, away) = (node.dir().join("wal"), node.dir().join("away"));
@@ -213,8 +213,7 @@ fn change_files(mut random: Random, stop: Stop) {
     let pristine = tempfile::tempdir().expect("a temporary directory");
     copy(node.dir(), pristine.path());
     let mut outcomes = [0; 3];
-    let changes =
-        std::env::var("CHANGES").map_or(sized(20, 60), |it| it.parse().expect("a number"));
+    let changes = sized(20, 60);
     for _ in 0..changes {
         fs::remove_dir_all(node.dir()).expect("a directory of ours");
         copy(pristine.path(), node.dir());
@@ -326,12 +325,12 @@ fn examine(wire: &mut Wire, expected_topic: &ExpectedTopic, damage: &str) -> Har
             Served::Nothing => harm.vanished += 1,
         }
     }
-    let (code, latest) = wire.list_offset(topic, -1).expect("an answer");
+    let (code, latest) = wire.list_offset(topic, -1).expect("a response");
     harm.rejected += usize::from(code != 0);
     harm.vanished += usize::from(code == 0 && latest < *end);
     let value = b"after the damage".to_vec();
     let new = Batch::new(vec![value.clone()]).encode().freeze();
-    let (code, offset) = wire.produce(topic, new).expect("an answer");
+    let (code, offset) = wire.produce(topic, new).expect("a response");
     if code != 0 {
         harm.rejected += 1;
         return harm;
@@ -355,7 +354,7 @@ enum Served {
 }
 
 fn read(wire: &mut Wire, topic: &str, offset: i64) -> Served {
-    let fetched = wire.fetch(topic, offset, 1).expect("an answer");
+    let fetched = wire.fetch(topic, offset, 1).expect("a response");
     match batch::split(fetched.records).into_iter().next() {
         _ if fetched.error_code == OFFSET_OUT_OF_RANGE => Served::Nothing,
         _ if fetched.error_code != 0 => Served::Rejected,
@@ -392,14 +391,17 @@ fn fill(node: &mut Node, random: &mut Random) -> Vec<ExpectedTopic> {
 fn write(node: &Node, topics: &[&str], batches: usize, random: &mut Random) {
     let mut wire = node.wire();
     for topic in topics {
-        assert_eq!(wire.create_topic(topic, &[("segment.bytes", "300000")]).expect("an answer"), 0);
+        assert_eq!(
+            wire.create_topic(topic, &[("segment.bytes", "300000")]).expect("a response"),
+            0
+        );
     }
     for number in 0..batches {
         for topic in topics {
             let filler = vec![random.bits().to_le_bytes()[0]; 1 + random.index(40_000)];
             let values = vec![format!("{topic} {number}").into_bytes(), filler];
             let (code, _) =
-                wire.produce(topic, Batch::new(values).encode().freeze()).expect("an answer");
+                wire.produce(topic, Batch::new(values).encode().freeze()).expect("a response");
             assert_eq!(code, 0, "{topic} {number}");
         }
     }
@@ -407,11 +409,11 @@ fn write(node: &Node, topics: &[&str], batches: usize, random: &mut Random) {
 
 fn read_expected(node: &Node, topic: &'static str, written: usize) -> ExpectedTopic {
     let mut wire = node.wire();
-    let (_, end) = wire.list_offset(topic, -1).expect("an answer");
+    let (_, end) = wire.list_offset(topic, -1).expect("a response");
     let mut batches = Vec::new();
     let mut offset = 0;
     while offset < end {
-        let fetched = wire.fetch(topic, offset, 1 << 20).expect("an answer");
+        let fetched = wire.fetch(topic, offset, 1 << 20).expect("a response");
         assert_eq!(fetched.error_code, 0, "an undamaged log is readable");
         for (base_offset, bytes) in batch::split(fetched.records) {
             offset = batch::next_offset(&bytes);

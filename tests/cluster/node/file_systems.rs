@@ -17,6 +17,7 @@ const DISK_BYTES: u64 = 64 << 20;
 const FILE_BYTES: usize = 1 << 20;
 
 #[test]
+#[cfg_attr(feature = "no-mounts", ignore = "needs the right to mount")]
 fn a_start_warns_on_a_mount_without_barriers() {
     const WARNING: &str =
         "can lose acknowledged records: the file system is mounted with nobarrier";
@@ -30,6 +31,7 @@ fn a_start_warns_on_a_mount_without_barriers() {
 }
 
 #[test]
+#[cfg_attr(feature = "no-mounts", ignore = "needs the right to mount")]
 fn a_sync_covers_only_a_fully_written_file_on_the_same_disk_that_takes_direct_writes() {
     // Keep all disks mounted: the process caches each disk's properties by device number.
     let [plain, journaled, no_barrier] = ["defaults", "data=journal", "nobarrier"].map(|options| {

@@ -34,7 +34,7 @@ impl Acknowledged {
         let mut value = vec![b'v'; 100_000];
         value[..8].copy_from_slice(&self.next.to_be_bytes());
         let batch = Batch::new(vec![value]).encode().freeze();
-        let (code, offset) = wire.produce(topic, batch.clone()).expect("an answer");
+        let (code, offset) = wire.produce(topic, batch.clone()).expect("a response");
         if code == 0 {
             self.batches.push((offset, batch.slice(HEADER_BYTES..)));
         }
@@ -48,7 +48,7 @@ impl Acknowledged {
         let mut read = Vec::new();
         let mut next = from;
         while read.len() < acknowledged.len() {
-            let fetched = wire.fetch(TOPIC, next, 1 << 20).expect("an answer");
+            let fetched = wire.fetch(TOPIC, next, 1 << 20).expect("a response");
             assert_eq!(fetched.error_code, 0, "at {next}");
             let batches = batch::split(fetched.records);
             next = batch::next_offset(&batches.last().expect("what was promised is there").1);
@@ -64,13 +64,14 @@ fn small_node(disk: &SmallDisk) -> Options {
 }
 
 #[test]
+#[cfg_attr(feature = "no-mounts", ignore = "needs the right to mount")]
 fn a_full_disk_rejects_produces_serves_reads_and_recovers_once_space_is_freed() {
     let disk = SmallDisk::mount(DISK_BYTES);
     let options = small_node(&disk).expect_log("disk full: appends are refused");
     let mut node = Node::at(disk.path().join("data"), options.expect_torn_tails());
     node.restart();
     let mut wire = node.wire();
-    assert_eq!(wire.create_topic(TOPIC, &[]).expect("an answer"), 0);
+    assert_eq!(wire.create_topic(TOPIC, &[]).expect("a response"), 0);
     let mut acknowledged = Acknowledged::default();
     (0..20).for_each(|_| assert_eq!(acknowledged.produce(&mut wire, TOPIC), 0));
     for round in 0..2 {
@@ -78,14 +79,14 @@ fn a_full_disk_rejects_produces_serves_reads_and_recovers_once_space_is_freed() 
         let refused =
             (0..2000).map(|_| acknowledged.produce(&mut wire, TOPIC)).find(|code| *code != 0);
         assert_eq!(refused, Some(KAFKA_STORAGE_ERROR), "an error that clients try again after");
-        let (status, why) = http::get(node.admin_port(), "/readyz").expect("an answer");
+        let (status, why) = http::get(node.admin_port(), "/readyz").expect("a response");
         assert!(status == 503 && why.starts_with("disk full: "), "{status} {why}");
         let count = acknowledged.batches.len();
         eprintln!("round {round}: full after {count} batches, {} bytes free", disk.free_bytes());
         let mut other = node.wire();
         acknowledged.verify(&mut other, 0);
         assert_eq!(other.describe().expect("metadata").len(), 2, "the cluster and one topic");
-        assert_eq!(other.list_offset(TOPIC, -1).expect("an answer"), (0, count as i64));
+        assert_eq!(other.list_offset(TOPIC, -1).expect("a response"), (0, count as i64));
         fs::remove_file(ballast).expect("the ballast");
         wait_until("producers are taken again", NODE_TIMEOUT, || {
             acknowledged.produce(&mut wire, TOPIC) == 0
@@ -100,6 +101,7 @@ fn a_full_disk_rejects_produces_serves_reads_and_recovers_once_space_is_freed() 
 }
 
 #[test]
+#[cfg_attr(feature = "no-mounts", ignore = "needs the right to mount")]
 fn retention_frees_space_on_a_full_disk_without_an_operator() {
     let disk = SmallDisk::mount(DISK_BYTES);
     let options = small_node(&disk).expect_log("disk full: appends are refused");
@@ -111,7 +113,7 @@ fn retention_frees_space_on_a_full_disk_without_an_operator() {
     let kept = (8 * MIB).to_string();
     let settings = [("retention.bytes", &*kept), ("file.delete.delay.ms", "3600000")];
     let created = wire.create_topic(TOPIC, &settings);
-    assert_eq!(created.expect("an answer"), 0);
+    assert_eq!(created.expect("a response"), 0);
     let mut acknowledged = Acknowledged::default();
     let mut refused = 0;
     while acknowledged.batches.len() < 2 * (DISK_BYTES / 100_000) as usize {
@@ -124,8 +126,8 @@ fn retention_frees_space_on_a_full_disk_without_an_operator() {
             code => panic!("error {code}"),
         }
     }
-    let (_, earliest) = wire.list_offset(TOPIC, -2).expect("an answer");
-    let (_, latest) = wire.list_offset(TOPIC, -1).expect("an answer");
+    let (_, earliest) = wire.list_offset(TOPIC, -2).expect("a response");
+    let (_, latest) = wire.list_offset(TOPIC, -1).expect("a response");
     eprintln!("refused {refused} times; offsets {earliest} to {latest} of a disk twice full");
     assert!(refused > 0, "the disk was never full: this shows nothing");
     assert!(latest - earliest >= (8 * MIB / 100_000) as i64, "retention.bytes are kept");
@@ -134,6 +136,7 @@ fn retention_frees_space_on_a_full_disk_without_an_operator() {
 }
 
 #[test]
+#[cfg_attr(feature = "no-mounts", ignore = "needs the right to mount")]
 fn a_node_starts_on_a_disk_without_a_free_block_and_a_lower_retention_frees_space() {
     let disk = SmallDisk::mount(DISK_BYTES);
     let options = small_node(&disk).set("log.retention.check.interval.ms", "100");
@@ -141,7 +144,7 @@ fn a_node_starts_on_a_disk_without_a_free_block_and_a_lower_retention_frees_spac
     let mut node = Node::at(disk.path().join("data"), options.expect_torn_tails());
     node.restart();
     let mut wire = node.wire();
-    assert_eq!(wire.create_topic(TOPIC, &[]).expect("an answer"), 0);
+    assert_eq!(wire.create_topic(TOPIC, &[]).expect("a response"), 0);
     let mut acknowledged = Acknowledged::default();
     (0..200).for_each(|_| assert_eq!(acknowledged.produce(&mut wire, TOPIC), 0));
     assert!(node.terminate().success());
@@ -164,6 +167,7 @@ fn a_node_starts_on_a_disk_without_a_free_block_and_a_lower_retention_frees_spac
 }
 
 #[test]
+#[cfg_attr(feature = "no-mounts", ignore = "needs the right to mount")]
 fn a_failed_file_system_stops_the_broker_and_loses_no_acknowledged_record() {
     let disk = SmallDisk::mount(DISK_BYTES);
     let options = small_node(&disk).expect_torn_tails().expect_log("; exiting");
@@ -171,7 +175,7 @@ fn a_failed_file_system_stops_the_broker_and_loses_no_acknowledged_record() {
     let mut node = Node::at(disk.path().join("data"), options);
     node.restart();
     let mut wire = node.wire();
-    assert_eq!(wire.create_topic(TOPIC, &[]).expect("an answer"), 0);
+    assert_eq!(wire.create_topic(TOPIC, &[]).expect("a response"), 0);
     let mut acknowledged = Acknowledged::default();
     (0..100).for_each(|_| assert_eq!(acknowledged.produce(&mut wire, TOPIC), 0));
     disk.fail_under(&node);
@@ -195,7 +199,7 @@ fn retention_bounds_a_log_through_kills_and_a_deleted_topic_leaves_nothing() {
         .set("log.segment.delete.delay.ms", "0")
         .set("log.retention.bytes", "4194304");
     let mut node = Node::start(options);
-    assert_eq!(node.wire().create_topic(TOPIC, &[]).expect("an answer"), 0);
+    assert_eq!(node.wire().create_topic(TOPIC, &[]).expect("a response"), 0);
     let mut acknowledged = Acknowledged::default();
     for _ in 0..8 {
         let mut wire = node.wire();
@@ -203,8 +207,8 @@ fn retention_bounds_a_log_through_kills_and_a_deleted_topic_leaves_nothing() {
         node.kill();
         node.restart();
         let mut wire = node.wire();
-        let (code, earliest) = wire.list_offset(TOPIC, -2).expect("an answer");
-        let (_, latest) = wire.list_offset(TOPIC, -1).expect("an answer");
+        let (code, earliest) = wire.list_offset(TOPIC, -2).expect("a response");
+        let (_, latest) = wire.list_offset(TOPIC, -1).expect("a response");
         assert_eq!((code, latest), (0, acknowledged.batches.len() as i64));
         let kept = latest - earliest;
         assert!(kept >= 4 * MIB as i64 / 100_100, "{kept} batches are less than retention.bytes");
@@ -214,7 +218,7 @@ fn retention_bounds_a_log_through_kills_and_a_deleted_topic_leaves_nothing() {
     let used = |topics: &Path| bytes_on_disk(topics) / MIB;
     // The limit allows for the retained 1 MiB segments, the active segment and their indexes.
     wait_until("old segments go", NODE_TIMEOUT, || used(&topics) <= 6);
-    assert_eq!(node.wire().delete_topic(TOPIC).expect("an answer"), 0);
+    assert_eq!(node.wire().delete_topic(TOPIC).expect("a response"), 0);
     wait_until("the topic's files go", Duration::from_secs(20), || {
         fs::read_dir(&topics).is_ok_and(|mut names| names.next().is_none())
     });

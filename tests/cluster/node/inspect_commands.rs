@@ -116,11 +116,11 @@ fn node_with_records() -> Node {
     let node = Node::start(Options::default().small_bounds().expect_torn_tails());
     let mut wire = node.wire();
     for topic in ["empty", "looked-at"] {
-        assert_eq!(wire.create_topic(topic, &[]).expect("an answer"), 0);
+        assert_eq!(wire.create_topic(topic, &[]).expect("a response"), 0);
     }
     for _ in 0..BATCHES {
         let batch = Batch::new(vec![vec![b'v'; BATCH_BYTES]]).encode().freeze();
-        assert_eq!(wire.produce("looked-at", batch).expect("an answer").0, 0);
+        assert_eq!(wire.produce("looked-at", batch).expect("a response").0, 0);
     }
     node
 }

@@ -43,7 +43,7 @@ fn unconfigured(dir: &Path) -> Node {
 
 /// Asserts that the node serves clients and stores its data in the configured directory.
 fn assert_serves(node: &Node) {
-    assert_eq!(node.wire().create_topic("greetings", &[]).expect("an answer"), 0);
+    assert_eq!(node.wire().create_topic("greetings", &[]).expect("a response"), 0);
     assert!(node.dir().join("identity").exists(), "{}", node.log_text());
 }
 

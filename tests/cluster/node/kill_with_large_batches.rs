@@ -16,10 +16,8 @@ use tidelog_tests::{
     wire::{Wire, produce_request},
 };
 
-use crate::kill_under_load::kills_or;
-
 const TOPICS: [&str; 3] = ["a", "b", "c"];
-/// Default number of kills per test.
+/// The number of kills per test.
 const KILLS: u32 = 4;
 /// Requests in flight for each topic.
 const IN_FLIGHT: i64 = 64;
@@ -36,7 +34,10 @@ fn large_batches_survive_kills() {
 
 #[test]
 fn large_batches_survive_power_losses() {
-    kill_under_load(Options::default().held(), Random::new("large_batches_survive_power_losses"));
+    kill_under_load(
+        Options::default().power_loss(),
+        Random::new("large_batches_survive_power_losses"),
+    );
 }
 
 fn kill_under_load(options: Options, mut random: Random) {
@@ -50,11 +51,11 @@ fn kill_under_load(options: Options, mut random: Random) {
         ("file.delete.delay.ms", "0"),
     ];
     for topic in TOPICS {
-        assert_eq!(node.wire().create_topic(topic, &settings).expect("an answer"), 0);
+        assert_eq!(node.wire().create_topic(topic, &settings).expect("a response"), 0);
     }
     let ends = TOPICS.map(|_| AtomicI64::new(0));
     let mut early_bytes = 0.0;
-    for _ in 0..kills_or(KILLS) {
+    for _ in 0..KILLS {
         let more = BATCHES_MIN + random.below(BATCHES_MIN as u64) as i64;
         let wanted = ends.each_ref().map(|end| end.load(Ordering::Relaxed) + more);
         let is_enough =
@@ -115,9 +116,9 @@ fn produce(mut wire: Wire, topic: &str, end: &AtomicI64) -> io::Result<()> {
 fn read_all(wire: &mut Wire, topic: &str) -> i64 {
     let (mut next, mut bytes) = (0, 0);
     loop {
-        let fetched = wire.fetch(topic, next, 4 << 20).expect("an answer");
+        let fetched = wire.fetch(topic, next, 4 << 20).expect("a response");
         if fetched.error_code == OFFSET_OUT_OF_RANGE {
-            let (_, start) = wire.list_offset(topic, -2).expect("an answer");
+            let (_, start) = wire.list_offset(topic, -2).expect("a response");
             assert!(start > next, "{topic} begins at {start}, and lacks {next}");
             next = start;
             continue;

@@ -11,8 +11,8 @@ use kafka_protocol::{
     },
     protocol::{Request, StrBytes},
 };
+use tidelog_testkit::check_speed;
 use tidelog_tests::{
-    full_run::check_speed,
     node::{Node, Options},
     wire::{Wire, topic_name},
 };
@@ -24,7 +24,7 @@ const NAMES: usize = 50_000;
 fn fifty_thousand_names_in_one_request_cost_little_time_and_memory() {
     let node = Node::start(Options::default());
     let mut wire = node.wire();
-    assert_eq!(wire.create_topic("real", &[]).expect("an answer"), 0);
+    assert_eq!(wire.create_topic("real", &[]).expect("a response"), 0);
     let idle = node.resident_bytes();
     let outcomes = [
         ("Metadata", timed_call(&mut wire, &metadata(), 12, |it| it.topics.len())),

@@ -6,10 +6,10 @@ use std::{
 };
 
 use rustix::process::Signal;
+use tidelog_testkit::check_speed;
 use tidelog_tests::{
     batch::Batch,
     external_programs::{bytes_on_disk, wait_until},
-    full_run::check_speed,
     http,
     node::{NODE_TIMEOUT, Node, Options},
     ports,
@@ -29,7 +29,7 @@ fn a_new_broker_serves_its_first_request_quickly() {
         node.spawn();
         let apis = loop {
             if let Ok(mut wire) = Wire::connect(node.port()) {
-                break wire.api_versions().expect("an answer");
+                break wire.api_versions().expect("a response");
             }
             assert!(started.elapsed() < NODE_TIMEOUT, "no answer:\n{}", node.log_text());
             std::thread::yield_now();
@@ -73,8 +73,8 @@ fn an_idle_broker_takes_no_more_disk_with_each_kill_or_stop() {
     let options = Options::default().set("wal.file.bytes", &FILE_BYTES.to_string());
     let mut node = Node::start(options);
     let batch = Batch::new(vec![b"value".to_vec()]).encode().freeze();
-    node.wire().create_topic("idle", &[]).expect("an answer");
-    assert_eq!(node.wire().produce("idle", batch).expect("an answer"), (0, 0));
+    node.wire().create_topic("idle", &[]).expect("a response");
+    assert_eq!(node.wire().produce("idle", batch).expect("a response"), (0, 0));
     for round in 0..24 {
         match round {
             0..18 => node.kill(),
@@ -92,7 +92,7 @@ fn an_idle_broker_takes_no_more_disk_with_each_kill_or_stop() {
 
 /// Returns the number of WAL files that recovery would read.
 fn wal_files(node: &Node) -> u32 {
-    let (_, metrics) = http::get(node.admin_port(), "/metrics").expect("an answer");
+    let (_, metrics) = http::get(node.admin_port(), "/metrics").expect("a response");
     let mut lines = metrics.lines();
     let files = lines.find_map(|line| line.strip_prefix("tidelog_wal_segments "));
     files.expect("the metric").parse().expect("a number")
@@ -110,7 +110,7 @@ fn a_listener_without_a_host_serves_clients_of_ipv4_and_ipv6() {
     // The broker accepts five local connections beyond the limit of one.
     let accepted = [(); 6].map(|()| {
         let mut wire = connect(Ipv4Addr::LOCALHOST.into()).expect("a connection");
-        wire.api_versions().expect("an answer");
+        wire.api_versions().expect("a response");
         wire
     });
     let refused = connect(Ipv4Addr::LOCALHOST.into());
@@ -118,7 +118,7 @@ fn a_listener_without_a_host_serves_clients_of_ipv4_and_ipv6() {
     node.wait_for_log("peer=127.0.0.1:");
     if TcpListener::bind((Ipv6Addr::LOCALHOST, 0)).is_ok() {
         let mut other = connect(Ipv6Addr::LOCALHOST.into()).expect("a connection");
-        other.api_versions().expect("an answer");
+        other.api_versions().expect("a response");
     }
     drop(accepted);
 }
@@ -146,7 +146,7 @@ fn long_drain_timeout() -> Options {
 fn a_clean_stop_is_quick_and_closes_connections() {
     let mut node = Node::start(long_drain_timeout());
     let mut idle = node.wire();
-    idle.api_versions().expect("an answer");
+    idle.api_versions().expect("a response");
     let started = Instant::now();
     assert!(node.terminate().success(), "{}", node.log_text());
     check_speed("the stop", started.elapsed(), Duration::from_secs(10));
@@ -157,7 +157,7 @@ fn a_clean_stop_is_quick_and_closes_connections() {
 fn a_long_poll_completes_when_the_broker_stops() {
     let mut node = Node::start(long_drain_timeout());
     let mut wire = node.wire();
-    assert_eq!(wire.create_topic("quiet", &[]).expect("an answer"), 0);
+    assert_eq!(wire.create_topic("quiet", &[]).expect("a response"), 0);
     let request = fetch_request("quiet", 0, 1).with_max_wait_ms(i32::MAX).with_min_bytes(1);
     wire.send_frame(&encode(&request, 11, 7)).expect("sent");
     wait_until("it waits", NODE_TIMEOUT, || {
@@ -167,7 +167,7 @@ fn a_long_poll_completes_when_the_broker_stops() {
     let started = Instant::now();
     assert!(node.terminate().success(), "{}", node.log_text());
     check_speed("the stop", started.elapsed(), Duration::from_secs(4));
-    let response = wire.receive_frame().expect("an answer");
+    let response = wire.receive_frame().expect("a response");
     assert_eq!(response[..4], 7_i32.to_be_bytes());
 }
 
@@ -176,7 +176,7 @@ fn a_node_with_log_level_warn_serves_until_it_is_stopped() {
     let options = Options::default();
     for options in [options.clone().set("logging.level", "warn"), options.env(LEVEL, "warn")] {
         let mut node = Node::start(options);
-        assert_eq!(node.wire().create_topic("quiet", &[]).expect("an answer"), 0);
+        assert_eq!(node.wire().create_topic("quiet", &[]).expect("a response"), 0);
         assert_eq!(node.exit_status(), None, "nobody told it to stop");
         assert!(node.terminate().success(), "{}", node.log_text());
         assert!(!node.log_text().contains("INFO"), "{}", node.log_text());
@@ -187,10 +187,10 @@ fn a_node_with_log_level_warn_serves_until_it_is_stopped() {
 fn a_second_signal_aborts_a_long_shutdown_unless_it_comes_with_the_first() {
     let mut node = Node::start(long_drain_timeout());
     let mut wire = node.wire();
-    assert_eq!(wire.create_topic("large", &[]).expect("an answer"), 0);
+    assert_eq!(wire.create_topic("large", &[]).expect("a response"), 0);
     for _ in 0..20 {
         let batch = Batch::new(vec![vec![b'v'; 1_000_000]]).encode().freeze();
-        assert_eq!(wire.produce("large", batch).expect("an answer").0, 0);
+        assert_eq!(wire.produce("large", batch).expect("a response").0, 0);
     }
     // The client never reads this response, so shutdown waits for the connection to drain.
     let request = fetch_request("large", 0, i32::MAX).with_max_bytes(i32::MAX);
@@ -237,29 +237,29 @@ fn more_replicas_than_there_are_nodes_are_warned_of_at_the_start() {
 fn topics_their_ids_and_the_cluster_id_survive_a_kill() {
     let mut node = Node::start(Options::default().expect_torn_tails());
     let mut wire = node.wire();
-    assert_eq!(wire.create_topic("kept", &[("segment.bytes", "100000")]).expect("an answer"), 0);
-    assert_eq!(wire.create_topic("kept", &[]).expect("an answer"), 36, "exists");
-    let before = wire.describe().expect("an answer");
+    assert_eq!(wire.create_topic("kept", &[("segment.bytes", "100000")]).expect("a response"), 0);
+    assert_eq!(wire.create_topic("kept", &[]).expect("a response"), 36, "exists");
+    let before = wire.describe().expect("a response");
     node.kill();
     node.restart();
-    let after = node.wire().describe().expect("an answer");
+    let after = node.wire().describe().expect("a response");
     assert_eq!(before, after);
 }
 
 #[test]
 fn topics_created_and_deleted_stay_so_through_kills() {
     const UNKNOWN_TOPIC_OR_PARTITION: i16 = 3;
-    for options in [Options::default(), Options::default().held()] {
+    for options in [Options::default(), Options::default().power_loss()] {
         let mut node = Node::start(options.expect_torn_tails());
         for round in 0..5 {
             let mut wire = node.wire();
             for number in 0..10 {
                 let name = format!("topic-{round}-{number}");
-                assert_eq!(wire.create_topic(&name, &[]).expect("an answer"), 0, "{name}");
+                assert_eq!(wire.create_topic(&name, &[]).expect("a response"), 0, "{name}");
             }
             for number in 0..5 {
                 let name = format!("topic-{round}-{number}");
-                assert_eq!(wire.delete_topic(&name).expect("an answer"), 0, "{name}");
+                assert_eq!(wire.delete_topic(&name).expect("a response"), 0, "{name}");
             }
             // The client has received the responses, so the changes must already be durable.
             node.kill();
@@ -269,7 +269,7 @@ fn topics_created_and_deleted_stay_so_through_kills() {
         for (round, number) in (0..5).flat_map(|round| (0..10).map(move |number| (round, number))) {
             let name = format!("topic-{round}-{number}");
             let expected = if number < 5 { UNKNOWN_TOPIC_OR_PARTITION } else { 0 };
-            let (code, _) = wire.list_offset(&name, -1).expect("an answer");
+            let (code, _) = wire.list_offset(&name, -1).expect("a response");
             assert_eq!(code, expected, "{name}");
         }
     }
@@ -278,10 +278,10 @@ fn topics_created_and_deleted_stay_so_through_kills() {
 #[test]
 fn every_start_is_a_new_leader_epoch() {
     let mut node = Node::start(Options::default().expect_torn_tails());
-    assert_eq!(node.wire().create_topic("epochs", &[]).expect("an answer"), 0);
+    assert_eq!(node.wire().create_topic("epochs", &[]).expect("a response"), 0);
     let mut epochs = Vec::new();
     for start in 0..4 {
-        epochs.push(node.wire().leader_epoch("epochs").expect("an answer"));
+        epochs.push(node.wire().leader_epoch("epochs").expect("a response"));
         if start % 2 == 0 {
             node.kill()
         } else {

@@ -60,11 +60,11 @@ fn no_request_of_any_version_breaks_the_broker_or_fills_its_memory() {
     let mut random = Random::new(test);
     let node = Node::start(Options::default());
     let mut client = node.wire();
-    assert_eq!(client.create_topic("victim", &[]).expect("an answer"), 0);
+    assert_eq!(client.create_topic("victim", &[]).expect("a response"), 0);
     let idle = node.resident_bytes();
     let mut attack = MutationSender { node: &node, wire: None, sent: 0 };
-    let topic_id = client.topic_id("victim").expect("an answer");
-    for (key, min, max) in client.api_versions().expect("an answer") {
+    let topic_id = client.topic_id("victim").expect("a response");
+    for (key, min, max) in client.api_versions().expect("a response") {
         for version in min..=max {
             let valid = valid_frame(key, version, topic_id);
             attack.send_mutations(&valid, &mut random);
@@ -107,7 +107,7 @@ fn an_unknown_api_version_gets_a_response_so_that_clients_can_downgrade() {
         let mut frame = encode(&ApiVersionsRequest::default(), 3, 7);
         frame[2..4].copy_from_slice(&version.to_be_bytes());
         wire.send_frame(&frame).expect("sent");
-        let response = wire.receive_frame().expect("an answer");
+        let response = wire.receive_frame().expect("a response");
         assert_eq!(response[..4], 7_i32.to_be_bytes(), "the request's correlation id");
         assert_eq!(response[4..6], 35_i16.to_be_bytes(), "UNSUPPORTED_VERSION in a body of v0");
     }
@@ -117,7 +117,7 @@ fn an_unknown_api_version_gets_a_response_so_that_clients_can_downgrade() {
 fn an_invalid_batch_is_rejected_and_leaves_no_trace() {
     let node = Node::start(Options::default());
     let mut wire = node.wire();
-    assert_eq!(wire.create_topic("honest", &[]).expect("an answer"), 0);
+    assert_eq!(wire.create_topic("honest", &[]).expect("a response"), 0);
     let valid = Batch::new(vec![b"a".to_vec(), b"b".to_vec(), b"c".to_vec()]).encode();
     let mut next_offset = 0;
     let mut failures = Vec::new();
@@ -149,7 +149,7 @@ fn an_invalid_batch_is_rejected_and_leaves_no_trace() {
 fn read_back(wire: &mut Wire, topic: &str, end: i64) {
     let mut offset = 0;
     while offset < end {
-        let fetched = wire.fetch(topic, offset, 1 << 20).expect("an answer");
+        let fetched = wire.fetch(topic, offset, 1 << 20).expect("a response");
         assert_eq!((fetched.error_code, fetched.high_watermark), (0, end));
         let batches = batch::split(fetched.records);
         assert!(!batches.is_empty(), "records from {offset}");

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kafka_protocol::messages::{CreateTopicsRequest, create_topics_request::CreatableTopic};
+use tidelog_testkit::check_speed;
 use tidelog_tests::{
     batch::Batch,
     external_programs::wait_until,
-    full_run::check_speed,
     http,
     node::{NODE_TIMEOUT, Node, Options},
     wire::{Wire, fetch_request, produce_request, topic_name},
@@ -71,7 +71,7 @@ fn check_scrapes_use_no_data_thread(node: &Node) {
 /// Checks memory use, open file descriptors, and that `/metrics` quickly reports all partitions.
 fn check_resource_use(node: &Node, empty: u64) {
     let count = format!("tidelog_partitions {PARTITIONS}\n");
-    let metrics = || timed(|| http::get(node.admin_port(), "/metrics").expect("an answer").1);
+    let metrics = || timed(|| http::get(node.admin_port(), "/metrics").expect("a response").1);
     wait_until("all partitions are there", NODE_TIMEOUT, || metrics().0.contains(&count));
     let (_, took) = metrics();
     let cost = node.anonymous_bytes().saturating_sub(empty);
@@ -94,7 +94,7 @@ fn create_topic(wire: &mut Wire) {
         .with_num_partitions(PARTITIONS)
         .with_replication_factor(1);
     let request = CreateTopicsRequest::default().with_timeout_ms(30_000).with_topics(vec![topic]);
-    assert_eq!(wire.call(&request, 5).expect("an answer").topics[0].error_code, 0);
+    assert_eq!(wire.call(&request, 5).expect("a response").topics[0].error_code, 0);
 }
 
 /// Returns the index of every hundredth partition.
@@ -116,7 +116,7 @@ fn produce(wire: &mut Wire, batches: &[Bytes]) -> Vec<(i16, i64)> {
         one.clone().with_index(index).with_records(Some(batch.clone()))
     };
     request.topic_data[0].partition_data = both.map(partition).collect();
-    let response = wire.call(&request, 9).expect("an answer");
+    let response = wire.call(&request, 9).expect("a response");
     let partitions = &response.responses[0].partition_responses;
     partitions.iter().map(|partition| (partition.error_code, partition.base_offset)).collect()
 }
@@ -127,7 +127,7 @@ fn fetch(wire: &mut Wire) -> Vec<Bytes> {
     let one = request.topics[0].partitions.remove(0);
     request.topics[0].partitions =
         sampled_partitions().map(|index| one.clone().with_partition(index)).collect();
-    let response = wire.call(&request, 11).expect("an answer");
+    let response = wire.call(&request, 11).expect("a response");
     let partitions = response.responses[0].partitions.iter();
     partitions.map(|partition| partition.records.clone().expect("records")).collect()
 }

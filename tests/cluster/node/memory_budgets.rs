@@ -1,10 +1,10 @@
 //! Tests that the default budgets follow the node's memory, and that an idle node gives it back.
 
-use std::process::Command;
+use std::{process::Command, time::Duration};
 
 use serde_json::Value;
 use tidelog_tests::{
-    external_programs::{run, tidelog},
+    external_programs::{bytes_on_disk, finish, run, tidelog, wait_until},
     node::{Node, Options},
 };
 
@@ -53,68 +53,62 @@ fn the_effective_settings_follow_the_detected_memory() {
     assert_eq!(effective("--set node.memory.bytes=536870912"), [512 * MIB, 64 * MIB, 32 * MIB]);
 }
 
-mod only_full {
-    use std::time::Duration;
+/// The memory of an idle node with the partitions of [`load`], without the binary's pages.
+const IDLE_BYTES_MAX: u64 = 30 * MIB;
 
-    use tidelog_tests::external_programs::{bytes_on_disk, finish, wait_until};
-
-    use super::*;
-
-    /// The memory of an idle node with the partitions of [`load`], without the binary's pages.
-    const IDLE_BYTES_MAX: u64 = 30 * MIB;
-
-    /// Produces to 1,000 partitions while consumers follow, until the segments hold `bytes`.
-    /// The producers have more in flight than the node's memory. Then consumers read it all again.
-    fn load(node: &Node, bytes: u64) {
-        let bench = |load: &str| {
-            let topic = format!("-b {} --topic load --keep-topic --quiet", node.bootstrap());
-            let mut command = Command::new(tidelog());
-            command.args(format!("bench {topic} --concurrency 200 --warmup 0s {load}").split(' '));
-            // The exit code doesn't count: a slow machine may finish no request in time.
-            let output = finish(command, "");
-            let report = String::from_utf8_lossy(&output.stdout);
-            // A tailing consumer gives up after 3 s of empty responses, which it gets while other
-            // consumers hold the response memory. The last run reads those records too.
-            let is_bad = |line: &str| {
-                line.starts_with("error, ")
-                    || (line.starts_with("problem, ") && !line.contains("consumers got"))
-                    || line.contains("the topic was not read to its end")
-            };
-            assert!(report.contains("requests/s") && !report.lines().any(is_bad), "{output:?}");
+/// Produces to 1,000 partitions while consumers follow, until the segments hold `bytes`.
+/// The producers have more in flight than the node's memory. Then consumers read it all again.
+fn load(node: &Node, bytes: u64) {
+    let bench = |load: &str| {
+        let topic = format!("-b {} --topic load --keep-topic --quiet", node.bootstrap());
+        let mut command = Command::new(tidelog());
+        command.args(format!("bench {topic} --concurrency 200 --warmup 0s {load}").split(' '));
+        // The exit code doesn't count: a slow machine may finish no request in time.
+        let output = finish(command, "");
+        let report = String::from_utf8_lossy(&output.stdout);
+        // A tailing consumer gives up after 3 s of empty responses, which it gets while other
+        // consumers hold the response memory. The last run reads those records too.
+        let is_bad = |line: &str| {
+            line.starts_with("error, ")
+                || (line.starts_with("problem, ") && !line.contains("consumers got"))
+                || line.contains("the topic was not read to its end")
         };
-        while bytes_on_disk(&node.dir().join("topics")) < bytes {
-            let batches = "--message-size 10000 --batch-records 30";
-            bench(&format!("--mode produce-consume --partitions 1000 --duration 3s {batches}"));
+        assert!(report.contains("requests/s") && !report.lines().any(is_bad), "{output:?}");
+    };
+    while bytes_on_disk(&node.dir().join("topics")) < bytes {
+        let batches = "--message-size 10000 --batch-records 30";
+        bench(&format!("--mode produce-consume --partitions 1000 --duration 3s {batches}"));
+    }
+    bench("--mode consume --duration 3m"); // ends when all is read
+}
+
+#[test]
+#[ignore = "writes gigabytes"]
+fn a_node_stays_within_256_mib_under_a_heavy_load() {
+    let node = Node::start(Options::default().memory(256 * MIB));
+    load(&node, 512 * MIB);
+    // The binary's pages don't count: a test build has several times as many as a release.
+    let binary = node.resident_bytes().saturating_sub(node.anonymous_bytes());
+    let peak = node.peak_resident_bytes().saturating_sub(binary);
+    eprintln!("peak: {} MiB, and {} MiB of the binary", peak / MIB, binary / MIB);
+    // The rest is for a release's binary, the socket buffers and the page cache.
+    assert!(peak < 176 * MIB, "peak: {} MiB", peak / MIB);
+}
+
+#[test]
+#[ignore = "writes gigabytes"]
+fn a_large_node_is_small_before_and_after_a_load() {
+    let node = Node::start(Options::default().memory(64 << 30));
+    assert!(node.anonymous_bytes() < IDLE_BYTES_MAX, "{} MiB", node.anonymous_bytes() / MIB);
+    load(&node, 256 * MIB);
+    eprintln!("peak: {} MiB", node.peak_resident_bytes() / MIB);
+    let mut printed_mib = 0;
+    wait_until("the node gives its memory back", Duration::from_secs(120), || {
+        let bytes = node.anonymous_bytes();
+        if bytes / MIB != printed_mib {
+            printed_mib = bytes / MIB;
+            eprintln!("after the load: {printed_mib} MiB");
         }
-        bench("--mode consume --duration 3m"); // ends when all is read
-    }
-
-    #[test]
-    fn a_node_stays_within_256_mib_under_a_heavy_load() {
-        let node = Node::start(Options::default().memory(256 * MIB));
-        load(&node, 512 * MIB);
-        // The binary's pages don't count: a test build has several times as many as a release.
-        let binary = node.resident_bytes().saturating_sub(node.anonymous_bytes());
-        let peak = node.peak_resident_bytes().saturating_sub(binary);
-        eprintln!("peak: {} MiB, and {} MiB of the binary", peak / MIB, binary / MIB);
-        // The rest is for a release's binary, the socket buffers and the page cache.
-        assert!(peak < 176 * MIB, "peak: {} MiB", peak / MIB);
-    }
-
-    #[test]
-    fn a_large_node_is_small_before_and_after_a_load() {
-        let node = Node::start(Options::default().memory(64 << 30));
-        assert!(node.anonymous_bytes() < IDLE_BYTES_MAX, "{} MiB", node.anonymous_bytes() / MIB);
-        load(&node, 256 * MIB);
-        eprintln!("peak: {} MiB", node.peak_resident_bytes() / MIB);
-        let mut printed_mib = 0;
-        wait_until("the node gives its memory back", Duration::from_secs(120), || {
-            let bytes = node.anonymous_bytes();
-            if bytes / MIB != printed_mib {
-                printed_mib = bytes / MIB;
-                eprintln!("after the load: {printed_mib} MiB");
-            }
-            bytes < IDLE_BYTES_MAX
-        });
-    }
+        bytes < IDLE_BYTES_MAX
+    });
 }

@@ -53,7 +53,7 @@ fn connections_leave_no_descriptor_behind() {
     for _ in 0..10 {
         let mut wires: Vec<_> = (0..50).map(|_| node.wire()).collect();
         for wire in &mut wires {
-            wire.api_versions().expect("an answer");
+            wire.api_versions().expect("a response");
         }
     }
     tidelog_tests::external_programs::wait_until("descriptors are closed", NODE_TIMEOUT, || {
@@ -76,7 +76,7 @@ fn ten_thousand_idle_connections_cost_200_mb_at_most() {
     let mut wires = Vec::new();
     for _ in 0..connections {
         let mut wire = node.wire();
-        wire.api_versions().expect("an answer");
+        wire.api_versions().expect("a response");
         wires.push(wire);
     }
     let cost = node.resident_bytes() - before;

@@ -6,10 +6,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+use tidelog_testkit::check_speed;
 use tidelog_tests::{
     batch::Batch,
     external_programs::{raise_open_files, wait_until},
-    full_run::check_speed,
     http,
     node::{NODE_TIMEOUT, Node, Options},
     wire::{Wire, encode, fetch_request, produce_request},
@@ -28,7 +28,7 @@ fn three_thousand_announcements_of_100_mib_cost_only_what_was_sent() {
     let node = Node::start(options);
     let idle = node.resident_bytes();
     let mut client = node.wire();
-    assert_eq!(client.create_topic("alive", &[]).expect("an answer"), 0);
+    assert_eq!(client.create_topic("alive", &[]).expect("a response"), 0);
     let nothing = Batch::new(vec![b"x".to_vec()]).encode().freeze();
     let mut partial_request = encode(&produce_request("alive", nothing, 1), 9, 1);
     partial_request.resize(SENT, 0);
@@ -63,10 +63,10 @@ fn a_client_that_never_reads_neither_fills_memory_nor_blocks_others() {
     const BATCH_BYTES: usize = 500_000;
     let node = Node::start(Options::default());
     let mut client = node.wire();
-    assert_eq!(client.create_topic("alive", &[]).expect("an answer"), 0);
+    assert_eq!(client.create_topic("alive", &[]).expect("a response"), 0);
     for _ in 0..16 {
         let batch = Batch::new(vec![vec![b'x'; BATCH_BYTES]]).encode().freeze();
-        assert_eq!(client.produce("alive", batch).expect("an answer").0, 0);
+        assert_eq!(client.produce("alive", batch).expect("a response").0, 0);
     }
     let before = node.resident_bytes();
     let mut attackers: Vec<Wire> = (0..CONNECTIONS).map(|_| node.wire()).collect();
@@ -93,10 +93,10 @@ fn fetches_of_what_is_on_disk_take_no_more_than_their_bound() {
     let options = Options::default().small_bounds();
     let node = Node::start(options.set("queued.max.response.bytes", &bound.to_string()));
     let mut client = node.wire();
-    assert_eq!(client.create_topic("alive", &[]).expect("an answer"), 0);
+    assert_eq!(client.create_topic("alive", &[]).expect("a response"), 0);
     for _ in 0..100 {
         let batch = Batch::new(vec![vec![b'x'; 1_000_000]]).encode().freeze();
-        assert_eq!(client.produce("alive", batch).expect("an answer").0, 0);
+        assert_eq!(client.produce("alive", batch).expect("a response").0, 0);
     }
     let before = node.peak_resident_bytes();
     let request = encode(&fetch_request("alive", 0, 50_000_000), 11, 1);
@@ -113,7 +113,7 @@ fn fetches_of_what_is_on_disk_take_no_more_than_their_bound() {
     while started.elapsed() < Duration::from_secs(3) {
         // While response memory is exhausted, a fetch with no wait time returns empty, so retry.
         wait_until("others are served", NODE_TIMEOUT, || {
-            !client.fetch("alive", 99, 1).expect("an answer").records.is_empty()
+            !client.fetch("alive", 99, 1).expect("a response").records.is_empty()
         });
     }
     let peak = node.peak_resident_bytes();
@@ -121,7 +121,7 @@ fn fetches_of_what_is_on_disk_take_no_more_than_their_bound() {
     assert!(peak < before + bound + 32 * MIB, "peak {} MiB", peak / MIB);
     drop(attackers);
     wait_until("the disk is read again", NODE_TIMEOUT, || {
-        !client.fetch("alive", 0, 1).expect("an answer").records.is_empty()
+        !client.fetch("alive", 0, 1).expect("a response").records.is_empty()
     });
 }
 
@@ -150,7 +150,7 @@ fn a_node_recovers_from_running_out_of_descriptors() {
     let node =
         Node::start(options.expect_log("limit=\"open files\"").expect_log("too many open files"));
     let mut client = node.wire();
-    assert_eq!(client.create_topic("alive", &[]).expect("an answer"), 0);
+    assert_eq!(client.create_topic("alive", &[]).expect("a response"), 0);
     let mut connections: Vec<TcpStream> = Vec::new();
     for _ in 0..400 {
         connections.extend(TcpStream::connect(node.bootstrap()));

@@ -1,6 +1,4 @@
 //! Runs random workloads against one node and checks every response against a model.
-//!
-//! `TIDELOG_SEED=<number> TIDELOG_STEPS=<number>` runs a single workload of the given length.
 
 mod batches;
 mod error_codes;
@@ -13,34 +11,29 @@ mod topic_settings;
 mod workload_step;
 mod world;
 
-use std::{env, panic};
+use std::panic;
 
-use tidelog_tests::{
-    node::Options,
-    seeded_random::{self, Random},
-};
+use tidelog_tests::{node::Options, seeded_random::Random};
 
 use self::{workload_step::Step, world::World};
 
-/// Default number of steps in a workload.
+/// The number of steps in a workload.
 const STEPS: u64 = 500;
 
 #[test]
 fn every_response_matches_the_model() {
-    run_workloads(Options::default().small_bounds(), &[1, 2]);
+    run_workloads(Options::default().small_bounds(), 1);
 }
 
 #[test]
 fn every_response_matches_the_model_across_power_losses() {
-    run_workloads(Options::default().small_bounds().held(), &[3, 4]);
+    run_workloads(Options::default().small_bounds().power_loss(), 3);
 }
 
-fn run_workloads(options: Options, seeds: &[u64]) {
-    let requested_seed = seeded_random::seed_from_env();
-    let steps = env::var("TIDELOG_STEPS").map_or(STEPS, |text| text.parse().expect("a number"));
-    for seed in requested_seed.map_or_else(|| seeds.to_vec(), |seed| vec![seed]) {
+fn run_workloads(options: Options, first_seed: u64) {
+    for seed in tidelog_testkit::seeds(first_seed, 2) {
         let mut world = World::new(options.clone().expect_torn_tails());
-        for number in 0..steps {
+        for number in 0..STEPS {
             // Each step has its own generator, so its random draws don't affect other steps.
             let mut random = Random::from_seed(seed ^ number.wrapping_mul(0x9e37_79b9_7f4a_7c15));
             let step = Step::choose(&mut random, &world);

@@ -24,10 +24,10 @@ use tidelog_tests::{
 fn metrics_pass_promtool_and_count_what_happened() {
     let node = Node::start(Options::default());
     let mut wire = node.wire();
-    assert_eq!(wire.create_topic("seen", &[]).expect("an answer"), 0);
+    assert_eq!(wire.create_topic("seen", &[]).expect("a response"), 0);
     let batch = Batch::new(vec![b"x".to_vec()]).encode().freeze();
-    assert_eq!(wire.produce("seen", batch).expect("an answer"), (0, 0));
-    let (status, metrics) = http::get(node.admin_port(), "/metrics").expect("an answer");
+    assert_eq!(wire.produce("seen", batch).expect("a response"), (0, 0));
+    let (status, metrics) = http::get(node.admin_port(), "/metrics").expect("a response");
     assert_eq!(status, 200);
     let mut promtool = on_path("promtool");
     promtool.args(["check", "metrics"]);
@@ -51,7 +51,7 @@ fn health_readiness_and_version_endpoints_respond() {
     for (path, expected) in
         [("/", 200), ("/healthz", 200), ("/readyz", 200), ("/version", 200), ("/no", 404)]
     {
-        let (status, _) = http::get(node.admin_port(), path).expect("an answer");
+        let (status, _) = http::get(node.admin_port(), path).expect("a response");
         assert_eq!(status, expected, "{path}");
     }
 }
@@ -64,10 +64,10 @@ fn the_documentation_lists_every_metric() {
         "TIDELOG_REGENERATE=1 cargo test -p tidelog-tests --test node every_metric";
     let node = Node::start(Options::default());
     // Write to a log, so that the metric for the largest log has a sample.
-    assert_eq!(node.wire().create_topic("measured", &[]).expect("an answer"), 0);
+    assert_eq!(node.wire().create_topic("measured", &[]).expect("a response"), 0);
     let batch = Batch::new(vec![b"x".to_vec()]).encode().freeze();
-    assert_eq!(node.wire().produce("measured", batch).expect("an answer"), (0, 0));
-    let metrics = || http::get(node.admin_port(), "/metrics").expect("an answer").1;
+    assert_eq!(node.wire().produce("measured", batch).expect("a response"), (0, 0));
+    let metrics = || http::get(node.admin_port(), "/metrics").expect("a response").1;
     wait_until("logs are measured", NODE_TIMEOUT, || {
         metrics().contains("tidelog_log_largest_bytes{")
     });
@@ -80,9 +80,9 @@ fn the_documentation_lists_every_metric() {
     let mut client = node.wire();
     client.api_versions().expect("a response");
     // Cause an error, so that the error counter has a sample.
-    let error_code = node.wire().create_topic("no such name!", &[]).expect("an answer");
+    let error_code = node.wire().create_topic("no such name!", &[]).expect("a response");
     assert_ne!(error_code, 0);
-    let (_, metrics) = http::get(node.admin_port(), "/metrics").expect("an answer");
+    let (_, metrics) = http::get(node.admin_port(), "/metrics").expect("a response");
     let mut shown = families(&metrics);
     shown.extend(families(&controller_metrics()));
     shown.extend(families(&certificate_metrics()));
@@ -120,7 +120,7 @@ fn certificate_metrics() -> String {
             .expect_log("cluster.plaintext.allowed")
     });
     cluster.restart();
-    let metrics = || http::get(cluster[1].admin_port(), "/metrics").expect("an answer").1;
+    let metrics = || http::get(cluster[1].admin_port(), "/metrics").expect("a response").1;
     wait_until("the peer is connected", NODE_TIMEOUT, || metrics().contains(PLAINTEXT_PEER));
     let is_wanted = |line: &&str| line.contains("tidelog_tls_") || line.contains(PLAINTEXT_PEER);
     metrics().split_inclusive('\n').filter(is_wanted).collect()
@@ -133,7 +133,7 @@ fn controller_metrics() -> String {
     // Each node leads one partition and follows the other.
     NewTopic::new("copied", 2, 2).create(&cluster[leader]);
     let admin_port = cluster[leader].admin_port();
-    let metrics = || http::get(admin_port, "/metrics").expect("an answer").1;
+    let metrics = || http::get(admin_port, "/metrics").expect("a response").1;
     let peer_metrics = [
         "tidelog_peer_round_trip_seconds{",
         "tidelog_raft_peer_lag_entries{",

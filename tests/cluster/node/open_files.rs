@@ -118,7 +118,7 @@ fn write(clients: &mut [Wire], first: usize) {
             let mut request = produce_request(TOPIC, records, -1);
             let partition = i32::try_from(number).expect("few") % PARTITIONS;
             request.topic_data[0].partition_data[0].index = partition;
-            let response = wire.call(&request, 9).expect("an answer");
+            let response = wire.call(&request, 9).expect("a response");
             let code = response.responses[0].partition_responses[0].error_code;
             assert_eq!(code, 0, "record {number} to partition {partition}");
         }
@@ -130,7 +130,7 @@ fn values(wire: &mut Wire, partition: i32) -> Vec<u64> {
     loop {
         let mut request = fetch_request(TOPIC, next, 1 << 20);
         request.topics[0].partitions[0].partition = partition;
-        let mut response = wire.call(&request, 11).expect("an answer");
+        let mut response = wire.call(&request, 11).expect("a response");
         let found = response.responses[0].partitions.remove(0);
         assert_eq!(found.error_code, 0, "partition {partition} at {next}");
         let batches = batch::split(found.records.unwrap_or_default());
@@ -152,7 +152,7 @@ fn create_topic(wire: &mut Wire) {
         .with_num_partitions(PARTITIONS)
         .with_replication_factor(1);
     let request = CreateTopicsRequest::default().with_timeout_ms(30_000).with_topics(vec![topic]);
-    assert_eq!(wire.call(&request, 5).expect("an answer").topics[0].error_code, 0);
+    assert_eq!(wire.call(&request, 5).expect("a response").topics[0].error_code, 0);
 }
 
 fn connections_limit(node: &Node) -> usize {
@@ -161,7 +161,7 @@ fn connections_limit(node: &Node) -> usize {
 
 /// Returns the value of the first sample whose line begins with `start`.
 fn metric(node: &Node, start: &str) -> usize {
-    let (_, page) = http::get(node.admin_port(), "/metrics").expect("an answer");
+    let (_, page) = http::get(node.admin_port(), "/metrics").expect("a response");
     let line = page.lines().find(|line| line.starts_with(start)).expect("a metric");
     line.rsplit(' ').next().and_then(|value| value.parse().ok()).expect("a number")
 }

@@ -31,7 +31,7 @@ fn logs_newer_than_restored_metadata_are_set_aside_and_not_deleted() {
 
     node.restart();
     node.wait_for_log(SET_ASIDE_WARNING);
-    assert_eq!(node.wire().list_offset("older", -1).expect("an answer"), (0, 1));
+    assert_eq!(node.wire().list_offset("older", -1).expect("a response"), (0, 1));
     let aside = segments_with(&node, NEWER);
     let [segment] = &aside[..] else { panic!("one segment: {aside:?}") };
     let folder = segment.parent().expect("a segment lies in a directory").display().to_string();
@@ -62,8 +62,8 @@ fn a_log_with_later_epochs_than_restored_metadata_gets_a_still_later_leader_epoc
     assert!(node.terminate().success());
     node.restart();
     let batch = || Batch::new(vec![NEWER.as_bytes().to_vec()]).encode().freeze();
-    assert_eq!(node.wire().produce("older", batch()).expect("an answer"), (0, 1));
-    let last_epoch = node.wire().leader_epoch("older").expect("an answer");
+    assert_eq!(node.wire().produce("older", batch()).expect("a response"), (0, 1));
+    let last_epoch = node.wire().leader_epoch("older").expect("a response");
     assert!(node.terminate().success());
     fs::remove_dir_all(node.dir().join("raft")).expect("a directory of ours");
     copy(backup.path(), &node.dir().join("raft"));
@@ -71,16 +71,16 @@ fn a_log_with_later_epochs_than_restored_metadata_gets_a_still_later_leader_epoc
     node.restart();
     let mut wire = node.wire();
     wait_until("the partition has a leader", CLUSTER_TIMEOUT, || {
-        wire.produce("older", batch()).expect("an answer") == (0, 2)
+        wire.produce("older", batch()).expect("a response") == (0, 2)
     });
-    assert!(wire.leader_epoch("older").expect("an answer") > last_epoch);
+    assert!(wire.leader_epoch("older").expect("a response") > last_epoch);
 }
 
 fn create(node: &Node, topic: &str, value: &str) {
     let mut wire = node.wire();
-    assert_eq!(wire.create_topic(topic, &[]).expect("an answer"), 0);
+    assert_eq!(wire.create_topic(topic, &[]).expect("a response"), 0);
     let batch = Batch::new(vec![value.as_bytes().to_vec()]).encode().freeze();
-    assert_eq!(wire.produce(topic, batch).expect("an answer").0, 0);
+    assert_eq!(wire.produce(topic, batch).expect("a response").0, 0);
 }
 
 fn segments_with(node: &Node, value: &str) -> Vec<PathBuf> {

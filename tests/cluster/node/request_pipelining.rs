@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use kafka_protocol::messages::{ApiVersionsRequest, ProduceRequest};
+use tidelog_testkit::check_speed;
 use tidelog_tests::{
     batch::Batch,
-    full_run::check_speed,
     node::{Node, Options},
     wire::{encode, fetch_request, produce_request},
 };
@@ -14,7 +14,7 @@ use tidelog_tests::{
 fn responses_to_pipelined_requests_come_in_order() {
     let node = Node::start(Options::default());
     let mut wire = node.wire();
-    assert_eq!(wire.create_topic("queue", &[]).expect("an answer"), 0);
+    assert_eq!(wire.create_topic("queue", &[]).expect("a response"), 0);
     const REQUESTS: i32 = 300;
     for number in 0..REQUESTS {
         // Mix slow requests that wait for the disk with fast ones that wait for nothing.
@@ -26,10 +26,10 @@ fn responses_to_pipelined_requests_come_in_order() {
         wire.send_frame(&frame).expect("sent");
     }
     for number in 0..REQUESTS {
-        let response = wire.receive_frame().expect("an answer");
+        let response = wire.receive_frame().expect("a response");
         assert_eq!(response[..4], number.to_be_bytes(), "answers come in order");
     }
-    let (_, end) = wire.list_offset("queue", -1).expect("an answer");
+    let (_, end) = wire.list_offset("queue", -1).expect("a response");
     assert_eq!(end, i64::from(REQUESTS / 3));
 }
 
@@ -38,7 +38,7 @@ fn a_waiting_fetch_is_woken_by_a_record_and_by_its_deadline() {
     let node = Node::start(Options::default());
     let mut reader = node.wire();
     let mut writer = node.wire();
-    assert_eq!(writer.create_topic("woken", &[]).expect("an answer"), 0);
+    assert_eq!(writer.create_topic("woken", &[]).expect("a response"), 0);
     let wait = |ms| fetch_request("woken", 0, 1_000).with_max_wait_ms(ms).with_min_bytes(1);
 
     let sent_at = Instant::now();
@@ -50,8 +50,8 @@ fn a_waiting_fetch_is_woken_by_a_record_and_by_its_deadline() {
     // The read times out long before this deadline, so only the record can end the wait.
     reader.send_frame(&encode(&wait(60_000), 11, 9)).expect("sent");
     let sent_at = Instant::now();
-    writer.call(&produce("woken", b"hello", -1), 9).expect("an answer");
-    reader.receive_frame().expect("an answer");
+    writer.call(&produce("woken", b"hello", -1), 9).expect("a response");
+    reader.receive_frame().expect("a response");
     check_speed("waking the fetch", sent_at.elapsed(), Duration::from_secs(5));
 }
 
@@ -59,12 +59,12 @@ fn a_waiting_fetch_is_woken_by_a_record_and_by_its_deadline() {
 fn acks_0_gets_no_response_and_an_error_closes_the_connection() {
     let node = Node::start(Options::default());
     let mut wire = node.wire();
-    assert_eq!(wire.create_topic("unasked", &[]).expect("an answer"), 0);
+    assert_eq!(wire.create_topic("unasked", &[]).expect("a response"), 0);
     for number in 0..10 {
         wire.send_frame(&encode(&produce("unasked", b"x", 0), 9, number)).expect("sent");
     }
     // The next response on this connection belongs to the next request that expects one.
-    assert_eq!(wire.produce("unasked", batch(b"y")).expect("an answer"), (0, 10));
+    assert_eq!(wire.produce("unasked", batch(b"y")).expect("a response"), (0, 10));
 
     let mut lost = node.wire();
     lost.send_frame(&encode(&produce("no-such-topic", b"x", 0), 9, 1)).expect("sent");

@@ -16,11 +16,11 @@ use kafka_protocol::messages::{
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
 use tempfile::TempDir;
 use tidelog_security::tls::{CertificateAuthority, TlsSettings, client_config};
+use tidelog_testkit::sized;
 use tidelog_tests::{
     alter_configs::{ConfigResource, alter},
     batch::Batch,
     external_programs::{raise_open_files, wait_until},
-    full_run::sized,
     node::{NODE_TIMEOUT, Node, Options},
     ports,
     wire::{RESPONSE_TIMEOUT, Wire, text},

@@ -77,7 +77,7 @@ fn an_expired_lock_passes_the_record_to_another_member() {
 
 #[test]
 fn a_confirmed_acknowledgement_survives_a_power_loss() {
-    let options = Options::default().held().expect_torn_tails();
+    let options = Options::default().power_loss().expect_torn_tails();
     let mut node = queue(options, "share.isolation.level=read_committed", "a\nb\nc\n");
     let mut session = Session::open(&node, "a");
     assert_eq!(session.fetch(), [(1, 3, 1)]);

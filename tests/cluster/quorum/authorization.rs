@@ -5,7 +5,7 @@
 //! that has every other. `kafka_responses.txt` has summaries of Kafka's responses. To record them:
 //!
 //! ```text
-//! TIDELOG_REGENERATE=1 cargo test -p tidelog-tests --test quorum authorization::only_full
+//! TIDELOG_REGENERATE=1 scripts/test --full tests/quorum authorization::the_recorded
 //! ```
 
 mod beyond_kafka;
@@ -15,12 +15,12 @@ mod rights;
 mod scenario;
 mod scenario_table;
 
-use std::{collections::BTreeSet, fs, path::PathBuf};
+use std::{collections::BTreeSet, env, fs, path::PathBuf};
 
-use tidelog_tests::external_programs::root;
+use tidelog_tests::{apache_kafka::ApacheKafka, external_programs::root, ports};
 
 use self::{
-    fixture::{Fixture, start_cluster},
+    fixture::{Fixture, NodePorts, sasl_listener, settings, start_cluster},
     rights::User,
     scenario::Scenario,
     scenario_table::scenarios,
@@ -54,33 +54,23 @@ fn every_api_is_authorized_as_by_kafka_directly_and_forwarded() {
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
 
-mod only_full {
-    use std::env;
-
-    use tidelog_tests::{apache_kafka::ApacheKafka, ports};
-
-    use super::{
-        fixture::{NodePorts, sasl_listener, settings},
-        *,
-    };
-
-    #[test]
-    fn the_recorded_responses_are_those_of_kafka() {
-        let (scenarios, users) = scenarios_and_users();
-        let sasl = ports::free();
-        let kafka = ApacheKafka::start(&sasl_listener(sasl), &settings(&users));
-        let mut fixture = Fixture::create(vec![NodePorts { admin: kafka.port(), sasl }], &users);
-        let mut run = |it: &Scenario| format!("{}\n{}", it.title, it.run(&mut fixture, 1));
-        let responses: String = scenarios.iter().map(&mut run).collect();
-        if env::var_os("TIDELOG_REGENERATE").is_some() {
-            fs::write(recorded_path(), &responses).unwrap();
-        }
-        let recorded = fs::read_to_string(recorded_path()).unwrap();
-        for Scenario { title, .. } in &scenarios {
-            assert_eq!(section(&responses, title), section(&recorded, title), "{title}");
-        }
-        assert_eq!(responses, recorded);
+#[test]
+#[ignore = "needs Apache Kafka"]
+fn the_recorded_responses_are_those_of_kafka() {
+    let (scenarios, users) = scenarios_and_users();
+    let sasl = ports::free();
+    let kafka = ApacheKafka::start(&sasl_listener(sasl), &settings(&users));
+    let mut fixture = Fixture::create(vec![NodePorts { admin: kafka.port(), sasl }], &users);
+    let mut run = |it: &Scenario| format!("{}\n{}", it.title, it.run(&mut fixture, 1));
+    let responses: String = scenarios.iter().map(&mut run).collect();
+    if env::var_os("TIDELOG_REGENERATE").is_some() {
+        fs::write(recorded_path(), &responses).unwrap();
     }
+    let recorded = fs::read_to_string(recorded_path()).unwrap();
+    for Scenario { title, .. } in &scenarios {
+        assert_eq!(section(&responses, title), section(&recorded, title), "{title}");
+    }
+    assert_eq!(responses, recorded);
 }
 
 fn scenarios_and_users() -> (Vec<Scenario>, BTreeSet<User>) {

@@ -19,7 +19,7 @@ use crate::{
 
 #[test]
 fn three_new_nodes_form_one_cluster_and_each_takes_every_request() {
-    let cluster = Cluster::start(3, Options::default());
+    let cluster = Cluster::start(3, Options::default().real_timeouts());
     let ids: BTreeSet<_> = cluster.numbers().map(|node| cluster_id(&cluster, node)).collect();
     assert_eq!(ids.len(), 1, "one cluster: {ids:?}");
     for node in cluster.numbers() {
@@ -31,7 +31,7 @@ fn three_new_nodes_form_one_cluster_and_each_takes_every_request() {
 }
 
 fn cluster_id(cluster: &Cluster, node: usize) -> String {
-    cluster[node].wire().describe().expect("an answer").remove(0)
+    cluster[node].wire().describe().expect("a response").remove(0)
 }
 
 /// Asserts that a topic created through a node is usable through that node without a retry.
@@ -41,7 +41,7 @@ fn usable_at_once(cluster: &Cluster, node: usize, topic: &str) {
     let mut led = leaders(&mut wire, topic);
     let own = led.iter().position(|leader| *leader == Some(node)).expect("it leads one");
     let response = produce(&mut wire, topic, own as i32, record("first"));
-    assert_eq!(response.expect("an answer"), (0, 0), "{topic}-{own} through its own node");
+    assert_eq!(response.expect("a response"), (0, 0), "{topic}-{own} through its own node");
     led.sort_unstable();
     assert_eq!(led, [Some(1), Some(2), Some(3)], "each node has a partition");
 }
@@ -54,7 +54,7 @@ fn the_wrong_node_names_the_leader(cluster: &Cluster) {
 
     let mut request = produce_request(TOPIC, record("lost"), -1);
     request.topic_data[0].partition_data[0].index = partition;
-    let response = wire.call::<ProduceRequest>(&request, 11).expect("an answer");
+    let response = wire.call::<ProduceRequest>(&request, 11).expect("a response");
     let rejected = &response.responses[0].partition_responses[0];
     assert_eq!(rejected.error_code, NOT_LEADER_OR_FOLLOWER);
     let named = response.node_endpoints.iter().map(|it| (it.node_id, it.port));
@@ -62,9 +62,9 @@ fn the_wrong_node_names_the_leader(cluster: &Cluster) {
     assert_eq!(named.collect::<Vec<_>>(), [leader], "a producer needn't ask for metadata");
 
     let mut request = fetch_request(TOPIC, 0, 1);
-    request.topics[0].topic_id = wire.topic_id(TOPIC).expect("an answer");
+    request.topics[0].topic_id = wire.topic_id(TOPIC).expect("a response");
     request.topics[0].partitions[0].partition = partition;
-    let response = wire.call::<FetchRequest>(&request, 16).expect("an answer");
+    let response = wire.call::<FetchRequest>(&request, 16).expect("a response");
     let rejected = &response.responses[0].partitions[0];
     assert_eq!(rejected.error_code, NOT_LEADER_OR_FOLLOWER);
     assert_eq!(rejected.current_leader.leader_id, leader.0);
@@ -75,7 +75,7 @@ fn the_wrong_node_names_the_leader(cluster: &Cluster) {
 fn idempotent_producers_work_through(cluster: &Cluster) {
     let ids: BTreeSet<_> = cluster
         .numbers()
-        .map(|node| cluster[node].wire().init_producer_id().expect("an answer"))
+        .map(|node| cluster[node].wire().init_producer_id().expect("a response"))
         .collect();
     assert_eq!(ids.len(), 3, "no id is given twice: {ids:?}");
     // Run stock producers, each bootstrapped from one node, and consume through a different node.
@@ -97,6 +97,7 @@ fn idempotent_producers_work_through(cluster: &Cluster) {
 
 /// Nodes are often started before their DNS names resolve.
 #[test]
+#[cfg_attr(feature = "no-mounts", ignore = "needs the right to mount")]
 fn nodes_whose_names_resolve_late_form_their_cluster_by_themselves() {
     // Reconnecting is no failure here: the nodes find each other at different times.
     let options = Options::default().expect_log("not connected to another node; trying again");
@@ -135,7 +136,7 @@ fn a_cluster_whose_addresses_have_all_changed_finds_itself() {
     NewTopic::new("moved", 3, 1).create(&cluster[1]);
     let partition = partition_of(&cluster, 3, "moved");
     let response = produce(&mut cluster[3].wire(), "moved", partition, record("kept"));
-    assert_eq!(response.expect("an answer"), (0, 0));
+    assert_eq!(response.expect("a response"), (0, 0));
     let old: Vec<String> = cluster.numbers().map(|node| cluster.address(node)).collect();
     cluster.terminate();
     cluster.numbers().for_each(|node| cluster.change_ports(node));
@@ -154,7 +155,7 @@ fn a_cluster_whose_addresses_have_all_changed_finds_itself() {
         });
     }
     let fetched = fetch(&mut cluster[3].wire(), "moved", partition);
-    assert_eq!(fetched.expect("an answer"), (0, 1));
+    assert_eq!(fetched.expect("a response"), (0, 1));
 }
 
 /// The first node can't distinguish these settings from those of a single-node cluster.

@@ -214,7 +214,7 @@ fn assert_has_everything(cluster: &Cluster) {
     assert_eq!(common_image(cluster).topics.keys().collect::<Vec<_>>(), ["new", "old"]);
     assert_eq!((write(cluster, "old"), write(cluster, "new")), (3, 1));
     assert_eq!(count(cluster, ALL_RESTORED), 1);
-    assert!(cluster[1].wire().init_producer_id().expect("an answer") >= PRODUCER_ID_JUMP);
+    assert!(cluster[1].wire().init_producer_id().expect("a response") >= PRODUCER_ID_JUMP);
 }
 
 /// Writes a record to all three replicas, and returns its offset.
@@ -224,7 +224,7 @@ fn write(cluster: &Cluster, topic: &str) -> i64 {
         wait_until_in_sync(cluster, topic, 3);
         let mut wire = cluster[leader_of(&cluster[1], topic, 0)].wire();
         let code;
-        (code, offset) = produce(&mut wire, topic, 0, record("a record")).expect("an answer");
+        (code, offset) = produce(&mut wire, topic, 0, record("a record")).expect("a response");
         code == 0
     });
     offset

@@ -3,15 +3,12 @@
 
 use std::time::Duration;
 
-use tidelog_tests::{
-    cluster::Cluster, full_run::check_speed, node::Options, producer_load::Load,
-    seeded_random::Random,
-};
+use tidelog_testkit::{check_speed, sized};
+use tidelog_tests::{cluster::Cluster, node::Options, producer_load::Load, seeded_random::Random};
 
 use crate::{
     metadata_comparison::{assert_same_logs, common_image},
     metadata_load::MetadataLoad,
-    sized,
 };
 
 #[test]
@@ -40,7 +37,7 @@ fn no_acknowledged_change_is_lost_while_controllers_are_killed() {
 #[test]
 fn what_was_acknowledged_survives_the_loss_of_power_on_all_nodes() {
     let mut random = Random::new("what_was_acknowledged_survives");
-    let options = Options::default().small_bounds().held();
+    let options = Options::default().small_bounds().power_loss();
     let mut cluster = Cluster::start(3, options.expect_torn_tails().expect_node_failures());
     let changes = MetadataLoad::start(&cluster);
     let mut load = Load::start(&cluster.bootstrap(), "bulk");

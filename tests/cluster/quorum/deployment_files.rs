@@ -29,6 +29,7 @@ const CLIENT_PORT: u16 = 9092;
 const CONTROLLER_PORT: u16 = 9093;
 
 #[test]
+#[cfg_attr(feature = "no-mounts", ignore = "needs the right to mount")]
 fn the_compose_file_forms_a_cluster_that_the_host_and_prometheus_reach() {
     let compose = &read_yaml(&fs::read_to_string(deploy_file("compose.yml")).unwrap())[0];
     let services = compose["services"].as_object().unwrap();
@@ -65,6 +66,7 @@ fn the_compose_file_forms_a_cluster_that_the_host_and_prometheus_reach() {
 }
 
 #[test]
+#[cfg_attr(feature = "no-mounts", ignore = "needs the right to mount")]
 fn the_kubernetes_manifests_form_a_cluster_whose_probes_pass() {
     let manifests = read_yaml(&fs::read_to_string(deploy_file("kubernetes.yml")).unwrap());
     let of_kind = |kind: &str| manifests.iter().find(|it| it["kind"] == kind).unwrap();

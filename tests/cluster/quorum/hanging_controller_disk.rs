@@ -6,16 +6,16 @@ use std::{
     time::{Duration, Instant},
 };
 
+use tidelog_testkit::{check_speed, sized};
 use tidelog_tests::{
     cluster::{CLUSTER_TIMEOUT, Cluster},
     external_programs::wait_until,
-    full_run::check_speed,
     hanging_disks::hanging_disks,
     http,
     node::{Node, Options},
 };
 
-use crate::{metadata_comparison::common_image, metadata_load::MetadataLoad, sized};
+use crate::{metadata_comparison::common_image, metadata_load::MetadataLoad};
 
 /// The default time after which a sync of the metadata log counts as overdue.
 const OVERDUE_AFTER: Duration = Duration::from_secs(2);
@@ -23,7 +23,8 @@ const HANGS: &str = "a write to the metadata log is overdue: the disk hangs or i
 
 #[test]
 fn another_controller_takes_over_while_the_controllers_disk_hangs() {
-    let options = Options::default().held().expect_node_failures().expect_log(HANGS);
+    let options =
+        Options::default().real_timeouts().power_loss().expect_node_failures().expect_log(HANGS);
     // A full run creates topics for ten minutes, which can exceed the default size limits.
     let limits = ["cluster.partitions.max", "broker.replicas.max"];
     let options = limits.iter().fold(options, |options, key| options.set(key, "10000000"));
@@ -55,5 +56,5 @@ fn another_controller_takes_over_while_the_controllers_disk_hangs() {
 }
 
 fn readiness(node: &Node) -> (u16, String) {
-    http::get(node.admin_port(), "/readyz").expect("an answer")
+    http::get(node.admin_port(), "/readyz").expect("a response")
 }

@@ -1,24 +1,23 @@
 //! Tests that a Java service without error handling keeps working while controllers are killed and
 //! restarted.
 
+use tidelog_testkit::sized;
 use tidelog_tests::{
     cluster::{CLUSTER_TIMEOUT, Cluster},
     external_programs::wait_until,
     groups::group_coordinated_by,
     java_service::Service,
+    node::Options,
     topics::NewTopic,
 };
 
-use crate::{
-    partition_requests::{leaders, wait_until_fenced},
-    short_sessions, sized,
-};
+use crate::partition_requests::{leaders, wait_until_fenced};
 
 const TOPIC: &str = "served";
 
 #[test]
 fn a_java_service_keeps_working_while_controllers_die_and_return() {
-    let options = short_sessions().expect_torn_tails().expect_node_failures();
+    let options = Options::default().expect_torn_tails().expect_node_failures();
     let mut cluster = Cluster::start(3, options);
     NewTopic::new(TOPIC, 3, 1).create(&cluster[1]);
     let everywhere: Vec<usize> = vec![0, 1, 2];

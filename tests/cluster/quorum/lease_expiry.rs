@@ -8,19 +8,16 @@ use tidelog_tests::{
     external_programs::{finish, tidelog, wait_until},
     http,
     network_faults::LinkState,
-    node::Node,
+    node::{Node, Options},
     producer_load::{Load, PARTITIONS},
     seeded_random::Random,
     topics::{NewTopic, partitions, partitions_by, wait_until_all},
 };
 
-use crate::{
-    partition_requests::{leaders, partition_of, produce, record, wait_until_fenced},
-    short_sessions,
-};
+use crate::partition_requests::{leaders, partition_of, produce, record, wait_until_fenced};
 
 fn readiness(node: &Node) -> (u16, String) {
-    http::get(node.admin_port(), "/readyz").expect("an answer")
+    http::get(node.admin_port(), "/readyz").expect("a response")
 }
 
 fn wait_until_lease_expired(node: &Node) {
@@ -32,17 +29,18 @@ fn wait_until_lease_expired(node: &Node) {
 
 #[test]
 fn a_broker_that_is_cut_off_is_not_ready_and_keeps_what_only_it_has() {
-    let cluster = Cluster::start_linked(3, short_sessions().expect_node_failures());
+    let cluster =
+        Cluster::start_linked(3, Options::default().short_sessions().expect_node_failures());
     NewTopic::new("alone", 3, 1).create(&cluster[1]);
     for cut_off in [cluster.follower(), cluster.leader()] {
         let partition = partition_of(&cluster, cut_off, "alone");
         let mut wire = cluster[cut_off].wire();
-        let (_, first) = produce(&mut wire, "alone", partition, record("a")).expect("an answer");
+        let (_, first) = produce(&mut wire, "alone", partition, record("a")).expect("a response");
         cluster.links().set_links_of(cut_off, LinkState::Silent);
         wait_until_lease_expired(&cluster[cut_off]);
         let leader = leaders(&mut wire, "alone")[partition as usize];
         assert_eq!(leader, Some(cut_off), "nobody else could lead it");
-        let produced = produce(&mut wire, "alone", partition, record("b")).expect("an answer");
+        let produced = produce(&mut wire, "alone", partition, record("b")).expect("a response");
         assert_eq!(produced, (0, first + 1));
         cluster.links().set_links_of(cut_off, LinkState::Open);
         wait_until("it is ready again", CLUSTER_TIMEOUT, || cluster[cut_off].is_ready());
@@ -55,7 +53,8 @@ fn a_broker_that_is_cut_off_is_not_ready_and_keeps_what_only_it_has() {
 #[test]
 fn clients_of_a_broker_that_may_have_been_replaced_look_for_another_one() {
     let mut random = Random::new("clients_of_a_broker_that_may_have_been_replaced");
-    let options = short_sessions().set("min.insync.replicas", "2").expect_node_failures();
+    let options =
+        Options::default().short_sessions().set("min.insync.replicas", "2").expect_node_failures();
     let cluster = Cluster::start_linked(3, options);
     NewTopic::on("alone", &[&[1]]).create(&cluster[1]);
     NewTopic::on("elsewhere", &[&[2, 3]]).create(&cluster[1]);
@@ -94,7 +93,7 @@ fn clients_of_a_broker_that_may_have_been_replaced_look_for_another_one() {
 
 #[test]
 fn an_outage_of_the_metadata_stops_no_partition() {
-    let options = short_sessions().expect_torn_tails().expect_node_failures();
+    let options = Options::default().short_sessions().expect_torn_tails().expect_node_failures();
     let mut cluster = Cluster::start(3, options);
     NewTopic::new("alone", 3, 1).create(&cluster[1]);
     let partition = partition_of(&cluster, 1, "alone");
@@ -102,9 +101,9 @@ fn an_outage_of_the_metadata_stops_no_partition() {
     cluster[2].kill();
     cluster[3].kill();
     wait_until_lease_expired(&cluster[1]);
-    let produced = produce(&mut wire, "alone", partition, record("a")).expect("an answer");
+    let produced = produce(&mut wire, "alone", partition, record("a")).expect("a response");
     assert_eq!(produced, (0, 0));
     cluster.restart();
-    let produced = produce(&mut wire, "alone", partition, record("b")).expect("an answer");
+    let produced = produce(&mut wire, "alone", partition, record("b")).expect("a response");
     assert_eq!(produced, (0, 1));
 }

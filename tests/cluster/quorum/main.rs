@@ -1,6 +1,6 @@
 //! Tests of multi-node clusters that share one metadata log, where any node accepts any request.
 //!
-//! A default run is small. `TIDELOG_TEST_FULL=1` uses 20 kills, 2,000 topics and one-minute
+//! A default run is small. A full run uses 20 kills, 2,000 topics and one-minute
 //! outages.
 
 mod authorization;
@@ -23,17 +23,7 @@ mod rejoining_nodes;
 mod released_formats;
 mod replication_defaults;
 mod restored_directories;
-mod scram_users;
 mod size_limits;
 mod sole_voter;
 mod systemd_notify;
 mod voter_changes;
-
-use tidelog_tests::{full_run::sized, node::Options};
-
-/// Returns options with a short broker session timeout, so that a silent node is fenced quickly.
-fn short_sessions() -> Options {
-    Options::default()
-        .set("broker.session.timeout.ms", "1500")
-        .set("broker.heartbeat.interval.ms", "300")
-}

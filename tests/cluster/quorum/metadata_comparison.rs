@@ -102,7 +102,7 @@ pub fn common_image(cluster: &Cluster) -> Image {
     let deadline = Instant::now() + CLUSTER_TIMEOUT;
     loop {
         // A broker that is still fenced closes a connection at its second Metadata request.
-        let image = |node: usize| Image::of(&mut cluster[node].wire()).expect("an answer");
+        let image = |node: usize| Image::of(&mut cluster[node].wire()).expect("a response");
         let images: Vec<Image> = cluster.numbers().map(image).collect();
         let differs = images.iter().find_map(|image| images[0].difference(image));
         let Some(difference) = differs else { return images.into_iter().next().expect("a node") };

@@ -209,7 +209,7 @@ pub fn alter_config_repeatedly(wire: &mut Wire, topic: &str, times: u64) {
             wire.send(&setting(topic, *value), 1).expect("a broker that reads");
         }
         for value in some {
-            let response = wire.receive::<IncrementalAlterConfigsRequest>(1).expect("an answer");
+            let response = wire.receive::<IncrementalAlterConfigsRequest>(1).expect("a response");
             match response.responses[0].error_code {
                 0 => {}
                 REQUEST_TIMED_OUT | NOT_CONTROLLER => values.push(value),

@@ -6,10 +6,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+use tidelog_testkit::{check_speed, sized};
 use tidelog_tests::{
     cluster::{CLUSTER_TIMEOUT, Cluster},
     external_programs::wait_until,
-    full_run::check_speed,
     network_faults::LinkState,
     node::Options,
     topics::{NewTopic, partitions},
@@ -19,7 +19,6 @@ use crate::{
     metadata_comparison::common_image,
     metadata_load::{MetadataLoad, alter_config_repeatedly},
     partition_requests::{fenced, wait_until_fenced},
-    short_sessions, sized,
 };
 
 /// Time limit for a node to catch up after its link has healed.
@@ -28,7 +27,7 @@ const BACK_WITHIN: Duration = Duration::from_secs(1);
 /// All nodes are alive, but one link refuses connections or drops traffic in one direction.
 #[test]
 fn a_broken_link_to_the_controller_costs_one_election_at_most() {
-    let options = short_sessions().expect_node_failures();
+    let options = Options::default().short_sessions().expect_node_failures();
     let cluster = Cluster::start_linked(3, options);
     NewTopic::new("watched", 3, 1).create(&cluster[1]);
     let broken = [
@@ -66,7 +65,8 @@ fn nodes_that_are_far_apart_find_a_leader_and_keep_it() {
     };
     // Add the latency before the cluster forms, and then to a cluster that is already running.
     for is_far_at_first in [true, false] {
-        let mut cluster = Cluster::new_linked(3, Options::default().expect_node_failures());
+        let mut cluster =
+            Cluster::new_linked(3, Options::default().real_timeouts().expect_node_failures());
         if is_far_at_first {
             everywhere(&cluster, FAR);
         }
@@ -85,7 +85,8 @@ fn nodes_that_are_far_apart_find_a_leader_and_keep_it() {
 /// Connections opened before the outage stay stuck. New connections must not wait for them.
 #[test]
 fn a_node_is_back_soon_after_a_silent_link_has_healed() {
-    let cluster = Cluster::start_linked(3, short_sessions().expect_node_failures());
+    let cluster =
+        Cluster::start_linked(3, Options::default().short_sessions().expect_node_failures());
     for silent in [cluster.follower(), cluster.leader()] {
         let observer = silent % 3 + 1;
         cluster.links().set_links_of(silent, LinkState::Silent);
@@ -105,7 +106,7 @@ fn a_node_is_back_soon_after_a_silent_link_has_healed() {
 /// Time during which the controller was paused must not count against broker sessions.
 #[test]
 fn a_paused_controller_fences_no_broker() {
-    let options = short_sessions().expect_node_failures();
+    let options = Options::default().short_sessions().expect_node_failures();
     let mut cluster = Cluster::start(2, options);
     NewTopic::new("watched", 2, 1).create(&cluster[1]);
     let leader = cluster.leader();
@@ -136,7 +137,7 @@ fn term(cluster: &Cluster, node: usize) -> u64 {
 
 /// Returns the leader epochs of the partitions on nodes 1, 2 and so on, as `node` reports them.
 fn leader_epochs(cluster: &Cluster, node: usize) -> Vec<i32> {
-    let mut partitions = partitions(&cluster[node], "watched").expect("an answer");
+    let mut partitions = partitions(&cluster[node], "watched").expect("a response");
     partitions.sort_by_key(|partition| partition.replicas[0]);
     partitions.iter().map(|partition| partition.leader_epoch).collect()
 }

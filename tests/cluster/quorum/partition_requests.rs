@@ -16,7 +16,7 @@ pub const NOT_LEADER_OR_FOLLOWER: i16 = 6;
 
 /// Returns the leader of each partition in order, or `None` for a partition without one.
 pub fn leaders(wire: &mut Wire, name: &str) -> Vec<Option<usize>> {
-    let partitions = partitions_by(wire, name).expect("an answer");
+    let partitions = partitions_by(wire, name).expect("a response");
     partitions.iter().map(|partition| partition.leader).collect()
 }
 
@@ -57,7 +57,8 @@ pub fn fetch(wire: &mut Wire, name: &str, partition: i32) -> io::Result<(i16, i6
 
 /// Returns each broker's id and client port, as the connected node reports them.
 pub fn ports(wire: &mut Wire) -> Vec<(usize, u16)> {
-    let response = wire.call(&MetadataRequest::default().with_topics(None), 12).expect("an answer");
+    let response =
+        wire.call(&MetadataRequest::default().with_topics(None), 12).expect("a response");
     let known =
         response.brokers.iter().map(|broker| (broker.node_id.0 as usize, broker.port as u16));
     let mut known: Vec<_> = known.collect();
@@ -69,7 +70,7 @@ pub fn ports(wire: &mut Wire) -> Vec<(usize, u16)> {
 pub fn fenced(wire: &mut Wire) -> Vec<usize> {
     let request =
         DescribeClusterRequest::default().with_endpoint_type(1).with_include_fenced_brokers(true);
-    let response = wire.call(&request, 2).expect("an answer");
+    let response = wire.call(&request, 2).expect("a response");
     let fenced = response.brokers.iter().filter(|broker| broker.is_fenced);
     fenced.map(|broker| usize::try_from(broker.broker_id.0).expect("a node.id")).collect()
 }

@@ -19,7 +19,6 @@ use crate::{
     metadata_comparison::{assert_same_logs, common_image},
     metadata_load::alter_config_repeatedly,
     partition_requests::{fetch, leaders, partition_of, produce, record, wait_until_fenced},
-    short_sessions,
     voter_changes::voters,
 };
 
@@ -40,7 +39,8 @@ fn expect_wiped(options: Options) -> Options {
 }
 
 fn small_log() -> Options {
-    short_sessions()
+    Options::default()
+        .short_sessions()
         .set("raft.entries.memory.max", &WINDOW.to_string())
         .set("raft.snapshot.entries", &SNAPSHOT_EVERY.to_string())
         .set("raft.log.tail.entries", &TAIL.to_string())
@@ -105,15 +105,15 @@ fn read_from_files(cluster: &Cluster) -> u64 {
 
 #[test]
 fn a_wiped_voter_rejoins_and_its_partitions_are_not_served_empty() {
-    let options = expect_wiped(short_sessions());
+    let options = expect_wiped(Options::default().short_sessions());
     let mut cluster = Cluster::start(3, options);
     NewTopic::new("kept", 6, 1).create(&cluster[1]);
     for (partition, leader) in leaders(&mut cluster[1].wire(), "kept").into_iter().enumerate() {
         let mut wire = cluster[leader.expect("all are led")].wire();
         let response = produce(&mut wire, "kept", partition as i32, record("kept"));
-        assert_eq!(response.expect("an answer"), (0, 0));
+        assert_eq!(response.expect("a response"), (0, 0));
     }
-    let before = cluster[1].wire().describe().expect("an answer");
+    let before = cluster[1].wire().describe().expect("a response");
     let wiped = cluster.follower();
     let survivor = wiped % 3 + 1;
     let (_, directories) = voters(&mut cluster[survivor].wire());
@@ -125,18 +125,22 @@ fn a_wiped_voter_rejoins_and_its_partitions_are_not_served_empty() {
     assert_ne!(directories_now[&wiped], directories[&wiped], "an empty disk remembers no votes");
     assert_eq!(directories_now[&survivor], directories[&survivor]);
     for node in cluster.numbers() {
-        assert_eq!(cluster[node].wire().describe().expect("an answer"), before, "the same cluster");
+        assert_eq!(
+            cluster[node].wire().describe().expect("a response"),
+            before,
+            "the same cluster"
+        );
     }
-    let partitions = partitions(&cluster[wiped], "kept").expect("an answer");
+    let partitions = partitions(&cluster[wiped], "kept").expect("a response");
     let mut status = Command::new(tidelog());
     status.args(["status", "-b", &cluster.bootstrap()]);
     let status = String::from_utf8(finish(status, "").stdout).expect("text");
     for (number, partition) in (0..).zip(partitions) {
         let was_there = partition.replicas == [wiped];
         let mut wire = cluster[partition.replicas[0]].wire();
-        let (code, end) = fetch(&mut wire, "kept", number).expect("an answer");
+        let (code, end) = fetch(&mut wire, "kept", number).expect("a response");
         let (produce_code, _) =
-            produce(&mut wire, "kept", number, record("more")).expect("an answer");
+            produce(&mut wire, "kept", number, record("more")).expect("a response");
         if was_there {
             assert_eq!(partition.leader, None, "kept-{number} is offline");
             let named = status.lines().find(|line| line.contains("without a leader: kept-"));
@@ -153,14 +157,15 @@ fn a_wiped_voter_rejoins_and_its_partitions_are_not_served_empty() {
 #[test]
 fn an_empty_directory_does_not_replace_one_with_the_only_replica() {
     const REJECTED: &str = "has the only complete replica of kept-";
-    let options = expect_wiped(short_sessions()).set("node.accept.loss", "false");
+    let options =
+        expect_wiped(Options::default().short_sessions()).set("node.accept.loss", "false");
     let mut cluster = Cluster::start(3, options.expect_log(REJECTED));
     NewTopic::new("kept", 3, 1).create(&cluster[1]);
     let follower = cluster.follower();
     let partition = partition_of(&cluster, follower, "kept");
     let mut wire = cluster[follower].wire();
     let kept = produce(&mut wire, "kept", partition, record("kept"));
-    assert_eq!(kept.expect("an answer"), (0, 0));
+    assert_eq!(kept.expect("a response"), (0, 0));
     let (dir, aside) = (cluster[follower].dir().to_owned(), cluster.scratch_path("aside"));
     cluster[follower].kill();
     fs::rename(&dir, &aside).expect("the same file system");
@@ -171,13 +176,13 @@ fn an_empty_directory_does_not_replace_one_with_the_only_replica() {
     fs::rename(&aside, &dir).expect("the same file system");
     cluster.restart();
     let fetched = fetch(&mut cluster[follower].wire(), "kept", partition);
-    assert_eq!(fetched.expect("an answer"), (0, 1));
+    assert_eq!(fetched.expect("a response"), (0, 1));
 }
 
 #[test]
 fn a_broker_that_was_paused_until_it_was_fenced_leads_again_from_its_real_end() {
     let mut random = Random::new("a_broker_that_was_paused");
-    let mut cluster = Cluster::start(3, short_sessions().expect_node_failures());
+    let mut cluster = Cluster::start(3, Options::default().short_sessions().expect_node_failures());
     NewTopic::new("by-hand", 3, 1).create(&cluster[1]);
     let mut load = Load::start(&cluster.bootstrap(), "bulk");
     load.wait_for_more(&mut random);
@@ -223,7 +228,7 @@ struct Producer {
 
 impl Producer {
     fn new(wire: &mut Wire, partition: i32) -> Producer {
-        Producer { id: wire.init_producer_id().expect("an answer"), partition, next: 0 }
+        Producer { id: wire.init_producer_id().expect("a response"), partition, next: 0 }
     }
 
     /// Produces the next record and returns its offset.
@@ -241,7 +246,7 @@ impl Producer {
             ..Batch::new(vec![b"once".to_vec()])
         };
         let records = batch.encode().freeze();
-        let (code, offset) = produce(wire, "by-hand", self.partition, records).expect("an answer");
+        let (code, offset) = produce(wire, "by-hand", self.partition, records).expect("a response");
         assert_eq!(code, 0, "batch {}", self.next);
         offset
     }
@@ -251,8 +256,10 @@ impl Producer {
 #[test]
 fn a_node_that_is_killed_right_after_its_first_snapshot_starts_again() {
     const INSTALLED: &str = "installed a snapshot from the leader";
-    let options =
-        short_sessions().set("raft.snapshot.entries", "50").set("raft.log.tail.entries", "10");
+    let options = Options::default()
+        .short_sessions()
+        .set("raft.snapshot.entries", "50")
+        .set("raft.log.tail.entries", "10");
     let options = expect_wiped(options);
     let mut cluster = Cluster::start(3, options);
     NewTopic::new("changed", 1, 1).create(&cluster[1]);
@@ -290,7 +297,7 @@ fn records_that_older_metadata_does_not_know_are_kept_and_named() {
     for node in cluster.numbers() {
         let partition = partition_of(&cluster, node, "new");
         let response = produce(&mut cluster[node].wire(), "new", partition, record(&needle(node)));
-        assert_eq!(response.expect("an answer"), (0, 0));
+        assert_eq!(response.expect("a response"), (0, 0));
     }
     cluster.terminate();
     cluster.forget_votes();

@@ -5,7 +5,7 @@ use std::process::Command;
 use tidelog_tests::{
     cluster::Cluster,
     external_programs::{python, root, run, tidelog, unpack},
-    node::Options,
+    node::{Options, STANDARD_AUTHORIZER},
 };
 
 use crate::{
@@ -15,21 +15,25 @@ use crate::{
 };
 
 const RELEASED: &str = "tests/formats/00eec95";
-const RELEASED_CLUSTER: &str = "tests/formats/9704db1/cluster";
+const SECOND: &str = "tests/formats/9704db1/cluster";
+/// Also has a user, ACLs, a quota and a share group.
+const THIRD: &str = "tests/formats/79e0991/cluster";
 /// The controller ports in the released cluster's metadata. On other ports, the nodes would count
 /// as a clone.
 const RELEASED_PORTS: [u16; 3] = [26911, 26912, 26913];
 
-/// Both archives are tested in one test, because they need the same ports.
+/// All archives are tested in one test, because they need the same ports.
 #[test]
 fn a_released_cluster_opens_whole_in_place_after_its_stop_and_its_kill() {
-    cluster_opens_whole("stopped.tar.zst", BackupKind::Snapshot);
-    cluster_opens_whole("killed.tar.zst", BackupKind::Snapshot);
+    for release in [SECOND, THIRD] {
+        cluster_opens_whole(release, "stopped.tar.zst", BackupKind::Snapshot);
+        cluster_opens_whole(release, "killed.tar.zst", BackupKind::Snapshot);
+    }
 }
 
 #[test]
 fn a_released_cluster_opens_whole_from_copies_and_keeps_its_level_until_it_is_finalized() {
-    let cluster = cluster_opens_whole("stopped.tar.zst", BackupKind::Copy);
+    let cluster = cluster_opens_whole(SECOND, "stopped.tar.zst", BackupKind::Copy);
     let finalize = || {
         let mut command = Command::new(tidelog());
         command.args(["cluster", "finalize-upgrade", "--yes", "-b", &cluster.bootstrap()]);
@@ -44,18 +48,23 @@ fn a_released_cluster_opens_whole_from_copies_and_keeps_its_level_until_it_is_fi
 
 #[test]
 fn a_released_cluster_opens_whole_from_copies_after_its_kill() {
-    cluster_opens_whole("killed.tar.zst", BackupKind::Copy);
+    cluster_opens_whole(SECOND, "killed.tar.zst", BackupKind::Copy);
+    cluster_opens_whole(THIRD, "killed.tar.zst", BackupKind::Copy);
 }
 
 /// Restores a released cluster and checks its data. Snapshots taken of all nodes at the same time
 /// are equivalent to directories that stayed in place.
-fn cluster_opens_whole(archive: &str, from: BackupKind) -> Cluster {
-    let mut cluster =
-        Cluster::new(3, expect_restore().set("offsets.retention.minutes", "2147483647"));
+fn cluster_opens_whole(release: &str, archive: &str, from: BackupKind) -> Cluster {
+    let mut options = expect_restore().set("offsets.retention.minutes", "2147483647");
+    if release == THIRD {
+        options = options.set("authorizer.class.name", STANDARD_AUTHORIZER);
+        options = options.set("super.users", "User:ANONYMOUS").expect_log("PLAINTEXT");
+    }
+    let mut cluster = Cluster::new(3, options);
     if from == BackupKind::Snapshot {
         cluster.use_controller_ports(&RELEASED_PORTS);
     }
-    let (stored, unpacked) = (root().join(RELEASED_CLUSTER), cluster.scratch_path("released"));
+    let (stored, unpacked) = (root().join(release), cluster.scratch_path("released"));
     std::fs::create_dir(&unpacked).expect("a directory of ours");
     unpack(&stored.join(archive), &unpacked);
     for node in cluster.numbers() {
@@ -63,7 +72,7 @@ fn cluster_opens_whole(archive: &str, from: BackupKind) -> Cluster {
     }
     cluster.restart();
     let mut check = python("tests/formats/check.py");
-    check.arg(cluster.bootstrap()).arg(stored.join("expected.json"));
+    check.arg(cluster.bootstrap()).arg(stored.join("expected.json")).env("TIDELOG", tidelog());
     run(check, "");
     let was_restored =
         cluster.numbers().any(|node| cluster[node].log_text().contains(ALL_RESTORED));

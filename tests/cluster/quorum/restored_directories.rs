@@ -16,7 +16,7 @@ use tidelog_tests::{
     topics::NewTopic,
 };
 
-use crate::{metadata_comparison::common_image, short_sessions, voter_changes::voters};
+use crate::{metadata_comparison::common_image, voter_changes::voters};
 
 pub const RESTORE_DETECTED: &str = "this data directory was restored: it does not vote";
 const WAITS: &str = "waiting for a metadata leader";
@@ -32,7 +32,7 @@ pub enum BackupKind {
 }
 
 pub fn expect_restored_node() -> Options {
-    let options = short_sessions().expect_torn_tails().expect_node_failures();
+    let options = Options::default().short_sessions().expect_torn_tails().expect_node_failures();
     let lines =
         [RESTORE_DETECTED, WAITS, "put back from a copy", "the cluster has gone on without"];
     lines.iter().fold(options, |options, lines| options.expect_log(lines))
@@ -127,7 +127,7 @@ fn with_a_majority_restored_the_cluster_waits_for_the_operator() {
     }
     for node in [2, 3] {
         cluster[node].wait_for_log(WAITS);
-        let (status, text) = http::get(cluster[node].admin_port(), "/readyz").expect("an answer");
+        let (status, text) = http::get(cluster[node].admin_port(), "/readyz").expect("a response");
         assert_eq!(status, 503, "{text}");
         assert!(text.contains(COMMAND), "{text}");
     }
@@ -137,7 +137,7 @@ fn with_a_majority_restored_the_cluster_waits_for_the_operator() {
         cluster[1].metric("tidelog_raft_elections_total").is_ok_and(|elections| elections > 2.0)
     });
     for node in cluster.numbers() {
-        let (status, text) = http::get(cluster[node].admin_port(), "/readyz").expect("an answer");
+        let (status, text) = http::get(cluster[node].admin_port(), "/readyz").expect("a response");
         assert_eq!((status, text.contains(COMMAND)), (503, true), "{text}");
     }
     assert_eq!(cluster.leader_now(), None);

@@ -18,7 +18,6 @@ use crate::{
     metadata_comparison::common_image,
     metadata_load::alter_config_repeatedly,
     partition_requests::{fetch, partition_of, produce, record},
-    short_sessions,
     voter_changes::voters,
 };
 
@@ -26,7 +25,7 @@ use crate::{
 const LEFT_OUT: &str = "an operator has let the cluster go on without it";
 
 fn options() -> Options {
-    let options = short_sessions().expect_torn_tails().expect_node_failures();
+    let options = Options::default().short_sessions().expect_torn_tails().expect_node_failures();
     let options = options.set("node.accept.loss", "true");
     let lines = ["a broker is refused", "has no cluster yet", "the cluster has gone on without"];
     lines.iter().fold(options, |options, lines| options.expect_log(lines))
@@ -42,7 +41,7 @@ fn the_last_of_three_nodes_continues_alone_and_new_ones_join_it() {
     let (survivor, found_later, lost) = (leader % 3 + 1, leader, (leader + 1) % 3 + 1);
     let partition = partition_of(&cluster, survivor, "one");
     let kept = produce(&mut cluster[survivor].wire(), "one", partition, record("kept"));
-    assert_eq!(kept.expect("an answer"), (0, 0));
+    assert_eq!(kept.expect("a response"), (0, 0));
     let before = common_image(&cluster);
     let dir = cluster[survivor].dir().to_owned();
     let rejected = lead_alone(&dir, &["--yes"]);
@@ -63,7 +62,7 @@ fn the_last_of_three_nodes_continues_alone_and_new_ones_join_it() {
     cluster[survivor].restart();
     let mut wire = cluster[survivor].wire();
     assert_eq!(voters(&mut wire).1.keys().copied().collect::<Vec<_>>(), [survivor]);
-    assert_eq!(fetch(&mut wire, "one", partition).expect("an answer"), (0, 1));
+    assert_eq!(fetch(&mut wire, "one", partition).expect("a response"), (0, 1));
     alter_config_repeatedly(&mut wire, "two", 10);
     NewTopic::new("three", 3, 1).create(&cluster[survivor]);
 

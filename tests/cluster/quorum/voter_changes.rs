@@ -19,7 +19,6 @@ use crate::{
     metadata_comparison::common_image,
     metadata_load::MetadataLoad,
     partition_requests::{ports, wait_until_fenced},
-    short_sessions,
 };
 
 const INVALID_REQUEST: i16 = 42;
@@ -89,7 +88,7 @@ fn add_by_java(
 /// later.
 #[test]
 fn a_node_that_is_gone_is_unregistered_by_java_and_may_return() {
-    let options = short_sessions().expect_node_failures();
+    let options = Options::default().short_sessions().expect_node_failures();
     let mut cluster = Cluster::start(3, options);
     let (gone, leader) = (cluster.follower(), cluster.leader());
     let others = [leader, 6 - gone - leader];
@@ -120,7 +119,7 @@ pub fn voters(wire: &mut Wire) -> (usize, BTreeMap<usize, Uuid>) {
         .with_topic_name(TopicName(text("__cluster_metadata")))
         .with_partitions(vec![PartitionData::default()]);
     let request = DescribeQuorumRequest::default().with_topics(vec![topic]);
-    let response = wire.call(&request, 2).expect("an answer");
+    let response = wire.call(&request, 2).expect("a response");
     let quorum = &response.topics[0].partitions[0];
     let voters = quorum.current_voters.iter();
     let voters = voters.map(|it| (it.replica_id.0 as usize, it.replica_directory_id));
@@ -132,7 +131,7 @@ fn remove(wire: &mut Wire, node: usize, directory: Uuid) -> i16 {
         .with_cluster_id(None)
         .with_voter_id(node as i32)
         .with_voter_directory_id(directory);
-    wire.call(&request, 0).expect("an answer").error_code
+    wire.call(&request, 0).expect("a response").error_code
 }
 
 /// Runs commands through `Quorum.java`, and asserts that each result starts with the expected text.

@@ -13,7 +13,7 @@ use tidelog_tests::{
     wire::text,
 };
 
-use crate::{faults::WIPED_NODE_LOGS, long_timeouts, requests::write_at};
+use crate::{faults::WIPED_NODE_LOGS, options, requests::write_at};
 
 const DECOMMISSION: &str = "broker.decommission.enable";
 const OFFSETS: &str = "__consumer_offsets";
@@ -25,7 +25,7 @@ const STAYS_OUT: &str = "was removed from the cluster, so its data directory can
 
 #[test]
 fn the_controller_removes_its_own_node_and_then_a_dead_one() {
-    let options = long_timeouts().set("offsets.topic.num.partitions", "4").expect_log(STAYS_OUT);
+    let options = options().set("offsets.topic.num.partitions", "4").expect_log(STAYS_OUT);
     let options = WIPED_NODE_LOGS.iter().fold(options, |options, line| options.expect_log(line));
     let mut cluster = Cluster::start(4, options);
     let mut nodes = Vec::from_iter(cluster.numbers());

@@ -6,6 +6,7 @@ use std::os::unix::fs::symlink;
 use tidelog_tests::{
     batch::{self, Batch},
     cluster::{CLUSTER_TIMEOUT, Cluster},
+    cluster_under_load::{Scenario, TOPIC},
     external_programs::wait_until,
     node::Node,
     producer_load::{Load, PARTITIONS},
@@ -15,11 +16,7 @@ use tidelog_tests::{
     topics::{NewTopic, wait_until_all, wait_until_in_sync},
 };
 
-use crate::{
-    REPLICAS,
-    cluster_under_load::{Scenario, TOPIC},
-    short_sessions,
-};
+use crate::{REPLICAS, options};
 
 const MIB: u64 = 1 << 20;
 const DISK_BYTES: u64 = 160 * MIB;
@@ -33,9 +30,11 @@ const VALUE: &[u8] = b"still there";
 const KEPT: usize = 500;
 
 #[test]
+#[cfg_attr(feature = "no-mounts", ignore = "needs the right to mount")]
 fn a_full_node_hands_over_and_has_room_again_once_retention_is_lowered() {
     let disk = SmallDisk::mount(DISK_BYTES);
-    let options = short_sessions().small_bounds().set("log.retention.check.interval.ms", "100");
+    let options =
+        options().short_sessions().small_bounds().set("log.retention.check.interval.ms", "100");
     let options =
         options.expect_log("disk full: appends are refused").expect_log("error=disk full");
     let options = options.expect_log("the next start needs a free block");
@@ -57,7 +56,7 @@ fn a_full_node_hands_over_and_has_room_again_once_retention_is_lowered() {
     wait_until_in_sync(&scene.cluster, SINGLE_REPLICA_TOPIC, 1);
     let record = Batch::new(vec![VALUE.to_vec()]).encode().freeze();
     assert_eq!(
-        scene.cluster[3].wire().produce(SINGLE_REPLICA_TOPIC, record).expect("an answer"),
+        scene.cluster[3].wire().produce(SINGLE_REPLICA_TOPIC, record).expect("a response"),
         (0, 0)
     );
     bulky.wait_for_each(3000);
@@ -72,7 +71,7 @@ fn a_full_node_hands_over_and_has_room_again_once_retention_is_lowered() {
     scene.load.wait_for_each(10);
     bulky.finish_and_verify(&scene.cluster.bootstrap());
     // No other broker can lead this partition, so the full node keeps serving it.
-    let fetched = scene.cluster[3].wire().fetch(SINGLE_REPLICA_TOPIC, 0, 1).expect("an answer");
+    let fetched = scene.cluster[3].wire().fetch(SINGLE_REPLICA_TOPIC, 0, 1).expect("a response");
     assert_eq!(fetched.error_code, 0);
     assert_eq!(batch::records(&fetched.records), [(0, None, Some(VALUE.to_vec()))]);
     assert!(is_full(&scene.cluster[3]).expect("a metric"));

@@ -3,18 +3,16 @@
 
 use std::time::{Duration, Instant};
 
+use tidelog_testkit::check_speed;
 use tidelog_tests::{
     cluster::{CLUSTER_TIMEOUT, Cluster},
+    cluster_under_load::{Scenario, TOPIC},
     external_programs::wait_until,
-    full_run::check_speed,
     hanging_disks::hanging_disks,
     topics::partitions,
 };
 
-use crate::{
-    cluster_under_load::{Scenario, TOPIC},
-    options,
-};
+use crate::options;
 
 /// Time limit for writes to resume, which takes about 5 s. A sync may take 2 s
 /// (`raft.sync.timeout.ms`), and the node redirects its clients within one more session timeout of
@@ -23,7 +21,8 @@ const LIMIT: Duration = Duration::from_secs(10);
 
 #[test]
 fn others_lead_the_partitions_of_a_node_whose_disk_hangs() {
-    let options = options().held().expect_log("the disk hangs").expect_node_failures();
+    let options =
+        options().real_timeouts().power_loss().expect_log("the disk hangs").expect_node_failures();
     let mut cluster = Cluster::new(3, options);
     let disks = hanging_disks(&mut cluster);
     cluster.restart();
@@ -37,7 +36,7 @@ fn others_lead_the_partitions_of_a_node_whose_disk_hangs() {
     let hung = Instant::now();
     let other = &scenario.cluster[stuck % 3 + 1];
     wait_until("others lead its partitions", CLUSTER_TIMEOUT, || {
-        let known = partitions(other, TOPIC).expect("an answer");
+        let known = partitions(other, TOPIC).expect("a response");
         known.iter().all(|partition| partition.leader.is_some_and(|leader| leader != stuck))
     });
     eprintln!("others led after {:?}", hung.elapsed());

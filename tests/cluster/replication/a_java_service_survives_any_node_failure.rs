@@ -1,5 +1,6 @@
 //! Tests that a Java service without error handling keeps working when any node is killed.
 
+use tidelog_testkit::sized;
 use tidelog_tests::{
     cluster::Cluster,
     java_service::Service,
@@ -7,14 +8,14 @@ use tidelog_tests::{
     topics::{NewTopic, leader_of, wait_until_in_sync},
 };
 
-use crate::{REPLICAS, short_sessions, sized};
+use crate::{REPLICAS, options};
 
 const TOPIC: &str = "served";
 const PARTITIONS: [usize; 3] = [0, 1, 2];
 
 #[test]
 fn a_java_service_keeps_working_in_every_partition_while_any_node_dies() {
-    let mut cluster = Cluster::start(3, short_sessions());
+    let mut cluster = Cluster::start(3, options());
     NewTopic::new(TOPIC, PARTITIONS.len(), REPLICAS).create(&cluster[1]);
     let mut service = Service::start(&cluster.bootstrap(), TOPIC, "service");
     service.expect_progress(&PARTITIONS);

@@ -3,22 +3,19 @@
 
 use std::time::{Duration, Instant};
 
+use tidelog_testkit::{check_speed, sized};
 use tidelog_tests::{
     batch::Batch,
     cluster::{CLUSTER_TIMEOUT, Cluster},
+    cluster_under_load::{Scenario, TOPIC},
     external_programs::wait_until,
-    full_run::check_speed,
     network_faults::LinkState,
     producer_load::{Load, PARTITIONS},
     replica_comparison::CompareMode,
     topics::{NewTopic, Partition, partitions, wait_until_in_sync},
 };
 
-use crate::{
-    REPLICAS,
-    cluster_under_load::{Scenario, TOPIC},
-    options, short_sessions, sized,
-};
+use crate::{REPLICAS, options};
 
 /// A topic with `min.insync.replicas=1`, whose last in-sync replica may acknowledge alone.
 const LENIENT: &str = "lenient";
@@ -30,7 +27,7 @@ const LIMIT: Duration = Duration::from_secs(10);
 /// doesn't interrupt writes.
 #[test]
 fn a_follower_replaces_a_leader_that_no_follower_can_fetch_from() {
-    let cluster = Cluster::start_linked(3, short_sessions());
+    let cluster = Cluster::start_linked(3, options().short_sessions());
     for (topic, min_insync) in [(TOPIC, "2"), (LENIENT, "1")] {
         let topic = NewTopic::on(topic, &[&[1, 2, 3][..]; PARTITIONS]);
         topic.set("min.insync.replicas", min_insync).create(&cluster[1]);
@@ -70,7 +67,8 @@ fn a_follower_replaces_a_leader_that_no_follower_can_fetch_from() {
 /// The controller is a fourth node, and all links between the leader and its followers are down.
 #[test]
 fn writes_go_on_when_a_leader_is_cut_from_its_followers_but_not_from_the_controller() {
-    let mut cluster = Cluster::new_linked(4, options().set("controller.quorum.voters.max", "1"));
+    let mut cluster =
+        Cluster::new_linked(4, options().real_timeouts().set("controller.quorum.voters.max", "1"));
     cluster.spawn();
     cluster.wait_until_ready();
     NewTopic::on(TOPIC, &[&[2, 3, 4]]).create(&cluster[1]);
@@ -92,7 +90,7 @@ fn writes_go_on_when_a_leader_is_cut_from_its_followers_but_not_from_the_control
 }
 
 fn do_others_lead(scenario: &Scenario, topic: &str) -> bool {
-    let known = partitions(&scenario.cluster[2], topic).expect("an answer");
+    let known = partitions(&scenario.cluster[2], topic).expect("a response");
     let is_led = |leader: Option<usize>| leader.is_some_and(|leader| leader != 1);
     known.iter().all(|partition| is_led(partition.leader))
 }

@@ -4,18 +4,16 @@ use std::{collections::BTreeSet, fs};
 
 use tidelog_tests::{
     cluster::{CLUSTER_TIMEOUT, Cluster},
+    cluster_under_load::{OFFSETS_TOPIC, RATE, Scenario, TOPIC},
     external_programs::{java, run, wait_until},
-    full_run::pause_limit,
     groups::{commit, committed, group_coordinated_by},
+    producer_load::pause_limit,
     replica_comparison::CompareMode,
     topics::partitions,
     wire::Wire,
 };
 
-use crate::{
-    cluster_under_load::{OFFSETS_TOPIC, RATE, Scenario, TOPIC},
-    options,
-};
+use crate::options;
 
 /// Number of groups that commit an offset before the reassignment. They cover most partitions of
 /// the offsets topic.
@@ -28,7 +26,7 @@ fn a_new_node_takes_the_place_of_another_under_load() {
     let _ = group_coordinated_by(&mut scenario.cluster[1].wire(), 1); // creates the offsets topic
     let topics: BTreeSet<&str> = scenario.topics().iter().copied().chain([OFFSETS_TOPIC]).collect();
     at_each_coordinator(&scenario.cluster, |wire, group, offset| {
-        commit(wire, group, TOPIC, offset).expect("an answer") == 0
+        commit(wire, group, TOPIC, offset).expect("a response") == 0
     });
     scenario.wait_for_each(RATE / 4);
     let new = scenario.cluster.join(options());
@@ -43,7 +41,7 @@ fn a_new_node_takes_the_place_of_another_under_load() {
     let output_text = reassign("--execute");
     assert!(output_text.contains("Successfully started partition reassignments"), "{output_text}");
     wait_until("node 1 is empty", CLUSTER_TIMEOUT, || {
-        let known = |topic: &&str| partitions(&scenario.cluster[new], topic).expect("an answer");
+        let known = |topic: &&str| partitions(&scenario.cluster[new], topic).expect("a response");
         let mut known = topics.iter().flat_map(known);
         known.all(|it| !it.replicas.contains(&1) && it.isr.len() == 3)
     });
@@ -79,7 +77,7 @@ fn at_each_coordinator(cluster: &Cluster, works: impl Fn(&mut Wire, &str, i64) -
 /// partition.
 fn plan_without(cluster: &Cluster, topics: &BTreeSet<&str>, old: usize, new: usize) -> String {
     let moves = topics.iter().flat_map(|topic| {
-        let known = partitions(&cluster[new], topic).expect("an answer");
+        let known = partitions(&cluster[new], topic).expect("a response");
         known.into_iter().enumerate().map(move |(index, partition)| {
             let mut replicas = partition.replicas;
             replicas.iter_mut().filter(|node| **node == old).for_each(|node| *node = new);

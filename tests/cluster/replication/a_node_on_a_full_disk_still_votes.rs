@@ -26,7 +26,7 @@ const VALUE: &[u8] = b"still there";
 /// Returns a three-node cluster whose third node stores its data on `disk`, holds the only replica
 /// of one record, and has been killed.
 fn with_third_node_down(disk: &SmallDisk) -> Cluster {
-    let options = options().small_bounds().set("raft.segment.bytes", "65536");
+    let options = options().real_timeouts().small_bounds().set("raft.segment.bytes", "65536");
     let options = options.expect_log("disk full").expect_log("the metadata log is overdue");
     let mut cluster = Cluster::new(3, options.expect_log("the next start needs a free block"));
     let data = disk.path().join("data");
@@ -57,6 +57,7 @@ fn readyz(node: &Node) -> String {
 }
 
 #[test]
+#[cfg_attr(feature = "no-mounts", ignore = "needs the right to mount")]
 fn a_node_restarted_on_a_full_disk_votes_and_serves_metadata_and_reads() {
     let disk = SmallDisk::mount(DISK_BYTES);
     let mut cluster = with_third_node_down(&disk);
@@ -81,6 +82,7 @@ fn a_node_restarted_on_a_full_disk_votes_and_serves_metadata_and_reads() {
 }
 
 #[test]
+#[cfg_attr(feature = "no-mounts", ignore = "needs the right to mount")]
 fn a_node_that_cannot_write_its_metadata_names_the_full_disk_and_not_lead_alone() {
     let disk = SmallDisk::mount(DISK_BYTES);
     let mut cluster = with_third_node_down(&disk);

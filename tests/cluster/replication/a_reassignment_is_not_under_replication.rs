@@ -11,7 +11,7 @@ use tidelog_tests::{
     topics::{NewTopic, wait_until_all, wait_until_in_sync},
 };
 
-use crate::{long_timeouts, requests::reassign};
+use crate::{options, requests::reassign};
 
 const TOPIC: &str = "moved";
 const RATE: &str = "leader.replication.throttled.rate";
@@ -19,7 +19,7 @@ const UNDER_REPLICATED: &str = "tidelog_partitions_under_replicated";
 
 #[test]
 fn a_reassignment_raises_no_alert_and_completes_while_a_remaining_replica_is_down() {
-    let mut cluster = Cluster::start(3, long_timeouts());
+    let mut cluster = Cluster::start(3, options());
     let topic = NewTopic::on(TOPIC, &[&[1, 2]]).set("min.insync.replicas", "1");
     topic.set("leader.replication.throttled.replicas", "*").create(&cluster[1]);
     wait_until_in_sync(&cluster, TOPIC, 2);

@@ -2,17 +2,15 @@
 
 use tidelog_tests::{
     cluster::Cluster,
+    cluster_under_load::{Scenario, TOPIC},
     topics::{NewTopic, wait_until_all},
 };
 
-use crate::{
-    cluster_under_load::{Scenario, TOPIC},
-    options,
-};
+use crate::options;
 
 #[test]
 fn preferred_replicas_lead_again_by_themselves_under_load() {
-    let options = options().set("leader.imbalance.check.interval.seconds", "1");
+    let options = options().real_timeouts().set("leader.imbalance.check.interval.seconds", "1");
     let cluster = Cluster::start(3, options);
     NewTopic::on(TOPIC, &[&[1, 2, 3], &[2, 3, 1], &[3, 1, 2], &[1, 3, 2]]).create(&cluster[1]);
     let mut scenario = Scenario::start_on(cluster, &["--rate", "400"]);

@@ -10,7 +10,7 @@ use tidelog_tests::{
     topics::{NewTopic, wait_until_in_sync},
 };
 
-use crate::{REPLICAS, long_timeouts};
+use crate::{REPLICAS, options};
 
 const TOPIC: &str = "paced";
 /// The one-way link delay. It applies to the records sent to the follower, and again to the
@@ -19,7 +19,7 @@ const DELAY: Duration = Duration::from_millis(150);
 
 #[test]
 fn a_slow_follower_holds_producers_back_though_enough_others_have_their_records() {
-    let mut cluster = Cluster::start_linked(3, long_timeouts());
+    let mut cluster = Cluster::start_linked(3, options());
     NewTopic::on(TOPIC, &[&[1, 2, 3]]).create(&cluster[1]);
     wait_until_in_sync(&cluster, TOPIC, REPLICAS);
     cluster.links().set_replication_links_of(3, LinkState::Slow(DELAY));
@@ -27,7 +27,7 @@ fn a_slow_follower_holds_producers_back_though_enough_others_have_their_records(
     for offset in 0..3 {
         let batch = Batch::new(vec![b"value".to_vec()]).encode().freeze();
         let began = Instant::now();
-        assert_eq!(wire.produce(TOPIC, batch).expect("an answer"), (0, offset));
+        assert_eq!(wire.produce(TOPIC, batch).expect("a response"), (0, offset));
         let took = began.elapsed();
         assert!(took >= 2 * DELAY, "{offset} was acknowledged after {took:?}");
     }

@@ -1,19 +1,16 @@
 //! Tests that a node that lost its disk replicates all of its data again.
 
+use tidelog_testkit::sized;
 use tidelog_tests::{
     cluster::{CLUSTER_TIMEOUT, Cluster},
+    cluster_under_load::{RATE, Scenario},
     external_programs::wait_until,
     keyed_writer::KeyedWriter,
     replica_comparison::CompareMode,
     topics::{NewTopic, wait_until_in_sync},
 };
 
-use crate::{
-    REPLICAS,
-    cluster_under_load::{RATE, Scenario},
-    faults::WIPED_NODE_LOGS,
-    short_sessions, sized,
-};
+use crate::{REPLICAS, faults::WIPED_NODE_LOGS, options};
 
 const VALUES: &str = "values";
 
@@ -21,7 +18,7 @@ const VALUES: &str = "values";
 fn a_wiped_node_fills_up_by_itself_while_others_write() {
     let options = WIPED_NODE_LOGS
         .iter()
-        .fold(short_sessions().small_bounds(), |options, line| options.expect_log(line))
+        .fold(options().short_sessions().small_bounds(), |options, line| options.expect_log(line))
         .set("log.cleaner.backoff.ms", "50")
         .set("log.cleaner.min.cleanable.ratio", "0.01");
     let cluster = Cluster::start(3, options);

@@ -11,7 +11,7 @@ use tidelog_tests::{
 };
 
 use crate::{
-    REPLICAS, long_timeouts,
+    REPLICAS, options,
     requests::{elect_preferred, produce_to, reassign},
 };
 
@@ -23,7 +23,7 @@ const AHEAD: usize = 3;
 
 #[test]
 fn a_clock_30_days_ahead_deletes_nothing_on_a_follower_or_a_leader() {
-    let options = long_timeouts().set("log.retention.check.interval.ms", "50");
+    let options = options().set("log.retention.check.interval.ms", "50");
     let options = options.set("log.segment.delete.delay.ms", "0");
     let options = options.expect_log("this node's clock differs from the time of a majority");
     let mut cluster = Cluster::new(3, options);

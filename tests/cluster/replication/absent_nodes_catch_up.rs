@@ -3,8 +3,10 @@
 
 use std::process::Output;
 
+use tidelog_testkit::sized;
 use tidelog_tests::{
     cluster::Cluster,
+    cluster_under_load::{JAVA_TOPIC, OFFSETS_TOPIC},
     external_programs::{finish, python, run},
     java_service::Service,
     network_faults::LinkState,
@@ -12,11 +14,7 @@ use tidelog_tests::{
     topics::{NewTopic, wait_until_in_sync},
 };
 
-use crate::{
-    REPLICAS,
-    cluster_under_load::{JAVA_TOPIC, OFFSETS_TOPIC},
-    short_sessions, sized,
-};
+use crate::{REPLICAS, options};
 
 const TOPIC: &str = "bulk";
 const JAVA_PARTITIONS: [usize; 3] = [0, 1, 2];
@@ -24,7 +22,8 @@ const JAVA_PARTITIONS: [usize; 3] = [0, 1, 2];
 #[test]
 fn nodes_that_were_cut_off_or_dead_get_every_record() {
     // A node logs this if the network outage lasts two seconds.
-    let options = short_sessions().expect_log("closed a connection to the controller listener");
+    let options =
+        options().short_sessions().expect_log("closed a connection to the controller listener");
     let mut cluster = Cluster::start_linked(3, options);
     let brokers = cluster.bootstrap();
     let produce = |records: &str| {

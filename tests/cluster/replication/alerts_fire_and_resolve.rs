@@ -1,8 +1,8 @@
 //! Tests the shipped alerts and dashboard in a real Prometheus: each test causes a condition, sees
 //! its alert fire, repairs it, and sees the alert resolve.
 
-mod only_full;
 mod prometheus;
+mod slow_conditions;
 
 use std::{
     io,

@@ -10,6 +10,7 @@ use std::{
 };
 
 use tidelog_security::tls::CertificateAuthority;
+use tidelog_testkit::sized;
 use tidelog_tests::{
     alter_configs::{ConfigResource, alter},
     cluster::{CLUSTER_TIMEOUT, Cluster},
@@ -21,7 +22,7 @@ use tidelog_types::ErrorCode;
 
 use crate::{
     node_certificates::{DAY, NODE, PLAINTEXT_ALLOWED, STILL_OPEN, issue, with_tls},
-    options, sized,
+    options,
 };
 
 const LOAD: &str = "bench verify --concurrency 3 --partitions 3 --replication-factor 3 --rate 100";

@@ -6,6 +6,7 @@ use std::{
     thread,
 };
 
+use tidelog_testkit::sized;
 use tidelog_tests::{
     cluster::{CLUSTER_TIMEOUT, Cluster},
     external_programs::{tidelog, wait_until},
@@ -15,8 +16,8 @@ use tidelog_tests::{
 
 use crate::{
     faults::{Isolation, WIPED_NODE_LOGS, heal, isolate},
+    options,
     requests::{drain_node, unregister},
-    short_sessions, sized,
 };
 
 const LOAD: &str = "bench verify --concurrency 6 --partitions 3 --replication-factor 3 \
@@ -64,7 +65,7 @@ fn bench_verify_finds_all_transactions_atomic_under_every_fault() {
 /// Injects faults while the load runs with these flags, and returns its verdicts. Between two
 /// faults, the cluster handles up to `requests_max` produce requests.
 fn verify_under_faults(mut random: Random, flags: &'static str, requests_max: u64) -> String {
-    let options = short_sessions().small_bounds().held();
+    let options = options().short_sessions().small_bounds().power_loss();
     let options = options.set("transaction.state.log.num.partitions", sized("6", "50"));
     let options = WIPED_NODE_LOGS.iter().fold(options, |options, line| options.expect_log(line));
     let mut cluster = Cluster::start_linked(3, options.clone());

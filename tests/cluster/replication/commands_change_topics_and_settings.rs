@@ -8,19 +8,21 @@ use std::{
 
 use serde_json::{Value, json};
 use tidelog_tests::{
+    apache_kafka::ApacheKafka,
     cluster::{CLUSTER_TIMEOUT, Cluster},
     external_programs::{finish, tidelog, wait_until},
+    ports,
     topics::wait_until_in_sync,
 };
 
-use crate::{REPLICAS, long_timeouts};
+use crate::{REPLICAS, options};
 
 const HOUR_MS: u64 = 3_600_000;
 const SECRET: &str = "hunter2";
 
 #[test]
 fn topics_and_settings_change_as_previewed_on_three_nodes() {
-    let options = long_timeouts().set("offsets.topic.num.partitions", "3");
+    let options = options().set("offsets.topic.num.partitions", "3");
     let options = options.set("ssl.key.password", SECRET).expect_log("without effect here");
     let mut cluster = Cluster::start(3, options);
     let cli = Cli { servers: cluster.bootstrap() };
@@ -37,34 +39,29 @@ fn topics_and_settings_change_as_previewed_on_three_nodes() {
     cli.wait_for("config get message.max.bytes --node 3", "4000   node");
 }
 
-mod only_full {
-    use tidelog_tests::{apache_kafka::ApacheKafka, ports};
-
-    use super::*;
-
-    #[test]
-    fn topics_and_settings_change_as_previewed_on_apache_kafka() {
-        let settings = [
-            ("offsets.topic.replication.factor", "1"),
-            ("offsets.topic.num.partitions", "1"),
-            ("ssl.key.password", SECRET),
-            ("sasl.enabled.mechanisms", "PLAIN"),
-            (
-                "listener.name.sasl_plaintext.plain.sasl.jaas.config",
-                "org.apache.kafka.common.security.plain.PlainLoginModule required;",
-            ),
-        ];
-        let listener = format!("SASL_PLAINTEXT://127.0.0.1:{}", ports::free());
-        let kafka = ApacheKafka::start(&listener, &settings.map(|(key, it)| (key, it.to_owned())));
-        let cli = Cli { servers: format!("127.0.0.1:{}", kafka.port()) };
-        alter_topics(&cli);
-        trim_and_measure_lag(&cli);
-        change_broker_settings(&cli);
-        // Unlike Tidelog, Kafka has dynamic secrets.
-        let key = "listener.name.plaintext.ssl.key.password";
-        let preview = cli.succeeds(&format!("config set {key}={SECRET} --node 1 --dry-run"));
-        assert!(preview.contains("[hidden] (node)"), "{preview}");
-    }
+#[test]
+#[ignore = "needs Apache Kafka"]
+fn topics_and_settings_change_as_previewed_on_apache_kafka() {
+    let settings = [
+        ("offsets.topic.replication.factor", "1"),
+        ("offsets.topic.num.partitions", "1"),
+        ("ssl.key.password", SECRET),
+        ("sasl.enabled.mechanisms", "PLAIN"),
+        (
+            "listener.name.sasl_plaintext.plain.sasl.jaas.config",
+            "org.apache.kafka.common.security.plain.PlainLoginModule required;",
+        ),
+    ];
+    let listener = format!("SASL_PLAINTEXT://127.0.0.1:{}", ports::free());
+    let kafka = ApacheKafka::start(&listener, &settings.map(|(key, it)| (key, it.to_owned())));
+    let cli = Cli { servers: format!("127.0.0.1:{}", kafka.port()) };
+    alter_topics(&cli);
+    trim_and_measure_lag(&cli);
+    change_broker_settings(&cli);
+    // Unlike Tidelog, Kafka has dynamic secrets.
+    let key = "listener.name.plaintext.ssl.key.password";
+    let preview = cli.succeeds(&format!("config set {key}={SECRET} --node 1 --dry-run"));
+    assert!(preview.contains("[hidden] (node)"), "{preview}");
 }
 
 fn alter_topics(cli: &Cli) {

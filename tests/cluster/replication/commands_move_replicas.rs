@@ -1,6 +1,6 @@
 //! Tests `cluster rebalance`, `remove` and `moves`, and the commands of the page on clusters.
 
-mod only_full;
+mod on_apache_kafka;
 mod page;
 
 use std::{
@@ -17,7 +17,7 @@ use tidelog_tests::{
     topics::{NewTopic, Partition, partitions, wait_until_all, wait_until_in_sync},
 };
 
-use crate::long_timeouts;
+use crate::options;
 
 /// The size of each record. A fetch returns about eight of them from one partition.
 const RECORD_BYTES: usize = 128 << 10;
@@ -26,12 +26,12 @@ const RECORDS: usize = 24;
 
 #[test]
 fn moves_outlast_their_command_and_the_death_of_nodes() {
-    let mut cluster = Cluster::start(3, long_timeouts());
+    let mut cluster = Cluster::start(3, options());
     NewTopic::on("orders", &[&[1, 2, 3][..]; 4]).create(&cluster[1]);
     wait_until_in_sync(&cluster, "orders", 3);
     let cli = Cli(cluster.bootstrap());
     cli.fill("orders", 4, RECORDS);
-    cluster.join(long_timeouts());
+    cluster.join(options());
     wait_until("the commands know node 4", CLUSTER_TIMEOUT, || {
         cli.ok("cluster rebalance --dry-run").contains("\n3 moves, ")
     });

@@ -23,7 +23,7 @@ use tidelog_tests::{
     wire::{produce_request, text, topic_name},
 };
 
-use crate::{REPLICAS, long_timeouts};
+use crate::{REPLICAS, options};
 
 const TOPIC: &str = "orders";
 /// The leader of the topic's only partition.
@@ -147,7 +147,7 @@ fn the_transactional_load_runs_in_both_versions() {
 }
 
 fn start() -> Cluster {
-    let options = long_timeouts().set("offsets.topic.num.partitions", "3");
+    let options = options().set("offsets.topic.num.partitions", "3");
     let cluster = Cluster::start(3, options.set("transaction.state.log.num.partitions", "3"));
     NewTopic::on(TOPIC, &[&[LEADER, 3, 1]]).create(&cluster[LEADER]);
     wait_until_in_sync(&cluster, TOPIC, REPLICAS);

@@ -7,13 +7,14 @@ use tidelog_tests::{
     topics::{NewTopic, wait_until_in_sync},
 };
 
-use crate::{REPLICAS, short_sessions};
+use crate::{REPLICAS, options};
 
 const TOPIC: &str = "again";
 
 #[test]
 fn a_topic_that_is_created_again_while_the_coordinator_is_paused_has_no_offsets() {
-    let mut cluster = Cluster::start(3, short_sessions().set("offsets.topic.num.partitions", "3"));
+    let mut cluster =
+        Cluster::start(3, options().short_sessions().set("offsets.topic.num.partitions", "3"));
     let (controller, paused) = (cluster.leader(), cluster.follower());
     let create =
         |cluster: &Cluster| NewTopic::on(TOPIC, &[&[controller]]).create(&cluster[controller]);

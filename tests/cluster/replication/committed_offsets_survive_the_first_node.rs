@@ -7,21 +7,21 @@ use tidelog_tests::{
     topics::{NewTopic, wait_until_in_sync},
 };
 
-use crate::{REPLICAS, short_sessions};
+use crate::{REPLICAS, options};
 
 const TOPIC: &str = "read";
 const GROUP: &str = "readers";
 
 #[test]
 fn offsets_of_a_former_single_node_outlive_it() {
-    let mut cluster = Cluster::new(3, short_sessions());
+    let mut cluster = Cluster::new(3, options());
     let alone = cluster.address(1);
     cluster[1].change(|options| options.set("cluster.seeds", &alone));
     cluster[1].restart();
     NewTopic::new(TOPIC, 1, 1).create(&cluster[1]);
     let mut wire = cluster[1].wire();
     await_coordinator(&mut wire, TOPIC);
-    assert_eq!(commit(&mut wire, GROUP, TOPIC, 7).expect("an answer"), 0);
+    assert_eq!(commit(&mut wire, GROUP, TOPIC, 7).expect("a response"), 0);
     // Grow the single node into a cluster, as the documentation on clusters describes.
     assert!(cluster[1].terminate().success());
     cluster.configure_node(1);
@@ -46,6 +46,6 @@ fn assert_group_survives(cluster: &Cluster, known: i64, next: i64) {
     });
     let (mut wire, offset) = coordinator.expect("it was waited for");
     assert_eq!(offset, known);
-    assert_eq!(commit(&mut wire, GROUP, TOPIC, next).expect("an answer"), 0);
+    assert_eq!(commit(&mut wire, GROUP, TOPIC, next).expect("a response"), 0);
     assert_eq!(committed(&mut wire, GROUP, TOPIC), Some(next));
 }

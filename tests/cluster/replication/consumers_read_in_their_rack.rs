@@ -10,7 +10,7 @@ use tidelog_tests::{
     topics::{NewTopic, leader_of, wait_until_in_sync},
 };
 
-use crate::{REPLICAS, short_sessions};
+use crate::{REPLICAS, options};
 
 const TOPIC: &str = "spread";
 const RACK_AWARE: &str = "org.apache.kafka.common.replica.RackAwareReplicaSelector";
@@ -19,7 +19,7 @@ const RECORDS: i64 = 50;
 
 #[test]
 fn a_member_reads_in_its_rack_and_keeps_its_position_when_that_node_dies() {
-    let options = short_sessions().set("replica.selector.class", RACK_AWARE);
+    let options = options().set("replica.selector.class", RACK_AWARE);
     let mut cluster = Cluster::new(3, options);
     for node in cluster.numbers() {
         cluster[node].change(|options| options.set("broker.rack", &format!("rack-{node}")));
@@ -55,6 +55,6 @@ fn write(cluster: &Cluster) {
     let mut leader = cluster[leader_of(&cluster[1], TOPIC, 0)].wire();
     for _ in 0..RECORDS {
         let batch = Batch::new(vec![b"value".to_vec()]).encode().freeze();
-        assert_eq!(leader.produce(TOPIC, batch).expect("an answer").0, 0);
+        assert_eq!(leader.produce(TOPIC, batch).expect("a response").0, 0);
     }
 }

@@ -5,15 +5,13 @@ use std::{fs::File, os::unix::fs::FileExt as _};
 
 use tidelog_tests::{
     cluster::Cluster,
+    cluster_under_load::{Scenario, TOPIC},
     node::Node,
     replica_comparison::{CompareMode, assert_agree},
     topics::partitions,
 };
 
-use crate::{
-    cluster_under_load::{Scenario, TOPIC},
-    short_sessions,
-};
+use crate::options;
 
 /// Number of records written to each partition before the corruption.
 const RECORDS: u64 = 1000;
@@ -25,7 +23,7 @@ const VALUE: &[u8] = b"........";
 
 #[test]
 fn damaged_records_are_read_elsewhere_and_replicated_again() {
-    let options = short_sessions().small_bounds().keep_leaders();
+    let options = options().small_bounds();
     let options = options.expect_log("a segment is damaged: reads of these offsets are refused");
     let mut scenario = Scenario::start(Cluster::start(3, options), &[]);
     scenario.load.wait_for_each(RECORDS);
@@ -35,7 +33,7 @@ fn damaged_records_are_read_elsewhere_and_replicated_again() {
         scenario.cluster[node].restart();
         scenario.wait_until_in_sync();
     }
-    let known = partitions(&scenario.cluster[1], TOPIC).expect("an answer").swap_remove(0);
+    let known = partitions(&scenario.cluster[1], TOPIC).expect("a response").swap_remove(0);
     let leader = known.leader.expect("all are in sync");
     let successor =
         known.replicas.into_iter().find(|node| *node != leader).expect("three replicas");

@@ -11,7 +11,7 @@ use tidelog_tests::{
     topics::{NewTopic, wait_until_all, wait_until_in_sync},
 };
 
-use crate::{REPLICAS, requests::elect_preferred, short_sessions};
+use crate::{REPLICAS, options, requests::elect_preferred};
 
 const TOPIC: &str = "shortened";
 /// Enough records to fill several segments. The first `DELETED` of them are deleted.
@@ -22,7 +22,7 @@ const AWAY: usize = 3;
 
 #[test]
 fn records_deleted_while_a_node_was_down_stay_deleted_under_any_leader() {
-    let options = short_sessions().small_bounds().set("log.segment.delete.delay.ms", "0");
+    let options = options().small_bounds().set("log.segment.delete.delay.ms", "0");
     let mut cluster = Cluster::start(3, options);
     NewTopic::on(TOPIC, &[&[AWAY, 1, 2]]).create(&cluster[1]);
     let mut produce = python("scripts/produce_bulk.py");

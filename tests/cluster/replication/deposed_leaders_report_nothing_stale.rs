@@ -12,7 +12,7 @@ use tidelog_tests::{
     wire::{fetch_request, text},
 };
 
-use crate::{REPLICAS, options, short_sessions};
+use crate::{REPLICAS, options};
 
 const TOPIC: &str = "deposed";
 const RACK_AWARE: &str = "org.apache.kafka.common.replica.RackAwareReplicaSelector";
@@ -49,7 +49,7 @@ fn commit_at_successor(cluster: &Cluster, old: usize, group: &str) {
 
 #[test]
 fn a_node_that_is_cut_off_reports_no_offset_that_its_successor_has_passed() {
-    let cluster = Cluster::start_linked(3, few_shards(options()));
+    let cluster = Cluster::start_linked(3, few_shards(options().real_timeouts()));
     let (old, group) = prepare(&cluster);
     cluster.links().set_links_of(old, LinkState::Silent);
     produce_at_successor(&cluster, old);
@@ -63,7 +63,7 @@ fn a_node_that_is_cut_off_reports_no_offset_that_its_successor_has_passed() {
 
 #[test]
 fn a_node_that_resumes_after_a_pause_reports_no_offset_that_its_successor_has_passed() {
-    let mut cluster = Cluster::start(3, few_shards(options()));
+    let mut cluster = Cluster::start(3, few_shards(options().real_timeouts()));
     let (old, group) = prepare(&cluster);
     let mut wire = cluster[old].wire();
     cluster[old].pause();
@@ -84,7 +84,7 @@ fn a_node_that_resumes_after_a_pause_reports_no_offset_that_its_successor_has_pa
 
 #[test]
 fn groups_and_follower_fetching_keep_working_without_a_metadata_quorum() {
-    let options = few_shards(short_sessions()).set("replica.selector.class", RACK_AWARE);
+    let options = few_shards(options().short_sessions()).set("replica.selector.class", RACK_AWARE);
     let cluster = Cluster::start_linked(3, options);
     NewTopic::on(TOPIC, &[&[1, 2, 3]]).create(&cluster[1]);
     let group = group_coordinated_by(&mut cluster[1].wire(), 1);

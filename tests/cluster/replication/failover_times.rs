@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use tidelog_testkit::sized;
 use tidelog_tests::{
     cluster::Cluster,
     network_faults::LinkState,
@@ -11,7 +12,6 @@ use tidelog_tests::{
 use crate::{
     REPLICAS, options,
     requests::{ONE_ON_EACH, elect_preferred, write_anywhere, write_at},
-    sized,
 };
 
 const TOPIC: &str = "measured";
@@ -34,8 +34,7 @@ const FAULTS: [(&str, Fault); 4] = [
     ("leader and controller silent", Fault { is_killed: false, is_controller: true }),
 ];
 
-/// Run with `TIDELOG_TEST_FULL=1 TIDELOG_BIN=$PWD/target/release/tidelog cargo test -p
-/// tidelog-tests --test replication -- --ignored --nocapture failover_times`.
+/// `docs/internals/measuring.md` has the command for a release build.
 #[test]
 #[ignore = "a measurement, for a machine that does nothing else"]
 fn writes_pause_for_less_than_five_seconds_after_any_single_failure() {
@@ -57,9 +56,9 @@ fn writes_pause_for_less_than_five_seconds_after_any_single_failure() {
 
 fn start(latency: Duration) -> Cluster {
     let mut cluster = match latency {
-        Duration::ZERO => Cluster::new(3, options()),
+        Duration::ZERO => Cluster::new(3, options().real_timeouts()),
         _ => {
-            let cluster = Cluster::new_linked(3, options());
+            let cluster = Cluster::new_linked(3, options().real_timeouts());
             cluster
                 .numbers()
                 .for_each(|node| cluster.links().set_links_of(node, LinkState::Slow(latency)));

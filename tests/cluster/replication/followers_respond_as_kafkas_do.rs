@@ -16,7 +16,7 @@ use tidelog_tests::{
     wire::{Wire, fetch_request, text, topic_name},
 };
 
-use crate::long_timeouts;
+use crate::options;
 
 const TOPIC: &str = "followed";
 const RACK_AWARE: &str = "org.apache.kafka.common.replica.RackAwareReplicaSelector";
@@ -29,7 +29,7 @@ const UNKNOWN_LEADER_EPOCH: i16 = 75;
 
 #[test]
 fn a_follower_serves_and_rejects_what_kafkas_does() {
-    let cluster = Cluster::start(3, long_timeouts().set("replica.selector.class", RACK_AWARE));
+    let cluster = Cluster::start(3, options().set("replica.selector.class", RACK_AWARE));
     NewTopic::on(TOPIC, &[&[1, 2]]).create(&cluster[1]);
     wait_until_in_sync(&cluster, TOPIC, 2);
     let (mut leader, mut follower) = (cluster[1].wire(), cluster[2].wire());

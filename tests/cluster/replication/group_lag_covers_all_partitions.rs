@@ -8,7 +8,7 @@ use tidelog_tests::{
     topics::{NewTopic, wait_until_in_sync},
 };
 
-use crate::long_timeouts;
+use crate::options;
 
 /// The test topics. Node 1, the group coordinator, leads the first, follows the second and has no
 /// replica of the third.
@@ -18,7 +18,7 @@ const HOUR_MS: i64 = 3_600_000;
 
 #[test]
 fn the_coordinator_reports_the_lag_in_partitions_that_other_nodes_lead() {
-    let cluster = Cluster::start(3, long_timeouts().set("offsets.topic.num.partitions", "3"));
+    let cluster = Cluster::start(3, options().set("offsets.topic.num.partitions", "3"));
     let mut coordinator = cluster[1].wire();
     let group = group_coordinated_by(&mut coordinator, 1);
     for (topic, replicas) in TOPICS {

@@ -2,8 +2,10 @@
 
 use std::process::Command;
 
+use tidelog_testkit::sized;
 use tidelog_tests::{
     cluster::{CLUSTER_TIMEOUT, Cluster},
+    cluster_under_load::OFFSETS_TOPIC,
     external_programs::{java, python, wait_until},
     groups::{commit, committed, coordinator, group_coordinated_by},
     interactive_process::InteractiveProcess,
@@ -12,7 +14,7 @@ use tidelog_tests::{
     topics::{NewTopic, wait_until_in_sync},
 };
 
-use crate::{REPLICAS, cluster_under_load::OFFSETS_TOPIC, short_sessions, sized};
+use crate::{REPLICAS, options};
 
 const TOPIC: &str = "work";
 
@@ -30,7 +32,7 @@ fn java_members_at_three_nodes_share_their_work_while_any_node_dies() {
 /// unreachable coordinator again.
 #[test]
 fn find_coordinator_does_not_return_a_dead_node() {
-    let mut cluster = Cluster::start(3, short_sessions());
+    let mut cluster = Cluster::start(3, options());
     let _ = group_coordinated_by(&mut cluster[1].wire(), 1); // creates the offsets topic
     for (victim, queried) in [(1, 2), (2, 3), (3, 1)] {
         wait_until_in_sync(&cluster, OFFSETS_TOPIC, REPLICAS);
@@ -45,7 +47,7 @@ fn find_coordinator_does_not_return_a_dead_node() {
 
 #[test]
 fn a_follower_takes_over_with_the_offsets_of_its_standby_shard_and_all_later_ones() {
-    let mut cluster = Cluster::start(3, short_sessions());
+    let mut cluster = Cluster::start(3, options());
     NewTopic::new(TOPIC, 1, REPLICAS).create(&cluster[1]);
     let mut wire = cluster[1].wire();
     let group = group_coordinated_by(&mut wire, 1);
@@ -73,7 +75,7 @@ fn a_follower_takes_over_with_the_offsets_of_its_standby_shard_and_all_later_one
 
 fn share_work_while_nodes_die(program: Command, deaths: usize) {
     let mut random = Random::new("members_at_three_nodes_share_their_work");
-    let mut cluster = Cluster::start(3, short_sessions());
+    let mut cluster = Cluster::start(3, options());
     NewTopic::new(TOPIC, 6, REPLICAS).create(&cluster[1]);
     let mut members = Members::start(program, &cluster);
     members.await_stable();

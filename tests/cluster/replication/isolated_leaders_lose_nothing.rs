@@ -5,9 +5,11 @@ use std::io;
 
 use bytes::Bytes;
 use kafka_protocol::messages::ProduceRequest;
+use tidelog_testkit::sized;
 use tidelog_tests::{
     batch::Batch,
     cluster::{CLUSTER_TIMEOUT, Cluster},
+    cluster_under_load::Scenario,
     external_programs::wait_until,
     replica_comparison::CompareMode,
     seeded_random::Random,
@@ -17,9 +19,8 @@ use tidelog_tests::{
 
 use crate::{
     REPLICAS,
-    cluster_under_load::Scenario,
     faults::{Isolation, heal, isolate},
-    short_sessions, sized,
+    options,
 };
 
 #[test]
@@ -27,8 +28,10 @@ fn an_isolated_leader_acknowledges_nothing_and_clients_move_on() {
     // A paused node keeps its connections open. By default, librdkafka gives up on it only after a
     // minute, and Java after half a minute.
     let short_timeout = ["--config", "socket.timeout.ms=2000"];
-    let scenario =
-        Scenario::start(Cluster::start_linked(3, short_sessions().keep_leaders()), &short_timeout);
+    let scenario = Scenario::start(
+        Cluster::start_linked(3, options().short_sessions().keep_leaders()),
+        &short_timeout,
+    );
     let mut scenario = scenario.with_java_at_full_size(&["request.timeout.ms=2000"]);
     let mut written = Vec::new();
     let mut all = vec![
@@ -52,7 +55,7 @@ fn an_isolated_leader_acknowledges_nothing_and_clients_move_on() {
             NewTopic::on(&topic, &[&replicas]).create(&scenario.cluster[leader]);
             wait_until_in_sync(&scenario.cluster, &topic, REPLICAS);
             let mut wire = scenario.cluster[leader].wire();
-            assert_eq!(wire.produce(&topic, record("before")).expect("an answer"), (0, 0));
+            assert_eq!(wire.produce(&topic, record("before")).expect("a response"), (0, 0));
             isolate(&mut scenario.cluster, leader, isolation);
             send(&mut wire, &topic).expect("its kernel takes it");
             let other = &scenario.cluster[leader % 3 + 1];

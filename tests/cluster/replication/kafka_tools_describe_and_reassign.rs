@@ -8,7 +8,7 @@ use tidelog_tests::{
     topics::{NewTopic, wait_until_all, wait_until_in_sync},
 };
 
-use crate::long_timeouts;
+use crate::options;
 
 /// The replicas of each topic's single partition. `min.insync.replicas` is 2, except 1 for `alone`.
 const TOPICS: [(&str, &[usize]); 4] =
@@ -16,7 +16,7 @@ const TOPICS: [(&str, &[usize]); 4] =
 
 #[test]
 fn kafkas_tools_name_the_partitions_that_a_dead_node_leaves_behind() {
-    let mut cluster = Cluster::start(3, long_timeouts());
+    let mut cluster = Cluster::start(3, options());
     create_topics(&cluster);
     let lists = ["under-replicated", "under-min-isr", "at-min-isr", "unavailable"];
     let list = |which: &str| format!("kafka-topics --describe --{which}-partitions");
@@ -66,7 +66,7 @@ fn kafkas_tools_name_the_partitions_that_a_dead_node_leaves_behind() {
 
 #[test]
 fn kafkas_tools_execute_throttle_and_cancel_a_reassignment() {
-    let cluster = Cluster::start(3, long_timeouts());
+    let cluster = Cluster::start(3, options());
     NewTopic::on("moved", &[&[1, 2]]).create(&cluster[1]);
     let [plan, topics] = ["plan.json", "topics.json"].map(|name| cluster.scratch_path(name));
     let moves = r#"{"version":1,"partitions":[{"topic":"moved","partition":0,"replicas":[3,2]}]}"#;
@@ -114,7 +114,7 @@ fn kafkas_tools_execute_throttle_and_cancel_a_reassignment() {
 
 #[test]
 fn kafkas_tools_change_how_many_replicas_must_be_in_sync() {
-    let cluster = Cluster::start(3, long_timeouts());
+    let cluster = Cluster::start(3, options());
     create_topics(&cluster);
     let alter = |entity: &str, change: &str| {
         format!("kafka-configs --alter --entity-type {entity} {change}")

@@ -3,16 +3,16 @@
 
 use std::time::{Duration, Instant};
 
+use tidelog_testkit::check_speed;
 use tidelog_tests::{
     batch::Batch,
     cluster::{CLUSTER_TIMEOUT, Cluster},
     external_programs::wait_until,
-    full_run::check_speed,
     hanging_disks::hanging_disks,
     topics::{NewTopic, partitions, wait_until_in_sync},
 };
 
-use crate::{REPLICAS, long_timeouts};
+use crate::{REPLICAS, options};
 
 const TOPIC: &str = "lenient";
 /// Time limit for the blocked write. `replica.lag.time.max.ms` is 1.5 s; the rest is margin for a
@@ -23,7 +23,8 @@ const LIMIT: Duration = Duration::from_secs(4);
 #[test]
 fn the_leader_stays_when_all_followers_lag() {
     // Only the lag limit can end the wait of the write.
-    let options = long_timeouts().set("replica.lag.time.max.ms", "1500").held();
+    let options = options().real_timeouts().power_loss().set("raft.sync.timeout.ms", "600000");
+    let options = options.set("broker.session.timeout.ms", "600000");
     // Make node 1 the only voter, so that the metadata log doesn't depend on the hanging disks.
     let mut cluster = Cluster::new(3, options.set("controller.quorum.voters.max", "1"));
     let disks = hanging_disks(&mut cluster);

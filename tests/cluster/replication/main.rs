@@ -4,11 +4,10 @@
 //! At the end, each acknowledged record must be present once and in order, and all replicas must be
 //! identical.
 //!
-//! A default run is small. `TIDELOG_TEST_FULL=1` uses 20 kills and one-minute outages, and runs
+//! A default run is small. A full run uses 20 kills and one-minute outages, and runs
 //! Java clients alongside librdkafka while nodes are silent, catch up, or are wiped or replaced.
 
 // Helpers shared by the scenarios. No scenario imports from another.
-mod cluster_under_load;
 mod faults;
 mod node_certificates;
 mod requests;
@@ -20,7 +19,6 @@ mod a_full_disk_stops_no_partition;
 mod a_hanging_disk_stops_no_partition;
 mod a_java_service_survives_any_node_failure;
 mod a_leader_unreachable_by_followers_is_replaced;
-mod a_new_transaction_coordinator_takes_over;
 mod a_node_is_replaced_under_load;
 mod a_node_on_a_full_disk_still_votes;
 mod a_reassignment_is_not_under_replication;
@@ -51,7 +49,6 @@ mod group_lag_covers_all_partitions;
 mod groups_survive_coordinator_failure;
 mod isolated_leaders_lose_nothing;
 mod kafka_tools_describe_and_reassign;
-mod kills_lose_nothing;
 mod lagging_followers_never_take_over;
 mod many_partitions_change_together;
 mod new_leaders_serve_timestamp_lookups;
@@ -69,27 +66,4 @@ mod the_most_complete_log_is_elected;
 mod waiting_fetches_are_redirected_to_the_new_leader;
 mod writes_resume_soon_after_a_failure;
 
-use tidelog_tests::{full_run::sized, node::Options};
-
-/// The replication factor of the test topics.
-const REPLICAS: usize = 3;
-
-/// Returns options with `min.insync.replicas=2` that tolerate log lines about torn tails and absent
-/// nodes.
-fn options() -> Options {
-    let options = Options::default().set("min.insync.replicas", "2");
-    options.set("group.initial.rebalance.delay.ms", "0").expect_torn_tails().expect_node_failures()
-}
-
-/// Returns [`options`] with a short broker session timeout, so that a silent node is fenced
-/// quickly.
-fn short_sessions() -> Options {
-    options().set("broker.session.timeout.ms", "1500").set("broker.heartbeat.interval.ms", "300")
-}
-
-/// As [`options`], but no node is fenced and no follower leaves the ISR because it is slow. Only a
-/// crash or a stop changes leaders, however busy the machine is.
-fn long_timeouts() -> Options {
-    let keys = ["broker.session.timeout.ms", "replica.lag.time.max.ms", "raft.sync.timeout.ms"];
-    keys.iter().fold(options().keep_leaders(), |options, key| options.set(key, "600000"))
-}
+use tidelog_tests::cluster_under_load::{REPLICAS, options};

@@ -6,7 +6,7 @@ use tidelog_tests::{
     topics::{NewTopic, wait_until_all, wait_until_in_sync},
 };
 
-use crate::{REPLICAS, long_timeouts};
+use crate::{REPLICAS, options};
 
 const TOPIC: &str = "many";
 const PARTITIONS: usize = 300;
@@ -19,7 +19,7 @@ const RETURN_ENTRIES_MAX: f64 = 100.0;
 
 #[test]
 fn a_death_and_a_return_take_few_entries_of_the_metadata_log() {
-    let mut cluster = Cluster::start(3, long_timeouts());
+    let mut cluster = Cluster::start(3, options());
     NewTopic::new(TOPIC, PARTITIONS, REPLICAS).create(&cluster[1]);
     wait_until_in_sync(&cluster, TOPIC, REPLICAS);
     let entries = |cluster: &Cluster| cluster[1].metric("tidelog_raft_commit_index").expect("one");

@@ -11,7 +11,7 @@ use tidelog_tests::{
 };
 
 use crate::{
-    REPLICAS, long_timeouts,
+    REPLICAS, options,
     requests::{elect_preferred, reassign},
 };
 
@@ -24,8 +24,7 @@ const MAX_TIMESTAMP: i64 = -3;
 
 #[test]
 fn a_new_leader_finds_records_below_its_unsettled_high_watermark() {
-    let cluster =
-        Cluster::start_linked(3, long_timeouts().set("replica.selector.class", RACK_AWARE));
+    let cluster = Cluster::start_linked(3, options().set("replica.selector.class", RACK_AWARE));
     NewTopic::on(TOPIC, &[&[1, 2, 3]]).create(&cluster[1]);
     wait_until_in_sync(&cluster, TOPIC, REPLICAS);
     let first = Batch::new(vec![b"value".to_vec()]);

@@ -3,24 +3,24 @@
 use std::time::{Duration, Instant};
 
 use tidelog_security::tls::CertificateAuthority;
+use tidelog_testkit::{check_speed, sized};
 use tidelog_tests::{
     cluster::{CLUSTER_TIMEOUT, Cluster},
-    full_run::check_speed,
     topics::{NewTopic, wait_until_in_sync},
 };
 
 use crate::{
-    REPLICAS, long_timeouts,
+    REPLICAS,
     node_certificates::{DAY, NODE, PLAINTEXT_ALLOWED, STILL_OPEN, issue, trust, with_tls},
+    options,
     requests::{elect_preferred, write_at},
-    sized,
 };
 
 const TOPIC: &str = "orders";
 
 /// Starts three nodes, of which node n leads partition n - 1. No timeout ever fences one of them.
 fn start(authority: &CertificateAuthority) -> Cluster {
-    let mut cluster = Cluster::new(3, long_timeouts());
+    let mut cluster = Cluster::new(3, options());
     for node in cluster.numbers() {
         let add_tls = with_tls(authority, (&cluster, node));
         cluster[node].change(add_tls);
@@ -49,7 +49,7 @@ fn a_crash_is_noticed_at_once_and_a_new_node_joins() {
     wait_until_in_sync(&cluster, TOPIC, REPLICAS);
 
     // This node starts in plaintext, which the others refuse.
-    let options = long_timeouts().set(PLAINTEXT_ALLOWED, "true").expect_log(STILL_OPEN);
+    let options = options().set(PLAINTEXT_ALLOWED, "true").expect_log(STILL_OPEN);
     let new = cluster.join(with_tls(&authority, (&cluster, 4))(options));
     NewTopic::on("joined", &[&[new, 1, 2]]).create(&cluster[new]);
     write_at(&cluster, &[new], "joined", 0);

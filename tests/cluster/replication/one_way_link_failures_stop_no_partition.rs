@@ -6,10 +6,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+use tidelog_testkit::{check_speed, sized};
 use tidelog_tests::{
     cluster::{CLUSTER_TIMEOUT, Cluster},
     external_programs::wait_until,
-    full_run::check_speed,
     network_faults::LinkState,
     topics::{NewTopic, wait_until_in_sync},
 };
@@ -17,7 +17,6 @@ use tidelog_tests::{
 use crate::{
     REPLICAS, options,
     requests::{ONE_ON_EACH, elect_preferred, write_anywhere},
-    sized,
 };
 
 const TOPIC: &str = "firewalled";
@@ -55,7 +54,7 @@ fn a_controller_that_cannot_reach_a_broker_hands_over_to_a_voter_that_can() {
 }
 
 fn start() -> Cluster {
-    let cluster = Cluster::start_linked(3, options());
+    let cluster = Cluster::start_linked(3, options().real_timeouts());
     NewTopic::on(TOPIC, &ONE_ON_EACH).create(&cluster[1]);
     cluster
 }

@@ -1,13 +1,14 @@
 //! Tests that partitions with healthy replicas keep working while there is no active controller.
 
+use tidelog_testkit::sized;
 use tidelog_tests::{
-    cluster::Cluster, full_run::pause_limit, producer_load::PARTITIONS, topics::NewTopic,
+    cluster::Cluster,
+    cluster_under_load::{Scenario, TOPIC},
+    producer_load::{PARTITIONS, pause_limit},
+    topics::NewTopic,
 };
 
-use crate::{
-    cluster_under_load::{Scenario, TOPIC},
-    options, sized,
-};
+use crate::options;
 
 #[test]
 fn writes_continue_without_a_gap_while_the_controller_is_paused() {

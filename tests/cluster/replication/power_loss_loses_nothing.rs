@@ -1,16 +1,18 @@
 //! Tests that no acknowledged record is lost when all nodes lose power at the same time.
 
-use tidelog_tests::{cluster::Cluster, seeded_random::Random};
-
-use crate::{
+use tidelog_testkit::sized;
+use tidelog_tests::{
+    cluster::Cluster,
     cluster_under_load::{RATE, Scenario},
-    options, sized,
+    seeded_random::Random,
 };
+
+use crate::options;
 
 #[test]
 fn nothing_is_lost_when_all_nodes_lose_power_under_load() {
     let mut random = Random::new("nothing_is_lost_when_all_nodes_lose_power");
-    let cluster = Cluster::start(3, options().small_bounds().held());
+    let cluster = Cluster::start(3, options().small_bounds().power_loss());
     // By default a Java consumer that reaches no node drops its metadata and rejoins the group. It
     // then reads again from its last offset commit, which this test would count as a fault.
     let mut scenario =

@@ -9,7 +9,7 @@ use tidelog_tests::{
     topics::{NewTopic, partitions, wait_until_in_sync},
 };
 
-use crate::{long_timeouts, requests::reassign};
+use crate::{options, requests::reassign};
 
 const MIB: usize = 1 << 20;
 const COPIED: usize = 4 * MIB;
@@ -22,7 +22,7 @@ const AT_LEAST: Duration = Duration::from_secs(((COPIED - RATE - MIB) / RATE) as
 
 #[test]
 fn a_new_replica_obeys_the_leader_and_follower_throttles() {
-    let cluster = Cluster::start(3, long_timeouts());
+    let cluster = Cluster::start(3, options());
     let mut wire = cluster[1].wire();
     for (side, limited) in [("leader", 1), ("follower", 3)] {
         let topic = &format!("of-a-limited-{side}");
@@ -40,7 +40,7 @@ fn a_new_replica_obeys_the_leader_and_follower_throttles() {
 
 #[test]
 fn the_reassignment_throttle_limits_only_adding_replicas_and_ends_with_them() {
-    let mut cluster = Cluster::start(3, long_timeouts().set("min.insync.replicas", "1"));
+    let mut cluster = Cluster::start(3, options().set("min.insync.replicas", "1"));
     let set_rate = |cluster: &Cluster, resource, rate: usize| {
         let rate = rate.to_string();
         assert_eq!(alter(&mut cluster[1].wire(), resource, REASSIGNMENT_RATE, Some(&rate)), 0);
@@ -78,7 +78,7 @@ fn fill(cluster: &Cluster, topic: &str) {
     let mut wire = cluster[1].wire();
     for _ in 0..COPIED / (MIB / 2) {
         let batch = Batch::new(vec![vec![b'x'; MIB / 2]]).encode().freeze();
-        assert_eq!(wire.produce(topic, batch).expect("an answer").0, 0);
+        assert_eq!(wire.produce(topic, batch).expect("a response").0, 0);
     }
 }
 

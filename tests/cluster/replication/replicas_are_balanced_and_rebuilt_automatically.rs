@@ -4,16 +4,13 @@
 use tidelog_tests::{
     alter_configs::{ConfigResource, alter},
     cluster::{CLUSTER_TIMEOUT, Cluster},
+    cluster_under_load::{OFFSETS_TOPIC, Scenario, TOPIC},
     external_programs::wait_until,
     groups::coordinator,
     topics::{partitions, wait_until_all},
 };
 
-use crate::{
-    REPLICAS,
-    cluster_under_load::{OFFSETS_TOPIC, Scenario, TOPIC},
-    options,
-};
+use crate::{REPLICAS, options};
 
 #[test]
 fn a_new_node_gets_its_share_and_the_replicas_of_a_dead_controller_are_rebuilt() {

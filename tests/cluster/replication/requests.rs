@@ -53,7 +53,7 @@ pub fn reassign(wire: &mut Wire, topic: &str, replicas: &[i32]) {
         .with_name(topic_name(topic))
         .with_partitions(vec![partition.with_partition_index(0)]);
     let request = AlterPartitionReassignmentsRequest::default().with_topics(vec![topic]);
-    let response = wire.call(&request, 0).expect("an answer");
+    let response = wire.call(&request, 0).expect("a response");
     assert_eq!((response.error_code, response.responses[0].partitions[0].error_code), (0, 0));
 }
 
@@ -61,7 +61,7 @@ pub fn reassign(wire: &mut Wire, topic: &str, replicas: &[i32]) {
 /// partition. Returns whether `node` had no replicas. Topics may be created or deleted meanwhile,
 /// so the caller must repeat this.
 pub fn drain_node(wire: &mut Wire, node: i32, others: &[i32]) -> bool {
-    let known = wire.call(&MetadataRequest::default().with_topics(None), 12).expect("an answer");
+    let known = wire.call(&MetadataRequest::default().with_topics(None), 12).expect("a response");
     let (mut is_empty, mut topics) = (true, Vec::new());
     for topic in known.topics {
         let mut moves = Vec::new();
@@ -85,7 +85,7 @@ pub fn drain_node(wire: &mut Wire, node: i32, others: &[i32]) -> bool {
     }
     if !topics.is_empty() {
         let request = AlterPartitionReassignmentsRequest::default().with_topics(topics);
-        wire.call(&request, 0).expect("an answer");
+        wire.call(&request, 0).expect("a response");
     }
     is_empty
 }
@@ -94,7 +94,7 @@ pub fn drain_node(wire: &mut Wire, node: i32, others: &[i32]) -> bool {
 /// replicas.
 pub fn unregister(wire: &mut Wire, node: i32) -> bool {
     let request = UnregisterBrokerRequest::default().with_broker_id(BrokerId(node));
-    let code = wire.call(&request, 0).expect("an answer").error_code;
+    let code = wire.call(&request, 0).expect("a response").error_code;
     // An earlier attempt may already have unregistered the broker.
     code == 0 || code == BROKER_ID_NOT_REGISTERED
 }
@@ -106,7 +106,7 @@ pub fn elect_preferred(wire: &mut Wire, topic: &str, partitions: usize) {
         TopicPartitions::default().with_topic(topic_name(topic)).with_partitions(partitions);
     let request = ElectLeadersRequest::default().with_topic_partitions(Some(vec![topic]));
     wait_until("the preferred replicas lead", CLUSTER_TIMEOUT, || {
-        let response = wire.call(&request, 2).expect("an answer");
+        let response = wire.call(&request, 2).expect("a response");
         let results = response.replica_election_results.iter().flat_map(|it| &it.partition_result);
         let leads = |code: i16| code == 0 || code == ELECTION_NOT_NEEDED;
         response.error_code == 0 && results.clone().all(|result| leads(result.error_code))

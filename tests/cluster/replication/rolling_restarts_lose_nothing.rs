@@ -1,15 +1,14 @@
 //! Tests a rolling restart, in which each node restarts as soon as the previous one reports ready.
 
+use tidelog_testkit::sized;
 use tidelog_tests::{
     cluster::Cluster,
-    full_run::pause_limit,
+    cluster_under_load::{Scenario, TOPIC},
+    producer_load::pause_limit,
     topics::{partitions, wait_until_all},
 };
 
-use crate::{
-    cluster_under_load::{Scenario, TOPIC},
-    options, sized,
-};
+use crate::options;
 
 /// The longest pause in writes, in seconds. Leadership moves at once, but librdkafka refreshes
 /// metadata only once a second, and sometimes needs two refreshes.
@@ -22,7 +21,7 @@ fn a_rolling_restart_that_waits_for_readiness_fails_no_write_and_ends_with_even_
         for node in scenario.cluster.numbers() {
             assert!(scenario.cluster[node].terminate().success());
             scenario.cluster[node].restart();
-            let known = partitions(&scenario.cluster[node], TOPIC).expect("an answer");
+            let known = partitions(&scenario.cluster[node], TOPIC).expect("a response");
             assert!(
                 known.iter().all(|partition| partition.isr.contains(&node)),
                 "node {node} is ready and not in sync: {known:?}"

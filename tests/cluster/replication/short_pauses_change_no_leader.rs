@@ -17,18 +17,15 @@ const TOPIC: &str = "paused";
 
 /// A machine that stalls for a second lengthens the pause past the default timeout, and the
 /// controller then rightly fences the node. The simulator checks such pauses in virtual time.
-mod only_full {
-    use super::*;
-
-    #[test]
-    fn a_pause_under_a_second_changes_no_leader() {
-        pause_a_follower_and_the_controller(options(), Duration::from_millis(800));
-    }
+#[test]
+#[ignore = "needs an idle machine"]
+fn a_pause_under_a_second_changes_no_leader() {
+    pause_a_follower_and_the_controller(options().real_timeouts(), Duration::from_millis(800));
 }
 
 #[test]
 fn kafkas_timeouts_allow_longer_pauses_and_close_no_connection() {
-    let options = options().set("broker.session.timeout.ms", "9000");
+    let options = options().real_timeouts().set("broker.session.timeout.ms", "9000");
     let options = options.set("broker.heartbeat.interval.ms", "2000");
     // A follower that left the ISR would change the outcome of the writes.
     let options = options.set("replica.lag.time.max.ms", "30000");

@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
+use tidelog_testkit::check_speed;
 use tidelog_tests::{
     cluster::{CLUSTER_TIMEOUT, Cluster},
-    full_run::check_speed,
     topics::NewTopic,
 };
 

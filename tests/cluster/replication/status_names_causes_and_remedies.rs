@@ -1,20 +1,28 @@
 //! Tests that `status`, `cluster can-stop` and `cluster recover` name what is wrong with a real
 //! cluster, and that their remedies work.
 
-use std::fs;
+use std::{
+    fs,
+    time::{Duration, Instant},
+};
 
+use tidelog_security::tls::CertificateAuthority;
+use tidelog_testkit::check_speed;
 use tidelog_tests::{
     batch::Batch,
     cluster::{CLUSTER_TIMEOUT, Cluster},
     external_programs::{root, wait_until},
-    node::Options,
+    groups::{await_coordinator, commit_request, join_alone, leave},
+    node::{Node, Options},
     ports,
     status::{Finding, run_line, wait_for_finding, wait_for_findings, wait_until_fixed},
     topics::{NewTopic, wait_until_all, wait_until_in_sync},
 };
 
 use crate::{
-    REPLICAS, long_timeouts,
+    REPLICAS,
+    node_certificates::DAY,
+    options,
     requests::{produce_to, reassign, write_at},
 };
 
@@ -24,8 +32,7 @@ const CLOCK_AHEAD: &str = "TIDELOG_TEST_CLOCK_AHEAD_MS";
 
 #[test]
 fn each_problem_is_named_and_ends_with_its_remedy() {
-    let options =
-        long_timeouts().expect_log("this node's clock differs from the time of a majority");
+    let options = options().expect_log("this node's clock differs from the time of a majority");
     let mut cluster = Cluster::start(3, options.set("broker.rack", "east"));
     let one_rack = wait_for_finding(&flags(&cluster), "voters_in_one_rack");
     assert!(one_rack.text.starts_with("3 of 3 voters are in rack east"), "{one_rack:?}");
@@ -122,8 +129,7 @@ fn one_and_then_two_nodes_down(cluster: &mut Cluster) {
 
 #[test]
 fn recover_shows_the_loss_and_elects_only_what_it_was_asked_to() {
-    let options =
-        long_timeouts().expect_log("elected the best log; acknowledged records may be lost");
+    let options = options().expect_log("elected the best log; acknowledged records may be lost");
     let mut cluster = Cluster::start(3, options);
     for topic in [TOPIC, "other"] {
         NewTopic::on(topic, &[&[2, 3]]).set("min.insync.replicas", "1").create(&cluster[1]);
@@ -196,105 +202,90 @@ fn documented(prefix: &str) -> Vec<String> {
     arguments
 }
 
-mod only_full {
-    use std::time::{Duration, Instant};
+/// No timeout fences the paused nodes, so the metadata keeps them in sync.
+#[test]
+#[ignore = "waits for long timeouts"]
+fn silent_nodes_are_checked_concurrently_and_not_relied_on() {
+    let mut cluster = Cluster::start(3, options());
+    NewTopic::on(TOPIC, &[&[1, 2, 3]]).create(&cluster[1]);
+    wait_until_in_sync(&cluster, TOPIC, REPLICAS);
+    cluster[3].pause();
+    let (code, text) = tidelog(&cluster, "cluster can-stop 1");
+    assert!(code == UNHEALTHY && text.contains("(broker 3 down): orders-0"), "{text}");
+    cluster[2].pause();
+    let began = Instant::now();
+    let (code, text) = tidelog(&cluster, "status");
+    check_speed("status with two silent nodes", began.elapsed(), Duration::from_secs(10));
+    let silent = text.matches("is down: it accepts connections, but doesn't respond").count();
+    assert_eq!((code, silent), (UNHEALTHY, 2), "{text}");
+}
 
-    use tidelog_security::tls::CertificateAuthority;
-    use tidelog_tests::{
-        full_run::check_speed,
-        groups::{await_coordinator, commit_request, join_alone, leave},
-        node::Node,
-    };
-
-    use super::*;
-    use crate::node_certificates::DAY;
-
-    /// No timeout fences the paused nodes, so the metadata keeps them in sync.
-    #[test]
-    fn silent_nodes_are_checked_concurrently_and_not_relied_on() {
-        let mut cluster = Cluster::start(3, long_timeouts());
-        NewTopic::on(TOPIC, &[&[1, 2, 3]]).create(&cluster[1]);
-        wait_until_in_sync(&cluster, TOPIC, REPLICAS);
-        cluster[3].pause();
-        let (code, text) = tidelog(&cluster, "cluster can-stop 1");
-        assert!(code == UNHEALTHY && text.contains("(broker 3 down): orders-0"), "{text}");
-        cluster[2].pause();
-        let began = Instant::now();
-        let (code, text) = tidelog(&cluster, "status");
-        check_speed("status with two silent nodes", began.elapsed(), Duration::from_secs(10));
-        let silent = text.matches("is down: it accepts connections, but doesn't respond").count();
-        assert_eq!((code, silent), (UNHEALTHY, 2), "{text}");
-    }
-
-    #[test]
-    fn a_wrong_certificate_and_a_wrong_protocol_are_named() {
-        let authority = CertificateAuthority::generate("cluster").unwrap();
-        let mut cluster = Cluster::new(3, long_timeouts());
-        let [ca, config] = ["ca.pem", "client.properties"].map(|name| cluster.scratch_path(name));
-        fs::write(&ca, authority.certificate_pem()).unwrap();
-        let outside = [(); 3].map(|()| ports::free());
-        for (node, host, protocol) in
-            [(1, "127.0.0.1", "SSL"), (2, "elsewhere", "SSL"), (3, "127.0.0.1", "PLAINTEXT")]
-        {
-            let issued = authority.issue("node", &[host], DAY).unwrap();
-            let keystore = cluster.scratch_path(&format!("{node}.pem"));
-            fs::write(&keystore, [issued.key_pem.expose(), &issued.certificate_pem].concat())
-                .unwrap();
-            let (inside, peers) = (cluster[node].bootstrap(), cluster.address(node));
-            let more = format!("CONTROLLER://{peers},OUTSIDE://127.0.0.1:{}", outside[node - 1]);
-            let protocols = format!("PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,OUTSIDE:{protocol}");
-            cluster[node].change(|options| {
-                let options =
-                    options.listen(&more).set("listener.security.protocol.map", &protocols);
-                let options =
-                    options.set("advertised.listeners", &format!("PLAINTEXT://{inside},{more}"));
-                let options = options.expect_log("TLS").expect_log("settings without effect here");
-                let options = options.expect_log("the controller listener CONTROLLER is PLAINTEXT");
-                options.set("ssl.keystore.location", &keystore.display().to_string())
-            });
-        }
-        cluster.restart();
-        let properties = format!("security.protocol=SSL\nssl.truststore.location={}", ca.display());
-        fs::write(&config, properties).unwrap();
-        let flags = format!("-b 127.0.0.1:{} --command-config {}", outside[0], config.display());
-        let found = wait_for_findings(&flags, |all| {
-            kinds(all) == ["node_rejects_client", "wrong_protocol"]
+#[test]
+#[ignore = "waits for long timeouts"]
+fn a_wrong_certificate_and_a_wrong_protocol_are_named() {
+    let authority = CertificateAuthority::generate("cluster").unwrap();
+    let mut cluster = Cluster::new(3, options());
+    let [ca, config] = ["ca.pem", "client.properties"].map(|name| cluster.scratch_path(name));
+    fs::write(&ca, authority.certificate_pem()).unwrap();
+    let outside = [(); 3].map(|()| ports::free());
+    for (node, host, protocol) in
+        [(1, "127.0.0.1", "SSL"), (2, "elsewhere", "SSL"), (3, "127.0.0.1", "PLAINTEXT")]
+    {
+        let issued = authority.issue("node", &[host], DAY).unwrap();
+        let keystore = cluster.scratch_path(&format!("{node}.pem"));
+        fs::write(&keystore, [issued.key_pem.expose(), &issued.certificate_pem].concat()).unwrap();
+        let (inside, peers) = (cluster[node].bootstrap(), cluster.address(node));
+        let more = format!("CONTROLLER://{peers},OUTSIDE://127.0.0.1:{}", outside[node - 1]);
+        let protocols = format!("PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,OUTSIDE:{protocol}");
+        cluster[node].change(|options| {
+            let options = options.listen(&more).set("listener.security.protocol.map", &protocols);
+            let options =
+                options.set("advertised.listeners", &format!("PLAINTEXT://{inside},{more}"));
+            let options = options.expect_log("TLS").expect_log("settings without effect here");
+            let options = options.expect_log("the controller listener CONTROLLER is PLAINTEXT");
+            options.set("ssl.keystore.location", &keystore.display().to_string())
         });
-        assert!(found[0].text.starts_with("broker 2 ") && found[1].text.starts_with("broker 3 "));
-        assert!(found[0].remedy.contains("subjectAltName"), "{found:?}");
     }
+    cluster.restart();
+    let properties = format!("security.protocol=SSL\nssl.truststore.location={}", ca.display());
+    fs::write(&config, properties).unwrap();
+    let flags = format!("-b 127.0.0.1:{} --command-config {}", outside[0], config.display());
+    let found =
+        wait_for_findings(&flags, |all| kinds(all) == ["node_rejects_client", "wrong_protocol"]);
+    assert!(found[0].text.starts_with("broker 2 ") && found[1].text.starts_with("broker 3 "));
+    assert!(found[0].remedy.contains("subjectAltName"), "{found:?}");
+}
 
-    #[test]
-    fn a_stuck_group_and_a_full_coordinator_are_named() {
-        let options = Options::default().set("group.initial.rebalance.delay.ms", "0");
-        let options = options.set("group.memory.max.bytes", "1048576");
-        let node = Node::start(options.expect_log("rejected requests at its memory limit"));
-        let flags = format!("-b {} --stalled-after 1s", node.bootstrap());
-        let run =
-            |line: &str| assert_eq!(run_line(&format!("{line} -b {}", node.bootstrap())).0, 0);
-        run("seq 2 | tidelog produce orders --create");
-        let mut wire = node.wire();
-        await_coordinator(&mut wire, TOPIC);
-        for group in ["'billing $(7)'", "unsubscribed"] {
-            run(&format!("tidelog consume orders --max 1 --group {group}"));
-        }
-        join_alone(&mut wire, "unsubscribed", "other");
-        let member = join_alone(&mut wire, "billing $(7)", TOPIC);
-        let found = wait_for_findings(&flags, |all| !all.is_empty());
-        assert_eq!(kinds(&found), ["group_stuck"], "only a group that has the partition");
-        let text = "group billing $(7) is stuck at offset 1 of orders-0";
-        assert!(found[0].text.starts_with(text), "{found:?}");
-        leave(&mut wire, "billing $(7)", member);
-        found[0].run_command("--yes");
-        join_alone(&mut wire, "billing $(7)", TOPIC);
-        wait_until_fixed(&flags, "group_stuck");
-
-        let is_refused = |number: &i32| {
-            let request = commit_request(&format!("{number:10000}"), TOPIC, 1, 0);
-            node.wire().call(&request, 8).unwrap().topics[0].partitions[0].error_code != 0
-        };
-        assert!((0..1000).any(|number| is_refused(&number)));
-        let full = wait_for_finding(&flags, "coordinator_memory_full");
-        assert!(full.remedy.contains("raise group.memory.max.bytes"), "{full:?}");
+#[test]
+#[ignore = "waits for long timeouts"]
+fn a_stuck_group_and_a_full_coordinator_are_named() {
+    let options = Options::default().set("group.initial.rebalance.delay.ms", "0");
+    let options = options.set("group.memory.max.bytes", "1048576");
+    let node = Node::start(options.expect_log("rejected requests at its memory limit"));
+    let flags = format!("-b {} --stalled-after 1s", node.bootstrap());
+    let run = |line: &str| assert_eq!(run_line(&format!("{line} -b {}", node.bootstrap())).0, 0);
+    run("seq 2 | tidelog produce orders --create");
+    let mut wire = node.wire();
+    await_coordinator(&mut wire, TOPIC);
+    for group in ["'billing $(7)'", "unsubscribed"] {
+        run(&format!("tidelog consume orders --max 1 --group {group}"));
     }
+    join_alone(&mut wire, "unsubscribed", "other");
+    let member = join_alone(&mut wire, "billing $(7)", TOPIC);
+    let found = wait_for_findings(&flags, |all| !all.is_empty());
+    assert_eq!(kinds(&found), ["group_stuck"], "only a group that has the partition");
+    let text = "group billing $(7) is stuck at offset 1 of orders-0";
+    assert!(found[0].text.starts_with(text), "{found:?}");
+    leave(&mut wire, "billing $(7)", member);
+    found[0].run_command("--yes");
+    join_alone(&mut wire, "billing $(7)", TOPIC);
+    wait_until_fixed(&flags, "group_stuck");
+
+    let is_refused = |number: &i32| {
+        let request = commit_request(&format!("{number:10000}"), TOPIC, 1, 0);
+        node.wire().call(&request, 8).unwrap().topics[0].partitions[0].error_code != 0
+    };
+    assert!((0..1000).any(|number| is_refused(&number)));
+    let full = wait_for_finding(&flags, "coordinator_memory_full");
+    assert!(full.remedy.contains("raise group.memory.max.bytes"), "{full:?}");
 }

@@ -118,7 +118,7 @@ fn records_that_lose_an_election_are_kept_until_their_topic_is_deleted() {
 }
 
 fn start(options: Options) -> Cluster {
-    let cluster = Cluster::start(3, options.small_bounds().keep_leaders());
+    let cluster = Cluster::start(3, options.small_bounds().real_timeouts().keep_leaders());
     NewTopic::on(TOPIC, &[&[1, 2, 3]]).create(&cluster[1]);
     cluster
 }

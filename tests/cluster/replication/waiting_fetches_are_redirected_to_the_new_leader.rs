@@ -9,7 +9,7 @@ use tidelog_tests::{
 };
 
 use crate::{
-    long_timeouts,
+    options,
     requests::{elect_preferred, reassign},
 };
 
@@ -19,12 +19,12 @@ const FENCED_LEADER_EPOCH: i16 = 74;
 
 #[test]
 fn a_fetch_that_waits_is_sent_to_the_new_leader() {
-    let cluster = Cluster::start(3, long_timeouts());
+    let cluster = Cluster::start(3, options());
     NewTopic::on(TOPIC, &[&[1, 2, 3]]).create(&cluster[1]);
     wait_until_in_sync(&cluster, TOPIC, 3);
     let mut consumer = cluster[1].wire();
-    let topic_id = consumer.topic_id(TOPIC).expect("an answer");
-    let epoch = partitions(&cluster[1], TOPIC).expect("an answer")[0].leader_epoch;
+    let topic_id = consumer.topic_id(TOPIC).expect("a response");
+    let epoch = partitions(&cluster[1], TOPIC).expect("a response")[0].leader_epoch;
     let mut fetch = fetch_request(TOPIC, 0, 1 << 20).with_max_wait_ms(60_000).with_min_bytes(1);
     fetch.topics[0].topic_id = topic_id;
     fetch.topics[0].partitions[0].current_leader_epoch = epoch;
@@ -34,7 +34,7 @@ fn a_fetch_that_waits_is_sent_to_the_new_leader() {
     wait_until_all(&cluster, TOPIC, "on nodes 2, 3 and 1", |it| it.replicas == [2, 3, 1]);
     elect_preferred(&mut cluster[2].wire(), TOPIC, 1);
 
-    let response = consumer.receive::<FetchRequest>(16).expect("an answer");
+    let response = consumer.receive::<FetchRequest>(16).expect("a response");
     let rejected = &response.responses[0].partitions[0];
     assert!(
         [NOT_LEADER_OR_FOLLOWER, FENCED_LEADER_EPOCH].contains(&rejected.error_code),

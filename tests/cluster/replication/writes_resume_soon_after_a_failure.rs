@@ -3,22 +3,20 @@
 
 use std::time::{Duration, Instant};
 
+use tidelog_testkit::{check_speed, sized};
 use tidelog_tests::{
     cluster::{CLUSTER_TIMEOUT, Cluster},
+    cluster_under_load::{Scenario, TOPIC},
     external_programs::wait_until,
-    full_run::{check_speed, pause_limit},
     network_faults::LinkState,
     node::{Node, Options},
-    producer_load::PARTITIONS,
+    producer_load::{PARTITIONS, pause_limit},
     topics::{NewTopic, wait_until_in_sync},
 };
 
 use crate::{
-    REPLICAS,
-    cluster_under_load::{Scenario, TOPIC},
-    long_timeouts, options,
+    REPLICAS, options,
     requests::{elect_preferred, write, write_at},
-    sized,
 };
 
 /// librdkafka's default backoffs, which `scripts/produce_bulk.py` would otherwise shorten. The
@@ -40,7 +38,7 @@ const SILENCE_MAX: Duration = Duration::from_millis(2500);
 #[test]
 fn writes_resume_within_a_second_when_a_controller_that_leads_partitions_dies() {
     // A crash must be noticed without any timeout.
-    let cluster = Cluster::start(3, long_timeouts());
+    let cluster = Cluster::start(3, options());
     NewTopic::on(TOPIC, &EVERYWHERE).create(&cluster[1]);
     let settings = DEFAULTS.iter().flat_map(|setting| ["--config", setting]);
     let arguments: Vec<&str> = pause_limit("1").into_iter().chain(settings).collect();
@@ -99,7 +97,10 @@ fn an_isolated_leader_rejects_its_clients_when_its_lease_expires() {
 
 /// The default silence timeout, and a session that outlasts the test.
 fn only_silence_expires() -> Options {
-    options().set("broker.silence.timeout.ms", "1500").set("broker.session.timeout.ms", "600000")
+    options()
+        .real_timeouts()
+        .set("broker.silence.timeout.ms", "1500")
+        .set("broker.session.timeout.ms", "600000")
 }
 
 /// Returns whether a node rejects a write with `NOT_LEADER_OR_FOLLOWER` or closes the connection.

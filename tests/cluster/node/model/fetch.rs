@@ -47,7 +47,7 @@ impl World {
     ) -> Vec<usize> {
         let by_id = version >= TOPIC_ID_VERSION;
         let request = self.fetch_request(from, version, limits);
-        let response = self.wire.call(&request, version).expect("an answer");
+        let response = self.wire.call(&request, version).expect("a response");
         assert_eq!((response.error_code, response.session_id), (0, 0));
         assert_eq!(response.responses.len(), from.len());
         let mut seen = BTreeSet::new();
@@ -136,7 +136,7 @@ impl World {
         let (request_session_id, is_incremental) = (client.id, client.epoch > 0);
         let request = client.request(max_bytes);
         let limits = FetchLimits { max_bytes, partition_max_bytes: client.partition_max_bytes };
-        let response = self.wire.call(&request, client.version).expect("an answer");
+        let response = self.wire.call(&request, client.version).expect("a response");
         if is_incremental && !client.is_cached {
             assert_eq!((response.error_code, response.session_id), (FETCH_SESSION_ID_NOT_FOUND, 0));
             return client.reset();

@@ -78,7 +78,7 @@ impl World {
             .with_partitions(vec![partition]);
         let request =
             DeleteRecordsRequest::default().with_timeout_ms(30_000).with_topics(vec![topic]);
-        let response = self.wire.call(&request, version).expect("an answer");
+        let response = self.wire.call(&request, version).expect("a response");
         let partition_response = &response.topics[0].partitions[0];
         (partition_response.error_code, partition_response.low_watermark)
     }
@@ -102,7 +102,7 @@ fn list_offsets(
         .with_replica_id(BrokerId(-1))
         .with_timeout_ms(if version >= 10 { 30_000 } else { 0 })
         .with_topics(vec![topic]);
-    let response = wire.call(&request, version).expect("an answer");
+    let response = wire.call(&request, version).expect("a response");
     let partition_response = &response.topics[0].partitions[0];
     match partition_response.error_code {
         0 => Ok((partition_response.timestamp, partition_response.offset)),

@@ -35,7 +35,7 @@ enum ExpectedOutcome {
 
 impl World {
     pub fn new_producer(&mut self) {
-        let id = self.wire.init_producer_id().expect("an answer");
+        let id = self.wire.init_producer_id().expect("a response");
         assert!(self.producers.iter().all(|(other, _)| *other != id), "an id is given once");
         self.producers.push((id, 0));
         if self.producers.len() > 4 {
@@ -72,7 +72,7 @@ impl World {
         if acks == 0 {
             return self.produce_without_ack(to, version, &request, sent, &expected);
         }
-        let response = self.wire.call(&request, version).expect("an answer");
+        let response = self.wire.call(&request, version).expect("a response");
         let partition_response = &response.responses[0].partition_responses[0];
         let actual = (partition_response.error_code, partition_response.base_offset);
         if size_check == SizeCheck::Unclear && actual == (MESSAGE_TOO_LARGE, -1) {

@@ -241,7 +241,7 @@ impl World {
         for _ in 0..2 {
             let batch = Batch { timestamp_ms: self.now_ms - 60_000, ..Batch::new(vec![vec![]]) };
             let produced = self.wire.produce(TOPICS[RETENTION], batch.encode().freeze());
-            assert_eq!(produced.expect("an answer").0, 0);
+            assert_eq!(produced.expect("a response").0, 0);
             let wire = &mut self.wire;
             wait_until("a search for old records", RESPONSE_TIMEOUT, || {
                 earliest(wire, (RETENTION, 0)) == latest(wire, (RETENTION, 0))

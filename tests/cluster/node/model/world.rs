@@ -66,7 +66,7 @@ impl World {
         );
         let mut wire = node.wire();
         let keeps_nothing = [("retention.ms", "1")];
-        let created = wire.create_topic(TOPICS[RETENTION], &keeps_nothing).expect("an answer");
+        let created = wire.create_topic(TOPICS[RETENTION], &keeps_nothing).expect("a response");
         assert_eq!(created, 0);
         let mut world = World {
             node,
@@ -201,12 +201,12 @@ impl World {
             .with_replication_factor(1);
         let request =
             CreateTopicsRequest::default().with_timeout_ms(30_000).with_topics(vec![creatable]);
-        let response = self.wire.call(&request, version).expect("an answer");
+        let response = self.wire.call(&request, version).expect("a response");
         let exists = self.topics.contains_key(&topic);
         let expected = if exists { TOPIC_ALREADY_EXISTS } else { 0 };
         assert_eq!(response.topics[0].error_code, expected);
         if !exists {
-            let id = self.wire.topic_id(TOPICS[topic]).expect("an answer");
+            let id = self.wire.topic_id(TOPICS[topic]).expect("a response");
             assert!(self.topics.values().all(|other| other.id != id), "an id is given once");
             let logs = (0..partitions).map(|_| Log::default()).collect();
             self.topics.insert(topic, Topic { id, logs, settings: Settings::default() });
@@ -214,7 +214,7 @@ impl World {
     }
 
     fn delete_topic(&mut self, topic: usize) {
-        let code = self.wire.delete_topic(TOPICS[topic]).expect("an answer");
+        let code = self.wire.delete_topic(TOPICS[topic]).expect("a response");
         let expected = match self.topics.remove(&topic) {
             Some(_) => 0,
             None => UNKNOWN_TOPIC_OR_PARTITION,
@@ -243,7 +243,7 @@ impl World {
     /// Fetches the batch that starts at `offset`.
     pub fn read_one(&mut self, (topic, partition): TopicPartition, offset: i64) -> Bytes {
         let request = self.fetch_request(&[((topic, partition), offset)], 12, FetchLimits::WIDE);
-        let mut response = self.wire.call(&request, 12).expect("an answer");
+        let mut response = self.wire.call(&request, 12).expect("a response");
         let data = response.responses.remove(0).partitions.remove(0);
         assert_eq!(data.error_code, 0);
         let (base_offset, bytes) = batch::split(data.records.expect("records")).remove(0);

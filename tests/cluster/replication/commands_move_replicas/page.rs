@@ -9,14 +9,14 @@ use tidelog_tests::{
 };
 
 use super::{Cli, RECORDS, orders, replicas_by_node};
-use crate::long_timeouts;
+use crate::options;
 
 /// Commands that start a node or need a stopped one. The tests of the quorum cover them.
 const OFFLINE: [&str; 2] = ["serve ", "raft lead-alone "];
 
 #[test]
 fn the_commands_of_the_cluster_page_work_as_written() {
-    let mut cluster = Cluster::start(3, long_timeouts());
+    let mut cluster = Cluster::start(3, options());
     let mut page = Page::read(Cli(cluster[1].bootstrap()));
     page.run("Form a cluster");
 
@@ -27,7 +27,7 @@ fn the_commands_of_the_cluster_page_work_as_written() {
     assert_eq!(replicas_by_node(&orders(&cluster)), [4, 4, 4, 0]);
     assert!(orders(&cluster).iter().any(|it| it.leader != Some(1)), "others lead too");
 
-    cluster.join(long_timeouts());
+    cluster.join(options());
     wait_until("node 1 knows node 4", CLUSTER_TIMEOUT, || {
         page.cli.ok("cluster rebalance --dry-run").contains("\n3 moves, ")
     });

@@ -6,16 +6,15 @@ use kafka_protocol::messages::{
     AddOffsetsToTxnRequest, EndTxnRequest, FindCoordinatorRequest, InitProducerIdRequest,
     InitProducerIdResponse, TransactionalId,
 };
+use tidelog_testkit::{check_speed, sized};
 use tidelog_tests::{
     cluster::{CLUSTER_TIMEOUT, Cluster},
+    cluster_under_load::{REPLICAS, options},
     external_programs::wait_until,
-    full_run::check_speed,
     groups::group_id,
     topics::{leader_of, wait_until_in_sync},
     wire::{Wire, text},
 };
-
-use crate::{REPLICAS, long_timeouts, sized};
 
 const STATE: &str = "__transaction_state";
 const ID: &str = "survivor";
@@ -25,7 +24,7 @@ const WINDOW: usize = 500;
 #[test]
 fn an_open_transaction_commits_within_a_second_of_its_coordinators_death() {
     // One partition, so that the new coordinator takes over all ids.
-    let options = long_timeouts().set("transaction.state.log.num.partitions", "1");
+    let options = options().set("transaction.state.log.num.partitions", "1");
     let mut cluster = Cluster::start(3, options.set("offsets.topic.num.partitions", "1"));
     wait_until("there is a coordinator", CLUSTER_TIMEOUT, || {
         coordinator(&mut cluster[1].wire()).is_some()

@@ -21,6 +21,7 @@ const THROTTLED_RATE: &str = "leader.replication.throttled.rate";
 const CORDONED: &str = "cordoned.log.dirs";
 
 #[test]
+#[ignore = "needs Apache Kafka"]
 fn the_commands_move_the_replicas_of_apache_kafka() {
     let settings = [("log.cleaner.dedupe.buffer.size", "2097152".to_owned())];
     let first = ApacheKafka::start("", &settings);

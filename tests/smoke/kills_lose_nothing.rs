@@ -1,10 +1,11 @@
 //! Tests that no acknowledged record is lost when any node, including a leader, gets `kill -9`.
 
-use tidelog_tests::{cluster::Cluster, full_run::pause_limit, seeded_random::Random};
-
-use crate::{
-    cluster_under_load::{RATE, Scenario},
-    options, sized,
+use tidelog_testkit::sized;
+use tidelog_tests::{
+    cluster::Cluster,
+    cluster_under_load::{RATE, Scenario, options},
+    producer_load::pause_limit,
+    seeded_random::Random,
 };
 
 /// The longest time, in seconds, that a partition may go without acknowledging a write.

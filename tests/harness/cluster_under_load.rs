@@ -1,14 +1,15 @@
 //! A test fixture: a cluster with replicated topics that stock clients produce to continuously.
 
-use tidelog_tests::{
+use tidelog_testkit::is_full;
+
+use crate::{
     cluster::Cluster,
     java_service::Service,
+    node::Options,
     producer_load::{Load, PARTITIONS},
     replica_comparison::{CompareMode, assert_agree},
     topics::{NewTopic, leader_of, partitions, wait_until_in_sync},
 };
-
-use crate::{REPLICAS, sized};
 
 /// The topic under load.
 pub const TOPIC: &str = "load";
@@ -19,9 +20,21 @@ pub const OFFSETS_TOPIC: &str = "__consumer_offsets";
 /// Records produced per second: enough to keep writes in flight at all times, without saturating
 /// the machine.
 pub const RATE: u64 = 4000;
+/// The replication factor of the test topics.
+pub const REPLICAS: usize = 3;
 
+/// Returns options with `min.insync.replicas=2` that tolerate log lines about torn tails and absent
+/// nodes.
+pub fn options() -> Options {
+    let options = Options::default().set("min.insync.replicas", "2");
+    options.set("group.initial.rebalance.delay.ms", "0").expect_torn_tails().expect_node_failures()
+}
+
+/// A cluster and its clients.
 pub struct Scenario {
+    /// The nodes.
     pub cluster: Cluster,
+    /// The librdkafka producer.
     pub load: Load,
     java: Option<Service>,
 }
@@ -46,7 +59,7 @@ impl Scenario {
     /// and leaders as librdkafka's, so the same failures affect it.
     pub fn with_java(mut self, settings: &[&str]) -> Scenario {
         self.wait_until_in_sync();
-        let known = partitions(&self.cluster[1], TOPIC).expect("an answer");
+        let known = partitions(&self.cluster[1], TOPIC).expect("a response");
         let replicas: Vec<&[usize]> = known.iter().map(|it| it.replicas.as_slice()).collect();
         NewTopic::on(JAVA_TOPIC, &replicas).create(&self.cluster[1]);
         // Without `linger.ms`, the producer uses all available CPU time.
@@ -60,7 +73,7 @@ impl Scenario {
     /// Like [`Scenario::with_java`], but only in a full-size run, because starting Java takes
     /// seconds.
     pub fn with_java_at_full_size(self, settings: &[&str]) -> Scenario {
-        if sized(false, true) { self.with_java(settings) } else { self }
+        if is_full() { self.with_java(settings) } else { self }
     }
 
     /// Waits until librdkafka has `records` more acknowledgements in each partition, and the Java

@@ -3,9 +3,9 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use tidelog_testkit::by_size;
 use tidelog_tests::{
     external_programs::wait_until,
-    full_run::sized,
     node::{Node, Options},
     producer_load::Load,
     seeded_random::Random,
@@ -13,22 +13,16 @@ use tidelog_tests::{
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Returns the number of kills from the `KILLS` environment variable, or `default` if it is unset.
-pub fn kills_or(default: u32) -> u32 {
-    let number = std::env::var("KILLS").ok();
-    number.map_or(default, |number| number.parse().expect("KILLS is a number"))
-}
-
 #[test]
 fn acknowledged_records_survive_kills_under_load() {
     let random = Random::new("acknowledged_records_survive_kills_under_load");
-    kill_under_load(Options::default().small_bounds(), kills_or(sized(8, 20)), random);
+    kill_under_load(Options::default().small_bounds(), by_size(3, 8, 20), random);
 }
 
 #[test]
 fn acknowledged_records_survive_power_losses_under_load() {
     let random = Random::new("acknowledged_records_survive_power_losses_under_load");
-    kill_under_load(Options::default().small_bounds().held(), kills_or(sized(8, 20)), random);
+    kill_under_load(Options::default().small_bounds().power_loss(), by_size(3, 8, 20), random);
 }
 
 #[test]

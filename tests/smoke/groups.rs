@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use tidelog_testkit::by_size;
 use tidelog_tests::{
     external_programs::{python, wait_until},
     node::{Node, Options},
@@ -23,13 +24,13 @@ const TIMEOUT: Duration = Duration::from_secs(90);
 #[test]
 fn twenty_members_lose_nothing_while_their_broker_is_killed() {
     let random = Random::new("twenty_members_lose_nothing_while_their_broker_is_killed");
-    kill_under_members(options(), 5, random);
+    kill_under_members(options(), by_size(2, 5, 5), random);
 }
 
 #[test]
 fn twenty_members_lose_nothing_while_their_broker_loses_power() {
     let random = Random::new("twenty_members_lose_nothing_while_their_broker_loses_power");
-    kill_under_members(options().held(), 5, random);
+    kill_under_members(options().power_loss(), by_size(2, 5, 5), random);
 }
 
 /// Returns options with segments so small that a restart loads the offsets topic from many of them.

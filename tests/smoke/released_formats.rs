@@ -10,6 +10,7 @@ use tidelog_tests::{
 
 const FIRST: &str = "tests/formats/00eec95";
 const SECOND: &str = "tests/formats/9704db1";
+const THIRD: &str = "tests/formats/79e0991";
 
 /// The records that every start appends to the metadata log. Any other record would change the
 /// stored metadata.
@@ -36,6 +37,16 @@ fn what_the_second_release_stored_opens_whole_after_its_kill() {
     opens_whole(SECOND, "killed.tar.zst");
 }
 
+#[test]
+fn what_the_third_release_stored_opens_whole_after_its_stop() {
+    opens_whole(THIRD, "stopped.tar.zst");
+}
+
+#[test]
+fn what_the_third_release_stored_opens_whole_after_its_kill() {
+    opens_whole(THIRD, "killed.tar.zst");
+}
+
 fn opens_whole(release: &str, archive: &str) {
     let unpacked = tempfile::tempdir().expect("a temporary directory");
     unpack(&root().join(release).join(archive), unpacked.path());
@@ -49,8 +60,8 @@ fn opens_whole(release: &str, archive: &str) {
     assert!(stored.len() > 10, "the log has records: {stored:?}");
     holds_what_was_stored(&mut node, release);
     let records = metadata_records(node.dir());
-    // The second release's metadata log is long enough to be compacted at startup.
-    let is_compacted = release == SECOND && node.log_text().contains("compacted the Raft log");
+    // The later releases' metadata logs are long enough to be compacted at startup.
+    let is_compacted = release != FIRST && node.log_text().contains("compacted the Raft log");
     let stored = if is_compacted { Vec::new() } else { stored };
     let (kept, added) = records.split_at(stored.len().min(records.len()));
     assert_eq!(kept, stored, "metadata is not rewritten");

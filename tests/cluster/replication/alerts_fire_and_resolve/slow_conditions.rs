@@ -24,7 +24,7 @@ use super::{
     TOPIC, change_metadata,
     prometheus::{Prometheus, instance, shorten_durations},
 };
-use crate::{long_timeouts, options};
+use crate::options;
 
 const MIB: u64 = 1 << 20;
 /// How long a slow disk takes for a sync.
@@ -33,8 +33,10 @@ const SLOW_SYNC: Duration = Duration::from_millis(200);
 const CHANGES_PER_PAUSE: u64 = 80;
 
 #[test]
+#[ignore = "waits for long alert windows"]
 fn slow_syncs_and_a_hanging_disk() {
-    let mut cluster = Cluster::new(3, options().held().expect_log("the disk hangs"));
+    let mut cluster =
+        Cluster::new(3, options().real_timeouts().power_loss().expect_log("the disk hangs"));
     let disks = hanging_disks(&mut cluster);
     cluster.restart();
     NewTopic::on(TOPIC, &[&[1]]).set("min.insync.replicas", "1").create(&cluster[1]);
@@ -58,6 +60,7 @@ fn slow_syncs_and_a_hanging_disk() {
 }
 
 #[test]
+#[ignore = "waits for long alert windows"]
 fn a_disk_that_fills_up() {
     let disk = SmallDisk::mount(160 * MIB);
     let mut node = Node::at(disk.path().join("data"), Options::default().small_bounds());
@@ -71,6 +74,7 @@ fn a_disk_that_fills_up() {
 }
 
 #[test]
+#[ignore = "waits for long alert windows"]
 fn a_flipped_bit() {
     let options = Options::default().expect_log("idempotent producers must start over");
     let mut node = Node::start(options.expect_log("damaged"));
@@ -91,6 +95,7 @@ fn a_flipped_bit() {
 }
 
 #[test]
+#[ignore = "waits for long alert windows"]
 fn a_group_that_stops_reading_and_a_producer_that_is_refused() {
     let node = Node::start(Options::default().set("offsets.topic.num.partitions", "1"));
     let (prometheus, mut wire) = (Prometheus::start([&node]), node.wire());
@@ -118,8 +123,9 @@ fn a_group_that_stops_reading_and_a_producer_that_is_refused() {
 }
 
 #[test]
+#[ignore = "waits for long alert windows"]
 fn a_follower_that_stops_while_producers_write() {
-    let mut cluster = Cluster::start(3, options());
+    let mut cluster = Cluster::start(3, options().real_timeouts());
     NewTopic::on(TOPIC, &[&[1, 2]]).create(&cluster[1]);
     wait_until_in_sync(&cluster, TOPIC, 2);
     let (prometheus, mut wire) = (Prometheus::of(&cluster), cluster[1].wire());
@@ -133,6 +139,7 @@ fn a_follower_that_stops_while_producers_write() {
 }
 
 #[test]
+#[ignore = "waits for long alert windows"]
 fn a_follower_that_keeps_falling_out_of_the_memory_window_but_not_one_catch_up() {
     const ALERT: &str = "RaftWalFallbackHigh";
     let mut cluster = Cluster::start(3, small_window());
@@ -154,8 +161,10 @@ fn a_follower_that_keeps_falling_out_of_the_memory_window_but_not_one_catch_up()
 /// Only syncs can be delayed. A read waits for them while its thread writes a snapshot, which
 /// it does after every change here.
 #[test]
+#[ignore = "waits for long alert windows"]
 fn fallback_reads_from_a_slow_disk() {
-    let mut cluster = Cluster::new(3, small_window().held().set("raft.snapshot.entries", "1"));
+    let mut cluster =
+        Cluster::new(3, small_window().power_loss().set("raft.snapshot.entries", "1"));
     let disks = hanging_disks(&mut cluster);
     cluster.restart();
     NewTopic::new(TOPIC, 1, 3).create(&cluster[1]);
@@ -169,7 +178,7 @@ fn fallback_reads_from_a_slow_disk() {
 }
 
 fn small_window() -> Options {
-    long_timeouts().set("raft.entries.memory.max", "5")
+    options().set("raft.entries.memory.max", "5")
 }
 
 /// Pauses a follower while the metadata changes, and waits until it has caught up again. If

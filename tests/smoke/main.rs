@@ -1,0 +1,12 @@
+//! The first tier's tests of the real binary: kills, power losses, failovers and released data.
+//!
+//! They need only the Python clients, and pass with an unoptimised build on a busy machine.
+
+mod a_new_transaction_coordinator_takes_over;
+mod first_commands;
+mod groups;
+mod kill_under_load;
+mod kills_lose_nothing;
+mod quickstart;
+mod released_formats;
+mod scram_users;
