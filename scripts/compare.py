@@ -4,7 +4,7 @@
     scripts/compare                      one round on one node: about ten minutes
     scripts/compare --nodes 3            the same on three nodes, with fewer loads
     scripts/compare --loads p100,32x1 --rounds 5 --duration 20
-    scripts/compare --into docs/performance.md README.md      three rounds, then publishes
+    scripts/compare --into docs/performance.md        three rounds, then publishes
     scripts/compare --broker Other=127.0.0.1:9092     a third one, which runs already
     scripts/compare --show DIRECTORY     prints the tables of an earlier comparison again
     scripts/compare MODE --help          builds, failover, groups, scale, security or transactions
@@ -51,6 +51,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from compare_brokers import JVM, Broker, Cluster, await_brokers, is_ready, kafka_cluster
+from compare_charts import write_charts
 from compare_clusters import FreshCluster, KeptCluster
 from compare_disk import DATA_BYTES_MAX, Disk
 from compare_documents import PARTS, markers, parts_of, put_into
@@ -60,7 +61,6 @@ from compare_publish import SINGLE, objections, tables, why_incomplete
 from compare_rounds import ROUNDS_MIN, STRANGERS_MAX, TooBusy, repeat_disturbed
 from compare_runs import Host, raft, run, stock_producers, warm_up_cluster
 from compare_setup import add_places, build_name, checksum, file_system, machine, output
-from compare_summary import headlines
 from compare_tables import Report, Results, figures, read
 from compare_warmup import has_settled
 
@@ -122,10 +122,11 @@ def publish(results: Results, documents: list[Path]) -> None:
                             "The same command with --out DIRECTORY repeats the missing and failed "
                             "rounds. --loads leaves loads out."]))
     text = tables(results, is_published=True)
-    is_single = results.setup["nodes"] == 1
-    parts = {"generated": text, "figures": headlines(results)} if is_single else {"cluster": text}
     for document in documents:
-        put_into(document, parts)
+        if results.setup["nodes"] == 1:
+            put_into(document, {"generated": write_charts(results, document.parent) + text})
+        else:
+            put_into(document, {"cluster": text})
 
 
 def compare(arguments: argparse.Namespace, out: Path, disk: Disk) -> None:
@@ -334,13 +335,11 @@ def check_choices(parser: argparse.ArgumentParser, arguments: argparse.Namespace
 
 def check_documents(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> None:
     """Refuses, before anything is measured, a run whose figures can't be published."""
-    parts = ["generated", "figures"] if arguments.nodes == 1 else ["cluster"]
+    part = "generated" if arguments.nodes == 1 else "cluster"
     for document in arguments.into:
-        if not set(parts_of(document)) & set(PARTS if arguments.show else parts):
-            expected = "\nor\n".join("".join(markers(part)) + f"around {PARTS[part]}"
-                                     for part in parts)
+        if not set(parts_of(document)) & set(PARTS if arguments.show else [part]):
             parser.error(f"--into {document}: expected a document with these lines, once:\n"
-                         f"{expected}")
+                         f"{''.join(markers(part))}around {PARTS[part]}")
     if arguments.into and not arguments.show:
         if arguments.rounds < ROUNDS_MIN:
             parser.error(f"--into needs at least {ROUNDS_MIN} rounds")

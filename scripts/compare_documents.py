@@ -3,12 +3,11 @@
 from pathlib import Path
 
 # What may stand between `<!-- NAME: begin -->` and `<!-- NAME: end -->`.
-PARTS = {"generated": "the tables of one node", "figures": "the headline figures",
+PARTS = {"generated": "the figures of one node",
          "cluster": "the figures of three nodes",
          "scale": "the figures of large clusters",
          "transactions": "the figures of transactions",
-         "failover": "how long writing stops when a leader dies",
-         "failover-all": "the same with partitions on all nodes"}
+         "failover": "how long writing stops when a leader dies"}
 
 
 def markers(part: str) -> tuple[str, str]:
@@ -40,3 +39,10 @@ def put_into(document: Path, texts: dict[str, str]) -> None:
         _, tail = rest.split(end)
         text = head + begin + texts[part] + end + tail
     document.write_text(text)
+
+
+def put_rows(document: Path, part: str, rows: str) -> None:
+    """Adds rows to a table that several commands fill. Each replaces the row with its title."""
+    lines = (part_in(document, part) + rows).splitlines(keepends=True)
+    by_title = {line.split(" | ")[0]: line for line in lines}
+    put_into(document, {part: "".join(by_title.values())})

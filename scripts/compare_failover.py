@@ -25,16 +25,18 @@ from pathlib import Path
 
 from compare import ENDING, end, say
 from compare_brokers import Broker, Cluster, kafka_cluster, stop, tidelog_cluster
-from compare_documents import put_into
+from compare_documents import put_rows
 from compare_rounds import P99_SAMPLES_MIN, DisturbanceMeter, repeat_disturbed
-from compare_setup import add_places, check_publishing, conditions
+from compare_setup import add_places, check_publishing, conditions, day_and_build
+from compare_tables import table
 
 NODES = 3
 THREE, KAFKA = "Tidelog, 3 nodes", "Kafka, 3 nodes"
 STARTS = {KAFKA: kafka_cluster, THREE: tidelog_cluster}
 # Writing goes on so long before the leader is looked at, and then before it is killed.
 SECONDS_BEFORE, SECONDS_BEFORE_KILL = 1.0, 0.1
-MEASURED = ["shortest, ms", "median, ms", "99th percentile, ms", "longest, ms", "lost", "twice"]
+HEAD = [["lower is better", "kills", "shortest, ms", "median, ms", "p99, ms", "longest, ms", "lost",
+         "duplicated", "measured"], ["---", *["--:"] * 7, "---"]]
 
 
 def main() -> None:
@@ -50,16 +52,12 @@ def main() -> None:
             measure = partial(one_round, arguments, cluster, stack, checks)
             gaps = [repeat_disturbed(f"kill {number} of {name}", measure, arguments.allow_disturbed)
                     for number in range(1, kills + 1)]
-        rows.append((name, summary(gaps, checks)))
-        say(f"{name}: {rows[-1][1]}")
-    text = described(arguments) + "\n" + table(rows)
-    print(text)
+        title = f"{name}, {arguments.partitions} partition{'s' * (arguments.partitions > 1)}"
+        rows.append([title, str(kills), *summary(gaps, checks), day_and_build(arguments)])
+        say(str(rows[-1]))
+    print(f"Time without an acknowledgement {conditions(arguments)}\n\n{table(HEAD + rows)}")
     for document in arguments.into:
-        put_into(document, {document_part(arguments): text})
-
-
-def document_part(arguments: argparse.Namespace) -> str:
-    return "failover" if arguments.partitions == 1 else "failover-all"
+        put_rows(document, "failover", table(HEAD + rows))
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -76,8 +74,7 @@ def parse_arguments() -> argparse.Namespace:
         arguments.kafka_kills = arguments.kills
     if min(arguments.kills, arguments.kafka_kills) < 1:
         parser.error("each cluster needs at least one kill")
-    check_publishing(parser, arguments, document_part(arguments),
-                     min(arguments.kills, arguments.kafka_kills))
+    check_publishing(parser, arguments, "failover", min(arguments.kills, arguments.kafka_kills))
     return arguments
 
 
@@ -140,21 +137,6 @@ def summary(seconds: list[float], checks: list[tuple[int, int]]) -> list[str]:
     times = ["–" if gap is None else f"{gap:,.0f}"
              for gap in [gaps[0], statistics.median(gaps), late, gaps[-1]]]
     return [*times, str(sum(lost for lost, _ in checks)), str(sum(twice for _, twice in checks))]
-
-
-def described(arguments: argparse.Namespace) -> str:
-    ours, theirs = arguments.kills, arguments.kafka_kills
-    each = f"{ours} kills each" if ours == theirs else f"{ours} kills of Tidelog's nodes, {theirs} of Kafka's,"
-    command = f"scripts/compare failover --kills {ours}"
-    command += "" if ours == theirs else f" --kafka-kills {theirs}"
-    command += "" if arguments.partitions == 1 else f" --partitions {arguments.partitions}"
-    return f"Time without an acknowledgement, {each} {conditions(arguments)}: `{command}`\n"
-
-
-def table(rows: list[tuple[str, list[str]]]) -> str:
-    lines = ["| | " + " | ".join(MEASURED) + " |", "| --- |" + " --: |" * len(MEASURED)]
-    lines += [f"| {name} | {' | '.join(cells)} |" for name, cells in rows]
-    return "\n".join(lines) + "\n"
 
 
 if __name__ == "__main__":

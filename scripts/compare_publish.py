@@ -1,11 +1,11 @@
-"""Writes a comparison's tables, one for each question, and decides if they may be published."""
+"""Writes a comparison's table, and decides if it may be published."""
 
 import shlex
 from typing import NamedTuple
 
 from compare_loads import all_loads
 from compare_rounds import ROUNDS_MIN, STRANGERS_MAX
-from compare_tables import BEHIND, Results, table
+from compare_tables import BEHIND, DIRECTIONS, Results, table
 from compare_warmup import has_settled
 
 FLAT_OUT = ["p4", "p100", "p1000", "p10000"]
@@ -15,49 +15,39 @@ STEADY = ["steady16", "steady100", "steady10000"]
 UNPUBLISHED = ["tidelog-cached"]
 
 
-class Row(NamedTuple):
-    load: str
+class Section(NamedTuple):
+    """The rows of one figure. The terminal shows those of `printed` instead, if it has any."""
+
+    title: str
     key: str
-    unit: str
-
-    def title(self, results: Results) -> str:
-        loads = all_loads(results.setup["nodes"], results.setup["seconds"])
-        return f"{loads[self.load].title}: {self.unit}"
+    published: list[str]
+    printed: list[str]
 
 
-def rows_of(loads: list[str], **units: str) -> list[Row]:
-    return [Row(load, key, unit) for key, unit in units.items() for load in loads]
-
-
-QUESTIONS = {
-    "How fast can clients write?":
-        rows_of(FLAT_OUT, mb="MB/s") + rows_of(SINGLE, rate="requests/s")
-        + rows_of(["stock"], rate="records/s"),
-    "How long does a request take at full load?":
-        rows_of(FLAT_OUT + SINGLE, p50="median, ms", p99="99th percentile, ms"),
-    "How long does a request take at a steady rate?":
-        rows_of(STEADY, p50="median, ms", p99="99th percentile, ms"),
-    "How soon does a consumer have a record?":
-        rows_of(STEADY, trip_p50="end to end, median, ms",
-                trip_p99="end to end, 99th percentile, ms"),
-    "How fast do consumers catch up, and what does it cost producers?":
-        rows_of(["backlog"], drain_mb="read, MB/s",
-                before_p99="producers' 99th percentile before, ms",
-                meanwhile_p99="producers' 99th percentile meanwhile, ms")
-        + rows_of(["restart"], cold="reading 1 GB from the disk, MB/s"),
-    "How much does the disk write?":
-        rows_of(FLAT_OUT, written="bytes for each byte of a replica",
-                deferred="% of them after the load's end"),
-    "How much processor time does the broker use?":
-        rows_of(FLAT_OUT + SINGLE + STEADY, cpu="processor µs a request")
-        + rows_of(["stock"], cpu="processor µs a record"),
-    "How much memory does the broker use?":
-        rows_of(["start"], idle_mib="idle, MiB") + rows_of(FLAT_OUT, resident_mib="resident MiB"),
-    "How soon does the broker start?":
-        rows_of(["start"], start_ms="ms")
-        + rows_of(["restart"], empty_restart_ms="with an empty log, ms",
-                  restart_ms="with 1 GB written, ms"),
-}
+SECTIONS = [
+    Section("Write rate, MB/s ↑", "mb", FLAT_OUT, []),
+    Section("Requests/s ↑", "rate", SINGLE, []),
+    Section("Records/s ↑", "rate", ["stock"], []),
+    Section("Produce latency, median, ms ↓", "p50", ["1x1", "steady16"],
+            FLAT_OUT + SINGLE + STEADY),
+    Section("Produce latency, p99, ms ↓", "p99", ["p100", "32x1"], FLAT_OUT + SINGLE + STEADY),
+    Section("Producer to consumer, median, ms ↓", "trip_p50", ["steady100"], STEADY),
+    Section("Producer to consumer, p99, ms ↓", "trip_p99", ["steady100", "steady10000"], STEADY),
+    Section("Catch-up, MB/s ↑", "drain_mb", ["backlog"], []),
+    Section("Producers' p99 before a catch-up, ms ↓", "before_p99", [], ["backlog"]),
+    Section("Producers' p99 during a catch-up, ms ↓", "meanwhile_p99", [], ["backlog"]),
+    Section("Reading 1 GB from the disk, MB/s ↑", "cold", ["restart"], []),
+    Section("Bytes written for each byte of a replica ↓", "written", ["p100", "p10000"], FLAT_OUT),
+    Section("Share written after the load ended, % ↓", "deferred", FLAT_OUT, []),
+    Section("Processor time for a request, µs ↓", "cpu", ["p100", "p10000", "1x1", "32x1"],
+            FLAT_OUT + SINGLE + STEADY),
+    Section("Processor time for a record, µs ↓", "cpu", ["stock"], []),
+    Section("Resident memory, MiB ↓", "resident_mib", ["p100", "p10000"], FLAT_OUT),
+    Section("Idle memory, MiB ↓", "idle_mib", ["start"], []),
+    Section("Time to the first response, ms ↓", "start_ms", ["start"], []),
+    Section("Restart with an empty log, ms ↓", "empty_restart_ms", ["restart"], []),
+    Section("Restart with 1 GB written, ms ↓", "restart_ms", ["restart"], []),
+]
 
 
 def objections(results: Results) -> list[str]:
@@ -107,36 +97,33 @@ def warnings(results: Results) -> list[str]:
 
 
 def tables(results: Results, is_published: bool) -> str:
-    """The conditions, then one table for each question that was measured."""
+    """The table of what was measured, then its conditions."""
     subjects = [subject for subject in results.setup["subjects"]
                 if not (is_published and subject["name"] in UNPUBLISHED)]
-    parts = [described(results)]
-    for question, rows in QUESTIONS.items():
-        rows = [row for row in rows
-                if any(results.values(row.load, each["name"], row.key) for each in subjects)]
-        if rows:
-            parts += [f"### {question}\n", question_table(results, rows, subjects)]
-    if any(BEHIND in part for part in parts):
-        parts.append(f"{BEHIND} This broker fell behind the schedule, so its latency is that of a "
-                     "growing queue and is left out.\n")
-    return "\n".join(parts)
-
-
-def question_table(results: Results, rows: list[Row], subjects: list[dict[str, str]]) -> str:
-    """A column for each subject that has a figure, and beside it the ratio of its pair."""
-    subjects = [subject for subject in subjects
-                if any(results.values(row.load, subject["name"], row.key) for row in rows)]
-    head = ["", *(title for subject in subjects
-                  for title in [subject["title"], "ratio"][:1 + ("of" in subject)])]
+    head = [DIRECTIONS, *(title for subject in subjects
+                          for title in [subject["title"], "ratio"][:1 + ("of" in subject)])]
     lines = [head, ["---", *["--:"] * (len(head) - 1)]]
-    for row in rows:
-        lines.append([row.title(results)])
-        for subject in subjects:
-            lines[-1].append(results.cell(row.load, subject["name"], row.key))
-            if "of" in subject:
-                ratio = results.ratio(row.load, subject["of"], row.key)
-                lines[-1].append("–" if row.key == "deferred" else ratio)  # it is a share itself
-    return table(lines)
+    for title, key, published, printed in SECTIONS:
+        loads = [load for load in (published if is_published else printed or published)
+                 if any(results.values(load, subject["name"], key) for subject in subjects)]
+        if loads:
+            lines += [[f"**{title}**"], *(row(results, load, key, subjects) for load in loads)]
+    text = table(lines)
+    if BEHIND in text:
+        text += (f"\n{BEHIND} This broker fell behind the schedule, so its latency is that of a "
+                 "growing queue and is left out.\n")
+    return text + "\n" + described(results)
+
+
+def row(results: Results, load: str, key: str, subjects: list[dict[str, str]]) -> list[str]:
+    """A cell for each subject, and beside it the ratio of its pair."""
+    cells = [all_loads(results.setup["nodes"], results.setup["seconds"])[load].title]
+    for subject in subjects:
+        cells.append(results.cell(load, subject["name"], key))
+        if "of" in subject:
+            ratio = results.ratio(load, subject["of"], key)
+            cells.append("–" if key == "deferred" else ratio)  # it is a share itself
+    return cells
 
 
 def described(results: Results) -> str:

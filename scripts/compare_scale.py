@@ -24,12 +24,14 @@ from pathlib import Path
 from compare import ENDING, end, say
 from compare_brokers import call, string
 from compare_disk import Disk
-from compare_documents import parts_of, put_into
-from compare_setup import conditions
+from compare_documents import parts_of, put_into, put_rows
+from compare_setup import conditions, day_and_build
 from soak_checks import Failed
 from soak_cluster import Cluster, Node
 
 PART = "scale"
+FIRST_WRITE = "failover until the first write, s"
+FAILOVER = "failover until a write to each moved partition, s"
 REPLICAS = 3
 PARTITIONS_PER_TOPIC = 1000
 WRITERS = 4
@@ -61,10 +63,21 @@ def main() -> None:
             for what, figure in measure(arguments, nodes, partitions):
                 say(f"{title}: {what}: {figure}")
                 columns[title][what] = figure
-    text = described(arguments) + "\n" + table(columns)
-    print(text)
+    print(described(arguments), table(columns), sep="\n")
     for document in arguments.into:
-        put_into(document, {PART: text})
+        publish(arguments, document, columns)
+
+
+def publish(arguments: argparse.Namespace, document: Path, columns: dict[str, Figures]) -> None:
+    """Failover times go into the document's table of them, if it has one."""
+    left_out = []
+    if "failover" in parts_of(document):
+        left_out = [FIRST_WRITE, FAILOVER]
+        for title, figures in columns.items():
+            first, last = (f"{1000 * float(figures[what]):,.0f}" for what in left_out)
+            put_rows(document, "failover", f"| Tidelog, {title} | 1 | {first} | – | – | {last} "
+                                           f"| – | – | {day_and_build(arguments)} |\n")
+    put_into(document, {PART: described(arguments) + "\n" + table(columns, *left_out)})
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -158,14 +171,14 @@ def fail_over(nodes: list[Node], partitions: Partitions) -> Iterator[tuple[str, 
     started = time.monotonic()
     os.kill(victim.pid, signal.SIGKILL)
     write(nodes, {first_topic: led[first_topic][:1]}, victim)
-    yield "failover until the first write, s", since(started)
+    yield FIRST_WRITE, since(started)
     write(nodes, led, victim)
-    yield "failover until a write to each moved partition, s", since(started)
+    yield FAILOVER, since(started)
     victim.kill()
     started = time.monotonic()
     victim.start()
     wait_until_ready([victim])
-    yield "restart of that node until it is in sync, s", since(started)
+    yield "restart of the killed node until it is in sync, s", since(started)
 
 
 def idle_percent(arguments: argparse.Namespace, nodes: list[Node]) -> str:
@@ -310,10 +323,11 @@ def described(arguments: argparse.Namespace) -> str:
             "Figures of an idle node are the median, with the highest in parentheses.\n")
 
 
-def table(columns: dict[str, Figures]) -> str:
-    lines = ["| | " + " | ".join(columns) + " |", "| --- |" + " --: |" * len(columns)]
+def table(columns: dict[str, Figures], *left_out: str) -> str:
+    lines = ["| lower is better | " + " | ".join(columns) + " |", "| --- |" + " --: |" * len(columns)]
     for what in next(iter(columns.values())):
-        lines.append(f"| {what} | {' | '.join(found[what] for found in columns.values())} |")
+        if what not in left_out:
+            lines.append(f"| {what} | {' | '.join(found[what] for found in columns.values())} |")
     return "\n".join(lines) + "\n"
 
 

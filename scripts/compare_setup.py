@@ -39,8 +39,11 @@ def check_publishing(parser: argparse.ArgumentParser, arguments: argparse.Namesp
 
 
 def conditions(arguments: argparse.Namespace) -> str:
-    build = build_name(checksum(arguments.tidelog))
-    return f"on {date.today()}, build {build}, on {machine(arguments.dir)}"
+    return f"on {day_and_build(arguments)}, on {machine(arguments.dir)}"
+
+
+def day_and_build(arguments: argparse.Namespace) -> str:
+    return f"{date.today()}, build {build_name(checksum(arguments.tidelog))}"
 
 
 def checksum(program: Path) -> str:

@@ -17,6 +17,7 @@ MB = 10**6
 # A broker that serves less than this share of a fixed rate has not kept up.
 SCHEDULE_KEPT = 0.98
 BEHIND = "†"
+DIRECTIONS = "↑ higher is better, ↓ lower is better"
 
 
 def read(file: Path) -> Report:
@@ -118,13 +119,11 @@ class Results:
 
     def ratio(self, load: str, pair: Sequence[str], key: str) -> str:
         """The ratio of the medians, and its range over the rounds."""
-        quotient = self.quotient(load, pair, key)
-        ours, theirs = [self.values(load, subject, key) for subject in pair]
-        if quotient is None or not all(theirs.values()):
+        if self.quotient(load, pair, key) is None:
             return "–"
-        each = [ours[number] / theirs[number] for number in ours if number in theirs]
-        spread = f" ({amount(min(each), 2)}–{amount(max(each), 2)})" if len(each) > 1 else ""
-        return f"**{amount(quotient, 2)}×**{spread}"
+        ours, theirs = [self.values(load, subject, key) for subject in pair]
+        both = ours.keys() & theirs.keys()
+        return ratio([ours[number] for number in both], [theirs[number] for number in both])
 
 
 def table(rows: Iterable[list[str]]) -> str:
@@ -137,9 +136,15 @@ def with_range(values: list[float]) -> str:
 
 
 def ratio(ours: list[float] | None, theirs: list[float] | None) -> str:
-    if not ours or not theirs:
+    """The ratio of the medians and its range over the rounds; "unclear" if that range has 1."""
+    if not ours or not theirs or not all(theirs):
         return "–"
-    return f"**{amount(statistics.median(ours) / statistics.median(theirs))}×**"
+    middle = f"{amount(statistics.median(ours) / statistics.median(theirs), 2)}×"
+    each = [above / below for above, below in zip(ours, theirs, strict=True)]
+    if len(each) == 1:
+        return middle
+    is_unclear = round(min(each), 1) <= 1 <= round(max(each), 2)  # as the range is shown
+    return f"{'unclear' if is_unclear else middle} ({amount(min(each), 2)}–{amount(max(each), 2)})"
 
 
 def amount(value: float, digits: int = 3) -> str:

@@ -23,7 +23,7 @@ from compare_documents import put_into
 from compare_rounds import P99_SAMPLES_MIN, ROUNDS_MIN, DisturbanceMeter, repeat_disturbed
 from compare_runs import bench
 from compare_setup import add_places, check_publishing, conditions
-from compare_tables import ratio, table, with_range
+from compare_tables import DIRECTIONS, ratio, table, with_range
 from compare_warmup import SLICE_SECONDS, has_settled, warm_up
 
 RECORDS, RECORD_BYTES = 10, 100
@@ -36,7 +36,7 @@ STARTS: dict[str, tuple[Callable[..., AbstractContextManager[Broker]], list[str]
     KAFKA_SYNCED: (kafka, [*ONE_NODE, "log.flush.interval.messages=1"]),
 }
 # The figures of the table, in its order.
-UNITS = {"rate": "transactions/s", "p50": "EndTxn, median, ms", "p99": "EndTxn, 99th percentile, ms"}
+UNITS = {"rate": "transactions/s ↑", "p50": "EndTxn, median, ms ↓", "p99": "EndTxn, p99, ms ↓"}
 
 
 class Load(NamedTuple):
@@ -161,7 +161,7 @@ def described(arguments: argparse.Namespace, still_warming: list[str]) -> str:
 
 def figures_table(measured: Measured) -> str:
     """A row for each figure and load. A figure that some round lacks is left out."""
-    lines = [["", TIDELOG, KAFKA, "ratio", KAFKA_SYNCED, "ratio"], ["---", *["--:"] * 5]]
+    lines = [[DIRECTIONS, TIDELOG, KAFKA, "ratio", KAFKA_SYNCED, "ratio"], ["---", *["--:"] * 5]]
     for key, unit in UNITS.items():
         for load, by_broker in measured.items():
             values = {name: [found[key] for found in rounds] for name, rounds in by_broker.items()

@@ -13,7 +13,7 @@ ROOT = Path(__file__).resolve().parents[3]
 sys.path.insert(0, str(ROOT / "scripts"))
 
 from compare_builds import Figures, answered, table
-from compare_documents import markers, part_in, parts_of, put_into
+from compare_documents import markers, part_in, parts_of, put_into, put_rows
 from compare_warmup import SLICES_MAX, warm_up
 
 
@@ -55,15 +55,21 @@ class Builds(unittest.TestCase):
 
 class Documents(unittest.TestCase):
     def test_only_what_stands_between_a_documents_own_markers_is_replaced(self) -> None:
-        begin, end = markers("figures")
+        begin, end = markers("cluster")
         with tempfile.TemporaryDirectory() as home:
             document = Path(home, "a.md")
             document.write_text(f"before\n{begin}old\n{end}after\n")
-            put_into(document, {"figures": "new\n", "generated": "tables\n"})
+            put_into(document, {"cluster": "new\n", "generated": "tables\n"})
             self.assertEqual(document.read_text(), f"before\n{begin}new\n{end}after\n")
             for broken in ["", begin, end + begin, begin + end + end]:
                 document.write_text(broken)
                 self.assertEqual(parts_of(document), [], broken)
+
+    def test_a_row_replaces_only_the_row_with_its_title(self) -> None:
+        document = Path(self.enterContext(tempfile.TemporaryDirectory()), "a.md")
+        document.write_text("| a | 1 |\n| b | 2 |\n".join(markers("failover")))
+        put_rows(document, "failover", "| c | 3 |\n| a | 4 |\n")
+        self.assertEqual(part_in(document, "failover"), "| a | 4 |\n| b | 2 |\n| c | 3 |\n")
 
     def test_a_document_without_markers_is_refused_before_anything_is_measured(self) -> None:
         command = [sys.executable, f"{ROOT}/scripts/compare.py", "--into", f"{ROOT}/LICENSE"]
@@ -75,7 +81,7 @@ class Documents(unittest.TestCase):
 
 class Summary(unittest.TestCase):
     def test_each_figure_of_the_readme_stands_in_the_tables(self) -> None:
-        headlines = part_in(ROOT / "README.md", "figures")
+        headlines = (ROOT / "README.md").read_text().split("## Performance\n")[1].split("\n## ")[0]
         tables = part_in(ROOT / "docs/performance.md", "generated")
         self.assertEqual(unknown_figures(headlines, tables), set())
         self.assertEqual(unknown_figures("1,234.5 of 99", tables), {"1,234.5"})

@@ -10,6 +10,7 @@ import unittest
 from pathlib import Path
 from typing import Any
 from unittest import mock
+from xml.etree import ElementTree
 
 ROOT = Path(__file__).resolve().parents[3]
 sys.path.insert(0, str(ROOT / "scripts"))
@@ -39,7 +40,7 @@ class InDirectory(unittest.TestCase):
     def setUp(self) -> None:
         self.out = Path(self.enterContext(tempfile.TemporaryDirectory()))
         self.page = self.out / "page.md"
-        parts = ["generated", "figures", "cluster", "failover"]
+        parts = ["generated", "cluster"]
         self.old_page = "".join("old\n".join(markers(part)) for part in parts)
         self.page.write_text(self.old_page)
 
@@ -63,23 +64,21 @@ class Publishing(InDirectory):
         done = self.publish()
         self.assertEqual((done.returncode, done.stderr), (0, ""))
         tables = part_in(self.page, "generated")
-        self.assertIn("| 100 partitions, batches of 16 KB: MB/s | 200 (100–300) | 400 (200–600) "
-                      "| **0.50×** (0.50–0.50) |", tables.splitlines())
+        self.assertIn("| 100 partitions, batches of 16 KB | 200 (100–300) | 400 (200–600) "
+                      "| 0.50× (0.50–0.50) |", tables.splitlines())
         self.assertEqual(("Goals" in done.stdout, "Goals" in tables), (True, False))
-        self.assertEqual(part_in(self.page, "figures").replace("\n  ", " ").splitlines(), [
-            "* **Write** to 100 partitions with default settings, in batches of 16 KB: 200 MB/s, "
-            "99th percentile 1.00 ms. Apache Kafka: 400 MB/s and 2.00 ms.",
-            "* **Start:** 50.0 ms until the first response, and 20.0 MiB of memory when idle. "
-            "Apache Kafka: 100 ms and 40.0 MiB.",
-            "* **Kafka wrote faster** in every round with: 100 partitions, batches of 16 KB.",
-            "* **Measured on** a box. Medians of 3 rounds on 2026-01-02. Build: `abc`.",
-        ])
 
-    def test_three_nodes_have_their_own_part_and_no_headline(self) -> None:
+    def test_measured_loads_are_charted_to_scale_beside_the_document(self) -> None:
+        self.assertEqual(self.publish().returncode, 0)
+        [chart] = self.out.glob("*.svg")
+        self.assertIn(f"]({chart.name})", part_in(self.page, "generated"))
+        widths = [bar.get("width") for bar in ElementTree.parse(chart).findall("{*}rect")]
+        self.assertEqual(widths, ["68.3", "136.7", "102.5", "205.0"])
+
+    def test_three_nodes_have_their_own_part_and_no_chart(self) -> None:
         self.assertEqual(self.publish(nodes=3).returncode, 0)
-        changed = [part_in(self.page, part) != "old\n"
-                   for part in ["generated", "figures", "cluster"]]
-        self.assertEqual(changed, [False, False, True])
+        changed = [part_in(self.page, part) != "old\n" for part in ["generated", "cluster"]]
+        self.assertEqual((changed, [*self.out.glob("*.svg")]), ([False, True], []))
 
     def test_a_failed_load_can_be_left_out(self) -> None:
         self.assertEqual(self.publish(flags=("--loads", "start"), errors=["gone"]).returncode, 0)
@@ -106,7 +105,7 @@ class Publishing(InDirectory):
             ("compare_transactions.py", "--rounds=2", "at least 3 rounds"),
             ("compare_transactions.py", "--rounds=3", "transactions: begin"),
             ("compare_failover.py", "--kafka-kills=1", "at least 3 rounds"),
-            ("compare_failover.py", "--partitions=3", "failover-all: begin"),
+            ("compare_failover.py", "--partitions=3", "failover: begin"),
         ]:
             with self.subTest(script=script, flag=flag):
                 done = run_script(script, flag, "--into", self.page)
@@ -131,10 +130,10 @@ class Publishing(InDirectory):
         rows = compare_transactions.figures_table(
             {load: {name: [*map(figures, rounds)] for name, rounds in commits.items()}})
         self.assertEqual(rows.splitlines()[2::2], [
-            "| 64 producers, version 2: transactions/s | 300 (200–400) | 200 (200–200) | **1.50×** "
-            "| 50.0 (49.0–50.0) | **6.00×** |",
-            "| 64 producers, version 2: EndTxn, 99th percentile, ms | 4.00 (4.00–4.00) "
-            "| 4.00 (4.00–4.00) | **1.00×** | – | – |"])
+            "| 64 producers, version 2: transactions/s ↑ | 300 (200–400) | 200 (200–200) "
+            "| unclear (1.0–2.0) | 50.0 (49.0–50.0) | 6.0× (4.0–8.2) |",
+            "| 64 producers, version 2: EndTxn, p99, ms ↓ | 4.00 (4.00–4.00) "
+            "| 4.00 (4.00–4.00) | unclear (1.0–1.0) | – | – |"])
         with self.assertRaisesRegex(SystemExit, "a marker is missing"):
             figures(400, "a marker is missing")
 

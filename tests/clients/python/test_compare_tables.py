@@ -19,7 +19,7 @@ from compare_clusters import KeptCluster, Topics
 from compare_goals import goals
 from compare_publish import tables
 from compare_runs import times, wait_or_interrupt
-from compare_tables import BEHIND, Report, Results, figures
+from compare_tables import BEHIND, Report, Results, figures, ratio
 
 LATENCY = {"p50": 1.0, "p99": 2.0}
 SUBJECTS = [{"name": "tidelog", "title": "Tidelog"},
@@ -86,17 +86,22 @@ class Tables(unittest.TestCase):
             "* Command: `scripts/compare --loads p4 --rounds 1 --duration 8 --warmup 90 --pairs X`",
             "* Runs that ended early at the limit on data: p4 of kafka",
             "* **Errors** in p4 of tidelog, round 1: gone, nothing was answered"])
-        self.assertIn("| 4 partitions, batches of 16 KB: MB/s | 50.0 | – |", lines)
+        self.assertIn("| 4 partitions, batches of 16 KB | – | 50.0 | – |", lines)
 
     def test_a_broker_that_falls_behind_is_marked_and_not_compared(self) -> None:
         def steady(rate: int, p50: float) -> Report:
             return {**report({"produce": measured(2 * rate, p50=p50)}), "settings": {"rate": "3000"}}
 
-        for rate, cells in [(2990, "600 | **0.0017×**"), (2900, f"{BEHIND} | –")]:
+        for rate, cells in [(2990, "600 | 0.0017×"), (2900, f"{BEHIND} | –")]:
             found = results(steady16_tidelog=steady(3000, 1), steady16_kafka=steady(rate, 600))
             shown = tables(found, is_published=False)
-            self.assertIn(f"| 16 partitions, steady 49 MB/s: median, ms | 1.00 | {cells} |", shown)
+            self.assertIn(f"| 16 partitions, steady 49 MB/s | 1.00 | {cells} |", shown)
             self.assertEqual("fell behind the schedule" in shown, BEHIND in cells)
+
+    def test_a_ratio_whose_range_includes_one_is_unclear(self) -> None:
+        for lowest, expected in [(0.5, "unclear (0.50–3.0)"), (1.02, "unclear (1.0–3.0)"),
+                                 (1.1, "2.0× (1.1–3.0)")]:
+            self.assertEqual(ratio([lowest, 2, 3], [1, 1, 1]), expected)
 
     def test_only_measured_goals_are_listed(self) -> None:
         found = results(p4_tidelog={"mb": 360}, disk_alone={"mb": 400},
