@@ -1,5 +1,6 @@
 # Alert rules for Prometheus. Every rule has a test in alerts_test.yml and a section in runbooks.md.
-# They expect the scrape job to be called "tidelog", and a scrape at least every 30 s:
+# runbook_url is a path in Tidelog's source tree. Prefix it with the URL of your copy to get links.
+# The rules expect the scrape job to be called "tidelog", and a scrape at least every 30 s:
 #   scrape_configs: [{job_name: tidelog, scrape_interval: 15s, static_configs: [{targets: ["host:9644"]}]}]
 groups:
   - name: tidelog-availability
@@ -11,7 +12,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} does not answer"
           description: "Prometheus got no metrics from {{ $labels.instance }} for a minute. The node, its machine or the network is down."
-          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#nodedown"
+          runbook_url: "docs/operations/runbooks.md#nodedown"
       # All nodes count the same: the metadata leader speaks for them.
       - alert: PartitionsWithoutLeader
         expr: tidelog_partitions_without_leader{job="tidelog"} > 0 and on (job, instance) tidelog_controller_active{job="tidelog"} == 1
@@ -20,7 +21,7 @@ groups:
         annotations:
           summary: "Partitions have no leader in the cluster of {{ $labels.instance }}"
           description: "Partitions that nobody can write or read: {{ $value }}. `tidelog status` names them and the missing brokers."
-          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#partitionswithoutleader"
+          runbook_url: "docs/operations/runbooks.md#partitionswithoutleader"
       - alert: TooFewReplicasInSync
         expr: tidelog_partitions_under_min_isr{job="tidelog"} > 0
         for: 1m
@@ -28,7 +29,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refuses writes: too few replicas are in sync"
           description: "Partitions that refuse writes with acks=all: {{ $value }}. Other nodes are down or too slow."
-          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#toofewreplicasinsync"
+          runbook_url: "docs/operations/runbooks.md#toofewreplicasinsync"
       - alert: UnderReplicated
         expr: tidelog_partitions_under_replicated{job="tidelog"} > 0
         for: 5m
@@ -36,7 +37,7 @@ groups:
         annotations:
           summary: "Partitions led by {{ $labels.instance }} have replicas that aren't in sync"
           description: "Partitions with such a replica: {{ $value }}. If one more node fails, they may refuse writes."
-          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#underreplicated"
+          runbook_url: "docs/operations/runbooks.md#underreplicated"
       # A follower that catches up stays quiet, however far behind it is.
       - alert: FollowerFallingBehind
         expr: tidelog_replication_lag_records{job="tidelog"} > 10000 and tidelog_replication_lag_records{job="tidelog"} > tidelog_replication_lag_records{job="tidelog"} offset 5m
@@ -45,7 +46,7 @@ groups:
         annotations:
           summary: "Node {{ $labels.follower }} keeps falling behind {{ $labels.instance }}"
           description: "It lacks {{ $value | humanize }} records of one partition, and the number keeps growing. At this pace it never catches up."
-          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#followerfallingbehind"
+          runbook_url: "docs/operations/runbooks.md#followerfallingbehind"
       # The least lag counts: one dead follower beside one that has everything is UnderReplicated.
       - alert: ReplicationStalled
         expr: min by (job, instance) (tidelog_replication_lag_records{job="tidelog"}) > 0 and on (job, instance) rate(tidelog_replication_bytes_out_total{job="tidelog"}[2m]) == 0
@@ -54,7 +55,7 @@ groups:
         annotations:
           summary: "No node copies records from {{ $labels.instance }}"
           description: "All of its followers lack records, and it has sent them nothing for five minutes. These records may be on this node only."
-          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#replicationstalled"
+          runbook_url: "docs/operations/runbooks.md#replicationstalled"
       # Restarting all nodes in turn moves each partition's leader away and back: twice.
       - alert: PartitionLeadersUnstable
         expr: sum by (job) (increase(tidelog_partition_elections_total{job="tidelog"}[30m])) > 3 * sum by (job) (tidelog_partitions{job="tidelog"})
@@ -62,14 +63,14 @@ groups:
         annotations:
           summary: "Partitions keep changing their leaders"
           description: "{{ $value | humanize }} changes in half an hour. Each interrupts clients for a moment. Some node keeps failing and returning."
-          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#partitionleadersunstable"
+          runbook_url: "docs/operations/runbooks.md#partitionleadersunstable"
       - alert: TruncatedRecords
         expr: tidelog_log_truncated_files{job="tidelog"} > 0
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has truncated records after an election with loss"
           description: "The node keeps a copy for 7 days. `tidelog wal truncated` lists and prints the records."
-          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#truncatedrecords"
+          runbook_url: "docs/operations/runbooks.md#truncatedrecords"
       - alert: ClockSkewed
         expr: abs(tidelog_clock_skew_seconds{job="tidelog"}) > 30
         for: 2m
@@ -77,7 +78,7 @@ groups:
         annotations:
           summary: "The clock of {{ $labels.instance }} is off by {{ $value | humanizeDuration }}"
           description: "Retention and expiry use the earlier time, so nothing is deleted early yet. A second wrong clock could delete records."
-          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#clockskewed"
+          runbook_url: "docs/operations/runbooks.md#clockskewed"
       - alert: OpenFilesNearLimit
         expr: process_open_fds{job="tidelog"} / process_max_fds{job="tidelog"} > 0.8
         for: 5m
@@ -85,7 +86,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is running out of file descriptors"
           description: "{{ $value | humanizePercentage }} of the file descriptors are in use. At the limit, the node refuses new connections."
-          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#openfilesnearlimit"
+          runbook_url: "docs/operations/runbooks.md#openfilesnearlimit"
       - alert: ConnectionsNearLimit
         expr: sum by (instance) (tidelog_connections{job="tidelog"}) / on (instance) sum by (instance) (tidelog_connections_limit{job="tidelog"}) > 0.8
         for: 5m
@@ -93,7 +94,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is running out of connections"
           description: "{{ $value | humanizePercentage }} of the allowed connections are open. At the limit, the node refuses new ones."
-          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#connectionsnearlimit"
+          runbook_url: "docs/operations/runbooks.md#connectionsnearlimit"
 
   - name: tidelog-clients
     rules:
@@ -105,7 +106,7 @@ groups:
         annotations:
           summary: "Writes to {{ $labels.topic }} keep failing"
           description: "{{ $value | humanize }} errors a second. tidelog_request_errors_total has their codes."
-          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#produceerrors"
+          runbook_url: "docs/operations/runbooks.md#produceerrors"
       - record: group_topic:tidelog_group_lag_records:sum
         expr: sum by (job, group, topic) (tidelog_group_lag_records{job="tidelog"})
       # No number of records suits every topic, so the age of the oldest unread record decides.
@@ -116,7 +117,7 @@ groups:
         annotations:
           summary: "The group {{ $labels.group }} keeps falling behind in {{ $labels.topic }}"
           description: "It has {{ $value | humanize }} unread records. The oldest is over five minutes old, and their number keeps growing."
-          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#consumerlaggrowing"
+          runbook_url: "docs/operations/runbooks.md#consumerlaggrowing"
 
   - name: tidelog-authorization
     rules:
@@ -127,7 +128,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} keeps refusing requests"
           description: "A client lacks a right. tidelog acl why shows which."
-          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#requestsrefused"
+          runbook_url: "docs/operations/runbooks.md#requestsrefused"
 
       - alert: AclsNotEnforced
         expr: tidelog_authorizer_observing{job="tidelog"} == 1
@@ -136,7 +137,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} does not enforce its ACLs"
           description: "authorizer.mode is observe, so every client can do anything."
-          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#aclsnotenforced"
+          runbook_url: "docs/operations/runbooks.md#aclsnotenforced"
 
       - alert: AuditLinesDropped
         expr: increase(tidelog_audit_lines_dropped_total{job="tidelog"}[30m]) > 0
@@ -144,7 +145,7 @@ groups:
         annotations:
           summary: "The audit log of {{ $labels.instance }} is incomplete"
           description: "Its disk is full, fails or is too slow."
-          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#auditlinesdropped"
+          runbook_url: "docs/operations/runbooks.md#auditlinesdropped"
 
   - name: tidelog-storage
     rules:
@@ -155,7 +156,7 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} will be full within six hours"
           description: "{{ $value | humanizePercentage }} of the data directory's disk is free, and the trend of the last hour uses that up."
-          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#diskfillingup"
+          runbook_url: "docs/operations/runbooks.md#diskfillingup"
       - alert: DiskAlmostFull
         expr: tidelog_storage_free_bytes{job="tidelog"} / tidelog_storage_total_bytes{job="tidelog"} < 0.05
         for: 1m
@@ -163,14 +164,14 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has almost no disk space left"
           description: "{{ $value | humanizePercentage }} of the data directory's disk is free. Once it is full, the node refuses writes."
-          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#diskalmostfull"
+          runbook_url: "docs/operations/runbooks.md#diskalmostfull"
       - alert: DiskFull
         expr: tidelog_wal_disk_full{job="tidelog"} == 1
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} refuses writes: its disk is full"
           description: "Producers get KAFKA_STORAGE_ERROR, which they retry, until there is space again. Acknowledged records are kept."
-          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#diskfull"
+          runbook_url: "docs/operations/runbooks.md#diskfull"
       - alert: WalSyncSlow
         expr: histogram_quantile(0.99, sum by (instance, le) (rate(tidelog_wal_fsync_duration_seconds_bucket{job="tidelog"}[5m]))) > 0.1
         for: 5m
@@ -178,7 +179,7 @@ groups:
         annotations:
           summary: "Syncs are slow on {{ $labels.instance }}"
           description: "One in a hundred syncs of the write-ahead log takes over {{ $value | humanizeDuration }}. Every acknowledged write waits for a sync."
-          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#walsyncslow"
+          runbook_url: "docs/operations/runbooks.md#walsyncslow"
       # WalSyncSlow can't see this: a sync is measured only when it ends.
       - alert: DiskHangs
         expr: tidelog_raft_log_sync_overdue{job="tidelog"} == 1
@@ -187,7 +188,7 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} hangs"
           description: "A sync has not returned for a minute. The node acknowledges no writes until it does."
-          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#diskhangs"
+          runbook_url: "docs/operations/runbooks.md#diskhangs"
       - alert: TombstonesWaitForReplica
         expr: tidelog_log_cleaner_tombstone_wait_seconds{job="tidelog"} > 86400
         for: 15m
@@ -195,14 +196,14 @@ groups:
         annotations:
           summary: "Compaction on {{ $labels.instance }} keeps tombstones for an absent replica"
           description: "After log.cleaner.replica.wait.max.ms they are removed, and the replica must copy its partitions again."
-          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#tombstoneswaitforreplica"
+          runbook_url: "docs/operations/runbooks.md#tombstoneswaitforreplica"
       - alert: LogDamaged
         expr: increase(tidelog_wal_corrupt_records_total{job="tidelog"}[10m]) + increase(tidelog_wal_damaged_ranges_total{job="tidelog"}[10m]) > 0 or tidelog_partitions_unavailable{job="tidelog"} + tidelog_partitions_damaged{job="tidelog"} > 0
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has damaged data on its disk"
           description: "The node refuses requests for damaged or lost records. /readyz names the partitions, and the node's log names the files."
-          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#logdamaged"
+          runbook_url: "docs/operations/runbooks.md#logdamaged"
 
   - name: tidelog-metadata
     rules:
@@ -213,7 +214,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} knows no metadata leader"
           description: "Topics and settings can't change through this node. Partitions work while their in-sync replicas reach each other."
-          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#raftnoleader"
+          runbook_url: "docs/operations/runbooks.md#raftnoleader"
       # A node reaches itself and those that it has a connection to. It may never have had any.
       - record: instance:tidelog_nodes_reached:count
         expr: 1 + (count by (job, instance) (tidelog_peer_connections{job="tidelog"} > 0) or on (job, instance) 0 * tidelog_raft_voters{job="tidelog"})
@@ -224,7 +225,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} reaches too few nodes for a majority"
           description: "Until more nodes return, topics and settings can't change, and partitions can't get a new leader."
-          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#raftmajoritylost"
+          runbook_url: "docs/operations/runbooks.md#raftmajoritylost"
       - alert: RaftNodeBehind
         expr: tidelog_raft_peer_lag_entries{job="tidelog"} > 1000
         for: 5m
@@ -232,14 +233,14 @@ groups:
         annotations:
           summary: "A node is far behind with the metadata"
           description: "The node with Raft id {{ $labels.peer }} lacks {{ $value }} entries of the metadata log. If it is a voter and another one fails, topics and settings can't change until it has caught up."
-          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#raftnodebehind"
+          runbook_url: "docs/operations/runbooks.md#raftnodebehind"
       - alert: RaftLeaderUnstable
         expr: increase(tidelog_raft_leader_changes_total{job="tidelog"}[10m]) > 5
         labels: {severity: warning}
         annotations:
           summary: "The metadata leader of {{ $labels.instance }} keeps changing"
           description: "{{ $value | humanize }} changes in ten minutes. Each time, topics and settings can't change for a moment."
-          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#raftleaderunstable"
+          runbook_url: "docs/operations/runbooks.md#raftleaderunstable"
       - alert: NodesUnreachable
         expr: instance:tidelog_nodes_reached:count < on (job, instance) tidelog_raft_voters{job="tidelog"} + on (job, instance) tidelog_raft_learners{job="tidelog"}
         for: 5m
@@ -247,7 +248,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} can't connect to all nodes of its cluster"
           description: "Nodes that it reaches, itself included: {{ $value }}."
-          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#nodesunreachable"
+          runbook_url: "docs/operations/runbooks.md#nodesunreachable"
       # Counts the minutes with such reads, not the reads. One read returns up to 256 KiB, so their
       # rate is low even for a node that is far behind. One catch-up falls into a few minutes at most.
       - alert: RaftWalFallbackHigh
@@ -256,7 +257,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} keeps reading metadata entries that are no longer in memory"
           description: "It did so in {{ $value }} of the last 30 minutes. Some node keeps falling behind, or too few entries are kept in memory."
-          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#raftwalfallbackhigh"
+          runbook_url: "docs/operations/runbooks.md#raftwalfallbackhigh"
       # A window as long as `for` would fire after a short burst of slow reads had ended.
       - alert: RaftWalFallbackSlow
         expr: histogram_quantile(0.99, sum by (instance, le) (rate(tidelog_raft_wal_fallback_duration_seconds_bucket{job="tidelog"}[2m]))) > 0.05
@@ -265,7 +266,7 @@ groups:
         annotations:
           summary: "Reads of old metadata entries are slow on {{ $labels.instance }}"
           description: "One in a hundred reads of entries that are no longer in memory takes over {{ $value | humanizeDuration }}."
-          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#raftwalfallbackslow"
+          runbook_url: "docs/operations/runbooks.md#raftwalfallbackslow"
 
   - name: tidelog-certificates
     rules:
@@ -277,14 +278,14 @@ groups:
         annotations:
           summary: "A certificate of {{ $labels.instance }} expires soon"
           description: "{{ $labels.subject }} in the {{ $labels.store }} of {{ $labels.listener }} expires in {{ $value | humanizeDuration }}."
-          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#certificateexpiring"
+          runbook_url: "docs/operations/runbooks.md#certificateexpiring"
       - alert: CertificateExpired
         expr: tidelog_tls_certificate_expiry_timestamp_seconds{job="tidelog", store="keystore"} <= time()
         labels: {severity: critical}
         annotations:
           summary: "A certificate of {{ $labels.instance }} has expired"
           description: "{{ $labels.listener }} presents {{ $labels.subject }}, so new connections fail."
-          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#certificateexpired"
+          runbook_url: "docs/operations/runbooks.md#certificateexpired"
       - alert: CertificateReloadFailing
         expr: tidelog_tls_reload_failing{job="tidelog"} == 1
         for: 5m
@@ -292,7 +293,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} can't use its keystore or truststore"
           description: "{{ $labels.listener }} keeps its previous certificates. The node would not start with these files."
-          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#certificatereloadfailing"
+          runbook_url: "docs/operations/runbooks.md#certificatereloadfailing"
 
       # A rolling restart that adds TLS should be over in less time.
       - alert: PlaintextPeersAllowed
@@ -302,7 +303,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} still admits nodes without TLS"
           description: "cluster.plaintext.allowed is true, so anyone who reaches the controller listener can act as a node."
-          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#plaintextpeersallowed"
+          runbook_url: "docs/operations/runbooks.md#plaintextpeersallowed"
 
   - name: tidelog-transactions
     rules:
@@ -314,7 +315,7 @@ groups:
         annotations:
           summary: "A transaction blocks consumers on {{ $labels.instance }}"
           description: "It has been open for {{ $value | humanizeDuration }}. Consumers with read_committed read nothing after its first record."
-          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#oldestopentransaction"
+          runbook_url: "docs/operations/runbooks.md#oldestopentransaction"
 
   - name: tidelog-logins
     rules:
@@ -326,7 +327,7 @@ groups:
         annotations:
           summary: "Logins keep failing on {{ $labels.instance }}"
           description: "More than 10 logins in 5 minutes were {{ $labels.result }} on the listener {{ $labels.listener }}."
-          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#loginsfailing"
+          runbook_url: "docs/operations/runbooks.md#loginsfailing"
 
   - name: tidelog-watchdog
     rules:
@@ -336,4 +337,4 @@ groups:
         annotations:
           summary: "Always fires"
           description: "Route this alert to a service that notifies you when it stops: Prometheus or Alertmanager is down then."
-          runbook_url: "https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#watchdog"
+          runbook_url: "docs/operations/runbooks.md#watchdog"

@@ -18,7 +18,7 @@ tests:
             exp_annotations:
               summary: a does not answer
               description: Prometheus got no metrics from a for a minute. The node, its machine or the network is down.
-              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#nodedown
+              runbook_url: docs/operations/runbooks.md#nodedown
       - {alertname: NodeDown, eval_time: 6m, exp_alerts: []}
 
   - name: PartitionsWithoutLeader fires once for a cluster, and not while a node restarts
@@ -40,7 +40,7 @@ tests:
             exp_annotations:
               summary: Partitions have no leader in the cluster of b
               description: "Partitions that nobody can write or read: 7. `tidelog status` names them and the missing brokers."
-              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#partitionswithoutleader
+              runbook_url: docs/operations/runbooks.md#partitionswithoutleader
       - {alertname: PartitionsWithoutLeader, eval_time: 6m, exp_alerts: []}
 
   - name: TruncatedRecords fires at once and ends with the last file
@@ -56,7 +56,7 @@ tests:
             exp_annotations:
               summary: a has truncated records after an election with loss
               description: The node keeps a copy for 7 days. `tidelog wal truncated` lists and prints the records.
-              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#truncatedrecords
+              runbook_url: docs/operations/runbooks.md#truncatedrecords
       - {alertname: TruncatedRecords, eval_time: 6m, exp_alerts: []}
 
   - name: TooFewReplicasInSync fires after a minute and resolves
@@ -73,7 +73,7 @@ tests:
             exp_annotations:
               summary: "a refuses writes: too few replicas are in sync"
               description: "Partitions that refuse writes with acks=all: 3. Other nodes are down or too slow."
-              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#toofewreplicasinsync
+              runbook_url: docs/operations/runbooks.md#toofewreplicasinsync
       - {alertname: TooFewReplicasInSync, eval_time: 6m, exp_alerts: []}
 
   - name: UnderReplicated stays quiet while a node restarts
@@ -90,7 +90,7 @@ tests:
             exp_annotations:
               summary: Partitions led by a have replicas that aren't in sync
               description: "Partitions with such a replica: 9. If one more node fails, they may refuse writes."
-              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#underreplicated
+              runbook_url: docs/operations/runbooks.md#underreplicated
       - {alertname: UnderReplicated, eval_time: 20m, exp_alerts: []}
 
   - name: FollowerFallingBehind fires for a lag that grows, not for one that falls or is small
@@ -109,7 +109,7 @@ tests:
             exp_annotations:
               summary: Node 2 keeps falling behind a
               description: It lacks 360k records of one partition, and the number keeps growing. At this pace it never catches up.
-              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#followerfallingbehind
+              runbook_url: docs/operations/runbooks.md#followerfallingbehind
       - {alertname: FollowerFallingBehind, eval_time: 25m, exp_alerts: []}
 
   - name: ReplicationStalled fires when records are due and no bytes flow, not for an idle leader
@@ -133,7 +133,7 @@ tests:
             exp_annotations:
               summary: No node copies records from a
               description: All of its followers lack records, and it has sent them nothing for five minutes. These records may be on this node only.
-              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#replicationstalled
+              runbook_url: docs/operations/runbooks.md#replicationstalled
       - {alertname: ReplicationStalled, eval_time: 17m, exp_alerts: []}
 
   - name: PartitionLeadersUnstable fires for a node that keeps going away, not for a restart of all
@@ -155,7 +155,7 @@ tests:
             exp_annotations:
               summary: Partitions keep changing their leaders
               description: 135 changes in half an hour. Each interrupts clients for a moment. Some node keeps failing and returning.
-              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#partitionleadersunstable
+              runbook_url: docs/operations/runbooks.md#partitionleadersunstable
       - {alertname: PartitionLeadersUnstable, eval_time: 130m, exp_alerts: []}
 
   - name: ClockSkewed fires for a clock that is ahead or behind, and not for a small skew
@@ -173,12 +173,12 @@ tests:
             exp_annotations:
               summary: The clock of a is off by 30d 0h 0m 0s
               description: Retention and expiry use the earlier time, so nothing is deleted early yet. A second wrong clock could delete records.
-              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#clockskewed
+              runbook_url: docs/operations/runbooks.md#clockskewed
           - exp_labels: {severity: warning, job: tidelog, instance: b}
             exp_annotations:
               summary: The clock of b is off by 1m 30s
               description: Retention and expiry use the earlier time, so nothing is deleted early yet. A second wrong clock could delete records.
-              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#clockskewed
+              runbook_url: docs/operations/runbooks.md#clockskewed
       - {alertname: ClockSkewed, eval_time: 8m, exp_alerts: []}
 
   - name: OpenFilesNearLimit
@@ -195,7 +195,7 @@ tests:
             exp_annotations:
               summary: a is running out of file descriptors
               description: 90% of the file descriptors are in use. At the limit, the node refuses new connections.
-              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#openfilesnearlimit
+              runbook_url: docs/operations/runbooks.md#openfilesnearlimit
       - {alertname: OpenFilesNearLimit, eval_time: 18m, exp_alerts: []}
 
   - name: ConnectionsNearLimit adds up the listeners
@@ -215,7 +215,7 @@ tests:
             exp_annotations:
               summary: a is running out of connections
               description: 90% of the allowed connections are open. At the limit, the node refuses new ones.
-              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#connectionsnearlimit
+              runbook_url: docs/operations/runbooks.md#connectionsnearlimit
       - {alertname: ConnectionsNearLimit, eval_time: 18m, exp_alerts: []}
 
   - name: CertificateExpiring ignores a short-lived certificate, and ends with the renewal
@@ -238,7 +238,7 @@ tests:
             exp_annotations:
               summary: A certificate of a expires soon
               description: CN=a in the keystore of SSL expires in 1d 0h 0m 0s.
-              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#certificateexpiring
+              runbook_url: docs/operations/runbooks.md#certificateexpiring
       - {alertname: CertificateExpiring, eval_time: 18m, exp_alerts: []}
 
   - name: CertificateExpired ignores an old CA in the truststore, and ends with the renewal
@@ -255,7 +255,7 @@ tests:
             exp_annotations:
               summary: A certificate of a has expired
               description: SSL presents CN=a, so new connections fail.
-              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#certificateexpired
+              runbook_url: docs/operations/runbooks.md#certificateexpired
       - {alertname: CertificateExpired, eval_time: 18m, exp_alerts: []}
 
   - name: CertificateReloadFailing ignores a key that is written after its certificate
@@ -272,7 +272,7 @@ tests:
             exp_annotations:
               summary: a can't use its keystore or truststore
               description: SSL keeps its previous certificates. The node would not start with these files.
-              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#certificatereloadfailing
+              runbook_url: docs/operations/runbooks.md#certificatereloadfailing
       - {alertname: CertificateReloadFailing, eval_time: 18m, exp_alerts: []}
 
   - name: PlaintextPeersAllowed ignores nodes without TLS, and a migration that ends
@@ -293,7 +293,7 @@ tests:
             exp_annotations:
               summary: a still admits nodes without TLS
               description: cluster.plaintext.allowed is true, so anyone who reaches the controller listener can act as a node.
-              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#plaintextpeersallowed
+              runbook_url: docs/operations/runbooks.md#plaintextpeersallowed
 
   - name: AclsNotEnforced ignores a migration that ends
     interval: 1m
@@ -309,7 +309,7 @@ tests:
             exp_annotations:
               summary: a does not enforce its ACLs
               description: authorizer.mode is observe, so every client can do anything.
-              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#aclsnotenforced
+              runbook_url: docs/operations/runbooks.md#aclsnotenforced
 
   - name: RequestsRefused ignores a single mistake, and ends with the refusals
     interval: 1m
@@ -325,7 +325,7 @@ tests:
             exp_annotations:
               summary: a keeps refusing requests
               description: A client lacks a right. tidelog acl why shows which.
-              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#requestsrefused
+              runbook_url: docs/operations/runbooks.md#requestsrefused
       - {alertname: RequestsRefused, eval_time: 38m, exp_alerts: []}
 
   - name: AuditLinesDropped fires for half an hour
@@ -342,7 +342,7 @@ tests:
             exp_annotations:
               summary: The audit log of a is incomplete
               description: Its disk is full, fails or is too slow.
-              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#auditlinesdropped
+              runbook_url: docs/operations/runbooks.md#auditlinesdropped
       - {alertname: AuditLinesDropped, eval_time: 40m, exp_alerts: []}
 
   - name: DiskAlmostFull
@@ -359,7 +359,7 @@ tests:
             exp_annotations:
               summary: a has almost no disk space left
               description: 4% of the data directory's disk is free. Once it is full, the node refuses writes.
-              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#diskalmostfull
+              runbook_url: docs/operations/runbooks.md#diskalmostfull
       - {alertname: DiskAlmostFull, eval_time: 12m, exp_alerts: []}
 
   - name: DiskFull fires at once
@@ -375,7 +375,7 @@ tests:
             exp_annotations:
               summary: "a refuses writes: its disk is full"
               description: Producers get KAFKA_STORAGE_ERROR, which they retry, until there is space again. Acknowledged records are kept.
-              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#diskfull
+              runbook_url: docs/operations/runbooks.md#diskfull
       - {alertname: DiskFull, eval_time: 3m, exp_alerts: []}
 
   - name: WalSyncSlow looks at the slowest hundredth, for five minutes
@@ -397,7 +397,7 @@ tests:
             exp_annotations:
               summary: Syncs are slow on a
               description: One in a hundred syncs of the write-ahead log takes over 130.4ms. Every acknowledged write waits for a sync.
-              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#walsyncslow
+              runbook_url: docs/operations/runbooks.md#walsyncslow
       - {alertname: WalSyncSlow, eval_time: 25m, exp_alerts: []}
 
   - name: TombstonesWaitForReplica fires after a day, and not while a node restarts
@@ -414,7 +414,7 @@ tests:
             exp_annotations:
               summary: Compaction on a keeps tombstones for an absent replica
               description: After log.cleaner.replica.wait.max.ms they are removed, and the replica must copy its partitions again.
-              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#tombstoneswaitforreplica
+              runbook_url: docs/operations/runbooks.md#tombstoneswaitforreplica
       - {alertname: TombstonesWaitForReplica, eval_time: 35m, exp_alerts: []}
 
   - name: LogDamaged fires when damage is found
@@ -433,7 +433,7 @@ tests:
             exp_annotations:
               summary: a has damaged data on its disk
               description: The node refuses requests for damaged or lost records. /readyz names the partitions, and the node's log names the files.
-              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#logdamaged
+              runbook_url: docs/operations/runbooks.md#logdamaged
       - {alertname: LogDamaged, eval_time: 20m, exp_alerts: []}
 
   - name: LogDamaged fires for as long as a partition refuses requests, whenever the damage was found
@@ -454,7 +454,7 @@ tests:
             exp_annotations:
               summary: a has damaged data on its disk
               description: The node refuses requests for damaged or lost records. /readyz names the partitions, and the node's log names the files.
-              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#logdamaged
+              runbook_url: docs/operations/runbooks.md#logdamaged
       - {alertname: LogDamaged, eval_time: 19m, exp_alerts: *damaged}
       - {alertname: LogDamaged, eval_time: 25m, exp_alerts: []}
 
@@ -472,7 +472,7 @@ tests:
             exp_annotations:
               summary: a knows no metadata leader
               description: Topics and settings can't change through this node. Partitions work while their in-sync replicas reach each other.
-              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#raftnoleader
+              runbook_url: docs/operations/runbooks.md#raftnoleader
       - {alertname: RaftNoLeader, eval_time: 9m, exp_alerts: []}
 
   - name: RaftMajorityLost fires where two of three voters are out of reach, also after a restart
@@ -492,7 +492,7 @@ tests:
             exp_annotations:
               summary: b reaches too few nodes for a majority
               description: Until more nodes return, topics and settings can't change, and partitions can't get a new leader.
-              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#raftmajoritylost
+              runbook_url: docs/operations/runbooks.md#raftmajoritylost
       - alertname: RaftMajorityLost
         eval_time: 7m
         exp_alerts:
@@ -500,7 +500,7 @@ tests:
             exp_annotations:
               summary: a reaches too few nodes for a majority
               description: Until more nodes return, topics and settings can't change, and partitions can't get a new leader.
-              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#raftmajoritylost
+              runbook_url: docs/operations/runbooks.md#raftmajoritylost
           - *no_majority_at_b
       - {alertname: RaftMajorityLost, eval_time: 14m, exp_alerts: []}
 
@@ -528,7 +528,7 @@ tests:
             exp_annotations:
               summary: A node is far behind with the metadata
               description: The node with Raft id 7 lacks 4000 entries of the metadata log. If it is a voter and another one fails, topics and settings can't change until it has caught up.
-              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#raftnodebehind
+              runbook_url: docs/operations/runbooks.md#raftnodebehind
       - {alertname: RaftNodeBehind, eval_time: 18m, exp_alerts: []}
 
   - name: RaftLeaderUnstable fires for one change a minute, not for a restart of every node
@@ -545,7 +545,7 @@ tests:
             exp_annotations:
               summary: The metadata leader of a keeps changing
               description: 10 changes in ten minutes. Each time, topics and settings can't change for a moment.
-              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#raftleaderunstable
+              runbook_url: docs/operations/runbooks.md#raftleaderunstable
       - {alertname: RaftLeaderUnstable, eval_time: 45m, exp_alerts: []}
 
   - name: NodesUnreachable fires for a node that is missed, not for one that was removed
@@ -569,7 +569,7 @@ tests:
             exp_annotations:
               summary: a can't connect to all nodes of its cluster
               description: "Nodes that it reaches, itself included: 2."
-              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#nodesunreachable
+              runbook_url: docs/operations/runbooks.md#nodesunreachable
       - {alertname: NodesUnreachable, eval_time: 18m, exp_alerts: []}
 
   - name: RaftWalFallbackHigh fires for one read every four minutes, from cache and disk together
@@ -586,7 +586,7 @@ tests:
             exp_annotations:
               summary: a keeps reading metadata entries that are no longer in memory
               description: It did so in 6 of the last 30 minutes. Some node keeps falling behind, or too few entries are kept in memory.
-              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#raftwalfallbackhigh
+              runbook_url: docs/operations/runbooks.md#raftwalfallbackhigh
       - {alertname: RaftWalFallbackHigh, eval_time: 36m, exp_alerts: []}
 
   - name: RaftWalFallbackHigh stays quiet for one long catch-up, and for two short ones with a restart
@@ -615,7 +615,7 @@ tests:
             exp_annotations:
               summary: Writes to refused keep failing
               description: 1 errors a second. tidelog_request_errors_total has their codes.
-              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#produceerrors
+              runbook_url: docs/operations/runbooks.md#produceerrors
       - {alertname: ProduceErrors, eval_time: 25m, exp_alerts: []}
 
   - name: ConsumerLagGrowing ignores a group that catches up, and one whose unread records are recent
@@ -636,7 +636,7 @@ tests:
             exp_annotations:
               summary: The group stuck keeps falling behind in t
               description: It has 200 unread records. The oldest is over five minutes old, and their number keeps growing.
-              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#consumerlaggrowing
+              runbook_url: docs/operations/runbooks.md#consumerlaggrowing
       - {alertname: ConsumerLagGrowing, eval_time: 27m, exp_alerts: []}
 
   - name: DiskFillingUp ignores a disk that is steady or has much room, and ends when space returns
@@ -657,7 +657,7 @@ tests:
             exp_annotations:
               summary: The disk of a will be full within six hours
               description: 25% of the data directory's disk is free, and the trend of the last hour uses that up.
-              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#diskfillingup
+              runbook_url: docs/operations/runbooks.md#diskfillingup
       - {alertname: DiskFillingUp, eval_time: 62m, exp_alerts: []}
 
   - name: DiskHangs ignores one overdue sync, and ends when the sync returns
@@ -673,7 +673,7 @@ tests:
             exp_annotations:
               summary: The disk of a hangs
               description: A sync has not returned for a minute. The node acknowledges no writes until it does.
-              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#diskhangs
+              runbook_url: docs/operations/runbooks.md#diskhangs
       - {alertname: DiskHangs, eval_time: 6m, exp_alerts: []}
 
   - name: RaftWalFallbackSlow fires on slow reads, not on many fast ones
@@ -694,7 +694,7 @@ tests:
             exp_annotations:
               summary: Reads of old metadata entries are slow on a
               description: One in a hundred reads of entries that are no longer in memory takes over 99.5ms.
-              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#raftwalfallbackslow
+              runbook_url: docs/operations/runbooks.md#raftwalfallbackslow
       - {alertname: RaftWalFallbackSlow, eval_time: 20m, exp_alerts: []}
 
   - name: LoginsFailing ignores a burst and accepted logins, and ends with the failures
@@ -712,7 +712,7 @@ tests:
             exp_annotations:
               summary: Logins keep failing on a
               description: More than 10 logins in 5 minutes were rejected on the listener L.
-              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#loginsfailing
+              runbook_url: docs/operations/runbooks.md#loginsfailing
       - {alertname: LoginsFailing, eval_time: 26m, exp_alerts: []}
 
   - name: Watchdog always fires
@@ -726,7 +726,7 @@ tests:
             exp_annotations:
               summary: Always fires
               description: "Route this alert to a service that notifies you when it stops: Prometheus or Alertmanager is down then."
-              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#watchdog
+              runbook_url: docs/operations/runbooks.md#watchdog
 
   - name: OldestOpenTransaction ignores transactions that time out, and ends with the transaction
     interval: 1m
@@ -742,5 +742,5 @@ tests:
             exp_annotations:
               summary: A transaction blocks consumers on a
               description: It has been open for 40m 0s. Consumers with read_committed read nothing after its first record.
-              runbook_url: https://github.com/tidelog/tidelog/blob/main/docs/operations/runbooks.md#oldestopentransaction
+              runbook_url: docs/operations/runbooks.md#oldestopentransaction
       - {alertname: OldestOpenTransaction, eval_time: 46m, exp_alerts: []}

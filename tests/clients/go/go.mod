@@ -1,4 +1,4 @@
-module tidelog.dev/clients
+module tidelog/clients
 
 go 1.26.0
 

@@ -9,7 +9,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"tidelog.dev/clients/judge"
+	"tidelog/clients/judge"
 )
 
 func main() {

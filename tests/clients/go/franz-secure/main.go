@@ -14,7 +14,7 @@ import (
 	"github.com/twmb/franz-go/pkg/sasl/plain"
 	"github.com/twmb/franz-go/pkg/sasl/scram"
 
-	"tidelog.dev/clients/judge"
+	"tidelog/clients/judge"
 )
 
 const saslHandshake = 17

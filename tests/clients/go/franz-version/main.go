@@ -11,7 +11,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 	"github.com/twmb/franz-go/pkg/kversion"
 
-	"tidelog.dev/clients/judge"
+	"tidelog/clients/judge"
 )
 
 func main() {

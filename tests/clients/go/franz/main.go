@@ -8,7 +8,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"tidelog.dev/clients/judge"
+	"tidelog/clients/judge"
 )
 
 const topic = "franz"

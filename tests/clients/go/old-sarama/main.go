@@ -9,7 +9,7 @@ import (
 
 	"github.com/Shopify/sarama"
 
-	"tidelog.dev/clients/judge"
+	"tidelog/clients/judge"
 )
 
 const topic = "old-sarama"

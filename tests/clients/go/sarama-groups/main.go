@@ -9,7 +9,7 @@ import (
 
 	"github.com/IBM/sarama"
 
-	"tidelog.dev/clients/judge"
+	"tidelog/clients/judge"
 )
 
 type program struct {

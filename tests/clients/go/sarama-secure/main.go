@@ -9,7 +9,7 @@ import (
 	"github.com/IBM/sarama"
 	"github.com/xdg-go/scram"
 
-	"tidelog.dev/clients/judge"
+	"tidelog/clients/judge"
 )
 
 func main() {

@@ -7,7 +7,7 @@ import (
 
 	"github.com/IBM/sarama"
 
-	"tidelog.dev/clients/judge"
+	"tidelog/clients/judge"
 )
 
 const topic = "outcomes"

@@ -8,7 +8,7 @@ import (
 
 	"github.com/IBM/sarama"
 
-	"tidelog.dev/clients/judge"
+	"tidelog/clients/judge"
 )
 
 const topic = "sarama"

@@ -10,7 +10,7 @@ import (
 
 	"github.com/segmentio/kafka-go"
 
-	"tidelog.dev/clients/judge"
+	"tidelog/clients/judge"
 )
 
 type program struct {

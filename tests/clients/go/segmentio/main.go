@@ -11,7 +11,7 @@ import (
 
 	"github.com/segmentio/kafka-go"
 
-	"tidelog.dev/clients/judge"
+	"tidelog/clients/judge"
 )
 
 const topic = "segmentio"
