@@ -219,7 +219,7 @@ impl AclHost {
                 write!(unused, "{a:x}:{b:x}:{c:x}:{d:x}:{e:x}:{f:x}:{g:x}:{h:x}")
             }
         };
-        written.expect("the longest address fits");
+        written.expect("an IP address must fit its text buffer");
         let length = AclHost::BYTES_MAX - unused.len();
         AclHost { text, length }
     }
@@ -227,7 +227,7 @@ impl AclHost {
     /// Returns the text.
     #[must_use]
     pub fn as_str(&self) -> &str {
-        str::from_utf8(&self.text[..self.length]).expect("an address is ASCII")
+        str::from_utf8(&self.text[..self.length]).expect("an IP address must be ASCII")
     }
 }
 

@@ -129,7 +129,9 @@ impl QuotaEntity {
                 _ => return Err(format!("{entity_type:?} is not user, client-id or ip")),
             };
             if name == Some("") {
-                return Err(format!("the {entity_type} is empty; name one, or the default"));
+                return Err(format!(
+                    "the {entity_type} is empty; give a name, or use the default entity"
+                ));
             }
             let name = name.map_or(EntityName::Default, |it| EntityName::Named(it.to_owned()));
             if slot.replace(name).is_some() {

@@ -17,7 +17,7 @@ impl FileBytes {
     /// Returns the range without its first `count` bytes.
     #[must_use]
     pub fn without_first(&self, count: usize) -> FileBytes {
-        assert!(count <= self.len, "no more can be left out than there is");
+        assert!(count <= self.len, "cannot skip {count} bytes of a {}-byte file region", self.len);
         let position = self.position + count as u64;
         FileBytes { file: Arc::clone(&self.file), position, len: self.len - count }
     }

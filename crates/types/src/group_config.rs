@@ -31,8 +31,8 @@ settings! {
         /// the record.
         dead_letter_copies_record: bool =
             "errors.deadletterqueue.copy.record.enable", Kind::Boolean, "false";
-        /// Topic for the records that a share group rejects or gives up. Its name must start with
-        /// `dlq.`, and it needs `errors.deadletterqueue.group.enable`.
+        /// Topic for the records that a share group rejects or fails to deliver. Its name must
+        /// start with `dlq.`, and it needs `errors.deadletterqueue.group.enable`.
         dead_letter_topic: DeadLetterTopic = "errors.deadletterqueue.topic.name",
             Kind::Form("nothing, or a topic name of the form dlq.NAME"), "";
         /// Longest time between two assignments of a share group, in milliseconds.
@@ -40,7 +40,7 @@ settings! {
         /// Where a share group starts in a topic that it has not read before.
         share_auto_offset_reset: AutoOffsetReset = "share.auto.offset.reset",
             Kind::Form("latest, earliest, or a duration such as by_duration:P1DT12H"), "latest";
-        /// Deliveries after which a share group gives a record up.
+        /// Maximum delivery attempts for a record in a share group.
         share_delivery_count_limit: u16 =
             "share.delivery.count.limit", Kind::Int { min: 2, max: 25 }, "5";
         /// Longest time between two heartbeats of a share consumer, in milliseconds.
@@ -48,7 +48,7 @@ settings! {
         /// Whether a share group gets the records of open and aborted transactions.
         share_isolation_level: String = "share.isolation.level",
             Kind::Choice(&["read_uncommitted", "read_committed"]), "read_uncommitted";
-        /// Most records of one partition that are delivered but not finished.
+        /// Maximum records of one partition that are delivered but not finished.
         share_partition_max_record_locks: u32 =
             "share.partition.max.record.locks", Kind::Int { min: 100, max: 10_000 }, "2000";
         /// Time after which a record that is neither acknowledged nor renewed is delivered again,

@@ -54,7 +54,7 @@ impl Principal {
     /// Returns the name without the type.
     #[must_use]
     pub fn name(&self) -> &str {
-        self.0.split_once(':').expect("every constructor requires a type").1
+        self.0.split_once(':').expect("a principal must have the form TYPE:NAME").1
     }
 
     /// Returns whether this is [`Principal::anonymous`].

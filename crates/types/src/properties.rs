@@ -38,8 +38,8 @@ pub fn read(text: &str) -> (Vec<Entry>, Vec<SyntaxError>) {
                 entries.push(Entry { line, key, value: value.trim().to_owned() });
             }
             _ => {
-                let what = "expected four hexadecimal digits behind \\u; a backslash itself is \
-                            written \\\\";
+                let what = "expected four hexadecimal digits after \\u; a backslash itself is \
+                     written \\\\";
                 mistakes.push(SyntaxError { line, what: what.to_owned() });
             }
         }

@@ -209,23 +209,8 @@ pub fn nearest(key: &str, properties: &[Property]) -> Option<&'static str> {
     let length = key.chars().count();
     let known = properties.iter().map(|property| property.key);
     let similar = known.filter(|known| known.chars().count().abs_diff(length) <= EDITS_MAX);
-    let near = similar.map(|known| (edit_distance(key, known), known));
+    let near = similar.map(|known| (strsim::levenshtein(key, known), known));
     near.min().filter(|(edits, _)| *edits <= EDITS_MAX).map(|(_, key)| key)
-}
-
-/// Returns the Levenshtein edit distance between two keys.
-fn edit_distance(from: &str, to: &str) -> usize {
-    let to: Vec<char> = to.chars().collect();
-    let mut row: Vec<usize> = (0..=to.len()).collect();
-    for (i, a) in from.chars().enumerate() {
-        let mut diagonal = std::mem::replace(&mut row[0], i + 1);
-        for (j, b) in to.iter().enumerate() {
-            let replaced = diagonal + usize::from(a != *b);
-            diagonal = row[j + 1];
-            row[j + 1] = replaced.min(row[j] + 1).min(row[j + 1] + 1);
-        }
-    }
-    row[to.len()]
 }
 
 /// Defines a struct of settings. Each field declares its description, key, kind and default,
@@ -272,7 +257,7 @@ macro_rules! settings {
                     $($key => {
                         self.$field = <$type>::read(text).ok_or_else(|| property.invalid(text))?;
                     })*
-                    _ => unreachable!("the table has this key"),
+                    _ => unreachable!("setting {key} has no field"),
                 }
                 Ok(())
             }
@@ -287,7 +272,7 @@ macro_rules! settings {
         impl Default for $name {
             fn default() -> Self {
                 use $crate::setting_definition::PropertyValue as _;
-                $name { $($field: <$type>::read($default).expect("a default fits its type"),)* }
+                $name { $($field: <$type>::read($default).expect("a default must be valid"),)* }
             }
         }
     };

@@ -24,7 +24,7 @@ settings! {
         /// Level of lz4 when the broker compresses.
         compression_lz4_level: i32 = "compression.lz4.level", Kind::Int { min: 1, max: 17 }, "9";
         /// How stored batches are compressed. `producer` keeps what each producer chose; with
-        /// anything else the broker compresses again, which takes processor time.
+        /// anything else the broker recompresses, which costs CPU time.
         compression_type: String = "compression.type",
             Kind::Choice(&["uncompressed", "zstd", "lz4", "snappy", "gzip", "producer"]),
             "producer";
@@ -37,8 +37,8 @@ settings! {
         /// Lets share groups write records that they could not deliver to this topic (KIP-1191).
         errors_deadletterqueue_group_enable: bool =
             "errors.deadletterqueue.group.enable", Kind::Boolean, "false";
-        /// How long the files of a deleted segment stay on disk at least, in milliseconds. Some
-        /// stay for five minutes more, to be used again.
+        /// Minimum time that the files of a deleted segment stay on disk, in milliseconds. Some
+        /// stay for five minutes more, for reuse.
         file_delete_delay_ms: i64 = "file.delete.delay.ms", COUNT_LONG, "60000";
         /// Records after which Kafka syncs the log.
         flush_messages: i64 =
@@ -71,22 +71,24 @@ settings! {
         /// Size of the largest record batch that the topic accepts, in bytes after compression.
         /// Raise it if producers get MESSAGE_TOO_LARGE.
         max_message_bytes: u32 = "max.message.bytes", COUNT_INT, "1048588";
-        /// How far a record's time may lie in the future, in milliseconds. Later records are
+        /// How far a record's timestamp may be in the future, in milliseconds. Later records are
         /// refused; check the producer's clock.
         message_timestamp_after_max_ms: i64 =
             "message.timestamp.after.max.ms", COUNT_LONG, "3600000";
-        /// How far a record's time may lie in the past, in milliseconds. Older records are refused.
+        /// How far a record's timestamp may be in the past, in milliseconds. Older records are
+        /// refused.
         message_timestamp_before_max_ms: i64 =
             "message.timestamp.before.max.ms", COUNT_LONG, "9223372036854775807";
-        /// Which time a record gets: `CreateTime` is the producer's, `LogAppendTime` the broker's.
+        /// Which timestamp a record gets: `CreateTime` is the producer's, `LogAppendTime` the
+        /// broker's.
         message_timestamp_type: String = "message.timestamp.type",
             Kind::Choice(&["CreateTime", "LogAppendTime"]), "CreateTime";
-        /// Part of a log that must be new since its last compaction before it is compacted again.
-        /// Lower values save disk space and cost more reading and writing.
+        /// Fraction of a log that must be uncompacted before it is compacted again. Lower values
+        /// save disk space and cost more reading and writing.
         min_cleanable_dirty_ratio: f64 =
             "min.cleanable.dirty.ratio", Kind::Double { min: 0.0, max: 1.0 }, "0.5";
-        /// How long compaction leaves a new record alone, in milliseconds. Raise it if consumers
-        /// must see every change of a key.
+        /// How long a new record stays uncompacted, in milliseconds. Raise it if consumers must see
+        /// every change of a key.
         min_compaction_lag_ms: i64 = "min.compaction.lag.ms", COUNT_LONG, "0";
         /// Replicas that must be in sync for a write with `acks=all`. A number above the topic's
         /// replicas counts as all of them.
@@ -110,19 +112,19 @@ settings! {
         retention_bytes: i64 = "retention.bytes", COUNT_OR_UNLIMITED, "-1";
         /// How long records are kept, in milliseconds; -1 keeps them forever.
         retention_ms: i64 = "retention.ms", COUNT_OR_UNLIMITED, "604800000";
-        /// Size at which a segment file is closed and the next one begun, in bytes. Old records are
-        /// deleted by whole segments, so smaller ones free space sooner.
+        /// Size at which the active segment is rolled, in bytes. Old records are deleted by whole
+        /// segments, so smaller ones free space sooner.
         segment_bytes: u32 =
             "segment.bytes", Kind::Int { min: 1024, max: i32::MAX as i64 }, "1073741824";
         /// Largest size of a segment's index, in bytes.
         segment_index_bytes: i32 =
             "segment.index.bytes", Kind::Int { min: 4, max: i32::MAX as i64 }, "10485760";
-        /// Segments close earlier by a random time of up to this many milliseconds, so that not all
-        /// close at once.
+        /// Segments roll earlier by a random time of up to this many milliseconds, so that not all
+        /// roll at once.
         segment_jitter_ms: i64 = "segment.jitter.ms", COUNT_LONG, "0";
-        /// Age at which a segment file is closed and the next one begun, in milliseconds.
+        /// Age at which the active segment is rolled, in milliseconds.
         segment_ms: i64 = "segment.ms", Kind::Long { min: 1, max: i64::MAX }, "604800000";
-        /// Lets a replica that lacks records become leader if no other replica can. Those records
+        /// Lets an out-of-sync replica become leader as a last resort. The records that it lacks
         /// are lost.
         unclean_leader_election_enable: bool =
             "unclean.leader.election.enable", Kind::Boolean, "false";
@@ -205,8 +207,8 @@ pub enum TopicSettingError {
     },
     /// `min.compaction.lag.ms` is greater than `max.compaction.lag.ms`.
     #[error(
-        "min.compaction.lag.ms = {min_ms} is more than max.compaction.lag.ms = {max_ms}: set both \
-         so that it is not"
+        "min.compaction.lag.ms = {min_ms} is more than max.compaction.lag.ms = {max_ms}: lower \
+         the minimum or raise the maximum"
     )]
     CompactionLags {
         /// The value of `min.compaction.lag.ms`.
@@ -240,7 +242,7 @@ impl TopicSettings {
             return Err(PropertyError::Unknown { key: key.to_owned(), nearest }.into());
         };
         property.check(value)?;
-        match TopicSettings::support(key).expect("every key is in both tables") {
+        match TopicSettings::support(key).expect("a topic setting must have a support level") {
             Support::Honoured | Support::Accepted(_) => Ok(()),
             Support::NotYet(_) if property.is_default(value) => Ok(()),
             Support::NotYet(reason) => {
@@ -288,7 +290,7 @@ impl TopicSettings {
             "lz4" => Some(Compression::Lz4),
             "zstd" => Some(Compression::Zstd),
             kept => {
-                assert_eq!(kept, "producer", "a setting has one of the values it is checked for");
+                assert_eq!(kept, "producer", "compression.type has an unknown value");
                 None
             }
         }
