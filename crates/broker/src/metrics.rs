@@ -16,10 +16,13 @@ use std::{
 };
 
 use prometheus::{
-    Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts,
-    Registry,
+    Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, Opts, Registry,
 };
-use tidelog_base::{lock, metrics_table};
+use tidelog_base::{
+    lock,
+    metrics::{counter, counters, gauge, gauges, register},
+    metrics_table,
+};
 use tidelog_net::request_handler_trait::Phase;
 use tidelog_protocol::{ApiKey, api_versions::TABLE};
 use tidelog_types::ErrorCode;
@@ -341,7 +344,7 @@ fn register_apis(registry: &Registry) -> Result<Vec<ApiMetrics>, prometheus::Err
             phases: OnceLock::new(),
             all_phases: all.phases.clone(),
             errors: ErrorCode::ALL.iter().map(|_| OnceLock::new()).collect(),
-            errors_by_code: register_metric(registry, IntCounterVec::new(errors, &["error"])?)?,
+            errors_by_code: register(registry, IntCounterVec::new(errors, &["error"])?)?,
         });
     }
     Ok(apis)
@@ -364,32 +367,6 @@ metrics_table! {
     }
 }
 
-fn counter(registry: &Registry, name: &str, help: &str) -> Result<IntCounter, prometheus::Error> {
-    register_metric(registry, IntCounter::new(name, help)?)
-}
-
-fn gauge(registry: &Registry, name: &str, help: &str) -> Result<IntGauge, prometheus::Error> {
-    register_metric(registry, IntGauge::new(name, help)?)
-}
-
-fn counters(
-    registry: &Registry,
-    name: &str,
-    help: &str,
-    labels: &[&str],
-) -> Result<IntCounterVec, prometheus::Error> {
-    register_metric(registry, IntCounterVec::new(Opts::new(name, help), labels)?)
-}
-
-fn gauges(
-    registry: &Registry,
-    name: &str,
-    help: &str,
-    labels: &[&str],
-) -> Result<IntGaugeVec, prometheus::Error> {
-    register_metric(registry, IntGaugeVec::new(Opts::new(name, help), labels)?)
-}
-
 fn durations(
     registry: &Registry,
     name: &str,
@@ -397,15 +374,7 @@ fn durations(
     labels: &[&str],
 ) -> Result<HistogramVec, prometheus::Error> {
     let opts = HistogramOpts::new(name, help).buckets(SECONDS.to_vec());
-    register_metric(registry, HistogramVec::new(opts, labels)?)
-}
-
-fn register_metric<M>(registry: &Registry, metric: M) -> Result<M, prometheus::Error>
-where
-    M: prometheus::core::Collector + Clone + 'static,
-{
-    registry.register(Box::new(metric.clone()))?;
-    Ok(metric)
+    register(registry, HistogramVec::new(opts, labels)?)
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use std::{
     net::SocketAddr,
     process,
     sync::{
-        Arc, Mutex, OnceLock, PoisonError,
+        Arc, Mutex, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
     thread::JoinHandle,
@@ -15,6 +15,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use kafka_protocol::protocol::StrBytes;
+use tidelog_base::lock;
 use tidelog_metadata::{
     MetadataImage,
     record::{Endpoint, PartitionRegistration},
@@ -235,7 +236,7 @@ impl Broker {
         if let Some(replication) = &self.replication {
             replication.stop();
         }
-        let thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let thread = lock(&self.thread).take();
         if thread.is_some_and(|thread| thread.join().is_err()) {
             process::abort(); // the thread panicked, so its state is lost
         }

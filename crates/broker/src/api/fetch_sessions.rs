@@ -9,12 +9,13 @@
 use std::{
     collections::BTreeMap,
     mem,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     task::{Context, Poll},
     time::Duration,
 };
 
 use kafka_protocol::protocol::StrBytes;
+use tidelog_base::lock;
 use tidelog_protocol::{
     TopicRef,
     fetch::{FetchPartition, FetchRequest},
@@ -201,7 +202,7 @@ impl FetchSessions {
 
     fn cache(&self) -> MutexGuard<'_, Cache> {
         // Only a failed assertion can panic under this lock.
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.cache)
     }
 }
 
@@ -362,7 +363,7 @@ impl Session {
 
     fn state(&self) -> MutexGuard<'_, WatchedSession> {
         // Only a failed assertion can panic under this lock.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 }
 

@@ -7,7 +7,7 @@ use std::{
     time::Instant,
 };
 
-use tidelog_base::{ClientLog};
+use tidelog_base::ClientLog;
 use tidelog_types::BrokerId;
 use tracing::{field, info, warn};
 

@@ -1,13 +1,19 @@
 //! Helpers that all other folders may use: clocks, blocking work, random ids and shared limits.
 
-pub(crate) mod backoff;
 pub(crate) mod clock;
 pub(crate) mod decompression_limits;
 mod safe_deletion_time;
 pub(crate) mod spawn_blocking;
 pub(crate) mod timer_thread;
 
+use std::time::Duration;
+
+use tidelog_base::Backoff;
 use tidelog_types::Uuid;
+
+/// The initial backoff of a retry loop.
+pub(crate) const RETRY_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(10), Duration::from_secs(1));
 
 /// Returns a random version 4 UUID whose text form doesn't start with `-`, like a command-line
 /// flag.

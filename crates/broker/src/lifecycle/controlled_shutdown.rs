@@ -1,7 +1,8 @@
 //! Controlled shutdown: a stopping broker hands over its leaderships before it exits.
 
-use std::{sync::PoisonError, time::Duration};
+use std::time::Duration;
 
+use tidelog_base::lock;
 use tidelog_raft::{GroupStatus, Role};
 use tokio::{
     sync::{Semaphore, SemaphorePermit},
@@ -67,7 +68,7 @@ impl Cluster {
             let _ = runtime.block_on(async { timeout(TRANSFER_TIMEOUT, handed_over).await });
         }
         self.shutting_down.send_replace(true);
-        let task = self.lifecycle_task.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let task = lock(&self.lifecycle_task).take();
         let Some(task) = task.filter(|_| !is_raft_leader()) else { return };
         if runtime.block_on(async { timeout(HANDOVER_TIMEOUT, task).await }).is_err() {
             debug!("others did not take over in time what this broker leads");

@@ -10,13 +10,14 @@ use std::{
     collections::BTreeMap,
     convert::Infallible,
     sync::{
-        Mutex, MutexGuard, PoisonError,
+        Mutex,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::{Duration, Instant},
 };
 
 use arc_swap::ArcSwap;
+use tidelog_base::lock;
 use tidelog_metadata::{MetadataImage, image::TopicImage, record::PartitionRegistration};
 use tidelog_peers::Request;
 use tidelog_types::{BrokerId, TopicIdPartition};
@@ -285,10 +286,6 @@ impl BrokerLease {
         }
         found
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Converts a duration to milliseconds, the unit of the peer protocol and the lease.

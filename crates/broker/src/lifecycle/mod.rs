@@ -11,7 +11,7 @@ mod voter_clock_polling;
 
 use std::{
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -19,6 +19,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use crossbeam::channel::{Sender, TrySendError};
+use tidelog_base::lock;
 use tidelog_metadata::{MetadataImage, MovePlan, ProducerIdBlock, RegisterBrokerRequest};
 use tidelog_peers::{Heartbeat, PeerService, Peers, Response, RpcError};
 use tidelog_raft::{RaftHandle, Role};
@@ -151,7 +152,7 @@ impl Cluster {
         self.peers.runtime().spawn(watch_deaths(Arc::clone(self)));
         self.peers.runtime().spawn(poll_voter_clocks(Arc::clone(self)));
         let task = self.peers.runtime().spawn(keep_registered(lifecycle));
-        *self.lifecycle_task.lock().unwrap_or_else(PoisonError::into_inner) = Some(task);
+        *lock(&self.lifecycle_task) = Some(task);
     }
 
     /// Records that this node is the active controller in `term`, or, with 0, that it has resigned.

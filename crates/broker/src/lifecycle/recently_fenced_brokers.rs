@@ -2,10 +2,11 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Mutex, PoisonError},
+    sync::Mutex,
     time::{Duration, Instant},
 };
 
+use tidelog_base::lock;
 use tidelog_metadata::{MetadataDelta, MetadataImage};
 use tidelog_types::BrokerId;
 
@@ -29,7 +30,7 @@ struct BrokerStates {
 impl RecentlyFenced {
     /// Applies a metadata change.
     pub fn apply_delta(&self, image: &MetadataImage, delta: &MetadataDelta) {
-        let mut states = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut states = lock(&self.0);
         let BrokerStates { alive, fenced_at } = &mut *states;
         for id in &delta.brokers {
             let known = image.cluster().broker(*id);
@@ -44,7 +45,7 @@ impl RecentlyFenced {
     }
 
     pub fn within(&self, time: Duration) -> Vec<BrokerId> {
-        let states = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let states = lock(&self.0);
         let recent = states.fenced_at.iter().filter(|(_, fenced_at)| fenced_at.elapsed() < time);
         recent.map(|(id, _)| *id).collect()
     }

@@ -1,8 +1,9 @@
 //! Notifies a coordinator's event loop of new metadata, and of shutdown.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use arc_swap::ArcSwap;
+use tidelog_base::lock;
 use tokio::sync::Notify;
 
 use super::coordinator_metadata::CoordinatorMetadata;
@@ -51,6 +52,6 @@ impl CoordinatorMailbox {
 
     fn with_state<T>(&self, access: impl FnOnce(&mut MailboxState) -> T) -> T {
         // Nothing panics under this lock.
-        access(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
+        access(&mut lock(&self.state))
     }
 }

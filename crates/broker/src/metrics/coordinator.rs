@@ -1,6 +1,7 @@
 //! The metrics that the coordinator runtime updates. Each coordinator registers its own set.
 
 use prometheus::{Histogram, HistogramOpts, IntCounter, IntGauge, Registry};
+use tidelog_base::metrics::register;
 
 /// Histogram buckets for the time to load a shard, in seconds.
 const LOAD_SECONDS: &[f64] = &[0.001, 0.01, 0.1, 0.5, 1.0, 5.0, 30.0, 120.0];
@@ -99,13 +100,4 @@ impl CoordinatorMetrics {
             )?,
         })
     }
-}
-
-/// Registers a metric and returns it.
-pub(super) fn register<M>(registry: &Registry, metric: M) -> Result<M, prometheus::Error>
-where
-    M: prometheus::core::Collector + Clone + 'static,
-{
-    registry.register(Box::new(metric.clone()))?;
-    Ok(metric)
 }

@@ -3,12 +3,13 @@
 use std::sync::{Arc, Mutex};
 
 use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry};
+use tidelog_base::metrics::register;
 use tidelog_coordinator::RebalanceCause;
 use tidelog_protocol::node_report_tagged_field::StalledGroup;
 
 use super::{
     activity::lag_history::LagHistory,
-    coordinator::{CoordinatorMetrics, register},
+    coordinator::CoordinatorMetrics,
     series_table::{SeriesTable, gauge_table},
     share_groups::ShareMetrics,
 };

@@ -1,9 +1,10 @@
 //! The metrics of logins.
 
 use prometheus::{IntCounter, IntCounterVec};
-use tidelog_base::metrics_table;
-
-use super::{counter, counters};
+use tidelog_base::{
+    metrics::{counter, counters},
+    metrics_table,
+};
 
 metrics_table! {
     /// The metrics of logins.

@@ -15,8 +15,7 @@ use prometheus::{
     core::{Collector, Desc},
     proto::{Counter, Gauge, LabelPair, Metric, MetricFamily, MetricType},
 };
-
-use super::register_metric;
+use tidelog_base::metrics::register;
 
 /// The series of one metric with `LABELS` labels. Clones share them.
 #[derive(Debug, Clone)]
@@ -33,7 +32,7 @@ pub(super) fn gauge_table<const LABELS: usize>(
     help: &str,
     labels: [&str; LABELS],
 ) -> Result<SeriesTable<LABELS>, prometheus::Error> {
-    register_metric(registry, SeriesTable::new(MetricType::GAUGE, name, help, labels)?)
+    register(registry, SeriesTable::new(MetricType::GAUGE, name, help, labels)?)
 }
 
 /// Registers a table of counters with one label.
@@ -43,7 +42,7 @@ pub(super) fn counter_table(
     help: &str,
     label: &str,
 ) -> Result<SeriesTable<1>, prometheus::Error> {
-    register_metric(registry, SeriesTable::new(MetricType::COUNTER, name, help, [label])?)
+    register(registry, SeriesTable::new(MetricType::COUNTER, name, help, [label])?)
 }
 
 impl<const LABELS: usize> SeriesTable<LABELS> {

@@ -1,8 +1,7 @@
 //! The metrics of the share groups that read this broker's partitions.
 
 use prometheus::{IntCounter, IntCounterVec, IntGauge, Opts, Registry};
-
-use super::coordinator::register;
+use tidelog_base::metrics::register;
 
 /// What share consumers do with records, and the memory that takes.
 #[derive(Debug)]

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use prometheus::{Gauge, IntCounter, IntCounterVec, IntGauge, Opts, Registry};
+use tidelog_base::metrics::register;
 
-use super::coordinator::{CoordinatorMetrics, register};
+use super::coordinator::CoordinatorMetrics;
 
 const TOPIC: &str = "__transaction_state";
 

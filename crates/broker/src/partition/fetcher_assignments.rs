@@ -5,10 +5,11 @@
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
     mem,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
 
+use tidelog_base::lock;
 use tidelog_types::{BrokerId, TopicIdPartition, replication_messages::DurableOffsets};
 use tokio::sync::Notify;
 
@@ -166,9 +167,4 @@ impl LeaderAssignment {
         lock(&self.state).changes.insert(id, partition);
         self.changed.notify_one();
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Nothing panics under these locks.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -2,9 +2,10 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Mutex, MutexGuard},
 };
 
+use tidelog_base::lock;
 use tidelog_types::{LeaderEpoch, TopicIdPartition, replication_messages::LogConflict};
 use tokio::sync::Notify;
 
@@ -35,6 +36,6 @@ impl LogConflicts {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<TopicIdPartition, LeaderEpoch>> {
-        self.queued.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.queued)
     }
 }

@@ -32,10 +32,11 @@ pub(crate) mod transaction_watch;
 mod wal_callbacks;
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, Weak},
     time::Duration,
 };
 
+use tidelog_base::lock;
 use tidelog_replica::{ActiveProducer, EpochEnd, Replica, Wakes};
 pub use tidelog_replica::{Leadership, TransactionError, VerificationGuard};
 use tidelog_types::{
@@ -296,15 +297,15 @@ impl PartitionInner {
         #[cfg(test)]
         LOCKS_TAKEN.set(LOCKS_TAKEN.get() + 1);
         // Only a failed assertion can panic under this lock, and that ends the process.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     fn lock_apply(&self) -> MutexGuard<'_, ()> {
-        self.apply_lock.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.apply_lock)
     }
 
     fn lock_role(&self) -> MutexGuard<'_, ()> {
-        self.role_lock.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.role_lock)
     }
 
     /// Returns the log, or `None` once the partition has been dropped.

@@ -7,7 +7,7 @@ use std::{
     collections::BTreeSet,
     mem,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard,
         atomic::{AtomicBool, AtomicI16, AtomicU64, AtomicUsize, Ordering},
     },
     task::{Context, Poll},
@@ -15,6 +15,7 @@ use std::{
 
 use atomic_waker::AtomicWaker;
 use smallvec::SmallVec;
+use tidelog_base::lock;
 pub use tidelog_replica::WatchAction;
 use tidelog_replica::{delayed_requests, fetch_session::Slot};
 use tidelog_types::ErrorCode;
@@ -223,7 +224,7 @@ impl FetchWait {
 
     fn changed(&self) -> MutexGuard<'_, BTreeSet<Slot>> {
         // Nothing panics under this lock.
-        self.changed.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.changed)
     }
 }
 

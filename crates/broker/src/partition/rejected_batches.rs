@@ -11,11 +11,12 @@ use std::{
     collections::HashMap,
     hash::{BuildHasher as _, RandomState},
     sync::{
-        Mutex, MutexGuard, PoisonError,
+        Mutex, MutexGuard,
         atomic::{AtomicBool, Ordering},
     },
 };
 
+use tidelog_base::lock;
 use tidelog_net::request_handler_trait::CloseReason;
 use tidelog_protocol::TopicRef;
 use tidelog_replica::producer_state::BATCHES_PER_PRODUCER;
@@ -172,7 +173,7 @@ impl Rejections {
 
     fn lock(&self) -> MutexGuard<'_, RejectedBatches> {
         // Nothing panics under this lock.
-        self.batches.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.batches)
     }
 }
 

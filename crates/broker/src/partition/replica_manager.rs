@@ -8,11 +8,12 @@ mod topic_map;
 use std::{
     collections::BTreeSet,
     mem,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, OnceLock},
     time::Duration,
 };
 
 use arc_swap::{ArcSwap, Guard};
+use tidelog_base::lock;
 use tidelog_metadata::MetadataImage;
 use tidelog_replica::replica::OPEN_TRANSACTIONS_MAX;
 use tidelog_types::{
@@ -277,7 +278,7 @@ impl ReplicaManager {
 
     fn lock_pending_reopen(&self) -> MutexGuard<'_, BTreeSet<TopicId>> {
         // Nothing panics under this lock.
-        self.pending_reopen.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.pending_reopen)
     }
 
     /// Removes a log whose topic was deleted.

@@ -2,11 +2,13 @@
 
 use std::{
     sync::{
-        Mutex, PoisonError,
+        Mutex,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
+
+use tidelog_base::lock;
 
 use crate::config::BrokerSettings;
 
@@ -56,7 +58,7 @@ impl Throttle {
     pub fn set(&self, rate: i64) {
         let rate = if rate == i64::MAX { u64::MAX } else { rate.unsigned_abs().max(1) };
         self.rate.store(rate, Ordering::Relaxed);
-        *self.free_at.lock().unwrap_or_else(PoisonError::into_inner) = Duration::ZERO;
+        *lock(&self.free_at) = Duration::ZERO;
     }
 
     /// Returns when more bytes may be sent, or `None` if they may be sent now.
@@ -64,7 +66,7 @@ impl Throttle {
         if !self.is_limited() {
             return None;
         }
-        let free_at = *self.free_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let free_at = *lock(&self.free_at);
         (free_at > now).then_some(free_at)
     }
 
@@ -75,7 +77,7 @@ impl Throttle {
         }
         let rate = self.rate.load(Ordering::Relaxed);
         let takes = Duration::from_secs_f64(bytes as f64 / rate as f64);
-        let mut free_at = self.free_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut free_at = lock(&self.free_at);
         *free_at = (*free_at).max(now.saturating_sub(BURST_MAX)) + takes;
     }
 

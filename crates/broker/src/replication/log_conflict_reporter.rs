@@ -8,11 +8,11 @@ use std::{
 use tidelog_metadata::BEST_LOG_TIMEOUT;
 use tidelog_peers::{Request, Response, RpcError};
 use tidelog_types::{ErrorCode, LeaderEpoch, TopicIdPartition, replication_messages::LogConflict};
-use tokio::time::{sleep_until, timeout};
+use tokio::time::{sleep, timeout};
 use tracing::debug;
 
 use super::{Replication, ReplicationContext};
-use crate::common::backoff::Backoff;
+use crate::common::RETRY_BACKOFF;
 use crate::partition::Partition;
 
 /// How long the controller may take to commit a report.
@@ -20,7 +20,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Sends the queued reports to the controller until the node stops.
 pub(super) async fn run_conflict_reporter(context: Arc<ReplicationContext>) {
-    let (queue, mut backoff) = (context.replicas.conflicts(), Backoff::default());
+    let (queue, mut backoff) = (context.replicas.conflicts(), RETRY_BACKOFF);
     loop {
         let conflicts = queue.take();
         if conflicts.is_empty() {
@@ -29,7 +29,7 @@ pub(super) async fn run_conflict_reporter(context: Arc<ReplicationContext>) {
             backoff.reset();
         } else {
             conflicts.iter().for_each(|conflict| queue.report(conflict.id, conflict.leader_epoch));
-            sleep_until(backoff.next().into()).await;
+            sleep(backoff.delay()).await;
         }
     }
 }

@@ -13,11 +13,12 @@ mod log_conflict_reporter;
 mod tests;
 
 use std::{
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use arc_swap::ArcSwap;
+use tidelog_base::lock;
 use tidelog_metadata::MetadataImage;
 use tidelog_peers::{FETCH_BYTES_MAX, Response};
 use tidelog_types::{BrokerEpoch, BrokerId, Clock};
@@ -98,7 +99,7 @@ impl Replication {
 
     /// Aborts all replication tasks, because the log is about to close.
     pub fn stop(&self) {
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner).abort_all();
+        lock(&self.tasks).abort_all();
     }
 }
 

@@ -11,7 +11,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use tidelog_base::{lock, ClientLog};
+use tidelog_base::{ClientLog, lock};
 use tidelog_metadata::{MetadataImage, record::SecurityProtocol};
 use tidelog_net::{ConnectionInfo, Transport};
 use tidelog_protocol::ApiKey;

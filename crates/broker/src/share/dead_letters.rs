@@ -10,13 +10,13 @@ use tidelog_peers::Request;
 use tidelog_protocol::{batch_builder::BatchBuilder, record_iterator::Records};
 use tidelog_replica::StableRange;
 use tidelog_types::{Entry, ErrorCode, Offset, TopicIdPartition, group_config::DEAD_LETTER_PREFIX};
-use tokio::time::sleep_until;
+use tokio::time::sleep;
 use tracing::warn;
 
 use super::{ShareGroups, led_partition::LedPartition};
 use crate::{
     common::{
-        backoff::Backoff, decompression_limits::decompressed_size_limit,
+        RETRY_BACKOFF, decompression_limits::decompressed_size_limit,
         spawn_blocking::spawn_blocking,
     },
     partition::{error_codes, replica_manager::Topic},
@@ -61,7 +61,7 @@ pub(super) fn takes_dead_letters(topic: &Topic) -> bool {
 
 /// Writes a partition's dead letters, until the future is dropped.
 pub(super) async fn run(shares: &ShareGroups, led: &LedPartition) -> Infallible {
-    let (mut stored, mut backoff, mut failures) = (led.stored.subscribe(), Backoff::default(), 0);
+    let (mut stored, mut backoff, mut failures) = (led.stored.subscribe(), RETRY_BACKOFF, 0);
     loop {
         let archiving = led.read(|it| it.archiving().take(BATCH_RECORDS_MAX).collect::<Vec<_>>());
         let Some((records, version)) = archiving.filter(|(records, _)| !records.is_empty()) else {
@@ -77,7 +77,7 @@ pub(super) async fn run(shares: &ShareGroups, led: &LedPartition) -> Infallible 
                     records[..count].iter().for_each(|(offset, _)| it.archive(*offset))
                 });
                 led.wake_fetches();
-                (backoff, failures) = (Backoff::default(), 0);
+                (backoff, failures) = (RETRY_BACKOFF, 0);
             }
             Err(error) => {
                 failures += 1;
@@ -85,7 +85,7 @@ pub(super) async fn run(shares: &ShareGroups, led: &LedPartition) -> Infallible 
                     let (group, partition) = (led.group_id.as_str(), led.partition.log().name());
                     warn!(group, partition, %error, "dead letters can't be written");
                 }
-                sleep_until(backoff.next().into()).await;
+                sleep(backoff.delay()).await;
             }
         }
     }

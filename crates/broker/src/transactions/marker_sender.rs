@@ -21,12 +21,12 @@ use tidelog_types::{
     BrokerId, ErrorCode, TopicIdPartition,
     transaction_messages::{CoordinatorPosition, MarkerRequest},
 };
-use tokio::{sync::Notify, task::JoinSet, time::sleep_until};
+use tokio::{sync::Notify, task::JoinSet, time::sleep};
 use tracing::{debug, warn};
 
 use super::{Transactions, broker_requests::RequestClass, verification::name_of};
 use crate::{
-    common::backoff::Backoff, coordinator::transaction::TRANSACTION_STATE_TOPIC,
+    common::RETRY_BACKOFF, coordinator::transaction::TRANSACTION_STATE_TOPIC,
     partition::replica_manager::LeaderAndEpoch,
 };
 
@@ -135,7 +135,7 @@ impl Prepared {
         let transactions = &self.transactions;
         let partitions = self.effect.partitions.iter().filter_map(|name| self.id_of(name));
         let mut unwritten: Unwritten = partitions.map(|id| (id, None)).collect();
-        let (mut class, mut backoff) = (RequestClass::Markers, Backoff::default());
+        let (mut class, mut backoff) = (RequestClass::Markers, RETRY_BACKOFF);
         let mut next_warning = NextWarning::new(Instant::now());
         while self.led_shard().is_some() {
             unwritten.retain(|id, leader| {
@@ -152,7 +152,7 @@ impl Prepared {
             tokio::select! {
                 biased;
                 () = self.leader_change(&unwritten) => backoff.reset(),
-                () = sleep_until(backoff.next().into()) => {}
+                () = sleep(backoff.delay()) => {}
             }
             transactions.parts.metrics.open_transactions.marker_retries.inc();
             class = RequestClass::Background;
@@ -227,7 +227,7 @@ impl Prepared {
 
     /// Sends `MarkersWritten` until the shard has committed it, or this broker has lost the shard.
     async fn report(&self) {
-        let (transactions, mut backoff) = (&self.transactions, Backoff::default());
+        let (transactions, mut backoff) = (&self.transactions, RETRY_BACKOFF);
         while let Some(shard) = self.led_shard() {
             let request = TransactionRequest::MarkersWritten {
                 transactional_id: Arc::clone(&self.effect.transactional_id),
@@ -237,7 +237,7 @@ impl Prepared {
             if transactions.send_to_shard(coordinator, shard, request).await.await.is_ok() {
                 return;
             }
-            sleep_until(backoff.next().into()).await;
+            sleep(backoff.delay()).await;
         }
     }
 

@@ -2,10 +2,11 @@
 
 use std::{
     io, process,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     thread::{self, JoinHandle},
 };
 
+use tidelog_base::lock;
 use tokio::runtime::Builder;
 
 use super::{
@@ -42,7 +43,7 @@ impl<S: Shard> CoordinatorThread<S> {
     /// Stops the thread. Pending requests fail with `NOT_COORDINATOR`.
     pub fn stop(&self) {
         self.mailbox.stop();
-        let thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let thread = lock(&self.thread).take();
         if thread.is_some_and(|thread| thread.join().is_err()) {
             process::abort(); // the thread panicked, so its state is lost
         }

@@ -8,12 +8,12 @@ use std::{
 
 use tidelog_peers::{Request, Response};
 use tidelog_types::{ErrorCode, Offset, replication_messages::DurableOffsets};
-use tokio::time::sleep_until;
+use tokio::time::{sleep, sleep_until};
 use tracing::debug;
 
 use super::fetcher::MAX_WAIT;
 use crate::{
-    common::backoff::Backoff, partition::fetcher_assignments::LeaderAssignment,
+    common::RETRY_BACKOFF, partition::fetcher_assignments::LeaderAssignment,
     replication::ReplicationContext,
 };
 
@@ -34,7 +34,7 @@ pub(crate) async fn run_offset_reporter(
     context: Arc<ReplicationContext>,
     assignment: Arc<LeaderAssignment>,
 ) {
-    let (mut failure_backoff, mut retry_backoff) = (Backoff::default(), Backoff::default());
+    let (mut failure_backoff, mut retry_backoff) = (RETRY_BACKOFF, RETRY_BACKOFF);
     // Partitions that are rejected until the leader has newer metadata. They don't delay the
     // others.
     let (mut rejected, mut retry_at) = (Vec::new(), Instant::now());
@@ -60,7 +60,7 @@ pub(crate) async fn run_offset_reporter(
         let ids: Vec<_> = offsets.iter().map(|offsets| offsets.id).collect();
         let Some(results) = context.send_durable_offsets(&assignment, offsets).await else {
             assignment.mark_unreported(ids);
-            sleep_until(failure_backoff.next().into()).await;
+            sleep(failure_backoff.delay()).await;
             continue;
         };
         failure_backoff.reset();
@@ -69,7 +69,7 @@ pub(crate) async fn run_offset_reporter(
         let retriable: Vec<_> = retriable.map(|(id, _)| id).collect();
         match (rejected.is_empty(), retriable.is_empty()) {
             (true, true) => retry_backoff.reset(),
-            (true, false) => retry_at = retry_backoff.next(),
+            (true, false) => retry_at = Instant::now() + retry_backoff.delay(),
             (false, _) => {}
         }
         rejected.extend(retriable);

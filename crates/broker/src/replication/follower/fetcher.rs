@@ -12,6 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use tidelog_base::Backoff;
 use tidelog_peers::{Request, Response, RpcError};
 use tidelog_types::{
     BrokerEpoch, ErrorCode, LeaderEpoch, TopicIdPartition,
@@ -25,7 +26,7 @@ use tokio::{
 use tracing::{debug, warn};
 
 use crate::{
-    common::backoff::Backoff,
+    common::RETRY_BACKOFF,
     common::spawn_blocking::spawn_blocking,
     partition::{
         ApplyError, ApplyOutcome, Partition,
@@ -135,7 +136,7 @@ pub(crate) async fn run_fetcher(
         if let Err(lost) = fetcher.step().await {
             fetcher.reset_session();
             debug!(leader = %assignment.leader, %lost, "fetches from its beginning again");
-            let retry_at = fetcher.session_backoff.next();
+            let retry_at = Instant::now() + fetcher.session_backoff.delay();
             tokio::select! {
                 biased;
                 () = sleep_until(retry_at.into()) => {}
@@ -156,8 +157,8 @@ impl Fetcher {
             delayed: BTreeSet::new(),
             background: JoinSet::new(),
             busy: HashSet::new(),
-            partition_backoff: Backoff::default(),
-            session_backoff: Backoff::default(),
+            partition_backoff: RETRY_BACKOFF,
+            session_backoff: RETRY_BACKOFF,
             broker_epoch: None,
             session: random_session_id(),
             number: 0,
@@ -329,7 +330,8 @@ impl Fetcher {
                 {
                     self.context.replicas.conflicts().report(id, position.leader_epoch);
                 }
-                let retry_at = *retry_at.get_or_insert_with(|| self.partition_backoff.next());
+                let retry_at = *retry_at
+                    .get_or_insert_with(|| Instant::now() + self.partition_backoff.delay());
                 self.delay(id, retry_at);
                 continue;
             }
@@ -347,7 +349,8 @@ impl Fetcher {
                         "cannot append the records fetched from the leader"
                     );
                     self.to_remove.push(id);
-                    let retry_at = *retry_at.get_or_insert_with(|| self.partition_backoff.next());
+                    let retry_at = *retry_at
+                        .get_or_insert_with(|| Instant::now() + self.partition_backoff.delay());
                     self.delay(id, retry_at);
                     continue;
                 }
@@ -404,7 +407,7 @@ impl Fetcher {
                     warn!(partition = %id, %error, "cannot apply the leader's fetch response");
                 }
                 self.to_remove.push(id);
-                let retry_at = self.partition_backoff.next();
+                let retry_at = Instant::now() + self.partition_backoff.delay();
                 self.delay(id, retry_at);
             }
         }

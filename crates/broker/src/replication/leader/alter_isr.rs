@@ -3,10 +3,11 @@
 use std::{
     collections::BTreeSet,
     mem,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
 
+use tidelog_base::lock;
 use tidelog_metadata::MetadataImage;
 use tidelog_peers::{Request, Response};
 use tidelog_types::{
@@ -57,17 +58,17 @@ pub(crate) struct ExpansionCandidates {
 impl ExpansionCandidates {
     /// Queues a partition for an immediate ISR expansion.
     pub fn add(&self, id: TopicIdPartition) {
-        self.ids.lock().unwrap_or_else(PoisonError::into_inner).insert(id);
+        lock(&self.ids).insert(id);
         self.added.notify_one();
     }
 
     #[cfg(test)]
     pub fn is_empty(&self) -> bool {
-        self.ids.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
+        lock(&self.ids).is_empty()
     }
 
     fn take(&self) -> BTreeSet<TopicIdPartition> {
-        mem::take(&mut *self.ids.lock().unwrap_or_else(PoisonError::into_inner))
+        mem::take(&mut *lock(&self.ids))
     }
 }
 

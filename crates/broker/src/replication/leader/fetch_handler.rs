@@ -3,11 +3,12 @@
 use std::{
     collections::BTreeMap,
     future::poll_fn,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     time::{Duration, Instant},
 };
 
 use arc_swap::ArcSwap;
+use tidelog_base::lock;
 use tidelog_metadata::MetadataImage;
 use tidelog_peers::Response;
 use tidelog_types::{
@@ -104,7 +105,7 @@ impl FollowerService {
     }
 
     fn sessions(&self) -> MutexGuard<'_, BTreeMap<BrokerId, Arc<Session>>> {
-        self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.sessions)
     }
 
     fn session(&self, follower: BrokerId, request: &FetchRecords) -> Option<Arc<Session>> {

@@ -11,12 +11,13 @@ use std::{
     collections::{HashMap, VecDeque},
     mem,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard,
         atomic::{AtomicU64, Ordering},
     },
     time::{Duration, Instant},
 };
 
+use tidelog_base::lock;
 use tidelog_replica::fetch_session::Slot;
 use tidelog_types::{
     Offset, TopicIdPartition,
@@ -123,8 +124,7 @@ impl Session {
         if reached != number || number == ENDED {
             return None;
         }
-        let partitions =
-            mem::take(&mut *self.partitions.lock().unwrap_or_else(PoisonError::into_inner));
+        let partitions = mem::take(&mut *lock(&self.partitions));
         Some(SessionGuard { session: Arc::clone(self), number, partitions, is_finished: false })
     }
 
@@ -151,7 +151,7 @@ impl Session {
     }
 
     fn catch_up(&self) -> MutexGuard<'_, CatchUpWindow> {
-        self.catch_up.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.catch_up)
     }
 }
 
@@ -255,7 +255,7 @@ impl SessionGuard {
         self.is_finished = true;
         self.session.wait.set_idle(); // before the next request can start waiting
         let partitions = mem::take(&mut self.partitions);
-        *self.session.partitions.lock().unwrap_or_else(PoisonError::into_inner) = partitions;
+        *lock(&self.session.partitions) = partitions;
         let (number, next) = (self.number, self.number + 1);
         // Don't revive a session that has ended meanwhile.
         self.session.current.send_if_modified(|turn| {
