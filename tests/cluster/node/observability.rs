@@ -60,8 +60,7 @@ fn health_readiness_and_version_endpoints_respond() {
 fn the_documentation_lists_every_metric() {
     const BEGIN: &str = "<!-- generated: begin -->\n";
     const END: &str = "<!-- generated: end -->\n";
-    const REGENERATE: &str =
-        "TIDELOG_REGENERATE=1 cargo test -p tidelog-tests --test node every_metric";
+    const REGENERATE: &str = "TIDELOG_REGENERATE=1 scripts/test --all tests/node every_metric";
     let node = Node::start(Options::default());
     // Write to a log, so that the metric for the largest log has a sample.
     assert_eq!(node.wire().create_topic("measured", &[]).expect("a response"), 0);
@@ -295,23 +294,39 @@ fn add_labels(families: &mut BTreeMap<String, MetricFamily>, line: &str) {
     families.get_mut(&family).expect("found").labels.extend(names);
 }
 
+/// The sections of `docs/metrics.md`, with the prefixes of their metrics' names after `tidelog_`.
+const SECTIONS: [(&str, &[&str]); 13] = [
+    ("Partitions and replication", &["partition", "replication_", "topics", "unclean_"]),
+    ("Produce and fetch", &["fetch_", "produce_", "topic_"]),
+    ("Requests", &["inflight_", "request", "response_"]),
+    ("Connections", &["accept_", "client_", "connections", "network_"]),
+    ("Groups", &["group", "share_"]),
+    ("Transactions", &["hanging_", "partition_transaction", "transaction"]),
+    ("Security and quotas", &["audit_", "authorizer_", "login", "quota_", "tls_"]),
+    ("Disk use and retention", &["log_", "partition_size_", "storage_", "stray_", "topic_size_"]),
+    ("Compaction", &["log_cleaner_"]),
+    ("Write-ahead log and segments", &["wal_"]),
+    ("Metadata", &["controller_", "raft_"]),
+    ("Other nodes", &["clock_", "peer_"]),
+    ("Process", &["build_", "metrics_", "process_"]),
+];
+
+/// Returns the section with the longest prefix of the metric's name.
+fn section_of(metric: &str) -> &'static str {
+    let name = metric.trim_start_matches("tidelog_");
+    let matches = SECTIONS.into_iter().flat_map(|(section, prefixes)| {
+        prefixes.iter().filter(move |it| name.starts_with(**it)).map(move |it| (it.len(), section))
+    });
+    matches.max().unwrap_or_else(|| panic!("add a prefix of {metric} to SECTIONS")).1
+}
+
 fn metric_tables(families: &BTreeMap<String, MetricFamily>) -> String {
-    const GROUPS: [(&str, &str); 5] = [
-        ("tidelog_wal_", "Write-ahead log and segments"),
-        ("tidelog_raft_", "Metadata"),
-        ("tidelog_peer_", "Other nodes"),
-        ("process_", "Process"),
-        ("", "Broker and network"),
-    ];
-    let group = |name: &str| GROUPS.iter().position(|(start, _)| name.starts_with(start));
     let mut text = String::new();
-    for index in [4, 0, 1, 2, 3] {
-        let heading = format!(
-            "## {}\n\n| metric | type | labels | what it says |\n|---|---|---|---|\n",
-            GROUPS[index].1
-        );
+    for (section, _) in SECTIONS {
+        let heading =
+            format!("## {section}\n\n| metric | type | labels | meaning |\n|---|---|---|---|\n");
         text.push_str(&heading);
-        for (name, family) in families.iter().filter(|(name, _)| group(name) == Some(index)) {
+        for (name, family) in families.iter().filter(|(name, _)| section_of(name) == section) {
             let labels: Vec<String> =
                 family.labels.iter().map(|label| format!("`{label}`")).collect();
             writeln!(
