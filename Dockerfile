@@ -15,14 +15,14 @@ RUN groupadd --gid 65532 tidelog \
 COPY --from=build /src/target/release/tidelog /usr/local/bin/tidelog
 USER tidelog
 VOLUME /var/lib/tidelog
-# Clients, and the admin pages for other containers of the same network.
+# The client listener and the admin port.
 EXPOSE 9092 9644
 STOPSIGNAL SIGTERM
-# The image has no curl: bash opens the socket and asks for /readyz itself.
+# The image has no curl, so bash requests /readyz.
 HEALTHCHECK --interval=5s --timeout=3s --start-period=10s CMD ["bash", "-c", \
     "exec 3<>/dev/tcp/127.0.0.1/9644 && printf 'GET /readyz HTTP/1.0\\r\\n\\r\\n' >&3 && read -r _ status _ <&3 && [ \"$status\" = 200 ]"]
-# Defaults of this image. A file, a variable or a flag still says something else, and whatever
-# `docker run tidelog` is given goes to `tidelog`: `--advertise HOST:PORT` alone keeps the volume.
+# Defaults that a file, a variable or a flag overrides. They are variables, so that arguments to
+# `docker run`, such as `--advertise HOST:PORT`, keep the data directory on the volume.
 ENV TIDELOG_FALLBACK_LOG_DIRS=/var/lib/tidelog \
     TIDELOG_FALLBACK_ADMIN_LISTENER=0.0.0.0:9644
 ENTRYPOINT ["tidelog"]

@@ -10,17 +10,17 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
+          summary: "{{ $labels.instance }} does not respond"
           description: "Prometheus got no metrics from {{ $labels.instance }} for a minute. The node, its machine or the network is down."
           runbook_url: "docs/operations/runbooks.md#nodedown"
-      # All nodes count the same: the metadata leader speaks for them.
+      # All nodes report the same count, so only the active controller alerts.
       - alert: PartitionsWithoutLeader
         expr: tidelog_partitions_without_leader{job="tidelog"} > 0 and on (job, instance) tidelog_controller_active{job="tidelog"} == 1
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "Partitions have no leader in the cluster of {{ $labels.instance }}"
-          description: "Partitions that nobody can write or read: {{ $value }}. `tidelog status` names them and the missing brokers."
+          description: "Offline partitions, which clients cannot write or read: {{ $value }}. `tidelog status` names them and the missing brokers."
           runbook_url: "docs/operations/runbooks.md#partitionswithoutleader"
       - alert: TooFewReplicasInSync
         expr: tidelog_partitions_under_min_isr{job="tidelog"} > 0
@@ -36,9 +36,9 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Partitions led by {{ $labels.instance }} have replicas that aren't in sync"
-          description: "Partitions with such a replica: {{ $value }}. If one more node fails, they may refuse writes."
+          description: "Under-replicated partitions: {{ $value }}. If one more node fails, they may refuse writes."
           runbook_url: "docs/operations/runbooks.md#underreplicated"
-      # A follower that catches up stays quiet, however far behind it is.
+      # A follower that is catching up raises no alert, however far behind it is.
       - alert: FollowerFallingBehind
         expr: tidelog_replication_lag_records{job="tidelog"} > 10000 and tidelog_replication_lag_records{job="tidelog"} > tidelog_replication_lag_records{job="tidelog"} offset 5m
         for: 10m
@@ -47,13 +47,13 @@ groups:
           summary: "Node {{ $labels.follower }} keeps falling behind {{ $labels.instance }}"
           description: "It lacks {{ $value | humanize }} records of one partition, and the number keeps growing. At this pace it never catches up."
           runbook_url: "docs/operations/runbooks.md#followerfallingbehind"
-      # The least lag counts: one dead follower beside one that has everything is UnderReplicated.
+      # Uses the smallest lag: one dead follower beside one that is in sync is UnderReplicated.
       - alert: ReplicationStalled
         expr: min by (job, instance) (tidelog_replication_lag_records{job="tidelog"}) > 0 and on (job, instance) rate(tidelog_replication_bytes_out_total{job="tidelog"}[2m]) == 0
         for: 3m
         labels: {severity: critical}
         annotations:
-          summary: "No node copies records from {{ $labels.instance }}"
+          summary: "No follower replicates from {{ $labels.instance }}"
           description: "All of its followers lack records, and it has sent them nothing for five minutes. These records may be on this node only."
           runbook_url: "docs/operations/runbooks.md#replicationstalled"
       # Restarting all nodes in turn moves each partition's leader away and back: twice.
@@ -61,14 +61,14 @@ groups:
         expr: sum by (job) (increase(tidelog_partition_elections_total{job="tidelog"}[30m])) > 3 * sum by (job) (tidelog_partitions{job="tidelog"})
         labels: {severity: warning}
         annotations:
-          summary: "Partitions keep changing their leaders"
-          description: "{{ $value | humanize }} changes in half an hour. Each interrupts clients for a moment. Some node keeps failing and returning."
+          summary: "Partition leaders keep changing"
+          description: "{{ $value | humanize }} changes in half an hour. Each interrupts clients for a moment. A node keeps failing and returning."
           runbook_url: "docs/operations/runbooks.md#partitionleadersunstable"
       - alert: TruncatedRecords
         expr: tidelog_log_truncated_files{job="tidelog"} > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} has truncated records after an election with loss"
+          summary: "{{ $labels.instance }} has truncated records after an unclean election"
           description: "The node keeps a copy for 7 days. `tidelog wal truncated` lists and prints the records."
           runbook_url: "docs/operations/runbooks.md#truncatedrecords"
       - alert: ClockSkewed
@@ -127,7 +127,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} keeps refusing requests"
-          description: "A client lacks a right. tidelog acl why shows which."
+          description: "ACLs deny the requests of a client. `tidelog acl why` shows the missing permission."
           runbook_url: "docs/operations/runbooks.md#requestsrefused"
 
       - alert: AclsNotEnforced
@@ -212,7 +212,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} knows no metadata leader"
+          summary: "{{ $labels.instance }} has no active controller"
           description: "Topics and settings can't change through this node. Partitions work while their in-sync replicas reach each other."
           runbook_url: "docs/operations/runbooks.md#raftnoleader"
       # A node reaches itself and those that it has a connection to. It may never have had any.
@@ -231,14 +231,14 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "A node is far behind with the metadata"
+          summary: "A node is far behind in the metadata log"
           description: "The node with Raft id {{ $labels.peer }} lacks {{ $value }} entries of the metadata log. If it is a voter and another one fails, topics and settings can't change until it has caught up."
           runbook_url: "docs/operations/runbooks.md#raftnodebehind"
       - alert: RaftLeaderUnstable
         expr: increase(tidelog_raft_leader_changes_total{job="tidelog"}[10m]) > 5
         labels: {severity: warning}
         annotations:
-          summary: "The metadata leader of {{ $labels.instance }} keeps changing"
+          summary: "The active controller of {{ $labels.instance }} keeps changing"
           description: "{{ $value | humanize }} changes in ten minutes. Each time, topics and settings can't change for a moment."
           runbook_url: "docs/operations/runbooks.md#raftleaderunstable"
       - alert: NodesUnreachable
@@ -256,7 +256,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} keeps reading metadata entries that are no longer in memory"
-          description: "It did so in {{ $value }} of the last 30 minutes. Some node keeps falling behind, or too few entries are kept in memory."
+          description: "It did so in {{ $value }} of the last 30 minutes. A node keeps falling behind, or too few entries are kept in memory."
           runbook_url: "docs/operations/runbooks.md#raftwalfallbackhigh"
       # A window as long as `for` would fire after a short burst of slow reads had ended.
       - alert: RaftWalFallbackSlow

@@ -16,7 +16,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: tidelog, instance: a}
             exp_annotations:
-              summary: a does not answer
+              summary: a does not respond
               description: Prometheus got no metrics from a for a minute. The node, its machine or the network is down.
               runbook_url: docs/operations/runbooks.md#nodedown
       - {alertname: NodeDown, eval_time: 6m, exp_alerts: []}
@@ -39,7 +39,7 @@ tests:
           - exp_labels: {severity: critical, job: tidelog, instance: b}
             exp_annotations:
               summary: Partitions have no leader in the cluster of b
-              description: "Partitions that nobody can write or read: 7. `tidelog status` names them and the missing brokers."
+              description: "Offline partitions, which clients cannot write or read: 7. `tidelog status` names them and the missing brokers."
               runbook_url: docs/operations/runbooks.md#partitionswithoutleader
       - {alertname: PartitionsWithoutLeader, eval_time: 6m, exp_alerts: []}
 
@@ -54,7 +54,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: tidelog, instance: a}
             exp_annotations:
-              summary: a has truncated records after an election with loss
+              summary: a has truncated records after an unclean election
               description: The node keeps a copy for 7 days. `tidelog wal truncated` lists and prints the records.
               runbook_url: docs/operations/runbooks.md#truncatedrecords
       - {alertname: TruncatedRecords, eval_time: 6m, exp_alerts: []}
@@ -89,7 +89,7 @@ tests:
           - exp_labels: {severity: warning, job: tidelog, instance: a}
             exp_annotations:
               summary: Partitions led by a have replicas that aren't in sync
-              description: "Partitions with such a replica: 9. If one more node fails, they may refuse writes."
+              description: "Under-replicated partitions: 9. If one more node fails, they may refuse writes."
               runbook_url: docs/operations/runbooks.md#underreplicated
       - {alertname: UnderReplicated, eval_time: 20m, exp_alerts: []}
 
@@ -131,7 +131,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: tidelog, instance: a}
             exp_annotations:
-              summary: No node copies records from a
+              summary: No follower replicates from a
               description: All of its followers lack records, and it has sent them nothing for five minutes. These records may be on this node only.
               runbook_url: docs/operations/runbooks.md#replicationstalled
       - {alertname: ReplicationStalled, eval_time: 17m, exp_alerts: []}
@@ -153,8 +153,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: tidelog}
             exp_annotations:
-              summary: Partitions keep changing their leaders
-              description: 135 changes in half an hour. Each interrupts clients for a moment. Some node keeps failing and returning.
+              summary: Partition leaders keep changing
+              description: 135 changes in half an hour. Each interrupts clients for a moment. A node keeps failing and returning.
               runbook_url: docs/operations/runbooks.md#partitionleadersunstable
       - {alertname: PartitionLeadersUnstable, eval_time: 130m, exp_alerts: []}
 
@@ -324,7 +324,7 @@ tests:
           - exp_labels: {severity: warning, job: tidelog, instance: a}
             exp_annotations:
               summary: a keeps refusing requests
-              description: A client lacks a right. tidelog acl why shows which.
+              description: ACLs deny the requests of a client. `tidelog acl why` shows the missing permission.
               runbook_url: docs/operations/runbooks.md#requestsrefused
       - {alertname: RequestsRefused, eval_time: 38m, exp_alerts: []}
 
@@ -470,7 +470,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: tidelog, instance: a}
             exp_annotations:
-              summary: a knows no metadata leader
+              summary: a has no active controller
               description: Topics and settings can't change through this node. Partitions work while their in-sync replicas reach each other.
               runbook_url: docs/operations/runbooks.md#raftnoleader
       - {alertname: RaftNoLeader, eval_time: 9m, exp_alerts: []}
@@ -526,7 +526,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: tidelog, instance: a, peer: "7"}
             exp_annotations:
-              summary: A node is far behind with the metadata
+              summary: A node is far behind in the metadata log
               description: The node with Raft id 7 lacks 4000 entries of the metadata log. If it is a voter and another one fails, topics and settings can't change until it has caught up.
               runbook_url: docs/operations/runbooks.md#raftnodebehind
       - {alertname: RaftNodeBehind, eval_time: 18m, exp_alerts: []}
@@ -543,7 +543,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: tidelog, instance: a}
             exp_annotations:
-              summary: The metadata leader of a keeps changing
+              summary: The active controller of a keeps changing
               description: 10 changes in ten minutes. Each time, topics and settings can't change for a moment.
               runbook_url: docs/operations/runbooks.md#raftleaderunstable
       - {alertname: RaftLeaderUnstable, eval_time: 45m, exp_alerts: []}
@@ -585,7 +585,7 @@ tests:
           - exp_labels: {severity: warning, instance: a}
             exp_annotations:
               summary: a keeps reading metadata entries that are no longer in memory
-              description: It did so in 6 of the last 30 minutes. Some node keeps falling behind, or too few entries are kept in memory.
+              description: It did so in 6 of the last 30 minutes. A node keeps falling behind, or too few entries are kept in memory.
               runbook_url: docs/operations/runbooks.md#raftwalfallbackhigh
       - {alertname: RaftWalFallbackHigh, eval_time: 36m, exp_alerts: []}
 

@@ -5,7 +5,7 @@
 # usage: tests/install/cargo_install.sh
 #
 # The builds share the target folder. TIDELOG_TEST_PROFILE=release builds as the README does; the
-# default, quickstart, is much faster.
+# default, dev, is much faster.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/../../scripts/lib.sh"
@@ -22,8 +22,11 @@ mapfile -t commands < <(sed -n '/^cargo install /{s/ *#.*//;p}' README.md)
 for command in "${commands[@]}"; do
     say "$command"
     read -r -a words <<<"$command"
-    "${words[@]/#https:*/file://$ROOT}" --root "$prefix" --target-dir "$TARGET" \
-        --profile "${TIDELOG_TEST_PROFILE:-quickstart}"
+    for index in "${!words[@]}"; do
+        [ "${words[index]}" != --git ] || words[index + 1]="file://$ROOT"
+    done
+    "${words[@]}" --root "$prefix" --target-dir "$TARGET" \
+        --profile "${TIDELOG_TEST_PROFILE:-dev}"
     version="$("$tidelog" --version)"
     [[ "$version" = "tidelog "*" (${commit:0:7})" ]] || die "$version is not of the commit $commit"
     TIDELOG_BIN="$tidelog" scripts/quickstart

@@ -105,7 +105,7 @@ spec:
   selector:
     matchLabels: {app.kubernetes.io/name: tidelog}
 ---
-# Without TLS, whatever reaches the controller port can act as a node.
+# Without TLS, any pod that reaches the controller port can act as a node.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
