@@ -81,9 +81,13 @@ impl Mapping {
         let huge_bytes = bytes / HUGE_PAGE_BYTES * HUGE_PAGE_BYTES;
         // The padding before the first huge page is never touched, so it uses no memory.
         let spare = if huge_bytes > 0 { HUGE_PAGE_BYTES } else { 0 };
-        let memory = MmapMut::map_anon(bytes + spare).expect("memory for a read");
+        let memory =
+            MmapMut::map_anon(bytes + spare).expect("cannot allocate memory for a read buffer");
         let start = if huge_bytes > 0 { memory.as_ptr().align_offset(HUGE_PAGE_BYTES) } else { 0 };
-        assert!(start <= spare, "a huge page begins within the length of one");
+        assert!(
+            start <= spare,
+            "aligning a buffer to a huge page needs {start} bytes, but only {spare} are spare"
+        );
         // Ignore failure, because small pages work too.
         let _ = memory.advise_range(Advice::HugePage, start, huge_bytes);
         Mapping { memory, start, bytes }
@@ -107,7 +111,8 @@ impl DiskBuffer {
 
     /// Returns the buffer's bytes, to read into.
     pub fn bytes_mut(&mut self) -> &mut [u8] {
-        let mapping = self.mapping.as_mut().expect("it is not dropped yet");
+        let mapping =
+            self.mapping.as_mut().expect("a pooled buffer must own its memory until it is dropped");
         &mut mapping.memory[mapping.start..][..self.bytes]
     }
 
@@ -119,14 +124,17 @@ impl DiskBuffer {
 
 impl AsRef<[u8]> for DiskBuffer {
     fn as_ref(&self) -> &[u8] {
-        let mapping = self.mapping.as_ref().expect("it is not dropped yet");
+        let mapping =
+            self.mapping.as_ref().expect("a pooled buffer must own its memory until it is dropped");
         &mapping.memory[mapping.start..][..self.bytes]
     }
 }
 
 impl Drop for DiskBuffer {
     fn drop(&mut self) {
-        self.pool.put(self.mapping.take().expect("it is dropped once"));
+        self.pool.put(
+            self.mapping.take().expect("a pooled buffer must own its memory until it is dropped"),
+        );
     }
 }
 

@@ -79,7 +79,10 @@ impl StagingArea {
             bytes.next_multiple_of(HUGE_PAGE_BYTES) + HUGE_PAGE_BYTES,
         )?);
         let start = memory.as_ptr().align_offset(HUGE_PAGE_BYTES);
-        assert!(start <= HUGE_PAGE_BYTES, "a huge page begins within the length of one");
+        assert!(
+            start <= HUGE_PAGE_BYTES,
+            "alignment padding of {start} bytes exceeds the size of a huge page"
+        );
         // Ignore failure, because small pages work too.
         let _ = memory.advise_range(Advice::HugePage, start, bytes - bytes % HUGE_PAGE_BYTES);
         let pieces = Pieces { free: (0..count).collect(), touched_pages: BTreeSet::new() };
@@ -125,7 +128,10 @@ impl Piece {
     /// Returns the memory address at which a range of this piece begins.
     fn address(&self, range: &Range<usize>) -> *mut u8 {
         let StagingArea { memory, start, piece_bytes, .. } = &*self.area;
-        assert!(range.start <= range.end && range.end <= *piece_bytes, "it lies in the piece");
+        assert!(
+            range.start <= range.end && range.end <= *piece_bytes,
+            "range {range:?} is outside a direct I/O buffer of {piece_bytes} bytes"
+        );
         memory.as_mut_ptr().wrapping_add(start + self.number * piece_bytes + range.start)
     }
 }

@@ -31,11 +31,18 @@ impl<'a> DirectWrite<'a> {
         write_bytes_max: usize,
         position: u64,
     ) -> DirectWrite<'a> {
-        assert!(position.is_multiple_of(DIRECT_ALIGN as u64), "it begins with a whole sector");
-        assert!(write_bytes_max.is_multiple_of(DIRECT_ALIGN), "it goes on with one");
+        assert!(
+            position.is_multiple_of(DIRECT_ALIGN as u64),
+            "direct I/O position {position} is not a multiple of {DIRECT_ALIGN}"
+        );
+        assert!(
+            write_bytes_max.is_multiple_of(DIRECT_ALIGN),
+            "the direct I/O size limit {write_bytes_max} is not a multiple of {DIRECT_ALIGN}"
+        );
         assert!(
             write_bytes_max <= buffer.as_ref().len(),
-            "the buffer holds what is written at once"
+            "the direct I/O size limit {write_bytes_max} exceeds the buffer's {} bytes",
+            buffer.as_ref().len()
         );
         DirectWrite { file, buffer, write_bytes_max, filled: 0, position, in_place: Vec::new() }
     }
@@ -79,7 +86,10 @@ impl<'a> DirectWrite<'a> {
     /// Writes the first `bytes` of the buffer. A short direct write must end on a sector boundary,
     /// or the next call fails.
     fn write(&mut self, bytes: usize) -> io::Result<()> {
-        assert!(bytes.is_multiple_of(DIRECT_ALIGN), "only whole sectors go past the page cache");
+        assert!(
+            bytes.is_multiple_of(DIRECT_ALIGN),
+            "direct I/O length {bytes} is not a multiple of {DIRECT_ALIGN}"
+        );
         let whole = &self.buffer.as_ref()[..bytes];
         let mut slices: SmallVec<[IoSlice<'_>; 1]> = SmallVec::new();
         let mut taken = 0;

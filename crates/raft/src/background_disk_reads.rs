@@ -35,7 +35,8 @@ pub(crate) const RESULTS_MAX: usize = TASKS_MAX * 2;
 /// The maximum number of log bytes to read ahead of a request.
 const READ_AHEAD_BYTES_MAX: u64 = 1 << 20;
 /// The maximum number of decoded blocks in the cache, regardless of their size.
-const BLOCKS_MAX: NonZeroUsize = NonZeroUsize::new(1024).expect("it is not zero");
+const BLOCKS_MAX: NonZeroUsize =
+    NonZeroUsize::new(1024).expect("the cache capacity must not be zero");
 /// The maximum number of callers that wait for one read. Further callers retry later.
 const CALLERS_MAX: usize = 8;
 
@@ -184,7 +185,10 @@ impl ColdEntries {
 
     fn remove(&mut self, first: u64) {
         let ended = self.ends.remove(&first);
-        assert!(ended.is_some(), "every block is in both maps");
+        assert!(
+            ended.is_some(),
+            "a cached block of Raft entries is missing from the cache's index"
+        );
         if let Some(block) = self.blocks.pop(&first) {
             self.bytes -= block.bytes;
         }
@@ -264,7 +268,7 @@ impl ColdWorker {
                 if let Err(error @ RaftError::Damaged { .. }) = &read
                     && !snapshot_file::is_replaced(&self.files, meta.index)
                 {
-                    error!(%error, "cannot send a snapshot");
+                    error!(%error, "cannot send a metadata snapshot");
                 }
                 self.result(ColdResult::SnapshotLoaded { meta, snapshot: read.ok() });
             }

@@ -35,7 +35,7 @@ settings! {
         entries_memory_bytes: u64 = "raft.entries.memory.bytes",
             Kind::Long { min: 1024, max: 8 << 30 }, "16777216";
         /// Recent entries of the metadata log that are kept in memory. Entries that are not applied
-        /// yet stay in any case.
+        /// yet are always kept.
         entries_memory_max: usize = "raft.entries.memory.max",
             Kind::Int { min: 1, max: i32::MAX as i64 }, "10000";
         /// Size of one file of the metadata log, in bytes.
@@ -44,14 +44,14 @@ settings! {
         /// Memory for old entries of the metadata log that were read back from disk, in bytes.
         cold_cache_bytes: u64 = "raft.cold.cache.bytes",
             Kind::Long { min: 0, max: 8 << 30 }, "16777216";
-        /// Entries of the metadata log between two snapshots. A start applies what came after the
-        /// last one.
+        /// Entries of the metadata log between two snapshots. A starting node replays the entries
+        /// after the last snapshot.
         snapshot_entries: u64 = "raft.snapshot.entries",
             Kind::Long { min: 1, max: i64::MAX }, "10000";
-        /// Entries of the metadata log that are kept behind a snapshot, for nodes that lag.
+        /// Entries of the metadata log retained before the latest snapshot, for nodes that lag.
         tail_entries: u64 = "raft.log.tail.entries",
             Kind::Long { min: 0, max: i64::MAX }, "50000";
-        /// Most bytes of the metadata log that are kept behind a snapshot.
+        /// Maximum bytes of the metadata log that are retained before the latest snapshot.
         tail_bytes: u64 = "raft.log.tail.bytes",
             Kind::Long { min: 0, max: i64::MAX }, "268435456";
         /// Length of a Raft tick, in milliseconds. A leader sends a heartbeat every 50 ms, but at
@@ -60,16 +60,16 @@ settings! {
         tick_ms: u64 = "raft.tick.ms",
             Kind::Int { min: 1, max: 10_000 }, "10";
         /// Time that the disk may take to sync the metadata log, in milliseconds. After that the
-        /// disk counts as hanging: the node lets another one lead the metadata, and is not ready
+        /// disk counts as stalled: the node resigns as the active controller, and is not ready
         /// until the disk works again.
         sync_timeout_ms: u64 = "raft.sync.timeout.ms",
             Kind::Int { min: 100, max: i32::MAX as i64 }, "2000";
-        /// Most nodes that vote in the metadata group. The others follow its log and can take the
-        /// place of a voter. An even number counts as the odd one below.
+        /// Maximum number of voters in the metadata group. The other nodes are learners, which can
+        /// replace a voter. An even number is rounded down to an odd one.
         voters_max: usize = "controller.quorum.voters.max",
             Kind::Int { min: 1, max: 15 }, "3";
-        /// How long a voter may be silent before another node that is up to date takes its vote,
-        /// in milliseconds. It may get a vote again later.
+        /// How long a voter may be unreachable before an up-to-date learner replaces it, in
+        /// milliseconds. It may become a voter again later.
         voter_replace_after_ms: u64 = "controller.voter.replace.after.ms",
             Kind::Long { min: 1000, max: i64::MAX }, "600000";
     }

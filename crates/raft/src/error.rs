@@ -35,10 +35,10 @@ pub enum RaftError {
     #[error(transparent)]
     Files(DiskError),
     /// The configuration is invalid.
-    #[error("the Raft configuration cannot work: {0}")]
+    #[error("invalid Raft configuration: {0}")]
     Config(String),
     /// A thread could not be spawned.
-    #[error("no thread for {0}")]
+    #[error("cannot start thread {0}")]
     Thread(&'static str, #[source] io::Error),
     /// One of the node's threads panicked.
     #[error("the thread {0} panicked")]
@@ -50,7 +50,7 @@ pub enum RaftError {
 pub enum ProposeError {
     /// This node is not the leader in the term in which the proposal was planned. Plan again on the
     /// current leader.
-    #[error("not the leader in term {term}; leader: {leader:?}")]
+    #[error("this node is not the Raft leader in term {term}")]
     NotLeader {
         /// The term the caller planned in.
         term: u64,
@@ -58,7 +58,7 @@ pub enum ProposeError {
         leader: Option<u64>,
     },
     /// Too many proposed bytes are not applied yet. Retry after some have been applied.
-    #[error("{waiting} bytes are waiting to be applied, and no more than {limit} may")]
+    #[error("{waiting} bytes of metadata changes are waiting to be applied; the limit is {limit}")]
     Full {
         /// Bytes proposed and not applied.
         waiting: u64,
@@ -66,7 +66,7 @@ pub enum ProposeError {
         limit: u64,
     },
     /// The proposal does not fit in a log file. Split it into smaller ones.
-    #[error("an entry of {bytes} bytes does not fit a file of the Raft log; at most {limit} do")]
+    #[error("an entry of {bytes} bytes is too large for a Raft log file; the limit is {limit}")]
     TooLarge {
         /// The proposal's size.
         bytes: u64,

@@ -76,7 +76,10 @@ impl StoppedNode {
 
     fn write(&mut self, request: WriteRequest) -> Result<(), RaftError> {
         let queued = self.parts.node.channels.requests.try_send(request);
-        assert!(queued.is_ok(), "nothing else was ever queued");
+        assert!(
+            queued.is_ok(),
+            "cannot queue a write for the Raft log, although its queue should be empty"
+        );
         loop {
             match self.parts.step_log()? {
                 StepOutcome::Worked => {}

@@ -131,7 +131,7 @@ impl RaftHandle {
     /// # Errors
     /// If the proposal was rejected; see [`ProposeError`].
     pub fn propose(&self, term: u64, data: Bytes, ticket: u64) -> Result<(), ProposeError> {
-        assert!(!data.is_empty(), "an empty entry is Raft's own and is never handed out");
+        assert!(!data.is_empty(), "a proposed Raft entry must not be empty");
         self.may_propose(term)?;
         let (bytes, limit) = (data.len() as u64, self.shared.entry_bytes_max);
         if bytes > limit {

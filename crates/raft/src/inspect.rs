@@ -130,7 +130,9 @@ impl Inspection {
         if low >= high {
             return Vec::new();
         }
-        self.entries.slice(low, high, None).expect("no entry was evicted")
+        self.entries
+            .slice(low, high, None)
+            .expect("all entries of an inspected Raft log must be in memory")
     }
 }
 

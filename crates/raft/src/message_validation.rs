@@ -35,13 +35,13 @@ pub(crate) struct LocalState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum InvalidMessage {
     /// The message is addressed to another node, or has a type that peers don't send.
-    #[error("it is no message for this node")]
+    #[error("the message is addressed to another node or has an unexpected type")]
     Stray,
     /// A correct node never sends such a message.
     #[error("{0}")]
     Impossible(&'static str),
     /// The leader relies on entries that this node acknowledged but no longer has.
-    #[error("it counts on entries that are not here any more")]
+    #[error("the leader relies on entries that this node acknowledged but no longer has")]
     LostEntries,
 }
 
@@ -52,10 +52,10 @@ pub(crate) fn validate(message: &Message, local: &LocalState) -> Result<(), Inva
     }
     // Without a term a message counts as the node's own.
     if message.term == 0 || message.term > local.term.saturating_add(TERMS_AHEAD_MAX) {
-        return Err(InvalidMessage::Impossible("its term cannot be"));
+        return Err(InvalidMessage::Impossible("the message has an invalid term"));
     }
     if message.index > INDEX_MAX {
-        return Err(InvalidMessage::Impossible("its index cannot be"));
+        return Err(InvalidMessage::Impossible("the message has an invalid log index"));
     }
     match message.get_msg_type() {
         MessageType::MsgAppend => validate_from_leader(message, local, validate_append),
@@ -86,7 +86,7 @@ fn validate_from_leader(
     }
     let is_other = local.leader != 0 && local.leader != message.from;
     if message.term == local.term && is_other {
-        return Err(InvalidMessage::Impossible("another node leads in this term"));
+        return Err(InvalidMessage::Impossible("the sender is not the leader of this term"));
     }
     check(message, local)
 }
@@ -99,15 +99,21 @@ fn validate_heartbeat(message: &Message, local: &LocalState) -> Result<(), Inval
 fn validate_append(message: &Message, local: &LocalState) -> Result<(), InvalidMessage> {
     let (mut index, mut term) = (message.index, message.log_term);
     if (index == 0) != (term == 0) || term > message.term {
-        return Err(InvalidMessage::Impossible("the entry before its entries cannot be"));
+        return Err(InvalidMessage::Impossible(
+            "the message has an invalid previous log index or term",
+        ));
     }
     if !local.has_members && index == 0 {
-        return Err(InvalidMessage::Impossible("a node that joins begins with a snapshot"));
+        return Err(InvalidMessage::Impossible(
+            "a joining node must receive a snapshot before any entries",
+        ));
     }
     for entry in message.entries.iter() {
         let follows = index.checked_add(1) == Some(entry.index);
         if !follows || entry.term < term.max(1) || entry.term > message.term {
-            return Err(InvalidMessage::Impossible("its entries do not follow each other"));
+            return Err(InvalidMessage::Impossible(
+                "the message's entries have non-consecutive indexes or invalid terms",
+            ));
         }
         (index, term) = (entry.index, entry.term);
     }
@@ -118,13 +124,13 @@ fn validate_snapshot(message: &Message, local: &LocalState) -> Result<(), Invali
     let metadata = message.get_snapshot().get_metadata();
     let (index, term) = (metadata.index, metadata.term);
     if index == 0 || index > INDEX_MAX || term == 0 || term > message.term {
-        return Err(InvalidMessage::Impossible("the index of its snapshot cannot be"));
+        return Err(InvalidMessage::Impossible("the snapshot has an invalid index or term"));
     }
     if index == local.commit_index && term != local.commit_term {
-        return Err(InvalidMessage::Impossible("its snapshot contradicts what is committed"));
+        return Err(InvalidMessage::Impossible("the snapshot conflicts with a committed entry"));
     }
     if !is_valid_conf_state(metadata.get_conf_state()) {
-        return Err(InvalidMessage::Impossible("the members in its snapshot cannot be"));
+        return Err(InvalidMessage::Impossible("the snapshot has an invalid list of members"));
     }
     Ok(())
 }
@@ -133,10 +139,14 @@ fn validate_snapshot(message: &Message, local: &LocalState) -> Result<(), Invali
 fn validate_append_response(message: &Message, local: &LocalState) -> Result<(), InvalidMessage> {
     let leads = (local.term, local.leader) == (message.term, local.raft_id);
     if message.request_snapshot != 0 {
-        return Err(InvalidMessage::Impossible("nobody asks for a snapshot this way"));
+        return Err(InvalidMessage::Impossible(
+            "a follower must not request a snapshot in an append response",
+        ));
     }
     if leads && message.index.max(message.reject_hint) > local.last_index {
-        return Err(InvalidMessage::Impossible("it acknowledges entries that there are not"));
+        return Err(InvalidMessage::Impossible(
+            "the follower acknowledges entries beyond the end of the log",
+        ));
     }
     Ok(())
 }

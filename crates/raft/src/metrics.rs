@@ -17,13 +17,13 @@ tidelog_base::metrics_table! {
     pub struct RaftMetrics {
         /// Reads of metadata log entries that were in memory.
         pub entries_hit: IntCounter = counter("tidelog_raft_entries_hit_total");
-        /// Reads of metadata log entries that had left memory, from the cache or from disk.
+        /// Reads of older metadata log entries, from the read cache or from disk.
         pub fallback_cache: IntCounter =
             counter_of("tidelog_raft_wal_fallback_total", "cache");
-        /// Reads of metadata log entries that had left memory, from the cache or from disk.
+        /// Reads of older metadata log entries, from the read cache or from disk.
         pub fallback_disk: IntCounter =
             counter_of("tidelog_raft_wal_fallback_total", "disk");
-        /// Time to read metadata log entries that had left memory, in seconds.
+        /// Time to read metadata log entries that were evicted from memory, in seconds.
         pub(crate) fallback_seconds: Histogram =
             histogram("tidelog_raft_wal_fallback_duration_seconds", FALLBACK_SECONDS);
         /// Memory for old metadata log entries that were read back, in bytes.
@@ -32,15 +32,15 @@ tidelog_base::metrics_table! {
         pub(crate) memory_bytes: IntGauge = gauge("tidelog_raft_entries_memory_bytes");
         /// Recent metadata log entries in memory.
         pub(crate) memory_entries: IntGauge = gauge("tidelog_raft_entries_memory");
-        /// Raft's term, which each election raises. If it keeps rising, nobody wins.
+        /// Raft's term, which each election raises. If it keeps rising, elections are failing.
         pub(crate) term: IntGauge = gauge("tidelog_raft_term");
-        /// 1 while this node leads the metadata group.
+        /// 1 while this node is the active controller.
         pub(crate) is_leader: IntGauge = gauge("tidelog_raft_is_leader");
-        /// Raft id of the metadata leader. With 0 there is none, and topics can't change.
+        /// Raft id of the active controller. With 0 there is none, and topics can't change.
         pub(crate) leader_id: IntGauge = gauge("tidelog_raft_leader_id");
-        /// Changes of the metadata leader. Many mean a slow disk or network.
+        /// Changes of the active controller. Many mean a slow disk or network.
         pub(crate) leader_changes: IntCounter = counter("tidelog_raft_leader_changes_total");
-        /// Elections of a metadata leader that this node began. Many mean that it hears no leader.
+        /// Controller elections that this node started. Many mean that it receives no heartbeats.
         pub(crate) elections: IntCounter = counter("tidelog_raft_elections_total");
         /// Time without a leader after which this node begins an election, in seconds.
         pub(crate) election_timeout: Gauge = seconds("tidelog_raft_election_timeout_seconds");
@@ -48,7 +48,7 @@ tidelog_base::metrics_table! {
         pub(crate) voters: IntGauge = gauge("tidelog_raft_voters");
         /// Nodes that follow the metadata log and don't vote.
         pub(crate) learners: IntGauge = gauge("tidelog_raft_learners");
-        /// Entries that another node lacks, by its Raft id. Only the metadata leader has it.
+        /// Metadata log lag of each other node in entries, by Raft id. Active controller only.
         pub(crate) peer_lag: IntGaugeVec = gauge_by("tidelog_raft_peer_lag_entries", "peer");
         /// First index of the metadata log on disk.
         pub(crate) first_index: IntGauge = gauge("tidelog_raft_first_index");
@@ -56,7 +56,7 @@ tidelog_base::metrics_table! {
         pub(crate) last_index: IntGauge = gauge("tidelog_raft_last_index");
         /// Highest index of the metadata log that is committed.
         pub(crate) commit_index: IntGauge = gauge("tidelog_raft_commit_index");
-        /// Highest index of the metadata log that took effect on this node.
+        /// Highest index of the metadata log that this node has applied.
         pub(crate) applied_index: IntGauge = gauge("tidelog_raft_applied_index");
         /// Changes of metadata that wait to be committed.
         pub(crate) proposals_pending: IntGauge = gauge("tidelog_raft_proposals_pending");

@@ -111,7 +111,11 @@ impl Unpersisted {
     /// Queues a Ready. A Ready with nothing to write waits only for the earlier ones.
     pub(crate) fn push(&mut self, persist: &mut Persist) {
         let newest = self.readies.back().map_or(0, |waiting| waiting.number);
-        assert!(newest < persist.number, "readies come in the order of their numbers");
+        assert!(
+            newest < persist.number,
+            "Raft log write {} was queued out of order, after write {newest}",
+            persist.number
+        );
         self.readies.push_back(PendingReady {
             number: persist.number,
             has_writes: !persist.is_empty(),
@@ -170,7 +174,11 @@ impl ApplyProgress {
     /// Records a committed entry. `is_delivered` is true if the application must report it as
     /// applied.
     pub(crate) fn record(&mut self, index: u64, is_delivered: bool) {
-        assert!(index > self.processed, "entries are handed out once, in order");
+        assert!(
+            index > self.processed,
+            "Raft entry {index} was delivered twice or out of order, after entry {}",
+            self.processed
+        );
         self.processed = index;
         if is_delivered {
             self.unapplied.push_back(index);
@@ -228,7 +236,10 @@ impl MembershipHistory {
 
     /// Records the configuration that takes effect at `index`.
     pub(crate) fn change(&mut self, index: u64, conf_state: ConfState) {
-        assert!(self.changes[self.changes.len() - 1].0 < index, "changes come in order");
+        assert!(
+            self.changes[self.changes.len() - 1].0 < index,
+            "the membership change at Raft index {index} is not after the previous change"
+        );
         self.changes.push((index, conf_state));
     }
 
@@ -241,7 +252,10 @@ impl MembershipHistory {
     /// The members at `index`.
     pub(crate) fn at(&self, index: u64) -> ConfState {
         let after = self.changes.partition_point(|(since, _)| *since <= index);
-        assert!(after > 0, "the members at an index older than the snapshot");
+        assert!(
+            after > 0,
+            "the membership at Raft index {index} is unknown, because it precedes the snapshot"
+        );
         self.changes[after - 1].1.clone()
     }
 

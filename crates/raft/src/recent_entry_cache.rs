@@ -65,9 +65,19 @@ impl EntryCache {
     pub(crate) fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
         self.truncate_from(first.index);
-        assert!(first.index == self.next, "a gap in the window");
+        assert!(
+            first.index == self.next,
+            "gap in the Raft entry cache: got index {}, expected {}",
+            first.index,
+            self.next
+        );
         for entry in entries {
-            assert!(entry.index == self.next, "entries out of order");
+            assert!(
+                entry.index == self.next,
+                "Raft entries are out of order: got index {}, expected {}",
+                entry.index,
+                self.next
+            );
             let end = self.encoded_ends.back().copied().unwrap_or(self.encoded_start);
             self.encoded_ends.push_back(end + u64::from(entry.compute_size()));
             self.bytes += entry_bytes(entry);
@@ -117,7 +127,11 @@ impl EntryCache {
         if low < self.first() {
             return None;
         }
-        assert!(low < high && high <= self.next, "a range that the log does not have");
+        assert!(
+            low < high && high <= self.next,
+            "Raft index range {low}..{high} is empty or exceeds the log end, {}",
+            self.next
+        );
         let from = (low - self.first()) as usize;
         let limit = self.encoded_before(from).saturating_add(max_size.unwrap_or(u64::MAX));
         let fit = self.encoded_ends.partition_point(|end| *end <= limit);
@@ -136,7 +150,7 @@ impl EntryCache {
     fn pop_front(&mut self) {
         let (Some(entry), Some(end)) = (self.entries.pop_front(), self.encoded_ends.pop_front())
         else {
-            panic!("nothing to drop from an empty window")
+            panic!("cannot evict from an empty Raft entry cache")
         };
         self.encoded_start = end;
         self.bytes -= entry_bytes(&entry);

@@ -41,7 +41,7 @@ pub(crate) fn path(dir: &Path, index: u64) -> PathBuf {
 /// # Errors
 /// Any other error ends the process.
 pub(crate) fn write(files: &LogFiles, meta: &SnapshotMeta, data: &[u8]) -> Result<bool, Fatal> {
-    assert!(meta.index > 0, "index 0 is the empty state and has no file");
+    assert!(meta.index > 0, "cannot write a Raft snapshot at index 0");
     let (fs, dir) = (&*files.fs, &files.snapshots_dir);
     let path = path(dir, meta.index);
     let unfinished = path.with_extension(UNFINISHED);
@@ -91,14 +91,20 @@ pub(crate) fn read_data(
 ) -> Result<Bytes, RaftError> {
     let path = path(dir, meta.index);
     let bytes = read_file(fs, &path).map_err(|error| match error.kind() {
-        io::ErrorKind::NotFound => RaftError::damaged(&path, 0, "the log names it, it is missing"),
+        io::ErrorKind::NotFound => {
+            RaftError::damaged(&path, 0, "the log refers to this snapshot, but the file is missing")
+        }
         _ => RaftError::io("cannot read", &path, error),
     })?;
     let (found, data) = decode(bytes, group).ok_or_else(|| {
         RaftError::damaged(&path, 0, "the snapshot's checksum or layout is wrong")
     })?;
     if found != *meta {
-        return Err(RaftError::damaged(&path, 0, "the snapshot is not the one the log names"));
+        return Err(RaftError::damaged(
+            &path,
+            0,
+            "the snapshot doesn't match the one that the log refers to",
+        ));
     }
     Ok(data)
 }
@@ -173,17 +179,27 @@ fn read_file(fs: &dyn FileSystem, path: &Path) -> io::Result<Bytes> {
 
 /// Encodes the header and the membership, which precede the snapshot's data.
 fn encode_head(group: u32, meta: &SnapshotMeta, data: &[u8]) -> Vec<u8> {
-    let members = meta.conf_state.write_to_bytes().expect("writing to memory cannot fail");
+    let members = meta
+        .conf_state
+        .write_to_bytes()
+        .expect("encoding the Raft membership in memory must succeed");
     let mut head = Vec::with_capacity(HEADER_LEN + members.len());
     head.put_slice(MAGIC);
     head.put_u32_le(group);
-    head.put_u32_le(u32::try_from(members.len()).expect("a group has fewer members"));
+    head.put_u32_le(
+        u32::try_from(members.len())
+            .expect("the encoded Raft membership must be smaller than 4 GiB"),
+    );
     head.put_u64_le(meta.index);
     head.put_u64_le(meta.term);
     head.put_u64_le(data.len() as u64);
     head.put_u32_le(crc32c(&[&members, data]));
     head.put_u32_le(crc32c(&[&head]));
-    assert!(head.len() == HEADER_LEN, "the header's layout is fixed");
+    assert!(
+        head.len() == HEADER_LEN,
+        "a snapshot header has {} bytes, expected {HEADER_LEN}",
+        head.len()
+    );
     head.put_slice(&members);
     head
 }

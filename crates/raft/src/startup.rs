@@ -204,7 +204,7 @@ impl fmt::Debug for SteppedNode {
 
 fn validate(config: &RaftConfig) -> Result<(), RaftError> {
     if config.raft_id == 0 {
-        return Err(RaftError::Config("raft id 0 means nobody".to_owned()));
+        return Err(RaftError::Config("the Raft id must not be 0".to_owned()));
     }
     Ok(())
 }
@@ -227,7 +227,11 @@ impl OnDisk {
         let (log_dir, snapshots_dir) = (config.dir.join("log"), config.dir.join("snapshots"));
         create_dirs(&*fs, &config.dir, &[&log_dir, &snapshots_dir])?;
         let lock = fs.lock(&config.dir).map_err(|error| {
-            RaftError::io("another process has, or nobody can lock,", &config.dir, error)
+            RaftError::io(
+                "another process may be using the Raft log: cannot lock",
+                &config.dir,
+                error,
+            )
         })?;
         let recovered = recover(&fs, &log_dir, config)?;
         let RecoveredLog { replay, pool, chain, next_sequence, is_fresh, .. } = recovered;
@@ -276,7 +280,7 @@ fn newest_snapshot(
     let any =
         snapshot_file::any(files).map_err(|error| RaftError::io("cannot list", dir, error))?;
     if is_fresh && any {
-        return Err(RaftError::damaged(dir, 0, "there are snapshots, and their log is gone"));
+        return Err(RaftError::damaged(dir, 0, "the directory has snapshots, but no log files"));
     }
     let meta = named.unwrap_or_else(|| {
         let conf_state = config.bootstrap.members(config.raft_id);
@@ -287,7 +291,7 @@ fn newest_snapshot(
         _ => Some(snapshot_file::read(files, &meta)?),
     };
     snapshot_file::remove_strays(files, meta.index)
-        .map_err(|error| RaftError::io("cannot remove strays in", dir, error))?;
+        .map_err(|error| RaftError::io("cannot remove leftover snapshot files in", dir, error))?;
     Ok((meta, restored))
 }
 

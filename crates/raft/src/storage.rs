@@ -98,8 +98,18 @@ impl RaftStorage {
             recovered;
         memory.evict(snapshot.index);
         hard_state.commit = commit;
-        assert!(memory.first() <= snapshot.index + 1, "memory begins above what is applied");
-        assert!(terms.truncated().0 <= snapshot.index, "the log begins above its snapshot");
+        assert!(
+            memory.first() <= snapshot.index + 1,
+            "cached Raft entries start at index {}, leaving a gap after the snapshot at {}",
+            memory.first(),
+            snapshot.index
+        );
+        assert!(
+            terms.truncated().0 <= snapshot.index,
+            "the Raft log starts after index {}, leaving a gap after the snapshot at {}",
+            terms.truncated().0,
+            snapshot.index
+        );
         let tiers = Tiers {
             hard_state,
             conf_state: snapshot.conf_state.clone(),
@@ -167,7 +177,12 @@ impl RaftStorage {
     /// Records that a snapshot of the local state machine is durable.
     pub(crate) fn set_snapshot(&mut self, meta: SnapshotMeta) {
         let tiers = self.tiers.get_mut();
-        assert!(meta.index >= tiers.snapshot.index, "snapshots only get newer");
+        assert!(
+            meta.index >= tiers.snapshot.index,
+            "the new snapshot at index {} is older than the current one at {}",
+            meta.index,
+            tiers.snapshot.index
+        );
         tiers.loaded = None;
         tiers.snapshot = meta;
         tiers.wanted_snapshot = tiers.wanted_snapshot.filter(|i| *i > tiers.snapshot.index);
@@ -176,7 +191,11 @@ impl RaftStorage {
     /// Drops all entries up to `index`, and returns the term at `index` for the log record.
     pub(crate) fn truncate_prefix(&mut self, index: u64) -> u64 {
         let tiers = self.tiers.get_mut();
-        assert!(index <= tiers.snapshot.index, "what no snapshot includes must stay");
+        assert!(
+            index <= tiers.snapshot.index,
+            "cannot delete Raft entries through index {index}: the snapshot ends at {}",
+            tiers.snapshot.index
+        );
         tiers.terms.truncate_prefix(index);
         tiers.memory.drop_through(index);
         tiers.cold.drop_through(index);
@@ -207,7 +226,9 @@ impl RaftStorage {
                 tiers.loaded = snapshot.filter(|_| meta == tiers.snapshot);
                 Vec::new()
             }
-            ColdResult::SnapshotWritten { .. } => unreachable!("the node handles it"),
+            ColdResult::SnapshotWritten { .. } => {
+                unreachable!("the result of a snapshot read was passed to the Raft entry cache")
+            }
         }
     }
 
@@ -280,7 +301,7 @@ impl RaftStorage {
     /// invariant, because memory should hold everything that raft-rs reads this way. A logged slow
     /// read is still better than a panic.
     fn read_now(&self, low: u64, high: u64, max: Option<u64>) -> raft::Result<Vec<Entry>> {
-        error!(low, high, "Raft entries were read from disk by a caller that cannot wait");
+        error!(low, high, "the Raft thread blocked to read old entries from disk");
         let started = Instant::now();
         let blocks = self
             .files
@@ -292,7 +313,7 @@ impl RaftStorage {
         self.metrics.fallback_disk.inc();
         self.metrics.fallback_seconds.observe(started.elapsed().as_secs_f64());
         let entries = RaftStorage::read_decoded(tiers, low, high, max);
-        assert!(!entries.is_empty(), "an empty answer would hide entries");
+        assert!(!entries.is_empty(), "a read of the Raft log returned no entries");
         Ok(entries)
     }
 }
@@ -315,7 +336,11 @@ impl Storage for RaftStorage {
         if low < tiers.terms.first() {
             return Err(Error::Store(StorageError::Compacted));
         }
-        assert!(high <= tiers.terms.last() + 1, "entries beyond the end of the log");
+        assert!(
+            high <= tiers.terms.last() + 1,
+            "a read up to Raft index {high} exceeds the last index, {}",
+            tiers.terms.last()
+        );
         if low >= high {
             return Ok(Vec::new());
         }

@@ -16,7 +16,10 @@ pub(crate) struct TermIndex {
 impl TermIndex {
     /// An empty log after `truncated`, which has `term`; (0, 0) for a log that never had entries.
     pub(crate) fn new(truncated: u64, term: u64) -> TermIndex {
-        assert!((truncated == 0) == (term == 0), "only index 0 has term 0");
+        assert!(
+            (truncated == 0) == (term == 0),
+            "Raft index {truncated} has term {term}, but either both or neither must be 0"
+        );
         TermIndex { truncated, last: truncated, runs: vec![(truncated, term)] }
     }
 
@@ -41,17 +44,25 @@ impl TermIndex {
             return None;
         }
         let after = self.runs.partition_point(|(start, _)| *start <= index);
-        assert!(after > 0, "the first run begins at the truncated index");
+        assert!(after > 0, "no term is recorded for Raft index {index}");
         Some(self.runs[after - 1].1)
     }
 
     /// Appends one entry, replacing any existing ones from its index on.
     pub(crate) fn append(&mut self, index: u64, term: u64) {
-        assert!(index > self.truncated, "an entry below the start of the log");
-        assert!(index <= self.last + 1, "a gap in the log");
+        assert!(
+            index > self.truncated,
+            "cannot append Raft index {index}: the log starts after {}",
+            self.truncated
+        );
+        assert!(
+            index <= self.last + 1,
+            "appending Raft index {index} would leave a gap after {}",
+            self.last
+        );
         self.truncate_from(index);
         let newest = self.runs[self.runs.len() - 1].1;
-        assert!(newest <= term, "terms never fall along a log");
+        assert!(newest <= term, "the term in the Raft log decreased from {newest} to {term}");
         if newest != term {
             self.runs.push((index, term));
         }
@@ -60,7 +71,11 @@ impl TermIndex {
 
     /// Removes all entries from `index` on.
     pub(crate) fn truncate_from(&mut self, index: u64) {
-        assert!(index > self.truncated, "the truncated index cannot be cut");
+        assert!(
+            index > self.truncated,
+            "cannot truncate at Raft index {index}: the log starts after {}",
+            self.truncated
+        );
         if index > self.last {
             return;
         }
@@ -72,7 +87,10 @@ impl TermIndex {
     /// Makes `index`, which must be in the log, the truncated index, and drops everything below it.
     pub(crate) fn truncate_prefix(&mut self, index: u64) {
         let Some(term) = self.term(index) else {
-            panic!("index {index} is not in {}..={}", self.truncated, self.last)
+            panic!(
+                "Raft index {index} is outside the log's range, {}..={}",
+                self.truncated, self.last
+            )
         };
         let after = self.runs.partition_point(|(start, _)| *start <= index);
         self.runs.drain(..after - 1);
@@ -85,7 +103,7 @@ impl TermIndex {
     /// Corrects the assumed term of the truncated index. The real term cannot be higher.
     pub(crate) fn correct_truncated(&mut self, term: u64) {
         let (index, assumed) = self.runs[0];
-        assert!(term <= assumed, "terms never fall along a log");
+        assert!(term <= assumed, "the term in the Raft log decreased from {term} to {assumed}");
         let is_shared = self.runs.get(1).is_none_or(|(start, _)| *start > index + 1);
         self.runs[0].1 = term;
         if is_shared && self.last > index && term != assumed {

@@ -42,7 +42,11 @@ pub struct NoTransport;
 
 impl Transport for NoTransport {
     fn send(&mut self, messages: Vec<Message>) {
-        assert!(messages.is_empty(), "a sole voter has nobody to write to");
+        assert!(
+            messages.is_empty(),
+            "a standalone node tried to send {} Raft messages",
+            messages.len()
+        );
     }
 }
 

@@ -142,10 +142,16 @@ impl Checkpoint {
     }
 
     fn encode(&self) -> Vec<u8> {
-        assert!(self.oldest_needed <= self.durable_sequence + 1, "nothing newer is needed");
+        assert!(
+            self.oldest_needed <= self.durable_sequence + 1,
+            "a checkpoint starts replay at WAL sequence {}, but the WAL is synced only through {}",
+            self.oldest_needed,
+            self.durable_sequence
+        );
         assert!(
             self.partitions.is_sorted_by(|(before, _), (after, _)| before < after),
-            "recovery looks partitions up"
+            "the checkpoint's {} partitions are not sorted, or have duplicates",
+            self.partitions.len()
         );
         let mut out = Vec::with_capacity(64 + 96 * self.partitions.len());
         out.extend_from_slice(&MAGIC);

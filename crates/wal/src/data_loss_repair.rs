@@ -75,7 +75,7 @@ impl StoppedLog {
             let is_there = |id| recovered.partitions.iter().any(|found| found.id == id);
             for id in known.iter().copied().filter(|id| !is_there(*id)) {
                 let opened = wal.open_log(id, LogSettings::default(), Arc::new(NoopObserver));
-                opened.expect("nobody removes a partition meanwhile");
+                opened.expect("a partition must not be removed during an offline repair");
             }
             wal.all_known_opened();
         }
@@ -91,7 +91,8 @@ impl StoppedLog {
     ) -> Result<StoppedLog, DiskError> {
         let dir = wal_dir(&config);
         let directory = fs.lock(&dir).map_err(|_| DiskError::Locked { path: dir.clone() })?;
-        let checkpoint = Checkpoint::read(&fs, &dir)?.expect("the log was closed with one");
+        let checkpoint =
+            Checkpoint::read(&fs, &dir)?.expect("a cleanly closed WAL must have a checkpoint");
         let files = FileCache::new(Arc::clone(&fs), config.open_files_max);
         Ok(StoppedLog { config, fs, files, checkpoint, _directory: directory })
     }
@@ -161,7 +162,12 @@ fn suspect_resume_offset(end: Offset) -> Offset {
 /// Returns the checkpoint entry for a partition whose loss was accepted and whose log now ends at
 /// `end`.
 fn without_loss(entry: &PartitionEntry, loss: &Loss, end: Offset) -> PartitionEntry {
-    assert!(end >= entry.recovery_point, "an offset that was given out is not given out again");
+    assert!(
+        end >= entry.recovery_point,
+        "the repaired log ends at offset {end}, below its recovery point {}, and would reuse \
+         offsets",
+        entry.recovery_point
+    );
     // Drop snapshots that include lost batches, so that their producers can send those batches
     // again.
     let intact_below = loss.offsets.first().map_or(end, |lost| lost.start);

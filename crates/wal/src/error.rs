@@ -8,7 +8,7 @@ use tidelog_types::{Offset, TopicIdPartition};
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WalError {
     /// The partition is being removed. It can be re-created once the removal is durable.
-    #[error("{id} is being removed")]
+    #[error("partition {id} is being removed")]
     Removing {
         /// The partition.
         id: TopicIdPartition,
@@ -35,20 +35,20 @@ pub enum StorageError {
     #[error("the partition may have lost records")]
     Suspect,
     /// The given offset is in a damaged range.
-    #[error("the log is damaged there")]
+    #[error("the log is damaged at the requested offset")]
     Damaged,
     /// The disk cannot be read right now; retry later.
     #[error("the disk is busy")]
     Busy,
     /// A batch is larger than a WAL file.
-    #[error("a batch of {bytes} bytes does not fit a WAL file")]
+    #[error("a batch of {bytes} bytes is too large for a WAL file")]
     TooLarge {
         /// The batch's size.
         bytes: u64,
     },
     /// A batch from the leader starts below the log end offset, or below the end of the previous
     /// batch.
-    #[error("a batch begins at offset {base}, and the log goes on at {end}")]
+    #[error("a batch begins at offset {base}, but the log end offset is {end}")]
     OutOfOrder {
         /// The batch's first offset.
         base: Offset,
@@ -86,7 +86,7 @@ pub enum ReadError {
     #[error("too many open files")]
     TooManyOpenFiles,
     /// The queue of disk reads is full; retry later.
-    #[error("too many reads wait for the disk")]
+    #[error("too many disk reads are queued")]
     Busy,
     /// The log was closed or removed.
     #[error("the log is closed")]

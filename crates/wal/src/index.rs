@@ -68,7 +68,12 @@ impl IndexInterval {
     /// Returns an interval from this empty interval up to the empty interval `end`, with an invalid
     /// checksum so that every read in it fails.
     pub(crate) fn damaged_up_to(&self, end: &IndexInterval) -> IndexInterval {
-        assert!(self.bytes == 0 && end.bytes == 0, "they only mark places");
+        assert!(
+            self.bytes == 0 && end.bytes == 0,
+            "the boundary entries of an index range must be empty, but have {} and {} bytes",
+            self.bytes,
+            end.bytes
+        );
         let bytes = end.position - self.position;
         IndexInterval {
             base: self.base,
@@ -86,7 +91,12 @@ impl IndexInterval {
 
     /// Extends the interval by the next batch.
     pub(crate) fn add(&mut self, header: &[u8; BATCH_HEADER_LEN], batch_header: &BatchHeader) {
-        assert!(batch_header.base_offset >= self.next, "batches follow each other");
+        assert!(
+            batch_header.base_offset >= self.next,
+            "a batch at offset {} overlaps the index, which ends at {}",
+            batch_header.base_offset,
+            self.next
+        );
         self.next = batch_header.next_offset();
         self.bytes += batch_header.batch_bytes() as u64;
         self.headers_checksum = chain_checksum(self.headers_checksum, header);
@@ -101,7 +111,11 @@ impl IndexInterval {
     /// index.
     pub(crate) fn encode(&self, segment_base: Offset, ordinal: u64) -> [u8; ENTRY_BYTES] {
         let relative = |offset: Offset| (offset.0 - segment_base.0) as u32;
-        assert!(self.end_position() <= u64::from(u32::MAX), "a segment outgrew its index");
+        assert!(
+            self.end_position() <= u64::from(u32::MAX),
+            "a segment of {} bytes exceeds the 4 GiB that its index can address",
+            self.end_position()
+        );
         let mut bytes = [0; ENTRY_BYTES];
         bytes[0..4].copy_from_slice(&relative(self.base).to_be_bytes());
         bytes[4..8].copy_from_slice(&relative(self.next).to_be_bytes());

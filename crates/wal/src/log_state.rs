@@ -123,7 +123,11 @@ impl LogState {
 
     /// Records a new frame of this partition, and returns the sequence of its previous frame.
     pub(crate) fn record_frame(&mut self, sequence: u64) -> u64 {
-        assert!(self.last_sequence < sequence, "sequences rise");
+        assert!(
+            self.last_sequence < sequence,
+            "WAL sequence {sequence} is not above the partition's last one, {}",
+            self.last_sequence
+        );
         self.oldest_needed.get_or_insert(sequence);
         self.first_since_entry.get_or_insert(sequence);
         std::mem::replace(&mut self.last_sequence, sequence)
@@ -136,7 +140,12 @@ impl LogState {
         self.unsynced_bytes += entry.len() as u64;
         let batch_header = entry.batch_header();
         let entry = TailEntry::new(entry, sequence);
-        assert!(entry.base >= self.log_end, "a batch lies behind the end");
+        assert!(
+            entry.base >= self.log_end,
+            "a batch starts at offset {}, below log end offset {}",
+            entry.base,
+            self.log_end
+        );
         let lacks_records = batch_header.records_count <= batch_header.last_offset_delta;
         if lacks_records || entry.base > self.log_end {
             let missing_below = if lacks_records { batch_header.next_offset() } else { entry.base };
@@ -155,7 +164,12 @@ impl LogState {
     }
 
     pub(crate) fn mark_damaged(&mut self, range: Range<Offset>) {
-        assert!(range.start < range.end, "a damaged range holds something");
+        assert!(
+            range.start < range.end,
+            "the damaged offset range {}..{} is empty",
+            range.start,
+            range.end
+        );
         self.damaged.push(range);
         self.damaged.sort_by_key(|range| range.start);
         // Merge ranges that touch or overlap, so that reads and the checkpoint see each offset
@@ -171,7 +185,12 @@ impl LogState {
 
     /// Records a queued truncation to `to`, and returns the bytes freed from the tail cache.
     pub(crate) fn truncate(&mut self, to: Offset, sequence: u64) -> u64 {
-        assert!(self.log_start <= to && to < self.log_end, "a truncation lies in the log");
+        assert!(
+            self.log_start <= to && to < self.log_end,
+            "truncation offset {to} is outside the log's range, {}..{}",
+            self.log_start,
+            self.log_end
+        );
         self.truncation_count += 1;
         self.pending_truncations.push_back(PendingTruncation {
             sequence,
@@ -253,7 +272,11 @@ impl LogState {
     /// different batches may hold those offsets by now.
     pub(crate) fn on_append_durable(&mut self, sequence: u64, last: Offset, bytes: usize) -> bool {
         let bytes = bytes as u64;
-        assert!(self.unsynced_bytes >= bytes, "what becomes durable was appended before");
+        assert!(
+            self.unsynced_bytes >= bytes,
+            "{bytes} bytes were reported as synced, but only {} were unsynced",
+            self.unsynced_bytes
+        );
         self.unsynced_bytes -= bytes;
         let later =
             self.pending_truncations.iter().filter(|truncation| truncation.sequence > sequence);
@@ -262,7 +285,12 @@ impl LogState {
         if has_advanced {
             self.durable_end = end;
         }
-        assert!(self.durable_end <= self.log_end, "nothing is durable that is not in the log");
+        assert!(
+            self.durable_end <= self.log_end,
+            "durable offset {} exceeds log end offset {}",
+            self.durable_end,
+            self.log_end
+        );
         has_advanced
     }
 
@@ -270,7 +298,11 @@ impl LogState {
     /// offset advanced.
     pub(crate) fn on_truncation_durable(&mut self, sequence: u64) -> bool {
         let Some(truncation) = self.pending_truncations.pop_front() else { return false };
-        assert!(truncation.sequence == sequence, "cuts become durable in the order of the queue");
+        assert!(
+            truncation.sequence == sequence,
+            "truncations were synced out of order: got WAL sequence {sequence}, expected {}",
+            truncation.sequence
+        );
         if !truncation.is_reset {
             return false;
         }
@@ -349,14 +381,22 @@ impl LogState {
     /// Records that compaction is about to leave holes below `end`. Durable with the next
     /// checkpoint.
     pub(crate) fn expect_holes(&mut self, end: Offset) {
-        assert!(end <= self.spilled_end, "only segments are compacted");
+        assert!(
+            end <= self.spilled_end,
+            "compaction reaches offset {end}, but the segments end at {}",
+            self.spilled_end
+        );
         self.holes_below = self.holes_below.max(end);
     }
 
     /// Records that tombstones below `end` are removed, or about to be. Durable with the next
     /// checkpoint.
     pub(crate) fn on_tombstones_removed(&mut self, end: Offset) {
-        assert!(end <= self.holes_below, "holes are recorded first");
+        assert!(
+            end <= self.holes_below,
+            "compaction reaches offset {end}, but offset gaps are allowed only below {}",
+            self.holes_below
+        );
         self.tombstones_removed_below = self.tombstones_removed_below.max(end);
     }
 
@@ -367,13 +407,21 @@ impl LogState {
 
     /// Records that everything below `end` has been compacted.
     pub(crate) fn on_cleaned(&mut self, end: Offset) {
-        assert!(end <= self.holes_below, "holes were told of first");
+        assert!(
+            end <= self.holes_below,
+            "compaction reaches offset {end}, but offset gaps are allowed only below {}",
+            self.holes_below
+        );
         self.clean_below = self.clean_below.max(end);
     }
 
     /// Records that all batches below `end`, and all frames up to `sequence`, are in segments.
     pub(crate) fn on_spilled(&mut self, end: Offset, sequence: u64) {
-        assert!(end >= self.spilled_end, "a spill adds");
+        assert!(
+            end >= self.spilled_end,
+            "a flush moved the segments' end offset back from {} to {end}",
+            self.spilled_end
+        );
         self.tail.mark_spilled(end);
         self.spilled_end = end;
         self.spilled_through = self.spilled_through.max(sequence);
@@ -386,7 +434,11 @@ impl LogState {
 
     /// Allows checkpoints to record a log start offset up to `log_start`.
     pub(crate) fn allow_log_start(&mut self, log_start: Offset) {
-        assert!(log_start <= self.log_start, "what is not below the log start is not vouched for");
+        assert!(
+            log_start <= self.log_start,
+            "checkpointed log start offset {log_start} exceeds the current one, {}",
+            self.log_start
+        );
         self.checkpointable_start = self.checkpointable_start.max(log_start);
     }
 
@@ -434,7 +486,9 @@ impl LogState {
         };
         assert!(
             entry.spilled_through >= self.entry.spilled_through,
-            "what was spilled stays spilled"
+            "the last WAL sequence flushed to segments went back from {} to {}",
+            self.entry.spilled_through,
+            entry.spilled_through
         );
         self.first_since_entry = None;
         (entry, self.first_needed_above(self.spilled_through))

@@ -13,18 +13,18 @@ metrics_table! {
         pub wal_append_bytes: IntCounter = counter("tidelog_wal_append_bytes_total");
         /// Bytes of large batches written once, to a segment file instead of the write-ahead log.
         pub wal_early_bytes: IntCounter = counter("tidelog_wal_early_bytes_total");
-        /// Groups of batches written to the write-ahead log. Each takes one sync.
+        /// Group commits to the write-ahead log. Each writes the queued batches with one sync.
         pub wal_groups: IntCounter = counter("tidelog_wal_groups_total");
-        /// Batches written under one sync.
+        /// Batches written per group commit.
         pub wal_group_frames: Histogram = histogram("tidelog_wal_group_frames", 1.0, 14);
-        /// Bytes written under one sync, padding between batches included.
+        /// Bytes written per group commit, padding between batches included.
         pub wal_group_bytes: Histogram = histogram("tidelog_wal_group_bytes", 256.0, 15);
-        /// Longest time that a batch of a group waited to be written, in seconds.
+        /// Longest time that a batch of a group commit was queued, in seconds.
         pub wal_queue_wait: Histogram = histogram("tidelog_wal_queue_wait_seconds", 16e-6, 16);
-        /// Time to write one group, in seconds.
+        /// Time to write a group commit, in seconds.
         pub wal_write_duration: Histogram =
             histogram("tidelog_wal_write_duration_seconds", 16e-6, 16);
-        /// Time to sync one group, in seconds. Producers wait for it; above 0.1 the disk is slow.
+        /// Time to sync a group commit, in seconds. Producers wait for it; above 0.1 is slow.
         pub wal_fsync_duration: Histogram =
             histogram("tidelog_wal_fsync_duration_seconds", 64e-6, 16);
         /// Bytes of records that wait to be written. At the limit, producers wait.
@@ -37,44 +37,44 @@ metrics_table! {
         pub wal_tail_limit: IntGauge = gauge("tidelog_wal_tail_bytes_limit");
         /// Limit of the bytes of all write-ahead log files: wal.max.bytes in whole files.
         pub wal_bytes_limit: IntGauge = gauge("tidelog_wal_bytes_limit");
-        /// Write-ahead log files that the next start would read.
+        /// Write-ahead log files that recovery would replay after a restart.
         pub wal_segments: IntGauge = gauge("tidelog_wal_segments");
 
         // Recovery.
         /// Damaged frames found in the write-ahead log. Should be 0; more means a failing disk.
         pub wal_corrupt_records: IntCounter = counter("tidelog_wal_corrupt_records_total");
-        /// Starts that cut an unfinished or damaged end off the log. Nothing shows it was synced.
+        /// Startups that truncated an incomplete or damaged WAL write not known to be synced.
         pub wal_recovery_cuts: IntCounter = counter("tidelog_wal_recovery_cuts_total");
-        /// Time that a start took to recover the records, in seconds.
+        /// Duration of log recovery at startup, in seconds.
         pub wal_recovery_seconds: Histogram = histogram("tidelog_wal_recovery_seconds", 1e-3, 16);
 
         // Spill and checkpoint.
-        /// Bytes of records that became part of segment files, copied there or not.
+        /// Bytes of records added to segments, copied from the write-ahead log or written directly.
         pub spill_bytes: IntCounter = counter("tidelog_wal_spill_bytes_total");
         /// Time of one pass that moves records to segment files, in seconds.
         pub spill_duration: Histogram = histogram("tidelog_wal_spill_duration_seconds", 1e-3, 14);
-        /// Checkpoints written. A start reads the write-ahead log from the last one on.
+        /// Checkpoints written. Recovery replays the write-ahead log from the latest one.
         pub checkpoints: IntCounter = counter("tidelog_wal_checkpoints_total");
         /// 1 while the disk is full and writes are refused.
         pub disk_full: IntGauge = gauge("tidelog_wal_disk_full");
 
         // Reads.
-        /// Reads answered from memory, for consumers that keep up.
+        /// Reads served from memory, for consumers that keep up.
         pub tail_hits: IntCounter = counter("tidelog_wal_tail_hits_total");
         /// Reads of records that are no longer in memory.
         pub tail_misses: IntCounter = counter("tidelog_wal_tail_misses_total");
-        /// Reads answered from segment files, for consumers that lag or start over.
+        /// Reads served from segment files, for consumers that lag or start over.
         pub cold_reads: IntCounter = counter("tidelog_wal_cold_reads_total");
-        /// Reads answered from segment files that had been read ahead.
+        /// Reads served from segment files that had been read ahead.
         pub cold_reads_ahead: IntCounter = counter("tidelog_wal_cold_reads_ahead_total");
         /// Bytes of records read from segment files.
         pub cold_read_bytes: IntCounter = counter("tidelog_wal_cold_read_bytes_total");
         /// Bytes of records that the kernel sent from its page cache, without a copy.
         pub cold_sent_bytes: IntCounter = counter("tidelog_wal_cold_sent_bytes_total");
-        /// Time of one read from segment files, in seconds, without the wait for its turn.
+        /// Time of one read from segment files, in seconds, excluding queue time.
         pub cold_read_duration: Histogram =
             histogram("tidelog_wal_cold_read_duration_seconds", 16e-6, 18);
-        /// Bytes of segment files read before a consumer asked for them.
+        /// Bytes of segment files read ahead of consumer fetches.
         pub read_ahead_bytes: IntCounter = counter("tidelog_wal_read_ahead_bytes_total");
         /// Damaged ranges found in segment files. Should be 0; more means a failing disk.
         pub damaged_ranges: IntCounter = counter("tidelog_wal_damaged_ranges_total");
@@ -84,12 +84,12 @@ metrics_table! {
         pub dropped_segments: IntCounter = counter("tidelog_log_dropped_segments_total");
         /// Bytes of segments deleted by retention and DeleteRecords.
         pub dropped_bytes: IntCounter = counter("tidelog_log_dropped_bytes_total");
-        /// Last complete search for old records, in seconds since 1970.
+        /// Time of the last completed retention check, in seconds since 1970.
         pub retention_last_run: IntGauge =
             gauge("tidelog_log_retention_last_run_timestamp_seconds");
         /// Deleted segment files and partitions that still take disk space.
         pub removals_waiting: IntGauge = gauge("tidelog_log_removals_waiting");
-        /// Files of records that this node truncated after elections with loss. Should be 0.
+        /// Files of records that this node truncated after unclean elections. Should be 0.
         pub truncated_files: IntGauge = gauge("tidelog_log_truncated_files");
 
         // Compaction.
@@ -102,16 +102,16 @@ metrics_table! {
         /// Records that compaction removed.
         pub cleaner_removed_records: IntCounter =
             counter("tidelog_log_cleaner_removed_records_total");
-        /// Batches that compaction could not open and left as they were.
+        /// Batches that compaction could not decode and left unchanged.
         pub cleaner_unread_batches: IntCounter =
             counter("tidelog_log_cleaner_unread_batches_total");
         /// Compaction passes that failed, because of damage or a full disk. See the log.
         pub cleaner_failures: IntCounter = counter("tidelog_log_cleaner_failures_total");
         /// Damaged partitions that are not compacted. Should be 0.
         pub cleaner_uncleanable: IntGauge = gauge("tidelog_log_cleaner_uncleanable_partitions");
-        /// Longest wait of a tombstone for a replica since its delete horizon, in seconds.
+        /// Longest time that an expired tombstone has been kept for a lagging replica, in seconds.
         pub cleaner_tombstone_wait: IntGauge = gauge("tidelog_log_cleaner_tombstone_wait_seconds");
-        /// Largest uncompacted part of a partition, 0 to 1. Stays near 1 if compaction lags.
+        /// Highest dirty ratio of any partition, 0 to 1. Stays near 1 if compaction lags.
         pub cleaner_dirty_ratio: Gauge = ratio("tidelog_log_cleaner_max_dirty_ratio");
         /// Last time that nothing was left to compact, in seconds since 1970.
         pub cleaner_last_run: IntGauge = gauge("tidelog_log_cleaner_last_run_timestamp_seconds");

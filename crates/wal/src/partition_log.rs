@@ -303,7 +303,11 @@ impl Log {
         reservation: &mut Reservation,
     ) -> Result<(), StorageError> {
         self.enqueue(entries, reservation, |batch_header, log_end| {
-            assert!(batch_header.base_offset == log_end, "a batch starts at the log's end");
+            assert!(
+                batch_header.base_offset == log_end,
+                "an appended batch starts at offset {}, not at log end offset {log_end}",
+                batch_header.base_offset
+            );
             leader_epoch
         })
     }
@@ -327,7 +331,11 @@ impl Log {
             end = batch_header.next_offset();
         }
         self.enqueue(entries, reservation, |batch_header, log_end| {
-            assert!(batch_header.base_offset >= log_end, "one thread appends what a leader sent");
+            assert!(
+                batch_header.base_offset >= log_end,
+                "a replicated batch starts at offset {}, below log end offset {log_end}",
+                batch_header.base_offset
+            );
             batch_header.leader_epoch
         })
     }
@@ -566,7 +574,11 @@ impl Log {
     /// # Errors
     /// [`ReadError::Busy`] if the reader's queue is full; `done` is then not called.
     pub fn read_cold(&self, read: ColdRead, done: ReadDone) -> Result<(), ReadError> {
-        assert!(read.abort_files.is_empty(), "only `send_cold` returns aborted transactions");
+        assert!(
+            read.abort_files.is_empty(),
+            "this kind of read cannot return aborted transactions, but was given {} files of them",
+            read.abort_files.len()
+        );
         let job = ColdJob::Read { log: Arc::clone(&self.inner), read, done };
         self.shared.queue_cold(job).map_err(|_| ReadError::Busy)
     }

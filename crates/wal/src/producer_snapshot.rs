@@ -45,8 +45,7 @@ pub(crate) fn save(
         let all = state.snapshots.iter().chain(&state.entry.snapshots).copied();
         (state.snapshots.clone(), all.collect::<Vec<_>>())
     };
-    let dir_exists =
-        shared.fs.exists(&dir).map_err(|e| DiskError::of("cannot look at", &dir, e))?;
+    let dir_exists = shared.fs.exists(&dir).map_err(|e| DiskError::of("cannot stat", &dir, e))?;
     if !dir_exists || known.iter().any(|name| name.end_offset == snapshot.end_offset) {
         return Ok(None);
     }
@@ -70,7 +69,11 @@ pub(crate) fn write(
     sequence: u64,
     is_synced: bool,
 ) -> Result<SnapshotName, DiskError> {
-    assert!(snapshot.end_offset >= Offset::ZERO, "a snapshot includes a part of a log");
+    assert!(
+        snapshot.end_offset >= Offset::ZERO,
+        "a producer snapshot has the negative end offset {}",
+        snapshot.end_offset
+    );
     let name = SnapshotName { end_offset: snapshot.end_offset, sequence };
     let mut bytes = Vec::with_capacity(HEADER_BYTES + snapshot.bytes.len() + 4);
     bytes.extend_from_slice(&MAGIC);
@@ -100,7 +103,7 @@ pub(crate) fn read(
     };
     let snapshot = bytes.and_then(|bytes| decode(bytes, name));
     if snapshot.is_none() {
-        tracing::warn!(path = %path.display(), "snapshot missing or damaged: using the log");
+        tracing::warn!(path = %path.display(), "producer snapshot missing or damaged: rebuilding the producer state from the log");
     }
     Ok(snapshot)
 }

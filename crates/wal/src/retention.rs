@@ -20,7 +20,12 @@ pub(crate) struct SegmentAge {
 impl SegmentAge {
     /// Merges this segment with `more`, which follows it.
     pub(crate) fn merge(self, more: SegmentAge) -> SegmentAge {
-        assert!(self.end < more.end, "what is added lies behind");
+        assert!(
+            self.end < more.end,
+            "retention found segments out of order: end offset {} follows {}",
+            more.end,
+            self.end
+        );
         let newest_ms = self.newest_ms.zip(more.newest_ms).map(|(a, b)| a.max(b));
         SegmentAge { end: more.end, bytes: self.bytes + more.bytes, newest_ms }
     }
@@ -72,7 +77,11 @@ pub(crate) fn removable_below<E>(
         if segment.end > high_watermark || !(is_excess || is_old) {
             break;
         }
-        assert!(end.is_none_or(|end| end < segment.end), "segments follow each other");
+        assert!(
+            end.is_none_or(|end| end < segment.end),
+            "retention found segments out of order: end offset {} follows {end:?}",
+            segment.end
+        );
         excess_bytes -= i128::from(segment.bytes);
         end = Some(segment.end);
     }

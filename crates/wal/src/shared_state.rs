@@ -295,7 +295,10 @@ impl WalShared {
 
     pub(crate) fn set_durable_sequence(&self, sequence: u64) {
         let before = self.durable_sequence.swap(sequence, Ordering::AcqRel);
-        assert!(before <= sequence, "what is durable stays durable");
+        assert!(
+            before <= sequence,
+            "the last synced WAL sequence went back from {before} to {sequence}"
+        );
     }
 
     /// Returns the directory of the WAL files and the checkpoint.
@@ -393,7 +396,10 @@ impl WalShared {
     /// Requests that the spill thread swap in a compacted segment.
     pub(crate) fn request_swap(&self, job: SwapJob) {
         let mut mailbox = lock(&self.swaps);
-        assert!(mailbox.job.is_none() && mailbox.outcome.is_none(), "one swap at a time");
+        assert!(
+            mailbox.job.is_none() && mailbox.outcome.is_none(),
+            "the log cleaner started a segment swap before the previous one finished"
+        );
         mailbox.job = Some(job);
         drop(mailbox);
         self.bells.spill.ring();
@@ -494,7 +500,7 @@ impl WriteQueue {
         id: TopicIdPartition,
         leader_epoch: LeaderEpoch,
     ) -> FrameHeader {
-        assert!(!self.is_closing, "nothing is enqueued once the writer may be gone");
+        assert!(!self.is_closing, "a write was queued after the WAL began to shut down");
         let sequence = self.next_sequence;
         self.next_sequence += 1;
         FrameHeader {
@@ -583,7 +589,11 @@ impl LogInner {
     /// Marks the log's files as being deleted, and returns whether this call was the first to do
     /// so.
     pub(crate) fn begin_deleting(&self) -> bool {
-        assert!(self.is_removed(), "only a removed log leaves");
+        assert!(
+            self.is_removed(),
+            "cannot delete the files of partition {}, which was not removed",
+            self.id
+        );
         !self.is_deleting.swap(true, Ordering::AcqRel)
     }
 

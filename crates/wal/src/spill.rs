@@ -183,7 +183,8 @@ impl Spill {
                 }
             }
         };
-        let effect = pass.effects.pop_front().expect("a pass that is under way has an effect left");
+        let effect =
+            pass.effects.pop_front().expect("a running flush to segments must have a step left");
         match self.execute(effect, &mut pass) {
             Ok(()) => {
                 self.pass = Some(pass).filter(|pass| !pass.effects.is_empty());
@@ -212,7 +213,7 @@ impl Spill {
                 return Ok(Step::Worked);
             }
         } else {
-            tracing::warn!(%error, "cannot spill now; trying again");
+            tracing::warn!(%error, "cannot flush records from the WAL to segments now; trying again");
         }
         if self.shared.is_writer_done.load(Ordering::Acquire) {
             *lock(&self.shared.close_error) = Some(error);
@@ -323,7 +324,11 @@ impl Spill {
             end = chunk[chunk.len() - 1].last.plus(1);
             self.evict(pace.on_written(chunk));
         }
-        assert!(end <= selected.end, "the chunks hold only the selected batches");
+        assert!(
+            end <= selected.end,
+            "a flush to segments reached offset {end}, beyond its planned end, {}",
+            selected.end
+        );
         if let Some(segments) = self.segments.get_mut(&log.id)
             && selected.end > segments.end_offset()
         {
@@ -388,12 +393,12 @@ impl Spill {
                 first_offset = offsets.start.0,
                 last_offset = offsets.end.0 - 1,
                 %file,
-                "the end of a segment cannot be read: these offsets may be damaged, and the log \
-                 goes on in a new segment"
+                "the end of a segment cannot be read: these offsets may be damaged; rolling a new \
+                 segment"
             ),
             None => tracing::warn!(
                 partition, %file,
-                "the end of a segment's index cannot be read: the log goes on in a new segment"
+                "the end of a segment's index cannot be read; rolling a new segment"
             ),
         }
     }
@@ -411,7 +416,10 @@ impl Spill {
             log.set_reader(Some(segments.reader()));
             self.segments.insert(log.id, segments);
         }
-        Ok(self.segments.get_mut(&log.id).expect("it was put there above"))
+        Ok(self
+            .segments
+            .get_mut(&log.id)
+            .expect("a partition's segments must be in the map after they are opened"))
     }
 
     fn sync_segments(
@@ -520,7 +528,8 @@ impl Spill {
         let sequence = checkpoint.durable_sequence;
         assert!(
             sequence >= self.last_pass,
-            "one thread writes checkpoints, each newer than the one before"
+            "a checkpoint at WAL sequence {sequence} is older than the previous one at {}",
+            self.last_pass
         );
         let fs = &self.shared.fs;
         loop {

@@ -140,8 +140,16 @@ impl Log {
         records: &TruncatedRecords,
         is_wanted: &dyn Fn() -> bool,
     ) -> Result<PathBuf, SaveTruncatedError> {
-        assert_eq!(records.id, self.id(), "a log keeps its own records");
-        assert!(!records.offsets.is_empty(), "a truncation removes records");
+        assert_eq!(
+            records.id,
+            self.id(),
+            "the truncated records to back up belong to another partition"
+        );
+        assert!(
+            !records.offsets.is_empty(),
+            "the range of truncated records to back up is empty, at offset {}",
+            records.offsets.start
+        );
         let (fs, data_dir) = (&*self.shared.fs, &self.shared.config.dir);
         // Reuse an earlier copy of the same records: the truncation may have failed after it, or
         // the process may have exited.

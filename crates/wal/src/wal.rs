@@ -261,7 +261,11 @@ impl Wal {
     /// [`WalError::Closed`] when there is no such log.
     pub fn mark_log_stray(&self, id: TopicIdPartition) -> Result<(), WalError> {
         let log = self.shared.logs().get(&id).cloned().ok_or(WalError::Closed)?;
-        assert!(log.observer().is_none(), "a log in use is not set aside");
+        assert!(
+            log.observer().is_none(),
+            "cannot mark partition {} as stray while it is in use",
+            log.id
+        );
         log.is_stray.store(true, Ordering::Release);
         self.shared.request_checkpoint();
         Ok(())

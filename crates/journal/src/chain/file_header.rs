@@ -42,13 +42,13 @@ pub enum HeaderError {
     #[error("the header is damaged")]
     Damaged,
     /// A header of a later version.
-    #[error("the header's version is not known")]
+    #[error("the header has an unsupported version")]
     Version,
     /// The file belongs to another log.
     #[error("the file belongs to another log")]
     Owner,
     /// The checksum matches, but no log could have written these values.
-    #[error("the header says what cannot be")]
+    #[error("the header has invalid values")]
     Impossible,
 }
 

@@ -97,7 +97,8 @@ impl FileList {
         let opened = fs.open(&path, OpenMode::Write, Caching::Buffered);
         let file = opened.map_err(|error| DiskError::of("cannot open", &path, error))?;
         file.sync().map_err(|error| Fatal::new("cannot sync", &path, error))?;
-        file.drop_cache().map_err(|error| Fatal::new("cannot forget pages of", &path, error))?;
+        file.drop_cache()
+            .map_err(|error| Fatal::new("cannot evict the cached pages of", &path, error))?;
         drop(file);
         FileList::read(fs, dir, owner)
     }
@@ -110,7 +111,11 @@ impl FileList {
         bytes.extend_from_slice(&owner);
         bytes.extend_from_slice(&self.version.to_le_bytes());
         bytes.extend_from_slice(&(self.files.len() as u64).to_le_bytes());
-        assert!(bytes.len() == HEAD_BYTES, "the files follow");
+        assert!(
+            bytes.len() == HEAD_BYTES,
+            "the header of the log file list has {} bytes, expected {HEAD_BYTES}",
+            bytes.len()
+        );
         for ListedFile { header, slot, bytes: length } in &self.files {
             let FileHeader { number, epoch, first_sequence, predecessor } = *header;
             for field in [number, epoch, first_sequence, predecessor, *slot, *length] {
@@ -184,11 +189,16 @@ impl ListFile {
         files.drain(..files.len().saturating_sub(FILES_MAX));
         assert!(
             files.is_sorted_by(|before, after| before.header.number < after.header.number),
-            "the files of a chain come in order"
+            "the {} log files to list are not sorted by file number",
+            files.len()
         );
         let list = FileList { version: self.version + 1, files };
         let (bytes, copy) = (list.encode(owner), 1 - self.copy);
-        assert!(bytes.len() as u64 <= COPY_BYTES, "a list stays in its place");
+        assert!(
+            bytes.len() as u64 <= COPY_BYTES,
+            "the log file list has {} bytes; the limit is {COPY_BYTES}",
+            bytes.len()
+        );
         write_all_at(&*self.file, &mut [IoSlice::new(&bytes)], copy * COPY_BYTES)
             .map_err(|error| DiskError::of("cannot write", &self.path, error))?;
         self.file.sync().map_err(|error| Fatal::new("cannot sync", &self.path, error))?;

@@ -178,7 +178,11 @@ impl FilePool {
         state.ready.push_back(blank);
         self.throttle.rethrottle();
         let files_max = self.config.files_max.saturating_add(state.exceeded);
-        assert!(state.files(&self.config) <= files_max, "no more files than allowed");
+        assert!(
+            state.files(&self.config) <= files_max,
+            "the log has {} files; the limit is {files_max}",
+            state.files(&self.config)
+        );
         Ok(true)
     }
 
@@ -205,7 +209,7 @@ impl FilePool {
                 return Ok(recycled);
             }
             let Some(file) = state.live.pop_front() else { return Ok(recycled) };
-            assert!(!state.live.is_empty(), "the file that is being written stays");
+            assert!(!state.live.is_empty(), "the active log file must not be recycled");
             recycled += 1;
             if file.bytes == self.config.file_bytes
                 && !file.is_damaged()
@@ -240,7 +244,9 @@ impl FilePool {
 
     pub(super) fn random_epoch(&self) -> Result<u64, Fatal> {
         let random = self.fs.random();
-        random.map_err(|error| Fatal::new("no randomness for", &self.config.dir, error))
+        random.map_err(|error| {
+            Fatal::new("cannot generate a random epoch for", &self.config.dir, error)
+        })
     }
 
     pub(super) fn config(&self) -> &ChainConfig {
@@ -266,9 +272,16 @@ impl FilePool {
         state.highest_number += 1;
         let predecessor = state.live.back().map_or(0, |file| file.header.number);
         let number = state.highest_number;
-        assert!(predecessor < number, "a file's number is above its predecessor's");
+        assert!(
+            predecessor < number,
+            "log file number {number} is not above that of the previous file, {predecessor}"
+        );
         let before = state.live.back().map_or(0, |file| file.header.first_sequence);
-        assert!(before < first_sequence, "a file begins behind its predecessor's first record");
+        assert!(
+            before < first_sequence,
+            "a log file starts at sequence {first_sequence}, not after the previous file's start \
+             at {before}"
+        );
         let header = FileHeader { number, epoch, first_sequence, predecessor };
         let FreeFile { path, bytes, file, .. } = blank;
         if bytes >= self.config.file_bytes {
@@ -294,7 +307,11 @@ impl FilePool {
     /// Records that the durable file list now includes the file with this number.
     pub(super) fn note_listed(&self, number: u64) {
         let mut state = self.lock();
-        assert!(state.listed < number, "the newest file is listed last");
+        assert!(
+            state.listed < number,
+            "new log file {number} is not newer than the last listed file, {}",
+            state.listed
+        );
         state.listed = number;
     }
 
@@ -309,7 +326,8 @@ impl FilePool {
         let newest = state.live.pop_back();
         assert!(
             newest.is_some_and(|newest| newest.header == file.header),
-            "only the newest file can be empty"
+            "log file {} is empty, but is not the newest file",
+            file.header.number
         );
         state.ready.push_back(FreeFile::of(file));
     }
@@ -325,7 +343,9 @@ impl FilePool {
             }
             made => made,
         };
-        self.lock().ready.push_front(blank?.expect("nobody gives it up"));
+        self.lock().ready.push_front(
+            blank?.expect("unthrottled preallocation of a log file must not be cancelled"),
+        );
         Ok(())
     }
 
@@ -338,7 +358,9 @@ impl FilePool {
     pub fn fill_small(&self, bytes_min: u64) -> Result<(), DiskError> {
         let bytes = self.config.first_file_bytes.max(BLOCK_BYTES + block_align(bytes_min));
         let blank = self.create(self.take_slot(), bytes, None)?;
-        self.lock().ready.push_back(blank.expect("only a paced file is given up"));
+        self.lock().ready.push_back(
+            blank.expect("unthrottled preallocation of a log file must not be cancelled"),
+        );
         Ok(())
     }
 
@@ -425,7 +447,10 @@ fn write_zeros(
     let zeros = vec![0_u8; piece + align];
     let start = zeros.as_ptr().align_offset(align);
     let zeros = &zeros[start..start + piece];
-    assert!(zeros.as_ptr().addr().is_multiple_of(align), "the disk takes it from aligned memory");
+    assert!(
+        zeros.as_ptr().addr().is_multiple_of(align),
+        "a direct I/O buffer is not aligned to {align} bytes"
+    );
     let mut position = 0;
     while position < bytes {
         let piece = zeros.len().min((bytes - position) as usize);

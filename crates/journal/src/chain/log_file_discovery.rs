@@ -118,14 +118,20 @@ impl FoundFiles {
         let mut next = Some(highest_number);
         while let Some(found) = next.and_then(|number| known.remove(&number)) {
             let is_enough = found.header.first_sequence <= oldest_needed;
-            assert!(found.header.predecessor < found.header.number, "checked where it is read");
+            assert!(
+                found.header.predecessor < found.header.number,
+                "log file {} names file {} as its predecessor, which is not older",
+                found.header.number,
+                found.header.predecessor
+            );
             next = (!is_enough).then_some(found.header.predecessor);
             chain.push(Arc::new(chain_file(dir, &found, files.remove(&found.slot))));
         }
         chain.reverse();
         assert!(
             chain.is_sorted_by(|before, after| before.header.number < after.header.number),
-            "a predecessor has a lower number"
+            "the {} recovered log files are not sorted by file number",
+            chain.len()
         );
         let free = files.into_values().map(SlotFile::into_free_file).collect();
         Ok(FoundFiles { chain, free, unfinished, list, next_slot, highest_number })
@@ -220,7 +226,7 @@ impl Slots {
         let path = &newest.path;
         newest.file.sync().map_err(|error| Fatal::new("cannot sync", path, error))?;
         let dropped = newest.file.drop_cache();
-        dropped.map_err(|error| Fatal::new("cannot forget pages of", path, error))?;
+        dropped.map_err(|error| Fatal::new("cannot evict the cached pages of", path, error))?;
         newest.read_header(owner)
     }
 }
@@ -276,7 +282,9 @@ impl FileName {
 pub(super) fn slot_of(path: &Path) -> u64 {
     match FileName::of(path) {
         FileName::File(slot) => slot,
-        FileName::Unfinished | FileName::Other => unreachable!("the chain named the file"),
+        FileName::Unfinished | FileName::Other => {
+            unreachable!("a file in the sequence of log files is not among the files found on disk")
+        }
     }
 }
 

@@ -172,7 +172,11 @@ pub struct FreeFile {
 impl FreeFile {
     /// Wraps a chain file whose contents are no longer needed.
     fn of(file: &ChainFile) -> FreeFile {
-        assert!(!file.is_own_header_lost, "a file with damage is removed, not used again");
+        assert!(
+            !file.is_own_header_lost,
+            "log file {} has a damaged header and must not be reused",
+            file.header.number
+        );
         let (path, bytes) = (file.path.clone(), file.bytes);
         FreeFile { path, bytes, file: Arc::clone(&file.file), is_stamped: true }
     }

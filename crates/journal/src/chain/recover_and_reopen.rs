@@ -77,7 +77,7 @@ impl RecoveredChain {
     pub fn free_before(&mut self, number: u64) {
         let freed = self.files.extract_if(.., |file| file.header.number < number).collect();
         self.release(freed);
-        assert!(!self.files.is_empty(), "the file with this number stays");
+        assert!(!self.files.is_empty(), "truncation must leave at least one log file");
     }
 
     /// Continues the log in a fresh file whose first record has `next_sequence`. Frees the chain's
@@ -101,7 +101,10 @@ impl RecoveredChain {
         if !writer.roll(next_sequence, BLOCK_BYTES)? {
             pool.create_first()?;
             let rolled = writer.roll(next_sequence, BLOCK_BYTES)?;
-            assert!(rolled, "a file was made ready and nobody else takes any");
+            assert!(
+                rolled,
+                "cannot roll the log during recovery: the preallocated file is missing"
+            );
         }
         damaged.iter().try_for_each(|path| remove_if_there(&*fs, path))?;
         Ok((pool, writer))
@@ -185,10 +188,10 @@ impl RecoveredChain {
             };
             match all.iter().try_for_each(write) {
                 Ok(()) => tracing::info!(
-                    path = %path.display(), headers = all.len(), "wrote damaged headers again"
+                    path = %path.display(), headers = all.len(), "rewrote damaged headers in a log file"
                 ),
                 Err(error) => tracing::warn!(
-                    path = %path.display(), %error, "damaged headers stay as they are"
+                    path = %path.display(), %error, "cannot rewrite damaged headers in a log file"
                 ),
             }
             // Ignore the error for a missing file, which has nothing to sync.
@@ -256,7 +259,7 @@ impl RecoveredChain {
         if !writer.begin_file(first_sequence, bytes)? {
             pool.create_first()?;
             let begun = writer.begin_file(first_sequence, bytes)?;
-            assert!(begun, "a file was made ready and nobody else takes any");
+            assert!(begun, "cannot roll the log during recovery: the preallocated file is missing");
         }
         let group = group(writer.epoch());
         writer.append(vec![IoSlice::new(&group)], bytes, &[])?;

@@ -36,7 +36,11 @@ impl GroupCopy {
         if self.headers.is_empty() {
             return;
         }
-        assert!(self.position.is_multiple_of(FRAME_ALIGN as u64), "a frame begins there");
+        assert!(
+            self.position.is_multiple_of(FRAME_ALIGN as u64),
+            "write position {} is not a multiple of {FRAME_ALIGN}",
+            self.position
+        );
         let (start, length) = (out.len(), self.headers.len() as u32);
         out.extend_from_slice(&MAGIC);
         out.extend_from_slice(&length.to_le_bytes());

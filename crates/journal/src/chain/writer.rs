@@ -136,8 +136,10 @@ impl ChainWriter {
     /// Adds the new file to the chain: durably writes the file list, and then writes the file's
     /// header.
     pub(super) fn link(&mut self) -> Result<(), DiskError> {
-        let Some(file) = &self.current else { unreachable!("a file was begun") };
-        assert!(file.header.is_valid(), "the next start would refuse this header");
+        let Some(file) = &self.current else {
+            unreachable!("the log has no active file after a roll")
+        };
+        assert!(file.header.is_valid(), "a new log file has an invalid header: {:?}", file.header);
         let owner = self.pool.config().owner;
         let files = self.pool.live_files();
         let listed = files.iter().map(|file| ListedFile {
@@ -167,10 +169,19 @@ impl ChainWriter {
         bytes: u64,
         headers: &[u8],
     ) -> Result<u64, DiskError> {
-        assert!(bytes > 0 && bytes <= self.remaining_bytes(), "a group larger than its file");
-        let Some(file) = &self.current else { unreachable!("there is room, so there is a file") };
+        assert!(
+            bytes > 0 && bytes <= self.remaining_bytes(),
+            "a write of {bytes} bytes is empty or exceeds the {} bytes left in the log file",
+            self.remaining_bytes()
+        );
+        let Some(file) = &self.current else {
+            unreachable!("the log has no active file to write to")
+        };
         let position = self.position;
-        assert!(position.is_multiple_of(BLOCK_BYTES), "a group starts on a block boundary");
+        assert!(
+            position.is_multiple_of(BLOCK_BYTES),
+            "write position {position} is not a multiple of the block size, {BLOCK_BYTES}"
+        );
         self.encoded.clear();
         self.last_group.encode(file.header.epoch, &mut self.encoded);
         let first_frame = position + self.encoded.len() as u64;
@@ -234,7 +245,11 @@ fn write_direct(
         write.add(slice)?;
     }
     let (end, rest) = write.finish()?;
-    assert!(rest.is_empty() && end == position + bytes, "a group is whole blocks");
+    assert!(
+        rest.is_empty() && end == position + bytes,
+        "a log write of {bytes} bytes at position {position} ended at {end}, or left data \
+         unwritten"
+    );
     Ok(())
 }
 

@@ -200,7 +200,9 @@ impl FaultFileSystem {
             None => Ok(usize::MAX),
             Some(FaultEffect::Short(bytes)) => Ok(bytes),
             Some(FaultEffect::Error(number)) => Err(io::Error::from_raw_os_error(number)),
-            Some(effect) => panic!("{effect:?} is for calls that give nothing back, not {call:?}"),
+            Some(effect) => {
+                panic!("cannot inject fault {effect:?} into {call:?}, which returns a value")
+            }
         }
     }
 

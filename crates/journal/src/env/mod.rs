@@ -257,7 +257,11 @@ pub fn read_exact_at(file: &dyn File, buffer: &mut [u8], position: u64) -> io::R
         match file.read_at(&mut buffer[done..], position + done as u64) {
             Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
             Ok(read) => {
-                assert!(read <= buffer.len() - done, "a read gives no more than it was asked for");
+                assert!(
+                    read <= buffer.len() - done,
+                    "a read returned {read} bytes, but only {} were requested",
+                    buffer.len() - done
+                );
                 done += read;
             }
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}

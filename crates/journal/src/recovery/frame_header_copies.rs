@@ -39,7 +39,10 @@ impl HeaderCopies {
     /// Records a frame's header. A frame that does not directly follow the previous one starts a
     /// new group.
     pub(super) fn record(&mut self, starts_group: bool, position: u64, header: &[u8]) {
-        assert!(position.is_multiple_of(FRAME_ALIGN as u64), "a frame was found there");
+        assert!(
+            position.is_multiple_of(FRAME_ALIGN as u64),
+            "log frame position {position} is not a multiple of {FRAME_ALIGN}"
+        );
         if starts_group || self.last_group.headers.is_empty() {
             std::mem::swap(&mut self.before, &mut self.last_group);
             self.last_group.position = position;

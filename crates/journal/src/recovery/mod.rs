@@ -59,7 +59,11 @@ pub fn split_torn_tail<F: Frame, P>(
     let truncated = scan.items.split_off(end.unwrap_or(scan.items.len()));
     let next_sequence =
         truncated.first().map_or(scan.next_sequence, |(item, _)| item.first_sequence());
-    assert!(next_sequence > known_synced_through, "the log never ends in front of what was synced");
+    assert!(
+        next_sequence > known_synced_through,
+        "the recovered log ends before sequence {next_sequence}, but was synced through \
+         {known_synced_through}"
+    );
     scan.headers.truncate_from::<F>(next_sequence);
     RecoveredFrames { kept: scan.items, truncated, next_sequence, headers: scan.headers }
 }

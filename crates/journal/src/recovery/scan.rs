@@ -187,7 +187,11 @@ impl<F: Frame, P> Scan<F, P> {
         while seal.is_none_or(|seal| self.next_sequence < seal) {
             let Some(found) = reader.next_frame::<F>(position, self.next_sequence)? else { break };
             let sequence = found.frame.sequence();
-            assert!(sequence >= self.next_sequence, "a search goes forward");
+            assert!(
+                sequence >= self.next_sequence,
+                "log recovery went backwards from sequence {} to {sequence}",
+                self.next_sequence
+            );
             if sequence > self.next_sequence {
                 self.mark_lost(sequence - 1, reader.location(position));
             }
@@ -222,7 +226,11 @@ impl<F: Frame, P> Scan<F, P> {
 
     /// Records all sequences from the next expected one through `to` as lost.
     fn mark_lost(&mut self, to: u64, location: FrameLocation) {
-        assert!(to >= self.next_sequence, "a loss holds something");
+        assert!(
+            to >= self.next_sequence,
+            "the range of lost log sequences, {} to {to}, is empty",
+            self.next_sequence
+        );
         self.items.push((ScanItem::Lost { from: self.next_sequence, to }, location));
         self.next_sequence = to + 1;
     }

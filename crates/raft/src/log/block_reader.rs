@@ -31,7 +31,7 @@ pub(crate) struct DecodedBlock {
 
 impl DecodedBlock {
     fn new(entries: Vec<Entry>, bytes: u64) -> DecodedBlock {
-        assert!(!entries.is_empty(), "a block without entries has no index");
+        assert!(!entries.is_empty(), "a block of Raft entries must not be empty");
         let sizes = entries.iter().map(Entry::compute_size).collect();
         DecodedBlock { entries, sizes, bytes }
     }

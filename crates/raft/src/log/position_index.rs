@@ -85,7 +85,11 @@ impl PositionIndex {
         bytes_on_disk: u64,
     ) {
         if let Some(newest) = self.files.back() {
-            assert!(newest.number < number, "files are begun in order");
+            assert!(
+                newest.number < number,
+                "new Raft log file {number} is not newer than file {}",
+                newest.number
+            );
         }
         let file = FilePoints { number, epoch, points: Vec::new(), end: position, bytes_on_disk };
         self.files.push_back(file);
@@ -99,8 +103,12 @@ impl PositionIndex {
             self.truncate_from(first);
         }
         self.next = first + count;
-        let Some(file) = self.files.back_mut() else { panic!("no file was begun") };
-        assert!(position >= file.end, "records are noted in file order");
+        let Some(file) = self.files.back_mut() else { panic!("the Raft log has no active file") };
+        assert!(
+            position >= file.end,
+            "a Raft record at position {position} overlaps the previous one, which ends at {}",
+            file.end
+        );
         let due =
             file.points.last().is_none_or(|point| position - point.position >= self.block_bytes);
         if due || overwrites {
@@ -162,7 +170,10 @@ impl PositionIndex {
     /// Removes the oldest file from the index, when it is deleted.
     pub(crate) fn remove_oldest(&mut self, number: u64) {
         let oldest = self.files.pop_front().map(|file| file.number);
-        assert!(oldest == Some(number), "files go oldest first");
+        assert!(
+            oldest == Some(number),
+            "cannot delete Raft log file {number} before the oldest file, {oldest:?}"
+        );
     }
 
     /// Number of the oldest file.

@@ -93,11 +93,15 @@ impl Record {
     /// Adds the record to a buffer whose length is a multiple of [`FRAME_ALIGN`].
     pub(crate) fn encode(&self, stamp: RecordStamp, buffer: &mut Vec<u8>) {
         let start = buffer.len();
-        assert!(start.is_multiple_of(FRAME_ALIGN), "records begin at multiples of 64");
+        assert!(
+            start.is_multiple_of(FRAME_ALIGN),
+            "Raft record position {start} is not a multiple of {FRAME_ALIGN}"
+        );
         buffer.resize(start + HEADER_BYTES, 0);
         self.encode_payload(buffer);
         let payload_at = start + HEADER_BYTES;
-        let length = u32::try_from(buffer.len() - payload_at).expect("a record is below 4 GiB");
+        let length = u32::try_from(buffer.len() - payload_at)
+            .expect("a Raft record must be smaller than 4 GiB");
         let payload_crc = crc32c(&[&buffer[payload_at..]]);
         let mut header = Vec::with_capacity(HEADER_BYTES);
         header.put_slice(&MAGIC);
@@ -108,9 +112,17 @@ impl Record {
         header.put_u64_le(stamp.sequence);
         header.put_u64_le(stamp.durable_through);
         header.put_u128_le(0);
-        assert!(header.len() == PAYLOAD_CRC_AT, "the header's layout is fixed");
+        assert!(
+            header.len() == PAYLOAD_CRC_AT,
+            "a Raft record's payload checksum is at byte {}, expected {PAYLOAD_CRC_AT}",
+            header.len()
+        );
         header.put_u32_le(payload_crc);
-        assert!(header.len() == HEADER_CRC_AT, "the header's layout is fixed");
+        assert!(
+            header.len() == HEADER_CRC_AT,
+            "a Raft record's header checksum is at byte {}, expected {HEADER_CRC_AT}",
+            header.len()
+        );
         header.put_u32_le(crc32c(&[&header]));
         buffer[start..payload_at].copy_from_slice(&header);
         buffer.resize(buffer.len().next_multiple_of(FRAME_ALIGN), 0);
@@ -128,7 +140,7 @@ impl Record {
                 buffer.put_u64_le(*index);
                 buffer.put_u64_le(*term);
                 let written = conf_state.write_to_vec(buffer);
-                assert!(written.is_ok(), "writing to memory cannot fail");
+                assert!(written.is_ok(), "cannot encode a Raft record in memory: {written:?}");
             }
             Record::TruncatePrefix { index, term } | Record::LogEnd { index, term } => {
                 buffer.put_u64_le(*index);
@@ -243,12 +255,18 @@ pub(crate) fn entry_payload_bytes(entry: &Entry) -> usize {
 }
 
 fn encode_entries(entries: &[Entry], buffer: &mut Vec<u8>) {
-    assert!(!entries.is_empty(), "an append record has entries");
+    assert!(!entries.is_empty(), "an append to the Raft log must have at least one entry");
     buffer.put_u64_le(entries[0].index);
     buffer.put_u64_le(entries.len() as u64);
     for (expected, entry) in (entries[0].index..).zip(entries) {
-        assert!(entry.index == expected, "entries of one record follow each other");
-        let length = |bytes: &Bytes| u32::try_from(bytes.len()).expect("an entry is below 4 GiB");
+        assert!(
+            entry.index == expected,
+            "a Raft entry has index {}, expected {expected}",
+            entry.index
+        );
+        let length = |bytes: &Bytes| {
+            u32::try_from(bytes.len()).expect("a Raft entry must be smaller than 4 GiB")
+        };
         buffer.put_u64_le(entry.term);
         buffer.put_u32_le(entry.entry_type as u32);
         buffer.put_u32_le(length(&entry.data));

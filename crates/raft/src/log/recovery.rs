@@ -67,7 +67,7 @@ pub(crate) fn recover(
     let mut replay = Replay::new(cache, PositionIndex::new(settings.segment_bytes));
     let torn = |path: &Path, position, sequence| {
         let path = path.display();
-        warn!(%path, position, sequence, "truncated a torn record at the end of the Raft log");
+        warn!(%path, position, sequence, "truncated a partially written record at the end of the Raft log");
     };
     let (next_sequence, headers) = read_files(&chain.files, config.group, &mut replay, torn)?;
     free_files(&mut chain, &mut replay);
@@ -172,11 +172,9 @@ fn replay_item(
 ) -> Result<(), String> {
     match item {
         ScanItem::Intact(header, _) if header.stamp.group != group => {
-            Err(format!("a record of group {}", header.stamp.group))
+            Err(format!("a record belongs to another Raft group, {}", header.stamp.group))
         }
-        ScanItem::Intact(_, None) => {
-            Err("a record of a kind or layout that is not known".to_owned())
-        }
+        ScanItem::Intact(_, None) => Err("a record has an unknown type or format".to_owned()),
         ScanItem::Intact(header, Some(record)) => {
             let length = header.bytes_in_file() as u64;
             replay.apply(record, Location { position, length })
@@ -184,7 +182,7 @@ fn replay_item(
         ScanItem::Damaged(header) => {
             Err(format!("record {} does not match its checksum", header.stamp.sequence))
         }
-        ScanItem::Lost { from, to } => Err(format!("no record where {from} to {to} were written")),
+        ScanItem::Lost { from, to } => Err(format!("records {from} to {to} are missing")),
     }
 }
 

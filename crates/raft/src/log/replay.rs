@@ -92,7 +92,7 @@ impl Replay {
     pub(crate) fn apply(&mut self, record: Record, location: Location) -> Result<(), String> {
         match record {
             Record::LogEnd { index, term } => self.apply_log_end(index, term),
-            _ if !self.is_anchored => Err("the log has no beginning".to_owned()),
+            _ if !self.is_anchored => Err("the start of the log is missing".to_owned()),
             Record::Append(entries) => self.apply_append(entries, location),
             Record::HardState(hard_state) => {
                 self.hard_state = hard_state;
@@ -114,11 +114,15 @@ impl Replay {
         }
         let truncated = self.terms.truncated().0;
         match &self.snapshot {
-            Some(snapshot) if snapshot.index < truncated => {
-                Err(format!("the log begins after {truncated}, its snapshot at {}", snapshot.index))
-            }
+            Some(snapshot) if snapshot.index < truncated => Err(format!(
+                "the log starts after index {truncated}, but its snapshot ends at index {}",
+                snapshot.index
+            )),
             Some(_) => Ok(()),
-            None if self.is_anchored => Err("no snapshot marker, so no members".to_owned()),
+            None if self.is_anchored => {
+                Err("the log has no snapshot record, so the quorum's members are unknown"
+                    .to_owned())
+            }
             None => Ok(()),
         }
     }
@@ -128,7 +132,11 @@ impl Replay {
             let ours = (self.terms.last(), self.terms.term(self.terms.last()));
             return match ours == (index, Some(term)) {
                 true => Ok(()),
-                false => Err(format!("the log ended at {index} of term {term}, not at {}", ours.0)),
+                false => Err(format!(
+                    "the previous log file should end at index {index} of term {term}, but ends at \
+                     {}",
+                    ours.0
+                )),
             };
         }
         if (index == 0) != (term == 0) {
@@ -151,7 +159,9 @@ impl Replay {
         }
         if first <= self.terms.truncated().0 || first > self.terms.last() + 1 {
             let (truncated, last) = (self.terms.truncated().0, self.terms.last());
-            return Err(format!("entry {first} does not follow {truncated}..={last}"));
+            return Err(format!(
+                "entry {first} is not contiguous with the log, which spans {truncated} to {last}"
+            ));
         }
         let mut before = self.terms.term(first - 1).unwrap_or(u64::MAX);
         for entry in &entries {
@@ -188,7 +198,7 @@ impl Replay {
         }
         if self.terms.term(index) != Some(term) {
             return Err(format!(
-                "the log is truncated at {index} of term {term}, which it has not"
+                "the log is truncated at index {index} of term {term}, but has no such entry"
             ));
         }
         self.terms.truncate_prefix(index);

@@ -392,7 +392,11 @@ impl LogWriter {
         if self.buffer.is_empty() {
             return Ok(true);
         }
-        assert!(self.buffer.len().is_multiple_of(FRAME_ALIGN), "only whole records are written");
+        assert!(
+            self.buffer.len().is_multiple_of(FRAME_ALIGN),
+            "the Raft write buffer ends in a partial record, at byte {}",
+            self.buffer.len()
+        );
         let bytes = self.buffer.len() as u64;
         let start = match self.chain.append(vec![IoSlice::new(&self.buffer)], bytes, &self.headers)
         {
@@ -448,7 +452,9 @@ impl LogWriter {
     /// only for their entries.
     fn begin_file(&mut self) {
         let files = self.files.pool.live_files();
-        let Some(newest) = files.last() else { unreachable!("a file was just begun") };
+        let Some(newest) = files.last() else {
+            unreachable!("the Raft log has no active file after a roll")
+        };
         let header = newest.header;
         lock(&self.files.table).begin_file(header.number, header.epoch, BLOCK_BYTES, newest.bytes);
         self.metrics.log_files.set(files.len() as i64);
@@ -461,7 +467,11 @@ impl LogWriter {
     }
 
     fn sync(&mut self) -> Result<(), Fatal> {
-        assert!(self.buffer.is_empty(), "what is synced was written before");
+        assert!(
+            self.buffer.is_empty(),
+            "the Raft log is being synced with {} bytes still unwritten",
+            self.buffer.len()
+        );
         let begun = Instant::now();
         self.chain.sync()?;
         self.metrics.log_sync_seconds.observe(begun.elapsed().as_secs_f64());

@@ -120,7 +120,7 @@ impl Node {
         self.membership.is_due = step.is_some();
         let Some(step) = step else { return };
         if let Some(change) = step.to_change() {
-            debug!(group = self.config.group, ?step, "changes the members");
+            debug!(group = self.config.group, ?step, "proposing a Raft membership change");
             // If raft-rs drops the proposal, the next check proposes it again.
             let _ = self.raw.propose_conf_change(Vec::new(), change);
         } else if let MembershipStep::TransferLeader(to) = step {

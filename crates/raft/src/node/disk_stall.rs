@@ -55,8 +55,8 @@ impl Node {
         }
         self.disk.resigning_since = None;
         if self.disk.is_overdue {
-            let patience = self.disk.timeout;
-            warn!(?patience, "a write to the metadata log is overdue: the disk hangs or is full");
+            let timeout = self.disk.timeout;
+            warn!(?timeout, "a write to the metadata log is overdue: the disk hangs or is full");
         } else {
             info!("the disk works again: the metadata log is synced");
         }
@@ -76,7 +76,7 @@ impl Node {
             self.disk.resigning_since = Some(now);
             let (_, members) = self.members.newest();
             let to = successor(members, &self.peer_views());
-            info!(to, "resigning as the metadata leader until the disk works again");
+            info!(to, "resigning as the active controller until the disk works again");
             to.into_iter().for_each(|to| self.raw.transfer_leader(to));
             return;
         };

@@ -70,7 +70,7 @@ impl TickClock {
     pub(super) fn set_tick(&mut self, tick: Duration) {
         let tick = tick.max(Duration::from_millis(1));
         if tick != self.tick {
-            info!(?tick, "the length of a Raft tick changed");
+            info!(?tick, "the Raft tick interval changed");
             (self.tick, self.timeout_factor) = (tick, 1);
         }
     }
@@ -226,7 +226,7 @@ impl Node {
         let log = &self.raw.raft.raft_log;
         let (low, high) = (log.applied + 1, log.committed + 1);
         let unapplied = log.slice(low, high, None, GetEntriesContext::empty(false));
-        let unapplied = unapplied.expect("memory covers what is not applied");
+        let unapplied = unapplied.expect("unapplied Raft entries must be in memory");
         let is_change =
             |entry: &&raft::eraftpb::Entry| entry.get_entry_type() != EntryType::EntryNormal;
         let newest = unapplied.iter().rev().find(is_change).map_or(0, |entry| entry.index);
@@ -244,7 +244,7 @@ impl Node {
         {
             self.metrics.elections.inc();
             if let Err(error) = self.raw.campaign() {
-                error!(%error, "a sole voter could not stand for election");
+                error!(%error, "this node is the only voter, but cannot start a controller election");
             }
         }
     }

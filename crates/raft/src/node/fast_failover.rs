@@ -59,7 +59,7 @@ impl Node {
         }
         match raft.state {
             StateRole::Follower if raft.leader_id == raft_id => {
-                info!(raft_id, term, "the metadata leader's process has ended");
+                info!(raft_id, term, "the active controller's process has ended");
                 raft.become_follower(term, raft::INVALID_ID);
             }
             // the election timeout has already expired
@@ -82,7 +82,7 @@ impl Node {
         } else if dead.ticks >= first && raft.promotable() && self.can_campaign() {
             self.metrics.elections.inc();
             if let Err(error) = self.raw.campaign() {
-                error!(%error, "a voter could not stand for election");
+                error!(%error, "cannot start a controller election");
             }
         }
     }

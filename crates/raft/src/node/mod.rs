@@ -207,7 +207,11 @@ impl Node {
         self.raw.on_persist_ready(number);
         if let Some(snapshot) = restore {
             let meta = SnapshotMeta::of(&snapshot);
-            info!(index = meta.index, term = meta.term, "installed a snapshot from the leader");
+            info!(
+                index = meta.index,
+                term = meta.term,
+                "installed a snapshot from the active controller"
+            );
             self.progress.record(meta.index, true);
             self.replace_members(meta.index, meta.conf_state);
             self.snapshot.bytes_since = 0;
@@ -411,7 +415,10 @@ impl Node {
         let request = WriteRequest::Ready { number, entries, hard_state, snapshot };
         let queued = self.channels.requests.try_send(request);
         // A disconnected queue is fine: a failed log writer ends the process.
-        assert!(!matches!(queued, Err(TrySendError::Full(_))), "room was there before the Ready");
+        assert!(
+            !matches!(queued, Err(TrySendError::Full(_))),
+            "the Raft log's write queue is full, although its capacity was checked"
+        );
     }
 
     fn apply_committed(&mut self, entry: Entry) {
@@ -476,7 +483,7 @@ impl Node {
         {
             info!(
                 term,
-                "resigned as the metadata leader: a majority of the voters does not respond"
+                "resigned as the active controller: a majority of the voters does not respond"
             );
         }
         // A new leader may plan only once its term's first entry is committed. Plans from an older
@@ -528,7 +535,10 @@ impl Node {
         let tasks = self.raw.mut_store().take_tasks();
         for task in tasks {
             let sent = self.channels.tasks.try_send(task);
-            assert!(!matches!(sent, Err(TrySendError::Full(_))), "more than {READS_MAX} reads");
+            assert!(
+                !matches!(sent, Err(TrySendError::Full(_))),
+                "more than {READS_MAX} reads of the Raft log are queued"
+            );
         }
     }
 

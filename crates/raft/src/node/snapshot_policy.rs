@@ -99,7 +99,10 @@ impl Node {
         let term = self.raw.mut_store().truncate_prefix(point);
         let request = WriteRequest::Compact { snapshot, truncate: (point, term) };
         let queued = self.channels.requests.try_send(request);
-        assert!(!matches!(queued, Err(TrySendError::Full(_))), "room was there before");
+        assert!(
+            !matches!(queued, Err(TrySendError::Full(_))),
+            "cannot queue a snapshot: the Raft log's write queue is unexpectedly full"
+        );
     }
 
     /// Returns the index through which to truncate. It is never above the snapshot, and leaves a

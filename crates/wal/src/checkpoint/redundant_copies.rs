@@ -53,7 +53,7 @@ impl CheckpointCopies {
             let path = dir.join(name);
             let reason = match read_file(fs, &path) {
                 Ok(None) => {
-                    missing.push(UnusableCopy { path, reason: "it is missing".to_owned() });
+                    missing.push(UnusableCopy { path, reason: "the file is missing".to_owned() });
                     continue;
                 }
                 Ok(Some(bytes)) => match Checkpoint::decode(&bytes) {
@@ -61,7 +61,7 @@ impl CheckpointCopies {
                         copies.valid.push(checkpoint);
                         continue;
                     }
-                    None => "it is damaged, or of a later version".to_owned(),
+                    None => "the file is damaged, or was written by a later version".to_owned(),
                 },
                 Err(DiskError::Fatal(fatal))
                     if fatal.source.kind() != ErrorKind::PermissionDenied =>

@@ -126,7 +126,11 @@ impl Cleaner {
                 return Ok(Step::Worked);
             }
             Ok(PassProgress::Waiting) => return Ok(Step::Backoff),
-            Ok(PassProgress::Done) => self.on_done(run.pass.as_ref().expect("a pass has ended")),
+            Ok(PassProgress::Done) => self.on_done(
+                run.pass
+                    .as_ref()
+                    .expect("a compaction pass must be in progress when it reports completion"),
+            ),
             Err(PassError::Disk(DiskError::Fatal(fatal))) => return Err(fatal),
             Err(error) => self.on_failed(run, &error)?,
         }
@@ -349,7 +353,7 @@ fn find_dirty_range(
 /// Returns a random hash key, so that clients cannot predict which record keys collide.
 fn secret() -> [u64; 2] {
     let mut bytes = [0; 16];
-    getrandom::fill(&mut bytes).expect("the system has random bytes");
+    getrandom::fill(&mut bytes).expect("cannot get random bytes from the operating system");
     let (words, _) = bytes.as_chunks::<8>();
     [u64::from_le_bytes(words[0]), u64::from_le_bytes(words[1])]
 }

@@ -51,13 +51,18 @@ impl OffsetMap {
     /// Records `offset` as the newest offset of `key`. Panics if new keys exceed
     /// [`OffsetMap::remaining_capacity`].
     pub(crate) fn put(&mut self, key: KeyHash, offset: Offset) {
-        assert!(offset >= Offset::ZERO, "offsets count from 0");
+        assert!(offset >= Offset::ZERO, "negative offset {offset} in the log cleaner's offset map");
         if self.used >= used_max(self.slots.len()) {
             self.grow();
         }
         let slot = [key.h1, key.h2, offset.0 as u64 + 1];
         self.used += usize::from(insert(&mut self.slots, slot));
-        assert!(self.used <= used_max(self.slots_max), "a key was put where there is no room");
+        assert!(
+            self.used <= used_max(self.slots_max),
+            "the log cleaner's offset map has {} keys; the limit is {}",
+            self.used,
+            used_max(self.slots_max)
+        );
     }
 
     /// Returns the newest offset recorded for `key`.
@@ -86,7 +91,11 @@ impl OffsetMap {
         // limit together.
         let wanted = (self.slots.len() * 4).max(SLOTS_MIN);
         let slots = if wanted > self.slots_max / 4 { self.slots_max } else { wanted };
-        assert!(slots > self.slots.len(), "a map outgrew its bound");
+        assert!(
+            slots > self.slots.len(),
+            "the log cleaner's offset map cannot grow from {} to {slots} slots",
+            self.slots.len()
+        );
         let mut grown = vec![[0; 3]; slots];
         for slot in self.slots.drain(..).filter(|slot| slot[2] != 0) {
             insert(&mut grown, slot);

@@ -158,7 +158,7 @@ pub(super) enum PassProgress {
 pub(super) enum PassError {
     /// The log was truncated, removed or had its start advanced during the pass. The pass can be
     /// retried.
-    #[error("the log has changed")]
+    #[error("the log changed during compaction")]
     Changed,
     /// The log is damaged, or the disk cannot read it.
     #[error("the log cannot be read: {0}")]
@@ -362,7 +362,11 @@ impl CleanerPass {
     }
 
     fn await_checkpoint(&mut self, context: &PassContext<'_>) -> Result<PassProgress, PassError> {
-        let end = self.groups.back().expect("told for its sake").end;
+        let end = self
+            .groups
+            .back()
+            .expect("a compaction pass must have a group of segments left to compact")
+            .end;
         if !are_holes_checkpointed(&self.log, end) {
             self.stage = PassStage::AwaitingCheckpoint;
             return Ok(PassProgress::Waiting);
@@ -457,7 +461,9 @@ impl CleanerPass {
             if let Some(retained) = retained {
                 assert!(
                     retained.batch_header().next_offset() == batch_header.next_offset(),
-                    "offsets never change"
+                    "compaction changed a batch's end offset from {} to {}",
+                    batch_header.next_offset(),
+                    retained.batch_header().next_offset()
                 );
                 writing.writer.add(retained)?;
             }
@@ -600,7 +606,12 @@ impl CleanerPass {
     /// checkpoint if it does not.
     fn record_removed_tombstones(&self, context: &PassContext<'_>) -> bool {
         let removed_below = self.expired.removed_below;
-        assert!(removed_below <= self.end, "only tombstones with known keys are removed");
+        assert!(
+            removed_below <= self.end,
+            "compaction removed tombstones up to offset {removed_below}, but its offset map ends \
+             at {}",
+            self.end
+        );
         let mut state = self.log.state();
         if state.truncation_count != self.truncation_count {
             return false; // the log was truncated, so the next step aborts the pass
@@ -664,7 +675,11 @@ fn hash_keys(
     records: &[DecompressedRecord],
     hashes: &mut [Option<KeyHash>; KEYS_AT_ONCE],
 ) {
-    assert!(records.len() <= KEYS_AT_ONCE, "records are taken a piece at a time");
+    assert!(
+        records.len() <= KEYS_AT_ONCE,
+        "the log cleaner took {} records at once; the limit is {KEYS_AT_ONCE}",
+        records.len()
+    );
     for (hash, record) in hashes.iter_mut().zip(records) {
         *hash = decompressed.key(record).map(|key| keys.hash(key));
     }
@@ -706,7 +721,11 @@ pub(crate) fn batches_in(chunk: &Bytes) -> Vec<Entry> {
     while let Some(header) = chunk[position..].first_chunk::<BATCH_HEADER_LEN>() {
         let batch_header = tidelog_types::BatchHeader::decode(header);
         let end = position + batch_header.batch_bytes() as usize;
-        assert!(end <= chunk.len(), "a read ends with a whole batch");
+        assert!(
+            end <= chunk.len(),
+            "a batch ends at byte {end}, beyond the {} bytes that the log cleaner read",
+            chunk.len()
+        );
         batches.push(Entry {
             header: *header,
             records: chunk.slice(position + BATCH_HEADER_LEN..end),

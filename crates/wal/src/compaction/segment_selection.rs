@@ -97,7 +97,7 @@ pub(crate) fn dirty_range(
     let oldest_ms = cleanable.iter().find(|segment| segment.end > from).and_then(|p| p.first_ms);
     let is_overdue =
         oldest_ms.is_some_and(|oldest_ms| now_ms.saturating_sub(oldest_ms) > limits.max_lag_ms);
-    assert!(from < upper, "what is dirty lies in front of where it ends");
+    assert!(from < upper, "the dirty offset range to compact, {from}..{upper}, is empty");
     let ratio = dirty as f64 / (clean + dirty).max(1) as f64;
     Some(DirtyRange { from, upper, bytes: dirty, ratio, is_overdue })
 }
@@ -111,7 +111,12 @@ pub(crate) fn groups(
     let mut groups: Vec<(SegmentGroup, u64)> = Vec::new();
     for segment in segments.iter().filter(|segment| segment.base < end) {
         let fits = |(group, bytes): &&mut (SegmentGroup, u64)| {
-            assert!(group.end == segment.base, "segments follow each other");
+            assert!(
+                group.end == segment.base,
+                "a segment starts at offset {}, but the previous one ends at {}",
+                segment.base,
+                group.end
+            );
             *bytes + segment.bytes <= segment_bytes && segment.end.0 - group.base.0 <= OFFSETS_MAX
         };
         match groups.last_mut().filter(fits) {

@@ -35,7 +35,10 @@ pub(crate) struct Throttle {
 
 impl Throttle {
     pub(crate) fn new(bytes_per_second: f64) -> Throttle {
-        assert!(bytes_per_second > 0.0, "a rate of nothing would never end");
+        assert!(
+            bytes_per_second > 0.0,
+            "the log cleaner's I/O rate must be positive, but is {bytes_per_second}"
+        );
         Throttle {
             bytes_per_second,
             paid_until: Duration::ZERO,

@@ -25,7 +25,10 @@ impl AbortedRanges {
 
     /// Returns whether the batch's records belong to one of the transactions.
     pub(super) fn contains(&self, batch: &BatchHeader) -> bool {
-        assert!(!batch.is_control(), "a marker has no records to abort");
+        assert!(
+            !batch.is_control(),
+            "the log cleaner treated a transaction marker as a data batch"
+        );
         let producer = batch.producer_id;
         let later_markers = (producer, batch.base_offset)..=(producer, Offset(i64::MAX));
         batch.is_transactional()
@@ -56,7 +59,10 @@ pub(super) struct UnendedTransactions {
 impl UnendedTransactions {
     /// Records whether the pass retains a batch that is not a marker.
     pub(super) fn on_batch(&mut self, batch: &BatchHeader, is_retained: bool) {
-        assert!(!batch.is_control(), "a marker ends a transaction");
+        assert!(
+            !batch.is_control(),
+            "the log cleaner treated a transaction marker as a data batch"
+        );
         if batch.is_transactional() {
             let known =
                 self.batches.entry(batch.producer_id).or_insert(TransactionBatches::Removed);

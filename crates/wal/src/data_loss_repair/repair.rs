@@ -121,7 +121,7 @@ fn rewrite(
         return Err(error);
     }
     let is_replaced = segments.replace(writer.finish()?, Duration::ZERO)?;
-    assert!(is_replaced, "nobody else changes these segments, and another one follows");
+    assert!(is_replaced, "cannot swap in a repaired segment: the log changed during the repair");
     Ok(())
 }
 

@@ -251,8 +251,9 @@ fn disk_error(error: ReadError, reader: &SegmentReader) -> DiskError {
         ReadError::Damaged { .. }
         | ReadError::OffsetOutOfRange { .. }
         | ReadError::Suspect
-        | ReadError::Closed => {
-            DiskError::Corrupt { path, what: "the segments from here on do not read in order" }
-        }
+        | ReadError::Closed => DiskError::Corrupt {
+            path,
+            what: "the segments from this one on have offsets out of order",
+        },
     }
 }

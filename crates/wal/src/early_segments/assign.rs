@@ -67,7 +67,10 @@ fn take_replacement(
 }
 
 fn begin(shared: &WalShared, log: &LogInner, state: &mut LogState, file: Arc<EarlyFile>) {
-    assert!(state.early_file().is_none(), "a partition fills one file at a time");
+    assert!(
+        state.early_file().is_none(),
+        "the partition already has an active segment file for large batches"
+    );
     let dir = partition_dir(&shared.config, log.id);
     let limits = SegmentLimits::new(&log.settings().into(), &dir);
     state.begin_early_file(file, limits, shared.config.early_cooldown_bytes);

@@ -123,7 +123,10 @@ impl EarlyFile {
 
     /// Reserves space for a batch at the end of the file. The caller holds the partition's lock.
     pub(crate) fn allocate(self: &Arc<Self>, base_offset: Offset, bytes: usize) -> EarlyLocation {
-        assert!(!self.is_done(), "nothing is placed in a file that is done");
+        assert!(
+            !self.is_done(),
+            "a batch was assigned to a segment file that is closed for appends"
+        );
         self.base.get_or_init(|| base_offset);
         let position = self.filled.fetch_add(bytes as u64, Ordering::Relaxed);
         EarlyLocation { file: Arc::clone(self), position }
@@ -209,9 +212,14 @@ impl EarlyFile {
         parts: &[&[u8]],
     ) -> Result<PartialBlock, DiskError> {
         let mut handles = lock(&self.handles);
-        let handles = handles.as_mut().expect("a file is open while frames wait for it");
+        let handles =
+            handles.as_mut().expect("a segment file must stay open while writes to it are pending");
         let mut end = handles.end.clone();
-        assert!(end.position + end.bytes.len() as u64 == position, "batches follow each other");
+        assert!(
+            end.position + end.bytes.len() as u64 == position,
+            "a batch starts at position {position}, but the previous one ends at {}",
+            end.position + end.bytes.len() as u64
+        );
         parts.iter().for_each(|part| end.add(part));
         let mut written = handles.direct.as_ref().map(|direct| {
             let at_once = buffer.as_ref().len();

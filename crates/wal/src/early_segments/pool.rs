@@ -242,7 +242,8 @@ impl ReadyFiles {
     fn insertion_index(&self, bytes: u64) -> usize {
         assert!(
             self.files.iter().rev().is_sorted_by_key(|file| file.initial_bytes),
-            "longest first"
+            "the {} preallocated segment files are not sorted by descending size",
+            self.files.len()
         );
         self.files.partition_point(|file| file.initial_bytes >= bytes)
     }

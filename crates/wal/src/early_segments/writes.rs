@@ -92,7 +92,10 @@ impl<'a> ContiguousWrite<'a> {
         };
         let (header, records) = staged.as_ref().split_at(entry.header.len());
         let is_the_batch = header == entry.header && ptr::eq(records, &*entry.records);
-        assert!(is_the_batch, "the disk gets what readers get");
+        assert!(
+            is_the_batch,
+            "a batch's direct I/O buffer differs from the batch that consumers read"
+        );
         if let Some(WritePart::Staged(last)) = self.parts.last_mut()
             && last.join(staged)
         {

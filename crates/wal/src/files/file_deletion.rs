@@ -115,7 +115,11 @@ impl DeletionQueue {
     }
 
     fn queue_file(&self, path: PathBuf, delay: Duration, is_reusable: bool) {
-        assert!(is_scheduled_for_delete(&path), "what is deleted later has no segment's name");
+        assert!(
+            is_scheduled_for_delete(&path),
+            "{} was queued for deletion without being renamed first",
+            path.display()
+        );
         let now = Instant::now();
         let due = now.checked_add(delay).unwrap_or(now + Duration::from_secs(u32::MAX.into()));
         let mut queue = self.queue();
@@ -127,7 +131,11 @@ impl DeletionQueue {
     /// Schedules the deletion of a removed partition's directory. The `reusable` files may be
     /// recycled instead.
     pub(crate) fn add_partition(&self, log: Arc<LogInner>, reusable: Vec<PathBuf>) {
-        assert!(log.is_removed(), "only a removed partition loses its directory");
+        assert!(
+            log.is_removed(),
+            "cannot delete the directory of partition {}, which was not removed",
+            log.id
+        );
         self.queue().partitions.push_back(DeletedPartition { log, reusable });
     }
 

@@ -304,7 +304,7 @@ fn verify_wal(
     let dir = &*data_dir.join("wal");
     let chain = FoundFiles::inspect(fs, dir, OWNER, checkpoint.oldest_needed)?.chain;
     for file in chain.iter().filter(|file| file.is_own_header_lost) {
-        let what = "the file's header is damaged; the list of files has it".to_owned();
+        let what = "the file's header is damaged; its backup copy is intact".to_owned();
         verified.report(&file.path, Some(0), None, what);
     }
     let oldest_needed = checkpoint.oldest_needed.max(1);

@@ -46,7 +46,7 @@ pub(super) fn verify_partition(
         report_gap(verified, before, expected..base);
         if expected > base {
             let last = expected.0 - 1;
-            let what = format!("the segment before it has offsets {base} to {last} too");
+            let what = format!("offsets {base} to {last} overlap the previous segment");
             verified.report(&path, None, Some(id), what);
         }
         let index = match swap_range_of(&path) {
@@ -130,7 +130,11 @@ impl SegmentVerifier<'_> {
                 None => self.verify_batch((position, expected), offsets.end)?,
             };
             let Some(next) = next else { break };
-            assert!(next.0 > position, "each batch is a step ahead");
+            assert!(
+                next.0 > position,
+                "a segment scan did not advance: it went from position {position} to {}",
+                next.0
+            );
             (position, expected) = next;
         }
         Ok(expected)

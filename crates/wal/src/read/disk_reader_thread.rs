@@ -275,7 +275,12 @@ fn read_past_empty(reader: &SegmentReader, request: &ReadRequest, result: &mut S
         if more.0.is_empty() {
             return;
         }
-        assert!(more.1 > result.next, "a read goes on");
+        assert!(
+            more.1 > result.next,
+            "a segment read did not advance: it went from offset {} to {}",
+            result.next,
+            more.1
+        );
         result.chunks.extend(more.0);
         result.next = more.1;
     }

@@ -54,7 +54,8 @@ impl Tail {
     pub(crate) fn push(&mut self, entry: TailEntry) {
         assert!(
             self.entries.back().is_none_or(|back| back.last < entry.base),
-            "a batch starts behind the one before"
+            "a batch at offset {} overlaps the previous batch in the cache",
+            entry.base
         );
         self.unspilled_bytes += entry.entry.len() as u64;
         self.entries.push_back(entry);
@@ -85,7 +86,10 @@ impl Tail {
             inside = (back.base < to).then_some(back.base);
         }
         self.spilled = self.spilled.min(self.entries.len());
-        assert!(self.entries.back().is_none_or(|back| back.last < to), "nothing stays beyond");
+        assert!(
+            self.entries.back().is_none_or(|back| back.last < to),
+            "the cache still has records at or above truncation offset {to}"
+        );
         (bytes, inside)
     }
 
@@ -105,7 +109,12 @@ impl Tail {
             self.spilled -= 1;
             bytes += front.bytes();
         }
-        assert!(self.spilled <= self.entries.len(), "only spilled batches are evicted");
+        assert!(
+            self.spilled <= self.entries.len(),
+            "{} cached batches count as flushed, but the cache has only {}",
+            self.spilled,
+            self.entries.len()
+        );
         if self.entries.len() <= self.entries.capacity() / 4 {
             self.entries.shrink_to(2 * self.entries.len());
         }
@@ -115,11 +124,19 @@ impl Tail {
     /// Marks all batches below `end` as spilled to segments.
     pub(crate) fn mark_spilled(&mut self, end: Offset) {
         let spilled = self.entries.partition_point(|entry| entry.base < end);
-        assert!(spilled >= self.spilled, "what is in segments stays there");
+        assert!(
+            spilled >= self.spilled,
+            "the number of cached batches flushed to segments fell from {} to {spilled}",
+            self.spilled
+        );
         let batches = self.entries.range(self.spilled..spilled);
         self.unspilled_bytes -= batches.map(|entry| entry.entry.len() as u64).sum::<u64>();
         self.spilled = spilled;
-        assert!(spilled < self.entries.len() || self.unspilled_bytes == 0, "the sum is exact");
+        assert!(
+            spilled < self.entries.len() || self.unspilled_bytes == 0,
+            "all cached batches are flushed to segments, but {} bytes count as unflushed",
+            self.unspilled_bytes
+        );
     }
 
     /// Returns the batches that are not yet in segments, oldest first.

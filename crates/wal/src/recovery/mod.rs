@@ -151,7 +151,7 @@ pub(crate) fn recover(
     tracing::debug!(
         partitions = replay.partitions.len(),
         kept_through = next_sequence - 1,
-        "the WAL was read"
+        "replayed the WAL"
     );
     let (pool, chain, durable_sequence) = resume_wal(chain, idle_from, next_sequence, headers)?;
     let checkpoint_number = clear_closed_flag(&written, &fs, &dir)?;

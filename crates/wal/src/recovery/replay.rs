@@ -143,7 +143,9 @@ impl Replay {
             FrameKind::Reset => {
                 state.apply_reset(header.base_offset, header.sequence);
             }
-            FrameKind::Idle => unreachable!("returned above"),
+            FrameKind::Idle => {
+                unreachable!("a WAL frame without a partition reached a partition's replay")
+            }
         }
     }
 
@@ -197,8 +199,13 @@ fn finish(state: &mut LogState) {
     state.high_watermark = state.high_watermark.max(state.log_start).min(state.log_end);
     state.durable_end = state.log_end;
     state.unsynced_bytes = 0;
-    assert!(!state.has_pending_truncation(), "whatever is replayed is durable");
-    assert!(state.log_start <= state.log_end, "a log starts at its end at the latest");
+    assert!(!state.has_pending_truncation(), "a truncation is still unsynced after WAL replay");
+    assert!(
+        state.log_start <= state.log_end,
+        "log start offset {} exceeds log end offset {} after WAL replay",
+        state.log_start,
+        state.log_end
+    );
     let end: Offset = state.log_end;
     state.snapshots.retain(|snapshot| snapshot.end_offset <= end);
 }

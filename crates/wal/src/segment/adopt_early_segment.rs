@@ -75,7 +75,9 @@ impl Segments {
         let fs = Arc::clone(self.files.fs());
         remove_if_exists(&*fs, &segment.log)?;
         let is_linked = try_hard_link(&*fs, &file.path, &segment.log);
-        if is_linked.map_err(|error| write_error("cannot name", &segment.log, error))? {
+        if is_linked
+            .map_err(|error| write_error("cannot create the hard link", &segment.log, error))?
+        {
             return Ok(Some(segment));
         }
         self.remove_incomplete()?;
@@ -90,7 +92,7 @@ impl Segments {
     ) -> Result<(), SegmentError> {
         if let Some(file) = early.iter().find(|file| file.base() == Some(segment.base)) {
             let is_same_file = self.files.fs().is_same_file(&file.path, &segment.log);
-            if is_same_file.map_err(|error| write_error("cannot look at", &segment.log, error))? {
+            if is_same_file.map_err(|error| write_error("cannot stat", &segment.log, error))? {
                 segment.set_early(Arc::clone(file));
             }
         }

@@ -158,7 +158,7 @@ impl Segment {
         holes: Holes,
         extent: Option<SegmentExtent>,
     ) -> Segment {
-        assert!(base >= Offset::ZERO, "a segment is named by an offset");
+        assert!(base >= Offset::ZERO, "a segment has the negative base offset {base}");
         Segment {
             base,
             log,
@@ -293,7 +293,7 @@ impl Segment {
 
     /// Returns the extent of a segment that this process writes to. Panics if it is not loaded.
     pub(crate) fn known_extent(&self) -> SegmentExtent {
-        self.lock().expect("the writer's segment was opened with its extent")
+        self.lock().expect("the size and end offset of the active segment must be known")
     }
 
     /// Returns the index intervals from the one that contains `from`, through `max_bytes` after it
@@ -358,7 +358,10 @@ impl Segment {
             index.set_len(if entries == 0 { 0 } else { entry_position(entries) })?;
             return Err(error);
         }
-        assert!(index.is_some() || complete.is_empty(), "index entries without a file");
+        assert!(
+            index.is_some() || complete.is_empty(),
+            "a segment has index entries to write, but no index file"
+        );
         *extent = Some(SegmentExtent { entries: entries + complete.len() as u64, open });
         Ok(())
     }

@@ -172,7 +172,11 @@ impl Segments {
         let new = entries.partition_point(|entry| entry.batch_header().next_offset() <= end);
         let entries = &entries[new..];
         let Some(first) = entries.first() else { return Ok(()) };
-        assert!(first.batch_header().base_offset >= end, "a batch overlaps the segments' end");
+        assert!(
+            first.batch_header().base_offset >= end,
+            "a batch at offset {} overlaps the segments, which end at {end}",
+            first.batch_header().base_offset
+        );
         self.finish_swap()?;
         self.remove_incomplete()?;
         let limits = SegmentLimits {
@@ -516,7 +520,12 @@ fn add_entries(
     complete: &mut Vec<IndexInterval>,
 ) -> IndexInterval {
     for entry in entries {
-        assert!(entry.batch_header().base_offset >= open.next, "batches follow each other");
+        assert!(
+            entry.batch_header().base_offset >= open.next,
+            "a batch at offset {} overlaps the previous one, which ends at {}",
+            entry.batch_header().base_offset,
+            open.next
+        );
         open.add(&entry.header, &entry.batch_header());
         if open.bytes >= u64::from(config.index_interval_bytes) {
             complete.push(open);

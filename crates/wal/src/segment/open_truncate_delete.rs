@@ -104,7 +104,10 @@ impl Segments {
         early: &[Arc<EarlyFile>],
         damaged: &[Range<Offset>],
     ) -> Result<(Segments, SegmentsReport), SegmentError> {
-        assert!(log_start <= recovery_point, "a log starts behind its recovery point");
+        assert!(
+            log_start <= recovery_point,
+            "log start offset {log_start} exceeds recovery point {recovery_point}"
+        );
         let reader = SegmentReader::new(Arc::clone(files), log_start, recovery_point);
         let mut segments = Segments {
             files: Arc::clone(files),
@@ -175,7 +178,11 @@ impl Segments {
     /// # Errors
     /// See [`SegmentError`].
     pub fn truncate(&mut self, to: Offset) -> Result<(), SegmentError> {
-        assert!(to >= self.start_offset(), "a log is cut in front of its start");
+        assert!(
+            to >= self.start_offset(),
+            "truncation offset {to} is below log start offset {}",
+            self.start_offset()
+        );
         self.finish_swap()?;
         if to >= self.end_offset() {
             return Ok(());
@@ -234,7 +241,11 @@ impl Segments {
         log_start: Offset,
         delay: Duration,
     ) -> Result<Vec<Range<Offset>>, SegmentError> {
-        assert!(log_start <= self.end_offset(), "a log starts behind its end");
+        assert!(
+            log_start <= self.end_offset(),
+            "log start offset {log_start} exceeds log end offset {}",
+            self.end_offset()
+        );
         self.finish_swap()?;
         let reader = Arc::clone(&self.reader);
         let mut view = reader.view_mut();
@@ -371,7 +382,7 @@ impl Segments {
         to: Offset,
         lost_from: Offset,
     ) -> Result<TruncatedEnd, SegmentError> {
-        let failed = |error| write_error("cannot cut", &segment.log, error);
+        let failed = |error| write_error("cannot truncate", &segment.log, error);
         let log = match self.files.write(&segment.log, OpenMode::Write) {
             Err(error) if is_missing_or_unreadable(&error) => {
                 return self.end_from_index(segment, to);
@@ -445,7 +456,7 @@ impl Segments {
         complete: &[IndexInterval],
         open: IndexInterval,
     ) -> Result<bool, SegmentError> {
-        let failed = |error| write_error("cannot cut", &segment.index, error);
+        let failed = |error| write_error("cannot truncate", &segment.index, error);
         segment.set_extent(SegmentExtent { entries, open });
         let handle = match self.files.write(&segment.index, OpenMode::Write) {
             Err(error) if error.kind() == io::ErrorKind::NotFound && complete.is_empty() => {

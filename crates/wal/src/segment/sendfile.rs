@@ -42,7 +42,9 @@ impl VerifiedRanges {
         if self.0.len() > RANGES_MAX {
             let smallest =
                 (0..self.0.len()).min_by_key(|index| self.0[*index].end - self.0[*index].start);
-            self.0.swap_remove(smallest.expect("there are some"));
+            self.0.swap_remove(
+                smallest.expect("a full list of verified segment ranges must not be empty"),
+            );
         }
     }
 
@@ -102,7 +104,11 @@ impl SegmentReader {
             if interval.next > upper || interval.end_position() - start > max_bytes as u64 {
                 break;
             }
-            assert!(interval.position == end, "intervals lie behind each other");
+            assert!(
+                interval.position == end,
+                "an index entry starts at position {}, but the previous one ends at {end}",
+                interval.position
+            );
             (end, next) = (interval.end_position(), interval.next);
         }
         let len = (end - start) as usize;

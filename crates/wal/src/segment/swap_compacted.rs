@@ -106,7 +106,7 @@ impl CompactedWriter {
         end: Offset,
         interval_bytes: u32,
     ) -> Result<CompactedWriter, SegmentError> {
-        assert!(base < end, "a compacted segment replaces something");
+        assert!(base < end, "a compacted segment has the empty offset range {base}..{end}");
         let range = ReplacedRange { base, end };
         let path = range.path(dir, LOG, CLEANED);
         remove_if_exists(&**files.fs(), &path)?;
@@ -131,7 +131,12 @@ impl CompactedWriter {
     /// See [`SegmentError`].
     pub(crate) fn add(&mut self, entry: Entry) -> Result<(), SegmentError> {
         self.open.add(&entry.header, &entry.batch_header());
-        assert!(self.open.next <= self.range.end, "a batch of another segment");
+        assert!(
+            self.open.next <= self.range.end,
+            "a batch ends at offset {}, beyond the compacted segment's end, {}",
+            self.open.next,
+            self.range.end
+        );
         if self.open.bytes >= u64::from(self.interval_bytes) {
             self.complete.push(self.open);
             self.open = self.open.following();
@@ -151,7 +156,12 @@ impl CompactedWriter {
     /// # Errors
     /// See [`SegmentError`].
     pub(crate) fn finish(mut self) -> Result<CompactedSegment, SegmentError> {
-        assert!(self.open.next == self.range.end, "a segment ends where the next one begins");
+        assert!(
+            self.open.next == self.range.end,
+            "a compacted segment ends at offset {}, but the next segment starts at {}",
+            self.open.next,
+            self.range.end
+        );
         self.write()?;
         if self.open.bytes > 0 {
             self.complete.push(self.open);
@@ -338,7 +348,10 @@ impl Segments {
         let named =
             Segment::with_paths(&self.files, base, own, interval_bytes, holes, Some(extent));
         let index = view.segments.partition_point(|segment| segment.base < base);
-        assert!(Arc::ptr_eq(&view.segments[index], &swap.segment), "it is in its place already");
+        assert!(
+            Arc::ptr_eq(&view.segments[index], &swap.segment),
+            "the compacted segment is not at index {index} of the log's segment list"
+        );
         if !swap.segment.is_reusable() {
             named.mark_sent();
         }
@@ -355,7 +368,12 @@ impl Segments {
         if view.segments.get(start).is_some_and(|first| Arc::ptr_eq(first, &swap.segment)) {
             return;
         }
-        assert!(end - start == swap.replaced.len(), "what is replaced was counted");
+        assert!(
+            end - start == swap.replaced.len(),
+            "a compacted segment replaces {} segments, expected {}",
+            end - start,
+            swap.replaced.len()
+        );
         view.segments.splice(start..end, [Arc::clone(&swap.segment)]);
         swap.replaced.iter().for_each(|old| old.close_descriptors(&self.files));
     }
@@ -427,7 +445,7 @@ fn complete_swap(
     let [log, _] = paths_of(dir, range.base);
     let intent = range.path(dir, LOG, SWAP);
     fs.rename(&intent, &log).map_err(|error| write_error("cannot rename", &intent, error))?;
-    tracing::debug!(path = %log.display(), "a compacted segment has its place now");
+    tracing::debug!(path = %log.display(), "swapped in a compacted segment");
     Ok(())
 }
 
@@ -454,7 +472,7 @@ fn recover_swap_index(
     }
     let [log, index] = paths_of(dir, base);
     let exists =
-        |path: &Path| fs.exists(path).map_err(|error| write_error("cannot look at", path, error));
+        |path: &Path| fs.exists(path).map_err(|error| write_error("cannot stat", path, error));
     if exists(&log)? && !exists(&index)? && !names.iter().any(is_prepared) {
         fs.rename(path, &index).map_err(|error| write_error("cannot rename", path, error))?;
     } else {

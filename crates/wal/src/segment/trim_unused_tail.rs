@@ -97,7 +97,7 @@ impl Segments {
 
     /// Trims up to `bytes_max` off a segment's file, and returns whether its trimming is finished.
     fn trim_step(&self, segment: &Segment, bytes_max: u64) -> Result<bool, SegmentError> {
-        let failed = |error| write_error("cannot cut", &segment.log, error);
+        let failed = |error| write_error("cannot truncate", &segment.log, error);
         let log = match self.files.write(&segment.log, OpenMode::Write) {
             // a read reports the missing file
             Err(error) if is_missing_or_unreadable(&error) => return Ok(true),

@@ -128,10 +128,14 @@ impl Spill {
             if !is_unchanged || to <= state.log_start {
                 return;
             }
-            assert!(to <= state.durable_end, "retention stays below what is durable");
+            assert!(
+                to <= state.durable_end,
+                "retention would delete up to offset {to}, beyond durable offset {}",
+                state.durable_end
+            );
             state.log_start = to;
         }
-        tracing::debug!(partition = %log.id, log_start = to.0, "old records are removed");
+        tracing::debug!(partition = %log.id, log_start = to.0, "retention advanced the log start offset");
         self.shared.wait_for_log_start(log, to, Box::new(|| {}));
         self.shared.request_spill_of(log);
     }
@@ -257,7 +261,12 @@ impl Spill {
             self.release_early_files()?;
             self.evictable.retain(|evictable| {
                 let stays = evictable.log.id != *id;
-                assert!(stays || evictable.bytes <= self.evictable_bytes, "its bytes are counted");
+                assert!(
+                    stays || evictable.bytes <= self.evictable_bytes,
+                    "cannot release {} cached bytes: only {} are evictable",
+                    evictable.bytes,
+                    self.evictable_bytes
+                );
                 self.evictable_bytes -= if stays { 0 } else { evictable.bytes };
                 stays
             });

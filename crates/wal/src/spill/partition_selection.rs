@@ -53,7 +53,10 @@ impl SpillSizes {
     /// files costs about ten syncs regardless of its size.
     pub(super) fn new(config: &WalConfig, logs: usize, is_mostly_early: bool) -> SpillSizes {
         let (base, limit) = (config.tail_base(), config.tail_bytes_max);
-        assert!(base <= limit, "the base size is a part of the tail cache's limit");
+        assert!(
+            base <= limit,
+            "the record cache's base size, {base} bytes, exceeds its limit of {limit}"
+        );
         let write_min = base / WRITE_DIVISOR;
         let pass_min = (logs as u64 * write_min / OVERHEAD_DIVISOR).clamp(base / 4, limit / 4);
         let pass_max = (limit / 8).max(base / 2);
@@ -107,7 +110,12 @@ impl SpillSizes {
             bytes += candidate.bytes;
             cost += candidate.bytes.max(self.visit_min);
         }
-        assert!(wanted == 0 || picked.is_empty() == candidates.is_empty(), "a pass frees memory");
+        assert!(
+            wanted == 0 || picked.is_empty() == candidates.is_empty(),
+            "a flush that must free {wanted} bytes selected {} of {} partitions",
+            picked.len(),
+            candidates.len()
+        );
         picked
     }
 }

@@ -161,7 +161,9 @@ impl Spill {
         let overdue_through = self.schedule.overdue_through;
         assert!(
             overdue_through <= Some(shared.durable_sequence()),
-            "overdue frames can be spilled"
+            "a flush is due through WAL sequence {overdue_through:?}, but the WAL is synced only \
+             through {}",
+            shared.durable_sequence()
         );
         (recycles || overdue_through.is_some() || frees_memory).then(|| {
             let picked = sizes.pick(&candidates, overdue_through.unwrap_or(0), wanted);

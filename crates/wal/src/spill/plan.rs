@@ -283,7 +283,12 @@ fn apply_spilled(
 ) -> FollowUpPass {
     state.bytes_since_snapshot += spilled.batch_bytes;
     state.on_spilled(spilled.end.max(state.spilled_end), pass_sequence);
-    assert!(state.spilled_end <= state.log_end, "segments hold no more than the log");
+    assert!(
+        state.spilled_end <= state.log_end,
+        "the segments end at offset {}, beyond log end offset {}",
+        state.spilled_end,
+        state.log_end
+    );
     if let Some(name) = spilled.snapshot_name.filter(|name| name.end_offset <= state.durable_end) {
         (state.bytes_since_snapshot, state.is_snapshot_wanted) = (0, false);
         state.snapshots.push(name);

@@ -90,7 +90,7 @@ impl Spill {
         }
         // The rename must be durable before a checkpoint records the partition as removed, because
         // recovery would delete a directory that still had its old name.
-        let topic = dir.parent().expect("a partition lies in its topic's folder");
+        let topic = dir.parent().expect("a partition directory must have a parent directory");
         match fs.exists(topic) {
             Ok(false) => Ok(()),
             _ => sync_dir(fs, topic),

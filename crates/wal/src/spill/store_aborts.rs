@@ -26,7 +26,7 @@ impl Spill {
                 match result {
                     Err(fatal @ DiskError::Fatal(_)) => return Err(fatal),
                     Err(error) if has_failed || self.is_abort_store_failing => {
-                        tracing::debug!(partition = %log.id, %error, "cannot store aborts now");
+                        tracing::debug!(partition = %log.id, %error, "cannot write the files of aborted transactions now");
                     }
                     Err(error) => tracing::warn!(
                         partition = %log.id, %error,

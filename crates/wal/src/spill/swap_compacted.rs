@@ -33,7 +33,10 @@ impl Spill {
             let is_checkpointed = state.entry.holes_below >= compacted.end();
             let is_truncated =
                 state.truncation_count != truncation_count || state.segment_truncation.is_some();
-            assert!(is_truncated || is_checkpointed, "a hole that nobody was told of");
+            assert!(
+                is_truncated || is_checkpointed,
+                "a compacted segment was swapped in before a checkpoint recorded the compaction"
+            );
             !is_truncated && !log.is_removed()
         };
         if is_unchanged {
@@ -62,7 +65,11 @@ impl Spill {
             let evicted = evictable.bytes.min(bytes);
             bytes -= evicted;
             evictable.bytes -= evicted;
-            assert!(evicted <= self.evictable_bytes, "every evictable batch is counted");
+            assert!(
+                evicted <= self.evictable_bytes,
+                "evicted {evicted} cached bytes, but only {} were evictable",
+                self.evictable_bytes
+            );
             self.evictable_bytes -= evicted;
             evictable.bytes > 0
         });

@@ -92,7 +92,10 @@ impl Spill {
         let mut steps: Vec<Evictable> = Vec::new();
         for batch in batches {
             let (through, bytes) = (batch.last, batch.bytes());
-            assert!(steps.last().is_none_or(|step| step.through < through), "batches are in order");
+            assert!(
+                steps.last().is_none_or(|step| step.through < through),
+                "batches through offset {through} were queued for cache eviction out of order"
+            );
             match steps.last_mut().filter(|step| step.bytes < step_bytes) {
                 Some(step) => (step.through, step.bytes) = (through, step.bytes + bytes),
                 None => steps.push(Evictable { log: Arc::clone(log), through, bytes }),
@@ -160,8 +163,16 @@ impl Spill {
     }
 
     fn evict_oldest(&mut self) {
-        let next = self.evictable.pop_front().expect("the evictable bytes belong to steps");
-        assert!(next.bytes <= self.evictable_bytes, "every step is counted");
+        let next = self
+            .evictable
+            .pop_front()
+            .expect("the eviction queue must not be empty while cached bytes are evictable");
+        assert!(
+            next.bytes <= self.evictable_bytes,
+            "cannot evict {} cached bytes: only {} are evictable",
+            next.bytes,
+            self.evictable_bytes
+        );
         self.evictable_bytes -= next.bytes;
         let bytes = next.log.state().tail.evict(next.through);
         self.shared.budget.release(0, bytes);

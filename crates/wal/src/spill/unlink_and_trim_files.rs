@@ -16,7 +16,7 @@ impl Spill {
             match file.release(&*self.shared.fs) {
                 Err(DiskError::Fatal(fatal)) => return Err(fatal),
                 Err(error) => {
-                    tracing::debug!(%error, "an early file keeps its name for now");
+                    tracing::debug!(%error, "cannot remove the temporary link of a segment file now");
                     self.unneeded_early_files.push(file);
                 }
                 Ok(()) => {}
@@ -72,7 +72,7 @@ fn trim(segments: &mut Segments, bytes_max: u64) -> Result<bool, Fatal> {
     match segments.trim(bytes_max).map_err(DiskError::from) {
         Err(DiskError::Fatal(fatal)) => Err(fatal),
         Err(error) => {
-            tracing::debug!(%error, "a file stays too long for now");
+            tracing::debug!(%error, "cannot trim the unused end of a segment file now");
             Ok(false)
         }
         Ok(is_trimmed) => Ok(is_trimmed),

@@ -87,7 +87,12 @@ impl TailStaging {
             position = position.map(|position| position + entry.len() as u64);
             *busy_bytes = busy_bytes.saturating_sub(entry.len() as u64);
             if let Some(staged) = &staged {
-                assert!(staged.as_ref().len() == entry.len(), "a batch is staged whole");
+                assert!(
+                    staged.as_ref().len() == entry.len(),
+                    "a direct I/O buffer has {} bytes, but its batch has {}",
+                    staged.as_ref().len(),
+                    entry.len()
+                );
                 entry.records = Bytes::from_owner(staged.clone());
                 entry.records.advance(BATCH_HEADER_LEN);
             }
@@ -134,7 +139,7 @@ impl TailStaging {
                 tracing::warn!(
                     %error,
                     bytes = self.area_bytes,
-                    "no address space for a staging area: writing takes more processor time; \
+                    "cannot reserve address space for direct I/O buffers, so writes use more CPU; \
                      raise the limit of virtual memory (ulimit -v), or lower wal.tail.max.bytes"
                 );
             });

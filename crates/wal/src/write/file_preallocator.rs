@@ -73,7 +73,7 @@ impl Filler {
             Ok(is_created) => Ok(if is_created { Step::Worked } else { Step::Idle }),
             Err(DiskError::Fatal(fatal)) => Err(fatal),
             Err(error) => {
-                tracing::debug!(%error, "no early file now");
+                tracing::debug!(%error, "cannot preallocate a segment file for large batches now");
                 Ok(Step::Idle)
             }
         }

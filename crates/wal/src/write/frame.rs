@@ -135,8 +135,15 @@ impl FrameHeader {
     /// Encodes the header. On disk it is followed by `batch`, if there is one.
     pub(crate) fn encode(&self, batch: Option<&Entry>) -> [u8; FRAME_HEADER_BYTES] {
         let bytes = batch.map_or(0, Entry::len);
-        assert!(bytes == self.payload_bytes as usize, "a frame states its payload's length");
-        debug_assert!(batch.is_none_or(has_valid_crc), "a batch that comes here has its checksum");
+        assert!(
+            bytes == self.payload_bytes as usize,
+            "a WAL frame's payload has {bytes} bytes, but its header says {}",
+            self.payload_bytes
+        );
+        debug_assert!(
+            batch.is_none_or(has_valid_crc),
+            "a batch with an invalid checksum reached the WAL writer"
+        );
         self.encode_with(batch.map_or(&[][..], |entry| &entry.header[..BATCH_CRC_START]))
     }
 
@@ -145,8 +152,16 @@ impl FrameHeader {
         &self,
         record: &EarlyRecord,
     ) -> ([u8; FRAME_HEADER_BYTES], [u8; EARLY_RECORD_BYTES]) {
-        assert!(self.kind == FrameKind::Early, "only an early frame says where its batch lies");
-        assert!(self.payload_bytes as usize == EARLY_RECORD_BYTES, "it says that and no more");
+        assert!(
+            self.kind == FrameKind::Early,
+            "a WAL frame of type {:?} cannot refer to a batch in a segment file",
+            self.kind
+        );
+        assert!(
+            self.payload_bytes as usize == EARLY_RECORD_BYTES,
+            "a WAL frame's reference to a batch has {} bytes, expected {EARLY_RECORD_BYTES}",
+            self.payload_bytes
+        );
         let payload = record.encode();
         (self.encode_with(&payload), payload)
     }
@@ -155,8 +170,18 @@ impl FrameHeader {
     /// not cover.
     fn encode_with(&self, checksummed: &[u8]) -> [u8; FRAME_HEADER_BYTES] {
         let mut out = [0; FRAME_HEADER_BYTES];
-        assert!(self.durable_through < self.sequence, "a frame vouches for those before it");
-        assert!(self.previous_sequence < self.sequence, "a link points back");
+        assert!(
+            self.durable_through < self.sequence,
+            "WAL frame {} reports frame {} as synced, which is not older",
+            self.sequence,
+            self.durable_through
+        );
+        assert!(
+            self.previous_sequence < self.sequence,
+            "WAL frame {} names frame {} as its predecessor, which is not older",
+            self.sequence,
+            self.previous_sequence
+        );
         out[0..4].copy_from_slice(&MAGIC);
         out[4] = VERSION;
         out[5] = kind_number(self.kind);

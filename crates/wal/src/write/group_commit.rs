@@ -31,7 +31,10 @@ pub(crate) fn gather(
     let (mut frames, mut bytes, mut early_bytes) = (0, 0, 0);
     for (payload, early) in payloads {
         let frame_len = frame_bytes(payload) as u64;
-        assert!(frame_len.is_multiple_of(FRAME_ALIGN as u64), "frames are aligned");
+        assert!(
+            frame_len.is_multiple_of(FRAME_ALIGN as u64),
+            "WAL frame length {frame_len} is not a multiple of {FRAME_ALIGN}"
+        );
         if bytes + frame_len > free_bytes {
             return match frames {
                 0 => NextGroup::NeedsFile { bytes: frame_len },
@@ -45,7 +48,10 @@ pub(crate) fn gather(
         frames += 1;
         bytes += frame_len;
     }
-    assert!(bytes <= free_bytes, "a group fits its file");
+    assert!(
+        bytes <= free_bytes,
+        "a write of {bytes} bytes exceeds the {free_bytes} bytes left in the WAL file"
+    );
     match frames {
         0 => NextGroup::Nothing,
         _ => NextGroup::Group { frames, bytes },

@@ -151,8 +151,16 @@ impl MemoryBudget {
     /// Releases bytes of the write queue and the tail cache, and wakes the waiters that now fit.
     pub(crate) fn release(&self, queue_bytes: u64, tail_bytes: u64) {
         let mut state = self.lock();
-        assert!(state.queue_bytes >= queue_bytes, "more was released than queued");
-        assert!(state.tail_bytes >= tail_bytes, "more was released than in the tail");
+        assert!(
+            state.queue_bytes >= queue_bytes,
+            "released {queue_bytes} bytes of the write queue, but only {} were reserved",
+            state.queue_bytes
+        );
+        assert!(
+            state.tail_bytes >= tail_bytes,
+            "released {tail_bytes} bytes of the record cache, but only {} were reserved",
+            state.tail_bytes
+        );
         state.queue_bytes -= queue_bytes;
         state.tail_bytes -= tail_bytes;
         let wakers = self.collect_wakers(&mut state);
@@ -213,7 +221,10 @@ impl MemoryBudget {
     }
 
     fn grant(self: &Arc<Self>, state: &mut BudgetState, ahead: u64, bytes: u64) -> Reservation {
-        assert!(self.fits(state, ahead, bytes), "a reservation is granted when there is room");
+        assert!(
+            self.fits(state, ahead, bytes),
+            "a reservation of {bytes} bytes was granted beyond the WAL's memory limit"
+        );
         state.queue_bytes += bytes;
         state.tail_bytes += bytes;
         Reservation { budget: Arc::clone(self), bytes, defers_wakeup: false }
@@ -273,8 +284,16 @@ impl BudgetState {
     }
 
     fn remove(&mut self, index: usize) {
-        let waiter = self.waiters.remove(index).expect("a place is within the line");
-        assert!(waiter.bytes <= self.waiting_bytes, "every waiter is counted");
+        let waiter = self
+            .waiters
+            .remove(index)
+            .expect("a selected memory request must be in the wait queue");
+        assert!(
+            waiter.bytes <= self.waiting_bytes,
+            "a request waits for {} bytes of memory, more than the total of {} for all requests",
+            waiter.bytes,
+            self.waiting_bytes
+        );
         self.waiting_bytes -= waiter.bytes;
     }
 }

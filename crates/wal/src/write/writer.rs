@@ -296,7 +296,7 @@ impl Writer {
         let started = Instant::now();
         let slices = self.buffer.slices(&self.pending);
         let staged: usize = slices.iter().map(|slice| slice.len()).sum();
-        assert!(staged as u64 == bytes, "a group is as long as it was planned");
+        assert!(staged as u64 == bytes, "a WAL write has {staged} bytes, but {bytes} were planned");
         let written = self.early.write(self.pending.iter().take(frames));
         let written = written.and_then(|()| self.chain.append(slices, bytes, &self.buffer.headers));
         if let Err(error) = written {
@@ -342,7 +342,11 @@ impl Writer {
                 ..queued.header
             };
             let expected = self.written + 1 + index as u64;
-            assert!(header.sequence == expected, "sequences have no gaps");
+            assert!(
+                header.sequence == expected,
+                "a WAL frame has sequence {}, expected {expected}",
+                header.sequence
+            );
             self.buffer.add(index, &header, queued);
         }
         self.buffer.finish();
@@ -371,7 +375,11 @@ impl Writer {
     }
 
     fn on_synced(&self, sequence: u64) {
-        assert!(sequence <= self.written, "only what is written can be durable");
+        assert!(
+            sequence <= self.written,
+            "WAL sequence {sequence} was reported as synced, but the last one written is {}",
+            self.written
+        );
         self.shared.set_durable_sequence(sequence.max(self.shared.durable_sequence()));
         // Pairs with the spill thread's fence: that thread sets `removal_ahead` and then rereads
         // the durable sequence, so at least one side sees the other.
@@ -448,7 +456,10 @@ impl QueuedFrame {
     /// Returns the payload of an early frame, or `None` if the batch is stored inline.
     fn early_record(&self) -> Option<EarlyRecord> {
         let (location, entry) = self.early.as_ref().zip(self.entry.as_ref())?;
-        let base = location.file.base().expect("a batch was placed in it");
+        let base = location
+            .file
+            .base()
+            .expect("a segment file that holds a batch must have a base offset");
         let (file, position, header) = (location.file.number, location.position, entry.header);
         Some(EarlyRecord { file, position, base, header })
     }
@@ -508,7 +519,7 @@ impl GroupBuffer {
                 GroupSlice::Buffered(range) => IoSlice::new(&self.bytes[range.clone()]),
                 GroupSlice::Records(index) => match &frames[*index].entry {
                     Some(entry) => IoSlice::new(&entry.records),
-                    None => unreachable!("only a batch has records"),
+                    None => unreachable!("a WAL frame without a batch has no records to write"),
                 },
             });
         }

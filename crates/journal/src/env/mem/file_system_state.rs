@@ -76,7 +76,11 @@ impl Machine {
     }
 
     pub(super) fn alive(&self) -> io::Result<()> {
-        if self.is_off { Err(io::Error::other("the machine is off")) } else { Ok(()) }
+        if self.is_off {
+            Err(io::Error::other("the simulated machine is powered off"))
+        } else {
+            Ok(())
+        }
     }
 
     /// The node that a path names.

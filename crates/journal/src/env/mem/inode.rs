@@ -63,7 +63,11 @@ impl Inode {
 
     /// Makes a page unreadable until it is completely overwritten.
     pub(super) fn lose(&mut self, page: u64) {
-        assert!(page * (PAGE as u64) < self.len(), "only what a file has can be lost");
+        assert!(
+            page * (PAGE as u64) < self.len(),
+            "cannot make page {page} unreadable: the file has only {} bytes",
+            self.len()
+        );
         self.lost.insert(page);
     }
 
@@ -75,7 +79,10 @@ impl Inode {
             None => Ok(len),
             Some(0) => Err(io::Error::from_raw_os_error(libc::EIO)),
             Some(readable) => {
-                assert!(readable < len, "the lost page is one of those asked for");
+                assert!(
+                    readable < len,
+                    "the unreadable page starts at byte {readable}, outside a read of {len} bytes"
+                );
                 Ok(readable)
             }
         }
@@ -122,7 +129,7 @@ impl Inode {
 
     pub(super) fn sync(&mut self) {
         for (page, sectors) in std::mem::take(&mut self.dirty) {
-            assert!(sectors != 0, "a dirty page has something to write");
+            assert!(sectors != 0, "a dirty page has no dirty sector");
             if sectors == u8::MAX {
                 self.disk.share_page(page, &self.cache);
             } else {

@@ -468,7 +468,9 @@ impl Drop for MemFile {
         let mut state = self.machine.state();
         if state.process == self.process {
             let handle = state.open_files.iter().position(|node| *node == self.node);
-            state.open_files.swap_remove(handle.expect("it was noted when it was opened"));
+            state
+                .open_files
+                .swap_remove(handle.expect("an open file must be in the list of open files"));
         }
     }
 }

@@ -18,7 +18,7 @@ impl Rng {
 
     /// Returns a random number below `bound`, which must not be 0.
     pub(super) fn below(&mut self, bound: u64) -> u64 {
-        assert!(bound > 0, "no number is below 0");
+        assert!(bound > 0, "the upper bound of a random number must be positive");
         self.next() % bound
     }
 }

@@ -1,5 +1,5 @@
-//! One file of the held file system: its synced contents, overlaid with this process's unsynced
-//! writes.
+//! One file of the power-loss file system: its synced contents, overlaid with this process's
+//! unsynced writes.
 
 use std::{
     collections::BTreeMap,
