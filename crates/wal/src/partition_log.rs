@@ -387,7 +387,7 @@ impl Log {
         drop(queue);
         drop(state);
         if !reservation.defers_wakeup {
-            self.shared.bells.writer.ring();
+            self.shared.wakers.writer.wake();
         }
         Ok(())
     }
@@ -686,7 +686,7 @@ impl Log {
         self.inner.publish(state.durable_end);
         drop(state);
         self.shared.budget.release(0, bytes);
-        self.shared.bells.writer.ring();
+        self.shared.wakers.writer.wake();
         Ok(())
     }
 

@@ -27,7 +27,7 @@ use crate::{
     partition_log::LogObserver,
     read::disk_reader_thread::ColdJob,
     segment::{CompactedSegment, SegmentReader},
-    thread_waker::Doorbell,
+    thread_waker::ThreadWaker,
     write::{
         direct_io_buffers::TailStaging,
         frame::{FrameHeader, FrameKind},
@@ -95,7 +95,7 @@ pub(crate) struct WalShared {
     /// The error that kept data from being written or spilled during shutdown.
     pub(crate) close_error: Mutex<Option<DiskError>>,
     pub(crate) is_writer_done: AtomicBool,
-    pub(crate) bells: Doorbells,
+    pub(crate) wakers: Wakers,
 }
 
 /// The job queue of the reader thread.
@@ -130,13 +130,13 @@ impl std::fmt::Debug for LogStartWait {
 
 /// The wakeup signals of the WAL's threads.
 #[derive(Debug, Default)]
-pub(crate) struct Doorbells {
-    pub(crate) writer: Doorbell,
-    pub(crate) spill: Doorbell,
-    pub(crate) filler: Doorbell,
-    pub(crate) remover: Doorbell,
-    pub(crate) reader: Doorbell,
-    pub(crate) cleaner: Doorbell,
+pub(crate) struct Wakers {
+    pub(crate) writer: ThreadWaker,
+    pub(crate) spill: ThreadWaker,
+    pub(crate) preallocator: ThreadWaker,
+    pub(crate) remover: ThreadWaker,
+    pub(crate) reader: ThreadWaker,
+    pub(crate) cleaner: ThreadWaker,
 }
 
 /// The frames queued for the WAL writer, in write order.
@@ -165,7 +165,7 @@ pub(crate) struct QueuedFrame {
 /// The thread that found the disk full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DiskUser {
-    Filler,
+    Preallocator,
     Spill,
     /// The WAL writer. It overwrites preallocated files, so it runs out of space only on a
     /// copy-on-write file system.
@@ -175,7 +175,7 @@ pub(crate) enum DiskUser {
 /// The bytes that each thread needs, if it found the disk full.
 #[derive(Debug, Default)]
 struct SpaceNeeded {
-    filler: Option<u64>,
+    preallocator: Option<u64>,
     spill: Option<u64>,
     writer: Option<u64>,
 }
@@ -183,7 +183,7 @@ struct SpaceNeeded {
 impl SpaceNeeded {
     /// Returns the total bytes needed, or `None` if no thread found the disk full.
     fn needed(&self) -> Option<u64> {
-        let users = [self.filler, self.spill, self.writer].into_iter().flatten();
+        let users = [self.preallocator, self.spill, self.writer].into_iter().flatten();
         users.reduce(|all, needed| all + needed)
     }
 }
@@ -272,7 +272,7 @@ impl WalShared {
             tombstones: Mutex::new(tombstones),
             close_error: Mutex::default(),
             is_writer_done: AtomicBool::new(false),
-            bells: Doorbells::default(),
+            wakers: Wakers::default(),
         }
     }
 
@@ -315,7 +315,7 @@ impl WalShared {
         }
         cold.jobs.push_back(job);
         drop(cold);
-        self.bells.reader.ring();
+        self.wakers.reader.wake();
         Ok(())
     }
 
@@ -354,7 +354,7 @@ impl WalShared {
 
     pub(crate) fn request_checkpoint(&self) {
         self.checkpoint_wanted.store(true, Ordering::Release);
-        self.bells.spill.ring();
+        self.wakers.spill.wake();
     }
 
     /// Requests a spill of one log, without spilling the others.
@@ -366,7 +366,7 @@ impl WalShared {
     /// Requests a spill of the logs whose `is_spill_wanted` flag is set.
     pub(crate) fn request_log_spills(&self) {
         self.log_spills_wanted.store(true, Ordering::Release);
-        self.bells.spill.ring();
+        self.wakers.spill.wake();
     }
 
     pub(crate) fn take_log_spills(&self) -> bool {
@@ -376,7 +376,7 @@ impl WalShared {
     /// Requests a retention check of all logs as of `now_ms`.
     pub(crate) fn request_retention(&self, now_ms: i64) {
         *lock(&self.retention_wanted) = Some(now_ms);
-        self.bells.spill.ring();
+        self.wakers.spill.wake();
     }
 
     pub(crate) fn take_retention(&self) -> Option<i64> {
@@ -386,7 +386,7 @@ impl WalShared {
     /// Requests a scan of all logs for those due for compaction.
     pub(crate) fn request_compaction(&self, time: CompactionTime) {
         *lock(&self.compaction_wanted) = Some(time);
-        self.bells.cleaner.ring();
+        self.wakers.cleaner.wake();
     }
 
     pub(crate) fn take_compaction(&self) -> Option<CompactionTime> {
@@ -402,7 +402,7 @@ impl WalShared {
         );
         mailbox.job = Some(job);
         drop(mailbox);
-        self.bells.spill.ring();
+        self.wakers.spill.wake();
     }
 
     pub(crate) fn take_swap(&self) -> Option<SwapJob> {
@@ -411,7 +411,7 @@ impl WalShared {
 
     pub(crate) fn send_swap_outcome(&self, outcome: SwapOutcome) {
         lock(&self.swaps).outcome = Some(outcome);
-        self.bells.cleaner.ring();
+        self.wakers.cleaner.wake();
     }
 
     pub(crate) fn take_swap_outcome(&self) -> Option<SwapOutcome> {
@@ -428,7 +428,7 @@ impl WalShared {
     pub(crate) fn set_disk_full(&self, user: DiskUser, needed: Option<u64>) {
         let mut full = lock(&self.disk_full);
         let slot = match user {
-            DiskUser::Filler => &mut full.filler,
+            DiskUser::Preallocator => &mut full.preallocator,
             DiskUser::Spill => &mut full.spill,
             DiskUser::Writer => &mut full.writer,
         };
@@ -456,17 +456,17 @@ impl WalShared {
         }
         drop(full);
         // Wake the writer, which may hold batches that cannot be written now.
-        self.bells.writer.ring();
+        self.wakers.writer.wake();
     }
 
     /// Records that the writer has finished, and wakes the threads that exit after it.
     pub(crate) fn set_writer_done(&self) {
         self.is_writer_done.store(true, Ordering::Release);
         self.pool.cancel_zeroing();
-        self.bells.spill.ring();
-        self.bells.filler.ring();
-        self.bells.remover.ring();
-        self.bells.cleaner.ring();
+        self.wakers.spill.wake();
+        self.wakers.preallocator.wake();
+        self.wakers.remover.wake();
+        self.wakers.cleaner.wake();
     }
 
     pub(crate) fn is_writer_done(&self) -> bool {

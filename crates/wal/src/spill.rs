@@ -228,7 +228,7 @@ impl Spill {
             // Only synced batches can be spilled, so request a sync for the next pass to benefit
             // from.
             self.shared.sync_wanted.store(true, Ordering::Release);
-            self.shared.bells.writer.ring();
+            self.shared.wakers.writer.wake();
         }
         self.peaks.record(self.shared.budget.pressure().tail_bytes);
         self.schedule.on_pass();
@@ -265,7 +265,7 @@ impl Spill {
             SpillEffect::DropSegments(log_starts) => self.drop_segments(log_starts, pass),
             SpillEffect::RemovePartitions(ids, tombstone_sequence) => {
                 self.remove_partitions(&ids, tombstone_sequence, pass)?;
-                self.shared.bells.remover.ring();
+                self.shared.wakers.remover.wake();
                 Ok(())
             }
             SpillEffect::RecycleFiles { oldest_needed } => self.recycle(oldest_needed, pass),
@@ -598,8 +598,8 @@ impl Spill {
     fn recycle(&mut self, oldest_needed: u64, pass: &SpillPass) -> Result<(), DiskError> {
         lock(&self.shared.tombstones).retain(|_, sequence| *sequence >= oldest_needed);
         self.shared.pool.recycle_below(oldest_needed)?;
-        self.shared.bells.writer.ring();
-        self.shared.bells.filler.ring();
+        self.shared.wakers.writer.wake();
+        self.shared.wakers.preallocator.wake();
         self.trim_some()?; // in case the spill thread is never idle
         if pass.is_reclaim {
             // The next pass finds out whether enough space was freed.

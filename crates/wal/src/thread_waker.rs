@@ -11,13 +11,13 @@ use std::{
 
 /// A wakeup signal with one waiting thread and any number of notifiers.
 #[derive(Debug, Default)]
-pub(crate) struct Doorbell {
+pub(crate) struct ThreadWaker {
     is_asleep: AtomicBool,
-    is_rung: AtomicBool,
+    is_signalled: AtomicBool,
     sleeper: OnceLock<Thread>,
 }
 
-impl Doorbell {
+impl ThreadWaker {
     /// Registers the calling thread as the one to wake.
     pub(crate) fn register_current_thread(&self) {
         self.sleeper.get_or_init(thread::current);
@@ -25,8 +25,8 @@ impl Doorbell {
 
     /// Wakes the registered thread. A signal sent while the thread is awake is not lost: its next
     /// wait returns immediately.
-    pub(crate) fn ring(&self) {
-        self.is_rung.store(true, Ordering::SeqCst);
+    pub(crate) fn wake(&self) {
+        self.is_signalled.store(true, Ordering::SeqCst);
         if self.is_asleep.load(Ordering::SeqCst)
             && self.is_asleep.swap(false, Ordering::SeqCst)
             && let Some(sleeper) = self.sleeper.get()
@@ -35,19 +35,19 @@ impl Doorbell {
         }
     }
 
-    /// Returns whether `ring` was called since the last wait or the last call of this function.
+    /// Returns whether `wake` was called since the last wait or the last call of this function.
     #[cfg(test)]
     pub(crate) fn take_signal(&self) -> bool {
-        self.is_rung.swap(false, Ordering::SeqCst)
+        self.is_signalled.swap(false, Ordering::SeqCst)
     }
 
-    /// Sleeps until `ring` is called or `timeout` has passed.
+    /// Sleeps until `wake` is called or `timeout` has passed.
     pub(crate) fn wait(&self, timeout: Duration) {
         self.is_asleep.store(true, Ordering::SeqCst);
-        if !self.is_rung.load(Ordering::SeqCst) {
+        if !self.is_signalled.load(Ordering::SeqCst) {
             thread::park_timeout(timeout);
         }
         self.is_asleep.store(false, Ordering::SeqCst);
-        self.is_rung.store(false, Ordering::SeqCst);
+        self.is_signalled.store(false, Ordering::SeqCst);
     }
 }

@@ -91,13 +91,13 @@ impl SteppedWal {
         Ok(())
     }
 
-    /// Runs the spill, filler and remover threads until all three are idle.
+    /// Runs the spill, preallocator and remover threads until all three are idle.
     ///
     /// # Errors
     /// A fatal disk error, which would end a real process.
     pub fn run_background(&mut self) -> Result<(), Fatal> {
-        let Steppers { spill, filler, remover, .. } = &mut self.steppers;
-        while [spill.step()?, filler.step()?, remover.step()?].contains(&Step::Worked) {}
+        let Steppers { spill, preallocator, remover, .. } = &mut self.steppers;
+        while [spill.step()?, preallocator.step()?, remover.step()?].contains(&Step::Worked) {}
         Ok(())
     }
 
@@ -127,13 +127,14 @@ impl SteppedWal {
     pub fn close(self) -> Result<(), DiskError> {
         let shared = Arc::clone(self.wal.shared());
         shared.close();
-        let Steppers { mut writer, mut spill, mut filler, mut reader, mut remover } = self.steppers;
+        let Steppers { mut writer, mut spill, mut preallocator, mut reader, mut remover } =
+            self.steppers;
         loop {
             match writer.step()? {
                 Step::Done => break,
                 // The writer is waiting for a new WAL file.
                 Step::Idle => {
-                    filler.step()?;
+                    preallocator.step()?;
                     spill.step()?;
                 }
                 Step::Worked | Step::Backoff => {}
@@ -141,7 +142,7 @@ impl SteppedWal {
         }
         shared.set_writer_done();
         while spill.step()? != Step::Done {}
-        while filler.step()? != Step::Done {}
+        while preallocator.step()? != Step::Done {}
         while reader.step()? != Step::Done {}
         while remover.step()? != Step::Done {}
         self.wal.finish_close()
@@ -149,9 +150,9 @@ impl SteppedWal {
 
     /// Runs one step of each thread, and returns whether any did work or will have work soon.
     fn step_all(&mut self) -> Result<bool, Fatal> {
-        let Steppers { writer, spill, filler, reader, remover } = &mut self.steppers;
+        let Steppers { writer, spill, preallocator, reader, remover } = &mut self.steppers;
         let wrote = writer.step()?;
-        let others = [spill.step()?, filler.step()?, reader.step()?, remover.step()?];
+        let others = [spill.step()?, preallocator.step()?, reader.step()?, remover.step()?];
         // Only the writer's backoff ends without the clock advancing, so the other threads'
         // backoffs count as idle.
         Ok(matches!(wrote, Step::Worked | Step::Backoff) || others.contains(&Step::Worked))

@@ -12,8 +12,8 @@ use tidelog_base::thread_priority;
 use tidelog_journal::error::{Fatal, die};
 
 use crate::{
-    shared_state::{Doorbells, WalShared},
-    thread_waker::Doorbell,
+    shared_state::{Wakers, WalShared},
+    thread_waker::ThreadWaker,
 };
 
 /// The sleep after [`Step::Backoff`]. It is also how long the write queue must be empty before an
@@ -40,39 +40,39 @@ pub enum Step {
 pub(crate) fn spawn(
     name: &str,
     shared: &Arc<WalShared>,
-    bell: fn(&Doorbells) -> &Doorbell,
+    waker: fn(&Wakers) -> &ThreadWaker,
     step: impl FnMut() -> Result<Step, Fatal> + Send + 'static,
 ) -> io::Result<JoinHandle<()>> {
-    spawn_as(thread_priority::shorten_slice, name, shared, bell, step)
+    spawn_as(thread_priority::shorten_slice, name, shared, waker, step)
 }
 
 /// Like `spawn`, but at low CPU priority, for work that no request waits for.
 pub(crate) fn spawn_in_background(
     name: &str,
     shared: &Arc<WalShared>,
-    bell: fn(&Doorbells) -> &Doorbell,
+    waker: fn(&Wakers) -> &ThreadWaker,
     step: impl FnMut() -> Result<Step, Fatal> + Send + 'static,
 ) -> io::Result<JoinHandle<()>> {
-    spawn_as(thread_priority::lower_priority, name, shared, bell, step)
+    spawn_as(thread_priority::lower_priority, name, shared, waker, step)
 }
 
 fn spawn_as(
     schedule: fn(),
     name: &str,
     shared: &Arc<WalShared>,
-    bell: fn(&Doorbells) -> &Doorbell,
+    waker: fn(&Wakers) -> &ThreadWaker,
     mut step: impl FnMut() -> Result<Step, Fatal> + Send + 'static,
 ) -> io::Result<JoinHandle<()>> {
     let shared = Arc::clone(shared);
     thread::Builder::new().name(name.to_owned()).spawn(move || {
         schedule();
-        let bell = bell(&shared.bells);
-        bell.register_current_thread();
+        let waker = waker(&shared.wakers);
+        waker.register_current_thread();
         loop {
             match step() {
                 Ok(Step::Worked) => {}
-                Ok(Step::Backoff) => bell.wait(BACKOFF),
-                Ok(Step::Idle) => bell.wait(IDLE_SLEEP),
+                Ok(Step::Backoff) => waker.wait(BACKOFF),
+                Ok(Step::Idle) => waker.wait(IDLE_SLEEP),
                 Ok(Step::Done) => return,
                 Err(fatal) => die(&fatal),
             }

@@ -30,7 +30,7 @@ use crate::{
     spill::Spill,
     threads::{spawn, spawn_in_background},
     write::{
-        file_preallocator::Filler,
+        file_preallocator::Preallocator,
         memory_reservations::{Reservation, ReserveTicket},
         writer::Writer,
     },
@@ -90,7 +90,7 @@ impl std::fmt::Debug for WalResources {
 pub(crate) struct Steppers {
     pub(crate) writer: Writer,
     pub(crate) spill: Spill,
-    pub(crate) filler: Filler,
+    pub(crate) preallocator: Preallocator,
     pub(crate) reader: ColdReader,
     pub(crate) remover: Remover,
 }
@@ -112,7 +112,7 @@ impl Wal {
         }
         let dir = config.dir.clone();
         let (wal, recovered, steppers) = Wal::open_stepped(config, fs, metrics)?;
-        steppers.filler.check_free_space();
+        steppers.preallocator.check_free_space();
         wal.start(steppers)
             .map_err(|error| DiskError::of("cannot start threads for", &dir, error))?;
         Ok((wal, recovered))
@@ -140,7 +140,7 @@ impl Wal {
             writer: Writer::new(Arc::clone(&shared), chain),
             remover: Remover::new(Arc::clone(&shared), Arc::clone(&files)),
             spill: Spill::new(Arc::clone(&shared), Arc::clone(&files), segments, checkpoint_number),
-            filler: Filler::new(Arc::clone(&shared)),
+            preallocator: Preallocator::new(Arc::clone(&shared)),
             reader: ColdReader::new(Arc::clone(&shared), Arc::clone(&files)),
         };
         let directory = Mutex::new(Some(directory));
@@ -218,7 +218,7 @@ impl Wal {
     ) -> io::Result<()> {
         let mut cleaner = self.cleaner(rewriter, config);
         let step = move || cleaner.step();
-        let thread = spawn_in_background("wal-cleaner", &self.shared, |b| &b.cleaner, step)?;
+        let thread = spawn_in_background("wal-cleaner", &self.shared, |w| &w.cleaner, step)?;
         lock(&self.running.threads).push(thread);
         Ok(())
     }
@@ -282,7 +282,7 @@ impl Wal {
     ) -> Poll<Result<Reservation, StorageError>> {
         let polled = self.shared.budget.poll_reserve(ticket, bytes, waker);
         if polled.is_pending() {
-            self.shared.bells.spill.ring();
+            self.shared.wakers.spill.wake();
         }
         polled
     }
@@ -304,7 +304,7 @@ impl Wal {
     ) -> T {
         reservation.defers_wakeup = true;
         let appended = append(&mut reservation);
-        self.shared.bells.writer.ring();
+        self.shared.wakers.writer.wake();
         appended
     }
 
@@ -357,8 +357,8 @@ impl Wal {
     pub fn flush_and_close(&self) -> Result<(), DiskError> {
         self.shared.close();
         let mut threads = std::mem::take(&mut *lock(&self.running.threads)).into_iter();
-        self.shared.bells.writer.ring();
-        self.shared.bells.reader.ring();
+        self.shared.wakers.writer.wake();
+        self.shared.wakers.reader.wake();
         // Join the writer first, because the other threads still have to process its last frames.
         if let Some(writer) = threads.next() {
             join(writer);
@@ -392,14 +392,20 @@ impl Wal {
     }
 
     fn start(&self, steppers: Steppers) -> io::Result<()> {
-        let Steppers { mut writer, mut spill, mut filler, mut reader, mut remover } = steppers;
+        let Steppers { mut writer, mut spill, mut preallocator, mut reader, mut remover } =
+            steppers;
         let shared = &self.shared;
         let mut threads = lock(&self.running.threads);
-        threads.push(spawn("wal-writer", shared, |b| &b.writer, move || writer.step())?);
-        threads.push(spawn("wal-spill", shared, |b| &b.spill, move || spill.step())?);
-        threads.push(spawn("wal-filler", shared, |b| &b.filler, move || filler.step())?);
-        threads.push(spawn("wal-reader", shared, |b| &b.reader, move || reader.step())?);
-        threads.push(spawn("wal-remover", shared, |b| &b.remover, move || remover.step())?);
+        threads.push(spawn("wal-writer", shared, |w| &w.writer, move || writer.step())?);
+        threads.push(spawn("wal-spill", shared, |w| &w.spill, move || spill.step())?);
+        threads.push(spawn(
+            "wal-filler",
+            shared,
+            |w| &w.preallocator,
+            move || preallocator.step(),
+        )?);
+        threads.push(spawn("wal-reader", shared, |w| &w.reader, move || reader.step())?);
+        threads.push(spawn("wal-remover", shared, |w| &w.remover, move || remover.step())?);
         Ok(())
     }
 

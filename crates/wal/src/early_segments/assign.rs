@@ -45,7 +45,7 @@ pub(crate) fn assign_location(
             begin(shared, log, state, file);
         }
         if early_files.needs_refill() {
-            shared.bells.filler.ring();
+            shared.wakers.preallocator.wake();
         }
     }
     state.allocate_early(batch, &shared.config)

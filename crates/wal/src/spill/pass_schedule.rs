@@ -124,7 +124,7 @@ impl Spill {
         let shared = Arc::clone(&self.shared);
         let (sizes, unspilled) = (self.sizes(), self.unspilled_bytes());
         let is_short = unspilled >= sizes.unspilled_max || shared.budget.pressure().waits_for_tail;
-        // A writer that merely waits for the filler needs no recycled file.
+        // A writer that merely waits for the preallocator needs no recycled file.
         let needs_file = shared.spill_wanted.swap(false, Ordering::AcqRel)
             && (shared.pool.is_exhausted() || shared.is_disk_full());
         let has_overdue = needs_file || self.schedule.overdue_through.is_some();

@@ -48,7 +48,7 @@ impl Spill {
         };
         let is_swapped = segments.replace(compacted, log.settings().file_delete_delay)?;
         log.segment_bytes.store(segments.bytes(), Ordering::Release);
-        self.shared.bells.remover.ring();
+        self.shared.wakers.remover.wake();
         Ok(is_swapped)
     }
 

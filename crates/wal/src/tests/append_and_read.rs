@@ -54,7 +54,7 @@ fn spilled_batches_are_readable_after_their_wal_file_is_recycled() {
         if tag % 7 == 0 {
             node.spill().unwrap();
         }
-        while node.steppers.filler.step().unwrap() == Step::Worked {}
+        while node.steppers.preallocator.step().unwrap() == Step::Worked {}
     }
     assert_eq!(read_all(&mut node, &log, Offset(0)), bytes(&written));
     drop((node, log));
@@ -117,7 +117,7 @@ fn sequential_reads_are_read_ahead_and_idle_buffers_are_freed() {
         written.push(node.append(&log, 2, 100_000, tag));
         node.write().unwrap();
         node.spill().unwrap();
-        while node.steppers.filler.step().unwrap() == Step::Worked {}
+        while node.steppers.preallocator.step().unwrap() == Step::Worked {}
     }
     let (idle, ahead) = (Step::Idle, Step::Worked);
     for (from, then, reads_ahead) in
@@ -159,14 +159,14 @@ fn a_shortened_preallocated_wal_file_is_not_used() {
     let mem = MemFileSystem::new();
     let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
     let mut node = Node::open(&fs, small_config()).unwrap();
-    while node.steppers.filler.step().unwrap() == Step::Worked {}
+    while node.steppers.preallocator.step().unwrap() == Step::Worked {}
     drop(node);
     mem.kill();
     let spare = mem.files().into_iter().find(|path| path.ends_with("00000000000000000001.wal"));
     for kept in [4096, 4097, 8191] {
         let mem = mem.fork();
         let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
-        let path = spare.clone().expect("the filler made a spare file");
+        let path = spare.clone().expect("the preallocator made a spare file");
         let file = mem.open(&path, OpenMode::Write, Caching::Buffered).unwrap();
         file.set_len(kept).unwrap();
         file.sync().unwrap();
@@ -191,7 +191,7 @@ fn a_memory_pass_spills_the_fullest_log_and_the_others_once_the_wal_is_long() {
         // Append a quarter of the tail cache's limit.
         (0..6).for_each(|tag| drop(node.append(&full, 1, 3000, tag)));
         while full.durable_end_offset() < full.log_end_offset() {
-            node.steppers.filler.step().unwrap();
+            node.steppers.preallocator.step().unwrap();
             node.write().unwrap();
         }
         while node.steppers.spill.step().unwrap() == Step::Worked {}
@@ -211,7 +211,7 @@ fn batches_that_are_appended_together_wake_the_writer_after_the_last() {
     let fs: Arc<dyn FileSystem> = Arc::new(MemFileSystem::new());
     let node = Node::open(&fs, small_config()).unwrap();
     let logs = [0, 1].map(|partition| node.log(partition).0);
-    let writer = &node.wal.shared().bells.writer;
+    let writer = &node.wal.shared().wakers.writer;
     writer.take_signal();
     let reservation = node.wal.try_reserve(1000).unwrap().unwrap();
     let was_woken_early = node.wal.append_together(reservation, |reservation| {

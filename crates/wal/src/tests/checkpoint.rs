@@ -92,7 +92,7 @@ fn an_idle_wal_is_spilled_once_and_then_does_no_io() {
     let faults = FaultFileSystem::new(Arc::new(mem.clone()));
     let fs: Arc<dyn FileSystem> = Arc::new(faults.clone());
     let mut node = Node::open(&fs, small_config()).unwrap();
-    while node.steppers.filler.step().unwrap() == Step::Worked {}
+    while node.steppers.preallocator.step().unwrap() == Step::Worked {}
     let (log, _) = node.log(0);
     for run in 1..4 {
         node.append(&log, 1, 100, run);

@@ -307,7 +307,7 @@ impl World {
             node.write()?;
             // Spill and preallocate too, because the WAL may be full.
             node.spill()?;
-            node.steppers.filler.step()?;
+            node.steppers.preallocator.step()?;
         }
         if producer.0 >= 0 {
             lock(&partition.producers).insert(producer, Offset(base + count - 1));
@@ -326,7 +326,7 @@ impl World {
         while log.durable_end_offset() < log.log_end_offset() {
             node.write().unwrap();
             node.spill().unwrap();
-            node.steppers.filler.step().unwrap();
+            node.steppers.preallocator.step().unwrap();
         }
         *lock(&partition.high_watermark) = log.durable_end_offset();
     }

@@ -35,7 +35,7 @@ fn closed() -> (MemFileSystem, Vec<Entry>) {
         let batch = node.append(&log, 2, 900, tag);
         node.write().unwrap();
         node.spill().unwrap();
-        while node.steppers.filler.step().unwrap() == Step::Worked {}
+        while node.steppers.preallocator.step().unwrap() == Step::Worked {}
         batch
     });
     let written = written.collect();
@@ -154,7 +154,7 @@ fn one_segment(
         if tag % 20 == 19 {
             node.spill().unwrap();
         }
-        while node.steppers.filler.step().unwrap() == Step::Worked {}
+        while node.steppers.preallocator.step().unwrap() == Step::Worked {}
         batch
     });
     let written = written.collect();

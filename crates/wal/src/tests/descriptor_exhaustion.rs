@@ -19,14 +19,14 @@ const PARTITIONS: i32 = 20;
 /// The file system calls that need a descriptor.
 const CALLS: [Call; 5] = [Call::Open, Call::Create, Call::SyncDir, Call::SyncAll, Call::List];
 
-/// Steps the writer, filler and spill until all appends are durable.
+/// Steps the writer, preallocator and spill until all appends are durable.
 fn make_durable(node: &mut Node, log: &crate::Log) {
     for _ in 0..100 {
         node.write().expect("the writer goes on");
         if log.durable_end_offset() == log.log_end_offset() {
             return;
         }
-        node.steppers.filler.step().expect("the filler goes on");
+        node.steppers.preallocator.step().expect("the preallocator goes on");
         node.spill().expect("the spill goes on");
     }
     panic!("nothing becomes durable");

@@ -33,7 +33,7 @@ fn open(fs: &Arc<dyn FileSystem>, config: WalConfig) -> (Node, Log, Vec<u8>) {
     let (log, _) = node.log(0);
     node.wal.update_settings(log.id(), LogSettings::default());
     let first = node.append(&log, 1, 900, 0);
-    while node.steppers.filler.step().unwrap() == Step::Worked {}
+    while node.steppers.preallocator.step().unwrap() == Step::Worked {}
     node.write().unwrap();
     (node, log, [&first.header[..], &first.records].concat())
 }
@@ -99,7 +99,7 @@ fn early_files_halve_the_spill_passes_without_growing_the_tail_cache() {
         // Each batch takes a 64th of the tail cache's limit.
         for tag in 0..16 + 4 * 32 {
             node.append(&log, 1, (16 << 10) - 256 - BATCH_HEADER_LEN, tag);
-            node.steppers.filler.step().unwrap();
+            node.steppers.preallocator.step().unwrap();
             node.write().unwrap();
             let (_, tail_bytes) = shared.budget.used();
             assert!(tail_bytes <= TAIL_BYTES * 3 / 4 + (16 << 10), "{tail_bytes}");
@@ -126,7 +126,7 @@ fn the_staging_area_frees_its_memory_when_no_partition_is_busy() {
             node.append(&log, 1, 60_000, tag);
             if tag % batches == batches - 1 {
                 while log.durable_end_offset() < log.log_end_offset() {
-                    node.steppers.filler.step().unwrap();
+                    node.steppers.preallocator.step().unwrap();
                     node.write().unwrap();
                     while node.steppers.spill.step().unwrap() == Step::Worked {}
                 }

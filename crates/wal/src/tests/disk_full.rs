@@ -39,7 +39,7 @@ fn fill_every_file(node: &mut Node) {
         assert!(tag < 1000, "the files are bounded");
         node.append(&log, 1, 3000, tag);
         node.write().unwrap();
-        while node.steppers.filler.step().unwrap() == Step::Worked {}
+        while node.steppers.preallocator.step().unwrap() == Step::Worked {}
         if !is_written(node) {
             return;
         }
@@ -93,7 +93,7 @@ fn a_reset_frees_space_for_other_partitions_to_spill() {
     reset.reset(EPOCH, Offset(100)).unwrap();
     for _ in 0..3 {
         node.write().unwrap();
-        while node.steppers.filler.step().unwrap() == Step::Worked {}
+        while node.steppers.preallocator.step().unwrap() == Step::Worked {}
     }
     assert!(is_written(&node));
     mem.set_capacity(used_bytes(&mem) + 2000); // enough for a checkpoint
@@ -105,7 +105,7 @@ fn a_reset_frees_space_for_other_partitions_to_spill() {
 fn step_all(node: &mut Node) {
     node.write().unwrap();
     node.spill().unwrap();
-    while node.steppers.filler.step().unwrap() == Step::Worked {}
+    while node.steppers.preallocator.step().unwrap() == Step::Worked {}
 }
 
 fn config_of(file_bytes: u64) -> WalConfig {
@@ -120,14 +120,14 @@ fn a_node_starts_and_serves_reads_on_a_full_disk() {
     let (log, _) = node.log(0);
     node.append(&log, 2, 100, 1);
     node.write().unwrap();
-    while node.steppers.filler.step().unwrap() == Step::Worked {}
+    while node.steppers.preallocator.step().unwrap() == Step::Worked {}
     let written = read_all(&mut node, &log, Offset(0));
     drop((node, log));
     mem.kill();
     mem.set_capacity(used_bytes(&mem));
     for start in 0..3 {
         let mut node = Node::open(&fs, config_of(256 << 10)).expect("started");
-        node.steppers.filler.check_free_space();
+        node.steppers.preallocator.check_free_space();
         let (log, _) = node.log(0);
         assert_eq!(read_all(&mut node, &log, Offset(0)), written, "start {start}");
         let refused = node.wal.try_reserve(1);
@@ -151,7 +151,7 @@ fn repeated_restarts_on_a_full_disk_use_no_more_space() {
     let (log, _) = node.log(0);
     node.append(&log, 2, 100, 1);
     node.write().unwrap();
-    while node.steppers.filler.step().unwrap() == Step::Worked {}
+    while node.steppers.preallocator.step().unwrap() == Step::Worked {}
     let written = read_all(&mut node, &log, Offset(0));
     drop((node, log));
     mem.kill();
@@ -184,7 +184,7 @@ fn a_disk_too_small_for_the_wal_rejects_appends_and_reports_the_need() {
     let (mem, fs) = mem_file_system();
     mem.set_capacity(200 << 10);
     let mut node = Node::open(&fs, config_of(256 << 10)).unwrap();
-    node.steppers.filler.check_free_space();
+    node.steppers.preallocator.check_free_space();
     match node.wal.append_error() {
         Some(StorageError::DiskFull { needed, free, .. }) => {
             assert_eq!(needed, 256 << 10);
@@ -193,7 +193,7 @@ fn a_disk_too_small_for_the_wal_rejects_appends_and_reports_the_need() {
         other => panic!("{other:?}"),
     }
     mem.set_capacity(u64::MAX);
-    while node.steppers.filler.step().unwrap() == Step::Worked {}
+    while node.steppers.preallocator.step().unwrap() == Step::Worked {}
     assert_eq!(node.wal.append_error(), None);
 }
 
@@ -211,7 +211,7 @@ fn logs_are_notified_once_per_batch_that_a_full_disk_blocks() {
         node.write().unwrap();
     }
     assert_eq!(*lock(&observer.disk_full_count), 0, "nobody has looked for room yet");
-    node.steppers.filler.step().unwrap();
+    node.steppers.preallocator.step().unwrap();
     let notifications = |node: &mut Node| {
         node.write().unwrap();
         (*lock(&observer.disk_full_count), *lock(&written.disk_full_count))
@@ -236,7 +236,7 @@ fn the_wal_closes_on_a_full_disk_with_frames_still_queued() {
         node.append(&log, 1, 3000, 1);
         node.write().unwrap();
     }
-    node.steppers.filler.step().unwrap();
+    node.steppers.preallocator.step().unwrap();
     let acknowledged = log.durable_end_offset();
     assert!(acknowledged > Offset(0) && acknowledged < log.log_end_offset());
     let shared = Arc::clone(node.wal.shared());

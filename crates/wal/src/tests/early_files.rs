@@ -46,7 +46,7 @@ impl Test {
         let mut test = Test { mem, faults, node, log, written: Vec::new() };
         test.append(1);
         assert_eq!(test.early_bytes(), 0, "no file was ready");
-        while test.node.steppers.filler.step().unwrap() == Step::Worked {}
+        while test.node.steppers.preallocator.step().unwrap() == Step::Worked {}
         test
     }
 
@@ -134,10 +134,10 @@ fn early_files_do_not_use_space_that_the_wal_may_need() {
     let capacity = 1 << 40;
     for (missing, expected) in [(0, 2 * 961), (1, 0), (0, 961)] {
         test.mem.set_capacity(capacity);
-        while test.node.steppers.filler.step().unwrap() == Step::Worked {}
+        while test.node.steppers.preallocator.step().unwrap() == Step::Worked {}
         let used = capacity - test.mem.free_bytes(Path::new("data")).unwrap();
         test.mem.set_capacity(used + free_min - missing);
-        assert_eq!(test.node.steppers.filler.step().unwrap(), Step::Idle);
+        assert_eq!(test.node.steppers.preallocator.step().unwrap(), Step::Idle);
         let before = test.early_bytes();
         test.append(2);
         assert_eq!(test.early_bytes() - before, expected, "{missing} bytes are missing");
@@ -145,18 +145,18 @@ fn early_files_do_not_use_space_that_the_wal_may_need() {
     test.check();
 }
 
-/// On a full disk the remover deletes every ready file, so otherwise the filler and remover would
+/// On a full disk the remover deletes every ready file, so otherwise the preallocator and remover would
 /// never become idle.
 #[test]
-fn the_filler_creates_no_early_file_while_the_disk_counts_as_full() {
+fn the_preallocator_creates_no_early_file_while_the_disk_counts_as_full() {
     for user in [DiskUser::Writer, DiskUser::Spill] {
         let mut test = Test::new();
         test.node.wal.shared().set_disk_full(user, Some(1));
         test.node.remove().unwrap();
-        assert_eq!(test.node.steppers.filler.step().unwrap(), Step::Idle);
+        assert_eq!(test.node.steppers.preallocator.step().unwrap(), Step::Idle);
         assert_eq!(test.files("early/"), Vec::<PathBuf>::new());
         test.node.wal.shared().set_disk_full(user, None);
-        assert_eq!(test.node.steppers.filler.step().unwrap(), Step::Worked);
+        assert_eq!(test.node.steppers.preallocator.step().unwrap(), Step::Worked);
     }
 }
 
@@ -275,7 +275,7 @@ fn the_number_of_a_lost_early_file_is_not_reused() {
     assert!(test.log.damage().is_some());
     let (log, _) = test.node.log(1);
     test.node.append(&log, 1, 900, 1);
-    while test.node.steppers.filler.step().unwrap() == Step::Worked {}
+    while test.node.steppers.preallocator.step().unwrap() == Step::Worked {}
     let new = test.files("early/");
     assert!(!new.is_empty() && !new.contains(&early[0]), "{new:?}");
 }
@@ -357,7 +357,7 @@ fn a_batch_that_does_not_fit_a_full_early_file_starts_the_next() {
     let three_batches = LogSettings { segment_bytes: 3000, ..LogSettings::default() };
     test.node.wal.update_settings(id(0), three_batches);
     test.append(3);
-    while test.node.steppers.filler.step().unwrap() == Step::Worked {}
+    while test.node.steppers.preallocator.step().unwrap() == Step::Worked {}
     test.append(2);
     assert_eq!(test.early_bytes(), 5 * 961);
     test.restart(1).check();

@@ -41,7 +41,7 @@ fn bytes_of(entries: &[Entry]) -> Vec<u8> {
 fn make_durable(node: &mut Node) {
     loop {
         while node.steppers.writer.step().unwrap() != Step::Idle
-            || node.steppers.filler.step().unwrap() != Step::Idle
+            || node.steppers.preallocator.step().unwrap() != Step::Idle
         {}
         if is_all_durable(node) {
             return;

@@ -57,7 +57,7 @@ impl Test {
             self.node.append(&self.logs[partition], 1, bytes, 1);
         }
         while self.node.wal.shared().budget.used().0 > 0 {
-            while self.node.steppers.filler.step().expect("the disk works") == Step::Worked {}
+            while self.node.steppers.preallocator.step().expect("the disk works") == Step::Worked {}
             self.node.write().expect("the disk works");
             self.run_spill();
         }

@@ -27,13 +27,13 @@ use crate::{
     segment::base_of, threads::Step,
 };
 
-/// Steps the writer, spill and filler until all are idle, for at most 1000 rounds.
+/// Steps the writer, spill and preallocator until all are idle, for at most 1000 rounds.
 fn run_until_idle(node: &mut Node) {
     for _ in 0..1000 {
         let stepped = [
             node.steppers.writer.step().unwrap(),
             node.steppers.spill.step().unwrap(),
-            node.steppers.filler.step().unwrap(),
+            node.steppers.preallocator.step().unwrap(),
         ];
         if stepped.iter().all(|step| *step == Step::Idle) {
             return;
@@ -109,7 +109,7 @@ fn a_truncation_waiting_for_a_wal_file_does_not_deadlock_recycling() {
     for tag in 0..60 {
         node.append(&second, 2, 3000, tag);
         node.write().unwrap();
-        while node.steppers.filler.step().unwrap() == Step::Worked {}
+        while node.steppers.preallocator.step().unwrap() == Step::Worked {}
     }
     assert!(second.durable_end_offset() < second.log_end_offset(), "the files are in use");
     first.truncate(EPOCH, Offset(0)).unwrap();
@@ -132,7 +132,7 @@ fn verify_reports_a_missing_first_segment_or_wal_file() {
     for tag in 0..12 {
         node.append(&log, 2, 3000, tag);
         node.write().unwrap();
-        while node.steppers.filler.step().unwrap() == Step::Worked {}
+        while node.steppers.preallocator.step().unwrap() == Step::Worked {}
     }
     drop((node, log));
     let damage = |mem: &MemFileSystem| {

@@ -36,7 +36,7 @@ fn run_until_idle(node: &mut Node) {
         let steps = [
             node.steppers.writer.step().unwrap(),
             node.steppers.spill.step().unwrap(),
-            node.steppers.filler.step().unwrap(),
+            node.steppers.preallocator.step().unwrap(),
         ];
         is_idle = steps.iter().all(|step| *step == Step::Idle);
     }
@@ -126,7 +126,7 @@ fn startup_truncates_many_partitions_with_few_syncs() {
     for is_checkpointed in [true, false] {
         logs.iter().for_each(|log| drop(node.append(log, 1, 100, 1)));
         while logs.iter().any(|log| log.durable_end_offset() < log.log_end_offset()) {
-            node.steppers.filler.step().unwrap();
+            node.steppers.preallocator.step().unwrap();
             node.write().unwrap();
         }
         node.wal.shared().request_checkpoint();

@@ -43,7 +43,7 @@ impl Test {
         let reserved = self.node.wal.try_reserve(entry.len() as u64).unwrap();
         self.log.append(EPOCH, vec![entry], &mut reserved.expect("room")).unwrap();
         while self.log.durable_end_offset() < self.log.log_end_offset() {
-            self.node.steppers.filler.step().unwrap();
+            self.node.steppers.preallocator.step().unwrap();
             self.node.write().unwrap();
         }
         *lock(&self.observer.high_watermark) = self.log.log_end_offset();
@@ -376,7 +376,7 @@ fn startup_removes_many_directories_with_few_syncs() {
     let logs: Vec<Log> = (1..=many).map(|partition| test.node.log(partition).0).collect();
     logs.iter().for_each(|log| drop(test.node.append(log, 1, 100, 1)));
     while logs.iter().any(|log| log.durable_end_offset() == Offset(0)) {
-        test.node.steppers.filler.step().unwrap();
+        test.node.steppers.preallocator.step().unwrap();
         test.node.write().unwrap();
     }
     test.node.spill().unwrap();

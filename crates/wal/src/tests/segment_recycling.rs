@@ -49,7 +49,7 @@ impl Test {
             self.batches += 1;
             self.node.append(&self.log, 1, 900, self.batches);
             while self.log.durable_end_offset() < self.log.log_end_offset() {
-                self.node.steppers.filler.step().unwrap();
+                self.node.steppers.preallocator.step().unwrap();
                 self.node.write().unwrap();
             }
             *lock(&self.observer.high_watermark) = self.log.log_end_offset();

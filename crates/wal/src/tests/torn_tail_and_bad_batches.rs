@@ -128,7 +128,7 @@ fn a_shutdown_with_many_partitions_syncs_few_times_and_keeps_snapshots() {
     let faults = FaultFileSystem::new(Arc::new(mem.clone()));
     let fs: Arc<dyn FileSystem> = Arc::new(faults.clone());
     let mut node = Node::open(&fs, small_config()).unwrap();
-    while node.steppers.filler.step().unwrap() == Step::Worked {}
+    while node.steppers.preallocator.step().unwrap() == Step::Worked {}
     let opened: Vec<_> = (0..PARTITIONS).map(|partition| node.log(partition)).collect();
     opened.iter().for_each(|(log, _)| drop(node.append(log, 1, 100, 1)));
     node.write().unwrap();

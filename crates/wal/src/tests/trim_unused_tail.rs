@@ -109,7 +109,7 @@ fn an_oversized_active_segment_is_overwritten_in_place() {
 
 #[test]
 fn an_oversized_file_is_trimmed_when_any_thread_finds_the_disk_full() {
-    for user in [DiskUser::Filler, DiskUser::Writer] {
+    for user in [DiskUser::Preallocator, DiskUser::Writer] {
         let (mut test, file) = Test::with_recycled_file();
         test.append(1);
         (0..3).for_each(|_| test.node.spill().unwrap()); // no frame needs the file any more

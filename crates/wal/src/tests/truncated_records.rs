@@ -82,7 +82,7 @@ fn a_repeated_or_cancelled_truncation_leaves_no_second_copy() {
 #[test]
 fn the_oldest_copies_are_deleted_before_the_log_runs_out_of_space() {
     let (mem, mut node, log) = five_batches();
-    while node.steppers.filler.step().unwrap() == crate::threads::Step::Worked {}
+    while node.steppers.preallocator.step().unwrap() == crate::threads::Step::Worked {}
     for records in [from(0, 1), from(10, 2)] {
         log.save_truncated(&records, &|| true).unwrap();
     }
@@ -91,6 +91,6 @@ fn the_oldest_copies_are_deleted_before_the_log_runs_out_of_space() {
     let used = large - mem.free_bytes(Path::new("/data")).unwrap();
     mem.set_capacity(used + 2 * small_config().file_bytes - 1);
     assert!(matches!(log.save_truncated(&from(20, 3), &|| true), Err(SaveTruncatedError::NoSpace)));
-    node.steppers.filler.step().unwrap();
+    node.steppers.preallocator.step().unwrap();
     assert_eq!((node.wal.truncated_records(), node.wal.append_error()), (vec![from(10, 2)], None));
 }

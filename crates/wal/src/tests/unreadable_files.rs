@@ -17,7 +17,7 @@ use crate::{Log, LogSettings};
 fn make_durable(node: &mut Node, log: &Log) {
     node.write().unwrap();
     while log.durable_end_offset() < log.log_end_offset() {
-        node.steppers.filler.step().unwrap();
+        node.steppers.preallocator.step().unwrap();
         node.spill().unwrap();
         node.write().unwrap();
     }

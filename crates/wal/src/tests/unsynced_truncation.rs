@@ -59,7 +59,7 @@ fn truncation_takes_effect_at_once_and_new_batches_wait_for_their_sync() {
                 assert_eq!(node.steppers.writer.step().unwrap(), Step::Worked);
             }
         }
-        while node.steppers.filler.step().unwrap() == Step::Worked {}
+        while node.steppers.preallocator.step().unwrap() == Step::Worked {}
         node.write().unwrap();
         assert_eq!(
             (log.durable_end_offset(), *lock(&observer.durable_end)),

@@ -44,10 +44,10 @@ fn killed() -> (MemFileSystem, Vec<Vec<u8>>, Vec<PathBuf>) {
     (mem, contents, files)
 }
 
-/// Steps the writer and filler until an idle frame has marked everything as durable.
+/// Steps the writer and preallocator until an idle frame has marked everything as durable.
 fn run_until_idle(node: &mut Node) {
     while node.steppers.writer.step().unwrap() != Step::Idle
-        || node.steppers.filler.step().unwrap() != Step::Idle
+        || node.steppers.preallocator.step().unwrap() != Step::Idle
     {}
 }
 

@@ -1,4 +1,4 @@
-//! The filler thread: preallocates zeroed WAL files, so that the writer never waits for one to be
+//! The preallocator thread: preallocates zeroed WAL files, so that the writer never waits for one to be
 //! created.
 
 use std::sync::Arc;
@@ -12,13 +12,13 @@ use crate::{
 
 /// The state of the thread that preallocates WAL files and early files.
 #[derive(Debug)]
-pub(crate) struct Filler {
+pub(crate) struct Preallocator {
     shared: Arc<WalShared>,
 }
 
-impl Filler {
-    pub(crate) fn new(shared: Arc<WalShared>) -> Filler {
-        Filler { shared }
+impl Preallocator {
+    pub(crate) fn new(shared: Arc<WalShared>) -> Preallocator {
+        Preallocator { shared }
     }
 
     /// Rejects appends if a WAL file is needed and the disk has no space for it. Runs before
@@ -42,9 +42,9 @@ impl Filler {
         }
         match self.shared.pool.fill_throttled() {
             Ok(is_created) => {
-                self.shared.set_disk_full(DiskUser::Filler, None);
+                self.shared.set_disk_full(DiskUser::Preallocator, None);
                 if is_created {
-                    self.shared.bells.writer.ring();
+                    self.shared.wakers.writer.wake();
                     return Ok(Step::Worked);
                 }
                 self.refill_early_files()
@@ -80,6 +80,6 @@ impl Filler {
     }
 
     fn report_disk_full(&self) {
-        self.shared.set_disk_full(DiskUser::Filler, Some(self.shared.config.file_bytes));
+        self.shared.set_disk_full(DiskUser::Preallocator, Some(self.shared.config.file_bytes));
     }
 }

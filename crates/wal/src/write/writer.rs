@@ -165,9 +165,9 @@ impl Writer {
             if self.shared.is_disk_full() {
                 self.notify_disk_full();
             }
-            self.shared.bells.filler.ring();
+            self.shared.wakers.preallocator.wake();
             self.shared.spill_wanted.store(true, Ordering::Release);
-            self.shared.bells.spill.ring();
+            self.shared.wakers.spill.wake();
             return Ok(Step::Idle);
         }
         // Rolling synced the previous file. Logs that later wait for another file must be notified
@@ -175,8 +175,8 @@ impl Writer {
         self.on_synced(self.written);
         self.disk_full_notified_through = 0;
         self.shared.metrics.wal_segments.set(self.shared.pool.live_files().len() as i64);
-        self.shared.bells.filler.ring();
-        self.shared.bells.spill.ring();
+        self.shared.wakers.preallocator.wake();
+        self.shared.wakers.spill.wake();
         Ok(Step::Worked)
     }
 
@@ -438,7 +438,7 @@ impl Writer {
         self.shared.metrics.wal_tail_bytes.set(tail as i64);
         let is_tail_long = tail >= self.shared.spill_due_bytes.load(Ordering::SeqCst);
         if is_tail_long || self.shared.budget.pressure().waits_for_tail {
-            self.shared.bells.spill.ring();
+            self.shared.wakers.spill.wake();
         }
     }
 }
@@ -580,7 +580,7 @@ mod tests {
         // closes.
         assert!(!node.steppers.writer.take_queue());
         node.append(&log, 1, 100, 2);
-        node.steppers.filler.step().unwrap();
+        node.steppers.preallocator.step().unwrap();
         let shared = Arc::clone(node.wal.shared());
         assert!(shared.is_disk_full());
         shared.close();

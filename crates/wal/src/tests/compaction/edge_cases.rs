@@ -158,7 +158,7 @@ fn write(world: &mut World, timestamp_ms: i64) {
     let mut reservation = node.wal.try_reserve(entry.memory_bytes()).unwrap().unwrap();
     log.append(EPOCH, vec![entry], &mut reservation).unwrap();
     while log.durable_end_offset() < log.log_end_offset() {
-        node.steppers.filler.step().unwrap();
+        node.steppers.preallocator.step().unwrap();
         while node.steppers.spill.step().unwrap() == Step::Worked {}
         node.write().unwrap();
     }

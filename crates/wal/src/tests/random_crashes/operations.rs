@@ -40,7 +40,7 @@ impl World {
         let index = self.random.below(PARTITIONS as u64) as usize;
         self.toggle_resource_limit();
         if self.config.early_bytes_min < u64::MAX && self.random.percent(30) {
-            let _ = self.node().steppers.filler.step()?;
+            let _ = self.node().steppers.preallocator.step()?;
         }
         match self.random.below(100) {
             0..=29 => self.append(index),
@@ -54,7 +54,7 @@ impl World {
                 let _ = self.node().steppers.remover.step()?;
             }
             75..=79 => {
-                let _ = self.node().steppers.filler.step()?;
+                let _ = self.node().steppers.preallocator.step()?;
             }
             80 => self.retain(index),
             81..=85 => self.truncate(index),
@@ -107,7 +107,7 @@ impl World {
         for _ in 0..20 {
             self.step_writer()?;
             self.node().steppers.spill.step()?;
-            self.node().steppers.filler.step()?;
+            self.node().steppers.preallocator.step()?;
         }
         match self.node().wal.try_reserve(1) {
             Ok(Some(_)) => Ok(()),

@@ -144,7 +144,7 @@ impl RunningNode {
         drop(reservation);
         while log.durable_end_offset() < log.log_end_offset() {
             self.write();
-            self.wal.steppers.filler.step().expect("a disk that works");
+            self.wal.steppers.preallocator.step().expect("a disk that works");
             if log.durable_end_offset() < log.log_end_offset() {
                 self.spill(); // the WAL is full
             }
