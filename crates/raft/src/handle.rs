@@ -4,7 +4,7 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     thread::JoinHandle,
@@ -14,6 +14,7 @@ use std::{
 use bytes::Bytes;
 use crossbeam::channel::{Receiver, Sender, TrySendError, bounded};
 use raft::eraftpb::Message;
+use tidelog_base::lock;
 
 use crate::{
     error::{ProposeError, RaftError},
@@ -408,10 +409,4 @@ impl SharedWithHandles {
     pub(crate) fn wake(&self) {
         let _ = self.wake.try_send(());
     }
-}
-
-/// Locks a mutex and ignores poisoning. That is safe because the guarded values are always replaced
-/// whole.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

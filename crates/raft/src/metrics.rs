@@ -1,8 +1,7 @@
 //! The metrics of a Raft node.
 
-use prometheus::{
-    Gauge, Histogram, HistogramOpts, IntCounter, IntGauge, IntGaugeVec, Opts, Registry,
-};
+use prometheus::{Gauge, Histogram, IntCounter, IntGauge, IntGaugeVec, Opts, Registry};
+use tidelog_base::metrics::{counter, float_gauge, gauge, gauges, histogram, register};
 
 /// Histogram buckets for reads of entries that were not in memory, in seconds. The alert on slow
 /// reads needs a bucket at exactly 0.05.
@@ -43,13 +42,13 @@ tidelog_base::metrics_table! {
         /// Controller elections that this node started. Many mean that it receives no heartbeats.
         pub(crate) elections: IntCounter = counter("tidelog_raft_elections_total");
         /// Time without a leader after which this node begins an election, in seconds.
-        pub(crate) election_timeout: Gauge = seconds("tidelog_raft_election_timeout_seconds");
+        pub(crate) election_timeout: Gauge = float_gauge("tidelog_raft_election_timeout_seconds");
         /// Nodes that vote in the metadata group. A majority of them must run.
         pub(crate) voters: IntGauge = gauge("tidelog_raft_voters");
         /// Nodes that follow the metadata log and don't vote.
         pub(crate) learners: IntGauge = gauge("tidelog_raft_learners");
         /// Metadata log lag of each other node in entries, by Raft id. Active controller only.
-        pub(crate) peer_lag: IntGaugeVec = gauge_by("tidelog_raft_peer_lag_entries", "peer");
+        pub(crate) peer_lag: IntGaugeVec = gauges("tidelog_raft_peer_lag_entries", &["peer"]);
         /// First index of the metadata log on disk.
         pub(crate) first_index: IntGauge = gauge("tidelog_raft_first_index");
         /// Last index of the metadata log.
@@ -84,12 +83,6 @@ tidelog_base::metrics_table! {
     }
 }
 
-fn counter(registry: &Registry, name: &str, help: &str) -> Result<IntCounter, prometheus::Error> {
-    let counter = IntCounter::new(name, help)?;
-    registry.register(Box::new(counter.clone()))?;
-    Ok(counter)
-}
-
 /// Registers one series of the counter for reads that missed memory. The series share a name and
 /// differ in the `result` label.
 fn counter_of(
@@ -98,44 +91,7 @@ fn counter_of(
     help: &str,
     result: &str,
 ) -> Result<IntCounter, prometheus::Error> {
-    let counter = IntCounter::with_opts(Opts::new(name, help).const_label("result", result))?;
-    registry.register(Box::new(counter.clone()))?;
-    Ok(counter)
-}
-
-fn gauge(registry: &Registry, name: &str, help: &str) -> Result<IntGauge, prometheus::Error> {
-    let gauge = IntGauge::new(name, help)?;
-    registry.register(Box::new(gauge.clone()))?;
-    Ok(gauge)
-}
-
-fn seconds(registry: &Registry, name: &str, help: &str) -> Result<Gauge, prometheus::Error> {
-    let gauge = Gauge::new(name, help)?;
-    registry.register(Box::new(gauge.clone()))?;
-    Ok(gauge)
-}
-
-fn gauge_by(
-    registry: &Registry,
-    name: &str,
-    help: &str,
-    label: &str,
-) -> Result<IntGaugeVec, prometheus::Error> {
-    let gauges = IntGaugeVec::new(Opts::new(name, help), &[label])?;
-    registry.register(Box::new(gauges.clone()))?;
-    Ok(gauges)
-}
-
-fn histogram(
-    registry: &Registry,
-    name: &str,
-    help: &str,
-    bounds: &[f64],
-) -> Result<Histogram, prometheus::Error> {
-    let options = HistogramOpts::new(name, help).buckets(bounds.to_vec());
-    let histogram = Histogram::with_opts(options)?;
-    registry.register(Box::new(histogram.clone()))?;
-    Ok(histogram)
+    register(registry, IntCounter::with_opts(Opts::new(name, help).const_label("result", result))?)
 }
 
 #[cfg(test)]

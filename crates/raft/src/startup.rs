@@ -13,6 +13,7 @@ use raft::{
     GetEntriesContext, RawNode, Storage as _,
     eraftpb::{Entry, Snapshot},
 };
+use tidelog_base::lock;
 use tidelog_base::thread_priority;
 use tidelog_journal::{
     chain::ChainWriter,
@@ -26,7 +27,7 @@ use crate::{
     background_disk_reads::{ColdWorker, RESULTS_MAX, TASKS_MAX, read_ahead_bytes},
     config::RaftConfig,
     error::RaftError,
-    handle::{RaftEvent, RaftHandle, RaftStatus, SharedWithHandles, lock},
+    handle::{RaftEvent, RaftHandle, RaftStatus, SharedWithHandles},
     log::{
         LogFiles, LogWriter, RecoveredLog, Replay, SnapshotMeta, StepOutcome, WriterChannels,
         entry_bytes_max, recover,

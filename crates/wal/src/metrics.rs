@@ -1,7 +1,10 @@
 //! The Prometheus metrics of the storage engine. Their handles are resolved once, at registration.
 
-use prometheus::{Gauge, Histogram, HistogramOpts, IntCounter, IntGauge, Registry};
-use tidelog_base::metrics_table;
+use prometheus::{Gauge, Histogram, IntCounter, IntGauge, Registry};
+use tidelog_base::{
+    metrics::{self, counter, float_gauge, gauge},
+    metrics_table,
+};
 
 use crate::config::WalConfig;
 
@@ -112,7 +115,7 @@ metrics_table! {
         /// Longest time that an expired tombstone has been kept for a lagging replica, in seconds.
         pub cleaner_tombstone_wait: IntGauge = gauge("tidelog_log_cleaner_tombstone_wait_seconds");
         /// Highest dirty ratio of any partition, 0 to 1. Stays near 1 if compaction lags.
-        pub cleaner_dirty_ratio: Gauge = ratio("tidelog_log_cleaner_max_dirty_ratio");
+        pub cleaner_dirty_ratio: Gauge = float_gauge("tidelog_log_cleaner_max_dirty_ratio");
         /// Last time that nothing was left to compact, in seconds since 1970.
         pub cleaner_last_run: IntGauge = gauge("tidelog_log_cleaner_last_run_timestamp_seconds");
     }
@@ -128,24 +131,6 @@ impl WalMetrics {
     }
 }
 
-fn counter(registry: &Registry, name: &str, help: &str) -> Result<IntCounter, prometheus::Error> {
-    let counter = IntCounter::new(name, help)?;
-    registry.register(Box::new(counter.clone()))?;
-    Ok(counter)
-}
-
-fn gauge(registry: &Registry, name: &str, help: &str) -> Result<IntGauge, prometheus::Error> {
-    let gauge = IntGauge::new(name, help)?;
-    registry.register(Box::new(gauge.clone()))?;
-    Ok(gauge)
-}
-
-fn ratio(registry: &Registry, name: &str, help: &str) -> Result<Gauge, prometheus::Error> {
-    let gauge = Gauge::new(name, help)?;
-    registry.register(Box::new(gauge.clone()))?;
-    Ok(gauge)
-}
-
 /// Registers a histogram whose buckets start at `first` and double in size.
 fn histogram(
     registry: &Registry,
@@ -154,8 +139,5 @@ fn histogram(
     first: f64,
     buckets: usize,
 ) -> Result<Histogram, prometheus::Error> {
-    let buckets = prometheus::exponential_buckets(first, 2.0, buckets)?;
-    let histogram = Histogram::with_opts(HistogramOpts::new(name, help).buckets(buckets))?;
-    registry.register(Box::new(histogram.clone()))?;
-    Ok(histogram)
+    metrics::histogram(registry, name, help, &prometheus::exponential_buckets(first, 2.0, buckets)?)
 }

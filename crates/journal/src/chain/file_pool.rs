@@ -5,8 +5,10 @@ use std::{
     collections::VecDeque,
     io::IoSlice,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::AtomicBool},
+    sync::{Arc, Mutex, MutexGuard, atomic::AtomicBool},
 };
+
+use tidelog_base::lock;
 
 use super::{
     BLOCK_BYTES, ChainConfig, ChainFile, FileHeader, FreeFile, block_align,
@@ -433,7 +435,7 @@ impl FilePool {
     }
 
     fn lock(&self) -> MutexGuard<'_, PoolFiles> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 }
 

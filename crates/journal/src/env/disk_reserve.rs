@@ -8,11 +8,12 @@ use ::std::{
     io::{self, IoSlice},
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicBool, Ordering},
     },
 };
 use rustix::fs::{FallocateFlags, fallocate};
+use tidelog_base::lock;
 use tidelog_types::FileBytes;
 use tracing::info;
 
@@ -68,7 +69,7 @@ impl ReserveFileSystem {
     /// Any operating system error. Some file systems cannot preallocate space.
     pub fn refill(&self) -> io::Result<()> {
         let Reserve { dir, resizing, .. } = &*self.reserve;
-        let _resizing = resizing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _resizing = lock(&resizing);
         let path = dir.join(FILE);
         let wanted = BYTES_MAX.min(self.inner.total_bytes(dir)? / DISK_SHARE);
         let missing = wanted.saturating_sub(fs::metadata(&path).map_or(0, |file| file.len()));
@@ -107,7 +108,7 @@ impl Reserve {
     /// Releases one piece of the reserve to the file system. Returns `false` if the reserve is
     /// empty.
     fn release(&self) -> io::Result<bool> {
-        let _resizing = self.resizing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _resizing = lock(&self.resizing);
         let file = fs::File::options().write(true).open(self.dir.join(FILE))?;
         let bytes = file.metadata()?.len();
         if bytes == 0 {

@@ -5,8 +5,10 @@ use std::{
     collections::BTreeMap,
     io::{self, IoSlice},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
+
+use tidelog_base::lock;
 
 use super::{Caching, File, FileSystem, OpenMode};
 
@@ -225,7 +227,7 @@ impl FaultFileSystem {
     }
 
     fn with<T>(&self, act: impl FnOnce(&mut Script) -> T) -> T {
-        act(&mut self.script.lock().unwrap_or_else(PoisonError::into_inner))
+        act(&mut lock(&self.script))
     }
 }
 

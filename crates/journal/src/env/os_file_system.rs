@@ -10,7 +10,7 @@ use ::std::{
         unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _},
     },
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 use rustix::{
@@ -20,6 +20,7 @@ use rustix::{
     },
     io::{pwritev, retry_on_intr},
 };
+use tidelog_base::lock;
 
 use tidelog_types::FileBytes;
 
@@ -181,7 +182,7 @@ fn has_all_blocks(path: &Path) -> io::Result<bool> {
 fn disk_of(path: &Path) -> io::Result<Arc<Disk>> {
     static DISKS: Mutex<BTreeMap<u64, Arc<Disk>>> = Mutex::new(BTreeMap::new());
     let device = fs::metadata(path)?.dev();
-    let mut disks = DISKS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut disks = lock(&DISKS);
     if let Some(disk) = disks.get(&device) {
         return Ok(Arc::clone(disk));
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use protobuf::Message as _;
 use raft::eraftpb::Entry;
+use tidelog_base::lock;
 use tidelog_journal::{chain::ChainFile, recovery::FRAME_ALIGN};
 
 use super::{
@@ -12,7 +13,7 @@ use super::{
     position_index::Block,
     record::{Record, RecordHeader},
 };
-use crate::{handle::lock, term_index::TermIndex};
+use crate::term_index::TermIndex;
 
 /// The maximum number of blocks that one lookup in the position index returns.
 const BLOCKS_MAX: usize = 64;

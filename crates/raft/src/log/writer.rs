@@ -10,6 +10,7 @@ use std::{
 
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender};
 use raft::eraftpb::{Entry, HardState, Snapshot};
+use tidelog_base::lock;
 use tidelog_journal::{
     chain::{BLOCK_BYTES, ChainWriter, block_align, header_to_copy},
     error::{DiskError, Fatal},
@@ -23,8 +24,7 @@ use super::{
     replay::SnapshotMeta,
 };
 use crate::{
-    background_disk_reads::ColdTask, handle::SharedWithHandles, handle::lock, metrics::RaftMetrics,
-    snapshot_file,
+    background_disk_reads::ColdTask, handle::SharedWithHandles, metrics::RaftMetrics, snapshot_file,
 };
 
 /// The maximum size of the entries that one sync covers. One request may exceed it.

@@ -8,12 +8,12 @@ use raft::{
     StateRole,
     eraftpb::{ConfChange, ConfChangeV2, ConfState, Entry, EntryType},
 };
+use tidelog_base::lock;
 use tracing::{debug, error, info};
 
 use super::Node;
 use crate::{
     config::election_ticks,
-    handle::lock,
     membership_planner::{
         DesiredMembership, GroupStatus, GroupView, MembershipStep, PeerStatus, PeerView, next_step,
     },

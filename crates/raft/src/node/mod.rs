@@ -21,6 +21,7 @@ use raft::{
     RawNode, SnapshotStatus, StateRole,
     eraftpb::{Entry, Message, MessageType, Snapshot},
 };
+use tidelog_base::lock;
 use tracing::{debug, error, info};
 
 use self::{
@@ -32,7 +33,7 @@ use crate::{
     LogConflict, Transport,
     background_disk_reads::{ColdResult, ColdTask, READS_MAX},
     config::RaftConfig,
-    handle::{Inbox, RaftEvent, RaftStatus, Role, SharedWithHandles, TransportReport, lock},
+    handle::{Inbox, RaftEvent, RaftStatus, Role, SharedWithHandles, TransportReport},
     log::{PositionIndex, SnapshotMeta, WriteRequest, entry_bytes_max, entry_payload_bytes},
     message_validation::{InvalidMessage, LocalState as MessageReceiver, validate},
     metrics::RaftMetrics,

@@ -3,11 +3,12 @@
 use bytes::Bytes;
 use crossbeam::channel::TrySendError;
 use raft::StateRole;
+use tidelog_base::lock;
 
 use super::Node;
 use crate::{
     background_disk_reads::ColdTask,
-    handle::{RaftEvent, lock},
+    handle::RaftEvent,
     log::{SnapshotMeta, WriteRequest},
 };
 

@@ -9,12 +9,13 @@ use std::{
     collections::VecDeque,
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard,
         atomic::{AtomicBool, Ordering},
     },
     time::{Duration, Instant},
 };
 
+use tidelog_base::lock;
 use tidelog_journal::{
     env::{Caching, FileSystem, OpenMode},
     error::{DiskError, Fatal, sync_dir},
@@ -226,7 +227,7 @@ impl EarlyFilePool {
     }
 
     fn ready(&self) -> MutexGuard<'_, ReadyFiles> {
-        self.ready.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.ready)
     }
 }
 

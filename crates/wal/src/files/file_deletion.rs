@@ -12,10 +12,11 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::Ordering},
+    sync::{Arc, Mutex, MutexGuard, atomic::Ordering},
     time::{Duration, Instant},
 };
 
+use tidelog_base::lock;
 use tidelog_journal::{
     env::{Caching, FileSystem, OpenMode},
     error::{DiskError, Fatal, FsErrorClass, classify},
@@ -169,7 +170,7 @@ impl DeletionQueue {
     }
 
     fn queue(&self) -> MutexGuard<'_, PendingDeletions> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.queue)
     }
 }
 

@@ -9,10 +9,11 @@
 
 use std::{
     path::{Path, PathBuf},
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Mutex, MutexGuard},
     time::{Duration, Instant},
 };
 
+use tidelog_base::lock;
 use tidelog_journal::env::{Caching, FileSystem, OpenMode};
 
 /// The maximum number of files kept for recycling. `BYTES_MAX` limits their total size.
@@ -82,7 +83,7 @@ impl RecycledSegments {
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<RecycledFile>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

@@ -5,7 +5,7 @@ use std::{
     ops::Range,
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
+        Arc, Mutex, MutexGuard, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
@@ -567,7 +567,7 @@ impl Segment {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<SegmentExtent>> {
-        self.extent.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.extent)
     }
 
     /// Returns the last index entry that ends at or below offset `upper` and position `limit`, and

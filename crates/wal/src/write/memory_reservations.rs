@@ -9,9 +9,11 @@
 
 use std::{
     collections::VecDeque,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     task::{Poll, Waker},
 };
+
+use tidelog_base::lock;
 
 use crate::error::StorageError;
 
@@ -254,7 +256,7 @@ impl MemoryBudget {
 
     fn lock(&self) -> MutexGuard<'_, BudgetState> {
         // Only a failed assertion can poison this lock, and that ends the process.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 }
 

@@ -16,8 +16,10 @@ mod tests;
 use std::{
     io::{self, IoSlice},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
 };
+
+use tidelog_base::lock;
 
 use self::{
     directory::NodeId,
@@ -182,7 +184,7 @@ impl MemFileSystem {
     }
 
     fn state(&self) -> MutexGuard<'_, Machine> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 }
 

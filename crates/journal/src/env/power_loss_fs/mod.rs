@@ -13,8 +13,10 @@ use std::{
     ffi::OsString,
     io::{self, IoSlice},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
 };
+
+use tidelog_base::lock;
 
 use self::{fsync_hang_injection::SyncGate, inode::Inode};
 use super::{Caching, File, FileSystem, OpenMode, os_file_system::StdFileSystem};
@@ -342,10 +344,6 @@ impl Drop for HeldFile {
 
 fn name_of(path: &Path) -> io::Result<OsString> {
     Ok(path.file_name().ok_or(io::ErrorKind::InvalidInput)?.to_owned())
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
