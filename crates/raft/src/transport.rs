@@ -16,6 +16,11 @@ pub trait Transport: Send + 'static {
     /// Reports that the leader's messages show a log restored from a backup. This node rejects
     /// those messages.
     fn report_conflict(&mut self, _conflict: LogConflict) {}
+
+    /// Returns the `node.id` of a member, which may be this node, if it is known. Used for logging.
+    fn node_id(&self, _raft_id: u64) -> Option<i32> {
+        None
+    }
 }
 
 /// How a node's log and its leader's contradict each other. No crash causes either.

@@ -175,8 +175,9 @@ impl Node {
         match changed {
             Ok(Ok(members)) => {
                 if self.raw.raft.state == StateRole::Leader && members.voters_outgoing.is_empty() {
-                    let (voters, learners) = (&members.voters, &members.learners);
-                    info!(?voters, ?learners, "the members of the metadata group changed");
+                    let voters = self.node_ids(&members.voters);
+                    let learners = self.node_ids(&members.learners);
+                    info!(%voters, %learners, "the members of the metadata group changed");
                 }
                 self.raw.mut_store().set_members_since(entry.index);
                 self.members.change(entry.index, members);
@@ -189,6 +190,15 @@ impl Node {
                 error!(index = entry.index, %error, "cannot decode a committed membership change");
             }
         }
+    }
+
+    /// Formats members for the log, by node id where it is known.
+    fn node_ids(&self, raft_ids: &[u64]) -> String {
+        let name = |&raft_id: &u64| match self.transport.node_id(raft_id) {
+            Some(node_id) => node_id.to_string(),
+            None => format!("Raft id {raft_id}"),
+        };
+        format!("[{}]", raft_ids.iter().map(name).collect::<Vec<_>>().join(", "))
     }
 
     /// Adopts the membership of a snapshot from the leader.

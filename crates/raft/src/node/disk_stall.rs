@@ -76,7 +76,11 @@ impl Node {
             self.disk.resigning_since = Some(now);
             let (_, members) = self.members.newest();
             let to = successor(members, &self.peer_views());
-            info!(to, "resigning as the active controller until the disk works again");
+            let successor_node_id = to.and_then(|to| self.transport.node_id(to));
+            info!(
+                successor_node_id,
+                "resigning as the active controller until the disk works again"
+            );
             to.into_iter().for_each(|to| self.raw.transfer_leader(to));
             return;
         };

@@ -59,7 +59,8 @@ impl Node {
         }
         match raft.state {
             StateRole::Follower if raft.leader_id == raft_id => {
-                info!(raft_id, term, "the active controller's process has ended");
+                let node_id = self.transport.node_id(raft_id);
+                info!(node_id, term, "the active controller's process has ended");
                 raft.become_follower(term, raft::INVALID_ID);
             }
             // the election timeout has already expired

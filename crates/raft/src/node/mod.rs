@@ -279,7 +279,13 @@ impl Node {
     fn accepts(&mut self, message: &Message) -> bool {
         if let Err(refusal) = validate(message, &self.local_state()) {
             let (from, term) = (message.from, message.term);
-            debug!(from, term, kind = ?message.get_msg_type(), %refusal, "refused a Raft message");
+            debug!(
+                node_id = self.transport.node_id(from),
+                term,
+                kind = ?message.get_msg_type(),
+                %refusal,
+                "refused a Raft message"
+            );
             if refusal == InvalidMessage::LostEntries {
                 self.transport.report_conflict(LogConflict::LostEntries);
             }
@@ -295,7 +301,7 @@ impl Node {
         let entry_bytes_max = entry_bytes_max(&self.config);
         if message.entries.iter().any(|e| entry_payload_bytes(e) as u64 > entry_bytes_max) {
             error!(
-                from = message.from,
+                node_id = self.transport.node_id(message.from),
                 entry_bytes_max, "a Raft entry is too large for this node's log files"
             );
             return false;
@@ -475,7 +481,13 @@ impl Node {
         }
         if leader != self.reported.leader && leader != 0 {
             self.metrics.leader_changes.inc();
-            debug!(group = self.config.group, term, leader, is_leader, "the Raft leader changed");
+            debug!(
+                group = self.config.group,
+                term,
+                node_id = self.transport.node_id(leader),
+                is_leader,
+                "the Raft leader changed"
+            );
         }
         if !is_leader
             && !self.disk.is_overdue()

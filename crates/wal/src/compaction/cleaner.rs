@@ -156,7 +156,7 @@ impl Cleaner {
         let metrics = &self.shared.metrics;
         match error {
             PassError::Changed => {
-                tracing::debug!(partition = %pass.log.id, "a log changed while it was compacted");
+                tracing::debug!(partition = partition(), "a log changed while it was compacted");
             }
             PassError::Disk(error) => {
                 metrics.cleaner_failures.inc();
@@ -284,7 +284,11 @@ impl Cleaner {
     ) -> Option<DirtyLog> {
         find_dirty_range(log, &self.files, limits, now_ms).unwrap_or_else(|error| {
             self.shared.metrics.cleaner_failures.inc();
-            tracing::warn!(partition = %log.id, %error, "cannot compute the dirty ratio of a log");
+            tracing::warn!(
+                partition = self.shared.config.names.partition(log.id),
+                %error,
+                "cannot compute the dirty ratio of a log"
+            );
             None
         })
     }

@@ -106,7 +106,11 @@ impl Spill {
             Ok(Some((log_end, to))) => self.raise_log_start(log, &log_end, to),
             Ok(None) => {}
             Err(error) => {
-                tracing::warn!(partition = %log.id, %error, "cannot determine the age of segments");
+                tracing::warn!(
+                    partition = self.shared.config.names.partition(log.id),
+                    %error,
+                    "cannot determine the age of segments"
+                );
             }
         }
     }
@@ -135,7 +139,11 @@ impl Spill {
             );
             state.log_start = to;
         }
-        tracing::debug!(partition = %log.id, log_start = to.0, "retention advanced the log start offset");
+        tracing::debug!(
+            partition = self.shared.config.names.partition(log.id),
+            log_start = to.0,
+            "retention advanced the log start offset"
+        );
         self.shared.wait_for_log_start(log, to, Box::new(|| {}));
         self.shared.request_spill_of(log);
     }
@@ -172,7 +180,8 @@ impl Spill {
             match segments.truncate(spilled_end) {
                 Err(SegmentError::Fatal(fatal)) => return Err(fatal),
                 Err(error) => tracing::warn!(
-                    partition = %log.id, %error,
+                    partition = self.shared.config.names.partition(log.id),
+                    %error,
                     "cannot free disk space now"
                 ),
                 Ok(()) => {}

@@ -81,7 +81,7 @@ impl Spill {
             renamed => {
                 renamed.map_err(|error| DiskError::of("cannot rename", &dir, error))?;
                 tracing::warn!(
-                    partition = %log.id,
+                    partition = self.shared.config.names.partition(log.id),
                     folder = %stray.display(),
                     "this partition is not in the metadata: its log was set aside; delete the \
                      folder when it is no longer needed"

@@ -26,10 +26,15 @@ impl Spill {
                 match result {
                     Err(fatal @ DiskError::Fatal(_)) => return Err(fatal),
                     Err(error) if has_failed || self.is_abort_store_failing => {
-                        tracing::debug!(partition = %log.id, %error, "cannot write the files of aborted transactions now");
+                        tracing::debug!(
+                            partition = self.shared.config.names.partition(log.id),
+                            %error,
+                            "cannot write the files of aborted transactions now"
+                        );
                     }
                     Err(error) => tracing::warn!(
-                        partition = %log.id, %error,
+                        partition = self.shared.config.names.partition(log.id),
+                        %error,
                         "cannot update the files of aborted transactions; they stay in memory, \
                          and each checkpoint tries again"
                     ),
