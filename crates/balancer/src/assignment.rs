@@ -202,19 +202,28 @@ impl<'a> Assignment<'a> {
 
     /// Moves one replica. The new one comes last, and the step for leaders may then promote it.
     pub fn move_replica(&mut self, partition: PartitionSlot, from: BrokerSlot, to: BrokerSlot) {
-        assert!(!self[partition].replicas.contains(&to), "a broker holds a partition once");
+        assert!(
+            !self[partition].replicas.contains(&to),
+            "the plan puts two replicas of one partition on a broker: {partition:?}, {to:?}"
+        );
         let staying = self[partition].replicas.iter().copied().filter(|broker| *broker != from);
         self.set_replicas(partition, staying.chain([to]).collect());
     }
 
     pub fn set_replicas(&mut self, partition: PartitionSlot, replicas: Vec<BrokerSlot>) {
-        assert!(self[partition].original.is_movable, "only a movable partition changes");
+        assert!(
+            self[partition].original.is_movable,
+            "the plan reassigns a partition that must not move"
+        );
         let before = std::mem::take(&mut self.partitions[partition.0].replicas);
         for broker in before.iter().filter(|broker| !replicas.contains(broker)) {
             self.brokers[broker.0].remove(partition, &self.partitions[partition.0]);
         }
         for broker in replicas.iter().filter(|broker| !before.contains(broker)) {
-            assert!(self[*broker].is_open(), "only an open broker gets a replica");
+            assert!(
+                self[*broker].is_open(),
+                "the plan adds a replica to a broker that accepts none: {broker:?}"
+            );
             let is_copy = self.needs_copy(partition, *broker);
             self.brokers[broker.0].add(partition, &self.partitions[partition.0], is_copy);
         }
@@ -245,7 +254,11 @@ impl<'a> Assignment<'a> {
     fn move_of(&self, partition: PartitionSlot) -> Move {
         let PartitionState { original, replicas, .. } = &self[partition];
         let is_safe = replicas.iter().any(|broker| self.will_be_in_sync(partition, *broker));
-        assert!(is_safe && original.leader.is_some(), "a move keeps a complete replica");
+        assert!(
+            is_safe && original.leader.is_some(),
+            "the plan reassigns a partition that has no leader or would keep no in-sync replica: \
+             {original:?}"
+        );
         let copies = replicas.iter().filter(|broker| self.needs_copy(partition, **broker)).count();
         Move {
             topic: original.topic.clone(),
@@ -331,7 +344,7 @@ fn partition_states<'a>(layout: &'a Layout, brokers: &[BrokerState]) -> Vec<Part
     let topics: BTreeMap<&str, usize> = names.into_iter().zip(0..).collect();
     let slot = |id: &BrokerId| {
         let position = brokers.binary_search_by_key(id, |broker| broker.id);
-        BrokerSlot(position.expect("every replica's broker has a state"))
+        BrokerSlot(position.expect("every replica's broker must be known to the balancer"))
     };
     let state = |original: &'a Partition| PartitionState {
         original,

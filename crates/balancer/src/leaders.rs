@@ -80,7 +80,7 @@ fn hand_over(
     let best = sample.min_by_key(|it| {
         (it.is_extra_move, donor.load.misfit(&receiver.load, &assignment[it.partition]))
     });
-    let candidate = best.expect("a path follows partitions that can be handed over");
+    let candidate = best.expect("a planned leader change must have an eligible partition");
     let partition = candidate.partition;
     leaders[from.0].withdraw(assignment, candidate);
     leaders[from.0].load.remove(&assignment[partition]);

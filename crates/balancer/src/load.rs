@@ -36,7 +36,7 @@ impl Load {
     }
 
     pub fn remove(&mut self, partition: &PartitionState) {
-        assert!(self.count > 0, "only a partition that was added is removed");
+        assert!(self.count > 0, "removed a partition from a broker whose partition count is 0");
         self.count -= 1;
         self.bytes -= partition.size;
         *self.count_by_topic.entry(partition.topic).or_default() -= 1;

@@ -78,7 +78,7 @@ pub(crate) fn most_dispensable(
         let rack_mates = assignment.rack_mates(*broker, replicas);
         (health, rack_mates, is_new, state.load.count, state.load.bytes)
     });
-    dispensable.expect("a partition has a replica")
+    dispensable.expect("a partition must have a replica")
 }
 
 fn is_draining(assignment: &Assignment, broker: BrokerSlot) -> bool {

@@ -31,11 +31,11 @@ pub struct BenchArgs {
 /// The subcommands of `tidelog bench`.
 #[derive(Debug, Clone, Subcommand)]
 pub enum Command {
-    /// Repeat a load with a rising number of client loops, each time on a new topic.
+    /// Repeat a load with a rising number of clients, each time on a new topic.
     Sweep(Box<SweepArgs>),
     /// Check that a broker keeps what it acknowledged, while you kill it or cut connections.
     Verify(Box<VerifyArgs>),
-    /// Show earlier reports as text, page or picture.
+    /// Show earlier reports as text, HTML or SVG.
     Report(ReportArgs),
     /// Compare two reports: better, worse, or no difference beyond chance.
     Compare(CompareArgs),
@@ -45,7 +45,7 @@ pub enum Command {
 pub(crate) const PARTITIONS: i32 = 4;
 const TOPICS_MAX: usize = 100_000;
 
-/// The workload options, except for the number of client loops.
+/// The workload options, except for the number of clients.
 #[derive(Debug, Clone, Args, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct LoadArgs {
@@ -75,7 +75,7 @@ pub struct LoadArgs {
     #[arg(long, value_name = "N", default_value_t = 1)]
     #[serde(skip_serializing_if = "is_one")]
     pub topics: usize,
-    /// What the client loops do.
+    /// What the clients do.
     #[arg(long, value_enum, default_value_t = Mode::Produce)]
     pub mode: Mode,
     /// The client implementation that generates the load.
@@ -83,15 +83,15 @@ pub struct LoadArgs {
     #[arg(long, value_enum, default_value_t = ClientArg::Own)]
     #[serde(skip_serializing_if = "ClientArg::is_own")]
     pub client: ClientArg,
-    /// TCP connections, which the client loops share. One for each loop if not given, and always at
+    /// TCP connections, which the clients share. One for each client if not given, and always at
     /// least one to each leader.
     #[arg(long)]
     pub connections: Option<usize>,
-    /// Requests in flight on each connection, shared by its client loops. A loop that consumes has
+    /// Requests in flight on each connection, shared by its clients. A consumer has
     /// one at a time.
     #[arg(long, default_value_t = 5)]
     pub inflight: usize,
-    /// Requests per second of all client loops together, sent on schedule. Latency then counts from
+    /// Requests per second of all clients together, sent on schedule. Latency then counts from
     /// the scheduled time. Without it, each connection sends as soon as it has room.
     #[arg(long)]
     pub rate: Option<f64>,
@@ -147,10 +147,10 @@ pub struct LoadArgs {
     /// Do not delete the topic afterwards.
     #[arg(long)]
     pub keep_topic: bool,
-    /// Milliseconds after which the broker gives up a Produce request.
+    /// Milliseconds after which the broker times out a Produce request.
     #[arg(long, default_value_t = 30_000)]
     pub timeout_ms: i32,
-    /// Bytes asked for in each fetch.
+    /// Maximum bytes of each Fetch response.
     #[arg(long, default_value_t = 4 << 20)]
     pub fetch_bytes: i32,
     /// Check the CRC-32C of each batch that is fetched.
@@ -182,10 +182,10 @@ pub struct OutputArgs {
     /// Write the report to this file as JSON.
     #[arg(long, value_name = "FILE")]
     pub report: Option<PathBuf>,
-    /// Write a page with charts to this file.
+    /// Write an HTML page with charts to this file.
     #[arg(long, value_name = "FILE")]
     pub html: Option<PathBuf>,
-    /// Write a picture for a README to this file.
+    /// Write an SVG chart to this file.
     #[arg(long, value_name = "FILE")]
     pub svg: Option<PathBuf>,
     /// A name for the report, such as "Tidelog, synced".
@@ -203,7 +203,7 @@ impl OutputArgs {
     }
 }
 
-/// The kind of workload that the client loops run.
+/// The kind of workload that the clients run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Mode {
@@ -215,7 +215,7 @@ pub enum Mode {
     ProduceConsume,
     /// Send and read record batches; also measure when a consumer receives each batch.
     RoundTrip,
-    /// Ask for the topic's leaders.
+    /// Send Metadata requests for the topic.
     Metadata,
     /// Commit transactions, each with one batch for every partition; also measure EndTxn.
     Transactions,
@@ -345,22 +345,22 @@ impl LoadArgs {
         }
         ensure!(
             self.connections(concurrency) <= concurrency,
-            "--connections {}: there are only {concurrency} client loops to use them \
-             (--concurrency), and each uses one",
+            "--connections {}: there are only {concurrency} clients to use them (--concurrency), \
+             and each uses one",
             self.connections(concurrency),
         );
         if let Some(rate) = self.rate {
             let is_valid = rate.is_finite() && rate > 0.0;
-            ensure!(is_valid, "--rate {rate}: expected requests a second, more than 0");
+            ensure!(is_valid, "--rate {rate}: expected requests per second, more than 0");
         }
         ensure!(self.key_range > 0, "--key-range 0: at least 1 is needed");
         ensure!(
             !(self.acks == AcksArg::None && self.idempotent),
-            "--acks 0 with --idempotent: a producer that hears nothing cannot keep its sequence",
+            "--acks 0 with --idempotent: an idempotent producer needs acknowledgements",
         );
         ensure!(
             !(self.acks == AcksArg::None && self.mode == Mode::RoundTrip),
-            "--acks 0 with --mode round-trip: records are known by their acknowledged offsets",
+            "--acks 0 with --mode round-trip: this mode needs the offsets in Produce responses",
         );
         ensure!(!self.duration.is_zero(), "--duration 0: there is nothing to measure");
         self.check_shape()?;
@@ -396,7 +396,8 @@ impl LoadArgs {
             ensure!(self.mode == Mode::ProduceConsume, "--backlog needs --mode produce-consume");
             ensure!(
                 self.acks != AcksArg::None,
-                "--acks 0 with --backlog: the backlog is known by its acknowledged offsets",
+                "--acks 0 with --backlog: measuring a backlog needs the offsets in Produce \
+                 responses",
             );
             ensure!(
                 backlog < self.duration,

@@ -53,7 +53,7 @@ impl Serialize for CommandConfig {
 pub(crate) fn check_servers(servers: &[String]) -> Result<()> {
     ensure!(
         servers.iter().all(|server| operator_socket(server).is_none()),
-        "--bootstrap-servers unix:PATH: the operator socket takes no load; use HOST:PORT"
+        "--bootstrap-servers unix:PATH: a benchmark can't use the operator socket; use HOST:PORT"
     );
     Ok(())
 }

@@ -76,7 +76,7 @@ impl Drop for Progress {
 fn bar(seconds_max: usize, clients: &str) -> ProgressBar {
     let style = ProgressStyle::with_template("{prefix} {bar:20} {pos}/{len} s  {msg}");
     let bar = ProgressBar::new(seconds_max as u64)
-        .with_style(style.expect("a lawful template"))
+        .with_style(style.expect("the progress bar's template must be valid"))
         .with_prefix(clients.to_owned())
         .with_message("connecting and warming up");
     bar.enable_steady_tick(REDRAW_TIME);
@@ -86,7 +86,7 @@ fn bar(seconds_max: usize, clients: &str) -> ProgressBar {
 /// Formats one second's rates and latencies, in the same units as the report.
 fn format_second(second: &MergedSecond, length_seconds: f64) -> String {
     if second.is_empty() {
-        return "nothing was answered".to_owned();
+        return "no responses".to_owned();
     }
     let told = |(operation, second): (_, &Second)| {
         let Second { p50_ms, p99_ms, errors, .. } = second;

@@ -10,7 +10,7 @@ use std::{
 use anyhow::Result;
 use clap::{Args, Parser};
 use serde_json::Value;
-use tidelog_net::limits::raise_open_files;
+use tidelog_base::open_files::raise_open_files;
 use tokio::runtime::{Builder, Runtime};
 
 use crate::{
@@ -30,7 +30,7 @@ const PARTITIONS_FLAG: &str = "partitions";
 /// The arguments of a single benchmark run.
 #[derive(Debug, Clone, Args)]
 pub struct RunArgs {
-    /// Independent client loops. Each cycles through the partitions on its own.
+    /// Concurrent clients. Each cycles through the partitions on its own.
     #[arg(long, default_value_t = 1, value_parser = parse_concurrency)]
     pub concurrency: usize,
     /// The workload options.
@@ -53,7 +53,7 @@ pub fn run(args: BenchArgs) -> Result<ExitCode> {
     if !matches!(args.command, Some(Command::Report(_) | Command::Compare(_))) {
         // Ignore write errors: standard error may already be closed.
         shutdown_signal::listen(|| {
-            drop(writeln!(io::stderr(), "stopping; once more ends it at once"))
+            drop(writeln!(io::stderr(), "stopping; press Ctrl-C again to exit immediately"))
         })?;
     }
     let ended = match args.command {
@@ -145,7 +145,7 @@ fn failed_run(concurrency: usize, error: &anyhow::Error) -> Run {
 /// Parses a single concurrency. Rejects a list, with a hint to use `sweep`.
 fn parse_concurrency(text: &str) -> Result<usize, String> {
     if text.contains(',') {
-        return Err(format!("one load has one; `sweep --concurrency {text}` tries each"));
+        return Err(format!("expected one number; use `sweep --concurrency {text}` for several"));
     }
     text.parse().map_err(|_| "expected a whole number".to_owned())
 }
@@ -172,8 +172,8 @@ fn settings(load: &LoadArgs) -> BTreeMap<String, String> {
         }
         other => Some(other.to_string()),
     };
-    let flags = serde_json::to_value(load).expect("flags have names and plain values");
-    let flags = flags.as_object().expect("flags have names");
+    let flags = serde_json::to_value(load).expect("the flags must serialize to JSON");
+    let flags = flags.as_object().expect("the flags must serialize to a JSON object");
     flags.iter().filter_map(|(name, value)| Some((name.clone(), text(value)?))).collect()
 }
 

@@ -61,13 +61,13 @@ pub(crate) async fn versions(
     let apis = [ApiKey::AddPartitionsToTxn, ApiKey::EndTxn].map(|api| (api, TV1_VERSION));
     ensure!(
         brokers.serves(&apis).await?,
-        "this broker has none (no AddPartitionsToTxn, no EndTxn)"
+        "this broker doesn't support transactions (no AddPartitionsToTxn or EndTxn)"
     );
     // An upgraded Tidelog cluster raises `transaction.version` at the first such lookup.
     let id = &brokers.config.client_id;
     brokers.coordinator(CoordinatorType::TransactionalId, id).await?;
     let levels = brokers
-        .with_retries("ApiVersions is not answered", async |client| Ok(features(client).await?));
+        .with_retries("the ApiVersions request failed", async |client| Ok(features(client).await?));
     let level = levels.await?.get("transaction.version").copied().unwrap_or(0);
     let mut versions = vec![TransactionVersion::V1];
     versions.extend((level >= 2).then_some(TransactionVersion::V2));
@@ -240,7 +240,8 @@ impl TransactionalClient {
         let version = STABLE_OFFSET_FETCH_VERSION;
         let response = self.call(CoordinatorType::Group, &request, version, code).await?;
         let partition = response.topics.first().and_then(|topic| topic.partitions.first());
-        let offset = partition.context("OffsetFetch answers for no partition")?.committed_offset;
+        let offset =
+            partition.context("the OffsetFetch response has no partition")?.committed_offset;
         Ok((offset >= 0).then_some(offset))
     }
 
@@ -322,7 +323,9 @@ impl TransactionalClient {
         let mut partitions = self.leaders.iter().flat_map(|(_, partitions)| partitions);
         match partitions.all(|partition| offsets.contains_key(partition)) {
             true => Ok(()),
-            false => Err(AttemptError::Incomplete("Produce leaves partitions out")),
+            false => {
+                Err(AttemptError::Incomplete("the Produce response omits requested partitions"))
+            }
         }
     }
 
@@ -388,7 +391,7 @@ impl TransactionalClient {
             return Ok(());
         }
         let (brokers, topic) = (&self.brokers, &self.config.topic);
-        let what = format!("topic {topic} has not all its leaders");
+        let what = format!("topic {topic} has partitions without a leader");
         let leaders = brokers.with_retries(&what, async |client| {
             let mut partitions: BTreeMap<_, Vec<i32>> = BTreeMap::new();
             for leader in find_leaders(client, topic, None).await? {

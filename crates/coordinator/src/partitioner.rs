@@ -5,13 +5,16 @@
 /// it.
 #[must_use]
 pub fn partition_for(group_id: &str, partitions: i32) -> i32 {
-    assert!(partitions > 0, "a topic has partitions");
+    assert!(partitions > 0, "the coordinator's topic has {partitions} partitions");
     let hash = group_id
         .encode_utf16()
         .fold(0_i32, |hash, unit| hash.wrapping_mul(31).wrapping_add(i32::from(unit)));
     // Like Kafka's `Utils.abs`, maps `i32::MIN` to zero.
     let partition = hash.checked_abs().unwrap_or(0) % partitions;
-    assert!((0..partitions).contains(&partition), "a group is in one of the partitions");
+    assert!(
+        (0..partitions).contains(&partition),
+        "coordinator partition {partition} is outside 0..{partitions}"
+    );
     partition
 }
 

@@ -565,14 +565,14 @@ impl GroupShard {
             self.groups.insert(group_id.clone(), GroupEntry::default());
             self.memory_bytes += GROUP_BYTES + group_id.len();
         }
-        let entry = self.groups.get_mut(group_id).expect("a group that is there");
+        let entry = self.groups.get_mut(group_id).expect("a group to update must exist");
         let before = entry.next_deadline();
         self.memory_bytes -= entry.memory_bytes();
         change(entry);
         self.memory_bytes += entry.memory_bytes();
         let after = entry.next_deadline();
         if entry.is_unused() {
-            assert_eq!(after, None, "a group that is nothing waits for nothing");
+            assert_eq!(after, None, "removed group {group_id:?} still has a timeout");
             self.groups.remove(group_id);
             self.memory_bytes -= GROUP_BYTES + group_id.len();
         }

@@ -93,7 +93,11 @@ impl BrokerSessions {
         check_interval: Duration,
         now: Duration,
     ) -> BrokerSessions {
-        assert!(check_interval < session_timeout, "a session would end between two checks");
+        assert!(
+            check_interval < session_timeout,
+            "check interval {check_interval:?} is not below the broker session timeout \
+             {session_timeout:?}"
+        );
         BrokerSessions {
             me,
             session_timeout,

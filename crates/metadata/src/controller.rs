@@ -94,8 +94,16 @@ impl Controller {
     /// Creates a controller from a committed image.
     #[must_use]
     pub fn with_config(image: Arc<MetadataImage>, config: ControllerConfig) -> Controller {
-        assert!(config.num_partitions > 0, "num.partitions was checked before");
-        assert!(config.replication_factor > 0, "default.replication.factor was checked before");
+        assert!(
+            config.num_partitions > 0,
+            "num.partitions is {}; it must be positive",
+            config.num_partitions
+        );
+        assert!(
+            config.replication_factor > 0,
+            "default.replication.factor is {}; it must be positive",
+            config.replication_factor
+        );
         Controller {
             image: Arc::unwrap_or_clone(image),
             config,
@@ -257,7 +265,7 @@ mod tests {
                 let _ = test.play(planned);
             }
             Step::Register { broker, incarnation } => {
-                test.register(broker, incarnation).expect("a lawful registration");
+                test.register(broker, incarnation).expect("a valid registration");
             }
             Step::Join { broker, incarnation, disk } => {
                 // rejected while another broker has the id

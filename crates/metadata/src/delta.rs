@@ -77,7 +77,7 @@ impl MetadataDelta {
 
     pub(crate) fn created(&mut self, topic_id: TopicId) {
         let other = self.topics.insert(topic_id, TopicDelta::Created);
-        assert!(other.is_none(), "the id {topic_id} was used before");
+        assert!(other.is_none(), "topic id {topic_id} was reused");
     }
 
     pub(crate) fn changed(&mut self, topic_id: TopicId, partition: i32) {
@@ -87,7 +87,9 @@ impl MetadataDelta {
             TopicDelta::Changed(partitions) => {
                 partitions.insert(partition);
             }
-            TopicDelta::Removed(topic) => panic!("topic {} changed after its end", topic.name()),
+            TopicDelta::Removed(topic) => {
+                panic!("topic {} changed after its deletion", topic.name())
+            }
         }
     }
 

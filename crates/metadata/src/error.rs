@@ -79,7 +79,7 @@ pub enum ControllerError {
         broker_id: BrokerId,
     },
     /// The request's broker epoch is stale, because the broker has registered again.
-    #[error("The registration of broker {broker_id} is an older one.")]
+    #[error("The broker epoch of broker {broker_id} is stale.")]
     StaleBrokerEpoch {
         /// The broker.
         broker_id: BrokerId,
@@ -88,7 +88,7 @@ pub enum ControllerError {
     #[error("The cluster is not set up yet.")]
     NotBootstrapped,
     /// No election is needed, because the partition already has a suitable leader.
-    #[error("The partition has a leader.")]
+    #[error("The partition needs no leader election.")]
     ElectionNotNeeded,
     /// The partition's first replica is not in sync.
     #[error("The preferred replica of the partition is not in sync.")]
@@ -112,7 +112,7 @@ pub enum ControllerError {
     #[error("A request can change only one credential of each user.")]
     CredentialAlteredTwice,
     /// The producer id space is exhausted.
-    #[error("All producer ids were given out.")]
+    #[error("Producer ids are exhausted.")]
     ProducerIdsExhausted,
 }
 
@@ -176,7 +176,7 @@ pub enum DecodeError {
         field: u32,
     },
     /// A field has an invalid value.
-    #[error("{message}.{field} is {found}")]
+    #[error("invalid metadata field: {message}.{field} is {found}")]
     InvalidField {
         /// The protobuf message.
         message: &'static str,
@@ -192,7 +192,9 @@ pub enum DecodeError {
     #[error("not a metadata snapshot: {0}")]
     NotASnapshot(&'static str),
     /// The snapshot is corrupt: its CRC does not match.
-    #[error("the snapshot's CRC is {found:#010x}, its bytes have {computed:#010x}")]
+    #[error(
+        "the metadata snapshot is corrupt: stored CRC {found:#010x}, computed CRC {computed:#010x}"
+    )]
     WrongChecksum {
         /// The CRC stored in the snapshot.
         found: u32,

@@ -51,7 +51,7 @@ pub fn place_replicas(
     replication_factor: usize,
     first: usize,
 ) -> Result<Vec<Vec<BrokerId>>, PlacementError> {
-    assert!(replication_factor > 0, "a partition has a replica");
+    assert!(replication_factor > 0, "invalid replication factor {replication_factor}");
     let brokers = candidates.len();
     if replication_factor > brokers {
         return Err(PlacementError::TooFewBrokers { replication_factor, brokers });
@@ -103,7 +103,7 @@ fn replicas(
         chosen.push(next.broker_id);
     }
     let distinct: BTreeSet<_> = chosen.iter().collect();
-    assert_eq!(distinct.len(), chosen.len(), "a broker holds a partition once");
+    assert_eq!(distinct.len(), chosen.len(), "a replica assignment repeats a broker: {chosen:?}");
     chosen
 }
 

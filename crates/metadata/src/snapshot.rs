@@ -53,7 +53,7 @@ fn check_frame(bytes: &Bytes) -> Result<Bytes, DecodeError> {
     };
     let [m0, m1, m2, m3, v0, v1, c0, c1, c2, c3, length @ ..] = *header;
     if u32::from_be_bytes([m0, m1, m2, m3]) != MAGIC {
-        return Err(DecodeError::NotASnapshot("it starts with other bytes"));
+        return Err(DecodeError::NotASnapshot("wrong magic bytes"));
     }
     let version = u16::from_be_bytes([v0, v1]);
     if version != VERSION {
@@ -62,7 +62,7 @@ fn check_frame(bytes: &Bytes) -> Result<Bytes, DecodeError> {
     }
     let body = bytes.slice(HEADER_LEN..);
     if u64::from_be_bytes(length) != body.len() as u64 {
-        return Err(DecodeError::NotASnapshot("its length is another than it says"));
+        return Err(DecodeError::NotASnapshot("its length doesn't match its header"));
     }
     let (found, computed) = (u32::from_be_bytes([c0, c1, c2, c3]), crc32c(&body));
     if found != computed {

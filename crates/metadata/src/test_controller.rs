@@ -47,7 +47,7 @@ impl ControllerTest {
     fn bootstrapped(mut self, bootstrap: ControllerResult<()>, brokers: i32) -> ControllerTest {
         self.play(bootstrap);
         for id in 1..=brokers {
-            self.register(id, 1).expect("a lawful registration");
+            self.register(id, 1).expect("a valid registration");
         }
         self.own = registration(1, 1);
         self

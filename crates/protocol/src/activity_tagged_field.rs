@@ -167,7 +167,8 @@ pub struct Event {
 /// Encodes a query or a report.
 #[must_use]
 pub fn to_tagged_fields(message: &impl Serialize) -> BTreeMap<i32, Bytes> {
-    [(TAG, serde_json::to_vec(message).expect("all keys are strings or integers").into())].into()
+    [(TAG, serde_json::to_vec(message).expect("the activity report must serialize to JSON").into())]
+        .into()
 }
 
 /// Decodes a query or a report. Returns `None` if the field is absent or malformed.

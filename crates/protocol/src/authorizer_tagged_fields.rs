@@ -113,7 +113,7 @@ impl AuthorizerQuery {
         decode(fields, |reader| match reader.int8()? {
             0 => Ok(AuthorizerQuery::Recent),
             1 => question(reader).map(AuthorizerQuery::Explain),
-            _ => Err(reader.malformed("an unknown query")),
+            _ => Err(reader.malformed("the authorizer query type is unknown")),
         })
     }
 }
@@ -239,12 +239,12 @@ fn rule(reader: &mut Reader<'_>) -> Result<Rule> {
             operation: code(reader, AclOperation::from_code)?,
             permission: code(reader, AclPermission::from_code)?,
         }),
-        _ => return Err(reader.malformed("an unknown rule")),
+        _ => return Err(reader.malformed("the authorizer rule type is unknown")),
     })
 }
 
 fn code<T>(reader: &mut Reader<'_>, from_code: fn(i8) -> Option<T>) -> Result<T> {
-    from_code(reader.int8()?).ok_or_else(|| reader.malformed("an unknown code"))
+    from_code(reader.int8()?).ok_or_else(|| reader.malformed("an ACL field has an unknown code"))
 }
 
 fn principal(reader: &mut Reader<'_>) -> Result<Principal> {

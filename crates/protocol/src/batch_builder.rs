@@ -137,11 +137,11 @@ impl BatchBuilder {
     /// Encodes the batch as an entry that can be appended to a log.
     #[must_use]
     pub fn entry(mut self) -> Entry {
-        assert!(self.header.records_count > 0, "a batch has a record");
+        assert!(self.header.records_count > 0, "cannot build a batch without records");
         let records = compress(self.compression, &self.records);
         self.header.attributes |= self.compression as i16;
         let length = BATCH_HEADER_LEN - BATCH_OVERHEAD_LEN + records.len();
-        self.header.length = i32::try_from(length).expect("a batch is far smaller than 2 GiB");
+        self.header.length = i32::try_from(length).expect("the batch must be smaller than 2 GiB");
         let mut header = self.header.encode();
         let crc = crc(&header, &records);
         header[field::CRC..][..4].copy_from_slice(&crc.to_be_bytes());

@@ -57,19 +57,19 @@ pub enum TimestampType {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BatchError {
     /// The records don't contain a complete batch.
-    #[error("the request holds no whole batch")]
+    #[error("the request contains no complete record batch")]
     NoBatch,
     /// There is more than one batch, or trailing bytes follow the first.
     #[error("a partition's records must be exactly one batch")]
     MoreThanOneBatch,
     /// The length is smaller than a header.
-    #[error("the batch says that it is {length} bytes long")]
+    #[error("the batch header has an invalid length of {length} bytes")]
     LengthTooSmall {
         /// The length in the batch header.
         length: i32,
     },
     /// The batch has an unsupported format version.
-    #[error("magic {magic} is not served, only {MAGIC}")]
+    #[error("message format (magic) {magic} is not supported; expected {MAGIC}")]
     Magic {
         /// The magic byte in the batch header.
         magic: i8,
@@ -108,7 +108,7 @@ pub enum BatchError {
         bytes_max: u64,
     },
     /// The checksum doesn't match the batch's bytes.
-    #[error("the batch's CRC is {stated:#010x}, its bytes give {computed:#010x}")]
+    #[error("the batch is corrupt: stored CRC {stated:#010x}, computed CRC {computed:#010x}")]
     Crc {
         /// The CRC in the batch header.
         stated: u32,
@@ -116,7 +116,7 @@ pub enum BatchError {
         computed: u32,
     },
     /// Number of records and last offset delta contradict each other, or there is no record.
-    #[error("{records_count} records cannot end at offset delta {last_offset_delta}")]
+    #[error("record count {records_count} doesn't match last offset delta {last_offset_delta}")]
     Count {
         /// The record count in the batch header.
         records_count: i32,
@@ -127,7 +127,7 @@ pub enum BatchError {
     #[error("a producer may not write control batches")]
     Control,
     /// An idempotent producer's batch without a sequence.
-    #[error("an idempotent batch has base sequence {base_sequence}")]
+    #[error("an idempotent batch has the invalid base sequence {base_sequence}")]
     Sequence {
         /// The base sequence in the batch header.
         base_sequence: i32,
@@ -136,7 +136,7 @@ pub enum BatchError {
     #[error("a producer may not set the LogAppendTime bit")]
     TimestampType,
     /// A timestamp lies outside the topic's bounds.
-    #[error("timestamp {timestamp_ms} lies outside {earliest_ms} to {latest_ms}")]
+    #[error("timestamp {timestamp_ms} is outside the allowed range {earliest_ms} to {latest_ms}")]
     Timestamp {
         /// The out-of-range timestamp.
         timestamp_ms: i64,
@@ -161,10 +161,7 @@ pub enum BatchError {
         expected: i64,
     },
     /// The topic is compacted, but some records have no key.
-    #[error(
-        "the whole batch is refused: a compacted topic takes no record without a key, and it has \
-         {count}"
-    )]
+    #[error("a compacted topic requires keys, but the batch has {count} record(s) without a key")]
     NoKeys {
         /// The batch indexes of the first keyless records, at most [`NO_KEYS_REPORTED_MAX`].
         indexes: Vec<i32>,
@@ -230,7 +227,11 @@ pub fn validate(records: Bytes, rules: &BatchRules) -> Result<Entry, BatchError>
     let mut header = [0; BATCH_HEADER_LEN];
     header.copy_from_slice(&records[..BATCH_HEADER_LEN]);
     let mut entry = Entry { header, records: records.slice(BATCH_HEADER_LEN..) };
-    assert_eq!(entry.len() as i64, batch_header.batch_bytes(), "an entry is the whole batch");
+    assert_eq!(
+        entry.len() as i64,
+        batch_header.batch_bytes(),
+        "the batch size differs from its header"
+    );
     if rules.needs_keys && batch_header.compression() == Some(Compression::None) {
         check_keys(Records::open(&entry, entry.records.len())?)?;
     }

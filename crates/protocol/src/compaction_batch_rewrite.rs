@@ -58,7 +58,9 @@ pub fn scan_records(
         let span = read_span(&header, &mut reader)?;
         // Offsets must ascend and lie within the batch, or the rewritten batch would be invalid.
         if !(min_delta..=header.last_offset_delta).contains(&span.offset_delta) {
-            return Err(reader.malformed("an offset is not in its place").into());
+            return Err(reader
+                .malformed("a record's offset delta is out of order or out of range")
+                .into());
         }
         min_delta = span.offset_delta.saturating_add(1);
         visit(span);
@@ -82,7 +84,10 @@ pub fn rewrite(
     let before = entry.batch_header();
     let mut header = before;
     if let Some(horizon_ms) = delete_horizon_ms {
-        assert!(before.delete_horizon_ms().is_none(), "a delete horizon is set once");
+        assert!(
+            before.delete_horizon_ms().is_none(),
+            "the batch already has a delete horizon: {before:?}"
+        );
         header.set_delete_horizon(horizon_ms);
     }
     let mut records = Vec::with_capacity(decompressed.len());
@@ -102,7 +107,7 @@ pub fn rewrite(
     if !before.is_log_append_time() {
         header.max_timestamp = max_timestamp;
     }
-    let codec = before.compression().expect("an opened batch has a codec");
+    let codec = before.compression().expect("a decoded batch must have a known codec");
     finish(header, Bytes::from(compress(codec, &records)))
 }
 
@@ -121,7 +126,7 @@ pub fn emptied(before: &BatchHeader) -> Entry {
 
 fn finish(mut header: BatchHeader, records: Bytes) -> Entry {
     let length = BATCH_HEADER_LEN - BATCH_OVERHEAD_LEN + records.len();
-    header.length = i32::try_from(length).expect("what was a batch grows by little");
+    header.length = i32::try_from(length).expect("the batch must be smaller than 2 GiB");
     let mut bytes = header.encode();
     let crc = crc(&bytes, &records);
     bytes[field::CRC..][..4].copy_from_slice(&crc.to_be_bytes());
@@ -141,7 +146,7 @@ fn read_span(header: &BatchHeader, reader: &mut Reader<'_>) -> Result<RecordSpan
     let has_value = skip_bytes(reader)?.is_some();
     skip_headers(reader)?;
     if reader.position() != end {
-        return Err(reader.malformed("a record is not as long as its fields"));
+        return Err(reader.malformed("a record's length doesn't match its fields"));
     }
     let timestamp_ms = match header.is_log_append_time() {
         true => header.max_timestamp,
@@ -153,7 +158,7 @@ fn read_span(header: &BatchHeader, reader: &mut Reader<'_>) -> Result<RecordSpan
 /// Appends a copy of a record with its timestamp delta rebased to `base_timestamp`.
 fn put_rebased(out: &mut Vec<u8>, decompressed: &[u8], span: &RecordSpan, base_timestamp: i64) {
     let mut reader = Reader::new(&decompressed[span.bytes.clone()]);
-    let intact = "it was read before";
+    let intact = "a validated record must decode";
     reader.varint().expect(intact);
     let attributes = reader.int8().expect(intact);
     reader.varlong().expect(intact);

@@ -24,13 +24,13 @@ const LZ4_INDEPENDENT_BIT: u8 = 0b10_0000;
 pub enum StartError {
     /// The data is in another codec, uncompressed, or in a variant that Kafka clients don't
     /// support.
-    #[error("the records do not begin as Kafka's clients expect of {codec:?}")]
+    #[error("the compressed records lack the {codec:?} header that Kafka clients expect")]
     Unknown {
         /// The codec in the batch header.
         codec: Compression,
     },
     /// The LZ4 frame is valid but has dependent blocks, which Kafka clients don't support.
-    #[error("the blocks of the lz4 frame depend on each other, which Kafka's clients do not read")]
+    #[error("the lz4 frame has dependent blocks, which Kafka clients can't read")]
     DependentBlocks,
 }
 
@@ -38,7 +38,7 @@ pub enum StartError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DecompressError {
     /// The decompressed records would exceed the size limit.
-    #[error("the records take more than {bytes_max} bytes")]
+    #[error("the decompressed records exceed {bytes_max} bytes")]
     TooLarge {
         /// The limit in bytes.
         bytes_max: usize,
@@ -121,7 +121,8 @@ pub fn compress_with_level(codec: Compression, level: Option<i32>, records: &[u8
     match codec {
         Compression::None => records.to_vec(),
         Compression::Gzip => {
-            let level = level.map(|level| u32::try_from(level).expect("gzip counts from 0"));
+            let level = level
+                .map(|level| u32::try_from(level).expect("the gzip level must not be negative"));
             let level = level.map_or_else(flate2::Compression::default, flate2::Compression::new);
             let mut encoder = flate2::write::GzEncoder::new(Vec::new(), level);
             encoder.write_all(records).expect(into_memory);
@@ -205,7 +206,7 @@ fn snappy_block(
     output.resize(filled + length, 0);
     let mut decoder = snap::raw::Decoder::new();
     let written = decoder.decompress(block, &mut output[filled..]).map_err(|_| malformed)?;
-    assert_eq!(written, length, "snappy fills what it announced");
+    assert_eq!(written, length, "snappy's output length differs from its header");
     Ok(())
 }
 

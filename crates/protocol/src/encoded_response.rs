@@ -104,7 +104,11 @@ impl Outgoing {
 
     /// Drops `count` written bytes.
     pub fn advance(&mut self, count: usize) {
-        assert!(count <= self.remaining, "more was written than there was to write");
+        assert!(
+            count <= self.remaining,
+            "wrote {count} bytes of a response with only {} left",
+            self.remaining
+        );
         self.remaining -= count;
         self.position += count;
         while self.position >= self.front.len() {
@@ -118,13 +122,13 @@ impl Outgoing {
     /// no file chunks.
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
-        const IN_MEMORY: &str = "all of it is in memory";
+        const IN_MEMORY: &str = "the response must be entirely in memory";
         let mut bytes = Vec::with_capacity(self.remaining);
         bytes.extend_from_slice(&self.front.in_memory().expect(IN_MEMORY)[self.position..]);
         for chunk in &self.rest {
             bytes.extend_from_slice(chunk.in_memory().expect(IN_MEMORY));
         }
-        assert_eq!(bytes.len(), self.remaining, "chunks add up to the frame");
+        assert_eq!(bytes.len(), self.remaining, "the response's chunks don't add up to its size");
         Bytes::from(bytes)
     }
 
@@ -147,7 +151,7 @@ impl Outgoing {
     /// Frames a SASL token that follows SaslHandshake v0. It has no header, and may be empty.
     #[must_use]
     pub fn from_bare_token(token: &[u8]) -> Outgoing {
-        let length = i32::try_from(token.len()).expect("a token is far smaller than 2 GiB");
+        let length = i32::try_from(token.len()).expect("a SASL token must be smaller than 2 GiB");
         let frame = [&length.to_be_bytes(), token].concat();
         let remaining = frame.len();
         Outgoing {
@@ -179,11 +183,15 @@ impl Outgoing {
     /// Wraps a frame that was started with [`begin_frame`], and splices in records at the given
     /// positions.
     pub(crate) fn from_parts(mut plain: Vec<u8>, inserts: Vec<Insert>) -> Outgoing {
-        assert!(plain.len() > LENGTH_PREFIX_LEN, "a frame has a header");
+        assert!(
+            plain.len() > LENGTH_PREFIX_LEN,
+            "a response of {} bytes has no header",
+            plain.len()
+        );
         let inserted: usize = inserts.iter().map(|insert| insert.records.len()).sum();
         let remaining = plain.len() + inserted;
         let length = i32::try_from(remaining - LENGTH_PREFIX_LEN);
-        let length = length.expect("a response is far smaller than 2 GiB");
+        let length = length.expect("a response must be smaller than 2 GiB");
         plain[..LENGTH_PREFIX_LEN].copy_from_slice(&length.to_be_bytes());
         let plain = Bytes::from(plain);
         let Some(first) = inserts.first() else {
@@ -278,7 +286,10 @@ fn interleave(plain: &Bytes, inserts: Vec<Insert>) -> VecDeque<Chunk> {
     let mut inserts = inserts.into_iter().peekable();
     while let Some(Insert { position, records }) = inserts.next() {
         let end = inserts.peek().map_or(plain.len(), |next| next.position);
-        assert!(position <= end, "inserts come in order");
+        assert!(
+            position <= end,
+            "records are inserted into the response out of order: byte {end} after {position}"
+        );
         records.push_into(&mut chunks);
         push_bytes(plain.slice(position..end), &mut chunks);
     }

@@ -7,7 +7,7 @@
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
     /// The API, or this version of it, is not supported.
-    #[error("API {api_key} version {api_version} is not served")]
+    #[error("API {api_key} version {api_version} is not supported")]
     NotServed {
         /// The API key in the request.
         api_key: i16,
@@ -15,7 +15,7 @@ pub enum RequestError {
         api_version: i16,
     },
     /// The request exceeds this API's size limit.
-    #[error("{bytes} bytes for {api}, at most {bytes_max} are read")]
+    #[error("the {api} request has {bytes} bytes; the limit is {bytes_max}")]
     TooLarge {
         /// Kafka's name of the API.
         api: &'static str,
@@ -25,7 +25,9 @@ pub enum RequestError {
         bytes_max: usize,
     },
     /// The decoded request would use more memory than is allowed for its size on the wire.
-    #[error("{bytes} bytes of {api} would take {memory_bytes} bytes of memory")]
+    #[error(
+        "the {api} request of {bytes} bytes needs too much memory to decode: {memory_bytes} bytes"
+    )]
     TooCostly {
         /// Kafka's name of the API.
         api: &'static str,
@@ -35,7 +37,7 @@ pub enum RequestError {
         memory_bytes: usize,
     },
     /// The request lists too many items. Each item would need an entry in the response.
-    #[error("{api} for {items} things at once, at most {items_max} are answered")]
+    #[error("the {api} request has {items} items; the limit is {items_max}")]
     TooMany {
         /// Kafka's name of the API.
         api: &'static str,

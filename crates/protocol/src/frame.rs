@@ -22,13 +22,13 @@ const SPARE_DIVISOR: usize = 16;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// The length is negative, or too small for a request.
-    #[error("a frame of {length} bytes cannot hold a request")]
+    #[error("the request size of {length} bytes is too small for a request header")]
     TooSmall {
         /// The value of the length prefix.
         length: i32,
     },
     /// The length is over the listener's limit.
-    #[error("a frame of {length} bytes is announced, at most {bytes_max} are read")]
+    #[error("the request size of {length} bytes exceeds the limit of {bytes_max}")]
     TooLarge {
         /// The value of the length prefix.
         length: i32,
@@ -37,7 +37,7 @@ pub enum FrameError {
     },
     /// The length exceeds this API's size limit.
     #[error(
-        "a frame of {length} bytes is announced for API {api_key}, at most {bytes_max} are read"
+        "the request size of {length} bytes exceeds the limit of {bytes_max} for API {api_key}"
     )]
     TooLargeForApi {
         /// The value of the length prefix.
@@ -48,7 +48,7 @@ pub enum FrameError {
         bytes_max: usize,
     },
     /// The API, or this version of it, is not supported. The frame's body is not read.
-    #[error("API {api_key} version {api_version} is not served")]
+    #[error("API {api_key} version {api_version} is not supported")]
     NotServed {
         /// The API key in the request.
         api_key: i16,
@@ -132,7 +132,7 @@ impl FrameDecoder {
     /// Sets whether the following frames are SASL tokens, which have no request header and may be
     /// empty. Clients send them after SaslHandshake version 0.
     pub fn expect_bare_tokens(&mut self, is_expected: bool) {
-        assert!(!self.is_mid_frame(), "the framing changes between frames");
+        assert!(!self.is_mid_frame(), "the framing changed in the middle of a request");
         self.expects_bare_tokens = is_expected;
     }
 
@@ -193,7 +193,7 @@ impl FrameDecoder {
             bytes.reserve_exact(capacity - bytes.len());
         }
         let free = bytes.capacity().min(*length) - bytes.len();
-        assert!(free > 0, "a frame that misses bytes has room for some");
+        assert!(free > 0, "the buffer of an incomplete request is full");
         Some(bytes.limit(free))
     }
 

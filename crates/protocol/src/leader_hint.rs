@@ -29,7 +29,7 @@ pub struct NodeEndpoint {
 
 /// Appends tagged fields in the order of their tags.
 pub(crate) fn put_tagged_fields(out: &mut Vec<u8>, fields: &[(u32, &[u8])]) {
-    assert!(fields.is_sorted_by_key(|field| field.0), "tags come in order");
+    assert!(fields.is_sorted_by_key(|field| field.0), "tagged fields are not sorted by tag");
     out.put_unsigned_varint(fields.len() as u32);
     for (tag, bytes) in fields {
         out.put_unsigned_varint(*tag);

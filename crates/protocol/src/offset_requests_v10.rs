@@ -120,7 +120,7 @@ impl<'a> FieldReader<'a> {
         item: impl Fn(&mut Self) -> Result<T, Malformed>,
     ) -> Result<Vec<T>, Malformed> {
         let list = self.list_or_null(item)?;
-        list.ok_or_else(|| self.reader.malformed("an array that must be there is null"))
+        list.ok_or_else(|| self.reader.malformed("a non-nullable array is null"))
     }
 
     fn list_or_null<T>(

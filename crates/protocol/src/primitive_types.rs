@@ -41,7 +41,7 @@ impl<'a> Reader<'a> {
     /// Skips `count` bytes and returns their range.
     pub(crate) fn range(&mut self, count: usize) -> Result<Range<usize>, Malformed> {
         if count > self.remaining() {
-            return Err(self.malformed("the bytes end early"));
+            return Err(self.malformed("unexpected end of data"));
         }
         let start = self.position;
         self.position += count;
@@ -54,7 +54,7 @@ impl<'a> Reader<'a> {
                 self.position += N;
                 Ok(*chunk)
             }
-            None => Err(self.malformed("the bytes end early")),
+            None => Err(self.malformed("unexpected end of data")),
         }
     }
 
@@ -83,7 +83,7 @@ impl<'a> Reader<'a> {
                 return u32::try_from(value).map_err(|_| self.malformed("a varint overflows"));
             }
         }
-        Err(self.malformed("a varint does not end"))
+        Err(self.malformed("a varint is too long"))
     }
 
     /// Reads a zigzag-encoded varint of at most 32 bits, as used in records.
@@ -102,7 +102,7 @@ impl<'a> Reader<'a> {
                 return Ok((zigzag >> 1) as i64 ^ -((zigzag & 1) as i64));
             }
         }
-        Err(self.malformed("a varlong does not end"))
+        Err(self.malformed("a varlong is too long"))
     }
 
     /// Reads a UTF-8 string and returns its byte range, or `None` for null.
@@ -125,12 +125,14 @@ impl<'a> Reader<'a> {
     /// Reads a string and returns its text, or `None` for null.
     pub(crate) fn text(&mut self, flexible: bool) -> Result<Option<&'a str>, Malformed> {
         let range = self.string(flexible)?;
-        Ok(range.map(|range| str::from_utf8(&self.bytes[range]).expect("`string` has checked it")))
+        Ok(range.map(|range| {
+            str::from_utf8(&self.bytes[range]).expect("a validated string must be UTF-8")
+        }))
     }
 
     pub(crate) fn required_string(&mut self, flexible: bool) -> Result<Range<usize>, Malformed> {
         let range = self.string(flexible)?;
-        range.ok_or_else(|| self.malformed("a string that must be there is null"))
+        range.ok_or_else(|| self.malformed("a non-nullable string is null"))
     }
 
     /// Reads a bytes field and returns its range, or `None` for null.
@@ -153,7 +155,7 @@ impl<'a> Reader<'a> {
 
     pub(crate) fn required_count(&mut self, flexible: bool) -> Result<usize, Malformed> {
         let count = self.count(flexible)?;
-        count.ok_or_else(|| self.malformed("an array that must be there is null"))
+        count.ok_or_else(|| self.malformed("a non-nullable array is null"))
     }
 
     /// Reads an array length, and rejects it if the remaining bytes cannot hold that many elements.
@@ -162,11 +164,11 @@ impl<'a> Reader<'a> {
         flexible: bool,
         element_bytes_min: usize,
     ) -> Result<Option<usize>, Malformed> {
-        assert!(element_bytes_min > 0, "an element takes bytes");
+        assert!(element_bytes_min > 0, "the minimum size of an array element is 0");
         let count = self.count(flexible)?;
         match count {
             Some(count) if count > self.remaining() / element_bytes_min => {
-                Err(self.malformed("an array claims more elements than there are bytes"))
+                Err(self.malformed("an array's length exceeds the remaining bytes"))
             }
             _ => Ok(count),
         }
@@ -181,7 +183,7 @@ impl<'a> Reader<'a> {
         let count = self.unsigned_varint()? as usize;
         // Each tagged field takes at least two bytes: its tag and its size.
         if count > self.remaining() / 2 {
-            return Err(self.malformed("more tagged fields are claimed than there are bytes"));
+            return Err(self.malformed("the number of tagged fields exceeds the remaining bytes"));
         }
         for _ in 0..count {
             let tag = self.unsigned_varint()?;
@@ -279,7 +281,7 @@ pub(crate) trait Writer {
     /// Writes the length of an array or a bytes field. `None` writes null.
     fn put_count(&mut self, flexible: bool, count: Option<usize>) {
         let fits = count.is_none_or(|count| count < i32::MAX as usize);
-        assert!(fits, "a response is far smaller than 2 GiB");
+        assert!(fits, "a response field is too long to encode");
         match (flexible, count) {
             (true, None) => self.put_unsigned_varint(0),
             (true, Some(count)) => self.put_unsigned_varint(count as u32 + 1),
@@ -332,11 +334,11 @@ mod tests {
             (&[0xff, 0xff, 0xff, 0xfe], false, "a length is negative at byte 4"),
             (&[0, 0, 0, 0], false, "4..4"),
             (&[0, 0, 0, 2, 9, 9], false, "4..6"),
-            (&[0, 0, 0, 3, 9, 9], false, "the bytes end early at byte 4"),
+            (&[0, 0, 0, 3, 9, 9], false, "unexpected end of data at byte 4"),
             (&[0], true, "null"),
             (&[1], true, "1..1"),
             (&[3, 9, 9], true, "1..3"),
-            (&[4, 9, 9], true, "the bytes end early at byte 1"),
+            (&[4, 9, 9], true, "unexpected end of data at byte 1"),
         ];
         for (bytes, flexible, expected) in cases {
             let actual = match Reader::new(bytes).bytes(flexible) {

@@ -48,7 +48,7 @@ pub fn recompress(
     assert_ne!(
         batch_header.compression(),
         Some(stored.codec),
-        "a batch in its topic's codec stays"
+        "the batch to recompress already has the topic's codec"
     );
     let mut records = decompress_records(entry, decompressed_bytes_max)?;
     let max_timestamp = check_records(&mut records, rules)?;
@@ -58,7 +58,7 @@ pub fn recompress(
     let mut header = batch_header;
     header.attributes = batch_header.attributes & !CODEC_BITS | stored.codec as i16;
     header.length = i32::try_from(BATCH_HEADER_LEN - BATCH_OVERHEAD_LEN + packed.len())
-        .expect("a batch within max.message.bytes, an int");
+        .expect("the batch must be smaller than 2 GiB");
     header.max_timestamp = max_timestamp.unwrap_or(batch_header.max_timestamp);
     let mut header = header.encode();
     let crc = crc(&header, &packed);
@@ -67,7 +67,7 @@ pub fn recompress(
     assert_eq!(
         recompressed.batch_header().last_offset_delta,
         batch_header.last_offset_delta,
-        "no record is lost"
+        "recompression changed the last offset delta"
     );
     Ok((recompressed, decompressed.len()))
 }
@@ -161,7 +161,7 @@ mod tests {
     }
 
     fn sent(codec: Compression, rules: &BatchRules) -> Entry {
-        validate(builder().compressed(codec).build(), rules).expect("lawful")
+        validate(builder().compressed(codec).build(), rules).expect("valid")
     }
 
     fn stored(codec: Compression) -> StoredCodec {

@@ -59,7 +59,7 @@ pub struct RecordHeaders(Bytes);
 impl RecordHeaders {
     /// Iterates over header names and values in order. Names may repeat, and values may be null.
     pub fn iter(&self) -> impl Iterator<Item = (Bytes, Option<Bytes>)> {
-        const WALKED: &str = "the record's headers were walked when it was read";
+        const WALKED: &str = "validated record headers must decode";
         let mut reader = Reader::new(&self.0);
         let count = reader.varint().expect(WALKED);
         (0..count).map(move |_| {
@@ -136,7 +136,12 @@ impl Records {
     }
 
     fn read(&mut self) -> Result<(usize, RecordInfo, FieldRanges), Malformed> {
-        assert!(self.position <= self.decompressed.len(), "a walk stays within its records");
+        assert!(
+            self.position <= self.decompressed.len(),
+            "read position {} is beyond the batch's {} bytes",
+            self.position,
+            self.decompressed.len()
+        );
         let mut reader = Reader::new(&self.decompressed[self.position..]);
         let length = reader.varint()?;
         let length =
@@ -241,7 +246,7 @@ pub(crate) fn skip_headers(reader: &mut Reader<'_>) -> Result<(), Malformed> {
     // Each header takes at least two bytes: its key length and its value length.
     let possible = 0..=reader.remaining() / 2;
     if !usize::try_from(count).is_ok_and(|count| possible.contains(&count)) {
-        return Err(reader.malformed("a record claims more headers than there are bytes"));
+        return Err(reader.malformed("a record's header count exceeds the remaining bytes"));
     }
     for _ in 0..count {
         if skip_bytes(reader)?.is_none() {

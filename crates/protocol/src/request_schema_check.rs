@@ -100,7 +100,11 @@ pub fn check(api: ApiKey, version: i16, body: &[u8]) -> Result<ShapeCost, Reques
         });
     }
     let bytes_walked = walk.reader.position();
-    assert!(bytes_walked <= body.len(), "a walk stays within its bytes");
+    assert!(
+        bytes_walked <= body.len(),
+        "parsed {bytes_walked} bytes of a request that has {}",
+        body.len()
+    );
     Ok(ShapeCost { bytes_in_memory: walk.memory_bytes, bytes_walked })
 }
 
@@ -133,7 +137,7 @@ impl SchemaWalker<'_> {
             FieldKind::Text(null) => self.text(*null),
             FieldKind::Opaque => match self.reader.bytes(self.flexible)? {
                 Some(_) => Ok(()),
-                None => Err(self.reader.malformed("bytes that must be there are null")),
+                None => Err(self.reader.malformed("a non-nullable bytes field is null")),
             },
             FieldKind::List { null, item, item_bytes } => self.list(*null, item, *item_bytes),
             FieldKind::NullableStruct(fields) => match self.reader.int8()? {
@@ -141,7 +145,7 @@ impl SchemaWalker<'_> {
                 ..=-1 => Ok(()),
                 // All clients write 1 for "present". The kafka-protocol crate would read any other
                 // value as null.
-                _ => Err(self.reader.malformed("a structure is neither there nor not there")),
+                _ => Err(self.reader.malformed("a nullable struct has an invalid null marker")),
             },
         }
     }

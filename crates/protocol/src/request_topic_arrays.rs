@@ -135,14 +135,21 @@ impl<P> Topics<P> {
                 }
                 Element::Partition(partition) => {
                     decoded.partitions.push(keep(partition));
-                    let (_, end) = decoded.topics.last_mut().expect("a topic precedes it");
+                    let (_, end) = decoded
+                        .topics
+                        .last_mut()
+                        .expect("a decoded partition must follow its topic");
                     *end = decoded.partitions.len();
                 }
             }
             Ok(())
         })?;
         let kept = decoded.memory_bytes();
-        assert!(kept <= layout.memory_bytes_max, "{kept} bytes are over the request's right");
+        assert!(
+            kept <= layout.memory_bytes_max,
+            "the decoded request uses {kept} bytes of memory; the limit is {}",
+            layout.memory_bytes_max
+        );
         Ok(decoded)
     }
 
@@ -207,7 +214,7 @@ fn walk<R>(
         };
         let partition_count = reader
             .count_of(layout.flexible, PARTITION_BYTES_MIN)?
-            .ok_or_else(|| reader.malformed("an array that must be there is null"))?;
+            .ok_or_else(|| reader.malformed("a non-nullable array is null"))?;
         visit(Element::Topic(topic, partition_count))?;
         for _ in 0..partition_count {
             visit(Element::Partition(read(reader)?))?;

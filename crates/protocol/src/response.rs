@@ -10,7 +10,7 @@ use crate::{
 
 /// A response that cannot be encoded in its API version. This indicates a bug in the broker.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{api} version {version} cannot say what it was given: {reason}")]
+#[error("cannot encode the {api} response in version {version}: {reason}")]
 pub struct EncodeError {
     /// Kafka's name of the API.
     pub api: &'static str,
@@ -45,7 +45,11 @@ pub(crate) fn encode_as<R: Encodable>(
     let mut frame = begin_frame(api, version, request.correlation_id, size);
     let header_len = frame.len();
     response.encode(&mut frame, codec_version).map_err(|error| encode_error(error.to_string()))?;
-    assert_eq!(frame.len() - header_len, size, "the codec writes what it says it will");
+    assert_eq!(
+        frame.len() - header_len,
+        size,
+        "the encoded response differs from its computed size"
+    );
     Ok(Outgoing::from_frame(frame))
 }
 

@@ -65,13 +65,13 @@ pub enum FollowerError {
     #[error(transparent)]
     Epoch(#[from] EpochError),
     /// The sender is not a replica of the partition according to the leader's metadata.
-    #[error("broker {follower} is no replica of the partition, or metadata is late here")]
+    #[error("broker {follower} is not a replica of the partition in this broker's metadata")]
     NotAFollower {
         /// The broker that sent the request.
         follower: BrokerId,
     },
     /// The leader has already seen a newer broker epoch from this follower.
-    #[error("broker {follower} speaks as {broker_epoch:?}, but has registered as {current:?}")]
+    #[error("broker {follower} sent broker epoch {}, but is registered with {}", .broker_epoch.0, .current.0)]
     StaleBroker {
         /// The broker that sent the request.
         follower: BrokerId,
@@ -81,13 +81,15 @@ pub enum FollowerError {
         current: BrokerEpoch,
     },
     /// The follower's log has not been matched against the leader's in this leader epoch.
-    #[error("broker {follower} has not said in this leader epoch where it reads on")]
+    #[error("broker {follower} has not fetched in this leader epoch")]
     NoPosition {
         /// The broker that sent the request.
         follower: BrokerId,
     },
     /// The follower reports a durable end offset beyond the leader's log end offset.
-    #[error("broker {follower} holds {held}, past the log end offset {log_end_offset}")]
+    #[error(
+        "follower {follower} reports offset {held}, beyond the log end offset {log_end_offset}"
+    )]
     BeyondLogEnd {
         /// The broker that sent the report.
         follower: BrokerId,
@@ -136,7 +138,9 @@ pub enum AppendRejection {
 pub enum FollowerAppendError {
     /// A batch's leader epoch is lower than the previous batch's, or higher than the current leader
     /// epoch.
-    #[error("the batch at {base_offset} is of leader epoch {found}, not of {least} to {most}")]
+    #[error(
+        "the batch at offset {base_offset} has leader epoch {found}; expected {least} to {most}"
+    )]
     LeaderEpoch {
         /// The batch's first offset.
         base_offset: Offset,
@@ -174,7 +178,7 @@ pub enum SessionError {
     },
     /// The request has an unexpected session epoch, because a request was lost, duplicated or
     /// reordered.
-    #[error("fetch session {} is at epoch {}, the request says {}", id.0, current.0, requested.0)]
+    #[error("fetch session {} expects epoch {}, but the request has {}", id.0, current.0, requested.0)]
     InvalidEpoch {
         /// The session id.
         id: SessionId,
@@ -184,7 +188,7 @@ pub enum SessionError {
         current: SessionEpoch,
     },
     /// The session was created with topic names and the request uses topic ids, or vice versa.
-    #[error("fetch session {} does not name topics as the request does", id.0)]
+    #[error("fetch session {} and the request differ in their use of topic ids", id.0)]
     TopicIds {
         /// The session id.
         id: SessionId,
@@ -207,7 +211,7 @@ impl SessionError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ProducerError {
     /// The batch has a producer id, but a negative epoch or sequence.
-    #[error("{producer_id:?} sent epoch {epoch:?} and sequence {base_sequence}")]
+    #[error("producer {} sent an invalid epoch or sequence: epoch {}, sequence {base_sequence}", .producer_id.0, .epoch.0)]
     Malformed {
         /// The producer id in the batch.
         producer_id: ProducerId,
@@ -217,7 +221,7 @@ pub enum ProducerError {
         base_sequence: i32,
     },
     /// The producer has already written to this partition with a newer epoch.
-    #[error("{producer_id:?} sent epoch {epoch:?}, but {current:?} has written here")]
+    #[error("producer {} sent epoch {}, but its current epoch is {}", .producer_id.0, .epoch.0, .current.0)]
     InvalidEpoch {
         /// The producer id in the batch.
         producer_id: ProducerId,
@@ -228,7 +232,7 @@ pub enum ProducerError {
     },
     /// The batch's sequence is not the next one, because an earlier batch is missing or batches
     /// were reordered.
-    #[error("{producer_id:?} sent sequence {base_sequence} where {expected} follows")]
+    #[error("producer {} sent sequence {base_sequence}; expected {expected}", .producer_id.0)]
     OutOfOrderSequence {
         /// The producer id in the batch.
         producer_id: ProducerId,
@@ -240,8 +244,8 @@ pub enum ProducerError {
     /// The producer's earlier batches may be in an unreadable part of the log, so this batch may be
     /// a duplicate.
     #[error(
-        "{producer_id:?} sent sequence {base_sequence}, and what it wrote before may lie where the \
-         log is damaged"
+        "cannot check sequence {base_sequence} of producer {}: its earlier batches may be in a \
+         damaged part of the log", .producer_id.0
     )]
     HistoryLost {
         /// The producer id in the batch.
@@ -273,13 +277,13 @@ impl ProducerError {
 pub enum TransactionError {
     /// No coordinator has confirmed the transaction since the producer's last marker, or in this
     /// leader epoch.
-    #[error("the transaction of {producer_id:?} must be verified again")]
+    #[error("the transaction of producer {} must be verified again", .producer_id.0)]
     Unverified {
         /// The producer of the write.
         producer_id: ProducerId,
     },
     /// The batch is not transactional, but its producer has an open transaction.
-    #[error("{producer_id:?} has an open transaction, but its batch is not transactional")]
+    #[error("producer {} has an open transaction, but its batch is not transactional", .producer_id.0)]
     NotTransactional {
         /// The producer id in the batch.
         producer_id: ProducerId,
@@ -334,13 +338,13 @@ impl UnknownTransactions {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
     /// The snapshot is shorter than its counts and fields require.
-    #[error("the snapshot ends after {bytes} bytes")]
+    #[error("the producer snapshot is truncated at {bytes} bytes")]
     Truncated {
         /// The actual size of the snapshot.
         bytes: usize,
     },
     /// The bytes are not a partition snapshot.
-    #[error("the snapshot starts with {found:#010x}")]
+    #[error("the producer snapshot has the wrong magic number {found:#010x}")]
     WrongMagic {
         /// The first four bytes.
         found: u32,
@@ -354,7 +358,9 @@ pub enum SnapshotError {
         newest: u16,
     },
     /// The snapshot is corrupt: its CRC does not match.
-    #[error("the snapshot's CRC is {found:#010x}, its bytes have {computed:#010x}")]
+    #[error(
+        "the producer snapshot is corrupt: stored CRC {found:#010x}, computed CRC {computed:#010x}"
+    )]
     WrongChecksum {
         /// The CRC stored in the snapshot header.
         found: u32,
@@ -362,7 +368,7 @@ pub enum SnapshotError {
         computed: u32,
     },
     /// The CRC matches, but the snapshot's contents are inconsistent.
-    #[error("the snapshot contradicts itself: {what}")]
+    #[error("the producer snapshot is inconsistent: {what}")]
     Malformed {
         /// A description of the violated invariant.
         what: &'static str,

@@ -40,13 +40,22 @@ impl LeaderEpochCache {
     /// nothing. A previous epoch without records is dropped, because otherwise every restart would
     /// add an entry.
     pub fn assign(&mut self, leader_epoch: LeaderEpoch, start_offset: Offset) {
-        assert!(leader_epoch.0 >= 0, "records are written in a real leader epoch");
+        assert!(leader_epoch.0 >= 0, "the log has the negative leader epoch {leader_epoch}");
         if let Some(last) = self.entries.last() {
-            assert!(leader_epoch >= last.leader_epoch, "leader epochs went back in one log");
+            assert!(
+                leader_epoch >= last.leader_epoch,
+                "the log's leader epoch decreased from {} to {leader_epoch}",
+                last.leader_epoch
+            );
             if leader_epoch == last.leader_epoch {
                 return;
             }
-            assert!(start_offset >= last.start_offset, "a later epoch starts earlier");
+            assert!(
+                start_offset >= last.start_offset,
+                "leader epoch {leader_epoch} starts at offset {start_offset}, before the previous \
+                 epoch at {}",
+                last.start_offset
+            );
             if start_offset == last.start_offset {
                 self.entries.pop();
             }
@@ -101,7 +110,8 @@ impl LeaderEpochCache {
         self.entries[0].start_offset = log_start_offset;
         assert!(
             self.entries.is_sorted_by(|a, b| a.start_offset < b.start_offset),
-            "epochs start one after the other"
+            "the leader epoch cache is not sorted by start offset: {:?}",
+            self.entries
         );
     }
 

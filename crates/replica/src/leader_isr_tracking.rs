@@ -129,14 +129,16 @@ impl Leader {
 
     /// Records that a follower's log matches the leader's up to `fetch_offset`.
     pub(crate) fn on_match(&mut self, follower: BrokerId, fetch_offset: Offset) {
-        let progress = self.progress_mut(follower).expect("it was registered before");
+        let progress =
+            self.progress_mut(follower).expect("the leader must have state for each follower");
         progress.is_matched = true;
         progress.durable_end = progress.durable_end.min(fetch_offset);
     }
 
     /// Records that a follower with an empty log starts to replicate the whole log.
     pub(crate) fn begin_full_copy(&mut self, follower: BrokerId, log_end: Offset, now: Duration) {
-        let progress = self.progress_mut(follower).expect("it was registered before");
+        let progress =
+            self.progress_mut(follower).expect("the leader must have state for each follower");
         progress.begin_full_copy(log_end, now);
     }
 
@@ -233,7 +235,9 @@ impl Leader {
         }
         if self.isr.propose(&joining, &leaving) {
             for id in &joining {
-                self.progress_mut(*id).expect("it was just looked at").on_join(now);
+                self.progress_mut(*id)
+                    .expect("the leader must have state for each follower")
+                    .on_join(now);
             }
         }
         let proposed = self.isr.proposed().filter(|_| !self.awaits_metadata)?;
@@ -387,7 +391,11 @@ impl Leader {
         log_end_offset: Offset,
         now: Duration,
     ) {
-        assert!(isr.contains(&self.me), "the controller took the leader out of the ISR");
+        assert!(
+            isr.contains(&self.me),
+            "the controller removed leader {} from the ISR {isr:?}",
+            self.me
+        );
         self.partition_epoch = partition_epoch;
         self.isr = Isr::new(isr);
         self.awaits_metadata = false;
@@ -405,11 +413,7 @@ impl Leader {
     /// Updates the set of followers and the minimum ISR size. As in Kafka, the minimum is capped at
     /// the number of replicas, so a single-replica topic is always writable.
     fn update_replicas(&mut self, leadership: &Leadership, log_end_offset: Offset, now: Duration) {
-        assert!(
-            leadership.isr.contains(&self.me),
-            "broker {} leads without being in sync",
-            self.me
-        );
+        assert!(leadership.isr.contains(&self.me), "leader {} is not in the ISR", self.me);
         self.min_isr = leadership.min_insync_replicas.min(leadership.replicas.len()).max(1);
         let others = leadership.replicas.iter().chain(&leadership.isr).filter(|id| **id != self.me);
         let others: BTreeSet<&BrokerId> = others.collect();

@@ -193,7 +193,7 @@ fn decode_leader_epochs(reader: &mut BytesReader<'_>) -> Result<LeaderEpochCache
         let leader_epoch = LeaderEpoch(reader.i32()?);
         Ok(EpochStart { leader_epoch, start_offset: Offset(reader.i64()?) })
     })?;
-    let what = "leader epochs do not rise";
+    let what = "leader epochs do not increase";
     LeaderEpochCache::from_entries(entries).ok_or(SnapshotError::Malformed { what })
 }
 
@@ -230,7 +230,7 @@ fn decode_producer(reader: &mut BytesReader<'_>) -> Result<ProducerEntry, Snapsh
             timestamp: reader.i64()?,
         });
     }
-    let what = "a producer's batches do not follow one another";
+    let what = "a producer's batches are out of order";
     ProducerEntry::from_parts(epoch, last_write_ms, &batches)
         .ok_or(SnapshotError::Malformed { what })
 }
@@ -339,8 +339,8 @@ mod tests {
             (framed(3, &[]), SnapshotError::UnknownVersion { found: 3, newest: 2 }),
             (framed(1, &[]), SnapshotError::Truncated { bytes: 10 }),
             (framed(1, &[0xff; 4]), SnapshotError::Truncated { bytes: 14 }),
-            (framed(1, &two_epochs(3, 3)), malformed("leader epochs do not rise")),
-            (framed(1, &two_epochs(-1, 3)), malformed("leader epochs do not rise")),
+            (framed(1, &two_epochs(3, 3)), malformed("leader epochs do not increase")),
+            (framed(1, &two_epochs(-1, 3)), malformed("leader epochs do not increase")),
             (framed(1, &[0; 9]), malformed("bytes follow the last field")),
             (vec![0; 40], SnapshotError::WrongMagic { found: 0 }),
         ] {

@@ -118,7 +118,7 @@ impl ProducerState {
     /// Creates an empty state that tracks at most `producers_max` producers.
     #[must_use]
     pub fn with_producers_max(producers_max: usize) -> ProducerState {
-        assert!(producers_max > 0, "a bound of nobody would forget each write at once");
+        assert!(producers_max > 0, "the limit of producers per partition is 0");
         ProducerState { producers: BTreeMap::new(), producers_max, lost: None }
     }
 
@@ -380,7 +380,11 @@ impl ProducerEntry {
 
     fn replay(&mut self, batch: &BatchHeader, marker: Option<EndTxnMarker>, now_ms: i64) {
         let is_in_order = |last: &BatchMetadata| batch.base_offset > last.last_offset();
-        assert!(self.batches().last().is_none_or(is_in_order), "batches are replayed in order");
+        assert!(
+            self.batches().last().is_none_or(is_in_order),
+            "a producer's batch was replayed out of order, after {:?}",
+            self.batches().last()
+        );
         let continues = batch.producer_epoch == self.epoch
             && (marker.is_some() || batch.base_sequence == self.next_sequence());
         if !continues {

@@ -103,7 +103,8 @@ impl<W> OffsetWaits<W> {
         let completed = self.waits.drain(..done).map(|wait| wait.waiter).collect();
         assert!(
             self.waits.front().is_none_or(|wait| wait.offset > watermark),
-            "a wait was left behind that is over"
+            "a delayed request is still waiting although the log reached its offset (now \
+             {watermark})"
         );
         completed
     }
@@ -177,7 +178,7 @@ impl<W> Watchers<W> {
         let ticket = Ticket(self.next_ticket);
         self.next_ticket += 1;
         let before = self.watchers.insert(ticket, watcher);
-        assert!(before.is_none(), "a ticket is given once");
+        assert!(before.is_none(), "two delayed requests have the same id");
         ticket
     }
 

@@ -98,7 +98,10 @@ impl SharePartition {
             Some((batch.first_offset, InFlightRange { end, state, deliveries }))
         });
         let end_offset = batches.last().map_or(start_offset, |last| last.last_offset.plus(1));
-        assert!(start_offset <= end_offset, "batches follow the start offset");
+        assert!(
+            start_offset <= end_offset,
+            "share partition start offset {start_offset} exceeds its end offset {end_offset}"
+        );
         SharePartition {
             in_flight: unfinished.collect(),
             end_offset,
@@ -112,7 +115,10 @@ impl SharePartition {
     pub fn snapshot(&self) -> (Offset, Vec<StateBatch>) {
         let mut batches: Vec<StateBatch> = Vec::new();
         let mut push = |first_offset: Offset, end: Offset, state, delivery_count| {
-            assert!(first_offset <= end, "ranges don't overlap");
+            assert!(
+                first_offset <= end,
+                "a share partition's offset ranges overlap: {first_offset} is beyond {end}"
+            );
             let last_offset = end.plus(-1);
             match batches.last_mut() {
                 _ if first_offset == end => {}
@@ -175,7 +181,11 @@ impl SharePartition {
         limits: ShareLimits,
         budget: &mut RecordBudget,
     ) -> Vec<AcquiredRecords> {
-        assert!(from <= self.end_offset, "a read starts at a fetch offset");
+        assert!(
+            from <= self.end_offset,
+            "share fetch offset {from} exceeds the share partition's end offset {}",
+            self.end_offset
+        );
         let (mut acquired, mut room) = (Vec::new(), self.room(limits));
         for LogBatch { offsets, is_deliverable } in batches {
             if budget.records <= 0 || from > self.end_offset {
@@ -334,7 +344,7 @@ impl SharePartition {
             }
             _ => {
                 let replaced = self.in_flight.insert(offsets.start, range);
-                assert_eq!(replaced, None, "a record has one lock");
+                assert_eq!(replaced, None, "a share group's record has two acquisition locks");
                 acquired.push(AcquiredRecords { offsets, delivery_count });
             }
         }
@@ -354,7 +364,7 @@ impl SharePartition {
                 Some(changed) => self.in_flight.insert(first, changed),
                 None => self.in_flight.remove(&first),
             };
-            assert_eq!(replaced, Some(range), "the splits have isolated the selected records");
+            assert_eq!(replaced, Some(range), "a share partition updated the wrong offset range");
         }
     }
 

@@ -95,7 +95,12 @@ impl Transactions {
         if !batch.is_transactional() || batch.producer_id.0 < 0 {
             return;
         }
-        assert!(batch.base_offset >= self.end_offset, "batches are replayed in order");
+        assert!(
+            batch.base_offset >= self.end_offset,
+            "the batch at offset {} was replayed out of order, after offset {}",
+            batch.base_offset,
+            self.end_offset
+        );
         self.end_offset = batch.next_offset();
         if let Some(marker) = marker {
             self.end(batch.producer_id, batch.base_offset, marker.result);
@@ -124,7 +129,7 @@ impl Transactions {
     /// those of one file.
     #[must_use]
     pub fn stable_range(&self, from: Offset, end_offset: Offset, aborts_max: usize) -> StableRange {
-        assert!(aborts_max > 0, "a fetch must get past an abort");
+        assert!(aborts_max > 0, "the limit of aborted transactions per fetch is 0");
         let mut range = StableRange { end_offset, ..StableRange::default() };
         if from >= end_offset {
             return range;
@@ -195,7 +200,7 @@ impl Transactions {
     /// Returns the oldest `count` aborts in memory, if all their markers are below `below`.
     #[must_use]
     pub fn oldest_aborts(&self, count: usize, below: Offset) -> Option<Vec<AbortedTransaction>> {
-        assert!(count > 0, "a file has at least one transaction");
+        assert!(count > 0, "an aborted transaction index file would be empty");
         let last = self.aborts.get(count - 1)?;
         (last.marker_offset < below).then(|| self.aborts().take(count).collect())
     }
@@ -276,7 +281,10 @@ impl Transactions {
         let Some(OpenTransaction { first_offset, .. }) = self.open.remove(&producer_id) else {
             return;
         };
-        assert!(self.first_offsets.remove(&first_offset), "an open transaction is indexed");
+        assert!(
+            self.first_offsets.remove(&first_offset),
+            "the open transaction at offset {first_offset} is missing from the index"
+        );
         while self.ended.pop_back_if(|ended| ended.first_offset > first_offset).is_some() {}
         self.ended.push_back(EndedTransaction { first_offset, marker_offset });
         if result == TransactionResult::Abort {

@@ -134,7 +134,7 @@ impl CommittedLog {
         let offset = header.base_offset;
         let sent = self.sent.get(&sequence_of(header)).filter(|(_, sent)| sent.crc == header.crc);
         ensure!(Check::SameRecords, sent.is_some(), "{self}: no producer sent {header:?}");
-        let (batch_id, _) = *sent.expect("checked above");
+        let (batch_id, _) = *sent.expect("a committed batch must have been sent by a producer");
         self.uncommitted_bytes -= header.batch_bytes();
         if header.is_transactional() {
             self.transactions.on_batch(header);
@@ -321,7 +321,7 @@ impl CommittedLog {
             decompressed.is_ok(),
             "{self}: node {node} can't open {header:?}"
         );
-        let bytes = decompressed.expect("checked above");
+        let bytes = decompressed.expect("a stored batch must decompress");
         for location in &locations {
             let (offset, expected) = record(location.offset_delta);
             // A record ends with its value and a header count of zero.
@@ -340,7 +340,11 @@ impl CommittedLog {
         for offset in (offsets.start.0..offsets.end.0).map(Offset) {
             let is_compacted = self.is_compacted();
             ensure!(Check::SameRecords, is_compacted, "{self}: node {node} lacks offset {offset}");
-            let (base, batch) = self.committed.range(..=offset).next_back().expect("no gaps");
+            let (base, batch) = self
+                .committed
+                .range(..=offset)
+                .next_back()
+                .expect("the committed log must have no gaps");
             let age = time.now + time.drift_max - batch.committed_at;
             let reason = match batch.content {
                 Content::Records(id) => {

@@ -63,7 +63,8 @@ impl Consumer {
         self.next = self.next.max(view.log_start_offset);
         let end = planted_bugs::readable_end(&view);
         if self.next < end {
-            let running = node.running.as_ref().expect("it has a replica");
+            let running =
+                node.running.as_ref().expect("a node that serves a replica must be running");
             self.reading = Some((running.incarnation_id, read(&partition, self.next, end)));
             self.receive(nodes, model);
         }
@@ -115,7 +116,7 @@ pub fn read(partition: &Partition, from: Offset, to: Offset) -> PendingRead {
         }
         Err(error) => Err(error),
     };
-    sender.send(result).expect("the receiver is here");
+    sender.send(result).expect("the fetch result's receiver must be open");
     receiver
 }
 

@@ -237,7 +237,7 @@ impl Group {
                     ensure!(
                         Check::GroupOffsets,
                         !is_old,
-                        "offset {offset}: a member of an old generation wrote it down"
+                        "offset {offset} was committed by a member of an old generation"
                     );
                     self.committed = self.committed.max(offset);
                 }
@@ -249,7 +249,7 @@ impl Group {
                     ensure!(
                         Check::GroupOffsets,
                         (least..=self.sent).contains(&found),
-                        "a group reads that it has come to {found}; it had written down {least}"
+                        "OffsetFetch returned {found}, but the group had committed {least}"
                     );
                     self.read_at = now;
                 }
@@ -258,7 +258,7 @@ impl Group {
             (_, Ok(GroupResponse::Heartbeat(code))) => code,
             (RequestKind::Leave, Ok(_)) => ErrorCode::UnknownMemberId,
             (_, Err(code) | Ok(GroupResponse::FetchOffsets(Err(code)))) => code,
-            (_, Ok(other)) => unreachable!("{what:?} was answered with {other:?}"),
+            (_, Ok(other)) => unreachable!("{what:?} got the unexpected response {other:?}"),
         };
         match code {
             ErrorCode::UnknownMemberId => *member = Member::default(),
@@ -268,7 +268,7 @@ impl Group {
             _ => {}
         }
         if code != ErrorCode::None {
-            debug!(member = number, ?what, ?code, "a group refuses");
+            debug!(member = number, ?what, ?code, "a group request failed");
         }
     }
 }

@@ -136,7 +136,9 @@ impl Planner<'_> {
         let kinds: Vec<usize> = all.choose_multiple(&mut self.random, some).copied().collect();
         let mut faults = Vec::new();
         for _ in 0..self.random.random_range(2..=14) {
-            let kind = *kinds.choose(&mut self.random).expect("there is one at least");
+            let kind = *kinds
+                .choose(&mut self.random)
+                .expect("the list of random choices must not be empty");
             faults.push(self.short_fault(kind));
         }
         if self.scenario.topic(TEMPORARY_TOPIC).is_some() {
@@ -195,7 +197,9 @@ impl Planner<'_> {
 
     /// Plans up to three permanent faults, and sometimes a restart as well.
     fn lasting_faults(&mut self) -> Vec<Fault> {
-        let count = *[1, 1, 2, 2, 3].choose(&mut self.random).expect("the list isn't empty");
+        let count = *[1, 1, 2, 2, 3]
+            .choose(&mut self.random)
+            .expect("the list of random choices must not be empty");
         let mut faults: Vec<FaultKind> = (0..count).map(|_| self.lasting_fault()).collect();
         if self.random.random_bool(0.25) {
             let restarted = match faults[0] {

@@ -87,15 +87,17 @@ pub fn are_removed_logs_gone(model: &ClusterModel, nodes: &[Node]) -> Result<(),
 /// compaction can't change the log between two reads.
 fn read_replica(model: &ClusterModel, node: &mut Node, id: TopicIdPartition) -> Result<(), String> {
     let (committed_log, node_id) = (&model.partitions[&id], node.id);
-    let partition = local_partition(node, id).expect("the cluster is settled");
+    let partition = local_partition(node, id)
+        .expect("every replica must exist after the cluster has recovered");
     node.clock.install(model.time.now);
     let (mut next, mut records, mut is_whole) = (partition.log().log_start_offset(), vec![], true);
     let stays_damaged = model.state(id).replicas.len() < REPLICAS_FOR_REPAIR;
     while next < committed_log.committed_end {
         let pending = read(&partition, next, committed_log.committed_end);
-        let running = node.running.as_mut().expect("the cluster is settled");
-        running.wal.run_reader().expect("no disk fails any more");
-        let result = pending.try_recv().expect("the reader has run");
+        let running =
+            node.running.as_mut().expect("every node must run after the cluster has recovered");
+        running.wal.run_reader().expect("disk reads must succeed after the last fault");
+        let result = pending.try_recv().expect("the log read must have completed");
         let entries = match result.inspect_err(|error| model.damage.check_error(node, id, error)) {
             Ok(entries) => entries,
             // The other replica has no flipped bit, so it must have these records.

@@ -93,11 +93,11 @@ impl ClusterModel {
 
     /// Returns a partition's registration in the newest metadata. The partition must exist.
     pub fn state(&self, id: TopicIdPartition) -> &PartitionRegistration {
-        self.newest.topics().partition(id).expect("clients use only partitions that exist")
+        self.newest.topics().partition(id).expect("a client's partition must exist")
     }
 
     pub fn committed_log(&mut self, id: TopicIdPartition) -> &mut CommittedLog {
-        self.partitions.get_mut(&id).expect("clients use only partitions that exist")
+        self.partitions.get_mut(&id).expect("a client's partition must exist")
     }
 
     /// Returns whether every partition has a running in-sync replica on a node other than `node`.
@@ -150,7 +150,7 @@ impl ClusterModel {
             .map(|(node, it)| (node, it.incarnation_id, it.broker.replicas().topics()))
             .collect();
         for id in ids {
-            let state = newest.topics().partition(id).expect("deleted partitions are forgotten");
+            let state = newest.topics().partition(id).expect("a partition to check must exist");
             replicas.extend(hosted.iter().filter_map(|(node, process, topics)| {
                 let partition = topics.with_id(id.topic_id)?.log(id.partition)?;
                 Some(Replica { node, process: *process, partition, state })
@@ -180,7 +180,11 @@ impl ClusterModel {
         snapshot::encode(image).hash(&mut hasher);
         let fingerprint = hasher.finish();
         let known = *self.images.entry(index).or_insert(fingerprint);
-        ensure!(Check::SameMetadata, known == fingerprint, "two nodes differ at index {index}");
+        ensure!(
+            Check::SameMetadata,
+            known == fingerprint,
+            "two nodes have different metadata at log index {index}"
+        );
         if index > self.newest.index() {
             let before = std::mem::replace(&mut self.newest, Arc::clone(image));
             self.compare_images(&before);
@@ -242,7 +246,10 @@ impl ClusterModel {
             |id: &BrokerId| self.newest.cluster().broker(*id).is_none_or(|broker| broker.fenced);
         let has_enough = isr.len() >= state.min_insync_replicas(self.scenario.min_insync);
         for (is_broken, problem) in [
-            (isr.iter().chain(elr).any(|id| !replicas.contains(id)), "a member is no replica"),
+            (
+                isr.iter().chain(elr).any(|id| !replicas.contains(id)),
+                "an ISR or ELR member is not a replica",
+            ),
             (isr.iter().any(|id| elr.contains(id)), "a replica is in the ISR and the ELR"),
             (isr.iter().any(is_fenced), "a fenced broker is in the ISR"),
             (has_enough && !elr.is_empty(), "the ISR is large enough and the ELR isn't empty"),
@@ -259,7 +266,8 @@ impl ClusterModel {
         else {
             return;
         };
-        let committed_log = self.partitions.get_mut(&partition.id()).expect("the partition exists");
+        let committed_log =
+            self.partitions.get_mut(&partition.id()).expect("a partition to check must exist");
         committed_log.high_watermark = committed_log.high_watermark.max(high_watermark);
         self.read_committed(replica, high_watermark);
     }
@@ -281,7 +289,8 @@ impl ClusterModel {
 
     /// Extends the committed log with this replica's batches below `end`.
     fn read_committed(&mut self, Replica { node, partition, .. }: Replica<'_>, end: Offset) {
-        let committed_log = self.partitions.get_mut(&partition.id()).expect("the partition exists");
+        let committed_log =
+            self.partitions.get_mut(&partition.id()).expect("a partition to check must exist");
         if end <= committed_log.committed_end {
             return;
         }
@@ -369,7 +378,7 @@ impl ClusterModel {
         if let Some(damage) = log.damage() {
             self.damage.check_report(node.id, id, &format!("{damage:?}"));
         }
-        let committed_log = self.partitions.get_mut(&id).expect("the partition exists");
+        let committed_log = self.partitions.get_mut(&id).expect("a partition to check must exist");
         committed_log.check_log_start(node.id, log.log_start_offset(), self.time);
         let is_complete = state.isr.contains(&node.id) || state.elr.contains(&node.id);
         let durable_end = log.durable_end_offset();

@@ -76,7 +76,7 @@ pub fn now() -> Duration {
 /// If a task has tried to.
 pub fn ended_process() -> anyhow::Result<()> {
     if HAS_ENDED.swap(false, Ordering::Relaxed) {
-        bail!("the cluster will not have it")
+        bail!("a fatal error ended the node's process")
     }
     Ok(())
 }

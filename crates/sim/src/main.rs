@@ -152,7 +152,10 @@ fn run_one(arguments: &Arguments) {
         let faults = faults.filter(|(number, _)| !without.contains(number));
         Simulation::new(scenario).run(faults.map(|(_, fault)| fault).collect());
     });
-    playing.expect("the system gives a thread").join().expect("a panic ends the process");
+    playing
+        .expect("the simulation thread must start")
+        .join()
+        .expect("the simulation thread must not panic");
     if idle.is_none() {
         eprintln!("{}", situation_coverage::line());
     }

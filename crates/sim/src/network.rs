@@ -425,7 +425,7 @@ impl Network {
                 state.post(after, Packet::Request(Box::new(sent)));
             }
             None => {
-                let error = RpcError::NotSent { why: "it can't be reached".to_owned() };
+                let error = RpcError::NotSent { why: "the node is unreachable".to_owned() };
                 let is_silent =
                     state.link(from.raft_id, to).and_then(|way| state.silent_since(way));
                 let timeout = state.silence_max * CONNECT_TIMEOUT_PERCENT / 100;

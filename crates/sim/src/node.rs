@@ -293,7 +293,7 @@ impl Node {
 
     /// Replaces the node's disk with an empty one. The node must be down.
     pub fn wipe(&mut self) {
-        assert!(self.running.is_none(), "a disk is replaced while the node is down");
+        assert!(self.running.is_none(), "cannot replace the disk of a running node");
         self.disk = MemFileSystem::new();
         if !planted_bugs::is_enabled(Lapse::SameVoterAfterWipe) {
             self.raft_id += 100;
@@ -328,7 +328,7 @@ impl Node {
         let wal_metrics = WalMetrics::register(&registry)?;
         let config = wal_config(self.scenario.tail_bytes_max);
         let (wal, recovered) = SteppedWal::open(config, Arc::clone(&fs), wal_metrics.clone())
-            .context("the log doesn't open")?;
+            .context("cannot open the log")?;
         let ((events, from_raft), (to_broker, raft_events)) =
             (metadata_events(), metadata_events());
         let config = RaftConfig {
@@ -339,7 +339,7 @@ impl Node {
         let (transport, outbox) = ChannelTransport::new(config.group, OUTBOX_MAX);
         let (transport, metrics) = (Box::new(transport), RaftMetrics::register(&registry)?);
         let raft = SteppedNode::open(config, fs, transport, events, metrics, Instant::now())
-            .context("the metadata log doesn't open")?;
+            .context("cannot open the metadata log")?;
         let me = self.introduction(incarnation_id);
         let runtime = Builder::new_current_thread().enable_time().build()?;
         let courier = Arc::new(SimTransport { network: Arc::clone(network), me: me.clone() });
@@ -406,7 +406,7 @@ impl Node {
         now: Duration,
         random: &mut StdRng,
     ) -> anyhow::Result<()> {
-        let running = self.running.as_mut().expect("only a running node has turns");
+        let running = self.running.as_mut().expect("the simulated node must be running");
         let sync_takes = random.random_range(self.sync_takes.clone());
         let disk = DiskTiming { now, sync_takes, hangs: now < self.hangs_until };
         // Retention and compaction run first. So they only remove records that were below a high
@@ -490,7 +490,9 @@ impl Running {
         while self.raft.step_cold()? {}
         while self.raft.step_raft(Instant::now()) {}
         let events = self.events.0.try_iter().filter(|event| !planted_bugs::skips(id, event));
-        events.for_each(|event| self.events.1.send(event).expect("the broker is there"));
+        events.for_each(|event| {
+            self.events.1.send(event).expect("the broker's event queue must be open")
+        });
         while self.broker.step_metadata()? {}
         if self.watch.is_due(disk.now, WATCH_INTERVAL)
             && !planted_bugs::is_enabled(Lapse::SilenceIgnored)
@@ -595,7 +597,7 @@ fn settings(id: BrokerId, scenario: &Scenario) -> NodeSettings {
     let leaders = ("leader.imbalance.check.interval.seconds", "1".to_owned());
     let leaders = scenario.has_automatic_moves().then_some(leaders);
     for (key, value) in fixed.chain(own).chain(rack).chain(retention).chain(leaders).chain(lapse) {
-        settings.set(key, &value).expect("a lawful setting");
+        settings.set(key, &value).expect("the simulated node's settings must be valid");
     }
     settings
 }

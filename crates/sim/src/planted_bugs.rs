@@ -231,7 +231,7 @@ static MEMORY: Mutex<LapseState> = Mutex::new(LapseState {
 
 /// Enables a planted bug for this process.
 pub fn enable(lapse: Lapse) {
-    LEFT_OUT.set(lapse).expect("one rule is left out at a time");
+    LEFT_OUT.set(lapse).expect("only one planted bug may be enabled");
 }
 
 /// Returns whether this planted bug is enabled.

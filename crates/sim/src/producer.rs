@@ -334,7 +334,7 @@ impl Producer {
             let sent = BatchSequence::new(self.partition.partition as u64, &entry.batch_header());
             connection.requests.push_back(Request {
                 batch_id,
-                sent: sent.expect("an idempotent producer's"),
+                sent: sent.expect("an idempotent producer's batch must have a sequence"),
                 entry,
                 arrives_at: connection.last_at,
                 respond_after: connection.last_at + Duration::from_millis(held_up_ms),
@@ -409,7 +409,7 @@ impl Connection {
         let outcome = match status {
             RequestStatus::Appended(_, base_offset) => Ok(base_offset),
             RequestStatus::Rejected(code) => Err(code),
-            RequestStatus::InFlight => unreachable!("it was answered"),
+            RequestStatus::InFlight => unreachable!("a completed request is still in flight"),
         };
         Some(BatchResponse { batch_id, outcome })
     }
@@ -441,7 +441,7 @@ impl Request {
         node: &Node,
         partition: TopicIdPartition,
     ) -> Result<Option<RequestStatus>, AppendError> {
-        let running = node.running.as_ref().expect("it was just found");
+        let running = node.running.as_ref().expect("the simulated node must be running");
         let partition = leader_partition(node, partition).ok_or(AppendError::NotLeader)?;
         let bytes = self.entry.memory_bytes();
         let Some(mut reservation) = running.wal.wal().try_reserve(bytes)? else {

@@ -68,7 +68,7 @@ fn usage(node: &Node, running: &Running, network: &Network) -> [(&'static str, u
             gauge(&metrics.wal_queue_depth_bytes),
             QUEUE_BYTES_MAX + OVERDRAFT_MAX,
         ),
-        ("bytes in no segment", gauge(&metrics.wal_tail_bytes), tail_max),
+        ("bytes not yet copied to segments", gauge(&metrics.wal_tail_bytes), tail_max),
         ("bytes of metadata entries in memory", running.raft_status().memory_bytes, raft_max),
         ("tasks", running.tasks() as u64, TASKS_MAX as u64),
         ("unanswered requests", network.in_flight_count(node.raft_id) as u64, REQUESTS_MAX as u64),

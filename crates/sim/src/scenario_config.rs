@@ -225,7 +225,7 @@ fn topics(mode: Mode, random: &mut StdRng) -> Vec<TopicPlan> {
         return vec![TopicPlan { name: TOPIC, partitions: 3, cleanup: Cleanup::Keep }];
     }
     let cleanups = [Cleanup::Keep, Cleanup::Keep, Cleanup::Age, Cleanup::Size];
-    let cleanup = *cleanups.choose(random).expect("the list isn't empty");
+    let cleanup = *cleanups.choose(random).expect("the list of random choices must not be empty");
     let mut topics = Vec::new();
     if random.random_bool(0.35) {
         topics.push(COMPACTED);

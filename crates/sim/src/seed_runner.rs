@@ -131,7 +131,8 @@ fn detect_lapse(lapse: Lapse) -> Result<(u64, String), String> {
 /// Removes faults one at a time, as long as the run still fails at the same source line.
 pub fn minimize(mut history: RunSpec) -> ExitCode {
     let play = |history: &RunSpec| {
-        let output = history.start().wait_with_output().expect("a child that ends");
+        let output =
+            history.start().wait_with_output().expect("the simulation process must be waitable");
         (!output.status.success()).then_some(output)
     };
     let Some(mut shortest) = play(&history) else {
@@ -188,17 +189,18 @@ impl RunSpec {
         if failed_run.status.code() != Some(crate::logging::VIOLATION_EXIT_CODE) {
             eprintln!("seed {}: the process ended: {}", self.seed, failed_run.status);
         }
-        eprintln!("All of it: {} --trace", self.command());
-        eprintln!("Made short: {} --minimize", self.command());
+        eprintln!("For the full log: {} --trace", self.command());
+        eprintln!("To find the fewest faults: {} --minimize", self.command());
     }
 
     fn start(&self) -> Child {
         let started = self.program().stdout(Stdio::null()).stderr(Stdio::piped()).spawn();
-        started.expect("this program can be started again")
+        started.expect("the simulation process must start")
     }
 
     fn program(&self) -> Command {
-        let mut program = Command::new(env::current_exe().expect("this program has a path"));
+        let mut program =
+            Command::new(env::current_exe().expect("the simulator's executable must have a path"));
         program.args(self.arguments());
         program
     }
@@ -242,7 +244,7 @@ impl<Seeds: Iterator<Item = u64>> Iterator for Runs<Seeds> {
             self.running.push_back((history, child));
         }
         let (history, child) = self.running.pop_front()?;
-        Some((history, child.wait_with_output().expect("a child that ends")))
+        Some((history, child.wait_with_output().expect("the simulation process must be waitable")))
     }
 }
 

@@ -121,7 +121,7 @@ impl Simulation {
 
     /// Runs the whole simulation. Panics if a check fails.
     pub fn run(mut self, faults: Vec<Fault>) {
-        info!(scenario = ?self.scenario, "a cluster begins");
+        info!(scenario = ?self.scenario, "starting a cluster");
         self.form_cluster();
         self.is_producing = true;
         self.transaction_clients = self
@@ -144,7 +144,7 @@ impl Simulation {
         self.finish();
         let batches: usize =
             self.model.partitions.values().map(CommittedLog::acknowledged_batches).sum();
-        info!(batches, steps = self.steps, "the history ends as it should");
+        info!(batches, steps = self.steps, "the history ends without a violation");
     }
 
     fn form_cluster(&mut self) {
@@ -171,13 +171,13 @@ impl Simulation {
 
     /// Waits until the cluster has recovered, and checks what it has stored.
     fn finish(&mut self) {
-        self.run_until(Check::Convergence, "all producers are answered", |world| {
+        self.run_until(Check::Convergence, "all producers have their responses", |world| {
             world.producers().try_for_each(|producer| producer.is_done())
         });
         let healed = self.now;
         self.run_until(Check::Convergence, "the group's offset is read", |world| {
             let is_read = world.group.read_at().is_some_and(|at| at > healed);
-            is_read.then_some(()).ok_or_else(|| "nobody answers its members".to_owned())
+            is_read.then_some(()).ok_or_else(|| "its members get no response".to_owned())
         });
         self.finish_transactions();
         self.run_until(Check::Convergence, "the modern groups have settled", |world| {
@@ -226,7 +226,7 @@ impl Simulation {
     ) {
         let end = self.now + CONVERGENCE_TIMEOUT;
         while let Err(why) = holds(self) {
-            ensure!(check, self.now < end, "never: {what}: {why}");
+            ensure!(check, self.now < end, "timed out waiting until {what}: {why}");
             self.run_to(self.now + CHECK_INTERVAL);
         }
     }

@@ -115,5 +115,5 @@ impl fmt::Display for Check {
 
 /// A value's name on the command line.
 pub fn name(value: &impl ValueEnum) -> String {
-    value.to_possible_value().expect("no value is hidden").get_name().to_owned()
+    value.to_possible_value().expect("every flag value must have a name").get_name().to_owned()
 }

@@ -66,14 +66,14 @@ fn add_by_java(
     let (observers, its) = ([one.min(other), one.max(other)], id(one));
     let steps = [
         ("describe", format!("leader {voter}, voters [{voter}], observers {observers:?}")),
-        (&format!("remove {one} {its}"), exception_prefix("VoterNotFound", one, "does not vote")),
+        (&format!("remove {one} {its}"), exception_prefix("VoterNotFound", one, "is not a voter")),
         (
             &format!("remove {voter} {}", id(voter)),
             exception_prefix("InvalidRequest", voter, "is the last"),
         ),
         (
             &format!("add {one} {}", id(other)),
-            exception_prefix("VoterNotFound", one, "has the directory"),
+            exception_prefix("VoterNotFound", one, "has directory id"),
         ),
         (&format!("add 9 {its}"), exception_prefix("VoterNotFound", 9, "is not registered")),
         (&format!("add {voter} {}", id(voter)), exception_prefix("DuplicateVoter", voter, "votes")),

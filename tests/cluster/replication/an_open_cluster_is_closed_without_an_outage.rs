@@ -205,7 +205,7 @@ impl Load {
             loop {
                 let output = command.output().expect("it runs");
                 let verdict = String::from_utf8_lossy(&output.stdout);
-                let none_failed = verdict.contains(" 0 refused, 0 without a final answer");
+                let none_failed = verdict.contains(" 0 refused, 0 without a final response");
                 // On a busy machine, a short run may end before its producers have logged in.
                 let was_too_short = verdict.split_once("FAILED:\n").is_some_and(|(_, problems)| {
                     problems.lines().all(|line| line.starts_with("  nothing was sent to"))

@@ -16,7 +16,7 @@ use crate::{REPLICAS, options};
 
 const TOPIC: &str = "orders";
 const LOAD: &str = "bench verify --concurrency 4 --partitions 4 --rate 100 --duration 15s";
-const NO_FAILED_WRITE: &str = " 0 refused, 0 without a final answer";
+const NO_FAILED_WRITE: &str = " 0 refused, 0 without a final response";
 
 #[test]
 #[ignore = "takes minutes"]

@@ -305,9 +305,10 @@ fn handle_response(
     stats: &mut Stats,
 ) -> Result<HandledResponse> {
     let id = correlation_id(frame)?;
-    let request = in_flight.pop_front().context("an answer nobody asked for")?;
+    let request =
+        in_flight.pop_front().context("the broker sent a response with no request in flight")?;
     let expected = request.correlation_id;
-    ensure!(id == expected, "an answer to request {id} where {expected} was next");
+    ensure!(id == expected, "the response has correlation id {id}; expected {expected}");
     let client = &mut clients[request.client];
     let InFlight { ticket, intended, .. } = request;
     let outcome =
@@ -368,5 +369,5 @@ impl Drop for Connection {
 }
 
 fn connection_lost(error: io::Error) -> anyhow::Error {
-    anyhow::Error::new(error).context("the connection to the broker is gone")
+    anyhow::Error::new(error).context("the connection to the broker was lost")
 }

@@ -49,7 +49,7 @@ pub(crate) fn assign_partitions(
     let of_broker = assignments.iter().filter(|other| other.address == assignment.address);
     let readers: Vec<usize> = of_broker.flat_map(|other| &other.clients).copied().collect();
     let rank = readers.iter().position(|reader| *reader == client);
-    let rank = rank.expect("a place is one of its broker's");
+    let rank = rank.expect("a connection must be assigned to its broker");
     let partitions = &assignment.partitions;
     match partitions.get(rank) {
         Some(_) => partitions.iter().skip(rank).step_by(readers.len()).copied().collect(),

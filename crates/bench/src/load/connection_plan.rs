@@ -69,7 +69,9 @@ impl LoadPlan<'_> {
                 specs.extend(self.tailing_consumers(&writing.progress()));
                 Ok(specs)
             }
-            Mode::Transactions => unreachable!("transactional clients open their own connections"),
+            Mode::Transactions => {
+                unreachable!("--mode transactions must not use the shared connections")
+            }
         }
     }
 

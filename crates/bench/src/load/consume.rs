@@ -175,7 +175,8 @@ impl Consumer {
             let (position, start) = (self.position(partition)?, started.offset);
             ensure!(
                 start > position,
-                "{} starts at {start}, and its records from {position} on are gone",
+                "{} has log start offset {start}: records from offset {position} were deleted \
+                 before they were read",
                 self.topics.describe(partition),
             );
             stats.skipped(partition, u64::try_from(start - position)?);
@@ -251,7 +252,7 @@ impl ClientLoop for Consumer {
         response: TimedResponse<'_>,
         stats: &mut Stats,
     ) -> Result<ResponseOutcome> {
-        let frame = response.frame.context("a fetch is always answered")?;
+        let frame = response.frame.context("a Fetch request got no response")?;
         if response.ticket == LIST_START_OFFSETS {
             return self.handle_start_offsets(frame, stats);
         }

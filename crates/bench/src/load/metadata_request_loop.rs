@@ -45,7 +45,7 @@ impl ClientLoop for MetadataClient {
         response: TimedResponse<'_>,
         stats: &mut Stats,
     ) -> Result<ResponseOutcome> {
-        let frame = response.frame.context("a question is always answered")?;
+        let frame = response.frame.context("a Metadata request got no response")?;
         let code = parse_metadata_response(frame)?;
         if code != 0 {
             stats.failed(Operation::Metadata, code);

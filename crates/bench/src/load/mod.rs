@@ -119,7 +119,7 @@ fn measure_on(
         notes.push("the backlog was not drained while the producers ran (--duration)".to_owned());
     }
     let broker = driven.broker.unwrap_or_else(|error| {
-        problems.push(format!("the broker could not be watched to the end: {error:#}"));
+        problems.push(format!("monitoring the broker failed during the run: {error:#}"));
         None
     });
     let counts = driven.collector.totals();
@@ -159,12 +159,14 @@ fn problems(
         problems.push(format!("stopped after {measured:.1} of {planned:.1} s"));
     }
     if counts.errors.keys().any(|name| name.ends_with("AUTHORIZATION_FAILED")) {
-        problems.push(format!("the client lacks a right; {MISSING_RIGHT_REMEDY}"));
+        problems.push(format!("the client is not authorized; {MISSING_RIGHT_REMEDY}"));
     }
     if args.mode.writes() && args.acks != AcksArg::None {
         problems.extend(match await_end_offsets(&counts.acknowledged, plan.ends, ends_now) {
             Ok(ends_now) => check_offsets(&plan.topics.set, counts, plan.ends, &ends_now),
-            Err(error) => vec![format!("what was written could not be checked: {error:#}")],
+            Err(error) => {
+                vec![format!("cannot check the log end offsets after the run: {error:#}")]
+            }
         });
     }
     if args.mode.consumes_concurrently() {
@@ -271,11 +273,12 @@ fn check_offsets(
         let partition = topics.describe(*partition);
         if there < acknowledged {
             problems.push(format!(
-                "{partition}: {acknowledged} records were acknowledged, {there} are there"
+                "{partition}: {acknowledged} records were acknowledged, but the log grew by \
+                 {there}"
             ));
         } else if there > acknowledged + unknown && counts.errors.is_empty() {
             problems.push(format!(
-                "{partition}: {there} records are there, {acknowledged} were \
+                "{partition}: the log grew by {there} records, but {acknowledged} were \
                  acknowledged; does another producer write to it?"
             ));
         }

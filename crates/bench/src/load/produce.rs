@@ -121,7 +121,10 @@ impl Producer {
                 return Ok(());
             }
             let (base_offset, next) = (produced.base_offset, &mut next_offsets[partition as usize]);
-            ensure!(base_offset >= *next, "offset {base_offset} is acknowledged after {next}");
+            ensure!(
+                base_offset >= *next,
+                "the broker acknowledged offset {base_offset}; expected at least {next}"
+            );
             *next = base_offset.saturating_add_unsigned(batch.records);
             stats.acknowledged(partition, batch.records);
             writing.acknowledged(partition, *next);
@@ -132,7 +135,10 @@ impl Producer {
             Ok(())
         })?;
         let sent: usize = load.batches(first).iter().map(|batches| batches.len()).sum();
-        ensure!(results == sent, "a response for {results} partitions to a request for {sent}");
+        ensure!(
+            results == sent,
+            "the Produce response has {results} partitions, but the request had {sent}"
+        );
         Ok(error_code)
     }
 }

@@ -142,7 +142,7 @@ impl OpenBatch {
             partition,
             records: self.records as u64,
             bytes: self.bytes as u64,
-            header: *batch.first_chunk().expect("a batch begins with its header"),
+            header: *batch.first_chunk().expect("a batch must have a complete header"),
             body: batch.slice(BATCH_HEADER_LEN..),
             body_crc: RecordsCrc::new(&batch[BATCH_HEADER_LEN..]),
         }

@@ -75,7 +75,8 @@ pub(crate) fn check(args: &LoadArgs, concurrency: usize) -> Result<()> {
 
 /// Translates the workload options into a librdkafka configuration.
 fn config(args: &LoadArgs) -> ClientConfig {
-    let compression = args.compression.to_possible_value().expect("none is hidden");
+    let compression =
+        args.compression.to_possible_value().expect("every compression type must have a name");
     let batch_bytes = args.batch_records * (args.message_size + RECORD_OVERHEAD_BYTES);
     let request_bytes = (batch_bytes + REQUEST_OVERHEAD_BYTES).to_string();
     let settings = [
@@ -198,9 +199,9 @@ impl Producer {
         let (sender, delivered) = sync_channel(load.args.inflight);
         let client: ThreadedProducer<_> = config(&load.args)
             .create_with_context(Deliveries(sender))
-            .context("librdkafka refuses the load's settings")?;
+            .context("librdkafka rejected the producer configuration")?;
         let connected = client.client().fetch_metadata(Some(&load.topic), METADATA_TIMEOUT);
-        connected.context("librdkafka cannot ask for the topic")?;
+        connected.context("librdkafka cannot fetch the topic's metadata")?;
         Ok(Producer {
             load: Arc::clone(load),
             client,
@@ -267,7 +268,7 @@ impl Producer {
             let record = BaseRecord::with_opaque_to(&self.load.topic, Arc::clone(&request));
             let record: BaseRecord<'_, (), _, _> = record.partition(partition).payload(value);
             let sent = self.client.send(record).map_err(|(error, _)| error);
-            sent.context("librdkafka does not take a record")?;
+            sent.context("librdkafka cannot enqueue a record")?;
         }
         self.in_flight.push(request);
         Ok(())

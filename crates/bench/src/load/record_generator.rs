@@ -33,7 +33,8 @@ impl TextGenerator {
             (0..letters).map(|_| char::from(random.random_range(b'a'..=b'z'))).collect()
         };
         let words = (0..WORDS).map(word).collect();
-        let rank = Zipf::new(WORDS as f64, ZIPF_EXPONENT).expect("lawful parameters");
+        let rank = Zipf::new(WORDS as f64, ZIPF_EXPONENT)
+            .expect("the Zipf distribution's parameters must be valid");
         TextGenerator { random, words, rank }
     }
 
@@ -68,7 +69,7 @@ impl KeyGenerator {
     /// If the key range is empty.
     pub fn new(args: &LoadArgs, seed: u64) -> KeyGenerator {
         let range = args.key_range;
-        let non_empty = "a range is not empty";
+        let non_empty = "the key range must not be empty";
         let number = match args.key_distribution {
             KeyDistribution::None | KeyDistribution::Uniform => {
                 KeySampler::Uniform(Uniform::new(0, range).expect(non_empty))

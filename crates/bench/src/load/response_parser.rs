@@ -99,7 +99,11 @@ pub(crate) fn parse_fetch_response<'a>(
             let (partition, error_code) = (reader.int32()?, reader.int16()?);
             reader.take(8 + 8 + 8)?; // high watermark, last stable offset, log start offset
             let aborted = usize::try_from(reader.int32()?).unwrap_or(0);
-            reader.take(aborted.checked_mul(16).context("a lawful count")?)?;
+            reader.take(
+                aborted
+                    .checked_mul(16)
+                    .context("the Fetch response has an invalid number of aborted transactions")?,
+            )?;
             reader.take(4)?; // preferred replica
             let length = usize::try_from(reader.int32()?).unwrap_or(0);
             let records = reader.take(length)?;
@@ -122,7 +126,7 @@ pub(crate) fn parse_metadata_response(frame: &[u8]) -> Result<i16> {
     }
     reader.string()?; // cluster
     reader.take(4)?; // controller
-    ensure!(reader.int32()? == 1, "an answer for another number of topics");
+    ensure!(reader.int32()? == 1, "the response has an unexpected number of topics");
     reader.int16()
 }
 
@@ -145,20 +149,24 @@ pub(crate) fn walk_batches(
     let mut batches = BatchSummary { next_offset: from, ..BatchSummary::default() };
     while let Some(header) = bytes.first_chunk::<BATCH_HEADER_LEN>() {
         let batch_header = BatchHeader::decode(header);
-        let length = usize::try_from(batch_header.length).context("a lawful batch length")?;
+        let length = usize::try_from(batch_header.length)
+            .context("a fetched batch has a negative length")?;
         let Some((batch, rest)) = bytes.split_at_checked(BATCH_OVERHEAD_LEN + length) else {
             break; // Kafka may truncate the last batch
         };
-        ensure!(batch.len() >= BATCH_HEADER_LEN, "a batch of {length} bytes");
+        ensure!(
+            batch.len() >= BATCH_HEADER_LEN,
+            "a fetched batch has an invalid length of {length} bytes"
+        );
         let (base, next) = (batch_header.base_offset.0, batch_header.next_offset().0);
         let (is_first, expected) = (batches.volume.bytes == 0, batches.next_offset);
         // The first batch may begin before the fetch offset.
         let contains_fetch_offset = is_first && base < expected && next > expected;
         if !(base == expected || contains_fetch_offset || checks.gaps && base > expected) {
-            bail!("a batch at {base} to {next} where {expected} was next");
+            bail!("received a batch at offsets {base} to {next}; expected offset {expected}");
         }
         if checks.crcs && crc(header, &batch[BATCH_HEADER_LEN..]) != batch_header.crc {
-            bail!("the batch at {base} fails its checksum");
+            bail!("the batch at offset {base} fails its checksum");
         }
         let records = i64::from(batch_header.records_count).min(next - base.max(from));
         let records = u64::try_from(records).unwrap_or(0);
@@ -177,7 +185,7 @@ impl<'a> Reader<'a> {
     #[inline]
     fn take(&mut self, count: usize) -> Result<&'a [u8]> {
         let Some((taken, rest)) = self.0.split_at_checked(count) else {
-            bail!("the answer ends too soon");
+            bail!("the response is truncated");
         };
         self.0 = rest;
         Ok(taken)

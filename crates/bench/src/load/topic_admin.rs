@@ -67,7 +67,7 @@ pub(crate) struct Topics {
 pub(crate) async fn connect(args: &LoadArgs) -> Result<Client> {
     let servers = &args.bootstrap_servers;
     let unreachable =
-        || format!("no broker answers at {} (--bootstrap-servers)", servers.join(", "));
+        || format!("no broker responds at {} (--bootstrap-servers)", servers.join(", "));
     let connected = connect_any(servers, &args.client_config()).await;
     connected.map_err(|error| match error {
         ConnectError::Handshake { source: source @ ClientError::Security(_), .. } => source.into(),
@@ -215,11 +215,11 @@ async fn delete_topic(client: &Client, name: &str) -> Result<()> {
     }
     let request = request_builders::delete_topic(name, TOPIC_TIMEOUT_MS);
     let response = client.call(&request, DELETE_TOPICS_VERSION).await?;
-    let topic = response.responses.first().context("DeleteTopics answered for no topic")?;
+    let topic = response.responses.first().context("the DeleteTopics response has no topic")?;
     let code = topic.error_code;
     ensure!(
         code == 0,
-        "cannot delete topic {name}, which was created here: {}",
+        "cannot delete topic {name}, which this run created: {}",
         explain_code(code)
     );
     Ok(())
@@ -241,7 +241,7 @@ async fn create_topic(client: &Client, args: &LoadArgs, name: &str) -> Result<()
     };
     let request = request_builders::create_topic(&new, TOPIC_TIMEOUT_MS);
     let response = client.call(&request, CREATE_TOPICS_VERSION).await?;
-    let topic = response.topics.first().context("CreateTopics answered for no topic")?;
+    let topic = response.topics.first().context("the CreateTopics response has no topic")?;
     let why = topic.error_message.as_ref().map_or("", StrBytes::as_str);
     let code = topic.error_code;
     ensure!(code == 0, "cannot create topic {name}: {} {why}", explain_code(code));
@@ -257,7 +257,7 @@ async fn leaders(client: &Client, args: &LoadArgs, topic: &str) -> Result<Vec<Le
     let leaders = match retry_until_ready(args).run(may_pass, attempt).await {
         Err(error) if error.is_refusal() => bail!("topic {topic}: {error}"),
         Err(AttemptError::Code(code)) => {
-            bail!("topic {topic} has not all its leaders: {}", explain_code(code))
+            bail!("topic {topic} has partitions without a leader: {}", explain_code(code))
         }
         found => found?,
     };
@@ -275,7 +275,7 @@ fn check_shape(args: &LoadArgs, name: &str, leaders: &[Leader]) -> Result<()> {
     for (flag, requested, actual) in requested.into_iter().chain(replicas) {
         ensure!(
             i64::try_from(actual)? == requested,
-            "{flag} {requested}: topic {name} is there and has {actual}; leave the flag out, or \
+            "{flag} {requested}: topic {name} exists and has {actual}; leave the flag out, or \
              name another topic",
         );
     }
@@ -301,12 +301,12 @@ async fn first_produce(args: &LoadArgs, topics: &TopicSet, leader: &Leader) -> R
             code = Some(result.error_code);
             Ok(())
         })?;
-        let code = code.context("a Produce response for no partition")?;
+        let code = code.context("the Produce response has no partition")?;
         if code == 0 {
             break;
         }
         let (topic, name) = (topics.locate(leader.partition).0.as_str(), explain_code(code));
-        let error = anyhow!("topic {topic} was created and takes no record: {name}");
+        let error = anyhow!("topic {topic} was created, but producing to it fails: {name}");
         if is_authorization_code(code) {
             return Err(error);
         }
@@ -337,7 +337,9 @@ pub(crate) async fn offsets(
             Ok(topics)
         };
         let listed = match retry_until_ready(args).run(has_retriable_code, attempt).await {
-            Err(AttemptError::Code(code)) => bail!("ListOffsets answers {}", explain_code(code)),
+            Err(AttemptError::Code(code)) => {
+                bail!("ListOffsets failed with {}", explain_code(code))
+            }
             listed => listed?,
         };
         for topic in &listed {
@@ -347,7 +349,10 @@ pub(crate) async fn offsets(
             }
         }
     }
-    ensure!(offsets.len() == topics.leaders.len(), "ListOffsets leaves partitions out");
+    ensure!(
+        offsets.len() == topics.leaders.len(),
+        "the ListOffsets response omits requested partitions"
+    );
     Ok(offsets)
 }
 

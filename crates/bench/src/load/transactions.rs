@@ -51,7 +51,7 @@ pub(crate) fn check(args: &LoadArgs) -> Result<()> {
     }
     for (is_given, flag, why) in [
         (args.rate.is_some(), "--rate", "commit back to back"),
-        (args.connections.is_some(), "--connections", "have their own"),
+        (args.connections.is_some(), "--connections", "open their own connections"),
         (args.acks != AcksArg::All, "--acks", "wait for all in-sync replicas"),
         (args.key_distribution != KeyDistribution::None, "--key-distribution", "send no keys"),
     ] {
@@ -71,7 +71,7 @@ pub(super) fn drive(
     let brokers = brokers(args);
     let versions = transactional_client::versions(&brokers, args.transaction_version);
     let versions = runtime()?.block_on(versions).context("--mode transactions")?;
-    let version = *versions.last().expect("a broker without a version is an error");
+    let version = *versions.last().expect("the broker must support a transaction version");
     let threads = args.threads.min(concurrency);
     let spec = |thread| ThreadSpec {
         args: args.clone(),

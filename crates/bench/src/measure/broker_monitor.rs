@@ -81,7 +81,9 @@ impl BrokerMonitor {
     pub fn finish(self) -> Result<Option<BrokerStats>> {
         let BrokerMonitor { thread, running } = self;
         drop(running);
-        let seen = thread.map(|thread| thread.join().map_err(|_| anyhow!("the watch panicked"))?);
+        let seen = thread.map(|thread| {
+            thread.join().map_err(|_| anyhow!("the broker monitoring thread panicked"))?
+        });
         seen.transpose()
     }
 }
@@ -106,7 +108,7 @@ fn run_monitor(
             break;
         }
     }
-    let last = last.expect("a window has a second");
+    let last = last.expect("the broker monitor must have taken a sample");
     stats.process = first.process.zip(last.process).map(|(a, b)| process_usage::since(&a, &b));
     stats.counters = last.metrics.increases_since(&first.metrics);
     stats.gauges = last.metrics.gauges;

@@ -6,7 +6,7 @@ pub(crate) struct PartitionCounts(Vec<u64>);
 
 impl PartitionCounts {
     pub fn add(&mut self, partition: i32, count: u64) {
-        let index = usize::try_from(partition).expect("a partition of the run");
+        let index = usize::try_from(partition).expect("a partition number must not be negative");
         if index >= self.0.len() {
             self.0.resize(index + 1, 0);
         }

@@ -27,7 +27,7 @@ pub(crate) fn usage(pid: u32) -> Result<ProcessUsage> {
     let kilobytes = |name| field(&status, name).unwrap_or(0) * 1024;
     let counted = |name| field(&io, name).unwrap_or(0);
     Ok(ProcessUsage {
-        cpu_seconds: cpu_seconds(&stat).context("an unknown form of /proc/<pid>/stat")?,
+        cpu_seconds: cpu_seconds(&stat).context("cannot parse /proc/<pid>/stat")?,
         resident_bytes: kilobytes("VmRSS:"),
         resident_bytes_peak: kilobytes("VmHWM:"),
         read_write_calls: counted("syscr:") + counted("syscw:"),

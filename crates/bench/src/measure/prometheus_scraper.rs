@@ -56,7 +56,7 @@ impl Scraper {
         ensure!(page.status == 200, "cannot read metrics from {url}: HTTP status {}", page.status);
         let metrics = parse(&page.text);
         let found = !metrics.counters.is_empty() || !metrics.gauges.is_empty();
-        ensure!(found, "{url} is no page of Prometheus metrics");
+        ensure!(found, "{url} doesn't serve Prometheus metrics");
         Ok(metrics)
     }
 }

@@ -291,7 +291,9 @@ impl Stats {
             let next = match self.interval {
                 Interval::WarmUp => 0,
                 Interval::Second(second) => second + 1,
-                Interval::Drain => unreachable!("the rest has no end"),
+                Interval::Drain => {
+                    unreachable!("a statistics interval ended after the measurement was over")
+                }
             };
             let over = self.interval_end >= self.window.end;
             self.interval = if over { Interval::Drain } else { Interval::Second(next) };
@@ -324,11 +326,12 @@ impl Default for OperationStats {
 
 /// Processor time that this thread or process has used since it began.
 fn cpu_time(clock: ClockId) -> Duration {
-    Duration::try_from(clock_gettime(clock)).expect("a clock that begins at 0")
+    Duration::try_from(clock_gettime(clock)).expect("the CPU time must not be negative")
 }
 
 pub(super) fn histogram() -> Histogram<u64> {
-    Histogram::new_with_bounds(1, LATENCY_MAX_US, 3).expect("lawful bounds")
+    Histogram::new_with_bounds(1, LATENCY_MAX_US, 3)
+        .expect("the latency histogram's bounds must be valid")
 }
 
 pub(super) fn record(histogram_us: &mut Histogram<u64>, time: Duration) {

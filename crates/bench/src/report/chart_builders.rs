@@ -21,7 +21,7 @@ pub(super) fn by_concurrency(reports: &[Report], operation: Operation) -> Vec<Ch
         by_clients(
             reports,
             operation,
-            "Broker CPU for a request",
+            "Broker CPU per request",
             |step| step.cpu_us_per_request,
             |ys| Axis::linear("µs", ys),
         ),
@@ -86,7 +86,7 @@ pub(super) fn latency_against_throughput(reports: &[Report], operation: Operatio
     let x = axis("requests/s", &mut lines.iter().flat_map(Line::xs));
     let y = Axis::logarithmic("ms", &mut lines.iter().flat_map(Line::ys));
     let title = "p99 against throughput".to_owned();
-    let note = "Right and down is better. Beside the points: clients.".to_owned();
+    let note = "Lower right is better. Labels show the number of clients.".to_owned();
     Chart { title, note, x, y, lines, sections: Vec::new() }
 }
 

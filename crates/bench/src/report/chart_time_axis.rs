@@ -55,7 +55,7 @@ impl Timeline<'_> {
         let sections = self.parts();
         let mut note = Vec::new();
         if !sections.is_empty() {
-            note.push("Above each part: its clients.".to_owned());
+            note.push("Labels show each step's number of clients.".to_owned());
         }
         if self.width > 1 {
             note.push(format!("A point covers {} s.", self.width));

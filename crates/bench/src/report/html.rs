@@ -112,7 +112,7 @@ fn wrong(reports: &[Report]) -> Markup {
                 ul {
                     @for (name, run) in unclean {
                         @let of = format!("{name}, {}: ", clients(run.concurrency));
-                        @if run.requests() == 0 { li { (of) "nothing was answered" } }
+                        @if run.requests() == 0 { li { (of) "no responses" } }
                         @for (error, count) in &run.errors {
                             li { (of) (whole(*count as f64)) " × " (error) }
                         }
@@ -163,7 +163,7 @@ fn highlight(step: &StepSummary) -> Vec<(String, &'static str)> {
     if latency.max > 0.0 {
         all.extend([(measured(latency.p50), "ms p50"), (measured(latency.p99), "ms p99")]);
     }
-    all.extend(step.cpu_us_per_request.map(|cpu| (measured(cpu), "µs broker CPU a request")));
+    all.extend(step.cpu_us_per_request.map(|cpu| (measured(cpu), "µs broker CPU per request")));
     all
 }
 

@@ -25,10 +25,10 @@ impl Report {
     }
 
     fn parse(text: &str) -> Result<Report> {
-        let versioned: Versioned =
-            serde_json::from_str(text).map_err(|_| anyhow!("it is no report, or cut short"))?;
+        let versioned: Versioned = serde_json::from_str(text)
+            .map_err(|_| anyhow!("it is not a report, or is truncated"))?;
         match versioned.schema {
-            None => bail!("it is no report of this tool: it has no `schema`"),
+            None => bail!("it is not a report of this tool: it has no `schema`"),
             Some(schema) if schema != SCHEMA => bail!(
                 "it has schema {schema} and this version reads schema {SCHEMA}: \
                  measure again, or use the version that wrote it"
@@ -76,9 +76,9 @@ mod tests {
     fn an_invalid_report_file_is_rejected_with_the_reason() {
         let older = format!("it has schema 1 and this version reads schema {SCHEMA}: ");
         let cases = [
-            ("", "it is no report, or cut short"),
-            ("{\"schema\": 2, \"label\"", "it is no report, or cut short"),
-            ("{\"runs\": []}", "it is no report of this tool: it has no `schema`"),
+            ("", "it is not a report, or is truncated"),
+            ("{\"schema\": 2, \"label\"", "it is not a report, or is truncated"),
+            ("{\"runs\": []}", "it is not a report of this tool: it has no `schema`"),
             ("{\"schema\": 1}", &older),
             ("{\"schema\": 2}", "it is damaged: missing field `label`"),
         ];

@@ -16,9 +16,9 @@ impl OperationResult {
     /// When the report is damaged.
     pub(super) fn latencies(&self) -> Result<Histogram<u64>> {
         if self.histogram.is_empty() {
-            return Ok(Histogram::new(3).expect("three digits are lawful"));
+            return Ok(Histogram::new(3).expect("the histogram's precision must be valid"));
         }
-        let bytes = STANDARD.decode(&self.histogram).context("a histogram that is no base64")?;
+        let bytes = STANDARD.decode(&self.histogram).context("a histogram is not valid base64")?;
         let read = Deserializer::new().deserialize(&mut Cursor::new(bytes));
         read.map_err(|error| anyhow!("a damaged histogram: {error}"))
     }
@@ -27,7 +27,7 @@ impl OperationResult {
 impl Report {
     /// Returns the latency histogram of an operation at a concurrency, merged over all rounds.
     pub(super) fn latencies(&self, operation: Operation, clients: u32) -> Result<Histogram<u64>> {
-        let mut all = Histogram::new(3).expect("three digits are lawful");
+        let mut all = Histogram::new(3).expect("the histogram's precision must be valid");
         for (_, measured) in self.rounds(operation, clients) {
             all.add(measured.latencies()?)?;
         }

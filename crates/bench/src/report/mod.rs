@@ -275,7 +275,9 @@ impl Report {
         let verified = self.settings.get("mode").is_some_and(|mode| mode == "verify");
         verified.then(|| match self.is_clean() {
             true => "PASSED: everything acknowledged is there, once and in order",
-            false => "FAILED: not everything is as it was acknowledged, or could be verified",
+            false => {
+                "FAILED: the records differ from what was acknowledged, or could not be verified"
+            }
         })
     }
 

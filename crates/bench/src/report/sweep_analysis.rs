@@ -142,7 +142,7 @@ impl fmt::Display for SweepStep {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "{} (", clients(self.concurrency))?;
         match self.per_second {
-            0.0 => write!(out, "nothing was answered)"),
+            0.0 => write!(out, "no responses)"),
             rate => {
                 let (rate, p99) = (whole(rate), measured(self.p99_ms));
                 write!(out, "{rate} {}, p99 {p99} ms)", self.unit)

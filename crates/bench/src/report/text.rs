@@ -105,7 +105,7 @@ fn summary(run: &Run, operation: Operation, measured: &OperationResult) -> Strin
         Operation::RoundTrip => (measured.records, "records", "sent and consumed"),
         Operation::Metadata => (measured.requests, "requests", "answered"),
         Operation::Transaction => (measured.requests, "transactions", "committed"),
-        Operation::EndTxn => (measured.requests, "requests", "of EndTxn answered"),
+        Operation::EndTxn => (measured.requests, "requests", "of EndTxn completed"),
     };
     if measured.requests == 0 {
         return format!("0 {noun} {verb}");

@@ -27,7 +27,7 @@ pub struct VerifyArgs {
     /// TLS and the login.
     #[command(flatten)]
     pub security: SecurityArgs,
-    /// Beginning of the topics' names. The test creates them, and deletes those without a finding.
+    /// Prefix of the topic names. The test creates them, and deletes those that pass.
     #[arg(long, default_value = "bench-verify")]
     pub topic: String,
     /// Producers, each with its own connection. They are spread over the partitions.
@@ -42,7 +42,7 @@ pub struct VerifyArgs {
     /// Replicas of each partition; -1 for the broker's default.
     #[arg(long, default_value_t = -1, allow_hyphen_values = true)]
     pub replication_factor: i16,
-    /// Fewest bytes of each record's value.
+    /// Minimum bytes of each record's value.
     #[arg(long, default_value_t = 100)]
     pub message_size: usize,
     /// Records in each request, which has one batch.
@@ -60,11 +60,11 @@ pub struct VerifyArgs {
     /// How long to write to one topic before it is checked and the next one begins.
     #[arg(long, default_value = "1m", value_parser = parse_duration)]
     pub round: Duration,
-    /// Which acknowledgement counts.
+    /// The producers' acks setting.
     #[arg(long, value_enum, default_value_t = AcksArg::All)]
     pub acks: AcksArg,
     /// Produce without producer ids. Retries may then write batches twice or out of order; this is
-    /// counted and is no failure.
+    /// counted and is not a failure.
     #[arg(long)]
     pub no_idempotence: bool,
     /// Write in transactions, each with a batch for every partition and a group's offset. Most are
@@ -111,23 +111,23 @@ impl VerifyArgs {
         );
         ensure!(
             self.acks != AcksArg::None,
-            "--acks 0: nothing is acknowledged, so nothing is kept"
+            "--acks 0: there would be no acknowledgements to verify; use --acks all"
         );
         ensure!(
             !self.transactions || self.acks == AcksArg::All,
-            "--acks 1: a transaction waits for all"
+            "--acks 1: transactions need --acks all"
         );
         ensure!(self.rate.is_none_or(|rate| rate > 0.0), "--rate: must be positive");
         ensure!(self.inflight > 0, "--inflight: must be positive");
         ensure!(
             self.no_idempotence || self.inflight <= IDEMPOTENT_IN_FLIGHT_MAX,
-            "--inflight {}: brokers know {IDEMPOTENT_IN_FLIGHT_MAX} batches of an idempotent \
-             producer again; use --no-idempotence for more",
+            "--inflight {}: an idempotent producer can have at most {IDEMPOTENT_IN_FLIGHT_MAX} \
+             requests in flight; use --no-idempotence for more",
             self.inflight
         );
         ensure!(
             self.no_idempotence || self.acks == AcksArg::All,
-            "--acks 1: an idempotent producer waits for all; use --no-idempotence"
+            "--acks 1: an idempotent producer needs --acks all; or add --no-idempotence"
         );
         Ok(())
     }

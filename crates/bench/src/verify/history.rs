@@ -65,8 +65,13 @@ impl Span {
 
     /// Returns the sub-span that holds the given record numbers.
     pub fn part(&self, numbers: Range<i64>) -> Span {
-        assert!(self.number <= numbers.start && numbers.end <= self.numbers().end, "a part of it");
-        let count = u32::try_from(numbers.end - numbers.start).expect("no more than the whole");
+        assert!(
+            self.number <= numbers.start && numbers.end <= self.numbers().end,
+            "records {numbers:?} are outside the batch's range {:?}",
+            self.numbers()
+        );
+        let count =
+            u32::try_from(numbers.end - numbers.start).expect("the record count must fit in u32");
         let offset = self.offset + numbers.start - self.number;
         Span { offset, number: numbers.start, producer: self.producer, count }
     }

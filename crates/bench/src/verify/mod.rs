@@ -63,7 +63,7 @@ pub fn run(args: VerifyArgs) -> Result<ExitCode> {
 pub fn verify(args: VerifyArgs) -> Result<Verdict> {
     args.check()?;
     report_output::check(&[&args.report])?;
-    tidelog_net::limits::raise_open_files();
+    tidelog_base::open_files::raise_open_files();
     runtime()?.block_on(run_rounds(&Rc::new(args)))
 }
 

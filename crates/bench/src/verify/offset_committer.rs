@@ -64,7 +64,11 @@ impl Committer {
                 if !self.was_served() {
                     // Not a failure: a single broker may require three replicas for its offsets
                     // topic, or an ACL may deny access.
-                    load.record_retry(&error.context(format!("group {group} was never served")));
+                    load.record_retry(
+                        &error.context(format!(
+                            "the coordinator of group {group} was never available"
+                        )),
+                    );
                     break;
                 }
                 load.record_problem(format!(

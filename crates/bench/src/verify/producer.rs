@@ -181,8 +181,9 @@ impl Producer {
             let until = until.map_or(deadline, |due| due.min(deadline));
             match timeout_at(until.into(), session.receive()).await {
                 Ok(frames) => {
-                    for frame in
-                        frames.map_err(ClientError::from).context("the connection is lost")?
+                    for frame in frames
+                        .map_err(ClientError::from)
+                        .context("the connection to the broker was lost")?
                     {
                         self.handle_response(session, frame)?;
                     }
@@ -215,7 +216,7 @@ impl Producer {
 
     fn next_batch(&mut self, now: Instant) -> PendingBatch {
         let args = &self.load.args;
-        let identity = self.identity.expect("a connection comes after an identity");
+        let identity = self.identity.expect("a connected producer must be initialized");
         let sequence = if identity == ProducerIdAndEpoch::NONE { -1 } else { self.next_sequence };
         let first = RecordId { producer: self.number, number: self.next_number };
         let (partition, is_transactional) = (self.partition, false);
@@ -229,7 +230,10 @@ impl Producer {
     }
 
     fn handle_response(&mut self, session: &mut LeaderConnection, frame: Bytes) -> Result<()> {
-        let request = session.in_flight.pop_front().context("a response without a request")?;
+        let request = session
+            .in_flight
+            .pop_front()
+            .context("the broker sent a response with no request in flight")?;
         // If the response cannot be parsed, the batch may have been written, so the request stays
         // in flight.
         let read = parse_response(frame, request.correlation_id);
@@ -254,7 +258,7 @@ impl Producer {
             self.last_progress = Instant::now();
             let index = self.pending.iter().position(|pending| pending.first == request.first);
             let pending = index.and_then(|index| self.pending.remove(index));
-            self.finish(&pending.expect("it was there a line ago"));
+            self.finish(&pending.expect("a completed batch must be in flight"));
         } else if session.first_error.is_none() {
             session.first_error = Some(code);
         }
@@ -296,7 +300,7 @@ impl Producer {
 
     fn pending_mut(&mut self, first: RecordId) -> Result<&mut PendingBatch> {
         let mut pending = self.pending.iter_mut();
-        pending.find(|pending| pending.first == first).context("a batch that is answered twice")
+        pending.find(|pending| pending.first == first).context("a batch got two responses")
     }
 }
 

@@ -57,13 +57,14 @@ pub(super) fn read(partition: i32, key: &[u8], value: &[u8]) -> Option<RecordId>
 
 fn put_key(text: &mut Vec<u8>, value: RecordId) {
     text.clear();
-    write!(text, "{}-{}", value.producer, value.key()).expect("memory takes all");
+    write!(text, "{}-{}", value.producer, value.key()).expect("writing to memory must not fail");
 }
 
 fn put_value(text: &mut Vec<u8>, partition: i32, value: RecordId) {
     text.clear();
     let (producer, key, sequence) = (value.producer, value.key(), value.sequence());
-    write!(text, "{partition} {producer} {key} {sequence} ").expect("memory takes all");
+    write!(text, "{partition} {producer} {key} {sequence} ")
+        .expect("writing to memory must not fail");
 }
 
 #[cfg(test)]

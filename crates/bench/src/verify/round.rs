@@ -291,7 +291,9 @@ async fn read_again(load: &Rc<RoundContext>, history: &mut History) -> Result<()
             Ok((partition, reading)) => {
                 history.partitions.entry(partition).or_default().readings.push(reading);
             }
-            Err(error) => load.record_problem(format!("cannot read everything again: {error:#}")),
+            Err(error) => {
+                load.record_problem(format!("the final read of the topic failed: {error:#}"))
+            }
         }
     }
     Ok(())

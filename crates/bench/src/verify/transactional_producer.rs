@@ -309,7 +309,8 @@ impl TransactionalProducer {
 
     fn record_transaction(&mut self, open: OpenTransaction, end: TransactionOutcome) {
         let OpenTransaction { start, first_number: number, offsets, reads, is_fenced } = open;
-        let count = u32::try_from(self.next_number - number).expect("at most two batches");
+        let count =
+            u32::try_from(self.next_number - number).expect("the record count must fit in u32");
         let first = RecordId { producer: self.number, number };
         let [start_ns, end_ns] = [start, Instant::now()].map(|time| self.load.nanoseconds(time));
         let mut writes = Vec::new();

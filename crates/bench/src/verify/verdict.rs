@@ -234,7 +234,9 @@ impl Verdict {
         let why = match (self.serves_offset_commits, self.args.consumers) {
             (false, _) => "the broker serves no consumer groups",
             (true, 0) => "there are no consumers",
-            (true, _) if offset_commits + offset_fetches == 0 => "no group was ever served",
+            (true, _) if offset_commits + offset_fetches == 0 => {
+                "no group coordinator was ever available"
+            }
             (true, _) => {
                 return format!(
                     "{offset_commits} offset commits acknowledged, committed offsets fetched \
@@ -294,7 +296,7 @@ impl fmt::Display for Verdict {
         writeln!(
             f,
             "{acknowledged_records} records acknowledged, {refused_records} refused, \
-             {unknown_records} without a final answer"
+             {unknown_records} without a final response"
         )?;
         if self.args.transactions {
             writeln!(f, "{}", self.transactions())?;

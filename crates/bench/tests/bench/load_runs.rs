@@ -279,7 +279,7 @@ fn the_report_shows_the_actual_topic_not_the_requested_one() {
     assert_eq!((report.settings["partitions"].as_str(), report.runs[0].partitions), ("2", 2));
     for flag in ["--partitions 8", "--replication-factor 3"] {
         let error = try_run(&format!("{load} {flag}")).expect_err(flag).to_string();
-        assert!(error.starts_with(&format!("{flag}: topic bench is there and has")), "{error}");
+        assert!(error.starts_with(&format!("{flag}: topic bench exists and has")), "{error}");
     }
 }
 
@@ -414,7 +414,7 @@ fn a_failed_topic_deletion_keeps_the_result() {
     };
     let run = stretch(attempt, |run| requests(run, Operation::Produce) > 0);
     assert!(produced(&run).requests > 0, "{run:?}");
-    let expected = "topic t is left behind: cannot delete topic t, which was created here: \
+    let expected = "topic t is left behind: cannot delete topic t, which this run created: \
                     TOPIC_DELETION_DISABLED";
     assert_eq!(run.problems, [expected]);
 }
@@ -493,17 +493,17 @@ fn invalid_arguments_fail_immediately() {
     for (flags, message) in [
         (
             "--bootstrap-servers 127.0.0.1:1",
-            "no broker answers at 127.0.0.1:1 (--bootstrap-servers): no connection to the broker",
+            "no broker responds at 127.0.0.1:1 (--bootstrap-servers): no connection to the broker",
         ),
         ("--inflight 0", "--inflight 0: at least 1 is needed"),
-        ("--connections 3 --concurrency 2", "--connections 3: there are only 2 client loops"),
+        ("--connections 3 --concurrency 2", "--connections 3: there are only 2 clients"),
         ("--topics 0", "--topics 0: at least 1 is needed"),
         ("--topics 2 --mode metadata", "--topics with --mode metadata"),
         ("--partitions-per-request 2 --mode consume", "--partitions-per-request needs --mode"),
         ("--partitions-per-request 2 --key-distribution zipf", "--partitions-per-request with"),
         ("--backlog 1s", "--backlog needs --mode produce-consume"),
         ("--backlog 10s --mode produce-consume", "--backlog must be shorter than --duration"),
-        ("--rate 0", "--rate 0: expected requests a second"),
+        ("--rate 0", "--rate 0: expected requests per second"),
         ("--duration 0s", "--duration 0: there is nothing to measure"),
     ] {
         let failure = try_run(flags).expect_err(flags);
@@ -585,7 +585,7 @@ fn a_transactional_load_that_cannot_run_as_requested_is_refused() {
         (Fault::None, "--transaction-version 1", "--transaction-version needs --mode transactions"),
         (Fault::None, "--mode transactions --rate 5", "--rate with --mode transactions"),
         (Fault::None, "--mode transactions --transaction-version 2", "transaction.version is 0"),
-        (Fault::NoTransactions, "--mode transactions", "transactions: this broker has none"),
+        (Fault::NoTransactions, "--mode transactions", "transactions: this broker doesn't support"),
     ] {
         let error = try_run(&format!("{} {flags}", broker(fault))).expect_err("no load");
         assert!(format!("{error:#}").contains(expected), "{flags}: {error:#}");

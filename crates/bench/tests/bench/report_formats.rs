@@ -14,7 +14,7 @@ use tidelog_bench::report::{
 
 /// Builds a two-second run in which each request has 100 records of 100 bytes.
 fn run(concurrency: u32, requests: u64, p99: f64) -> Run {
-    let mut latencies = Histogram::<u64>::new(3).expect("lawful bounds");
+    let mut latencies = Histogram::<u64>::new(3).expect("valid bounds");
     latencies.record_n((p99 * 500.0) as u64, requests - requests / 50).expect("in bounds");
     latencies.record_n((p99 * 1000.0) as u64, requests / 50).expect("in bounds");
     let mut bytes = Vec::new();
@@ -206,12 +206,12 @@ B|64|25,000|2,500,000|238|12.8|12.5|12.5|25.0|25.0|25.0|0|10.0";
     let expected = [
         "Throughput",
         "99th percentile of latency",
-        "p99 against throughputRight and down is better. Beside the points: clients.",
-        "Broker CPU for a request",
-        "Throughput over timeAbove each part: its clients.",
-        "Latency over timeDashed: p50. Above each part: its clients.",
+        "p99 against throughputLower right is better. Labels show the number of clients.",
+        "Broker CPU per request",
+        "Throughput over timeLabels show each step's number of clients.",
+        "Latency over timeDashed: p50. Labels show each step's number of clients.",
         "Latency by percentile, 64 clients",
-        "Broker: CPUAbove each part: its clients.",
+        "Broker: CPULabels show each step's number of clients.",
     ];
     assert_eq!(titles.collect::<Vec<_>>(), expected);
 }
@@ -326,7 +326,7 @@ fn a_durability_difference_is_noted_unless_a_report_lacks_the_data() {
         comparison.notes
     };
     let expected = [
-        "what was acknowledged was not kept alike: synced, and now in the page cache",
+        "the durability of acknowledged records differs: synced, and now in the page cache",
         "the brokers' file systems differ: ext4, and now tmpfs",
     ];
     assert_eq!(notes(Some(synced.clone()), Some(cached)), expected);
@@ -351,7 +351,7 @@ fn more_latency_or_processor_time_is_worse_and_less_is_better() {
 | 8       | produce   | p50 ms                |   1.00 |   1.25 | +25.0% |  0.0% | worse, over 10% |
 | 8       | produce   | p99 ms                |   2.00 |   2.50 | +25.0% |  0.0% | worse, over 10% |
 | 8       | produce   | broker CPU µs/request |   10.0 |   5.00 | -50.0% |  0.0% | better          |
-note: where a step was run once, its noise is that of the run's thirds: several rounds tell more
+note: for a single run, noise is estimated from its thirds: repeat the steps for a better estimate
 ";
     assert_eq!(Comparison::of(&base, &new).unwrap().to_text(Some(0.1)), expected);
 }

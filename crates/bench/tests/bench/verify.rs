@@ -171,7 +171,7 @@ fn a_transaction_waits_for_all_replicas() {
     let arguments = "verify --transactions --acks 1";
     let arguments = Cli::parse_from(arguments.split_whitespace()).verify;
     let failure = verify(arguments).expect_err("nothing is promised").to_string();
-    assert_eq!(failure, "--acks 1: a transaction waits for all");
+    assert_eq!(failure, "--acks 1: transactions need --acks all");
 }
 
 #[test]
@@ -180,7 +180,7 @@ fn the_transactions_flag_fails_if_the_broker_lacks_support() {
     let arguments = format!("verify --bootstrap-servers {address} --transactions");
     let arguments = Cli::parse_from(arguments.split_whitespace()).verify;
     let failure = format!("{:#}", verify(arguments).expect_err("nothing to verify"));
-    assert!(failure.contains("--transactions: this broker has none"), "{failure}");
+    assert!(failure.contains("--transactions: this broker doesn't support"), "{failure}");
     assert_eq!(mock.creations(), 0, "no topic is left behind");
 }
 

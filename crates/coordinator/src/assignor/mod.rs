@@ -54,7 +54,7 @@ impl Assignor {
 
     /// Returns each member's target, in the order of the members.
     pub(crate) fn assign(self, group: &GroupSpec<'_>) -> Vec<Partitions> {
-        assert!(group.topics.is_sorted(), "topics are found by binary search");
+        assert!(group.topics.is_sorted(), "the assignor's topic list is not sorted");
         match self {
             Assignor::Uniform => uniform::assign(group),
             Assignor::Range => assign_each_topic(group, |rank, members, partitions| {

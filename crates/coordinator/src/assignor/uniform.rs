@@ -111,8 +111,12 @@ impl<'a> AssignmentBuilder<'a> {
     }
 
     fn take(&mut self, member: usize, topic: usize) -> i32 {
-        let partitions = self.owned[member].get_mut(&topic).expect("the donor has this topic");
-        let partition = partitions.pop().expect("empty topics are removed");
+        let partitions = self.owned[member]
+            .get_mut(&topic)
+            .expect("a member that gives up a partition must own one of that topic");
+        let partition = partitions
+            .pop()
+            .expect("a member that gives up a partition must own one of that topic");
         if partitions.is_empty() {
             self.owned[member].remove(&topic);
         }
@@ -122,7 +126,10 @@ impl<'a> AssignmentBuilder<'a> {
 
     fn set_load(&mut self, member: usize, load: usize) {
         let by_load = &mut self.by_load[self.group.members[member].subscription];
-        assert!(by_load.remove(&(self.loads[member], member)), "each member is indexed by load");
+        assert!(
+            by_load.remove(&(self.loads[member], member)),
+            "group member {member} is missing from the assignor's load index"
+        );
         by_load.insert((load, member));
         self.loads[member] = load;
     }

@@ -85,7 +85,7 @@ impl Group {
                 self.begin_rebalance(*at_ms, *deadline, *initial);
             }
             GroupChange::RebalanceExtended { deadline, initial } => {
-                assert!(self.is_preparing(), "only a rebalance under way is extended");
+                assert!(self.is_preparing(), "the join timeout was extended outside a rebalance");
                 self.set_state(GroupState::PreparingRebalance { initial: *initial }, self.state_ms);
                 self.set_timer(Timer::Rebalance, Some(*deadline));
             }
@@ -107,15 +107,21 @@ impl Group {
     }
 
     fn add_pending_member(&mut self, member_id: &Arc<str>, until: Duration) {
-        assert!(!self.members.contains_key(member_id), "a member has an id already");
+        assert!(
+            !self.members.contains_key(member_id),
+            "pending member {member_id:?} is already in the group"
+        );
         let before = self.pending_members.insert(member_id.clone(), until);
-        assert!(before.is_none(), "an id is given once");
+        assert!(before.is_none(), "member id {member_id:?} was assigned twice");
         self.memory_bytes += PENDING_MEMBER_BYTES + member_id.len();
         self.deadlines.insert((until, Timer::PendingMember(member_id.clone())));
     }
 
     fn remove_pending_member(&mut self, member_id: &Arc<str>) {
-        let until = self.pending_members.remove(member_id).expect("an id that was given");
+        let until = self
+            .pending_members
+            .remove(member_id)
+            .expect("a pending member to remove must be in the group");
         self.memory_bytes -= PENDING_MEMBER_BYTES + member_id.len();
         self.deadlines.remove(&(until, Timer::PendingMember(member_id.clone())));
     }
@@ -157,10 +163,13 @@ impl Group {
     }
 
     fn begin_rebalance(&mut self, at_ms: i64, deadline: Duration, initial: Option<InitialDelay>) {
-        assert!(!self.is_preparing(), "a rebalance begins once");
+        assert!(!self.is_preparing(), "the group is already in the PreparingRebalance state");
         if self.state == GroupState::CompletingRebalance {
             self.update_all(|member| {
-                assert_eq!(member.sync, None, "a sync is answered before its generation ends");
+                assert_eq!(
+                    member.sync, None,
+                    "a SyncGroup request is pending at the end of its generation"
+                );
                 member.assignment.clear();
             });
         }
@@ -170,8 +179,12 @@ impl Group {
     }
 
     fn begin_generation(&mut self, began: &Generation) {
-        assert!(self.is_preparing(), "a generation begins at the end of a rebalance");
-        assert!(self.members.contains_key(&began.leader), "the leader is a member");
+        assert!(self.is_preparing(), "a group generation began outside a rebalance");
+        assert!(
+            self.members.contains_key(&began.leader),
+            "group leader {:?} is not a member",
+            began.leader
+        );
         self.generation_id = began.generation_id;
         self.protocol_name = Some(began.protocol_name.clone());
         self.leader = Some(began.leader.clone());

@@ -174,10 +174,12 @@ impl Group {
         for member in self.members.values() {
             let mut names = member.protocols.iter().map(|(name, _)| name);
             let choice = names.find(|name| self.is_common(name));
-            *votes.entry(choice.expect("members have a protocol in common")).or_default() += 1;
+            *votes
+                .entry(choice.expect("the group's members must have a protocol in common"))
+                .or_default() += 1;
         }
         let best = votes.into_iter().rev().max_by_key(|(_, votes)| *votes);
-        best.expect("a group that votes has members").0.clone()
+        best.expect("a group that selects a protocol must have members").0.clone()
     }
 
     fn is_common(&self, protocol_name: &str) -> bool {
@@ -187,7 +189,10 @@ impl Group {
     /// Sets the group to the state in a group metadata record. A member that matches the record
     /// keeps its in-memory state and only takes the assignment.
     pub(crate) fn replay(&mut self, value: Option<&GroupMetadataValue>) {
-        assert_eq!(self.joins_waiting, 0, "nobody waits for what the log has decided");
+        assert_eq!(
+            self.joins_waiting, 0,
+            "JoinGroup requests are pending while the group's record is replayed"
+        );
         let Some(value) = value else {
             *self = Group::default();
             return;
@@ -250,26 +255,32 @@ impl Group {
         let member_id = member.member_id.clone();
         if let Some(instance_id) = &member.group_instance_id {
             let before = self.static_members.insert(instance_id.clone(), member_id.clone());
-            assert_eq!(before, None, "an instance id belongs to one member");
+            assert_eq!(before, None, "two members have the same group.instance.id");
         }
         self.leader.get_or_insert_with(|| member_id.clone());
         self.count(&member_id, &MemberCounts::of(&member));
         let before = self.members.insert(member_id, member);
-        assert!(before.is_none(), "a member joins once");
+        assert!(before.is_none(), "a member was added to its group twice");
     }
 
     fn take(&mut self, member_id: &Arc<str>) -> Arc<Member> {
-        let member = self.members.remove(member_id).expect("a change names a member");
+        let member =
+            self.members.remove(member_id).expect("a member to remove must be in the group");
         if let Some(instance_id) = &member.group_instance_id {
             let owner = self.static_members.remove(instance_id);
-            assert_eq!(owner.as_ref(), Some(member_id), "an instance id belongs to its member");
+            assert_eq!(
+                owner.as_ref(),
+                Some(member_id),
+                "the group.instance.id belongs to another member"
+            );
         }
         self.discount(member_id, &MemberCounts::of(&member));
         member
     }
 
     fn update(&mut self, member_id: &Arc<str>, change: impl FnOnce(&mut Member)) {
-        let member = self.members.get_mut(member_id).expect("a change names a member");
+        let member =
+            self.members.get_mut(member_id).expect("a member to update must be in the group");
         let member = Arc::make_mut(member);
         let before = MemberCounts::of(member);
         change(member);
@@ -303,7 +314,10 @@ impl Group {
         self.unsynced -= usize::from(counted.is_unsynced);
         self.memory_bytes -= counted.memory_bytes;
         for (name, _) in counted.protocols.iter() {
-            let count = self.supported.get_mut(name).expect("what was counted");
+            let count = self
+                .supported
+                .get_mut(name)
+                .expect("a member's protocol must be known to its group");
             *count -= 1;
             if *count == 0 {
                 self.supported.remove(name);
@@ -324,7 +338,9 @@ impl Group {
         let slot = match timer {
             Timer::Rebalance => &mut self.rebalance_deadline,
             Timer::Sync => &mut self.sync_deadline,
-            Timer::PendingMember(_) | Timer::Session(_) => unreachable!("members have their own"),
+            Timer::PendingMember(_) | Timer::Session(_) => {
+                unreachable!("a member's timeout was used as a group's timeout")
+            }
         };
         if let Some(before) = std::mem::replace(slot, deadline) {
             self.deadlines.remove(&(before, timer.clone()));

@@ -86,7 +86,9 @@ impl PendingOffsets {
     /// Iterates over the partitions, each with its newest offset.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&Arc<str>, i32, &OffsetCommitValue)> {
         self.partitions.iter().map(|((topic, partition), offsets)| {
-            let newest = offsets.last().expect("a partition is removed with its last offset");
+            let newest = offsets
+                .last()
+                .expect("a partition's list of pending offset commits must not be empty");
             (topic, *partition, &newest.value)
         })
     }

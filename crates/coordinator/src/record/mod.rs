@@ -136,7 +136,7 @@ pub struct MemberMetadata {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum RecordError {
     /// The bytes end too early, or a length in them leads past their end.
-    #[error("the bytes end within {field}")]
+    #[error("the record is truncated in {field}")]
     Truncated {
         /// The field being decoded.
         field: &'static str,
@@ -303,9 +303,15 @@ impl GroupMetadataValue {
         Writer::non_flexible(&mut value).nullable_string(self.protocol_name.as_deref());
         Writer::non_flexible(&mut value).nullable_string(self.leader.as_deref());
         value.put_i64(self.state_timestamp_ms.unwrap_or(-1));
-        value.put_i32(i32::try_from(self.members.len()).expect("fewer members than bytes"));
+        value.put_i32(
+            i32::try_from(self.members.len()).expect("a group's member count must fit in i32"),
+        );
         self.members.iter().for_each(|member| member.encode(&mut value));
-        assert_eq!(value.len(), self.encoded_len(), "a record is as long as it was foretold");
+        assert_eq!(
+            value.len(),
+            self.encoded_len(),
+            "the encoded group record differs from its computed size"
+        );
         value.freeze()
     }
 

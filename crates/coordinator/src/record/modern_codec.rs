@@ -75,7 +75,7 @@ pub(super) fn encode(
     let row = KEYS.iter().find(|row| (row.1, row.2) == (kind, record_type));
     let mut key = BytesMut::new();
     let mut out = Writer::non_flexible(&mut key);
-    out.raw(&row.expect("a group plans only records of its kind").0.to_be_bytes());
+    out.raw(&row.expect("a group's record type must match the group's type").0.to_be_bytes());
     out.string(group_id);
     name.inspect(|name| out.string(name));
     if let R::ShareState(id, _) = record {

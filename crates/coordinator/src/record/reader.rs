@@ -144,7 +144,7 @@ impl Reader {
             let tag = self.uvarint(FIELD)?;
             let length = i64::try_from(self.uvarint(FIELD)?)
                 .map_err(|_| RecordError::Invalid { field: FIELD })?;
-            let field = self.take(length, FIELD)?.expect("the length is not negative");
+            let field = self.take(length, FIELD)?.expect("a tagged field must not be null");
             read(tag, field);
         }
         Ok(())

@@ -21,11 +21,16 @@ impl<'a> Writer<'a> {
     }
 
     pub(crate) fn string(&mut self, text: &str) {
-        assert!(text.len() <= STRING_BYTES_MAX, "what is planned fits its record");
+        assert!(
+            text.len() <= STRING_BYTES_MAX,
+            "a string of {} bytes exceeds the record format's limit of {STRING_BYTES_MAX}",
+            text.len()
+        );
         if self.flexible {
             self.uvarint(text.len() as u64 + 1);
         } else {
-            self.into.put_i16(i16::try_from(text.len()).expect("the assertion above"));
+            self.into
+                .put_i16(i16::try_from(text.len()).expect("a string's length must fit in i16"));
         }
         self.into.put_slice(text.as_bytes());
     }
@@ -66,13 +71,13 @@ impl<'a> Writer<'a> {
 
     /// Ends a flexible struct that has no tagged fields.
     pub(crate) fn no_tags(&mut self) {
-        assert!(self.flexible, "only flexible versions have tagged fields");
+        assert!(self.flexible, "a tagged field was written in a non-flexible version");
         self.uvarint(0);
     }
 
     /// Ends a flexible struct whose only tagged field has tag 0.
     pub(crate) fn first_tag(&mut self, write: impl FnOnce(&mut Writer<'_>)) {
-        assert!(self.flexible, "only flexible versions have tagged fields");
+        assert!(self.flexible, "a tagged field was written in a non-flexible version");
         let mut field = BytesMut::new();
         write(&mut Writer::new(&mut field, true));
         [1, 0, field.len() as u64].into_iter().for_each(|number| self.uvarint(number));
@@ -83,7 +88,9 @@ impl<'a> Writer<'a> {
     fn length(&mut self, length: usize) {
         match self.flexible {
             true => self.uvarint(length as u64 + 1),
-            false => self.i32(i32::try_from(length).expect("a frame is below 2 GiB")),
+            false => {
+                self.i32(i32::try_from(length).expect("a record field must be smaller than 2 GiB"))
+            }
         }
     }
 

@@ -87,7 +87,10 @@ impl TransactionalProducers {
     /// Applies a transactional record, which opens the producer's transaction if necessary.
     pub(super) fn replay_record(&mut self, writer: ProducerIdAndEpoch, key: OffsetKey, at: Offset) {
         self.activate(writer);
-        let producer = self.producers.get_mut(&writer.id).expect("the producer was just added");
+        let producer = self
+            .producers
+            .get_mut(&writer.id)
+            .expect("the group coordinator must know the transactional producer");
         let open = producer.open.get_or_insert_with(|| {
             self.memory_bytes += OPEN_TRANSACTION_BYTES;
             Transaction { first_offset: at, keys: BTreeSet::new() }
@@ -114,15 +117,20 @@ impl TransactionalProducers {
         at: Offset,
     ) -> BTreeSet<OffsetKey> {
         self.activate(writer);
-        let producer = self.producers.get_mut(&writer.id).expect("the producer was just added");
+        let producer = self
+            .producers
+            .get_mut(&writer.id)
+            .expect("the group coordinator must know the transactional producer");
         producer.coordinator_epoch = producer.coordinator_epoch.max(coordinator_epoch);
         producer.last_marker = Some(at);
         let ended = producer.open.take();
         self.idle.insert((at, writer.id));
         if self.idle.len() > IDLE_PRODUCERS_MAX {
-            let (marker, oldest) = self.idle.pop_first().expect("the set is not empty");
-            let forgotten = self.producers.remove(&oldest).expect("an idle producer is known");
-            assert_eq!(forgotten.open, None, "an open transaction is never forgotten");
+            let (marker, oldest) =
+                self.idle.pop_first().expect("an idle producer to evict must exist");
+            let forgotten =
+                self.producers.remove(&oldest).expect("an idle producer must have state");
+            assert_eq!(forgotten.open, None, "evicted a producer with an open transaction");
             self.forgotten_marker = Some(marker);
         }
         let Some(Transaction { keys, .. }) = ended else { return BTreeSet::new() };

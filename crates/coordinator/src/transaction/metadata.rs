@@ -66,7 +66,11 @@ impl TransactionMetadata {
         version: TransactionVersion,
         now_ms: i64,
     ) -> TransactionMetadata {
-        assert!(!self.is_prepared(), "a decided transaction gets no more partitions");
+        assert!(
+            !self.is_prepared(),
+            "partitions were added to a transaction in state {:?}",
+            self.state
+        );
         TransactionMetadata {
             state: TransactionState::Ongoing,
             partitions: sorted_distinct(self.partitions.iter().chain(added).cloned().collect()),
@@ -84,7 +88,11 @@ impl TransactionMetadata {
         version: TransactionVersion,
         now_ms: i64,
     ) -> TransactionMetadata {
-        assert!(!self.is_prepared(), "a transaction is decided only once");
+        assert!(
+            !self.is_prepared(),
+            "cannot commit or abort a transaction in state {:?}",
+            self.state
+        );
         let (producer, last_producer) = match version {
             TransactionVersion::V1 => (self.producer, self.last_producer),
             TransactionVersion::V2 => (bumped(self.producer), Some(self.producer)),

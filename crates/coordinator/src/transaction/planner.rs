@@ -97,7 +97,7 @@ impl IdPlanner<'_> {
                 Ok(TransactionResponse::StaleConnection)
             }
             TransactionRequest::EndTxn(request) => self.end_txn(request).map(continue_with),
-            _ => unreachable!("only a producer's requests are planned for one id"),
+            _ => unreachable!("an admin request was handled as a transactional producer's request"),
         };
         match response {
             Ok(response) => Some(response),
@@ -278,7 +278,11 @@ impl IdPlanner<'_> {
     /// `last_producer` may continue afterwards.
     fn fence(&mut self, last_producer: Option<ProducerIdAndEpoch>) {
         let metadata = &self.entry.metadata;
-        assert_eq!(metadata.state, TransactionState::Ongoing, "only an open transaction is fenced");
+        assert_eq!(
+            metadata.state,
+            TransactionState::Ongoing,
+            "the transaction to abort for fencing is not Ongoing"
+        );
         let prepared =
             metadata.prepared(TransactionResult::Abort, TransactionVersion::V2, self.now_ms());
         self.prepare(TransactionMetadata { last_producer, ..prepared });
@@ -296,11 +300,15 @@ impl IdPlanner<'_> {
 
     fn write_markers(&mut self) {
         let metadata = &self.entry.metadata;
-        assert!(metadata.is_prepared(), "markers follow a Prepare record");
+        assert!(
+            metadata.is_prepared(),
+            "cannot write markers for a transaction in state {:?}",
+            metadata.state
+        );
         let markers = WriteMarkers {
             transactional_id: self.transactional_id.clone(),
             producer: metadata.producer,
-            result: metadata.result().expect("a Prepare state has a result"),
+            result: metadata.result().expect("a prepared transaction must be a commit or an abort"),
             version: metadata.version,
             prepared_at: self.position(),
             partitions: metadata.partitions.to_vec(),
@@ -310,10 +318,15 @@ impl IdPlanner<'_> {
 
     fn write(&mut self, metadata: TransactionMetadata) {
         let (old, new) = (self.entry.metadata.producer, metadata.producer);
-        assert!(new.id != old.id || new.epoch >= old.epoch, "a producer's epoch never falls");
+        assert!(
+            new.id != old.id || new.epoch >= old.epoch,
+            "the producer epoch decreased from {old:?} to {new:?}"
+        );
         assert!(
             !self.entry.metadata.is_prepared() || self.entry.metadata.result() == metadata.result(),
-            "a decision is final"
+            "a transaction's outcome changed from {:?} to {:?}",
+            self.entry.metadata.state,
+            metadata.state
         );
         let offset = self.builder.write(self.transactional_id.clone(), Some(metadata.clone()));
         self.entry = IdEntry::after(Some(&self.entry), metadata, offset);
@@ -348,7 +361,7 @@ impl IdPlanner<'_> {
 }
 
 fn continue_with(producer: ProducerIdAndEpoch) -> TransactionResponse {
-    assert!(!is_exhausted(producer), "a marker must be able to fence every producer");
+    assert!(!is_exhausted(producer), "a producer was given an exhausted epoch: {producer:?}");
     TransactionResponse::Producer(Ok(producer))
 }
 

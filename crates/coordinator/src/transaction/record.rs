@@ -77,7 +77,7 @@ fn by_topic(partitions: &[TopicPartition]) -> impl Iterator<Item = &[TopicPartit
 }
 
 fn encode_value(metadata: &TransactionMetadata) -> Bytes {
-    assert!(metadata.partitions.is_sorted(), "each topic's partitions are adjacent");
+    assert!(metadata.partitions.is_sorted(), "a transaction's partitions are not sorted");
     let len_max = encoded_len_max("", &metadata.partitions);
     let mut value = BytesMut::with_capacity(len_max);
     value.put_i16(VALUE_VERSION);
@@ -93,7 +93,11 @@ fn encode_value(metadata: &TransactionMetadata) -> Bytes {
     value.put_i64(metadata.update_time_ms);
     value.put_i64(metadata.start_time_ms);
     encode_tagged_fields(&mut value, metadata);
-    assert!(value.len() <= len_max, "the size limit for records relies on this bound");
+    assert!(
+        value.len() <= len_max,
+        "a transaction record has {} bytes; the computed maximum is {len_max}",
+        value.len()
+    );
     value.freeze()
 }
 

@@ -139,22 +139,37 @@ impl TransactionShard {
         match &event.0 {
             ShardChange::Record { record, offset } => self.load(record.clone(), *offset),
             ShardChange::Tracked { transactional_id, tracking } => {
-                let entry = self.remove(transactional_id).expect("a tracked id exists");
-                assert!(entry.metadata.is_unfinished(), "a tracked id has a transaction");
+                let entry = self
+                    .remove(transactional_id)
+                    .expect("the transactional id must be known to the coordinator");
+                assert!(
+                    entry.metadata.is_unfinished(),
+                    "transactional id {transactional_id:?} has no unfinished transaction"
+                );
                 let entry = IdEntry { tracking: Some(*tracking), ..entry };
                 self.insert(transactional_id.clone(), entry);
             }
             ShardChange::Held(held) => {
-                assert!(self.held.len() < HELD_MAX, "held requests are bounded");
+                assert!(
+                    self.held.len() < HELD_MAX,
+                    "delayed transaction requests exceed the limit of {HELD_MAX}"
+                );
                 let previous = self.held.back().map(|previous| previous.deadline);
-                assert!(previous <= Some(held.deadline), "the monotonic clock never goes back");
+                assert!(
+                    previous <= Some(held.deadline),
+                    "a delayed transaction request has deadline {:?}, before its predecessor's \
+                     {previous:?}",
+                    held.deadline
+                );
                 self.memory_bytes += held.reserved_bytes();
                 self.held.push_back(held.clone());
             }
             ShardChange::Released(id) => {
                 let index = self.held.iter().position(|held| held.id == *id);
                 let held = index.and_then(|index| self.held.remove(index));
-                self.memory_bytes -= held.expect("a released request was held").reserved_bytes();
+                self.memory_bytes -= held
+                    .expect("a delayed transaction request to resume must be in the queue")
+                    .reserved_bytes();
             }
             ShardChange::Swept { up_to, next } => self.sweep = Some((*next, up_to.clone())),
         }
@@ -175,7 +190,9 @@ impl TransactionShard {
     pub fn plan_loaded(&self, now: Now, position: CoordinatorPosition) -> TransactionPlan {
         let mut builder = PlanBuilder::new(now, position);
         for (_, transactional_id) in &self.unfinished {
-            self.planner(&mut builder, transactional_id).expect("an indexed id exists").resume();
+            self.planner(&mut builder, transactional_id)
+                .expect("the transactional id must be known to the coordinator")
+                .resume();
         }
         let next = now.elapsed + self.settings.id_expiration_check_interval;
         builder.change(ShardChange::Swept { up_to: None, next });
@@ -202,7 +219,9 @@ impl TransactionShard {
         }
         let due = self.deadlines.iter().take_while(|(deadline, _)| *deadline <= now.elapsed);
         for (_, transactional_id) in due.take(TIMED_OUT_MAX) {
-            self.planner(&mut builder, transactional_id).expect("an indexed id exists").time_out();
+            self.planner(&mut builder, transactional_id)
+                .expect("the transactional id must be known to the coordinator")
+                .time_out();
         }
         if let Some((_, after)) = self.sweep.as_ref().filter(|(next, _)| *next <= now.elapsed) {
             self.plan_sweep(&mut builder, after.as_deref());
@@ -368,7 +387,7 @@ impl TransactionShard {
         }
         self.memory_bytes += id_bytes(&transactional_id) + entry.metadata.transaction_bytes();
         let replaced = self.ids.insert(transactional_id, entry);
-        assert!(replaced.is_none(), "an id is removed before it is inserted again");
+        assert!(replaced.is_none(), "a transactional id was inserted twice");
     }
 
     /// Reverses [`TransactionShard::insert`].

@@ -76,7 +76,11 @@ impl PlanningJob {
         let goal = if lacks_sizes { Goal::Required } else { self.goal };
         let plan = tidelog_balancer::plan(&self.layout(usage), goal);
         let planned = |Move { topic, partition, to, .. }| {
-            let topic = self.image.topics().get(&topic).expect("the layout is of this image");
+            let topic = self
+                .image
+                .topics()
+                .get(&topic)
+                .expect("a topic to balance must be in the metadata");
             PlannedMove { topic: Arc::clone(topic), partition, target: to }
         };
         let moves = plan.moves.into_iter().map(planned).collect();
@@ -143,7 +147,9 @@ impl PlannedMove {
     }
 
     fn before(&self) -> &PartitionRegistration {
-        self.topic.partition(self.partition).expect("the layout is of this topic")
+        self.topic
+            .partition(self.partition)
+            .expect("a partition to balance must be in the metadata")
     }
 }
 

@@ -247,7 +247,8 @@ impl Controller {
         }
         if request.broker_id.0 < 0 || request.incarnation_id.is_zero() {
             return Err(ControllerError::InvalidRequest(format!(
-                "A broker has an id of at least 0 and an incarnation, not {} and {}.",
+                "A broker registration needs a non-negative id and a non-zero incarnation id, but \
+                 got {} and {}.",
                 request.broker_id, request.incarnation_id
             )));
         }
@@ -269,7 +270,7 @@ impl Controller {
             let (age, remedy) = if level > max {
                 ("old", "Upgrade that node.")
             } else if level < min {
-                ("new", "Upgrade the others first, then raise the level.")
+                ("new", "Upgrade the other nodes first, then raise the level.")
             } else {
                 continue;
             };

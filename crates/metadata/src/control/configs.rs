@@ -93,7 +93,7 @@ impl Controller {
         let mut response = Vec::new();
         let mut groups = None;
         for AlterConfigs { resource, alteration } in requests {
-            assert!(altered.insert(resource), "{resource:?} is altered twice by one request");
+            assert!(altered.insert(resource), "one request alters the configs of {resource} twice");
             response.push(self.alter(resource, alteration).and_then(|mut planned| {
                 self.check_placement_settings(&records, &planned)?;
                 self.count_group(resource, &mut groups)?;
@@ -219,7 +219,9 @@ impl Controller {
                 check_is_list(property, "SUBTRACT")?;
                 subtract(&present(), words)
             }
-            ConfigOperation::Delete => unreachable!("what is deleted has no value"),
+            ConfigOperation::Delete => {
+                unreachable!("a DELETE config operation has no value to compute")
+            }
         };
         match resource {
             ConfigResource::Topic(_) => check_topic_config(key, &value)?,
@@ -257,7 +259,7 @@ impl Controller {
                 let property = TopicSettings::property(key)
                     .ok_or_else(|| unknown(key, TopicSettings::PROPERTIES))?;
                 let default = self.config.topic_defaults.get(key);
-                Ok((property, default.expect("a topic's setting has a value")))
+                Ok((property, default.expect("a topic config must have a default value")))
             }
             ConfigResource::Group(_) => {
                 let property = GroupConfig::PROPERTIES.iter().find(|property| property.key == key);
@@ -317,7 +319,7 @@ fn altered(set: &BTreeMap<String, String>, records: &[MetadataRecord]) -> BTreeM
             MetadataRecord::Config { key, value: None, .. } => {
                 set.remove(key);
             }
-            other => unreachable!("a setting is altered by {other:?}"),
+            other => unreachable!("unexpected record in a config change: {other:?}"),
         }
     }
     set
@@ -404,7 +406,8 @@ pub(super) fn check_topic_configs(
             )));
         };
         check_topic_config(key, value)?;
-        let property = TopicSettings::property(key).expect("a setting that was checked");
+        let property =
+            TopicSettings::property(key).expect("a validated topic config must have a definition");
         checked.insert(key.clone(), property.canonical(value));
     }
     Ok(checked)
@@ -427,7 +430,7 @@ fn check_length(key: &str, value: &str) -> Result<(), ControllerError> {
     match value.len() {
         ..=VALUE_BYTES_MAX => Ok(()),
         bytes => Err(ControllerError::InvalidConfig(format!(
-            "{key}: a value has at most {VALUE_BYTES_MAX} bytes, not {bytes}"
+            "{key}: the value has {bytes} bytes; the limit is {VALUE_BYTES_MAX}"
         ))),
     }
 }

@@ -109,7 +109,10 @@ impl Controller {
     /// settings.
     pub(super) fn decommission_records(&self, broker: &BrokerRegistration) -> Vec<MetadataRecord> {
         let (broker_id, broker_epoch) = (broker.broker_id, broker.broker_epoch);
-        assert!(self.image.is_drained(broker_id), "broker {broker_id} is removed with replicas");
+        assert!(
+            self.image.is_drained(broker_id),
+            "cannot remove broker {broker_id}: it still has replicas"
+        );
         let resource = ConfigResource::Broker(Some(broker_id));
         let keys = self.image.configs().get(&resource).into_iter().flat_map(|set| set.keys());
         let deleted = keys.map(|key| MetadataRecord::Config {

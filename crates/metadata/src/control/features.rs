@@ -137,7 +137,7 @@ impl Controller {
     /// Plans the first records of a new cluster: its feature levels, then its id. Plans nothing if
     /// the cluster already has an id.
     pub fn bootstrap(&self, cluster_id: Uuid) -> ControllerResult<()> {
-        assert!(!cluster_id.is_zero(), "the wire's \"no id\" cannot be a cluster's");
+        assert!(!cluster_id.is_zero(), "the cluster id is zero");
         if self.image.cluster().cluster_id().is_some() {
             return ControllerResult::unchanged(());
         }
@@ -162,7 +162,7 @@ impl Controller {
         for update in updates {
             let checked = match names.insert(update.name.as_str()) {
                 true => self.check_update(update),
-                false => Err("It was named twice.".to_owned()),
+                false => Err("The request names the feature twice.".to_owned()),
             };
             if let Err(reason) = checked {
                 let FeatureUpdate { name, level, .. } = update;
@@ -188,7 +188,10 @@ impl Controller {
         &self,
         records: Vec<MetadataRecord>,
     ) -> Result<Vec<MetadataRecord>, ControllerError> {
-        assert!(records.iter().all(MetadataRecord::is_security_record));
+        assert!(
+            records.iter().all(MetadataRecord::is_security_record),
+            "expected only user, ACL and quota records"
+        );
         self.behind_feature(SECURITY_FEATURE, "Users, ACLs and quotas", records)
     }
 
@@ -353,7 +356,7 @@ mod tests {
         assert_eq!(planned.records, [level(1)]);
         assert_eq!(test.play(planned), Ok(()));
 
-        test.join(2, 1, 0).expect("a lawful registration");
+        test.join(2, 1, 0).expect("a valid registration");
         assert!(!check(&test, UpgradeType::Upgrade), "downwards");
         assert!(!check(&test, UpgradeType::UnsafeDowngrade), "a cluster stays one");
     }

@@ -25,7 +25,11 @@ impl Controller {
         if let Err(error) = self.check_broker_epoch(broker_id, broker_epoch) {
             return ControllerResult::unchanged(Err(error));
         }
-        let broker = self.image.cluster().broker(broker_id).expect("its epoch was checked");
+        let broker = self
+            .image
+            .cluster()
+            .broker(broker_id)
+            .expect("a broker with a valid epoch must be registered");
         if broker.fenced == fenced {
             return ControllerResult::unchanged(Ok(()));
         }
@@ -99,7 +103,7 @@ impl Controller {
         if !broker.fenced {
             return rejected(ControllerError::InvalidRequest(format!(
                 "Broker {broker_id} is alive. Stop it first; it can be unregistered once the \
-                 cluster has noticed."
+                 controller has fenced it."
             )));
         }
         let (only_here, elsewhere): (Vec<_>, Vec<_>) =
@@ -168,7 +172,7 @@ mod tests {
     fn three_brokers() -> ControllerTest {
         let mut test = ControllerTest::with_brokers(1);
         for broker_id in [2, 3] {
-            test.join(broker_id, 1, 0).expect("a lawful registration");
+            test.join(broker_id, 1, 0).expect("a valid registration");
             test.unfence(broker_id).expect("its present registration");
         }
         test
@@ -263,8 +267,8 @@ mod tests {
             assert_eq!(planned.records, []);
             planned.response.expect_err("a refusal")
         };
-        let alive = "Broker 2 is alive. Stop it first; it can be unregistered once the cluster has \
-                     noticed.";
+        let alive = "Broker 2 is alive. Stop it first; it can be unregistered once the controller \
+                     has fenced it.";
         assert_eq!(rejection(&test, 2).to_string(), alive);
         assert_eq!(rejection(&test, 9).error_code(), ErrorCode::BrokerIdNotRegistered);
         test.fence(2).expect("its present registration");

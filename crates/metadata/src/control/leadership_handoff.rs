@@ -23,7 +23,11 @@ impl Controller {
         if let Err(error) = self.check_broker_epoch(broker_id, broker_epoch) {
             return ControllerResult::unchanged(Err(error));
         }
-        let broker = self.image.cluster().broker(broker_id).expect("its epoch was checked");
+        let broker = self
+            .image
+            .cluster()
+            .broker(broker_id)
+            .expect("a broker with a valid epoch must be registered");
         let (mut records, still_led) = self.move_leaderships(broker_id, BrokerEvent::StateChanged);
         if !broker.in_controlled_shutdown {
             records.push(MetadataRecord::BrokerChange {
@@ -91,7 +95,7 @@ mod tests {
     #[test]
     fn a_broker_with_a_full_disk_keeps_only_leaderships_that_cannot_move() {
         let mut test = ControllerTest::with_brokers(1);
-        test.join(2, 1, 0).expect("a lawful registration");
+        test.join(2, 1, 0).expect("a valid registration");
         test.unfence(2).expect("its present registration");
         test.create(&[topic("copied", 4, 2), topic("single", 4, 1)]);
         let epoch = test.image.cluster().broker(BrokerId(2)).expect("registered").broker_epoch;

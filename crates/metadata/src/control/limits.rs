@@ -48,7 +48,8 @@ impl Controller {
         for (_, state) in internal.flat_map(|topic| topic.partitions()) {
             partitions -= 1;
             for id in &state.replicas {
-                *replicas.get_mut(id).expect("every replica is counted") -= 1;
+                *replicas.get_mut(id).expect("a broker with replicas must have a replica count") -=
+                    1;
             }
         }
         Usage { limits, partitions, replicas }

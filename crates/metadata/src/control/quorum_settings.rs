@@ -34,7 +34,7 @@ impl Controller {
 
     /// Plans a cluster-wide Raft tick length. A single node keeps its own setting.
     pub fn set_tick_length(&self, tick_ms: u32) -> ControllerResult<()> {
-        assert!(tick_ms > 0, "a tick takes time");
+        assert!(tick_ms > 0, "the Raft tick interval is 0 ms");
         if !self.is_cluster() || self.image.cluster().tick_ms() == Some(tick_ms) {
             return ControllerResult::unchanged(());
         }
@@ -79,7 +79,7 @@ impl Controller {
         }
         let directories: Vec<_> = broker.directories.iter().map(ToString::to_string).collect();
         Err(ControllerError::VoterNotFound(format!(
-            "Broker {broker_id} has the directory {}, not {directory_id}.",
+            "Broker {broker_id} has directory id {}, not {directory_id}.",
             directories.join(", ")
         )))
     }
@@ -98,8 +98,8 @@ mod tests {
     #[test]
     fn a_removed_voter_votes_only_after_it_was_added_again() {
         let mut test = ControllerTest::with_brokers(1);
-        test.join(2, 1, 0).expect("a lawful registration");
-        test.join(3, 1, 0).expect("a lawful registration");
+        test.join(2, 1, 0).expect("a valid registration");
+        test.join(3, 1, 0).expect("a valid registration");
         assert_eq!(voters(&test), [1, 2, 3]);
         let planned = test.controller.remove_voter(BrokerId(2), directory(2, 0));
         test.play(planned).expect("others may vote");
@@ -123,7 +123,7 @@ mod tests {
             planned.response.expect_err("a refusal").to_string()
         };
         assert_eq!(remove(&test, 1, directory(1, 0)), last, "a node that is alone");
-        test.join(2, 1, 0).expect("a lawful registration");
+        test.join(2, 1, 0).expect("a valid registration");
         let planned = test.controller.remove_voter(BrokerId(2), directory(2, 0));
         test.play(planned).expect("another may vote");
         assert_eq!(remove(&test, 1, directory(1, 0)), last);
@@ -137,7 +137,7 @@ mod tests {
     fn the_tick_length_is_stored_only_in_a_multi_node_cluster() {
         let mut test = ControllerTest::with_brokers(1);
         assert_eq!(test.controller.set_tick_length(20).records, []);
-        test.join(2, 1, 0).expect("a lawful registration");
+        test.join(2, 1, 0).expect("a valid registration");
         for (tick_ms, records) in [(20, 1), (20, 0), (40, 1)] {
             let planned = test.controller.set_tick_length(tick_ms);
             assert_eq!(planned.records.len(), records);

@@ -76,7 +76,7 @@ impl Controller {
         users: &[AlterScramCredential],
         salt_secret: SaltSecret,
     ) -> Result<Vec<MetadataRecord>, ControllerError> {
-        assert!(self.accepts_initial_users(), "the caller checks this first");
+        assert!(self.accepts_initial_users(), "initial SCRAM users can no longer be created");
         let mut room = CREDENTIALS_MAX;
         let records = users.iter().map(|user| self.plan_credential(user, &mut room));
         self.with_salt_secret(records.collect::<Result<_, _>>()?, salt_secret)
@@ -123,7 +123,10 @@ impl Controller {
         salt_secret: SaltSecret,
     ) -> Result<Vec<MetadataRecord>, ControllerError> {
         if !records.is_empty() && self.image.scram().salt_secret().is_none() {
-            assert!(self.image.scram().iter().next().is_none(), "a credential without the secret");
+            assert!(
+                self.image.scram().iter().next().is_none(),
+                "SCRAM credentials exist without a salt secret"
+            );
             records.insert(0, MetadataRecord::SaltSecret(salt_secret));
         }
         self.behind_security_feature(records)

@@ -130,7 +130,10 @@ impl AclIndex {
                     rest = bound[..common].split_last().map(|(_, shorter)| shorter);
                     return Some(acls.as_slice());
                 }
-                assert!(common < bound.len(), "the search for prefixes makes no progress");
+                assert!(
+                    common < bound.len(),
+                    "the search for prefixed ACLs is stuck at prefix length {common}"
+                );
                 rest = Some(&bound[..common]);
             }
         })
@@ -138,14 +141,14 @@ impl AclIndex {
 
     fn insert(&mut self, key: &str, acl: Arc<Acl>) {
         let acls = Arc::make_mut(&mut self.0).entry(key.as_bytes().into()).or_default();
-        let position = search(acls, &acl).expect_err("the indexes hold the same ACLs");
+        let position = search(acls, &acl).expect_err("an ACL must be in every ACL index");
         Arc::make_mut(acls).insert(position, acl);
     }
 
     fn remove(&mut self, key: &str, acl: &Acl) {
         let lists = Arc::make_mut(&mut self.0);
-        let acls = lists.get_mut(key.as_bytes()).expect("the indexes hold the same keys");
-        let position = search(acls, acl).expect("the indexes hold the same ACLs");
+        let acls = lists.get_mut(key.as_bytes()).expect("an ACL's key must be in the ACL index");
+        let position = search(acls, acl).expect("an ACL must be in every ACL index");
         Arc::make_mut(acls).remove(position);
         if acls.is_empty() {
             lists.remove(key.as_bytes());
@@ -158,5 +161,8 @@ fn search(acls: &[Arc<Acl>], acl: &Acl) -> Result<usize, usize> {
 }
 
 fn slot(resource_type: ResourceType) -> usize {
-    ResourceType::ALL.iter().position(|other| *other == resource_type).expect("ALL has every type")
+    ResourceType::ALL
+        .iter()
+        .position(|other| *other == resource_type)
+        .expect("the ACL resource type must be known")
 }

@@ -111,7 +111,8 @@ impl ClusterImage {
     pub(super) fn replay_cluster_id(&mut self, cluster_id: Uuid) {
         assert!(
             self.cluster_id.is_none_or(|existing| existing == cluster_id),
-            "a cluster keeps its id for ever"
+            "the cluster id changed from {:?} to {cluster_id}",
+            self.cluster_id
         );
         self.cluster_id = Some(cluster_id);
     }
@@ -142,7 +143,8 @@ impl ClusterImage {
         fenced: Option<bool>,
         in_controlled_shutdown: Option<bool>,
     ) {
-        let broker = self.brokers.get_mut(&id).expect("only a registered broker changes");
+        let broker =
+            self.brokers.get_mut(&id).expect("a broker in a change record must be registered");
         let broker = Arc::make_mut(broker);
         broker.fenced = fenced.unwrap_or(broker.fenced);
         broker.in_controlled_shutdown =
@@ -150,7 +152,10 @@ impl ClusterImage {
     }
 
     pub(super) fn replay_voter_rule(&mut self, id: BrokerId, may_vote: bool) {
-        assert!(self.brokers.contains_key(&id), "broker {id} got a rule without being registered");
+        assert!(
+            self.brokers.contains_key(&id),
+            "a voter setting names the unregistered broker {id}"
+        );
         match may_vote {
             true => self.barred_voters.remove(&id),
             false => self.barred_voters.insert(id),
@@ -169,7 +174,11 @@ impl ClusterImage {
     }
 
     pub(super) fn restore_next_broker_epoch(&mut self, next: i64) {
-        assert!(next >= self.next_broker_epoch, "a registered broker's epoch was never given out");
+        assert!(
+            next >= self.next_broker_epoch,
+            "the next broker epoch decreased from {:?} to {next:?}",
+            self.next_broker_epoch
+        );
         self.next_broker_epoch = next;
     }
 

@@ -44,7 +44,7 @@ impl FeaturesImage {
     }
 
     pub(super) fn replay(&mut self, name: &str, level: i16) {
-        assert!(level >= 0, "feature {name} was finalized at level {level}");
+        assert!(level >= 0, "feature {name} was finalized at the negative level {level}");
         if level == 0 {
             self.levels.remove(name);
         } else {
@@ -54,7 +54,11 @@ impl FeaturesImage {
     }
 
     pub(super) fn restore_epoch(&mut self, epoch: i64) {
-        assert!(epoch >= self.epoch, "fewer changes of features than there are features");
+        assert!(
+            epoch >= self.epoch,
+            "the finalized features epoch decreased from {} to {epoch}",
+            self.epoch
+        );
         self.epoch = epoch;
     }
 

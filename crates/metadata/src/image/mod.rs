@@ -49,7 +49,11 @@ impl MetadataImage {
     /// Applies one Raft entry, and returns the new image and the delta.
     #[must_use]
     pub fn apply(&self, records: &[MetadataRecord], index: u64) -> (MetadataImage, MetadataDelta) {
-        assert!(index > self.index, "entry {index} was applied up to {}", self.index);
+        assert!(
+            index > self.index,
+            "metadata log entry {index} is not after the last applied entry {}",
+            self.index
+        );
         let mut image = self.clone();
         let mut delta = MetadataDelta::default();
         for record in records {
@@ -65,7 +69,7 @@ impl MetadataImage {
             true => self.features.level(SECURITY_FEATURE) > 0,
             false => record.level() == 1 || record.level() <= self.features.level(METADATA_FEATURE),
         };
-        assert!(is_readable, "a record that not every node can read: {record:?}");
+        assert!(is_readable, "the finalized metadata level doesn't allow this record: {record:?}");
         match record {
             MetadataRecord::FeatureLevel { name, level } => {
                 self.features.replay(name, *level);

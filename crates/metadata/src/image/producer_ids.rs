@@ -18,7 +18,11 @@ impl ProducerIdsImage {
     }
 
     pub(super) fn replay(&mut self, next: ProducerId) {
-        assert!(next >= self.next, "producer ids would be given out twice");
+        assert!(
+            next >= self.next,
+            "the next producer id decreased from {:?} to {next:?}",
+            self.next
+        );
         self.next = next;
     }
 

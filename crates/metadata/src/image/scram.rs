@@ -51,7 +51,7 @@ impl ScramImage {
 
     pub(super) fn replay_salt_secret(&mut self, secret: SaltSecret) {
         let earlier = self.salt_secret.replace(secret);
-        assert!(earlier.is_none(), "the salt secret never changes");
+        assert!(earlier.is_none(), "the SCRAM salt secret was set twice");
     }
 
     pub(super) fn to_records(&self, records: &mut Vec<MetadataRecord>) {

@@ -121,7 +121,7 @@ mod tests {
     fn three_brokers() -> ControllerTest {
         let mut test = ControllerTest::with_brokers(1);
         for id in [2, 3] {
-            test.join(id, 1, 0).expect("a lawful registration");
+            test.join(id, 1, 0).expect("a valid registration");
             test.unfence(id).expect("its present registration");
         }
         test.create(&[topic("one", 1, 3), topic("single", 3, 1)]);
@@ -181,6 +181,6 @@ mod tests {
         assert_eq!(test.image.index(), left_behind.index());
         let restarted = registration(2, 99);
         let planned = test.controller.register_broker(&restarted, &restarted);
-        test.play(planned).expect("a lawful registration");
+        test.play(planned).expect("a valid registration");
     }
 }

@@ -81,7 +81,7 @@ impl TopicsImage {
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&Arc<TopicImage>> {
         let topic = self.topics.get(self.names.get(name)?);
-        assert!(topic.is_some(), "topic {name} has a name but no state");
+        assert!(topic.is_some(), "topic {name} is in the name index but has no metadata");
         topic
     }
 
@@ -99,16 +99,18 @@ impl TopicsImage {
 
     /// Returns all topics, ordered by name.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<TopicImage>> {
-        self.names
-            .values()
-            .map(|topic_id| self.topics.get(topic_id).expect("a topic that has a name has a state"))
+        self.names.values().map(|topic_id| {
+            self.topics.get(topic_id).expect("a topic in the name index must have metadata")
+        })
     }
 
     /// Returns the topics whose names are at or after `name`, ordered by name.
     pub fn iter_from(&self, name: &str) -> impl Iterator<Item = &Arc<TopicImage>> {
         let from_there = (Bound::Included(name), Bound::Unbounded);
         let named = self.names.range::<(Bound<&str>, Bound<&str>), str>(from_there);
-        named.map(|(_, id)| self.topics.get(id).expect("a topic that has a name has a state"))
+        named.map(|(_, id)| {
+            self.topics.get(id).expect("a topic in the name index must have metadata")
+        })
     }
 
     /// Returns the partitions with an empty ISR and ELR, where no replica is known to have all
@@ -181,16 +183,22 @@ impl TopicsImage {
         registration: &PartitionRegistration,
     ) {
         let topic = self.topic_mut(topic_id);
-        assert_eq!(partition, topic.partition_count(), "a topic's partitions come in order");
+        assert_eq!(
+            partition,
+            topic.partition_count(),
+            "a topic's partition records are out of order"
+        );
         assert_partition_invariants(registration);
         topic.partitions.push_back(Arc::new(registration.clone()));
         self.count(registration);
     }
 
     pub(super) fn replay_change(&mut self, change: &PartitionChange) {
-        let number = usize::try_from(change.partition).expect("partitions are counted from 0");
+        let number =
+            usize::try_from(change.partition).expect("a partition number must not be negative");
         let topic = self.topic_mut(change.topic_id);
-        let partition = topic.partitions.get_mut(number).expect("only a partition changes");
+        let partition =
+            topic.partitions.get_mut(number).expect("a partition in a change record must exist");
         let lists = [&change.replicas, &change.adding_replicas, &change.removing_replicas];
         if lists.iter().all(|list| list.is_none()) {
             return Arc::make_mut(partition).replay(change);
@@ -203,7 +211,7 @@ impl TopicsImage {
     }
 
     pub(super) fn replay_remove(&mut self, topic_id: TopicId) -> Arc<TopicImage> {
-        let topic = self.topics.remove(&topic_id).expect("only a topic is removed");
+        let topic = self.topics.remove(&topic_id).expect("a topic to delete must exist");
         self.names.remove(&topic.name);
         if let Some(key) = collision_key(&topic.name) {
             self.collision_names.remove(&key);
@@ -242,7 +250,10 @@ impl TopicsImage {
         self.partition_count -= 1;
         self.reassigning_count -= u64::from(state.is_reassigning());
         for id in &state.replicas {
-            let count = self.replica_counts.get_mut(id).expect("every replica is counted");
+            let count = self
+                .replica_counts
+                .get_mut(id)
+                .expect("a broker with replicas must have a replica count");
             *count -= 1;
             if *count == 0 {
                 self.replica_counts.remove(id);
@@ -251,7 +262,7 @@ impl TopicsImage {
     }
 
     fn topic_mut(&mut self, topic_id: TopicId) -> &mut TopicImage {
-        Arc::make_mut(self.topics.get_mut(&topic_id).expect("a partition has a topic"))
+        Arc::make_mut(self.topics.get_mut(&topic_id).expect("a partition's topic must exist"))
     }
 }
 
@@ -259,18 +270,26 @@ impl PartitionRegistration {
     fn replay(&mut self, change: &PartitionChange) {
         assert!(
             change.partition_epoch > self.partition_epoch,
-            "{}-{}: the partition epoch did not rise",
+            "{}-{}: the partition epoch did not increase",
             change.topic_id,
             change.partition
         );
         self.partition_epoch = change.partition_epoch;
         if let Some(leader_epoch) = change.leader_epoch {
-            assert!(leader_epoch > self.leader_epoch, "a leader epoch did not rise");
+            assert!(
+                leader_epoch > self.leader_epoch,
+                "new leader epoch {leader_epoch} is not above {}",
+                self.leader_epoch
+            );
             self.leader_epoch = leader_epoch;
         }
         if let Some(leader) = change.leader {
             let rose = change.leader_epoch.is_some();
-            assert!(rose || leader == self.leader, "a leader changed within its leader epoch");
+            assert!(
+                rose || leader == self.leader,
+                "the leader changed from {:?} to {leader:?} without a new leader epoch",
+                self.leader
+            );
             self.leader = leader;
         }
         replace(&mut self.replicas, &change.replicas);
@@ -295,20 +314,20 @@ fn replace<T: Clone>(field: &mut Vec<T>, change: &Option<Vec<T>>) {
 /// Asserts the invariants that every partition state must satisfy.
 fn assert_partition_invariants(partition: &PartitionRegistration) {
     let assigned = |ids: &[_]| ids.iter().all(|id| partition.replicas.contains(id));
-    assert!(!partition.replicas.is_empty(), "a partition has a replica");
-    assert!(assigned(&partition.isr), "a replica is in sync that is not assigned");
-    assert!(assigned(&partition.elr), "a replica may be elected that is not assigned");
+    assert!(!partition.replicas.is_empty(), "a partition has no replicas: {partition:?}");
+    assert!(assigned(&partition.isr), "an ISR member is not a replica: {partition:?}");
+    assert!(assigned(&partition.elr), "an ELR member is not a replica: {partition:?}");
     assert!(
         partition.leader.is_none_or(|leader| partition.isr.contains(&leader)),
-        "a leader is in sync with itself"
+        "the leader is not in the ISR: {partition:?}"
     );
     assert!(
         partition.elr.iter().all(|id| !partition.isr.contains(id)),
-        "a replica is in sync or only eligible, not both"
+        "the ISR and the ELR overlap: {partition:?}"
     );
     assert!(
         [0, partition.replicas.len()].contains(&partition.directories.len()),
-        "every replica has its directory or none has"
+        "the numbers of log directories and replicas differ: {partition:?}"
     );
 }
 

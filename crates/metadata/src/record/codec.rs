@@ -16,7 +16,7 @@ pub const RECORD_VERSION: u32 = 3;
 #[must_use]
 pub fn encode_records(records: &[MetadataRecord]) -> Bytes {
     let bytes = envelope_to_proto(records).write_to_bytes();
-    Bytes::from(bytes.expect("every required field is set, and memory does not fail to write"))
+    Bytes::from(bytes.expect("a metadata message must have all required protobuf fields"))
 }
 
 /// Decodes the records of one Raft entry.
@@ -43,7 +43,7 @@ pub(crate) fn encode_snapshot_body(body: &SnapshotBody) -> Vec<u8> {
     snapshot.set_next_broker_epoch(body.next_broker_epoch);
     snapshot.set_image(envelope_to_proto(&body.records));
     let bytes = snapshot.write_to_bytes();
-    bytes.expect("every required field is set, and memory does not fail to write")
+    bytes.expect("a metadata message must have all required protobuf fields")
 }
 
 pub(crate) fn decode_snapshot_body(bytes: &Bytes) -> Result<SnapshotBody, DecodeError> {

@@ -41,7 +41,7 @@ pub fn encode_registration(request: &RegisterBrokerRequest) -> Bytes {
         out.set_is_cordoned(true);
     }
     let bytes = out.write_to_bytes();
-    Bytes::from(bytes.expect("every required field is set, and memory does not fail to write"))
+    Bytes::from(bytes.expect("a metadata message must have all required protobuf fields"))
 }
 
 /// Decodes a registration request from an untrusted sender. Unknown fields from a later release are
@@ -86,7 +86,7 @@ fn partition_bytes(id: &TopicIdPartition) -> Bytes {
 fn read_partition(bytes: &Bytes) -> Result<TopicIdPartition, DecodeError> {
     let (topic_id, number) = bytes.split_at(bytes.len().saturating_sub(4));
     let topic_id = decode::uuid(NAME, "suspects", topic_id)?;
-    let number = number.try_into().expect("whatever follows an id has four bytes");
+    let number = number.try_into().expect("a partition number must have four bytes");
     Ok(TopicIdPartition { topic_id, partition: i32::from_be_bytes(number) })
 }
 
@@ -98,7 +98,7 @@ fn reject_groups(bytes: &Bytes, messages: &[u32]) -> Result<(), DecodeError> {
     while !stream.eof().map_err(malformed)? {
         match stream.read_tag_unpack().map_err(malformed)? {
             (_, WireTypeStartGroup | WireTypeEndGroup) => {
-                return Err(DecodeError::Malformed("it has a group".to_owned()));
+                return Err(DecodeError::Malformed("protobuf groups are not supported".to_owned()));
             }
             (field, WireTypeLengthDelimited) => {
                 let inner = stream.read_carllerche_bytes().map_err(malformed)?;
@@ -153,7 +153,7 @@ mod tests {
         let mut endpoint = vec![0xe0, 0xd4, 0x03]; // the length
         endpoint.extend(&nested);
         for bytes in [Bytes::from(nested.clone()), with_field(4 << 3 | 2, &endpoint)] {
-            let rejected = DecodeError::Malformed("it has a group".to_owned());
+            let rejected = DecodeError::Malformed("protobuf groups are not supported".to_owned());
             assert_eq!(decode_registration(&bytes), Err(rejected));
         }
     }

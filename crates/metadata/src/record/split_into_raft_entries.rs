@@ -83,7 +83,7 @@ mod tests {
     #[test]
     fn fencing_a_broker_with_many_partitions_takes_several_entries() {
         let mut test = ControllerTest::with_brokers(1);
-        test.join(2, 1, 0).expect("a lawful registration");
+        test.join(2, 1, 0).expect("a valid registration");
         test.unfence(2).expect("its present registration");
         test.create(&[topic("topic", 300, 2), topic("alone", 300, 1)]);
         let epoch = test.image.cluster().broker(BrokerId(2)).expect("registered").broker_epoch;
@@ -103,7 +103,7 @@ mod tests {
     #[test]
     fn the_next_controller_finishes_a_partly_committed_plan() {
         let mut test = ControllerTest::with_brokers(1);
-        test.join(2, 1, 0).expect("a lawful registration");
+        test.join(2, 1, 0).expect("a valid registration");
         test.unfence(2).expect("its present registration");
         test.create(&[topic("alone", 300, 1)]);
         let epoch = test.image.cluster().broker(BrokerId(2)).expect("registered").broker_epoch;

@@ -99,7 +99,7 @@ fn patch(entry: &mut Entry, attributes: i16, max_timestamp: i64) {
     assert_eq!(
         entry.batch_header().max_timestamp,
         max_timestamp,
-        "the stamp is where readers look"
+        "the batch header has the wrong max timestamp after the update"
     );
 }
 
@@ -154,7 +154,7 @@ mod tests {
         let right = batch().record(NOW_MS + 4, None, None);
         for wrong in [-1, 0, NOW_MS - 1, NOW_MS + HOUR_MS + 1, i64::MAX, i64::MIN] {
             let sent = changed(right.clone(), |header| header.max_timestamp = wrong);
-            let entry = validate(sent.clone(), &rules()).expect("the records are lawful");
+            let entry = validate(sent.clone(), &rules()).expect("the records are valid");
             assert_eq!(whole(&entry), right.clone().build(), "{wrong}");
             let records = entry.records.as_ptr();
             assert_eq!(records, sent[sent.len() - entry.records.len()..].as_ptr(), "no copy");

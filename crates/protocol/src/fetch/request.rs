@@ -80,7 +80,7 @@ impl FetchRequest {
     /// # Errors
     /// If the request is malformed or needs too much memory. The caller must close the connection.
     pub fn decode(version: i16, body: Bytes) -> Result<FetchRequest, RequestError> {
-        assert!(ApiKey::Fetch.serves(version), "the header's version was checked");
+        assert!(ApiKey::Fetch.serves(version), "unsupported Fetch version {version}");
         let mut reader = Reader::new(&body);
         let mut request = FetchRequest::decode_limits(version, &mut reader)?;
         let flexible = ApiKey::Fetch.is_flexible(version);

@@ -130,7 +130,7 @@ impl FetchResponse {
     /// doesn't have.
     #[must_use]
     pub fn encode(self, version: i16, correlation_id: i32) -> Outgoing {
-        assert!(ApiKey::Fetch.serves(version), "a version that was served is answered");
+        assert!(ApiKey::Fetch.serves(version), "unsupported Fetch version {version}");
         let flexible = ApiKey::Fetch.is_flexible(version);
         let mut out = begin_frame(ApiKey::Fetch, version, correlation_id, self.size_hint());
         let mut inserts = Vec::new();

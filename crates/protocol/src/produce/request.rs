@@ -45,7 +45,7 @@ impl ProduceRequest {
     /// # Errors
     /// If the request is malformed or needs too much memory. The caller must close the connection.
     pub fn decode(version: i16, body: Bytes) -> Result<ProduceRequest, RequestError> {
-        assert!(ApiKey::Produce.serves(version), "the header's version was checked");
+        assert!(ApiKey::Produce.serves(version), "unsupported Produce version {version}");
         let flexible = ApiKey::Produce.is_flexible(version);
         let mut reader = Reader::new(&body);
         let transactional_id = reader.string(flexible)?;

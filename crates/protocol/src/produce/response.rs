@@ -92,7 +92,7 @@ impl ProduceResponse {
     /// Encodes the whole frame. Fields that the version does not have are left out.
     #[must_use]
     pub fn encode(&self, version: i16, correlation_id: i32) -> Outgoing {
-        assert!(ApiKey::Produce.serves(version), "a version that was served is answered");
+        assert!(ApiKey::Produce.serves(version), "unsupported Produce version {version}");
         let flexible = ApiKey::Produce.is_flexible(version);
         let mut out = begin_frame(ApiKey::Produce, version, correlation_id, self.size_hint());
         out.put_count(flexible, Some(self.topics.len()));

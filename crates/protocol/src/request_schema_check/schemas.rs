@@ -114,7 +114,9 @@ pub(super) fn of(api: ApiKey) -> &'static [Field] {
         ApiKey::UnregisterBroker => UNREGISTER_BROKER,
         ApiKey::UpdateFeatures => UPDATE_FEATURES,
         ApiKey::WriteTxnMarkers => WRITE_TXN_MARKERS,
-        ApiKey::Produce | ApiKey::Fetch => unreachable!("they have decoders of their own"),
+        ApiKey::Produce | ApiKey::Fetch => {
+            unreachable!("Produce and Fetch must not use the generic request decoder")
+        }
     }
 }
 

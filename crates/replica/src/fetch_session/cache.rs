@@ -183,12 +183,24 @@ impl<S> FetchSessionCache<S> {
     fn free_id(&self, random: u64) -> SessionId {
         let range = u64::from(i32::MAX.cast_unsigned());
         let ids = (0..=self.sessions.len() as u64).map(|step| (random % range + step) % range + 1);
-        let mut ids = ids.map(|id| SessionId(i32::try_from(id).expect("at most i32::MAX")));
-        ids.find(|id| !self.sessions.contains_key(id)).expect("one more id than sessions was tried")
+        let mut ids =
+            ids.map(|id| SessionId(i32::try_from(id).expect("a fetch session id must fit in i32")));
+        ids.find(|id| !self.sessions.contains_key(id))
+            .expect("an unused fetch session id must exist")
     }
 
     fn assert_invariants(&self) {
-        assert!(self.sessions.len() <= self.limits.sessions_max, "more sessions than may be");
-        assert!(self.partitions <= self.limits.partitions_max, "more partitions than may be");
+        assert!(
+            self.sessions.len() <= self.limits.sessions_max,
+            "{} fetch sessions exceed the limit of {}",
+            self.sessions.len(),
+            self.limits.sessions_max
+        );
+        assert!(
+            self.partitions <= self.limits.partitions_max,
+            "{} partitions in fetch sessions exceed the limit of {}",
+            self.partitions,
+            self.limits.partitions_max
+        );
     }
 }

@@ -38,7 +38,7 @@ impl SessionEpoch {
     /// session.
     #[must_use]
     pub fn next(self) -> SessionEpoch {
-        assert!(self >= SessionEpoch::INITIAL, "only requests of a session are counted");
+        assert!(self >= SessionEpoch::INITIAL, "cannot increment fetch session epoch {}", self.0);
         SessionEpoch(if self.0 == i32::MAX { 1 } else { self.0 + 1 })
     }
 }

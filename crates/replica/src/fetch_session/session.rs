@@ -133,12 +133,13 @@ impl<K: Ord + Clone, W> FetchSession<K, W> {
         let reported = ReportedOffsets { high_watermark: Offset(-1), log_start_offset: Offset(-1) };
         let rank = self.take_rank();
         let slot = self.free_slots.pop().unwrap_or_else(|| {
-            let slot = u32::try_from(self.partitions.len()).expect("a session is bounded");
+            let slot = u32::try_from(self.partitions.len())
+                .expect("a fetch session's partition count must fit in u32");
             self.partitions.push(None);
             Slot(slot)
         });
         let before = self.slots.insert(key.clone(), slot);
-        assert!(before.is_none(), "a partition is added once");
+        assert!(before.is_none(), "a partition was added to a fetch session twice");
         self.partitions[slot.0 as usize] = Some(CachedPartition { key, params, reported, rank });
         self.dirty.insert(rank, slot);
         slot
@@ -148,7 +149,7 @@ impl<K: Ord + Clone, W> FetchSession<K, W> {
     pub fn remove(&mut self, key: &K) -> Option<Slot> {
         let slot = self.slots.remove(key)?;
         let removed = self.partitions[slot.0 as usize].take();
-        let removed = removed.expect("a partition that is named is there");
+        let removed = removed.expect("the partition must be in the fetch session");
         self.dirty.remove(&removed.rank);
         self.free_slots.push(slot);
         Some(slot)
@@ -200,7 +201,7 @@ impl<K: Ord + Clone, W> FetchSession<K, W> {
     pub fn mark_idle_if_unchanged(&mut self, slot: Slot, read: &ReadSummary) {
         assert!(
             !read.is_drained || !(read.has_records || read.must_report),
-            "a partition that has something for the client is not drained"
+            "a fetch session marked a partition as idle although it has data to return"
         );
         if read.is_drained && !self.must_include(slot, read) {
             let rank = self.cached(slot).rank;
@@ -218,7 +219,11 @@ impl<K: Ord + Clone, W> FetchSession<K, W> {
         if let Some(rank) = rank {
             let before = std::mem::replace(&mut cached.rank, rank);
             let removed = self.dirty.remove(&before);
-            assert_eq!(removed, Some(slot), "what was looked at was not settled");
+            assert_eq!(
+                removed,
+                Some(slot),
+                "a fetched partition was not pending in its fetch session"
+            );
             self.dirty.insert(rank, slot);
         }
         self.mark_idle_if_unchanged(slot, read);
@@ -239,12 +244,12 @@ impl<K: Ord + Clone, W> FetchSession<K, W> {
 
     fn cached(&self, slot: Slot) -> &CachedPartition<K, W> {
         let found = self.partitions.get(slot.0 as usize).and_then(Option::as_ref);
-        found.expect("the slot was not forgotten")
+        found.expect("the partition must be in the fetch session")
     }
 
     fn cached_mut(&mut self, slot: Slot) -> &mut CachedPartition<K, W> {
         let found = self.partitions.get_mut(slot.0 as usize).and_then(Option::as_mut);
-        found.expect("the slot was not forgotten")
+        found.expect("the partition must be in the fetch session")
     }
 }
 

@@ -170,8 +170,16 @@ impl<P, F> Replica<P, F> {
         marker: Option<EndTxnMarker>,
         now_ms: i64,
     ) {
-        assert!(matches!(self.role, Role::Follower(_)), "only a follower copies");
-        assert!(batch.base_offset >= self.log_end_offset, "a copy lies behind the log's end");
+        assert!(
+            matches!(self.role, Role::Follower(_)),
+            "a replica that is not a follower appended fetched records"
+        );
+        assert!(
+            batch.base_offset >= self.log_end_offset,
+            "a fetched batch starts at offset {}, below log end offset {}",
+            batch.base_offset,
+            self.log_end_offset
+        );
         // Drop a trailing epoch without records (never written to, or fully deleted). The next
         // batch may have an older epoch.
         self.leader_epochs.truncate_from_end(self.log_end_offset);
@@ -225,7 +233,10 @@ impl<P, F> Replica<P, F> {
     /// Replaces producer state, transactions and leader epochs with those rebuilt by reading the
     /// log up to its current end.
     pub fn adopt_rebuilt_state(&mut self, rebuilt: Replica<P, F>) {
-        assert_eq!(rebuilt.log_end_offset, self.log_end_offset, "the log was changed meanwhile");
+        assert_eq!(
+            rebuilt.log_end_offset, self.log_end_offset,
+            "the log end offset changed while the producer state was rebuilt"
+        );
         self.producers = rebuilt.producers;
         self.transactions = rebuilt.transactions;
         self.leader_epochs = rebuilt.leader_epochs;
@@ -250,7 +261,10 @@ impl<P, F> Replica<P, F> {
     }
 
     fn set_end_offsets(&mut self, log_end_offset: Offset, durable_end_offset: Offset) {
-        assert!(durable_end_offset <= log_end_offset, "nothing is on disk behind the log's end");
+        assert!(
+            durable_end_offset <= log_end_offset,
+            "durable offset {durable_end_offset} exceeds log end offset {log_end_offset}"
+        );
         self.log_end_offset = log_end_offset;
         self.replayed_end_offset = log_end_offset;
         self.durable_end_offset = durable_end_offset;

@@ -67,7 +67,11 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
         now_ms: i64,
         now: Duration,
     ) -> Vec<F> {
-        assert!(!batch.is_control(), "a marker is appended with its outcome");
+        assert!(
+            !batch.is_control(),
+            "the control batch at offset {} was appended as a data batch",
+            batch.base_offset
+        );
         self.track_leader_append(batch, None, bytes, (now_ms, now))
     }
 
@@ -93,8 +97,11 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
         bytes: u64,
         (now_ms, now): (i64, Duration),
     ) -> Vec<F> {
-        assert!(self.leader().is_some(), "only a leader appends");
-        assert_eq!(batch.base_offset, self.log_end_offset, "a batch was not placed at the end");
+        assert!(self.leader().is_some(), "a leader append ran on a replica that is not the leader");
+        assert_eq!(
+            batch.base_offset, self.log_end_offset,
+            "the appended batch doesn't start at the log end offset"
+        );
         self.track_appended_batch(batch, marker, now_ms);
         self.startup_check = None;
         let appended =
@@ -106,7 +113,7 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
     /// Parks a produce until the log is acknowledged up to `end_offset`, as `acks` requires.
     /// Returns the produce if it can complete immediately.
     pub fn wait(&mut self, acks: Acks, end_offset: Offset, produce: P) -> Option<P> {
-        assert!(self.leader().is_some(), "only a leader appends");
+        assert!(self.leader().is_some(), "a leader append ran on a replica that is not the leader");
         let (reached, waits) = match acks {
             Acks::None => return Some(produce),
             Acks::Leader => (self.durable_end_offset, &mut self.purgatory.durable),
@@ -122,7 +129,7 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
     /// Parks a deletion until all in-sync replicas have deleted the records below `log_start`.
     /// Returns the request if it can complete immediately.
     pub fn wait_until_deleted(&mut self, log_start: Offset, produce: P) -> Option<P> {
-        let leader = self.leader().expect("only a leader deletes");
+        let leader = self.leader().expect("DeleteRecords must run on the leader");
         if log_start <= leader.low_watermark(self.durable_log_start) {
             return Some(produce);
         }

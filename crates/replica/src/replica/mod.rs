@@ -139,7 +139,10 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
         }
         self.role = Role::Leader(leader);
         let advanced = self.advance_watermarks();
-        assert!(advanced.produces.is_empty() && advanced.fetches.is_empty(), "nobody waits yet");
+        assert!(
+            advanced.produces.is_empty() && advanced.fetches.is_empty(),
+            "a new leader already has delayed produce or fetch requests"
+        );
         failed
     }
 
@@ -171,7 +174,7 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
     pub fn on_durable(&mut self, durable_end_offset: Offset) -> Wakes<P, F> {
         assert!(
             durable_end_offset <= self.log_end_offset,
-            "{durable_end_offset} is on disk, but the log ends at {}",
+            "durable offset {durable_end_offset} exceeds log end offset {}",
             self.log_end_offset
         );
         self.durable_end_offset = durable_end_offset;
@@ -236,7 +239,10 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
         self.high_watermark = high_watermark;
         self.transactions.on_high_watermark(high_watermark);
         let stable = self.last_stable_offset();
-        assert!(stable >= stable_before, "a leader's last stable offset never decreases");
+        assert!(
+            stable >= stable_before,
+            "the leader's last stable offset decreased from {stable_before:?} to {stable:?}"
+        );
         produces.append(&mut self.purgatory.replicated.complete_up_to(high_watermark));
         let passed = self.pop_readable(high_watermark, stable);
         // Batches from an earlier leader epoch have no recorded size, so report at least one byte.

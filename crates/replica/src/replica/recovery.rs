@@ -42,7 +42,10 @@ impl<P, F> Replica<P, F> {
         let RecoveredLog { log_start_offset, log_end_offset, high_watermark, snapshot } = log;
         let (snapshot_offset, snapshot) =
             snapshot.unwrap_or_else(|| (log_start_offset, PartitionSnapshot::default()));
-        assert!(snapshot_offset <= log_end_offset, "a snapshot is no newer than the log");
+        assert!(
+            snapshot_offset <= log_end_offset,
+            "producer snapshot offset {snapshot_offset} exceeds log end offset {log_end_offset}"
+        );
         let PartitionSnapshot { mut producers, mut leader_epochs, mut transactions } = snapshot;
         if snapshot_offset < log_start_offset {
             transactions.clear_open();

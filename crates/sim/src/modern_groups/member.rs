@@ -123,11 +123,15 @@ impl Member {
         use ErrorCode::{
             FencedInstanceId, FencedMemberEpoch, UnknownMemberId, UnreleasedInstanceId,
         };
-        let GroupResponse::MemberHeartbeat(result) = response else { panic!("got {response:?}") };
+        let GroupResponse::MemberHeartbeat(result) = response else {
+            panic!("unexpected heartbeat response {response:?}")
+        };
         match result.map_err(|error| error.code) {
             Ok(result) => {
                 (self.epoch, self.confirmed_at) = (result.member_epoch, sent_at);
-                self.assigned = result.assignment.expect("a full request gets the assignment");
+                self.assigned = result
+                    .assignment
+                    .expect("the response to a full heartbeat must have an assignment");
                 self.owned.extend(&self.assigned);
             }
             Err(FencedMemberEpoch | UnknownMemberId | UnreleasedInstanceId | FencedInstanceId) => {

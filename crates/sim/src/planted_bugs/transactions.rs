@@ -104,7 +104,8 @@ pub(super) fn tamper_snapshot(partition: &mut RecoveredPartition) {
         _ => return,
     };
     let Some(snapshot) = &mut partition.snapshot else { return };
-    let mut decoded = PartitionSnapshot::decode(&snapshot.bytes).expect("no fault damages it");
+    let mut decoded =
+        PartitionSnapshot::decode(&snapshot.bytes).expect("the producer snapshot must decode");
     forget(&mut decoded);
     snapshot.bytes = decoded.encode();
 }

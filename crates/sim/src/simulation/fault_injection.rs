@@ -217,11 +217,11 @@ impl Simulation {
     fn flip(&mut self, index: usize, choice: u64) {
         let id = self.nodes[index].id;
         if !self.model.has_other_isr_members(id, &self.nodes) {
-            return info!("it would be the last one");
+            return info!("skipped a fault that could destroy the last copy of some data");
         }
         let may_damage = |directory: &Path| self.model.damage.can_flip(id, directory);
         if let Some(file) = self.nodes[index].flip(choice, may_damage) {
-            info!(file = %file.display(), "a bit is another one");
+            info!(file = %file.display(), "flipped a bit on disk");
             self.model.damage.flip(id, &file);
         }
     }
@@ -234,7 +234,7 @@ impl Simulation {
             && self.model.damage.can_replace_disk(id)
             && self.model.has_other_isr_members(id, &self.nodes);
         if !is_dispensable {
-            return info!("it would be the last one");
+            return info!("skipped a fault that could destroy the last copy of some data");
         }
         self.stop(index, down);
         self.nodes[index].wipe();

@@ -24,7 +24,8 @@ impl Simulation {
         self.run_to(self.now + SETTLE_TIME);
         let before = self.counts();
         self.run_to(self.now + Duration::from_secs(COUNTED_SECONDS));
-        let (after, voters) = (self.counts(), self.voters().expect("the membership is stable"));
+        let (after, voters) =
+            (self.counts(), self.voters().expect("the Raft voters must be stable"));
         let role = |index: usize| match self.nodes[index].as_controller() {
             Some(_) => "controller",
             None if voters.contains(&index) => "voter",
@@ -37,7 +38,8 @@ impl Simulation {
                 let counts = nodes.map(|index| after[index][kind] - before[index][kind]);
                 counts.max().unwrap_or(0).div_ceil(COUNTED_SECONDS)
             });
-            writeln!(table, "{name:<11} {messages:>9} {wakeups:>19}").expect("a string grows");
+            writeln!(table, "{name:<11} {messages:>9} {wakeups:>19}")
+                .expect("writing to a string must not fail");
         }
         table
     }
@@ -45,7 +47,7 @@ impl Simulation {
     /// Returns each node's messages and Raft timer wakeups so far.
     fn counts(&self) -> Vec<[u64; 2]> {
         let counts = self.nodes.iter().map(|node| {
-            let running = node.running.as_ref().expect("no fault stops a node");
+            let running = node.running.as_ref().expect("the simulated node must be running");
             [self.network.message_count(node.raft_id), running.raft_timer_wakeups]
         });
         counts.collect()

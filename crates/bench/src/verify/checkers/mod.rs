@@ -179,7 +179,7 @@ impl AnomalyRecorder<'_> {
         count: i64,
         describe: impl FnOnce() -> String,
     ) {
-        assert!(count > 0, "an anomaly concerns something");
+        assert!(count > 0, "an anomaly was reported for 0 records");
         let findings = &mut *self.findings;
         let kinds = if is_permitted { &mut findings.permitted } else { &mut findings.anomalies };
         let occurrences = kinds.entry(kind).or_default();

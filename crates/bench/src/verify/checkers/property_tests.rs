@@ -66,7 +66,7 @@ fn fate() -> impl Strategy<Value = Fate> {
 
 /// Generates a valid history with up to four producers, and occasional offset gaps for control
 /// records.
-fn lawful() -> impl Strategy<Value = ValidHistory> {
+fn valid_history() -> impl Strategy<Value = ValidHistory> {
     let batch = (0..4_u32, 2..6_u32, fate(), prop_oneof![9 => Just(0_i64), 1 => 1..3_i64]);
     (vec(batch, 1..40), vec(any::<Index>(), 0..3)).prop_map(|(mut batches, stops)| {
         // Add a rejected and an acknowledged batch, so that every mutation has a target.
@@ -177,13 +177,13 @@ impl ValidHistory {
 
 proptest! {
     #[test]
-    fn a_lawful_history_passes(history in lawful()) {
+    fn a_valid_history_passes(history in valid_history()) {
         prop_assert_eq!(history.judge(), Findings::default());
     }
 
     #[test]
-    fn whatever_is_done_to_a_lawful_history_is_found(
-        history in lawful(),
+    fn whatever_is_done_to_a_valid_history_is_found(
+        history in valid_history(),
         mutation in any::<Index>(),
         at in any::<Index>(),
     ) {

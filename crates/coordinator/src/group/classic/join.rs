@@ -154,7 +154,11 @@ impl PlanBuilder<'_> {
         if let Err(error) = self.group.check_member(&request.member_id, instance_id) {
             return self.reject_join(id, error, &request.member_id);
         }
-        let member = self.group.members.get(request.member_id.as_str()).expect("checked above");
+        let member = self
+            .group
+            .members
+            .get(request.member_id.as_str())
+            .expect("a validated member must be in the group");
         let needs_rebalance = match self.group.state {
             GroupState::Empty | GroupState::PreparingRebalance { .. } => true,
             GroupState::CompletingRebalance => !member.matches_protocols(request),
@@ -220,7 +224,8 @@ impl PlanBuilder<'_> {
     }
 
     fn fence_waiting(&mut self, member_id: &Arc<str>) {
-        let member = self.group.members.get(member_id).expect("an instance id has a member");
+        let member =
+            self.group.members.get(member_id).expect("a group.instance.id must belong to a member");
         let (join, sync) = (member.join, member.sync);
         if let Some(id) = join {
             self.reject_join(id, ErrorCode::FencedInstanceId, member_id);

@@ -35,7 +35,8 @@ impl PlanBuilder<'_> {
 
     /// Removes a member and fails its pending requests with UNKNOWN_MEMBER_ID.
     pub(crate) fn remove_member(&mut self, member_id: Arc<str>) {
-        let member = self.group.members.get(&member_id).expect("a member that is there");
+        let member =
+            self.group.members.get(&member_id).expect("a validated member must be in the group");
         let (join, sync) = (member.join, member.sync);
         if let Some(id) = join {
             let response = join_error(ErrorCode::UnknownMemberId, "");

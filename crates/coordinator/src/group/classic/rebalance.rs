@@ -55,7 +55,10 @@ impl PlanBuilder<'_> {
     /// Starts the next generation with the members that have joined. Dynamic members that have not
     /// are removed. Static members stay, because they may return.
     pub(crate) fn complete_join(&mut self) {
-        assert!(self.group.is_preparing(), "joins are completed while members join");
+        assert!(
+            self.group.is_preparing(),
+            "JoinGroup completed outside the PreparingRebalance state"
+        );
         self.remove_absent_members();
         if self.group.members.is_empty() {
             self.record_empty();
@@ -142,10 +145,14 @@ impl Group {
         assignment_of: impl Fn(&Member) -> Bytes,
         state_timestamp_ms: Option<i64>,
     ) -> GroupMetadataValue {
-        let protocol_name = self.protocol_name.clone().expect("a generation has a protocol");
+        let protocol_name =
+            self.protocol_name.clone().expect("a group generation must have a protocol");
         let record = |member: &Arc<Member>| member.to_record(&protocol_name, assignment_of(member));
         GroupMetadataValue {
-            protocol_type: self.protocol_type.clone().expect("members have a protocol type"),
+            protocol_type: self
+                .protocol_type
+                .clone()
+                .expect("a group with members must have a protocol type"),
             generation_id: self.generation_id,
             leader: self.leader.clone(),
             state_timestamp_ms,
@@ -155,7 +162,8 @@ impl Group {
     }
 
     fn joined_members(&self) -> Vec<JoinedMember> {
-        let protocol_name = self.protocol_name.as_deref().expect("a generation has a protocol");
+        let protocol_name =
+            self.protocol_name.as_deref().expect("a group generation must have a protocol");
         let joined = |member: &Arc<Member>| JoinedMember {
             member_id: member.member_id.as_ref().to_owned(),
             group_instance_id: member.group_instance_id.as_deref().map(str::to_owned),
@@ -180,7 +188,10 @@ impl Group {
         let joins = |member: &&Arc<Member>| member.join.is_some();
         let present = self.leader.as_ref().and_then(|leader| self.members.get(leader));
         let leader = present.filter(joins).or_else(|| self.members.values().find(joins));
-        leader.expect("a generation begins with somebody who has joined").member_id.clone()
+        leader
+            .expect("a new group generation must have a member to be its leader")
+            .member_id
+            .clone()
     }
 
     /// Returns the next generation id. It wraps to 0 on overflow, which is only theoretical.

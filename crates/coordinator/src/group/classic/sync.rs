@@ -39,7 +39,11 @@ impl PlanBuilder<'_> {
     }
 
     fn send_assignment(&mut self, id: RequestId, request: &SyncGroup) {
-        let member = self.group.members.get(request.member_id.as_str()).expect("checked before");
+        let member = self
+            .group
+            .members
+            .get(request.member_id.as_str())
+            .expect("a validated member must be in the group");
         let (member_id, has_synced) = (member.member_id.clone(), member.has_synced);
         let synced = self.group.sync_result(member);
         self.reply(id, GroupResponse::Sync(synced));
@@ -49,7 +53,11 @@ impl PlanBuilder<'_> {
     }
 
     fn await_assignment(&mut self, id: RequestId, request: &SyncGroup) {
-        let member = self.group.members.get(request.member_id.as_str()).expect("checked before");
+        let member = self
+            .group
+            .members
+            .get(request.member_id.as_str())
+            .expect("a validated member must be in the group");
         let (member_id, superseded) = (member.member_id.clone(), member.sync);
         if let Some(superseded) = superseded {
             let response = sync_error(ErrorCode::RebalanceInProgress);

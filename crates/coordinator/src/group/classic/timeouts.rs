@@ -59,7 +59,7 @@ impl PlanBuilder<'_> {
             }
             GroupState::PreparingRebalance { .. } => self.complete_join(),
             GroupState::Empty | GroupState::CompletingRebalance | GroupState::Stable => {
-                unreachable!("only a rebalance waits for joins");
+                unreachable!("the join timeout expired outside a rebalance");
             }
         }
     }
@@ -67,7 +67,10 @@ impl PlanBuilder<'_> {
     fn end_wait_for_syncs(&mut self) {
         let silent = self.group.members.values().filter(|member| !member.has_synced);
         let silent: Vec<Arc<str>> = silent.map(|member| member.member_id.clone()).collect();
-        assert!(!silent.is_empty(), "the wait ends with the last sync");
+        assert!(
+            !silent.is_empty(),
+            "the SyncGroup timeout expired although all members have synced"
+        );
         silent.into_iter().for_each(|member_id| self.remove_member(member_id));
         self.begin_rebalance(RebalanceCause::SyncExpired);
     }

@@ -40,14 +40,17 @@ pub(crate) fn check_heartbeat(
         (rack_id.as_deref() == Some(""), "RackId can't be empty."),
         (texts.any(|text| text.len() > STRING_BYTES_MAX), "A name has more than 32,767 bytes."),
         (*member_epoch < least_epoch, "MemberEpoch must be at least -1, or -2 with an InstanceId."),
-        (joins && topics.is_none() && pattern.is_none(), "A join needs a subscription."),
+        (
+            joins && topics.is_none() && pattern.is_none(),
+            "A joining member must send a subscription.",
+        ),
         (
             consumer_joins && request.rebalance_timeout_ms.is_none(),
-            "A join needs RebalanceTimeoutMs.",
+            "A joining member must send RebalanceTimeoutMs.",
         ),
         (
             consumer_joins && !request.owned.as_ref().is_some_and(Partitions::is_empty),
-            "A join needs an empty list of TopicPartitions.",
+            "A joining member must send an empty list of TopicPartitions.",
         ),
     ];
     if let Some((_, message)) = problems.into_iter().find(|(applies, _)| *applies) {

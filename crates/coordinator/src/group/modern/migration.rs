@@ -23,7 +23,10 @@ use crate::request::GroupResponse;
 impl ModernPlanner<'_> {
     /// Converts the classic group of this id, if there is one. Its generation becomes the epoch.
     pub(super) fn upgrade(&mut self) -> Result<(), GroupError> {
-        assert!(!self.group.has_records(), "loading removes the remains of earlier groups");
+        assert!(
+            !self.group.has_records(),
+            "a new group still has records of an earlier group with its id"
+        );
         let classic = self.base.group.clone();
         if classic.is_unused() {
             return Ok(());
@@ -66,13 +69,20 @@ impl ModernPlanner<'_> {
         self.base.record(Some(value));
         self.delete_group();
         self.base.start_sessions();
-        assert!(self.base.group.is_preparing(), "a leader must assign the free partitions");
+        assert!(
+            self.base.group.is_preparing(),
+            "a group downgraded to the classic protocol did not start a rebalance"
+        );
         true
     }
 
     /// Converts a group without members. Its offsets expire when they would have otherwise.
     pub(super) fn convert_empty_group(&mut self) {
-        assert!(self.group.members.is_empty(), "members need an online conversion");
+        assert!(
+            self.group.members.is_empty(),
+            "a group with {} members was converted as if it were empty",
+            self.group.members.len()
+        );
         self.base.record(Some(GroupMetadataValue {
             protocol_type: CONSUMER.into(),
             generation_id: self.group.group_epoch(),

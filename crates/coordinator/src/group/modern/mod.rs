@@ -181,12 +181,18 @@ impl ModernGroup {
     pub(crate) fn apply(&mut self, change: &ModernChange) {
         match change {
             ModernChange::Timeouts(member_id, timeouts) => {
-                assert!(self.members.contains_key(member_id), "only members have timeouts");
+                assert!(
+                    self.members.contains_key(member_id),
+                    "a timeout was set for the unknown group member {member_id:?}"
+                );
                 self.set_timeouts(member_id, Some(*timeouts));
             }
             ModernChange::Schedule(schedule) => self.schedule = *schedule,
             ModernChange::PatternCheck(pattern, check) => {
-                assert!(self.patterns.contains_key(pattern), "only stored patterns are checked");
+                assert!(
+                    self.patterns.contains_key(pattern),
+                    "the group has no subscription regex {pattern:?}"
+                );
                 self.pattern_checks.insert(pattern.clone(), *check);
             }
         }
@@ -197,7 +203,10 @@ impl ModernGroup {
             (it.session.min(it.rebalance.unwrap_or(Duration::MAX)), member_id.clone())
         };
         if let Some(before) = set(&mut self.timeouts, member_id, &timeouts) {
-            assert!(self.deadlines.remove(&earliest(before)).is_some(), "timeouts are indexed");
+            assert!(
+                self.deadlines.remove(&earliest(before)).is_some(),
+                "a group member's timeout is missing from the timeout index"
+            );
         }
         self.deadlines.extend(timeouts.map(earliest));
     }
@@ -281,5 +290,5 @@ fn count<'a, K: Ord + Clone + 'a>(
 }
 
 fn add(sum: &mut usize, amount: isize) {
-    *sum = sum.checked_add_signed(amount).expect("only what was counted is discounted");
+    *sum = sum.checked_add_signed(amount).expect("a group's counter must not become negative");
 }

@@ -127,7 +127,7 @@ impl<'a> ModernPlanner<'a> {
 
     pub(super) fn delete_group(&mut self) {
         self.group.clone().tombstones().for_each(|tombstone| self.record(tombstone));
-        assert!(!self.group.has_records(), "every record has a tombstone");
+        assert!(!self.group.has_records(), "a deleted group has records without tombstones");
     }
 
     /// Rejects a new member of a full group.

@@ -68,7 +68,11 @@ impl ModernGroup {
         target: &Partitions,
         owned: Option<&Partitions>,
     ) -> CurrentAssignment {
-        assert!(!owns_any(owned, &current.revoking), "an owned partition is never released");
+        assert!(
+            !owns_any(owned, &current.revoking),
+            "a partition was released before its member revoked it: {:?}",
+            current.revoking
+        );
         let (mut assigned, revoking): (AssignedPartitions, AssignedPartitions) = match self.kind {
             GroupKind::Consumer => current.assigned.iter().partition(|(id, _)| target.contains(id)),
             GroupKind::Share => Default::default(),
@@ -80,7 +84,12 @@ impl ModernGroup {
         for id in target.iter().filter(|id| !self.has_other_owner(current, id)) {
             assigned.entry(*id).or_insert(epoch);
         }
-        assert!(assigned.len() <= target.len(), "a member gets only partitions of its target");
+        assert!(
+            assigned.len() <= target.len(),
+            "a member has {} partitions, but its target assignment has {}",
+            assigned.len(),
+            target.len()
+        );
         let is_new_epoch = epoch != current.epoch;
         CurrentAssignment {
             epoch,

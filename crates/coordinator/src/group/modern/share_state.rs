@@ -104,8 +104,12 @@ impl ModernPlanner<'_> {
     }
 
     fn store(&mut self, id: TopicIdPartition, state: ShareSnapshot) {
-        assert_eq!(self.group.kind, GroupKind::Share, "only share groups have this state");
-        assert!(state.is_well_formed(), "a stored state can be loaded");
+        assert_eq!(
+            self.group.kind,
+            GroupKind::Share,
+            "share partition state was written for another type of group"
+        );
+        assert!(state.is_well_formed(), "invalid share partition state: {state:?}");
         self.record(ModernRecord::ShareState(id, Some(Arc::new(state))));
     }
 }

@@ -55,7 +55,10 @@ impl ModernPlanner<'_> {
 
     /// Runs the assignor, and stores the targets that have changed.
     pub(super) fn assign(&mut self) {
-        assert!(self.group.exists(), "an assignment belongs to an epoch");
+        assert!(
+            self.group.exists(),
+            "a target assignment was computed for a group that doesn't exist"
+        );
         let group = self.group.clone();
         let mut members: Vec<_> = group.members.iter().collect();
         members.sort_by_key(|(_, member)| (member.instance_id.is_none(), &member.instance_id));
@@ -64,7 +67,11 @@ impl ModernPlanner<'_> {
             spec.topics.iter().for_each(|(id, count)| self.create_share_states(*id, *count));
         }
         let targets = group.assignor().assign(&spec);
-        assert_eq!(targets.len(), members.len(), "each member has a target");
+        assert_eq!(
+            targets.len(),
+            members.len(),
+            "the assignor didn't return one assignment for each member"
+        );
         let items: usize = targets.iter().map(|target| 1 + target.len()).sum();
         for (((member_id, _), spec), target) in members.iter().zip(&spec.members).zip(targets) {
             if target != *spec.previous {

@@ -44,7 +44,7 @@ fn a_repeated_registration_of_the_same_process_changes_nothing() {
     test.play(planned).expect("its own epoch");
     assert_eq!(test.partition("one", 0).leader_epoch, LeaderEpoch(0));
 
-    test.join(2, 1, 0).expect("a lawful registration");
+    test.join(2, 1, 0).expect("a valid registration");
     test.unfence(2).expect("its present registration");
     let again = test.plan_join(2, 1, 0);
     assert_eq!((again.records.len(), again.response), (0, Ok(BrokerEpoch(1))), "still unfenced");
@@ -59,7 +59,7 @@ fn a_broker_that_returns_leads_what_waits_for_it() {
     let records = vec![MetadataRecord::PartitionChange(change)];
     test.play(ControllerResult { records, response: () });
     assert_eq!(test.partition("one", 0).leader, None);
-    test.register(1, 2).expect("a lawful registration");
+    test.register(1, 2).expect("a valid registration");
     let partition = test.partition("one", 0);
     assert_eq!((partition.leader, partition.leader_epoch), (Some(BrokerId(1)), LeaderEpoch(2)));
 }
@@ -140,7 +140,7 @@ fn the_first_other_node_raises_the_metadata_to_the_level_of_clusters_in_one_entr
 
     let planned = test.plan_join(3, 1, 0);
     assert_eq!(planned.records.len(), 1, "it is a cluster already");
-    test.play(planned).expect("a lawful registration");
+    test.play(planned).expect("a valid registration");
     let member = |id| QuorumMember {
         broker_id: BrokerId(id),
         raft_id: raft_id(id, 0),
@@ -176,9 +176,9 @@ fn a_release_that_is_too_old_or_too_new_for_the_cluster_is_named() {
         (ErrorCode::UnsupportedVersion, text)
     };
     let too_old = expected("old", "1 to 1", "Upgrade that node.");
-    let too_new = expected("new", "3 to 4", "Upgrade the others first, then raise the level.");
+    let too_new = expected("new", "3 to 4", "Upgrade the other nodes first, then raise the level.");
     assert_eq!(rejection(&test, supports(2, 1, 1)), too_old, "already before it is a cluster");
-    test.join(3, 1, 0).expect("a lawful registration");
+    test.join(3, 1, 0).expect("a valid registration");
     assert_eq!(rejection(&test, supports(2, 1, 1)), too_old);
     assert_eq!(rejection(&test, supports(2, 3, 4)), too_new);
 
@@ -192,7 +192,7 @@ fn a_release_that_is_too_old_or_too_new_for_the_cluster_is_named() {
 #[test]
 fn a_node_id_goes_to_another_directory_only_when_its_broker_is_gone() {
     let mut test = ControllerTest::with_brokers(1);
-    test.join(2, 1, 0).expect("a lawful registration");
+    test.join(2, 1, 0).expect("a valid registration");
     test.unfence(2).expect("its present registration");
     test.create(&[topic("one", 2, 1)]);
     for broker_id in [1, 2] {
@@ -217,7 +217,7 @@ fn a_node_id_goes_to_another_directory_only_when_its_broker_is_gone() {
 #[test]
 fn a_new_process_of_another_node_leads_again_once_it_is_unfenced_in_new_epochs() {
     let mut test = ControllerTest::with_brokers(1);
-    test.join(2, 1, 0).expect("a lawful registration");
+    test.join(2, 1, 0).expect("a valid registration");
     test.unfence(2).expect("its present registration");
     test.create(&[topic("one", 2, 1)]);
     let state = |test: &ControllerTest| {
@@ -234,7 +234,7 @@ fn a_new_process_of_another_node_leads_again_once_it_is_unfenced_in_new_epochs()
 #[test]
 fn a_broker_with_an_empty_disk_never_leads_what_it_had() {
     let mut test = ControllerTest::with_brokers(1);
-    test.join(2, 1, 0).expect("a lawful registration");
+    test.join(2, 1, 0).expect("a valid registration");
     test.unfence(2).expect("its present registration");
     test.create(&[topic("alone", 2, 1), topic("both", 2, 2)]);
     test.fence(2).expect("its present registration");
@@ -266,7 +266,7 @@ fn a_broker_with_an_empty_disk_never_leads_what_it_had() {
 fn a_second_live_broker_with_the_same_address_is_rejected() {
     let mut test = ControllerTest::with_brokers(1);
     for broker_id in [2, 3] {
-        test.join(broker_id, 1, 0).expect("a lawful registration");
+        test.join(broker_id, 1, 0).expect("a valid registration");
     }
     test.unfence(2).expect("its present registration");
     let at = |port, host: &str, listener: &str| {
@@ -296,7 +296,7 @@ fn a_second_live_broker_with_the_same_address_is_rejected() {
 #[test]
 fn a_broker_with_a_taken_address_stays_fenced_when_it_wins_an_election() {
     let mut test = ControllerTest::with_brokers(1);
-    test.join(2, 1, 0).expect("a lawful registration");
+    test.join(2, 1, 0).expect("a valid registration");
     test.unfence(2).expect("its present registration");
     test.create(&[topic("orders", 2, 2)]);
     let endpoints = registration(2, 1).endpoints;
@@ -319,7 +319,7 @@ fn a_broker_with_a_taken_address_stays_fenced_when_it_wins_an_election() {
 #[test]
 fn a_directory_that_was_replaced_does_not_get_its_id_back() {
     let mut test = ControllerTest::with_brokers(1);
-    test.join(2, 1, 0).expect("a lawful registration");
+    test.join(2, 1, 0).expect("a valid registration");
     test.join(2, 2, 1).expect("it has not been let in yet");
     let rejected = test.plan_join(2, 3, 0);
     assert_eq!(rejected.records, []);
@@ -331,7 +331,7 @@ fn a_directory_that_was_replaced_does_not_get_its_id_back() {
 #[test]
 fn a_restored_directory_stays_eligible_only_for_single_replica_partitions() {
     let mut test = ControllerTest::with_brokers(1);
-    test.join(2, 1, 0).expect("a lawful registration");
+    test.join(2, 1, 0).expect("a valid registration");
     test.unfence(2).expect("its present registration");
     test.controller.config.topic_defaults.min_insync_replicas = 2;
     test.create(&[topic("alone", 2, 1), topic("both", 2, 2), topic("late", 2, 2)]);
@@ -370,7 +370,7 @@ fn a_suspect_replica_does_not_lead_if_another_replica_is_complete() {
     let mut test = ControllerTest::with_brokers(1);
     test.controller.config.topic_defaults.min_insync_replicas = 2;
     for broker_id in [2, 3] {
-        test.join(broker_id, 1, 0).expect("a lawful registration");
+        test.join(broker_id, 1, 0).expect("a valid registration");
         test.unfence(broker_id).expect("its present registration");
     }
     test.create(&[topic("copied", 3, 3), topic("alone", 3, 1)]);

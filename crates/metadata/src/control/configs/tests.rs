@@ -115,12 +115,12 @@ fn compaction_lags_are_checked_against_current_defaults_except_for_internal_topi
     let [min, max] = ["min.compaction.lag.ms", "max.compaction.lag.ms"];
     for (default, is_valid) in [("9", false), ("10", true)] {
         let defaults = TopicSettings::default().with_overrides([(max, default)]);
-        test.controller.set_topic_defaults(defaults.expect("a lawful number"));
+        test.controller.set_topic_defaults(defaults.expect("a valid number"));
         let altered = alter(&mut test, &of_topic(), each(&[(min, to("10"))]));
         assert_eq!(altered.is_ok(), is_valid, "{default}: {altered:?}");
     }
     let contradictory = TopicSettings::default().with_overrides([(min, "2"), (max, "1")]);
-    test.controller.set_topic_defaults(contradictory.expect("lawful numbers"));
+    test.controller.set_topic_defaults(contradictory.expect("valid numbers"));
     let own = CreateTopic { is_internal: true, ..topic("__consumer_offsets", 1, 1) };
     let created = test.create(&[topic("other", 1, 1), own]);
     let are_made: Vec<bool> = created.iter().map(|topic| topic.result.is_ok()).collect();

@@ -79,7 +79,7 @@ impl Controller {
         let more = additional(topic, request.count)?;
         check_partition_count(records.len() + more)?;
         let first_replicas = topic.partition(0).map(|partition| partition.target_replicas().len());
-        let factor = first_replicas.expect("a topic has a partition");
+        let factor = first_replicas.expect("a topic must have a partition");
         let replicas = match &request.assignments {
             None => self.place_more(more, factor, records.len())?,
             Some(assignments) => {
@@ -141,8 +141,8 @@ impl Controller {
 fn check_may_grow(name: &str) -> Result<(), ControllerError> {
     if is_internal_topic(name) {
         return Err(ControllerError::InvalidPartitions(format!(
-            "The number of partitions of the internal topic '{name}' cannot be changed: what the \
-             broker keeps there would no longer be found."
+            "The number of partitions of the internal topic '{name}' cannot be changed: \
+             coordinators would no longer find their stored state."
         )));
     }
     Ok(())

@@ -188,7 +188,10 @@ impl Controller {
         if self.image.topics().get(name).is_some() {
             return Err(ControllerError::TopicAlreadyExists { name: name.to_owned() });
         }
-        assert!(is_internal_topic(name) || !topic.is_internal, "{name} is nobody's own topic");
+        assert!(
+            is_internal_topic(name) || !topic.is_internal,
+            "user topic {name} is marked as internal"
+        );
         if is_internal_topic(name) && !topic.is_internal {
             return Err(ControllerError::InvalidTopicName(format!(
                 "Topic '{name}' is internal: the broker creates it itself when it is needed."
@@ -379,7 +382,7 @@ impl Controller {
     pub(super) fn new_partition(&self, replicas: Vec<BrokerId>) -> PartitionRegistration {
         let is_active = |id: &BrokerId| self.image.cluster().is_active(*id);
         let isr: Vec<_> = replicas.iter().copied().filter(is_active).collect();
-        assert!(!isr.is_empty(), "a new partition has a leader");
+        assert!(!isr.is_empty(), "a new partition has an empty ISR");
         PartitionRegistration {
             leader: isr.first().copied(),
             replicas,
@@ -428,9 +431,10 @@ pub(super) fn check_partition_count(partitions: usize) -> Result<(), ControllerE
 /// settings that this release doesn't support for clients yet.
 fn internal_topic_configs(configs: &[(String, Option<String>)]) -> BTreeMap<String, String> {
     let checked = |(key, value): &(String, Option<String>)| {
-        let property = TopicSettings::property(key).expect("a topic's setting");
-        let value = value.clone().expect("a value");
-        assert_eq!(property.check(&value), Ok(()), "a setting of our own fits its bounds");
+        let property =
+            TopicSettings::property(key).expect("a validated topic config must have a definition");
+        let value = value.clone().expect("an internal topic's config must have a value");
+        assert_eq!(property.check(&value), Ok(()), "an internal topic has an invalid {key}");
         (key.clone(), value)
     };
     configs.iter().map(checked).collect()

@@ -112,7 +112,7 @@ mod tests {
         let mut test = ControllerTest::with_brokers(1);
         test.controller.config.topic_defaults.min_insync_replicas = min_insync_replicas;
         for broker_id in [2, 3] {
-            test.join(broker_id, 1, 0).expect("a lawful registration");
+            test.join(broker_id, 1, 0).expect("a valid registration");
             test.unfence(broker_id).expect("its present registration");
         }
         test.create(&[topic("copied", 1, 3)]);

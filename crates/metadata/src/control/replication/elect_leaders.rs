@@ -172,7 +172,7 @@ mod tests {
     #[test]
     fn a_lost_partition_gets_a_leader_only_by_a_requested_unclean_election() {
         let mut test = ControllerTest::with_brokers(1);
-        test.join(2, 1, 0).expect("a lawful registration");
+        test.join(2, 1, 0).expect("a valid registration");
         test.unfence(2).expect("its present registration");
         test.create(&[topic("one", 2, 1)]);
         test.fence(2).expect("its present registration");
@@ -210,7 +210,7 @@ mod tests {
     #[test]
     fn preferred_leaders_are_restored_above_the_imbalance_threshold() {
         let mut test = ControllerTest::with_brokers(1);
-        test.join(2, 1, 0).expect("a lawful registration");
+        test.join(2, 1, 0).expect("a valid registration");
         test.unfence(2).expect("its present registration");
         test.create(&[topic("topic", 8, 2)]);
         test.fence(2).expect("its present registration");

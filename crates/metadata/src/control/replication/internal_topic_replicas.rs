@@ -100,7 +100,7 @@ fn prefer_least_loaded(replicas: &mut [BrokerId], load: &mut BTreeMap<BrokerId, 
     load.entry(replicas[0]).or_default().preferred -= 1;
     let preferred = |id: &BrokerId| load.get(id).copied().unwrap_or_default().preferred;
     let least_loaded = (0..replicas.len()).min_by_key(|index| preferred(&replicas[*index]));
-    replicas[..=least_loaded.expect("a partition has a replica")].rotate_right(1);
+    replicas[..=least_loaded.expect("a partition must have a replica")].rotate_right(1);
     load.entry(replicas[0]).or_default().preferred += 1;
 }
 

@@ -162,7 +162,7 @@ mod tests {
     #[test]
     fn each_leader_change_has_its_reason() {
         let mut test = ControllerTest::with_brokers(1);
-        test.join(2, 1, 0).expect("a lawful registration");
+        test.join(2, 1, 0).expect("a valid registration");
         test.unfence(2).expect("its present registration");
         test.create(&[topic("topic", 1, 2)]);
         let (one, two) = (BrokerId(1), BrokerId(2));

@@ -62,7 +62,7 @@ impl Controller {
         for request in requests {
             let planned = match seen.insert((&request.topic, request.partition)) {
                 true => self.plan_reassignment(request, allow_factor_change, &mut usage),
-                false => Err(invalid_request("The partition is named twice.")),
+                false => Err(invalid_request("The request names the partition twice.")),
             };
             response.push(planned.map(|change| {
                 records.extend(change.map(MetadataRecord::PartitionChange));

@@ -89,7 +89,7 @@ impl Controller {
         let factor = defaults.replication_factor as usize;
         for topic_id in self.image.configs().growing_topics() {
             let topic = self.image.topics().get_by_id(topic_id);
-            let topic = topic.expect("a removed topic does not grow");
+            let topic = topic.expect("a topic that gains replicas must exist");
             if topic.partitions().all(|(_, state)| state.replicas.len() >= factor) {
                 records.push(MetadataRecord::GrowTopic { topic_id, is_pending: false });
             }

@@ -63,7 +63,7 @@ impl TestCluster {
         let minimum = BrokerSetting { property, value: "1".to_owned() };
         test.controller.config.broker_settings = vec![minimum];
         for id in 2..=brokers {
-            test.join(id, 1, 0).expect("a lawful registration");
+            test.join(id, 1, 0).expect("a valid registration");
             test.unfence(id).expect("its present registration");
         }
         let node = || Node {

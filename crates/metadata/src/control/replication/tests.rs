@@ -53,7 +53,7 @@ fn a_new_topic_uses_the_requested_values_or_the_broker_defaults() {
         (topic("replicas", 5, -1), 5, 2),
     ] {
         let created =
-            test.create(std::slice::from_ref(&requested)).remove(0).result.expect("a lawful topic");
+            test.create(std::slice::from_ref(&requested)).remove(0).result.expect("a valid topic");
         assert_eq!((created.num_partitions, created.replication_factor), (partitions, replicas));
         assert_eq!(test.topic_id(&requested.name), created.topic_id);
         for number in 0..partitions {
@@ -205,12 +205,12 @@ fn settings_are_checked_stored_and_gone_with_their_topic() {
         assert_rejected(&mut test, &with_configs(&[(key, value)]), ErrorCode::InvalidConfig, text);
     }
     let long = "1".repeat(5000);
-    let text = "segment.bytes: a value has at most 4096 bytes, not 5000";
+    let text = "segment.bytes: the value has 5000 bytes; the limit is 4096";
     let requested = with_configs(&[("segment.bytes", Some(&long))]);
     assert_rejected(&mut test, &requested, ErrorCode::InvalidConfig, text);
 
     let twice = [("segment.bytes", Some("2048")), ("segment.bytes", Some("4096"))];
-    let created = test.create(&[with_configs(&twice)]).remove(0).result.expect("lawful");
+    let created = test.create(&[with_configs(&twice)]).remove(0).result.expect("valid");
     let expected = BTreeMap::from([("segment.bytes".to_owned(), "4096".to_owned())]);
     assert_eq!(created.configs, expected);
     let stored: Vec<_> = test.image.configs().topic("new").collect();
@@ -260,7 +260,7 @@ fn validate_only_gives_the_same_results_and_no_records() {
     let requested = [topic("good", 3, 1), topic("bad name", 1, 1)];
     let planned = test.plan_create(&requested, true);
     assert_eq!(planned.records, vec![]);
-    let created = planned.response[0].result.as_ref().expect("a lawful topic");
+    let created = planned.response[0].result.as_ref().expect("a valid topic");
     assert_eq!((created.topic_id, created.num_partitions), (Uuid::ZERO, 3));
     assert!(planned.response[1].result.is_err());
 }

@@ -161,7 +161,7 @@ impl World {
             Err(AppendRejection::NotLeader | AppendRejection::NotEnoughReplicas) => {}
             Err(AppendRejection::Transaction(error)) => panic!("no transactions here: {error}"),
             Err(AppendRejection::Producer(error)) => {
-                assert!(self.controller.is_unclean, "a lawful producer is refused: {error}");
+                assert!(self.controller.is_unclean, "a valid producer is refused: {error}");
                 let Producer { acknowledged, epoch, .. } = *producer;
                 *producer = Producer { acknowledged, epoch: epoch + 1, ..Producer::default() };
             }

@@ -202,7 +202,7 @@ impl Node {
         let headers: Vec<BatchHeader> = written.iter().map(|written| written.batch).collect();
         let planned =
             self.replica.plan_follower_append(&headers, self.disk.log.start, *log_start_offset);
-        let FollowerAppendPlan { skip, restart_at } = planned.expect("a lawful leader sent them");
+        let FollowerAppendPlan { skip, restart_at } = planned.expect("a valid leader sent them");
         if let Some(at) = restart_at {
             self.truncate_fully(at);
         }

@@ -108,7 +108,7 @@ impl Call {
 }
 
 fn deliver(node: &Node, request: &Request) -> PendingResponse {
-    let running = node.running.as_ref().expect("the process was just found");
+    let running = node.running.as_ref().expect("the simulated node must be running");
     let (broker, transactions) = (&running.broker, Arc::clone(running.broker.transactions()));
     match request.clone() {
         Request::Coordinator(copier, request) => {

@@ -91,9 +91,10 @@ impl Copier {
     fn start(&self, context: &mut ClientContext<'_>) -> TransactionalProducer {
         let versions = [TransactionVersion::V1, TransactionVersion::V2];
         let any = versions.choose(context.random);
-        let version = *versions.get(self.id.0).or(any).expect("the list isn't empty");
+        let version =
+            *versions.get(self.id.0).or(any).expect("the list of random choices must not be empty");
         let timeout = TIMEOUTS_MS.choose_weighted(context.random, |(_, weight)| *weight);
-        let timeout = Duration::from_millis(timeout.expect("the weights are valid").0);
+        let timeout = Duration::from_millis(timeout.expect("the random weights must be valid").0);
         let process = context.shared.next_number() as usize;
         info!(copier = self.id.0, process, ?version, ?timeout, "a copier starts");
         TransactionalProducer::new(self.id, process, version, timeout)
@@ -101,7 +102,8 @@ impl Copier {
 
     fn maybe_fail(&mut self, context: &mut ClientContext<'_>) {
         let now = context.model.time.now;
-        let current = self.current.as_mut().expect("it has just sent a request");
+        let current =
+            self.current.as_mut().expect("a client that sent a request must have a producer");
         let longer_than_timeout = current.timeout * 3 / 2;
         match context.random.random_range(0..1000) {
             0..6 => self.restart(context, RESTART_DELAY_MAX),

@@ -105,7 +105,7 @@ impl OffsetFetch {
 
 /// Builds a commit of these offsets, by input. `note` is stored as their metadata.
 pub fn commit(offsets: &[(i32, Offset)], note: &str, metadata: &MetadataImage) -> CommitOffsets {
-    let topic_id = metadata.topics().get(TOPIC).expect("it is never deleted").topic_id();
+    let topic_id = metadata.topics().get(TOPIC).expect("the topic must exist").topic_id();
     let offset = |(partition, offset): &(i32, Offset)| OffsetToCommit {
         topic: TOPIC.to_owned(),
         topic_id,
@@ -127,6 +127,9 @@ pub fn commit(offsets: &[(i32, Offset)], note: &str, metadata: &MetadataImage) -
 
 /// Returns the only partition of `__consumer_offsets`.
 pub fn offsets_partition(metadata: &MetadataImage) -> TopicIdPartition {
-    let topic = metadata.topics().get(OFFSETS_TOPIC).expect("clients start once it exists");
+    let topic = metadata
+        .topics()
+        .get(OFFSETS_TOPIC)
+        .expect("the offsets topic must exist before clients start");
     TopicIdPartition { topic_id: topic.topic_id(), partition: 0 }
 }

@@ -198,7 +198,7 @@ impl TransactionalProducer {
             result = TransactionResult::Abort;
         }
         self.steps.push_back(Step::EndTxn(result));
-        let producer = self.producer.expect("InitProducerId comes first");
+        let producer = self.producer.expect("the producer must have completed InitProducerId");
         let number = context.model.transactions.clients.begin(self.copier, producer, self.version);
         self.transaction =
             Some(Transaction { number, began_at: context.model.time.now, positions });
@@ -234,7 +234,7 @@ impl TransactionalProducer {
             Step::OffsetFetch(..) | Step::TxnOffsetCommit(_) => Some(offsets_partition(metadata)),
             Step::Add(partitions) if !partitions.iter().all(exists) => None,
             Step::InitProducerId | Step::Add(_) | Step::EndTxn(_) => {
-                let topic = metadata.topics().get(STATE_TOPIC).expect("it is never deleted");
+                let topic = metadata.topics().get(STATE_TOPIC).expect("the topic must exist");
                 let id = self.copier.transactional_id();
                 let partition = partition_for(&id, topic.partition_count());
                 Some(TopicIdPartition { topic_id: topic.topic_id(), partition })
@@ -303,8 +303,9 @@ impl TransactionalProducer {
         batch: BatchId,
         context: &mut ClientContext<'_>,
     ) -> Request {
-        let transaction = self.transaction.as_ref().expect("a batch has a transaction");
-        let producer = self.producer.expect("InitProducerId comes first");
+        let transaction =
+            self.transaction.as_ref().expect("the producer must have an open transaction");
+        let producer = self.producer.expect("the producer must have completed InitProducerId");
         let sequence = self.sequences.get(&output).copied().unwrap_or(0);
         let timestamp_ms = libc_overrides::date_ms(transaction.began_at);
         let entry = batch.transactional_entry(producer, sequence, timestamp_ms);
@@ -321,7 +322,8 @@ impl TransactionalProducer {
     }
 
     fn receive(&mut self, context: &mut ClientContext<'_>) {
-        let (call, now) = (self.call.as_mut().expect("one is in flight"), context.model.time.now);
+        let (call, now) =
+            (self.call.as_mut().expect("a request must be in flight"), context.model.time.now);
         let mut result = call.poll(context.nodes, now);
         if let (Step::EndTxn(_), Some(producer), None) = (&self.steps[0], self.producer, &result)
             && call.is_delivered()
@@ -331,7 +333,7 @@ impl TransactionalProducer {
         }
         let outcome = match result {
             Some(result) => {
-                let call = self.call.take().expect("one is in flight");
+                let call = self.call.take().expect("a request must be in flight");
                 self.on_response(&call, result, context)
             }
             None if call.is_overdue(now) => {
@@ -447,6 +449,6 @@ impl TransactionalProducer {
     }
 
     fn current(&self) -> TransactionNumber {
-        self.transaction.as_ref().expect("the step belongs to a transaction").number
+        self.transaction.as_ref().expect("the producer must have an open transaction").number
     }
 }

@@ -102,7 +102,7 @@ impl ReadCommittedConsumer {
 
 impl Fetched {
     fn from_disk(read: SendableBatches, recent_aborts: Vec<AbortedTransaction>) -> Fetched {
-        assert!(read.file.is_none(), "a simulated disk has no file descriptors");
+        assert!(read.file.is_none(), "a read from a simulated disk returned a file descriptor");
         if !read.aborts.is_empty() {
             reach(Situation::AbortsReadFromFile);
         }

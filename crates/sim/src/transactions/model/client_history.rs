@@ -105,7 +105,8 @@ impl ClientHistory {
     /// Records that a late request can no longer take effect, and whether it may have done so.
     pub fn on_late_request_done(&mut self, number: TransactionNumber, may_have_effect: bool) {
         let position = self.late_requests.iter().position(|late| *late == number);
-        self.late_requests.swap_remove(position.expect("the request was recorded"));
+        self.late_requests
+            .swap_remove(position.expect("a late request must be in the client history"));
         if may_have_effect && self.has_successor(number) {
             info!(?number, "a late request may have changed the next transaction");
             self.corrupted.insert(self.get(number).copier);

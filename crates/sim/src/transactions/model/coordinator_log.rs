@@ -61,7 +61,7 @@ impl CoordinatorLog {
             return; // the write by which a coordinator proves that it wasn't deposed
         }
         ensure!(Check::Retention, value.is_some(), "the transactional id {id} has expired");
-        let metadata = value.expect("checked above");
+        let metadata = value.expect("a transaction record must have a value");
         self.check_epoch(&id, metadata.producer);
         let decision = match metadata.state {
             TransactionState::Ongoing => None,

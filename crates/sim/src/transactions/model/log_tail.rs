@@ -34,7 +34,10 @@ impl LogTail {
             while self.next < view.high_watermark {
                 let pending = read(&partition, self.next, view.high_watermark);
                 let result = pending.try_recv().or_else(|_| {
-                    let running = node.running.as_mut().expect("it has a replica");
+                    let running = node
+                        .running
+                        .as_mut()
+                        .expect("a node that serves a replica must be running");
                     let _ = running.wal.run_reader(); // the read reports its own failure
                     pending.try_recv()
                 });
@@ -56,6 +59,6 @@ impl LogTail {
 
 /// Returns the records of a batch that a coordinator wrote.
 pub fn records(batch: &Entry) -> impl Iterator<Item = KeyedRecord> {
-    let records = Records::open(batch, usize::MAX).expect("a coordinator writes valid batches");
-    records.keyed().map(|record| record.expect("a coordinator writes valid records"))
+    let records = Records::open(batch, usize::MAX).expect("a coordinator's batch must decode");
+    records.keyed().map(|record| record.expect("a coordinator's record must decode"))
 }

@@ -208,9 +208,9 @@ impl TransactionModel {
 
     fn on_state_batch(&mut self, batch: &Entry, now: Duration) {
         for record in records(batch) {
-            let key = record.key.expect("a coordinator's records have keys");
+            let key = record.key.expect("a coordinator's record must have a key");
             let record = TransactionRecord::decode(&key, record.value.as_ref());
-            let record = record.expect("a coordinator writes valid records");
+            let record = record.expect("a coordinator's record must decode");
             self.coordinators.on_record(record, batch.batch_header().leader_epoch, now);
         }
     }
@@ -223,9 +223,9 @@ impl TransactionModel {
         }
         for record in records(batch) {
             let (logged_at, key) = (record.info.offset, record.key);
-            let key = key.expect("a coordinator's records have keys");
+            let key = key.expect("a coordinator's record must have a key");
             let record = GroupRecord::decode(&key, record.value.as_ref());
-            let record = record.expect("a coordinator writes valid records");
+            let record = record.expect("a coordinator's record must decode");
             let GroupRecord::OffsetCommit { group_id, partition: input, value, .. } = record else {
                 continue;
             };
@@ -233,10 +233,13 @@ impl TransactionModel {
                 continue;
             }
             ensure!(Check::Retention, value.is_some(), "the offset of input {input} has expired");
-            let value = value.expect("checked above");
+            let value = value.expect("an offset commit record must have a value");
             let producer = header.is_transactional().then_some(header.producer_id);
             if producer.is_some() {
-                let number = value.metadata.parse().expect("a copier names its transaction");
+                let number = value
+                    .metadata
+                    .parse()
+                    .expect("an offset's metadata must be a transaction number");
                 self.on_write(
                     id,
                     producer_of(&header),
@@ -347,6 +350,6 @@ pub fn check_no_hanging_aborts(nodes: &[Node]) {
 
 /// Returns a partition as `__transaction_state` names it. Its topic must exist.
 pub fn partition_name(id: TopicIdPartition, metadata: &MetadataImage) -> TopicPartition {
-    let topic = metadata.topics().get_by_id(id.topic_id).expect("the topic exists");
+    let topic = metadata.topics().get_by_id(id.topic_id).expect("the topic must exist");
     TopicPartition { topic: topic.name().into(), partition: id.partition }
 }

@@ -15,7 +15,7 @@ use crate::{
 fn three(min_insync_replicas: u32) -> ControllerTest {
     let mut test = ControllerTest::with_brokers(1);
     for broker_id in [2, 3] {
-        test.join(broker_id, 1, 0).expect("a lawful registration");
+        test.join(broker_id, 1, 0).expect("a valid registration");
         test.unfence(broker_id).expect("its present registration");
     }
     test.create(&[topic("topic", 1, 3)]);

@@ -11,7 +11,7 @@ use crate::{
 fn three() -> ControllerTest {
     let mut test = ControllerTest::with_brokers(1);
     for broker_id in [2, 3] {
-        test.join(broker_id, 1, 0).expect("a lawful registration");
+        test.join(broker_id, 1, 0).expect("a valid registration");
         test.unfence(broker_id).expect("its present registration");
     }
     test.create(&[topic("topic", 1, 3), topic("single", 2, 1)]);
@@ -36,14 +36,14 @@ fn of_topic() -> ConfigResource {
 #[test]
 fn lowering_min_isr_clears_the_elr_and_raising_it_does_not_restore_it() {
     let mut test = three();
-    set(&mut test, of_topic(), "3").expect("a lawful value");
+    set(&mut test, of_topic(), "3").expect("a valid value");
     test.fence(3).expect("its present registration");
     assert_eq!(test.partition("topic", 0).elr, [BrokerId(3)]);
     let epoch = test.partition("topic", 0).partition_epoch;
-    set(&mut test, of_topic(), "2").expect("a lawful value");
+    set(&mut test, of_topic(), "2").expect("a valid value");
     assert_eq!(test.partition("topic", 0).elr, []);
     assert_eq!(test.partition("topic", 0).partition_epoch.0, epoch.0 + 1);
-    set(&mut test, of_topic(), "3").expect("a lawful value");
+    set(&mut test, of_topic(), "3").expect("a valid value");
     assert_eq!(test.partition("topic", 0).elr, [], "it may lack records by now");
     assert_eq!(test.partition("topic", 0).partition_epoch.0, epoch.0 + 2, "the leader must know");
 }
@@ -52,7 +52,7 @@ fn lowering_min_isr_clears_the_elr_and_raising_it_does_not_restore_it() {
 fn a_single_replica_topic_is_unaffected_by_min_isr() {
     let mut test = three();
     let resource = ConfigResource::Topic("single".to_owned());
-    set(&mut test, resource, "2").expect("a lawful value");
+    set(&mut test, resource, "2").expect("a valid value");
     assert_eq!(test.partition("single", 0).partition_epoch, PartitionEpoch(0));
 }
 
@@ -67,7 +67,7 @@ fn all_brokers_of_a_cluster_have_one_minimum() {
     };
     test.play(ControllerResult { records: vec![record], response: () });
     test.controller.config.topic_defaults.min_insync_replicas = 2; // the broker's effective value
-    test.join(2, 1, 0).expect("a lawful registration");
+    test.join(2, 1, 0).expect("a valid registration");
     assert_eq!(test.image.configs().get(&own), None);
     let shared = test.image.configs().get(&ConfigResource::Broker(None)).expect("a default");
     assert_eq!(shared.get(MIN_INSYNC).map(String::as_str), Some("2"));

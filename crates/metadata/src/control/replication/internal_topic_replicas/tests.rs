@@ -26,7 +26,7 @@ fn alone() -> ControllerTest {
 }
 
 fn join(test: &mut ControllerTest, broker_id: i32) {
-    test.join(broker_id, 1, 0).expect("a lawful registration");
+    test.join(broker_id, 1, 0).expect("a valid registration");
     test.unfence(broker_id).expect("its present registration");
 }
 

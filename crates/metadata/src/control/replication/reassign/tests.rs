@@ -12,7 +12,7 @@ use crate::test_controller::{ControllerTest, topic};
 fn four() -> ControllerTest {
     let mut test = ControllerTest::with_brokers(1);
     for broker_id in 2..=4 {
-        test.join(broker_id, 1, 0).expect("a lawful registration");
+        test.join(broker_id, 1, 0).expect("a valid registration");
         test.unfence(broker_id).expect("its present registration");
     }
     test.create(&[topic("topic", 1, 2)]);
@@ -181,7 +181,7 @@ fn an_invalid_reassignment_is_rejected() {
     let twice = [request("topic", 0, &[3, 4]), request("topic", 0, &[4, 3])];
     let planned = test.controller.alter_reassignments(&twice, false);
     assert_eq!(planned.records.len(), 1);
-    assert_eq!(planned.response[1], Err(invalid_request("The partition is named twice.")));
+    assert_eq!(planned.response[1], Err(invalid_request("The request names the partition twice.")));
 }
 
 #[test]

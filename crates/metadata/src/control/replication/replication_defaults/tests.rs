@@ -30,13 +30,13 @@ fn formed(seeds: usize, brokers: i32, explicit: &[(&'static str, u8)]) -> Contro
     let mut planned = test.controller.bootstrap(CLUSTER);
     planned.records.extend(test.controller.store_cluster_defaults(seeds));
     test.play(planned);
-    test.register(1, 1).expect("a lawful registration");
+    test.register(1, 1).expect("a valid registration");
     (2..=brokers).for_each(|broker_id| join(&mut test, broker_id));
     test
 }
 
 fn join(test: &mut ControllerTest, broker_id: i32) {
-    test.join(broker_id, 1, 0).expect("a lawful registration");
+    test.join(broker_id, 1, 0).expect("a valid registration");
     test.unfence(broker_id).expect("its present registration");
 }
 
