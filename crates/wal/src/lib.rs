@@ -8,6 +8,8 @@
 //!   anything else.
 //! * A record is not reported as durable until the sync that covers it has returned.
 //! * A failed sync ends the process, as does a failed write unless the disk is merely full.
+//!
+//! Comments cite the numbered crash rules in `docs/internals/wal-rules.md`.
 
 mod abort_files;
 mod checkpoint;

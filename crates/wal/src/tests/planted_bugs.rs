@@ -1,5 +1,4 @@
-//! Planted bugs (lapses): each disables one crash-safety rule, to show that the tests notice its
-//! absence.
+//! Planted bugs: each disables one crash-safety rule, to show that the tests notice its absence.
 //!
 //! The production code has no such switches. A rule that is a file system call is disabled by
 //! dropping the call, one that is a checkpoint field by editing the checkpoint, and one that is an
@@ -37,8 +36,8 @@ use crate::{
     },
 };
 
-/// A crash-safety rule that a test can disable. The numbers are those of the rules in the WAL's
-/// design.
+/// A crash-safety rule that a test can disable. The numbers are those in
+/// `docs/internals/wal-rules.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Rule {
     /// Rule 1: a WAL file ends where the next file's first sequence begins, and files outside the
@@ -105,9 +104,9 @@ pub(crate) enum Rule {
     IdlePositionsRise,
     /// Spilled bytes are synced before the checkpoint that relies on them.
     SegmentsSynced,
-    /// Rule 32: batches in early files are synced before they are acknowledged.
+    /// Rule 33: batches in early files are synced before they are acknowledged.
     EarlySynced,
-    /// Rule 32: an early file's directory entry is durable before a frame points into it.
+    /// Rule 34: an early file's directory entry is durable before a frame points into it.
     EarlyNamed,
     /// Rule 32: an early file is kept until a checkpoint covers the frames that point into it.
     EarlyPinned,
