@@ -1,4 +1,4 @@
-//! Runs the `tidelog` commands of `docs/operations/cluster.md` against a cluster.
+//! Runs the `tidelog` commands of the pages on clusters, upgrades and failures against a cluster.
 
 use std::fs;
 
@@ -33,7 +33,7 @@ fn the_commands_of_the_cluster_page_work_as_written() {
     });
     page.run("Add a node");
     assert_eq!(replicas_by_node(&orders(&cluster)), [3, 3, 3, 3]);
-    page.run("Restart or upgrade all nodes");
+    page.run("Restart all nodes");
 
     page.run("Remove a node");
     assert!(cluster[3].wait_for_exit(CLUSTER_TIMEOUT).success());
@@ -59,7 +59,9 @@ struct Page {
 
 impl Page {
     fn read(cli: Cli) -> Page {
-        let text = fs::read_to_string(root().join("docs/operations/cluster.md")).expect("the page");
+        let folder = root().join("docs/operations");
+        let read = |name: &str| fs::read_to_string(folder.join(name)).expect("the page");
+        let text = ["cluster.md", "upgrade.md", "failures.md"].map(read).concat();
         let (mut heading, mut block, mut commands) = ("", None, Vec::new());
         for line in text.lines().map(str::trim) {
             match (block, line.strip_prefix("```")) {
