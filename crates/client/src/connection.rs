@@ -79,10 +79,10 @@ pub enum ClientError {
     #[error("no connection to the broker")]
     Disconnected(#[source] Arc<io::Error>),
     /// No response arrived in time. The broker may still execute the request.
-    #[error("no answer within {0:?}")]
+    #[error("no response within {0:?}")]
     TimedOut(Duration),
     /// The request cannot be written in this version.
-    #[error("the request does not fit version {version} of API {api_key}: {reason}")]
+    #[error("cannot encode the request as version {version} of API {api_key}: {reason}")]
     Unencodable {
         /// The request's API key.
         api_key: i16,
@@ -92,7 +92,7 @@ pub enum ClientError {
         reason: String,
     },
     /// The response cannot be decoded.
-    #[error("the answer of API {api_key} version {version} cannot be read: {reason}")]
+    #[error("cannot decode the response of API {api_key} version {version}: {reason}")]
     Undecodable {
         /// The request's API key.
         api_key: i16,
@@ -102,7 +102,7 @@ pub enum ClientError {
         reason: String,
     },
     /// The broker responded to ApiVersions with this error code.
-    #[error("the broker answered ApiVersions with error code {0}")]
+    #[error("the ApiVersions request failed with error code {0}")]
     Refused(i16),
     /// TLS or a login failed, which has closed the connection.
     #[error(transparent)]
@@ -240,7 +240,7 @@ impl Client {
     ) -> Result<ShareFetchResponse, ClientError> {
         let correlation_id = self.correlation_ids.fetch_add(1, Ordering::Relaxed);
         let frame = encode_request(request, 1, correlation_id, &self.config.client_id)?;
-        let frame = with_record_limit(&frame).expect("the codec has written a whole request");
+        let frame = with_record_limit(&frame).expect("an encoded request must be complete");
         decode_response::<ShareFetchRequest>(self.exchange(frame, correlation_id).await?, 1)
     }
 
@@ -420,7 +420,8 @@ fn complete_next_call(
     let correlation_id = (frame.len() >= 4).then(|| (&frame[..4]).get_i32());
     let front = in_flight.pop_front_if(|(expected, _)| Some(*expected) == correlation_id);
     let Some((_, answer)) = front else {
-        let message = format!("no request waits for correlation id {correlation_id:?}");
+        let message =
+            format!("received a response with the unknown correlation id {correlation_id:?}");
         return Err(io::Error::new(io::ErrorKind::InvalidData, message));
     };
     // The caller may have given up.

@@ -79,7 +79,8 @@ impl Wire {
         self.tls = Some(Box::new(session));
         let handshake = poll_fn(|cx| {
             loop {
-                let tls = self.tls.as_mut().expect("it was just set");
+                let tls =
+                    self.tls.as_mut().expect("the TLS session must exist during the handshake");
                 ready!(self.socket.poll_write(cx, |mut socket| tls.flush(&mut socket)))?;
                 if !tls.is_handshaking() {
                     return Poll::Ready(Ok(()));
@@ -97,7 +98,7 @@ impl Wire {
         login.start();
         self.login = Some(Box::new(login));
         let remedy = match self.tls {
-            Some(_) => "a broker does that until it can check logins; its log says why",
+            Some(_) => "a broker closes connections until it can check logins; its log says why",
             None => "if this port has TLS, set security.protocol=SASL_SSL in --command-config",
         };
         let exchange = poll_fn(|cx| {

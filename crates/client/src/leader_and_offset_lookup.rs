@@ -87,7 +87,7 @@ pub struct Leader {
 pub async fn find_leaders(client: &Client, topic: &str, only: Option<i32>) -> Result<Vec<Leader>> {
     let response = client.call(&request_builders::metadata(topic), METADATA_VERSION).await?;
     let topic = response.topics.first();
-    let topic = topic.ok_or(AttemptError::Incomplete("Metadata answers for no topic"))?;
+    let topic = topic.ok_or(AttemptError::Incomplete("the Metadata response has no topic"))?;
     check_code(topic.error_code)?;
     let mut leaders = Vec::new();
     for found in &topic.partitions {

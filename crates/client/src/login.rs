@@ -90,7 +90,10 @@ impl Login {
         let idle = LoginPhase::Idle { renew_at: None };
         let (mut client, challenge, lifetime_ms) = match std::mem::replace(&mut self.phase, idle) {
             LoginPhase::Idle { .. } | LoginPhase::Preparing(_) => {
-                return Err(io::Error::new(io::ErrorKind::InvalidData, "a response to no request"));
+                return Err(io::Error::new(
+                    io::ErrorKind::InvalidData,
+                    "received an unexpected response during the SASL login",
+                ));
             }
             LoginPhase::Handshake(client) => {
                 let response = decode::<SaslHandshakeRequest>(frame)?;
@@ -145,7 +148,7 @@ impl Login {
 
     fn encode(&self, request: &impl Request) -> Bytes {
         let frame = encode_request(request, VERSION, CORRELATION_ID, &self.client_id);
-        frame.expect("both requests have all their fields in this version")
+        frame.expect("a SASL request must be encodable in this version")
     }
 }
 

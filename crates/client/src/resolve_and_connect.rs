@@ -18,13 +18,13 @@ const NEXT_SERVER_DELAY: Duration = Duration::from_secs(1);
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
     /// The address is not of the form `host:port`.
-    #[error("{server:?} is no address of a broker: expected HOST:PORT, such as localhost:9092")]
+    #[error("{server:?} is not a broker address: expected HOST:PORT, such as localhost:9092")]
     Malformed {
         /// The address as the caller gave it.
         server: String,
     },
     /// The host name does not resolve.
-    #[error("{server}: the name does not resolve here")]
+    #[error("{server}: cannot resolve the host name")]
     Unresolved {
         /// The address as the caller gave it.
         server: String,
@@ -33,7 +33,7 @@ pub enum ConnectError {
         source: io::Error,
     },
     /// None of the resolved addresses accepted the connection.
-    #[error("no broker answers at {server}")]
+    #[error("no broker responds at {server}")]
     Unreachable {
         /// The address as the caller gave it.
         server: String,
@@ -81,7 +81,7 @@ pub async fn connect_any(
             Err(error) => failure = Some(error),
         }
     }
-    Err(failure.expect("a broker is named"))
+    Err(failure.expect("the list of bootstrap servers must not be empty"))
 }
 
 /// Returns the path in an address of the form `unix:PATH`.
@@ -143,7 +143,7 @@ async fn secure(
 ) -> io::Result<()> {
     if let Some(tls) = &config.security.tls {
         let name = ServerName::try_from(host.to_owned()).map_err(|_| {
-            let problem = "no certificate can have this host name".to_owned();
+            let problem = "the host name is not valid for TLS".to_owned();
             SecurityError::permanent(server, problem, "use a DNS name or an IP address")
         })?;
         let connection = ClientConnection::new(Arc::clone(tls), name);
@@ -173,7 +173,7 @@ pub(crate) async fn handshake_any(
             true => handshakes.join_next().await,
             false => timeout(NEXT_SERVER_DELAY, handshakes.join_next()).await.unwrap_or_default(),
         };
-        match joined.map(|joined| joined.expect("greeting does not panic")) {
+        match joined.map(|joined| joined.expect("the connection task must not panic")) {
             Some(Ok(connected)) => return Ok(connected),
             Some(Err(failure)) => failures.push(failure),
             None if is_last => return Err(failures),

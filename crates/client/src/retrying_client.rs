@@ -49,7 +49,7 @@ impl RetryingClient {
         config: ClientConfig,
         retry: RetryPolicy,
     ) -> RetryingClient {
-        assert!(!bootstrap_servers.is_empty(), "a broker is named");
+        assert!(!bootstrap_servers.is_empty(), "the list of bootstrap servers is empty");
         RetryingClient { bootstrap_servers, preferred: Rc::default(), config, retry }
     }
 
@@ -81,7 +81,7 @@ impl RetryingClient {
     /// Allocates a new producer id with InitProducerId.
     pub async fn new_identity(&self) -> Result<ProducerIdAndEpoch> {
         let request = request_builders::init_producer_id(None, self.config.timeout_ms());
-        self.with_retries("no producer id is given", async |client| {
+        self.with_retries("cannot get a producer id", async |client| {
             let response = client.call(&request, INIT_PRODUCER_ID_VERSION).await?;
             check_code(response.error_code)?;
             let id = ProducerId(response.producer_id.0);
@@ -101,18 +101,18 @@ impl RetryingClient {
 
     /// Returns a partition's start or end offset.
     pub async fn offset(&self, topic: &str, partition: i32, spec: OffsetSpec) -> Result<i64> {
-        self.with_retries("ListOffsets is not answered", async |client| {
+        self.with_retries("the ListOffsets request failed", async |client| {
             let leader = find_leader(client, topic, partition).await?;
             let offset =
                 list_offsets(&[leader], topic, spec, &self.config).await?.remove(&partition);
-            offset.ok_or(AttemptError::Incomplete("ListOffsets answers for no partition"))
+            offset.ok_or(AttemptError::Incomplete("the ListOffsets response has no partition"))
         })
         .await
     }
 
     /// Returns whether a broker supports all the given pairs of API key and version.
     pub async fn serves(&self, needed: &[(ApiKey, i16)]) -> Result<bool> {
-        self.with_retries("ApiVersions is not answered", async |client| {
+        self.with_retries("the ApiVersions request failed", async |client| {
             let served = client.served_versions().await?;
             let serves =
                 |&(api, version): &_| served.newest(api as i16, version..=version).is_some();
@@ -149,7 +149,7 @@ impl RetryingClient {
         };
         self.retry.run(AttemptError::is_retriable, try_next_server).await.map_err(|source| {
             let context = match source.is_retriable() {
-                true => format!("{what}, {:?} long", self.retry.timeout),
+                true => format!("{what} (retried for {:?})", self.retry.timeout),
                 false => what.to_owned(),
             };
             OperationError { context, source }

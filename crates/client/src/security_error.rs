@@ -79,7 +79,7 @@ pub(crate) const NO_TLS_REMEDY: &str = "if this port has no TLS, connect to one 
 
 /// What to do about an error code for which [`is_authorization_code`] holds.
 pub const MISSING_RIGHT_REMEDY: &str =
-    "for an administrator, `tidelog acl why` shows the rule and the command that grants the right";
+    "an administrator can run `tidelog acl why` to see the rule and how to grant access";
 
 impl From<SecurityError> for io::Error {
     fn from(error: SecurityError) -> io::Error {

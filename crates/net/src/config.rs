@@ -23,12 +23,12 @@ settings! {
         /// full, clients wait. A single request may exceed it.
         queued_bytes_max: i64 = "queued.max.request.bytes",
             Kind::Long { min: -1, max: i64::MAX }, "268435456";
-        /// Memory for the answers to all connections, in bytes, at least 4194304; -1 means
-        /// 268435456. When it is full, consumers get smaller answers or wait.
+        /// Memory for the responses to all connections, in bytes, at least 4194304; -1 means
+        /// 268435456. When it is full, consumers get smaller responses or wait.
         reply_bytes_max: i64 = "queued.max.response.bytes",
             Kind::Long { min: -1, max: i64::MAX }, "268435456";
-        /// Requests of one connection that may wait for their answers before no more are read from
-        /// it.
+        /// Requests of one connection that may wait for their responses before no more are read
+        /// from it.
         requests_in_flight_max: u32 = "queued.max.requests",
             Kind::Int { min: 1, max: 1_000_000 }, "500";
         /// Connections to the whole node; -1 allows as many as the limit on open files leaves room
@@ -42,7 +42,7 @@ settings! {
             Kind::Int { min: 0, max: 2_147_483_647 }, "2147483647", dynamic;
         /// Limits for single IP addresses, in place of `max.connections.per.ip`.
         connections_per_ip_overrides: PerIpOverrides = "max.connections.per.ip.overrides",
-            Kind::Form("addresses and numbers, such as 127.0.0.1:200,::1:50"), "", dynamic;
+            Kind::Form("ADDRESS:LIMIT pairs, such as 127.0.0.1:200,::1:50"), "", dynamic;
         /// New connections that the whole node accepts per second. Others wait.
         creation_rate_max: u32 = "max.connection.creation.rate",
             Kind::Int { min: 1, max: 2_147_483_647 }, "2147483647", dynamic;
@@ -65,19 +65,19 @@ settings! {
         request_ms: i64 = "connection.request.timeout.ms",
             Kind::Long { min: -1, max: i64::MAX }, "30000";
         /// How long a client may hold memory without progress when others need it, in milliseconds.
-        /// Progress is 16384 bytes more of a request sent, or of an answer taken. It counts only
+        /// Progress is 16384 bytes more of a request sent, or of a response read. It counts only
         /// while `queued.max.request.bytes` or `queued.max.response.bytes` is used up.
         request_stall_ms: u32 = "connection.request.stall.timeout.ms",
             Kind::Int { min: 0, max: 2_147_483_647 }, "1000";
-        /// How long a client may take to accept 16384 more bytes of its answers, in milliseconds;
+        /// How long a client may take to accept 16384 more bytes of its responses, in milliseconds;
         /// -1 means forever.
         write_stall_ms: i64 = "connection.write.stall.timeout.ms",
             Kind::Long { min: -1, max: i64::MAX }, "30000";
-        /// Bytes of answers that may wait for one client. Beyond that, its next requests are not
+        /// Bytes of responses that may wait for one client. Beyond that, its next requests are not
         /// read.
         output_bytes_max: u32 = "connection.output.max.bytes",
             Kind::Int { min: 1, max: 2_147_483_647 }, "1048576";
-        /// How long a node that stops waits for answers to be sent, in milliseconds.
+        /// How long a stopping node waits for responses to be sent, in milliseconds.
         drain_ms: i64 = "connection.drain.timeout.ms",
             Kind::Long { min: 0, max: i64::MAX }, "5000";
         /// New connections that the kernel holds until the node accepts them. Raise it if many
@@ -194,7 +194,7 @@ mod tests {
         assert_eq!(config.get(KEY).as_deref(), Some("10.0.0.1:7,127.0.0.1:200,::1:50"));
         for text in ["localhost:5", "127.0.0.1", "127.0.0.1:-1", "127.0.0.1:5,", ":5"] {
             let refused = config.set(KEY, text).expect_err(text).to_string();
-            let expected = "addresses and numbers, such as 127.0.0.1:200,::1:50";
+            let expected = "ADDRESS:LIMIT pairs, such as 127.0.0.1:200,::1:50";
             assert_eq!(refused, format!("{KEY} = {text:?}: expected {expected}"));
         }
     }

@@ -293,7 +293,7 @@ impl<S: Service> Connection<S> {
         cx: &mut Context<'_>,
         now: Instant,
     ) -> Result<bool, CloseReason> {
-        let handshake = self.handshake.as_mut().expect("the caller has checked");
+        let handshake = self.handshake.as_mut().expect("a TLS handshake must be in progress");
         let Poll::Ready(outcome) = handshake.poll(&mut self.socket, cx) else {
             if handshake.has_begun() {
                 self.advance_login(LoginStage::Sending);
@@ -304,7 +304,8 @@ impl<S: Service> Connection<S> {
             outcome.map_err(|error| self.reject_handshake(&error, now))?;
         self.handshake = None;
         self.advance_login(LoginStage::Sending);
-        let info = Arc::get_mut(&mut self.info).expect("the service hasn't seen the connection");
+        let info = Arc::get_mut(&mut self.info)
+            .expect("connection info must not be shared before the handshake ends");
         info.transport = Transport::Tls { certificate };
         self.arrived = now;
         self.keep_leftover(&plaintext);
@@ -431,7 +432,8 @@ impl<S: Service> Connection<S> {
     }
 
     fn read_direct(&mut self) -> io::Result<usize> {
-        let mut buffer = self.decoder.body_mut().expect("a request that misses bytes has begun");
+        let mut buffer =
+            self.decoder.body_mut().expect("a partially read request must have a buffer");
         let requested = buffer.remaining_mut();
         let count = self.socket.read_spare(buffer.get_mut(), requested)?;
         if let Some(frame) = self.decoder.take_frame() {
@@ -491,7 +493,9 @@ impl<S: Service> Connection<S> {
                         SPARE.with_borrow_mut(|spare| spare.offer(frame));
                     }
                 }
-                Ok(None) => assert!(rest.is_empty(), "a decoder that asks for more took all"),
+                Ok(None) => {
+                    assert!(rest.is_empty(), "the request decoder left {} bytes unread", rest.len())
+                }
                 Err(error) => self.reject_frame(&error, rest),
             }
         }
@@ -687,7 +691,7 @@ impl LocalMetrics {
 
 /// Returns the API key, which is the first field of a request frame.
 fn api_key_of(frame: &Bytes) -> i16 {
-    let key = frame.first_chunk().expect("a frame that was cut out holds a request's header");
+    let key = frame.first_chunk().expect("a request frame must start with an API key");
     i16::from_be_bytes(*key)
 }
 

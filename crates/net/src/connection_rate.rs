@@ -25,7 +25,7 @@ pub(crate) struct CreationRate {
 
 impl CreationRate {
     pub fn new(per_second: u32) -> CreationRate {
-        assert!(per_second > 0, "a rate of none would let nobody in");
+        assert!(per_second > 0, "the connection rate limit is 0; it must be positive");
         CreationRate { interval: Duration::from_secs(1) / per_second, consumed_until: None }
     }
 

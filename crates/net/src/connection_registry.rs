@@ -214,7 +214,7 @@ impl Connections {
     pub fn remove(&self, handle: &ConnectionHandle) {
         let mut open = lock(&self.open);
         let removed = open.handles.remove(&handle.id);
-        assert!(removed.is_some(), "a connection is removed once");
+        assert!(removed.is_some(), "a connection was removed from the registry twice");
         let Some(ip) = handle.ip else {
             open.operators -= 1;
             return;
@@ -275,7 +275,7 @@ impl OpenConnections {
 }
 
 fn count_down<K: Eq + Hash>(counts: &mut HashMap<K, usize>, key: &K) {
-    let count = counts.get_mut(key).expect("an open connection is counted");
+    let count = counts.get_mut(key).expect("an open connection must have a connection count");
     *count -= 1;
     if *count == 0 {
         counts.remove(key);

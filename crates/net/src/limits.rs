@@ -473,7 +473,10 @@ impl MemoryAccount {
 
     /// Sets the connection's memory usage: the total, and the part for its partial request.
     pub fn set_usage(&mut self, held: u64, unfinished: u64) {
-        assert!(unfinished <= held, "the unfinished request is part of what is held");
+        assert!(
+            unfinished <= held,
+            "the partial request has {unfinished} bytes, but only {held} are reserved"
+        );
         let goes_beyond = self.limits.granted.load(Ordering::SeqCst) == self.handle.id;
         if goes_beyond && unfinished == 0 {
             exchange(&self.limits.granted, self.handle.id, 0);
@@ -530,7 +533,11 @@ fn move_to(counter: &AtomicU64, from: &mut u64, to: u64) {
         counter.fetch_add(to - *from, Ordering::SeqCst);
     } else if to < *from {
         let before = counter.fetch_sub(*from - to, Ordering::SeqCst);
-        assert!(before >= *from - to, "more was given back than was taken");
+        assert!(
+            before >= *from - to,
+            "released {} bytes of request memory, but only {before} were reserved",
+            *from - to
+        );
     }
     *from = to;
 }

@@ -256,7 +256,8 @@ impl ListenerState {
     /// Returns the handshake for a new connection, or `None` if the listener doesn't use TLS.
     pub fn handshake(&self) -> Option<Box<Handshake>> {
         let tls = Arc::clone(self.security.tls.as_ref()?);
-        let threads = self.handshake_threads.clone().expect("a TLS listener has started them");
+        let threads =
+            self.handshake_threads.clone().expect("a TLS listener must have handshake threads");
         Some(Box::new(Handshake::new(tls, threads)))
     }
 
@@ -340,7 +341,7 @@ impl<'a> Acceptor<'a> {
             self.state.metrics.accept_throttled.inc_by(delay.as_secs_f64());
             if let Some(suppressed) = self.throttles.should_log(now) {
                 let (listener, limit) = (&self.state.name, "max.connection.creation.rate");
-                warn!(%listener, limit, suppressed, "new connections wait: their rate is limited");
+                warn!(%listener, limit, suppressed, "throttling the rate of new connections");
             }
             sleep(delay).await;
         }

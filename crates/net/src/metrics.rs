@@ -63,8 +63,8 @@ impl NetMetrics {
             accepted: counters(
                 registry,
                 "tidelog_connections_total",
-                "Connections accepted. A high rate means clients that connect for each request or \
-                 fail.",
+                "Connections accepted. A high rate means that clients reconnect for each request \
+                 or keep failing.",
                 &["listener"],
             )?,
             refused: counters(
@@ -82,8 +82,7 @@ impl NetMetrics {
             accept_errors: counters(
                 registry,
                 "tidelog_accept_errors_total",
-                "Connections that the system could not hand over, mostly for lack of file \
-                 descriptors.",
+                "Failed attempts to accept a connection, mostly for lack of file descriptors.",
                 &["listener"],
             )?,
             accept_throttled: register(
@@ -91,7 +90,8 @@ impl NetMetrics {
                 CounterVec::new(
                     Opts::new(
                         "tidelog_accept_throttled_seconds_total",
-                        "Seconds without new connections, because of a limit on their rate.",
+                        "Time for which the connection rate limit delayed new connections, in \
+                         seconds.",
                     ),
                     &["listener"],
                 )?,
@@ -117,14 +117,13 @@ impl NetMetrics {
             in_flight: gauges(
                 registry,
                 "tidelog_inflight_requests",
-                "Requests that were received and not answered yet.",
+                "Requests that were received and have no response yet.",
                 &["listener"],
             )?,
             in_flight_bytes: gauge(
                 registry,
                 "tidelog_inflight_request_bytes",
-                "Memory for requests that arrive or are handled, in bytes. At the limit, clients \
-                 wait.",
+                "Memory for requests being read or handled, in bytes. At the limit, clients wait.",
             )?,
             in_flight_bytes_max: gauge(
                 registry,
@@ -134,13 +133,13 @@ impl NetMetrics {
             reply_bytes: gauge(
                 registry,
                 "tidelog_inflight_response_bytes",
-                "Memory for answers being prepared or sent, in bytes. At the limit, consumers \
+                "Memory for responses being prepared or sent, in bytes. At the limit, consumers \
                  wait.",
             )?,
             reply_bytes_max: gauge(
                 registry,
                 "tidelog_inflight_response_bytes_limit",
-                "Limit of the memory for answers, in bytes (queued.max.response.bytes).",
+                "Limit of the memory for responses, in bytes (queued.max.response.bytes).",
             )?,
             connections_max: gauge(
                 registry,
@@ -186,6 +185,6 @@ impl ListenerMetrics {
 
     pub(crate) fn closed(&self, reason: CloseReason) {
         let counter = self.closed.iter().find(|(known, _)| *known == reason);
-        counter.expect("every reason has a counter").1.inc();
+        counter.expect("every close reason must have a counter").1.inc();
     }
 }

@@ -37,7 +37,10 @@ pub struct ReplyBudget {
 impl ReplyBudget {
     /// Creates a budget of `bound` bytes (`queued.max.response.bytes`). `gauge` reports the usage.
     pub(crate) fn new(bound: u64, gauge: IntGauge) -> Arc<ReplyBudget> {
-        assert!(bound >= SHARE * REPLY_BYTES_MIN, "a reply fits into its share of the bound");
+        assert!(
+            bound >= SHARE * REPLY_BYTES_MIN,
+            "the response memory limit of {bound} bytes is too small"
+        );
         Arc::new(ReplyBudget {
             bound,
             used: AtomicU64::new(0),
@@ -50,7 +53,8 @@ impl ReplyBudget {
     /// Creates a standalone budget, for callers without a listener.
     #[must_use]
     pub fn unshared(bound: u64) -> Arc<ReplyBudget> {
-        let gauge = IntGauge::new("unshared", "Shown nowhere.").expect("a lawful name");
+        let gauge =
+            IntGauge::new("unshared", "Not exported.").expect("the metric name must be valid");
         ReplyBudget::new(bound, gauge)
     }
 
@@ -141,7 +145,11 @@ impl ReplyReservation {
             budget.used.fetch_add(held - self.held, Ordering::SeqCst);
         } else {
             let before = budget.used.fetch_sub(self.held - held, Ordering::SeqCst);
-            assert!(before >= self.held - held, "more was given back than was taken");
+            assert!(
+                before >= self.held - held,
+                "released {} bytes of response memory, but only {before} were reserved",
+                self.held - held
+            );
         }
         budget.gauge.add(held.cast_signed() - self.held.cast_signed());
         self.held = held;

@@ -229,7 +229,9 @@ impl ResponseQueue {
         let mut slices = [IoSlice::new(&[]); SLICES_MAX];
         let (mut filled, mut is_all) = (0, true);
         for slot in self.slots.iter().take(self.front) {
-            let Slot::Ready(outgoing, _) = slot else { unreachable!("the front is complete") };
+            let Slot::Ready(outgoing, _) = slot else {
+                unreachable!("a response was being written before it was ready")
+            };
             if filled == 0
                 && let Some(file) = outgoing.next_file()
             {
@@ -248,13 +250,17 @@ impl ResponseQueue {
 
     /// Consumes `count` written bytes and removes the responses that are fully written.
     fn advance(&mut self, count: usize, now: Instant, record_phase: RecordPhase<'_>) {
-        assert!(count <= self.front_bytes, "more was written than there was to write");
+        assert!(
+            count <= self.front_bytes,
+            "wrote {count} response bytes, but only {} were ready",
+            self.front_bytes
+        );
         self.front_bytes -= count;
         self.output_bytes -= count;
         let mut left = count;
         while self.front > 0 {
             let Some(Slot::Ready(outgoing, timer)) = self.slots.front_mut() else {
-                unreachable!("the front is complete")
+                unreachable!("a response was being written before it was ready")
             };
             let step = left.min(outgoing.remaining());
             outgoing.advance(step);
@@ -266,7 +272,7 @@ impl ResponseQueue {
             self.slots.pop_front();
             self.front -= 1;
         }
-        assert!(left == 0, "written bytes belong to replies");
+        assert!(left == 0, "wrote {left} bytes more than the queued responses have");
     }
 }
 

@@ -74,7 +74,7 @@ impl Socket {
 
     /// Reads once into the spare capacity of `body`, where the caller expects `wanted` bytes.
     pub fn read_spare(&mut self, body: &mut Vec<u8>, wanted: usize) -> io::Result<usize> {
-        assert!(self.tls.is_none(), "ciphertext is never read into a request");
+        assert!(self.tls.is_none(), "a TLS connection was read without decryption");
         try_read(&self.stream, wanted, || {
             Ok(recv(&self.stream, spare_capacity(body), RecvFlags::empty())?.0)
         })
@@ -87,7 +87,8 @@ impl Socket {
         on_plaintext: impl FnMut(&[u8]),
     ) -> io::Result<usize> {
         let count = self.read(buffer)?;
-        let session = self.tls.as_mut().expect("the handshake has left its session");
+        let session =
+            self.tls.as_mut().expect("a TLS connection must have a session after its handshake");
         let decrypted = session.decrypt(&buffer[..count], on_plaintext);
         decrypted.map(|()| count).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
     }

@@ -126,7 +126,9 @@ fn check_round_trip(
         }
         StreamKind::Responses | StreamKind::Records => {
             let (number, reply) = RpcResponse::parse(frame, PROTOCOL_VERSION)?;
-            let again = reply.frame_in(PROTOCOL_VERSION, number).expect("it was read");
+            let again = reply
+                .frame_in(PROTOCOL_VERSION, number)
+                .expect("a decoded response must be encodable");
             assert_eq!(RpcResponse::parse(&joined(again), PROTOCOL_VERSION)?, (number, reply));
         }
     }

@@ -46,8 +46,8 @@ impl PeerMetrics {
             messages_dropped: counters(
                 registry,
                 "tidelog_peer_messages_dropped_total",
-                "Raft messages to another node that were dropped, because it was not connected \
-                     or too many waited.",
+                "Raft messages to another node that were dropped, because it was not connected or \
+                 the queue was full.",
                 &["peer"],
             )?,
             round_trip: register(
@@ -91,18 +91,19 @@ impl PeerMetrics {
             refused: counter(
                 registry,
                 "tidelog_peer_connections_refused_total",
-                "Connections to the controller listener that were refused, or closed because of \
-                 what was sent. The log says why.",
+                "Connections to the controller listener that were refused, or closed for a \
+                 protocol error. The log says why.",
             )?,
             snapshots_sent: counter(
                 registry,
                 "tidelog_peer_snapshots_sent_total",
-                "Snapshots of the metadata that arrived at another node.",
+                "Metadata snapshots delivered to another node.",
             )?,
             snapshots_failed: counter(
                 registry,
                 "tidelog_peer_snapshots_failed_total",
-                "Snapshots of the metadata that did not arrive at another node. Raft tries again.",
+                "Metadata snapshots that could not be delivered to another node. Raft retries \
+                 them.",
             )?,
         })
     }
@@ -149,7 +150,9 @@ impl Drop for PlaintextConnection<'_> {
         let gauge = gauges.with_label_values(&self.label);
         gauge.dec();
         if gauge.get() == 0 {
-            gauges.remove_label_values(&self.label).expect("the series exists");
+            gauges
+                .remove_label_values(&self.label)
+                .expect("an open plaintext connection must have a metric series");
         }
     }
 }

@@ -243,7 +243,7 @@ impl Peers {
             if let Some(behind) = behind.borrow_and_update().clone() {
                 return behind;
             }
-            behind.changed().await.expect("the sender is in the same hands");
+            behind.changed().await.expect("the peer status channel must stay open");
         }
     }
 
@@ -267,7 +267,7 @@ impl Peers {
             if let Some(seed) = self.foreign_seed() {
                 return seed;
             }
-            foreign_seeds.changed().await.expect("the sender is in the same hands");
+            foreign_seeds.changed().await.expect("the peer status channel must stay open");
         }
     }
 

@@ -195,7 +195,7 @@ impl PeersInner {
 
     pub(crate) fn attach(&self, attached: Attached) {
         let is_first = self.attached.set(attached).is_ok();
-        assert!(is_first, "a node has one metadata group");
+        assert!(is_first, "the metadata Raft group was attached twice");
     }
 
     pub(crate) fn attached(&self) -> Option<&Attached> {

@@ -117,8 +117,8 @@ fn a_new_node_logs_what_it_waits_for_whenever_that_changes() {
 
     let namesake = start(4, 1, &two, &seeds);
     expected.push(format!(
-        "waiting for the seeds {second} (node.id 1 is taken: the node at {second} has it, and the \
-         one at {first} too, which has another data directory. Give one of them another node.id), \
+        "waiting for the seeds {second} (node.id 1 is taken: the nodes at {second} and {first} \
+         both use it, with different data directories. Change the node.id of one of them), \
          {third}"
     ));
     log.assert_lines(&expected);

@@ -49,7 +49,7 @@ pub enum Command {
     Client(ClientCommand),
     /// Prints every setting, as a configuration file with the defaults.
     Settings(SettingsArgs),
-    /// Shows and changes the settings of running nodes, or checks a file of settings.
+    /// Shows and changes the settings of running nodes, or checks a configuration file.
     #[command(subcommand)]
     Config(LazyArgs<ConfigCommand>),
     /// Signs and renews certificates with the CA of `serve --secure`.
@@ -66,7 +66,7 @@ pub enum Command {
     /// majority.
     #[command(subcommand)]
     Raft(MetadataCommand),
-    /// Shows or verifies a node's records on disk, or gives up lost ones.
+    /// Shows or verifies a node's records on disk, or accepts their loss.
     #[command(subcommand)]
     Wal(LogCommand),
 }
@@ -87,9 +87,9 @@ pub enum LogCommand {
     /// Read-only commands.
     #[command(flatten)]
     Look(WalCommand),
-    /// Gives up the lost records of a stopped node, so that their partitions are available again.
+    /// Accepts the loss of a stopped node's damaged records, to make their partitions available.
     AcceptLoss(AcceptLoss),
-    /// Lists, prints or deletes the records that a node truncated after an election with loss.
+    /// Lists, prints or deletes the records that a node truncated after an unclean election.
     Truncated(Truncated),
     /// Prints the records of segment files as JSON lines, for `tidelog produce --input json`.
     Dump(Dump),
@@ -101,7 +101,7 @@ pub struct SettingsArgs {
     /// Prints the values that a start with the same options uses, and where each was set
     #[arg(long)]
     pub effective: bool,
-    /// How to print them
+    /// Output format
     #[arg(long, short, value_enum, default_value_t = Output::Table, requires = "effective")]
     pub output: Output,
     /// The options that the node would be started with.
@@ -120,7 +120,7 @@ pub enum ConfigCommand {
         /// TOML, or Kafka's server.properties; without one, the environment alone is checked
         #[arg(value_name = "FILE")]
         file: Option<PathBuf>,
-        /// How to print it
+        /// Output format
         #[arg(long, short, value_enum, default_value_t = Output::Table)]
         output: Output,
     },
@@ -129,7 +129,7 @@ pub enum ConfigCommand {
 /// Options for starting a node. Flags override the environment, which overrides the file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
 pub struct ServeArgs {
-    /// File of settings: TOML with Kafka's names as quoted keys, or Kafka's server.properties
+    /// Configuration file: TOML with Kafka's names as quoted keys, or Kafka's server.properties
     #[arg(long, short, value_name = "FILE")]
     pub config: Option<PathBuf>,
     /// Directory for all data of this node (log.dirs)
@@ -147,7 +147,7 @@ pub struct ServeArgs {
     /// turns them off (admin.listener)
     #[arg(long, value_name = "HOST:PORT")]
     pub admin: Option<String>,
-    /// This node's number in its cluster (node.id)
+    /// This node's id in its cluster (node.id)
     #[arg(long, value_name = "NUMBER")]
     pub node_id: Option<String>,
     /// Requires TLS, a login and ACLs. An empty directory gets a CA, a certificate and the user
@@ -175,7 +175,7 @@ fn add_tip(mut error: clap::Error) -> clap::Error {
     let tip = match (error.kind(), error.get(ContextKind::InvalidArg)) {
         (ErrorKind::ArgumentConflict, _) if error.get(ContextKind::InvalidSubcommand).is_some() => {
             Some(
-                "a command's options go behind it: tidelog raft status --data-dir DIRECTORY"
+                "a command's options go after it: tidelog raft status --data-dir DIRECTORY"
                     .to_owned(),
             )
         }
@@ -311,7 +311,7 @@ mod tests {
     fn an_option_before_its_command_gets_a_tip() {
         let line = ["tidelog", "--data-dir", "d", "raft", "status"];
         let said = add_tip(Cli::try_parse_from(line).expect_err("no order")).to_string();
-        assert!(said.contains("tip: a command's options go behind it: tidelog raft"), "{said}");
+        assert!(said.contains("tip: a command's options go after it: tidelog raft"), "{said}");
         let line = ["tidelog", "status", "-w", "-o", "json"];
         let said = add_tip(Cli::try_parse_from(line).expect_err("a conflict")).to_string();
         assert!(!said.contains("tip:"), "{said}");

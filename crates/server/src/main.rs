@@ -114,7 +114,7 @@ fn run(args: &ServeArgs) -> ExitCode {
     if let Some(refusal) = report::error_message(&loaded) {
         return fail(format, &refusal, USAGE);
     }
-    let tls = tls.expect("the settings have no problem");
+    let tls = tls.expect("valid settings must yield a TLS configuration");
     let level = match logging::start(format, &settings.broker.logging_level) {
         Ok(level) => level,
         Err(error) => return fail(format, &error, USAGE),

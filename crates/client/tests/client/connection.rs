@@ -72,7 +72,7 @@ async fn a_mismatched_correlation_id_closes_the_connection() {
     };
     let (answer, ()) = tokio::join!(client.exchange(frame(7, 0), 7), respond);
     let Err(ClientError::Disconnected(cause)) = answer else { panic!("{answer:?}") };
-    assert!(cause.to_string().contains("no request waits"), "{cause}");
+    assert!(cause.to_string().contains("unknown correlation id"), "{cause}");
 }
 
 #[tokio::test]

@@ -159,8 +159,8 @@ impl AddressBook {
         }
         let restored_message = || {
             format!(
-                "the data directory of node.id {} at {} was put back from a copy: it has forgotten \
-                 what it promised since. It can rejoin only as a restored node",
+                "the data directory of node.id {} at {} was restored from a backup and lacks its \
+                 later votes and metadata. It can rejoin only as a restored node",
                 peer.node_id, peer.address
             )
         };
@@ -299,13 +299,13 @@ impl AddressBook {
             && let Some(duplicate) = self.find_duplicate_node_id(me, peer)
         {
             return Err(format!(
-                "node.id {} is taken: the node at {} has it, and the one at {} too, which has \
-                 another data directory. Give one of them another node.id",
+                "node.id {} is taken: the nodes at {} and {} both use it, with different data \
+                 directories. Change the node.id of one of them",
                 peer.node_id, duplicate.address, peer.address,
             ));
         }
         match hello.purpose {
-            None => Err(format!("{its} wants something that {mine} does not know")),
+            None => Err(format!("{its} requested a connection type that {mine} does not support")),
             Some(Purpose::Greeting) => Ok(Purpose::Greeting),
             Some(_) if me.cluster_id.is_none() => Err(format!("{mine} has no cluster yet")),
             Some(_) if peer.cluster_id.is_none() => Err(format!("{its} has no cluster yet")),

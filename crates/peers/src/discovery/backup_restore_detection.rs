@@ -78,6 +78,21 @@ impl Survey {
             && self.waiting.values().all(|node| node.provenance != Provenance::Copy)
     }
 
+    /// Returns the node that an operator should make the sole voter: all nodes are present, too few
+    /// are intact to elect a controller, and this intact one has the newest metadata.
+    #[must_use]
+    pub fn sole_voter_candidate(&self) -> Option<BrokerId> {
+        let (_, newest) = self.newest_of_all()?;
+        let mut intact = self.clone();
+        intact.waiting.retain(|_, node| node.provenance == Provenance::Original);
+        let votes = newest.voters.iter().filter(|id| intact.waiting.contains_key(id)).count();
+        let lacks_majority = !newest.voters.is_empty() && votes <= newest.voters.len() / 2;
+        let (id, node) = intact.newest()?;
+        let is_newest = (node.generation, node.last_term, node.last_index)
+            == (newest.generation, newest.last_term, newest.last_index);
+        (lacks_majority && is_newest && !self.shows_snapshots()).then_some(id)
+    }
+
     /// Nodes registered in the newest metadata that did not respond, or have no metadata.
     #[must_use]
     pub fn missing(&self) -> Vec<BrokerId> {
@@ -187,6 +202,22 @@ mod tests {
             (vec![original(5), original(9)], false),
         ] {
             assert_eq!(survey(&nodes).shows_snapshots(), expected, "{nodes:?}");
+        }
+    }
+
+    #[test]
+    fn a_sole_voter_is_suggested_only_if_it_is_the_newest_of_an_intact_minority() {
+        for (nodes, expected) in [
+            (vec![node(Copy, 5), node(Copy, 5), node(Original, 9)], Some(BrokerId(3))),
+            (vec![node(Copy, 9), node(Copy, 9), node(Original, 9)], Some(BrokerId(3))),
+            (vec![node(Copy, 9), node(Copy, 5), node(Original, 5)], None),
+            (vec![node(Copy, 5), node(Original, 9), node(Original, 9)], None),
+            (vec![node(Snapshot, 5), node(Snapshot, 5), node(Original, 9)], None),
+            (vec![node(Copy, 5), node(Original, 9)], None),
+        ] {
+            let waiting = (1..).map(BrokerId).zip(nodes).collect();
+            let survey = Survey { waiting, ..Survey::default() };
+            assert_eq!(survey.sole_voter_candidate(), expected, "{survey:?}");
         }
     }
 }

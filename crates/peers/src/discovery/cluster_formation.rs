@@ -83,7 +83,7 @@ pub(crate) fn decide(me: &NodeInfo, responses: &[SeedResponse]) -> FormationDeci
         Ok(founder) => {
             let NodeInfo { node_id, address, .. } = founder;
             FormationDecision::Wait(
-                format!("node.id {node_id} at {address} to found the cluster").into(),
+                format!("node.id {node_id} at {address} to create the cluster").into(),
             )
         }
         Err(waiting) => FormationDecision::Wait(waiting),
@@ -123,16 +123,14 @@ fn founder<'a>(
     }
     if !nodes.contains_key(&me.directory_id) {
         let whom =
-            "the seeds to found a cluster: this node is not one of them, so it can only join";
+            "the seeds to create a cluster: this node is not one of them, so it can only join";
         return Err(whom.to_owned().into());
     }
     let mut by_node_id: BTreeMap<_, &NodeInfo> = BTreeMap::new();
     for node in nodes.into_values() {
         if !node.is_new {
-            let whom = format!(
-                "{} to say to which cluster it belongs: its data directory is in use",
-                node.address
-            );
+            let whom =
+                format!("{} to report its cluster id: its data directory is not new", node.address);
             return Err(whom.into());
         }
         if normalize(&node.seeds) != normalize(&me.seeds) {
@@ -152,7 +150,7 @@ fn founder<'a>(
             return Err(whom.into());
         }
     }
-    Ok(by_node_id.into_values().next().expect("this node is among them"))
+    Ok(by_node_id.into_values().next().expect("the seed nodes must include this node"))
 }
 
 fn normalize(seeds: &[String]) -> BTreeSet<String> {
@@ -228,7 +226,7 @@ mod tests {
                 "all new, not the lowest",
                 &two,
                 &all,
-                wait("node.id 1 at host1:1 to found the cluster"),
+                wait("node.id 1 at host1:1 to create the cluster"),
             ),
             (
                 "the same list in other words",
@@ -252,7 +250,7 @@ mod tests {
                 "in use and without a cluster",
                 &one,
                 &with_two(Some(NodeInfo { is_new: false, ..two.clone() })),
-                wait("host2:1 to say to which cluster it belongs: its data directory is in use"),
+                wait("host2:1 to report its cluster id: its data directory is not new"),
             ),
             (
                 "a cluster",
@@ -277,7 +275,7 @@ mod tests {
                 &stranger,
                 &all,
                 wait(
-                    "the seeds to found a cluster: this node is not one of them, so it can only \
+                    "the seeds to create a cluster: this node is not one of them, so it can only \
                      join",
                 ),
             ),

@@ -68,7 +68,7 @@ impl Resolver {
         let result = match timeout(LOOKUP_TIMEOUT, receiver.wait_for(Option::is_some)).await {
             Ok(result) => result.ok().and_then(|result| result.clone()),
             Err(_) => {
-                let why = format!("no name server told its address within {LOOKUP_TIMEOUT:?}");
+                let why = format!("the DNS lookup timed out after {LOOKUP_TIMEOUT:?}");
                 return Err(ConnectionError::PeerNotFound(why));
             }
         };
@@ -77,7 +77,7 @@ impl Resolver {
             lookups.remove(address);
         }
         drop(lookups);
-        let stopped = || Err("its name was not looked up: this node is stopping".to_owned());
+        let stopped = || Err("the DNS lookup was cancelled: this node is stopping".to_owned());
         result
             .map_or_else(stopped, |result| result.addresses)
             .map_err(ConnectionError::PeerNotFound)
@@ -97,8 +97,7 @@ impl Resolver {
                 .is_none_or(|found| found.completed_at.elapsed() < LATE_RESULT_TTL)
         });
         if lookups.len() >= LOOKUPS_MAX && !lookups.contains_key(address) {
-            let why =
-                format!("the name servers have not answered for {LOOKUPS_MAX} other names yet");
+            let why = format!("DNS lookups of {LOOKUPS_MAX} other names are still pending");
             return Err(ConnectionError::PeerNotFound(why));
         }
         let look_up = || {

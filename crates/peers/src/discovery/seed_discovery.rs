@@ -42,7 +42,7 @@ pub(crate) async fn form(
                 ConnectionError::Rejected(why) => SeedError::Rejected(why),
                 // A client listener closes the connection like this.
                 ConnectionError::Closed => SeedError::Unreachable(format!(
-                    "{}; is that the port for other nodes?",
+                    "{}; is that the controller listener's port?",
                     ConnectionError::Closed
                 )),
                 broken => SeedError::Unreachable(broken.to_string()),
@@ -112,11 +112,7 @@ pub(crate) async fn keep_greeting(shared: Arc<PeersInner>, seed: String) {
             (Ok(_), Some(cluster_id)) => {
                 let its = cluster_id.to_string();
                 if last_warning.as_ref() != Some(&its) {
-                    warn!(
-                        seed,
-                        cluster_id = its,
-                        "a seed belongs to another cluster than this node"
-                    );
+                    warn!(seed, cluster_id = its, "a seed node belongs to a different cluster");
                     last_warning = Some(its);
                 }
             }
@@ -129,7 +125,7 @@ pub(crate) async fn keep_greeting(shared: Arc<PeersInner>, seed: String) {
             // Connection failures to known peers are logged elsewhere. A rejection here points to a
             // wrong seed.
             (Err(ConnectionError::Rejected(why)), _) if last_warning.as_ref() != Some(&why) => {
-                warn!(seed, why, "a seed refuses this node");
+                warn!(seed, why, "a seed node rejected this node");
                 last_warning = Some(why);
             }
             (Err(_), _) => {}

@@ -17,20 +17,20 @@ const UUID_VERSION_CUSTOM: u8 = 0x80;
 pub enum StaleDirectory {
     /// The directory was restored from a copy, and has lost votes or acknowledgements that the node
     /// gave.
-    #[error("the node at {by} remembers a later start of it")]
+    #[error("the node at {by} has seen a newer state of this data directory")]
     Restored {
         /// The address of the peer that reported this.
         by: String,
     },
     /// The directory lacks metadata entries that the node acknowledged to the active controller.
-    #[error("the controller remembers entries of the metadata log that it no longer has")]
+    #[error("this node lacks metadata log entries that it had acknowledged to the controller")]
     LostEntries,
     /// The other nodes were restored to an earlier state, and have written another history since.
-    #[error("it has committed metadata that the controller of the cluster lacks")]
+    #[error("this node has committed metadata that the active controller lacks")]
     Diverged,
     /// An operator moved the cluster to a new generation without this node.
     #[error(
-        "an operator has let the cluster go on without it: the node at {by} has generation \
+        "an operator has recovered the cluster without this node: the node at {by} has generation \
          {generation}"
     )]
     Excluded {
@@ -75,8 +75,8 @@ pub(crate) fn generation_mismatch(one: &NodeInfo, other: &NodeInfo) -> Option<St
     }
     let (old, new) = if one.generation < other.generation { (one, other) } else { (other, one) };
     Some(format!(
-        "the cluster has gone on without node.id {} at {}, whose data directory has generation {}, \
-         not {}",
+        "the cluster was recovered without node.id {} at {}, whose data directory has generation \
+         {}, not {}",
         old.node_id, old.address, old.generation, new.generation
     ))
 }

@@ -147,7 +147,9 @@ pub(crate) fn move_to_current_runtime(
     metrics: &PeerMetrics,
 ) -> Result<(Reader, Writer), ConnectionError> {
     if !reader.frames.read_buffer().is_empty() {
-        return Err(ConnectionError::Protocol("spoke before it was welcome".to_owned()));
+        return Err(ConnectionError::Protocol(
+            "the peer sent data before the handshake completed".to_owned(),
+        ));
     }
     let read_half = reader.frames.into_inner().into_inner();
     let mut stream = read_half.unsplit(writer.socket.into_inner());

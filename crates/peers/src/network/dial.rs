@@ -31,14 +31,16 @@ pub(crate) async fn dial(
     raft_id: u64,
     purpose: Purpose,
 ) -> Result<(Reader, Writer), ConnectionError> {
-    let mut broken = ConnectionError::PeerNotFound("nobody knows its address yet".to_owned());
+    let mut broken =
+        ConnectionError::PeerNotFound("the node's address is not known yet".to_owned());
     let addresses = shared.book().addresses(raft_id);
     for address in addresses {
         match open(shared, &address, purpose, Some(raft_id)).await {
             Ok((_, peer, _)) if peer.raft_id != raft_id => {
                 shared.book().remove_address(raft_id, &address);
                 broken = ConnectionError::PeerNotFound(format!(
-                    "at {address} is node.id {} with another data directory",
+                    "the node at {address} is node.id {}, with a different data directory than \
+                     expected",
                     peer.node_id
                 ));
             }
@@ -153,7 +155,7 @@ async fn send_hello(
 }
 
 async fn connect(shared: &Arc<PeersInner>, address: &str) -> Result<TcpStream, ConnectionError> {
-    let mut broken = ConnectionError::PeerNotFound(format!("{address} has no address"));
+    let mut broken = ConnectionError::PeerNotFound(format!("cannot resolve {address}"));
     for socket in shared.options.resolver.resolve(address).await? {
         match timeout(CONNECT_TIMEOUT, TcpStream::connect(socket)).await {
             Ok(Ok(socket)) => {

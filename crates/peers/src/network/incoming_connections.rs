@@ -136,13 +136,16 @@ pub(crate) async fn listen(shared: Arc<PeersInner>, listener: TcpListener) {
             Ok((socket, from)) => {
                 let task = tokio::spawn(handshake(Arc::clone(&shared), socket, from));
                 if let Some(evicted) = handshakes.add(from, task.abort_handle()) {
-                    shared.log_rejection(evicted, "too many connections say nothing");
+                    shared.log_rejection(
+                        evicted,
+                        "too many connections have not completed their handshake",
+                    );
                     // Let the evicted task close its socket, and the others read their hellos.
                     yield_now().await;
                 }
             }
             Err(error) => {
-                warn!(%error, "can't accept a connection of another node");
+                warn!(%error, "cannot accept a connection from another node");
                 sleep(ACCEPT_BACKOFF).await;
             }
         }
@@ -213,12 +216,12 @@ async fn admit(
     let me = shared.me();
     let mut verdict = shared.book().validate_hello(&me, hello);
     if shared.inbound.is_full() {
-        verdict = Err(format!("{} has too many connections of other nodes", me.address));
+        verdict = Err(format!("{} has too many connections from other nodes", me.address));
     }
     let purpose = match verdict {
         Ok(_) if hello.wanted.is_some_and(|wanted| wanted != me.raft_id) => Purpose::Greeting,
         Ok(Purpose::Records) if shared.attached().is_none() => {
-            let why = format!("node.id {} at {} has only begun to start", me.node_id, me.address);
+            let why = format!("node.id {} at {} is still starting", me.node_id, me.address);
             writer.write(rejection_frame(&why)).await?;
             return Ok(Purpose::Greeting);
         }
@@ -312,7 +315,8 @@ async fn serve_replication(
     connection: (Reader, Writer),
     peer: &NodeInfo,
 ) -> Result<(), ConnectionError> {
-    let attached = shared.attached().expect("others wait for it before they fetch");
+    let attached =
+        shared.attached().expect("the node must have started before it serves replica fetches");
     serve_follower(&attached.service, move_to_current_runtime(connection, &shared.metrics)?, peer)
         .await
 }
@@ -353,7 +357,9 @@ async fn serve_requests(
                 let slots = slots_for(frame.body.len());
                 slots_used += slots;
                 if slots_used > SLOTS_MAX {
-                    return Err(ConnectionError::Protocol("asked too much at once".to_owned()));
+                    return Err(ConnectionError::Protocol(
+                        "the peer has too many requests in flight".to_owned(),
+                    ));
                 }
                 let response = handle_request(Arc::clone(shared), peer.clone(), request);
                 // Spawn the handler, so that it runs to completion even if the peer disconnects.
@@ -375,7 +381,7 @@ pub(crate) async fn handle_request(
     request: Request,
 ) -> Response {
     let Ok(_permit) = shared.requests.try_acquire() else {
-        let message = "too many requests of other nodes are under way".to_owned();
+        let message = "too many requests from other nodes are in flight".to_owned();
         return Response::Rejected { code: ErrorCode::ThrottlingQuotaExceeded, message };
     };
     match shared.attached() {
@@ -387,7 +393,7 @@ pub(crate) async fn handle_request(
 fn response_or_error(result: Result<Response, tokio::task::JoinError>) -> Response {
     result.unwrap_or_else(|error| {
         error!(%error, "failed to handle a request from another node");
-        let message = "the node failed to answer; its log says more".to_owned();
+        let message = "the node failed to handle the request; see its log".to_owned();
         Response::Rejected { code: ErrorCode::UnknownServerError, message }
     })
 }
@@ -399,16 +405,19 @@ pub(crate) fn response_frame(version: u32, number: u64, reply: RpcResponse) -> F
         Some(frame) if frame.body_bytes() <= frame.kind.bytes_max() => return frame,
         Some(frame) => {
             let (bytes, limit) = (frame.body_bytes(), frame.kind.bytes_max());
-            let text = format!("the answer has {bytes} bytes, too many between nodes ({limit})");
+            let text =
+                format!("the response of {bytes} bytes exceeds the limit of {limit} between nodes");
             (ErrorCode::MessageTooLarge, text)
         }
         None => {
-            let text = format!("version {version} of the peer protocol lacks the response");
+            let text = format!("version {version} of the peer protocol can't encode this response");
             (ErrorCode::UnsupportedVersion, text)
         }
     };
     let rejection = RpcResponse::Response(Response::Rejected { code, message });
-    rejection.frame_in(version, number).expect("every version has refusals")
+    rejection
+        .frame_in(version, number)
+        .expect("every peer protocol version must encode error responses")
 }
 
 fn receive_snapshot(
@@ -420,14 +429,18 @@ fn receive_snapshot(
     let mut receiver = lock(&shared.snapshot_receiver);
     let (reply, message) = match rpc {
         RpcRequest::SnapshotBegin { group, .. } if group != GROUP => {
-            return Err(ConnectionError::Protocol(format!("sent a snapshot of the group {group}")));
+            return Err(ConnectionError::Protocol(format!(
+                "the peer sent a snapshot of the unknown Raft group {group}"
+            )));
         }
         RpcRequest::SnapshotBegin { message, data_bytes, data_crc, .. } => {
             receiver.begin(&message, (from, to), (data_bytes, data_crc))?
         }
         RpcRequest::SnapshotChunk { position, data } => receiver.add(from, position, &data)?,
         RpcRequest::Request(_) | RpcRequest::Cancel => {
-            return Err(ConnectionError::Protocol("sent a request as a snapshot".to_owned()));
+            return Err(ConnectionError::Protocol(
+                "the peer sent an ordinary request on a snapshot connection".to_owned(),
+            ));
         }
     };
     drop(receiver);

@@ -132,7 +132,9 @@ impl AckTracker {
     fn sent(&self, bytes: usize) -> Result<(), ConnectionError> {
         let mut frames = self.frames();
         if frames.len() == UNACKNOWLEDGED_MAX {
-            return Err(ConnectionError::Protocol("reads frames and acknowledges none".to_owned()));
+            return Err(ConnectionError::Protocol(
+                "the peer has stopped acknowledging messages".to_owned(),
+            ));
         }
         frames.push_back((Instant::now(), bytes));
         Ok(())
@@ -141,9 +143,9 @@ impl AckTracker {
     fn acknowledged(&self) -> Result<Duration, ConnectionError> {
         match self.frames().pop_front() {
             Some((sent, _)) => Ok(sent.elapsed()),
-            None => {
-                Err(ConnectionError::Protocol("acknowledged a frame that nobody sent".to_owned()))
-            }
+            None => Err(ConnectionError::Protocol(
+                "the peer acknowledged a message that was not sent".to_owned(),
+            )),
         }
     }
 

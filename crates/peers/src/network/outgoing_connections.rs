@@ -320,7 +320,7 @@ impl ResponseHandler for RaftAckHandler {
     }
 
     fn on_response(&self, _frame: Frame, _version: u32) -> Result<(), ConnectionError> {
-        Err(ConnectionError::Protocol("answered, and nobody had asked".to_owned()))
+        Err(ConnectionError::Protocol("the peer sent a response without a request".to_owned()))
     }
 }
 
@@ -333,7 +333,7 @@ impl ConnectionLog {
     fn up(&mut self, shared: &PeersInner, raft_id: u64) {
         let name = shared.book().log_fields(raft_id);
         if let Some((node_id, addresses)) = name {
-            info!(node_id, raft_id, addresses, "connected to another node");
+            info!(node_id, addresses, "connected to another node");
         }
         self.throttle.reset();
     }
@@ -347,6 +347,6 @@ impl ConnectionLog {
         {
             return;
         }
-        warn!(node_id, raft_id, addresses, why, "not connected to another node; trying again");
+        warn!(node_id, addresses, why, "not connected to another node; trying again");
     }
 }

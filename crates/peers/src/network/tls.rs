@@ -135,7 +135,7 @@ impl TlsEndpoint {
     ) -> io::Result<T> {
         let mut task = JoinSet::new();
         task.spawn_on(handshake, &self.handshakes);
-        Ok(task.join_next().await.expect("a task was spawned")?)
+        Ok(task.join_next().await.expect("the TLS handshake task must exist")?)
     }
 }
 

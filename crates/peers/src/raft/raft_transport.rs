@@ -27,6 +27,14 @@ impl Transport for PeerTransport {
         }
     }
 
+    fn node_id(&self, raft_id: u64) -> Option<i32> {
+        let me = self.shared.me();
+        if me.raft_id == raft_id {
+            return Some(me.node_id.0);
+        }
+        self.shared.book().node_id(raft_id).map(|node_id| node_id.0)
+    }
+
     fn report_conflict(&mut self, conflict: LogConflict) {
         self.shared.stale_directory.send_replace(Some(match conflict {
             LogConflict::LostEntries => StaleDirectory::LostEntries,

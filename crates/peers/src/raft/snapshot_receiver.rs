@@ -53,7 +53,8 @@ impl SnapshotReceiver {
     ) -> Result<(RpcResponse, Option<Message>), ConnectionError> {
         let message = snapshot_message(message, from, to)?;
         if bytes > SNAPSHOT_BYTES_MAX {
-            let why = format!("a snapshot of {bytes} bytes, over {SNAPSHOT_BYTES_MAX}");
+            let why =
+                format!("the snapshot of {bytes} bytes exceeds the limit of {SNAPSHOT_BYTES_MAX}");
             return Ok((rejection(why), None));
         }
         let metadata = message.get_snapshot().get_metadata();
@@ -74,13 +75,13 @@ impl SnapshotReceiver {
     ) -> Result<(RpcResponse, Option<Message>), ConnectionError> {
         let Some(snapshot) = self.snapshot.as_mut().filter(|snapshot| snapshot.id.from == from)
         else {
-            return Ok((rejection("another snapshot took its place".to_owned()), None));
+            return Ok((rejection("another snapshot transfer replaced this one".to_owned()), None));
         };
         let received = snapshot.data.len() as u64;
         if position == received {
             if chunk.is_empty() || chunk.len() as u64 > snapshot.id.bytes - received {
                 return Err(ConnectionError::Protocol(format!(
-                    "sent a piece of {} bytes",
+                    "the peer sent a snapshot chunk with an invalid size of {} bytes",
                     chunk.len()
                 )));
             }
@@ -113,10 +114,10 @@ impl SnapshotReceiver {
             return (RpcResponse::SnapshotReceived(held), None);
         }
         let Some(PartialSnapshot { id, mut message, data }) = self.snapshot.take() else {
-            unreachable!("it was there a moment ago")
+            unreachable!("the snapshot transfer disappeared while a chunk was being added")
         };
         if checksum(CrcAlgorithm::Crc32Iscsi, &data) as u32 != id.crc {
-            return (rejection("the snapshot fails its checksum".to_owned()), None);
+            return (rejection("the snapshot's checksum doesn't match".to_owned()), None);
         }
         message.mut_snapshot().data = data.into();
         (RpcResponse::SnapshotReceived(held), Some(message))

@@ -63,14 +63,15 @@ async fn deliver_all(
             continue;
         }
         let delivered = matches!(outcome, TransferOutcome::Delivered);
+        let node_id = shared.book().node_id(raft_id).map(|id| id.0);
         match &outcome {
             TransferOutcome::Failed(why) => {
                 shared.metrics.snapshots_failed.inc();
-                warn!(raft_id, index, why, "cannot send a metadata snapshot to another node");
+                warn!(node_id, index, why, "cannot send a metadata snapshot to another node");
             }
             _ => {
                 shared.metrics.snapshots_sent.inc();
-                info!(raft_id, index, "sent a metadata snapshot to another node");
+                info!(node_id, index, "sent a metadata snapshot to another node");
             }
         }
         shared.report(TransportReport::Snapshot { raft_id, delivered });
@@ -94,13 +95,13 @@ async fn deliver(
     let data = std::mem::take(&mut message.mut_snapshot().data);
     let begin = RpcRequest::SnapshotBegin {
         group: GROUP,
-        message: message.write_to_bytes().expect("raft-rs's messages require no field").into(),
+        message: message.write_to_bytes().expect("a Raft message must be encodable").into(),
         data_bytes: data.len() as u64,
         data_crc: checksum(CrcAlgorithm::Crc32Iscsi, &data) as u32,
     };
     let (mut request, mut most_received) = (begin.clone(), 0);
     let mut deadline = Instant::now() + stall_timeout;
-    let mut why = "no answer".to_owned();
+    let mut why = "the snapshot transfer timed out".to_owned();
     loop {
         if let Ok(newer) = queue.try_recv() {
             return TransferOutcome::Replaced(newer);
@@ -122,7 +123,9 @@ async fn deliver(
                 return TransferOutcome::Failed(message);
             }
             Ok(reply) => {
-                return TransferOutcome::Failed(format!("not an answer to a snapshot: {reply:?}"));
+                return TransferOutcome::Failed(format!(
+                    "unexpected response to a snapshot chunk: {reply:?}"
+                ));
             }
             Err(error) => {
                 why = error.to_string();

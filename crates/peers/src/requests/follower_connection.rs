@@ -84,7 +84,7 @@ async fn read_requests(
                             handlers.push(async move { (number, response.await) });
                         }
                         _ => {
-                            let violation = "sent a snapshot as a follower".to_owned();
+                            let violation = "a fetching follower sent a snapshot".to_owned();
                             return Err(ConnectionError::Protocol(violation));
                         }
                     }
@@ -119,7 +119,7 @@ fn queued_response(
     result: Result<PendingResponse, Aborted>,
 ) -> QueuedFrame {
     let (response, permit) = result.unwrap_or_else(|Aborted| {
-        let message = "whoever asked has given up".to_owned();
+        let message = "the request was cancelled".to_owned();
         (Response::Rejected { code: ErrorCode::RequestTimedOut, message }, None)
     });
     (response_frame(version, number, RpcResponse::Response(response)), permit)
@@ -157,18 +157,23 @@ impl InFlightRequests {
         let (abort_handle, registration) = AbortHandle::new_pair();
         self.slots_used += slots;
         if self.slots_used > SLOTS_MAX {
-            return Err(ConnectionError::Protocol("asked too much at once".to_owned()));
+            return Err(ConnectionError::Protocol(
+                "the peer has too many requests in flight".to_owned(),
+            ));
         }
         if self.by_number.insert(number, (abort_handle, slots)).is_some() {
             return Err(ConnectionError::Protocol(format!(
-                "asked two questions with the number {number}"
+                "the peer sent two requests with the id {number}"
             )));
         }
         Ok(registration)
     }
 
     fn end(&mut self, number: u64) {
-        let (_, slots) = self.by_number.remove(&number).expect("it began");
+        let (_, slots) = self
+            .by_number
+            .remove(&number)
+            .expect("a completed request must be registered as in flight");
         self.slots_used -= slots;
     }
 

@@ -291,13 +291,13 @@ pub trait PeerService: Send + Sync + 'static {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RpcError {
     /// The request never reached the peer, so it is safe to retry.
-    #[error("not asked: {why}")]
+    #[error("the request was not sent: {why}")]
     NotSent {
         /// The reason why the request was not sent.
         why: String,
     },
     /// The request may have been executed, so only an idempotent request may be retried.
-    #[error("no answer: {why}")]
+    #[error("no response: {why}")]
     NoResponse {
         /// The reason why no response arrived.
         why: String,

@@ -34,11 +34,11 @@ pub(crate) async fn send_to_node(
     deadline: Instant,
 ) -> Result<Response, RpcError> {
     let raft_id = shared.raft_id(node).ok_or_else(|| {
-        let why = format!("nobody has said where node.id {node} is");
+        let why = format!("the address of node.id {node} is unknown");
         RpcError::NotSent { why }
     })?;
     timeout_at(deadline.into(), send(shared, raft_id, request)).await.unwrap_or_else(|_| {
-        let why = format!("node.id {node} did not answer in time");
+        let why = format!("node.id {node} did not respond in time");
         Err(RpcError::NoResponse { why })
     })
 }
@@ -49,7 +49,7 @@ async fn send(
     request: Request,
 ) -> Result<Response, RpcError> {
     let me = shared.me();
-    let why = format!("no answer for {RESPONSE_TIMEOUT:?}");
+    let why = format!("timed out after {RESPONSE_TIMEOUT:?}");
     let exchange = async {
         if raft_id == me.raft_id {
             return Ok(handle_request(Arc::clone(shared), me, request).await);
@@ -63,14 +63,14 @@ async fn send(
             _ => Some(&outgoing.requests),
         };
         let client = client.ok_or_else(|| {
-            let why = "this node has only begun to start".to_owned();
+            let why = "this node is still starting".to_owned();
             RpcError::NotSent { why }
         })?;
         match client.send(RpcRequest::Request(request)).await? {
             RpcResponse::Response(response) => Ok(response),
-            RpcResponse::SnapshotReceived(_) => {
-                Err(RpcError::NoResponse { why: "the answer is that to a snapshot".to_owned() })
-            }
+            RpcResponse::SnapshotReceived(_) => Err(RpcError::NoResponse {
+                why: "received a snapshot response to an ordinary request".to_owned(),
+            }),
         }
     };
     timeout(RESPONSE_TIMEOUT, exchange).await.unwrap_or(Err(RpcError::NoResponse { why }))
@@ -95,7 +95,10 @@ pub(crate) async fn send_to_controller(
             let sent = send(shared, raft_id, request.clone());
             match timeout_at(deadline.into(), sent).await {
                 Ok(Ok(Response::NotLeader { leader })) => {
-                    why = format!("the node with the Raft id {raft_id} does not lead");
+                    why = match shared.book().node_id(raft_id) {
+                        Some(node_id) => format!("node.id {node_id} is not the active controller"),
+                        None => "the last node tried is not the active controller".to_owned(),
+                    };
                     hint = leader.filter(|leader| *leader != raft_id);
                     if hint.is_some_and(|leader| shared.book().addresses(leader).is_empty()) {
                         discover_addresses(shared, raft_id).await;
@@ -104,7 +107,7 @@ pub(crate) async fn send_to_controller(
                 Ok(Err(RpcError::NotSent { why: reason })) => why = reason,
                 Ok(result) => return result,
                 Err(_) => {
-                    let why = "the metadata leader did not answer in time".to_owned();
+                    let why = "the active controller did not respond in time".to_owned();
                     return Err(RpcError::NoResponse { why });
                 }
             }
@@ -112,7 +115,7 @@ pub(crate) async fn send_to_controller(
         let retry_at = (started + jittered(backoff.delay())).min(deadline);
         sleep_until(retry_at.into()).await;
     }
-    Err(RpcError::NotSent { why: format!("no metadata leader was found in time: {why}") })
+    Err(RpcError::NotSent { why: format!("no active controller was found in time: {why}") })
 }
 
 /// Greets a peer to learn the addresses of the other nodes, which its welcome lists.

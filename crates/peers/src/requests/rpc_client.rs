@@ -91,7 +91,8 @@ impl RpcClient {
         let frame = request.frame(number);
         let (bytes, limit) = (frame.body_bytes(), frame.kind.bytes_max());
         if bytes > limit {
-            let why = format!("{bytes} bytes are too many for a request between nodes ({limit})");
+            let why =
+                format!("the request of {bytes} bytes exceeds the limit of {limit} between nodes");
             return Err(RpcError::NotSent { why });
         }
         let slots = Arc::clone(&self.slots).acquire_many_owned(slots_for(bytes) as u32).await;
@@ -204,7 +205,7 @@ impl ResponseHandler for ResponseRouter {
         let (number, reply) = RpcResponse::parse(&frame, version)?;
         let Some(waiter) = lock(&self.0.waiting).remove(&number) else {
             return Err(ConnectionError::Protocol(
-                "answered a question that nobody asked".to_owned(),
+                "the peer sent a response with an unknown request id".to_owned(),
             ));
         };
         let _ = waiter.reply.send(Ok(reply)); // the caller may be gone

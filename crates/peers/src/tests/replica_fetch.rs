@@ -377,7 +377,7 @@ async fn a_fetch_from_a_starting_node_fails_and_can_be_retried() {
     let raft_id = leader.me.raft_id;
     follower.peers.set_members(vec![KnownPeer { raft_id, node_id: BrokerId(1), address: first }]);
     let Err(RpcError::NotSent { why }) = ask().await else { panic!("asked too early") };
-    assert!(why.contains("only begun to start"), "{why}");
+    assert!(why.contains("is still starting"), "{why}");
     assert_eq!(leader.metrics.refused.get(), 0, "nobody is to blame");
     leader.attach_service(Arc::new(Leader::default()));
     assert_eq!(ask().await, Ok(Response::Fetched(records(100))));

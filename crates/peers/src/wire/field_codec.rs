@@ -333,7 +333,7 @@ impl<A: Field, B: Field> Field for (A, B) {
 }
 
 fn length(length: usize) -> u32 {
-    u32::try_from(length).expect("no frame holds that much")
+    u32::try_from(length).expect("a field's length must fit in 32 bits")
 }
 
 #[cfg(test)]

@@ -73,7 +73,10 @@ impl Frame {
     }
 
     pub(crate) fn new(kind: FrameKind, message: &impl Message) -> Frame {
-        Frame::of(kind, message.write_to_bytes().expect("every required field is set").into())
+        Frame::of(
+            kind,
+            message.write_to_bytes().expect("a peer message must have all required fields").into(),
+        )
     }
 
     /// Returns the frame's size on the wire, including the header.
@@ -97,11 +100,11 @@ pub(super) fn parse<M: Message>(bytes: &Bytes, shape: Shape) -> Result<M, Connec
     let name = M::descriptor_static().name();
     if !has_no_groups(bytes, shape) {
         return Err(ConnectionError::Protocol(format!(
-            "sent a {name} that has groups or does not end"
+            "the peer sent a {name} that is truncated or uses protobuf groups"
         )));
     }
     M::parse_from_carllerche_bytes(bytes).map_err(|error| {
-        ConnectionError::Protocol(format!("sent a {name} that can't be read: {error}"))
+        ConnectionError::Protocol(format!("the peer sent a malformed {name}: {error}"))
     })
 }
 
@@ -124,14 +127,14 @@ impl FrameCodec {
     fn check(&self, length: u32, kind: u8) -> Result<(FrameKind, usize), ConnectionError> {
         let accepted = self.accepts.iter().find(|accepted| **accepted as u8 == kind);
         let Some(&kind) = accepted else {
-            let why = "speaks another protocol, or sent a frame out of turn";
+            let why = "the peer speaks another protocol, or sent an unexpected frame";
             return Err(ConnectionError::Protocol(format!("{why} (kind {kind}, {length} bytes)")));
         };
         let (bytes, limit) = (length as usize, 1 + kind.bytes_max());
         match (1..=limit).contains(&bytes) {
             true => Ok((kind, bytes - 1)),
             false => Err(ConnectionError::Protocol(format!(
-                "sent a {kind:?} of {bytes} bytes, over {limit}"
+                "the peer sent a {kind:?} frame of {bytes} bytes; the limit is {limit}"
             ))),
         }
     }
@@ -204,8 +207,11 @@ mod tests {
     #[test]
     fn a_frame_is_rejected_by_its_header() {
         for (bytes, expected) in [
-            (&[0, 1, 0, 2, 1][..], Err("sent a Hello of 65538 bytes, over 65537")),
-            (&[0, 0, 0, 0, 1], Err("sent a Hello of 0 bytes, over 65537")),
+            (
+                &[0, 1, 0, 2, 1][..],
+                Err("the peer sent a Hello frame of 65538 bytes; the limit is 65537"),
+            ),
+            (&[0, 0, 0, 0, 1], Err("the peer sent a Hello frame of 0 bytes; the limit is 65537")),
             (&[0, 0, 0, 9, 6], Err("(kind 6, 9 bytes)")),
             (b"GET / HTTP/1.1\r\n", Err("(kind 47, 1195725856 bytes)")),
             (&[0, 1, 0, 1, 1], Ok(None)),

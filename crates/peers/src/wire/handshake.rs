@@ -258,12 +258,19 @@ fn uuid_to_proto(id: &Uuid) -> Bytes {
 
 fn uuid(bytes: &[u8]) -> Result<Uuid, ConnectionError> {
     let id = <[u8; 16]>::try_from(bytes).map(Uuid);
-    id.map_err(|_| ConnectionError::Protocol(format!("sent an id of {} bytes", bytes.len())))
+    id.map_err(|_| {
+        ConnectionError::Protocol(format!(
+            "the peer sent an id of {} bytes; expected 16",
+            bytes.len()
+        ))
+    })
 }
 
 fn address(address: String) -> Result<String, ConnectionError> {
     match address.len() {
         1..=ADDRESS_BYTES_MAX => Ok(address),
-        bytes => Err(ConnectionError::Protocol(format!("sent an address of {bytes} bytes"))),
+        bytes => Err(ConnectionError::Protocol(format!(
+            "the peer sent an address with an invalid length of {bytes} bytes"
+        ))),
     }
 }

@@ -27,9 +27,9 @@ pub(crate) use write_buffer::WriteBuffer;
 pub(crate) enum ConnectionError {
     #[error(transparent)]
     Io(io::Error),
-    #[error("the other side closed the connection")]
+    #[error("the peer closed the connection")]
     Closed,
-    #[error("no sign of life for {0:?}")]
+    #[error("the peer timed out after {0:?}")]
     TimedOut(Duration),
     /// The peer violated the protocol.
     #[error("{0}")]
@@ -44,7 +44,7 @@ pub(crate) enum ConnectionError {
     #[error("{0}")]
     PeerNotFound(String),
     /// The connection was closed for being idle. The next message reopens it.
-    #[error("not needed")]
+    #[error("the connection is idle")]
     Idle,
 }
 

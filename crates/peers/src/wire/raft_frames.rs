@@ -73,7 +73,7 @@ pub(crate) fn raft_frame(messages: &[Message]) -> Frame {
     let mut frame = proto::RaftMessages::new();
     frame.set_group(GROUP);
     let written = messages.iter().map(|message| {
-        Bytes::from(message.write_to_bytes().expect("raft-rs's messages require no field"))
+        Bytes::from(message.write_to_bytes().expect("a Raft message must be encodable"))
     });
     frame.set_messages(written.collect());
     Frame::new(FrameKind::Raft, &frame)
@@ -89,16 +89,16 @@ pub(crate) fn raft_messages(
     let messages: proto::RaftMessages = frame.parse(FLAT)?;
     if messages.get_group() != GROUP {
         return Err(ConnectionError::Protocol(format!(
-            "sent messages of the group {}",
+            "the peer sent messages of the unknown Raft group {}",
             messages.get_group()
         )));
     }
     let entries = messages.messages.iter().map(|message| count(message, ENTRIES));
     check_count("entries", entries.sum::<Result<usize, ConnectionError>>()?, ENTRIES_MAX)?;
     let read = messages.messages.iter().map(|bytes| match scan(bytes, from, to)? {
-        (Lane::Snapshots, _) => {
-            Err(ConnectionError::Protocol("sent a snapshot in one piece".to_owned()))
-        }
+        (Lane::Snapshots, _) => Err(ConnectionError::Protocol(
+            "the peer sent a snapshot as an ordinary Raft message".to_owned(),
+        )),
         (_, message) => Ok(message),
     });
     read.collect()
@@ -115,7 +115,7 @@ pub(crate) fn snapshot_message(
     match scan(bytes, from, to)? {
         (Lane::Snapshots, message) => Ok(message),
         (_, message) => Err(ConnectionError::Protocol(format!(
-            "sent a {:?} as a snapshot",
+            "the peer sent a {:?} message in place of a snapshot",
             message.get_msg_type()
         ))),
     }
@@ -127,17 +127,20 @@ fn scan(bytes: &Bytes, from: u64, to: u64) -> Result<(Lane, Message), Connection
     if (message.from, message.to) != (from, to) {
         let (of, at) = (message.from, message.to);
         return Err(ConnectionError::Protocol(format!(
-            "sent a message from {of} to {at} as {from} to {to}"
+            "the peer sent a Raft message from {of} to {at} on the connection from {from} to {to}"
         )));
     }
     let Some(lane) = Lane::of(&message) else {
-        return Err(ConnectionError::Protocol(format!("sent a {:?}", message.get_msg_type())));
+        return Err(ConnectionError::Protocol(format!(
+            "the peer sent a Raft message of the forbidden type {:?}",
+            message.get_msg_type()
+        )));
     };
     // Validate configuration changes now, because Raft parses them once they are committed.
     let changes = message.entries.iter().filter(|e| e.get_entry_type() != EntryType::EntryNormal);
     if !changes.into_iter().all(|entry| has_no_groups(&entry.data, CONF_CHANGE)) {
         return Err(ConnectionError::Protocol(
-            "sent a change of members that can't be read".to_owned(),
+            "the peer sent a malformed Raft membership change".to_owned(),
         ));
     }
     Ok((lane, message))
@@ -160,16 +163,16 @@ fn count(message: &Bytes, field: u32) -> Result<usize, ConnectionError> {
         Ok(found)
     };
     counted().map_err(|error: ProtobufError| {
-        ConnectionError::Protocol(format!("sent a Raft message that can't be read: {error}"))
+        ConnectionError::Protocol(format!("the peer sent a malformed Raft message: {error}"))
     })
 }
 
 fn check_count(what: &str, count: usize, limit: usize) -> Result<(), ConnectionError> {
     match count <= limit {
         true => Ok(()),
-        false => {
-            Err(ConnectionError::Protocol(format!("sent {count} {what} at once, over {limit}")))
-        }
+        false => Err(ConnectionError::Protocol(format!(
+            "the peer sent {count} {what} in one frame; the limit is {limit}"
+        ))),
     }
 }
 
@@ -208,13 +211,23 @@ mod tests {
         let many_entries = message(MessageType::MsgAppend, many_entries);
         let many_messages = vec![message(MessageType::MsgHeartbeat, vec![]); RAFT_MESSAGES_MAX + 1];
         for (frame, from, to, expected) in [
-            (&frame, 3, 2, "sent a message from 1 to 2 as 3 to 2"),
-            (&frame, 1, 3, "sent a message from 1 to 2 as 1 to 3"),
-            (&groups, 1, 2, "can't be read"),
-            (&other_group, 1, 2, "sent messages of the group 7"),
-            (&raft_frame(&[with_groups]), 1, 2, "a change of members that can't be read"),
-            (&raft_frame(&[message(MessageType::MsgPropose, vec![])]), 1, 2, "sent a MsgPropose"),
-            (&raft_frame(&[message(MessageType::MsgSnapshot, vec![])]), 1, 2, "in one piece"),
+            (&frame, 3, 2, "sent a Raft message from 1 to 2 on the connection from 3 to 2"),
+            (&frame, 1, 3, "sent a Raft message from 1 to 2 on the connection from 1 to 3"),
+            (&groups, 1, 2, "malformed"),
+            (&other_group, 1, 2, "sent messages of the unknown Raft group 7"),
+            (&raft_frame(&[with_groups]), 1, 2, "a malformed Raft membership change"),
+            (
+                &raft_frame(&[message(MessageType::MsgPropose, vec![])]),
+                1,
+                2,
+                "forbidden type MsgPropose",
+            ),
+            (
+                &raft_frame(&[message(MessageType::MsgSnapshot, vec![])]),
+                1,
+                2,
+                "as an ordinary Raft message",
+            ),
             (&raft_frame(&many_messages), 1, 2, "sent 4097 messages at once, over 4096"),
             (
                 &raft_frame(&[many_entries.clone(), many_entries]),
@@ -233,7 +246,11 @@ mod tests {
         for (kind, entries, expected) in [
             (MessageType::MsgSnapshot, 0, None),
             (MessageType::MsgSnapshot, 1, Some("sent 1 entries at once, over 0")),
-            (MessageType::MsgAppend, 0, Some("sent a MsgAppend as a snapshot")),
+            (
+                MessageType::MsgAppend,
+                0,
+                Some("the peer sent a MsgAppend message in place of a snapshot"),
+            ),
         ] {
             let message = message(kind, vec![Entry::default(); entries]);
             let bytes = message.write_to_bytes().expect("no required field").into();

@@ -57,7 +57,8 @@ impl RpcRequest {
     /// Encodes the request in the newest protocol version. `number` is its correlation id on the
     /// connection, which the response repeats.
     pub(crate) fn frame(&self, number: u64) -> Frame {
-        self.frame_in(PROTOCOL_VERSION, number).expect("the newest version has every question")
+        self.frame_in(PROTOCOL_VERSION, number)
+            .expect("the newest peer protocol version must encode every request")
     }
 
     /// Encodes the request in the given protocol version. Returns `None` if that version lacks it.
@@ -106,7 +107,9 @@ fn parse<T: Field>(frame: &Frame, version: u32) -> Result<(u64, T), ConnectionEr
     let read = <(u64, T)>::read(&mut body).filter(|_| body.bytes.is_empty());
     read.ok_or_else(|| {
         let (kind, bytes) = (frame.kind, frame.body.len());
-        ConnectionError::Protocol(format!("sent a {kind:?} of {bytes} bytes that can't be read"))
+        ConnectionError::Protocol(format!(
+            "the peer sent a malformed {kind:?} frame of {bytes} bytes"
+        ))
     })
 }
 

@@ -22,7 +22,11 @@ impl WriteBuffer {
     /// Appends a frame to the buffer.
     pub(crate) fn add(&mut self, frame: Frame) {
         let (bytes, limit) = (frame.body_bytes(), frame.kind.bytes_max());
-        assert!(bytes <= limit, "a {:?} of {bytes} bytes, which nobody accepts", frame.kind);
+        assert!(
+            bytes <= limit,
+            "a {:?} frame of {bytes} bytes exceeds the limit of {limit}",
+            frame.kind
+        );
         self.bytes += HEADER_BYTES + bytes;
         let mut head = BytesMut::with_capacity(HEADER_BYTES);
         head.put_u32(1 + bytes as u32);
@@ -61,7 +65,10 @@ impl Buf for WriteBuffer {
 
     fn advance(&mut self, mut bytes: usize) {
         while bytes > 0 {
-            let first = self.chunks.front_mut().expect("no more is written than there is");
+            let first = self
+                .chunks
+                .front_mut()
+                .expect("the bytes written must not exceed the bytes buffered");
             let written = bytes.min(first.len());
             first.advance(written);
             if first.is_empty() {

@@ -173,9 +173,15 @@ impl SaslClient {
             }
             NextStep::ScramSignature(last) if last.is_confirmed_by(challenge) => return Ok(None),
             NextStep::ScramSignature(_) => {
-                return Err(invalid("the broker can't prove that it has this user's credential"));
+                return Err(invalid(
+                    "the broker's SCRAM signature doesn't match this user's credential",
+                ));
             }
-            NextStep::Ended => return Err(invalid("the broker continues a login that has ended")),
+            NextStep::Ended => {
+                return Err(invalid(
+                    "the broker sent a SASL message after the login had completed",
+                ));
+            }
         };
         self.0 = next;
         Ok(Some(message.into_bytes()))
@@ -201,7 +207,8 @@ impl<'a> ClientKeys<'a> {
 
     fn password_credentials(&self, mechanism: Mechanism) -> Result<Credentials, SaslConfigError> {
         if self.get_or_option(&[], "tokenauth").is_some_and(|is| is.eq_ignore_ascii_case("true")) {
-            let problem = "delegation tokens are not supported. Remove tokenauth, and write a user";
+            let problem =
+                "delegation tokens are not supported. Remove tokenauth, and log in as a SCRAM user";
             return Err(SaslConfigError::new(JAAS_KEY, problem));
         }
         let user = self.get_or_option(&["sasl.username"], "username");
@@ -248,8 +255,9 @@ impl<'a> ClientKeys<'a> {
         let of_java = format!("sasl.oauthbearer.client.credentials.client.{part}");
         let of_librdkafka = format!("sasl.oauthbearer.client.{part}");
         let Some(value) = self.get_or_option(&[&of_java, &of_librdkafka], option) else {
-            let problem =
-                format!("the token endpoint needs it. Set it, or the JAAS option {option}");
+            let problem = format!(
+                "the token endpoint requires this setting. Set it, or the JAAS option {option}"
+            );
             return Err(SaslConfigError::new(of_java, problem));
         };
         let encodes = self.get("sasl.oauthbearer.header.urlencode");

@@ -88,7 +88,9 @@ impl Endpoint {
         };
         let mut content = Vec::new();
         match reader.take(CONTENT_BYTES_MAX + 1).read_to_end(&mut content) {
-            Ok(bytes) if bytes as u64 > CONTENT_BYTES_MAX => Err(failed(&"it has more than 1 MiB")),
+            Ok(bytes) if bytes as u64 > CONTENT_BYTES_MAX => {
+                Err(failed(&"the content is larger than 1 MiB"))
+            }
             Ok(_) => Ok(content),
             Err(error) => Err(failed(&error)),
         }

@@ -51,7 +51,7 @@ pub fn parse_file(text: &str) -> Result<BTreeMap<String, Vec<LoginModule>>, Jaas
     let mut sections = BTreeMap::new();
     while parser.token != Token::End {
         if matches!(&parser.token, Token::Text(name) if sections.contains_key(name)) {
-            return Err(parser.error("a section name that no earlier section has"));
+            return Err(parser.error("a unique section name"));
         }
         let name = parser.text("a section name, such as KafkaServer")?;
         parser.symbol('{', "`{` after the section name")?;

@@ -103,7 +103,10 @@ impl TokenKeys {
                     interval
                 }
                 Err(problem) => {
-                    warn!("can't read the token keys, and keeps the previous ones: {problem}");
+                    warn!(
+                        "cannot refresh the token keys (JWKS); keeping the previous ones: \
+                         {problem}"
+                    );
                     let doubled = backoff.map_or(first_backoff, |b: Duration| b.saturating_mul(2));
                     *backoff.insert(doubled.min(backoff_max))
                 }

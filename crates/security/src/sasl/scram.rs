@@ -51,7 +51,8 @@ pub fn salt_password(
         ScramMechanism::Sha256 => pbkdf2::PBKDF2_HMAC_SHA256,
         ScramMechanism::Sha512 => pbkdf2::PBKDF2_HMAC_SHA512,
     };
-    let iterations = NonZeroU32::new(iterations).expect("iteration counts are validated");
+    let iterations =
+        NonZeroU32::new(iterations).expect("the SCRAM iteration count must not be zero");
     let mut salted = vec![0; key_bytes(mechanism)];
     pbkdf2::derive(algorithm, iterations, salt, password.expose().as_bytes(), &mut salted);
     salted
@@ -261,7 +262,7 @@ pub(super) fn random_text() -> String {
 
 fn random_bytes() -> [u8; 32] {
     let mut random = [0; 32];
-    SystemRandom::new().fill(&mut random).expect("the operating system has random numbers");
+    SystemRandom::new().fill(&mut random).expect("the operating system must provide random bytes");
     random
 }
 

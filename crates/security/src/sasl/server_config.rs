@@ -153,7 +153,10 @@ impl SaslServerConfig {
         match (settings.jwks_url.is_empty(), names_unsigned_handler) {
             (false, false) => {}
             (false, true) => {
-                return refuse("the callback handler accepts unsigned tokens. Remove one");
+                return refuse(
+                    "the callback handler accepts unsigned tokens, which conflicts with this \
+                     setting. Remove one of them",
+                );
             }
             (true, _) if names_unsigned_handler || has_unsigned_options => {
                 self.warnings.push(format!(

@@ -132,7 +132,7 @@ impl SaslSettings {
         // As in Kafka, a JAAS line counts only with a mechanism's prefix.
         let mut settings = MechanismSettings { jaas: Secret::default(), ..self.common.clone() };
         for ((_, key), text) in self.overrides.iter().filter(|((of, _), _)| *of == mechanism) {
-            settings.set(key, text.expose()).expect("`set` has checked the value");
+            settings.set(key, text.expose()).expect("a validated SASL setting must be accepted");
         }
         settings
     }

@@ -68,7 +68,7 @@ impl TokenSource {
         let token = text.trim();
         match !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic()) {
             true => Ok(Secret::new(token)),
-            false => Err(format!("{} must give one token and nothing else", self.endpoint)),
+            false => Err(format!("{} must return exactly one token", self.endpoint)),
         }
     }
 }

@@ -137,9 +137,10 @@ impl CertificateAuthority {
         let key = KeyPair::generate().map_err(cannot_issue)?;
         let signed = params.signed_by(&key, &self.issuer).map_err(cannot_issue)?;
 
-        let issued = Certificate::parse(signed.der()).expect("rcgen writes valid certificates");
+        let issued = Certificate::parse(signed.der())
+            .expect("a newly issued certificate must be valid X.509");
         if common_name.is_empty() || issued.subject == self.certificate.subject {
-            return Err(cannot_issue("its name must be neither empty nor that of the CA"));
+            return Err(cannot_issue("the subject must not be empty or equal to the CA's subject"));
         }
         // rcgen can't reproduce a name that repeats an attribute, such as `DC`.
         if issued.issuer_der != self.certificate.subject_der {

@@ -270,7 +270,7 @@ fn verify_in_both_roles(
     now: UnixTime,
 ) -> Result<(), rustls::Error> {
     let chain: Vec<_> = identity.chain.iter().map(|certificate| certificate.der.clone()).collect();
-    let any_host = ServerName::try_from("node").expect("a valid host name");
+    let any_host = ServerName::try_from("node").expect("the placeholder host name must be valid");
     verifier.verify_server_cert(&chain[0], &chain[1..], &any_host, &[], now)?;
     verifier.verify_client_cert(&chain[0], &chain[1..], now).map(drop)
 }
@@ -307,7 +307,7 @@ fn server(
     let versions = provider::versions(&provider);
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&versions)
-        .expect("the versions are those of the provider's suites")
+        .expect("the TLS provider must support the enabled versions")
         .with_client_cert_verifier(verifier)
         .with_cert_resolver(identity.resolver());
     config.session_storage = Arc::new(NoServerSessionStorage {});
@@ -323,7 +323,7 @@ fn client(
     let versions = provider::versions(&provider);
     let builder = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&versions)
-        .expect("the versions are those of the provider's suites")
+        .expect("the TLS provider must support the enabled versions")
         .dangerous()
         .with_custom_certificate_verifier(verifier);
     let mut config = match identity {

@@ -136,7 +136,7 @@ impl Watched {
         for (store, subject) in previous.keys().filter(|key| !self.exported.contains_key(key)) {
             for gauge in [&metrics.expiry, &metrics.lifetime] {
                 let removed = gauge.remove_label_values(&[listener, store, subject]);
-                assert!(removed.is_ok(), "each listener has its own series");
+                assert!(removed.is_ok(), "cannot remove a certificate metric: {removed:?}");
             }
         }
     }
@@ -166,7 +166,8 @@ impl CertificateMetrics {
             reload_failing: gauges(
                 registry,
                 "tidelog_tls_reload_failing",
-                "1 while a listener's keystore or truststore is unusable and the old one stays.",
+                "1 if a listener's keystore or truststore can't be reloaded, so the old one stays \
+                 in use.",
                 &["listener"],
             )?,
         })

@@ -85,7 +85,7 @@ impl TlsSession {
         socket: &mut impl Write,
         plaintext: &[IoSlice<'_>],
     ) -> io::Result<usize> {
-        assert!(!self.is_handshaking(), "application data follows the handshake");
+        assert!(!self.is_handshaking(), "application data was written during the TLS handshake");
         if self.unreported_bytes == 0 {
             self.unreported_bytes = self.connection.writer().write_vectored(plaintext)?;
         }

@@ -84,7 +84,10 @@ pub fn adjust_raft_tick(settings: &mut NodeSettings) {
 pub fn waiting_message(settings: &NodeSettings, was_member: bool) -> String {
     let seeds = &settings.broker.cluster_seeds;
     let remedy = match was_member {
-        true => ". If a majority is lost for good, `tidelog raft lead-alone` lets one go on",
+        true => {
+            ". If a majority is permanently lost, `tidelog raft lead-alone` recovers the cluster \
+             from one node"
+        }
         false => "",
     };
     format!("waiting for the cluster of {seeds}: the node's log says what is missing{remedy}")
@@ -141,7 +144,7 @@ pub fn join_cluster(
         node_id: current.node_id,
         raft_id: current.raft_id,
         directory_id: current.directory_id,
-        incarnation_id: current.incarnation_id.expect("it has started"),
+        incarnation_id: current.incarnation_id.expect("a started node must have an incarnation id"),
         address,
         seeds,
         is_new: existing.is_none(),
@@ -207,7 +210,7 @@ fn found_or_join(
     };
     if let Some(known) = data_dir.known.filter(|known| known.cluster_id != cluster_id) {
         bail!(
-            "{}: belongs to the cluster {}, and cluster.seeds to {cluster_id}",
+            "{}: belongs to the cluster {}, but the nodes in cluster.seeds belong to {cluster_id}",
             data_dir.dir.display(),
             known.cluster_id
         );
@@ -217,7 +220,7 @@ fn found_or_join(
             info!(%cluster_id, "this node's metadata is missing: fetching it from the other nodes");
         }
         (JoinMode::Joined, None) => info!(%cluster_id, "joining the cluster of the seeds"),
-        _ => info!(%cluster_id, "founding a cluster"),
+        _ => info!(%cluster_id, "creating a new cluster"),
     }
     let identity = Identity { cluster_id, beginning, generation: peers.generation(), ..generated };
     if let Some(known) = data_dir.known {

@@ -37,9 +37,9 @@ impl ForeignClusterCheck {
     fn explain(&self, SeedCluster { cluster_id, seed }: &SeedCluster) -> String {
         format!(
             "the seed {seed} belongs to the cluster {cluster_id}, and this node, with the data \
-             directory {}, to the cluster {}: two clusters don't become one. Keep the cluster \
-             with the records that count, stop the other nodes, move their data directories away, \
-             and start them again",
+             directory {}, to the cluster {}: clusters can't be merged. Keep the cluster whose \
+             records you need, stop the other nodes, move their data directories away, and start \
+             them again",
             self.dir.display(),
             self.cluster_id
         )

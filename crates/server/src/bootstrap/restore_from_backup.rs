@@ -47,10 +47,6 @@ const SURVEY_INTERVAL: Duration = Duration::from_millis(200);
 const COLD_START_DELAY_MAX: Duration = Duration::from_secs(3);
 /// The interval between warnings that a restored node is still waiting.
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
-const REMEDY: &str = "Start the nodes that are missing. Only if not all can be restored, and no \
-                      majority has its own data directories, stop the node with the newest \
-                      metadata, run `tidelog raft lead-alone --data-dir DIRECTORY` on it, and \
-                      start it again";
 const SNAPSHOTS: &str = "a majority of the voters lacks committed metadata";
 
 /// The metadata on a node's disk, before Raft starts.
@@ -91,7 +87,10 @@ impl StoredMetadata {
             }
             _ if has_moved && has_all_new_addresses(&stored.image, before.node_id, addresses) => {
                 copy_marker::unmark(data_dir.fs, data_dir.dir)?;
-                (Provenance::Snapshot, Some("its location, its address and all seeds are new"))
+                (
+                    Provenance::Snapshot,
+                    Some("its path, the node's address and all seeds have changed"),
+                )
             }
             origin => {
                 copy_marker::ensure_marked(data_dir.fs, data_dir.dir, origin)?;
@@ -187,7 +186,8 @@ pub fn resume(
         if !survey.running.is_empty() && has_controller(peers, start, identity.node_id)? {
             return rejoin_as_new_voter(data_dir, identity, peers);
         }
-        let waiting = format!("waiting for a metadata leader: {}. {REMEDY}", describe(&survey));
+        let waiting =
+            format!("waiting for an active controller: {}. {}", describe(&survey), remedy(&survey));
         if Instant::now() >= warn_at {
             warn!("{waiting}");
             warn_at = Instant::now() + WARN_INTERVAL;
@@ -318,6 +318,21 @@ fn describe(survey: &Survey) -> String {
     format!("missing nodes: {missing}; restored nodes, which can't vote: {restored}")
 }
 
+/// Says how an operator can give the cluster a controller.
+fn remedy(survey: &Survey) -> String {
+    const LEAD_ALONE: &str =
+        "run `tidelog raft lead-alone --data-dir DIRECTORY` on it, and start it again";
+    match survey.sole_voter_candidate() {
+        Some(node_id) => {
+            format!("The other nodes are not a majority: stop node {node_id}, {LEAD_ALONE}")
+        }
+        None => format!(
+            "Start any missing nodes. As a last resort, if a node can't be restored and no \
+             majority is intact, stop the node with the newest metadata, {LEAD_ALONE}"
+        ),
+    }
+}
+
 /// Watches a running node for evidence of a restore, which peers may report at any time. Then
 /// restarts or exits the process, because the node's leaderships and votes are no longer valid.
 ///
@@ -336,7 +351,8 @@ pub async fn watch(peers: Peers, fs: Arc<dyn FileSystem>, dir: PathBuf, stage: A
         // without an operator's decision.
         StaleDirectory::Restored { .. } => match copy_marker::mark_as_copy(&*fs, &dir) {
             Ok(()) => explain(&dir, &behind),
-            Err(error) => explain(&dir, &behind).context(format!("cannot mark it: {error}")),
+            Err(error) => explain(&dir, &behind)
+                .context(format!("cannot mark the data directory as restored: {error}")),
         },
         StaleDirectory::Diverged | StaleDirectory::Excluded { .. } => explain(&dir, &behind),
     })
@@ -355,7 +371,7 @@ async fn find_snapshots(peers: &Peers, stage: &NodeStatus) {
         let lacks_nodes = !survey.missing().is_empty() || !survey.restored().is_empty();
         let lacking = (lacks_nodes && survey.running.is_empty()).then(|| describe(&survey));
         if let Some(lacking) = lacking.as_ref().filter(|_| lacking != reported) {
-            info!("waiting for a majority of the voters: {lacking}. {REMEDY}");
+            info!("waiting for a majority of the voters: {lacking}. {}", remedy(&survey));
         }
         stage.set_missing_nodes(lacking.clone());
         reported = lacking;
@@ -396,7 +412,7 @@ fn explain(dir: &Path, behind: &StaleDirectory) -> anyhow::Error {
              the cluster has now, {REJOIN}"
         ),
         StaleDirectory::Excluded { .. } => {
-            anyhow!("{dir}: {behind}. Stop this node for good, or {REJOIN}")
+            anyhow!("{dir}: {behind}. Stop this node permanently, or {REJOIN}")
         }
     }
 }

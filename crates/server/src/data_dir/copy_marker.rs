@@ -151,7 +151,7 @@ fn write_mark(
     }
     let file = files.open(path, OpenMode::CreateNew, Caching::Buffered)?;
     file.sync()?;
-    files.sync_dir(path.parent().expect("a mark is in a directory"))?;
+    files.sync_dir(path.parent().expect("the marker file must have a parent directory"))?;
     // Without a creation time the marker stays empty, and only peers can detect a copy.
     let Some(created) = created_ns(path) else { return Ok(()) };
     let line = format!("{FIELD}{}\n", value(created));

@@ -349,7 +349,7 @@ fn decode(text: &str) -> Result<Identity, &'static str> {
             (HEADING_ALONE, _) | (HEADING, Some("alone")) => JoinMode::Alone,
             (HEADING, Some("founded")) => JoinMode::Founded,
             (HEADING, Some("joined")) => JoinMode::Joined,
-            (HEADING, _) => return Err("neither founded nor joined"),
+            (HEADING, _) => return Err("no founded or joined marker"),
             _ => return Err("not an identity of version 1 or 2"),
         },
         incarnation_id: match field("incarnation_id") {

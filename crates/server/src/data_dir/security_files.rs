@@ -131,7 +131,7 @@ impl SecurityFiles {
         }
         if !self.read(CA_CERTIFICATE)?.expose().contains(authority.certificate_pem().trim()) {
             let path = self.path(CA_CERTIFICATE);
-            bail!("{}: another CA; a further node needs an empty directory", path.display());
+            bail!("{}: belongs to another CA; a new node needs an empty directory", path.display());
         }
         let keystore = node_keystore(&authority, &[hosts, &self.hosts()].concat(), days)?;
         write_private(&self.path(NODE_KEYSTORE), &keystore)
@@ -244,7 +244,8 @@ fn temporary(path: &Path) -> PathBuf {
 
 fn rename_durably(from: &Path, to: &Path) -> io::Result<()> {
     fs::rename(from, to)?;
-    File::open(path::absolute(to)?.parent().expect("a file has a directory"))?.sync_all()
+    File::open(path::absolute(to)?.parent().expect("the file must have a parent directory"))?
+        .sync_all()
 }
 
 fn ignore_missing(result: io::Result<()>) -> io::Result<()> {

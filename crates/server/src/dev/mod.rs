@@ -39,7 +39,7 @@ const SLOW_START_AFTER: Duration = Duration::from_secs(15);
 /// Arguments of `tidelog dev`.
 #[derive(Debug, Args)]
 pub struct DevArgs {
-    /// How many nodes
+    /// Number of nodes
     #[arg(
         long,
         value_name = "NUMBER",
@@ -51,8 +51,8 @@ pub struct DevArgs {
     /// end
     #[arg(long, value_name = "DIRECTORY")]
     data_dir: Option<PathBuf>,
-    /// Port of the first node for clients, the others have the next ones; controllers are 10000
-    /// above, metrics and health 552 above. 0 takes free ones
+    /// Client port of the first node; the other nodes use the next ports. Controller ports are
+    /// 10000 higher, and admin ports 552 higher. 0 selects free ports
     #[arg(
         long,
         value_name = "PORT",
@@ -153,7 +153,7 @@ async fn run_nodes(
     ));
     loop {
         let (node, event) = tokio::select! {
-            event = nodes.next_event() => event.expect("the last one's end is the end"),
+            event = nodes.next_event() => event.expect("at least one node must still be running"),
             () = enter.pressed() => {
                 nodes.start_missing()?;
                 continue;
@@ -162,7 +162,7 @@ async fn run_nodes(
         let number = node + 1;
         match event {
             NodeEvent::Ready => {
-                let process = nodes.process_id(node).expect("it has just said that it is ready");
+                let process = nodes.process_id(node).expect("a ready node must have a process id");
                 print_text(&format!("node {number} is ready again (process {process})\n"));
             }
             NodeEvent::NotReady(why) => {

@@ -94,7 +94,7 @@ impl Ports {
 /// so processes with consecutive pids get different candidates.
 fn candidate_port(process: u32, tried: u32) -> u16 {
     let port = FREE_FROM + process.wrapping_mul(7_919).wrapping_add(tried) % FREE;
-    u16::try_from(port).expect("the range lies below 65,536")
+    u16::try_from(port).expect("the port must be below 65,536")
 }
 
 /// Returns a node's command-line arguments. The cluster's own settings come last, so that the

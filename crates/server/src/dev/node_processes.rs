@@ -171,7 +171,7 @@ fn memory_share(nodes: usize) -> Option<String> {
 impl Node {
     /// Waits for this node's next event. Cancel-safe.
     async fn next_event(&mut self) -> NodeEvent {
-        let process = self.process.as_mut().expect("only those that run are asked");
+        let process = self.process.as_mut().expect("the node's process must be running");
         let mut output = [0; 4096];
         while let Ok(bytes @ 1..) = process.out.read(&mut output).await {
             if !process.has_started {
@@ -183,7 +183,7 @@ impl Node {
             }
         }
         // The pipe closes only when the process exits.
-        let status = process.child.wait().expect("a child of ours that nobody else waits for");
+        let status = process.child.wait().expect("the node's exit status must be available");
         self.process = None;
         NodeEvent::Exited(status)
     }
@@ -203,7 +203,7 @@ impl Process {
             .process_group(0)
             .spawn()
             .with_context(|| format!("cannot start {}", program.display()))?;
-        let out = child.stdout.take().expect("a pipe was asked for");
+        let out = child.stdout.take().expect("the node's standard output must be piped");
         let out = Receiver::from_owned_fd(OwnedFd::from(out))?;
         Ok(Process { child, out, has_started: false })
     }

@@ -100,7 +100,10 @@ impl AdminAccess {
 
     /// Starts to check logins and ACLs. The admin thread outlives the broker, so it doesn't own it.
     pub fn set_broker(&self, broker: &Arc<Broker>) {
-        assert!(self.broker.set(Arc::downgrade(broker)).is_ok(), "a node has one broker");
+        assert!(
+            self.broker.set(Arc::downgrade(broker)).is_ok(),
+            "the broker was attached to the admin port twice"
+        );
     }
 
     /// Checks a request. Its `Authorization` header takes precedence over a certificate.

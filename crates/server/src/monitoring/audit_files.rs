@@ -88,7 +88,7 @@ impl AuditFiles {
         lock(&self.queue.queued).is_closed = true;
         self.queue.changed.notify_one();
         if let Some(thread) = lock(&self.thread).take() {
-            thread.join().expect("a panic ends the process");
+            thread.join().expect("the audit log thread must not panic");
         }
     }
 }
@@ -144,7 +144,7 @@ fn append_lines(path: &Path, lines: &str, bytes_max: u64) -> io::Result<()> {
 }
 
 fn open(path: &Path) -> io::Result<fs::File> {
-    let dir = path.parent().expect("a file has a directory");
+    let dir = path.parent().expect("the audit log must have a parent directory");
     DirBuilder::new().recursive(true).mode(0o750).create(dir)?;
     OpenOptions::new().create(true).append(true).mode(0o640).open(path)
 }

@@ -108,7 +108,7 @@ fn login_failure(denial: Denial) -> LoginFailure {
         Denial::NeedsLogin { is_private: false } | Denial::NeedsTls => {
             (StatusCode::FORBIDDEN, "the console needs an encrypted connection", USE_TLS)
         }
-        Denial::LacksRight(_) => (StatusCode::FORBIDDEN, "you lack a right", LOG_IN),
+        Denial::LacksRight(_) => (StatusCode::FORBIDDEN, "permission denied", LOG_IN),
         Denial::Unavailable(reason) => {
             (StatusCode::SERVICE_UNAVAILABLE, *reason, "/readyz and the node's log say more")
         }

@@ -64,7 +64,7 @@ impl Level {
         match filter(wanted) {
             Ok(filter) => {
                 let reloaded = self.handle.reload(filter);
-                reloaded.expect("the subscriber lives as long as the process");
+                reloaded.expect("the log subscriber must outlive its reload handle");
                 info!(level = wanted, "logging.level was changed");
                 wanted.clone_into(&mut in_force);
             }

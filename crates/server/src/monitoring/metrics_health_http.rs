@@ -240,9 +240,11 @@ fn routes(state: AdminState) -> Router {
 
 /// Sends a browser to the console, and lists the pages for any other client.
 async fn index(State(state): State<Arc<AdminState>>, headers: HeaderMap) -> Response {
-    const PAGES: &str = "tidelog\n/metrics  Prometheus text\n/healthz  the process lives\n\
-        /readyz   clients are served, writes too; names damaged partitions\n\
-        /version  what this is\n";
+    const PAGES: &str = "tidelog\n\
+                         /metrics  Prometheus metrics\n\
+                         /healthz  liveness\n\
+                         /readyz   readiness for reads and writes; names damaged partitions\n\
+                         /version  the version\n";
     let is_browser = headers
         .get(header::ACCEPT)
         .is_some_and(|it| it.as_bytes().starts_with(b"text/html,application/xhtml+xml"));

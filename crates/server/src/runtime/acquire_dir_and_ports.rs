@@ -94,7 +94,7 @@ pub fn reject_foreign_dir(fs: &dyn FileSystem, dir: &Path) -> anyhow::Result<()>
     }
     if !others.is_empty() {
         bail!(
-            "{}: holds other files ({}) and no data of Tidelog; name a new or an empty directory",
+            "{}: holds other files ({}) and no Tidelog data; name a new or an empty directory",
             dir.display(),
             others.join(", ")
         );
@@ -118,7 +118,7 @@ pub fn lock(fs: &dyn FileSystem, dir: &Path) -> anyhow::Result<Box<dyn Send + Sy
     fs.lock(&locked).map_err(|error| match error.kind() {
         io::ErrorKind::WouldBlock => {
             anyhow::anyhow!(
-                "{}: in use by another tidelog process; end that one, or choose another directory",
+                "{}: in use by another tidelog process; stop it, or choose another directory",
                 dir.display()
             )
         }
@@ -155,7 +155,7 @@ pub fn file_system() -> anyhow::Result<Arc<dyn FileSystem>> {
             };
             Ok(Arc::new(held))
         }
-        Ok(other) => bail!("TIDELOG_TEST_FILE_SYSTEM={other:?}: expected held"),
+        Ok(other) => bail!("TIDELOG_TEST_FILE_SYSTEM={other:?}: expected power-loss"),
         Err(_) => Ok(Arc::new(StdFileSystem)),
     }
 }
@@ -245,7 +245,7 @@ mod tests {
             std::fs::create_dir_all(dir.join(name)).expect("a directory");
             let expected = expected.map(|names| {
                 format!(
-                    "ABOVE/data: holds other files {names} and no data of Tidelog; name a new or \
+                    "ABOVE/data: holds other files {names} and no Tidelog data; name a new or \
                      an empty directory"
                 )
             });

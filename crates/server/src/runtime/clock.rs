@@ -27,6 +27,7 @@ pub fn machine_clock() -> Arc<dyn Clock> {
     }
 
     let ahead_ms = std::env::var("TIDELOG_TEST_CLOCK_AHEAD_MS");
-    let ahead_ms = ahead_ms.map_or(0, |text| text.parse().expect("a test sets milliseconds"));
+    let ahead_ms = ahead_ms
+        .map_or(0, |text| text.parse().expect("TIDELOG_TEST_CLOCK_AHEAD_MS must be a number"));
     Arc::new(Ahead(SystemClock::default(), ahead_ms))
 }

@@ -253,7 +253,7 @@ fn run_in_parallel<A: Send, B>(
     thread::scope(|scope| {
         let one = scope.spawn(one);
         let other = other();
-        (one.join().expect("a panic ends the process"), other)
+        (one.join().expect("the recovery thread must not panic"), other)
     })
 }
 
@@ -360,8 +360,10 @@ pub fn explain_full_disk(error: anyhow::Error, fs: &dyn FileSystem, dir: &Path) 
 
 /// Builds the WAL's configuration from the broker's settings.
 pub fn wal_config(settings: &BrokerSettings, dir: &Path) -> WalConfig {
-    let bytes = |value: i64| u64::try_from(value).expect("the setting's bounds begin above 0");
-    let count = |value: i32| usize::try_from(value).expect("the setting's bounds begin above 0");
+    let bytes =
+        |value: i64| u64::try_from(value).expect("a size or count setting must not be negative");
+    let count =
+        |value: i32| usize::try_from(value).expect("a size or count setting must not be negative");
     WalConfig {
         tail_bytes_max: bytes(settings.wal_tail_max_bytes),
         queue_bytes_max: bytes(settings.wal_queue_max_bytes),
@@ -375,7 +377,7 @@ pub fn wal_config(settings: &BrokerSettings, dir: &Path) -> WalConfig {
         },
         open_files_max: count(settings.wal_open_files_max).into(),
         index_interval_bytes: u32::try_from(settings.log_index_interval_bytes)
-            .expect("the setting's bounds begin at 0"),
+            .expect("log.index.interval.bytes must not be negative"),
         snapshot_interval_bytes: bytes(settings.wal_snapshot_interval_bytes),
         names: topic_names::for_log(dir.to_owned()),
         ..WalConfig::new(dir)

@@ -26,7 +26,8 @@ impl ListenerTls {
     /// # Errors
     /// Returns each error with the name of the listener whose settings cause it.
     pub fn load(settings: &NodeSettings) -> Result<ListenerTls, Vec<(String, TlsError)>> {
-        let listeners = Listeners::read(&settings.broker).expect("the settings were checked");
+        let listeners =
+            Listeners::read(&settings.broker).expect("validated listener settings must parse");
         let (mut loaded, mut errors) = (ListenerTls::default(), Vec::new());
         for listener in listeners.clients.iter().filter(|it| it.security_protocol.has_tls()) {
             let name = listener.name.clone();

@@ -139,7 +139,8 @@ fn start_and_serve(loaded: &LoadedSettings, tls: &ListenerTls, level: Level) -> 
             stage.set_state(LifecycleState::Starting(STARTING.to_owned()));
             let (fs, stage) = (Arc::clone(&fs), Arc::clone(&stage));
             runtime.spawn(restore_from_backup::watch(peers.clone(), fs, dir.clone(), stage));
-            let incarnation_id = identity.incarnation_id.expect("it has started");
+            let incarnation_id =
+                identity.incarnation_id.expect("a started node must have an incarnation id");
             (identity, incarnation_id, Some(peers))
         }
     };
@@ -226,7 +227,7 @@ async fn serve(
         drained = try_join(clients, operator) => drained.map(|_| ()),
         never = watched.watch_lease(|| limits.abort_all_connections()) => match never {},
         signal = second_signal => {
-            bail!("{signal} again; what was not written is recovered next time")
+            bail!("{signal} again: exiting now; the next start recovers the log")
         }
     }
 }

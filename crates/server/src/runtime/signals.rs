@@ -79,7 +79,7 @@ pub struct StartupSignals {
 
 /// The error for a shutdown signal that arrived before the node was ready.
 #[derive(Debug, Clone, Copy, thiserror::Error)]
-#[error("told to stop before the node was ready")]
+#[error("received a stop signal before the node was ready")]
 pub struct Stopped;
 
 enum StartupPhase {

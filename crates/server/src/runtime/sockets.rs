@@ -69,7 +69,10 @@ pub struct NodeSocket {
 impl NodeSocket {
     /// Returns the address advertised to other nodes.
     pub fn address(&self) -> &Endpoint {
-        self.addresses.advertised.as_ref().expect("other nodes are always told")
+        self.addresses
+            .advertised
+            .as_ref()
+            .expect("the controller listener must have an advertised address")
     }
 }
 
@@ -113,7 +116,7 @@ impl Sockets {
             let advertised = config.advertised_endpoint(listening.port());
             if advertised.is_none() {
                 let listener = &config.name;
-                warn!(%listener, "not in advertised.listeners: its clients find no broker");
+                warn!(%listener, "listener not in advertised.listeners: its clients find no broker");
             }
             clients.push(socket);
             addresses.push(ListenerAddresses { config, listening, advertised });
@@ -136,7 +139,8 @@ impl Sockets {
             Ok(socket) => self.operator = Some(socket),
             Err(error) => warn!(
                 path = %dir.join(OPERATOR_SOCKET).display(), %error,
-                "cannot create the operator socket; only a restart can end a lock-out"
+                "cannot create the operator socket; if admins are locked out, regaining access \
+                 needs a restart"
             ),
         }
     }
@@ -182,7 +186,11 @@ fn bind_nodes(config: ListenerConfig, tls: &ListenerTls) -> anyhow::Result<NodeS
     let listening = socket.local_addr()?;
     let advertised = config.advertised_endpoint(listening.port());
     let tls = tls.nodes.as_ref().map(|(_, tls)| Arc::clone(tls));
-    assert_eq!(tls.is_some(), config.security_protocol.has_tls(), "{config:?}");
+    assert_eq!(
+        tls.is_some(),
+        config.security_protocol.has_tls(),
+        "the TLS configuration doesn't match the listener's protocol: {config:?}"
+    );
     Ok(NodeSocket { socket, addresses: ListenerAddresses { config, listening, advertised }, tls })
 }
 
@@ -234,7 +242,7 @@ fn resolve(endpoint: &Endpoint) -> anyhow::Result<SocketAddr> {
     }
     let mut addresses =
         (&**host, *port).to_socket_addrs().with_context(|| format!("{host}:{port}"))?;
-    addresses.next().with_context(|| format!("{host} has no address"))
+    addresses.next().with_context(|| format!("cannot resolve {host}"))
 }
 
 /// Returns the wildcard address: IPv6's if the machine supports it, since that covers IPv4 too.

@@ -42,7 +42,9 @@ pub fn text() -> String {
         let (key, expected) = (property.key, property.expected());
         line(&mut text, format_args!("#\n# {key} = {}", property.default));
         line(&mut text, format_args!("#     {}", property.doc));
-        match TopicSettings::support(key).expect("every setting has a support") {
+        match TopicSettings::support(key)
+            .expect("every topic setting must declare whether it is supported")
+        {
             Support::NotYet(reason) => {
                 line(&mut text, format_args!("#     Accepts: only the default; {reason}."));
             }

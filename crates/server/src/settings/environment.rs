@@ -124,7 +124,7 @@ pub fn read(variables: impl IntoIterator<Item = (OsString, OsString)>) -> Enviro
         match value.into_string() {
             Ok(value) => found.add(name, value.trim()),
             Err(_) => {
-                let text = "not text in UTF-8".to_owned();
+                let text = "not valid UTF-8".to_owned();
                 found.problems.push(Diagnostic { origin: Origin::Variable(name), text });
             }
         }
@@ -195,7 +195,8 @@ impl Environment {
                 return;
             }
             if let Some(meant) = suggest_kafka_key(&key) {
-                let text = format!("no setting; did you mean {KAFKA_PREFIX}{}?", variable(meant));
+                let text =
+                    format!("unknown setting; did you mean {KAFKA_PREFIX}{}?", variable(meant));
                 let is_security = security::is_security_key(meant) || meant == security::AUTHORIZER;
                 let list =
                     if is_security { &mut self.security_problems } else { &mut self.warnings };
@@ -215,9 +216,9 @@ impl Environment {
         }
         let instead = match suggest_key(&key) {
             Some(meant) => format!("did you mean {TIDELOG_PREFIX}{}?", variable(meant)),
-            None => "`tidelog settings` prints all that there are".to_owned(),
+            None => "`tidelog settings` lists all settings".to_owned(),
         };
-        let text = format!("no setting; {instead}");
+        let text = format!("unknown setting; {instead}");
         self.problems.push(Diagnostic { origin, text });
     }
 }
@@ -372,16 +373,16 @@ mod tests {
         let said =
             |remarks: &[Diagnostic]| remarks.iter().map(Diagnostic::to_string).collect::<Vec<_>>();
         let expected = [
-            "KAFKA_CFG_NODE_ID: no setting; did you mean KAFKA_NODE_ID?",
-            "KAFKA_LISTENER: no setting; did you mean KAFKA_LISTENERS?",
-            "KAFKA_NUM_PARTITONS: no setting; did you mean KAFKA_NUM_PARTITIONS?",
+            "KAFKA_CFG_NODE_ID: unknown setting; did you mean KAFKA_NODE_ID?",
+            "KAFKA_LISTENER: unknown setting; did you mean KAFKA_LISTENERS?",
+            "KAFKA_NUM_PARTITONS: unknown setting; did you mean KAFKA_NUM_PARTITIONS?",
         ];
         assert_eq!(said(&found.warnings), expected);
         let expected = [
-            "TIDELOG_DATA_DIR: no setting; did you mean TIDELOG_LOG_DIRS?",
-            "TIDELOG_NOBODYS: no setting; `tidelog settings` prints all that there are",
-            "TIDELOG_NUM_PARTITONS: no setting; did you mean TIDELOG_NUM_PARTITIONS?",
-            "TIDELOG_PORT: no setting; `tidelog settings` prints all that there are",
+            "TIDELOG_DATA_DIR: unknown setting; did you mean TIDELOG_LOG_DIRS?",
+            "TIDELOG_NOBODYS: unknown setting; `tidelog settings` lists all settings",
+            "TIDELOG_NUM_PARTITONS: unknown setting; did you mean TIDELOG_NUM_PARTITIONS?",
+            "TIDELOG_PORT: unknown setting; `tidelog settings` lists all settings",
         ];
         assert_eq!(said(&found.problems), expected);
     }

@@ -51,8 +51,8 @@ pub fn read(path: &Path) -> Result<SettingsFile, String> {
     };
     if let Some(first) = errors.first_mut() {
         let assumed = match format {
-            Format::Toml => "read as TOML; the name of a file like Kafka's ends in .properties",
-            Format::Properties => "read as Kafka's properties; the name of TOML ends in .toml",
+            Format::Toml => "read as TOML; name the file *.properties for Kafka's format",
+            Format::Properties => "read as Kafka's properties; name the file *.toml for TOML",
         };
         // Mention the assumed format only if the extension is unknown or disagrees with the
         // content.
@@ -82,7 +82,7 @@ fn read_bytes(path: &Path) -> Result<Vec<u8>, String> {
     let file = File::open(path).map_err(explain)?;
     file.take(BYTES_MAX + 1).read_to_end(&mut bytes).map_err(explain)?;
     if bytes.len() as u64 > BYTES_MAX {
-        return Err(format!("longer than {BYTES_MAX} bytes, so it is no file of settings"));
+        return Err(format!("longer than {BYTES_MAX} bytes, the limit for a configuration file"));
     }
     Ok(bytes)
 }
@@ -94,7 +94,7 @@ fn decode(bytes: &[u8]) -> Result<String, String> {
         let (pairs, rest) = bytes.as_chunks::<2>();
         let units: Vec<u16> = pairs.iter().map(|pair| unit(*pair)).collect();
         let text = String::from_utf16(&units).ok().filter(|_| rest.is_empty());
-        text.ok_or_else(|| "damaged text in UTF-16: save it as UTF-8".to_owned())
+        text.ok_or_else(|| "invalid UTF-16: save the file as UTF-8".to_owned())
     };
     match bytes {
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
@@ -198,6 +198,9 @@ mod tests {
         let refused = |path: &str| read(Path::new(path)).expect_err(path);
         assert_eq!(refused("/nowhere/node.toml"), "no such file");
         assert_eq!(refused("/"), "not a file");
-        assert_eq!(refused("/dev/zero"), "longer than 4194304 bytes, so it is no file of settings");
+        assert_eq!(
+            refused("/dev/zero"),
+            "longer than 4194304 bytes, the limit for a configuration file"
+        );
     }
 }

@@ -257,16 +257,16 @@ impl LoadedSettings {
         let everywhere = exposed.map(|ListenerConfig { name, address, .. }| {
             let port = address.port;
             format!(
-                "{name} listens on every address: whoever reaches port {port} can speak to this \
-                 node as other nodes do; name one address, as in {name}://10.0.0.1:{port}"
+                "{name} listens on every address: anyone who reaches port {port} can act as a \
+                 node; name one address, as in {name}://10.0.0.1:{port}"
             )
         });
         let factor = broker.default_replication_factor;
         let factor = (factor > 1 && broker.is_standalone()).then(|| {
             format!(
-                "default.replication.factor = {factor}: there is one node, so a topic whose \
-                 creator names no replication factor cannot be created; set it to 1, or list all \
-                 nodes in cluster.seeds"
+                "default.replication.factor = {factor}: there is one node, so topics with the \
+                 default replication factor cannot be created; set it to 1, or list all nodes in \
+                 cluster.seeds"
             )
         });
         let durability = (self.settings.broker.wal_durability == "page-cache").then(|| {
@@ -416,7 +416,7 @@ impl LoadedSettings {
             }
             Some(KeyClass::Replaced(instead)) => {
                 let list = if is_variable { &mut self.warnings } else { &mut self.problems };
-                (list, format!("{key}: Kafka has given it up; set {instead} instead"))
+                (list, format!("{key}: Kafka has removed this setting; set {instead} instead"))
             }
             None => {
                 let topic_setting = unimplemented_kafka_keys::explain_topic_setting(&key);
@@ -435,12 +435,10 @@ impl LoadedSettings {
                     }
                     (None, None) if is_suspect => UNQUOTED_KEY.to_owned(),
                     (None, None) if is_kafka_source => {
-                        format!("{key:?} is no setting of Kafka's or Tidelog's")
+                        format!("{key:?} is not a Kafka or Tidelog setting")
                     }
                     (None, None) => {
-                        format!(
-                            "unknown setting {key:?}: `tidelog settings` prints all that there are"
-                        )
+                        format!("unknown setting {key:?}: `tidelog settings` lists all settings")
                     }
                 };
                 (list, text)

@@ -5,6 +5,7 @@ use std::io::{self, Write};
 
 use comfy_table::{ContentArrangement, Table, presets::NOTHING};
 use serde_json::{Value, json};
+use tidelog_admin::text::printable;
 use tidelog_broker::{
     NodeSettings,
     config::{
@@ -12,7 +13,6 @@ use tidelog_broker::{
         topic_defaults::broker_synonyms,
     },
 };
-use tidelog_cli::printable;
 use tidelog_types::topic_settings::TopicSettings;
 use tracing::{info, warn};
 
@@ -29,7 +29,7 @@ pub fn error_message(loaded: &LoadedSettings) -> Option<String> {
         [problem] => Some(problem.to_string()),
         problems => {
             let lines: Vec<String> = problems.iter().map(|p| format!("\n  {p}")).collect();
-            Some(format!("{} things are wrong with the settings:{}", lines.len(), lines.concat()))
+            Some(format!("{} errors in the settings:{}", lines.len(), lines.concat()))
         }
     }
 }
@@ -50,10 +50,13 @@ pub fn log_memory(loaded: &LoadedSettings) {
     let bytes = loaded.settings.broker.node_memory_bytes;
     match &detected.file {
         _ if bytes.unsigned_abs() != detected.bytes => {
-            info!(bytes, detected_bytes = detected.bytes, "using the memory of {NODE_MEMORY}");
+            info!(bytes, detected_bytes = detected.bytes, "using the memory size in {NODE_MEMORY}");
         }
-        Some(file) => info!(bytes, file = %file.display(), "detected the memory"),
-        None => info!(bytes, "assuming the memory, because /proc can't be read; set {NODE_MEMORY}"),
+        Some(file) => info!(bytes, file = %file.display(), "detected the memory size"),
+        None => info!(
+            bytes,
+            "assuming a default memory size, because /proc can't be read; set {NODE_MEMORY}"
+        ),
     }
     let budget = |key| Some(format!("{key}={}", loaded.settings.get(key)?));
     let budgets: Vec<String> = budget_keys().filter_map(budget).collect();
@@ -122,7 +125,7 @@ pub fn check(out: &mut impl Write, loaded: &LoadedSettings, output: Output) -> i
 pub fn effective(out: &mut impl Write, loaded: &LoadedSettings, output: Output) -> io::Result<()> {
     let of_node = NodeSettings::properties().map(|property| -> &str { property.key });
     let settings = of_node.chain(loaded.settings.listener_keys()).map(|key| {
-        let value = loaded.settings.get(key).expect("every setting has a value");
+        let value = loaded.settings.get(key).expect("every setting must have a value");
         (key, value, loaded.origin(key))
     });
     if output == Output::Json {
@@ -137,7 +140,7 @@ pub fn effective(out: &mut impl Write, loaded: &LoadedSettings, output: Output) 
     table.set_header(["setting", "set in", "value"]);
     for (key, value, origin) in settings {
         let value = match overruled_by(&loaded.settings, key) {
-            Some(other) => format!("({other} counts)"),
+            Some(other) => format!("(overridden by {other})"),
             None if value.is_empty() => "(empty)".to_owned(),
             None => printable(&value),
         };
@@ -195,7 +198,7 @@ mod tests {
             ["broker.rack", "KAFKA_BROKER_RACK", "a"],
             ["num.partitions", "default", "1"],
             ["log.retention.hours", "--set", "2"],
-            ["log.retention.ms", "default", "(log.retention.hours counts)"],
+            ["log.retention.ms", "default", "(overridden by log.retention.hours)"],
             ["advertised.listeners", "default", "(empty)"],
         ] {
             let words = line.join(" ");
@@ -233,7 +236,7 @@ mod tests {
         assert_eq!(refused(&[]), None);
         let one = "--set: \"x\": expected KEY=VALUE";
         assert_eq!(refused(&["x"]).as_deref(), Some(one));
-        let two = format!("2 things are wrong with the settings:\n  {one}\n  {one}");
+        let two = format!("2 errors in the settings:\n  {one}\n  {one}");
         assert_eq!(refused(&["x", "x"]), Some(two));
     }
 }

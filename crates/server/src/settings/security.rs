@@ -136,7 +136,11 @@ impl LoadedSettings {
                 *users = Secret::new(format!("{text}\n{}", users.expose()));
                 let parsed =
                     parse_initial_users(users).map_err(|text| format!("{path}: {text}"))?;
-                if parsed.is_empty() { Err(format!("{path}: it has no user")) } else { Ok(()) }
+                if parsed.is_empty() {
+                    Err(format!("{path}: the file has no user"))
+                } else {
+                    Ok(())
+                }
             });
             problem = appended.err().map(|text| (INITIAL_USERS_FILE, text));
         }

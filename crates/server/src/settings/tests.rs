@@ -93,10 +93,7 @@ fn a_bad_setting_is_named_with_its_value_and_line() {
             "\"num.partitons\" = 3",
             "unknown setting \"num.partitons\"; did you mean \"num.partitions\"?",
         ),
-        (
-            "\"nobodys\" = 1",
-            "unknown setting \"nobodys\": `tidelog settings` prints all that there are",
-        ),
+        ("\"nobodys\" = 1", "unknown setting \"nobodys\": `tidelog settings` lists all settings"),
         ("\"num.partitions\" = 0", "num.partitions = \"0\": expected a whole number from 1 to MAX"),
         ("\"num.partitions\" = [1]", "num.partitions: expected text, a number, true or false"),
         (
@@ -123,8 +120,8 @@ fn a_bad_setting_is_named_with_its_value_and_line() {
         ),
         (
             "\"unclean.leader.election.enable\" = true",
-            "unclean.leader.election.enable = \"true\": each topic decides for itself; set false \
-             here, and the setting of this name on topics",
+            "unclean.leader.election.enable = \"true\": this is configured per topic; set false \
+             here, and set it on the topics that need it",
         ),
     ] {
         let property = NodeSettings::property("num.partitions").expect("a setting");
@@ -182,7 +179,7 @@ fn an_unknown_key_in_a_kafka_file_is_a_warning_unless_it_is_a_typo() {
             .diagnostics();
     let slip = "unknown setting \"num.partitons\"; did you mean \"num.partitions\"?";
     assert_eq!(problems, [format!("server.properties:2: {slip}")]);
-    let unknown = "\"cruise.control.metrics.topic\" is no setting of Kafka's or Tidelog's";
+    let unknown = "\"cruise.control.metrics.topic\" is not a Kafka or Tidelog setting";
     assert_eq!(warnings, [format!("server.properties:1: {unknown}")]);
 }
 
@@ -281,7 +278,7 @@ fn a_wildcard_controller_listener_gets_a_warning_only_in_a_cluster() {
     assert_eq!(warnings("cluster.seeds=localhost:9093"), [""; 0]);
     let warnings = warnings("cluster.seeds=localhost:9093,localhost:9094");
     let expected_text =
-        "--set: CONTROLLER listens on every address: whoever reaches port 9093 can speak";
+        "--set: CONTROLLER listens on every address: anyone who reaches port 9093 can act";
     assert!(warnings.len() == 1 && warnings[0].starts_with(expected_text), "{warnings:?}");
 }
 

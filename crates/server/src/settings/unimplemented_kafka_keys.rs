@@ -31,10 +31,10 @@ pub enum KeyClass {
 use KeyClass::{NoEffect, Renamed, Replaced, Satisfied, Unsupported, UnsupportedSecurity};
 
 const BOTH_ROLES: &str = "a node is broker and controller in one; set broker,controller";
-const COMPACTED: &str = "each topic decides for itself; change its cleanup.policy";
+const COMPACTED: &str = "compaction is configured per topic; change the topic's cleanup.policy";
 const ELECTION: &str =
-    "each topic decides for itself; set false here, and the setting of this name on topics";
-const LITERAL: &str = "values are taken as written; put the value itself here";
+    "this is configured per topic; set false here, and set it on the topics that need it";
+const LITERAL: &str = "config providers are not supported; write the values directly";
 const NO_PLUGINS: &str = "Java classes cannot be loaded, so nothing would enforce it; remove it";
 const FIXED_WINDOW: &str = "replication throttles have a fixed window";
 const NO_SHARE_COORDINATOR: &str = "the group coordinator stores the state of share groups";
@@ -47,13 +47,13 @@ const NO_BUILDER: &str =
     "Java classes cannot be loaded; remove it, and name users with ssl.principal.mapping.rules";
 const NO_CLASSES: &str = "Java classes cannot be loaded; remove it";
 const NO_LOGIN: &str = "nodes don't log in to each other; they use TLS certificates";
-const FOR_CLIENTS: &str = "it is a setting of clients";
+const FOR_CLIENTS: &str = "it is a client setting";
 const FOR_JAVA: &str = "it configures Java's TLS library";
 const WHOLE_NODE: &str = "it can only be set for the whole node";
 const NO_TWO_PHASES: &str = "two-phase commit is not supported; set false";
-const NODE_ID: &str = "node.id says which node this is";
+const NODE_ID: &str = "node.id sets the node's id";
 const BETWEEN_NODES: &str = "connections between nodes don't use Kafka's protocol";
-const ELECTIONS: &str = "the length of elections follows raft.tick.ms";
+const ELECTIONS: &str = "election timeouts are derived from raft.tick.ms";
 const COMPLETE: &str = "replicas that have every acknowledged record can always be elected";
 const COPYING: &str = "nodes copy records from each other as fast as their disks allow";
 const FIXED_BOUNDS: &str = "assignors and the bounds of group settings are built in";
@@ -62,7 +62,7 @@ const LIKE_RECORDS: &str = "offsets are stored like any other record";
 const METADATA: &str = "the metadata log has its own settings, which begin with raft.";
 const METRICS: &str = "metrics are served over HTTP, at admin.listener";
 const OLD_FORMATS: &str = "there is only the newest record format";
-const PURGATORY: &str = "requests are forgotten once answered";
+const PURGATORY: &str = "completed requests are freed at once, so there is no purgatory to purge";
 const TIMESTAMPS: &str =
     "log.message.timestamp.before.max.ms and log.message.timestamp.after.max.ms";
 const THREADS: &str = "the number of threads depends on the number of cores";
@@ -97,7 +97,10 @@ const KEYS: &[(&str, KeyClass)] = &[
     ("replica.*", NoEffect(COPYING)),
     ("request.timeout.ms", NoEffect(BETWEEN_NODES)),
     ("socket.connection.setup.*", NoEffect(BETWEEN_NODES)),
-    ("unclean.leader.election.interval.ms", NoEffect("elections happen at once")),
+    (
+        "unclean.leader.election.interval.ms",
+        NoEffect("leader elections run immediately, not periodically"),
+    ),
     ("internal.metadata.*", NoEffect(METADATA)),
     ("metadata.log.dir", NoEffect("all data is in log.dirs")),
     ("metadata.*", NoEffect(METADATA)),
@@ -157,7 +160,7 @@ const KEYS: &[(&str, KeyClass)] = &[
     ("log.dir.failure.timeout.ms", NoEffect("a node stops when its disk fails")),
     ("log.flush.*", Satisfied),
     ("log.index.size.max.bytes", NoEffect("an index grows with its segment")),
-    ("log.initial.task.delay.ms", NoEffect("this work begins with the start")),
+    ("log.initial.task.delay.ms", NoEffect("background tasks begin at startup, without a delay")),
     ("log.local.retention.*", NoEffect(NO_TIERS)),
     ("log.message.downconversion.enable", NoEffect(OLD_FORMATS)),
     ("log.message.format.version", NoEffect(OLD_FORMATS)),
@@ -172,7 +175,10 @@ const KEYS: &[(&str, KeyClass)] = &[
     ("transaction.partition.verification.enable", Satisfied),
     ("transaction.abort.timed.out.*", NoEffect("a transaction is aborted as soon as it times out")),
     ("transaction.state.log.load.buffer.size", NoEffect("the log is loaded in chunks of 1 MiB")),
-    ("add.partitions.to.txn.*", NoEffect("the coordinator holds a request that comes too early")),
+    (
+        "add.partitions.to.txn.*",
+        NoEffect("the coordinator delays an early request itself, so it needs no retry backoff"),
+    ),
     ("producer.id.expiration.*", NoEffect("producers are always remembered for 24 hours")),
     // Groups.
     ("group.consumer.*", NoEffect(FIXED_BOUNDS)),
@@ -197,8 +203,8 @@ const KEYS: &[(&str, KeyClass)] = &[
     ("alter.log.dirs.replication.quota.*", NoEffect(FIXED_WINDOW)),
     ("quota.*", NoEffect("set default quotas with `tidelog quota set`")),
     ("replication.quota.*", NoEffect(FIXED_WINDOW)),
-    ("server.max.startup.time.ms", NoEffect("a start takes as long as its recovery")),
-    ("unstable.*", NoEffect("unfinished features are never served")),
+    ("server.max.startup.time.ms", NoEffect("startup has no timeout")),
+    ("unstable.*", NoEffect("unstable APIs and features are never enabled")),
 ];
 
 /// Classifies a key that is not a node setting. Returns `None` if Kafka doesn't have the key

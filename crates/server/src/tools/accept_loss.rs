@@ -36,8 +36,7 @@ use crate::{
 /// Arguments of `tidelog wal accept-loss`.
 #[derive(Debug, Args)]
 pub struct AcceptLoss {
-    /// Such as orders-0, or with the topic's id; every partition that has lost something unless
-    /// given
+    /// Partitions, such as orders-0 or TOPIC_ID-0; by default all that have lost records
     #[arg(value_name = "TOPIC-PARTITION")]
     partitions: Vec<String>,
     /// The data directory and output format.
@@ -90,12 +89,11 @@ pub fn run(args: &AcceptLoss) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     if !args.yes
-        && let Err(code) =
-            tidelog_cli::confirm(confirmation_prompt(&losses), "nothing was given up")
+        && let Err(code) = tidelog_cli::confirm(confirmation_prompt(&losses), "nothing was changed")
     {
         return Ok(code);
     }
-    log.accept(&losses).context("the partitions are as they were")?;
+    log.accept(&losses).context("the partitions are unchanged")?;
     if args.place.output == Output::Table {
         ignore_broken_pipe(writeln!(
             out,
@@ -116,8 +114,8 @@ fn nothing_lost(named: &[String]) -> String {
 
 fn confirmation_prompt(losses: &[Loss]) -> &'static str {
     match losses.iter().all(is_repairable_without_loss) {
-        true => "Write the damaged headers anew?",
-        false => "Give these records up?",
+        true => "Rewrite the damaged headers?",
+        false => "Accept the loss of these records?",
     }
 }
 

@@ -22,7 +22,7 @@ pub fn script(shell: Shell) -> String {
     let mut script = Vec::new();
     // This builds every subcommand, so the script also has the arguments that `LazyArgs` defers.
     clap_complete::generate(generator, &mut Cli::command(), "tidelog", &mut script);
-    String::from_utf8(script).expect("the script is made of the help texts")
+    String::from_utf8(script).expect("the completion script must be UTF-8")
 }
 
 #[cfg(test)]

@@ -75,11 +75,14 @@ pub fn run(args: &LeadAlone) -> anyhow::Result<ExitCode> {
     let _lock = lock(&*fs, dir)?;
     let image = image(dir)?;
     if image.index() == 0 {
-        bail!("{}: this node has no metadata yet, so it can't lead others", dir.display());
+        bail!(
+            "{}: this node has no metadata yet, so it can't become the active controller",
+            dir.display()
+        );
     }
     let left_out = excluded_nodes(&image, own.node_id);
     if left_out.is_empty() {
-        bail!("{}: this node is alone in its cluster: start it as it is", dir.display());
+        bail!("{}: this node is alone in its cluster: start it normally", dir.display());
     }
     let mut out = io::stdout().lock();
     ignore_broken_pipe(match args.place.output {
@@ -87,16 +90,19 @@ pub fn run(args: &LeadAlone) -> anyhow::Result<ExitCode> {
         Output::Json => print_json(&mut out, &to_json(own.node_id, image.index(), &left_out)),
     })?;
     if !args.yes
-        && let Err(code) = tidelog_cli::confirm("Go on without them?", "nothing was changed")
+        && let Err(code) =
+            tidelog_cli::confirm("Continue without these nodes?", "nothing was changed")
     {
         return Ok(code);
     }
     let goes_on = become_sole_voter(fs, dir, own, &image.without_others(own.node_id));
-    goes_on.context("this may be half done; run the command again before you start the node")?;
+    goes_on.context(
+        "the recovery may be incomplete; run the command again before you start the node",
+    )?;
     if args.place.output == Output::Table {
         ignore_broken_pipe(writeln!(
             out,
-            "done: start this node, then new ones in the place of the others"
+            "done: start this node, then start new nodes to replace the others"
         ))?;
     }
     Ok(ExitCode::SUCCESS)
@@ -116,7 +122,8 @@ pub fn become_sole_voter(
     let config = RaftConfig::sole_voter(own.raft_id, dir.join("raft").join("group-0"));
     // Open the log first, to report damage before anything is changed.
     let node = StoppedNode::open(config, Arc::clone(&fs))?;
-    let generation = own.generation.checked_add(1).context("no generation is left")?;
+    let generation =
+        own.generation.checked_add(1).context("the cluster generation counter has overflowed")?;
     let own = Identity { generation, ..own };
     own.create(&*fs, dir)?;
     node.become_sole_voter(snapshot::encode(image))?;
@@ -170,10 +177,10 @@ fn print_table(
     }
     writeln!(
         out,
-        "The cluster will go on with node {me} alone, and without these nodes:\n\n{rows}\n\n\
-         You lose records that only they have, and changes of topics and settings that did not\n\
-         reach node {me}, which has everything up to index {index}. If one of them still runs, it\n\
-         stops serving when it meets node {me}."
+        "The cluster will continue with node {me} alone, and without these \
+         nodes:\n\n{rows}\n\nYou lose records that only they have, and changes of topics and \
+         settings that did not\nreach node {me}, which has everything up to index {index}. If one \
+         of them still runs, it\nstops serving when it meets node {me}."
     )
 }
 

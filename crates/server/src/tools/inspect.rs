@@ -16,7 +16,9 @@ use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand, ValueEnum};
 use comfy_table::{ContentArrangement, Table, presets::ASCII_MARKDOWN};
 use serde_json::{Value, json};
-use tidelog_cli::{BrokerArgs, format_json, parse_timeout};
+use tidelog_admin::text::format_json;
+use tidelog_base::parse_timeout;
+use tidelog_cli::BrokerArgs;
 use tidelog_journal::env::{FileSystem, os_file_system::StdFileSystem};
 use tidelog_metadata::decode_records;
 use tidelog_raft::{
@@ -74,7 +76,7 @@ pub struct Status {
     /// A client.properties file with the settings for TLS and SASL
     #[arg(long, value_name = "FILE", env = "TIDELOG_COMMAND_CONFIG", hide_env_values = true)]
     command_config: Option<PathBuf>,
-    /// How long to wait for an answer, such as 500ms or 1m
+    /// How long to wait for a response, such as 500ms or 1m
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_timeout)]
     timeout: Duration,
     /// The data directory and output format.
@@ -97,7 +99,7 @@ pub struct DataDirArgs {
     /// The node's data directory (log.dirs)
     #[arg(long, value_name = "DIRECTORY", default_value = DEFAULT_DATA_DIR)]
     pub data_dir: PathBuf,
-    /// How to print it
+    /// Output format
     #[arg(long, short, value_enum, default_value_t = Output::Table)]
     pub output: Output,
 }
@@ -105,9 +107,9 @@ pub struct DataDirArgs {
 /// The output format of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Output {
-    /// For people.
+    /// Human-readable text.
     Table,
-    /// For programs.
+    /// JSON, for scripts.
     Json,
 }
 
@@ -269,7 +271,11 @@ fn status_table(
     for (name, value) in facts {
         writeln!(out, "{name:<15} {value}")?;
     }
-    writeln!(out, "\nfiles (an index counts entries, a sequence votes and the like too):\n")?;
+    writeln!(
+        out,
+        "\nfiles (an index counts log entries; a sequence also counts votes and other Raft \
+         state):\n"
+    )?;
     let mut files = table(&["file", "number", "first sequence", "bytes"]);
     for file in &found.files {
         let numbers =
@@ -382,12 +388,12 @@ fn inspection_table(
         let bytes = found.early_bytes;
         writeln!(
             out,
-            "\nfiles in early/ that have the newest records or wait for them: {bytes} bytes"
+            "\nfiles in early/ that hold the newest records or are preallocated: {bytes} bytes"
         )?;
     }
     if found.unneeded_bytes > 0 {
         let bytes = found.unneeded_bytes;
-        writeln!(out, "\nfiles that wait to be used again or deleted: {bytes} bytes")?;
+        writeln!(out, "\nfiles awaiting reuse or deletion: {bytes} bytes")?;
     }
     found.partitions.iter().try_for_each(|partition| damage_lines(out, partition, names))
 }
@@ -492,7 +498,7 @@ fn verified_text(
     if *torn_frames > 0 {
         writeln!(
             out,
-            "never synced         {torn_frames} frames at the end, which a start cuts off"
+            "never synced         {torn_frames} frames at the end, which the next start truncates"
         )?;
     }
     for Damage { path, position, partition, description } in damage {
@@ -502,7 +508,7 @@ fn verified_text(
         writeln!(out, "DAMAGED {}{at_byte}{in_partition}: {description}", path.display())?;
     }
     let verdict = match damage.is_empty() {
-        true => "no damage: everything that was synced reads",
+        true => "no damage: all checksums match",
         false => "damaged: LogDamaged in docs/operations/runbooks.md says what to do",
     };
     writeln!(out, "{verdict}")

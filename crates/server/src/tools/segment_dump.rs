@@ -78,7 +78,7 @@ fn read_batch(reader: &mut impl BufRead) -> io::Result<Option<(BatchHeader, Vec<
     // Grow the buffer as bytes are read, since a damaged header may claim any length.
     reader.take(length.saturating_sub(BATCH_HEADER_LEN as u64)).read_to_end(&mut batch)?;
     if batch.len() as u64 != length {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "a batch has a wrong length"));
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "a batch has an invalid length"));
     }
     Ok(Some((header, batch)))
 }

@@ -80,7 +80,7 @@ pub fn run(args: &Truncated) -> anyhow::Result<ExitCode> {
     }
     if !args.yes
         && let Err(code) =
-            tidelog_cli::confirm("Delete these records for good?", "nothing was deleted")
+            tidelog_cli::confirm("Permanently delete these records?", "nothing was deleted")
     {
         return Ok(code);
     }
@@ -125,7 +125,7 @@ fn print_table(out: &mut impl Write, files: &[KeptFile]) -> io::Result<()> {
             format!("{topic}-{}", records.id.partition),
             records.offsets.start.to_string(),
             (records.offsets.end.0 - 1).to_string(),
-            tidelog_cli::local_time(records.truncated_ms),
+            tidelog_admin::offset_argument::local_time(records.truncated_ms),
             path.display().to_string(),
         ]);
     }

@@ -71,7 +71,7 @@ impl Stores {
         let text = settings.truststore_password.expose();
         let contents = source.decode(Password { key: "ssl.truststore.password", text })?;
         if contents.trusted.is_empty() {
-            return Err(source.error("there is no certificate; add that of the CA"));
+            return Err(source.error("there is no certificate; add the CA's certificate"));
         }
         source.parse(contents.trusted.iter()).map(Some)
     }

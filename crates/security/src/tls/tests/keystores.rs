@@ -199,7 +199,7 @@ fn a_loaded_authority_issues_certificates_that_openssl_verifies_strictly() {
         "the CA: the private key belongs to another certificate",
         "the CA: the certificate is not that of a CA",
         "cannot issue the certificate: \"a:9092\" is not a host name or an IP address",
-        "cannot issue the certificate: its name must be neither empty nor that of the CA",
+        "cannot issue the certificate: the subject must not be empty or equal to the CA's subject",
     ];
     assert_eq!(errors.map(|error| error.to_string()), expected);
 }

@@ -108,7 +108,7 @@ fn a_bad_security_setting_stops_a_secure_node_and_is_reported_on_an_open_one() {
         ("sls.client.auth=required", "did you mean \"ssl.client.auth\""),
         ("listener.name.a.ssl.client.auht=none", "mean \"listener.name.a.ssl.client.auth\""),
         ("listener.name.typo.ssl.client.auth=required", "listeners has no listener TYPO"),
-        ("ssl.client.authentication=REQUIRED", "is no setting"),
+        ("ssl.client.authentication=REQUIRED", "is not a Kafka or Tidelog setting"),
         ("super.users=admin", "such as User:admin"),
     ] {
         let [problems, ..] = properties(&format!("{line}\n{SASL}")).diagnostics();
@@ -244,7 +244,7 @@ fn unusable_initial_users_stop_the_start_with_their_source_and_without_their_pas
     for (key, value, problem) in [
         (INITIAL_USERS, entry, "entry 1: add name=NAME".to_owned()),
         (INITIAL_USERS_FILE, &broken, format!("{broken}: entry 1: add name=NAME")),
-        (INITIAL_USERS_FILE, &empty, format!("{empty}: it has no user")),
+        (INITIAL_USERS_FILE, &empty, format!("{empty}: the file has no user")),
         (INITIAL_USERS_FILE, &missing, format!("{missing}: no such file")),
     ] {
         let (loaded, _) = properties(&format!("{key}={value}")).load();
