@@ -3,6 +3,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand, ValueEnum};
+use tidelog_base::parse_timeout;
 
 use crate::{
     acl::AclCommand, cluster::ClusterCommand, consume::ConsumeArgs, group::GroupCommand,
@@ -76,27 +77,6 @@ pub enum Output {
     Json,
 }
 
-/// Parses a timeout of 1 ms to 24 h. The protocol carries it as 32-bit milliseconds.
-///
-/// # Errors
-/// If the text is no duration in this range.
-pub fn parse_timeout(text: &str) -> Result<Duration, String> {
-    let timeout = humantime::parse_duration(text).map_err(|error| error.to_string())?;
-    let allowed = Duration::from_millis(1)..=Duration::from_hours(24);
-    allowed.contains(&timeout).then_some(timeout).ok_or("expected 1ms to 24h".to_owned())
-}
-
-/// Parses `KEY=VALUE`. The value may contain further `=` signs.
-pub fn parse_pair(text: &str) -> Result<(String, String), String> {
-    let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
-    let key = key.trim();
-    if key.is_empty() {
-        Err("the key is empty".to_owned())
-    } else {
-        Ok((key.to_owned(), value.to_owned()))
-    }
-}
-
 /// Parses the separator between a key and its value.
 pub(crate) fn parse_separator(text: &str) -> Result<String, String> {
     let text = unescape(text).ok_or("expected text with \\t, \\n, \\0 or \\\\")?;
@@ -121,4 +101,33 @@ pub(crate) fn unescape(text: &str) -> Option<String> {
         });
     }
     Some(unescaped)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{Command, error::ErrorKind};
+
+    use super::*;
+
+    #[test]
+    fn every_duration_flag_takes_bare_seconds_and_rejects_an_overflow() {
+        for line in [
+            "topic list --timeout",
+            "status --wait",
+            "status --stalled-after",
+            "cluster can-stop 1 --wait",
+            "acl preview --since",
+        ] {
+            let error = |duration: &str| {
+                let mut words = Vec::from_iter(line.split(' ').map(str::to_owned));
+                words.last_mut().unwrap().extend(["=", duration]);
+                let command = Command::new("tidelog").no_binary_name(true);
+                let parsed =
+                    ClientCommand::augment_subcommands(command).try_get_matches_from(words);
+                parsed.err().map(|error| error.kind())
+            };
+            let errors = ["5", "1m30s", "18446744073709551615s 1000000000ns"].map(error);
+            assert_eq!(errors, [None, None, Some(ErrorKind::ValueValidation)], "{line}");
+        }
+    }
 }

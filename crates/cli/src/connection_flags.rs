@@ -2,12 +2,9 @@
 
 use std::{env, ffi::OsStr, sync::OnceLock};
 
-use crate::{
-    command_error::Failure,
-    common_args::BrokerArgs,
-    output::printable,
-    status::{DEFAULT_SERVER, with_connection_flags},
-};
+use tidelog_admin::{command_error::Failure, status::report::DEFAULT_SERVER, text::printable};
+
+use crate::{common_args::BrokerArgs, status::render::with_connection_flags};
 
 /// The commands that connect to no broker, and the one that a tip suggests to another user.
 const UNCHANGED: [&str; 3] = ["tidelog wal ", "tidelog raft lead-alone", "tidelog acl why"];

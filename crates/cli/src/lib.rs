@@ -13,36 +13,26 @@
 //! Architecture invariant: a name or a value from the cluster is printed as text. `output` and
 //! `Failure` escape its control characters.
 //!
-//! [`session`] offers the same queries and changes to the web console. It runs inside a node, so
-//! the code behind it must not print, and must bound what it allocates for bytes that a client
-//! chose.
+//! The queries and changes that the web console shares are in `tidelog_admin`. This crate has the
+//! arguments, prompts, tables and progress bars.
 //!
 //! Never in this crate: code that a broker needs, a data directory, a thread per connection.
 
 mod acl;
 mod cluster;
 mod cluster_connection;
-mod cluster_facts;
-mod command_error;
 mod common_args;
 mod config;
 mod connection_flags;
 mod consume;
 mod group;
 mod lazy_args;
-mod log_dirs;
-mod name_suggestions;
-mod offset_argument;
-mod offset_lookup;
 mod output;
 mod produce;
 mod prompt;
 mod quota;
 mod raft_status;
 mod reassignment;
-#[cfg(test)]
-mod scripted_broker;
-pub mod session;
 mod status;
 mod topic;
 mod transaction;
@@ -55,15 +45,15 @@ use std::{
     process::ExitCode,
 };
 
+use tidelog_admin::command_error::{Exit, Failure};
 use tokio::{runtime::Builder, select, signal::ctrl_c};
 
-use command_error::{Exit, Failure};
-pub use common_args::{BrokerArgs, ClientCommand, Output, parse_timeout};
-pub use config::BrokerConfigCommand;
-pub use consume::write_batch_json;
-pub use lazy_args::LazyArgs;
-pub use offset_argument::local_time;
-pub use output::{format_json, printable};
+pub use self::{
+    common_args::{BrokerArgs, ClientCommand, Output},
+    config::BrokerConfigCommand,
+    consume::write_batch_json,
+    lazy_args::LazyArgs,
+};
 
 /// Runs a client command, prints any error, and returns the exit code.
 pub fn run(command: ClientCommand) -> ExitCode {
@@ -91,7 +81,7 @@ fn run_to_exit_code(command: impl Future<Output = Result<(), Failure>>) -> ExitC
         Err(failure) => {
             // If standard error is closed, the exit code still reports the failure.
             let _ = write!(io::stderr(), "{failure}");
-            failure.exit_code()
+            ExitCode::from(failure.exit_code())
         }
     }
 }
@@ -104,7 +94,7 @@ fn run_to_exit_code(command: impl Future<Output = Result<(), Failure>>) -> ExitC
 pub fn confirm(question: &str, unchanged: &str) -> Result<(), ExitCode> {
     prompt::confirm(question, unchanged).map_err(|failure| {
         let _ = write!(io::stderr(), "{failure}");
-        failure.exit_code()
+        ExitCode::from(failure.exit_code())
     })
 }
 

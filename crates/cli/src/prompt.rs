@@ -4,11 +4,12 @@ use std::io::{self, IsTerminal as _};
 
 use clap::Args;
 use dialoguer::{Confirm, Error, console::Term};
-
-use crate::{
+use tidelog_admin::{
     command_error::{Exit, Failure},
-    output::{note, printable},
+    text::printable,
 };
+
+use crate::output::note;
 
 /// The flags of a command that previews a change before it makes it.
 #[derive(Debug, Clone, Copy, Args)]

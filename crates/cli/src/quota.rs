@@ -12,14 +12,17 @@ use kafka_protocol::{
     protocol::StrBytes,
 };
 use serde_json::{Map, Value, json};
+use tidelog_admin::{
+    command_error::{Exit, Failure},
+    text::{NONE, printable},
+};
 use tidelog_client::Cluster;
 use tidelog_types::client_quota::{QuotaEntity, QuotaKind};
 
 use crate::{
     cluster_connection::connect,
-    command_error::{Exit, Failure},
     common_args::{BrokerArgs, Output},
-    output::{self, Align, NONE, printable},
+    output::{self, Align},
 };
 
 /// The version of both quota APIs that the commands send.

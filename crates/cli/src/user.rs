@@ -1,7 +1,7 @@
 //! `tidelog user`: lists, creates and deletes SCRAM users, and changes their passwords.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     fs,
     io::{self, IsTerminal as _},
     path::PathBuf,
@@ -11,32 +11,30 @@ use clap::{Args, Subcommand, value_parser};
 use dialoguer::console::Term;
 use kafka_protocol::{
     messages::{
-        AlterUserScramCredentialsRequest, DescribeUserScramCredentialsRequest,
+        AlterUserScramCredentialsRequest,
         alter_user_scram_credentials_request::{ScramCredentialDeletion, ScramCredentialUpsertion},
-        describe_user_scram_credentials_request::UserName,
-        describe_user_scram_credentials_response::DescribeUserScramCredentialsResult,
     },
     protocol::StrBytes,
 };
-use serde_json::{Value, json};
+use tidelog_admin::{
+    command_error::{Exit, Failure},
+    text::{printable, shell_operand},
+    user::{VERSION, describe, listed, mechanisms, to_json},
+};
 use tidelog_client::Cluster;
 use tidelog_security::sasl::{generate_password, scram};
 use tidelog_types::{
-    ErrorCode, Secret,
+    Secret,
     scram_credential::{ITERATIONS, ScramMechanism},
 };
 
 use crate::{
     cluster_connection::connect,
-    command_error::{Exit, Failure},
     common_args::{BrokerArgs, Output},
     interruptible,
-    output::{self, Align, printable, shell_operand},
+    output::{self, Align},
     prompt,
 };
-
-/// The only version of both SCRAM APIs.
-const VERSION: i16 = 0;
 
 const CREATE_EXAMPLES: &str = "\
 No flag takes the password itself, because other programs can read a command line.
@@ -132,19 +130,6 @@ async fn list(args: &ListArgs) -> Result<(), Failure> {
     output::table(&[("name", Align::Left), ("mechanisms", Align::Left)], rows)
 }
 
-/// Returns the names of each user's mechanisms.
-pub(crate) async fn listed(
-    cluster: &Cluster,
-) -> Result<BTreeMap<String, Vec<&'static str>>, Failure> {
-    let users = describe(cluster, None).await?;
-    let names = |user| mechanisms(user).into_iter().map(ScramMechanism::name).collect();
-    Ok(users.iter().map(|it| (it.user.to_string(), names(it))).collect())
-}
-
-pub(crate) fn to_json(users: &BTreeMap<String, Vec<&str>>) -> Value {
-    users.iter().map(|(name, names)| json!({ "name": name, "mechanisms": names })).collect()
-}
-
 async fn create(args: &PasswordArgs, password: Secret) -> Result<(), Failure> {
     let cluster = connect(&args.brokers).await?;
     let (name, word) = (printable(&args.name), shell_operand(&args.name));
@@ -238,24 +223,6 @@ async fn alter(
     }
 }
 
-/// Describes one user, or all.
-async fn describe(
-    cluster: &Cluster,
-    name: Option<&str>,
-) -> Result<Vec<DescribeUserScramCredentialsResult>, Failure> {
-    let user = |name: &str| vec![UserName::default().with_name(name.to_owned().into())];
-    let request = DescribeUserScramCredentialsRequest::default().with_users(name.map(user));
-    let response = cluster.send(&request, VERSION).await?;
-    let of_users = response.results.iter().map(|it| (it.error_code, &it.error_message));
-    for (code, text) in [(response.error_code, &response.error_message)].into_iter().chain(of_users)
-    {
-        if code != 0 && code != ErrorCode::ResourceNotFound.code() {
-            return Err(Failure::from_code(code, "cannot read the users", text.as_deref()));
-        }
-    }
-    Ok(response.results)
-}
-
 async fn mechanisms_of_existing(
     cluster: &Cluster,
     name: &str,
@@ -267,10 +234,6 @@ async fn mechanisms_of_existing(
             .tip("`tidelog user list` shows the users, except those in JAAS settings"));
     }
     Ok(found)
-}
-
-fn mechanisms(user: &DescribeUserScramCredentialsResult) -> BTreeSet<ScramMechanism> {
-    user.credential_infos.iter().filter_map(|it| ScramMechanism::from_code(it.mechanism)).collect()
 }
 
 fn password(args: &PasswordArgs) -> Result<Secret, Failure> {

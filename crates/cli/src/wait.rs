@@ -3,12 +3,13 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use tidelog_admin::{
+    command_error::{Exit, Failure},
+    text::printable,
+};
 use tokio::time::sleep;
 
-use crate::{
-    command_error::{Exit, Failure},
-    output::{note, printable},
-};
+use crate::output::note;
 
 /// The delay between two checks.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -23,7 +24,7 @@ pub struct WaitArgs {
         num_args = 0..=1,
         require_equals = true,
         default_missing_value = "10m",
-        value_parser = humantime::parse_duration
+        value_parser = tidelog_base::parse_duration
     )]
     pub wait: Option<Duration>,
 }

@@ -7,9 +7,10 @@ use std::{
 
 use chrono::Local;
 use dialoguer::console::{Term, measure_text_width};
+use tidelog_admin::{command_error::Failure, text::count};
 use tokio::time::sleep;
 
-use crate::{command_error::Failure, output};
+use crate::output;
 
 /// The delay between two screens.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -59,7 +60,7 @@ fn fit(text: &str, rows: usize, columns: usize) -> String {
         let line_rows = measure_text_width(line).div_ceil(columns.max(1)).max(1);
         let Some(left) = rows_left.checked_sub(line_rows) else {
             let dropped = (text.lines().count() - shown) as u64;
-            return format!("{fitted}... and {}\n", output::count(dropped, "more line"));
+            return format!("{fitted}... and {}\n", count(dropped, "more line"));
         };
         rows_left = left;
         fitted += line;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use chrono::Utc;
 use serde_json::{Value, json};
-use tidelog_cli::session::ClusterActivity;
+use tidelog_admin::session::ClusterActivity;
 use tidelog_protocol::activity_tagged_field::{Buckets, Lag, TopicRate, Traffic, Window};
 
 use crate::{page::PageError, visit::Visit};

@@ -8,10 +8,7 @@ use axum::{
 };
 use maud::{Markup, html};
 use serde_json::{Value, json};
-use tidelog_cli::{
-    format_json,
-    session::{Exit, Failure},
-};
+use tidelog_admin::session::{Exit, Failure, format_json};
 
 use crate::{
     html::{

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, fmt::Display, str::FromStr, sync::Arc};
 
 use axum::http::Uri;
-use tidelog_cli::session::Session;
+use tidelog_admin::session::Session;
 use tokio::sync::Semaphore;
 
 use crate::{User, page::PageError};

@@ -4,6 +4,12 @@ use std::{collections::BTreeSet, time::Duration};
 
 use kafka_protocol::messages::{DescribeAclsRequest, DescribeAclsResponse};
 use serde_json::{Value, json};
+use tidelog_admin::{
+    acl::{ACLS_VERSION, check},
+    command_error::{Exit, Failure},
+    text::{abbreviated_list, printable},
+    transaction::show_age,
+};
 use tidelog_client::Cluster;
 use tidelog_protocol::{
     acl_messages,
@@ -16,13 +22,11 @@ use tidelog_types::{
     acl_filter::AclFilter,
 };
 
-use super::{ACLS_VERSION, PreviewArgs, WhyArgs, check, manage, remedy};
+use super::{PreviewArgs, WhyArgs, manage, remedy};
 use crate::{
     cluster_connection::connect,
-    command_error::{Exit, Failure},
     common_args::{BrokerArgs, Output},
-    output::{self, Align, abbreviated_list, format_table, printable},
-    transaction::show_age,
+    output::{self, Align, format_table},
 };
 
 /// What the brokers remember, without duplicates and with the most recent first.

@@ -2,22 +2,23 @@
 
 use std::collections::BTreeSet;
 
-use kafka_protocol::messages::{CreateAclsRequest, DeleteAclsRequest, DescribeAclsResponse};
-use serde_json::{Value, json};
-use tidelog_client::Cluster;
-use tidelog_protocol::acl_messages::{self, InvalidAclField};
+use kafka_protocol::messages::{CreateAclsRequest, DeleteAclsRequest};
+use tidelog_admin::{
+    acl::{ACLS_VERSION, check, describe, to_json},
+    command_error::{Exit, Failure},
+    text::{count, printable},
+};
+use tidelog_protocol::acl_messages;
 use tidelog_types::{
-    ErrorCode,
     acl::{Acl, AclOperation, AclPermission, PatternType, Resource, ResourceType, WILDCARD},
     acl_filter::{AclFilter, PatternFilter},
 };
 
-use super::{ACLS_VERSION, AclArgs, AddArgs, DeleteArgs, ListArgs, Selection, check};
+use super::{AclArgs, AddArgs, DeleteArgs, ListArgs, Selection};
 use crate::{
     cluster_connection::connect,
-    command_error::{Exit, Failure},
     common_args::Output,
-    output::{self, Align, count, format_table},
+    output::{self, Align, format_table},
     prompt::confirm,
 };
 
@@ -35,7 +36,7 @@ pub(super) async fn add(args: &AddArgs) -> Result<(), Failure> {
         let result = response.results.get(index);
         let (code, text) =
             result.map_or((-1, None), |it| (it.error_code, it.error_message.as_deref()));
-        let what = format!("cannot add \"{}\"", output::printable(&acl.to_string()));
+        let what = format!("cannot add \"{}\"", printable(&acl.to_string()));
         added.extend((code == 0).then_some(acl));
         outcome = outcome.and(check(code, &what, text));
     }
@@ -57,16 +58,6 @@ pub(super) async fn list(args: &ListArgs) -> Result<(), Failure> {
         }
         Output::Table => output::text(&table(&acls)),
     }
-}
-
-/// Returns all ACLs, or null if the broker has no authorizer.
-pub(crate) async fn all(cluster: &Cluster) -> Result<Value, Failure> {
-    let request = acl_messages::to_describe_request(&AclFilter::default());
-    let response = cluster.send(&request, ACLS_VERSION).await?;
-    if response.error_code == ErrorCode::SecurityDisabled.code() {
-        return Ok(Value::Null);
-    }
-    Ok(BTreeSet::from_iter(acls_of(&response)?).iter().map(to_json).collect())
 }
 
 /// Deletes exactly the ACLs that it has shown, even if more match by then.
@@ -202,24 +193,6 @@ fn each_or_any<T>(values: Vec<T>) -> Vec<Option<T>> {
     if values.is_empty() { vec![None] } else { values.into_iter().map(Some).collect() }
 }
 
-/// Returns the ACLs that match any filter, sorted.
-async fn describe(cluster: &Cluster, filters: &[AclFilter]) -> Result<Vec<Acl>, Failure> {
-    let mut acls = BTreeSet::new();
-    for filter in filters {
-        let request = acl_messages::to_describe_request(filter);
-        acls.extend(acls_of(&cluster.send(&request, ACLS_VERSION).await?)?);
-    }
-    Ok(acls.into_iter().collect())
-}
-
-fn acls_of(response: &DescribeAclsResponse) -> Result<Vec<Acl>, Failure> {
-    check(response.error_code, "cannot list ACLs", response.error_message.as_deref())?;
-    let unknown = |error: InvalidAclField| {
-        Failure::new(Exit::Failed, format!("the broker has an unknown kind of ACL: {error}"))
-    };
-    acl_messages::from_resources(&response.resources).map_err(unknown)
-}
-
 fn table(acls: &[Acl]) -> String {
     let columns = ["principal", "permission", "operation", "type", "name", "pattern", "host"];
     let row = |acl: &Acl| {
@@ -234,18 +207,6 @@ fn table(acls: &[Acl]) -> String {
         ]
     };
     format_table(&columns.map(|name| (name, Align::Left)), acls.iter().map(row))
-}
-
-fn to_json(acl: &Acl) -> Value {
-    json!({
-        "principal": acl.principal.as_str(),
-        "permission": acl.permission.name(),
-        "operation": acl.operation.name(),
-        "resource_type": acl.resource_type.name(),
-        "resource": acl.resource_name,
-        "pattern": acl.pattern_type.name(),
-        "host": acl.host,
-    })
 }
 
 #[cfg(test)]

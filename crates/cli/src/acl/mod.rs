@@ -1,24 +1,19 @@
 //! `tidelog acl`: adds, lists and deletes ACLs, and explains the authorizer's decisions.
 
 mod explain;
-pub(crate) mod manage;
+mod manage;
 mod remedy;
 
 use std::{net::IpAddr, time::Duration};
 
 use clap::{ArgGroup, Args, Subcommand};
+use tidelog_admin::command_error::Failure;
 use tidelog_types::{
-    ErrorCode, Principal,
+    Principal,
     acl::{AclHost, AclOperation, Resource, WILDCARD},
 };
 
-use crate::{
-    command_error::Failure,
-    common_args::{BrokerArgs, Output},
-};
-
-/// The version of the three ACL APIs. It is the first with tagged fields.
-const ACLS_VERSION: i16 = 2;
+use crate::common_args::{BrokerArgs, Output};
 
 const ADD_EXAMPLES: &str = "\
 Examples:
@@ -192,7 +187,7 @@ pub struct WhyArgs {
 #[derive(Debug, Args)]
 pub struct PreviewArgs {
     /// Leave out requests that are older than this, such as 10m
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = tidelog_base::parse_duration)]
     pub since: Option<Duration>,
     /// How to print
     #[arg(long, short, value_enum, default_value_t)]
@@ -223,19 +218,6 @@ impl Selection {
         let groups = self.groups.iter().map(|id| Resource::group(id));
         let ids = self.transactional_ids.iter().map(|id| Resource::transactional_id(id));
         topics.chain(groups).chain(ids).chain(self.cluster.then_some(Resource::CLUSTER)).collect()
-    }
-}
-
-/// Fails unless a response's error code is zero.
-fn check(code: i16, what: &str, message: Option<&str>) -> Result<(), Failure> {
-    let failure = Failure::from_code(code, what, message);
-    match ErrorCode::from_wire(code) {
-        Some(ErrorCode::None) => Ok(()),
-        Some(ErrorCode::SecurityDisabled) => Err(failure.tip(
-            "start every node with \
-             authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer",
-        )),
-        _ => Err(failure),
     }
 }
 

@@ -1,15 +1,13 @@
 //! Builds the commands that allow a refused request. Its names come from a client without rights.
 
+use tidelog_admin::text::{shell_flag, shell_word};
 use tidelog_protocol::authorizer_tagged_fields::{Decision, Question};
 use tidelog_types::{
     Principal,
     acl::{AclOperation, PatternType, ResourceType, Rule, WILDCARD},
 };
 
-use crate::{
-    common_args::BrokerArgs,
-    output::{shell_flag, shell_word},
-};
+use crate::common_args::BrokerArgs;
 
 /// Returns the commands that allow a decision's request, in order. There is no `add` for a name
 /// that would make it grant more than the client requested, and clients without a login are

@@ -10,21 +10,28 @@ use clap::Args;
 use futures_util::future::try_join_all;
 use kafka_protocol::messages::BrokerId;
 use serde_json::json;
+use tidelog_admin::{
+    cluster_facts::{
+        ClusterFacts, Contact, NodeState, PartitionFacts, QuorumFacts, broker_list,
+        collect::partitions_of,
+        partition_list,
+        topic_configs::{TopicConfig, describe_topic_configs},
+    },
+    command_error::{Exit, Failure},
+    log_dirs,
+    status::diagnosis::more_replicas_command,
+    text::{abbreviated_list, count, printable},
+};
 use tidelog_client::{
     Cluster, MISSING_RIGHT_REMEDY,
     request_builders::{METADATA_VERSION, metadata_of},
 };
 
 use crate::{
-    cluster_facts::{
-        ClusterFacts, Contact, NodeState, PartitionFacts, QuorumFacts, TopicConfig, broker_list,
-        collect, describe_topic_configs, partition_list, partitions_of,
-    },
-    command_error::{Exit, Failure},
+    cluster_connection::collect,
     common_args::{BrokerArgs, Output},
-    log_dirs,
-    output::{self, abbreviated_list, count, printable},
-    status::{more_replicas_command, with_connection_flags},
+    output,
+    status::render::with_connection_flags,
     wait::WaitArgs,
 };
 
@@ -277,10 +284,10 @@ fn more_replicas(facts: &StopFacts, partitions: &[&PartitionFacts]) -> Option<St
 
 #[cfg(test)]
 mod tests {
+    use tidelog_admin::cluster_facts::examples::{node, partition, three_nodes};
     use tidelog_protocol::node_report_tagged_field::NodeProblemKind;
 
     use super::*;
-    use crate::cluster_facts::examples::{node, partition, three_nodes};
 
     const NO_MAJORITY: &str = "the metadata would lose its majority";
     const NO_WRITES: &str = "1 partition would refuse writes with acks=all";

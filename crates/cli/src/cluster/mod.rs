@@ -1,15 +1,14 @@
 //! `tidelog cluster`: the commands that act on the whole cluster or on its nodes.
 
 mod can_stop;
-pub(crate) mod finalize_upgrade;
-pub(crate) mod moves;
+mod finalize_upgrade;
+mod moves;
 mod rebalance;
 mod recover;
 mod remove;
 
 use clap::Subcommand;
-
-use crate::command_error::Failure;
+use tidelog_admin::command_error::Failure;
 
 const LIFE_CYCLE: &str = "\
 Turn one node into three. Stop it, and start it again with these flags. Then start two new nodes in

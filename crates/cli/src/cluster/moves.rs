@@ -3,22 +3,26 @@
 use std::cmp::Reverse;
 
 use clap::Args;
-use serde_json::{Value, json};
+use tidelog_admin::{
+    command_error::{Exit, Failure},
+    reassignment::{
+        progress::{Copied, first_obstacle, obstacle},
+        snapshot::{Snapshot, partition_name},
+        throttle_settings, to_json,
+    },
+    text::{NONE, bytes, count},
+};
 use tidelog_client::Cluster;
-use tidelog_types::BrokerId;
 
 use crate::{
     cluster_connection::connect,
-    command_error::{Exit, Failure},
     common_args::{BrokerArgs, Output},
-    output::{self, Align, Column, NONE, bytes, count, format_table},
+    output::{self, Align, Column, format_table},
     prompt::ChangeArgs,
     reassignment::{
         execute,
         follow::{Awaited, all_pending},
-        progress::{Copied, first_obstacle, obstacle},
-        proposal::{partition_name, replica_list},
-        snapshot::Snapshot,
+        proposal::replica_list,
         throttle,
     },
 };
@@ -90,12 +94,14 @@ pub(super) async fn run(args: &MovesArgs) -> Result<(), Failure> {
         remove_leftover_throttle(cluster, has_decommission).await?;
     }
     let rate = match args.throttle {
-        Some(Throttle(None)) => throttle::remove(cluster, has_decommission).await.map(|_| None)?,
+        Some(Throttle(None)) => {
+            throttle_settings::remove(cluster, has_decommission).await.map(|_| None)?
+        }
         Some(Throttle(Some(rate))) if !is_idle => {
-            throttle::set(cluster, &snapshot, &[], rate).await.map(|()| Some(rate))?
+            throttle_settings::set(cluster, &snapshot, &[], rate).await.map(|()| Some(rate))?
         }
         _ if is_idle => None,
-        _ => throttle::rate(cluster, &snapshot).await?,
+        _ => throttle_settings::rate(cluster, &snapshot).await?,
     };
     match args.output {
         Output::Json => output::json(&to_json(&snapshot, rate))?,
@@ -107,13 +113,6 @@ pub(super) async fn run(args: &MovesArgs) -> Result<(), Failure> {
         output::text("all moves have finished\n")?;
     }
     Ok(())
-}
-
-/// Describes the running moves, and changes nothing.
-pub(crate) async fn describe(cluster: &mut Cluster) -> Result<Value, Failure> {
-    let snapshot = Snapshot::read(cluster).await?;
-    let rate = if snapshot.is_idle() { None } else { throttle::rate(cluster, &snapshot).await? };
-    Ok(to_json(&snapshot, rate))
 }
 
 /// A user who may only look gets the list anyway.
@@ -137,7 +136,7 @@ async fn cancel(
 ) -> Result<(), Failure> {
     check_cancellable(snapshot)?;
     let moves = count(snapshot.running.len() as u64, "move");
-    let rate = throttle::rate(cluster, snapshot).await?;
+    let rate = throttle_settings::rate(cluster, snapshot).await?;
     output::text(&to_text(snapshot, rate))?;
     if !change.should_apply(&format!("Cancel {moves} and delete what was copied?"))? {
         return Ok(());
@@ -197,37 +196,12 @@ fn table(snapshot: &Snapshot) -> String {
     }
 }
 
-fn to_json(snapshot: &Snapshot, rate: Option<u64>) -> Value {
-    let ids = |ids: Vec<BrokerId>| ids.iter().map(|id| id.0).collect::<Vec<i32>>();
-    let moves = snapshot.running.iter().map(|(key, running)| {
-        let copied = Copied::of(snapshot, key);
-        json!({
-            "topic": key.0,
-            "partition": key.1,
-            "from": ids(running.original_replicas()),
-            "to": ids(running.target_replicas()),
-            "copied_bytes": copied.done_bytes,
-            "total_bytes": copied.total_bytes,
-            "waits_for": obstacle(snapshot, key),
-        })
-    });
-    let removals = snapshot
-        .draining()
-        .into_iter()
-        .map(|node| json!({ "node": node.0, "replicas_left": snapshot.partitions_on(node).len() }));
-    json!({
-        "moves": moves.collect::<Vec<_>>(),
-        "removals": removals.collect::<Vec<_>>(),
-        "throttle_bytes_per_second": rate,
-    })
-}
-
 #[cfg(test)]
 mod tests {
+    use tidelog_admin::reassignment::test_snapshot::{MIB, set_size, snapshot, start_move};
     use tidelog_balancer::Placement;
 
     use super::*;
-    use crate::reassignment::test_snapshot::{MIB, set_size, snapshot, start_move};
 
     #[test]
     fn the_list_begins_with_the_moves_that_wait() {

@@ -1,18 +1,17 @@
 //! `tidelog cluster rebalance`: spreads replicas and leaders over the nodes.
 
 use clap::Args;
+use tidelog_admin::{
+    command_error::Failure,
+    reassignment::snapshot::{Snapshot, key_of},
+};
 use tidelog_balancer::Goal;
 
 use crate::{
     cluster_connection::connect,
-    command_error::Failure,
     common_args::BrokerArgs,
     prompt::ChangeArgs,
-    reassignment::{
-        ReassignArgs, execute,
-        proposal::Proposal,
-        snapshot::{Snapshot, key_of},
-    },
+    reassignment::{ReassignArgs, execute, proposal::Proposal},
 };
 
 pub(super) const HELP: &str = "\

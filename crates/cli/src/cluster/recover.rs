@@ -6,15 +6,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
 use kafka_protocol::messages::{ElectLeadersRequest, elect_leaders_request::TopicPartitions};
+use tidelog_admin::{
+    cluster_facts::{PartitionFacts, QuorumFacts, broker_list, partition_list},
+    command_error::{Exit, Failure},
+    text::{self, NONE, count},
+};
 use tidelog_client::{Cluster, request_builders::topic_name};
 use tidelog_types::ErrorCode;
 
 use self::replica_logs::{OfflinePartition, ReplicaLog};
 use crate::{
-    cluster_facts::{PartitionFacts, QuorumFacts, broker_list, collect, partition_list},
-    command_error::{Exit, Failure},
+    cluster_connection::collect,
     common_args::BrokerArgs,
-    output::{self, Align, NONE, count, format_table},
+    output::{self, Align, format_table},
     prompt::ChangeArgs,
 };
 
@@ -141,7 +145,7 @@ fn replica_row(partition: &OfflinePartition, replica: &ReplicaLog) -> Vec<String
         if replica.is_complete { "yes" } else { "no" }.to_owned(),
         known(replica.end_offset.map(|offset| offset.to_string())),
         known(replica.last_epoch.map(|epoch| epoch.to_string())),
-        known(replica.bytes.map(output::bytes)),
+        known(replica.bytes.map(text::bytes)),
     ]
 }
 
@@ -198,8 +202,9 @@ async fn elect(cluster: &Cluster, partitions: &[&PartitionFacts]) -> Result<(), 
 
 #[cfg(test)]
 mod tests {
+    use tidelog_admin::cluster_facts::examples::partition;
+
     use super::*;
-    use crate::cluster_facts::examples::partition;
 
     fn offline(replicas: Vec<ReplicaLog>, compares_logs: bool) -> OfflinePartition {
         let replicas = (1..).zip(replicas).map(|(broker, log)| ReplicaLog { broker, ..log });

@@ -7,26 +7,31 @@ use std::collections::BTreeSet;
 
 use clap::Args;
 use kafka_protocol::messages::UnregisterBrokerRequest;
+use tidelog_admin::{
+    cluster_facts::QuorumFacts,
+    command_error::{Exit, Failure},
+    config::requests::Resource,
+    reassignment::{
+        configs::{self, CORDONED_LOG_DIRS, ConfigChange, DECOMMISSION},
+        requests::{check, with_failover},
+        snapshot::Snapshot,
+    },
+    text::{abbreviated_list, count, shell_word},
+};
 use tidelog_balancer::{Goal, Placement, SkipReason};
 use tidelog_client::Cluster;
 use tidelog_types::{BrokerId, ErrorCode};
 
 use crate::{
-    cluster_connection::connect,
-    cluster_facts::{QuorumFacts, collect},
-    command_error::{Exit, Failure},
+    cluster_connection::{collect, connect},
     common_args::BrokerArgs,
-    config::requests::Resource,
-    output::{self, abbreviated_list, count, shell_word},
+    output,
     prompt::ChangeArgs,
     reassignment::{
         ReassignArgs,
-        configs::{self, CORDONED_LOG_DIRS, ConfigChange, DECOMMISSION},
         execute::{self, ExitNote},
         follow::Awaited,
         proposal::{Proposal, partition_names},
-        requests::{check, with_failover},
-        snapshot::Snapshot,
         throttle,
     },
 };
@@ -306,8 +311,9 @@ async fn cancel(
 
 #[cfg(test)]
 mod tests {
+    use tidelog_admin::reassignment::test_snapshot::{moved, snapshot};
+
     use super::*;
-    use crate::reassignment::test_snapshot::{moved, snapshot};
 
     #[test]
     fn a_removal_moves_only_the_replicas_of_its_node() {

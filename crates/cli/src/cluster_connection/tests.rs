@@ -1,12 +1,16 @@
 //! Tests of bootstrapping and leader lookup against scripted brokers.
 
-use std::{slice, sync::Arc, time::Instant};
+use std::{
+    slice,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use kafka_protocol::messages::ApiKey;
+use tidelog_admin::scripted_broker::{ScriptedBroker, bind, encoded, metadata, reserve};
 use tidelog_client::request_builders::METADATA_VERSION;
 
 use super::*;
-use crate::scripted_broker::{ScriptedBroker, bind, encoded, metadata, reserve};
 
 async fn connect_to(ports: &[u16], timeout: Duration) -> Cluster {
     let bootstrap_servers = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
@@ -34,8 +38,9 @@ async fn only_the_partitions_that_are_used_need_a_leader() {
         let metadata_bytes = encoded(&metadata(&[port, closed_port], leaders), METADATA_VERSION);
         let script = move |key| metadata_bytes.clone().filter(|_| key == ApiKey::Metadata);
         let _broker = ScriptedBroker::start(listener, Arc::new(script));
-        let mut cluster = connect_to(&[port], Duration::from_secs(1)).await;
+        let mut cluster = connect_to(&[port], Duration::from_mins(1)).await;
         cluster.find_topics(slice::from_ref(&topic)).await.expect("it is there");
+        cluster.retry.timeout = RETRY_BACKOFF; // no leader will appear
         let found = cluster.reachable(&topic, wanted).await.map_err(Failure::from);
         match (&found, expected) {
             (Ok(found), Ok(expected)) => assert_eq!(found, expected),

@@ -3,16 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
-
-use super::{
-    GetArgs, NodeSettings,
-    settings::{Origin, Setting},
+use tidelog_admin::{
+    command_error::{Exit, Failure},
+    config::settings::{Origin, Setting},
+    text::abbreviated_list,
 };
+
+use super::{GetArgs, NodeSettings};
 use crate::{
     cluster_connection::connect,
-    command_error::{Exit, Failure},
     common_args::Output,
-    output::{self, Align, abbreviated_list},
+    output::{self, Align},
 };
 
 /// A setting, and the nodes on which it has this value and origin.

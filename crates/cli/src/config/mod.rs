@@ -2,24 +2,28 @@
 
 mod get;
 pub(crate) mod preview;
-pub(crate) mod requests;
 mod set_unset;
-pub(crate) mod settings;
 
 use std::collections::BTreeMap;
 
 use clap::{Args, Subcommand};
+use tidelog_admin::{
+    command_error::{Exit, Failure},
+    config::{
+        requests,
+        settings::{Change, Settings},
+    },
+    name_suggestions,
+    text::parse_pair,
+};
 use tidelog_client::Cluster;
 use tidelog_types::topic_settings::TopicSettings;
 
 use crate::{
-    command_error::{Exit, Failure},
-    common_args::{BrokerArgs, Output, parse_pair},
-    name_suggestions,
+    common_args::{BrokerArgs, Output},
     output::note,
     prompt::ChangeArgs,
 };
-use settings::{Change, Settings};
 
 const GET_EXAMPLES: &str = "\
 The origin of a value is, in order of precedence:

@@ -1,20 +1,20 @@
 //! `tidelog config set` and `unset`: validates a change of broker settings, previews and stores it.
 
 use kafka_protocol::messages::BrokerId;
+use tidelog_admin::{
+    command_error::{Exit, Failure},
+    config::{
+        preview::Preview,
+        requests::{self, Mode, Resource},
+        settings::{Change, MIN_INSYNC, Origin, Setting, Settings, check_distinct},
+    },
+    reassignment::snapshot::registered_brokers,
+    text::{abbreviated_list, count, shell_word},
+};
 use tidelog_client::Cluster;
 
-use super::{
-    NodeSettings, TargetArgs,
-    preview::Preview,
-    requests::{self, Mode, Resource},
-    settings::{Change, MIN_INSYNC, Origin, Setting, Settings, check_distinct},
-};
-use crate::{
-    cluster_connection::connect,
-    command_error::{Exit, Failure},
-    output::{self, abbreviated_list, count, shell_word},
-    reassignment::snapshot::registered_brokers,
-};
+use super::{NodeSettings, TargetArgs, preview::print_preview};
+use crate::{cluster_connection::connect, output};
 
 /// The end of the keys that throttle leaders and followers.
 const THROTTLED_RATE: &str = "replication.throttled.rate";
@@ -51,7 +51,7 @@ pub(super) async fn run(args: &TargetArgs, mut changes: Vec<Change>) -> Result<(
         check_minimum_changes(&affected)?;
     }
     alter(&mut cluster, &resource, &changes, Mode::ValidateOnly).await?;
-    preview(&affected, &resource, &changes).print()?;
+    print_preview(&preview(&affected, &resource, &changes))?;
     if resets_minimum {
         output::note(&format!(
             "a cluster always has one {MIN_INSYNC}: it gets the controller's static value, or else \
@@ -185,8 +185,9 @@ async fn alter(
 
 #[cfg(test)]
 mod tests {
+    use tidelog_admin::config::settings::setting;
+
     use super::*;
-    use crate::config::settings::tests::setting;
 
     #[test]
     fn a_minimum_that_needs_every_node_has_a_warning() {

@@ -5,9 +5,10 @@ use std::io::{self, Write};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
+use tidelog_admin::offset_argument::local_time;
 use tidelog_protocol::record_iterator::KeyedRecord;
 
-use crate::{common_args::unescape, offset_argument::local_time};
+use crate::common_args::unescape;
 
 /// The list of `--format` placeholders, for `--help` and for parse errors.
 pub(crate) const PLACEHOLDERS: &str = "%s value, %k key, %h headers, %t topic, %p partition, %o \

@@ -1,29 +1,33 @@
 //! `tidelog consume`: prints a topic's records from a start position, up to an end or indefinitely.
 
 mod format;
-pub(crate) mod partition_buffer;
 mod share_member;
-pub(crate) mod topic_reader;
+mod stable_offsets;
 
 use std::io::{self, BufWriter, Write as _};
 
 use clap::{Args, ValueEnum};
+use tidelog_admin::{
+    command_error::{Exit, Failure},
+    consume::{
+        partition_buffer::PartitionBuffer,
+        topic_reader::{FailedPartition, REFRESH_INTERVAL, ReadLimits, Reader},
+    },
+    group::{queries, require_empty, share::SHARE},
+    offset_argument::{self, Position},
+    offset_lookup::{self, Isolation, OffsetRange, Offsets, Partition, select_partitions},
+    text::{shell_flag, shell_operand},
+    transaction::show_partitions,
+};
 use tidelog_client::{Cluster, shutdown_signal};
 use tokio::select;
 
+use self::format::{Format, PLACEHOLDERS, RecordSource, Token};
 use crate::{
     cluster_connection::connect,
-    command_error::{Exit, Failure},
-    common_args::BrokerArgs,
-    group::{queries, require_empty, share::SHARE},
-    offset_argument::{self, Position},
-    offset_lookup::{self, Isolation, OffsetRange, Offsets, Partition},
-    output::{note, shell_flag, shell_operand},
-    transaction::show_partitions,
+    common_args::{BrokerArgs, parse_separator},
+    output::note,
 };
-use format::{Format, PLACEHOLDERS, RecordSource, Token};
-use partition_buffer::PartitionBuffer;
-use topic_reader::{FailedPartition, REFRESH_INTERVAL, ReadLimits, Reader};
 
 /// The maximum number of unreadable partitions listed in an error, after the first.
 const UNREADABLE_LISTED_MAX: usize = 9;
@@ -68,7 +72,7 @@ pub struct ConsumeArgs {
     pub output: ConsumeOutput,
     /// Print the key and this text before each value
     #[arg(long, short = 'K', value_name = "TEXT",
-        value_parser = crate::common_args::parse_separator)]
+        value_parser = parse_separator)]
     pub key_separator: Option<String>,
     /// How to print each record, in places of its own
     #[arg(long, short = 'F', value_name = "TEXT", conflicts_with_all = ["key_separator", "output"],
@@ -205,25 +209,7 @@ async fn committed_of_empty_group(
         }
         require_empty(&group, "consume with this group")?;
     }
-    queries::stable_committed(cluster, name, partitions).await
-}
-
-/// Returns the requested partitions of a topic, or all of them if none were requested.
-pub(crate) fn select_partitions(
-    cluster: &Cluster,
-    topic: &str,
-    requested: &[i32],
-) -> Result<Vec<Partition>, Failure> {
-    let existing = cluster.partitions(topic);
-    if let Some(missing) = requested.iter().find(|partition| !existing.contains(partition)) {
-        let last = existing.last().copied().unwrap_or(0);
-        let what = format!("topic {topic} has no partition {missing}, only 0 to {last}");
-        return Err(Failure::new(Exit::NotFound, what));
-    }
-    let wanted = existing
-        .into_iter()
-        .filter(|existing| requested.is_empty() || requested.contains(existing));
-    Ok(wanted.map(|partition| (topic.to_owned(), partition)).collect())
+    stable_offsets::stable_committed(cluster, name, partitions).await
 }
 
 /// Ignores a missing response: the broker may be restarting, and the next tick retries. The fetch
@@ -248,7 +234,7 @@ async fn print(
     let mut read = Ok(());
     while remaining > 0 && read.is_ok() && !reader.is_done() && !shutdown_signal::is_requested() {
         reader.notes.drain(..).for_each(|text| note(&text));
-        if let Some((partition, record)) = reader.next() {
+        if let Some((partition, record)) = reader.next_record() {
             let source = RecordSource { topic: &args.topic, partition };
             format.write(&mut out, source, &record, &args.null)?;
             remaining -= 1;

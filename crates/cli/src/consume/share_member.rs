@@ -18,6 +18,10 @@ use kafka_protocol::{
     },
     protocol::StrBytes,
 };
+use tidelog_admin::{
+    command_error::{Exit, Failure},
+    consume::partition_buffer::PartitionBuffer,
+};
 use tidelog_client::{
     Cluster,
     request_builders::{CoordinatorType, group_id, topic_name},
@@ -28,13 +32,8 @@ use tidelog_types::{ErrorCode, Uuid, share_messages::AcknowledgeType};
 use super::{
     ConsumeArgs,
     format::{Format, RecordSource},
-    partition_buffer::PartitionBuffer,
 };
-use crate::{
-    cluster_connection::connect,
-    command_error::{Exit, Failure},
-    output::note,
-};
+use crate::{cluster_connection::connect, output::note};
 
 const RECORDS_MAX: u64 = 500;
 const FETCH_BYTES_MAX: i32 = 8 << 20;

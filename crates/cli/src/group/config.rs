@@ -2,16 +2,19 @@
 
 use clap::Args;
 use serde_json::json;
-
-use crate::{
-    cluster_connection::connect,
+use tidelog_admin::{
     command_error::Failure,
-    common_args::{BrokerArgs, Output, parse_pair},
     config::{
         requests::{self, Mode, Resource},
         settings::{Change, Origin, check_distinct},
     },
     name_suggestions,
+    text::parse_pair,
+};
+
+use crate::{
+    cluster_connection::connect,
+    common_args::{BrokerArgs, Output},
     output::{self, Align},
 };
 

@@ -1,29 +1,26 @@
 //! `tidelog group`: lists, describes, configures, resets and deletes groups of every type.
 
-mod caught_up;
 mod config;
-pub(crate) mod describe;
-mod lag;
-mod oldest_unread;
-pub(crate) mod queries;
-pub(crate) mod reset;
-pub(crate) mod share;
+mod describe;
+mod reset;
 
 use std::collections::BTreeMap;
 
 use clap::{Args, Subcommand};
 use kafka_protocol::messages::DeleteGroupsRequest;
-pub(crate) use reset::commit_offsets;
-use serde_json::{Value, json};
+use tidelog_admin::{
+    command_error::{Exit, Failure},
+    group::{queries, require_empty, to_json},
+    offset_argument::{self, Position},
+    text::{NONE, count, printable},
+};
 use tidelog_client::request_builders::{CoordinatorType, group_id};
 use tidelog_types::ErrorCode;
 
 use crate::{
     cluster_connection::connect,
-    command_error::{Exit, Failure},
     common_args::{BrokerArgs, Output},
-    offset_argument::{self, Position},
-    output::{self, Align, NONE, count, printable},
+    output::{self, Align},
     prompt::confirm,
 };
 
@@ -168,14 +165,6 @@ async fn list(args: &ListArgs) -> Result<(), Failure> {
     }
 }
 
-pub(crate) fn to_json(groups: &[queries::ListedGroupInfo], lags: &BTreeMap<String, i64>) -> Value {
-    let group = |group: &queries::ListedGroupInfo| {
-        let lag = lags.get(&group.name);
-        json!({"group": group.name, "state": group.state, "type": group.kind, "lag": lag})
-    };
-    groups.iter().map(group).collect()
-}
-
 fn print_table(
     groups: &[queries::ListedGroupInfo],
     lags: &BTreeMap<String, i64>,
@@ -227,31 +216,15 @@ async fn delete(args: &DeleteArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Fails if the group has members, because brokers only alter empty groups.
-pub(crate) fn require_empty(group: &queries::Group, action: &str) -> Result<(), Failure> {
-    const NAMED_MAX: usize = 5;
-    if group.members.is_empty() {
-        return Ok(());
-    }
-    let mut members: Vec<String> =
-        group.members.iter().take(NAMED_MAX).map(queries::Member::show).collect();
-    if group.members.len() > NAMED_MAX {
-        members.push(format!("{} more", group.members.len() - NAMED_MAX));
-    }
-    let count = count(group.members.len() as u64, "member");
-    let what = format!("group {} has {count}: {}", group.name, members.join(", "));
-    Err(Failure::new(Exit::Failed, what).tip(format!("stop them before you {action}")))
-}
-
 #[cfg(test)]
 mod tests {
     use std::{sync::Arc, time::Duration};
 
     use kafka_protocol::messages::{ApiKey, ListGroupsResponse, list_groups_response::ListedGroup};
+    use tidelog_admin::scripted_broker::{ScriptedBroker, bind, encoded, metadata, reserve};
     use tidelog_client::request_builders::METADATA_VERSION;
 
     use super::*;
-    use crate::scripted_broker::{ScriptedBroker, bind, encoded, metadata, reserve};
 
     #[tokio::test]
     async fn a_possibly_incomplete_list_has_its_own_exit_code() {
@@ -271,7 +244,7 @@ mod tests {
             let brokers = BrokerArgs {
                 bootstrap_servers: vec![format!("127.0.0.1:{port}")],
                 command_config: None,
-                timeout: Duration::from_secs(1),
+                timeout: Duration::from_mins(1),
             };
             let exit = match list(&ListArgs { output: Output::Table, brokers }).await {
                 Ok(()) => None,

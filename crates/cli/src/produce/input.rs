@@ -9,10 +9,13 @@ use std::{
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use serde_json::{Map, Value};
+use tidelog_admin::{
+    command_error::{Exit, Failure},
+    produce::NewRecord,
+};
 use tokio::sync::mpsc;
 
 use super::Input;
-use crate::command_error::{Exit, Failure};
 
 /// The maximum line length. No broker accepts a record this large by default.
 const LINE_BYTES_MAX: usize = 100 << 20;
@@ -21,21 +24,6 @@ const CHUNK_BYTES: usize = 1 << 20;
 /// The maximum number of chunks queued for the writer.
 const CHUNKS_MAX: usize = 2;
 const BUFFER_BYTES: usize = 256 << 10;
-
-/// A record that is to be written.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct NewRecord {
-    /// The record's line number in the input, from 1; 0 if it comes from no input.
-    pub line: u64,
-    /// The key, or `None` for null.
-    pub key: Option<Vec<u8>>,
-    /// The value, or `None` for null.
-    pub value: Option<Vec<u8>>,
-    /// The name and the value of each header.
-    pub headers: Vec<(String, Option<Vec<u8>>)>,
-    /// The original timestamp, if the record is copied from another topic.
-    pub timestamp_ms: Option<i64>,
-}
 
 /// The options for parsing lines into records.
 #[derive(Debug, Clone)]

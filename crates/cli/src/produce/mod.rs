@@ -1,33 +1,34 @@
 //! `tidelog produce`: writes input lines to a topic and reports how many were written.
 
-pub(crate) mod input;
-mod partitioner;
-mod report;
-mod request_sender;
+mod input;
+mod summary;
 
 use std::{
     io::{self, IsTerminal as _},
     path::{Path, PathBuf},
-    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+    time::{Duration, Instant},
 };
 
 use clap::{Args, ValueEnum};
-use serde_json::Value;
-use tidelog_client::{Cluster, request_builders::NewTopic, shutdown_signal};
+use tidelog_admin::{
+    command_error::{Exit, Failure},
+    produce::{
+        NewRecord, now_ms, partitioner::Partitioner, partitioner_for, report,
+        request_sender::Writer,
+    },
+    text::parse_pair,
+    topic::create_delete::create_one,
+};
+use tidelog_client::{request_builders::NewTopic, shutdown_signal};
 use tidelog_types::Compression;
 use tokio::{select, sync::mpsc::Receiver};
 
+use self::input::{Chunk, ParseOptions};
 use crate::{
     cluster_connection::connect,
-    command_error::{Exit, Failure},
-    common_args::{BrokerArgs, Output, parse_pair},
-    consume::select_partitions,
+    common_args::{BrokerArgs, Output, parse_separator},
     output::{self, note},
-    topic::create_one,
 };
-use input::{Chunk, NewRecord, ParseOptions};
-use partitioner::Partitioner;
-use request_sender::Writer;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -56,7 +57,7 @@ pub struct ProduceArgs {
     pub input: Input,
     /// Text between key and value in each line, such as : or '\t'
     #[arg(long, short = 'K', value_name = "TEXT",
-        value_parser = crate::common_args::parse_separator)]
+        value_parser = parse_separator)]
     pub key_separator: Option<String>,
     /// Key of every record
     #[arg(long, short, value_name = "TEXT", conflicts_with = "key_separator")]
@@ -144,7 +145,7 @@ pub(crate) async fn run(args: &ProduceArgs) -> Result<(), Failure> {
     let done = producer.write_all(chunks).await;
     let written = &producer.writer.written;
     match args.output {
-        Output::Table => output::text(&report::to_text(&args.topic, written))?,
+        Output::Table => output::text(&summary::to_text(&args.topic, written))?,
         Output::Json => output::json(&report::to_json(&args.topic, written))?,
     }
     done
@@ -172,38 +173,6 @@ async fn open(args: &ProduceArgs) -> Result<(Writer, Partitioner), Failure> {
     let partitioner = partitioner_for(&mut cluster, &args.topic, args.partition).await?;
     let writer = Writer::new(cluster, args.topic.clone(), args.compression.into()).await?;
     Ok((writer, partitioner))
-}
-
-/// Writes one record to an existing topic, and returns the report as JSON.
-pub(crate) async fn one(
-    mut cluster: Cluster,
-    topic: &str,
-    partition: Option<i32>,
-    record: NewRecord,
-) -> Result<Value, Failure> {
-    cluster.find_topics(&[topic.to_owned()]).await?;
-    let mut partitioner = partitioner_for(&mut cluster, topic, partition).await?;
-    let mut writer = Writer::new(cluster, topic.to_owned(), Compression::None).await?;
-    match writer.write(partitioner.assign(vec![record], now_ms())).await {
-        Ok(()) => Ok(report::to_json(topic, &writer.written)),
-        Err(write) if write.in_doubt.is_empty() => Err(write.failure),
-        Err(write) => Err(write.failure.tip("the record may be written: check before you retry")),
-    }
-}
-
-/// Sets up the partitioner for a topic in the cached metadata.
-async fn partitioner_for(
-    cluster: &mut Cluster,
-    topic: &str,
-    fixed: Option<i32>,
-) -> Result<Partitioner, Failure> {
-    let wanted = select_partitions(cluster, topic, fixed.as_slice())?;
-    let wanted: Vec<i32> = wanted.into_iter().map(|(_, partition)| partition).collect();
-    let reachable = cluster.reachable(topic, &wanted).await?;
-    let partitions: Vec<i32> = cluster.partitions(topic).into_iter().collect();
-    // Consecutive runs start at different partitions.
-    let sticky_index = usize::try_from(now_ms()).unwrap_or(0);
-    Ok(Partitioner::new(partitions, reachable, fixed, sticky_index))
 }
 
 struct Producer<'a> {
@@ -293,11 +262,6 @@ impl<'a> Producer<'a> {
             last => format!("lines 1 to {last} are in the topic; no other line is"),
         })
     }
-}
-
-fn now_ms() -> i64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
 }
 
 #[cfg(test)]

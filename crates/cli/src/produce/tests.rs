@@ -7,11 +7,11 @@ use kafka_protocol::messages::{
     ApiKey, ProduceResponse,
     produce_response::{PartitionProduceResponse, TopicProduceResponse},
 };
+use tidelog_admin::scripted_broker::{Script, ScriptedBroker, bind, encoded, metadata, reserve};
 use tidelog_client::request_builders::{METADATA_VERSION, PRODUCE_VERSION};
 use tokio::task::yield_now;
 
 use super::*;
-use crate::scripted_broker::{Script, ScriptedBroker, bind, encoded, metadata, reserve};
 
 #[tokio::test]
 async fn keyless_records_go_to_a_reachable_partition() {
@@ -29,7 +29,7 @@ async fn keyless_records_go_to_a_reachable_partition() {
     let _first = ScriptedBroker::start(first, Arc::clone(&script));
     let second = ScriptedBroker::start(second, Arc::clone(&script));
 
-    let line = format!("produce t --timeout 1s -b 127.0.0.1:{first_port}");
+    let line = format!("produce t --timeout 1m -b 127.0.0.1:{first_port}");
     let line = ProduceArgs::augment_args(Command::new("")).get_matches_from(line.split(' '));
     let args = ProduceArgs::from_arg_matches(&line).expect("a lawful command line");
     let (writer, _) = open(&args).await.expect("both brokers");

@@ -5,21 +5,28 @@ use std::{
     time::{Duration, Instant},
 };
 
+use tidelog_admin::{
+    command_error::{Exit, Failure},
+    offset_lookup::Partition as PartitionKey,
+    reassignment::{
+        progress::format_duration,
+        requests::{self, Reassignment},
+        snapshot::{Snapshot, partition_name},
+        throttle_settings,
+    },
+    text::count,
+};
 use tidelog_client::Cluster;
 
 use super::{
     ReassignArgs,
     follow::{Awaited, follow},
     preview,
-    progress::format_duration,
-    proposal::{Proposal, partition_name},
-    requests::{self, Reassignment},
-    snapshot::{PartitionKey, Snapshot},
+    proposal::Proposal,
     throttle,
 };
 use crate::{
-    command_error::{Exit, Failure},
-    output::{self, count, note},
+    output::{self, note},
     prompt::ChangeArgs,
 };
 
@@ -78,7 +85,7 @@ pub(crate) async fn show(
     args: &ReassignArgs,
 ) -> Result<(), Failure> {
     if args.throttle.is_some() {
-        throttle::check_available(cluster, &proposal.snapshot).await?;
+        throttle_settings::check_available(cluster, &proposal.snapshot).await?;
     }
     output::text(&preview::format(proposal, args.throttle))
 }
@@ -182,12 +189,10 @@ pub(crate) async fn elect_preferred(
 
 #[cfg(test)]
 mod tests {
+    use tidelog_admin::reassignment::test_snapshot::{key, moved, snapshot, start_move};
     use tidelog_balancer::Plan;
 
-    use super::{
-        super::test_snapshot::{key, moved, snapshot, start_move},
-        *,
-    };
+    use super::*;
 
     #[test]
     fn a_confirmed_plan_does_not_undo_a_change_made_since_its_preview() {

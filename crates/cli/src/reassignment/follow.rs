@@ -8,19 +8,20 @@ use std::{
 };
 
 use indicatif::{ProgressBar, ProgressStyle};
+use tidelog_admin::{
+    command_error::{Exit, Failure},
+    offset_lookup::Partition as PartitionKey,
+    reassignment::{
+        progress::{Progress, first_obstacle},
+        snapshot::Snapshot,
+    },
+};
 use tidelog_client::Cluster;
 use tidelog_types::BrokerId;
 use tokio::time::sleep;
 
-use super::{
-    progress::{Progress, first_obstacle},
-    proposal::partition_names,
-    snapshot::{PartitionKey, Snapshot},
-};
-use crate::{
-    command_error::{Exit, Failure},
-    output::note,
-};
+use super::proposal::partition_names;
+use crate::output::note;
 
 /// The delay between two polls. It grows with the time that a poll takes, to spare large clusters.
 const POLL_DELAY: Range<Duration> = Duration::from_millis(250)..Duration::from_secs(5);
@@ -189,12 +190,10 @@ impl Drop for Display {
 
 #[cfg(test)]
 mod tests {
+    use tidelog_admin::reassignment::test_snapshot::{ids, key, snapshot, start_move};
     use tidelog_balancer::Placement;
 
-    use super::{
-        super::test_snapshot::{ids, key, snapshot, start_move},
-        *,
-    };
+    use super::*;
 
     #[test]
     fn a_move_is_done_only_when_the_metadata_shows_its_target() {

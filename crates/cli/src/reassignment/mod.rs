@@ -3,31 +3,25 @@
 //! A command reads a [`Snapshot`], plans a [`Proposal`], previews it, starts ordinary
 //! reassignments and follows them. All state is in the cluster, so the command may end at any time.
 
-pub(crate) mod configs;
 pub(crate) mod execute;
 pub(crate) mod follow;
 mod preview;
-pub(crate) mod progress;
 pub(crate) mod proposal;
-pub(crate) mod requests;
-pub(crate) mod snapshot;
-#[cfg(test)]
-pub(crate) mod test_snapshot;
 pub(crate) mod throttle;
 
 use std::collections::BTreeSet;
 
 use clap::Args;
-use proposal::{Proposal, partition_names};
-use snapshot::{Snapshot, key_of};
+use tidelog_admin::{
+    command_error::{Exit, Failure},
+    reassignment::snapshot::{Snapshot, key_of},
+    text::count,
+};
 use tidelog_balancer::{Goal, Placement};
 use tidelog_client::Cluster;
 
-use crate::{
-    command_error::{Exit, Failure},
-    output::count,
-    prompt::ChangeArgs,
-};
+use self::proposal::{Proposal, partition_names};
+use crate::prompt::ChangeArgs;
 
 /// The flags of a command that moves replicas.
 #[derive(Debug, Clone, Copy, Args)]
@@ -85,10 +79,9 @@ fn propose_factor(
 
 #[cfg(test)]
 mod tests {
-    use super::{
-        test_snapshot::{snapshot, start_move},
-        *,
-    };
+    use tidelog_admin::reassignment::test_snapshot::{snapshot, start_move};
+
+    use super::*;
 
     #[test]
     fn a_replication_factor_changes_only_the_named_topics() {

@@ -2,14 +2,15 @@
 
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
+use tidelog_admin::{
+    reassignment::{progress::format_duration, snapshot::partition_name},
+    text::{NONE, abbreviated_list, bytes, count},
+};
 use tidelog_balancer::{Broker, Move, Placement};
 use tidelog_types::BrokerId;
 
-use super::{
-    progress::format_duration,
-    proposal::{Proposal, partition_name, partition_names, replica_list},
-};
-use crate::output::{Align, Column, NONE, abbreviated_list, bytes, count, format_table};
+use super::proposal::{Proposal, partition_names, replica_list};
+use crate::output::{Align, Column, format_table};
 
 /// How many moves the preview lists, from the largest on.
 const MOVES_SHOWN_MAX: usize = 10;
@@ -174,15 +175,13 @@ fn summary(proposal: &Proposal, throttle: Option<u64>, received_max: u64) -> Str
 
 #[cfg(test)]
 mod tests {
+    use tidelog_admin::reassignment::{
+        snapshot::{Snapshot, key_of},
+        test_snapshot::{MIB, moved, snapshot, start_move},
+    };
     use tidelog_balancer::{Plan, SkipReason, Skipped};
 
-    use super::{
-        super::{
-            snapshot::{Snapshot, key_of},
-            test_snapshot::{MIB, moved, snapshot, start_move},
-        },
-        *,
-    };
+    use super::*;
 
     fn proposal(snapshot: Snapshot, moves: Vec<Move>, skipped: Vec<Skipped>) -> Proposal {
         let scope = snapshot.layout.partitions.iter().map(key_of).collect();

@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use tidelog_admin::{
+    command_error::{Exit, Failure},
+    offset_lookup::Partition as PartitionKey,
+    reassignment::snapshot::{Snapshot, key_of, partition_name},
+    text::{abbreviated_list, count},
+};
 use tidelog_balancer::{Goal, Partition, Plan, SkipReason};
 use tidelog_types::BrokerId;
-
-use super::snapshot::{PartitionKey, Snapshot, key_of};
-use crate::{
-    command_error::{Exit, Failure},
-    output::{abbreviated_list, count, printable},
-};
 
 /// The moves that a command proposes.
 #[derive(Debug)]
@@ -87,11 +87,6 @@ impl Proposal {
         Err(Failure::new(Exit::Failed, format!("{all} could not move; {first}: {reason}"))
             .tip(format!("{remedy}. Then run the command again")))
     }
-}
-
-/// Formats a partition as `orders-3`.
-pub(crate) fn partition_name((topic, index): &PartitionKey) -> String {
-    format!("{}-{index}", printable(topic))
 }
 
 /// Names the first few of some partitions.

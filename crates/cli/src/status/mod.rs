@@ -1,38 +1,27 @@
 //! `tidelog status`: checks every node, and names each problem with its remedy.
 
-mod admin_port;
-mod blocking_transactions;
-mod collect;
-mod diagnosis;
-mod render;
+pub(crate) mod render;
 
 use std::time::Duration;
 
 use clap::Args;
-pub(crate) use diagnosis::more_replicas_command;
-pub(crate) use render::{DEFAULT_SERVER, with_connection_flags};
-use serde_json::Value;
-use tidelog_client::Cluster;
-
-use self::{
-    admin_port::AdminPages,
-    diagnosis::{Finding, Severity, StatusFacts},
-};
-use crate::{
-    cluster::finalize_upgrade::Level,
-    cluster_facts,
+use tidelog_admin::{
     command_error::{Exit, Failure},
+    status::{STALLED_AFTER, Status, admin_port::query, collect},
+};
+
+use crate::{
+    cluster_connection::{self, load_security},
     common_args::{BrokerArgs, Output},
-    group::queries::ListedGroupInfo,
     output,
     wait::WaitArgs,
     watch,
 };
 
-/// The default of `--stalled-after`.
-const STALLED_AFTER: &str = "1m";
 const EXIT_CODES: &str = "Exits with 0 if the cluster is healthy or has only warnings, 5 if it \
                           has problems, and 4 if no broker responds.";
+/// The text in `/readyz` of a node that has not joined its cluster yet.
+const WAITS_FOR_CLUSTER: &str = "waiting for the cluster of ";
 
 /// Arguments of `tidelog status`.
 #[derive(Debug, Args)]
@@ -46,7 +35,7 @@ pub struct StatusArgs {
     pub wait: WaitArgs,
     /// How long a group or a move may make no progress before it is reported
     #[arg(long, value_name = "DURATION", default_value = STALLED_AFTER)]
-    #[arg(value_parser = humantime::parse_duration)]
+    #[arg(value_parser = tidelog_base::parse_duration)]
     pub stalled_after: Duration,
     /// Also read a node's admin port, which responds even while the node serves no client
     #[arg(long, value_name = "[https://]HOST:PORT")]
@@ -59,45 +48,54 @@ pub struct StatusArgs {
     pub brokers: BrokerArgs,
 }
 
-/// The results of all checks of `tidelog status`.
-struct Status {
-    facts: StatusFacts,
-    findings: Vec<Finding>,
-    level: Option<Level>,
-    /// The node that the metadata came from. Every Tidelog broker names itself as the controller.
-    bootstrap_node: i32,
-    admin: Option<AdminPages>,
-    /// Groups with their lag, highest first and unknown last.
-    groups: Vec<(ListedGroupInfo, Option<i64>)>,
-    /// What was left out, because the user lacks a right or the connection doesn't reach it.
-    unchecked: Vec<String>,
-}
-
 pub(crate) async fn run(args: &StatusArgs) -> Result<(), Failure> {
-    let check = async || Box::pin(collect::status(args)).await;
+    let check = async || Box::pin(collect_status(args)).await;
     if args.watch {
-        return watch::repeat(async || Ok(check().await?.to_text(&args.brokers))).await;
+        return watch::repeat(async || Ok(render::to_text(&check().await?, &args.brokers))).await;
     }
     let first_problem = |status: &Status| status.problems().next().map(|it| it.text.clone());
     let status = args.wait.until(check, first_problem).await?;
+    let BrokerArgs { bootstrap_servers, command_config, .. } = &args.brokers;
     match args.output {
-        Output::Json => output::json(&status.to_json(&args.brokers))?,
-        Output::Table => output::text(&status.to_text(&args.brokers))?,
+        Output::Json => {
+            output::json(&status.to_json(bootstrap_servers, command_config.as_deref()))?
+        }
+        Output::Table => output::text(&render::to_text(&status, &args.brokers))?,
     }
     first_problem(&status).map_or(Ok(()), |_| Err(Failure::Silent(Exit::Unhealthy)))
 }
 
-/// Checks a connected cluster with the default arguments.
-pub(crate) async fn check_for_console(cluster: Cluster) -> Result<Value, Failure> {
-    let (bootstrap_servers, timeout) = (vec![cluster.server.clone()], cluster.retry.timeout);
-    let brokers = BrokerArgs { bootstrap_servers, command_config: None, timeout };
-    let stalled_after = humantime::parse_duration(STALLED_AFTER).expect("a valid default");
-    let collected = cluster_facts::collect_on(cluster, &[]).await?;
-    Ok(collect::check(collected, stalled_after, None).await.to_json(&brokers))
+/// Adds to a connection failure any cause that the admin port reports.
+async fn explain_unavailable(failure: Failure, args: &StatusArgs) -> Failure {
+    let Some(address) = args.admin.clone() else { return failure };
+    let Ok(security) = load_security(&args.brokers) else { return failure };
+    let Ok(pages) = query(address, security).await else { return failure };
+    match (failure, pages.connection_limit_problem()) {
+        (Failure::Message { exit, message, .. }, Some(full)) => {
+            let tip = "end some clients, or raise what limits them: max.connections, or the open \
+                       files that the system allows";
+            Failure::new(exit, format!("{message}: {full}")).tip(tip)
+        }
+        (Failure::Message { exit, message, .. }, None) if !pages.problems.is_empty() => {
+            let failure = Failure::new(exit, format!("{message}: {}", pages.problems.join("; ")));
+            match pages.problems.iter().any(|problem| problem.contains(WAITS_FOR_CLUSTER)) {
+                true => failure.tip(
+                    "start the other nodes in cluster.seeds: a new cluster forms once all of them \
+                     run; later, a majority of the voters is enough",
+                ),
+                false => failure,
+            }
+        }
+        (other, _) => other,
+    }
 }
 
-impl Status {
-    fn problems(&self) -> impl Iterator<Item = &Finding> {
-        self.findings.iter().filter(|finding| finding.severity == Severity::Problem)
+/// Checks the cluster and diagnoses it.
+async fn collect_status(args: &StatusArgs) -> Result<Status, Failure> {
+    match cluster_connection::collect(&args.brokers).await {
+        Ok(collected) => {
+            Ok(collect::check(collected, args.stalled_after, args.admin.clone()).await)
+        }
+        Err(failure) => Err(explain_unavailable(failure, args).await),
     }
 }

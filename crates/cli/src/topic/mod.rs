@@ -1,23 +1,21 @@
 //! `tidelog topic`: lists, creates, describes, alters, trims and deletes topics.
 
-pub(crate) mod alter;
+mod alter;
 mod create_delete;
-pub(crate) mod describe;
+mod describe;
 mod trim;
 
 use clap::{ArgGroup, Args, Subcommand};
-pub(crate) use create_delete::{
-    create_one, delete_one, deletion_warning, describe_records, rejection, request_failure,
+use tidelog_admin::{
+    command_error::Failure,
+    offset_argument::Position,
+    text::parse_pair,
+    topic::{ListedTopic, listed},
 };
-use kafka_protocol::messages::metadata_response::MetadataResponsePartition;
-use serde_json::{Value, json};
-use tidelog_client::Cluster;
 
 use crate::{
     cluster_connection::connect,
-    command_error::Failure,
-    common_args::{BrokerArgs, Output, parse_pair},
-    offset_argument::Position,
+    common_args::{BrokerArgs, Output},
     output::{self, Align},
     prompt::ChangeArgs,
     reassignment::ReassignArgs,
@@ -226,37 +224,4 @@ async fn list(args: &ListArgs) -> Result<(), Failure> {
         vec![it.name.to_owned(), it.partitions.len().to_string(), it.replicas().to_string()]
     };
     output::table(&columns, topics.into_iter().map(row))
-}
-
-/// A topic in the cached metadata.
-pub(crate) struct ListedTopic<'a> {
-    pub name: &'a str,
-    pub partitions: &'a [MetadataResponsePartition],
-    is_internal: bool,
-}
-
-/// Returns the topics in the cached metadata, sorted by name.
-pub(crate) fn listed(cluster: &Cluster, includes_internal: bool) -> Vec<ListedTopic<'_>> {
-    let shown = cluster.metadata.topics.iter().filter(|it| includes_internal || !it.is_internal);
-    let mut topics = Vec::from_iter(shown.filter_map(|topic| {
-        let name = topic.name.as_ref()?.as_str();
-        Some(ListedTopic { name, partitions: &topic.partitions, is_internal: topic.is_internal })
-    }));
-    topics.sort_unstable_by_key(|topic| topic.name);
-    topics
-}
-
-impl ListedTopic<'_> {
-    fn replicas(&self) -> usize {
-        self.partitions.iter().map(|partition| partition.replica_nodes.len()).max().unwrap_or(0)
-    }
-
-    pub fn to_json(&self) -> Value {
-        json!({
-            "topic": self.name,
-            "partitions": self.partitions.len(),
-            "replicas": self.replicas(),
-            "internal": self.is_internal,
-        })
-    }
 }

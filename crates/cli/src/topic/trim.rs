@@ -9,18 +9,21 @@ use kafka_protocol::messages::{
     delete_records_response::DeleteRecordsPartitionResult,
 };
 use serde_json::{Value, json};
+use tidelog_admin::{
+    command_error::{Exit, Failure},
+    config::requests::describe_topics,
+    connection_errors::no_leader,
+    offset_argument::{self, Position, show_time},
+    offset_lookup::{self, Isolation, OffsetRange, select_partitions},
+    text::{abbreviated_list, count, shell_operand},
+};
 use tidelog_client::{Cluster, is_retriable_code, request_builders::topic_name};
 
 use super::TrimArgs;
 use crate::{
-    cluster_connection::{connect, no_leader},
-    command_error::{Exit, Failure},
+    cluster_connection::connect,
     common_args::Output,
-    config::requests::describe_topics,
-    consume::select_partitions,
-    offset_argument::{self, Position, show_time},
-    offset_lookup::{self, Isolation, OffsetRange},
-    output::{self, Align, abbreviated_list, count, format_table, shell_operand},
+    output::{self, Align, format_table},
 };
 
 /// Every broker since Kafka 2.0 supports this version.

@@ -4,23 +4,24 @@ use kafka_protocol::messages::{
     WriteTxnMarkersRequest,
     write_txn_markers_request::{WritableTxnMarker, WritableTxnMarkerTopic},
 };
+use tidelog_admin::{
+    command_error::{Exit, Failure},
+    connection_errors::no_leader,
+    offset_lookup::select_partitions,
+    text::{count, printable},
+    transaction::{
+        abort_command,
+        open_in_partitions::{self, OpenTransaction, OpenTransactions, describe_producers},
+        queries, show_partitions,
+    },
+};
 use tidelog_client::{
     Cluster,
     request_builders::{INIT_PRODUCER_ID_VERSION, init_producer_id, topic_name},
 };
 
-use super::{
-    AbortArgs,
-    open_in_partitions::{self, OpenTransaction, OpenTransactions, describe_producers},
-    queries, show_partitions,
-};
-use crate::{
-    cluster_connection::{connect, no_leader},
-    command_error::{Exit, Failure},
-    consume::select_partitions,
-    output::{self, count, printable, shell_operand},
-    prompt::confirm,
-};
+use super::AbortArgs;
+use crate::{cluster_connection::connect, output, prompt::confirm};
 
 const WRITE_TXN_MARKERS_VERSION: i16 = 1;
 const UNCHANGED: &str = "nothing is aborted";
@@ -31,11 +32,6 @@ pub(super) async fn run(args: &AbortArgs) -> Result<(), Failure> {
         (None, Some(topic), Some(partition)) => abort_hanging(args, topic, partition).await,
         _ => unreachable!("clap requires an id, or a topic and a partition"),
     }
-}
-
-/// Returns the command that aborts the open transaction of an id.
-pub(crate) fn abort_command(id: &str) -> String {
-    format!("tidelog transaction abort {}", shell_operand(id))
 }
 
 /// Bumps the id's producer epoch, which makes the coordinator abort its transaction.

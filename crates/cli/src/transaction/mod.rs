@@ -1,24 +1,24 @@
 //! `tidelog transaction`: lists, describes and aborts transactions.
 
 mod abort;
-pub(crate) mod open_in_partitions;
-pub(crate) mod queries;
 
-use std::time::Duration;
-
-pub(crate) use abort::abort_command;
 use clap::{Args, Subcommand};
-use serde_json::Value;
+use tidelog_admin::{
+    command_error::{Exit, Failure},
+    offset_argument::local_time,
+    text::{NONE, printable},
+    transaction::{
+        partition_names,
+        queries::{self, Filter, Listing, Transaction},
+        show_age, show_partitions, to_json,
+    },
+};
 
 use crate::{
     cluster_connection::connect,
-    command_error::{Exit, Failure},
     common_args::{BrokerArgs, Output},
-    offset_argument::local_time,
-    offset_lookup::Partition,
-    output::{self, Align, NONE, abbreviated_list, printable},
+    output::{self, Align},
 };
-use queries::{Filter, Listing, Transaction};
 
 const ABORT_EXAMPLES: &str = "\
 The producer gets a fatal error, and its application must create a new producer. Without --yes, the
@@ -152,10 +152,6 @@ async fn describe(args: &DescribeArgs) -> Result<(), Failure> {
     }
 }
 
-pub(crate) fn to_json(transactions: &[Transaction]) -> Value {
-    transactions.iter().map(Transaction::to_json).collect()
-}
-
 fn print_table(transactions: &[Transaction]) -> Result<(), Failure> {
     let columns = [
         ("id", Align::Left),
@@ -191,22 +187,4 @@ fn to_text(transaction: &Transaction) -> String {
         text += &format!("partitions  {}\n", partition_names(partitions).join(", "));
     }
     text
-}
-
-/// Formats an age in whole seconds, such as `3m 20s`.
-pub(crate) fn show_age(age: Duration) -> String {
-    humantime::format_duration(Duration::from_secs(age.as_secs())).to_string()
-}
-
-/// Formats the first few partitions.
-pub(crate) fn show_partitions(partitions: &[Partition]) -> String {
-    match partitions {
-        [] => NONE.to_owned(),
-        _ => abbreviated_list(&partition_names(partitions)),
-    }
-}
-
-/// Returns the partitions' names in Kafka's notation, such as `orders-0`.
-fn partition_names(partitions: &[Partition]) -> Vec<String> {
-    partitions.iter().map(|(topic, partition)| format!("{topic}-{partition}")).collect()
 }

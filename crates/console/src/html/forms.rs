@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 use serde_json::Value;
-use tidelog_cli::session::parse_pair;
+use tidelog_admin::session::parse_pair;
 
 use crate::{
     page::{PageError, PageResult, Refresh, View, error_box, redirect, show},

@@ -3,7 +3,7 @@
 use chrono::Local;
 use maud::{DOCTYPE, Markup, html};
 use serde_json::Value;
-use tidelog_cli::printable;
+use tidelog_admin::session::printable;
 
 use super::{
     items,

@@ -5,8 +5,8 @@ use std::cmp::Ordering;
 use chrono::{DateTime, Local};
 use maud::{Markup, html};
 use serde_json::Value;
+use tidelog_admin::session::format_bytes;
 use tidelog_chart::number_format::whole;
-use tidelog_cli::session::format_bytes;
 
 use super::{
     forms, items, layout, string,

@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 use serde_json::Value;
-use tidelog_cli::session::is_control;
+use tidelog_admin::session::is_control;
 
 use super::string;
 

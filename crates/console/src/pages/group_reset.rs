@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use maud::{Markup, html};
 use serde_json::{Value, json};
-use tidelog_cli::session::{Isolation, Position, parse_position};
+use tidelog_admin::session::{Isolation, Position, parse_position};
 
 use crate::{
     html::{

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use maud::{Markup, html};
 use serde_json::{Value, json};
-use tidelog_cli::session::{ClusterActivity, count};
+use tidelog_admin::session::{ClusterActivity, count};
 use tidelog_protocol::activity_tagged_field::ActivityQuery;
 
 use super::{NEEDS_DESCRIBE, NO_SAMPLES};

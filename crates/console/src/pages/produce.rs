@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 use serde_json::{Value, json};
-use tidelog_cli::session::NewRecord;
+use tidelog_admin::session::NewRecord;
 
 use super::topics::header;
 use crate::{

@@ -9,10 +9,7 @@ use axum::{
 use futures_util::stream;
 use maud::{Markup, html};
 use serde_json::{Value, json};
-use tidelog_cli::{
-    local_time,
-    session::{Isolation, Position, count, parse_position},
-};
+use tidelog_admin::session::{Isolation, Position, count, local_time, parse_position};
 use tokio::{sync::mpsc, task::spawn_local};
 
 use super::topics::header;

@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 use serde_json::{Value, json};
-use tidelog_cli::session::{Change, Mode};
+use tidelog_admin::session::{Change, Mode};
 use tidelog_client::request_builders::NewTopic;
 
 use super::topics::header;

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use memchr::memmem::Finder;
 use serde_json::{Value, json};
-use tidelog_cli::session::{
+use tidelog_admin::session::{
     FailedPartition, Isolation, OffsetRange, PartitionBuffer, Position, ReadLimits, Reader,
 };
 use tidelog_protocol::record_iterator::KeyedRecord;

@@ -6,16 +6,15 @@ use kafka_protocol::messages::{
     BrokerId, DescribeTopicPartitionsRequest, ListOffsetsRequest,
     describe_topic_partitions_request::{Cursor, TopicRequest},
 };
-use tidelog_client::{
-    Cluster,
-    request_builders::{LIST_OFFSETS_VERSION, OffsetSpec, list_offsets, topic_name},
-};
-
-use crate::{
+use tidelog_admin::{
     cluster_facts::{ClusterFacts, PartitionFacts, QuorumFacts},
     command_error::Failure,
     log_dirs,
     offset_lookup::Partition,
+};
+use tidelog_client::{
+    Cluster,
+    request_builders::{LIST_OFFSETS_VERSION, OffsetSpec, list_offsets, topic_name},
 };
 
 /// The replica id with which ListOffsets returns the log end offset of any replica.
@@ -175,8 +174,9 @@ async fn listed_logs(
 
 #[cfg(test)]
 mod tests {
+    use tidelog_admin::cluster_facts::examples::three_nodes;
+
     use super::*;
-    use crate::cluster_facts::examples::three_nodes;
 
     #[test]
     fn the_release_of_the_controller_decides_how_it_elects() {

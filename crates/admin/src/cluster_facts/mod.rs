@@ -1,0 +1,266 @@
+//! The state of a cluster's nodes and partitions, for `status`, `can-stop` and `recover`.
+//!
+//! [`collect::collect_on`] makes the requests. Everything else here is plain data, so that the commands can
+//! decide in pure functions.
+
+pub mod collect;
+#[cfg(any(test, feature = "test-fixtures"))]
+pub mod examples;
+mod node_probe;
+pub mod topic_configs;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tidelog_protocol::node_report_tagged_field::{NodeProblem, NodeProblemKind, NodeReport};
+
+use self::topic_configs::TopicConfig;
+use crate::text::{abbreviated_list, count};
+
+/// The maximum number of topics that a list of partitions names.
+const TOPICS_MAX: usize = 10;
+/// Tidelog's default `min.insync.replicas` for a partition with at least [`DEFAULT_REPLICAS`].
+const DEFAULT_MIN_ISR: usize = 2;
+const DEFAULT_REPLICAS: usize = 3;
+
+/// A cluster, as a client on this machine finds it.
+#[derive(Debug, Clone, Default)]
+pub struct ClusterFacts {
+    /// The bootstrap server that responded first.
+    pub server: String,
+    /// Whether the user may describe the cluster. Otherwise no node sends a report.
+    pub may_describe_cluster: bool,
+    /// The brokers that are registered or have replicas, by id.
+    pub nodes: BTreeMap<i32, NodeFacts>,
+    pub quorum: QuorumFacts,
+    /// The partitions, sorted by name, with the internal topics last.
+    pub partitions: Vec<PartitionFacts>,
+    /// The bootstrap servers that belong to other clusters, each with its cluster id.
+    pub foreign_servers: Vec<(String, String)>,
+}
+
+/// One broker.
+#[derive(Debug, Clone, Default)]
+pub struct NodeFacts {
+    /// Its advertised address on the bootstrap server's listener, if it has one.
+    pub address: Option<String>,
+    pub rack: Option<String>,
+    /// Whether the metadata omits it.
+    pub is_fenced: bool,
+    pub contact: Contact,
+    /// `None` for Apache Kafka, for older releases, and without Describe on the cluster.
+    pub report: Option<NodeReport>,
+    /// By how much its clock is at least ahead of this machine's; negative if it is behind.
+    pub clock_offset_ms: Option<i64>,
+}
+
+/// The result of connecting to a broker's advertised address.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum Contact {
+    Responds,
+    /// Its address is unknown, the command uses another node's operator socket, or its release
+    /// serves no console.
+    #[default]
+    NotTried,
+    /// No connection was established, for this reason.
+    Unreachable(String),
+    /// The console's node got no response from it, for this reason.
+    NotRelayed(String),
+    /// The server accepts connections and sends nothing, as a paused or starting process does.
+    Silent,
+    /// The server closes the connection or sends something else than a response, for this reason.
+    WrongProtocol(String),
+    /// TLS or the login failed.
+    Rejected {
+        problem: String,
+        remedy: &'static str,
+    },
+    /// A broker of the cluster with this id responds.
+    ForeignCluster(String),
+    /// Another broker of this cluster responds.
+    OtherNode(i32),
+}
+
+/// The metadata quorum.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum QuorumFacts {
+    /// The broker doesn't describe it to this user.
+    #[default]
+    Unknown,
+    /// There is no active controller. Only Tidelog's nodes then name the voters.
+    Leaderless { voters: Vec<i32> },
+    /// `active` has the members that have fetched from the controller just now.
+    Led { controller: i32, voters: Vec<i32>, active: BTreeSet<i32> },
+}
+
+/// What the cluster's and this machine's views of a broker add up to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NodeState {
+    Up,
+    /// It responds to clients, but the controller has fenced it.
+    Fenced,
+    /// It runs, but this machine can't use it.
+    Unreachable,
+    Down,
+}
+
+/// One partition, as a broker's metadata has it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PartitionFacts {
+    /// This field is first, so that internal topics sort last.
+    pub is_internal: bool,
+    pub topic: String,
+    pub index: i32,
+    pub leader: Option<i32>,
+    pub replicas: Vec<i32>,
+    pub isr: Vec<i32>,
+    /// The replicas that a reassignment is adding.
+    pub adding: Vec<i32>,
+}
+
+impl ClusterFacts {
+    pub fn state_of(&self, id: i32) -> NodeState {
+        let Some(node) = self.nodes.get(&id) else { return NodeState::Down };
+        // The metadata lists a dead broker until a controller has fenced it.
+        let is_alive = !node.is_fenced
+            && match &self.quorum {
+                QuorumFacts::Unknown => true,
+                QuorumFacts::Leaderless { .. } => false,
+                QuorumFacts::Led { active, .. } => active.contains(&id),
+            };
+        match &node.contact {
+            Contact::Responds if node.is_fenced => NodeState::Fenced,
+            Contact::Responds => NodeState::Up,
+            Contact::NotTried if is_alive => NodeState::Up,
+            Contact::Rejected { .. } if !node.is_fenced => NodeState::Unreachable,
+            _ if is_alive => NodeState::Unreachable,
+            _ => NodeState::Down,
+        }
+    }
+
+    /// Returns whether any node has sent Tidelog's report.
+    pub fn is_tidelog(&self) -> bool {
+        self.nodes.values().any(|node| node.report.is_some())
+    }
+
+    /// Returns whether a node reports damaged replicas. Its report doesn't name all of them.
+    pub fn has_damage(&self, id: i32) -> bool {
+        let mut problems = self.nodes.get(&id).into_iter().flat_map(NodeFacts::problems);
+        problems.any(|problem| problem.kind == NodeProblemKind::DamagedPartitions)
+    }
+
+    /// Returns whether a broker can serve its replicas, if only to other machines.
+    pub fn is_serving(&self, id: i32) -> bool {
+        matches!(self.state_of(id), NodeState::Up | NodeState::Unreachable)
+    }
+}
+
+impl NodeFacts {
+    /// Returns the problems in the node's report.
+    pub fn problems(&self) -> impl Iterator<Item = &NodeProblem> {
+        self.report.iter().flat_map(|report| &report.problems)
+    }
+
+    /// Returns the reason why the node fails its readiness check, if it reports one.
+    pub fn unready_problem(&self) -> Option<&NodeProblem> {
+        self.problems().find(|problem| problem.kind.makes_unready())
+    }
+}
+
+impl Contact {
+    /// Describes a failed contact, as text to follow the broker's address.
+    pub fn failure(&self) -> Option<String> {
+        match self {
+            Contact::Responds | Contact::NotTried => None,
+            Contact::Unreachable(reason)
+            | Contact::NotRelayed(reason)
+            | Contact::WrongProtocol(reason) => Some(reason.clone()),
+            Contact::Silent => Some("it accepts connections, but doesn't respond".to_owned()),
+            Contact::Rejected { problem, .. } => Some(problem.clone()),
+            Contact::ForeignCluster(id) => {
+                Some(format!("a broker of another cluster ({id}) is there"))
+            }
+            Contact::OtherNode(id) => Some(format!("broker {id} is there")),
+        }
+    }
+}
+
+impl QuorumFacts {
+    pub fn voters(&self) -> &[i32] {
+        match self {
+            QuorumFacts::Unknown => &[],
+            QuorumFacts::Leaderless { voters } | QuorumFacts::Led { voters, .. } => voters,
+        }
+    }
+}
+
+impl PartitionFacts {
+    /// Returns the number of replicas without those that are being added (KIP-352).
+    pub fn replication_factor(&self) -> usize {
+        self.replicas.len().saturating_sub(self.adding.len())
+    }
+
+    /// Returns the number of in-sync replicas that a write with `acks=all` needs.
+    pub fn min_isr(&self, configs: &BTreeMap<String, TopicConfig>) -> usize {
+        let configured = configs.get(&self.topic).map_or(1, |config| {
+            match config.has_default_minimum && self.replication_factor() >= DEFAULT_REPLICAS {
+                true => DEFAULT_MIN_ISR,
+                false => config.min_insync_replicas,
+            }
+        });
+        configured.min(self.replication_factor()).max(1)
+    }
+}
+
+/// Names sorted partitions by topic, so that a topic with many partitions doesn't hide the others.
+pub fn partition_list(partitions: &[&PartitionFacts]) -> String {
+    let names = |of_topic: &[&PartitionFacts]| {
+        let names = of_topic.iter().map(|it| format!("{}-{}", it.topic, it.index));
+        abbreviated_list(&names.collect::<Vec<_>>())
+    };
+    let mut topics = partitions.chunk_by(|a, b| a.topic == b.topic);
+    let mut shown: Vec<String> = topics.by_ref().take(TOPICS_MAX).map(names).collect();
+    if let more @ 1.. = topics.count() {
+        shown.push(format!("and {}", count(more as u64, "more topic")));
+    }
+    shown.join("; ")
+}
+
+/// Names brokers: `broker 3`, `brokers 2, 3`.
+pub fn broker_list(ids: impl IntoIterator<Item = i32>) -> String {
+    let ids = Vec::from_iter(BTreeSet::from_iter(ids));
+    format!("broker{} {}", if ids.len() == 1 { "" } else { "s" }, abbreviated_list(&ids))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_list_names_every_topic_even_if_another_has_many_partitions() {
+        let list = |topics: &[(String, i32)]| {
+            let all = topics.iter().flat_map(|(topic, partitions)| {
+                (0..*partitions)
+                    .map(|index| PartitionFacts { index, ..examples::partition(topic, &[1], &[1]) })
+            });
+            partition_list(&all.collect::<Vec<_>>().iter().collect::<Vec<_>>())
+        };
+        assert_eq!(
+            list(&[("a".to_owned(), 12), ("b".to_owned(), 1)]),
+            "a-0, a-1, a-2, a-3, a-4, a-5, a-6, a-7, a-8, a-9, ...; b-0"
+        );
+        let many = list(&Vec::from_iter((10..22).map(|number| (format!("t{number}"), 1))));
+        assert!(many.ends_with("; t19-0; and 2 more topics"), "{many}");
+    }
+
+    #[test]
+    fn a_small_partition_does_not_lower_the_default_minimum_of_the_others() {
+        for (has_default_minimum, replicas, expected) in
+            [(true, &[1, 2, 3][..], 2), (true, &[1, 2], 1), (false, &[1, 2, 3], 1)]
+        {
+            let config =
+                TopicConfig { min_insync_replicas: 1, has_default_minimum, has_retention: true };
+            let configs = [("t".to_owned(), config)].into();
+            assert_eq!(examples::partition("t", replicas, &[]).min_isr(&configs), expected);
+        }
+    }
+}

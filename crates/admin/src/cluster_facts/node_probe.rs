@@ -1,0 +1,97 @@
+//! Connects to one broker as a client would, and finds out who responds there.
+
+use std::{
+    io,
+    time::{Duration, Instant},
+};
+
+use chrono::Utc;
+use kafka_protocol::messages::DescribeClusterRequest;
+use tidelog_client::{
+    Client, ClientError, Cluster, ConnectError,
+    request_builders::{METADATA_VERSION, metadata_of},
+};
+use tidelog_protocol::node_report_tagged_field::NodeReport;
+use tokio::time::timeout;
+
+use super::Contact;
+use crate::connection_errors::{describe_io_error, reason};
+
+/// A broker of the cluster that has responded.
+pub struct Responder {
+    pub client: Client,
+    /// Its report, and [`super::NodeFacts::clock_offset_ms`].
+    pub report: Option<(NodeReport, i64)>,
+}
+
+/// Checks the server at `address` within `limit`, on a connection of its own.
+pub(super) async fn probe(
+    cluster: &Cluster,
+    address: &str,
+    limit: Duration,
+) -> Result<Responder, Contact> {
+    let limit = limit.min(cluster.config.request_timeout);
+    match probe_once(cluster, address, limit).await {
+        Err(contact @ (Contact::WrongProtocol(_) | Contact::Silent)) if cluster.is_relayed() => {
+            Err(Contact::NotRelayed(contact.failure().unwrap_or_default()))
+        }
+        // A node closes all of its connections when it stops, and when its lease expires.
+        Err(Contact::WrongProtocol(_)) => probe_once(cluster, address, limit).await,
+        probed => probed,
+    }
+}
+
+async fn probe_once(
+    cluster: &Cluster,
+    address: &str,
+    limit: Duration,
+) -> Result<Responder, Contact> {
+    let client = match timeout(limit, Client::connect(address, &cluster.config)).await {
+        Ok(Ok(client)) => client,
+        Ok(Err(ConnectError::Handshake { source, .. })) => return Err(contact_of(source)),
+        Ok(Err(error)) => return Err(Contact::Unreachable(reason(&error))),
+        Err(_) => return Err(Contact::Unreachable(format!("no connection within {limit:?}"))),
+    };
+    let identify = async {
+        let metadata = client.call(&metadata_of(Some(&[])), METADATA_VERSION).await;
+        // Old brokers report no cluster id.
+        match (metadata.map_err(contact_of)?.cluster_id, &cluster.metadata.cluster_id) {
+            (Some(found), Some(own)) if found != *own => {
+                Err(Contact::ForeignCluster(found.to_string()))
+            }
+            _ if cluster.version::<DescribeClusterRequest>(0..=0).is_none() => Ok(None),
+            _ => request_report(&client).await.map_err(contact_of),
+        }
+    };
+    let report = timeout(limit, identify).await.map_err(|_| Contact::Silent)??;
+    Ok(Responder { client, report })
+}
+
+async fn request_report(client: &Client) -> Result<Option<(NodeReport, i64)>, ClientError> {
+    let request =
+        DescribeClusterRequest::default().with_unknown_tagged_fields(NodeReport::request_fields());
+    let (sent_ms, sent) = (Utc::now().timestamp_millis(), Instant::now());
+    let response = client.call(&request, 0).await?;
+    let round_trip_ms = i64::try_from(sent.elapsed().as_millis()).unwrap_or(i64::MAX);
+    Ok(NodeReport::from_tagged_fields(&response.unknown_tagged_fields).map(|report| {
+        // The node read its clock at some time during the round trip.
+        let since_sent_ms = report.wall_ms.saturating_sub(sent_ms);
+        let offset_ms = since_sent_ms - since_sent_ms.clamp(0, round_trip_ms);
+        (report, offset_ms)
+    }))
+}
+
+fn contact_of(error: ClientError) -> Contact {
+    match error {
+        ClientError::TimedOut(_) => Contact::Silent,
+        ClientError::Security(error) if error.is_retriable => Contact::WrongProtocol(error.problem),
+        ClientError::Security(error) => {
+            Contact::Rejected { problem: error.problem, remedy: error.remedy }
+        }
+        ClientError::Disconnected(cause) if cause.kind() == io::ErrorKind::Unsupported => {
+            Contact::NotTried
+        }
+        ClientError::Disconnected(cause) => Contact::WrongProtocol(describe_io_error(&cause)),
+        other => Contact::WrongProtocol(other.to_string()),
+    }
+}

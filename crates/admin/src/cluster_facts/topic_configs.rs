@@ -1,0 +1,71 @@
+//! Queries the topic settings that health checks depend on.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kafka_protocol::messages::{
+    DescribeConfigsRequest, describe_configs_response::DescribeConfigsResult,
+};
+use tidelog_client::{
+    Cluster,
+    request_builders::{DESCRIBE_CONFIGS_VERSION, TOPIC_RESOURCE, config_resource},
+};
+use tidelog_types::ErrorCode;
+
+use super::ClusterFacts;
+use crate::{command_error::Failure, config::settings::Origin};
+
+const MIN_INSYNC: &str = "min.insync.replicas";
+const CLEANUP_POLICY: &str = "cleanup.policy";
+/// The maximum number of topics in one request.
+const TOPICS_AT_ONCE: usize = 1000;
+
+/// Some settings of a topic.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TopicConfig {
+    pub min_insync_replicas: usize,
+    /// Whether Tidelog's default minimum applies. It depends on each partition's replica count, and
+    /// DescribeConfigs reports that of the smallest partition.
+    pub has_default_minimum: bool,
+    /// Whether retention applies to the topic.
+    pub has_retention: bool,
+}
+
+/// Describes these topics, except for those that were deleted meanwhile.
+///
+/// # Errors
+/// Fails if the user may not describe the settings of one of them.
+pub async fn describe_topic_configs(
+    cluster: &Cluster,
+    facts: &ClusterFacts,
+    topics: BTreeSet<&str>,
+) -> Result<BTreeMap<String, TopicConfig>, Failure> {
+    let resource =
+        |name: &&str| config_resource(TOPIC_RESOURCE, name, Some(&[MIN_INSYNC, CLEANUP_POLICY]));
+    let mut configs = BTreeMap::new();
+    for names in Vec::from_iter(topics).chunks(TOPICS_AT_ONCE) {
+        let resources = names.iter().map(resource).collect();
+        let request = DescribeConfigsRequest::default().with_resources(resources);
+        for topic in cluster.send(&request, DESCRIBE_CONFIGS_VERSION).await?.results {
+            let name = topic.resource_name.to_string();
+            if topic.error_code == 0 {
+                configs.insert(name, config_of(&topic, facts.is_tidelog()));
+            } else if topic.error_code != ErrorCode::UnknownTopicOrPartition.code() {
+                let what = format!("cannot read the settings of topic {name}");
+                let message = topic.error_message.as_deref();
+                return Err(Failure::from_code(topic.error_code, what, message));
+            }
+        }
+    }
+    Ok(configs)
+}
+
+fn config_of(topic: &DescribeConfigsResult, is_tidelog: bool) -> TopicConfig {
+    let config = |key| topic.configs.iter().find(|it| it.name.as_str() == key);
+    let value = |key| config(key)?.value.as_deref();
+    let origin = config(MIN_INSYNC).map(|it| Origin::from_wire(it.config_source));
+    TopicConfig {
+        has_default_minimum: is_tidelog && origin == Some(Origin::Default),
+        min_insync_replicas: value(MIN_INSYNC).and_then(|text| text.parse().ok()).unwrap_or(1),
+        has_retention: value(CLEANUP_POLICY).is_some_and(|policy| policy.contains("delete")),
+    }
+}

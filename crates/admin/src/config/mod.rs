@@ -1,0 +1,5 @@
+//! Reads, previews and changes the settings of topics, groups and nodes.
+
+pub mod preview;
+pub mod requests;
+pub mod settings;

@@ -1,0 +1,219 @@
+//! The preview of a change of settings: old and new values, and warnings about lost records.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use serde_json::{Value, json};
+
+use super::settings::{Change, Level, Origin, Settings, unit_ms};
+use crate::text;
+
+/// The keys that limit the age of records, for a topic and for a broker, in order of precedence.
+const RETENTION_TIME: [&str; 4] =
+    ["retention.ms", "log.retention.ms", "log.retention.minutes", "log.retention.hours"];
+const RETENTION_BYTES: [&str; 2] = ["retention.bytes", "log.retention.bytes"];
+const CLEANUP_POLICY: [&str; 2] = ["cleanup.policy", "log.cleanup.policy"];
+const UNCLEAN_ELECTION: &str = "unclean.leader.election.enable";
+const UNLIMITED: i64 = i64::MAX;
+
+/// A preview for several topics or nodes. Those with the same row or warning share it.
+#[derive(Debug)]
+pub struct Preview {
+    /// `topic` or `node`.
+    pub kind: &'static str,
+    /// The names for each key, old value and new value.
+    pub rows: BTreeMap<[String; 3], Vec<String>>,
+    /// The names for each warning.
+    pub warnings: BTreeMap<String, Vec<String>>,
+}
+
+/// The effective values of a topic or a broker, by key.
+type Values<'a> = BTreeMap<&'a str, Level>;
+
+impl Preview {
+    pub fn new(kind: &'static str) -> Preview {
+        Preview { kind, rows: BTreeMap::new(), warnings: BTreeMap::new() }
+    }
+
+    /// Adds what changes for one topic or node if `changes` are stored at `origin`.
+    pub fn add_changes(
+        &mut self,
+        name: &str,
+        settings: &Settings,
+        changes: &[Change],
+        origin: Origin,
+    ) {
+        let before: Values<'_> =
+            settings.iter().map(|(key, setting)| (key.as_str(), setting.current.clone())).collect();
+        let mut after = before.clone();
+        for change in changes {
+            let new = match settings.get(&change.key) {
+                Some(setting) => setting.after(change, origin),
+                None if change.value.is_some() => Level { origin, value: change.value.clone() },
+                None => Level { origin: Origin::Default, value: None },
+            };
+            let show = |it: &Level| format!("{} ({})", it.show(change.is_secret), it.origin.name());
+            let old = before.get(change.key.as_str()).map_or("unknown".to_owned(), show);
+            self.add_row(name, [change.key.clone(), old, show(&new)]);
+            after.insert(&change.key, new);
+        }
+        for warning in warnings(&before, &after) {
+            self.warn(name, warning);
+        }
+    }
+
+    /// Adds a key with its old and its new value.
+    pub fn add_row(&mut self, name: &str, row: [String; 3]) {
+        self.rows.entry(row).or_default().push(name.to_owned());
+    }
+
+    pub fn warn(&mut self, name: &str, warning: String) {
+        self.warnings.entry(warning).or_default().push(name.to_owned());
+    }
+
+    /// Returns the rows and the warnings of a preview for one topic or node.
+    pub fn to_json(&self) -> Value {
+        let changes =
+            self.rows.keys().map(|[key, old, new]| json!({ "key": key, "old": old, "new": new }));
+        let warnings = Vec::from_iter(self.warnings.keys());
+        json!({ "changes": Value::from_iter(changes), "warnings": warnings })
+    }
+}
+
+/// Returns the ways in which the new values lose records that the old ones keep.
+fn warnings(before: &Values<'_>, after: &Values<'_>) -> Vec<String> {
+    let is_new = |has: &dyn Fn(&Values<'_>) -> bool| has(after) && !has(before);
+    let mut warnings = Vec::new();
+    if is_new(&|values| has_policy(values, "delete")) {
+        warnings.push("retention will delete old records, even the last one of a key".to_owned());
+    }
+    if is_new(&|values| has_policy(values, "compact")) {
+        let text = "compaction will delete all but the last record of each key, and records \
+                    without a key will be rejected";
+        warnings.push(text.to_owned());
+    }
+    if is_new(&|values| has_word(values, UNCLEAN_ELECTION, "true")) {
+        warnings.push("an unclean election can lose acknowledged records".to_owned());
+    }
+    // Only `delete` applies retention. An unreported policy may be that one.
+    if has_policy(after, "delete") || !has_policy(after, "compact") {
+        warnings.extend(retention_warning(before, after, &RETENTION_TIME, |ms| {
+            let age = humantime::format_duration(Duration::from_millis(ms)).to_string();
+            let age =
+                age.replace("year", " year").replace("month", " month").replace("day", " day");
+            format!("records older than {age} will be deleted")
+        }));
+        warnings.extend(retention_warning(before, after, &RETENTION_BYTES, |bytes| {
+            format!(
+                "the oldest records beyond {} per partition will be deleted",
+                text::bytes(bytes)
+            )
+        }));
+    }
+    warnings
+}
+
+fn retention_warning(
+    before: &Values<'_>,
+    after: &Values<'_>,
+    keys: &[&str],
+    consequence: impl Fn(u64) -> String,
+) -> Option<String> {
+    if keys.iter().all(|key| before.get(key) == after.get(key)) {
+        return None;
+    }
+    let Some(new) = limit(after, keys) else {
+        return Some("if the inherited retention is shorter, records will be deleted".to_owned());
+    };
+    let is_shorter = new < limit(before, keys).unwrap_or(UNLIMITED);
+    is_shorter.then(|| format!("shorter retention: {}", consequence(new.unsigned_abs())))
+}
+
+/// Returns the limit that the first key that is set gives, or else the default.
+fn limit(values: &Values<'_>, keys: &[&str]) -> Option<i64> {
+    let numbers = keys.iter().filter_map(|key| {
+        let level = values.get(key)?;
+        let number = level.number()?;
+        let limit = if number < 0 { UNLIMITED } else { number.saturating_mul(unit_ms(key)) };
+        Some((level.origin == Origin::Default, limit))
+    });
+    numbers.min_by_key(|(is_default, _)| *is_default).map(|(_, limit)| limit)
+}
+
+fn has_policy(values: &Values<'_>, policy: &str) -> bool {
+    CLEANUP_POLICY.iter().any(|key| has_word(values, key, policy))
+}
+
+fn has_word(values: &Values<'_>, key: &str, word: &str) -> bool {
+    let value = values.get(key).and_then(|level| level.value.as_deref());
+    value.is_some_and(|value| value.split(',').any(|it| it.trim().eq_ignore_ascii_case(word)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::settings::setting;
+
+    fn preview(settings: &[(&str, &[(Origin, &str)])], change: Change, origin: Origin) -> Preview {
+        let settings = settings.iter().map(|(key, levels)| ((*key).to_owned(), setting(levels)));
+        let mut preview = Preview::new("topic");
+        preview.add_changes("t", &settings.collect(), &[change], origin);
+        preview
+    }
+
+    #[track_caller]
+    fn assert_warns(preview: &Preview, expected: Option<&str>) {
+        let warnings: Vec<&String> = preview.warnings.keys().collect();
+        assert_eq!(warnings.len(), usize::from(expected.is_some()), "{preview:?}");
+        assert!(expected.is_none_or(|text| warnings[0].contains(text)), "{preview:?}");
+    }
+
+    #[test]
+    fn only_a_change_that_can_lose_records_has_a_warning() {
+        use Origin::{Default, Topic};
+        for (policy, change, expected) in [
+            ("delete", Change::set("retention.ms", "3600000"), Some("older than 1h will")),
+            ("delete", Change::set("retention.ms", "7200000"), None),
+            ("delete", Change::set("retention.ms", "-1"), None),
+            ("delete", Change::unset("retention.ms"), Some("older than 1m will")),
+            ("compact", Change::set("retention.ms", "3600000"), None),
+            ("delete", Change::set("retention.bytes", "1024"), Some("beyond 1.0 KiB per")),
+            ("compact", Change::set("cleanup.policy", "compact, delete"), Some("retention will")),
+            ("delete", Change::set("cleanup.policy", "compact"), Some("compaction will")),
+            ("compact,delete", Change::set("cleanup.policy", "compact"), None),
+            ("delete", Change::set(UNCLEAN_ELECTION, "TRUE"), Some("an unclean election")),
+        ] {
+            let settings = [
+                ("cleanup.policy", &[(Topic, policy)][..]),
+                ("retention.ms", &[(Topic, "7200000"), (Default, "60000")]),
+                ("retention.bytes", &[(Default, "-1")]),
+            ];
+            assert_warns(&preview(&settings, change, Topic), expected);
+        }
+    }
+
+    #[test]
+    fn a_brokers_retention_is_that_of_the_first_unit_that_is_set() {
+        use Origin::{Cluster, Default, Static};
+        let settings = [
+            ("log.retention.ms", &[(Default, "60000")][..]),
+            ("log.retention.minutes", &[(Static, "120")]),
+            ("log.retention.hours", &[(Default, "1")]),
+        ];
+        for (change, expected) in [
+            (Change::set("log.retention.ms", "3600000"), Some("older than 1h will")),
+            (Change::set("log.retention.minutes", "121"), None),
+            (Change::set("log.retention.hours", "1"), None),
+        ] {
+            assert_warns(&preview(&settings, change, Cluster), expected);
+        }
+    }
+
+    #[test]
+    fn a_secret_is_hidden_in_the_old_and_the_new_value() {
+        let change = Change { is_secret: true, ..Change::set("password", "hunter3") };
+        let preview =
+            preview(&[("password", &[(Origin::Static, "hunter2")])], change, Origin::Node);
+        let row = ["password", "[hidden] (static)", "[hidden] (node)"].map(str::to_owned);
+        assert_eq!(preview.rows.into_keys().collect::<Vec<_>>(), [row]);
+    }
+}

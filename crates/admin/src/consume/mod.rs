@@ -1,0 +1,4 @@
+//! Reads a topic's records.
+
+pub mod partition_buffer;
+pub mod topic_reader;

@@ -1,0 +1,452 @@
+//! Fetches all partitions of a topic and merges their records in timestamp order.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use kafka_protocol::messages::{BrokerId, FetchResponse, fetch_response::PartitionData};
+use tidelog_client::{
+    ClientError, Cluster, Retries, is_retriable_code,
+    request_builders::{FETCH_VERSION, fetch, topic_name},
+};
+use tidelog_protocol::record_iterator::KeyedRecord;
+use tidelog_types::ErrorCode;
+use tokio::task::JoinSet;
+
+use super::partition_buffer::{DECOMPRESSED_BYTES_MAX, PartitionBuffer};
+use crate::{
+    command_error::{Exit, Failure, STORAGE_ERROR_TEXT, explain},
+    connection_errors::{STORAGE_ERROR_TIMEOUT, no_leader},
+    group::reset::commit_offsets,
+    offset_lookup::{self, Isolation, OffsetRange, Offsets},
+};
+
+/// The lower and upper bound of the per-partition fetch size.
+const PARTITION_BYTES: (i32, i32) = (64 << 10, 4 << 20);
+/// How long a broker may hold a fetch that has no data yet (`max_wait_ms`).
+const WAIT_MS: i32 = 500;
+/// How often `--follow` checks for new partitions.
+pub const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How much a [`Reader`] may read at once.
+#[derive(Debug, Clone, Copy)]
+pub struct ReadLimits {
+    /// The size limit of one fetch response, over all its partitions.
+    pub fetch_bytes_max: i32,
+    /// The size limit of one decompressed batch.
+    pub decompressed_bytes_max: usize,
+    /// The reader skips records that are further than this behind the end of their partition.
+    pub lag_max: i64,
+}
+
+impl ReadLimits {
+    pub const COMMAND: ReadLimits = ReadLimits {
+        fetch_bytes_max: 32 << 20,
+        decompressed_bytes_max: DECOMPRESSED_BYTES_MAX,
+        lag_max: i64::MAX,
+    };
+}
+
+/// A consumer of one topic that merges the records of its partitions.
+pub struct Reader {
+    cluster: Cluster,
+    topic: String,
+    isolation: Isolation,
+    limits: ReadLimits,
+    logs: BTreeMap<i32, PartitionBuffer>,
+    /// The last partition for which each leader returned records. Its next fetch begins after that
+    /// one, so that full responses starve no partition.
+    last_served: BTreeMap<BrokerId, i32>,
+    /// In-flight fetches, at most one per leader: a second one would queue behind the first.
+    fetches: JoinSet<CompletedFetch>,
+    busy: BTreeSet<BrokerId>,
+    /// The retry deadline, set when fetches begin to fail.
+    retry_deadline: Option<Retries>,
+    /// The partition of the last returned record, and the timestamp up to which it can be read
+    /// before another partition has an earlier record.
+    run: Option<(i32, i64)>,
+    /// Partitions that became unreadable, in order of discovery.
+    pub failed: Vec<FailedPartition>,
+    /// Messages that the caller should take and show.
+    pub notes: Vec<String>,
+    /// The size of all batches fetched so far.
+    pub fetched_bytes: u64,
+}
+
+/// The offset at which a partition became unreadable, and the reason.
+#[derive(Debug)]
+#[allow(missing_docs, reason = "the type describes its fields")]
+pub struct FailedPartition {
+    pub partition: i32,
+    pub offset: i64,
+    pub why: String,
+}
+
+struct CompletedFetch {
+    leader: BrokerId,
+    response: Result<FetchResponse, ClientError>,
+}
+
+impl Reader {
+    pub fn new(
+        cluster: Cluster,
+        topic: String,
+        isolation: Isolation,
+        logs: impl IntoIterator<Item = PartitionBuffer>,
+        limits: ReadLimits,
+    ) -> Reader {
+        let mut logs = BTreeMap::from_iter(logs.into_iter().map(|log| (log.partition, log)));
+        logs.values_mut().for_each(|it| it.decompressed_bytes_max = limits.decompressed_bytes_max);
+        Reader {
+            cluster,
+            topic,
+            isolation,
+            limits,
+            logs,
+            last_served: BTreeMap::new(),
+            fetches: JoinSet::new(),
+            busy: BTreeSet::new(),
+            retry_deadline: None,
+            run: None,
+            failed: Vec::new(),
+            notes: Vec::new(),
+            fetched_bytes: 0,
+        }
+    }
+
+    /// Returns the next record in timestamp order, once every partition with more data has a record
+    /// buffered. On a tie, the partition that was read last wins.
+    pub fn next_record(&mut self) -> Option<(i32, KeyedRecord)> {
+        let continues_run = match self.run {
+            Some((partition, until)) => self.peek(partition).is_some_and(|time| time <= until),
+            None => false,
+        };
+        if !continues_run {
+            self.run = self.earliest_partition();
+        }
+        let (partition, _) = self.run?;
+        let record = self.logs.get_mut(&partition).and_then(PartitionBuffer::pop);
+        record.map(|record| (partition, record))
+    }
+
+    /// Returns some fetched records of one partition, or `None` if a fetch is needed. It doesn't
+    /// merge the partitions, so the reader's memory doesn't grow with their number.
+    pub fn next_chunk(&mut self) -> Option<(i32, Vec<KeyedRecord>)> {
+        let (&partition, log) = self.logs.iter_mut().find(|(_, log)| !log.is_empty())?;
+        let decoded = log.decode_some();
+        let records = std::iter::from_fn(|| log.pop()).collect();
+        if let Err(error) = decoded {
+            self.fail_partition(partition, error.to_string());
+        }
+        Some((partition, records))
+    }
+
+    /// Starts to read a further partition, or a finished one again.
+    pub fn add(&mut self, mut log: PartitionBuffer) {
+        log.decompressed_bytes_max = self.limits.decompressed_bytes_max;
+        self.logs.insert(log.partition, log);
+    }
+
+    /// Stops reading a partition whose further records the caller doesn't need.
+    pub fn remove(&mut self, partition: i32) {
+        self.logs.remove(&partition);
+    }
+
+    /// Returns the offset of the next record in each partition that is not finished.
+    pub fn unfinished(&self) -> impl Iterator<Item = (i32, i64)> {
+        self.logs
+            .values()
+            .filter(|log| !log.is_done())
+            .map(|log| (log.partition, log.resume_offset()))
+    }
+
+    /// Returns whether the last fetch of each partition has reached its end.
+    pub fn is_at_end(&self) -> bool {
+        self.logs.values().all(|log| log.is_at_end)
+    }
+
+    /// Returns the partition with the earliest record, and the earliest timestamp among the other
+    /// partitions.
+    fn earliest_partition(&mut self) -> Option<(i32, i64)> {
+        let last = self.run.map(|(partition, _)| partition);
+        let partitions: Vec<i32> = self.logs.keys().copied().collect();
+        let mut heads = Vec::with_capacity(partitions.len());
+        for partition in partitions {
+            match self.peek(partition) {
+                Some(time) => heads.push((time, Some(partition) != last, partition)),
+                None if self.logs[&partition].is_at_end || self.logs[&partition].is_failed => {}
+                None => return None,
+            }
+        }
+        heads.sort_unstable();
+        let until = heads.get(1).map_or(i64::MAX, |(time, _, _)| *time);
+        heads.first().map(|(_, _, partition)| (*partition, until))
+    }
+
+    /// Returns the timestamp of a partition's next record.
+    fn peek(&mut self, partition: i32) -> Option<i64> {
+        let log = self.logs.get_mut(&partition)?;
+        let time = |record: Option<&KeyedRecord>| record.map(|record| record.info.timestamp_ms);
+        match log.peek().map(time) {
+            Ok(time) => time,
+            Err(error) => {
+                self.fail_partition(partition, error.to_string());
+                // A batch may have some good records before the bad one.
+                self.logs.get_mut(&partition)?.peek().ok().and_then(time)
+            }
+        }
+    }
+
+    /// Returns whether no more records will come. Once a partition has failed, `--follow` returns
+    /// the existing records and doesn't wait for new ones.
+    pub fn is_done(&self) -> bool {
+        let ends = !self.failed.is_empty();
+        let is_done =
+            |log: &PartitionBuffer| log.is_done() || ends && log.is_at_end && log.is_empty();
+        self.logs.values().all(is_done)
+    }
+
+    /// Stops reading a partition. The other partitions continue.
+    fn fail_partition(&mut self, partition: i32, why: String) {
+        let Some(log) = self.logs.get_mut(&partition).filter(|log| !log.is_failed) else {
+            return;
+        };
+        log.is_failed = true;
+        let offset = log.position;
+        let is_first = self.failed.is_empty();
+        self.failed.push(FailedPartition { partition, offset, why });
+        if is_first && !self.is_done() {
+            self.notes.push(format!(
+                "partition {partition} cannot be read at offset {offset}; other partitions go on"
+            ));
+        }
+    }
+
+    /// Commits the group's offsets for the records returned since the last commit.
+    pub async fn commit(&mut self, group: &str, committed: &mut Offsets) -> Result<(), Failure> {
+        let next =
+            |log: &PartitionBuffer| ((self.topic.clone(), log.partition), log.resume_offset());
+        let mut moved: Offsets = self.logs.values().map(next).collect();
+        // Never move a commit backwards: an open transaction can hold this reader below the group's
+        // offset.
+        moved.retain(|partition, offset| committed.get(partition).is_none_or(|had| had < offset));
+        if moved.is_empty() {
+            return Ok(());
+        }
+        commit_offsets(&mut self.cluster, group, &moved).await?;
+        committed.append(&mut moved);
+        Ok(())
+    }
+
+    /// Sends fetches for partitions with an empty buffer, and waits for one response.
+    pub async fn fetch(&mut self) -> Result<(), Failure> {
+        self.send_fetches().await?;
+        if let Some(joined) = self.fetches.join_next().await {
+            let CompletedFetch { leader, response } = joined.expect("a fetch does not panic");
+            self.busy.remove(&leader);
+            match response {
+                Ok(response) => self.handle_response(leader, response).await?,
+                Err(error @ (ClientError::Disconnected(_) | ClientError::TimedOut(_))) => {
+                    self.cluster.disconnect(leader);
+                    self.backoff_and_refresh(self.cluster.request_failure(leader, &error).into())
+                        .await?;
+                }
+                Err(error) => return Err(self.cluster.request_failure(leader, &error).into()),
+            }
+        }
+        Ok(())
+    }
+
+    /// Refreshes the metadata and starts reading any new partitions.
+    pub async fn discover_partitions(&mut self) -> Result<(), Failure> {
+        self.cluster.find_topics(std::slice::from_ref(&self.topic)).await?;
+        for partition in self.cluster.partitions(&self.topic) {
+            if !self.logs.contains_key(&partition) {
+                self.add(PartitionBuffer::new(partition, 0, None, 0));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the leader rejects all fetches of the partition because of corruption. Such
+    /// a leader returns a storage error even for an offset beyond the end, which is otherwise out
+    /// of range.
+    pub async fn is_offline(&mut self, partition: i32) -> bool {
+        let Some(leader) = self.cluster.leader(&self.topic, partition) else { return false };
+        let Ok(client) = self.cluster.broker(leader).await else { return false };
+        let request = fetch(topic_name(&self.topic), [(partition, i64::MAX)], PARTITION_BYTES.0);
+        let Ok(response) = client.call(&request, FETCH_VERSION).await else { return false };
+        let mut partitions = response.responses.iter().flat_map(|topic| &topic.partitions);
+        partitions.any(|found| found.error_code == ErrorCode::KafkaStorageError.code())
+    }
+
+    async fn send_fetches(&mut self) -> Result<(), Failure> {
+        let mut wanted: BTreeMap<BrokerId, Vec<(i32, i64)>> = BTreeMap::new();
+        for log in self.logs.values().filter(|log| log.is_empty() && !log.is_done()) {
+            let Some(leader) = self.cluster.leader(&self.topic, log.partition) else {
+                let failure = no_leader(&self.topic, &[log.partition]);
+                return self.backoff_and_refresh(failure).await;
+            };
+            wanted.entry(leader).or_default().push((log.partition, log.position));
+        }
+        wanted.retain(|leader, _| !self.busy.contains(leader));
+        for (leader, mut positions) in wanted {
+            let client = match self.cluster.broker(leader).await {
+                Ok(client) => client,
+                Err(refusal) if refusal.is_refusal() => return Err(refusal.into()),
+                // The broker was reachable before, and may come back.
+                Err(failure) => return self.backoff_and_refresh(failure.into()).await,
+            };
+            let last_served = self.last_served.get(&leader).copied();
+            let served =
+                positions.partition_point(|(partition, _)| Some(*partition) <= last_served);
+            positions.rotate_left(served);
+            let bytes_max = self.limits.fetch_bytes_max;
+            let share = bytes_max / i32::try_from(positions.len()).unwrap_or(i32::MAX);
+            let share = share.clamp(PARTITION_BYTES.0, PARTITION_BYTES.1);
+            let request = fetch(topic_name(&self.topic), positions, share)
+                .with_max_bytes(bytes_max)
+                .with_max_wait_ms(WAIT_MS)
+                .with_isolation_level(self.isolation as i8);
+            self.busy.insert(leader);
+            self.fetches.spawn(async move {
+                let response = client.call(&request, FETCH_VERSION).await;
+                let throttle =
+                    |response: &FetchResponse| client.throttle(response.throttle_time_ms);
+                CompletedFetch { leader, response: response.inspect(throttle) }
+            });
+        }
+        Ok(())
+    }
+
+    async fn handle_response(
+        &mut self,
+        leader: BrokerId,
+        response: FetchResponse,
+    ) -> Result<(), Failure> {
+        self.run = None;
+        if response.error_code != 0 {
+            let failure = Failure::from_code(response.error_code, "a fetch is refused", None);
+            return self.backoff_and_refresh(failure).await;
+        }
+        let mut partitions: Vec<PartitionData> =
+            response.responses.into_iter().flat_map(|topic| topic.partitions).collect();
+        let has_records =
+            |partition: &&PartitionData| !partition.records.iter().all(Bytes::is_empty);
+        let last_served = partitions.iter().rfind(has_records).map(|it| it.partition_index);
+        self.last_served.extend(last_served.map(|partition| (leader, partition)));
+        let mut retriable = None;
+        for partition in &mut partitions {
+            match partition.error_code {
+                // A throttled fetch is empty even if there are records.
+                0 if response.throttle_time_ms > 0
+                    && partition.records.iter().all(Bytes::is_empty) => {}
+                0 => self.buffer_records(partition, last_served.is_some()),
+                code if code == ErrorCode::OffsetOutOfRange.code() => {
+                    self.skip_to_log_start(partition.partition_index).await?;
+                }
+                code if self.is_damaged(partition.partition_index, code) => {
+                    let why = explain(code, Some(STORAGE_ERROR_TEXT));
+                    self.fail_partition(partition.partition_index, why);
+                }
+                code => {
+                    let (number, topic) = (partition.partition_index, &self.topic);
+                    let what = format!("cannot read partition {number} of {topic}");
+                    let failure = Failure::from_code(code, what, None);
+                    if !is_retriable_code(code) {
+                        return Err(failure);
+                    }
+                    retriable = Some(failure);
+                }
+            }
+        }
+        match retriable {
+            Some(failure) => self.backoff_and_refresh(failure).await,
+            None => {
+                self.retry_deadline = None;
+                Ok(())
+            }
+        }
+    }
+
+    /// Returns whether a partition's error is a storage error that has outlasted its timeout.
+    fn is_damaged(&mut self, partition: i32, code: i16) -> bool {
+        let timeout = STORAGE_ERROR_TIMEOUT.min(self.cluster.retry.timeout);
+        let log = self.logs.get_mut(&partition);
+        code == ErrorCode::KafkaStorageError.code()
+            && log.is_some_and(|log| log.on_storage_error(Instant::now()) >= timeout)
+    }
+
+    fn buffer_records(&mut self, partition: &mut PartitionData, may_be_full: bool) {
+        let Some(log) = self.logs.get_mut(&partition.partition_index) else { return };
+        let records = partition.records.take().unwrap_or_default();
+        let log_end = match self.isolation {
+            Isolation::ReadCommitted => partition.last_stable_offset,
+            Isolation::ReadUncommitted => partition.high_watermark,
+        };
+        if records.is_empty() && log.position < log_end {
+            // Either the broker had no space in this response, or the records were compacted away.
+            let was_at_end = log.is_at_end;
+            if may_be_full {
+                log.on_left_out()
+            } else {
+                log.on_empty_fetch(Instant::now())
+            }
+            if log.is_at_end && !was_at_end {
+                self.notes.push(format!(
+                    "partition {} returns nothing from offset {} on: the records are compacted \
+                     away, or its leader is overloaded",
+                    log.partition, log.position
+                ));
+            }
+            return;
+        }
+        self.fetched_bytes += records.len() as u64;
+        let aborted = partition.aborted_transactions.iter().flatten();
+        let aborted: Vec<_> = aborted.map(|of| (of.producer_id.0, of.first_offset)).collect();
+        match log.apply_fetch(records, &aborted, log_end) {
+            Ok(()) => log.position = log.position.max(log_end.saturating_sub(self.limits.lag_max)),
+            Err(error) => self.fail_partition(partition.partition_index, error.to_string()),
+        }
+    }
+
+    /// Handles an out-of-range offset: if retention deleted the next records, skips to the log
+    /// start offset.
+    async fn skip_to_log_start(&mut self, partition: i32) -> Result<(), Failure> {
+        let key = (self.topic.clone(), partition);
+        let ranges =
+            offset_lookup::offset_ranges(&mut self.cluster, &[key], self.isolation).await?;
+        let (Some(OffsetRange { start, end }), Some(log)) =
+            (ranges.into_values().next(), self.logs.get_mut(&partition))
+        else {
+            return Ok(());
+        };
+        let lost = log.position;
+        if lost >= start {
+            let what = format!("partition {partition} of {} now ends at {end}", self.topic);
+            let what =
+                format!("{what}, before offset {lost}: records were lost, or it is a new topic");
+            return Err(Failure::new(Exit::Failed, what));
+        }
+        self.notes.push(format!(
+            "partition {partition}: offsets {lost} to {} were deleted unread",
+            start - 1
+        ));
+        log.skip_to(start);
+        Ok(())
+    }
+
+    /// Backs off and refreshes the metadata after a broker failure or a leader change.
+    async fn backoff_and_refresh(&mut self, failure: Failure) -> Result<(), Failure> {
+        let retry = self.cluster.retry;
+        self.retry_deadline.get_or_insert_with(|| retry.start()).backoff(failure).await?;
+        let topics = [self.topic.clone()];
+        match self.cluster.refresh(Some(&topics)).await.map_err(Failure::from) {
+            // The broker may be restarting; the next attempt retries it.
+            Err(Failure::Message { exit: Exit::Unavailable, .. }) | Ok(()) => Ok(()),
+            Err(failure) => Err(failure),
+        }
+    }
+}

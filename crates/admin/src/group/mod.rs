@@ -1,0 +1,42 @@
+//! Lists, describes and resets groups of every type.
+
+mod caught_up;
+pub mod lag;
+pub mod oldest_unread;
+pub mod progress;
+pub mod queries;
+pub mod reset;
+pub mod share;
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+
+use crate::{
+    command_error::{Exit, Failure},
+    text::count,
+};
+
+pub fn to_json(groups: &[queries::ListedGroupInfo], lags: &BTreeMap<String, i64>) -> Value {
+    let group = |group: &queries::ListedGroupInfo| {
+        let lag = lags.get(&group.name);
+        json!({"group": group.name, "state": group.state, "type": group.kind, "lag": lag})
+    };
+    groups.iter().map(group).collect()
+}
+
+/// Fails if the group has members, because brokers only alter empty groups.
+pub fn require_empty(group: &queries::Group, action: &str) -> Result<(), Failure> {
+    const NAMED_MAX: usize = 5;
+    if group.members.is_empty() {
+        return Ok(());
+    }
+    let mut members: Vec<String> =
+        group.members.iter().take(NAMED_MAX).map(queries::Member::show).collect();
+    if group.members.len() > NAMED_MAX {
+        members.push(format!("{} more", group.members.len() - NAMED_MAX));
+    }
+    let count = count(group.members.len() as u64, "member");
+    let what = format!("group {} has {count}: {}", group.name, members.join(", "));
+    Err(Failure::new(Exit::Failed, what).tip(format!("stop them before you {action}")))
+}

@@ -1,0 +1,180 @@
+//! Collects a group's committed offset, lag and members for each partition.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
+
+use chrono::Utc;
+use serde_json::{Value, json};
+use tidelog_client::Cluster;
+
+use super::{
+    lag::{self, ReportedRange},
+    oldest_unread::{self, OldestUnread},
+    queries::{self, Group, Member},
+};
+use crate::{
+    command_error::{Exit, Failure},
+    offset_lookup::{OffsetRange, Offsets, Partition},
+    transaction::queries::partitions_json,
+};
+
+/// The most assigned partitions that the console describes. A client may invent any number.
+const CONSOLE_PARTITIONS_MAX: usize = 20_000;
+
+/// A group with its committed offsets and the offset ranges of its partitions.
+pub struct GroupProgress {
+    pub group: Group,
+    pub committed: Offsets,
+    /// The unfinished records of a share group.
+    pub share_lags: Offsets,
+    pub ranges: BTreeMap<Partition, ReportedRange>,
+    pub oldest_unread: OldestUnread,
+    pub now_ms: i64,
+}
+
+/// A group's state in one partition: one row of the output.
+pub struct Row<'a> {
+    pub partition: &'a Partition,
+    pub committed: Option<i64>,
+    pub share_lag: Option<i64>,
+    pub range: ReportedRange,
+    /// Only the members of a share group share a partition.
+    pub members: Vec<&'a Member>,
+    /// The age of the oldest unread record, if it was read.
+    pub oldest_age_ms: Option<i64>,
+}
+
+impl Row<'_> {
+    pub fn lag(&self) -> Option<i64> {
+        self.share_lag.or(lag::of_partition(self.committed, self.range))
+    }
+
+    /// Returns the age of the oldest unread record, or 0 if there is none.
+    pub fn lag_seconds(&self) -> Option<i64> {
+        match self.lag()? {
+            0 => Some(0),
+            // A producer's clock may be ahead of ours.
+            _ => Some(self.oldest_age_ms?.max(0) / 1000),
+        }
+    }
+
+    /// Returns whether the partition has unread records of unknown age.
+    pub fn lacks_age(&self) -> bool {
+        self.lag().is_some() && self.lag_seconds().is_none()
+    }
+
+    pub fn end(&self) -> Option<i64> {
+        self.range.known().map(|range| range.end)
+    }
+
+    /// Returns whether the partition has records but the group has no committed offset for it.
+    pub fn lacks_commit(&self) -> bool {
+        self.committed.is_none() && self.range.known().is_some_and(OffsetRange::has_records)
+    }
+
+    /// Returns whether records were deleted before the group read them.
+    pub fn has_missed_records(&self) -> bool {
+        let start = self.range.known().map(|range| range.start);
+        self.committed.is_some_and(|offset| start.is_some_and(|start| offset < start))
+    }
+}
+
+impl GroupProgress {
+    pub async fn fetch(cluster: &mut Cluster, name: &str) -> Result<GroupProgress, Failure> {
+        let Some(group) = queries::describe(cluster, name).await? else {
+            return Err(queries::unknown_group(cluster, name).await);
+        };
+        let assigned: usize = group.members.iter().map(|member| member.partitions.len()).sum();
+        if cluster.is_relayed() && assigned > CONSOLE_PARTITIONS_MAX {
+            let why = format!("group {name} has {assigned} partitions, too many for a page");
+            return Err(Failure::new(Exit::Failed, why).tip("`tidelog group describe` shows it"));
+        }
+        let (committed, share_lags) = queries::progress(cluster, name, group.kind).await?;
+        let owned = group.members.iter().flat_map(|member| member.partitions.iter().cloned());
+        let partitions: BTreeSet<Partition> = committed.keys().cloned().chain(owned).collect();
+        let offsets = committed.iter().map(|(partition, offset)| (partition, *offset));
+        let ranges = queries::offset_ranges(cluster, &partitions, offsets).await?;
+        let oldest_unread = oldest_unread::find(cluster, &first_unread(&committed, &ranges)).await;
+        let now_ms = Utc::now().timestamp_millis();
+        Ok(GroupProgress { group, committed, share_lags, ranges, oldest_unread, now_ms })
+    }
+
+    pub fn rows(&self) -> Vec<Row<'_>> {
+        let mut owners: BTreeMap<&Partition, Vec<&Member>> = BTreeMap::new();
+        for member in &self.group.members {
+            member.partitions.iter().for_each(|it| owners.entry(it).or_default().push(member));
+        }
+        let partitions: BTreeSet<&Partition> =
+            self.committed.keys().chain(owners.keys().copied()).collect();
+        let row = |partition| Row {
+            partition,
+            committed: self.committed.get(partition).copied(),
+            share_lag: self.share_lags.get(partition).copied(),
+            range: self.ranges[partition],
+            members: owners.get(partition).cloned().unwrap_or_default(),
+            oldest_age_ms: (self.oldest_unread.timestamps_ms.get(partition))
+                .map(|timestamp_ms| self.now_ms - timestamp_ms),
+        };
+        partitions.into_iter().map(row).collect()
+    }
+
+    pub fn to_json(&self) -> Value {
+        let rows = self.rows();
+        let partition = |row: &Row<'_>| {
+            json!({
+                "topic": row.partition.0,
+                "partition": row.partition.1,
+                "committed": row.committed,
+                "start": row.range.known().map(|range| range.start),
+                "end": row.end(),
+                "lag": row.lag(),
+                "lag_seconds": row.lag_seconds(),
+                "member": row.members.first().map(|member| &member.id),
+            })
+        };
+        let member = |member: &Member| {
+            json!({
+                "id": member.id,
+                "client_id": member.client_id,
+                "host": member.host,
+                "partitions": partitions_json(&Vec::from_iter(member.partitions.iter().cloned())),
+            })
+        };
+        // Report no total if any lag is unknown: monitoring must not see the sum drop because
+        // leaders are missing.
+        let lag =
+            (count_unknown(&rows) == 0).then(|| rows.iter().filter_map(Row::lag).sum::<i64>());
+        let has_ages = lag.is_some() && !rows.iter().any(Row::lacks_age);
+        json!({
+            "group": self.group.name,
+            "state": self.group.state,
+            "type": self.group.kind,
+            "lag": lag,
+            "lag_seconds": rows.iter().filter_map(Row::lag_seconds).max().filter(|_| has_ages),
+            "partitions_without_commit": rows.iter().filter(|row| row.lacks_commit()).count(),
+            "members": self.group.members.iter().map(member).collect::<Vec<_>>(),
+            "partitions": rows.iter().map(partition).collect::<Vec<_>>(),
+        })
+    }
+}
+
+/// Returns the offset of the first unread record in each partition that has one, largest lag first.
+pub fn first_unread<'a>(
+    committed: &'a Offsets,
+    ranges: &BTreeMap<Partition, ReportedRange>,
+) -> Vec<(&'a Partition, i64)> {
+    let lagging = committed.iter().filter_map(|(partition, offset)| {
+        let range = ranges[partition];
+        let lag = lag::of_partition(Some(*offset), range).filter(|lag| *lag > 0)?;
+        Some((Reverse(lag), partition, range.known()?.start.max(*offset)))
+    });
+    let lagging: BTreeSet<_> = lagging.collect();
+    lagging.into_iter().map(|(_, partition, offset)| (partition, offset)).collect()
+}
+
+/// Counts the partitions whose offset range is unknown.
+pub fn count_unknown(rows: &[Row<'_>]) -> usize {
+    rows.iter().filter(|row| row.range == ReportedRange::Unknown).count()
+}

@@ -1,0 +1,298 @@
+//! ListOffsets lookups: the offset ranges of partitions, and the offset of a `Position` in each.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use futures_util::future::join_all;
+use kafka_protocol::messages::{BrokerId, ListOffsetsRequest, ListOffsetsResponse};
+use tidelog_client::{
+    Cluster, is_retriable_code,
+    request_builders::{OffsetSpec, list_offsets, topic_name},
+};
+use tidelog_types::ErrorCode;
+
+use crate::{
+    command_error::{Exit, Failure, STORAGE_ERROR_TEXT},
+    connection_errors::{STORAGE_ERROR_TIMEOUT, no_leader},
+    offset_argument::Position,
+};
+
+/// The first ListOffsets version with an isolation level.
+const LIST_OFFSETS_VERSION: i16 = 2;
+
+/// A topic's name and a partition's number.
+pub type Partition = (String, i32);
+
+/// One offset per partition.
+pub type Offsets = BTreeMap<Partition, i64>;
+
+/// The isolation level, which determines a partition's end offset.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(i8)]
+pub enum Isolation {
+    /// Read up to the high watermark.
+    ReadUncommitted = 0,
+    /// Read up to the last stable offset, where the first open transaction begins.
+    ReadCommitted = 1,
+}
+
+/// A partition's start offset (inclusive) and end offset (exclusive).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the type describes its fields")]
+pub struct OffsetRange {
+    pub start: i64,
+    pub end: i64,
+}
+
+/// Fetches the offset range of each partition.
+///
+/// # Errors
+/// Fails if a leader is not available in time.
+pub async fn offset_ranges(
+    cluster: &mut Cluster,
+    partitions: &[Partition],
+    isolation: Isolation,
+) -> Result<BTreeMap<Partition, OffsetRange>, Failure> {
+    let starts = list_with_retries(cluster, partitions, OffsetSpec::Start, isolation).await?;
+    let ends = list_with_retries(cluster, partitions, OffsetSpec::End, isolation).await?;
+    let range = |(partition, start): (Partition, i64)| {
+        // The end offset comes from a later request and may be below the start, for example after a
+        // truncation.
+        let end = ends.get(&partition).map_or(start, |end| start.max(*end));
+        (partition, OffsetRange { start, end })
+    };
+    Ok(starts.into_iter().map(range).collect())
+}
+
+/// Returns all partitions of the given topics, with the start and end offsets that are available
+/// now. Doesn't wait for leaderless partitions.
+pub(crate) async fn available_ranges(
+    cluster: &mut Cluster,
+    topics: &[String],
+) -> (Vec<Partition>, Offsets, Offsets) {
+    let all = |topic: &String| {
+        let (topic, numbers) = (topic.clone(), cluster.partitions(topic));
+        numbers.into_iter().map(move |number| (topic.clone(), number))
+    };
+    let partitions: Vec<Partition> = topics.iter().flat_map(all).collect();
+    let isolation = Isolation::ReadUncommitted;
+    let starts = list_once(cluster, &partitions, OffsetSpec::Start, isolation).await.offsets;
+    let ends = list_once(cluster, &partitions, OffsetSpec::End, isolation).await.offsets;
+    (partitions, starts, ends)
+}
+
+/// Resolves a position to an offset in each partition.
+///
+/// # Errors
+/// As [`offset_ranges`].
+pub async fn resolve(
+    cluster: &mut Cluster,
+    ranges: &BTreeMap<Partition, OffsetRange>,
+    position: Position,
+) -> Result<Offsets, Failure> {
+    let by_time = match position {
+        Position::Time(time) => {
+            let partitions: Vec<Partition> = ranges.keys().cloned().collect();
+            let spec = OffsetSpec::Time(time.timestamp_millis().max(0));
+            list_with_retries(cluster, &partitions, spec, Isolation::ReadUncommitted).await?
+        }
+        _ => Offsets::new(),
+    };
+    let to_offset = |(partition, range): (&Partition, &OffsetRange)| {
+        (partition.clone(), range.resolve(position, by_time.get(partition).copied()))
+    };
+    Ok(ranges.iter().map(to_offset).collect())
+}
+
+impl OffsetRange {
+    pub(crate) fn has_records(self) -> bool {
+        self.start < self.end
+    }
+
+    /// Resolves a position to an offset, clamped to this range. A time later than the last record
+    /// resolves to the end.
+    fn resolve(self, position: Position, by_time: Option<i64>) -> i64 {
+        let offset = match position {
+            Position::Start => self.start,
+            Position::End => self.end,
+            Position::Offset(offset) => offset,
+            Position::BeforeEnd(count) => self.end.saturating_sub(count),
+            Position::Time(_) => by_time.filter(|offset| *offset >= 0).unwrap_or(self.end),
+        };
+        offset.clamp(self.start, self.end)
+    }
+}
+
+/// Lists one offset for every partition, retrying while leaders are unavailable.
+async fn list_with_retries(
+    cluster: &mut Cluster,
+    partitions: &[Partition],
+    spec: OffsetSpec,
+    isolation: Isolation,
+) -> Result<Offsets, Failure> {
+    let retries = cluster.retry.start();
+    loop {
+        let lookup = list_once(cluster, partitions, spec, isolation).await;
+        let Some(LookupError { failure, retry_timeout }) = lookup.error else {
+            return Ok(lookup.offsets);
+        };
+        retries.within(retry_timeout).backoff(failure).await?;
+        let mut topics: Vec<String> = partitions.iter().map(|(topic, _)| topic.clone()).collect();
+        topics.dedup();
+        cluster.refresh(Some(&topics)).await?;
+    }
+}
+
+/// The result of one round of ListOffsets requests.
+#[derive(Debug, Default)]
+pub struct OffsetLookup {
+    pub offsets: Offsets,
+    /// The error of a partition that is missing from `offsets`: a refusal, or else the last one.
+    error: Option<LookupError>,
+}
+
+#[derive(Debug)]
+struct LookupError {
+    failure: Failure,
+    /// How long this error is worth retrying.
+    retry_timeout: Duration,
+}
+
+impl OffsetLookup {
+    fn set_error(&mut self, failure: Failure, retry_timeout: Duration) {
+        if !self.error.as_ref().is_some_and(|earlier| earlier.failure.is_refusal()) {
+            let retry_timeout = if failure.is_refusal() { Duration::ZERO } else { retry_timeout };
+            self.error = Some(LookupError { failure, retry_timeout });
+        }
+    }
+
+    fn add_response(&mut self, response: &ListOffsetsResponse) {
+        for topic in &response.topics {
+            for partition in &topic.partitions {
+                let (name, index, code) =
+                    (topic.name.as_str(), partition.partition_index, partition.error_code);
+                if code == 0 {
+                    self.offsets.insert((name.to_owned(), index), partition.offset);
+                } else {
+                    let what = format!("no offsets of partition {index} of topic {name}");
+                    let (error_message, retry_timeout) = match is_retriable_code(code) {
+                        true if code == ErrorCode::KafkaStorageError.code() => {
+                            (Some(STORAGE_ERROR_TEXT), STORAGE_ERROR_TIMEOUT)
+                        }
+                        true => (None, Duration::MAX),
+                        false => (None, Duration::ZERO),
+                    };
+                    self.set_error(Failure::from_code(code, what, error_message), retry_timeout);
+                }
+            }
+        }
+    }
+}
+
+/// Lists offsets in a single attempt, from all leaders at once, and returns those that were
+/// available.
+pub(crate) async fn list_once(
+    cluster: &mut Cluster,
+    partitions: &[Partition],
+    spec: OffsetSpec,
+    isolation: Isolation,
+) -> OffsetLookup {
+    let (mut lookup, mut calls) = (OffsetLookup::default(), Vec::new());
+    for (leader, topics) in by_leader(cluster, partitions) {
+        let Some(leader) = leader else {
+            for (topic, partitions) in topics {
+                lookup.set_error(no_leader(topic, &partitions), Duration::MAX);
+            }
+            continue;
+        };
+        let topics = topics.into_iter().flat_map(|(topic, partitions)| {
+            list_offsets(topic_name(topic), partitions, spec).topics
+        });
+        let request = ListOffsetsRequest::default()
+            .with_replica_id(BrokerId(-1))
+            .with_isolation_level(isolation as i8)
+            .with_topics(topics.collect());
+        match cluster.broker(leader).await {
+            Ok(client) => calls
+                .push(async move { (leader, client.call(&request, LIST_OFFSETS_VERSION).await) }),
+            Err(unreachable) => lookup.set_error(unreachable.into(), cluster.failover_timeout()),
+        }
+    }
+    for (leader, response) in join_all(calls).await {
+        match response {
+            Ok(response) => lookup.add_response(&response),
+            Err(error) => {
+                cluster.disconnect(leader);
+                lookup.set_error(cluster.request_failure(leader, &error).into(), Duration::MAX);
+            }
+        }
+    }
+    lookup
+}
+
+/// Returns the partitions whose last stable offset is below the high watermark.
+pub async fn blocked_partitions(cluster: &mut Cluster, partitions: &[Partition]) -> Vec<Partition> {
+    // In this order, records that arrive in between don't look like an open transaction.
+    let ends = list_once(cluster, partitions, OffsetSpec::End, Isolation::ReadUncommitted).await;
+    let stable = list_once(cluster, partitions, OffsetSpec::End, Isolation::ReadCommitted).await;
+    let blocked =
+        stable.offsets.into_iter().filter(|(of, stable)| ends.offsets.get(of) > Some(stable));
+    blocked.map(|(partition, _)| partition).collect()
+}
+
+/// Groups partitions by their leader and then by topic. Those without a leader come first.
+pub(crate) fn by_leader<'a>(
+    cluster: &Cluster,
+    partitions: impl IntoIterator<Item = &'a Partition>,
+) -> BTreeMap<Option<BrokerId>, BTreeMap<&'a str, Vec<i32>>> {
+    let mut by_leader: BTreeMap<_, BTreeMap<&str, Vec<i32>>> = BTreeMap::new();
+    for (topic, partition) in partitions {
+        let leader = cluster.leader(topic, *partition);
+        by_leader.entry(leader).or_default().entry(topic).or_default().push(*partition);
+    }
+    by_leader
+}
+
+/// Returns the requested partitions of a topic, or all of them if none were requested.
+pub fn select_partitions(
+    cluster: &Cluster,
+    topic: &str,
+    requested: &[i32],
+) -> Result<Vec<Partition>, Failure> {
+    let existing = cluster.partitions(topic);
+    if let Some(missing) = requested.iter().find(|partition| !existing.contains(partition)) {
+        let last = existing.last().copied().unwrap_or(0);
+        let what = format!("topic {topic} has no partition {missing}, only 0 to {last}");
+        return Err(Failure::new(Exit::NotFound, what));
+    }
+    let wanted = existing
+        .into_iter()
+        .filter(|existing| requested.is_empty() || requested.contains(existing));
+    Ok(wanted.map(|partition| (topic.to_owned(), partition)).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use chrono::Utc;
+
+    use super::*;
+
+    #[test]
+    fn a_position_is_clamped_to_the_offset_range() {
+        let range = OffsetRange { start: 10, end: 20 };
+        let time = Position::Time(Utc::now().fixed_offset());
+        for (position, by_time, expected) in [
+            (Position::Start, None, 10),
+            (Position::End, None, 20),
+            (Position::Offset(15), None, 15),
+            (Position::Offset(3), None, 10),
+            (Position::Offset(30), None, 20),
+            (Position::BeforeEnd(3), None, 17),
+            (Position::BeforeEnd(30), None, 10),
+            (time, Some(12), 12),
+            (time, Some(-1), 20),
+            (time, None, 20),
+        ] {
+            assert_eq!(range.resolve(position, by_time), expected, "{position:?}");
+        }
+    }
+}

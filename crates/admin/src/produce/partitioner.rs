@@ -1,0 +1,232 @@
+//! Assigns records to partitions and groups them into batches, without any I/O.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+use tidelog_client::partition_of_key;
+use tidelog_protocol::batch_builder::BatchBuilder;
+use tidelog_types::{Compression, transaction_messages::ProducerIdAndEpoch};
+
+use super::NewRecord;
+
+/// The batch size limit before compression. It fits a broker's default limit, with space for the
+/// header. A larger record gets its own batch.
+const BATCH_BYTES: usize = 1_000_000;
+/// The bytes of keyless records sent to one partition before switching to the next.
+const STICKY_BYTES: usize = 1 << 20;
+
+/// Records for one partition that are written together or not at all.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Batch {
+    pub records: Vec<NewRecord>,
+    /// Whether an attempt got no response, so the batch may or may not be in the log.
+    pub is_in_doubt: bool,
+}
+
+/// Batches that are still to be written, by partition.
+pub type Queues = BTreeMap<i32, VecDeque<Batch>>;
+
+/// Assigns records to partitions: fixed, by key hash, or sticky for records without a key.
+#[derive(Debug, Clone)]
+pub struct Partitioner {
+    /// All partitions of the topic. Keys are hashed modulo their count.
+    pub partitions: Vec<i32>,
+    /// The partition for all records, if `--partition` was given.
+    pub fixed: Option<i32>,
+    /// The partitions that take keyless records in rotation. Such a record can go anywhere, so it
+    /// never waits for a missing leader.
+    reachable: Vec<i32>,
+    sticky_index: usize,
+    sticky_bytes: usize,
+    last_assign_ms: i64,
+}
+
+impl Partitioner {
+    pub fn new(
+        partitions: Vec<i32>,
+        reachable: Vec<i32>,
+        fixed: Option<i32>,
+        sticky_index: usize,
+    ) -> Partitioner {
+        let sticky_index = sticky_index % reachable.len().max(1);
+        Partitioner {
+            partitions,
+            reachable,
+            fixed,
+            sticky_index,
+            sticky_bytes: 0,
+            last_assign_ms: i64::MIN,
+        }
+    }
+
+    /// Returns whether some partitions are unreachable and so get no keyless records.
+    pub fn has_unreachable(&self) -> bool {
+        self.reachable.len() < self.partitions.len()
+    }
+
+    /// Replaces the partitions that take keyless records; `reachable` must be sorted. Keeps the
+    /// current sticky partition if it is among them.
+    pub fn set_reachable(&mut self, reachable: Vec<i32>) {
+        let current = self.reachable[self.sticky_index];
+        self.sticky_index =
+            reachable.partition_point(|partition| *partition < current) % reachable.len();
+        self.reachable = reachable;
+    }
+
+    /// Groups records into batches by partition. Keyless records all go to one partition, which
+    /// changes only after the clock has advanced, so that reading by timestamp preserves their
+    /// order.
+    pub fn assign(&mut self, records: Vec<NewRecord>, now_ms: i64) -> Queues {
+        if self.sticky_bytes >= STICKY_BYTES && now_ms > self.last_assign_ms {
+            (self.sticky_index, self.sticky_bytes) =
+                ((self.sticky_index + 1) % self.reachable.len(), 0);
+        }
+        self.last_assign_ms = now_ms;
+        let mut queues = Queues::new();
+        let mut filled: BTreeMap<i32, usize> = BTreeMap::new();
+        for mut record in records {
+            record.timestamp_ms.get_or_insert(now_ms);
+            let bytes = bytes_max(&record);
+            let partition = match (self.fixed, &record.key) {
+                (Some(fixed), _) => fixed,
+                (None, Some(key)) => self.partitions[partition_of_key(key, self.partitions.len())],
+                (None, None) => {
+                    self.sticky_bytes += bytes;
+                    self.reachable[self.sticky_index]
+                }
+            };
+            let (queue, filled) = (queues.entry(partition).or_default(), filled.entry(partition));
+            let filled = filled.or_default();
+            match queue.back_mut() {
+                Some(batch) if *filled + bytes <= BATCH_BYTES => batch.records.push(record),
+                _ => {
+                    *filled = 0;
+                    queue.push_back(Batch { records: vec![record], is_in_doubt: false });
+                }
+            }
+            *filled += bytes;
+        }
+        queues
+    }
+}
+
+impl Batch {
+    pub fn encode(
+        &self,
+        compression: Compression,
+        ProducerIdAndEpoch { id, epoch }: ProducerIdAndEpoch,
+        sequence: i32,
+    ) -> Bytes {
+        let time = |record: &NewRecord| record.timestamp_ms.unwrap_or_default();
+        let batch = BatchBuilder::new(self.records.first().map_or(0, time)).compressed(compression);
+        let mut batch = batch.producer(id, epoch, sequence);
+        for record in &self.records {
+            let headers: Vec<(&str, Option<&[u8]>)> = record
+                .headers
+                .iter()
+                .map(|(name, value)| (name.as_str(), value.as_deref()))
+                .collect();
+            let (key, value) = (record.key.as_deref(), record.value.as_deref());
+            batch.push_with_headers(time(record), key, value, &headers);
+        }
+        batch.build()
+    }
+
+    /// Splits the batch in half, after a broker rejected it as too large. Returns `None` for a
+    /// single record.
+    pub fn split(mut self) -> Option<[Batch; 2]> {
+        let half = self.records.len() / 2;
+        if half == 0 {
+            return None;
+        }
+        let second = Batch { records: self.records.split_off(half), is_in_doubt: false };
+        Some([self, second])
+    }
+
+    pub fn lines(&self) -> impl Iterator<Item = u64> {
+        self.records.iter().map(|record| record.line)
+    }
+}
+
+/// Returns an upper bound on the bytes that a record adds to its batch.
+fn bytes_max(record: &NewRecord) -> usize {
+    // Overhead per header: the encoded lengths of its name and value.
+    const HEADER_BYTES_MAX: usize = 10;
+    let headers = record.headers.iter();
+    let headers = headers
+        .map(|(name, value)| HEADER_BYTES_MAX + name.len() + value.as_ref().map_or(0, Vec::len));
+    let (key, value) = (record.key.as_deref(), record.value.as_deref());
+    BatchBuilder::record_bytes_max(key, value) + headers.sum::<usize>()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn record(line: u64, key: Option<&str>, bytes: usize) -> NewRecord {
+        let key = key.map(|key| key.as_bytes().to_vec());
+        NewRecord { line, key, value: Some(vec![b'x'; bytes]), ..NewRecord::default() }
+    }
+
+    fn lines(queues: &Queues) -> Vec<(i32, Vec<Vec<u64>>)> {
+        let of = |queue: &VecDeque<Batch>| queue.iter().map(|b| b.lines().collect()).collect();
+        queues.iter().map(|(partition, queue)| (*partition, of(queue))).collect()
+    }
+
+    #[test]
+    fn keys_are_partitioned_like_other_clients_unless_the_partition_is_fixed() {
+        let records = vec![record(1, Some("21"), 1), record(2, Some("foobar"), 1)];
+        let mut partitioner = Partitioner::new(vec![0, 1, 2, 3], vec![0], None, 0);
+        let assigned = lines(&partitioner.assign(records.clone(), 0));
+        let of = |key: &str| partition_of_key(key.as_bytes(), 4) as i32;
+        let mut expected = vec![(of("21"), vec![vec![1]]), (of("foobar"), vec![vec![2]])];
+        expected.sort();
+        assert_eq!(assigned, expected);
+        partitioner.fixed = Some(3);
+        assert_eq!(lines(&partitioner.assign(records, 0)), [(3, vec![vec![1, 2]])]);
+    }
+
+    #[test]
+    fn keyless_records_switch_partition_only_after_enough_bytes_and_a_clock_tick() {
+        let mut partitioner = Partitioner::new(vec![0, 1, 2], vec![0, 2], None, 0);
+        let mut at = |now_ms, bytes| {
+            let queues =
+                partitioner.assign(vec![record(1, None, bytes), record(2, None, 1)], now_ms);
+            queues.into_keys().collect::<Vec<_>>()
+        };
+        assert_eq!(at(5, STICKY_BYTES), [0]);
+        assert_eq!(at(5, 1), [0], "the same millisecond");
+        assert_eq!(at(6, 1), [2], "1 cannot be reached");
+        assert_eq!(at(7, STICKY_BYTES), [2]);
+        assert_eq!(at(8, 1), [0]);
+    }
+
+    #[test]
+    fn the_sticky_partition_is_kept_if_it_is_reachable() {
+        for (reachable, expected) in [(vec![0, 1, 2], 1), (vec![0, 2], 2), (vec![0], 0)] {
+            let mut partitioner = Partitioner::new(vec![0, 1, 2], vec![0, 1], None, 1);
+            partitioner.set_reachable(reachable);
+            let assigned = partitioner.assign(vec![record(1, None, 1)], 0);
+            assert_eq!(assigned.into_keys().collect::<Vec<_>>(), [expected]);
+        }
+    }
+
+    #[test]
+    fn a_batch_exceeds_the_size_limit_only_for_a_single_large_record() {
+        let half = BATCH_BYTES / 2 - 100;
+        let sizes = [half, half, 1000, 2 * BATCH_BYTES, 1];
+        let records = (1..).zip(sizes).map(|(line, bytes)| record(line, None, bytes)).collect();
+        let assigned = lines(&Partitioner::new(vec![0], vec![0], None, 0).assign(records, 0));
+        assert_eq!(assigned, [(0, vec![vec![1, 2], vec![3], vec![4], vec![5]])]);
+    }
+
+    #[test]
+    fn split_keeps_the_order_and_fails_for_a_single_record() {
+        let records = (1..=3).map(|line| record(line, None, 1)).collect();
+        let halves = Batch { records, is_in_doubt: false }.split().expect("three records");
+        let lines = halves.clone().map(|half| half.lines().collect::<Vec<_>>());
+        assert_eq!(lines, [vec![1], vec![2, 3]]);
+        let [single, _] = halves;
+        assert_eq!(single.split(), None);
+    }
+}

@@ -1,0 +1,281 @@
+//! The commands' queries and changes for the web console: no arguments, prompts or printing.
+//!
+//! A method that names a command returns what that command prints with `-o json`.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+use kafka_protocol::messages::DescribeClusterRequest;
+use serde_json::{Value, json};
+use tidelog_client::{ClientConfig, Cluster, Relay, RetryPolicy, request_builders::NewTopic};
+use tidelog_protocol::{
+    activity_tagged_field as activity,
+    activity_tagged_field::{ActivityQuery, ActivityReport},
+};
+use tokio::time::timeout;
+
+use crate::{
+    acl,
+    config::requests::describe_topics,
+    connection_errors::RETRY_BACKOFF,
+    group::{self, queries::list as list_groups},
+    log_dirs,
+    offset_lookup::{self, select_partitions},
+    produce, quorum, reassignment, status, topic,
+    transaction::{self, queries::Filter},
+    user,
+};
+pub use crate::{
+    command_error::{Exit, Failure},
+    config::{requests::Mode, settings::Change},
+    consume::{
+        partition_buffer::PartitionBuffer,
+        topic_reader::{FailedPartition, ReadLimits, Reader},
+    },
+    offset_argument::{Position, local_time, parse as parse_position},
+    offset_lookup::{Isolation, OffsetRange},
+    produce::NewRecord,
+    text::{bytes as format_bytes, count, format_json, is_control, parse_pair, printable},
+};
+
+/// The timeout for a response.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a page waits for an election, or for a node that it can do without.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// One user's access to a cluster, for the time of one page.
+pub struct Session {
+    cluster: Cluster,
+}
+
+/// The activity reports of a cluster's nodes.
+#[derive(Debug, Default)]
+pub struct ClusterActivity {
+    /// The reports by node id. Only one of them has the events.
+    pub reports: BTreeMap<i32, ActivityReport>,
+    /// The unfenced nodes that have sent none.
+    pub missing: Vec<i32>,
+}
+
+impl Session {
+    /// Starts a session at the node that advertises `server`.
+    pub async fn open(server: String, relay: Arc<dyn Relay>) -> Result<Session, Failure> {
+        let config = ClientConfig {
+            client_id: "tidelog-console".to_owned(),
+            request_timeout: REQUEST_TIMEOUT,
+            relay: Some(relay),
+            ..ClientConfig::default()
+        };
+        let retry =
+            RetryPolicy { timeout: RETRY_TIMEOUT, backoff: RETRY_BACKOFF, is_interruptible: false };
+        Ok(Session { cluster: Cluster::connect(vec![server], config, retry).await? })
+    }
+
+    /// `tidelog status`, without the lags of groups.
+    pub async fn status(self) -> Result<Value, Failure> {
+        Box::pin(status::check_for_console(self.cluster)).await
+    }
+
+    /// Queries the activity of all nodes concurrently.
+    pub async fn activity(&mut self, query: &ActivityQuery) -> Result<ClusterActivity, Failure> {
+        self.cluster.refresh(Some(&[])).await?;
+        let mut calls = Vec::new();
+        for id in Vec::from_iter(self.cluster.metadata.brokers.iter().map(|it| it.node_id)) {
+            let events = query.events && id == self.cluster.metadata.controller_id;
+            let fields = activity::to_tagged_fields(&ActivityQuery { events, ..query.clone() });
+            let request = DescribeClusterRequest::default().with_unknown_tagged_fields(fields);
+            let client = self.cluster.broker(id).await?;
+            calls.push(
+                async move { (id.0, timeout(RETRY_TIMEOUT, client.call(&request, 0)).await) },
+            );
+        }
+        let mut found = ClusterActivity::default();
+        for (id, response) in join_all(calls).await {
+            let fields = response.ok().and_then(Result::ok).map(|it| it.unknown_tagged_fields);
+            match fields.as_ref().and_then(activity::from_tagged_fields) {
+                Some(report) => drop(found.reports.insert(id, report)),
+                None => found.missing.push(id),
+            }
+        }
+        Ok(found)
+    }
+
+    /// `tidelog topic list --internal`, with each topic's `bytes` and the `state` of its replicas.
+    pub async fn topics(&mut self) -> Result<Vec<Value>, Failure> {
+        self.cluster.refresh(None).await?;
+        let log_dirs = log_dirs::describe(&mut self.cluster, None).await;
+        let listed = topic::listed(&self.cluster, true).into_iter().map(|topic| {
+            let sizes = topic.partitions.iter().map(|it| log_dirs.leader_bytes(topic.name, it));
+            let mut row = topic.to_json();
+            row["bytes"] = sizes.sum::<Option<u64>>().into();
+            let partitions = || topic.partitions.iter();
+            row["state"] = if partitions().any(|it| it.leader_id.0 < 0) {
+                "offline".into()
+            } else if partitions().any(|it| it.isr_nodes.len() < it.replica_nodes.len()) {
+                "not in sync".into()
+            } else {
+                "in sync".into()
+            };
+            row
+        });
+        Ok(listed.collect())
+    }
+
+    /// `tidelog topic describe`.
+    pub async fn topic(&mut self, name: &str) -> Result<Value, Failure> {
+        topic::describe::one(&mut self.cluster, name).await
+    }
+
+    /// Returns every setting of a topic, with its value and its origin.
+    pub async fn topic_settings(&mut self, name: &str) -> Result<Value, Failure> {
+        let described = describe_topics(&self.cluster, &[name.to_owned()]).await?;
+        let settings = described.into_values().flatten().map(|(key, setting)| {
+            let (value, origin) = (setting.current.value, setting.current.origin.name());
+            json!({ "key": key, "value": value, "origin": origin })
+        });
+        Ok(settings.collect())
+    }
+
+    /// Creates a topic, and waits until it has leaders.
+    pub async fn create_topic(&mut self, new: &NewTopic<'_>) -> Result<(), Failure> {
+        topic::create_delete::create_one(&mut self.cluster, new, false).await.map(drop)
+    }
+
+    /// Changes a topic's settings and partition count. Returns the `changes` and `warnings`.
+    pub async fn alter_topic(
+        &mut self,
+        name: &str,
+        changes: &[Change],
+        partitions: Option<i32>,
+        mode: Mode,
+    ) -> Result<Value, Failure> {
+        topic::alter::one(&mut self.cluster, name, changes, partitions, mode).await
+    }
+
+    /// Returns the `records` that deleting a topic would lose, in words, and a `warning`.
+    pub async fn preview_deletion(&mut self, name: &str) -> Result<Value, Failure> {
+        let names = [name.to_owned()];
+        self.cluster.find_topics(&names).await?;
+        let records = topic::create_delete::describe_records(&mut self.cluster, &names).await;
+        Ok(
+            json!({ "topic": name, "records": records, "warning": topic::create_delete::deletion_warning(name) }),
+        )
+    }
+
+    /// Deletes a topic.
+    pub async fn delete_topic(&mut self, name: &str) -> Result<(), Failure> {
+        topic::create_delete::delete_one(&mut self.cluster, name).await
+    }
+
+    /// `tidelog produce`, for one record.
+    pub async fn produce(
+        self,
+        topic: &str,
+        partition: Option<i32>,
+        record: NewRecord,
+    ) -> Result<Value, Failure> {
+        produce::one(self.cluster, topic, partition, record).await
+    }
+
+    /// Returns the offset range of one partition or of all, and the offset of `position` in each.
+    pub async fn locate(
+        &mut self,
+        topic: &str,
+        partition: Option<i32>,
+        position: Position,
+        isolation: Isolation,
+    ) -> Result<BTreeMap<i32, (OffsetRange, i64)>, Failure> {
+        let cluster = &mut self.cluster;
+        cluster.find_topics(&[topic.to_owned()]).await?;
+        let partitions = select_partitions(cluster, topic, partition.as_slice())?;
+        let ranges = offset_lookup::offset_ranges(cluster, &partitions, isolation).await?;
+        let offsets = offset_lookup::resolve(cluster, &ranges, position).await?;
+        Ok(offsets.iter().map(|(key, offset)| (key.1, (ranges[key], *offset))).collect())
+    }
+
+    /// Names the located partitions in which an open transaction hides the newest records, if any.
+    pub async fn blocked(
+        &mut self,
+        topic: &str,
+        partitions: impl Iterator<Item = i32>,
+    ) -> Option<String> {
+        let partitions = Vec::from_iter(partitions.map(|index| (topic.to_owned(), index)));
+        let blocked = offset_lookup::blocked_partitions(&mut self.cluster, &partitions).await;
+        blocked.first().map(|_| transaction::show_partitions(&blocked))
+    }
+
+    /// Starts to read partitions that [`Session::locate`] has found.
+    pub fn into_reader(
+        self,
+        topic: &str,
+        isolation: Isolation,
+        partitions: Vec<PartitionBuffer>,
+        limits: ReadLimits,
+    ) -> Reader {
+        Reader::new(self.cluster, topic.to_owned(), isolation, partitions, limits)
+    }
+
+    /// `tidelog group list` without lags, and the reasons why groups may be missing.
+    pub async fn groups(&mut self) -> Result<(Value, Vec<String>), Failure> {
+        let listing = list_groups(&mut self.cluster).await?;
+        Ok((group::to_json(&listing.groups, &BTreeMap::new()), listing.gaps))
+    }
+
+    /// `tidelog group describe`.
+    pub async fn group(&mut self, name: &str) -> Result<Value, Failure> {
+        Ok(group::progress::GroupProgress::fetch(&mut self.cluster, name).await?.to_json())
+    }
+
+    /// The partitions of `tidelog group reset --dry-run`.
+    pub async fn preview_reset(
+        &mut self,
+        group: &str,
+        topic: &str,
+        partition: Option<i32>,
+        to: Position,
+    ) -> Result<Value, Failure> {
+        let group = group::reset::EmptyGroup::find(&mut self.cluster, group, false).await?;
+        let topics = [topic.to_owned()];
+        let changes = group.plan(&mut self.cluster, &topics, partition.as_slice(), to).await?;
+        Ok(changes.iter().map(group::reset::OffsetChange::to_json).collect())
+    }
+
+    /// Sets an empty group's offsets in the partitions of a topic.
+    pub async fn reset(
+        &mut self,
+        group: &str,
+        topic: &str,
+        offsets: BTreeMap<i32, i64>,
+    ) -> Result<(), Failure> {
+        let group = group::reset::EmptyGroup::find(&mut self.cluster, group, false).await?;
+        let offsets =
+            offsets.into_iter().map(|(index, offset)| ((topic.to_owned(), index), offset));
+        group.commit(&mut self.cluster, &offsets.collect()).await
+    }
+
+    /// `tidelog raft status`.
+    pub async fn quorum(&mut self) -> Result<Value, Failure> {
+        Ok(quorum::describe_quorum(&self.cluster).await?.to_json())
+    }
+
+    /// `tidelog cluster moves`.
+    pub async fn moves(&mut self) -> Result<Value, Failure> {
+        reassignment::describe(&mut self.cluster).await
+    }
+
+    /// `tidelog transaction list`, and the reasons why transactions may be missing.
+    pub async fn transactions(&mut self) -> Result<(Value, Vec<String>), Failure> {
+        let listing = transaction::queries::list(&mut self.cluster, Filter::Open).await?;
+        Ok((transaction::to_json(&listing.transactions), listing.gaps))
+    }
+
+    /// `tidelog user list`.
+    pub async fn users(&mut self) -> Result<Value, Failure> {
+        Ok(user::to_json(&user::listed(&self.cluster).await?))
+    }
+
+    /// `tidelog acl list`, or null if the cluster has no authorizer.
+    pub async fn acls(&mut self) -> Result<Value, Failure> {
+        acl::all(&self.cluster).await
+    }
+}

@@ -1,0 +1,168 @@
+//! Finds the transactions that have kept `read_committed` consumers waiting.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tidelog_client::Cluster;
+
+use super::diagnosis::Finding;
+use crate::{
+    command_error::Failure,
+    offset_lookup::{Partition, blocked_partitions},
+    text::printable,
+    transaction::{
+        abort_command,
+        open_in_partitions::{self, OpenTransaction},
+        queries::{STATE_TOPIC, Transaction, partitions_json},
+        show_age, show_partitions,
+    },
+};
+
+/// The age from which a transaction is reported. Every transaction blocks readers while it is open.
+const AGE_MIN: Duration = Duration::from_secs(5);
+
+/// A transaction behind which the last stable offset of some partitions waits.
+#[derive(Debug)]
+pub enum BlockingTransaction {
+    /// Its coordinator knows it. It has only the partitions in which it has records.
+    Known(Transaction),
+    Hanging(OpenTransaction),
+}
+
+/// Returns the blocking transactions, hanging ones first and then from oldest to newest. Needs the
+/// metadata of all topics. Unless a partition is blocked, it sends two requests to each broker.
+pub(super) async fn find(cluster: &mut Cluster) -> Result<Vec<BlockingTransaction>, Failure> {
+    if cluster.topic(STATE_TOPIC).is_none() {
+        return Ok(Vec::new());
+    }
+    let mut partitions: Vec<Partition> = Vec::new();
+    for topic in &cluster.metadata.topics {
+        let name = topic.name.as_ref().map_or(String::new(), |name| name.to_string());
+        partitions.extend(topic.partitions.iter().map(|of| (name.clone(), of.partition_index)));
+    }
+    let blocked = blocked_partitions(cluster, &partitions).await;
+    let open = open_in_partitions::find(cluster, &blocked).await?;
+    let known = open.known.into_iter().filter(|known| known.age >= Some(AGE_MIN));
+    let hanging = open.hanging.into_iter().map(BlockingTransaction::Hanging);
+    Ok(hanging.chain(known.map(BlockingTransaction::Known)).collect())
+}
+
+impl BlockingTransaction {
+    /// Returns whether the transaction should have ended by now. Within its timeout, an application
+    /// may keep it open on purpose.
+    fn is_problem(&self) -> bool {
+        match self {
+            BlockingTransaction::Known(known) => known.age > Some(known.timeout),
+            BlockingTransaction::Hanging(_) => true,
+        }
+    }
+
+    pub fn to_finding(&self) -> Finding {
+        let what = match self {
+            BlockingTransaction::Known(known) => format!(
+                "transaction {}, open for {} (timeout {}), blocks read_committed consumers of {}",
+                printable(&known.id),
+                show_age(known.age.unwrap_or_default()),
+                humantime::format_duration(known.timeout),
+                show_partitions(&known.partitions),
+            ),
+            BlockingTransaction::Hanging(open) => format!(
+                "a transaction of producer {} that no coordinator knows blocks read_committed \
+                 consumers of {} from offset {}",
+                open.producer_id,
+                show_partitions(std::slice::from_ref(&open.partition)),
+                open.first_offset,
+            ),
+        };
+        let command = self.abort_command();
+        let remedy = match command {
+            Some(_) => "if its producer is gone, abort it",
+            None => "it ends once the leaders of its partitions have written its markers",
+        };
+        let finding = Finding::problem("transaction_blocks", what, remedy).with_command(command);
+        finding.warning_if(!self.is_problem())
+    }
+
+    pub fn to_json(&self) -> Value {
+        let mut value = match self {
+            BlockingTransaction::Known(known) => known.to_json(),
+            BlockingTransaction::Hanging(open) => json!({
+                "id": null,
+                "producer_id": open.producer_id,
+                "producer_epoch": open.producer_epoch,
+                "partitions": partitions_json(std::slice::from_ref(&open.partition)),
+            }),
+        };
+        value["command"] = self.abort_command().into();
+        value
+    }
+
+    /// Returns the command that aborts the transaction, or `None` if its outcome is decided.
+    fn abort_command(&self) -> Option<String> {
+        match self {
+            BlockingTransaction::Known(known) => {
+                known.is_ongoing().then(|| abort_command(&known.id))
+            }
+            BlockingTransaction::Hanging(OpenTransaction { partition: (topic, index), .. }) => {
+                Some(format!("tidelog transaction abort --topic={topic} --partition={index}"))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_blocking_transaction_is_named_with_the_command_that_ends_it() {
+        let known = |id: &str, state: &str, age_ms| {
+            BlockingTransaction::Known(Transaction {
+                id: id.to_owned(),
+                state: state.to_owned(),
+                producer_id: 7,
+                producer_epoch: 0,
+                timeout: Duration::from_secs(60),
+                start_ms: Some(0),
+                age: Some(Duration::from_millis(age_ms)),
+                partitions: vec![("t".to_owned(), 0), ("t".to_owned(), 2)],
+            })
+        };
+        let hanging = BlockingTransaction::Hanging(OpenTransaction {
+            partition: ("t".to_owned(), 1),
+            first_offset: 40,
+            producer_id: 7,
+            producer_epoch: 0,
+            coordinator_epoch: -1,
+        });
+        for (transaction, is_problem, text, command) in [
+            (
+                known("-a b", "Ongoing", 9_500),
+                false,
+                "transaction -a b, open for 9s (timeout 1m), blocks read_committed consumers of \
+                 t-0, t-2",
+                Some("tidelog transaction abort -- '-a b'"),
+            ),
+            (
+                known("a", "PrepareCommit", 61_000),
+                true,
+                "transaction a, open for 1m 1s (timeout 1m), blocks read_committed consumers of \
+                 t-0, t-2",
+                None,
+            ),
+            (
+                hanging,
+                true,
+                "a transaction of producer 7 that no coordinator knows blocks read_committed \
+                 consumers of t-1 from offset 40",
+                Some("tidelog transaction abort --topic=t --partition=1"),
+            ),
+        ] {
+            let finding = transaction.to_finding();
+            assert_eq!(
+                (transaction.is_problem(), finding.text.as_str(), finding.command.as_deref()),
+                (is_problem, text, command)
+            );
+        }
+    }
+}

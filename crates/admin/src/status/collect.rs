@@ -1,0 +1,242 @@
+//! Makes the requests of `tidelog status`. Once there is metadata, a failed check is a finding.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use kafka_protocol::messages::BrokerId;
+use tidelog_client::{Cluster, PageError};
+use tidelog_protocol::{
+    lost_records_tagged_field::LossReport, node_report_tagged_field::NodeProblemKind,
+};
+
+use super::{
+    Status,
+    admin_port::{self, AdminPages},
+    blocking_transactions,
+    diagnosis::{StatusFacts, Storage, StuckGroup, diagnose, nodes::is_almost_full},
+};
+use crate::{
+    cluster_facts::{
+        ClusterFacts, Contact, NodeState, QuorumFacts, broker_list,
+        topic_configs::describe_topic_configs,
+    },
+    command_error::{Exit, Failure},
+    group::queries::{self, ListedGroupInfo, Listing},
+    log_dirs::{self, BrokerLogDirs},
+    metadata_level::Level,
+    reassignment::{configs, throttle_settings},
+};
+
+/// The maximum number of stalled groups that are described.
+const STUCK_GROUPS_MAX: usize = 100;
+
+/// The checks of one run, and what they have found so far.
+struct Checks {
+    cluster: Cluster,
+    facts: StatusFacts,
+    unchecked: Vec<String>,
+}
+
+/// Runs the checks that follow those of the nodes. `admin` is an admin port that the user named.
+pub async fn check(
+    (cluster, found): (Cluster, ClusterFacts),
+    stalled_after: Duration,
+    admin: Option<String>,
+) -> Status {
+    let (unchecked, bootstrap_node) =
+        (unchecked(&cluster, &found), cluster.metadata.controller_id.0);
+    let facts = StatusFacts { cluster: found, stalled_after, ..StatusFacts::default() };
+    let mut checks = Checks { cluster, facts, unchecked };
+    let responding =
+        checks.facts.cluster.nodes.iter().filter(|it| it.1.contact == Contact::Responds);
+    let responding = responding.map(|(id, _)| BrokerId(*id)).collect();
+    let level = Level::of(&mut checks.cluster, responding).await;
+    checks.storage().await;
+    checks.topic_configs().await;
+    checks.throttle().await;
+    checks.removals().await;
+    let admin = checks.admin_pages(admin, bootstrap_node).await;
+    // The later checks replace the cached metadata of all topics, which this one needs.
+    let transactions = blocking_transactions::find(&mut checks.cluster).await;
+    checks.facts.blocking_transactions = checks.or_default("open transactions", transactions);
+    checks.stuck_groups().await;
+    let groups = checks.groups().await;
+    let groups = checks.or_default("groups", groups);
+    let Checks { facts, unchecked, .. } = checks;
+    Status { findings: diagnose(&facts), facts, level, bootstrap_node, admin, groups, unchecked }
+}
+
+/// Describes the checks that this connection can't make.
+fn unchecked(cluster: &Cluster, facts: &ClusterFacts) -> Vec<String> {
+    let mut unchecked = Vec::new();
+    if cluster.is_operator() && facts.nodes.len() > 1 {
+        let what = "the other nodes and their groups: the operator socket reaches only its own";
+        unchecked.push(what.to_owned());
+    }
+    let silent = facts.nodes.iter().filter(|it| it.1.contact == Contact::Responds);
+    let silent = Vec::from_iter(silent.filter(|it| it.1.report.is_none()).map(|(id, _)| *id));
+    if !facts.may_describe_cluster {
+        let what = "the nodes' own health, and topics and groups that this user may not describe: \
+                    it lacks Describe on the cluster";
+        unchecked.push(what.to_owned());
+    } else if !silent.is_empty() {
+        unchecked.push(format!(
+            "the clock, readiness and stalls of {}: Apache Kafka and older releases don't report \
+             them",
+            broker_list(silent)
+        ));
+    }
+    unchecked
+}
+
+impl Checks {
+    /// Returns the result of a check, or records why there is none.
+    fn or_default<T: Default>(&mut self, what: &str, result: Result<T, Failure>) -> T {
+        let cluster = &self.facts.cluster;
+        // A node that is not up is the likely cause, and has a finding of its own.
+        let is_explained = cluster.nodes.keys().any(|id| cluster.state_of(*id) != NodeState::Up);
+        let has_older_release = self.cluster.is_relayed()
+            && cluster.nodes.values().any(|node| node.contact == Contact::NotTried);
+        if let Err(Failure::Message { exit, message, .. }) = &result {
+            match *exit == Exit::Refused || is_explained || has_older_release {
+                true => self.unchecked.push(format!("{what}: {message}")),
+                false => {
+                    self.facts.failed_checks.push(format!("cannot check the {what}: {message}"))
+                }
+            }
+        }
+        result.unwrap_or_default()
+    }
+
+    /// Queries every disk, and the sizes of the replicas if one of them needs room.
+    async fn storage(&mut self) {
+        if !self.facts.cluster.may_describe_cluster {
+            return;
+        }
+        let mut log_dirs = log_dirs::describe(&mut self.cluster, Some(&[])).await;
+        let mut problems = self.facts.cluster.nodes.values().flat_map(|node| node.problems());
+        if problems.any(|problem| problem.kind == NodeProblemKind::DiskFull)
+            || log_dirs.brokers.values().filter_map(|it| it.disk.as_ref()).any(is_almost_full)
+        {
+            log_dirs = log_dirs::describe(&mut self.cluster, None).await;
+        }
+        let topics = self.facts.cluster.partitions.iter().filter(|it| !it.is_internal);
+        let topics: BTreeSet<&str> = topics.map(|partition| partition.topic.as_str()).collect();
+        let brokers = log_dirs.brokers.into_iter();
+        self.facts.storage = brokers.map(|(id, dirs)| (id, storage_of(dirs, &topics))).collect();
+    }
+
+    async fn topic_configs(&mut self) {
+        let StatusFacts { cluster, storage, .. } = &self.facts;
+        let degraded = cluster.partitions.iter().filter(|partition| {
+            let in_sync = partition.isr.iter().filter(|id| cluster.is_serving(**id));
+            in_sync.count() < partition.replication_factor()
+        });
+        let sized = storage.values().flat_map(|storage| storage.topics.keys());
+        let topics = degraded.map(|partition| &partition.topic).chain(sized).map(String::as_str);
+        let configs = describe_topic_configs(&self.cluster, cluster, topics.collect()).await;
+        self.facts.configs = self.or_default("settings of topics", configs);
+    }
+
+    async fn throttle(&mut self) {
+        let reports = self.facts.cluster.nodes.values().filter_map(|node| node.report.as_ref());
+        if reports.filter_map(|it| it.reassignment_idle).any(|it| it >= self.facts.stalled_after) {
+            let is_throttled = throttle_settings::is_set(&mut self.cluster).await;
+            self.facts.is_throttled = self.or_default("throttle", is_throttled);
+        }
+    }
+
+    async fn removals(&mut self) {
+        let cluster = &self.facts.cluster;
+        if cluster.is_tidelog() && matches!(cluster.quorum, QuorumFacts::Led { .. }) {
+            let leaving =
+                configs::leaving_nodes(&self.cluster, cluster.nodes.keys().copied()).await;
+            self.facts.leaving = self.or_default("removals of nodes", leaving);
+        }
+    }
+
+    /// Reads the admin port that the user named, or that of a local node that sends no report.
+    async fn admin_pages(&mut self, named: Option<String>, local_node: i32) -> Option<AdminPages> {
+        let nodes = &self.facts.cluster.nodes;
+        let is_named = named.is_some();
+        let address = match named {
+            Some(address) => address,
+            None => admin_port::find(&self.cluster, local_node).await?,
+        };
+        if !is_named && nodes.get(&local_node).is_some_and(|node| node.report.is_some()) {
+            let disk = self.facts.storage.get(&local_node).and_then(|storage| storage.disk);
+            return Some(AdminPages::of_disk(address, disk));
+        }
+        match admin_port::query(address, self.cluster.config.security.clone()).await {
+            Ok(pages) => {
+                self.facts.admin_problems = pages.unreported_problems(&self.facts.cluster);
+                return Some(pages);
+            }
+            Err(PageError::Refused(why)) if !is_named => {
+                self.unchecked.push(format!("readiness and corruption: {why}"));
+            }
+            Err(error) => self.facts.failed_checks.push(error.to_string()),
+        }
+        None
+    }
+
+    /// Finds the stalls in partitions that their group still consumes. Groups keep their offsets in
+    /// topics that they have unsubscribed from.
+    async fn stuck_groups(&mut self) {
+        let reports = self.facts.cluster.nodes.values().filter_map(|node| node.report.as_ref());
+        let stalls = reports.flat_map(|report| report.stalled_groups.iter().cloned());
+        let mut stalls =
+            Vec::from_iter(stalls.filter(|it| it.duration >= self.facts.stalled_after));
+        stalls.sort_by_key(|stall| std::cmp::Reverse(stall.duration));
+        for stall in stalls.into_iter().take(STUCK_GROUPS_MAX) {
+            let Ok(Some(group)) = queries::describe(&mut self.cluster, &stall.group_id).await
+            else {
+                continue;
+            };
+            let partition = (stall.topic.clone(), stall.partition);
+            let member = group.members.iter().find(|it| it.partitions.contains(&partition));
+            let is_rebalancing = !["Stable", "Empty"].contains(&group.state.as_str());
+            if member.is_some() || is_rebalancing {
+                let member = member.map(queries::Member::show);
+                self.facts.stuck_groups.push(StuckGroup { stall, member });
+            }
+        }
+    }
+
+    async fn groups(&mut self) -> Result<Vec<(ListedGroupInfo, Option<i64>)>, Failure> {
+        let Listing { groups, gaps } = queries::list(&mut self.cluster).await?;
+        if !gaps.is_empty() && !self.cluster.is_operator() {
+            let gaps = Failure::new(Exit::Unavailable, gaps.join("; "));
+            self.or_default::<()>("groups of some brokers", Err(gaps));
+        }
+        // The console shows the lags that the coordinators measure, which take no request per
+        // group.
+        let lags = match self.cluster.is_relayed() {
+            false => queries::lags(&mut self.cluster, &groups).await?,
+            true => BTreeMap::new(),
+        };
+        let with_lag = |group: ListedGroupInfo| {
+            let lag = lags.get(&group.name).copied();
+            (group, lag)
+        };
+        let mut groups = Vec::from_iter(groups.into_iter().map(with_lag));
+        groups.sort_by_key(|(_, lag)| std::cmp::Reverse(*lag));
+        Ok(groups)
+    }
+}
+
+/// Sums up a broker's replicas of these topics.
+fn storage_of(dirs: BrokerLogDirs, topics: &BTreeSet<&str>) -> Storage {
+    let loss = LossReport::from_tagged_fields(&dirs.tagged_fields);
+    let mut storage = Storage { disk: dirs.disk, topics: BTreeMap::new(), loss };
+    for ((topic, _), bytes) in dirs.replicas {
+        if topics.contains(topic.as_str()) {
+            let size = storage.topics.entry(topic).or_default();
+            size.bytes = size.bytes.saturating_add(bytes);
+            size.largest_replica_bytes = size.largest_replica_bytes.max(bytes);
+        }
+    }
+    storage
+}

@@ -1,0 +1,190 @@
+//! Turns the facts about a cluster into findings, each with its remedy, causes before symptoms.
+//!
+//! Architecture invariant: pure. No request, clock or output.
+
+pub(crate) mod nodes;
+pub(crate) mod partitions;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use tidelog_protocol::{
+    lost_records_tagged_field::LossReport, node_report_tagged_field::StalledGroup,
+};
+
+use super::blocking_transactions::BlockingTransaction;
+use crate::{
+    cluster_facts::{ClusterFacts, topic_configs::TopicConfig},
+    log_dirs::DiskSpace,
+    text::{count, shell_operand, shell_word},
+    transaction::show_age,
+};
+
+/// The time without a commit from which a stalled group is a problem. A consumer may take that long
+/// for one poll: it is the default of `max.poll.interval.ms`.
+const GROUP_STALL_MAX: Duration = Duration::from_mins(5);
+/// The maximum number of stalled groups, and of blocking transactions, that get a finding each.
+const CLIENT_FINDINGS_MAX: usize = 5;
+/// The maximum number of topics in one suggested command.
+const COMMAND_TOPICS_MAX: usize = 20;
+
+/// Everything that the diagnosis depends on.
+#[derive(Debug, Default)]
+pub struct StatusFacts {
+    pub cluster: ClusterFacts,
+    /// The storage of the brokers that describe their log directories, by id.
+    pub storage: BTreeMap<i32, Storage>,
+    /// The settings of the topics that lack in-sync replicas or fill a disk.
+    pub configs: BTreeMap<String, TopicConfig>,
+    /// The nodes that the controller is removing.
+    pub leaving: BTreeSet<i32>,
+    /// Whether a throttle limits the reassignments. Queried only if one of them has stalled.
+    pub is_throttled: bool,
+    /// How long a group or a reassignment may make no progress.
+    pub stalled_after: Duration,
+    /// The groups that have stalled for that long, longest first.
+    pub stuck_groups: Vec<StuckGroup>,
+    pub blocking_transactions: Vec<BlockingTransaction>,
+    /// The problems on the admin pages of a node that sends no report.
+    pub admin_problems: Vec<String>,
+    /// The checks that failed, each with its error.
+    pub failed_checks: Vec<String>,
+}
+
+/// A broker's disk.
+#[derive(Debug, Default)]
+pub struct Storage {
+    pub disk: Option<DiskSpace>,
+    /// The size of the largest replica and of all replicas of each topic that is not internal.
+    pub topics: BTreeMap<String, TopicSize>,
+    pub loss: LossReport,
+}
+
+#[derive(Debug, Default, Clone, Copy)]
+pub struct TopicSize {
+    pub largest_replica_bytes: u64,
+    pub bytes: u64,
+}
+
+/// A stalled group whose partition is still assigned to it.
+#[derive(Debug)]
+pub struct StuckGroup {
+    pub stall: StalledGroup,
+    /// The member that has the partition, or `None` during a rebalance.
+    pub member: Option<String>,
+}
+
+/// Something that is wrong or at risk.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Finding {
+    /// A stable name for programs, such as `node_down`.
+    pub kind: &'static str,
+    pub severity: Severity,
+    /// What is wrong. It may have names that clients chose.
+    pub text: String,
+    /// What to do about it.
+    pub remedy: String,
+    /// The command that does it, without connection flags.
+    pub command: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Severity {
+    /// The cluster is not healthy.
+    Problem,
+    /// A risk, or something that may be intended. It doesn't change the exit code.
+    Warning,
+}
+
+/// Returns the problems and then the warnings.
+pub(super) fn diagnose(facts: &StatusFacts) -> Vec<Finding> {
+    let mut findings = nodes::findings(facts);
+    findings.extend(partitions::findings(facts));
+    let transactions = facts.blocking_transactions.iter().map(BlockingTransaction::to_finding);
+    findings.extend(abbreviated(transactions.collect(), "more blocking transaction"));
+    let groups = facts.stuck_groups.iter().map(stuck_group);
+    findings.extend(abbreviated(groups.collect(), "more stuck group"));
+    findings.extend(facts.failed_checks.iter().map(|error| {
+        Finding::problem("check_failed", error, "solve any problem above, and check again")
+    }));
+    findings.sort_by_key(|finding| finding.severity);
+    findings
+}
+
+/// Returns the command that gives these topics `needed` replicas, or the usual three if it can.
+pub fn more_replicas_command(topics: BTreeSet<&str>, needed: usize, nodes: usize) -> String {
+    let replicas = needed.max(nodes.min(3));
+    let topics = Vec::from_iter(topics.into_iter().take(COMMAND_TOPICS_MAX));
+    alter_command(&topics, &format!("--replicas {replicas}"))
+}
+
+fn alter_command(topics: &[&str], flags: &str) -> String {
+    let names = Vec::from_iter(topics.iter().map(|topic| shell_word(topic))).join(" ");
+    match topics.iter().any(|topic| topic.starts_with('-')) {
+        true => format!("tidelog topic alter {flags} -- {names}"),
+        false => format!("tidelog topic alter {names} {flags}"),
+    }
+}
+
+impl Finding {
+    pub fn problem(kind: &'static str, text: impl Into<String>, remedy: impl Into<String>) -> Self {
+        let (text, remedy) = (text.into(), remedy.into());
+        Finding { kind, severity: Severity::Problem, text, remedy, command: None }
+    }
+
+    /// Makes this finding a warning if `condition` holds.
+    pub fn warning_if(self, condition: bool) -> Finding {
+        if condition { Finding { severity: Severity::Warning, ..self } } else { self }
+    }
+
+    pub fn with_command(self, command: impl Into<Option<String>>) -> Finding {
+        Finding { command: command.into(), ..self }
+    }
+}
+
+/// Keeps the first few findings, problems first, and counts the rest in one more.
+fn abbreviated(mut findings: Vec<Finding>, more: &str) -> Vec<Finding> {
+    findings.sort_by_key(|finding| finding.severity);
+    let rest = findings.split_off(findings.len().min(CLIENT_FINDINGS_MAX));
+    findings.extend(rest.first().map(|first| Finding {
+        severity: first.severity,
+        ..Finding::problem(first.kind, count(rest.len() as u64, more), "as for those above")
+    }));
+    findings
+}
+
+fn stuck_group(StuckGroup { stall, member }: &StuckGroup) -> Finding {
+    let StalledGroup { group_id, topic, partition, offset, duration } = stall;
+    let (offset, duration_text) = (offset.0, show_age(*duration));
+    let text = format!(
+        "group {group_id} is stuck at offset {offset} of {topic}-{partition}: it has members and \
+         unread records, but has committed nothing there for {duration_text}"
+    );
+    let finding = match member {
+        None => Finding::problem(
+            "group_stuck",
+            text,
+            "it is rebalancing: find the member that keeps joining or leaving, and restart it",
+        )
+        .with_command(format!("tidelog group describe {}", shell_operand(group_id))),
+        Some(member) => Finding::problem(
+            "group_stuck",
+            text,
+            format!(
+                "read the log of its consumer {member}, and restart it. If it always fails on \
+                 this record, stop the group's consumers and skip the record"
+            ),
+        )
+        .with_command(format!(
+            "tidelog group reset --topic={topic} --partition={partition} --to={} {}",
+            offset.saturating_add(1),
+            shell_operand(group_id)
+        )),
+    };
+    finding.warning_if(*duration < GROUP_STALL_MAX)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,284 @@
+//! Diagnoses the nodes: whether they run and can be reached, and their disks, clocks and votes.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use tidelog_protocol::node_report_tagged_field::{NodeProblem, NodeProblemKind as Kind};
+
+use super::{Finding, StatusFacts, alter_command};
+use crate::{
+    cluster_facts::{ClusterFacts, Contact, NodeFacts, NodeState, QuorumFacts, broker_list},
+    log_dirs::DiskSpace,
+    text::{bytes, count, shell_word},
+    transaction::show_age,
+};
+
+/// The free share of a disk below which it is almost full, as in `operations/alerts.yml`.
+const FREE_PERCENT_MIN: u64 = 5;
+/// The difference from which a clock is wrong, as in `operations/alerts.yml`.
+const CLOCK_SKEW_MAX_MS: u64 = 30_000;
+
+/// Returns the findings about nodes. Those that can cause the others come first.
+pub(super) fn findings(facts: &StatusFacts) -> Vec<Finding> {
+    let cluster = &facts.cluster;
+    let mut findings = Vec::from_iter(cluster.foreign_servers.iter().map(|(server, id)| {
+        let text = format!("{server} belongs to another cluster ({id}) than {}", cluster.server);
+        Finding::problem("foreign_server", text, "remove it from the bootstrap servers")
+    }));
+    findings.extend(cluster.nodes.iter().filter_map(|(id, node)| contact(facts, *id, node)));
+    findings.extend(no_controller(cluster));
+    for (id, node) in &cluster.nodes {
+        findings.extend(almost_full_disk(facts, *id, node));
+        findings.extend(node.problems().filter_map(|it| reported(facts, *id, node, it)));
+    }
+    findings.extend(
+        facts.admin_problems.iter().map(|problem| {
+            Finding::problem("admin_port", problem, "the node's log has the details")
+        }),
+    );
+    findings.extend(wrong_clocks(cluster));
+    findings.extend(voters_in_one_rack(cluster));
+    findings.extend(acls_not_enforced(cluster));
+    findings
+}
+
+fn contact(facts: &StatusFacts, id: i32, node: &NodeFacts) -> Option<Finding> {
+    let cluster = &facts.cluster;
+    let at = node.address.as_ref().map_or(String::new(), |address| format!(" at {address}"));
+    let why = node.contact.failure().unwrap_or_else(|| "the controller has fenced it".to_owned());
+    match cluster.state_of(id) {
+        NodeState::Up => None,
+        // The node's own report is more specific.
+        NodeState::Fenced if node.unready_problem().is_some() => None,
+        NodeState::Fenced => Some(Finding::problem(
+            "node_cut_off",
+            format!("broker {id}{at} responds, but {why}"),
+            CUT_OFF_REMEDY,
+        )),
+        NodeState::Unreachable => Some(unreachable(cluster, id, node, &why)),
+        NodeState::Down => {
+            let start = match node.contact {
+                Contact::ForeignCluster(_) => "stop that one, and start this one",
+                Contact::Silent => {
+                    "it hangs, is paused or is still starting: see its log, or restart it"
+                }
+                _ => "its log says why it stopped: start it again",
+            };
+            let start = format!("{start} with its own settings and directory");
+            let remove = format!("replace it, or run `tidelog cluster remove {id}`");
+            let remedy = match &cluster.quorum {
+                // A removal needs a controller.
+                QuorumFacts::Leaderless { .. } => start,
+                _ if facts.leaving.contains(&id) => {
+                    "it is being removed: `tidelog cluster moves` shows the progress".to_owned()
+                }
+                QuorumFacts::Led { voters, .. } if voters.len() == 1 => format!(
+                    "{start}, unless `tidelog raft lead-alone` has excluded it. In that case, or \
+                     if it is gone for good, {remove}"
+                ),
+                _ => format!("{start}. If it is gone for good, {remove}"),
+            };
+            Some(Finding::problem("node_down", format!("broker {id}{at} is down: {why}"), remedy))
+        }
+    }
+}
+
+const CUT_OFF_REMEDY: &str = "repair the network: every node must reach the controller listener of \
+                              every other. Its log says `not connected to another node`, and why";
+
+/// Diagnoses a broker that runs, but that a client on this machine can't use.
+fn unreachable(cluster: &ClusterFacts, id: i32, node: &NodeFacts, why: &str) -> Finding {
+    let address = node.address.as_deref().unwrap_or_default();
+    let (kind, remedy) = match &node.contact {
+        Contact::Rejected { remedy, .. } => ("node_rejects_client", (*remedy).to_owned()),
+        Contact::NotRelayed(_) => ("node_cut_off", CUT_OFF_REMEDY.to_owned()),
+        Contact::WrongProtocol(_) => (
+            "wrong_protocol",
+            "give that listener the same security protocol as on the other nodes, and check that \
+             advertised.listeners names its port. Or all of its connections are in use"
+                .to_owned(),
+        ),
+        // The only broker is the one that has responded at the bootstrap address.
+        _ if cluster.nodes.len() == 1 => (
+            "wrong_advertised_address",
+            format!(
+                "restart it with an address that clients can reach: --advertise {} (in Apache \
+                 Kafka advertised.listeners)",
+                cluster.server
+            ),
+        ),
+        _ => (
+            "wrong_advertised_address",
+            "set its advertised.listeners to an address that clients can reach, and restart it. \
+             If the address is right, check DNS and the firewall"
+                .to_owned(),
+        ),
+    };
+    let runs = if cluster.quorum == QuorumFacts::Unknown { "is in the metadata" } else { "runs" };
+    let text = format!("broker {id} {runs} and tells clients to connect to {address}, but {why}");
+    Finding::problem(kind, text, remedy)
+}
+
+fn no_controller(cluster: &ClusterFacts) -> Option<Finding> {
+    let QuorumFacts::Leaderless { voters } = &cluster.quorum else { return None };
+    let is_down = |id: &i32| cluster.state_of(*id) == NodeState::Down;
+    let down = Vec::from_iter(voters.iter().copied().filter(is_down));
+    let effect = "topics and settings can't change, and partitions get no new leaders";
+    if down.is_empty() || voters.len() - down.len() > voters.len() / 2 {
+        return Some(Finding::problem(
+            "no_controller",
+            format!("the cluster has no active controller: {effect}"),
+            "a majority of the voters must run, reach each other and have working disks",
+        ));
+    }
+    let needed = voters.len() / 2 + 1 - (voters.len() - down.len());
+    let (absent, all) = (down.len(), voters.len());
+    let text = format!("the metadata has lost its majority, {absent} of {all} voters are down");
+    let remedy = format!(
+        "start {needed} of {}, without emptying a data directory. If their disks are lost, stop \
+         the last node and run `tidelog raft lead-alone` there",
+        broker_list(down)
+    );
+    Some(Finding::problem("majority_lost", format!("{text}: {effect}"), remedy))
+}
+
+/// Diagnoses a problem in a node's own report.
+fn reported(
+    facts: &StatusFacts,
+    id: i32,
+    node: &NodeFacts,
+    NodeProblem { kind, detail }: &NodeProblem,
+) -> Option<Finding> {
+    let text = match kind.makes_unready() {
+        true => format!("broker {id} is not ready: {detail}"),
+        false => format!("broker {id}: {detail}"),
+    };
+    let data_dir = shell_word(&node.report.as_ref()?.data_dir);
+    let problem = |name, remedy: &str| Finding::problem(name, text.clone(), remedy);
+    Some(match kind {
+        Kind::DiskFull => make_room(facts, id, "disk_full", text.clone()),
+        Kind::DiskHangs => problem("disk_hangs", "check its disk (dmesg, iostat), or stop it"),
+        Kind::ForeignSeed => problem("foreign_seed", "correct cluster.seeds, or do as it says"),
+        // Without a controller, every node's session expires.
+        Kind::SessionExpired if matches!(facts.cluster.quorum, QuorumFacts::Leaderless { .. }) => {
+            problem("node_cut_off", "it recovers by itself once there is a controller")
+        }
+        Kind::SessionExpired => problem("node_cut_off", CUT_OFF_REMEDY),
+        Kind::CatchingUp => problem("node_catching_up", "wait, and stop no other node meanwhile"),
+        Kind::Stopping => problem("node_stopping", "start it again once it has stopped"),
+        Kind::DamagedPartitions => problem(
+            "partition_damaged",
+            "check its disk. If other replicas are in sync, restart the node: it copies theirs. \
+             Otherwise stop it, and restore the segments from a backup or give the records up",
+        )
+        .with_command(format!("tidelog wal accept-loss --data-dir {data_dir}")),
+        Kind::UnreadableRecords => {
+            problem("records_unreadable", "its log says where. Stop the node and check everything")
+                .with_command(format!("tidelog wal verify --data-dir {data_dir}"))
+        }
+        Kind::GroupMemory => problem(
+            "coordinator_memory_full",
+            "delete unused groups, or raise group.memory.max.bytes and restart the node",
+        ),
+        Kind::TransactionMemory => problem(
+            "coordinator_memory_full",
+            "make producers reuse their transactional ids, or raise transaction.memory.max.bytes \
+             and restart the node",
+        ),
+        Kind::ConnectionLimit => {
+            problem("connection_limit", "end some clients, or raise max.connections")
+        }
+        Kind::CertificateReload => problem(
+            "certificate_reload_failing",
+            "correct the file that the ERROR line `cannot reload TLS` in its log names. Until \
+             then the old certificates stay in use, and the node can't restart",
+        ),
+        Kind::AclsNotEnforced => return None, // one finding covers all nodes
+        Kind::Unknown => problem("node_problem", "the node's log has the details"),
+    })
+}
+
+fn almost_full_disk(facts: &StatusFacts, id: i32, node: &NodeFacts) -> Option<Finding> {
+    let disk = facts.storage.get(&id)?.disk.filter(is_almost_full)?;
+    if node.problems().any(|problem| problem.kind == Kind::DiskFull) {
+        return None;
+    }
+    let (free, total) = (bytes(disk.usable_bytes), bytes(disk.total_bytes));
+    let text = format!("the disk of broker {id} is almost full: {free} of {total} are free");
+    Some(make_room(facts, id, "disk_almost_full", text))
+}
+
+pub(in crate::status) fn is_almost_full(disk: &DiskSpace) -> bool {
+    disk.usable_bytes < disk.total_bytes / 100 * FREE_PERCENT_MIN
+}
+
+/// Suggests halving the largest topic, unless that would free too little of the disk to matter.
+fn make_room(facts: &StatusFacts, id: i32, kind: &'static str, text: String) -> Finding {
+    let remedy = "grow the disk, or remove files of other programs from it";
+    let largest = facts.storage.get(&id).and_then(|storage| {
+        let bytes_min = storage.disk?.total_bytes / 100 * FREE_PERCENT_MIN;
+        let topics = storage.topics.iter().filter(|(name, size)| {
+            size.bytes / 2 >= bytes_min
+                && facts.configs.get(*name).is_some_and(|it| it.has_retention)
+        });
+        topics.max_by_key(|(_, size)| size.bytes)
+    });
+    let Some((topic, size)) = largest else { return Finding::problem(kind, text, remedy) };
+    let remedy = format!(
+        "{remedy}. Or delete the older half of topic {topic}, which takes {} there",
+        bytes(size.bytes)
+    );
+    let flags = format!("-c retention.bytes={}", size.largest_replica_bytes / 2);
+    Finding::problem(kind, text, remedy).with_command(alter_command(&[topic], &flags))
+}
+
+/// Compares each clock with the median of all, this machine's included.
+fn wrong_clocks(cluster: &ClusterFacts) -> Vec<Finding> {
+    let known = cluster.nodes.iter().filter_map(|(id, node)| Some((*id, node.clock_offset_ms?)));
+    let known = Vec::from_iter(known);
+    let mut offsets = Vec::from_iter(known.iter().map(|(_, offset)| *offset).chain([0]));
+    offsets.sort_unstable();
+    // Of two medians, take the one that agrees better with this machine.
+    let (lower, upper) = (offsets[(offsets.len() - 1) / 2], offsets[offsets.len() / 2]);
+    let median = if lower.unsigned_abs() < upper.unsigned_abs() { lower } else { upper };
+    let wrong = |owner: String, offset: i64, others: &str| {
+        let skew_ms = offset.abs_diff(median);
+        let direction = if offset > median { "ahead of" } else { "behind" };
+        let skew = show_age(Duration::from_millis(skew_ms.saturating_add(500)));
+        let text = format!("the clock of {owner} is {skew} {direction} {others}");
+        let remedy = "check the time synchronization (timedatectl, chronyc tracking), and correct \
+                      the clock. No node needs a restart";
+        (skew_ms > CLOCK_SKEW_MAX_MS).then(|| Finding::problem("clock_wrong", text, remedy))
+    };
+    // Of only two clocks, either may be the wrong one.
+    let is_ambiguous = known.len() == 1;
+    let others = if is_ambiguous { "this machine's" } else { "the others" };
+    let nodes = known.iter().filter_map(|(id, ms)| wrong(format!("broker {id}"), *ms, others));
+    let own = wrong("this machine".to_owned(), 0, "the cluster's").map(|it| it.warning_if(true));
+    nodes.map(|finding| finding.warning_if(is_ambiguous)).chain(own).collect()
+}
+
+fn voters_in_one_rack(cluster: &ClusterFacts) -> Option<Finding> {
+    let voters = cluster.quorum.voters();
+    let mut racks: BTreeMap<&str, usize> = BTreeMap::new();
+    for rack in voters.iter().filter_map(|id| cluster.nodes.get(id)?.rack.as_deref()) {
+        *racks.entry(rack).or_default() += 1;
+    }
+    let (rack, in_rack) = racks.into_iter().find(|(_, n)| *n > 1 && *n > voters.len() / 2)?;
+    let text = format!(
+        "{in_rack} of {} are in rack {rack}: if it fails, the metadata loses its majority",
+        count(voters.len() as u64, "voter")
+    );
+    let remedy = "run nodes in three racks, each with its broker.rack. The controller then spreads \
+                  the votes by itself";
+    Some(Finding::problem("voters_in_one_rack", text, remedy).warning_if(true))
+}
+
+fn acls_not_enforced(cluster: &ClusterFacts) -> Option<Finding> {
+    let observes = |node: &NodeFacts| node.problems().any(|it| it.kind == Kind::AclsNotEnforced);
+    let ids = Vec::from_iter(cluster.nodes.iter().filter(|it| observes(it.1)).map(|it| *it.0));
+    ids.first()?;
+    let text = format!("ACLs refuse nothing on {}: authorizer.mode is observe", broker_list(ids));
+    let remedy = "see what would be refused with `tidelog acl preview`, then enforce the ACLs";
+    let command = "tidelog config set authorizer.mode=enforce".to_owned();
+    Some(Finding::problem("acls_not_enforced", text, remedy).with_command(command).warning_if(true))
+}

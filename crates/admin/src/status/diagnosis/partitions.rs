@@ -1,0 +1,198 @@
+//! Diagnoses the partitions: leaders, in-sync replicas, reassignments and lost records.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Finding, StatusFacts, more_replicas_command};
+use crate::{
+    cluster_facts::{ClusterFacts, PartitionFacts, QuorumFacts, broker_list, partition_list},
+    text::{abbreviated_list, count, shell_word},
+    transaction::show_age,
+};
+
+/// Returns the findings about partitions, the worst first.
+pub(super) fn findings(facts: &StatusFacts) -> Vec<Finding> {
+    let cluster = &facts.cluster;
+    let (offline, online): (Vec<_>, Vec<_>) =
+        cluster.partitions.iter().partition(|partition| is_offline(cluster, partition));
+    let (waiting, lost): (Vec<_>, Vec<_>) = offline
+        .iter()
+        .copied()
+        .partition(|partition| partition.replicas.iter().any(|id| !cluster.is_serving(*id)));
+    let in_sync = |it: &PartitionFacts| it.isr.iter().filter(|id| cluster.is_serving(**id)).count();
+    let degraded = online.into_iter().filter(|it| in_sync(it) < it.replication_factor());
+    let (unwritable, degraded): (Vec<_>, Vec<_>) =
+        degraded.partition(|it| in_sync(it) < it.min_isr(&facts.configs));
+    let mut findings = Vec::from_iter(offline_with_absent_replica(cluster, &waiting));
+    findings.extend(summary(&lost, "without a leader").map(|text| {
+        let remedy = "all replicas run, but none is known to have every acknowledged record. \
+                      Unless a restore is still running, review the loss and elect the best log";
+        let command = "tidelog cluster recover".to_owned();
+        Finding::problem("partitions_offline", text, remedy).with_command(command)
+    }));
+    let what = "with too few in-sync replicas for writes with acks=all";
+    findings.extend(out_of_sync(cluster, "under_min_isr", &unwritable, what));
+    let what = "under-replicated";
+    findings.extend(out_of_sync(cluster, "under_replicated", &degraded, what));
+    findings.extend(stalled_reassignments(facts));
+    findings.extend(lost_records(facts));
+    findings.extend(single_copies(cluster));
+    findings
+}
+
+/// Without a controller, the metadata keeps naming a leader that is down.
+pub(in crate::status) fn is_offline(cluster: &ClusterFacts, partition: &PartitionFacts) -> bool {
+    !partition.leader.is_some_and(|leader| cluster.is_serving(leader))
+}
+
+/// Returns the topics with a partition that has one replica. A single broker can hold no second.
+pub(in crate::status) fn single_copy_topics(cluster: &ClusterFacts) -> BTreeSet<&str> {
+    let single = cluster.partitions.iter().filter(|it| it.replicas.len() == 1);
+    single.filter(|_| cluster.nodes.len() > 1).map(|it| it.topic.as_str()).collect()
+}
+
+/// Counts and names partitions. Returns `None` if there are none.
+fn summary(partitions: &[&PartitionFacts], what: &str) -> Option<String> {
+    let number = count(partitions.len() as u64, "partition");
+    (!partitions.is_empty()).then(|| format!("{number} {what}: {}", partition_list(partitions)))
+}
+
+fn offline_with_absent_replica(
+    cluster: &ClusterFacts,
+    partitions: &[&PartitionFacts],
+) -> Option<Finding> {
+    let text = summary(partitions, "without a leader")?;
+    let replicas = partitions.iter().flat_map(|partition| &partition.replicas).copied();
+    let absent = broker_list(replicas.filter(|id| !cluster.is_serving(*id)));
+    let has_running =
+        partitions.iter().flat_map(|it| &it.replicas).any(|id| cluster.is_serving(*id));
+    let finding = |remedy| Finding::problem("partitions_offline", text, remedy);
+    Some(match cluster.quorum {
+        QuorumFacts::Leaderless { .. } => finding(format!("bring back {absent}")),
+        _ if !has_running => finding(format!(
+            "bring back {absent}, which loses nothing. If the disk is lost, so are the records: \
+             start the node on an empty directory with --set node.accept.loss=true, and then run \
+             `tidelog cluster recover`"
+        )),
+        _ => finding(format!(
+            "bring back {absent}, which loses nothing. If you can't, review what the other \
+             replicas have"
+        ))
+        .with_command("tidelog cluster recover".to_owned()),
+    })
+}
+
+fn out_of_sync(
+    cluster: &ClusterFacts,
+    kind: &'static str,
+    partitions: &[&PartitionFacts],
+    what: &str,
+) -> Option<Finding> {
+    let text = summary(partitions, what)?;
+    let missing = partitions.iter().flat_map(|partition| {
+        let is_missing = |id: &i32| !partition.isr.contains(id) || !cluster.is_serving(*id);
+        let established = partition.replicas.iter().filter(|id| !partition.adding.contains(id));
+        established.copied().filter(is_missing)
+    });
+    let (running, absent): (BTreeSet<i32>, BTreeSet<i32>) =
+        missing.partition(|id| cluster.is_serving(*id));
+    let remedy = match absent.is_empty() {
+        true => format!(
+            "wait for {} to catch up. If that doesn't happen, check the disk and the network there",
+            broker_list(running)
+        ),
+        false => format!("bring back {}; replicas catch up by themselves", broker_list(absent)),
+    };
+    Some(Finding::problem(kind, text, remedy))
+}
+
+/// Returns a finding for each broker that doesn't copy the replicas that it is to get.
+fn stalled_reassignments(facts: &StatusFacts) -> Vec<Finding> {
+    let mut by_target: BTreeMap<i32, Vec<&PartitionFacts>> = BTreeMap::new();
+    for partition in &facts.cluster.partitions {
+        for id in partition.adding.iter().filter(|id| !partition.isr.contains(id)) {
+            by_target.entry(*id).or_default().push(partition);
+        }
+    }
+    let stalled = by_target.into_iter().filter_map(|(id, partitions)| {
+        let (why, remedy, flags) = stall_cause(facts, id, &partitions)?;
+        let text = summary(&partitions, &format!("can't move to broker {id}, because {why}"))?;
+        let command = format!("tidelog cluster moves {flags}");
+        Some(Finding::problem("move_stalled", text, remedy).with_command(command))
+    });
+    stalled.collect()
+}
+
+/// Returns why these partitions don't get to broker `id`, the remedy, and its flags for
+/// `tidelog cluster moves`.
+fn stall_cause(
+    facts: &StatusFacts,
+    id: i32,
+    partitions: &[&PartitionFacts],
+) -> Option<(String, &'static str, &'static str)> {
+    let (cluster, cancel) = (&facts.cluster, "solve the problem above, or cancel all moves");
+    if !cluster.is_serving(id) {
+        return Some(("it is down".to_owned(), cancel, "--cancel"));
+    }
+    if partitions.iter().all(|partition| is_offline(cluster, partition)) {
+        return Some(("there is no leader to copy from".to_owned(), cancel, "--cancel"));
+    }
+    let node = cluster.nodes.get(&id)?;
+    let idle = node.report.as_ref()?.reassignment_idle.filter(|it| *it >= facts.stalled_after)?;
+    let why = format!("it has received no records for {}", show_age(idle));
+    Some(match (node.unready_problem(), facts.is_throttled) {
+        (Some(_), _) => (why, cancel, "--cancel"),
+        (None, true) => (why, "the throttle is too low: raise it, or remove it", "--throttle off"),
+        (None, false) => {
+            (why, "check its log and its network to the leaders, or cancel all moves", "--cancel")
+        }
+    })
+}
+
+fn lost_records(facts: &StatusFacts) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for (id, storage) in &facts.storage {
+        if storage.loss.has_recent_election {
+            findings.push(Finding::problem(
+                "records_lost",
+                format!(
+                    "a restore or an election in the last hour may have lost acknowledged \
+                     records; the log of broker {id} names the partitions"
+                ),
+                "restart the clients of those partitions. This report ends by itself",
+            ));
+        }
+        if storage.loss.truncated_files > 0 {
+            let files = count(storage.loss.truncated_files, "file");
+            let text =
+                format!("broker {id} keeps {files} of records truncated after an unclean election");
+            let report = facts.cluster.nodes.get(id).and_then(|node| node.report.as_ref());
+            let data_dir = report.map_or("DIRECTORY".to_owned(), |it| shell_word(&it.data_dir));
+            let tool = format!("tidelog wal truncated --data-dir {data_dir}");
+            let remedy = format!(
+                "on that node, save what you need with `{tool} --records`, then delete the files"
+            );
+            let command = report.map(|_| format!("{tool} --delete"));
+            findings
+                .push(Finding::problem("records_truncated", text, remedy).with_command(command));
+        }
+    }
+    findings
+}
+
+fn single_copies(cluster: &ClusterFacts) -> Option<Finding> {
+    let topics = Some(single_copy_topics(cluster)).filter(|topics| !topics.is_empty())?;
+    let names = abbreviated_list(&Vec::from_iter(&topics));
+    let text = format!("{} with a single copy: {names}", count(topics.len() as u64, "topic"));
+    let remedy = "add replicas, or the records are offline with their node and lost with its disk";
+    let absent =
+        Vec::from_iter(cluster.nodes.keys().copied().filter(|id| !cluster.is_serving(*id)));
+    let mut singles = cluster.partitions.iter().filter(|it| it.replicas.len() == 1);
+    let must_wait = cluster.nodes.len() - absent.len() < cluster.nodes.len().min(3)
+        || singles.any(|partition| absent.contains(&partition.replicas[0]));
+    if must_wait {
+        let remedy = format!("bring back {}. Then {remedy}", broker_list(absent));
+        return Some(Finding::problem("single_copy", text, remedy).warning_if(true));
+    }
+    let command = more_replicas_command(topics, 2, cluster.nodes.len());
+    Some(Finding::problem("single_copy", text, remedy).with_command(command).warning_if(true))
+}

@@ -1,0 +1,262 @@
+//! Plans and applies changes of topics' settings and partition counts.
+
+use std::{cmp::Ordering, collections::BTreeMap};
+
+use kafka_protocol::messages::{
+    CreatePartitionsRequest, create_partitions_request::CreatePartitionsTopic,
+    metadata_response::MetadataResponseTopic,
+};
+use serde_json::Value;
+use tidelog_client::{Cluster, request_builders::topic_name};
+
+use super::create_delete::{rejection, request_failure};
+use crate::{
+    command_error::{Exit, Failure},
+    config::{
+        preview::Preview,
+        requests::{self, Mode, Resource},
+        settings::{Change, Level, MIN_INSYNC, Origin, Settings, check_distinct},
+    },
+    name_suggestions,
+    text::count,
+};
+
+/// Every broker since Kafka 2.0 supports this version.
+const CREATE_PARTITIONS_VERSION: i16 = 1;
+const KEYS_MOVE: &str = "keys will map to other partitions, so consumers may read the records of a \
+                         key out of order. Partitions can't be removed again";
+
+/// The changes of settings and partition counts. Replicas have a plan of their own.
+pub struct Plan {
+    pub settings: Vec<(Resource, Vec<Change>)>,
+    /// The topics that get more partitions, with their new counts.
+    pub partitions: Vec<(String, i32)>,
+    /// The number of topics that change.
+    pub topics: u64,
+    pub preview: Preview,
+}
+
+/// The requested numbers of partitions and replicas.
+#[derive(Clone, Copy)]
+pub struct TargetCounts {
+    pub partitions: Option<i32>,
+    pub replicas: Option<u16>,
+    /// Whether they apply to all topics. Those that can't have them are then skipped.
+    pub is_for_all: bool,
+}
+
+/// Changes the settings and the partition count of one topic, and returns the preview.
+pub(crate) async fn one(
+    cluster: &mut Cluster,
+    name: &str,
+    changes: &[Change],
+    partitions: Option<i32>,
+    mode: Mode,
+) -> Result<Value, Failure> {
+    check_distinct(changes)?;
+    let names = [name.to_owned()];
+    cluster.find_topics(&names).await?;
+    let counts = TargetCounts { partitions, replicas: None, is_for_all: false };
+    let plan = plan(cluster, counts, &names, changes).await?;
+    plan.send(cluster, Mode::ValidateOnly).await?;
+    if mode == Mode::Apply {
+        plan.send(cluster, mode).await?;
+    }
+    Ok(plan.preview.to_json())
+}
+
+pub async fn plan(
+    cluster: &Cluster,
+    counts: TargetCounts,
+    names: &[String],
+    changes: &[Change],
+) -> Result<Plan, Failure> {
+    let settings = match requests::describe_topics(cluster, names).await {
+        // Then they only serve a warning, which needs no right of its own.
+        Err(failure) if failure.is_refusal() && changes.is_empty() => BTreeMap::new(),
+        described => described?,
+    };
+    let preview = Preview::new("topic");
+    let mut plan = Plan { settings: Vec::new(), partitions: Vec::new(), topics: 0, preview };
+    let unknown = Settings::new();
+    let topics = cluster.metadata.topics.iter();
+    let topics: BTreeMap<&str, _> =
+        topics.filter_map(|topic| Some((topic.name.as_ref()?.as_str(), topic))).collect();
+    for (name, topic) in topics {
+        let settings = settings.get(name).unwrap_or(&unknown);
+        // The coordinators' topics need replicas too, but they depend on their other properties.
+        let is_exempt = counts.is_for_all && topic.is_internal;
+        let changes = if is_exempt { &[] } else { changes };
+        let has_settings = plan.add_settings(name, settings, changes)?;
+        let has_partitions = !is_exempt && plan.add_partitions(name, topic, counts)?;
+        plan.topics += u64::from(has_settings || has_partitions);
+        if let Some(warning) = min_insync_warning(topic, settings, changes, counts.replicas) {
+            plan.preview.warn(name, warning);
+        }
+    }
+    Ok(plan)
+}
+
+impl Plan {
+    /// Adds the changes that the topic doesn't have yet. Returns whether there are any.
+    fn add_settings(
+        &mut self,
+        name: &str,
+        settings: &Settings,
+        changes: &[Change],
+    ) -> Result<bool, Failure> {
+        let mut needed = Vec::new();
+        for change in changes {
+            let keys = settings.keys().map(String::as_str);
+            let unknown = || name_suggestions::unknown("topic setting", &change.key, keys);
+            let stored = settings.get(&change.key).ok_or_else(unknown)?.stored_at(Origin::Topic);
+            if stored.and_then(|level| level.value.as_ref()) != change.value.as_ref() {
+                needed.push(change.clone());
+            }
+        }
+        if needed.is_empty() {
+            return Ok(false);
+        }
+        self.preview.add_changes(name, settings, &needed, Origin::Topic);
+        self.settings.push((Resource::Topic(name.to_owned()), needed));
+        Ok(true)
+    }
+
+    /// Adds the partitions that the topic lacks. Returns whether there are any.
+    fn add_partitions(
+        &mut self,
+        name: &str,
+        topic: &MetadataResponseTopic,
+        counts: TargetCounts,
+    ) -> Result<bool, Failure> {
+        let old = i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX);
+        let new = counts.partitions.unwrap_or(old);
+        if new < old && !counts.is_for_all {
+            let why = format!("topic {name} has {old} partitions, and none can be removed");
+            let tip = "create a topic with fewer partitions, and copy the records to it";
+            return Err(Failure::new(Exit::Failed, why).tip(tip));
+        }
+        if new <= old {
+            return Ok(false);
+        }
+        if topic.is_internal {
+            let why =
+                format!("with more partitions in {name}, coordinators would lose their state");
+            return Err(Failure::new(Exit::Failed, why));
+        }
+        self.preview.add_row(name, ["partitions".to_owned(), old.to_string(), new.to_string()]);
+        self.preview.warn(name, KEYS_MOVE.to_owned());
+        self.partitions.push((name.to_owned(), new));
+        Ok(true)
+    }
+
+    pub async fn send(&self, cluster: &mut Cluster, mode: Mode) -> Result<(), Failure> {
+        // This reconnects if the connection was closed while the user read the preview.
+        cluster.refresh(Some(&[])).await?;
+        let sent = async {
+            requests::alter(cluster, &cluster.bootstrap, &self.settings, mode).await?;
+            for (name, partitions) in &self.partitions {
+                create_partitions(cluster, name, *partitions, mode).await?;
+            }
+            Ok(())
+        };
+        let is_single_step = self.settings.len() + self.partitions.len() == 1;
+        sent.await.map_err(|failure: Failure| match mode == Mode::Apply && !is_single_step {
+            true => failure.detail("other changes may be done; the same command does the rest"),
+            false => failure,
+        })
+    }
+}
+
+async fn create_partitions(
+    cluster: &Cluster,
+    name: &str,
+    partitions: i32,
+    mode: Mode,
+) -> Result<(), Failure> {
+    let topic = CreatePartitionsTopic::default()
+        .with_name(topic_name(name))
+        .with_count(partitions)
+        .with_assignments(None);
+    let request = CreatePartitionsRequest::default()
+        .with_topics(vec![topic])
+        .with_timeout_ms(cluster.config.timeout_ms())
+        .with_validate_only(mode == Mode::ValidateOnly);
+    let context = format!("cannot add partitions to topic {name}");
+    let response = cluster.bootstrap.call(&request, CREATE_PARTITIONS_VERSION).await;
+    let response = response.map_err(|error| request_failure(cluster, &error, &context))?;
+    match response.results.iter().find(|result| result.error_code != 0) {
+        Some(it) => Err(rejection(cluster, it.error_code, context, it.error_message.as_deref())),
+        None => Ok(()),
+    }
+}
+
+/// Warns if the command leaves a topic with no more replicas than `min.insync.replicas`.
+fn min_insync_warning(
+    topic: &MetadataResponseTopic,
+    settings: &Settings,
+    changes: &[Change],
+    factor: Option<u16>,
+) -> Option<String> {
+    let setting = settings.get(MIN_INSYNC)?;
+    let level: Level = match changes.iter().find(|change| change.key == MIN_INSYNC) {
+        Some(change) => setting.after(change, Origin::Topic),
+        None => factor.map(|_| setting.current.clone())?,
+    };
+    let current = topic.partitions.iter().map(|partition| partition.replica_nodes.len()).min();
+    let replicas = i64::try_from(factor.map(usize::from).or(current)?).ok()?;
+    let minimum = level.number()?;
+    // Tidelog reports its default like a value that is stored for the cluster.
+    let may_be_default = minimum == 2
+        && level.origin == Origin::Cluster
+        && setting.stored_at(Origin::Static).is_none();
+    let exception = match may_be_default {
+        true => ", unless it was never set: Tidelog's default is 1 for two replicas",
+        false => "",
+    };
+    match replicas.cmp(&minimum) {
+        Ordering::Less => Some(format!(
+            "{MIN_INSYNC} is {minimum}, but with {}, acks=all waits for no more than {replicas}",
+            count(replicas, "replica")
+        )),
+        Ordering::Equal if replicas > 1 => Some(format!(
+            "{MIN_INSYNC} equals the {replicas} replicas, so writes with acks=all fail while one \
+             of them is down{exception}"
+        )),
+        Ordering::Equal | Ordering::Greater => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kafka_protocol::messages::{BrokerId, metadata_response::MetadataResponsePartition};
+
+    use super::*;
+    use crate::config::settings::setting;
+
+    #[test]
+    fn too_few_replicas_for_the_minimum_have_a_warning() {
+        let replicas = [1, 2, 3].map(BrokerId).to_vec();
+        let partition = MetadataResponsePartition::default().with_replica_nodes(replicas);
+        let topic = MetadataResponseTopic::default().with_partitions(vec![partition]);
+        let settings = [(MIN_INSYNC.to_owned(), setting(&[(Origin::Cluster, "2")]))].into();
+        for (minimum, factor, expected) in [
+            (None, None, None),
+            (None, Some(2), Some("is down, unless it was never set")),
+            (None, Some(1), Some("is 2, but with 1 replica,")),
+            (Some("1"), Some(1), None),
+            (Some("3"), None, Some("equals the 3 replicas")),
+            (Some("4"), None, Some("is 4, but with 3 replicas,")),
+            (Some("4"), Some(5), None),
+        ] {
+            let changes = Vec::from_iter(minimum.map(|minimum| Change::set(MIN_INSYNC, minimum)));
+            let warning = min_insync_warning(&topic, &settings, &changes, factor);
+            assert_eq!(warning.is_some(), expected.is_some(), "{minimum:?} {factor:?}");
+            assert!(warning.zip(expected).is_none_or(|(text, part)| text.contains(part)));
+        }
+        let explicit = setting(&[(Origin::Cluster, "2"), (Origin::Static, "2")]);
+        let settings = [(MIN_INSYNC.to_owned(), explicit)].into();
+        let warning = min_insync_warning(&topic, &settings, &[], Some(2));
+        assert!(warning.is_some_and(|text| text.ends_with("one of them is down")));
+    }
+}
