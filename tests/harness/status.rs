@@ -33,6 +33,12 @@ pub fn run_line(line: &str) -> (i32, String) {
     (output.status.code().expect("no signal"), text)
 }
 
+/// Joins the lines that `tidelog status` has wrapped, so that a test can match a whole sentence.
+#[must_use]
+pub fn unwrapped(text: &str) -> String {
+    text.replace("\n         ", " ")
+}
+
 /// Runs `tidelog status` with these flags until its findings satisfy `condition`, and returns them.
 ///
 /// # Panics

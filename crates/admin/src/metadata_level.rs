@@ -57,15 +57,4 @@ impl Level {
     pub fn to_json(self) -> Value {
         json!({ "finalized": self.finalized, "supported": self.supported })
     }
-
-    pub fn to_text(self) -> String {
-        let Level { finalized, supported } = self;
-        match finalized < supported {
-            true => format!(
-                "{finalized} of {supported}; once all nodes are upgraded, run `tidelog cluster \
-                 finalize-upgrade`"
-            ),
-            false => format!("{finalized} (metadata format); no upgrade to finalize"),
-        }
-    }
 }

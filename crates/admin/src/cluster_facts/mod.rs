@@ -18,6 +18,8 @@ use crate::text::{abbreviated_list, count};
 
 /// The maximum number of topics that a list of partitions names.
 const TOPICS_MAX: usize = 10;
+/// The maximum number of partitions of one topic that a list names. More are only counted.
+const NAMED_PARTITIONS_MAX: usize = 10;
 /// Tidelog's default `min.insync.replicas` for a partition with at least [`DEFAULT_REPLICAS`].
 const DEFAULT_MIN_ISR: usize = 2;
 const DEFAULT_REPLICAS: usize = 3;
@@ -214,6 +216,9 @@ impl PartitionFacts {
 /// Names sorted partitions by topic, so that a topic with many partitions doesn't hide the others.
 pub fn partition_list(partitions: &[&PartitionFacts]) -> String {
     let names = |of_topic: &[&PartitionFacts]| {
+        if of_topic.len() > NAMED_PARTITIONS_MAX {
+            return format!("{} ({})", of_topic[0].topic, of_topic.len());
+        }
         let names = of_topic.iter().map(|it| format!("{}-{}", it.topic, it.index));
         abbreviated_list(&names.collect::<Vec<_>>())
     };
@@ -244,10 +249,7 @@ mod tests {
             });
             partition_list(&all.collect::<Vec<_>>().iter().collect::<Vec<_>>())
         };
-        assert_eq!(
-            list(&[("a".to_owned(), 12), ("b".to_owned(), 1)]),
-            "a-0, a-1, a-2, a-3, a-4, a-5, a-6, a-7, a-8, a-9, ...; b-0"
-        );
+        assert_eq!(list(&[("a".to_owned(), 12), ("b".to_owned(), 1)]), "a (12); b-0");
         let many = list(&Vec::from_iter((10..22).map(|number| (format!("t{number}"), 1))));
         assert!(many.ends_with("; t19-0; and 2 more topics"), "{many}");
     }

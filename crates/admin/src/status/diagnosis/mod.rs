@@ -99,7 +99,7 @@ pub enum Severity {
 }
 
 /// Returns the problems and then the warnings.
-pub(super) fn diagnose(facts: &StatusFacts) -> Vec<Finding> {
+pub fn diagnose(facts: &StatusFacts) -> Vec<Finding> {
     let mut findings = nodes::findings(facts);
     findings.extend(partitions::findings(facts));
     let transactions = facts.blocking_transactions.iter().map(BlockingTransaction::to_finding);
