@@ -49,11 +49,11 @@ const INT_MAX: i64 = i32::MAX as i64;
 settings! {
     /// The static settings of a broker. Each uses Kafka's key if Kafka has one.
     pub struct BrokerSettings {
-        /// This node's number. Each node of a cluster needs its own.
+        /// This node's id, which must be unique in the cluster.
         node_id: i32 = "node.id", Kind::Int { min: 0, max: INT_MAX }, "1";
         /// The directory for all data of this node. Only one is supported.
         log_dirs: String = "log.dirs", Kind::Text, "./tidelog-data";
-        /// The memory that the defaults of the memory budgets follow, in bytes; -1 means the
+        /// The memory from which the default memory budgets are derived, in bytes; -1 means the
         /// machine's memory or the container's limit. Set it if the node shares them with others.
         node_memory_bytes: i64 = "node.memory.bytes", Kind::Long { min: -1, max: i64::MAX }, "-1";
         /// Lets an empty directory replace one that had the only complete replica of a partition.
@@ -63,7 +63,7 @@ settings! {
         /// that the node has stay there, unless a rebalance moves them.
         cordoned_log_dirs: String = "cordoned.log.dirs", Kind::List(&[]), "", dynamic;
         /// Makes the controller remove this node: it moves the replicas, hands over the vote and
-        /// unregisters the node. `tidelog cluster remove` sets it. It can't be set at a start.
+        /// unregisters the node. `tidelog cluster remove` sets it. It can't be set at startup.
         broker_decommission_enable: bool = "broker.decommission.enable",
             Kind::Boolean, "false", dynamic;
         /// Addresses that the node listens on for clients: NAME://HOST:PORT, separated by commas.
@@ -87,7 +87,7 @@ settings! {
         failed_authentication_delay_ms: u64 = "connection.failed.authentication.delay.ms",
             Kind::Long { min: 0, max: INT_MAX }, "100";
         /// Where the nodes of the cluster find each other: HOST:PORT of their controller listeners,
-        /// separated by commas, the same on every node. If empty, this node is alone.
+        /// separated by commas, the same on every node. If empty, the node is standalone.
         cluster_seeds: String = "cluster.seeds", Kind::Text, "";
         /// The principals whose certificates may act as nodes, separated by semicolons. If empty,
         /// those of `super.users`; if that is empty too, every certificate that the truststore
@@ -103,10 +103,10 @@ settings! {
         /// The listener that Kafka's brokers would use with each other. Nodes always use the
         /// controller listener, but with this listener's TLS settings if only this one is SSL.
         inter_broker_listener_name: String = "inter.broker.listener.name", Kind::Text, "";
-        /// Stands for `inter.broker.listener.name` if that is empty.
+        /// Replaces `inter.broker.listener.name` if that is empty.
         security_inter_broker_protocol: String = "security.inter.broker.protocol", Kind::Text,
             "PLAINTEXT";
-        /// Time between two checks for changed keystores and truststores, in milliseconds.
+        /// Interval between checks for changed keystores and truststores, in milliseconds.
         ssl_reload_interval_ms: u64 = "ssl.reload.interval.ms",
             Kind::Long { min: 10, max: 86_400_000 }, "10000";
         /// How long a node may exchange no messages with the controller before it is fenced, in
@@ -119,47 +119,47 @@ settings! {
         /// milliseconds. If not set, it is at least `broker.silence.timeout.ms`.
         broker_session_timeout_ms: i32 = "broker.session.timeout.ms",
             Kind::Int { min: 100, max: INT_MAX }, "3000";
-        /// Time between two heartbeats that a node sends to the active controller, in milliseconds.
+        /// Interval between heartbeats that a node sends to the active controller, in milliseconds.
         broker_heartbeat_interval_ms: i32 = "broker.heartbeat.interval.ms",
             Kind::Int { min: 10, max: INT_MAX }, "500";
         /// How long a replica may lag behind its leader and still count as in sync, in
         /// milliseconds. A replica that is stuck can delay writes with `acks=all` for this long.
         replica_lag_time_max_ms: i64 = "replica.lag.time.max.ms",
             Kind::Long { min: 100, max: 86_400_000 }, "1500";
-        /// Most bytes a second that this node sends to replicas that are not in sync. Applies to
-        /// the replicas that a topic's `leader.replication.throttled.replicas` names.
+        /// Maximum bytes per second that this node sends to replicas that are not in sync. Applies
+        /// to the replicas that a topic's `leader.replication.throttled.replicas` names.
         leader_replication_throttled_rate: i64 = "leader.replication.throttled.rate",
             Kind::Long { min: 0, max: i64::MAX }, "9223372036854775807", dynamic;
-        /// Most bytes a second that this node copies from leaders. Applies to the replicas that a
-        /// topic's `follower.replication.throttled.replicas` names.
+        /// Maximum bytes per second that this node copies from leaders. Applies to the replicas
+        /// that a topic's `follower.replication.throttled.replicas` names.
         follower_replication_throttled_rate: i64 = "follower.replication.throttled.rate",
             Kind::Long { min: 0, max: i64::MAX }, "9223372036854775807", dynamic;
-        /// Most bytes a second that this node sends to the replicas that reassignments add, and
-        /// that it copies for them. The controller deletes the value for all nodes once no
+        /// Maximum bytes per second that this node sends to the replicas that reassignments add,
+        /// and that it copies for them. The controller deletes the value for all nodes once no
         /// reassignment is left.
         reassignment_throttled_rate: i64 = "reassignment.throttled.rate",
             Kind::Long { min: 1, max: i64::MAX }, "9223372036854775807", dynamic;
-        /// Lets the first replica of each partition lead again once it is back in sync, so that all
-        /// nodes lead about the same number of partitions. After a failure, a node must first work
-        /// for 3 seconds. Each further failure within 5 minutes doubles that, up to 5 minutes.
+        /// Lets the preferred replica of each partition lead again once it is back in sync, so that
+        /// all nodes lead about the same number of partitions. After a failure, a node must first
+        /// work for 3 seconds. Each further failure within 5 minutes doubles that, up to 5 minutes.
         auto_leader_rebalance_enable: bool = "auto.leader.rebalance.enable",
             Kind::Boolean, "true";
-        /// Time between two checks for nodes that lead too few partitions, in seconds.
+        /// Interval between checks for nodes that lead too few partitions, in seconds.
         leader_imbalance_check_interval_seconds: i64 = "leader.imbalance.check.interval.seconds",
             Kind::Long { min: 1, max: 31_536_000 }, "5";
         /// How many of the partitions that a node should lead may have another leader before
         /// leadership returns to the node, in percent.
         leader_imbalance_per_broker_percentage: i32 = "leader.imbalance.per.broker.percentage",
             Kind::Int { min: 0, max: 100 }, "0";
-        /// Most partitions in the cluster, without those of internal topics. Requests for more are
-        /// [refused](performance.md#size-limits).
+        /// Maximum partitions in the cluster, without those of internal topics. Requests for more
+        /// are refused.
         cluster_partitions_max: u64 = "cluster.partitions.max",
             Kind::Int { min: 1, max: INT_MAX }, "100000", dynamic;
-        /// Most replicas on one node, without those of internal topics. Requests that would put
+        /// Maximum replicas on one node, without those of internal topics. Requests that would put
         /// more there are refused. The active controller's value applies to all nodes.
         broker_replicas_max: u64 = "broker.replicas.max",
             Kind::Int { min: 1, max: INT_MAX }, "100000", dynamic;
-        /// Most nodes in the cluster, including those that are down. A further node can't join.
+        /// Maximum nodes in the cluster, including those that are down. A further node can't join.
         cluster_nodes_max: u64 = "cluster.nodes.max",
             Kind::Int { min: 1, max: 1000 }, "100", dynamic;
         /// Lets the controller move replicas by itself: a new node gets its share, and the replicas
@@ -191,7 +191,7 @@ settings! {
         /// a node prints on standard output is always text.
         logging_format: String = "logging.format", Kind::Choice(&["plain", "json"]), "plain";
         /// How much is logged. `debug` and `trace` are for tracking down a problem. The environment
-        /// variable `TIDELOG_LOG` overrides this setting at a start; a later change by request
+        /// variable `TIDELOG_LOG` overrides this setting at startup; a later change by request
         /// overrides both.
         logging_level: String = "logging.level",
             Kind::Choice(&["off", "error", "warn", "info", "debug", "trace"]), "info", dynamic;
@@ -213,7 +213,7 @@ settings! {
             "auto";
         /// The directory of the audit log. A relative path starts at the data directory.
         audit_log_dir: String = "audit.log.dir", Kind::Text, "audit";
-        /// Size at which each of the audit log's two files replaces its predecessor, in bytes.
+        /// Size at which each of the audit log's two files is rotated, in bytes.
         audit_log_max_bytes: i64 = "audit.log.max.bytes",
             Kind::Long { min: 65536, max: i64::MAX }, "67108864";
         /// The rack or zone that this node is in. Replicas of a partition are spread over racks.
@@ -223,9 +223,9 @@ settings! {
         replica_selector_class: String = "replica.selector.class",
             Kind::Choice(&[LEADERS_ONLY, RACK_AWARE]),
             "org.apache.kafka.common.replica.LeaderSelector";
-        /// Partitions of a new topic if its creator does not say how many.
+        /// Partitions of a new topic unless the request specifies a number.
         num_partitions: i32 = "num.partitions", Kind::Int { min: 1, max: 10_000 }, "1";
-        /// Replicas of a new topic if its creator does not say how many. Each is on another node.
+        /// Replicas of a new topic unless the request specifies a number. Each is on another node.
         /// In a cluster that was formed from three or more seeds, the default is 3.
         default_replication_factor: i32 = "default.replication.factor",
             Kind::Int { min: 1, max: 32767 }, "1";
@@ -249,8 +249,8 @@ settings! {
         /// seeds, the default is 2 for partitions with three or more replicas.
         min_insync_replicas: i32 = "min.insync.replicas",
             Kind::Int { min: 1, max: INT_MAX }, "1", dynamic;
-        /// Size at which a segment file is closed and the next one begun, in bytes. Old records are
-        /// deleted by whole segments, so smaller ones free space sooner.
+        /// Size at which the active segment is rolled, in bytes. Old records are deleted by whole
+        /// segments, so smaller ones free space sooner.
         log_segment_bytes: i32 = "log.segment.bytes",
             Kind::Int { min: 1024, max: INT_MAX }, "1073741824", dynamic;
         /// Bytes of records between two entries of a segment's index. Smaller values speed up small
@@ -278,35 +278,35 @@ settings! {
         /// sets no limit.
         log_retention_bytes: i64 = "log.retention.bytes",
             Kind::Long { min: -1, max: i64::MAX }, "-1", dynamic;
-        /// Time between two searches for records to delete, because of their age or because of
-        /// their partition's size, in milliseconds.
+        /// Interval between checks for records to delete, because of their age or because of their
+        /// partition's size, in milliseconds.
         log_retention_check_interval_ms: i64 = "log.retention.check.interval.ms",
             Kind::Long { min: 1, max: i64::MAX }, "300000";
-        /// How long the files of a deleted segment stay on disk at least, in milliseconds. Some
-        /// stay for five minutes more, to be used again.
+        /// Minimum time that the files of a deleted segment stay on disk, in milliseconds. Some
+        /// stay for five minutes more, for reuse.
         log_segment_delete_delay_ms: i64 = "log.segment.delete.delay.ms",
             Kind::Long { min: 0, max: i64::MAX }, "60000", dynamic;
         /// What happens to old records: `delete` removes whole segments, `compact` keeps the last
         /// record of each key. Both can be set; empty keeps everything.
         log_cleanup_policy: String = "log.cleanup.policy",
             Kind::List(&["delete", "compact"]), "delete", dynamic;
-        /// Time between two searches for logs that need compaction, in milliseconds.
+        /// Interval between checks for logs that need compaction, in milliseconds.
         log_cleaner_backoff_ms: i64 = "log.cleaner.backoff.ms",
             Kind::Long { min: 1, max: i64::MAX }, "15000";
         /// Memory for the keys of one compaction pass, in bytes. A log with more keys takes several
         /// passes; raise it if compaction falls behind.
         log_cleaner_dedupe_buffer_size: i64 = "log.cleaner.dedupe.buffer.size",
             Kind::Long { min: 1_048_576, max: i64::MAX }, "134217728";
-        /// Most bytes that compaction reads and writes per second. Lower it if compaction slows
+        /// Maximum bytes that compaction reads and writes per second. Lower it if compaction slows
         /// clients down.
         log_cleaner_io_max_bytes_per_second: i64 = "log.cleaner.io.max.bytes.per.second",
             Kind::Long { min: 1, max: i64::MAX }, "9223372036854775807";
-        /// Part of a log that must be new since its last compaction before it is compacted again.
-        /// Lower values save disk space and cost more reading and writing.
+        /// Fraction of a log that must be uncompacted before it is compacted again. Lower values
+        /// save disk space and cost more reading and writing.
         log_cleaner_min_cleanable_ratio: f64 = "log.cleaner.min.cleanable.ratio",
             Kind::Double { min: 0.0, max: 1.0 }, "0.5", dynamic;
-        /// How long compaction leaves a new record alone, in milliseconds. Raise it if consumers
-        /// must see every change of a key.
+        /// How long a new record stays uncompacted, in milliseconds. Raise it if consumers must see
+        /// every change of a key.
         log_cleaner_min_compaction_lag_ms: i64 = "log.cleaner.min.compaction.lag.ms",
             Kind::Long { min: 0, max: i64::MAX }, "0", dynamic;
         /// Age at which a record must have been compacted, in milliseconds. Set it if old values
@@ -321,22 +321,21 @@ settings! {
         /// replica that returns later copies the whole partition again.
         log_cleaner_replica_wait_max_ms: i64 = "log.cleaner.replica.wait.max.ms",
             Kind::Long { min: 0, max: i64::MAX }, "604800000";
-        /// Age at which a segment file is closed and the next one begun, in milliseconds. Overrides
-        /// `log.roll.hours`.
+        /// Age at which the active segment is rolled, in milliseconds. Overrides `log.roll.hours`.
         log_roll_ms: i64 = "log.roll.ms",
             Kind::Long { min: 1, max: i64::MAX }, "604800000", dynamic;
-        /// Age at which a segment file is closed and the next one begun, in hours.
+        /// Age at which the active segment is rolled, in hours.
         log_roll_hours: i32 = "log.roll.hours", Kind::Int { min: 1, max: INT_MAX }, "168", dynamic;
-        /// Segments close earlier by a random time of up to this many milliseconds, so that not all
-        /// close at once. Overrides `log.roll.jitter.hours`.
+        /// Segments roll earlier by a random time of up to this many milliseconds, so that not all
+        /// roll at once. Overrides `log.roll.jitter.hours`.
         log_roll_jitter_ms: i64 = "log.roll.jitter.ms",
             Kind::Long { min: 0, max: i64::MAX }, "0", dynamic;
-        /// Segments close earlier by a random time of up to this many hours, so that not all close
-        /// at once.
+        /// Segments roll earlier by a random time of up to this many hours, so that not all roll at
+        /// once.
         log_roll_jitter_hours: i32 = "log.roll.jitter.hours",
             Kind::Int { min: 0, max: INT_MAX }, "0", dynamic;
         /// How stored batches are compressed. `producer` keeps what each producer chose; with
-        /// anything else the broker compresses again, which takes processor time.
+        /// anything else the broker recompresses, which costs CPU time.
         compression_type: String = "compression.type",
             Kind::Choice(&["uncompressed", "zstd", "lz4", "snappy", "gzip", "producer"]),
             "producer", dynamic;
@@ -350,17 +349,19 @@ settings! {
         /// Level of zstd when the broker compresses. Higher levels are slower and save more space.
         compression_zstd_level: i32 =
             "compression.zstd.level", Kind::Int { min: -131_072, max: 22 }, "3", dynamic;
-        /// Which time a record gets: `CreateTime` is the producer's, `LogAppendTime` the broker's.
+        /// Which timestamp a record gets: `CreateTime` is the producer's, `LogAppendTime` the
+        /// broker's.
         log_message_timestamp_type: String = "log.message.timestamp.type",
             Kind::Choice(&["CreateTime", "LogAppendTime"]), "CreateTime", dynamic;
-        /// How far a record's time may lie in the past, in milliseconds. Older records are refused.
+        /// How far a record's timestamp may be in the past, in milliseconds. Older records are
+        /// refused.
         log_message_timestamp_before_max_ms: i64 = "log.message.timestamp.before.max.ms",
             Kind::Long { min: 0, max: i64::MAX }, "9223372036854775807", dynamic;
-        /// How far a record's time may lie in the future, in milliseconds. Later records are
+        /// How far a record's timestamp may be in the future, in milliseconds. Later records are
         /// refused; check the producer's clock.
         log_message_timestamp_after_max_ms: i64 = "log.message.timestamp.after.max.ms",
             Kind::Long { min: 0, max: i64::MAX }, "3600000", dynamic;
-        /// Most bytes of records in one response to a consumer, even if it asks for more.
+        /// Maximum bytes of records in one response to a consumer, even if it asks for more.
         fetch_max_bytes: i32 = "fetch.max.bytes", Kind::Int { min: 1024, max: INT_MAX }, "57671680";
         /// With `quota.window.size.seconds`, Kafka's quota window. A client that has used less than
         /// its quota can save up a third of the window for a burst.
@@ -384,21 +385,21 @@ settings! {
         max_incremental_fetch_session_cache_partitions: i32 =
             "max.incremental.fetch.session.cache.partitions",
             Kind::Int { min: 0, max: INT_MAX }, "1000000";
-        /// How long a fetch session can't be replaced, in milliseconds: after its last request, or
-        /// after its first one if a larger session needs the place.
+        /// How long a fetch session can't be evicted, in milliseconds: after its last request, or
+        /// after its first one if a larger session needs the slot.
         min_incremental_fetch_session_eviction_ms: i64 =
             "min.incremental.fetch.session.eviction.ms", Kind::Long { min: 0, max: i64::MAX },
             "120000";
         /// Partitions of `__consumer_offsets`, which holds consumer groups and their offsets.
-        /// Counts only when that topic is created.
+        /// Applies only when that topic is created.
         offsets_topic_num_partitions: i32 = "offsets.topic.num.partitions",
             Kind::Int { min: 1, max: 10_000 }, "50";
         /// Replicas of `__consumer_offsets`. If there are fewer brokers, it has one on each, and
         /// gets the others when more join.
         offsets_topic_replication_factor: i32 = "offsets.topic.replication.factor",
             Kind::Int { min: 1, max: 32767 }, "3";
-        /// Size of a segment file of `__consumer_offsets`, in bytes. Counts only when that topic is
-        /// created.
+        /// Size of a segment file of `__consumer_offsets`, in bytes. Applies only when that topic
+        /// is created.
         offsets_topic_segment_bytes: i32 = "offsets.topic.segment.bytes",
             Kind::Int { min: 1024, max: INT_MAX }, "104857600";
         /// How long a group's offsets are kept once it has no members or no longer reads the topic,
@@ -406,23 +407,23 @@ settings! {
         /// over.
         offsets_retention_minutes: i32 = "offsets.retention.minutes",
             Kind::Int { min: 1, max: INT_MAX }, "10080";
-        /// Time between two searches for offsets that are too old, in milliseconds.
+        /// Interval between checks for offsets that are too old, in milliseconds.
         offsets_retention_check_interval_ms: i64 = "offsets.retention.check.interval.ms",
             Kind::Long { min: 1, max: i64::MAX }, "600000";
-        /// Longest note that a client may store with a committed offset, in characters.
+        /// Longest metadata string that a client may store with a committed offset, in characters.
         offset_metadata_max_bytes: i32 = "offset.metadata.max.bytes",
             Kind::Int { min: 0, max: INT_MAX }, "4096";
         /// How long a new group waits for more members before it assigns partitions, in
         /// milliseconds. Lower it if consumers should start sooner.
         group_initial_rebalance_delay_ms: i32 = "group.initial.rebalance.delay.ms",
             Kind::Int { min: 0, max: INT_MAX }, "3000";
-        /// Shortest `session.timeout.ms` that a consumer may ask for, in milliseconds.
+        /// Shortest `session.timeout.ms` that a consumer may request, in milliseconds.
         group_min_session_timeout_ms: i32 = "group.min.session.timeout.ms",
             Kind::Int { min: 1, max: INT_MAX }, "6000";
-        /// Longest `session.timeout.ms` that a consumer may ask for, in milliseconds.
+        /// Longest `session.timeout.ms` that a consumer may request, in milliseconds.
         group_max_session_timeout_ms: i32 = "group.max.session.timeout.ms",
             Kind::Int { min: 1, max: INT_MAX }, "1800000";
-        /// Most members of one classic group. Others are refused.
+        /// Maximum members of one classic group. Others are refused.
         group_max_size: i32 = "group.max.size", Kind::Int { min: 1, max: INT_MAX }, "10000";
         /// Default of a group's `consumer.session.timeout.ms`.
         group_consumer_session_timeout_ms: u32 = "group.consumer.session.timeout.ms",
@@ -433,7 +434,7 @@ settings! {
         /// Default of a group's `consumer.assignment.interval.ms`.
         group_consumer_assignment_interval_ms: u32 = "group.consumer.assignment.interval.ms",
             Kind::Int { min: 0, max: INT_MAX }, "1000";
-        /// Most members of one consumer group. Others are refused.
+        /// Maximum members of one consumer group. Others are refused.
         group_consumer_max_size: usize = "group.consumer.max.size",
             Kind::Int { min: 1, max: INT_MAX }, "10000";
         /// Whether a classic group with members may become a consumer group (`upgrade`), and back
@@ -449,7 +450,7 @@ settings! {
         /// Default of a group's `share.assignment.interval.ms`.
         group_share_assignment_interval_ms: u32 = "group.share.assignment.interval.ms",
             Kind::Int { min: 0, max: INT_MAX }, "1000";
-        /// Most members of one share group. Others are refused.
+        /// Maximum members of one share group. Others are refused.
         group_share_max_size: usize = "group.share.max.size",
             Kind::Int { min: 1, max: INT_MAX }, "200";
         /// Default of a group's `share.delivery.count.limit`.
@@ -461,7 +462,7 @@ settings! {
         /// Default of a group's `share.record.lock.duration.ms`.
         group_share_record_lock_duration_ms: u32 = "group.share.record.lock.duration.ms",
             Kind::Int { min: 1, max: INT_MAX }, "30000";
-        /// Most share consumers that fetch from this node.
+        /// Maximum share consumers that fetch from this node.
         group_share_max_share_sessions: usize = "group.share.max.share.sessions",
             Kind::Int { min: 1, max: INT_MAX }, "2000";
         /// Memory for the sessions and record locks of share consumers, in bytes. New sessions are
@@ -482,7 +483,7 @@ settings! {
         /// How many partitions have a size metric on a node, the largest first.
         partition_metrics_max: i32 = "partition.metrics.max",
             Kind::Int { min: 0, max: 100_000 }, "1000";
-        /// Partitions of `__transaction_state`, which holds the state of transactional ids. Counts
+        /// Partitions of `__transaction_state`, which holds the state of transactional ids. Applies
         /// only when that topic is created.
         transaction_state_log_num_partitions: i32 = "transaction.state.log.num.partitions",
             Kind::Int { min: 1, max: 10_000 }, "50";
@@ -491,14 +492,14 @@ settings! {
         transaction_state_log_replication_factor: i32 = "transaction.state.log.replication.factor",
             Kind::Int { min: 1, max: 32767 }, "3";
         /// `min.insync.replicas` of `__transaction_state`; a partition with fewer replicas needs
-        /// all of them. Counts only when that topic is created.
+        /// all of them. Applies only when that topic is created.
         transaction_state_log_min_isr: i32 = "transaction.state.log.min.isr",
             Kind::Int { min: 1, max: 32767 }, "2";
-        /// Size of a segment file of `__transaction_state`, in bytes. Counts only when that topic
+        /// Size of a segment file of `__transaction_state`, in bytes. Applies only when that topic
         /// is created.
         transaction_state_log_segment_bytes: i32 = "transaction.state.log.segment.bytes",
             Kind::Int { min: 1024, max: INT_MAX }, "104857600";
-        /// Longest `transaction.timeout.ms` that a producer may ask for, in milliseconds. A stuck
+        /// Longest `transaction.timeout.ms` that a producer may request, in milliseconds. A stuck
         /// producer can block `read_committed` consumers for that long. Flink asks for an hour.
         transaction_max_timeout_ms: i32 = "transaction.max.timeout.ms",
             Kind::Int { min: 1, max: INT_MAX }, "900000";
@@ -506,7 +507,7 @@ settings! {
         /// start over.
         transactional_id_expiration_ms: i32 = "transactional.id.expiration.ms",
             Kind::Int { min: 1, max: INT_MAX }, "604800000";
-        /// Time between two searches for expired transactional ids, in milliseconds.
+        /// Interval between checks for expired transactional ids, in milliseconds.
         transaction_remove_expired_transaction_cleanup_interval_ms: i32 =
             "transaction.remove.expired.transaction.cleanup.interval.ms",
             Kind::Int { min: 1, max: INT_MAX }, "3600000";
@@ -515,7 +516,7 @@ settings! {
         transaction_memory_max_bytes: i64 = "transaction.memory.max.bytes",
             Kind::Long { min: 1_048_576, max: i64::MAX }, "268435456";
         /// When a record is acknowledged: `synced` once it is on disk, `page-cache` before. With
-        /// `page-cache` a power loss takes acknowledged records; it is meant for comparisons.
+        /// `page-cache` a power loss can lose acknowledged records; it is meant for comparisons.
         wal_durability: String = "wal.durability", Kind::Choice(&["synced", "page-cache"]),
             "synced";
         /// Memory for recent records that are not in segment files yet, in bytes. Consumers that
@@ -537,14 +538,14 @@ settings! {
         /// the first start quick.
         wal_first_file_bytes: i64 = "wal.first.file.bytes",
             Kind::Long { min: 1_048_576, max: 1_073_741_824 }, "8388608";
-        /// Most bytes that are written to the write-ahead log under one sync.
+        /// Maximum bytes that are written to the write-ahead log under one sync.
         wal_commit_max_bytes: i64 = "wal.commit.max.bytes",
             Kind::Long { min: 4096, max: 1_073_741_824 }, "4194304";
         /// Segment files that are kept open for reading, fewer if the process may open few files.
         /// Each takes a file descriptor.
         wal_open_files_max: i32 = "wal.open.files.max", Kind::Int { min: 8, max: INT_MAX }, "1024";
         /// Bytes that a partition writes before the state of its producers is saved again; fewer if
-        /// many partitions are written to. A start reads the rest back, so smaller values make it
+        /// many partitions are written to. Startup replays the rest, so smaller values make it
         /// quicker.
         wal_snapshot_interval_bytes: i64 = "wal.snapshot.interval.bytes",
             Kind::Long { min: 1, max: i64::MAX }, "67108864";

@@ -4,8 +4,6 @@ use std::{env, fs, path::Path};
 
 use tidelog_broker::config::config_doc;
 
-const BEGIN: &str = "<!-- generated: begin -->\n";
-const END: &str = "<!-- generated: end -->\n";
 const REGENERATE: &str =
     "TIDELOG_REGENERATE=1 cargo test -p tidelog-broker --test broker config_docs";
 
@@ -13,13 +11,19 @@ const REGENERATE: &str =
 fn the_documentation_lists_every_setting() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/configuration.md");
     let document = fs::read_to_string(&path).expect("docs/configuration.md is readable");
-    let (head, rest) = document.split_once(BEGIN).expect("the generated part begins");
-    let (tables, tail) = rest.split_once(END).expect("the generated part ends");
-    let expected = config_doc::tables();
+    let expected = with_part(&document, "common", &config_doc::common_table());
+    let expected = with_part(&expected, "generated", &config_doc::tables());
     if env::var_os("TIDELOG_REGENERATE").is_some() {
-        let document = [head, BEGIN, &expected, END, tail].concat();
-        fs::write(&path, document).expect("docs/configuration.md is writable");
+        fs::write(&path, expected).expect("docs/configuration.md is writable");
         return;
     }
-    assert_eq!(tables, expected, "docs/configuration.md is stale; run\n    {REGENERATE}");
+    assert!(document == expected, "docs/configuration.md is stale; run\n    {REGENERATE}");
+}
+
+/// Replaces the text between the two comments with this name.
+fn with_part(document: &str, name: &str, part: &str) -> String {
+    let [begin, end] = ["begin", "end"].map(|edge| format!("<!-- {name}: {edge} -->\n"));
+    let (head, rest) = document.split_once(&begin).expect("the generated part begins");
+    let (_, tail) = rest.split_once(&end).expect("the generated part ends");
+    [head, &begin, part, &end, tail].concat()
 }
