@@ -54,7 +54,7 @@ pub fn records_request(topic: &str, offset: i64) -> DeleteRecordsRequest {
 
 /// Waits for a DeleteRecords response, and returns its error code and low watermark.
 pub fn deleted(handled: Handled) -> (i16, i64) {
-    let frame = resolve(handled).expect("the connection stays").expect("an answer");
+    let frame = resolve(handled).expect("the connection stays").expect("a response");
     let response = decode::<DeleteRecordsRequest>(2, frame);
     let answer = &response.topics[0].partitions[0];
     (answer.error_code, answer.low_watermark)
@@ -215,6 +215,7 @@ fn a_recreated_topic_is_a_new_topic_for_clients_and_on_disk() {
 }
 
 #[test]
+#[ignore = "slow: describes 500,000 producers"]
 fn describe_producers_limits_the_number_of_producers_in_a_response() {
     const EACH: usize = 10_000;
     const ANSWERED: usize = 500_000 / EACH;

@@ -45,8 +45,9 @@ const CLUSTER: Uuid = Uuid([9; 16]);
 const NOT_LEADER_OR_FOLLOWER: i16 = 6;
 /// Long timeouts, so that no broker counts as dead or lagging until the test makes it so.
 const SETTINGS: &[(&str, &str)] = &[
-    ("broker.session.timeout.ms", "60000"),
-    ("replica.lag.time.max.ms", "60000"),
+    ("broker.session.timeout.ms", "600000"),
+    ("replica.lag.time.max.ms", "600000"),
+    ("raft.sync.timeout.ms", "600000"),
     ("replica.selector.class", "org.apache.kafka.common.replica.RackAwareReplicaSelector"),
 ];
 
@@ -195,7 +196,7 @@ impl FakeCluster {
         );
         assert!(is_pending(&mut pending), "it would hear of the dead leader");
         self.live_nodes.0.lock().expect("nobody panics").insert(raft_id(3));
-        let answer = resolve(pending).expect("the connection stays").expect("an answer");
+        let answer = resolve(pending).expect("the connection stays").expect("a response");
         decode::<R>(version, answer)
     }
 

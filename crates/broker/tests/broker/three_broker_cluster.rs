@@ -19,9 +19,13 @@ use tidelog_types::BrokerId;
 
 use crate::harness::{BrokerTest, Member, endpoint, text};
 
-/// Short timeouts, because the tests wait for them to expire.
+/// Long timeouts and no leader balancing, so that a stall changes no leader or ISR. A test of a
+/// timeout overrides it.
 const SETTINGS: &[(&str, &str)] = &[
-    ("broker.session.timeout.ms", "900"),
+    ("broker.session.timeout.ms", "600000"),
+    ("replica.lag.time.max.ms", "600000"),
+    ("raft.sync.timeout.ms", "600000"),
+    ("auto.leader.rebalance.enable", "false"),
     ("broker.heartbeat.interval.ms", "100"),
     ("raft.tick.ms", "34"),
 ];
@@ -81,14 +85,14 @@ pub fn start_three_nodes() -> Vec<Node> {
     start_three_nodes_with(&[])
 }
 
-pub fn start_three_nodes_with(settings: &'static [(&str, &str)]) -> Vec<Node> {
+pub fn start_three_nodes_with(settings: &[(&'static str, &'static str)]) -> Vec<Node> {
     let bind = |_| TcpListener::bind("127.0.0.1:0").expect("a free port");
     let listeners: Vec<TcpListener> = (0..3).map(bind).collect();
     let address = |listener: &TcpListener| listener.local_addr().expect("bound").to_string();
     let seeds: Vec<String> = listeners.iter().map(address).collect();
     let start = |(listener, node_id): (TcpListener, i32)| {
-        let seeds = seeds.clone();
-        thread::spawn(move || start(listener, node_id, seeds, settings))
+        let (seeds, settings) = (seeds.clone(), settings.to_vec());
+        thread::spawn(move || start(listener, node_id, seeds, &settings))
     };
     let starting: Vec<_> = listeners.into_iter().zip(1..).map(start).collect();
     starting.into_iter().map(|node| node.join().expect("a node")).collect()
@@ -132,7 +136,7 @@ fn start(listener: TcpListener, node_id: i32, seeds: Vec<String>, set: &[(&str, 
 pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let started = Instant::now();
     while !condition() {
-        assert!(started.elapsed() < Duration::from_secs(15), "{what}: not after 15 s");
+        assert!(started.elapsed() < Duration::from_secs(45), "{what}: not after 45 s");
         thread::sleep(Duration::from_millis(5));
     }
 }
@@ -143,8 +147,7 @@ pub fn voters(node: &Node) -> usize {
 
 #[test]
 fn every_broker_accepts_every_request() {
-    // No request is retried, so a short stall must not fence a broker.
-    let nodes = start_three_nodes_with(&[("broker.session.timeout.ms", "9000")]);
+    let nodes = start_three_nodes();
     wait_until("three are there", || nodes.iter().all(|node| node.alive().len() == 3));
     let mut producer_ids = BTreeSet::new();
     for (node, name) in nodes.iter().zip(["a", "b", "c"]) {

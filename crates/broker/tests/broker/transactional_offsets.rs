@@ -23,7 +23,6 @@ const SETTINGS: &[(&str, &str)] = &[
     ("transaction.state.log.num.partitions", "1"),
     ("offsets.topic.num.partitions", "2"),
     ("group.initial.rebalance.delay.ms", "0"),
-    ("broker.session.timeout.ms", "9000"),
 ];
 /// The first version of TxnOffsetCommit that needs no AddOffsetsToTxn.
 const ADDS_PARTITION: i16 = 5;
@@ -200,13 +199,10 @@ fn the_next_group_coordinator_gets_the_pending_offsets_and_their_marker() {
     assert_eq!(offset_once_stable(groups), 7);
 }
 
-mod only_full {
-    use super::*;
-
-    #[test]
-    fn hanging_offsets_are_aborted_without_an_election() {
-        assert_eq!(offset_once_stable(&with_hanging_offset()), -1);
-    }
+#[test]
+#[ignore = "waits for the periodic check for hanging transactions"]
+fn hanging_offsets_are_aborted_without_an_election() {
+    assert_eq!(offset_once_stable(&with_hanging_offset()), -1);
 }
 
 /// Returns a broker with a pending offset whose transaction its coordinator has lost.

@@ -201,18 +201,15 @@ fn a_restarted_leader_aborts_a_hanging_transaction() {
     assert_eq!(aborts_once_stable(&test, "topic", 2), [0]);
 }
 
-mod only_full {
-    use super::*;
-
-    #[test]
-    fn a_leader_reports_a_hanging_transaction_and_aborts_it_without_an_election() {
-        let (test, _) = with_hanging_transaction();
-        let open = || test.metric("tidelog_partition_transactions_open");
-        wait_until("the transaction is counted", || open() == 1.0);
-        assert_eq!(aborts_once_stable(&test, "topic", 2), [0]);
-        wait_until("the gauge is reset", || open() == 0.0);
-        assert_eq!(test.metric("tidelog_hanging_transactions_aborted_total"), 1.0);
-    }
+#[test]
+#[ignore = "waits for the periodic check for hanging transactions"]
+fn a_leader_reports_a_hanging_transaction_and_aborts_it_without_an_election() {
+    let (test, _) = with_hanging_transaction();
+    let open = || test.metric("tidelog_partition_transactions_open");
+    wait_until("the transaction is counted", || open() == 1.0);
+    assert_eq!(aborts_once_stable(&test, "topic", 2), [0]);
+    wait_until("the gauge is reset", || open() == 0.0);
+    assert_eq!(test.metric("tidelog_hanging_transactions_aborted_total"), 1.0);
 }
 
 /// Returns a broker whose coordinator has lost an open transaction, and its producer.

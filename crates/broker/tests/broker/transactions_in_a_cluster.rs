@@ -17,13 +17,11 @@ use crate::{
 const SETTINGS: &[(&str, &str)] = &[
     ("transaction.state.log.num.partitions", "1"),
     ("transaction.state.log.replication.factor", "1"),
-    ("broker.session.timeout.ms", "9000"),
-    ("replica.lag.time.max.ms", "2000"),
 ];
 
 #[test]
 fn markers_reach_the_next_leader_of_a_partition() {
-    let [coordinator, leader, follower] = start();
+    let [coordinator, leader, follower] = start(&[]);
     create_topic(&coordinator, "topic", &[&leader, &follower]);
     let mut producer = Producer::init(&coordinator.test, V1);
     producer.write(&leader.test, "topic", 0);
@@ -39,7 +37,7 @@ fn markers_reach_the_next_leader_of_a_partition() {
 /// KAFKA-9749
 #[test]
 fn a_marker_that_meets_a_storage_error_is_sent_again() {
-    let [coordinator, full, healthy] = start();
+    let [coordinator, full, healthy] = start(&[]);
     create_topic(&coordinator, "full", &[&full]);
     create_topic(&coordinator, "healthy", &[&healthy]);
     let mut producer = Producer::init(&coordinator.test, V2);
@@ -58,7 +56,8 @@ fn a_marker_that_meets_a_storage_error_is_sent_again() {
 /// KAFKA-20716
 #[test]
 fn a_marker_that_is_lost_in_an_unclean_election_blocks_no_reader() {
-    let [coordinator, leader, follower] = start();
+    // The follower must leave the ISR once its disk is full.
+    let [coordinator, leader, follower] = start(&[("replica.lag.time.max.ms", "2000")]);
     create_topic(&coordinator, "topic", &[&leader, &follower]);
     let mut producer = Producer::init(&coordinator.test, V2);
     producer.write(&leader.test, "topic", 0);
@@ -74,8 +73,8 @@ fn a_marker_that_is_lost_in_an_unclean_election_blocks_no_reader() {
 }
 
 /// Starts three voters, and returns the transaction coordinator first.
-fn start() -> [Node; 3] {
-    let mut nodes = start_three_nodes_with(SETTINGS);
+fn start(settings: &[(&'static str, &'static str)]) -> [Node; 3] {
+    let mut nodes = start_three_nodes_with(&[SETTINGS, settings].concat());
     wait_until("three vote", || nodes.iter().all(|node| voters(node) == 3));
     let coordinator = find_coordinator(&nodes[0].test);
     nodes.sort_by_key(|node| node.id != coordinator);
