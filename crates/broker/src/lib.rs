@@ -4,29 +4,15 @@
 //! * This crate decides no rule of replication, metadata or the protocol. The cores decide, and
 //!   this crate carries out their decisions.
 //! * This crate opens no file and no socket. No task blocks, and none is spawned per client
-//!   request, except to end a transaction or for the console.
+//!   request, except to forward it to the active controller, to finish auditing a change, to end a
+//!   transaction, to refresh a regex subscription, for Metadata in a failover, or for the console.
 //! * A produce request costs one counter, and no channel or timer. No task is woken under a lock.
 //! * Readers of the metadata image and the partition map take no lock. One thread writes them.
 //! * A partition is served only once this broker leads it in a leader epoch of the current process.
 //! * Every error is mapped to a Kafka error code in one `match` without `_`.
 //!
-//! A folder imports only from those below it in this table, in its unit tests too. Only `api` and
-//! `startup` name [`Broker`]. The `tidy` test checks both rules.
-//!
-//! | folder | holds |
-//! |---|---|
-//! | `startup` | builds a broker, with threads or stepped for the simulator |
-//! | `api` | [`Broker`], dispatch, handlers, forwarding, and requests from other nodes |
-//! | `security` | logins, the authorizer, quotas and the audit log |
-//! | `transactions` | verifications, markers, and the check for hanging transactions |
-//! | `coordinator` | the coordinator `runtime`, and the `group` coordinator that runs on it |
-//! | `metadata` | the metadata thread: it runs the controller and publishes each image |
-//! | `replication` | the `leader`'s and the `follower`'s side of replica fetches |
-//! | `lifecycle` | registration, heartbeats, the lease and controlled shutdown |
-//! | `partition` | hosted partitions, the replica manager, the purgatory, retention, compaction |
-//! | `metrics` | the broker's metrics, and its recent `activity` for the console |
-//! | `config` | static, dynamic and topic settings |
-//! | `common` | clocks, blocking work, random ids and shared limits |
+//! A folder imports only from those below it in the table of `ARCHITECTURE.md`, in its unit tests
+//! too. Only `api` and `startup` name [`Broker`]. The `tidy` test checks both rules.
 
 mod api;
 mod common;
