@@ -108,7 +108,7 @@ metrics_table! {
         pub records: IntCounter = counter("tidelog_produce_records_total");
         /// Batches that producers sent again. They are acknowledged and not written twice.
         pub duplicates: IntCounter = counter("tidelog_produce_duplicate_batches_total");
-        /// Batches that the broker compressed again, because compression.type asks for it.
+        /// Batches that the broker recompressed to match compression.type.
         pub recompressed: IntCounter = counter("tidelog_produce_recompressed_batches_total");
     }
 }
@@ -116,7 +116,7 @@ metrics_table! {
 metrics_table! {
     /// The metrics of client quotas.
     pub struct QuotaMetrics {
-        /// Responses that made a client pause, by the quota that it had exceeded.
+        /// Responses that throttled a client, by the quota that it had exceeded.
         pub throttled: IntCounterVec = counters("tidelog_quota_throttled_total", &["quota"]);
     }
 }
@@ -132,7 +132,7 @@ metrics_table! {
         pub sessions: IntGauge = gauge("tidelog_fetch_sessions");
         /// Partitions in all fetch sessions together.
         pub session_partitions: IntGauge = gauge("tidelog_fetch_session_partitions");
-        /// Replaced fetch sessions. If many, raise max.incremental.fetch.session.cache.slots.
+        /// Evicted fetch sessions. If many, raise max.incremental.fetch.session.cache.slots.
         pub session_evictions: IntCounter = counter("tidelog_fetch_session_evictions_total");
     }
 }
@@ -144,9 +144,9 @@ metrics_table! {
         pub partitions: IntGauge = gauge("tidelog_partitions");
         /// Partitions that refuse all reads and writes, because records may be missing.
         pub unavailable: IntGauge = gauge("tidelog_partitions_unavailable");
-        /// Partitions that refuse reads of damaged records. Everything else of them is served.
+        /// Partitions that refuse reads of damaged records. Their other records are served.
         pub damaged: IntGauge = gauge("tidelog_partitions_damaged");
-        /// Partitions without a leader, in the whole cluster. Nobody can use them.
+        /// Partitions without a leader, in the whole cluster. They are offline.
         pub without_leader: IntGauge = gauge("tidelog_partitions_without_leader");
         /// Topics in the cluster.
         pub topics: IntGauge = gauge("tidelog_topics");
@@ -190,7 +190,7 @@ metrics_table! {
     pub struct OpenTransactionMetrics {
         /// Open transactions in the partitions led here, once per partition. Counted every 5 s.
         pub open: IntGauge = gauge("tidelog_partition_transactions_open");
-        /// Seconds for which this node has led a partition with the same open transaction, at most.
+        /// Longest time that a transaction has been open under this leader, in seconds.
         pub oldest_seconds: IntGauge = gauge("tidelog_partition_transaction_oldest_seconds");
         /// Transactions that a leader aborted because no coordinator would have ended them.
         pub hanging_aborted: IntCounter = counter("tidelog_hanging_transactions_aborted_total");
@@ -232,10 +232,10 @@ impl BrokerMetrics {
     /// # Errors
     /// When a name is registered already.
     pub fn register(registry: &Registry) -> Result<BrokerMetrics, prometheus::Error> {
-        let help = "1 while this node leads the metadata and decides about topics and settings.";
+        let help = "1 while this node is the active controller.";
         let skew_help = "Seconds by which this node's clock is ahead of a majority of voters; \
-                         negative if it is behind. On a single node, the forward jump that it \
-                         ignores.";
+             negative if it is behind. On a standalone node, the forward jump that it \
+             ignores.";
         let omitted_help = "Topics, partitions, group lags or connections that have no series, \
                             because a limit on series is reached.";
         let omitted = gauges(registry, "tidelog_metrics_omitted", omitted_help, &["kind"])?;
@@ -313,7 +313,10 @@ impl ApiMetrics {
         if code == ErrorCode::None {
             return;
         }
-        let index = ErrorCode::ALL.iter().position(|known| *known == code).expect("a known code");
+        let index = ErrorCode::ALL
+            .iter()
+            .position(|known| *known == code)
+            .expect("the error code must be known");
         let counter = self.errors[index]
             .get_or_init(|| self.errors_by_code.with_label_values(&[code.name().as_str()]));
         counter.inc();
@@ -328,7 +331,7 @@ pub(crate) fn keep_first<T>(ranked: &mut Vec<T>, series_max: usize, omitted: &In
 
 fn register_apis(registry: &Registry) -> Result<Vec<ApiMetrics>, prometheus::Error> {
     let all = AllApis::register(registry)?;
-    let help = "Errors in answers, under Kafka's names. Clients retry most of them.";
+    let help = "Errors in responses, by Kafka's error name. Clients retry most of them.";
     let errors = Opts::new("tidelog_request_errors_total", help);
     let mut apis = Vec::with_capacity(TABLE.len());
     for api in TABLE {
@@ -353,13 +356,13 @@ fn register_apis(registry: &Registry) -> Result<Vec<ApiMetrics>, prometheus::Err
 metrics_table! {
     /// The metric vectors that are labelled by API.
     struct AllApis {
-        /// Requests answered.
+        /// Requests completed.
         requests: IntCounterVec = counters("tidelog_requests_total", &["api"]);
-        /// Bytes of requests, without the length in front of them.
+        /// Bytes of requests, excluding the size prefix.
         request_bytes: IntCounterVec = counters("tidelog_request_bytes_total", &["api"]);
-        /// Bytes of answers, with the length in front of them.
+        /// Bytes of responses, including the size prefix.
         response_bytes: IntCounterVec = counters("tidelog_response_bytes_total", &["api"]);
-        /// Time from the start of handling a request until its answer is ready, in seconds.
+        /// Time from the start of handling a request until its response is ready, in seconds.
         duration: HistogramVec = durations("tidelog_request_duration_seconds", &["api"]);
         /// Seconds that requests spent in each phase: queued, handled, waiting, answered.
         phases: HistogramVec =

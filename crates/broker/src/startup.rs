@@ -117,7 +117,7 @@ pub enum StartError {
     #[error(transparent)]
     Logins(#[from] LoginStartError),
     /// A thread could not be spawned.
-    #[error("the system gives no thread")]
+    #[error("cannot start a thread")]
     Thread(#[source] io::Error),
 }
 
@@ -416,7 +416,9 @@ pub(crate) fn assemble(parts: BrokerParts) -> MetadataComponents {
             clock: Arc::clone(&clock),
             metrics: Arc::clone(&metrics),
             queue_bytes_max: settings.broker.wal_queue_max_bytes.try_into().unwrap_or(usize::MAX),
-            lag_max: Duration::from_millis(lag_max.try_into().expect("a positive setting")),
+            lag_max: Duration::from_millis(
+                lag_max.try_into().expect("the replica lag limit must be positive"),
+            ),
         };
         (lifecycle_manager(&settings, cluster, registration, startup, wal.clone()), context)
     });
@@ -444,7 +446,8 @@ fn members(
     raft: RaftHandle,
     requests: Receiver<BrokerRequest>,
 ) -> Members {
-    let listeners = Listeners::read(&settings.broker).expect("the settings were checked before");
+    let listeners =
+        Listeners::read(&settings.broker).expect("the settings must be valid after startup");
     Members::new(MembersConfig {
         cluster,
         requests,
@@ -477,7 +480,7 @@ fn lifecycle_manager(
 }
 
 fn milliseconds(setting: i32) -> Duration {
-    Duration::from_millis(setting.try_into().expect("the setting's bounds begin above 0"))
+    Duration::from_millis(setting.try_into().expect("a configured interval must be positive"))
 }
 
 fn registration(
@@ -505,13 +508,13 @@ fn registration(
 fn controller_config(settings: &NodeSettings) -> ControllerConfig {
     let factor = settings.broker.default_replication_factor;
     let setting = |property: &'static Property| {
-        let value = settings.get(property.key).expect("a key of the tables");
+        let value = settings.get(property.key).expect("the key must be a node setting");
         BrokerSetting { property, value }
     };
     let keys = NodeSettings::properties().map(|property| property.key);
     ControllerConfig {
         num_partitions: settings.broker.num_partitions,
-        replication_factor: i16::try_from(factor).expect("the setting's bounds are an i16's"),
+        replication_factor: i16::try_from(factor).expect("the replication factor must fit an i16"),
         topic_defaults: topic_defaults(settings),
         broker_settings: NodeSettings::properties().map(setting).collect(),
         listener_settings: ListenerKey::properties().collect(),

@@ -10,6 +10,7 @@ use tidelog_tests::{
     node::{Node, Options},
     producer_load::Load,
     seeded_random::Random,
+    status::unwrapped,
     topics::{NewTopic, partitions},
     wire::Wire,
 };
@@ -30,7 +31,7 @@ const TAIL: u64 = 600;
 
 /// Log lines expected while an empty directory claims a `node.id` whose previous owner may be
 /// alive.
-const WIPED_NODE_LOGS: [&str; 2] = ["a broker is refused", "has no cluster yet"];
+const WIPED_NODE_LOGS: [&str; 2] = ["rejected a broker", "has no cluster yet"];
 
 fn expect_wiped(options: Options) -> Options {
     let options =
@@ -135,6 +136,7 @@ fn a_wiped_voter_rejoins_and_its_partitions_are_not_served_empty() {
     let mut status = Command::new(tidelog());
     status.args(["status", "-b", &cluster.bootstrap()]);
     let status = String::from_utf8(finish(status, "").stdout).expect("text");
+    let status = unwrapped(&status);
     for (number, partition) in (0..).zip(partitions) {
         let was_there = partition.replicas == [wiped];
         let mut wire = cluster[partition.replicas[0]].wire();

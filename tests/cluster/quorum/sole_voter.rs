@@ -22,12 +22,12 @@ use crate::{
 };
 
 /// The message that a node logs when `lead-alone` has excluded it from the cluster.
-const LEFT_OUT: &str = "an operator has let the cluster go on without it";
+const LEFT_OUT: &str = "an operator has recovered the cluster without this node";
 
 fn options() -> Options {
     let options = Options::default().short_sessions().expect_torn_tails().expect_node_failures();
     let options = options.set("node.accept.loss", "true");
-    let lines = ["a broker is refused", "has no cluster yet", "the cluster has gone on without"];
+    let lines = ["rejected a broker", "has no cluster yet", "the cluster was recovered without"];
     lines.iter().fold(options, |options, lines| options.expect_log(lines))
 }
 

@@ -76,7 +76,10 @@ fn add_by_java(
             exception_prefix("VoterNotFound", one, "has directory id"),
         ),
         (&format!("add 9 {its}"), exception_prefix("VoterNotFound", 9, "is not registered")),
-        (&format!("add {voter} {}", id(voter)), exception_prefix("DuplicateVoter", voter, "votes")),
+        (
+            &format!("add {voter} {}", id(voter)),
+            exception_prefix("DuplicateVoter", voter, "is already"),
+        ),
         (&format!("unregister {one}"), exception_prefix("InvalidRequest", one, "is alive")),
         (&format!("add {one} {its}"), "done".to_owned()),
         (&format!("add {other} {}", id(other)), "done".to_owned()),

@@ -5,7 +5,7 @@ use tidelog_tests::{cluster::Cluster, network_faults::LinkState};
 /// Log lines expected while an empty directory claims a `node.id` whose previous owner may be
 /// alive.
 pub const WIPED_NODE_LOGS: [&str; 3] =
-    ["a broker is refused", "has no cluster yet", "which has another data directory"];
+    ["rejected a broker", "has no cluster yet", "with different data directories"];
 
 /// A way to isolate a node from its peers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -12,7 +12,7 @@ use tidelog_tests::{
 use crate::options;
 
 const STOPS_WITHIN: Duration = Duration::from_secs(10);
-const HANDOVER_TIMED_OUT: &str = "others did not take over in time";
+const HANDOVER_TIMED_OUT: &str = "controlled shutdown timed out";
 
 #[test]
 fn all_nodes_stop_promptly_when_they_are_signalled_at_once() {

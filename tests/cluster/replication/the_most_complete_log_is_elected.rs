@@ -15,6 +15,7 @@ use tidelog_tests::{
     cluster::{CLUSTER_TIMEOUT, Cluster},
     external_programs::{files_below, finish, tidelog, wait_until},
     node::{Node, Options},
+    status::unwrapped,
     topics::{NewTopic, leader_of, partitions, wait_until_in_sync},
 };
 
@@ -22,8 +23,8 @@ use crate::{REPLICAS, options};
 
 const TOPIC: &str = "orders";
 const ELECTED_WITH_LOSS: &str = "elected the best log; acknowledged records may be lost";
-const TRUNCATED: &str = "truncated records after an election with loss; they are kept";
-const REPORTED: &str = "asks the controller to elect the best log";
+const TRUNCATED: &str = "truncated records after an unclean election; they are kept";
+const REPORTED: &str = "asks the controller to elect the replica";
 
 #[test]
 fn an_unclean_election_prefers_the_surviving_log_to_empty_replicas() {
@@ -107,7 +108,7 @@ fn records_that_lose_an_election_are_kept_until_their_topic_is_deleted() {
     let kept: BTreeSet<_> = String::from_utf8_lossy(&printed).lines().map(value).collect();
     assert_eq!(Vec::from_iter(kept), values(10..20));
     let status = command(&["status", "--bootstrap-servers", &cluster[1].bootstrap()]);
-    let text = String::from_utf8_lossy(&status.stdout);
+    let text = unwrapped(&String::from_utf8_lossy(&status.stdout));
     assert_eq!(status.status.code(), Some(5), "{text}");
     assert!(text.contains("broker 3 keeps 1 file") && text.contains("may have lost"), "{text}");
 

@@ -40,7 +40,7 @@ impl Broker {
             let delay_ms = (number + 1) * SAMPLE_INTERVAL_MS - now_ms();
             Duration::from_millis(delay_ms.clamp(1, 2 * SAMPLE_INTERVAL_MS).unsigned_abs())
         })?;
-        assert!(self.traffic_sampler.set(thread).is_ok(), "a broker starts once");
+        assert!(self.traffic_sampler.set(thread).is_ok(), "the broker was started twice");
         Ok(())
     }
 

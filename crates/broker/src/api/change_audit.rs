@@ -143,7 +143,7 @@ type ReplyPoll = Poll<Result<Outgoing, CloseReason>>;
 
 impl AuditedReply {
     fn advance(&mut self, poll: impl FnOnce(&mut dyn PendingReply) -> ReplyPoll) -> ReplyPoll {
-        let (reply, _) = self.0.as_mut().expect("a reply is polled until it is ready, once");
+        let (reply, _) = self.0.as_mut().expect("a completed response must not be polled again");
         let polled = poll(reply.as_mut());
         if let Some((_, request)) = self.0.take_if(|_| polled.is_ready())
             && let Poll::Ready(Ok(response)) = &polled

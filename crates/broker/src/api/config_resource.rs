@@ -95,9 +95,9 @@ pub(crate) fn resource(kind: i8, name: &str) -> Result<ConfigResource, ResourceE
             Ok(id) if id.to_string() == name => Ok(ConfigResource::Broker(Some(BrokerId(id)))),
             _ => reject(format!("Node id must be an integer, but it is: {name}")),
         },
-        BROKER_LOGGER => reject(
-            "loggers have no levels of their own: set logging.level of the broker".to_owned(),
-        ),
+        BROKER_LOGGER => {
+            reject("per-logger levels are not supported: set the broker's logging.level".to_owned())
+        }
         CLIENT_METRICS => reject("client metrics are not collected yet".to_owned()),
         GROUP => Ok(ConfigResource::Group(name.to_owned())),
         other => reject(format!("Unknown resource type {other}")),

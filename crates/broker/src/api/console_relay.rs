@@ -90,7 +90,8 @@ impl Broker {
         server: &str,
         frame: Bytes,
     ) -> io::Result<Bytes> {
-        let node = self.node_at(server).ok_or_else(|| io::Error::other("no node is there"))?;
+        let node =
+            self.node_at(server).ok_or_else(|| io::Error::other("no node has this address"))?;
         let request = ClientRequest { frame, listener: self.console.listener().to_owned(), client };
         let permit = self.console.permits_for(node).acquire_owned().await;
         // The task keeps the permit even if the caller gives up, because the request goes on.
@@ -156,7 +157,7 @@ fn relayed_frame(response: Result<Response, RpcError>) -> io::Result<Bytes> {
             Err(io::Error::new(io::ErrorKind::Unsupported, "it runs a release without a console"))
         }
         Err(RpcError::NotSent { why } | RpcError::NoResponse { why }) => {
-            debug!(why, "a request of the console got no response");
+            debug!(why, "a console request got no response");
             Err(io::Error::other("its controller listener doesn't respond"))
         }
     }

@@ -127,7 +127,8 @@ impl FetchSessions {
         let partitions = core.len();
         let session = Session::new(owner, core);
         let (now, random) = (self.clock.elapsed(), random_uuid().0);
-        let random = u64::from_be_bytes(*random.first_chunk().expect("sixteen bytes"));
+        let random =
+            u64::from_be_bytes(*random.first_chunk().expect("a UUID must have at least 8 bytes"));
         let mut cache = self.cache();
         let created = cache.create(session, is_follower, partitions, now, random);
         self.update_gauges(&cache);
@@ -390,7 +391,9 @@ impl WatchedSession {
 
 impl BrokerSettings {
     fn fetch_sessions(&self) -> CacheLimits {
-        let count = |count: i32| usize::try_from(count).expect("the setting is not negative");
+        let count = |count: i32| {
+            usize::try_from(count).expect("a fetch session limit must not be negative")
+        };
         let milliseconds = self.min_incremental_fetch_session_eviction_ms;
         CacheLimits {
             sessions_max: count(self.max_incremental_fetch_session_cache_slots),

@@ -105,7 +105,7 @@ pub(crate) fn to_controller(
     context: RequestContext,
     original: RawRequest,
 ) -> Result<Handled, RequestError> {
-    let cluster = broker.cluster.as_ref().expect("a single node forwards nothing");
+    let cluster = broker.cluster.as_ref().expect("a standalone node must not forward requests");
     if !cluster.is_active_controller() {
         return Ok(forward(broker, context, original));
     }
@@ -129,7 +129,7 @@ pub(crate) fn forward(
     context: RequestContext,
     original: RawRequest,
 ) -> Handled {
-    let cluster = broker.cluster.as_ref().expect("a single node forwards nothing");
+    let cluster = broker.cluster.as_ref().expect("a standalone node must not forward requests");
     let broker = Arc::clone(broker);
     respond_later(cluster, async move { forward_and_respond(&broker, context, original).await })
 }
@@ -162,7 +162,7 @@ async fn forward_and_respond(
     mut context: RequestContext,
     original: RawRequest,
 ) -> Result<Outgoing, CloseReason> {
-    let cluster = broker.cluster.as_ref().expect("a single node forwards nothing");
+    let cluster = broker.cluster.as_ref().expect("a standalone node must not forward requests");
     let request = peer_request(broker, &context, &original);
     match send_to_controller(cluster, context.header.api_key, request).await {
         Ok(response) => Ok(context.finish(&broker.metrics, Outgoing::from_forwarded(&response))),
@@ -195,7 +195,10 @@ async fn send_to_controller(
                 return Ok(frame);
             }
             Ok(Response::Rejected { code, message }) => {
-                debug!(api = api_key.name(), message, "the metadata leader refused a request");
+                debug!(
+                    api = api_key.name(),
+                    message, "the active controller rejected a forwarded request"
+                );
                 return Err(code);
             }
             Ok(other) => {
@@ -203,7 +206,10 @@ async fn send_to_controller(
                 return Err(ErrorCode::UnknownServerError);
             }
             Err(error) => {
-                debug!(api = api_key.name(), %error, "a request was not forwarded");
+                debug!(
+                    api = api_key.name(), %error,
+                    "cannot forward a request to the active controller"
+                );
                 match error {
                     RpcError::NotSent { .. } => return Err(ErrorCode::NotController),
                     // Don't retry as anonymous: the old release would allow everything.

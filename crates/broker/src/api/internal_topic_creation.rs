@@ -48,7 +48,7 @@ pub(crate) async fn create(broker: &Broker, controller: &ControllerHandle, kind:
         let update = FeatureUpdate { name, level, upgrade_type: UpgradeType::Upgrade };
         let outcome = controller.update_features(vec![update], false).await;
         if !matches!(outcome, Ok(Ok(Ok(())))) {
-            return debug!(?outcome, "transactions were not switched on; the client will retry");
+            return debug!(?outcome, "cannot enable transactions; the client will retry");
         }
     }
     let image = broker.image.load_full();

@@ -57,24 +57,24 @@ impl ClusterService {
     /// Starts fetching from leaders and serving followers.
     pub fn replicate(&self, context: ReplicationContext) {
         let replication = Replication::start(context, &self.cluster.runtime);
-        assert!(self.replication.set(replication).is_ok(), "a broker starts once");
+        assert!(self.replication.set(replication).is_ok(), "the broker was started twice");
     }
 
     /// Starts accepting markers, verifications and searches for transactions.
     pub fn accept_transactions(&self, transactions: &Arc<Transactions>) {
         let first = self.transactions.set(Arc::downgrade(transactions));
-        assert!(first.is_ok(), "a broker starts once");
+        assert!(first.is_ok(), "the broker was started twice");
     }
 
     /// Starts accepting share state and dead letters.
     pub fn accept_share_requests(&self, shares: &Arc<ShareGroups>) {
-        assert!(self.shares.set(Arc::downgrade(shares)).is_ok(), "a broker starts once");
+        assert!(self.shares.set(Arc::downgrade(shares)).is_ok(), "the broker was started twice");
     }
 
     /// Starts accepting client requests that other brokers forward.
     pub fn serve(&self, broker: &Arc<Broker>) {
         let first = self.broker.set(Arc::downgrade(broker));
-        assert!(first.is_ok(), "a cluster has one broker here");
+        assert!(first.is_ok(), "the broker was started twice");
     }
 
     /// `None` until [`ClusterService::replicate`] is called.
@@ -152,7 +152,7 @@ async fn handle_peer_request(
 /// Looks up log offsets on the client runtime, because the peer runtime carries Raft messages.
 async fn log_offsets(service: &ClusterService, queries: Vec<OffsetsQuery>) -> Response {
     let unavailable =
-        || rejection(ErrorCode::NotLeaderOrFollower, "the broker starts or stops".into());
+        || rejection(ErrorCode::NotLeaderOrFollower, "the node is starting or stopping".into());
     let Some(broker) = service.broker() else { return unavailable() };
     let replicas = Arc::clone(&broker.replicas);
     let offsets = service.cluster.runtime.spawn(async move { look_up(&replicas, &queries).await });
@@ -162,7 +162,7 @@ async fn log_offsets(service: &ClusterService, queries: Vec<OffsetsQuery>) -> Re
 /// Measures the disk usage on a blocking thread of the client runtime.
 async fn disk_usage(service: &ClusterService) -> Response {
     let unavailable =
-        || rejection(ErrorCode::NotLeaderOrFollower, "the broker starts or stops".into());
+        || rejection(ErrorCode::NotLeaderOrFollower, "the node is starting or stopping".into());
     let Some(replication) = service.replication().cloned() else { return unavailable() };
     let measuring = {
         let _runtime = service.cluster.runtime.enter();
@@ -174,7 +174,7 @@ async fn disk_usage(service: &ClusterService) -> Response {
 /// Serves a request about transactions, also on the client runtime.
 async fn serve_transactions(service: &ClusterService, request: Request) -> Response {
     let unavailable =
-        || rejection(ErrorCode::CoordinatorNotAvailable, "the broker starts or stops".into());
+        || rejection(ErrorCode::CoordinatorNotAvailable, "the node is starting or stopping".into());
     let Some(transactions) = service.transactions.get().and_then(Weak::upgrade) else {
         return unavailable();
     };
@@ -197,7 +197,7 @@ async fn serve_console(
     request: ClientRequest,
 ) -> Response {
     let failed = |why: &str| rejection(ErrorCode::UnknownServerError, why.to_owned());
-    let Some(broker) = service.broker() else { return failed("it starts or stops") };
+    let Some(broker) = service.broker() else { return failed("it is starting or stopping") };
     match service.cluster.runtime.spawn(console_relay::execute(broker, principal, request)).await {
         Ok(Ok(frame)) => Response::Forwarded { frame, index: 0 },
         Ok(Err(error)) => failed(&error.to_string()),
@@ -248,11 +248,11 @@ async fn send_to_metadata_thread(cluster: &Cluster, from: &NodeInfo, request: Re
         | Request::WriteMarkers(_)
         | Request::Verify(_)
         | Request::FindTransactions { .. } => {
-            unreachable!("the metadata thread isn't asked")
+            unreachable!("a non-controller request was routed to the controller")
         }
     };
     if !cluster.try_send(request) {
-        let text = "too many requests wait for the metadata leader; ask again".to_owned();
+        let text = "the active controller's request queue is full; retry".to_owned();
         return rejection(ErrorCode::RequestTimedOut, text);
     }
     // The reply channel is dropped when this node stops being the active controller.
@@ -263,7 +263,7 @@ fn read_registration(bytes: &Bytes, from: &NodeInfo) -> Result<Box<RegisterBroke
     let registration = decode_registration(bytes).map_err(|error| error.to_string())?;
     match (registration.broker_id, registration.raft_id) == (from.node_id, from.raft_id) {
         true => Ok(Box::new(registration)),
-        false => Err("a node registers itself and nobody else".to_owned()),
+        false => Err("a node may register only its own node id".to_owned()),
     }
 }
 

@@ -82,7 +82,7 @@ where
     F: FnOnce(WaitOutcome<T>) -> Result<Outgoing, CloseReason>,
 {
     fn finish(&mut self, outcome: WaitOutcome<T>) -> Poll<Result<Outgoing, CloseReason>> {
-        let finish = self.finish.take().expect("a reply is polled until it is ready, once");
+        let finish = self.finish.take().expect("a completed response must not be polled again");
         Poll::Ready(finish(outcome))
     }
 }

@@ -141,7 +141,7 @@ impl RequestContext {
     pub fn connection(&self) -> &ClientConnection {
         match &self.origin {
             Origin::Connection(connection) => connection,
-            Origin::Forwarded { .. } => unreachable!("dispatch rejects this API when forwarded"),
+            Origin::Forwarded { .. } => unreachable!("this API must not be forwarded"),
         }
     }
 

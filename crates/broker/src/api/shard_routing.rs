@@ -88,7 +88,7 @@ where
             PendingResult::Ready(result) => result,
             PendingResult::Waiting(_) => Err(pending_code),
         });
-        let finish = self.finish.take().expect("a reply is polled until it is ready, once");
+        let finish = self.finish.take().expect("a completed response must not be polled again");
         Poll::Ready(finish(result.collect()))
     }
 }

@@ -43,7 +43,8 @@ impl RecordWalker {
     /// memory.
     pub async fn reserve(&self, bytes: usize) -> WalkerPermit {
         let permits = bytes.div_ceil(PERMIT_BYTES).clamp(1, self.permits);
-        let permits = u32::try_from(permits).expect("a thousand");
+        let permits =
+            u32::try_from(permits).expect("the timestamp search's permits must fit a u32");
         // The semaphore is never closed.
         WalkerPermit { _permit: Arc::clone(&self.memory).acquire_many_owned(permits).await.ok() }
     }

@@ -76,6 +76,6 @@ pub(crate) fn wire_error(
 /// Logs that a shard returned the wrong kind of response. That is a bug, but it must not close the
 /// client's connection.
 pub(crate) fn unexpected(response: &TransactionResponse) -> ErrorCode {
-    error!(?response, "a transaction shard's response doesn't match its request");
+    error!(?response, "the transaction coordinator's response doesn't match its request");
     ErrorCode::UnknownServerError
 }

@@ -83,7 +83,7 @@ impl ClusterClock {
     /// Returns a clock for tests that don't depend on the time of day.
     #[cfg(test)]
     pub fn for_test() -> Arc<ClusterClock> {
-        let skew_seconds = IntGauge::new("skew", "unused").expect("a valid name");
+        let skew_seconds = IntGauge::new("skew", "unused").expect("the metric name must be valid");
         Arc::new(ClusterClock::new(Arc::new(SystemClock::default()), true, skew_seconds))
     }
 
@@ -186,7 +186,7 @@ fn offset_ms(wall_ms: i64, elapsed: Duration) -> i64 {
 }
 
 fn milliseconds(elapsed: Duration) -> i64 {
-    i64::try_from(elapsed.as_millis()).expect("a process runs for less than a million years")
+    i64::try_from(elapsed.as_millis()).expect("the uptime in milliseconds must fit an i64")
 }
 
 #[cfg(test)]

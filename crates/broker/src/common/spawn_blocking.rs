@@ -28,6 +28,7 @@ pub(crate) fn spawn_blocking<T: Send + 'static>(
 }
 
 /// Exits with the exit code for a disk failure, so that a supervisor restarts the process.
+/// The simulator matches the text of the panic.
 pub(crate) fn exit() -> ! {
     assert!(!IS_SINGLE_THREADED.load(Ordering::Relaxed), "the process ends");
     process::exit(tidelog_journal::error::EXIT_CODE)

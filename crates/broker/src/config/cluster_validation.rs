@@ -64,7 +64,8 @@ impl BrokerSettings {
         let mut problems = Vec::new();
         if let Ok(listeners) = Listeners::read(self) {
             let own = listeners.controller_listener(self);
-            let advertised = own.advertised.as_ref().expect("other nodes are always told");
+            let advertised =
+                own.advertised.as_ref().expect("the controller listener must be advertised");
             problems.extend(self.seed_id_mismatch(&seeds, advertised));
             let unprotected = listeners.unprotected_nodes(self);
             problems.extend(unprotected.or_else(|| self.unchecked_node_principals()));
@@ -81,8 +82,8 @@ impl BrokerSettings {
         };
         if heartbeat > timeout / i32::from(HEARTBEATS_PER_TIMEOUT) {
             let problem = format!(
-                "expected at most a third of {name}, which is {timeout}: a node would be taken for \
-                 dead after one or two heartbeats that come late"
+                "expected at most a third of {name}, which is {timeout}: a node would be fenced \
+                 after one or two late heartbeats"
             );
             let (key, value) = ("broker.heartbeat.interval.ms", heartbeat.to_string());
             problems.push(ListenerProblem::new(key, &value, problem));
@@ -120,8 +121,9 @@ impl BrokerSettings {
     fn seed_id_mismatch(&self, seeds: &[Seed], advertised: &Endpoint) -> Option<ListenerProblem> {
         let own = seeds.iter().find(|seed| seed.address == *advertised)?;
         let number = own.node_id.filter(|number| number.0 != self.node_id)?;
-        let problem =
-            format!("this is node {}: set node.id to {number}, or mend the list", { self.node_id });
+        let problem = format!("this is node {}: set node.id to {number}, or correct the list", {
+            self.node_id
+        });
         Some(ListenerProblem::new("cluster.seeds", &format!("{number}@{advertised}"), problem))
     }
 }
@@ -164,7 +166,7 @@ mod tests {
             (["PLAINTEXT://:9092", "PLAINTEXT://a:9092", "1@c:5,2@d:5"], "a:5", "c:5"),
         ] {
             let settings = settings(given);
-            let listeners = Listeners::read(&settings).expect("lawful listeners");
+            let listeners = Listeners::read(&settings).expect("valid listeners");
             let found = listeners.controller_listener(&settings);
             let advertised = found.advertised.expect("an address").to_string();
             let expected =
@@ -192,7 +194,7 @@ mod tests {
             ),
             (
                 settings(["PLAINTEXT://:1", "PLAINTEXT://a:1", "2@a:9093,3@b:9093"]),
-                &["cluster.seeds = \"2@a:9093\": this is node 1: set node.id to 2, or mend"],
+                &["cluster.seeds = \"2@a:9093\": this is node 1: set node.id to 2, or correct"],
             ),
             (settings(["PLAINTEXT://:1", "", "a"]), &["cluster.seeds = \"a\": expected HOST:PORT"]),
         ] {

@@ -193,7 +193,7 @@ mod tests {
     #[test]
     fn the_most_specific_resource_that_sets_a_value_wins() {
         let mut started_with = NodeSettings::default();
-        started_with.set("message.max.bytes", "100").expect("lawful");
+        started_with.set("message.max.bytes", "100").expect("valid");
         let key = "message.max.bytes";
         for (set, expected) in [
             (&[][..], 100),
@@ -214,7 +214,7 @@ mod tests {
     #[test]
     fn a_dynamic_value_overrides_a_static_one_only_if_it_differs() {
         let mut started_with = NodeSettings::default();
-        started_with.set("max.connections", "10").expect("lawful");
+        started_with.set("max.connections", "10").expect("valid");
         for (set, expected) in [
             (&[][..], None),
             (&[(None, "max.connections", "010")], None),
@@ -242,7 +242,7 @@ mod tests {
     fn only_a_different_effective_value_counts_as_a_change() {
         let mut started_with = NodeSettings::default();
         for (key, value) in [("max.connections", "9"), ("min.insync.replicas", "2")] {
-            started_with.set(key, value).expect("lawful");
+            started_with.set(key, value).expect("valid");
         }
         for (before, now, expected) in [
             (

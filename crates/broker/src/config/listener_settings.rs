@@ -57,7 +57,7 @@ impl<'a> ListenerKey<'a> {
             Some(_) => limits.set(key, text).map(|()| limits.get(key)),
             None => settings.set(key, text).map(|()| settings.get(key)),
         };
-        Ok(shown?.expect("the key was just set"))
+        Ok(shown?.expect("a listener setting must have a value once it is set"))
     }
 }
 
@@ -79,7 +79,7 @@ impl NodeSettings {
             tls.client_auth = TlsSettings::default().client_auth;
         }
         for (key, text) in self.values_of(listener, TlsSettings::PROPERTIES) {
-            tls.set(key.setting, text).expect("the value was checked when it was set");
+            tls.set(key.setting, text).expect("a stored listener setting must be valid");
         }
         tls
     }
@@ -89,7 +89,7 @@ impl NodeSettings {
     pub fn sasl_for(&self, listener: &str) -> SaslSettings {
         let mut sasl = self.sasl.clone();
         for (key, text) in self.values_of(listener, SaslSettings::PROPERTIES) {
-            sasl.set(key.setting, text).expect("the value was checked when it was set");
+            sasl.set(key.setting, text).expect("a stored listener setting must be valid");
         }
         if let Some(text) = &self.jaas_file {
             sasl.set_jaas_file(listener, text.clone());
@@ -103,7 +103,7 @@ impl NodeSettings {
         let mut by_name: BTreeMap<String, ListenerLimits> = BTreeMap::new();
         for (key, text) in self.values_in(ListenerLimits::PROPERTIES) {
             let limits = by_name.entry(key.listener.to_ascii_uppercase()).or_default();
-            limits.set(key.setting, text).expect("the value was checked when it was set");
+            limits.set(key.setting, text).expect("a stored listener setting must be valid");
         }
         by_name
     }

@@ -169,7 +169,7 @@ fn named_endpoints<'a>(
         };
         let name = name.to_ascii_uppercase();
         if endpoints.iter().any(|other| other.name == name) {
-            reject(format!("{name} is there twice: each listener has a name of its own"));
+            reject(format!("{name} is listed twice: listener names must be unique"));
             continue;
         }
         let endpoint = endpoint(address).map_err(|expected| reject(format!("expected {expected}")));
@@ -185,13 +185,13 @@ fn is_valid_name(name: &str) -> bool {
 
 fn endpoint(text: &str) -> Result<Endpoint, &'static str> {
     let Some((host, port)) = text.rsplit_once(':') else {
-        return Err("a port behind the host, such as PLAINTEXT://localhost:9092");
+        return Err("a port after the host, such as PLAINTEXT://localhost:9092");
     };
     if port.parse::<u16>().is_err() {
         return Err("a port from 0 to 65535");
     }
     if host.parse::<std::net::Ipv6Addr>().is_ok() {
-        return Err("brackets around an address of IPv6, such as PLAINTEXT://[::1]:9092");
+        return Err("brackets around an IPv6 address, such as PLAINTEXT://[::1]:9092");
     }
     host_and_port(text).ok_or("a name or an address as the host")
 }
@@ -218,7 +218,7 @@ fn protocols(
             );
         }
         if by_name.get(&name).is_some_and(|other| *other != protocol) {
-            reject(format!("{name} is there twice: each listener has one protocol"));
+            reject(format!("{name} is listed twice: each listener has one protocol"));
         }
         by_name.insert(name, protocol);
     }
@@ -263,8 +263,8 @@ fn check_ports(declared: &[NamedEndpoint<'_>], problems: &mut Vec<ListenerProble
         if (listeners.len(), of_ipv4, of_ipv6) != (2, 1, 1) {
             let texts: Vec<&str> = listeners.iter().map(|listener| listener.text).collect();
             let problem = format!(
-                "port {port} is there more than once: only an address of IPv4 and one of IPv6 can \
-                 have the same"
+                "port {port} is used more than once: only an IPv4 and an IPv6 address can share a \
+                 port"
             );
             problems.push(ListenerProblem::new(LISTENERS, &texts.join(","), problem));
         }
@@ -464,7 +464,7 @@ mod tests {
             (["a b://:9092", "", "", ""], &["listeners = \"a b://:9092\": FORM"]),
             (
                 ["PLAINTEXT://a", "", "", ""],
-                &["listeners = \"PLAINTEXT://a\": expected a port behind the host, such as \
+                &["listeners = \"PLAINTEXT://a\": expected a port after the host, such as \
                    PLAINTEXT://localhost:9092"],
             ),
             (
@@ -476,8 +476,8 @@ mod tests {
             ),
             (
                 ["PLAINTEXT://::1:9092", "", "", ""],
-                &["listeners = \"PLAINTEXT://::1:9092\": expected brackets around an address of \
-                   IPv6, such as PLAINTEXT://[::1]:9092"],
+                &["listeners = \"PLAINTEXT://::1:9092\": expected brackets around an IPv6 \
+                   address, such as PLAINTEXT://[::1]:9092"],
             ),
             (
                 ["PLAINTEXT://a/b:9092", "", "", ""],
@@ -486,8 +486,8 @@ mod tests {
             ),
             (
                 ["PLAINTEXT://:1,plaintext://:2", "", "", ""],
-                &["listeners = \"plaintext://:2\": PLAINTEXT is there twice: each listener has a \
-                   name of its own"],
+                &["listeners = \"plaintext://:2\": PLAINTEXT is listed twice: listener names \
+                   must be unique"],
             ),
             (
                 [
@@ -518,7 +518,7 @@ mod tests {
             ),
             (
                 ["OUT://:1", "", "OUT:SSL,out:PLAINTEXT", ""],
-                &["listener.security.protocol.map = \"out:PLAINTEXT\": OUT is there twice: each \
+                &["listener.security.protocol.map = \"out:PLAINTEXT\": OUT is listed twice: each \
                    listener has one protocol"],
             ),
             (
@@ -551,12 +551,12 @@ mod tests {
             ),
             (
                 ["PLAINTEXT://:1", "PLAINTEXT://a:1,PLAINTEXT://b:1", "", ""],
-                &["advertised.listeners = \"PLAINTEXT://b:1\": PLAINTEXT is there twice: each \
-                   listener has a name of its own"],
+                &["advertised.listeners = \"PLAINTEXT://b:1\": PLAINTEXT is listed twice: \
+                   listener names must be unique"],
             ),
         ];
-        let port = "port 1 is there more than once: only an address of IPv4 and one of IPv6 can \
-                    have the same";
+        let port = "port 1 is used more than once: only an IPv4 and an IPv6 address can \
+                    share a port";
         for (given, problems) in cases {
             let expected = problems.iter().map(|text| text.replace("FORM", FORM));
             let expected: Vec<String> = expected.map(|text| text.replace("TAKEN", port)).collect();

@@ -76,8 +76,8 @@ impl NodeSettings {
         }
         for key in budget_keys() {
             if !self.is_explicit(key) {
-                let value = self.fitted_default(key).expect("the memory is known");
-                self.set(key, &value.to_string()).expect("a budget is within its setting's bounds");
+                let value = self.fitted_default(key).expect("the node's memory size must be known");
+                self.set(key, &value.to_string()).expect("a default memory budget must be valid");
                 self.explicit.remove(key);
             }
         }
@@ -110,7 +110,7 @@ impl NodeSettings {
     /// Returns the memory limit for batches that lookups by timestamp read.
     pub(crate) fn timestamp_search_bytes(&self) -> usize {
         let bytes = TIMESTAMP_SEARCHES.of(self.memory_bytes().unwrap_or(i64::MAX));
-        usize::try_from(bytes).expect("a few megabytes")
+        usize::try_from(bytes).expect("the memory budget must fit a usize")
     }
 
     fn memory_bytes(&self) -> Option<i64> {

@@ -33,7 +33,7 @@ impl BrokerSettings {
 
     /// Returns the brokers that have registered a controller listener without TLS.
     pub(crate) fn plaintext_nodes(&self, image: &MetadataImage) -> Vec<BrokerId> {
-        let listeners = Listeners::read(self).expect("the settings were checked");
+        let listeners = Listeners::read(self).expect("the settings must be valid after startup");
         let name = listeners.controller_listener(self).name;
         let in_plaintext = image.cluster().brokers().filter(|broker| {
             broker.endpoint(&name).is_some_and(|endpoint| !endpoint.security_protocol.has_tls())

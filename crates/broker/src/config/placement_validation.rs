@@ -19,7 +19,7 @@ impl BrokerSettings {
         }
         if self.broker_decommission_enable {
             let text = format!(
-                "{DECOMMISSION} can't be set at a start: remove it, and run `tidelog cluster \
+                "{DECOMMISSION} can't be set at startup: remove it, and run `tidelog cluster \
                  remove {}`",
                 self.node_id
             );

@@ -43,13 +43,13 @@ impl BrokerSettings {
             match seed(text) {
                 None => reject(FORM),
                 Some(seed) if seeds.iter().any(|other| other.address == seed.address) => {
-                    reject("it is there twice: name each node once");
+                    reject("the address is listed twice: list each node once");
                 }
                 Some(seed)
                     if seed.node_id.is_some()
                         && seeds.iter().any(|other| other.node_id == seed.node_id) =>
                 {
-                    reject("two nodes have this number: each needs its own");
+                    reject("two nodes have this id: node ids must be unique");
                 }
                 Some(seed) => seeds.push(seed),
             }
@@ -103,8 +103,8 @@ mod tests {
             ("a:1, [::1]:2,", Ok(vec!["a:1", "[::1]:2"])),
             ("1@a:1,2@b:1", Ok(vec!["1@a:1", "2@b:1"])),
             ("a,:1,0.0.0.0:1,a:0,x@a:1", Err([FORM; 5].to_vec())),
-            ("a:1,b:1,a:1", Err(vec!["it is there twice: name each node once"])),
-            ("1@a:1,1@b:1", Err(vec!["two nodes have this number: each needs its own"])),
+            ("a:1,b:1,a:1", Err(vec!["the address is listed twice: list each node once"])),
+            ("1@a:1,1@b:1", Err(vec!["two nodes have this id: node ids must be unique"])),
         ] {
             let shown = |Seed { node_id, address }: Seed| match node_id {
                 Some(node_id) => format!("{node_id}@{address}"),

@@ -72,9 +72,12 @@ pub fn topic_defaults(settings: &NodeSettings) -> TopicSettings {
     for (key, synonyms) in SYNONYMS {
         let explicit = synonyms.iter().find(|synonym| settings.is_explicit(synonym.key));
         let Some(synonym) = explicit else { continue };
-        let value = settings.get(synonym.key).expect("a synonym is a setting of the broker");
+        let value = settings.get(synonym.key).expect("a synonym must be a node setting");
         let taken = defaults.set(key, &synonym.in_topic_units(&value));
-        assert!(taken.is_ok(), "a broker's setting allows no more than the topic's");
+        assert!(
+            taken.is_ok(),
+            "{value:?} is not a valid default for topic setting {key}: {taken:?}"
+        );
     }
     defaults
 }
@@ -99,7 +102,7 @@ mod tests {
     fn a_brokers_setting_is_the_default_of_its_topics() {
         let mut settings = NodeSettings::default();
         assert_eq!(topic_defaults(&settings), TopicSettings::default());
-        settings.set("message.max.bytes", "1000").expect("lawful");
+        settings.set("message.max.bytes", "1000").expect("valid");
         assert_eq!(topic_defaults(&settings).max_message_bytes, 1000);
     }
 
@@ -113,7 +116,7 @@ mod tests {
             (&[("log.retention.hours", "-1")], -1),
         ] {
             let mut settings = NodeSettings::default();
-            set.iter().for_each(|(key, value)| settings.set(key, value).expect("lawful"));
+            set.iter().for_each(|(key, value)| settings.set(key, value).expect("valid"));
             assert_eq!(topic_defaults(&settings).retention_ms, retention_ms, "{set:?}");
         }
     }

@@ -55,10 +55,11 @@ impl Cluster {
         let is_raft_leader = || self.raft.status().role == Role::Leader;
         let runtime = self.peers.runtime();
         if is_raft_leader() {
-            let Some(heir) = best_successor(&self.raft.group()) else { return };
-            info!(heir, "transferring controller leadership to another node");
+            let Some(successor) = best_successor(&self.raft.group()) else { return };
+            let node_id = self.peers.node_id(successor).map(|id| id.0);
+            info!(node_id, "transferring controller leadership to another node");
             runtime.block_on(self.forwarded.drain());
-            self.raft.transfer_leadership(heir);
+            self.raft.transfer_leadership(successor);
             let handed_over = async {
                 while is_raft_leader() {
                     sleep(POLL_INTERVAL).await;
@@ -71,7 +72,7 @@ impl Cluster {
         let task = lock(&self.lifecycle_task).take();
         let Some(task) = task.filter(|_| !is_raft_leader()) else { return };
         if runtime.block_on(async { timeout(HANDOVER_TIMEOUT, task).await }).is_err() {
-            debug!("others did not take over in time what this broker leads");
+            debug!("controlled shutdown timed out before all partition leaderships moved");
         }
     }
 }

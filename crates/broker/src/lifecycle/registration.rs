@@ -254,7 +254,7 @@ impl LifecycleManager {
                 *state = HeartbeatState { is_fenced, failures: FailureLog::default() };
             }
             Ok(Response::Rejected { code: ErrorCode::BrokerIdNotRegistered, message }) => {
-                info!(why = message, "registering again");
+                info!(why = message, "registering again with the controller");
                 return Some(SessionEnd::Unregistered);
             }
             // A process keeps its broker epoch, so another process has registered with this id.

@@ -209,7 +209,7 @@ impl RunningLoop {
     }
 
     fn on_leader(&mut self, term: u64) -> Result<(), MetadataLoopError> {
-        debug!(term, "leads the metadata");
+        debug!(term, "became the active controller");
         self.inputs.metrics.is_controller.set(1);
         let image = Arc::clone(&self.image);
         let controller = Controller::with_config(image, self.inputs.controller.clone());
@@ -241,7 +241,8 @@ impl RunningLoop {
 
     /// Writes a new cluster's first records: its feature levels, then its id.
     fn bootstrap(&mut self) -> Result<(), MetadataLoopError> {
-        let controller = &self.active.as_ref().expect("only a leader bootstraps").controller;
+        let controller =
+            &self.active.as_ref().expect("this node must be the active controller").controller;
         let mut planned = controller.bootstrap(self.inputs.registration.cluster_id);
         if planned.records.is_empty() {
             return Ok(());
@@ -260,7 +261,8 @@ impl RunningLoop {
     /// Registers this broker with the local controller. Every start is a new incarnation, so that
     /// each partition gets a new leader epoch before it is served.
     fn register(&mut self) -> Result<(), MetadataLoopError> {
-        let controller = &self.active.as_ref().expect("only a leader registers").controller;
+        let controller =
+            &self.active.as_ref().expect("this node must be the active controller").controller;
         let ControllerResult { records, response } =
             controller.register_broker(&self.inputs.registration, &self.inputs.registration);
         response?;
@@ -351,7 +353,7 @@ impl RunningLoop {
             return Vec::new();
         };
         let parked = active.parked.pop_front();
-        parked.expect("an entry of this leader's term was proposed here").replies
+        parked.expect("the active controller must have proposed each entry of its term").replies
     }
 
     fn on_new_image(&mut self, image: MetadataImage, delta: MetadataDelta, replies: Vec<OnCommit>) {
@@ -458,7 +460,7 @@ impl RunningLoop {
         records: Vec<MetadataRecord>,
         mut replies: Vec<OnCommit>,
     ) {
-        let active = self.active.as_mut().expect("only a leader plans");
+        let active = self.active.as_mut().expect("this node must be the active controller");
         // A standalone node holds no elections.
         if self.inputs.members.is_some() {
             let changes = active.controller.image().leader_changes(&records, cause);
@@ -485,7 +487,7 @@ impl RunningLoop {
         records: Vec<MetadataRecord>,
         replies: Vec<OnCommit>,
     ) -> Result<(), NotProposed> {
-        let active = self.active.as_mut().expect("only a leader plans");
+        let active = self.active.as_mut().expect("this node must be the active controller");
         let ticket = self.next_ticket;
         self.next_ticket += 1;
         match self.inputs.raft.propose(active.term, encode_records(&records), ticket) {
@@ -507,7 +509,7 @@ impl RunningLoop {
         bytes_max: u64,
     ) {
         let mut pieces = split_records(records, usize::try_from(bytes_max).unwrap_or(usize::MAX));
-        let last = pieces.pop().expect("there are records");
+        let last = pieces.pop().expect("a metadata change must have a record");
         for piece in pieces {
             if let Err(NotProposed { error, .. }) = self.propose_entry(piece, Vec::new()) {
                 return self.fail_replies(replies, &error);

@@ -40,7 +40,11 @@ impl QueueLimiter {
 impl Drop for QueuePermit {
     fn drop(&mut self) {
         let before = self.limiter.used.fetch_sub(self.size, Ordering::Relaxed);
-        assert!(before >= self.size, "who leaves had entered");
+        assert!(
+            before >= self.size,
+            "released {} bytes from a controller queue that holds {before}",
+            self.size
+        );
     }
 }
 

@@ -43,7 +43,7 @@ impl ClientSoftwareMetrics {
     /// # Errors
     /// When a name is registered already.
     pub fn register(registry: &Registry, omitted: IntGauge) -> Result<Self, prometheus::Error> {
-        let help = "Open connections that have sent ApiVersions, by the library that they named.";
+        let help = "Open connections that have sent ApiVersions, by client software.";
         let labels = ["software_name", "software_version"];
         let series = gauge_table(registry, "tidelog_client_connections", help, labels)?;
         Ok(ClientSoftwareMetrics { connections: Mutex::default(), series, omitted })
@@ -76,7 +76,8 @@ impl Drop for CountedConnection {
     fn drop(&mut self) {
         let Some(software) = &self.software else { return self.metrics.omitted.dec() };
         let mut connections = lock(&self.metrics.connections);
-        let count = connections.get_mut(software).expect("a series stays while it has connections");
+        let count =
+            connections.get_mut(software).expect("connected client software must have a series");
         *count -= 1;
         if *count == 0 {
             connections.remove(software);

@@ -49,7 +49,7 @@ impl CoordinatorMetrics {
         Ok(CoordinatorMetrics {
             shards: gauge(
                 "coordinator_partitions",
-                format!("Partitions of {topic} whose {kind}s this node manages."),
+                format!("Partitions of {topic} whose {kind}s this node coordinates."),
             )?,
             shards_loading: gauge(
                 "coordinator_partitions_loading",
@@ -66,7 +66,7 @@ impl CoordinatorMetrics {
                 "standby_memory_bytes",
                 format!(
                     "Memory for partitions of {topic} that are loaded in advance, in bytes. They \
-                     get what this node's own {kind}s leave of {kind}.memory.max.bytes."
+                     use the free part of {kind}.memory.max.bytes."
                 ),
             )?,
             loads: counter(

@@ -83,7 +83,7 @@ impl GroupMetrics {
             )?,
             members: gauge(
                 "tidelog_group_members",
-                "Members of all groups that this node manages, counted every few seconds.",
+                "Members of all groups that this node coordinates, counted every few seconds.",
             )?,
             lag_records,
             lag_seconds,
@@ -101,7 +101,7 @@ impl GroupMetrics {
     /// Counts the start of a rebalance.
     pub fn count_rebalance(&self, cause: RebalanceCause) {
         let index = RebalanceCause::ALL.iter().position(|known| *known == cause);
-        self.rebalances[index.expect("all causes are in the list")].inc();
+        self.rebalances[index.expect("the rebalance cause must have a metric")].inc();
     }
 }
 
@@ -126,7 +126,7 @@ fn register_lag(
 }
 
 fn register_groups(registry: &Registry) -> Result<Vec<IntGauge>, prometheus::Error> {
-    let help = "Groups that this node manages, by state, counted every few seconds.";
+    let help = "Groups that this node coordinates, by state, counted every few seconds.";
     let groups = IntGaugeVec::new(Opts::new("tidelog_groups", help), &["state"])?;
     let groups = register(registry, groups)?;
     Ok(STATES.iter().map(|state| groups.with_label_values(&[state])).collect())

@@ -44,17 +44,18 @@ impl From<AppendRejection> for AppendError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ApplyError {
     /// The leader returned an error: it is no longer the leader, or can't read its log.
-    #[error("the leader sends no records: {}", .0.text())]
+    #[error("the leader rejected the fetch: {}", .0.text())]
     Rejected(ErrorCode),
     /// The response contains bytes that are not a whole batch.
-    #[error("the leader sent {bytes} bytes that are no batch")]
+    #[error("the leader sent {bytes} bytes that are not a record batch")]
     NotABatch {
         /// The number of trailing bytes.
         bytes: usize,
     },
     /// A batch has a wrong checksum: it was corrupted in transit or on the leader.
     #[error(
-        "the batch at {base_offset} came with CRC {stated:#010x}, its bytes give {computed:#010x}"
+        "the batch at offset {base_offset} has CRC {stated:#010x}, but the computed CRC is \
+         {computed:#010x}"
     )]
     Crc {
         /// The batch's first offset.
@@ -67,7 +68,8 @@ pub enum ApplyError {
     /// Following the leader would truncate acknowledged records.
     #[error(
         "the leader of epoch {leader_epoch} lacks the acknowledged records from offset {from} to \
-         {high_watermark}; this replica keeps them and asks the controller to elect the best log"
+         {high_watermark}; this replica keeps them and asks the controller to elect the replica \
+         with the most complete log"
     )]
     LeaderLacksRecords {
         /// The leader's epoch.
@@ -103,7 +105,7 @@ pub enum DeleteRecordsError {
     #[error("this broker does not lead the partition")]
     NotLeader,
     /// The offset is negative or above the high watermark.
-    #[error("offset {offset} is not from 0 to the high watermark {high_watermark}")]
+    #[error("offset {offset} is not between 0 and the high watermark {high_watermark}")]
     OffsetOutOfRange {
         /// The requested offset.
         offset: Offset,

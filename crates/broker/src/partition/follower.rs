@@ -245,7 +245,10 @@ impl Partition {
         state.replica.prepare_truncation(at);
         self.log.reset(leader_epoch, at)?;
         state.replica.on_reset(at, self.log.durable_end_offset());
-        info!(id = %self.id(), %before, %at, "copying the leader's log from its start");
+        info!(
+            partition = self.log.name(), old_end_offset = %before, start_offset = %at,
+            "copying the leader's log from its start"
+        );
         Ok(())
     }
 
@@ -257,7 +260,10 @@ impl Partition {
         let (end, durable_end) = (self.log.log_end_offset(), self.log.durable_end_offset());
         let lacks_batches = state.replica.on_truncated(end, durable_end);
         drop(state);
-        info!(id = %self.id(), %before, %end, "truncated records that the leader doesn't have");
+        info!(
+            partition = self.log.name(), old_end_offset = %before, end_offset = %end,
+            "truncated records that the leader doesn't have"
+        );
         Ok(lacks_batches)
     }
 

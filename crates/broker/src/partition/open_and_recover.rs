@@ -39,7 +39,7 @@ impl Partition {
         });
         let observer: Arc<dyn LogObserver> = Arc::clone(&shared) as Arc<dyn LogObserver>;
         let log = Arc::new(wal.open_log(id, settings, observer)?);
-        assert!(shared.log.set(Arc::downgrade(&log)).is_ok(), "a partition is opened once");
+        assert!(shared.log.set(Arc::downgrade(&log)).is_ok(), "partition {id} was opened twice");
         replay(&mut shared.lock().replica, &log, now_ms);
         Ok(Partition { log, shared, topic_counters: Arc::default() })
     }
@@ -52,7 +52,10 @@ pub(super) fn restore<P, F>(recovered: &RecoveredPartition, expiry_ms: i64) -> R
             match PartitionSnapshot::decode(&snapshot.bytes) {
                 Ok(decoded) => Some((snapshot.end_offset, decoded)),
                 Err(error) => {
-                    warn!(id = %recovered.id, %error, "reading the log instead of a snapshot");
+                    warn!(
+                        id = %recovered.id, %error,
+                        "cannot decode the partition snapshot: replaying the log instead"
+                    );
                     None
                 }
             }
@@ -79,7 +82,10 @@ pub(super) fn replay<P, F>(replica: &mut Replica<P, F>, log: &Log, now_ms: i64) 
     let lost = match log.headers_from(from) {
         Ok(found) => {
             let batches = found.headers.len();
-            debug!(id = %log.id(), batches, "read batches behind a snapshot");
+            debug!(
+                partition = log.name(),
+                batches, "replayed the batches after the partition snapshot"
+            );
             let found = ScannedBatches {
                 batches: &found.headers,
                 markers: &found.markers,

@@ -108,7 +108,7 @@ impl ProduceWait {
     pub fn outcome(&self, slot: usize) -> ErrorCode {
         match self.outcomes[slot].load(Ordering::Acquire) {
             PENDING => ErrorCode::RequestTimedOut,
-            code => ErrorCode::from_wire(code).expect("only codes of ours are stored"),
+            code => ErrorCode::from_wire(code).expect("a stored error code must be known"),
         }
     }
 
@@ -119,7 +119,7 @@ impl ProduceWait {
             rejections.record(&sent, outcome);
         }
         let before = self.outcomes[slot].swap(outcome.code(), Ordering::AcqRel);
-        assert_eq!(before, PENDING, "a partition answers once");
+        assert_eq!(before, PENDING, "a partition completed the same delayed request twice");
         if self.missing.fetch_sub(1, Ordering::AcqRel) == 1 {
             self.waker.wake();
         }

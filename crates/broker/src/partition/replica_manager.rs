@@ -169,7 +169,7 @@ impl ReplicaManager {
     /// appends. Called once, before the first log is opened.
     pub(crate) fn begin_startup_checks(&self, topics: BTreeSet<TopicId>) {
         let deadline = startup_check_deadline(self.started_at, self.clock.elapsed());
-        assert!(self.at_startup.set((topics, deadline)).is_ok(), "a broker starts once");
+        assert!(self.at_startup.set((topics, deadline)).is_ok(), "the broker was started twice");
     }
 
     /// Returns the queue of partitions whose leader may lack acknowledged records. The broker
@@ -312,6 +312,7 @@ impl ReplicaManager {
         for (partition, role) in (0..).zip(partitions) {
             let before = before.and_then(|topic| topic.hosted(partition));
             let change = RoleChange {
+                topic: &name,
                 id: TopicIdPartition { topic_id, partition },
                 settings: log_settings,
                 counters: &counters,
@@ -364,8 +365,8 @@ impl ReplicaManager {
                 if partition.is_ahead_of_metadata(leader_epoch) {
                     warn!(
                         partition = partition.log().name(), %leader_epoch,
-                        "the log has a later leader epoch than the metadata; asking the controller \
-                         to elect the best log"
+                        "the log has a later leader epoch than the metadata; asking the \
+                         controller to elect the replica with the most complete log"
                     );
                     self.conflicts.report(change.id, leader_epoch);
                     partition.resign();
@@ -437,11 +438,12 @@ impl ReplicaManager {
         } else if !is_unopened {
             return;
         }
+        let (topic, partition) = (change.topic, change.id.partition);
         match self.wal.remove_log(change.id) {
             Ok(()) => {
-                info!(id = %change.id, "removing a log: the replica is on another broker now")
+                info!(topic, partition, "removing a log: the replica is on another broker now")
             }
-            Err(error) => error!(id = %change.id, %error, "a log could not be removed"),
+            Err(error) => error!(topic, partition, %error, "a log could not be removed"),
         }
     }
 
@@ -473,7 +475,10 @@ impl ReplicaManager {
             self.stop_following(partition.id(), hosted);
             partition.resign();
             if let Err(error) = self.wal.remove_log(partition.id()) {
-                error!(id = %partition.id(), %error, "a deleted topic's log could not be removed");
+                error!(
+                    partition = partition.log().name(), %error,
+                    "a deleted topic's log could not be removed"
+                );
             }
         }
     }
@@ -481,6 +486,7 @@ impl ReplicaManager {
 
 /// A partition whose role is about to change, with its previous state.
 struct RoleChange<'a> {
+    topic: &'a str,
     id: TopicIdPartition,
     settings: LogSettings,
     counters: &'a Arc<TopicCounters>,

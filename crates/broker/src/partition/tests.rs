@@ -113,7 +113,7 @@ impl TestBroker {
     /// Applies the leader's responses until this follower has caught up. Returns how many it took.
     fn catch_up(&self, leader: &TestBroker, leader_epoch: i32) -> usize {
         for responses in 1..10 {
-            let outcome = self.apply(leader.answer(self), leader_epoch).expect("a lawful leader");
+            let outcome = self.apply(leader.answer(self), leader_epoch).expect("a valid leader");
             if outcome == ApplyOutcome::Appended {
                 return responses;
             }
@@ -312,7 +312,7 @@ fn a_follower_out_of_range_restarts_at_the_leaders_log_start() {
     let out_of_range = || FetchOutcome::OutOfRange { log_start_offset, log_end_offset };
     // The second time, the follower is in range and only resends its position.
     for _ in 0..2 {
-        let taken = follower.apply(out_of_range(), 0).expect("a lawful leader");
+        let taken = follower.apply(out_of_range(), 0).expect("a valid leader");
         let ApplyOutcome::FetchFrom(position) = taken else { panic!("{taken:?}") };
         assert_eq!(position.fetch_offset, Offset(5));
     }

@@ -84,7 +84,7 @@ impl ReplicationContext {
                 true
             }
             other => {
-                debug!(?other, "the controller did not take a report of conflicting logs");
+                debug!(?other, "the controller did not accept a report of conflicting logs");
                 false
             }
         }

@@ -21,7 +21,7 @@ use arc_swap::ArcSwap;
 use tidelog_base::lock;
 use tidelog_metadata::MetadataImage;
 use tidelog_peers::{FETCH_BYTES_MAX, Response};
-use tidelog_types::{BrokerEpoch, BrokerId, Clock};
+use tidelog_types::{BrokerEpoch, BrokerId, Clock, TopicIdPartition};
 use tidelog_wal::Wal;
 use tokio::{runtime::Handle, task::JoinSet};
 
@@ -123,6 +123,14 @@ async fn run_fetcher_manager(context: Arc<ReplicationContext>) {
 }
 
 impl ReplicationContext {
+    /// Returns a name such as `orders-3` for log lines, or the id if the topic was deleted.
+    fn partition_name(&self, id: TopicIdPartition) -> String {
+        match self.image.load().topics().get_by_id(id.topic_id) {
+            Some(topic) => format!("{}-{}", topic.name(), id.partition),
+            None => id.to_string(),
+        }
+    }
+
     /// Returns this broker's epoch, if it is registered.
     fn broker_epoch(&self) -> Option<BrokerEpoch> {
         self.image.load().cluster().broker(self.me).map(|broker| broker.broker_epoch)

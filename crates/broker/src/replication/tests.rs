@@ -133,7 +133,9 @@ impl Node {
     fn apply(&self, fetched: FetchedPartition) -> ApplyOutcome {
         let partition = self.partition(usize::try_from(fetched.id.partition).expect("a number"));
         let reserved = self.wal.try_reserve(fetched.bytes() as u64).expect("an open log");
-        partition.apply_fetch(fetched, &mut reserved.expect("there is room")).expect("lawful news")
+        partition
+            .apply_fetch(fetched, &mut reserved.expect("there is room"))
+            .expect("a valid response")
     }
 }
 
@@ -143,7 +145,7 @@ fn topic(partitions: usize, role: &Role, settings: &[(&str, &str)]) -> TopicSpec
     TopicSpec {
         id: TOPIC,
         name: "topic".into(),
-        settings: settings.expect("lawful settings"),
+        settings: settings.expect("valid settings"),
         partitions: vec![role.clone(); partitions],
     }
 }

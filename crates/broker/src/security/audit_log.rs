@@ -126,7 +126,7 @@ fn push_json_string(line: &mut String, text: &str) {
         match u8::try_from(unit).map(char::from) {
             Ok(letter @ ('"' | '\\')) => line.extend(['\\', letter]),
             Ok(letter @ ' '..='~') => line.push(letter),
-            _ => write!(line, "\\u{unit:04x}").expect("a string can grow"),
+            _ => write!(line, "\\u{unit:04x}").expect("writing to a String must not fail"),
         }
     }
     line.push_str(if kept.len() < text.len() { "...\"" } else { "\"" });

@@ -73,7 +73,10 @@ impl ConnectionLogin {
         mechanism: Option<Mechanism>,
         uses_bare_tokens: bool,
     ) -> Result<(), ErrorCode> {
-        assert!(matches!(self.exchange, Exchange::None), "`admit` refuses a second handshake");
+        assert!(
+            matches!(self.exchange, Exchange::None),
+            "a SASL handshake was accepted during another SASL exchange"
+        );
         let session = self.session.as_ref();
         if session.is_some_and(|session| session.expiry.is_none() || uses_bare_tokens) {
             return Err(ErrorCode::IllegalSaslState);

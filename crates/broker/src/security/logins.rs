@@ -65,7 +65,7 @@ pub enum LoginStartError {
 
 impl SaslListeners {
     pub fn start(settings: &NodeSettings) -> Result<SaslListeners, LoginStartError> {
-        const CHECKED: &str = "the settings were checked before";
+        const CHECKED: &str = "the settings must be valid after startup";
         let mut started = SaslListeners::default();
         for listener in Listeners::read(&settings.broker).expect(CHECKED).clients {
             match listener.security_protocol {
@@ -311,7 +311,8 @@ impl Logins {
         &self,
         work: impl FnOnce() -> Result<T, LoginError> + Send + 'static,
     ) -> Result<T, LoginError> {
-        let threads = self.listeners.threads.as_ref().expect("a SASL listener has threads");
+        let threads =
+            self.listeners.threads.as_ref().expect("a SASL listener must have login threads");
         threads
             .run(work)
             .await

@@ -47,7 +47,7 @@ struct Remembered<T> {
 
 impl<T: Clone> RecentEvents<T> {
     pub fn new() -> RecentEvents<T> {
-        let capacity = NonZeroUsize::new(EVENTS_MAX).expect("a positive limit");
+        let capacity = NonZeroUsize::new(EVENTS_MAX).expect("the event limit must be positive");
         RecentEvents {
             hasher: RandomState::new(),
             latest: (0..SLOTS).map(|_| AtomicU64::new(0)).collect(),

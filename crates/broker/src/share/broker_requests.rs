@@ -93,7 +93,7 @@ impl ShareGroups {
         let mut published = cluster.published.subscribe();
         let leader_change = async {
             while self.leader_of(id) == Some(leader) {
-                published.changed().await.expect("the cluster holds the sender");
+                published.changed().await.expect("the metadata channel must stay open");
             }
         };
         tokio::select! {
@@ -125,7 +125,7 @@ impl ShareGroups {
         let partition = self.shard_of(&request.group_id)?.partition;
         match self.parts.groups.call(partition, GroupRequest::ShareState(request)).await? {
             GroupResponse::ShareState(result) => Ok(Response::ShareState(result)),
-            other => unreachable!("a request for share state got {other:?}"),
+            other => unreachable!("unexpected response to a share state request: {other:?}"),
         }
     }
 

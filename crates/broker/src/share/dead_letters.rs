@@ -65,7 +65,7 @@ pub(super) async fn run(shares: &ShareGroups, led: &LedPartition) -> Infallible 
     loop {
         let archiving = led.read(|it| it.archiving().take(BATCH_RECORDS_MAX).collect::<Vec<_>>());
         let Some((records, version)) = archiving.filter(|(records, _)| !records.is_empty()) else {
-            stored.changed().await.expect("the partition holds the sender");
+            stored.changed().await.expect("the share state channel must stay open");
             continue;
         };
         if led.await_stored(version).await.is_err() {
@@ -83,7 +83,7 @@ pub(super) async fn run(shares: &ShareGroups, led: &LedPartition) -> Infallible 
                 failures += 1;
                 if failures % FAILURES_PER_WARNING == 0 {
                     let (group, partition) = (led.group_id.as_str(), led.partition.log().name());
-                    warn!(group, partition, %error, "dead letters can't be written");
+                    warn!(group, partition, %error, "cannot write to the dead-letter topic");
                 }
                 sleep(backoff.delay()).await;
             }

@@ -51,7 +51,7 @@ async fn load_and_write(shares: &ShareGroups, led: &Arc<LedPartition>) -> Result
     loop {
         led.offsets()?;
         let next_expiry = expire_locks(shares, led);
-        let loaded = "only this task drops the state";
+        let loaded = "a share partition's state must exist while its writer runs";
         let (is_archiving, version) = led.read(|it| it.archiving().next().is_some()).expect(loaded);
         if version > stored {
             let ((start, batches), version) = led.read(SharePartition::snapshot).expect(loaded);
@@ -83,7 +83,10 @@ async fn load(shares: &ShareGroups, led: &LedPartition) -> Result<ShareSnapshot,
     let mut records = SharePartition::new(start_offset, &loaded.batches);
     if records.truncate(led.offsets()?.log_end_offset) {
         let (group, partition) = (led.group_id.as_str(), led.partition.log().name());
-        warn!(group, partition, "a share group was beyond the end of the log and continues there");
+        warn!(
+            group,
+            partition, "reset a share group that was beyond the log end offset to that offset"
+        );
     }
     led.set_records(Some(records));
     // This stores an initial offset, and lets pending dead letters resume.

@@ -71,7 +71,7 @@ impl SteppedBroker {
         let runtime = parts.runtime.clone();
         let MetadataComponents { shared, metadata_loop, publisher, joining, registered } =
             assemble(parts);
-        let (lifecycle, context) = joining.expect("a simulation has more than one node");
+        let (lifecycle, context) = joining.expect("a simulated node must be part of a cluster");
         let cluster = Arc::clone(&context.cluster);
         let service = ClusterService::join(&cluster, lifecycle);
         let retention = Retention { wal: shared.wal.clone(), clock: Arc::clone(&shared.clock) };
@@ -133,7 +133,8 @@ impl SteppedBroker {
         let has_published = self.metadata.publish();
         if let Ok(registered) = self.registered.try_recv() {
             registered?;
-            let context = self.replication_context.take().expect("a broker is registered once");
+            let context =
+                self.replication_context.take().expect("replication must start only once");
             self.service.replicate(context);
         }
         Ok(has_published)

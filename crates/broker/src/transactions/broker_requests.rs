@@ -52,7 +52,10 @@ impl Transactions {
         let (limit, deadline) = (self.limits.of(broker, class), Instant::now() + RESPONSE_TIMEOUT);
         let _permit = timeout_at(deadline.into(), limit.acquire()).await.ok()?;
         let response = peers.send(broker, request, deadline).await;
-        response.inspect_err(|error| debug!(%broker, ?class, %error, "a request failed")).ok()
+        if let Err(error) = &response {
+            debug!(node_id = %broker, ?class, %error, "a transaction request failed");
+        }
+        response.ok()
     }
 
     /// Serves a request for markers, a verification or a search for transactions.

@@ -184,7 +184,7 @@ impl Transactions {
                 TransactionResponse::Found(here) => {
                     found.iter_mut().zip(here).for_each(|(found, here)| *found |= here);
                 }
-                other => unreachable!("Find got {other:?}"),
+                other => unreachable!("unexpected response to a transaction lookup: {other:?}"),
             }
         }
         Ok(found)

@@ -80,7 +80,7 @@ impl Transactions {
         for (slot, response) in responses {
             match response.await {
                 Ok(GroupResponse::Marker(code)) | Err(code) => waiter(slot).complete(code),
-                Ok(other) => unreachable!("a marker got {other:?}"),
+                Ok(other) => unreachable!("unexpected response to a transaction marker: {other:?}"),
             }
         }
         poll_fn(|context| wait.poll(context)).await;

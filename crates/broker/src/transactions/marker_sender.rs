@@ -181,7 +181,7 @@ impl Prepared {
                 if matches!(code, ErrorCode::None | ErrorCode::InvalidProducerEpoch) {
                     unwritten.remove(&partition);
                 } else {
-                    debug!(%partition, error = code.text(), "a marker will be sent again");
+                    debug!(%partition, error = code.text(), "retrying a transaction marker");
                     rejections.insert(partition, code);
                 }
             }

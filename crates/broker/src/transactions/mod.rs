@@ -116,7 +116,7 @@ impl Transactions {
         let Some(cluster) = &self.parts.cluster else { return pending().await };
         let mut published = cluster.published.subscribe();
         while !condition() {
-            published.changed().await.expect("the cluster holds the sender");
+            published.changed().await.expect("the metadata channel must stay open");
         }
     }
 }

@@ -51,7 +51,7 @@ impl Transactions {
             let guard = match self.send_to_shard(&self.parts.groups, shard, attempt).await.await? {
                 GroupResponse::CommitOffsets(codes) => return Ok(codes),
                 GroupResponse::VerificationRequired(guard) => guard,
-                other => unreachable!("TxnOffsetCommit got {other:?}"),
+                other => unreachable!("unexpected response to TxnOffsetCommit: {other:?}"),
             };
             if verifications == VERIFICATIONS_MAX {
                 return Err(ErrorCode::CoordinatorLoadInProgress);

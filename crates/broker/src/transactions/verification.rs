@@ -113,7 +113,7 @@ impl Transactions {
         });
         match self.send_to_shard(&self.parts.coordinator, shard, request).await.await? {
             TransactionResponse::Added(verdicts) => Ok(verdicts),
-            other => unreachable!("AddPartitions got {other:?}"),
+            other => unreachable!("unexpected response to AddPartitionsToTxn: {other:?}"),
         }
     }
 }

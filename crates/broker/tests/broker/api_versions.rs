@@ -359,7 +359,8 @@ fn describe_producers(test: &BrokerTest, version: i16) {
 fn an_unknown_api_versions_version_gets_the_supported_range_in_version_0() {
     let test = BrokerTest::new();
     let frame = Bytes::from_static(&[0, 18, 0, 99, 0, 0, 0, 42, 1, 2, 3]);
-    let answer = resolve(test.send_frame(frame)).expect("the connection stays").expect("an answer");
+    let answer =
+        resolve(test.send_frame(frame)).expect("the connection stays").expect("a response");
     let response = crate::harness::decode::<ApiVersionsRequest>(0, answer);
     assert_eq!(response.error_code, 35);
     let served: Vec<_> = response.api_keys.iter().map(|k| (k.api_key, k.max_version)).collect();

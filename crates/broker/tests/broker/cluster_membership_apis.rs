@@ -123,13 +123,13 @@ fn controller_of_four() -> BrokerTest {
     for broker_id in 1..=4 {
         let planned =
             builder.controller.register_broker(&registration(broker_id), &registration(1));
-        builder.replay(planned).expect("a lawful registration");
+        builder.replay(planned).expect("a valid registration");
     }
     (2..=3).for_each(|broker_id| builder.set_fenced(broker_id, false));
     let assignments = vec![ReplicaAssignment { partition: 0, broker_ids: vec![BrokerId(3)] }];
     let topic = CreateTopic { assignments, ..CreateTopic::with_defaults("needed") };
     let planned = builder.controller.create_topics(&[topic], false, &mut || Uuid([3; 16]));
-    builder.replay(planned).remove(0).result.expect("a lawful topic");
+    builder.replay(planned).remove(0).result.expect("a valid topic");
     builder.set_fenced(3, true);
     BrokerTest::start(builder.disk(), &[])
 }
@@ -188,7 +188,7 @@ fn a_voter_change_with_a_wrong_id_is_rejected() {
     let test = controller_of_four();
     let (own, other) = (CLUSTER.to_string(), Uuid([1; 16]).to_string());
     let wrong_cluster = format!("This is cluster {own}, not {other}.");
-    let wrong_directory = format!("Broker 2 has the directory {}, not {own}.", directory(2));
+    let wrong_directory = format!("Broker 2 has directory id {}, not {own}.", directory(2));
     let unknown = "Broker 9 is not registered.";
     for (broker_id, directory_id, cluster_id, code, expected) in [
         (2, directory(2), other.as_str(), INCONSISTENT_CLUSTER_ID, wrong_cluster.as_str()),

@@ -52,7 +52,7 @@ fn a_fetch_of_two_partitions_adds_up_what_both_have() {
     produce(&test, "one", batch(&["a"]));
     assert!(is_pending(&mut waiting));
     produce(&test, "two", batch(&["b"]));
-    let frame = crate::harness::resolve(waiting).expect("stays").expect("an answer");
+    let frame = crate::harness::resolve(waiting).expect("stays").expect("a response");
     let response = crate::harness::decode::<FetchRequest>(12, frame);
     let found: Vec<_> = response.responses.iter().map(|t| batches(&t.partitions[0])).collect();
     assert_eq!(found, [[(0, 1)], [(0, 1)]]);
@@ -146,7 +146,7 @@ fn fetch_both(test: &BrokerTest, max_wait_ms: i32, topics: [&str; 2]) -> Handled
 }
 
 fn both(handled: Handled) -> Vec<(i16, Vec<(i64, i32)>)> {
-    let frame = crate::harness::resolve(handled).expect("stays").expect("an answer");
+    let frame = crate::harness::resolve(handled).expect("stays").expect("a response");
     let response = crate::harness::decode::<FetchRequest>(12, frame);
     let partitions = response.responses.iter().map(|topic| &topic.partitions[0]);
     partitions.map(|data| (data.error_code, batches(data))).collect()

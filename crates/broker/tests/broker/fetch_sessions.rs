@@ -96,7 +96,7 @@ fn summarize(response: &FetchResponse) -> ResponseSummary {
 }
 
 fn response_of(handled: Handled, version: i16) -> FetchResponse {
-    decode::<FetchRequest>(version, resolve(handled).expect("stays").expect("an answer"))
+    decode::<FetchRequest>(version, resolve(handled).expect("stays").expect("a response"))
 }
 
 fn entry(

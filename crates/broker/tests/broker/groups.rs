@@ -220,7 +220,7 @@ fn a_member_is_notified_of_a_rebalance_and_waits_for_the_others() {
     assert!(is_pending(&mut second), "the first has not joined again");
     let again = test.call(3, &join(&first.member_id));
     assert_eq!((again.generation_id, again.members.len()), (2, 2));
-    let second = resolve(second).expect("the connection stays").expect("an answer");
+    let second = resolve(second).expect("the connection stays").expect("a response");
     let second = decode::<JoinGroupRequest>(3, second);
     assert_eq!((second.generation_id, second.members.len()), (2, 0), "only the leader is told");
 }
@@ -401,7 +401,7 @@ fn an_offset_is_not_visible_before_its_sync() {
 /// after it.
 fn commit_code_and_offset(results: [Handled; 2]) -> (i16, i64) {
     let [committed, fetched] =
-        results.map(|handled| resolve(handled).expect("the connection stays").expect("an answer"));
+        results.map(|handled| resolve(handled).expect("the connection stays").expect("a response"));
     let committed = decode::<OffsetCommitRequest>(8, committed);
     let (_, offsets) = offsets_in(&decode::<OffsetFetchRequest>(8, fetched));
     (committed.topics[0].partitions[0].error_code, offsets[0].1)
@@ -456,7 +456,7 @@ fn stopping_the_coordinator_fails_pending_requests_with_not_coordinator() {
     stable(&test);
     let waiting = test.send(3, &join(""));
     test.broker.stop_coordinators();
-    let answer = resolve(waiting).expect("the connection stays").expect("an answer");
+    let answer = resolve(waiting).expect("the connection stays").expect("a response");
     let answer = decode::<JoinGroupRequest>(3, answer);
     assert_eq!(answer.error_code, NOT_COORDINATOR);
     let late = test.call(3, &join(""));

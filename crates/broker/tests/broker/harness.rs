@@ -136,7 +136,7 @@ impl BrokerTest {
         let errors = tracing_subscriber::fmt().with_max_level(LevelFilter::ERROR);
         let _ = errors.with_writer(std::io::stderr).try_init();
         let mut settings = NodeSettings::default();
-        set.iter().for_each(|(key, value)| settings.set(key, value).expect("a lawful setting"));
+        set.iter().for_each(|(key, value)| settings.set(key, value).expect("a valid setting"));
         let registry = Registry::new();
         let shared: Arc<dyn FileSystem> = Arc::new(fs.clone());
         let mut config = wal_config();
@@ -235,14 +235,14 @@ impl BrokerTest {
     /// Sends a request and waits for its response. Panics if there is none.
     pub fn call<R: Request>(&self, version: i16, request: &R) -> R::Response {
         let handled = self.send(version, request);
-        let answer = resolve(handled).expect("the connection stays").expect("an answer");
+        let answer = resolve(handled).expect("the connection stays").expect("a response");
         decode::<R>(version, answer)
     }
 
     /// As [`BrokerTest::call`], on a connection to the listener of this name.
     pub fn call_by<R: Request>(&self, listener: &str, version: i16, request: &R) -> R::Response {
         let handled = self.send_frame_by(listener.into(), encode(version, request));
-        let answer = resolve(handled).expect("the connection stays").expect("an answer");
+        let answer = resolve(handled).expect("the connection stays").expect("a response");
         decode::<R>(version, answer)
     }
 

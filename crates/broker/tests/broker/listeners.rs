@@ -62,7 +62,7 @@ impl MetadataBuilder {
             is_cordoned: false,
         };
         let planned = self.controller.register_broker(&request, &request);
-        self.replay(planned).expect("a lawful registration");
+        self.replay(planned).expect("a valid registration");
     }
 
     /// Creates a topic with two partitions, led by broker 1 and broker 2.

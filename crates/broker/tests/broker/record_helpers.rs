@@ -67,7 +67,7 @@ pub fn produce(test: &BrokerTest, topic: &str, records: Bytes) -> (i16, i64) {
 
 /// Waits for the response to a Produce request, and returns the error code and base offset.
 pub fn produced(handled: Handled) -> (i16, i64) {
-    let frame = resolve(handled).expect("the connection stays").expect("an answer");
+    let frame = resolve(handled).expect("the connection stays").expect("a response");
     let response = decode::<ProduceRequest>(9, frame);
     (first(&response).error_code, first(&response).base_offset)
 }
@@ -126,7 +126,7 @@ impl Fetch<'_> {
 
 /// Waits for the response to a Fetch request, and returns its first partition.
 pub fn fetched(handled: Handled) -> PartitionData {
-    let frame = resolve(handled).expect("the connection stays").expect("an answer");
+    let frame = resolve(handled).expect("the connection stays").expect("a response");
     partition_of(decode::<FetchRequest>(12, frame))
 }
 

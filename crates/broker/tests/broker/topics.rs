@@ -35,7 +35,7 @@ fn a_topic_is_auto_created_only_if_client_and_broker_allow_it() {
     assert_eq!(request_metadata(&test, 9, "new", false), 3);
     assert_eq!(request_metadata(&test, 9, "new", true), 0);
     assert_eq!(request_metadata(&test, 9, "new", false), 0);
-    assert_eq!(request_metadata(&test, 9, "not lawful", true), 17);
+    assert_eq!(request_metadata(&test, 9, "not valid", true), 17);
     assert_eq!(request_metadata(&test, 9, "__consumer_offsets", true), 3);
     let test = BrokerTest::with(&[("auto.create.topics.enable", "false")]);
     assert_eq!(request_metadata(&test, 9, "new", true), 3);
@@ -134,7 +134,7 @@ fn an_invalid_topic_is_rejected_with_kafkas_error() {
     for response in [dry, wet] {
         let codes: Vec<_> = response.topics.iter().map(|topic| topic.error_code).collect();
         assert_eq!(codes, [36, 17, 37, 38, 40, 40, 0]);
-        let good = response.topics.last().expect("an answer for each");
+        let good = response.topics.last().expect("a response for each");
         assert_eq!((good.num_partitions, good.replication_factor), (1, 1));
     }
     assert_eq!(test.metadata(12).topics.len(), 2);

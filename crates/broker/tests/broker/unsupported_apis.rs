@@ -127,7 +127,7 @@ pub fn check_api(test: &BrokerTest, key: ApiKey, version: i16) {
             // group, no operations.
             let frame = [0, 89, 0, 0, 0, 0, 0, 42, 255, 255, 0, 2, 2, b'a', 0, 0];
             let answer = resolve(test.send_frame(Bytes::copy_from_slice(&frame)));
-            let answer = answer.expect("the connection stays").expect("an answer");
+            let answer = answer.expect("the connection stays").expect("a response");
             // The error code follows the length, correlation id, tags, throttle time and group
             // count.
             (i16::from_be_bytes([answer[14], answer[15]]), GROUP_ID_NOT_FOUND)

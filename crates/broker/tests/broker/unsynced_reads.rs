@@ -94,7 +94,7 @@ fn a_leader_epoch_ends_at_its_last_synced_record() {
 fn producers_are_described_once_what_they_wrote_is_synced() {
     let test = with_held_syncs();
     let describe = || test.send(0, &producers_request("topic"));
-    let response = |handled| resolve(handled).expect("the connection stays").expect("an answer");
+    let response = |handled| resolve(handled).expect("the connection stays").expect("a response");
     let producers = |frame| producers_in(decode::<DescribeProducersRequest>(0, frame));
     assert_eq!(producers(response(describe())), (0, vec![]), "what is synced is told at once");
     let records = idempotent(1000, 0, 0, &["a", "b"]);
@@ -128,7 +128,7 @@ fn describe_producers_reserves_memory_only_when_it_is_next_on_its_connection() {
     drop(full);
     test.syncs.release();
     assert_eq!(produced(sent), (0, 1));
-    let response = resolve(second).expect("the connection stays").expect("an answer");
+    let response = resolve(second).expect("the connection stays").expect("a response");
     let producers = producers_in(decode::<DescribeProducersRequest>(0, response));
     assert_eq!(producers, (0, vec![(1000, 0, 1, NOW_MS)]));
 }

@@ -131,7 +131,10 @@ fn alter<Item, T: Send + 'static, R: Encodable + 'static>(
         };
         let results = problems.into_iter().map(|problem| match (problem, &mut planned) {
             (Some(problem), _) => Err(problem),
-            (None, Ok(results)) => results.next().expect("a result per item").map_err(rejected),
+            (None, Ok(results)) => results
+                .next()
+                .expect("each ACL in the request must have a result")
+                .map_err(rejected),
             (None, Err(error)) => Err(error.clone()),
         });
         context.encode(&broker.metrics, &respond(&broker, &context, results.collect()))

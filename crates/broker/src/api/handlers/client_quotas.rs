@@ -107,16 +107,18 @@ fn check_filter(components: &[ComponentData]) -> Result<(), ResourceError> {
         match (component.match_type, &component._match) {
             (MATCH_EXACT, Some(_)) | (MATCH_DEFAULT | MATCH_SPECIFIED, None) => {}
             (MATCH_EXACT, None) => {
-                return invalid(format!("The filter for one {entity_type} does not name it."));
+                return invalid(format!("An exact-match filter for {entity_type} needs a name."));
             }
             (MATCH_DEFAULT | MATCH_SPECIFIED, Some(_)) => {
-                return invalid(format!("The filter for any {entity_type} names one."));
+                return invalid(format!(
+                    "Only an exact-match filter for {entity_type} may have a name."
+                ));
             }
             (other, _) => return invalid(format!("Unknown match type {other}")),
         }
     }
     match seen.contains(QuotaEntity::IP) && seen.len() > 1 {
-        true => invalid("A quota for an ip has no user or client-id.".to_owned()),
+        true => invalid("An ip filter can't be combined with user or client-id.".to_owned()),
         false => Ok(()),
     }
 }

@@ -140,7 +140,7 @@ fn reject_invalid(
     context: &RequestContext,
     invalid: Vec<DeleteTopicState>,
 ) -> Vec<DeletableTopicResult> {
-    let text = StrBytes::from_static_str("a topic is named either by its name or by its id");
+    let text = StrBytes::from_static_str("specify either the topic name or the topic id");
     let results = invalid.into_iter().map(|topic| {
         DeletableTopicResult::default()
             .with_name(topic.name)

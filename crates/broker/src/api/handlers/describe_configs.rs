@@ -91,10 +91,10 @@ pub(crate) fn handle(
         let is_new = seen.insert((resource.resource_type, &resource.resource_name));
         let described = match is_new {
             _ if bytes >= RESPONSE_BYTES_MAX => {
-                let text = format!("an answer has at most {RESPONSE_BYTES_MAX} bytes");
+                let text = format!("the response would exceed {RESPONSE_BYTES_MAX} bytes");
                 Err((ErrorCode::PolicyViolation, text))
             }
-            false => Err((ErrorCode::InvalidRequest, "named twice".to_owned())),
+            false => Err((ErrorCode::InvalidRequest, "the resource is named twice".to_owned())),
             true => describe(broker, &context, &image, &defaults, resource),
         };
         let result = result(broker, &context, &request, resource, described);
@@ -203,7 +203,7 @@ fn placement_of(
     };
     let resource = ConfigResource::Broker(Some(broker_id));
     let describe = |key: &'static str| {
-        let property = NodeSettings::property(key).expect("a key of the tables");
+        let property = NodeSettings::property(key).expect("the key must be a node setting");
         let is_static = key == CORDONED_LOG_DIRS && registration.is_cordoned;
         let levels = [
             (dynamic_config::dynamic_value(image, &resource, key), ConfigSource::DynamicBroker),
@@ -232,7 +232,7 @@ impl TopicDefaults {
         let inherited = TopicSettings::PROPERTIES.iter().map(|property| {
             // The broker setting may have a different unit, such as hours where the topic setting
             // has milliseconds.
-            let value = defaults.get(property.key).expect("a known key");
+            let value = defaults.get(property.key).expect("the key must be a topic setting");
             (property, value, inherited(broker, image, property))
         });
         let min_insync = image.configs().min_insync_defaults().map(MinInsync::from);
@@ -278,7 +278,7 @@ fn inherited(broker: &Broker, image: &MetadataImage, property: &'static Property
     let mut default = (property.key, property.default.to_owned(), ConfigSource::Default);
     let mut synonyms = Vec::new();
     for mut levels in levels {
-        default = levels.pop().expect("a setting has a default");
+        default = levels.pop().expect("a setting must have a default");
         synonyms.append(&mut levels);
     }
     synonyms.push(default);
@@ -335,7 +335,7 @@ fn broker_synonyms(
         synonyms.push((property.key, value, ConfigSource::DynamicDefaultBroker));
     }
     if broker.settings.is_explicit(key) {
-        let value = broker.settings.get(key).expect("a key of the tables");
+        let value = broker.settings.get(key).expect("the key must be a node setting");
         synonyms.push((property.key, value, ConfigSource::StaticBroker));
     }
     let stored = image.configs().cluster_defaults().filter(|_| key == "default.replication.factor");
@@ -348,7 +348,7 @@ fn broker_synonyms(
 
 impl DescribedConfig {
     fn of(property: &'static Property, read_only: bool, synonyms: Vec<Synonym>) -> DescribedConfig {
-        let (_, value, source) = synonyms.first().cloned().expect("a setting has a value");
+        let (_, value, source) = synonyms.first().cloned().expect("a setting must have a value");
         DescribedConfig { property, listener_key: None, value, source, read_only, synonyms }
     }
 }

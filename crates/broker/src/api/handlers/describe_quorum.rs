@@ -91,7 +91,8 @@ pub(crate) fn handle(
     }
     if context.version() >= DIRECTORIES_FROM {
         let settings = &broker.settings.broker;
-        let listeners = Listeners::read(settings).expect("the settings were checked before");
+        let listeners =
+            Listeners::read(settings).expect("the settings must be valid after startup");
         response.nodes = quorum.nodes(&listeners.controller_listener(settings).name);
     }
     Ok(context.respond(&broker.metrics, &response))
@@ -121,8 +122,8 @@ fn without_leader(
     };
     let voters: Vec<_> = group.voters.iter().map(voter).collect();
     let found = match status.leader {
-        Some(_) => "gets no answer from the metadata leader of",
-        None => "hears no metadata leader in",
+        Some(_) => "gets no response from the active controller of",
+        None => "knows no active controller in",
     };
     format!("this node {found} term {}. Voters: {}", status.term, voters.join(", "))
 }
@@ -453,7 +454,7 @@ mod tests {
         let heard_ago = |node| (node == BrokerId(2)).then_some(Duration::from_millis(12_340));
         assert_eq!(
             without_leader(&cluster(), &group, &status, heard_ago),
-            "this node hears no metadata leader in term 7. Voters: a node with Raft id 5, node 3 \
+            "this node knows no active controller in term 7. Voters: a node with Raft id 5, node 3 \
              (not heard yet), node 2 (last heard 12.3 s ago), this node"
         );
     }

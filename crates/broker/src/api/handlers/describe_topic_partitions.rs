@@ -84,7 +84,8 @@ pub(crate) fn handle(
         let _ = names.try_for_each(|name| page.add_named(name, first(name)));
     }
     for topic in &page.topics {
-        let code = ErrorCode::from_wire(topic.error_code).expect("a code of ours");
+        let code =
+            ErrorCode::from_wire(topic.error_code).expect("the topic's error code must be known");
         context.error(&broker.metrics, code);
     }
     let response = DescribeTopicPartitionsResponse::default()
@@ -120,15 +121,16 @@ impl Page<'_> {
         if self.remaining == 0 {
             return self.end_at(topic.name(), 0);
         }
-        let skipped = usize::try_from(first).expect("it was checked before");
-        let remaining = usize::try_from(self.remaining).expect("room is never negative");
+        let skipped = usize::try_from(first).expect("the cursor's partition must not be negative");
+        let remaining = usize::try_from(self.remaining)
+            .expect("the remaining partition limit must not be negative");
         let partitions: Vec<_> = topic
             .partitions()
             .skip(skipped)
             .take(remaining)
             .map(|(index, registration)| self.partition(index, registration))
             .collect();
-        let added = i32::try_from(partitions.len()).expect("no more than there was room for");
+        let added = i32::try_from(partitions.len()).expect("the partition count must fit an i32");
         self.remaining -= added;
         let operations =
             self.broker.authorized_operations(self.context, Resource::topic(topic.name()));

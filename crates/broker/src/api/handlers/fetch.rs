@@ -208,7 +208,7 @@ impl Fetch {
                     }
                     self.state = FetchPhase::Idle;
                 }
-                FetchPhase::Done => unreachable!("a reply is polled until it is ready, once"),
+                FetchPhase::Done => unreachable!("a completed response must not be polled again"),
             }
         }
     }

@@ -170,7 +170,7 @@ fn respond(
     if context.version() >= BATCHED_FROM {
         return FindCoordinatorResponse::default().with_coordinators(coordinators);
     }
-    let single = coordinators.pop().expect("one key was asked for");
+    let single = coordinators.pop().expect("FindCoordinator must have a result for its key");
     FindCoordinatorResponse::default()
         .with_error_code(single.error_code)
         .with_error_message(single.error_message.filter(|_| context.version() >= 1))
@@ -188,7 +188,7 @@ fn leader_for(
 ) -> Option<CoordinatorAddress> {
     let topic = image.topics().get(topic)?;
     let partition = topic.partition(partition_for(key, topic.partition_count()));
-    let leader = partition.expect("partitions are numbered without gaps").leader?;
+    let leader = partition.expect("the coordinator's partition must exist").leader?;
     let endpoint = image.cluster().endpoint(leader, listener)?;
     Some(CoordinatorAddress { node_id: leader.0, host: endpoint.host.clone(), port: endpoint.port })
 }

@@ -68,6 +68,6 @@ pub(crate) fn partition_ids(
 /// Logs that a shard returned the wrong kind of response. That is a bug, but it must not close the
 /// client's connection.
 pub(crate) fn unexpected(said: &GroupResponse) -> ErrorCode {
-    error!(?said, "a group shard's response doesn't match its request");
+    error!(response = ?said, "the group coordinator's response doesn't match its request");
     ErrorCode::UnknownServerError
 }

@@ -28,7 +28,7 @@ pub(crate) fn handle(
     };
     let owner = Arc::clone(broker);
     Ok(call_shards(broker, vec![call], Some(COMMIT_TIMEOUT), move |mut results| {
-        let code = code(results.pop().expect("one answer to one question"));
+        let code = code(results.pop().expect("the coordinator must return a response"));
         let response = HeartbeatResponse::default();
         let error_code = context.error(&owner.metrics, code);
         context.encode(&owner.metrics, &response.with_error_code(error_code))

@@ -42,7 +42,7 @@ pub(crate) fn handle(
     };
     let owner = Arc::clone(broker);
     Ok(call_shards(broker, vec![call], Some(COMMIT_TIMEOUT), move |mut results| {
-        let left = left(results.pop().expect("one answer to one question"));
+        let left = left(results.pop().expect("the coordinator must return a response"));
         context.encode(&owner.metrics, &respond(&owner, &context, &request, &left))
     }))
 }

@@ -142,7 +142,7 @@ fn send(
     let request = GroupRequest::MemberHeartbeat(kind, Box::new(heartbeat));
     let (call, owner) = (GroupCall::ForGroup(group_id.clone(), request), Arc::clone(broker));
     call_shards(broker, vec![call], Some(COMMIT_TIMEOUT), move |mut results| {
-        match results.pop().expect("each call has a result") {
+        match results.pop().expect("the coordinator must return a response") {
             Ok(GroupResponse::MemberHeartbeat(Ok(mut result))) => {
                 if let Some(pattern) = result.stale_pattern.take() {
                     refresh_pattern(&owner, &context, group_id, pattern);
@@ -173,7 +173,7 @@ fn refresh_pattern(broker: &Arc<Broker>, context: &RequestContext, id: String, p
             Err(ErrorCode::MessageTooLarge) => "raise max.message.bytes of __consumer_offsets",
             _ => return,
         };
-        warn!(group = id, "a group's pattern can't take new topics; {remedy}");
+        warn!(group = id, "cannot add new topics to a group's regex subscription; {remedy}");
     });
 }
 

@@ -254,7 +254,7 @@ fn create_error(created: CreateTopicResult) -> Option<(String, ErrorCode)> {
     let error = result.err()?;
     if error.error_code() == ErrorCode::PolicyViolation {
         // A Metadata response has no room for the reason.
-        warn!(topic = name, %error, "refused to create a topic that a client asked for");
+        warn!(topic = name, %error, "refused to create a topic automatically");
     }
     Some((name, error.error_code()))
 }
@@ -394,7 +394,7 @@ pub(crate) fn is_valid_name(name: &str) -> bool {
 }
 
 fn code_of(topic: &MetadataResponseTopic) -> ErrorCode {
-    ErrorCode::from_wire(topic.error_code).expect("a code of ours")
+    ErrorCode::from_wire(topic.error_code).expect("the topic's error code must be known")
 }
 
 pub(crate) fn uuid(id: Uuid) -> uuid::Uuid {

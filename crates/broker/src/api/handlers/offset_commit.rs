@@ -49,7 +49,7 @@ pub(crate) fn handle(
     let call = GroupCall::ForGroup(commit.group_id.clone(), GroupRequest::CommitOffsets(commit));
     let owner = Arc::clone(broker);
     Ok(call_shards(broker, vec![call], Some(COMMIT_TIMEOUT), move |mut results| {
-        let codes = codes(results.pop().expect("one answer to one question"), count);
+        let codes = codes(results.pop().expect("the coordinator must return a response"), count);
         let committed = codes.iter().filter(|code| **code == ErrorCode::None).count();
         owner.metrics.coordinator.offset_commits.inc_by(committed as u64);
         let response = respond(&owner, &context, &request, errors, &codes);
@@ -154,7 +154,7 @@ fn respond(
     let mut topics = Vec::with_capacity(request.topics.len());
     for topic in &request.topics {
         let partitions = topic.partitions.iter().map(|partition| {
-            let error = errors.next().expect("every partition was checked");
+            let error = errors.next().expect("each partition must have a validation result");
             let code = error
                 .unwrap_or_else(|| codes.next().copied().unwrap_or(ErrorCode::UnknownServerError));
             OffsetCommitResponsePartition::default()

@@ -42,7 +42,7 @@ pub(crate) fn handle(
         };
     let owner = Arc::clone(broker);
     Ok(call_shards(broker, vec![call], Some(COMMIT_TIMEOUT), move |mut results| {
-        let deleted = codes(results.pop().expect("one answer to one question"));
+        let deleted = codes(results.pop().expect("the coordinator must return a response"));
         context.encode(&owner.metrics, &respond(&owner, &context, &request, &checked, deleted))
     }))
 }
@@ -98,7 +98,7 @@ fn respond(
     let mut checked = checked.iter();
     let topics = request.topics.iter().map(|topic| {
         let partitions = topic.partitions.iter().map(|partition| {
-            let code = match checked.next().expect("every partition was checked") {
+            let code = match checked.next().expect("each partition must have a validation result") {
                 Ok(()) => codes.next().unwrap_or(ErrorCode::UnknownTopicOrPartition),
                 Err(code) => *code,
             };

@@ -265,7 +265,7 @@ fn all_offsets(known: &Topics, fetched: Vec<FetchedOffset>) -> Vec<TopicResult> 
             let name = TopicName(text(offset.topic.clone()));
             topics.push(TopicResult { name, topic_id, partitions: Vec::new() });
         }
-        let topic = topics.last_mut().expect("one was pushed");
+        let topic = topics.last_mut().expect("the topic list must not be empty");
         topic.partitions.push((offset.partition, Ok(offset)));
     }
     topics
@@ -281,7 +281,7 @@ fn respond(
         let groups = groups.into_iter().map(|result| group(broker, context, result));
         return response.with_groups(groups.collect());
     }
-    let result = groups.into_iter().next().expect("one group was asked for");
+    let result = groups.into_iter().next().expect("OffsetFetch must have a result for its group");
     let topics = result.topics.into_iter().map(|topic| old_topic(broker, context, topic));
     let response = response.with_topics(topics.collect());
     let error_code = context.error(&broker.metrics, result.code);

@@ -351,7 +351,8 @@ fn append_batches(
         for PlannedPartition { index, batch, .. } in planned {
             let waiter = ProduceWaiter { wait: Arc::clone(wait), slot };
             let placed = batch.and_then(|(partition, entry)| {
-                let reservation = reservation.as_mut().expect("what is appended was reserved");
+                let reservation =
+                    reservation.as_mut().expect("an append must have reserved WAL space");
                 append(broker, &partition, entry, plan.acks, waiter, reservation)
             });
             partitions.push(placed.map_or_else(

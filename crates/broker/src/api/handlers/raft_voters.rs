@@ -136,11 +136,11 @@ impl VoterStatus {
     fn redundant_error(self, broker_id: BrokerId, may_vote: bool) -> Option<ResourceError> {
         match (may_vote, self) {
             (true, VoterStatus { may_vote: true, votes: true }) => {
-                let text = format!("Broker {broker_id} votes on the metadata already.");
+                let text = format!("Broker {broker_id} is already a voter.");
                 Some((ErrorCode::DuplicateVoter, text))
             }
             (false, VoterStatus { may_vote: false, votes: false }) => {
-                let text = format!("Broker {broker_id} does not vote on the metadata.");
+                let text = format!("Broker {broker_id} is not a voter.");
                 Some((ErrorCode::VoterNotFound, text))
             }
             _ => None,

@@ -35,7 +35,7 @@ pub(crate) fn handle(
     };
     let owner = Arc::clone(broker);
     Ok(call_shards(broker, vec![call], None, move |mut results| {
-        let synced = synced(results.pop().expect("one answer to one question"));
+        let synced = synced(results.pop().expect("the coordinator must return a response"));
         context.encode(&owner.metrics, &respond(&owner, &context, synced))
     }))
 }

@@ -144,7 +144,7 @@ fn respond(
     let mut codes = errors.into_iter().map(|error| error.or_else(|| codes.next()));
     let topics = request.topics.into_iter().map(|topic| {
         let partitions = topic.partitions.iter().map(|partition| {
-            let code = codes.next().flatten().expect("every partition has an error or a result");
+            let code = codes.next().flatten().expect("each partition must have a result");
             let code = for_version(code, context.version());
             TxnOffsetCommitResponsePartition::default()
                 .with_partition_index(partition.partition_index)

@@ -109,7 +109,7 @@ fn stats_reporter(
         let counted = shards.inspect(|shard| memory_bytes += shard.memory_bytes());
         for group in counted.flat_map(GroupShard::groups) {
             let index = STATES.iter().position(|state| *state == group.state);
-            groups[index.expect("a group is in one of the states")] += 1;
+            groups[index.expect("the group's state must have a metric")] += 1;
             members += group.members;
             let left = OFFSETS_MAX - offsets.len();
             let group_id: Arc<str> = group.group_id.into();

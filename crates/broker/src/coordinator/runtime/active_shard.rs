@@ -48,13 +48,13 @@ pub(super) const OVERDUE_MAX: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum WriteFailure {
     /// The log rejected the append.
-    #[error("its records could not be appended: {0}")]
+    #[error("cannot append the coordinator's records: {0}")]
     Append(#[from] AppendError),
     /// The appended records were not committed on all in-sync replicas.
-    #[error("its records did not become safe: {0:?}")]
+    #[error("the coordinator's records were not committed: {0:?}")]
     NotCommitted(ErrorCode),
     /// Another writer appended to the log, so the shard has not seen all records.
-    #[error("its log ends at {found}, not at {expected}")]
+    #[error("the log end offset is {found}; expected {expected}")]
     UnexpectedOffset {
         /// The offset at which the shard expected its records to be appended.
         expected: Offset,
@@ -357,7 +357,10 @@ impl<S: Shard> ActiveShard<S> {
             }
             self.end_offset = found.plus(records);
         }
-        assert_eq!(self.end_offset, planned_end, "records get the offsets that their plans saw");
+        assert_eq!(
+            self.end_offset, planned_end,
+            "the coordinator's records were appended at unexpected offsets"
+        );
         let outputs = mem::take(&mut self.pending_outputs);
         self.in_flight.push_back(InFlightAppend { wait, batches, outputs });
         Ok(())

@@ -129,7 +129,7 @@ mod tests {
             assert_eq!(entries.len(), batches, "{batch_bytes_max}");
             assert!(entries.iter().all(|entry| entry.len() <= batch_bytes_max));
             let walked = entries.iter().flat_map(|entry| {
-                Records::open(entry, usize::MAX).expect("open").keyed().map(|r| r.expect("lawful"))
+                Records::open(entry, usize::MAX).expect("open").keyed().map(|r| r.expect("valid"))
             });
             let read = walked.map(|record| {
                 let (key, value) = (record.key.expect("a key"), record.value);

@@ -170,9 +170,13 @@ impl<S: Shard> Shards<S> {
         let is_lost = |index: &i32, owned: &mut OwnedShard<S>| {
             led.get(index).is_none_or(|led| !owned.is_of(led))
         };
-        for (partition, owned) in self.owned.extract_if(.., is_lost) {
-            info!(topic = S::TOPIC, partition, "no longer the coordinator of this partition");
+        let mut partitions = 0;
+        for (_, owned) in self.owned.extract_if(.., is_lost) {
             owned.close();
+            partitions += 1;
+        }
+        if partitions > 0 {
+            info!(topic = S::TOPIC, partitions, "resigned as the coordinator of partitions");
         }
         for (index, led) in led {
             if let Some(owned) = self.owned.get_mut(&index) {

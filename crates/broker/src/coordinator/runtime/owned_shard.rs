@@ -206,7 +206,10 @@ impl<S: Shard> OwnedShard<S> {
         let took = self.context.clock.elapsed().saturating_sub(started_at);
         self.context.metrics.loads.inc();
         self.context.metrics.load_seconds.observe(took.as_secs_f64());
-        debug!(topic = S::TOPIC, partition = partition.id().partition, %end_offset, "loaded");
+        debug!(
+            topic = S::TOPIC, partition = partition.id().partition, %end_offset,
+            "the coordinator loaded a partition"
+        );
         let (context, partition) = (Arc::clone(&self.context), Arc::clone(partition));
         ActiveShard::start(context, shard, partition, *leader_epoch, *batch_bytes_max, end_offset)
     }

@@ -35,7 +35,7 @@ pub(crate) enum LoadError {
     #[error(transparent)]
     Read(#[from] ReadError),
     /// A read returned no records before the log end offset.
-    #[error("there is nothing to read at {from}, though the log ends at {end}")]
+    #[error("found no records at offset {from}, below the log end offset {end}")]
     MissingRecords {
         /// The offset of the read.
         from: Offset,
@@ -145,7 +145,10 @@ impl<S: Shard> ShardLoader<S> {
 
     /// Returns the shard and the log end offset. The whole log must have been replayed.
     pub fn finish(self) -> (S, Offset) {
-        assert!(self.target == LoadTarget::LogEnd && self.is_complete(), "the load is incomplete");
+        assert!(
+            self.target == LoadTarget::LogEnd && self.is_complete(),
+            "the coordinator has not loaded its partition up to the log end offset"
+        );
         (self.shard, self.end)
     }
 
@@ -191,7 +194,7 @@ impl<S: Shard> ShardLoader<S> {
                 }
             }
         }
-        let reading = self.reading.as_mut().expect("a read was begun");
+        let reading = self.reading.as_mut().expect("a log read must be in flight");
         let outcome = ready!(Pin::new(reading).poll(task));
         self.reading = None;
         let chunks = outcome.unwrap_or(Err(ReadError::Closed))?;

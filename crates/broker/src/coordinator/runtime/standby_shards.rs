@@ -104,7 +104,10 @@ impl<S: Shard> StandbyShards<S> {
             };
             if let Err(error) = ready!(loader.poll(CHUNK_BYTES, task)) {
                 // The WAL reports damage itself, and a log may be removed at any time.
-                debug!(topic = S::TOPIC, partition, %error, "a standby shard cannot read its log");
+                debug!(
+                    topic = S::TOPIC, partition, %error,
+                    "a standby coordinator cannot read its partition"
+                );
                 standby.stop_until(self.context.clock.elapsed() + READ_BACKOFF);
             }
             return Poll::Ready(());
@@ -116,11 +119,12 @@ impl<S: Shard> StandbyShards<S> {
     pub fn evict_down_to(&mut self, bytes_max: usize) {
         while self.memory_bytes() > bytes_max {
             let largest = self.shards.iter_mut().max_by_key(|(_, standby)| standby.memory_bytes());
-            let (partition, standby) = largest.expect("a shard uses the memory");
+            let (partition, standby) = largest.expect("standby memory must belong to a partition");
             info!(
                 topic = S::TOPIC,
                 partition,
-                "dropped a standby shard at the memory limit, which makes a failover slower; {}",
+                "dropped a follower's preloaded coordinator state at the memory limit, which \
+                 makes a failover slower; {}",
                 S::MEMORY_ADVICE
             );
             standby.stop_until(self.context.clock.elapsed() + EVICTION_BACKOFF);

@@ -25,8 +25,9 @@ impl RunningLoop {
         silent: Vec<BrokerId>,
         reply: oneshot::Sender<Response>,
     ) {
-        let controller = &self.active.as_ref().expect("only the controller plans").controller;
-        let members = self.inputs.members.as_mut().expect("only a cluster has followers");
+        let controller =
+            &self.active.as_ref().expect("this node must be the active controller").controller;
+        let members = self.inputs.members.as_mut().expect("this node must be part of a cluster");
         let isolation = members.isolation(silent, &self.image);
         let ControllerResult { records, response } =
             controller.alter_isr(leader, broker_epoch, requests, &isolation);
@@ -45,7 +46,7 @@ impl Members {
     fn isolation(&mut self, silent: Vec<BrokerId>, image: &MetadataImage) -> LeaderIsolation {
         let now = self.now();
         self.isolated_at.retain(|_, at| now.saturating_sub(*at) < ISOLATION_BACKOFF);
-        let sessions = self.sessions.as_ref().expect("the controller has sessions");
+        let sessions = self.sessions.as_ref().expect("the controller must have broker sessions");
         let is_responsive = |id: &BrokerId| {
             let heard_at = self.cluster.peers.last_received_at(*id);
             let is_recent = heard_at.is_some_and(|at| at.elapsed() <= RESPONSIVE_WITHIN);

@@ -24,8 +24,8 @@ const DISK_USAGE_TIMEOUT: Duration = Duration::from_secs(2);
 impl RunningLoop {
     /// Runs a round of the automatic balancer, if one is due.
     pub(super) fn move_replicas(&mut self) {
-        let active = self.active.as_mut().expect("only the controller moves replicas");
-        let members = self.inputs.members.as_ref().expect("only a cluster has ticks");
+        let active = self.active.as_mut().expect("this node must be the active controller");
+        let members = self.inputs.members.as_ref().expect("this node must be part of a cluster");
         let now = members.now();
         if !active.auto_balancer.is_due(now) {
             return;
@@ -68,7 +68,7 @@ async fn plan(cluster: Arc<Cluster>, term: u64, job: PlanningJob) {
             Ok(Response::DiskUsage { free_bytes, replica_bytes }) => {
                 usage.insert(broker_id, DiskUsage { free_bytes, replica_bytes });
             }
-            other => debug!(%broker_id, ?other, "a broker did not report its disk usage"),
+            other => debug!(node_id = %broker_id, ?other, "a broker did not report its disk usage"),
         }
     }
     // The job fails only if the node is stopping.

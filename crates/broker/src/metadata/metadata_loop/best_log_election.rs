@@ -57,7 +57,7 @@ impl RunningLoop {
     /// Plans an ElectLeaders request that starts best-log elections.
     pub(super) fn start_elections(&mut self, operation: Box<dyn ControllerOperation>) {
         let deadline = self.now() + WAITING_TIMEOUT;
-        let active = self.active.as_mut().expect("only the active controller plans");
+        let active = self.active.as_mut().expect("this node must be the active controller");
         if active.best_logs.waiting.len() >= WAITING_MAX {
             return operation.reject(ErrorCode::RequestTimedOut);
         }
@@ -103,7 +103,7 @@ impl RunningLoop {
             Ok(Response::Logs(logs)) => elections.on_response(replica, Some(logs)),
             Err(RpcError::Unsupported { .. }) => elections.on_response(replica, None),
             other => {
-                debug!(%replica, ?other, "a replica did not describe its logs");
+                debug!(node_id = %replica, ?other, "a replica did not describe its logs");
                 return elections.on_failure(replica); // the next tick repeats the request
             }
         }
@@ -128,10 +128,10 @@ impl RunningLoop {
     }
 
     fn request_logs(&mut self, replica: BrokerId, partitions: Vec<TopicIdPartition>) {
-        let active = self.active.as_mut().expect("only the active controller elects");
+        let active = self.active.as_mut().expect("this node must be the active controller");
         let Some(members) = &self.inputs.members else {
             let PublishMode::Inline(publisher) = &self.publishing else {
-                unreachable!("a node that runs alone publishes on the metadata thread");
+                unreachable!("a standalone node must publish metadata on the metadata thread");
             };
             let logs = publisher.parts.replicas.describe_logs(&partitions);
             return active.best_logs.elections.on_response(replica, Some(logs));
@@ -147,7 +147,7 @@ impl RunningLoop {
 
     fn finish_elections(&mut self) {
         let now = self.now();
-        let active = self.active.as_mut().expect("only the active controller elects");
+        let active = self.active.as_mut().expect("this node must be the active controller");
         let planned = active.best_logs.elections.plan(&active.controller, now);
         if !planned.records.is_empty() {
             let with_loss = planned.response.iter().filter(|elected| elected.may_lose_records);
@@ -158,7 +158,7 @@ impl RunningLoop {
     }
 
     fn respond_to_waiting(&mut self, now: Duration) {
-        let active = self.active.as_mut().expect("only the active controller elects");
+        let active = self.active.as_mut().expect("this node must be the active controller");
         let topics = active.controller.image().topics();
         let mut replies = Vec::new();
         for mut request in mem::take(&mut active.best_logs.waiting) {
@@ -186,7 +186,7 @@ impl RunningLoop {
         let not_compared: Vec<i32> = elected.not_compared.iter().map(|id| id.0).collect();
         warn!(
             topic, partition, %leader, %leader_epoch, log_end_offset, ?not_compared,
-            "elected the best log; acknowledged records may be lost"
+            "unclean election: elected the best log; acknowledged records may be lost"
         );
     }
 

@@ -18,7 +18,11 @@ impl RunningLoop {
     pub(super) fn on_broker_request(&mut self, request: BrokerRequest) {
         match request {
             BrokerRequest::OwnProducerIds(block) => {
-                self.inputs.members.as_mut().expect("it asked").on_producer_ids_response();
+                self.inputs
+                    .members
+                    .as_mut()
+                    .expect("this node must be part of a cluster")
+                    .on_producer_ids_response();
                 match block {
                     Ok(block) => self.producer_ids.refill(block),
                     Err(code) => self.producer_ids.fail_all(code),
@@ -34,7 +38,7 @@ impl RunningLoop {
                 self.alter_isr((broker_id, broker_epoch), &proposals, silent, reply);
             }
             BrokerRequest::ReportLogConflicts { broker_id, broker_epoch, conflicts, reply } => {
-                let active = self.active.as_ref().expect("who does not lead was sorted out");
+                let active = self.active.as_ref().expect("this node must be the active controller");
                 let controller = &active.controller;
                 let planned = controller.report_log_conflicts(broker_id, broker_epoch, &conflicts);
                 self.propose_and_respond(planned, reply, |(), _| Response::LogConflictsReported);
@@ -44,11 +48,12 @@ impl RunningLoop {
             }
             BrokerRequest::MovesPlanned { term, plan } => self.on_moves_planned(term, *plan),
             BrokerRequest::ProducerIds { broker_id, broker_epoch, reply } => {
-                let active = self.active.as_ref().expect("who does not lead was sorted out");
+                let active = self.active.as_ref().expect("this node must be the active controller");
                 let planned = active.controller.allocate_producer_ids(broker_id, broker_epoch);
                 self.propose_and_respond(planned, reply, |block, _| Response::ProducerIds {
                     first: block.first,
-                    count: i32::try_from(block.count).expect("a block is small"),
+                    count: i32::try_from(block.count)
+                        .expect("a producer id block's size must fit an i32"),
                 });
             }
         }
@@ -60,23 +65,29 @@ impl RunningLoop {
         reply: oneshot::Sender<Response>,
     ) {
         if self.must_wait(&registration) {
-            let members = self.inputs.members.as_mut().expect("it was asked by one of them");
+            let members =
+                self.inputs.members.as_mut().expect("this node must be part of a cluster");
             members.pending_registrations.insert(registration.broker_id, (registration, reply));
             return;
         }
         let (active, members) = (&self.active, &mut self.inputs.members);
-        let controller = &active.as_ref().expect("only a leader registers others").controller;
-        let members = members.as_mut().expect("it was asked by one of them");
+        let controller =
+            &active.as_ref().expect("this node must be the active controller").controller;
+        let members = members.as_mut().expect("this node must be part of a cluster");
         let now = members.now();
-        let sessions = members.sessions.as_mut().expect("a leader has sessions");
+        let sessions = members.sessions.as_mut().expect("the controller must have broker sessions");
         let own = &self.inputs.registration;
         let planned = sessions.register(controller, &registration, own, now);
         let broker = registration.broker_id;
         match (&planned.response, planned.records.is_empty()) {
             (Ok(_), true) => {}
-            (Ok(broker_epoch), false) => info!(%broker, ?broker_epoch, "registering a broker"),
+            (Ok(broker_epoch), false) => {
+                info!(node_id = %broker, broker_epoch = broker_epoch.0, "registering a broker")
+            }
             // Logged at DEBUG only: the broker keeps retrying, and logs the rejection itself.
-            (Err(error), _) => debug!(%broker, %error, "a broker is refused"),
+            (Err(error), _) => {
+                debug!(node_id = %broker, %error, "rejected a broker's registration")
+            }
         }
         self.propose_and_respond(planned, reply, |broker_epoch, index| Response::Registered {
             broker_epoch,
@@ -87,8 +98,9 @@ impl RunningLoop {
     /// Handles a heartbeat. Unfences a broker once it has caught up to its own registration.
     fn on_heartbeat(&mut self, heartbeat: Heartbeat, reply: oneshot::Sender<Response>) {
         let Heartbeat { broker_id, broker_epoch, metadata_index, wants_shutdown, .. } = heartbeat;
-        let controller = &self.active.as_ref().expect("only a leader listens").controller;
-        let members = self.inputs.members.as_ref().expect("it was asked by one of them");
+        let controller =
+            &self.active.as_ref().expect("this node must be the active controller").controller;
+        let members = self.inputs.members.as_ref().expect("this node must be part of a cluster");
         let is_fenced_in =
             |image: &MetadataImage| image.cluster().broker(broker_id).is_some_and(|it| it.fenced);
         let (was_fenced, committed) = (is_fenced_in(controller.image()), is_fenced_in(&self.image));
@@ -104,7 +116,7 @@ impl RunningLoop {
             self.renew_session(&heartbeat);
         }
         if !planned.records.is_empty() {
-            info!(%broker_id, "unfencing a broker");
+            info!(node_id = %broker_id, "unfencing a broker");
         }
         if planned.response.is_ok() && !was_fenced {
             self.replace_damaged(broker_id, &heartbeat.damaged);
@@ -114,7 +126,12 @@ impl RunningLoop {
         } else if heartbeat.is_disk_slow && !was_fenced && planned.response.is_ok() {
             self.replace_slow_leader(broker_id);
         } else {
-            self.inputs.members.as_mut().expect("as above").liveness.cancel_leaving(broker_id);
+            self.inputs
+                .members
+                .as_mut()
+                .expect("this node must be part of a cluster")
+                .liveness
+                .cancel_leaving(broker_id);
         }
         let response = self.heartbeat_response(is_fenced);
         if planned.response.is_ok() && !was_fenced && !committed {
@@ -128,11 +145,12 @@ impl RunningLoop {
     /// Records that a broker is alive, its metadata index, and which of its links are down.
     fn renew_session(&mut self, heartbeat: &Heartbeat) {
         let Heartbeat { broker_id, metadata_index, cannot_write, .. } = *heartbeat;
-        let controller = &mut self.active.as_mut().expect("only a leader listens").controller;
+        let controller =
+            &mut self.active.as_mut().expect("this node must be the active controller").controller;
         controller.reachability_mut().report(broker_id, heartbeat.broken_links.clone());
-        let members = self.inputs.members.as_mut().expect("it was asked by one of them");
+        let members = self.inputs.members.as_mut().expect("this node must be part of a cluster");
         let now = members.now();
-        let sessions = members.sessions.as_mut().expect("a leader has sessions");
+        let sessions = members.sessions.as_mut().expect("the controller must have broker sessions");
         sessions.on_heartbeat(broker_id, now);
         // A broker that can't write hands over what it can and keeps serving the rest, so its lag
         // doesn't count.
@@ -142,9 +160,13 @@ impl RunningLoop {
 
     /// Builds the response to a heartbeat, from which the broker computes its lease.
     fn heartbeat_response(&mut self, is_fenced: bool) -> Response {
-        let members = self.inputs.members.as_mut().expect("it was asked by one of them");
+        let members = self.inputs.members.as_mut().expect("this node must be part of a cluster");
         let now = members.now();
-        let paused = members.sessions.as_mut().expect("a leader has sessions").unconfirmed_for(now);
+        let paused = members
+            .sessions
+            .as_mut()
+            .expect("the controller must have broker sessions")
+            .unconfirmed_for(now);
         Response::Heartbeat {
             is_fenced,
             silence_timeout_ms: milliseconds(members.silence_max(&self.image)),
@@ -155,13 +177,14 @@ impl RunningLoop {
 
     /// Moves leadership away from a broker's damaged replicas, which then replicate from scratch.
     fn replace_damaged(&mut self, broker_id: BrokerId, damaged: &[DamagedReplica]) {
-        let controller = &mut self.active.as_mut().expect("only a leader moves others").controller;
+        let controller =
+            &mut self.active.as_mut().expect("this node must be the active controller").controller;
         controller.damaged_mut().report(broker_id, damaged);
         let planned = controller.replace_damaged(broker_id, controller.damaged());
         if !planned.records.is_empty() {
             let partitions = planned.response;
             info!(
-                %broker_id, partitions,
+                node_id = %broker_id, partitions,
                 "removing damaged replicas from leadership and from the ISR"
             );
             self.propose_for(Some(ElectionReason::Damaged), planned.records, Vec::new());
@@ -173,11 +196,12 @@ impl RunningLoop {
         if !self.are_successors_alive(broker_id) {
             return; // the next heartbeat tries again
         }
-        let controller = &self.active.as_ref().expect("only a leader moves others").controller;
+        let controller =
+            &self.active.as_ref().expect("this node must be the active controller").controller;
         let records = controller.hand_over_leaders(broker_id, broker_epoch).records;
         if !records.is_empty() {
             info!(
-                %broker_id,
+                node_id = %broker_id,
                 "a broker can't write to its disk: moving its partition leaderships to other \
                  brokers"
             );
@@ -190,10 +214,12 @@ impl RunningLoop {
         if !self.are_successors_alive(broker_id) {
             return; // the next heartbeat tries again
         }
-        let signs = &self.inputs.members.as_ref().expect("only a cluster has heartbeats").liveness;
+        let signs =
+            &self.inputs.members.as_ref().expect("this node must be part of a cluster").liveness;
         let brokers = self.image.cluster().alive().map(|broker| broker.broker_id);
         let healthy: Vec<_> = brokers.filter(|id| !signs.is_leaving(*id)).collect();
-        let controller = &self.active.as_ref().expect("only the controller plans").controller;
+        let controller =
+            &self.active.as_ref().expect("this node must be the active controller").controller;
         let records = controller.replace_slow_leader(broker_id, &healthy);
         if !records.is_empty() {
             self.propose_for(Some(ElectionReason::SlowDisk), records, Vec::new());
@@ -208,21 +234,26 @@ impl RunningLoop {
         broker_epoch: BrokerEpoch,
         reply: oneshot::Sender<Response>,
     ) {
-        let members = self.inputs.members.as_mut().expect("it was asked by one of them");
+        let members = self.inputs.members.as_mut().expect("this node must be part of a cluster");
         let now = members.now();
-        members.sessions.as_mut().expect("a leader has sessions").on_heartbeat(broker_id, now);
+        members
+            .sessions
+            .as_mut()
+            .expect("the controller must have broker sessions")
+            .on_heartbeat(broker_id, now);
         let (keep_running, may_exit) =
             (self.heartbeat_response(false), self.heartbeat_response(true));
         if !self.are_successors_alive(broker_id) {
             let later = ControllerResult::unchanged(Ok(()));
             return self.propose_and_respond(later, reply, |(), _| keep_running);
         }
-        let controller = &self.active.as_ref().expect("only a leader lets others go").controller;
+        let controller =
+            &self.active.as_ref().expect("this node must be the active controller").controller;
         let planned = controller.begin_shutdown(broker_id, broker_epoch);
         if planned.response.is_err() || !planned.records.is_empty() {
             return self.propose_and_respond(planned, reply, |_, _| keep_running);
         }
-        info!(%broker_id, "fencing a broker at the end of its controlled shutdown");
+        info!(node_id = %broker_id, "fencing a broker at the end of its controlled shutdown");
         let planned = controller.set_fenced(broker_id, broker_epoch, true);
         self.propose_and_respond(planned, reply, |(), _| may_exit);
     }
@@ -252,7 +283,7 @@ impl RunningLoop {
 
     /// Adapts the Raft tick length to the round-trip time of the slowest voter.
     fn adapt_tick_length(&mut self) {
-        let members = self.inputs.members.as_mut().expect("only they are watched");
+        let members = self.inputs.members.as_mut().expect("this node must be part of a cluster");
         let now = members.now();
         if !members.tick_tuner.is_due(now) {
             return;
@@ -260,7 +291,8 @@ impl RunningLoop {
         let Some(slowest) = members.slowest_voter() else { return };
         let current = members.tick(&self.image);
         let Some(tick_ms) = members.tick_tuner.better_tick(current, slowest) else { return };
-        let controller = &self.active.as_ref().expect("only a leader sets it").controller;
+        let controller =
+            &self.active.as_ref().expect("this node must be the active controller").controller;
         let records = controller.set_tick_length(tick_ms).records;
         if !records.is_empty() {
             info!(

@@ -18,8 +18,9 @@ impl RunningLoop {
     /// Transfers Raft leadership once the same voter has been better for a whole silence timeout.
     /// Nodes detect a broker's failure at different times within that period.
     pub(super) fn hand_over_to_better_controller(&mut self) {
-        let controller = &self.active.as_ref().expect("only a controller hands over").controller;
-        let members = self.inputs.members.as_mut().expect("only a cluster has other voters");
+        let controller =
+            &self.active.as_ref().expect("this node must be the active controller").controller;
+        let members = self.inputs.members.as_mut().expect("this node must be part of a cluster");
         let (cluster, group) = (controller.image().cluster(), self.inputs.raft.group());
         let brokers = cluster.brokers().filter_map(|it| Some((it.broker_id, it.raft_id?)));
         let (voters, raft_ids): (Vec<_>, Vec<_>) =
@@ -35,10 +36,13 @@ impl RunningLoop {
             return;
         }
         info!(
-            to = %broker_id,
+            node_id = %broker_id,
             "transferring controller leadership to a voter that reaches more brokers"
         );
-        let index = voters.iter().position(|id| *id == broker_id).expect("it is a voter");
+        let index = voters
+            .iter()
+            .position(|id| *id == broker_id)
+            .expect("the next controller must be a voter");
         self.inputs.raft.transfer_leadership(raft_ids[index]);
     }
 }

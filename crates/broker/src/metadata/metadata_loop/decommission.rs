@@ -8,12 +8,12 @@ use super::RunningLoop;
 impl RunningLoop {
     /// Unregisters the decommissioned brokers that have neither a replica nor a vote.
     pub(super) fn finish_decommissions(&mut self) {
-        let active = self.active.as_mut().expect("only the controller removes brokers");
-        let now = self.inputs.members.as_ref().expect("only a cluster has ticks").now();
+        let active = self.active.as_mut().expect("this node must be the active controller");
+        let now = self.inputs.members.as_ref().expect("this node must be part of a cluster").now();
         let group = self.inputs.raft.group();
         let planned = active.decommissions.plan(&active.controller, &group.voters, now);
         for broker_id in &planned.response {
-            info!(%broker_id, "removing a broker that has no replica and no vote left");
+            info!(node_id = %broker_id, "removing a broker that has no replica and no vote left");
         }
         if !planned.records.is_empty() {
             self.propose(planned.records, Vec::new());
@@ -22,8 +22,8 @@ impl RunningLoop {
 
     /// Deletes `reassignment.throttled.rate` once no reassignment is left.
     pub(super) fn expire_reassignment_throttle(&mut self) {
-        let active = self.active.as_mut().expect("only the controller deletes settings");
-        let now = self.inputs.members.as_ref().expect("only a cluster has ticks").now();
+        let active = self.active.as_mut().expect("this node must be the active controller");
+        let now = self.inputs.members.as_ref().expect("this node must be part of a cluster").now();
         if let Some(record) = active.throttle_expiry.plan(&active.controller, now) {
             info!("deleting the reassignment throttle, because no reassignment is left");
             self.propose(vec![record], Vec::new());

@@ -125,7 +125,7 @@ impl Members {
     fn find_dead(&mut self, image: &MetadataImage) -> Vec<(BrokerId, BrokerEpoch, Death)> {
         let (now, silence_max, quorum_age) =
             (self.now(), self.silence_max(image), self.quorum_age());
-        let sessions = self.sessions.as_mut().expect("a leader has sessions");
+        let sessions = self.sessions.as_mut().expect("the controller must have broker sessions");
         sessions.set_silence_max(silence_max);
         self.cluster.peers.dead().into_iter().for_each(|id| sessions.on_death(id));
         self.liveness.poll_contacts(&self.cluster.peers, image, sessions, now);
@@ -175,20 +175,25 @@ impl Members {
 impl RunningLoop {
     /// Fences a broker whose process has exited, without waiting for its session to expire.
     pub(super) fn on_death(&mut self, broker_id: BrokerId) {
-        let members = self.inputs.members.as_mut().expect("it is one of them");
-        members.sessions.as_mut().expect("a leader has sessions").on_death(broker_id);
+        let members = self.inputs.members.as_mut().expect("this node must be part of a cluster");
+        members
+            .sessions
+            .as_mut()
+            .expect("the controller must have broker sessions")
+            .on_death(broker_id);
         self.fence_dead();
     }
 
     /// Fences the brokers that count as dead. The same change moves their leaderships and removes
     /// them from every ISR, so that no write waits for them.
     pub(super) fn fence_dead(&mut self) {
-        let members = self.inputs.members.as_mut().expect("only they are watched");
+        let members = self.inputs.members.as_mut().expect("this node must be part of a cluster");
         let dead = members.find_dead(&self.image);
         if dead.is_empty() {
             return;
         }
-        let controller = &mut self.active.as_mut().expect("only a leader fences").controller;
+        let controller =
+            &mut self.active.as_mut().expect("this node must be the active controller").controller;
         let brokers: Vec<_> = dead.iter().map(|(id, epoch, _)| (*id, *epoch)).collect();
         let planned = controller.fence_all(&brokers);
         if planned.records.iter().any(shrinks_isr_to_one)
@@ -205,7 +210,7 @@ impl RunningLoop {
                 Death::Stale => "its metadata is behind and makes no progress",
             };
             warn!(
-                %broker, why,
+                node_id = %broker, why,
                 "fencing a broker: moving its partition leaderships to other brokers"
             );
         }
@@ -220,13 +225,13 @@ impl RunningLoop {
     /// Each must have sent a message after the first request of `except`. Brokers that died
     /// together with it were also seen shortly before.
     pub(super) fn are_successors_alive(&mut self, except: BrokerId) -> bool {
-        let members = self.inputs.members.as_mut().expect("it was asked by one of them");
+        let members = self.inputs.members.as_mut().expect("this node must be part of a cluster");
         let window = CONTACT_WINDOW.max(members.tick(&self.image) * CONTACT_WINDOW_TICKS);
         let now = Instant::now();
         let requested_at = *members.liveness.leaving.entry(except).or_insert(now);
         members.pace_learner_heartbeats(&self.image);
         let since = now.checked_sub(window).map_or(requested_at, |window| window.max(requested_at));
-        let sessions = members.sessions.as_ref().expect("a leader has sessions");
+        let sessions = members.sessions.as_ref().expect("the controller must have broker sessions");
         members.liveness.dead.is_empty()
             && sessions.has_contact_with_all(except, self.image.cluster())
             && members.all_alive_since(since, except, &self.image)
@@ -245,18 +250,18 @@ impl RunningLoop {
         if !is_restart {
             return false;
         }
-        let members = self.inputs.members.as_mut().expect("it was asked by one of them");
+        let members = self.inputs.members.as_mut().expect("this node must be part of a cluster");
         members
             .sessions
             .as_mut()
-            .expect("a leader has sessions")
+            .expect("the controller must have broker sessions")
             .on_registration_request(broker_id);
         !self.are_successors_alive(broker_id)
     }
 
     /// Retries the delayed registrations.
     pub(super) fn retry_registrations(&mut self) {
-        let members = self.inputs.members.as_mut().expect("only they arrive");
+        let members = self.inputs.members.as_mut().expect("this node must be part of a cluster");
         for (registration, reply) in
             std::mem::take(&mut members.pending_registrations).into_values()
         {

@@ -14,12 +14,13 @@ pub(crate) fn initial_users(settings: &BrokerSettings) -> Vec<AlterScramCredenti
         user: name,
         change: Ok(ScramChange { mechanism, credential: Some(credential) }),
     };
-    users.expect("the settings were checked before").into_iter().map(alteration).collect()
+    users.expect("the settings must be valid after startup").into_iter().map(alteration).collect()
 }
 
 impl RunningLoop {
     pub(super) fn create_initial_users(&mut self) {
-        let controller = &self.active.as_ref().expect("only a leader creates users").controller;
+        let controller =
+            &self.active.as_ref().expect("this node must be the active controller").controller;
         let users = &mut self.inputs.initial_users;
         if users.is_empty() || !controller.accepts_initial_users() {
             return;

@@ -29,7 +29,12 @@ impl ProducerIds {
     }
 
     fn send_next(&mut self, reply: ReplyTo<ProducerId>) {
-        assert!(self.next < self.end, "an id is given out of a block");
+        assert!(
+            self.next < self.end,
+            "producer id {} is not below its block's end {}",
+            self.next,
+            self.end
+        );
         // An id is never reused, even if the client has disconnected.
         send_reply(reply, Ok(ProducerId(self.next)));
         self.next += 1;

@@ -1,11 +1,7 @@
 //! Applies committed metadata to this broker's partitions, and then publishes the image to the
 //! handlers.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    mem,
-    sync::Arc,
-};
+use std::{collections::BTreeMap, mem, sync::Arc};
 
 use arc_swap::ArcSwap;
 use tidelog_base::lock;
@@ -238,8 +234,8 @@ impl Publisher {
         let has_authorizer = self.parts.settings.broker.authorizer_class_name.is_set();
         if !has_authorizer && self.image.acls().count() > 0 {
             warn!(
-                "the cluster has ACLs, but this node allows every request, as the controller also \
-                 those that other nodes forward; set authorizer.class.name"
+                "the cluster has ACLs, but this node allows every request, including forwarded \
+                 ones while it is the active controller; set authorizer.class.name"
             );
         }
     }
@@ -263,11 +259,15 @@ impl Publisher {
         self.overrides.log_overridden(&self.parts.settings, self.parts.cluster.is_some());
         let unknown = |id: &TopicIdPartition| self.image.topics().partition(*id).is_none();
         let stray: Vec<_> = self.parts.recovered.keys().copied().filter(unknown).collect();
-        let deleted: BTreeSet<_> = self.image.topics().deleted().map(|(id, _)| id).collect();
+        let deleted: BTreeMap<_, _> = self.image.topics().deleted().collect();
         for id in stray {
             self.parts.recovered.remove(&id);
-            if deleted.contains(&id.topic_id) {
-                info!(%id, "removing the log of a topic that was deleted");
+            if let Some(&topic) = deleted.get(&id.topic_id) {
+                info!(
+                    topic,
+                    partition = id.partition,
+                    "removing the log of a topic that was deleted"
+                );
                 self.parts.replicas.remove_stray(id);
             } else {
                 self.parts.replicas.set_stray_aside(id);
@@ -276,7 +276,7 @@ impl Publisher {
         debug!(
             topics = self.image.topics().len(),
             partitions = self.image.topics().partition_count(),
-            "registered"
+            "this node's registration is in the metadata"
         );
         let _ = self.parts.startup.send(Ok(())); // only an error is ever returned
     }
@@ -305,7 +305,7 @@ impl Publisher {
                 }
                 TopicDelta::Created | TopicDelta::Changed(_) => {
                     let topic = self.image.topics().get_by_id(*topic_id);
-                    let topic = topic.expect("a topic that changed is there");
+                    let topic = topic.expect("a changed topic must be in the metadata");
                     let spec = if let TopicDelta::Changed(changed) = change {
                         self.partial_spec(topic, |index| changed.contains(&index))
                     } else {

@@ -82,7 +82,7 @@ impl PublishMode {
         match self {
             PublishMode::Inline(publisher) => publication.publish(publisher),
             PublishMode::Threaded { queue, .. } => {
-                queue.send(publication).expect("it publishes until this thread ends");
+                queue.send(publication).expect("the metadata publisher must be running");
             }
         }
     }

@@ -105,7 +105,7 @@ impl LoopTest {
         for _ in 0..entries {
             let event = next_event(&self.withheld);
             assert!(matches!(event, RaftEvent::Committed { .. }), "{event:?}");
-            self.state.on_event(event).expect("a lawful entry");
+            self.state.on_event(event).expect("a valid entry");
         }
     }
 
@@ -316,7 +316,7 @@ fn logs_of_topics_deleted_before_a_snapshot_are_removed_at_registration() {
     let begun = cluster.bootstrap(inputs.registration.cluster_id).records;
     let (image, _) = MetadataImage::default().apply(&[&begun[..], &past].concat(), 1);
     let data = snapshot::encode(&image);
-    test.state.on_event(RaftEvent::Restore { index: 1, term: 0, data }).expect("a lawful snapshot");
+    test.state.on_event(RaftEvent::Restore { index: 1, term: 0, data }).expect("a valid snapshot");
     assert_eq!(test.groups.take_change(), None, "it knows nothing yet");
     test.state.on_event(RaftEvent::Leader { term: test.term }).expect("leads");
     test.deliver(1);

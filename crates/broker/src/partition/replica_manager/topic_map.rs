@@ -206,7 +206,7 @@ impl Topic {
     /// Returns the topic's total partition count.
     #[must_use]
     pub fn partition_count(&self) -> i32 {
-        i32::try_from(self.partitions.len()).expect("partitions are numbered by i32")
+        i32::try_from(self.partitions.len()).expect("the partition count must fit an i32")
     }
 
     /// Returns the partitions that this broker leads, in index order.

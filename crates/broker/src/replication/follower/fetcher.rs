@@ -118,9 +118,9 @@ enum SessionFailure {
     Request(#[from] RpcError),
     #[error("the leader refused: {message} ({code:?})")]
     Rejected { code: ErrorCode, message: String },
-    #[error("the leader answered something else: {0}")]
+    #[error("the leader sent an unexpected response: {0}")]
     Other(String),
-    #[error("there is no room for records: {0}")]
+    #[error("cannot reserve WAL space for fetched records: {0}")]
     Storage(#[from] StorageError),
     #[error("this broker isn't registered")]
     Unregistered,
@@ -135,7 +135,7 @@ pub(crate) async fn run_fetcher(
     loop {
         if let Err(lost) = fetcher.step().await {
             fetcher.reset_session();
-            debug!(leader = %assignment.leader, %lost, "fetches from its beginning again");
+            debug!(leader = %assignment.leader, %lost, "restarting the replica fetch session");
             let retry_at = Instant::now() + fetcher.session_backoff.delay();
             tokio::select! {
                 biased;
@@ -323,7 +323,11 @@ impl Fetcher {
                 bytes => self.context.throttled_until(id, bytes),
             };
             if let FetchOutcome::Rejected(code) = fetched.outcome {
-                debug!(partition = %id, ?code, "the leader does not serve it yet");
+                debug!(
+                    partition = partition.log().name(),
+                    ?code,
+                    "the leader rejected the partition's fetch"
+                );
                 // Restored metadata can be older than the log.
                 if let Some(position) = partition.position()
                     && position.last_fetched_epoch > position.leader_epoch
@@ -345,7 +349,7 @@ impl Fetcher {
                 Ok(ApplyOutcome::FetchFrom(_)) => self.resend_position(id),
                 Err(error) => {
                     warn!(
-                        partition = %id, %error,
+                        partition = partition.log().name(), %error,
                         "cannot append the records fetched from the leader"
                     );
                     self.to_remove.push(id);
@@ -404,7 +408,10 @@ impl Fetcher {
                 }
                 // `Closed` is expected: the node is stopping, or the replica was removed.
                 if !matches!(error, ApplyError::Storage(StorageError::Closed)) {
-                    warn!(partition = %id, %error, "cannot apply the leader's fetch response");
+                    warn!(
+                        partition = self.context.partition_name(id), %error,
+                        "cannot apply the leader's fetch response"
+                    );
                 }
                 self.to_remove.push(id);
                 let retry_at = Instant::now() + self.partition_backoff.delay();
@@ -515,9 +522,7 @@ impl ReplicationContext {
             // the leader has changed meanwhile
             Ok(ApplyOutcome::Appended | ApplyOutcome::Ignored) => None,
             Err(error) => {
-                let id = partition.id();
-                warn!(
-                    partition = %id, %error,
+                warn!(partition = partition.log().name(), %error,
                     "cannot discard a damaged log to replicate it again"
                 );
                 Some(position)

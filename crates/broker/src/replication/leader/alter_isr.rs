@@ -1,7 +1,7 @@
 //! Proposes ISR changes to the controller (AlterPartition), in batches and one request at a time.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     mem,
     sync::{Arc, Mutex},
     time::{Duration, Instant},
@@ -249,11 +249,11 @@ impl ReplicationContext {
 
     /// Sends ISR changes to the controller, and passes each result to its partition.
     pub(crate) async fn send_proposals(&self, proposals: Vec<IsrRequest>, silent: Vec<BrokerId>) {
-        let epochs: Vec<_> = proposals.iter().map(|proposal| proposal.partition_epoch).collect();
+        let before = self.image.load_full();
         let ids: Vec<_> = proposals.iter().map(|proposal| proposal.id).collect();
         for proposal in &proposals {
             let isr: Vec<_> = proposal.isr.iter().map(|(id, _)| id.0).collect();
-            debug!(partition = %proposal.id, ?isr, "asks for other in-sync replicas");
+            debug!(partition = self.partition_name(proposal.id), ?isr, "proposing an ISR change");
         }
         let Some(broker_epoch) = self.broker_epoch() else {
             return self.on_isr_request_failed(&ids);
@@ -272,24 +272,40 @@ impl ReplicationContext {
                     return self.on_isr_request_failed(&ids);
                 }
                 results.iter().for_each(|entry| self.on_isr_response(entry));
-                let is_changed = |(entry, before): &(&IsrResponse, _)| {
-                    entry.result.as_ref().is_ok_and(|state| state.partition_epoch > *before)
-                };
-                let partitions = results.iter().zip(epochs).filter(is_changed).count();
-                if partitions > 0 {
-                    info!(partitions, "in-sync replicas changed");
-                }
+                self.log_isr_changes(&before, &results);
             }
             other => {
-                debug!(?other, "no other in-sync replicas");
+                debug!(?other, "an AlterPartition request failed");
                 self.on_isr_request_failed(&ids);
             }
         }
     }
 
+    /// Logs one line for each node that joined or left ISRs, and names its first partition.
+    fn log_isr_changes(&self, before: &MetadataImage, results: &[IsrResponse]) {
+        let mut changes = BTreeMap::new();
+        for IsrResponse { id, result } in results {
+            let (Some(old), Ok(new)) = (before.topics().partition(*id), result) else { continue };
+            let joined = new.isr.iter().filter(|node| !old.isr.contains(node));
+            let left = old.isr.iter().filter(|node| !new.isr.contains(node));
+            for change in
+                joined.map(|node| (*node, "joined")).chain(left.map(|node| (*node, "left")))
+            {
+                changes.entry(change).or_insert((*id, 0)).1 += 1;
+            }
+        }
+        for ((node_id, change), (first, partitions)) in changes {
+            let first_partition = self.partition_name(first);
+            info!(%node_id, partitions, first_partition, "a replica {change} the ISR");
+        }
+    }
+
     fn on_isr_response(&self, response: &IsrResponse) {
         let Some(partition) = self.led_partition(response.id) else { return };
-        debug!(partition = partition.log().name(), result = ?response.result, "in-sync replicas");
+        debug!(
+            partition = partition.log().name(), result = ?response.result,
+            "received an AlterPartition result"
+        );
         partition.on_isr_response(response);
     }
 

@@ -280,7 +280,11 @@ impl Drop for SessionGuard {
 impl SessionPartitions {
     /// Adds a partition that the follower fetches from `position`.
     pub fn add(&mut self, partition: Arc<Partition>, position: FetchPosition) {
-        assert!(!self.by_id.contains_key(&position.id), "it left its old position before");
+        assert!(
+            !self.by_id.contains_key(&position.id),
+            "partition {} is already in the fetch session",
+            position.id
+        );
         let slot = Slot(self.next_slot);
         self.next_slot = self.next_slot.wrapping_add(1);
         let state = SessionPartition {

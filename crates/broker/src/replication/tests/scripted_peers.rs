@@ -504,7 +504,7 @@ async fn a_damaged_log_is_discarded_unless_its_replica_is_in_the_isr_or_elr() {
     let (told, found) = oneshot::channel();
     let done = move |read: Result<_, _>| told.send(read.is_err()).expect("the test waits");
     partition.log().read_cold(read, Box::new(done)).expect("few reads wait");
-    assert!(found.await.expect("an answer"), "it is damaged");
+    assert!(found.await.expect("a response"), "it is damaged");
 
     let Fixture { context, _events } = Fixture::new(FOLLOWER, &node, |_| None);
     for (leader_epoch, isr, elr, expected) in [

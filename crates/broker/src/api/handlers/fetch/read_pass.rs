@@ -68,7 +68,7 @@ impl Fetch {
                 let Poll::Ready(outcome) = Pin::new(&mut cold.receiver).poll(context) else {
                     return Poll::Pending;
                 };
-                let cold = round.cold.take().expect("it was just polled");
+                let cold = round.cold.take().expect("the fetch must have a disk read in flight");
                 self.finish_cold(round, &cold, outcome.unwrap_or(Err(ReadError::Closed)));
             }
             let Some(target) = self.targets.get(round.responses.len()) else {

@@ -190,7 +190,7 @@ impl FetchScope {
                 incremental.fetch.poll(context)
             }
             (FetchScope::Full(_), WaitRegistration::Session) => {
-                unreachable!("it waits as what it is")
+                unreachable!("a sessionless fetch is waiting on a fetch session")
             }
         }
     }
@@ -285,7 +285,11 @@ impl IncrementalFetch {
         wanted: &[FetchTarget],
         round: &ReadRound,
     ) -> impl Iterator<Item = (Slot, ReadSummary)> {
-        assert_eq!(self.slots.len(), round.responses.len(), "a round is over when all was read");
+        assert_eq!(
+            self.slots.len(),
+            round.responses.len(),
+            "a fetch must have one response for each partition"
+        );
         let reads = wanted
             .iter()
             .zip(&round.responses)

@@ -126,7 +126,7 @@ impl ThreeBrokers {
     fn commit_all(&mut self) {
         while self.test.state.active.as_ref().is_some_and(|leading| !leading.parked.is_empty()) {
             let event = next_event(&self.test.withheld);
-            self.test.state.on_event(event).expect("a lawful event");
+            self.test.state.on_event(event).expect("a valid event");
         }
     }
 
