@@ -19,10 +19,10 @@ pub const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 /// this time; corruption does not.
 pub(crate) const STORAGE_ERROR_TIMEOUT: Duration = Duration::from_secs(2);
 /// The tip for a server that accepts a connection but never responds.
-const NO_RESPONSE_TIP: &str = "a node answers no client while it starts or waits for its cluster. \
-                           A new cluster forms once all nodes in cluster.seeds run: start the \
-                           others. The node's log says what it waits for, and so does `tidelog \
-                           status --admin HOST:PORT` (port 9644 unless it was set)";
+const NO_RESPONSE_TIP: &str = "a node doesn't respond to clients while it starts or waits for \
+                               its cluster. A new cluster forms once all nodes in cluster.seeds \
+                               run: start the others. The node's log says what it waits for, and \
+                               so does `tidelog status --admin HOST:PORT` (port 9644 by default)";
 
 /// Sleeps before the next attempt if `code` is retriable and time remains. Fails otherwise.
 pub async fn backoff_or_fail(retries: Retries, code: i16, what: &str) -> Result<(), Failure> {
@@ -120,7 +120,10 @@ fn advertised_address_failure(
             Exit::Unavailable,
             format!("broker {id} should be at {advertised}, but {reason}"),
         )
-        .tip("if it runs, its advertised.listeners needs an address that works from here");
+        .tip(
+            "if the broker is running, set its advertised.listeners to an address that this \
+              machine can reach",
+        );
     }
     let what = format!(
         "the broker at {bootstrap} tells its clients to connect to {advertised}, but {reason}"
@@ -145,8 +148,8 @@ fn bootstrap_failure(error: &ConnectError) -> Failure {
         }
         ConnectError::Unresolved { server, .. } | ConnectError::Unreachable { server, .. } => {
             return Failure::new(Exit::Unavailable, format!("{server}: {}", reason(error))).tip(
-                "if a node ran there, start it again with its own settings; for a first try, \
-                 `tidelog` starts a new one. -b HOST:PORT names another",
+                "if a node ran at this address, restart it with its settings. To start a new \
+                 node, run `tidelog`. To use another broker, pass -b HOST:PORT",
             );
         }
         ConnectError::Handshake { server, source } => {
@@ -155,12 +158,12 @@ fn bootstrap_failure(error: &ConnectError) -> Failure {
     };
     match source {
         ClientError::Disconnected(cause) if cause.kind() == io::ErrorKind::InvalidData => {
-            failure.tip("Kafka's clients have a port of their own: 9092 unless it was set")
+            failure.tip("use the port of a Kafka listener, by default 9092")
         }
         ClientError::Disconnected(_) => failure.tip(
             "if this port has TLS, pass --command-config FILE with security.protocol=SSL or \
              SASL_SSL. It may also be Tidelog's admin port. Or all connections are in use: \
-             `tidelog status --admin HOST:PORT` tells, and so do tidelog_connections and \
+             `tidelog status --admin HOST:PORT` shows that, and so do tidelog_connections and \
              tidelog_connections_limit in /metrics",
         ),
         ClientError::TimedOut(_) => failure.tip(NO_RESPONSE_TIP),
@@ -172,7 +175,7 @@ fn bootstrap_failure(error: &ConnectError) -> Failure {
 pub(crate) fn reason(error: &ConnectError) -> String {
     match error {
         ConnectError::Malformed { .. } => "expected HOST:PORT, such as localhost:9092".to_owned(),
-        ConnectError::Unresolved { .. } => "that name has no address here".to_owned(),
+        ConnectError::Unresolved { .. } => "cannot resolve the host name".to_owned(),
         ConnectError::Unreachable { source: ClientError::Disconnected(cause), .. } => {
             describe_io_error(cause)
         }
@@ -185,8 +188,10 @@ pub(crate) fn reason(error: &ConnectError) -> String {
 pub(crate) fn describe_io_error(cause: &io::Error) -> String {
     match cause.kind() {
         io::ErrorKind::ConnectionRefused => "nothing listens there".to_owned(),
-        _ if is_closed_by_peer(cause) => "it closed the connection without an answer".to_owned(),
-        io::ErrorKind::NotConnected => "the connection has ended".to_owned(),
+        _ if is_closed_by_peer(cause) => {
+            "the server closed the connection without a response".to_owned()
+        }
+        io::ErrorKind::NotConnected => "the connection is closed".to_owned(),
         _ => cause.to_string(),
     }
 }
@@ -206,7 +211,7 @@ fn all_bootstrap_servers_failed(mut failures: Vec<Failure>) -> Failure {
     });
     let messages: Vec<&str> = messages.collect();
     let failure =
-        Failure::new(Exit::Unavailable, format!("no broker answers: {}", messages.join("; ")));
+        Failure::new(Exit::Unavailable, format!("no broker responds: {}", messages.join("; ")));
     let tips = failures.iter().filter_map(|failure| match failure {
         Failure::Message { tip, .. } => tip.as_deref(),
         _ => None,

@@ -140,7 +140,9 @@ fn resolve_local_time<Z: TimeZone>(
     mapped: MappedLocalTime<DateTime<Z>>,
 ) -> Result<DateTime<FixedOffset>, String> {
     let mapped = mapped.earliest().map(|time| time.fixed_offset());
-    mapped.ok_or_else(|| format!("clocks here never showed {local}: they were set forward then"))
+    mapped.ok_or_else(|| {
+        format!("the local time {local} doesn't exist: a daylight saving change skipped it")
+    })
 }
 
 #[cfg(test)]

@@ -173,7 +173,8 @@ impl OffsetLookup {
                 if code == 0 {
                     self.offsets.insert((name.to_owned(), index), partition.offset);
                 } else {
-                    let what = format!("no offsets of partition {index} of topic {name}");
+                    let what =
+                        format!("cannot list the offsets of partition {index} of topic {name}");
                     let (error_message, retry_timeout) = match is_retriable_code(code) {
                         true if code == ErrorCode::KafkaStorageError.code() => {
                             (Some(STORAGE_ERROR_TEXT), STORAGE_ERROR_TIMEOUT)

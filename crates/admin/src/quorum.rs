@@ -37,8 +37,9 @@ pub struct Member {
 
 pub async fn describe_quorum(cluster: &Cluster) -> Result<Quorum, Failure> {
     let version = cluster.version::<DescribeQuorumRequest>(0..=2).ok_or_else(|| {
-        let what = format!("{} does not tell who keeps its metadata", cluster.server);
-        Failure::new(Exit::Failed, what).tip("Apache Kafka does from version 3.3 on")
+        let what = format!("{} doesn't support DescribeQuorum", cluster.server);
+        Failure::new(Exit::Failed, what)
+            .tip("Apache Kafka supports DescribeQuorum since version 3.3")
     })?;
     let request = quorum_request();
     let deadline = cluster.retry.start();
@@ -53,7 +54,8 @@ pub async fn describe_quorum(cluster: &Cluster) -> Result<Quorum, Failure> {
             // Don't retry: the broker has already waited for an election.
             return Err(no_leader(error_message).context(&cluster.server));
         }
-        let failure = Failure::from_code(code, "cannot tell who keeps the metadata", error_message);
+        let failure =
+            Failure::from_code(code, "cannot describe the metadata quorum", error_message);
         let failure = failure.context(&cluster.server);
         if !is_retriable_code(code) {
             return Err(failure);
@@ -72,10 +74,10 @@ pub(crate) fn quorum_request() -> DescribeQuorumRequest {
 /// Builds the error for a quorum without a leader. Only the leader knows the members' progress, so
 /// the broker's own message is shown instead.
 fn no_leader(error_message: Option<&str>) -> Failure {
-    let what = error_message.unwrap_or("this broker finds no metadata leader");
+    let what = error_message.unwrap_or("the broker knows no active controller");
     Failure::new(Exit::Unavailable, what).tip(
         "a majority of the voters must run and reach each other; /readyz and the log of each node \
-         say what is in the way",
+         show the cause",
     )
 }
 

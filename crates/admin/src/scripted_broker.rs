@@ -50,25 +50,27 @@ impl ScriptedBroker {
 
 /// Binds a listener to a free port, and returns it with the port number.
 pub async fn bind() -> (TcpListener, u16) {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a free port");
-    let port = listener.local_addr().expect("bound").port();
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
+        .await
+        .expect("binding a loopback port must succeed");
+    let port = listener.local_addr().expect("a bound socket must have an address").port();
     (listener, port)
 }
 
 /// Binds a port without listening on it. Connections are refused, and the port stays reserved while
 /// the socket lives.
 pub fn reserve(port: u16) -> (TcpSocket, u16) {
-    let socket = TcpSocket::new_v4().expect("a socket");
-    socket.set_reuseaddr(true).expect("an option that every system has");
-    socket.bind((Ipv4Addr::LOCALHOST, port).into()).expect("a free port");
-    let port = socket.local_addr().expect("bound").port();
+    let socket = TcpSocket::new_v4().expect("creating a socket must succeed");
+    socket.set_reuseaddr(true).expect("setting SO_REUSEADDR must succeed");
+    socket.bind((Ipv4Addr::LOCALHOST, port).into()).expect("binding a loopback port must succeed");
+    let port = socket.local_addr().expect("a bound socket must have an address").port();
     (socket, port)
 }
 
 /// Encodes a response.
 pub fn encoded(response: &impl Encodable, version: i16) -> Option<BytesMut> {
     let mut bytes = BytesMut::new();
-    response.encode(&mut bytes, version).expect("a lawful answer");
+    response.encode(&mut bytes, version).expect("the scripted response must be encodable");
     Some(bytes)
 }
 

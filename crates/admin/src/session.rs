@@ -157,9 +157,8 @@ impl Session {
         let names = [name.to_owned()];
         self.cluster.find_topics(&names).await?;
         let records = topic::create_delete::describe_records(&mut self.cluster, &names).await;
-        Ok(
-            json!({ "topic": name, "records": records, "warning": topic::create_delete::deletion_warning(name) }),
-        )
+        let warning = topic::create_delete::deletion_warning(name);
+        Ok(json!({ "topic": name, "records": records, "warning": warning }))
     }
 
     /// Deletes a topic.

@@ -62,7 +62,7 @@ pub struct BrokerArgs {
     /// A client.properties file with the settings for TLS and SASL
     #[arg(long, value_name = "FILE", env = "TIDELOG_COMMAND_CONFIG", hide_env_values = true)]
     pub command_config: Option<PathBuf>,
-    /// How long to wait for an answer, such as 500ms or 1m
+    /// How long to wait for a response, such as 500ms or 1m
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_timeout)]
     pub timeout: Duration,
 }

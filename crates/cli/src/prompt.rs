@@ -47,9 +47,9 @@ pub(crate) fn confirm(question: &str, unchanged: &str) -> Result<(), Failure> {
     if !(io::stdin().is_terminal() && io::stderr().is_terminal()) {
         return Err(Failure::new(
             Exit::Usage,
-            format!("{unchanged}: there is no terminal to ask on"),
+            format!("{unchanged}: there is no terminal for the confirmation prompt"),
         )
-        .tip("--yes skips the question"));
+        .tip("--yes skips the confirmation"));
     }
     let confirmed = Confirm::new().with_prompt(printable(question)).default(false).interact_opt();
     match confirmed {

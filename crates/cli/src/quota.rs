@@ -62,7 +62,7 @@ pub enum QuotaCommand {
 /// Arguments of `tidelog quota list`.
 #[derive(Debug, Args)]
 pub struct ListArgs {
-    /// How to print
+    /// The output format
     #[arg(long, short, value_enum, default_value_t)]
     pub output: Output,
     /// The brokers.

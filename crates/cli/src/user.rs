@@ -61,7 +61,7 @@ pub enum UserCommand {
 /// Arguments of `tidelog user list`.
 #[derive(Debug, Args)]
 pub struct ListArgs {
-    /// How to print
+    /// The output format
     #[arg(long, short, value_enum, default_value_t)]
     pub output: Output,
     /// The brokers.
@@ -103,7 +103,7 @@ pub struct DeleteArgs {
     /// The user's name, without "User:"
     #[arg(value_name = "NAME")]
     pub name: String,
-    /// Does not ask for confirmation
+    /// Don't ask for confirmation
     #[arg(long, short)]
     pub yes: bool,
     /// The brokers.
@@ -245,11 +245,8 @@ fn password(args: &PasswordArgs) -> Result<Secret, Failure> {
             (ask_twice(), "the terminal".into())
         }
         None => {
-            return Err(Failure::new(
-                Exit::Usage,
-                "there is no terminal to ask for the password on",
-            )
-            .tip("add --password-stdin, --password-file FILE or --generate"));
+            return Err(Failure::new(Exit::Usage, "there is no terminal for the password prompt")
+                .tip("add --password-stdin, --password-file FILE or --generate"));
         }
     };
     let failed =

@@ -17,7 +17,7 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// The flag of a command that can wait for its check to pass.
 #[derive(Debug, Clone, Copy, Args)]
 pub struct WaitArgs {
-    /// Check again until the result is good: for at most 10m, or as long as --wait=DURATION says
+    /// Repeat the check until it passes, for at most DURATION (10m by default)
     #[arg(
         long,
         value_name = "DURATION",

@@ -25,7 +25,7 @@ pub(crate) fn may_describe_cluster(activity: &ClusterActivity) -> bool {
 
 /// Returns the reasons why a page may be incomplete or stale.
 pub(crate) fn gaps(activity: &ClusterActivity) -> Vec<String> {
-    let missing = activity.missing.iter().map(|id| format!("the figures of node {id} are missing"));
+    let missing = activity.missing.iter().map(|id| format!("the metrics of node {id} are missing"));
     let cut_off = activity.reports.iter().find(|(_, report)| report.lacks_controller);
     let stale = cut_off.map(|(id, _)| {
         format!("node {id} has no controller, so this page may be out of date. See the overview")

@@ -12,6 +12,7 @@ use tidelog_tests::{
     node::{NODE_TIMEOUT, Node, Options},
     ports,
     short_loads::run_until_measured,
+    status::unwrapped,
 };
 
 const USERS: &str =
@@ -203,6 +204,7 @@ fn the_admin_port_follows_a_renewed_certificate_and_reports_a_bad_one() {
     closed.write("alice.pem", closed.authority.certificate_pem());
     wait_for("tidelog_tls_reload_failing{listener=\"admin\"} 1");
     let (code, output) = closed.command("root", "status");
+    let output = unwrapped(&output);
     assert!(code == 5 && output.contains("can't reload the certificates of admin"), "{output}");
     closed.issue("alice.pem", "renewed");
     wait_for("{listener=\"admin\",store=\"keystore\",subject=\"CN=renewed\"}");
@@ -217,6 +219,7 @@ fn status_and_bench_read_the_pages_with_the_clients_settings() {
         let (_, output) = closed.command("root", "status --output json");
         assert!(output.contains("free_bytes"), "{scheme}: {output}");
         let (code, output) = closed.command("alice", &format!("status --admin {}", closed.url));
+        let output = unwrapped(&output);
         assert!(code != 0 && output.contains("User:alice lacks Describe"), "{scheme}: {output}");
 
         let load = "--warmup 0s --rate 10 --quiet --report report.json";

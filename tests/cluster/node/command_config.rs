@@ -14,6 +14,7 @@ use tidelog_tests::{
     node::{NODE_TIMEOUT, Node, Options},
     ports,
     short_loads::run_until_measured,
+    status::unwrapped,
 };
 
 /// A node whose SASL_SSL listener knows `alice`. She has all rights for names that begin with `a`.
@@ -103,7 +104,10 @@ fn the_commands_work_for_a_user_with_few_rights() {
     // The operator also sees the disk, which may be almost full.
     let (_, status) =
         closed.run(&format!("status -b unix:{}", closed.node.dir().display()), "", "");
-    assert!(status.contains("topics   2 ") && !status.contains("lacks Describe"), "{status}");
+    assert!(
+        status.contains("topics   2 ") && !unwrapped(&status).contains("lacks Describe"),
+        "{status}"
+    );
 }
 
 #[test]

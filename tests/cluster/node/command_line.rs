@@ -19,6 +19,7 @@ use tidelog_tests::{
     groups::{await_coordinator, join_alone},
     node::{Node, Options},
     ports,
+    status::unwrapped,
     wire::topic_name,
 };
 
@@ -109,7 +110,7 @@ fn keys_headers_nulls_and_bytes_survive_a_copy_as_json() {
     let again = succeeds(&node, &["consume", "b", "-o", "json"], "");
     assert_eq!(again, copy.replace("\"topic\":\"a\"", "\"topic\":\"b\""));
     let stderr_text = fails(&node, 2, &["produce", "a", "-K", ":"], "k:v\nno key\nk:v\n");
-    assert!(stderr_text.contains("line 2: there is no \":\" behind a key"), "{stderr_text}");
+    assert!(stderr_text.contains("line 2: the key separator \":\" is missing"), "{stderr_text}");
     assert!(stderr_text.contains("line 1 is in the topic; no other line is"), "{stderr_text}");
     assert_eq!(succeeds(&node, &["consume", "a", "--from", "4"], ""), "v\n");
 }
@@ -248,6 +249,7 @@ fn a_status_names_a_server_that_belongs_to_another_cluster() {
     let [node, other] = [Node::start(Options::default()), Node::start(Options::default())];
     let both = format!("{},{}", node.bootstrap(), other.bootstrap());
     let (status, _, code) = run_cli(&node, &["status", "-b", &both], "");
+    let status = unwrapped(&status);
     assert_eq!(code, Some(5), "{status}");
     let warning = status.lines().find(|line| line.contains(" belongs to another cluster ("));
     let names_both =
@@ -287,7 +289,7 @@ fn topics_are_created_described_and_deleted() {
     assert_eq!(made, "created topic a with 2 partitions\ncreated topic b with 2 partitions\n");
     assert!(fails(&node, 1, &create, "").contains("TOPIC_ALREADY_EXISTS"));
     let again = succeeds(&node, &[&create[..], &["--if-not-exists"]].concat(), "");
-    assert!(again.starts_with("there already: topic a with 2 partitions\n"), "{again}");
+    assert!(again.starts_with("found existing topic a with 2 partitions\n"), "{again}");
     let listed = succeeds(&node, &["topic", "list"], "");
     assert_eq!(
         listed,
@@ -384,7 +386,7 @@ fn an_unreachable_server_is_reported_with_advice() {
     let nobody = format!("127.0.0.1:{free}");
     for (server, code, expected) in [
         (nobody.as_str(), 4, "nothing listens there"),
-        ("no-such-host.invalid:9092", 4, "that name has no address here"),
+        ("no-such-host.invalid:9092", 4, "cannot resolve the host name"),
         ("localhost", 2, "expected HOST:PORT"),
         (&admin, 4, "Tidelog's admin port"),
     ] {
@@ -412,5 +414,5 @@ fn a_status_says_whether_all_is_well_and_who_lags() {
     let nobody = format!("127.0.0.1:{}", ports::free());
     let (status, _, code) = run_cli(&node, &["status", "--admin", &nobody, "-o", "json"], "");
     assert_eq!(code, Some(5), "{status}");
-    assert!(status.contains("\"well\": false") && status.contains("does not answer"), "{status}");
+    assert!(status.contains("\"well\": false") && status.contains("does not respond"), "{status}");
 }

@@ -126,12 +126,12 @@ fn invalid_input_is_named_and_changes_nothing() {
     run(&node, "tidelog topic create t -p 1; tidelog group reset g --create -t t --to end --yes");
     let console = Console::of(&node, &[]);
     for (page, form, expected) in [
-        ("new-topic", "name=u&partition=4", "partition is no field"),
+        ("new-topic", "name=u&partition=4", "partition is not a field"),
         ("new-topic", "name=u&replicas=0", "at least 1"),
         ("topics/t/produce", "value=%ff", "expected UTF-8"),
         ("topics/t/produce", "headers=a%3D1%0Ab", "Headers, line 2"),
         ("topics/t/alter", "partitions=5&confirm=no", "nothing has changed yet"),
-        ("groups/g/reset", "topic=t&offsets=0.9&confirm=1", "the topic lacks some"),
+        ("groups/g/reset", "topic=t&offsets=0.9&confirm=1", "partitions don't exist"),
         ("groups/g/reset", "topic=t&to=-18446744073709551615s+1000ms", "expected start, end"),
     ] {
         let (_, body) = console.post(page, form);

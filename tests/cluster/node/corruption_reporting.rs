@@ -20,7 +20,7 @@ use tidelog_tests::{
     external_programs::{files_below, finish, tidelog, wait_until},
     http,
     node::{NODE_TIMEOUT, Node, Options},
-    status::{wait_for_finding, wait_until_fixed},
+    status::{unwrapped, wait_for_finding, wait_until_fixed},
     wire::{Wire, produce_request, topic_name},
 };
 
@@ -82,7 +82,7 @@ fn assert_reported(node: &Node, text: &str) {
     let (code, status_text) = run(&["status", "-b", &node.bootstrap(), "--admin", &admin]);
     assert_eq!(code, UNHEALTHY, "{status_text}");
     assert!(
-        ready.contains(text) && status_text.contains(text),
+        ready.contains(text) && unwrapped(&status_text).contains(text),
         "no {text}:\n{ready}\n{status_text}"
     );
     let dir = node.dir().to_str().expect("text");
@@ -344,7 +344,7 @@ fn a_consumer_prints_what_can_be_read_and_then_says_where_damage_begins() {
     assert_eq!((whole, code), (RECORDS, Some(1)), "{logged}");
     assert!((1..RECORDS).contains(&damaged), "{damaged} records: {logged}");
     let location =
-        format!("cannot read partition 0 of pay at offset {damaged}: records there are dam");
+        format!("cannot read partition 0 of pay at offset {damaged}: the records are corr");
     let tip = "tidelog group reset --topic pay --partition 0 --to OFFSET readers";
     assert!(logged.contains(&location) && logged.contains(tip), "{logged}");
     let (again, whole, logged, code) = consume(&["--group", "readers"]);

@@ -84,7 +84,7 @@ fn alter_topics(cli: &Cli) {
         assert!(preview.contains(expected), "no {expected:?}: {preview}");
     }
     for (line, code, expected) in [
-        (alter, 2, "--yes skips the question"),
+        (alter, 2, "--yes skips the confirmation"),
         ("topic alter a", 2, "--partitions"),
         ("topic alter a -p 3 --throttle 1MB", 2, "--replicas"),
         ("topic alter a -c retention.ms=1 --unset retention.ms", 2, "retention.ms is named twice"),

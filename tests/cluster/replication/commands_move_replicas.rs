@@ -35,7 +35,7 @@ fn moves_outlast_their_command_and_the_death_of_nodes() {
     wait_until("the commands know node 4", CLUSTER_TIMEOUT, || {
         cli.ok("cluster rebalance --dry-run").contains("\n3 moves, ")
     });
-    cli.fails("cluster rebalance", 2, "--yes skips the question");
+    cli.fails("cluster rebalance", 2, "--yes skips the confirmation");
     assert_eq!(replicas_by_node(&orders(&cluster)), [4, 4, 4, 0]);
 
     interrupt_and_cancel_a_rebalance(&cluster, &cli);
@@ -50,7 +50,7 @@ fn interrupt_and_cancel_a_rebalance(cluster: &Cluster, cli: &Cli) {
     rebalance.wait_for("moves done");
     kill_process(Pid::from_child(&rebalance.child), Signal::INT).expect("a child process");
     assert_eq!(rebalance.exit_code(), Some(130));
-    rebalance.wait_for("the moves go on in the cluster: `tidelog cluster moves`");
+    rebalance.wait_for("the reassignments continue in the cluster: `tidelog cluster moves`");
 
     let listed = cli.moves();
     assert_eq!(listed["moves"].as_array().map(Vec::len), Some(3), "{listed}");

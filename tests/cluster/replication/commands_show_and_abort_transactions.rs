@@ -19,6 +19,7 @@ use tidelog_tests::{
     cluster::{CLUSTER_TIMEOUT, Cluster},
     external_programs::{finish, tidelog, wait_until},
     groups::{commit, group_coordinated_by},
+    status::unwrapped,
     topics::{NewTopic, wait_until_in_sync},
     wire::{produce_request, text, topic_name},
 };
@@ -63,7 +64,7 @@ fn a_transaction_that_blocks_readers_is_named_and_aborted() {
     let named = "blocks read_committed consumers of orders-0\n    fix  if its producer is gone, \
                  abort it\n    run  tidelog transaction abort 'billing $(7)' -b ";
     wait_until("status names the transaction", CLUSTER_TIMEOUT, || {
-        run(&cluster, &["status"]).0.contains(named)
+        unwrapped(&run(&cluster, &["status"]).0).contains(named)
     });
 
     for (line, code, expected) in [

@@ -15,7 +15,7 @@ use tidelog_tests::{
     groups::{await_coordinator, commit_request, join_alone, leave},
     node::{Node, Options},
     ports,
-    status::{Finding, run_line, wait_for_finding, wait_for_findings, wait_until_fixed},
+    status::{Finding, run_line, unwrapped, wait_for_finding, wait_for_findings, wait_until_fixed},
     topics::{NewTopic, wait_until_all, wait_until_in_sync},
 };
 
@@ -45,7 +45,10 @@ fn each_problem_is_named_and_ends_with_its_remedy() {
     let (code, text) = tidelog(&cluster, "status");
     let row = |node: usize| text.lines().find(|line| line.contains(&format!(" {node}  127.0.0.1")));
     for (node, rack) in [(1, "east"), (2, "north"), (3, "west")] {
-        let cells = ["  up  ", rack, env!("CARGO_PKG_VERSION"), " free "];
+        let cells = ["  up  ", rack, env!("CARGO_PKG_VERSION")];
+        let is_disk =
+            |line: &str| line.starts_with(&format!("{node:6}  ")) && line.contains(" free ");
+        assert!(text.lines().any(is_disk), "{text}");
         assert!(row(node).is_some_and(|row| cells.iter().all(|it| row.contains(it))), "{text}");
     }
     assert_eq!((code, text.matches(" controller ").count()), (0, 1), "{text}");
@@ -160,7 +163,11 @@ fn recover_shows_the_loss_and_elects_only_what_it_was_asked_to() {
     ] {
         assert!(preview.contains(expected), "no {expected:?}: {preview}");
     }
-    assert_eq!(tidelog(&cluster, "cluster recover").0, 2, "there is no terminal to ask on");
+    assert_eq!(
+        tidelog(&cluster, "cluster recover").0,
+        2,
+        "there is no terminal for the confirmation prompt"
+    );
     assert_eq!(tidelog(&cluster, "cluster recover ordres --yes").0, 3);
     let (code, text) = tidelog(&cluster, "cluster recover orders --yes");
     assert!(code == 0 && text.contains("orders-0 has a new leader"), "{text}");
@@ -216,7 +223,8 @@ fn silent_nodes_are_checked_concurrently_and_not_relied_on() {
     let began = Instant::now();
     let (code, text) = tidelog(&cluster, "status");
     check_speed("status with two silent nodes", began.elapsed(), Duration::from_secs(10));
-    let silent = text.matches("is down: it accepts connections, but doesn't respond").count();
+    let silent =
+        unwrapped(&text).matches("is down: it accepts connections, but doesn't respond").count();
     assert_eq!((code, silent), (UNHEALTHY, 2), "{text}");
 }
 

@@ -285,7 +285,9 @@ mod tests {
         let expected = [
             Contact::Responds,
             Contact::ForeignCluster("theirs".to_owned()),
-            Contact::WrongProtocol("it closed the connection without an answer".to_owned()),
+            Contact::WrongProtocol(
+                "the server closed the connection without a response".to_owned(),
+            ),
             Contact::Silent,
             Contact::Unreachable("nothing listens there".to_owned()),
         ];

@@ -54,11 +54,11 @@ pub fn partition(topic: &str, replicas: &[i32], isr: &[i32]) -> PartitionFacts {
 
 impl ClusterFacts {
     pub fn node_mut(&mut self, id: i32) -> &mut NodeFacts {
-        self.nodes.get_mut(&id).expect("a node of the example")
+        self.nodes.get_mut(&id).expect("the example must have this node")
     }
 
     pub fn report_mut(&mut self, id: i32) -> &mut NodeReport {
-        self.node_mut(id).report.as_mut().expect("the node responds")
+        self.node_mut(id).report.as_mut().expect("the example's node must have a report")
     }
 
     pub fn add_problem(&mut self, id: i32, kind: NodeProblemKind) {

@@ -1,7 +1,7 @@
 //! The state of a cluster's nodes and partitions, for `status`, `can-stop` and `recover`.
 //!
-//! [`collect::collect_on`] makes the requests. Everything else here is plain data, so that the commands can
-//! decide in pure functions.
+//! [`collect::collect_on`] makes the requests. Everything else here is plain data, so that the
+//! commands can decide in pure functions.
 
 pub mod collect;
 #[cfg(any(test, feature = "test-fixtures"))]

@@ -77,7 +77,9 @@ pub async fn describe_node(cluster: &mut Cluster, id: i32) -> Result<Settings, F
     let client = cluster.broker(BrokerId(id)).await?;
     let response = client.call(&request, DESCRIBE_CONFIGS_VERSION).await;
     let response = response.map_err(|error| cluster.request_failure(BrokerId(id), &error))?;
-    let is_empty = || Failure::new(Exit::Failed, format!("node {id} describes no settings"));
+    let is_empty = || {
+        Failure::new(Exit::Failed, format!("node {id} returned an empty DescribeConfigs response"))
+    };
     settings_of(&Resource::Node(id), response.results.into_iter().next().ok_or_else(is_empty)?)
 }
 

@@ -219,7 +219,8 @@ impl Reader {
         self.failed.push(FailedPartition { partition, offset, why });
         if is_first && !self.is_done() {
             self.notes.push(format!(
-                "partition {partition} cannot be read at offset {offset}; other partitions go on"
+                "partition {partition} cannot be read at offset {offset}; continuing with the \
+                 other partitions"
             ));
         }
     }
@@ -244,7 +245,8 @@ impl Reader {
     pub async fn fetch(&mut self) -> Result<(), Failure> {
         self.send_fetches().await?;
         if let Some(joined) = self.fetches.join_next().await {
-            let CompletedFetch { leader, response } = joined.expect("a fetch does not panic");
+            let CompletedFetch { leader, response } =
+                joined.expect("the fetch task must not panic");
             self.busy.remove(&leader);
             match response {
                 Ok(response) => self.handle_response(leader, response).await?,
@@ -328,7 +330,8 @@ impl Reader {
     ) -> Result<(), Failure> {
         self.run = None;
         if response.error_code != 0 {
-            let failure = Failure::from_code(response.error_code, "a fetch is refused", None);
+            let failure =
+                Failure::from_code(response.error_code, "the broker rejected a fetch", None);
             return self.backoff_and_refresh(failure).await;
         }
         let mut partitions: Vec<PartitionData> =
@@ -431,7 +434,7 @@ impl Reader {
             return Err(Failure::new(Exit::Failed, what));
         }
         self.notes.push(format!(
-            "partition {partition}: offsets {lost} to {} were deleted unread",
+            "partition {partition}: offsets {lost} to {} were deleted before they were read",
             start - 1
         ));
         log.skip_to(start);

@@ -121,7 +121,7 @@ async fn list_on_broker(
     let version = cluster.version::<ListGroupsRequest>(0..=5).unwrap_or(0);
     let client = cluster.broker(coordinator).await?;
     let deadline = cluster.retry.start();
-    let what = format!("broker {} lists no groups", coordinator.0);
+    let what = format!("cannot list the groups of broker {}", coordinator.0);
     let listed = loop {
         let response = client.call(&ListGroupsRequest::default(), version).await;
         let response = response.map_err(|error| Failure::from(&error).context(&what))?;
@@ -183,7 +183,8 @@ async fn describe_at(
         let response = client.call(&request, DESCRIBE_GROUPS_VERSION).await;
         let response = response.map_err(|error| Failure::from(&error).context(&what))?;
         let described = response.groups.into_iter().next();
-        let empty_response = || Failure::new(Exit::Failed, "DescribeGroups answers for no group");
+        let empty_response =
+            || Failure::new(Exit::Failed, "the DescribeGroups response has no group");
         let described = described.ok_or_else(empty_response)?;
         match described.error_code {
             0 => break described,
@@ -324,7 +325,7 @@ pub async fn lags(
             });
         }
         while let Some(joined) = requests.join_next().await {
-            if let (name, Some(response)) = joined.expect("a call does not panic") {
+            if let (name, Some(response)) = joined.expect("the request task must not panic") {
                 positions.insert(name, response);
             }
         }
@@ -445,7 +446,7 @@ mod tests {
         let requested = BTreeSet::from([existing.clone(), gone.clone()]);
         let expected = [(existing, ReportedRange::Unknown), (gone, ReportedRange::Deleted)].into();
         let ranges = offset_ranges(&mut cluster, &requested, std::iter::empty()).await;
-        assert_eq!(ranges.expect("an answer"), expected);
+        assert_eq!(ranges.expect("a response"), expected);
     }
 
     #[test]
@@ -458,7 +459,7 @@ mod tests {
             let mut bytes = BytesMut::new();
             bytes.put_i16(version);
             let known = version.min(3);
-            assignment.encode(&mut bytes, known).expect("a lawful assignment");
+            assignment.encode(&mut bytes, known).expect("a valid assignment");
             let member = DescribedGroupMember::default().with_member_assignment(bytes.freeze());
             let expected = [("t".to_owned(), 0), ("t".to_owned(), 2)].into();
             assert_eq!(assigned(&member, &mut 1000), Some(expected), "version {version}");

@@ -116,7 +116,7 @@ pub(crate) async fn commit_offsets(
     let client = cluster.coordinator(CoordinatorType::Group, group).await?;
     for (topic, offsets) in topics {
         let request = offset_commit(group, topic_name(topic), offsets);
-        let what = format!("group {group} keeps its offsets in {topic}");
+        let what = format!("cannot commit the offsets of group {group} in topic {topic}");
         let response = client.call(&request, OFFSET_COMMIT_VERSION).await;
         let response = response.map_err(|error| Failure::from(&error).context(&what))?;
         let mut partitions = response.topics.iter().flat_map(|topic| &topic.partitions);

@@ -98,7 +98,7 @@ pub(super) async fn reset(
     let request = AlterShareGroupOffsetsRequest::default()
         .with_group_id(group_id(name))
         .with_topics(topics.collect());
-    let what = format!("cannot move group {name}");
+    let what = format!("cannot reset the offsets of group {name}");
     let client = cluster.coordinator(CoordinatorType::Group, name).await?;
     let response = client.call(&request, 0).await;
     let response = response.map_err(|error| Failure::from(&error).context(&what))?;

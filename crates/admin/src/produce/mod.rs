@@ -41,7 +41,9 @@ pub(crate) async fn one(
     match writer.write(partitioner.assign(vec![record], now_ms())).await {
         Ok(()) => Ok(report::to_json(topic, &writer.written)),
         Err(write) if write.in_doubt.is_empty() => Err(write.failure),
-        Err(write) => Err(write.failure.tip("the record may be written: check before you retry")),
+        Err(write) => {
+            Err(write.failure.tip("the record may have been written: check before you retry"))
+        }
     }
 }
 

@@ -69,11 +69,13 @@ impl IncompleteWrite {
         };
         if !beyond.is_empty() {
             let these = describe_lines(&beyond);
-            parts.push(format!("{these} behind the first failure are in the topic"));
+            parts.push(format!("{these} after the first failure are in the topic"));
         }
         if !self.in_doubt.is_empty() {
             let these = describe_lines(&self.in_doubt);
-            parts.push(format!("nobody answered for {these}, which may be in the topic"));
+            parts.push(format!(
+                "the broker sent no response for {these}, which may be in the topic"
+            ));
         }
         if parts.is_empty() {
             return self.failure.tip("nothing was written");
@@ -160,17 +162,17 @@ mod tests {
             ),
             (
                 vec![batch(&[1, 2], false)],
-                "lines 3-6 behind the first failure are in the topic; no other line is",
+                "lines 3-6 after the first failure are in the topic; no other line is",
             ),
             (
                 vec![batch(&[2, 4], false)],
-                "line 1 is in the topic; lines 3, 5-6 behind the first failure are in the \
+                "line 1 is in the topic; lines 3, 5-6 after the first failure are in the \
                  topic; no other line is",
             ),
             (
                 vec![batch(&[3, 4], true), batch(&[5, 6], false)],
-                "lines 1 to 2 are in the topic; nobody answered for lines 3-4, which may be in the \
-                 topic; no other line is",
+                "lines 1 to 2 are in the topic; the broker sent no response for lines 3-4, which \
+                 may be in the topic; no other line is",
             ),
         ] {
             let queues = Queues::from([(0, VecDeque::from(left))]);

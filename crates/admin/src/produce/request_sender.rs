@@ -86,8 +86,10 @@ impl Writer {
         while !queues.is_empty() {
             let (mut retriable, mut fatal) = (None, None);
             for (partition, outcome) in self.attempt(&queues).await {
-                let queue = queues.get_mut(&partition).expect("it was asked for");
-                let mut batch = queue.pop_front().expect("its first batch was sent");
+                let queue = queues
+                    .get_mut(&partition)
+                    .expect("a partition with a produce result must have a queue");
+                let mut batch = queue.pop_front().expect("a sent batch must still be queued");
                 let failure = match outcome {
                     ProduceOutcome::Written(base_offset) => {
                         self.record_written(partition, base_offset, &batch);
@@ -159,7 +161,7 @@ impl Writer {
             };
             let sequence = self.sequences.get(&partition).copied().unwrap_or(0);
             let sequence = if self.identity == ProducerIdAndEpoch::NONE { -1 } else { sequence };
-            let batch = queue.front().expect("no queue is empty");
+            let batch = queue.front().expect("a partition's batch queue must not be empty");
             let batch = batch.encode(self.compression, self.identity, sequence);
             let (topic, timeout_ms) = (topic_name(&self.topic), self.cluster.config.timeout_ms());
             let request = produce(topic, partition, batch, ACKS_ALL, timeout_ms);
@@ -171,7 +173,7 @@ impl Writer {
             });
         }
         while let Some(joined) = sending.join_next().await {
-            let (partition, leader, response) = joined.expect("a call does not panic");
+            let (partition, leader, response) = joined.expect("the request task must not panic");
             let outcome = self.classify_response(partition, leader, response);
             outcomes.push((partition, outcome));
         }
@@ -201,9 +203,10 @@ impl Writer {
         let mut partitions = response.responses.iter().flat_map(|topic| &topic.partition_responses);
         match partitions.next() {
             Some(response) => classify_partition(partition, response),
-            None => {
-                ProduceOutcome::Rejected(Failure::new(Exit::Failed, "an answer for no partition"))
-            }
+            None => ProduceOutcome::Rejected(Failure::new(
+                Exit::Failed,
+                "the Produce response has no partition",
+            )),
         }
     }
 
@@ -248,7 +251,7 @@ async fn identity(cluster: &Cluster) -> Result<ProducerIdAndEpoch, Failure> {
                 });
             }
             code if is_retriable_code(code) => {
-                let failure = Failure::from_code(code, "no producer id is given", None);
+                let failure = Failure::from_code(code, "cannot get a producer id", None);
                 deadline.backoff(failure.context(&cluster.server)).await?;
             }
             // A client that is denied a producer id may still produce without idempotence.
@@ -262,7 +265,7 @@ fn classify_partition(partition: i32, response: &PartitionProduceResponse) -> Pr
     let error_message =
         response.record_errors.first().and_then(|error| error.batch_index_error_message.as_deref());
     let error_message = error_message.or(response.error_message.as_deref());
-    let what = format!("partition {partition} refused it");
+    let what = format!("cannot write to partition {partition}");
     let failure = || Failure::from_code(response.error_code, what, error_message);
     match code {
         Some(ErrorCode::None) => ProduceOutcome::Written(response.base_offset),

@@ -61,7 +61,7 @@ pub async fn list(cluster: &Cluster) -> Result<BTreeMap<PartitionKey, RunningMov
         .with_topics(None)
         .with_timeout_ms(cluster.config.timeout_ms());
     let response = cluster.send(&request, REASSIGNMENTS_VERSION).await?;
-    check(response.error_code, "cannot list the moves", response.error_message.as_deref())?;
+    check(response.error_code, "cannot list the reassignments", response.error_message.as_deref())?;
     let mut moves = BTreeMap::new();
     for topic in &response.topics {
         for partition in &topic.partitions {

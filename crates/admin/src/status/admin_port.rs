@@ -19,7 +19,10 @@ const SERVICE_UNAVAILABLE: u16 = 503;
 /// separately.
 const CORRUPTION_METRICS: [(&str, &str); 2] = [
     ("tidelog_log_cleaner_uncleanable_partitions", "damaged partitions that are not compacted"),
-    ("tidelog_group_coordinator_unreadable_records_total", "unreadable records of groups"),
+    (
+        "tidelog_group_coordinator_unreadable_records_total",
+        "unreadable records in __consumer_offsets",
+    ),
 ];
 
 /// The data read from a node's `/readyz` and `/metrics` pages.
@@ -96,7 +99,7 @@ fn loopback_address(listener: &str) -> Option<String> {
 /// If the address doesn't respond, refuses this client, or is not a Tidelog admin port.
 pub async fn query(address: String, security: ClientSecurity) -> Result<AdminPages, PageError> {
     let joined = tokio::task::spawn_blocking(move || query_blocking(&address, &security)).await;
-    joined.expect("the query does not panic")
+    joined.expect("the task that queries the admin port must not panic")
 }
 
 fn query_blocking(address: &str, security: &ClientSecurity) -> Result<AdminPages, PageError> {
@@ -105,7 +108,7 @@ fn query_blocking(address: &str, security: &ClientSecurity) -> Result<AdminPages
             PageError::Refused(format!("the admin port at {address}: {why}"))
         }
         PageError::Unreachable(why) => {
-            PageError::Unreachable(format!("the admin port at {address} does not answer: {why}"))
+            PageError::Unreachable(format!("the admin port at {address} does not respond: {why}"))
         }
     };
     let scheme = if address.contains("://") { "" } else { "http://" };
@@ -118,7 +121,7 @@ fn query_blocking(address: &str, security: &ClientSecurity) -> Result<AdminPages
     let is_starting = metrics.status == SERVICE_UNAVAILABLE && ready.status == SERVICE_UNAVAILABLE;
     let (is_ready, ready, metrics) = (ready.status == OK, ready.text, read_metrics(&metrics.text));
     if !is_starting && !metrics.keys().any(|name| name.starts_with("tidelog_")) {
-        return Err(PageError::Unreachable(format!("{address} is no admin port of Tidelog")));
+        return Err(PageError::Unreachable(format!("{address} is not a Tidelog admin port")));
     }
     Ok(AdminPages {
         address: address.to_owned(),
@@ -159,7 +162,7 @@ fn problems(metrics: &BTreeMap<&str, f64>) -> Vec<String> {
     let damage = CORRUPTION_METRICS.iter().filter(|(name, _)| value(name) > 0.0);
     let problems = damage.map(|(name, what)| {
         format!(
-            "{} {what}; the node's log says where, and `tidelog wal verify` checks all",
+            "{} {what}; the node's log says where, and `tidelog wal verify` checks all records",
             value(name)
         )
     });

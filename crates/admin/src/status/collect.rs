@@ -72,7 +72,7 @@ pub async fn check(
 fn unchecked(cluster: &Cluster, facts: &ClusterFacts) -> Vec<String> {
     let mut unchecked = Vec::new();
     if cluster.is_operator() && facts.nodes.len() > 1 {
-        let what = "the other nodes and their groups: the operator socket reaches only its own";
+        let what = "the other nodes and their groups: the operator socket reaches only one node";
         unchecked.push(what.to_owned());
     }
     let silent = facts.nodes.iter().filter(|it| it.1.contact == Contact::Responds);

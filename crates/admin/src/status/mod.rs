@@ -38,7 +38,8 @@ pub struct Status {
 /// Checks a connected cluster with the default arguments.
 pub(crate) async fn check_for_console(cluster: Cluster) -> Result<Value, Failure> {
     let servers = [cluster.server.clone()];
-    let stalled_after = tidelog_base::parse_duration(STALLED_AFTER).expect("a valid default");
+    let stalled_after = tidelog_base::parse_duration(STALLED_AFTER)
+        .expect("the default of --stalled-after must be a duration");
     let collected = collect_on(cluster, &[]).await?;
     Ok(collect::check(collected, stalled_after, None).await.to_json(&servers, None))
 }

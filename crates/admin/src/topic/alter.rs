@@ -162,7 +162,9 @@ impl Plan {
         };
         let is_single_step = self.settings.len() + self.partitions.len() == 1;
         sent.await.map_err(|failure: Failure| match mode == Mode::Apply && !is_single_step {
-            true => failure.detail("other changes may be done; the same command does the rest"),
+            true => failure.detail(
+                "some changes may have been applied; run the command again to apply the rest",
+            ),
             false => failure,
         })
     }

@@ -76,7 +76,8 @@ pub async fn describe_producers(
     let partitions: BTreeSet<&Partition> = partitions.iter().collect();
     for (leader, topics) in by_leader(cluster, partitions) {
         let Some(leader) = leader else {
-            let (topic, partitions) = topics.first_key_value().expect("no group is empty");
+            let (topic, partitions) =
+                topics.first_key_value().expect("each leader's list of topics must not be empty");
             return Err(no_leader(topic, partitions));
         };
         let topics = topics.into_iter().map(|(topic, partitions)| {
@@ -89,7 +90,9 @@ pub async fn describe_producers(
             for described in &topic.partitions {
                 let (name, index) = (topic.name.as_str(), described.partition_index);
                 if described.error_code != 0 {
-                    let what = format!("no producers of partition {index} of topic {name}");
+                    let what = format!(
+                        "cannot describe the producers of partition {index} of topic {name}"
+                    );
                     let message = described.error_message.as_deref();
                     return Err(Failure::from_code(described.error_code, what, message));
                 }

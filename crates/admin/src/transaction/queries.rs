@@ -207,7 +207,7 @@ pub async fn call_coordinator<R: Request>(
 async fn has_coordinators(cluster: &mut Cluster) -> Result<bool, Failure> {
     if cluster.version::<ListTransactionsRequest>(VERSION..=VERSION).is_none() {
         return Err(Failure::new(Exit::Failed, "this broker cannot list transactions")
-            .tip("Apache Kafka can since version 3.0"));
+            .tip("Apache Kafka supports ListTransactions since version 3.0"));
     }
     cluster.refresh(Some(&[STATE_TOPIC.to_owned()])).await?;
     Ok(!cluster.is_deleted(STATE_TOPIC, 0))
@@ -219,7 +219,7 @@ async fn list_on_broker(
     filter: Filter,
 ) -> Result<Vec<Transaction>, Failure> {
     let (client, retries) = (cluster.broker(broker).await?, cluster.retry.start());
-    let what = format!("broker {} lists no transactions", broker.0);
+    let what = format!("cannot list the transactions of broker {}", broker.0);
     let states = match filter {
         Filter::All => Vec::new(),
         Filter::Open => OPEN_STATES.map(StrBytes::from_static_str).to_vec(),

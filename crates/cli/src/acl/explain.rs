@@ -57,7 +57,7 @@ pub(super) async fn why(args: &WhyArgs) -> Result<(), Failure> {
     match args.output {
         Output::Json => output::json(&to_json(&activity.refusals, &args.brokers))?,
         Output::Table if activity.refusals.is_empty() => {
-            output::note("no broker remembers such a refusal since its start");
+            output::note("no broker has recorded a matching denied request since it started");
         }
         Output::Table => output::text(&refusals_text(&activity.refusals, &args.brokers))?,
     }
@@ -256,7 +256,7 @@ fn commands_text(decisions: &[Decision], brokers: &BrokerArgs) -> String {
     let new = commands.filter(|command| seen.insert(command.clone()));
     let mut text: String = new.map(|command| format!("  {command}\n")).collect();
     if !text.is_empty() {
-        text.insert_str(0, "\nTo allow what you trust:\n");
+        text.insert_str(0, "\nTo allow these requests, if you trust their clients:\n");
     }
     let refused = || decisions.iter().filter(|it| !it.rule.allows()).map(|it| &it.question);
     let is_first_step = |it: &Question| {

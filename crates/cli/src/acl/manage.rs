@@ -127,10 +127,12 @@ impl AclArgs {
         for Resource { resource_type, name } in self.selection.resources() {
             let operations = self.operations_on(resource_type);
             if self.prefix && name == WILDCARD {
-                return usage("* is no wildcard in a prefix: leave out --prefix".to_owned());
+                return usage("* is not a wildcard in a prefix: leave out --prefix".to_owned());
             }
             if operations.is_empty() && (self.producer || self.consumer) {
-                return usage(format!("the shortcut has no operation on a {resource_type}"));
+                return usage(format!(
+                    "--producer or --consumer grants no operation on a {resource_type}"
+                ));
             }
             operations.into_iter().try_for_each(|it| check_applies(it, resource_type))?;
         }
@@ -168,7 +170,8 @@ pub(super) fn check_applies(operation: AclOperation, to: ResourceType) -> Result
         return Ok(());
     }
     let names: Vec<&str> = to.operations().iter().map(|operation| operation.name()).collect();
-    let text = format!("{operation} is no operation on a {to}; it has {}", names.join(", "));
+    let text =
+        format!("{operation} is not an operation on a {to}; expected one of {}", names.join(", "));
     Err(Failure::new(Exit::Usage, text))
 }
 

@@ -138,7 +138,7 @@ pub struct ListArgs {
     /// The principals and resources.
     #[command(flatten)]
     pub selection: Selection,
-    /// How to print
+    /// The output format
     #[arg(long, short, value_enum, default_value_t)]
     pub output: Output,
     /// The brokers.
@@ -175,7 +175,7 @@ pub struct WhyArgs {
     /// The client's IP address, for --operation
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1", requires = "operation")]
     pub host: IpAddr,
-    /// How to print
+    /// The output format
     #[arg(long, short, value_enum, default_value_t)]
     pub output: Output,
     /// The brokers.
@@ -189,7 +189,7 @@ pub struct PreviewArgs {
     /// Leave out requests that are older than this, such as 10m
     #[arg(long, value_name = "DURATION", value_parser = tidelog_base::parse_duration)]
     pub since: Option<Duration>,
-    /// How to print
+    /// The output format
     #[arg(long, short, value_enum, default_value_t)]
     pub output: Output,
     /// The brokers.

@@ -48,7 +48,7 @@ pub struct CanStopArgs {
     /// Whether to wait.
     #[command(flatten)]
     pub wait: WaitArgs,
-    /// How to print
+    /// The output format
     #[arg(long, short, value_enum, default_value_t)]
     pub output: Output,
     /// The brokers.
@@ -206,8 +206,8 @@ fn quorum_objection(cluster: &ClusterFacts, node: i32) -> Option<Objection> {
         return None;
     }
     let text = match absent.is_empty() {
-        true => "the metadata would have no majority without its vote".to_owned(),
-        false => format!("the metadata would lose its majority{}", absence(cluster, absent)),
+        true => "the metadata quorum would have no majority without this node".to_owned(),
+        false => format!("the metadata quorum would lose its majority{}", absence(cluster, absent)),
     };
     let is_too_small = voters.len() < 3 && cluster.nodes.len() < 3;
     let remedy = is_too_small.then(|| "grow the cluster to three nodes".to_owned());
@@ -289,7 +289,7 @@ mod tests {
 
     use super::*;
 
-    const NO_MAJORITY: &str = "the metadata would lose its majority";
+    const NO_MAJORITY: &str = "the metadata quorum would lose its majority";
     const NO_WRITES: &str = "1 partition would refuse writes with acks=all";
 
     /// A test case: its name, its change to a healthy cluster, and the objections to stopping 1.

@@ -16,7 +16,7 @@ use crate::{cluster_connection::connect, common_args::BrokerArgs, output, prompt
 /// Arguments of `tidelog cluster finalize-upgrade`.
 #[derive(Debug, Args)]
 pub struct FinalizeArgs {
-    /// Does not ask for confirmation
+    /// Don't ask for confirmation
     #[arg(long, short)]
     pub yes: bool,
     /// The brokers.

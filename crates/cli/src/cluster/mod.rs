@@ -49,7 +49,7 @@ pub enum ClusterCommand {
     Moves(moves::MovesArgs),
     /// Says whether stopping a node would interrupt anything
     CanStop(can_stop::CanStopArgs),
-    /// Shows what the replicas of offline partitions have and what would be lost, then elects
+    /// Shows what the replicas of offline partitions have, then runs an unclean election
     Recover(recover::RecoverArgs),
     /// Enables the new formats after all nodes were upgraded. No node can be downgraded afterwards.
     FinalizeUpgrade(finalize_upgrade::FinalizeArgs),

@@ -63,7 +63,7 @@ pub struct MovesArgs {
     /// Whether `--cancel` asks.
     #[command(flatten)]
     pub change: ChangeArgs,
-    /// How to print
+    /// The output format
     #[arg(long, short, value_enum, default_value_t)]
     pub output: Output,
     /// The brokers.

@@ -18,7 +18,7 @@ pub(super) const HELP: &str = "\
 Run it after you add a node. It evens out racks, bytes, replicas and leaders, and copies as little
 as it can. Nodes that are down or cordoned get no new replicas. Clients keep working.
 
-The moves go on after Ctrl-C or if the terminal closes: see `tidelog cluster moves`.
+The moves continue after Ctrl-C or if the terminal closes: see `tidelog cluster moves`.
 
 Examples:
   tidelog cluster rebalance --dry-run               # only the preview

@@ -49,7 +49,9 @@ pub(crate) async fn run(args: &RecoverArgs) -> Result<(), Failure> {
         offline.iter().partition(|partition| partition.expected_leader().is_some());
     if !electable.is_empty() {
         let partitions = count(electable.len() as u64, "partition");
-        let question = format!("Elect leaders for {partitions}, and give up what they lack?");
+        let question = format!(
+            "Elect leaders for {partitions}, and lose the records that the new leaders lack?"
+        );
         if !args.change.should_apply(&question)? {
             return Ok(());
         }

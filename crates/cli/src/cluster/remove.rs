@@ -41,8 +41,9 @@ The node gets no new replicas, and its replicas move to the other nodes. Then it
 is unregistered, and exits. Clients keep working. For a node that is down, the replicas are copied
 from the other nodes. To exchange a node, start the new one first.
 
-The removal goes on after Ctrl-C or if the terminal closes: see `tidelog cluster moves`. With Apache
-Kafka only the moves go on: run the command again, and once more after you stop the empty broker.
+The removal continues after Ctrl-C or if the terminal closes: see `tidelog cluster moves`. With
+Apache Kafka only the reassignments continue: run the command again, and once more after you stop
+the empty broker.
 
 Examples:
   tidelog cluster remove 1 --dry-run                # only the preview
@@ -306,7 +307,9 @@ async fn cancel(
     let moves = Snapshot::read(cluster).await?.moves_off(node);
     execute::cancel(cluster, &moves).await?;
     throttle::remove_if_idle(cluster, has_decommission).await?;
-    output::text(&format!("node {node} stays; `tidelog cluster rebalance` gives it its share\n"))
+    output::text(&format!(
+        "node {node} stays; `tidelog cluster rebalance` moves replicas back to it\n"
+    ))
 }
 
 #[cfg(test)]

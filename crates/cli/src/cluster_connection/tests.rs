@@ -60,8 +60,8 @@ async fn a_refused_connection_suggests_restarting_the_node_first() {
         BrokerArgs { bootstrap_servers, command_config: None, timeout: Duration::from_secs(30) };
     let text = connect(&args).await.expect_err("nobody").to_string();
     let expected = format!(
-        "tidelog: 127.0.0.1:{port}: nothing listens there\n  tip: if a node ran there, start it \
-         again with its own settings; for a first try, `tidelog` starts a new one. "
+        "tidelog: 127.0.0.1:{port}: nothing listens there\n  tip: if a node ran at this address, \
+         restart it with its settings. To start a new node, run `tidelog`. "
     );
     assert!(text.starts_with(&expected), "{text}");
 }

@@ -28,7 +28,7 @@ pub(super) async fn run(args: &GetArgs) -> Result<(), Failure> {
     cluster.refresh(Some(&[])).await?;
     let running: Vec<i32> = cluster.metadata.brokers.iter().map(|it| it.node_id.0).collect();
     if let Some(id) = args.node.filter(|id| !running.contains(id)) {
-        let tip = format!("these nodes run: {}", abbreviated_list(&running));
+        let tip = format!("the running nodes are {}", abbreviated_list(&running));
         return Err(Failure::new(Exit::NotFound, format!("no node {id} is running")).tip(tip));
     }
     let nodes = NodeSettings::fetch(&mut cluster, args.node).await?;
@@ -75,7 +75,7 @@ impl Row<'_> {
             self.key.to_owned(),
             current.show(*is_secret),
             current.origin.name().to_owned(),
-            if *is_static { "at a start" } else { "any time" }.to_owned(),
+            if *is_static { "on restart" } else { "any time" }.to_owned(),
             abbreviated_list(&self.nodes),
         ]
     }

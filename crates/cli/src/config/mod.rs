@@ -69,7 +69,7 @@ pub struct GetArgs {
     /// Only this node
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(i32).range(0..))]
     pub node: Option<i32>,
-    /// How to print
+    /// The output format
     #[arg(long, short, value_enum, default_value_t)]
     pub output: Output,
     /// The brokers.
@@ -176,8 +176,9 @@ impl NodeSettings {
         let keys = self.by_id.values().take(1).flat_map(|settings| settings.keys());
         let failure = name_suggestions::unknown("broker setting", key, keys.map(String::as_str));
         match TopicSettings::property(key) {
-            Some(_) => failure
-                .append_tip(&format!("Topics have it: `tidelog topic alter TOPIC -c {key}=VALUE`")),
+            Some(_) => failure.append_tip(&format!(
+                "It is a topic setting: `tidelog topic alter TOPIC -c {key}=VALUE`"
+            )),
             None => failure,
         }
     }

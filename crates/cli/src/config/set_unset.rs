@@ -54,8 +54,8 @@ pub(super) async fn run(args: &TargetArgs, mut changes: Vec<Change>) -> Result<(
     print_preview(&preview(&affected, &resource, &changes))?;
     if resets_minimum {
         output::note(&format!(
-            "a cluster always has one {MIN_INSYNC}: it gets the controller's static value, or else \
-             the default. `tidelog config get {MIN_INSYNC}` shows the result"
+            "all nodes share one {MIN_INSYNC}, which becomes the active controller's static \
+             value, or else the default. `tidelog config get {MIN_INSYNC}` shows the result"
         ));
     }
     let what = format!("{} of {resource}", count(changes.len() as u64, "setting"));

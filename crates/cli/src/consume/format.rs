@@ -12,7 +12,7 @@ use crate::common_args::unescape;
 
 /// The list of `--format` placeholders, for `--help` and for parse errors.
 pub(crate) const PLACEHOLDERS: &str = "%s value, %k key, %h headers, %t topic, %p partition, %o \
-                                 offset, %T time in ms since 1970, %d time in words, %S and %K \
+                                 offset, %T time in ms since 1970, %d date and time, %S and %K \
                                  bytes of value and key, %% a percent sign; \\n, \\t, \\0 and \\\\";
 
 /// The output format of a record.

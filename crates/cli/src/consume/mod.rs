@@ -50,13 +50,13 @@ pub struct ConsumeArgs {
     #[arg(value_name = "TOPIC")]
     pub topic: String,
     /// Where to begin: start, end, an offset, -N for N records before the end, or a time
-    #[arg(long, value_name = "PLACE", default_value = "start",
+    #[arg(long, value_name = "POSITION", default_value = "start",
         value_parser = offset_argument::parse,
           allow_hyphen_values = true)]
     pub from: Position,
-    /// Stop before this place, given as for --from; end is where a partition ends right now
-    #[arg(long, value_name = "PLACE", default_value = "end", value_parser = offset_argument::parse,
-          allow_hyphen_values = true, conflicts_with = "follow")]
+    /// Stop before this position, written as for --from; end is the current end offset
+    #[arg(long, value_name = "POSITION", default_value = "end", conflicts_with = "follow")]
+    #[arg(value_parser = offset_argument::parse, allow_hyphen_values = true)]
     pub until: Position,
     /// Wait for new records until Ctrl-C
     #[arg(long, short)]
@@ -67,14 +67,14 @@ pub struct ConsumeArgs {
     /// Only this partition; can be repeated
     #[arg(long, short, value_name = "NUMBER")]
     pub partition: Vec<i32>,
-    /// How to print
+    /// The output format
     #[arg(long, short, value_enum, default_value_t)]
     pub output: ConsumeOutput,
     /// Print the key and this text before each value
     #[arg(long, short = 'K', value_name = "TEXT",
         value_parser = parse_separator)]
     pub key_separator: Option<String>,
-    /// How to print each record, in places of its own
+    /// The template for each record
     #[arg(long, short = 'F', value_name = "TEXT", conflicts_with_all = ["key_separator", "output"],
           help = format!("Print each record in this format: {PLACEHOLDERS}"))]
     pub format: Option<String>,
@@ -132,7 +132,7 @@ pub fn write_batch_json(
     let mut log = PartitionBuffer::new(partition, start, None, i64::MAX);
     log.apply_fetch(batch.into(), &[], i64::MAX).map_err(invalid)?;
     while log.peek().map_err(invalid)?.is_some() {
-        let record = log.pop().expect("it was peeked at");
+        let record = log.pop().expect("a peeked record must still be buffered");
         Format::Json.write(out, RecordSource { topic, partition }, &record, "")?;
     }
     Ok(())
@@ -310,7 +310,7 @@ fn unreadable(
         return failure.tip(format!(
             "the broker refuses all of {topic}-{partition}, so no other offset helps. On its \
              machine, `tidelog wal inspect` says what is damaged. If no replica or backup has the \
-             records, `tidelog wal accept-loss` on the stopped node gives them up. See LogDamaged \
+             records, `tidelog wal accept-loss` on the stopped node discards them. See LogDamaged \
              in docs/operations/runbooks.md"
         ));
     }
@@ -327,7 +327,7 @@ fn unreadable(
         }
     };
     failure.tip(format!(
-        "`{resume_command}` goes on after the damage, which the broker's log names; `tidelog \
+        "`{resume_command}` skips the corrupt offsets, which the broker's log lists; `tidelog \
          status` says what else is wrong"
     ))
 }

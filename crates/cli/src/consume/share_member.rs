@@ -218,7 +218,7 @@ impl ShareMember<'_> {
             .apply_fetch(data.records.clone().unwrap_or_default(), &[], i64::MAX)
             .map_err(invalid)?;
         while buffer.peek().map_err(invalid)?.is_some() {
-            let record = buffer.pop().expect("it was peeked at");
+            let record = buffer.pop().expect("a peeked record must still be buffered");
             if acquired
                 .iter()
                 .any(|it| (it.first_offset..=it.last_offset).contains(&record.info.offset.0))

@@ -38,7 +38,7 @@ pub struct ConfigArgs {
     /// Remove the group's own value of a setting; can be repeated
     #[arg(long, value_name = "KEY")]
     pub unset: Vec<String>,
-    /// How to print
+    /// The output format
     #[arg(long, short, value_enum, default_value_t)]
     pub output: Output,
     /// The brokers.

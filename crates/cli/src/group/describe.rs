@@ -76,7 +76,7 @@ fn to_text(progress: &GroupProgress) -> String {
     let idle = group.members.iter().filter(|member| member.partitions.is_empty());
     let idle: Vec<String> = idle.map(Member::show).collect();
     if !idle.is_empty() {
-        text += &format!("without a partition: {}\n", idle.join(", "));
+        text += &format!("members without a partition: {}\n", idle.join(", "));
     }
     if rows.is_empty() {
         return text;

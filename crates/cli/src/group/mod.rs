@@ -25,7 +25,7 @@ use crate::{
 };
 
 const DESCRIBE_HELP: &str = "\
-LAG is the number of records behind the committed offset. SECONDS is the age of the first of them,
+LAG is the number of records after the committed offset. SECONDS is the age of the first of them,
 by its timestamp and this machine's clock. For a share group, the offset is that of the first
 unfinished record, and LAG counts only the unfinished ones.";
 
@@ -51,7 +51,7 @@ pub enum GroupCommand {
     /// Shows or changes the settings of a consumer group or share group
     #[command(after_help = config::EXAMPLES)]
     Config(config::ConfigArgs),
-    /// Moves a group to another place in a topic, such as a time
+    /// Resets a group's committed offsets in a topic, to an offset or a time
     #[command(after_help = RESET_EXAMPLES)]
     Reset(ResetArgs),
     /// Deletes groups and their offsets
@@ -61,7 +61,7 @@ pub enum GroupCommand {
 /// Arguments of `tidelog group list`.
 #[derive(Debug, Args)]
 pub struct ListArgs {
-    /// How to print
+    /// The output format
     #[arg(long, short, value_enum, default_value_t)]
     pub output: Output,
     /// The brokers.
@@ -78,7 +78,7 @@ pub struct DescribeArgs {
     /// Repeat every 2 seconds, until Ctrl-C
     #[arg(long, short)]
     pub watch: bool,
-    /// How to print
+    /// The output format
     #[arg(long, short, value_enum, default_value_t)]
     pub output: Output,
     /// The brokers.
@@ -101,7 +101,7 @@ pub struct ResetArgs {
     /// start, end, an offset, -N for N records before the end, or a time: -1h, yesterday,
     /// "yesterday 12:00", 2026-12-22T12:00, 2026-12-22T12:00+01:00. Times without a zone are
     /// local
-    #[arg(long, value_name = "PLACE", value_parser = offset_argument::parse,
+    #[arg(long, value_name = "POSITION", value_parser = offset_argument::parse,
         allow_hyphen_values = true)]
     pub to: Position,
     /// Don't ask for confirmation
@@ -113,7 +113,7 @@ pub struct ResetArgs {
     /// Create the group if it doesn't exist
     #[arg(long)]
     pub create: bool,
-    /// How to print
+    /// The output format
     #[arg(long, short, value_enum, default_value_t)]
     pub output: Output,
     /// The brokers.

@@ -20,9 +20,7 @@ pub(super) async fn run(args: &ResetArgs) -> Result<(), Failure> {
     let mut cluster = connect(&args.brokers).await?;
     let found = EmptyGroup::find(&mut cluster, &args.group, args.create).await;
     let group = found.map_err(|failure| match failure {
-        Failure::Message { exit: Exit::NotFound, .. } => {
-            failure.append_tip("--create makes a new one")
-        }
+        Failure::Message { exit: Exit::NotFound, .. } => failure.append_tip("--create creates it"),
         _ => failure,
     })?;
     let moves = group.plan(&mut cluster, &args.topic, &args.partition, args.to).await?;
@@ -35,13 +33,13 @@ pub(super) async fn run(args: &ResetArgs) -> Result<(), Failure> {
         return Ok(());
     }
     if !args.yes {
-        confirm(&format!("Move group {}?", args.group), "nothing is changed")?;
+        confirm(&format!("Reset the offsets of group {}?", args.group), "nothing is changed")?;
         cluster = connect(&args.brokers).await?;
     }
     let offsets = moves.into_iter().map(|moved| (moved.partition, moved.to)).collect();
     group.commit(&mut cluster, &offsets).await?;
     if args.output == Output::Table {
-        output::text(&format!("moved group {}\n", printable(&args.group)))?;
+        output::text(&format!("reset the offsets of group {}\n", printable(&args.group)))?;
     }
     Ok(())
 }
@@ -53,7 +51,9 @@ fn to_json(args: &ResetArgs, moves: &[OffsetChange]) -> Value {
 
 fn to_text(args: &ResetArgs, moves: &[OffsetChange]) -> String {
     let time = match args.to {
-        Position::Time(time) => format!("To the first record from {} on:\n", show_time(&time)),
+        Position::Time(time) => {
+            format!("Resetting to the first record at or after {}:\n", show_time(&time))
+        }
         _ => String::new(),
     };
     let columns = [

@@ -132,7 +132,7 @@ impl<R: Read> Lines<R> {
             line.pop_if(|last| *last == b'\r');
         }
         if line.len() > LINE_BYTES_MAX {
-            let what = format!("it has more than {} MiB", LINE_BYTES_MAX >> 20);
+            let what = format!("the record is larger than {} MiB", LINE_BYTES_MAX >> 20);
             return Err(self.invalid_line(&what));
         }
         let record = self.options.record(line).map_err(|what| self.invalid_line(&what))?;
@@ -157,7 +157,8 @@ impl ParseOptions {
             return Ok(NewRecord { value: or_null(line), ..NewRecord::default() });
         };
         let position = line.windows(separator.len()).position(|part| part == separator.as_bytes());
-        let position = position.ok_or_else(|| format!("there is no {separator:?} behind a key"))?;
+        let position =
+            position.ok_or_else(|| format!("the key separator {separator:?} is missing"))?;
         let value = line[position + separator.len()..].to_vec();
         let key = line[..position].to_vec();
         Ok(NewRecord { key: or_null(key), value: or_null(value), ..NewRecord::default() })
@@ -168,7 +169,7 @@ impl ParseOptions {
 /// describe the source.
 fn read_json(line: &[u8]) -> Result<NewRecord, String> {
     let fields: Map<String, Value> =
-        serde_json::from_slice(line).map_err(|error| format!("no JSON object: {error}"))?;
+        serde_json::from_slice(line).map_err(|error| format!("expected a JSON object: {error}"))?;
     let mut record = NewRecord::default();
     for (name, value) in fields {
         match name.as_str() {
@@ -185,7 +186,7 @@ fn read_json(line: &[u8]) -> Result<NewRecord, String> {
             }
             _ => {
                 let known = "key, value, headers, timestamp, key_base64, value_base64";
-                return Err(format!("unknown field {name:?}; there are {known}"));
+                return Err(format!("unknown field {name:?}; expected one of {known}"));
             }
         }
     }
@@ -210,7 +211,7 @@ fn read_bytes(name: &str, value: &Value) -> Result<Option<Vec<u8>>, String> {
         Value::Null => Ok(None),
         Value::String(text) if name.ends_with("_base64") => {
             let bytes = BASE64_STANDARD.decode(text);
-            bytes.map(Some).map_err(|error| format!("{name}: no base64: {error}"))
+            bytes.map(Some).map_err(|error| format!("{name}: invalid base64: {error}"))
         }
         Value::String(text) => Ok(Some(text.clone().into_bytes())),
         _ => Err(format!("{name}: expected text or null")),
@@ -269,7 +270,7 @@ mod tests {
         let keyed = options(Input::Lines, Some("::"), Some("-"));
         let (records, failure) = all(b"k::v::w\nk::-\n::v\nno key\nk::v", keyed);
         assert_eq!(records, ["1 k=v::w", "2 k=null", "3 =v"]);
-        let expected = "tidelog: a file, line 4: there is no \"::\" behind a key\n";
+        let expected = "tidelog: a file, line 4: the key separator \"::\" is missing\n";
         assert_eq!(failure.as_deref(), Some(expected));
     }
 
@@ -289,11 +290,11 @@ mod tests {
         let expected = NewRecord { value, headers, timestamp_ms: Some(5), ..NewRecord::default() };
         assert_eq!(read_json(line), Ok(expected));
         for (line, why) in [
-            ("{", "no JSON object"),
-            ("[]", "no JSON object"),
+            ("{", "expected a JSON object"),
+            ("[]", "expected a JSON object"),
             (r#"{"vlaue":"a"}"#, "unknown field \"vlaue\""),
             (r#"{"value":1}"#, "value: expected text or null"),
-            (r#"{"key_base64":"?"}"#, "key_base64: no base64"),
+            (r#"{"key_base64":"?"}"#, "key_base64: invalid base64"),
             (r#"{"headers":{}}"#, "headers: expected a list"),
             (r#"{"headers":[{"value":"a"}]}"#, "with a name and a value"),
             (r#"{"timestamp":"noon"}"#, "milliseconds since 1970"),

@@ -77,7 +77,7 @@ pub struct ProduceArgs {
     /// Create the topic if it is missing, with the broker's defaults
     #[arg(long)]
     pub create: bool,
-    /// How to print the result
+    /// The output format
     #[arg(long, short, value_enum, default_value_t)]
     pub output: Output,
     /// The brokers.
@@ -123,7 +123,7 @@ impl From<Codec> for Compression {
 
 pub(crate) async fn run(args: &ProduceArgs) -> Result<(), Failure> {
     if args.key_separator.is_some() && args.input != Input::Lines {
-        return Err(Failure::new(Exit::Usage, "--key-separator is for --input lines"));
+        return Err(Failure::new(Exit::Usage, "--key-separator requires --input lines"));
     }
     let (writer, partitioner) = open(args).await?;
     let rules = ParseOptions {
@@ -166,7 +166,7 @@ async fn open(args: &ProduceArgs) -> Result<(Writer, Partitioner), Failure> {
             create_one(&mut cluster, &new, true).await?;
         }
         Err(failure @ Failure::Message { exit: Exit::NotFound, .. }) => {
-            return Err(failure.append_tip("--create makes a new one"));
+            return Err(failure.append_tip("--create creates it"));
         }
         result => result?,
     }

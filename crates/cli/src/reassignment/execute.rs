@@ -33,8 +33,8 @@ use crate::{
 /// How long elections are repeated until the metadata shows the preferred leaders.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// What the user reads when a command ends before its moves.
-pub(crate) const MOVES_GO_ON: &str = "the moves go on in the cluster: `tidelog cluster moves` \
-                                      shows them, and `--watch` waits for them";
+pub(crate) const MOVES_GO_ON: &str = "the reassignments continue in the cluster: `tidelog \
+                                      cluster moves` shows them, and `--watch` waits for them";
 
 /// Prints a note when it is dropped, as on Ctrl-C or after an error, unless it was dismissed.
 pub(crate) struct ExitNote(Option<String>);
@@ -68,7 +68,7 @@ pub(crate) async fn propose(
         return output::text(&format!("{unchanged}\n"));
     }
     show(cluster, proposal, args).await?;
-    if !change.should_apply("Start?")? {
+    if !change.should_apply("Start the reassignment?")? {
         return Ok(());
     }
     if !change.yes {

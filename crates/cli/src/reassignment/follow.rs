@@ -30,8 +30,8 @@ const POLL_DELAY: Range<Duration> = Duration::from_millis(250)..Duration::from_s
 const METADATA_LAG_MAX: Duration = Duration::from_secs(10);
 /// The time between two lines of progress without a terminal.
 const LINE_INTERVAL: Duration = Duration::from_secs(30);
-const STANDS_STILL: &str = "the copies don't catch up: is the throttle below the write rate? \
-                            `tidelog status` checks the nodes";
+const STANDS_STILL: &str = "the new replicas are not catching up: is the throttle below the \
+                            write rate? `tidelog status` checks the nodes";
 
 /// What a command waits for.
 #[derive(Debug)]
@@ -154,8 +154,9 @@ impl Display {
         if !io::stderr().is_terminal() {
             return Display::Lines(None);
         }
-        note("the moves go on if you press Ctrl-C or close the terminal");
-        let style = ProgressStyle::with_template("{bar:20} {msg}").expect("a valid template");
+        note("the reassignments continue if you press Ctrl-C or close the terminal");
+        let style = ProgressStyle::with_template("{bar:20} {msg}")
+            .expect("the progress bar's template must be valid");
         Display::Bar(ProgressBar::new(1).with_style(style))
     }
 

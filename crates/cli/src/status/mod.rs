@@ -40,7 +40,7 @@ pub struct StatusArgs {
     /// Also read a node's admin port, which responds even while the node serves no client
     #[arg(long, value_name = "[https://]HOST:PORT")]
     pub admin: Option<String>,
-    /// How to print
+    /// The output format
     #[arg(long, short, value_enum, default_value_t)]
     pub output: Output,
     /// The brokers.
@@ -72,8 +72,8 @@ async fn explain_unavailable(failure: Failure, args: &StatusArgs) -> Failure {
     let Ok(pages) = query(address, security).await else { return failure };
     match (failure, pages.connection_limit_problem()) {
         (Failure::Message { exit, message, .. }, Some(full)) => {
-            let tip = "end some clients, or raise what limits them: max.connections, or the open \
-                       files that the system allows";
+            let tip =
+                "disconnect some clients, or raise max.connections or the limit on open files";
             Failure::new(exit, format!("{message}: {full}")).tip(tip)
         }
         (Failure::Message { exit, message, .. }, None) if !pages.problems.is_empty() => {

@@ -23,7 +23,7 @@ pub(super) async fn create(args: &CreateArgs) -> Result<(), Failure> {
         };
         let created = create_one(&mut cluster, &new, args.if_not_exists).await?;
         let partitions = count(cluster.partitions(name).len() as u64, "partition");
-        let what = if created { "created topic" } else { "there already: topic" };
+        let what = if created { "created topic" } else { "found existing topic" };
         let replicas = match cluster.topic(name).and_then(|topic| topic.partitions.first()) {
             Some(first) if args.replication_factor.is_some() => {
                 format!(" and {}", count(first.replica_nodes.len() as u64, "replica"))

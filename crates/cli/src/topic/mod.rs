@@ -70,7 +70,7 @@ pub struct ListArgs {
     /// Also list internal topics, such as __consumer_offsets
     #[arg(long)]
     pub internal: bool,
-    /// How to print
+    /// The output format
     #[arg(long, short, value_enum, default_value_t)]
     pub output: Output,
     /// The brokers.
@@ -108,7 +108,7 @@ pub struct DescribeArgs {
     /// Names of the topics
     #[arg(value_name = "TOPIC", required = true)]
     pub topics: Vec<String>,
-    /// How to print
+    /// The output format
     #[arg(long, short, value_enum, default_value_t)]
     pub output: Output,
     /// The brokers.
@@ -163,7 +163,7 @@ pub struct TrimArgs {
     pub topic: String,
     /// The first record to keep: an offset, -N to keep the last N, end to keep none, or a time:
     /// -7d, yesterday, 2026-12-22T12:00. Times without a zone are local
-    #[arg(long, value_name = "PLACE", value_parser = trim::parse_before,
+    #[arg(long, value_name = "POSITION", value_parser = trim::parse_before,
         allow_hyphen_values = true)]
     pub before: Position,
     /// Only this partition; can be repeated
@@ -172,7 +172,7 @@ pub struct TrimArgs {
     /// Whether to ask.
     #[command(flatten)]
     pub change: ChangeArgs,
-    /// How to print
+    /// The output format
     #[arg(long, short, value_enum, default_value_t)]
     pub output: Output,
     /// The brokers.

@@ -54,7 +54,7 @@ pub(super) async fn run(args: &TrimArgs) -> Result<(), Failure> {
         return Ok(());
     }
     let what = format!("{} of topic {}", count(total, "record"), args.topic);
-    if !args.change.should_apply(&format!("Delete {what} for good?"))? {
+    if !args.change.should_apply(&format!("Permanently delete {what}?"))? {
         return Ok(());
     }
     let needed = trims.iter().filter(|trim| trim.deleted() > 0);

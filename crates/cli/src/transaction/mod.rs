@@ -35,7 +35,7 @@ pub enum TransactionCommand {
     List(ListArgs),
     /// Shows the state, producer, timeout and partitions of a transactional id
     Describe(DescribeArgs),
-    /// Aborts an open transaction, so that read_committed consumers can go on
+    /// Aborts an open transaction, so that read_committed consumers can continue
     #[command(after_help = ABORT_EXAMPLES)]
     Abort(AbortArgs),
 }
@@ -46,7 +46,7 @@ pub struct ListArgs {
     /// Also list the transactional ids that have no open transaction
     #[arg(long, short)]
     pub all: bool,
-    /// How to print
+    /// The output format
     #[arg(long, short, value_enum, default_value_t)]
     pub output: Output,
     /// The brokers.
@@ -60,7 +60,7 @@ pub struct DescribeArgs {
     /// The transactional ids
     #[arg(value_name = "ID", required = true, value_parser = parse_id)]
     pub ids: Vec<String>,
-    /// How to print
+    /// The output format
     #[arg(long, short, value_enum, default_value_t)]
     pub output: Output,
     /// The brokers.

@@ -37,7 +37,10 @@ pub(crate) async fn serve(
 ) -> PageResult {
     if let Some(form) = &visit.form {
         if let Some((name, _)) = form.lasting().find(|(name, _)| !fields.contains(name)) {
-            let why = format!("{name} is no field; expected {}, URL-encoded", fields.join(", "));
+            let why = format!(
+                "{name} is not a field of this form; expected {}, URL-encoded",
+                fields.join(", ")
+            );
             return Err(PageError::invalid("form", why));
         }
         match submit(form).await {

@@ -50,7 +50,10 @@ pub(crate) async fn page(visit: &Visit, group: &str) -> PageResult {
                 .iter()
                 .any(|(index, offset)| ends.get(index).is_none_or(|(_, end)| offset > end))
             {
-                return Err(PageError::invalid("offsets", "the topic lacks some; preview again"));
+                return Err(PageError::invalid(
+                    "offsets",
+                    "some of these partitions don't exist; preview again",
+                ));
             }
             session.reset(group, &topic, offsets).await?;
             return Ok(Submitted::Done(urls::group(group) + "?done=reset"));

@@ -291,7 +291,10 @@ impl Scan {
             ));
         }
         if cursor.take_if(|cursor| cursor.len() > CURSOR_BYTES_MAX).is_some() {
-            notes.push("to continue in a topic this wide, choose a partition or a time".to_owned());
+            notes.push(
+                "this topic has too many partitions for paging: choose a partition or a time"
+                    .to_owned(),
+            );
         }
         let records = self.selection.records().into_iter();
         let records = records.map(|(partition, offset, record)| record.to_json(partition, offset));

@@ -150,7 +150,11 @@ fn abbreviated(mut findings: Vec<Finding>, more: &str) -> Vec<Finding> {
     let rest = findings.split_off(findings.len().min(CLIENT_FINDINGS_MAX));
     findings.extend(rest.first().map(|first| Finding {
         severity: first.severity,
-        ..Finding::problem(first.kind, count(rest.len() as u64, more), "as for those above")
+        ..Finding::problem(
+            first.kind,
+            count(rest.len() as u64, more),
+            "apply the same fix as above",
+        )
     }));
     findings
 }

@@ -57,7 +57,9 @@ fn contact(facts: &StatusFacts, id: i32, node: &NodeFacts) -> Option<Finding> {
         NodeState::Unreachable => Some(unreachable(cluster, id, node, &why)),
         NodeState::Down => {
             let start = match node.contact {
-                Contact::ForeignCluster(_) => "stop that one, and start this one",
+                Contact::ForeignCluster(_) => {
+                    "stop the other cluster's broker, and start this node"
+                }
                 Contact::Silent => {
                     "it hangs, is paused or is still starting: see its log, or restart it"
                 }
@@ -73,9 +75,9 @@ fn contact(facts: &StatusFacts, id: i32, node: &NodeFacts) -> Option<Finding> {
                 }
                 QuorumFacts::Led { voters, .. } if voters.len() == 1 => format!(
                     "{start}, unless `tidelog raft lead-alone` has excluded it. In that case, or \
-                     if it is gone for good, {remove}"
+                     if it is permanently lost, {remove}"
                 ),
-                _ => format!("{start}. If it is gone for good, {remove}"),
+                _ => format!("{start}. If it is permanently lost, {remove}"),
             };
             Some(Finding::problem("node_down", format!("broker {id}{at} is down: {why}"), remedy))
         }
@@ -132,7 +134,8 @@ fn no_controller(cluster: &ClusterFacts) -> Option<Finding> {
     }
     let needed = voters.len() / 2 + 1 - (voters.len() - down.len());
     let (absent, all) = (down.len(), voters.len());
-    let text = format!("the metadata has lost its majority, {absent} of {all} voters are down");
+    let text =
+        format!("the metadata quorum has lost its majority, {absent} of {all} voters are down");
     let remedy = format!(
         "start {needed} of {}, without emptying a data directory. If their disks are lost, stop \
          the last node and run `tidelog raft lead-alone` there",
@@ -157,7 +160,9 @@ fn reported(
     Some(match kind {
         Kind::DiskFull => make_room(facts, id, "disk_full", text.clone()),
         Kind::DiskHangs => problem("disk_hangs", "check its disk (dmesg, iostat), or stop it"),
-        Kind::ForeignSeed => problem("foreign_seed", "correct cluster.seeds, or do as it says"),
+        Kind::ForeignSeed => {
+            problem("foreign_seed", "correct cluster.seeds, or follow the node's advice above")
+        }
         // Without a controller, every node's session expires.
         Kind::SessionExpired if matches!(facts.cluster.quorum, QuorumFacts::Leaderless { .. }) => {
             problem("node_cut_off", "it recovers by itself once there is a controller")
@@ -168,13 +173,16 @@ fn reported(
         Kind::DamagedPartitions => problem(
             "partition_damaged",
             "check its disk. If other replicas are in sync, restart the node: it copies theirs. \
-             Otherwise stop it, and restore the segments from a backup or give the records up",
+             Otherwise stop it, and restore the segments from a backup or accept the loss of the \
+             records",
         )
         .with_command(format!("tidelog wal accept-loss --data-dir {data_dir}")),
-        Kind::UnreadableRecords => {
-            problem("records_unreadable", "its log says where. Stop the node and check everything")
-                .with_command(format!("tidelog wal verify --data-dir {data_dir}"))
-        }
+        Kind::UnreadableRecords => problem(
+            "records_unreadable",
+            "the node's log names the records. Stop the node and \
+                                           verify its data",
+        )
+        .with_command(format!("tidelog wal verify --data-dir {data_dir}")),
         Kind::GroupMemory => problem(
             "coordinator_memory_full",
             "delete unused groups, or raise group.memory.max.bytes and restart the node",
@@ -185,7 +193,7 @@ fn reported(
              and restart the node",
         ),
         Kind::ConnectionLimit => {
-            problem("connection_limit", "end some clients, or raise max.connections")
+            problem("connection_limit", "disconnect some clients, or raise max.connections")
         }
         Kind::CertificateReload => problem(
             "certificate_reload_failing",
@@ -265,11 +273,11 @@ fn voters_in_one_rack(cluster: &ClusterFacts) -> Option<Finding> {
     }
     let (rack, in_rack) = racks.into_iter().find(|(_, n)| *n > 1 && *n > voters.len() / 2)?;
     let text = format!(
-        "{in_rack} of {} are in rack {rack}: if it fails, the metadata loses its majority",
+        "{in_rack} of {} are in rack {rack}: if it fails, the metadata quorum loses its majority",
         count(voters.len() as u64, "voter")
     );
-    let remedy = "run nodes in three racks, each with its broker.rack. The controller then spreads \
-                  the votes by itself";
+    let remedy = "run nodes in three racks, each with its broker.rack. The controller then \
+                  spreads the voters over the racks";
     Some(Finding::problem("voters_in_one_rack", text, remedy).warning_if(true))
 }
 
@@ -277,7 +285,7 @@ fn acls_not_enforced(cluster: &ClusterFacts) -> Option<Finding> {
     let observes = |node: &NodeFacts| node.problems().any(|it| it.kind == Kind::AclsNotEnforced);
     let ids = Vec::from_iter(cluster.nodes.iter().filter(|it| observes(it.1)).map(|it| *it.0));
     ids.first()?;
-    let text = format!("ACLs refuse nothing on {}: authorizer.mode is observe", broker_list(ids));
+    let text = format!("ACLs are not enforced on {}: authorizer.mode is observe", broker_list(ids));
     let remedy = "see what would be refused with `tidelog acl preview`, then enforce the ACLs";
     let command = "tidelog config set authorizer.mode=enforce".to_owned();
     Some(Finding::problem("acls_not_enforced", text, remedy).with_command(command).warning_if(true))

@@ -25,7 +25,8 @@ pub(super) fn findings(facts: &StatusFacts) -> Vec<Finding> {
     let mut findings = Vec::from_iter(offline_with_absent_replica(cluster, &waiting));
     findings.extend(summary(&lost, "without a leader").map(|text| {
         let remedy = "all replicas run, but none is known to have every acknowledged record. \
-                      Unless a restore is still running, review the loss and elect the best log";
+                      Unless a restore is still running, review the loss and run an unclean \
+                      election";
         let command = "tidelog cluster recover".to_owned();
         Finding::problem("partitions_offline", text, remedy).with_command(command)
     }));
@@ -158,7 +159,7 @@ fn lost_records(facts: &StatusFacts) -> Vec<Finding> {
                     "a restore or an election in the last hour may have lost acknowledged \
                      records; the log of broker {id} names the partitions"
                 ),
-                "restart the clients of those partitions. This report ends by itself",
+                "restart the clients of those partitions. This finding clears after an hour",
             ));
         }
         if storage.loss.truncated_files > 0 {
