@@ -101,7 +101,7 @@ fn an_invalid_setting_is_rejected_with_kafkas_error() {
         (BROKER, "2", ("message.max.bytes", SET, Some("1")), 102, "is not registered"),
         (BROKER, "01", ("message.max.bytes", SET, Some("1")), 42, "must be an integer"),
         (BROKER, "one", ("message.max.bytes", SET, Some("1")), 42, "must be an integer"),
-        (8, "1", ("root", SET, Some("DEBUG")), 42, "set logging.level of the broker"),
+        (8, "1", ("root", SET, Some("DEBUG")), 42, "set the broker's logging.level"),
         (16, "m", ("metrics", SET, Some("*")), 42, "client metrics"),
         (32, "g", ("key", SET, Some("1")), 40, "unknown setting"),
         (1, "x", ("key", SET, Some("1")), 42, "Unknown resource type 1"),
