@@ -227,7 +227,7 @@ impl RaftStorage {
                 Vec::new()
             }
             ColdResult::SnapshotWritten { .. } => {
-                unreachable!("the result of a snapshot read was passed to the Raft entry cache")
+                unreachable!("the result of a snapshot write was passed to the Raft entry cache")
             }
         }
     }

@@ -103,7 +103,10 @@ pub(crate) fn read(
     };
     let snapshot = bytes.and_then(|bytes| decode(bytes, name));
     if snapshot.is_none() {
-        tracing::warn!(path = %path.display(), "producer snapshot missing or damaged: rebuilding the producer state from the log");
+        tracing::warn!(
+            path = %path.display(),
+            "producer snapshot missing or damaged: rebuilding the producer state from the log"
+        );
     }
     Ok(snapshot)
 }

@@ -213,7 +213,7 @@ impl Spill {
                 return Ok(Step::Worked);
             }
         } else {
-            tracing::warn!(%error, "cannot flush records from the WAL to segments now; trying again");
+            tracing::warn!(%error, "cannot flush the WAL to segments now; trying again");
         }
         if self.shared.is_writer_done.load(Ordering::Acquire) {
             *lock(&self.shared.close_error) = Some(error);

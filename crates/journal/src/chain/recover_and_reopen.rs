@@ -188,7 +188,7 @@ impl RecoveredChain {
             };
             match all.iter().try_for_each(write) {
                 Ok(()) => tracing::info!(
-                    path = %path.display(), headers = all.len(), "rewrote damaged headers in a log file"
+                    path = %path.display(), headers = all.len(), "rewrote damaged log headers"
                 ),
                 Err(error) => tracing::warn!(
                     path = %path.display(), %error, "cannot rewrite damaged headers in a log file"

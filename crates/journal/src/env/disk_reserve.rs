@@ -69,7 +69,7 @@ impl ReserveFileSystem {
     /// Any operating system error. Some file systems cannot preallocate space.
     pub fn refill(&self) -> io::Result<()> {
         let Reserve { dir, resizing, .. } = &*self.reserve;
-        let _resizing = lock(&resizing);
+        let _resizing = lock(resizing);
         let path = dir.join(FILE);
         let wanted = BYTES_MAX.min(self.inner.total_bytes(dir)? / DISK_SHARE);
         let missing = wanted.saturating_sub(fs::metadata(&path).map_or(0, |file| file.len()));

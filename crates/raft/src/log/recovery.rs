@@ -67,7 +67,7 @@ pub(crate) fn recover(
     let mut replay = Replay::new(cache, PositionIndex::new(settings.segment_bytes));
     let torn = |path: &Path, position, sequence| {
         let path = path.display();
-        warn!(%path, position, sequence, "truncated a partially written record at the end of the Raft log");
+        warn!(%path, position, sequence, "truncated a torn record at the end of the Raft log");
     };
     let (next_sequence, headers) = read_files(&chain.files, config.group, &mut replay, torn)?;
     free_files(&mut chain, &mut replay);

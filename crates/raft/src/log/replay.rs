@@ -115,7 +115,7 @@ impl Replay {
         let truncated = self.terms.truncated().0;
         match &self.snapshot {
             Some(snapshot) if snapshot.index < truncated => Err(format!(
-                "the log starts after index {truncated}, but its snapshot ends at index {}",
+                "the log begins after {truncated}, but its snapshot ends at index {}",
                 snapshot.index
             )),
             Some(_) => Ok(()),
@@ -256,9 +256,12 @@ mod tests {
             (vec![entries(1..=5, 1), marker(9, 2)], Ok((9, 9))),
             (vec![entries(1..=5, 1), marker(4, 2)], Ok((4, 4))),
             (vec![entries(1..=5, 2), entries(6..=6, 1)], Err("a lower term than the one before")),
-            (vec![entries(2..=5, 1)], Err("entry 2 does not follow 0..=0")),
-            (vec![entries(1..=5, 1), truncate(3, 1)], Err("its snapshot at 0")),
-            (vec![entries(1..=5, 1), truncate(7, 1)], Err("which it has not")),
+            (
+                vec![entries(2..=5, 1)],
+                Err("entry 2 is not contiguous with the log, which spans 0 to 0"),
+            ),
+            (vec![entries(1..=5, 1), truncate(3, 1)], Err("its snapshot ends at index 0")),
+            (vec![entries(1..=5, 1), truncate(7, 1)], Err("has no such entry")),
         ];
         for (more, expected) in cases {
             let told = format!("{more:?}");

@@ -244,7 +244,7 @@ impl Node {
         {
             self.metrics.elections.inc();
             if let Err(error) = self.raw.campaign() {
-                error!(%error, "this node is the only voter, but cannot start a controller election");
+                error!(%error, "the only voter cannot start a controller election");
             }
         }
     }

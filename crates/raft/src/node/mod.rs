@@ -208,11 +208,7 @@ impl Node {
         self.raw.on_persist_ready(number);
         if let Some(snapshot) = restore {
             let meta = SnapshotMeta::of(&snapshot);
-            info!(
-                index = meta.index,
-                term = meta.term,
-                "installed a snapshot from the active controller"
-            );
+            info!(index = meta.index, term = meta.term, "installed a snapshot from the leader");
             self.progress.record(meta.index, true);
             self.replace_members(meta.index, meta.conf_state);
             self.snapshot.bytes_since = 0;

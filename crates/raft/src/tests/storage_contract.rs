@@ -126,7 +126,7 @@ fn contract_06_memory_covers_everything_unapplied_also_after_a_restart() {
 }
 
 #[test]
-#[should_panic(expected = "what no snapshot includes must stay")]
+#[should_panic(expected = "cannot delete Raft entries through index")]
 fn contract_07_compaction_stops_at_the_newest_durable_snapshot() {
     let mut test = long_log();
     let meta = SnapshotMeta { index: 100, term: 1, ..test.store().newest_snapshot() };
@@ -404,5 +404,5 @@ fn running_out_of_descriptors_only_delays_a_snapshot() {
 fn two_nodes_do_not_share_a_directory() {
     let test = StoreTest::new();
     let second = open_parts(Arc::new(test.fs.clone()), &test.config).expect_err("refused");
-    assert!(second.to_string().contains("another process has"), "{second}");
+    assert!(second.to_string().contains("another process may be using"), "{second}");
 }

@@ -192,8 +192,10 @@ mod tests {
     type Harm = (&'static str, fn(&MemFileSystem, &FaultFileSystem, &Path));
 
     const HARMS: [Harm; 4] = [
-        ("it is damaged, or of a later version", |mem, _, path| mem.flip(path, 30, 1).unwrap()),
-        ("it is missing", |mem, _, path| mem.remove_file(path).unwrap()),
+        ("the file is damaged, or was written by a later version", |mem, _, path| {
+            mem.flip(path, 30, 1).unwrap()
+        }),
+        ("the file is missing", |mem, _, path| mem.remove_file(path).unwrap()),
         // The fault's path also matches `checkpoint.copy`, but `checkpoint` is read first and uses
         // it up.
         ("Input/output error (os error 5)", |_, faults, path| {
@@ -228,7 +230,7 @@ mod tests {
 
     #[test]
     fn startup_without_a_valid_copy_fails_with_advice() {
-        for (what, harm) in HARMS.into_iter().filter(|(what, _)| *what != "it is missing") {
+        for (what, harm) in HARMS.into_iter().filter(|(what, _)| *what != "the file is missing") {
             let (mem, faults, fs) = written(7);
             mem.flip(Path::new(DIR).join(NAMES[1]), 9, 0).unwrap();
             harm(&mem, &faults, &Path::new(DIR).join(NAMES[0]));

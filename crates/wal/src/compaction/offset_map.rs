@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "a map outgrew its bound")]
+    #[should_panic(expected = "offset map cannot grow")]
     fn inserting_beyond_capacity_panics() {
         let mut map = OffsetMap::new(0, [1, 2]);
         (0..=map.remaining_capacity() as i64)

@@ -16,7 +16,7 @@ impl Spill {
             match file.release(&*self.shared.fs) {
                 Err(DiskError::Fatal(fatal)) => return Err(fatal),
                 Err(error) => {
-                    tracing::debug!(%error, "cannot remove the temporary link of a segment file now");
+                    tracing::debug!(%error, "cannot remove a segment's temporary link now");
                     self.unneeded_early_files.push(file);
                 }
                 Ok(()) => {}

@@ -145,8 +145,8 @@ fn early_files_do_not_use_space_that_the_wal_may_need() {
     test.check();
 }
 
-/// On a full disk the remover deletes every ready file, so otherwise the preallocator and remover would
-/// never become idle.
+/// On a full disk the remover deletes every ready file, so otherwise the preallocator and remover
+/// would never become idle.
 #[test]
 fn the_preallocator_creates_no_early_file_while_the_disk_counts_as_full() {
     for user in [DiskUser::Writer, DiskUser::Spill] {

@@ -158,7 +158,7 @@ fn verify_reports_a_missing_first_segment_or_wal_file() {
     let found = damage(&overlapping).remove(0);
     assert_eq!(
         (found.path, &*found.description),
-        (earlier, "the segment before it has offsets 3 to 3 too")
+        (earlier, "offsets 3 to 3 overlap the previous segment")
     );
     mem.remove_file(&lost).unwrap();
     let reported: Vec<_> =

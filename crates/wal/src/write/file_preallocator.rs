@@ -1,4 +1,4 @@
-//! The preallocator thread: preallocates zeroed WAL files, so that the writer never waits for one to be
+//! The preallocator thread: creates zeroed WAL files, so that the writer never waits for one to be
 //! created.
 
 use std::sync::Arc;
