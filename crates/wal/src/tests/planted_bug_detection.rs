@@ -37,51 +37,53 @@ use crate::{
 /// The number of histories tried before a rule is declared unnecessary.
 const SEEDS: u64 = 4000;
 
-/// The rules that random histories must show to be necessary, each with the fault mode to use.
-const NEEDED: [(Rule, FaultMode); 32] = [
-    (Rule::SuccessorSeals, FaultMode::None),
-    (Rule::ResetFrame, FaultMode::None),
-    (Rule::CheckpointSynced, FaultMode::None),
-    (Rule::DurableEndBelowTruncations, FaultMode::None),
-    (Rule::TruncateLowersHighWatermark, FaultMode::None),
-    (Rule::TruncateDropsSnapshots, FaultMode::None),
-    (Rule::SpillDurableOnly, FaultMode::None),
-    (Rule::SpillSkipsTruncating, FaultMode::None),
-    (Rule::EntryCarriedOver, FaultMode::None),
-    (Rule::CheckpointBeforeTruncation, FaultMode::None),
-    (Rule::LogStartFirst, FaultMode::None),
-    (Rule::Tombstone, FaultMode::None),
-    (Rule::RecycleAfterCheckpoint, FaultMode::None),
-    (Rule::RecycleBelowOldestNeeded, FaultMode::None),
-    (Rule::AckAfterSync, FaultMode::None),
-    (Rule::FailedSyncEnds, FaultMode::None),
-    (Rule::CheckpointProvesSync, FaultMode::FlipWal),
-    (Rule::TornTailDiscarded, FaultMode::None),
-    (Rule::DamageIsNotTorn, FaultMode::FlipWal),
-    (Rule::FreshFile, FaultMode::None),
-    (Rule::ReplayAboveSpilled, FaultMode::None),
-    (Rule::DamageCheckpointed, FaultMode::FlipWal),
-    (Rule::LostHeaderSuspect, FaultMode::FlipWal),
-    (Rule::LinkClears, FaultMode::FlipWal),
-    (Rule::RecoveryReadsTheDisk, FaultMode::None),
-    (Rule::RecoveryCheckpoints, FaultMode::None),
-    (Rule::TwoCheckpoints, FaultMode::DamageCheckpoint),
-    (Rule::BothBeforeUse, FaultMode::DamageCheckpoint),
-    (Rule::SegmentsSynced, FaultMode::None),
-    (Rule::EarlySynced, FaultMode::None),
-    (Rule::EarlyNamed, FaultMode::None),
-    (Rule::EarlyPinned, FaultMode::None),
+/// The rules that random histories must show to be necessary, each with the fault mode to use and
+/// a seed to try first. If the test becomes slow, replace the seeds with those that it prints.
+const NEEDED: [(Rule, FaultMode, u64); 31] = [
+    (Rule::SuccessorSeals, FaultMode::None, 74),
+    (Rule::ResetFrame, FaultMode::None, 9),
+    (Rule::CheckpointSynced, FaultMode::None, 0),
+    (Rule::DurableEndBelowTruncations, FaultMode::None, 2),
+    (Rule::TruncateLowersHighWatermark, FaultMode::None, 14),
+    (Rule::TruncateDropsSnapshots, FaultMode::None, 39),
+    (Rule::SpillDurableOnly, FaultMode::None, 0),
+    (Rule::SpillSkipsTruncating, FaultMode::None, 2),
+    (Rule::EntryCarriedOver, FaultMode::None, 59),
+    (Rule::CheckpointBeforeTruncation, FaultMode::None, 14),
+    (Rule::LogStartFirst, FaultMode::None, 319),
+    (Rule::Tombstone, FaultMode::None, 1164),
+    (Rule::RecycleBelowOldestNeeded, FaultMode::None, 3),
+    (Rule::AckAfterSync, FaultMode::None, 4),
+    (Rule::FailedSyncEnds, FaultMode::None, 9),
+    (Rule::CheckpointProvesSync, FaultMode::FlipWal, 80),
+    (Rule::TornTailDiscarded, FaultMode::None, 37),
+    (Rule::DamageIsNotTorn, FaultMode::FlipWal, 3),
+    (Rule::FreshFile, FaultMode::None, 145),
+    (Rule::ReplayAboveSpilled, FaultMode::None, 4),
+    (Rule::DamageCheckpointed, FaultMode::FlipWal, 312),
+    (Rule::LostHeaderSuspect, FaultMode::FlipWal, 312),
+    (Rule::LinkClears, FaultMode::FlipWal, 106),
+    (Rule::RecoveryReadsTheDisk, FaultMode::None, 105),
+    (Rule::RecoveryCheckpoints, FaultMode::None, 1),
+    (Rule::TwoCheckpoints, FaultMode::DamageCheckpoint, 0),
+    (Rule::BothBeforeUse, FaultMode::DamageCheckpoint, 13),
+    (Rule::SegmentsSynced, FaultMode::None, 0),
+    (Rule::EarlySynced, FaultMode::None, 2),
+    (Rule::EarlyNamed, FaultMode::None, 6),
+    (Rule::EarlyPinned, FaultMode::None, 84),
 ];
 
 #[test]
+#[ignore = "checks the tests, and searches for minutes if the recorded seeds are stale"]
 fn disabling_any_rule_breaks_some_history() {
     let only = std::env::var("TIDELOG_RULE").ok();
     let mut unneeded = Vec::new();
-    for (rule, fault_mode) in NEEDED {
+    for (rule, fault_mode, recorded) in NEEDED {
         if only.as_ref().is_some_and(|only| *only != format!("{rule:?}")) {
             continue;
         }
-        match (0..SEEDS).find_map(|seed| broken_by(rule, seed, fault_mode)) {
+        let mut seeds = std::iter::once(recorded).chain(0..SEEDS);
+        match seeds.find_map(|seed| broken_by(rule, seed, fault_mode)) {
             Some(how) => eprintln!("{rule:?}: {how}"),
             None => unneeded.push(rule),
         }
@@ -95,13 +97,16 @@ type Case = fn(bool) -> bool;
 /// whether the rule is enabled, and returns whether the WAL behaved correctly.
 #[test]
 fn disabling_any_defence_breaks_its_dedicated_case() {
-    let defences: [(&str, Case); 7] = [
+    let defences: [(&str, Case); 8] = [
         ("the epoch of a frame", a_forged_frame_is_rejected),
         ("what the checkpoint proves", lost_checkpointed_offsets_are_reported),
         ("the checkpoint's name synced again", startup_syncs_the_checkpoint_before_using_it),
         ("the snapshot before the log start", producer_state_outlives_deleted_records),
         ("the positions of idle partitions", |is_kept| {
             unless(is_kept, Rule::IdlePositionsRise, a_lost_frame_leaves_idle_partitions_alone)
+        }),
+        ("recycling after the checkpoint", |is_kept| {
+            unless(is_kept, Rule::RecycleAfterCheckpoint, wal_files_outlive_a_failed_checkpoint)
         }),
         ("the checkpoint that accepts a loss", an_accepted_loss_stays_accepted),
         ("the end above all that was told", no_acknowledged_offset_is_reused),
@@ -115,6 +120,34 @@ fn disabling_any_defence_breaks_its_dedicated_case() {
 /// Runs `case`, with `rule` disabled unless `is_kept`.
 fn unless(is_kept: bool, rule: Rule, case: fn() -> bool) -> bool {
     if is_kept { case() } else { without(rule, case) }
+}
+
+/// A spill fails to write its checkpoint while the writer goes on to further files, and then the
+/// power fails. Returns whether all records survive.
+fn wal_files_outlive_a_failed_checkpoint() -> bool {
+    let mem = MemFileSystem::new();
+    let faults = FaultFileSystem::new(Arc::new(mem.clone()));
+    let fs: Arc<dyn FileSystem> = Arc::new(faults.clone());
+    let mut node = Node::open(&fs, small_config()).unwrap();
+    let (log, _) = node.log(0);
+    // A file holds five groups.
+    for tag in 0..22 {
+        node.steppers.preallocator.step().unwrap();
+        node.append(&log, 1, 64, tag);
+        node.write().unwrap();
+        if tag == 6 {
+            faults.inject(Fault::eio(Call::Rename).on_path("wal/checkpoint"));
+            node.spill().unwrap_err();
+            faults.clear();
+        }
+    }
+    assert_eq!(log.durable_end_offset(), Offset(22));
+    drop((node, log));
+    mem.crash(1);
+    let node = Node::open(&fs, small_config()).unwrap();
+    node.recovered.partitions.first().is_some_and(|found| {
+        !found.suspect && found.damaged.is_empty() && found.log_end_offset == Offset(22)
+    })
 }
 
 /// A producer sends a batch whose records contain a forged frame, and then the batch's real frame
