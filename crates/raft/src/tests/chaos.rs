@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
-use super::{Seed, cluster_harness::Cluster, invariant_checker::History, seeds};
+use super::{SeedGuard, cluster_harness::Cluster, invariant_checker::History, seeds};
 
 /// The duration of fault injection in one run, in milliseconds. Afterwards all nodes must converge.
 const FAULTS_MS: u64 = 1500;
@@ -105,9 +105,9 @@ fn three_voters_agree_through_crashes_partitions_and_lost_messages() {
     let (mut entries, mut terms, mut histories) = (0, 0, 0);
     // Two regression seeds: 195 found padding mistaken for damage, and 507 found that
     // `batch_append` in raft-rs makes a follower acknowledge entries that it never had.
-    for (seed, disks_hang) in seeds(12).map(|seed| (seed, true)).chain([(195, false), (507, false)])
-    {
-        let _seed = Seed(seed);
+    let regressions = [(195, false), (507, false)];
+    for (seed, disks_hang) in seeds(2, 12).map(|seed| (seed, true)).chain(regressions) {
+        let _seed = SeedGuard(seed);
         let mut chaos = Chaos::new(seed, disks_hang);
         (0..FAULTS_MS).for_each(|_| chaos.step());
         let (count, leaders) = chaos.heal_and_converge();

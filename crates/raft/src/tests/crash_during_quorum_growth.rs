@@ -5,7 +5,7 @@ use std::time::Duration;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
 use super::{
-    Seed,
+    SeedGuard,
     cluster_harness::{Cluster, member},
     invariant_checker::History,
     seeds,
@@ -94,10 +94,10 @@ fn step(cluster: &mut Cluster, history: &mut History) {
 fn a_founder_killed_at_any_moment_of_its_promotion_loses_nothing() {
     let cluster = before_promotion();
     let mut had_leader = 0;
-    let seeds = seeds(1000);
+    let seeds = seeds(100, 1000);
     let count = seeds.end - seeds.start;
     for seed in seeds {
-        let _seed = Seed(seed);
+        let _seed = SeedGuard(seed);
         had_leader += u64::from(play(&cluster, seed));
     }
     assert!(had_leader >= count / 20, "the others had a leader {had_leader} times only");

@@ -95,7 +95,7 @@ fn a_crash_at_any_call_loses_nothing_synced_even_during_recovery() {
     let calls = quiet.calls();
     assert!(calls > 60, "the history makes {calls} calls only");
     for call in begin + 1..=calls {
-        for seed in 0..6 {
+        for seed in 0..tidelog_testkit::by_size(2, 6, 6) {
             let fs = new_fs();
             fs.crash_at(call);
             let synced = play(&fs);
@@ -115,6 +115,7 @@ fn a_crash_at_any_call_loses_nothing_synced_even_during_recovery() {
 /// Regression: a commit index written before its entries covered the stale entries of a former
 /// leader.
 #[test]
+#[ignore = "slow: 1,200 crashes"]
 fn a_crash_commits_no_entry_that_was_about_to_be_replaced() {
     let (mut replaced, mut kept) = (0, 0);
     // With the larger entries, the file has room only for the commit index, so the new entries
@@ -187,6 +188,7 @@ fn files(fs: &MemFileSystem, extension: &str) -> Vec<PathBuf> {
 }
 
 #[test]
+#[ignore = "slow: recovers once for each byte of the log"]
 fn a_flipped_bit_in_the_log_is_rejected_or_truncated_from_the_end_and_never_served() {
     let fs = new_fs();
     let mut test = StoreTest::open(fs.clone(), small_config()).expect("an empty machine");

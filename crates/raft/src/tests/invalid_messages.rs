@@ -3,7 +3,7 @@
 use raft::eraftpb::{ConfState, Entry, EntryType, Message, MessageType};
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
-use super::{Seed, cluster_harness::Cluster, seeds};
+use super::{SeedGuard, cluster_harness::Cluster, seeds};
 
 const KINDS: [MessageType; 19] = [
     MessageType::MsgHup,
@@ -82,8 +82,8 @@ fn message(rng: &mut StdRng, to: u64, (term, last, commit): (u64, u64, u64)) -> 
 
 #[test]
 fn no_peer_message_crashes_a_node() {
-    for seed in seeds(60) {
-        let _seed = Seed(seed);
+    for seed in seeds(10, 60) {
+        let _seed = SeedGuard(seed);
         let mut rng = StdRng::seed_from_u64(seed);
         let mut cluster = Cluster::new(3, |_| {});
         cluster.propose(30, 8);

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
-use super::{Seed, cluster_harness::Cluster, invariant_checker::History, seeds};
+use super::{SeedGuard, cluster_harness::Cluster, invariant_checker::History, seeds};
 
 /// The duration of fault injection in one run, in milliseconds. Afterwards all nodes must converge.
 const FAULTS_MS: u64 = 3000;
@@ -199,10 +199,10 @@ impl MembershipChaos {
 #[test]
 fn a_group_whose_members_come_and_go_agrees_and_loses_nothing() {
     let (mut entries, mut terms) = (0, 0);
-    let seeds = seeds(16);
+    let seeds = seeds(3, 16);
     let count = seeds.end - seeds.start;
     for seed in seeds {
-        let _seed = Seed(seed);
+        let _seed = SeedGuard(seed);
         let mut joining = MembershipChaos::new(seed);
         (0..FAULTS_MS).for_each(|_| joining.step());
         let (applied, leaders) = joining.heal_and_converge();

@@ -25,6 +25,7 @@ mod storage_vs_mem_storage;
 
 use prometheus::Registry;
 use raft::eraftpb::Entry;
+use tidelog_testkit::{SeedGuard, by_size};
 
 use crate::RaftMetrics;
 
@@ -43,22 +44,7 @@ fn entries(range: std::ops::RangeInclusive<u64>, term: u64) -> Vec<Entry> {
     range.map(|index| entry(index, term)).collect()
 }
 
-/// Returns the random seeds to run: `0..count`, unless `TIDELOG_SEEDS` gives a count like `5000` or
-/// a range like `17..18`.
-fn seeds(count: u64) -> std::ops::Range<u64> {
-    let Ok(asked) = std::env::var("TIDELOG_SEEDS") else { return 0..count };
-    let (first, end) = asked.split_once("..").unwrap_or(("0", &asked));
-    let number = |text: &str| text.parse().expect("TIDELOG_SEEDS is a number or a range");
-    number(first)..number(end)
-}
-
-/// A guard that prints the random seed if the test panics.
-struct Seed(u64);
-
-impl Drop for Seed {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            eprintln!("failed with seed {}", self.0);
-        }
-    }
+/// Returns the seeds to run, given their number in a small and in a medium run.
+fn seeds(small: u64, medium: u64) -> std::ops::Range<u64> {
+    tidelog_testkit::seeds(0, by_size(small, medium, 1000))
 }

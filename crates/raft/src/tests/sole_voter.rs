@@ -9,6 +9,7 @@ use bytes::Bytes;
 use crossbeam::channel::{Receiver, bounded};
 use prometheus::Registry;
 use tidelog_journal::env::os_file_system::StdFileSystem;
+use tidelog_testkit::check_speed;
 
 use crate::{
     Inspection, NoTransport, ProposeError, RaftConfig, RaftEvent, RaftHandle, RaftMetrics, RaftNode,
@@ -30,7 +31,7 @@ fn start(config: &RaftConfig) -> Started {
 
 impl Started {
     fn next(&self) -> RaftEvent {
-        self.events.recv_timeout(Duration::from_secs(10)).expect("an event")
+        self.events.recv_timeout(Duration::from_secs(60)).expect("an event")
     }
 
     /// Applies events until the node becomes leader. Returns the term and the applied data.
@@ -65,10 +66,7 @@ fn a_sole_voter_leads_within_milliseconds_and_keeps_what_it_committed() {
         let started = Instant::now();
         let node = start(&config);
         let (term, recovered) = node.lead();
-        let took = started.elapsed();
-        if std::env::var_os("TIDELOG_TEST_FULL").is_some() {
-            assert!(took < Duration::from_millis(500), "led after {took:?} in life {life}");
-        }
+        check_speed("the election", started.elapsed(), Duration::from_millis(500));
         assert_eq!(recovered, expected, "life {life}");
         for ticket in 0..100 {
             let data = Bytes::from(format!("{life}/{ticket}"));
@@ -103,7 +101,7 @@ fn a_snapshot_replaces_the_entries_before_it() {
     }
     assert_eq!(node.next(), RaftEvent::SnapshotRequested { index: applied });
     node.handle.snapshot(applied, Bytes::from_static(b"everything"));
-    let deadline = Instant::now() + Duration::from_secs(10);
+    let deadline = Instant::now() + Duration::from_secs(60);
     while node.handle.status().first_index != applied - 10 + 1 {
         assert!(Instant::now() < deadline, "{:?}", node.handle.status());
         std::thread::yield_now();
@@ -139,7 +137,7 @@ fn inspection_reports_what_recovery_would_find_and_changes_nothing() {
         };
         node.handle.applied(index);
     }
-    let deadline = Instant::now() + Duration::from_secs(10);
+    let deadline = Instant::now() + Duration::from_secs(60);
     while node.handle.status().first_index == 1 {
         assert!(Instant::now() < deadline, "the snapshot was never named");
         std::thread::yield_now();

@@ -9,7 +9,7 @@ use raft::{
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
 use super::{
-    Seed, entry, seeds,
+    SeedGuard, entry, seeds,
     storage_harness::{StoreTest, hard_state, snapshot},
 };
 use crate::log::SnapshotMeta;
@@ -273,8 +273,8 @@ impl History {
 
 #[test]
 fn storage_matches_mem_storage_over_random_histories() {
-    for seed in seeds(150) {
-        let _seed = Seed(seed);
+    for seed in seeds(20, 150) {
+        let _seed = SeedGuard(seed);
         let mut history = History::new(seed);
         for _ in 0..120 {
             history.step();

@@ -607,20 +607,22 @@ impl World {
     }
 }
 
-fn histories(seeds: std::ops::Range<u64>, crashes: bool) -> CheckResult {
-    for seed in seeds {
+fn histories(first_seed: u64, crashes: bool) -> CheckResult {
+    for seed in tidelog_testkit::seeds(first_seed, tidelog_testkit::by_size(12, 200, 200)) {
         let steps = [20, 40, 80][seed as usize % 3];
-        World::new(seed).run(steps, crashes).map_err(|what| format!("seed {seed}: {what}"))?;
+        World::new(seed)
+            .run(steps, crashes)
+            .map_err(|what| format!("TIDELOG_SEED={seed}: {what}"))?;
     }
     Ok(())
 }
 
 #[test]
 fn the_newest_record_of_each_key_survives_and_tombstones_expire_on_time() {
-    histories(0..200, false).unwrap();
+    histories(0, false).unwrap();
 }
 
 #[test]
 fn a_crash_at_any_call_neither_loses_nor_resurrects_records() {
-    histories(10_000..10_200, true).unwrap();
+    histories(10_000, true).unwrap();
 }

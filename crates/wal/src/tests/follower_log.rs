@@ -57,7 +57,7 @@ fn is_all_durable(node: &Node) -> bool {
 
 #[test]
 fn a_follower_keeps_the_leaders_batches_through_crashes_and_truncations() {
-    for seed in 0..300 {
+    for seed in 0..tidelog_testkit::by_size(30, 300, 300) {
         let mut random = Random::new(seed);
         let sent = leader_batches(&mut random, 30);
         let mem = MemFileSystem::new();

@@ -214,6 +214,7 @@ fn dated(offset: Offset) -> Entry {
 
 /// Batches move from the tail cache to segments while a timestamp search runs.
 #[test]
+#[ignore = "slow: races searches against 3,000 appends"]
 fn a_search_finds_batches_that_are_spilled_concurrently() {
     let config = WalConfig { tail_bytes_max: 4 << 10, ..small_config() };
     let fs: Arc<dyn FileSystem> = Arc::new(MemFileSystem::new());

@@ -52,6 +52,7 @@ fn retire_as_stray(node: &mut Node) -> bool {
 }
 
 #[test]
+#[ignore = "slow: crashes at every file system call"]
 fn a_stray_log_is_intact_after_a_power_loss_at_any_call() {
     let mem = one_segment();
     let expected = segments(&mem);

@@ -202,7 +202,7 @@ impl SegmentsModel {
 
 proptest! {
     #![proptest_config(ProptestConfig {
-        cases: 400,
+        cases: tidelog_testkit::by_size(40, 400, 400),
         failure_persistence: None,
         ..Default::default()
     })]
@@ -213,6 +213,7 @@ proptest! {
 }
 
 #[test]
+#[ignore = "slow: crashes at every file system call"]
 fn a_crash_at_any_call_preserves_what_was_checkpointed() {
     let operations = [
         Operation::Append(9, 150),

@@ -68,7 +68,7 @@ fn step() -> impl Strategy<Value = Step> {
 
 proptest! {
     #![proptest_config(ProptestConfig {
-        cases: 100,
+        cases: tidelog_testkit::by_size(10, 100, 100),
         failure_persistence: None,
         ..Default::default()
     })]

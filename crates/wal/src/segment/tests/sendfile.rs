@@ -48,7 +48,7 @@ fn kernel_reports_cached_pages(dir: &Path) -> bool {
 
 proptest! {
     #![proptest_config(ProptestConfig {
-        cases: 12,
+        cases: tidelog_testkit::by_size(2, 12, 12),
         failure_persistence: None,
         ..ProptestConfig::default()
     })]

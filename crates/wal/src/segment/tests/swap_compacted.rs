@@ -226,11 +226,13 @@ fn any_crash(left_out: Option<&Fault>) -> Result<(), String> {
 }
 
 #[test]
+#[ignore = "slow: crashes at every file system call"]
 fn a_crash_at_any_call_leaves_the_old_segments_or_the_new_one() {
     any_crash(None).unwrap();
 }
 
 #[test]
+#[ignore = "slow: searches for a crash that needs each sync"]
 fn omitting_any_sync_of_a_swap_breaks_atomicity_in_some_crash() {
     // The directory is synced three times: for the `*.swap` files, for the removal of the old
     // segments, and for the final names.

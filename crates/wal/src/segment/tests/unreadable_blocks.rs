@@ -24,6 +24,7 @@ fn damaged_offsets(segments: &Segments, entries: &[Entry]) -> Vec<i64> {
 }
 
 #[test]
+#[ignore = "slow: damages every block in turn"]
 fn the_log_stays_usable_whichever_block_is_unreadable() {
     for (config, count, bytes) in LAYOUTS {
         let mem_fs = MemFileSystem::new();

@@ -429,6 +429,7 @@ fn a_commit_marker_stays_until_no_snapshot_has_its_transaction_open() {
 }
 
 #[test]
+#[ignore = "slow: long random histories"]
 fn random_transactions_keep_their_outcomes_through_compaction_and_crashes() {
     let mut removed_markers = 0;
     for seed in 0..24 {

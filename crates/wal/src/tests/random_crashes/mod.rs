@@ -33,6 +33,7 @@ use tidelog_journal::{
     env::{FileSystem, fault_injection::FaultFileSystem, mem::MemFileSystem},
     error::{DiskError, Fatal},
 };
+use tidelog_testkit::by_size;
 use tidelog_types::{Entry, Offset, TopicIdPartition};
 
 use super::{model::*, planted_bugs, support::*};
@@ -98,12 +99,15 @@ pub(super) fn run(seed: u64, fault_mode: FaultMode) -> Result<(), String> {
     match catch_unwind(AssertUnwindSafe(history)) {
         Ok(Ok(())) => Ok(()),
         Ok(Err(StopReason::Violation(what) | StopReason::Died(what))) => {
-            Err(format!("seed {seed} {fault_mode:?}: {what}"))
+            Err(format!("TIDELOG_SEED={seed} {fault_mode:?}: {what}"))
         }
         Err(panic) => {
             let text = panic.downcast_ref::<String>().cloned();
             let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
-            Err(format!("seed {seed} {fault_mode:?}: panicked: {}", text.unwrap_or_default()))
+            Err(format!(
+                "TIDELOG_SEED={seed} {fault_mode:?}: panicked: {}",
+                text.unwrap_or_default()
+            ))
         }
     }
 }
@@ -203,14 +207,10 @@ fn with_page_cache_durability_a_power_loss_drops_only_a_suffix() {
     check_all(50_000..50_150, FaultMode::PageCache);
 }
 
+/// Runs the histories of `seeds` in a medium run, and a tenth of them in a small one.
 fn check_all(seeds: Range<u64>, fault_mode: FaultMode) {
-    let seeds = match std::env::var("TIDELOG_SEED").ok().and_then(|seed| seed.parse().ok()) {
-        Some(seed) => seed..seed + 1,
-        None => {
-            let more = std::env::var("TIDELOG_HISTORIES").ok().and_then(|count| count.parse().ok());
-            seeds.start..more.map_or(seeds.end, |more: u64| seeds.start + more)
-        }
-    };
+    let count = seeds.end - seeds.start;
+    let seeds = tidelog_testkit::seeds(seeds.start, by_size(count / 10, count, 5000));
     let failures: Vec<String> = seeds.filter_map(|seed| run(seed, fault_mode).err()).collect();
     assert!(
         failures.is_empty(),

@@ -19,21 +19,17 @@ use std::{
     sync::atomic::{AtomicU64, Ordering},
 };
 
+use tidelog_testkit::{by_size, seeds};
+
 use self::{check_served::check, data_dir_image::DataDirImage, inject::damage};
 use super::model::Random;
 
 /// The number of differently damaged copies of each data directory.
 const COPIES: u64 = 125;
-/// The total number of damaged copies in a normal run. `TIDELOG_DAMAGES` overrides it.
-const ROUNDS: u64 = 3000;
 
 #[test]
 fn damaged_files_lose_only_their_own_records_and_the_log_stays_usable() {
-    let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse().ok());
-    let rounds = match number("TIDELOG_SEED") {
-        Some(seed) => seed..seed + 1,
-        None => 0..number("TIDELOG_DAMAGES").unwrap_or(ROUNDS),
-    };
+    let rounds = seeds(0, by_size(60, 3000, 3000));
     let next = AtomicU64::new(rounds.start / COPIES);
     let work = || {
         let mut failures = Vec::new();
