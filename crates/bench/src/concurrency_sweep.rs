@@ -19,7 +19,7 @@ fn parse_step(text: &str) -> Result<usize, String> {
 /// The arguments of `tidelog bench sweep`.
 #[derive(Debug, Clone, Args)]
 pub struct SweepArgs {
-    /// Clients of each step, separated by commas.
+    /// The number of concurrent clients in each step of the sweep, separated by commas.
     #[arg(long, value_delimiter = ',', default_value = "1,8,16,32,64,128,256,512",
         value_parser = parse_step)]
     pub concurrency: Vec<usize>,

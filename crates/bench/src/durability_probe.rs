@@ -94,10 +94,13 @@ mod tests {
             (vec![("wal.durability", "synced"), forever], "synced (wal.durability=synced)"),
             (
                 vec![("wal.durability", "page-cache")],
-                "in the page cache (wal.durability=page-cache)",
+                "in the page cache, not synced to disk (wal.durability=page-cache)",
             ),
             (vec![kafka, ("flush.messages", "1")], "synced (flush.messages=1)"),
-            (vec![kafka, forever], "in the page cache (flush.messages=9223372036854775807)"),
+            (
+                vec![kafka, forever],
+                "in the page cache, not synced to disk (flush.messages=9223372036854775807)",
+            ),
             (vec![kafka], "unknown"),
             (vec![forever], "unknown"),
         ] {

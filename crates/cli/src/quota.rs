@@ -89,7 +89,7 @@ pub struct SetArgs {
     /// Partitions created or deleted per second
     #[arg(long, value_name = "RATE", group = "quotas")]
     pub mutations: Option<f64>,
-    /// New connections per second; only for an address
+    /// New connections per second; applies only to quotas of IP addresses
     #[arg(long, value_name = "RATE", group = "quotas")]
     pub connections: Option<f64>,
     /// The brokers.
@@ -118,19 +118,19 @@ pub struct EntityArgs {
     /// A user's name, without "User:"
     #[arg(long, value_name = "NAME", conflicts_with = "default_user")]
     pub user: Option<String>,
-    /// Each user without a quota of its own
+    /// Select the default quota for users that have none of their own
     #[arg(long)]
     pub default_user: bool,
     /// A client.id
     #[arg(long, value_name = "ID", conflicts_with = "default_client_id")]
     pub client_id: Option<String>,
-    /// Each client id without a quota of its own
+    /// Select the default quota for client ids that have none of their own
     #[arg(long)]
     pub default_client_id: bool,
     /// An IP address
     #[arg(long, value_name = "ADDRESS", conflicts_with = "default_ip")]
     pub ip: Option<IpAddr>,
-    /// Each address without a quota of its own
+    /// Select the default quota for IP addresses that have none of their own
     #[arg(long)]
     pub default_ip: bool,
 }

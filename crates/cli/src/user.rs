@@ -88,7 +88,7 @@ pub struct PasswordArgs {
     /// own and gains this one
     #[arg(long, value_parser = parse_mechanism)]
     pub mechanism: Option<ScramMechanism>,
-    /// Rounds of hashing, from 4096 to 16384
+    /// The number of SCRAM iterations, from 4096 to 16384
     #[arg(long, value_name = "COUNT", default_value_t = *ITERATIONS.start())]
     #[arg(value_parser = value_parser!(u32).range(4096..=16384))]
     pub iterations: u32,
@@ -264,7 +264,7 @@ fn ask_twice() -> io::Result<String> {
     let password = ask("Password: ")?;
     match ask("Repeat the password: ")? == password {
         true => Ok(password),
-        false => Err(io::Error::other("the two entries differ")),
+        false => Err(io::Error::other("the two passwords differ")),
     }
 }
 

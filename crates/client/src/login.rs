@@ -126,8 +126,8 @@ impl Login {
                 let enabled: Vec<String> = enabled.iter().map(|name| escaped(name)).collect();
                 let (ours, enabled) = (self.config.mechanism().name(), enabled.join(", "));
                 (
-                    format!("it has no mechanism {ours}, only {enabled}"),
-                    "set sasl.mechanism in --command-config to one of these",
+                    format!("the broker has no mechanism {ours}, only {enabled}"),
+                    "set sasl.mechanism in --command-config to one of the broker's mechanisms",
                 )
             }
             _ => (

@@ -81,7 +81,9 @@ impl PageClient {
             page = self.request(path)?;
         }
         let reason = match page.status {
-            401 if !self.is_private => "it needs a login, and that needs https://".to_owned(),
+            401 if !self.is_private => {
+                "the server requires a login: use an https:// URL".to_owned()
+            }
             401 if !self.sends_login => "it needs a login; pass --command-config FILE".to_owned(),
             401 | 403 => format!("it responds {:?}", page.text.lines().next().unwrap_or_default()),
             _ => return Ok(page),

@@ -81,7 +81,11 @@ impl PageError {
 
     pub fn wrong_method() -> PageError {
         let tip = "pages take GET, and forms take POST";
-        PageError::new(StatusCode::METHOD_NOT_ALLOWED, "this page doesn't take that method", tip)
+        PageError::new(
+            StatusCode::METHOD_NOT_ALLOWED,
+            "this page doesn't accept that HTTP method",
+            tip,
+        )
     }
 
     /// Adds advice for the case that the cluster was not available.

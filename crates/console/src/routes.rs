@@ -78,5 +78,5 @@ async fn change(visit: &Visit, path: &[&str]) -> PageResult {
 }
 
 fn no_such_page() -> PageError {
-    PageError::new(StatusCode::NOT_FOUND, "there is no such page", "choose one from the menu")
+    PageError::new(StatusCode::NOT_FOUND, "there is no such page", "choose a page from the menu")
 }

@@ -171,7 +171,11 @@ impl Console {
         let _ = jobs.send((visit, reply)).await;
         response.await.map_err(|_| {
             let tip = "the node's log has the details";
-            PageError::new(StatusCode::INTERNAL_SERVER_ERROR, "this page has failed", tip)
+            PageError::new(
+                StatusCode::INTERNAL_SERVER_ERROR,
+                "the console could not render this page",
+                tip,
+            )
         })
     }
 }

@@ -118,7 +118,7 @@ fn a_user_who_may_not_read_a_topic_gets_the_lag_without_seconds() {
     closed.operate("acl add --user alice --deny --operation read --topic a");
     let described = closed.succeeds("group describe a", "");
     let expected = "a: 1 record behind, 0 members, empty\n\
-                    the lag in seconds needs the right to read a\n";
+                    showing the lag in seconds needs the right to read a\n";
     assert!(described.starts_with(expected), "{described}");
 }
 
@@ -134,7 +134,12 @@ fn a_refusal_is_not_retried_and_names_its_remedy() {
     let verify = |topic| format!("bench verify --patience 60m --topic {topic}");
     for (line, property, code, expected) in [
         (list(""), "sasl.password=hunter3", 1, "the SCRAM-SHA-512 login failed"),
-        (list(""), "sasl.mechanisms=PLAIN", 1, "it has no mechanism PLAIN, only SCRAM-SHA-512"),
+        (
+            list(""),
+            "sasl.mechanisms=PLAIN",
+            1,
+            "the broker has no mechanism PLAIN, only SCRAM-SHA-512",
+        ),
         (list(""), "ssl.ca.location=other.pem", 1, "signed by an unknown CA"),
         (list(""), "ssl.ca.location=none.pem", 2, "client.properties: ssl.truststore.location"),
         (list(&by_name), "", 1, "wrong host name"),

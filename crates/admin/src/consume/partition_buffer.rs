@@ -59,7 +59,7 @@ pub enum DecodeError {
     Damaged(i64),
     #[error("the batch at offset {0} has a format from before Kafka 0.11")]
     Old(i64),
-    #[error("the batch at offset {offset}: {source}")]
+    #[error("cannot decode the batch at offset {offset}: {source}")]
     Records { offset: i64, source: RecordsError },
 }
 

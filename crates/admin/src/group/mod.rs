@@ -38,5 +38,6 @@ pub fn require_empty(group: &queries::Group, action: &str) -> Result<(), Failure
     }
     let count = count(group.members.len() as u64, "member");
     let what = format!("group {} has {count}: {}", group.name, members.join(", "));
-    Err(Failure::new(Exit::Failed, what).tip(format!("stop them before you {action}")))
+    Err(Failure::new(Exit::Failed, what)
+        .tip(format!("stop the group's members before you {action}")))
 }

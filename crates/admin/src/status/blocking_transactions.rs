@@ -77,7 +77,7 @@ impl BlockingTransaction {
         let command = self.abort_command();
         let remedy = match command {
             Some(_) => "if its producer is gone, abort it",
-            None => "it ends once the leaders of its partitions have written its markers",
+            None => "wait for the partition leaders to write the transaction's markers",
         };
         let finding = Finding::problem("transaction_blocks", what, remedy).with_command(command);
         finding.warning_if(!self.is_problem())

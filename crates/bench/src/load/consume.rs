@@ -116,7 +116,10 @@ impl Consumer {
 
     fn position(&self, partition: i32) -> Result<i64> {
         self.positions.get(&partition).copied().with_context(|| {
-            format!("a response for {}, which was not requested", self.topics.describe(partition))
+            format!(
+                "received a response for {}, which was not requested",
+                self.topics.describe(partition)
+            )
         })
     }
 

@@ -72,7 +72,10 @@ impl BrokerLoad {
             index.ok().map(|index| &batches[index])
         });
         found.with_context(|| {
-            format!("a response for {}, which was not requested", self.topics.describe(partition))
+            format!(
+                "received a response for {}, which was not requested",
+                self.topics.describe(partition)
+            )
         })
     }
 }

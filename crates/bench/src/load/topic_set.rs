@@ -53,7 +53,7 @@ impl TopicSet {
         let exists = (0..self.partitions_per_topic).contains(&index);
         let first = self.first_numbers.get(topic).filter(|_| exists).with_context(|| {
             let topic = String::from_utf8_lossy(topic);
-            format!("a response for partition {index} of {topic}, which was not requested")
+            format!("received a response for partition {index} of {topic}, which was not requested")
         })?;
         Ok(first + index)
     }

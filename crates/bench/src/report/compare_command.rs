@@ -17,10 +17,10 @@ const INCOMPARABLE: u8 = 2;
 /// The arguments of `tidelog bench compare`.
 #[derive(Debug, Clone, Args)]
 pub struct CompareArgs {
-    /// The report to compare with
+    /// The baseline JSON report, written by --report
     #[arg(value_name = "BASE.json")]
     pub base: PathBuf,
-    /// The new report
+    /// The JSON report to compare with the baseline
     #[arg(value_name = "NEW.json")]
     pub new: PathBuf,
     /// Exit with 1 if a figure is worse by more than this, such as 10%, and not by chance

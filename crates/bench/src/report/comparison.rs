@@ -292,7 +292,7 @@ fn differing_settings(base: &Report, new: &Report) -> Vec<String> {
 fn notes(base: &Report, new: &Report, shared: &[StepKey]) -> Vec<String> {
     let mut notes = Vec::new();
     if base.machine != new.machine {
-        notes.push("the loads ran on different machines".to_owned());
+        notes.push("the two benchmarks ran on different machines".to_owned());
     }
     notes.extend(different_storage(base, new));
     let more: BTreeSet<StepKey> = steps(new).difference(&steps(base)).copied().collect();

@@ -38,7 +38,7 @@ impl fmt::Display for Durability {
         out.write_str(match self {
             Durability::Unknown => "unknown",
             Durability::Synced => "synced",
-            Durability::PageCache => "in the page cache",
+            Durability::PageCache => "in the page cache, not synced to disk",
         })
     }
 }

@@ -326,7 +326,8 @@ fn a_durability_difference_is_noted_unless_a_report_lacks_the_data() {
         comparison.notes
     };
     let expected = [
-        "the durability of acknowledged records differs: synced, and now in the page cache",
+        "the durability of acknowledged records differs: synced, and now in the page cache, \
+         not synced to disk",
         "the brokers' file systems differ: ext4, and now tmpfs",
     ];
     assert_eq!(notes(Some(synced.clone()), Some(cached)), expected);

@@ -182,7 +182,7 @@ fn to_report(response: &DescribeAclsResponse) -> Result<AuthorizerReport, Failur
     ) {
         // The usual tip would suggest this very command.
         Err(Failure::Message { exit: exit @ Exit::Refused, message, .. }) => {
-            let tip = Some("run it as a user who has Describe on the cluster".to_owned());
+            let tip = Some("run the command as a user who has Describe on the cluster".to_owned());
             return Err(Failure::Message { exit, message, tip });
         }
         checked => checked?,

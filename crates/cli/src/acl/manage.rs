@@ -53,7 +53,7 @@ pub(super) async fn list(args: &ListArgs) -> Result<(), Failure> {
     match args.output {
         Output::Json => output::json(&acls.iter().map(to_json).collect()),
         Output::Table if acls.is_empty() => {
-            output::note("no ACL; `tidelog acl add` creates one");
+            output::note("found no ACL; `tidelog acl add` creates one");
             Ok(())
         }
         Output::Table => output::text(&table(&acls)),
@@ -68,8 +68,10 @@ pub(super) async fn delete(args: &DeleteArgs) -> Result<(), Failure> {
     let mut acls = describe(&cluster, &args.acls.selection.to_filters(pattern)).await?;
     acls.retain(|acl| args.acls.matches_entry(acl));
     if acls.is_empty() {
-        return Err(Failure::new(Exit::NotFound, "no ACL matches")
-            .tip("`tidelog acl list` shows all. Some need --deny or --prefix"));
+        return Err(Failure::new(Exit::NotFound, "no ACL matches").tip(
+            "`tidelog acl list` shows all ACLs. To delete a Deny or prefixed ACL, add \
+             --deny or --prefix",
+        ));
     }
     let number = count(acls.len() as u64, "ACL");
     if !args.yes {

@@ -53,7 +53,7 @@ pub enum AclCommand {
     #[command(after_help = WHY_EXAMPLES)]
     Why(WhyArgs),
     /// Shows what enforcing the ACLs would refuse, and the clients that have not logged in
-    #[command(after_help = "The exit code is 5 if there are any.")]
+    #[command(after_help = "The exit code is 5 if the command lists any request or client.")]
     Preview(PreviewArgs),
 }
 
@@ -77,7 +77,7 @@ pub struct Selection {
     /// A transactional id; * stands for all of them
     #[arg(long = "transactional-id", value_name = "ID", groups = ["what", "any"])]
     pub transactional_ids: Vec<String>,
-    /// The cluster
+    /// Select the cluster resource
     #[arg(long, groups = ["what", "any"])]
     pub cluster: bool,
 }
@@ -94,7 +94,7 @@ pub struct AclArgs {
     /// The principals and resources.
     #[command(flatten)]
     pub selection: Selection,
-    /// The names of the resources are prefixes
+    /// Treat the resource names as prefixes (pattern type PREFIXED)
     #[arg(long, requires = "what")]
     pub prefix: bool,
     /// Operations, separated by commas: all, read, write, create, delete, alter, describe,
@@ -112,7 +112,7 @@ pub struct AclArgs {
     /// The client's IP address, if the ACLs are not for all addresses
     #[arg(long = "host", value_name = "ADDRESS", value_parser = parse_host)]
     pub hosts: Vec<String>,
-    /// The ACLs deny their operations. A Deny wins over every Allow
+    /// Use Deny ACLs instead of Allow ACLs. A Deny wins over every Allow
     #[arg(long)]
     pub deny: bool,
 }
@@ -168,7 +168,7 @@ pub struct WhyArgs {
     /// The principals and resources.
     #[command(flatten)]
     pub selection: Selection,
-    /// Decide this operation, such as read or write, instead of listing refusals
+    /// Check whether the ACLs allow this operation, such as read, instead of listing refusals
     #[arg(long, value_name = "NAME", value_parser = parse_operation)]
     #[arg(requires_all = ["who", "what"])]
     pub operation: Option<AclOperation>,

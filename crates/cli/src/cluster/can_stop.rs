@@ -274,7 +274,7 @@ fn more_replicas(facts: &StopFacts, partitions: &[&PartitionFacts]) -> Option<St
     let nodes = &facts.cluster.nodes;
     let needed = partitions.iter().map(|it| it.min_isr(&facts.configs) + 1).max()?;
     if needed > nodes.len() {
-        return Some(format!("they need {needed} replicas, so add a node first"));
+        return Some(format!("these partitions need {needed} replicas, so add a node first"));
     }
     let is_tidelog = facts.cluster.is_tidelog();
     let fixed = partitions.iter().filter(|it| !(it.is_internal && is_tidelog && nodes.len() >= 3));

@@ -60,13 +60,13 @@ pub enum BrokerConfigCommand {
 /// Arguments of `tidelog config get`.
 #[derive(Debug, Args)]
 pub struct GetArgs {
-    /// The settings; without any, those that are set on some node
+    /// The settings to show; by default, all that are set on at least one node
     #[arg(value_name = "KEY")]
     pub keys: Vec<String>,
     /// Also show the settings that have their default
     #[arg(long, short, conflicts_with = "keys")]
     pub all: bool,
-    /// Only this node
+    /// Show only this node's settings
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(i32).range(0..))]
     pub node: Option<i32>,
     /// The output format
@@ -91,7 +91,7 @@ pub struct SetArgs {
 /// Arguments of `tidelog config unset`.
 #[derive(Debug, Args)]
 pub struct UnsetArgs {
-    /// The settings
+    /// Names of the settings to unset
     #[arg(value_name = "KEY", required = true)]
     pub keys: Vec<String>,
     /// Where to remove them.

@@ -107,7 +107,7 @@ fn check_minimum_changes(nodes: &[(i32, &Settings)]) -> Result<(), Failure> {
         "{MIN_INSYNC} would keep its value: every node has the same one in its file, environment \
          or flags"
     );
-    let tip = format!("set another with `tidelog config set {MIN_INSYNC}=N`");
+    let tip = format!("set another value with `tidelog config set {MIN_INSYNC}=N`");
     Err(Failure::new(Exit::Failed, message).tip(tip))
 }
 

@@ -64,7 +64,7 @@ pub struct ConsumeArgs {
     /// Stop after this many records
     #[arg(long, short = 'n', value_name = "NUMBER")]
     pub max: Option<u64>,
-    /// Only this partition; can be repeated
+    /// Limit the command to this partition; can be repeated
     #[arg(long, short, value_name = "NUMBER")]
     pub partition: Vec<i32>,
     /// The output format

@@ -57,7 +57,8 @@ pub(super) async fn stable_committed(
                     note(&format!("waiting for a transaction that commits offsets of {pending}"));
                 }
                 let why = format!("{what}: an open transaction has pending offsets of {pending}");
-                let tip = "`tidelog transaction list` shows it; a longer --timeout waits longer";
+                let tip =
+                    "find the transaction with `tidelog transaction list`, or raise --timeout";
                 retries.backoff(Failure::new(Exit::Unavailable, why).tip(tip)).await?;
             }
             Some(code) => backoff_or_fail(retries, code, &what).await?,

@@ -122,7 +122,7 @@ fn age_text(progress: &GroupProgress, rows: &[Row<'_>]) -> String {
     let refused = Vec::from_iter(&progress.oldest_unread.refused_topics);
     if !refused.is_empty() {
         let topics = printable(&abbreviated_list(&refused));
-        text += &format!("the lag in seconds needs the right to read {topics}\n");
+        text += &format!("showing the lag in seconds needs the right to read {topics}\n");
     }
     text
 }

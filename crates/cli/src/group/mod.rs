@@ -95,7 +95,7 @@ pub struct ResetArgs {
     /// The topic; can be repeated
     #[arg(long, short, value_name = "TOPIC", required = true)]
     pub topic: Vec<String>,
-    /// Only this partition; can be repeated
+    /// Limit the command to this partition; can be repeated
     #[arg(long, short, value_name = "NUMBER")]
     pub partition: Vec<i32>,
     /// start, end, an offset, -N for N records before the end, or a time: -1h, yesterday,

@@ -134,7 +134,7 @@ pub(crate) async fn run(args: &ProduceArgs) -> Result<(), Failure> {
     let chunks = input::read(args.file.as_deref(), rules)?;
     let is_typed = args.file.is_none() && io::stdin().is_terminal();
     if is_typed {
-        note("each line is a record; Ctrl-D ends");
+        note("each line is a record; Ctrl-D ends the input");
     }
     shutdown_signal::listen(move || {
         if is_typed {

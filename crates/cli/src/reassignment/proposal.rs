@@ -81,7 +81,9 @@ impl Proposal {
                  directory with --set node.accept.loss=true"
             }
             SkipReason::TooFewBrokers => "start or add a node",
-            SkipReason::LastInSyncReplica => "wait until its other replicas are in sync",
+            SkipReason::LastInSyncReplica => {
+                "wait until the partition's other replicas are in sync"
+            }
             SkipReason::NoSpace => "free disk space or add a node",
         };
         Err(Failure::new(Exit::Failed, format!("{all} could not move; {first}: {reason}"))

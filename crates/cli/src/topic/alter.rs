@@ -20,7 +20,8 @@ use crate::{
     reassignment::{change_replication_factor, execute::ExitNote},
 };
 
-const STILL_PENDING: &str = "settings and partitions are unchanged; repeat the command for those";
+const STILL_PENDING: &str =
+    "settings and partitions are unchanged; repeat the command to change them";
 
 pub(super) async fn run(args: &AlterArgs) -> Result<(), Failure> {
     let set = args.config.iter().map(|(key, value)| Change::set(key, value));

@@ -126,14 +126,14 @@ pub struct AlterArgs {
     /// Names of the topics
     #[arg(value_name = "TOPIC", required_unless_present = "all")]
     pub topics: Vec<String>,
-    /// All topics. Internal ones, such as __consumer_offsets, change only their replicas
+    /// Alter all topics. Only --replicas applies to internal topics, such as __consumer_offsets
     #[arg(long, conflicts_with = "topics")]
     pub all: bool,
     /// A new value of a setting, such as retention.ms=86400000; can be repeated
     #[arg(long, short, value_name = "KEY=VALUE", value_parser = parse_pair)]
     #[arg(group = "changes", conflicts_with = "no_wait")]
     pub config: Vec<(String, String)>,
-    /// A setting that returns to the brokers' default; can be repeated
+    /// Reset this setting to the brokers' default; can be repeated
     #[arg(long, value_name = "KEY", group = "changes", conflicts_with = "no_wait")]
     pub unset: Vec<String>,
     /// The new number of partitions, which can only grow
@@ -166,7 +166,7 @@ pub struct TrimArgs {
     #[arg(long, value_name = "POSITION", value_parser = trim::parse_before,
         allow_hyphen_values = true)]
     pub before: Position,
-    /// Only this partition; can be repeated
+    /// Limit the command to this partition; can be repeated
     #[arg(long, short, value_name = "NUMBER")]
     pub partition: Vec<i32>,
     /// Whether to ask.

@@ -69,7 +69,7 @@ pub(super) async fn run(args: &TrimArgs) -> Result<(), Failure> {
 /// Parses `--before`. Rejects the times that would delete far more than the user expects.
 pub(super) fn parse_before(text: &str) -> Result<Position, String> {
     if text.split(|letter: char| !letter.is_ascii_alphabetic()).any(|unit| unit == "M") {
-        return Err("M is ambiguous: write min or months".to_owned());
+        return Err("the time unit M is ambiguous: write min or months".to_owned());
     }
     match offset_argument::parse(text)? {
         Position::Time(time) if time > Utc::now() => {
@@ -110,8 +110,9 @@ async fn plan(cluster: &mut Cluster, args: &TrimArgs) -> Result<Vec<Trim>, Failu
         let end = range.end;
         let why = format!("partition {partition} of topic {topic} ends at {end}, before {offset}");
         return Err(Failure::new(Exit::Failed, why).tip(
-            "each partition has its own offsets: select some with --partition. `--before end` \
-             deletes all records, and a Unix time begins with @",
+            "the offset must exist in every trimmed partition: pass a lower one, or choose \
+             partitions with --partition. `--before end` deletes all records, and a Unix time \
+             begins with @",
         ));
     }
     let starts = offset_lookup::resolve(cluster, &ranges, args.before).await?;

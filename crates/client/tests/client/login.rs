@@ -119,7 +119,7 @@ async fn a_failed_login_says_why_and_whether_a_retry_may_help() {
         (rejected.await, "the PLAIN login failed: wrong\\u{1b}[2J", false),
         (
             connect(handshake(33)).await,
-            "it has no mechanism PLAIN, only SCRAM-SHA-256, OAUTHBEARER",
+            "the broker has no mechanism PLAIN, only SCRAM-SHA-256, OAUTHBEARER",
             false,
         ),
         (connect(handshake(34)).await, "it accepts no SASL login (error code 34)", false),

@@ -46,7 +46,7 @@ const QUORUM: Table = Table {
     empty: "the controller reports no members",
 };
 const CHARTS: [TimeChart; 1] = [TimeChart {
-    title: "Memory hits against WAL fallbacks",
+    title: "Reads from memory and from disk",
     units: &[("reads/s", 1.0)],
     lines: &[
         ("raft_memory_reads", "memory"),

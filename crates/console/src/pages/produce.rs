@@ -33,7 +33,10 @@ fn record_of(form: &Fields) -> Result<NewRecord, PageError> {
         (value, false) => Some(value.replace("\r\n", "\n").into_bytes()),
         ("", true) => None,
         (_, true) => {
-            return Err(PageError::invalid("value", "leave it empty to write a null value"));
+            return Err(PageError::invalid(
+                "value",
+                "leave this field empty to write a null value",
+            ));
         }
     };
     let key = Some(form.get("key")).filter(|key| !key.is_empty()).map(Vec::from);

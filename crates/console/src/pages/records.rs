@@ -37,7 +37,8 @@ pub(crate) async fn list(visit: &Visit, topic: &str) -> PageResult {
         (opened, Format::Events) => return Ok(events(visit.clone(), topic.to_owned(), opened)),
         (Ok(scan), _) => scan,
         (Err(error), _) => {
-            let error = error.if_unavailable("Choose a partition to read those that are available");
+            let error =
+                error.if_unavailable("Choose one of the available partitions to read its records");
             return error.within(visit, topic, json!({ "topic": topic }), list_view);
         }
     };
@@ -66,7 +67,7 @@ pub(crate) async fn one(visit: &Visit, topic: &str, partition: i32, offset: i64)
     let data = data_of(&scan, topic);
     scan.error.map_or(Ok(()), Err)?;
     if data["state"] != "finished" {
-        return Err(PageError::busy("the record was not read in time"));
+        return Err(PageError::busy("reading the record timed out"));
     }
     if items(&data["records"]).is_empty() && items(&data["notes"]).is_empty() {
         let message = format!("found no record at offset {offset} of {topic}-{partition}");
@@ -77,7 +78,7 @@ pub(crate) async fn one(visit: &Visit, topic: &str, partition: i32, offset: i64)
         html! {
             (header(visit, data))
             (layout::warnings(&data["notes"]))
-            div.card { (record_list(data, "", "`tidelog consume` prints all of it")) }
+            div.card { (record_list(data, "", "`tidelog consume` prints the whole record")) }
         }
     })
 }
@@ -168,8 +169,8 @@ fn results(visit: &Visit, data: &Value) -> Markup {
         "" => return html! { div { (error_box(&data["error"])) } },
         "finished" if data["is_newest"] == true => count(found, "record") + ", newest first",
         "finished" => count(found, if search.is_empty() { "record" } else { "matching record" }),
-        "byte_limit" => "Stopped at the limit on bytes".to_owned(),
-        "time_limit" => "Stopped at the limit on time".to_owned(),
+        "byte_limit" => "The scan stopped at its byte limit".to_owned(),
+        "time_limit" => "The scan stopped at its time limit".to_owned(),
         _ => "Stopped".to_owned(),
     };
     let nothing = match (state, search) {
@@ -207,7 +208,7 @@ fn results(visit: &Visit, data: &Value) -> Markup {
             (error_box(&data["error"]))
             (layout::warnings(&data["notes"]))
             @if found == 0 && data["error"].is_null() { (layout::empty(nothing)) }
-            (record_list(data, search, "the record's own page shows more"))
+            (record_list(data, search, "open the record to see more of its content"))
             @if found > RECORDS_ON_SCREEN && data["cursor"].is_string() {
                 div.pager.idle { (next) }
             }

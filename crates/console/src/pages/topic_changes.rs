@@ -81,7 +81,7 @@ fn alter_view(visit: &Visit, data: &Value) -> Markup {
     };
     let content = html! {
         (text_area(form, "settings", SETTINGS_LABEL, SETTINGS_HINT))
-        (input(form, "unset", "Keys to return to their defaults", "none"))
+        (input(form, "unset", "Settings to reset to their defaults", "none"))
         (input(form, "partitions", "New number of partitions", "unchanged"))
         p.soft { code { "tidelog topic alter --replicas" } " changes the number of replicas." }
         button.primary[preview.is_null()] { "Preview" }

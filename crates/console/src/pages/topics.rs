@@ -39,7 +39,7 @@ const TOPICS: Table = Table {
     empty: "no topic yet that you may see. `tidelog topic create NAME` creates one",
 };
 const FIGURES: [Column; 4] = [
-    ("bytes", "Size of one copy", Cell::Bytes),
+    ("bytes", "Size of one replica", Cell::Bytes),
     ("produce_bytes", "Produced", Cell::ByteRate),
     ("produce_records", "Records/s", Cell::Rate),
     ("fetch_bytes", "Consumed", Cell::ByteRate),

@@ -159,17 +159,21 @@ fn reported(
     let problem = |name, remedy: &str| Finding::problem(name, text.clone(), remedy);
     Some(match kind {
         Kind::DiskFull => make_room(facts, id, "disk_full", text.clone()),
-        Kind::DiskHangs => problem("disk_hangs", "check its disk (dmesg, iostat), or stop it"),
+        Kind::DiskHangs => {
+            problem("disk_hangs", "check the node's disk (dmesg, iostat), or stop the node")
+        }
         Kind::ForeignSeed => {
             problem("foreign_seed", "correct cluster.seeds, or follow the node's advice above")
         }
         // Without a controller, every node's session expires.
         Kind::SessionExpired if matches!(facts.cluster.quorum, QuorumFacts::Leaderless { .. }) => {
-            problem("node_cut_off", "it recovers by itself once there is a controller")
+            problem("node_cut_off", "wait: the node recovers once there is an active controller")
         }
         Kind::SessionExpired => problem("node_cut_off", CUT_OFF_REMEDY),
-        Kind::CatchingUp => problem("node_catching_up", "wait, and stop no other node meanwhile"),
-        Kind::Stopping => problem("node_stopping", "start it again once it has stopped"),
+        Kind::CatchingUp => {
+            problem("node_catching_up", "wait for this node, and stop no other node meanwhile")
+        }
+        Kind::Stopping => problem("node_stopping", "start the node again once it has stopped"),
         Kind::DamagedPartitions => problem(
             "partition_damaged",
             "check its disk. If other replicas are in sync, restart the node: it copies theirs. \

@@ -143,9 +143,11 @@ fn stall_cause(
     Some(match (node.unready_problem(), facts.is_throttled) {
         (Some(_), _) => (why, cancel, "--cancel"),
         (None, true) => (why, "the throttle is too low: raise it, or remove it", "--throttle off"),
-        (None, false) => {
-            (why, "check its log and its network to the leaders, or cancel all moves", "--cancel")
-        }
+        (None, false) => (
+            why,
+            "check the broker's log and its network to the leaders, or cancel all moves",
+            "--cancel",
+        ),
     })
 }
 

@@ -76,5 +76,5 @@ impl ConfirmedCommits {
 
 fn describe_fetch(group: &GroupOffsets, fetch: &OffsetFetch) -> String {
     let offset = fetch.offset.map_or_else(|| "no offset".to_owned(), |of| format!("offset {of}"));
-    format!("{offset}: returned to the group of {}", group.reader)
+    format!("{offset}: returned to the group of {} by OffsetFetch", group.reader)
 }

@@ -66,7 +66,10 @@ fn check_vanished(log: &ObservedLog, recorder: &mut AnomalyRecorder<'_>) {
             let gone = span.part(gone);
             recorder.add(AnomalyKind::Vanished, i64::from(gone.count), || {
                 let record = describe_records(gone.first(), i64::from(gone.count));
-                format!("offset {}: {record} read under load and gone at the end", gone.offset)
+                format!(
+                    "offset {}: {record} read under load, but missing from the final read",
+                    gone.offset
+                )
             });
         }
     }

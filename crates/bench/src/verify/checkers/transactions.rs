@@ -134,7 +134,7 @@ fn check_reads(transactions: &[Transaction], findings: &mut Findings) {
             cycle.len() as i64,
             || {
                 let some: Vec<String> = some.take(3).map(|write| write.first.to_string()).collect();
-                format!("among them those that wrote {}", some.join(", "))
+                format!("the cycle includes the transactions that wrote {}", some.join(", "))
             },
         );
     }
