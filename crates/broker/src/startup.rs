@@ -508,7 +508,8 @@ fn registration(
 fn controller_config(settings: &NodeSettings) -> ControllerConfig {
     let factor = settings.broker.default_replication_factor;
     let setting = |property: &'static Property| {
-        let value = settings.get(property.key).expect("the key must be a node setting");
+        let value =
+            settings.get(property.key).expect("the config key must be a known node setting");
         BrokerSetting { property, value }
     };
     let keys = NodeSettings::properties().map(|property| property.key);

@@ -49,7 +49,7 @@ pub fn decode(bytes: &Bytes) -> Result<MetadataImage, DecodeError> {
 /// Validates the snapshot's header and checksum, and returns its body.
 fn check_frame(bytes: &Bytes) -> Result<Bytes, DecodeError> {
     let Some((header, _)) = bytes.split_first_chunk::<HEADER_LEN>() else {
-        return Err(DecodeError::NotASnapshot("shorter than its header"));
+        return Err(DecodeError::NotASnapshot("the snapshot is shorter than its header"));
     };
     let [m0, m1, m2, m3, v0, v1, c0, c1, c2, c3, length @ ..] = *header;
     if u32::from_be_bytes([m0, m1, m2, m3]) != MAGIC {
@@ -62,7 +62,7 @@ fn check_frame(bytes: &Bytes) -> Result<Bytes, DecodeError> {
     }
     let body = bytes.slice(HEADER_LEN..);
     if u64::from_be_bytes(length) != body.len() as u64 {
-        return Err(DecodeError::NotASnapshot("its length doesn't match its header"));
+        return Err(DecodeError::NotASnapshot("the snapshot's length doesn't match its header"));
     }
     let (found, computed) = (u32::from_be_bytes([c0, c1, c2, c3]), crc32c(&body));
     if found != computed {

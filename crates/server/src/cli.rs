@@ -182,7 +182,7 @@ fn add_tip(mut error: clap::Error) -> clap::Error {
         (ErrorKind::UnknownArgument, Some(ContextValue::String(given)))
             if Path::new(given).is_dir() =>
         {
-            Some(format!("a data directory is named with --data-dir {given}"))
+            Some(format!("to use this path as the data directory, pass --data-dir {given}"))
         }
         _ => None,
     };
@@ -332,7 +332,10 @@ mod tests {
         for command in [["wal", "inspect"], ["raft", "status"]] {
             let line = ["tidelog"].into_iter().chain(command).chain(["/"]);
             let said = add_tip(Cli::try_parse_from(line).expect_err("no flag")).to_string();
-            assert!(said.contains("tip: a data directory is named with --data-dir /"), "{said}");
+            assert!(
+                said.contains("tip: to use this path as the data directory, pass --data-dir /"),
+                "{said}"
+            );
         }
     }
 

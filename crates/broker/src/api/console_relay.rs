@@ -128,7 +128,7 @@ pub(super) async fn execute(
     request: ClientRequest,
 ) -> io::Result<Bytes> {
     if principal.is_anonymous() && !broker.console.admits_anonymous {
-        return Err(io::Error::other("it admits no anonymous clients, so log in"));
+        return Err(io::Error::other("the node admits no anonymous clients, so log in"));
     }
     let connection = Arc::new(ConnectionInfo {
         id: broker.console.next_connection_id.fetch_add(1, Ordering::Relaxed),
@@ -144,7 +144,9 @@ pub(super) async fn execute(
     let handled = service.handle(&connection, &state, request.frame, Instant::now());
     match timeout(REQUEST_TIMEOUT, complete(handled)).await? {
         Ok(response) => Ok(response.to_forwarded()),
-        Err(reason) => Err(io::Error::other(format!("it has rejected the request ({reason})"))),
+        Err(reason) => {
+            Err(io::Error::other(format!("the node has rejected the request ({reason})")))
+        }
     }
 }
 
@@ -153,9 +155,10 @@ fn relayed_frame(response: Result<Response, RpcError>) -> io::Result<Bytes> {
         Ok(Response::Forwarded { frame, .. }) => Ok(frame),
         Ok(Response::Rejected { message, .. }) => Err(io::Error::other(message)),
         Ok(_) => Err(io::Error::other("it is still starting")),
-        Err(RpcError::Unsupported { .. }) => {
-            Err(io::Error::new(io::ErrorKind::Unsupported, "it runs a release without a console"))
-        }
+        Err(RpcError::Unsupported { .. }) => Err(io::Error::new(
+            io::ErrorKind::Unsupported,
+            "the node runs a release without a console",
+        )),
         Err(RpcError::NotSent { why } | RpcError::NoResponse { why }) => {
             debug!(why, "a console request got no response");
             Err(io::Error::other("its controller listener doesn't respond"))

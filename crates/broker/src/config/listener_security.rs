@@ -83,7 +83,7 @@ impl Listeners {
         let reason = match self.inter_broker(settings) {
             Some(listener) if listener.security_protocol.has_sasl() => no_sasl,
             None if !is_default && (key == INTER_BROKER_PROTOCOL || self.has_secure_client()) => {
-                "listeners has no listener of this name"
+                "this listener name is not defined in `listeners`"
             }
             Some(_) | None => return None,
         };

@@ -72,7 +72,8 @@ pub fn topic_defaults(settings: &NodeSettings) -> TopicSettings {
     for (key, synonyms) in SYNONYMS {
         let explicit = synonyms.iter().find(|synonym| settings.is_explicit(synonym.key));
         let Some(synonym) = explicit else { continue };
-        let value = settings.get(synonym.key).expect("a synonym must be a node setting");
+        let value =
+            settings.get(synonym.key).expect("a topic config's synonym must be a node setting");
         let taken = defaults.set(key, &synonym.in_topic_units(&value));
         assert!(
             taken.is_ok(),

@@ -76,8 +76,9 @@ impl Drop for CountedConnection {
     fn drop(&mut self) {
         let Some(software) = &self.software else { return self.metrics.omitted.dec() };
         let mut connections = lock(&self.metrics.connections);
-        let count =
-            connections.get_mut(software).expect("connected client software must have a series");
+        let count = connections
+            .get_mut(software)
+            .expect("a connected client's software must have a metric series");
         *count -= 1;
         if *count == 0 {
             connections.remove(software);

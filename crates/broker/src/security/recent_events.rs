@@ -47,7 +47,8 @@ struct Remembered<T> {
 
 impl<T: Clone> RecentEvents<T> {
     pub fn new() -> RecentEvents<T> {
-        let capacity = NonZeroUsize::new(EVENTS_MAX).expect("the event limit must be positive");
+        let capacity = NonZeroUsize::new(EVENTS_MAX)
+            .expect("the limit of recent security events must be positive");
         RecentEvents {
             hasher: RandomState::new(),
             latest: (0..SLOTS).map(|_| AtomicU64::new(0)).collect(),

@@ -85,7 +85,8 @@ async fn load(shares: &ShareGroups, led: &LedPartition) -> Result<ShareSnapshot,
         let (group, partition) = (led.group_id.as_str(), led.partition.log().name());
         warn!(
             group,
-            partition, "reset a share group that was beyond the log end offset to that offset"
+            partition,
+            "a share group's offset was beyond the log end offset: reset it to the log end"
         );
     }
     led.set_records(Some(records));

@@ -278,14 +278,15 @@ impl Controller {
                     true => Ok((known.property, known.value)),
                     false if key.contains("store.location") => {
                         Err(ControllerError::InvalidRequest(format!(
-                            "{key} cannot be changed while the broker runs: replace the file, and \
-                             the broker reloads it"
+                            "{key} cannot be changed while the broker runs: to change \
+                             certificates, overwrite the keystore or truststore file at its \
+                             current path, and the broker reloads it"
                         )))
                     }
                     // Kafka returns the same error code for a non-dynamic config.
                     false => Err(ControllerError::InvalidRequest(format!(
-                        "{key} cannot be changed while the broker runs: set it where the broker \
-                         is started"
+                        "{key} cannot be changed while the broker runs: set it in the broker's \
+                         configuration and restart the broker"
                     ))),
                 }
             }

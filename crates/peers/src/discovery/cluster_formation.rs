@@ -83,7 +83,11 @@ pub(crate) fn decide(me: &NodeInfo, responses: &[SeedResponse]) -> FormationDeci
         Ok(founder) => {
             let NodeInfo { node_id, address, .. } = founder;
             FormationDecision::Wait(
-                format!("node.id {node_id} at {address} to create the cluster").into(),
+                format!(
+                    "node.id {node_id} at {address}, which has the lowest id and must create \
+                    the cluster"
+                )
+                .into(),
             )
         }
         Err(waiting) => FormationDecision::Wait(waiting),
@@ -150,7 +154,7 @@ fn founder<'a>(
             return Err(whom.into());
         }
     }
-    Ok(by_node_id.into_values().next().expect("the seed nodes must include this node"))
+    Ok(by_node_id.into_values().next().expect("cluster.seeds must include this node"))
 }
 
 fn normalize(seeds: &[String]) -> BTreeSet<String> {
@@ -226,7 +230,7 @@ mod tests {
                 "all new, not the lowest",
                 &two,
                 &all,
-                wait("node.id 1 at host1:1 to create the cluster"),
+                wait("node.id 1 at host1:1, which has the lowest id and must create the cluster"),
             ),
             (
                 "the same list in other words",

@@ -130,7 +130,8 @@ fn system_roots() -> Result<Vec<Certificate>, TlsError> {
     let found = rustls_native_certs::load_native_certs().certs;
     let roots: Vec<_> = found.iter().filter_map(|der| Certificate::parse(der)).collect();
     if roots.is_empty() {
-        let problem = "it is unset and the system has no CA certificates; name the CA's file";
+        let problem = "no truststore is set and the system has no CA certificates; set the path \
+            of the CA's file";
         return Err(TlsError::invalid("ssl.truststore.location", problem));
     }
     Ok(roots)
@@ -212,8 +213,9 @@ impl<T> Reloading<T> {
 
     fn principal(&self, chain: &[CertificateDer<'_>]) -> Result<Principal, TlsError> {
         let leaf = chain.first().and_then(|leaf| Certificate::parse(leaf));
-        let unreadable =
-            || TlsError::invalid("the peer's certificate", "it has no readable subject");
+        let unreadable = || {
+            TlsError::invalid("the peer's certificate", "the certificate has no readable subject")
+        };
         self.mapping.principal(&leaf.ok_or_else(unreadable)?.subject)
     }
 }

@@ -219,7 +219,9 @@ fn found_or_join(
         (JoinMode::Joined, Some(_)) => {
             info!(%cluster_id, "this node's metadata is missing: fetching it from the other nodes");
         }
-        (JoinMode::Joined, None) => info!(%cluster_id, "joining the cluster of the seeds"),
+        (JoinMode::Joined, None) => {
+            info!(%cluster_id, "joining the cluster of the nodes in cluster.seeds")
+        }
         _ => info!(%cluster_id, "creating a new cluster"),
     }
     let identity = Identity { cluster_id, beginning, generation: peers.generation(), ..generated };

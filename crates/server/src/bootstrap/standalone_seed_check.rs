@@ -47,7 +47,10 @@ pub fn watch<T>(
         });
         let formed = form();
         drop(forming);
-        if watcher.join().expect("the thread that checks the seed must not panic") {
+        if watcher
+            .join()
+            .expect("the thread that probes the address in cluster.seeds must not panic")
+        {
             bail!(
                 "{address}, the only seed, refuses connections. A node whose only seed is itself \
                  runs alone and accepts no other nodes. List the controller listeners of all nodes \

@@ -27,7 +27,7 @@ pub fn keep_filled(files: ReserveFileSystem) -> io::Result<SyncSender<()>> {
     let refill = move || {
         while stopped.recv_timeout(REFILL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
             if let Err(error) = files.refill() {
-                debug!(%error, "cannot refill the disk reserve");
+                debug!(%error, "cannot reserve disk space again for use on a full disk");
             }
         }
     };

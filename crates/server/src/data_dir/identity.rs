@@ -243,7 +243,10 @@ impl Identity {
             let kept = overwrite(fs, &temporary, NEXT_TEXT).and_then(|file| file.sync());
             if let Err(error) = kept.and_then(|()| fs.sync_dir(dir)) {
                 let path = temporary.display();
-                tracing::warn!(%path, %error, "the next start needs a free block on the disk");
+                tracing::warn!(
+                    %path, %error,
+                    "cannot reserve disk space, so the next start needs a free block on the disk"
+                );
             }
         }
         match dir.parent() {
@@ -349,7 +352,7 @@ fn decode(text: &str) -> Result<Identity, &'static str> {
             (HEADING_ALONE, _) | (HEADING, Some("alone")) => JoinMode::Alone,
             (HEADING, Some("founded")) => JoinMode::Founded,
             (HEADING, Some("joined")) => JoinMode::Joined,
-            (HEADING, _) => return Err("no founded or joined marker"),
+            (HEADING, _) => return Err("the identity file has no founded or joined marker"),
             _ => return Err("not an identity of version 1 or 2"),
         },
         incarnation_id: match field("incarnation_id") {

@@ -244,8 +244,10 @@ fn temporary(path: &Path) -> PathBuf {
 
 fn rename_durably(from: &Path, to: &Path) -> io::Result<()> {
     fs::rename(from, to)?;
-    File::open(path::absolute(to)?.parent().expect("the file must have a parent directory"))?
-        .sync_all()
+    File::open(
+        path::absolute(to)?.parent().expect("a security file's path must have a parent directory"),
+    )?
+    .sync_all()
 }
 
 fn ignore_missing(result: io::Result<()>) -> io::Result<()> {

@@ -80,7 +80,7 @@ impl Ports {
                 return Err(match error.kind() {
                     ErrorKind::AddrInUse => anyhow!(
                         "another process listens on port {port}, perhaps another `tidelog dev`; \
-                         --port-base 0 takes free ports"
+                         pass --port-base 0 to use free ports"
                     ),
                     _ => anyhow!(error).context(format!("cannot listen on 127.0.0.1:{port}")),
                 });

@@ -55,7 +55,8 @@ pub enum NodeEvent {
 impl Nodes {
     /// Starts a node for each of `ports`.
     pub fn start(dir: &Path, ports: &[Ports], set: &[String]) -> anyhow::Result<Nodes> {
-        let program = env::current_exe().context("cannot find this program")?;
+        let program =
+            env::current_exe().context("cannot find the path of the tidelog executable")?;
         let set: Vec<String> = memory_share(ports.len()).into_iter().chain(set.to_vec()).collect();
         let node = |node| Node {
             arguments: node_layout::arguments(dir, node, ports, &set),

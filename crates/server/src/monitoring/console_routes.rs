@@ -109,9 +109,11 @@ fn login_failure(denial: Denial) -> LoginFailure {
             (StatusCode::FORBIDDEN, "the console needs an encrypted connection", USE_TLS)
         }
         Denial::LacksRight(_) => (StatusCode::FORBIDDEN, "permission denied", LOG_IN),
-        Denial::Unavailable(reason) => {
-            (StatusCode::SERVICE_UNAVAILABLE, *reason, "/readyz and the node's log say more")
-        }
+        Denial::Unavailable(reason) => (
+            StatusCode::SERVICE_UNAVAILABLE,
+            *reason,
+            "see /readyz and the node's log for the cause",
+        ),
     };
     LoginFailure { status, message: message.to_owned(), tip }
 }

@@ -215,7 +215,7 @@ mod tests {
             let refused = claim(dir, listeners, admin).err().expect(named);
             assert!(refused.starts_with(&format!("{named}{said}")), "{refused}");
             let remedy = named.split(['(', ')']).nth(1).expect("a flag, or how to set it");
-            let remedy = format!("has that port; {remedy} HOST:PORT chooses another");
+            let remedy = format!("has that port; choose another with {remedy} HOST:PORT");
             let has_flag = named.contains("--listen") || named.contains("--admin");
             assert_eq!(refused.ends_with(&remedy), has_flag, "{refused}");
             assert!(!second.exists(), "{refused}");

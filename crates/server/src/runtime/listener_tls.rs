@@ -79,8 +79,9 @@ fn load_for_nodes(settings: &NodeSettings, listener: &str) -> Result<NodeTls, Tl
         return Ok(tls);
     }
     let problem = format!(
-        "it lacks this node's own certificate, which the other nodes would therefore refuse; add \
-         {} to cluster.node.principals on all nodes. While that is empty, super.users applies",
+        "the list lacks this node's own certificate, which the other nodes would therefore \
+         refuse; add {} to cluster.node.principals on all nodes. While that is empty, \
+         super.users applies",
         own.as_str().escape_debug()
     );
     Err(TlsError::Invalid { origin: "cluster.node.principals".to_owned(), problem })

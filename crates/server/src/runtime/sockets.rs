@@ -116,7 +116,10 @@ impl Sockets {
             let advertised = config.advertised_endpoint(listening.port());
             if advertised.is_none() {
                 let listener = &config.name;
-                warn!(%listener, "listener not in advertised.listeners: its clients find no broker");
+                warn!(
+                    %listener,
+                    "listener not in advertised.listeners: its clients find no broker"
+                );
             }
             clients.push(socket);
             addresses.push(ListenerAddresses { config, listening, advertised });
@@ -223,7 +226,7 @@ fn bind_clients(config: &ListenerConfig, limits: &Arc<Limits>) -> anyhow::Result
 fn with_remedy(error: anyhow::Error, flag: &str) -> anyhow::Error {
     match error.root_cause().downcast_ref().map(io::Error::kind) {
         Some(io::ErrorKind::AddrInUse) => {
-            anyhow!("{error}: another process has that port; {flag} HOST:PORT chooses another")
+            anyhow!("{error}: another process has that port; choose another with {flag} HOST:PORT")
         }
         _ => error,
     }

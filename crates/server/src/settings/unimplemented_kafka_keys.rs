@@ -30,13 +30,14 @@ pub enum KeyClass {
 
 use KeyClass::{NoEffect, Renamed, Replaced, Satisfied, Unsupported, UnsupportedSecurity};
 
-const BOTH_ROLES: &str = "a node is broker and controller in one; set broker,controller";
+const BOTH_ROLES: &str = "separate roles are not supported: every node is a broker and a \
+    controller; set broker,controller";
 const COMPACTED: &str = "compaction is configured per topic; change the topic's cleanup.policy";
 const ELECTION: &str =
     "this is configured per topic; set false here, and set it on the topics that need it";
 const LITERAL: &str = "config providers are not supported; write the values directly";
 const NO_PLUGINS: &str = "Java classes cannot be loaded, so nothing would enforce it; remove it";
-const FIXED_WINDOW: &str = "replication throttles have a fixed window";
+const FIXED_WINDOW: &str = "Tidelog measures replication throttles over a fixed time window";
 const NO_SHARE_COORDINATOR: &str = "the group coordinator stores the state of share groups";
 const NO_TIERS: &str = "there is no tiered storage";
 const NO_TIERS_TO_ENABLE: &str = "there is no tiered storage; set false";
@@ -47,25 +48,29 @@ const NO_BUILDER: &str =
     "Java classes cannot be loaded; remove it, and name users with ssl.principal.mapping.rules";
 const NO_CLASSES: &str = "Java classes cannot be loaded; remove it";
 const NO_LOGIN: &str = "nodes don't log in to each other; they use TLS certificates";
-const FOR_CLIENTS: &str = "it is a client setting";
-const FOR_JAVA: &str = "it configures Java's TLS library";
-const WHOLE_NODE: &str = "it can only be set for the whole node";
+const FOR_CLIENTS: &str = "this setting applies only to clients";
+const FOR_JAVA: &str = "this setting is for Java's TLS library, which Tidelog doesn't use";
+const WHOLE_NODE: &str = "this setting can only be set for the whole node, not per listener";
 const NO_TWO_PHASES: &str = "two-phase commit is not supported; set false";
-const NODE_ID: &str = "node.id sets the node's id";
+const NODE_ID: &str = "Tidelog doesn't generate broker ids; set node.id instead";
 const BETWEEN_NODES: &str = "connections between nodes don't use Kafka's protocol";
 const ELECTIONS: &str = "election timeouts are derived from raft.tick.ms";
 const COMPLETE: &str = "replicas that have every acknowledged record can always be elected";
-const COPYING: &str = "nodes copy records from each other as fast as their disks allow";
-const FIXED_BOUNDS: &str = "assignors and the bounds of group settings are built in";
-const CLEANER: &str = "compaction has one thread, which sizes its buffers itself";
-const LIKE_RECORDS: &str = "offsets are stored like any other record";
+const COPYING: &str =
+    "Tidelog's replica fetchers need no tuning: they fetch as fast as the disks allow";
+const FIXED_BOUNDS: &str =
+    "Tidelog's assignors and its limits on group settings are not configurable";
+const CLEANER: &str =
+    "Tidelog's log cleaner always uses one thread and sizes its buffers automatically";
+const LIKE_RECORDS: &str =
+    "Tidelog has no separate tuning for writing or loading committed offsets";
 const METADATA: &str = "the metadata log has its own settings, which begin with raft.";
 const METRICS: &str = "metrics are served over HTTP, at admin.listener";
-const OLD_FORMATS: &str = "there is only the newest record format";
+const OLD_FORMATS: &str = "Tidelog supports only the newest record format";
 const PURGATORY: &str = "completed requests are freed at once, so there is no purgatory to purge";
 const TIMESTAMPS: &str =
     "log.message.timestamp.before.max.ms and log.message.timestamp.after.max.ms";
-const THREADS: &str = "the number of threads depends on the number of cores";
+const THREADS: &str = "Tidelog derives its number of threads from the number of cores";
 const TO_ADVERTISE: &str = "advertised.listeners = PLAINTEXT://HOST:PORT";
 const TO_LISTEN: &str = "listeners = PLAINTEXT://HOST:PORT";
 const ZOOKEEPER: &str = "a node stores its metadata itself and needs no ZooKeeper";
@@ -102,7 +107,7 @@ const KEYS: &[(&str, KeyClass)] = &[
         NoEffect("leader elections run immediately, not periodically"),
     ),
     ("internal.metadata.*", NoEffect(METADATA)),
-    ("metadata.log.dir", NoEffect("all data is in log.dirs")),
+    ("metadata.log.dir", NoEffect("Tidelog always stores the metadata log in log.dirs")),
     ("metadata.*", NoEffect(METADATA)),
     // Listeners.
     ("host.name", Replaced(TO_LISTEN)),
@@ -113,12 +118,12 @@ const KEYS: &[(&str, KeyClass)] = &[
     // Authentication and authorization.
     ("delegation.token.master.key", UnsupportedSecurity(is_set, NO_TOKENS)),
     ("delegation.token.secret.key", UnsupportedSecurity(is_set, NO_TOKENS)),
-    ("delegation.token.*", NoEffect("there are no delegation tokens")),
-    ("password.encoder.*", NoEffect("the metadata holds no passwords")),
+    ("delegation.token.*", NoEffect("Tidelog doesn't support delegation tokens")),
+    ("password.encoder.*", NoEffect("Tidelog stores no password settings in its metadata")),
     ("principal.builder.class", UnsupportedSecurity(is_foreign_class, NO_BUILDER)),
     ("sasl.client.callback.handler.class", UnsupportedSecurity(is_foreign_class, NO_CLASSES)),
     ("sasl.kerberos.service.name", UnsupportedSecurity(is_set, NO_KERBEROS)),
-    ("sasl.kerberos.*", NoEffect("there is no Kerberos")),
+    ("sasl.kerberos.*", NoEffect("Tidelog doesn't support Kerberos")),
     ("sasl.login.callback.handler.class", UnsupportedSecurity(is_foreign_class, NO_CLASSES)),
     ("sasl.login.class", UnsupportedSecurity(is_foreign_class, NO_CLASSES)),
     ("sasl.login.*", NoEffect(NO_LOGIN)),
@@ -127,11 +132,17 @@ const KEYS: &[(&str, KeyClass)] = &[
     ("sasl.oauthbearer.client.credentials.*", NoEffect(NO_LOGIN)),
     ("sasl.oauthbearer.jwt.retriever.class", UnsupportedSecurity(is_foreign_class, NO_CLASSES)),
     ("sasl.oauthbearer.scope", NoEffect(NO_LOGIN)),
-    ("sasl.oauthbearer.scope.claim.name", NoEffect("ACLs decide what a user may do, not scopes")),
+    (
+        "sasl.oauthbearer.scope.claim.name",
+        NoEffect("Tidelog authorizes with ACLs and ignores OAuth scopes"),
+    ),
     ("sasl.oauthbearer.token.endpoint.url", NoEffect(NO_LOGIN)),
-    ("sasl.server.max.receive.size", NoEffect("requests before a login have a fixed limit")),
+    (
+        "sasl.server.max.receive.size",
+        NoEffect("Tidelog has a fixed size limit for requests before authentication"),
+    ),
     ("security.providers", UnsupportedSecurity(is_set, NO_CLASSES)),
-    ("ssl.allow.*", NoEffect("a renewed certificate may have any names")),
+    ("ssl.allow.*", NoEffect("Tidelog always lets a reloaded certificate change its DN and SANs")),
     ("ssl.engine.factory.class", UnsupportedSecurity(is_foreign_class, NO_CLASSES)),
     ("ssl.keymanager.algorithm", NoEffect(FOR_JAVA)),
     ("ssl.provider", NoEffect(FOR_JAVA)),
@@ -157,15 +168,18 @@ const KEYS: &[(&str, KeyClass)] = &[
     ("log.dir", Renamed("log.dirs")),
     ("log.cleaner.enable", Unsupported(is_false, COMPACTED)),
     ("log.cleaner.*", NoEffect(CLEANER)),
-    ("log.dir.failure.timeout.ms", NoEffect("a node stops when its disk fails")),
+    (
+        "log.dir.failure.timeout.ms",
+        NoEffect("a Tidelog node stops when its disk fails, without a timeout"),
+    ),
     ("log.flush.*", Satisfied),
-    ("log.index.size.max.bytes", NoEffect("an index grows with its segment")),
+    ("log.index.size.max.bytes", NoEffect("Tidelog doesn't limit the size of a segment's index")),
     ("log.initial.task.delay.ms", NoEffect("background tasks begin at startup, without a delay")),
     ("log.local.retention.*", NoEffect(NO_TIERS)),
     ("log.message.downconversion.enable", NoEffect(OLD_FORMATS)),
     ("log.message.format.version", NoEffect(OLD_FORMATS)),
     ("log.message.timestamp.difference.max.ms", Replaced(TIMESTAMPS)),
-    ("log.preallocate", NoEffect("segments are written in large pieces")),
+    ("log.preallocate", NoEffect("Tidelog decides itself when to preallocate segment files")),
     ("inter.broker.protocol.version", NoEffect(OLD_FORMATS)),
     ("remote.log.storage.system.enable", Unsupported(is_true, NO_TIERS_TO_ENABLE)),
     ("follower.fetch.last.tiered.offset.enable", NoEffect(NO_TIERS)),
@@ -174,17 +188,26 @@ const KEYS: &[(&str, KeyClass)] = &[
     ("transaction.two.phase.commit.enable", Unsupported(is_true, NO_TWO_PHASES)),
     ("transaction.partition.verification.enable", Satisfied),
     ("transaction.abort.timed.out.*", NoEffect("a transaction is aborted as soon as it times out")),
-    ("transaction.state.log.load.buffer.size", NoEffect("the log is loaded in chunks of 1 MiB")),
+    (
+        "transaction.state.log.load.buffer.size",
+        NoEffect("Tidelog always loads the transaction log in chunks of 1 MiB"),
+    ),
     (
         "add.partitions.to.txn.*",
         NoEffect("the coordinator delays an early request itself, so it needs no retry backoff"),
     ),
-    ("producer.id.expiration.*", NoEffect("producers are always remembered for 24 hours")),
+    (
+        "producer.id.expiration.*",
+        NoEffect("Tidelog always expires idle producer ids after 24 hours"),
+    ),
     // Groups.
     ("group.consumer.*", NoEffect(FIXED_BOUNDS)),
-    ("group.coordinator.*", NoEffect("one thread serves classic, consumer and share groups")),
+    (
+        "group.coordinator.*",
+        NoEffect("Tidelog's group coordinator always serves all group types on one thread"),
+    ),
     ("group.share.*", NoEffect(FIXED_BOUNDS)),
-    ("group.streams.*", NoEffect("there are no Streams groups")),
+    ("group.streams.*", NoEffect("Tidelog doesn't support Streams groups")),
     ("offsets.commit.*", NoEffect(LIKE_RECORDS)),
     ("offsets.load.buffer.size", NoEffect(LIKE_RECORDS)),
     ("offsets.topic.compression.codec", NoEffect("offsets are stored uncompressed")),
@@ -199,7 +222,10 @@ const KEYS: &[(&str, KeyClass)] = &[
     ("delete.records.purgatory.purge.interval.requests", NoEffect(PURGATORY)),
     ("fetch.purgatory.purge.interval.requests", NoEffect(PURGATORY)),
     ("producer.purgatory.purge.interval.requests", NoEffect(PURGATORY)),
-    ("max.request.partition.size.limit", NoEffect("requests are limited by their bytes")),
+    (
+        "max.request.partition.size.limit",
+        NoEffect("Tidelog limits requests by size, not by partition count"),
+    ),
     ("alter.log.dirs.replication.quota.*", NoEffect(FIXED_WINDOW)),
     ("quota.*", NoEffect("set default quotas with `tidelog quota set`")),
     ("replication.quota.*", NoEffect(FIXED_WINDOW)),

@@ -253,7 +253,7 @@ fn disk_error(error: ReadError, reader: &SegmentReader) -> DiskError {
         | ReadError::Suspect
         | ReadError::Closed => DiskError::Corrupt {
             path,
-            what: "the segments from this one on have offsets out of order",
+            what: "this segment and later ones have offsets out of order",
         },
     }
 }

@@ -230,7 +230,7 @@ fn read_directory(
             Err(corrupt("no checkpoint, but topics have segments: is the WAL's disk mounted?"))
         }
         Some(checkpoint) if chain.files.is_empty() && checkpoint.durable_sequence > 0 => {
-            Err(corrupt("there is a checkpoint and no WAL file"))
+            Err(corrupt("the WAL files are missing, although a checkpoint exists"))
         }
         _ => Ok((newest.unwrap_or_default(), chain)),
     }

@@ -43,7 +43,7 @@ impl VerifiedRanges {
             let smallest =
                 (0..self.0.len()).min_by_key(|index| self.0[*index].end - self.0[*index].start);
             self.0.swap_remove(
-                smallest.expect("a full list of verified segment ranges must not be empty"),
+                smallest.expect("the cache of verified segment ranges must have an entry to evict"),
             );
         }
     }

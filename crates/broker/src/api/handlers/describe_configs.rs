@@ -203,7 +203,8 @@ fn placement_of(
     };
     let resource = ConfigResource::Broker(Some(broker_id));
     let describe = |key: &'static str| {
-        let property = NodeSettings::property(key).expect("the key must be a node setting");
+        let property =
+            NodeSettings::property(key).expect("the config key must be a known node setting");
         let is_static = key == CORDONED_LOG_DIRS && registration.is_cordoned;
         let levels = [
             (dynamic_config::dynamic_value(image, &resource, key), ConfigSource::DynamicBroker),
@@ -232,7 +233,8 @@ impl TopicDefaults {
         let inherited = TopicSettings::PROPERTIES.iter().map(|property| {
             // The broker setting may have a different unit, such as hours where the topic setting
             // has milliseconds.
-            let value = defaults.get(property.key).expect("the key must be a topic setting");
+            let value =
+                defaults.get(property.key).expect("the config key must be a known topic setting");
             (property, value, inherited(broker, image, property))
         });
         let min_insync = image.configs().min_insync_defaults().map(MinInsync::from);
@@ -335,7 +337,7 @@ fn broker_synonyms(
         synonyms.push((property.key, value, ConfigSource::DynamicDefaultBroker));
     }
     if broker.settings.is_explicit(key) {
-        let value = broker.settings.get(key).expect("the key must be a node setting");
+        let value = broker.settings.get(key).expect("the config key must be a known node setting");
         synonyms.push((property.key, value, ConfigSource::StaticBroker));
     }
     let stored = image.configs().cluster_defaults().filter(|_| key == "default.replication.factor");

@@ -208,7 +208,9 @@ impl<S: Shard> ShardLoader<S> {
         if header.is_control() {
             return match EndTxnMarker::in_batch(entry) {
                 Some(marker) => self.load(Logged::Marker { producer, marker }, header.base_offset),
-                None => self.skip(header.base_offset, "it is a control record but not a marker"),
+                None => {
+                    self.skip(header.base_offset, "the control record is not a transaction marker")
+                }
             };
         }
         let producer = header.is_transactional().then_some(producer);

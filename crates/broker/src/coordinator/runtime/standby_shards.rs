@@ -119,7 +119,8 @@ impl<S: Shard> StandbyShards<S> {
     pub fn evict_down_to(&mut self, bytes_max: usize) {
         while self.memory_bytes() > bytes_max {
             let largest = self.shards.iter_mut().max_by_key(|(_, standby)| standby.memory_bytes());
-            let (partition, standby) = largest.expect("standby memory must belong to a partition");
+            let (partition, standby) = largest
+                .expect("a standby coordinator that uses memory must have a loaded partition");
             info!(
                 topic = S::TOPIC,
                 partition,

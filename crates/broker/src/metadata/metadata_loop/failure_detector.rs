@@ -205,7 +205,7 @@ impl RunningLoop {
             controller.reachability_mut().remove_report(*broker);
             let why = match death {
                 Death::Ended => "its process has ended",
-                Death::Silent => "it and the controller don't reach each other in both directions",
+                Death::Silent => "the broker can't reach the controller, or the reverse",
                 Death::Expired => "it sends no heartbeats",
                 Death::Stale => "its metadata is behind and makes no progress",
             };
