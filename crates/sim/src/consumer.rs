@@ -14,7 +14,7 @@ use tidelog_wal::{ReadError, ReadOutcome};
 use crate::{
     invariants::ClusterModel,
     node::Node,
-    planted_bugs::{self, Lapse},
+    planted_bugs::{self, PlantedBug},
 };
 
 /// The maximum number of bytes in one consumer fetch.
@@ -130,7 +130,7 @@ pub fn local_partition(node: &Node, id: TopicIdPartition) -> Option<Arc<Partitio
 pub fn leader_partition(node: &Node, id: TopicIdPartition) -> Option<Arc<Partition>> {
     let topics = node.running.as_ref()?.broker.replicas().topics();
     let topic = topics.with_id(id.topic_id)?;
-    match planted_bugs::is_enabled(Lapse::LeaseIgnored) {
+    match planted_bugs::is_enabled(PlantedBug::LeaseIgnored) {
         true => topic.partition(id.partition).ok().cloned(),
         false => topic.partition_for_client(id.partition).ok().cloned(),
     }

@@ -42,7 +42,7 @@ use clap::Parser;
 
 use crate::{
     logging::Detail,
-    planted_bugs::Lapse,
+    planted_bugs::PlantedBug,
     scenario_config::{Mode, Scenario},
     seed_runner::RunSpec,
     simulation::Simulation,
@@ -64,7 +64,7 @@ struct Arguments {
     #[arg(value_parser = seed_runner::range)]
     seeds: Option<std::ops::Range<u64>>,
     /// Selects the kinds of faults to inject.
-    #[arg(long, default_value = "safety", conflicts_with = "every_lapse")]
+    #[arg(long, default_value = "safety", conflicts_with = "every_planted_bug")]
     mode: Mode,
     /// Skips the seeds whose scenario has no transactions.
     #[arg(long, requires = "seeds")]
@@ -92,23 +92,23 @@ struct Arguments {
     without: Vec<usize>,
     /// Plants a bug, to see whether a check detects it.
     #[arg(long)]
-    lapse: Option<Lapse>,
+    planted_bug: Option<PlantedBug>,
     /// Plants each bug in turn, and fails unless the expected check detects it.
     #[arg(long)]
-    every_lapse: bool,
-    /// The planted bugs that `--every-lapse` skips.
-    #[arg(long, value_delimiter = ',', requires = "every_lapse")]
-    but: Vec<Lapse>,
+    every_planted_bug: bool,
+    /// The planted bugs that `--every-planted-bug` skips.
+    #[arg(long, value_delimiter = ',', requires = "every_planted_bug")]
+    but: Vec<PlantedBug>,
     /// Injects no faults, and counts the messages and wakeups of this many idle nodes.
     #[arg(long, value_name = "NODES", value_parser = clap::value_parser!(u8).range(4..=100))]
-    #[arg(conflicts_with_all = ["seeds", "every_lapse", "minimize"])]
+    #[arg(conflicts_with_all = ["seeds", "every_planted_bug", "minimize"])]
     idle: Option<u8>,
 }
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    let Arguments { seed, mode, lapse, .. } = arguments;
-    let history = RunSpec { seed, mode, lapse, without: arguments.without.clone() };
+    let Arguments { seed, mode, planted_bug, .. } = arguments;
+    let history = RunSpec { seed, mode, planted_bug, without: arguments.without.clone() };
     match &arguments.seeds {
         Some(range) => {
             let is_wanted = |seed: &u64| {
@@ -119,7 +119,7 @@ fn main() -> ExitCode {
             };
             seed_runner::run_all(history, range.clone().filter(is_wanted), arguments.keep_going)
         }
-        None if arguments.every_lapse => seed_runner::detect_all_lapses(&arguments.but),
+        None if arguments.every_planted_bug => seed_runner::detect_all_planted_bugs(&arguments.but),
         None if arguments.minimize => seed_runner::minimize(history),
         None => {
             run_one(&arguments);
@@ -137,7 +137,7 @@ fn run_one(arguments: &Arguments) {
     };
     let seed = arguments.seed;
     logging::init(seed, detail);
-    arguments.lapse.into_iter().for_each(planted_bugs::enable);
+    arguments.planted_bug.into_iter().for_each(planted_bugs::enable);
     libc_overrides::begin(seed);
     thread::spawn(resource_limits::watch_for_endless_loop);
     let (mode, without, idle) = (arguments.mode, arguments.without.clone(), arguments.idle);

@@ -35,7 +35,7 @@ use crate::{
     fault_plan::MILD_SYNC_MAX,
     libc_overrides,
     network::{Network, NodeEndpoint, SimTransport},
-    planted_bugs::{self, Lapse},
+    planted_bugs::{self, PlantedBug},
     scenario_config::{Scenario, Timings},
     situation_coverage::{Situation, reach},
     transactions::exhausted_epochs,
@@ -227,7 +227,7 @@ impl Node {
     pub fn lose_power(&mut self, seed: u64) {
         self.disk.crash(seed);
         if let Some(copy) =
-            self.copy.take().filter(|_| planted_bugs::is_enabled(Lapse::PutBackUnnoticed))
+            self.copy.take().filter(|_| planted_bugs::is_enabled(PlantedBug::PutBackUnnoticed))
         {
             self.disk = copy;
             self.disk.crash(seed);
@@ -295,7 +295,7 @@ impl Node {
     pub fn wipe(&mut self) {
         assert!(self.running.is_none(), "cannot replace the disk of a running node");
         self.disk = MemFileSystem::new();
-        if !planted_bugs::is_enabled(Lapse::SameVoterAfterWipe) {
+        if !planted_bugs::is_enabled(PlantedBug::SameVoterAfterWipe) {
             self.raft_id += 100;
         }
         self.directory_id.0[1] += 1;
@@ -495,7 +495,7 @@ impl Running {
         });
         while self.broker.step_metadata()? {}
         if self.watch.is_due(disk.now, WATCH_INTERVAL)
-            && !planted_bugs::is_enabled(Lapse::SilenceIgnored)
+            && !planted_bugs::is_enabled(PlantedBug::SilenceIgnored)
         {
             self.broker.tick_controller();
         }
@@ -588,7 +588,8 @@ fn settings(id: BrokerId, scenario: &Scenario) -> NodeSettings {
     };
     let rack = scenario.rack(id.0 as usize - 1).map(|rack| ("broker.rack", format!("rack{rack}")));
     let fixed = SETTINGS.iter().chain(timings).map(|(key, value)| (*key, (*value).to_owned()));
-    let lapse = planted_bugs::settings().iter().map(|(key, value)| (*key, (*value).to_owned()));
+    let planted_bug =
+        planted_bugs::settings().iter().map(|(key, value)| (*key, (*value).to_owned()));
     // Copiers are not group members, so their offsets expire by their timestamps. While a voter is
     // down, a coordinator whose clock is a month behind can't know it, and writes old timestamps.
     let retention = ("offsets.retention.minutes", (90 * 24 * 60).to_string());
@@ -596,7 +597,9 @@ fn settings(id: BrokerId, scenario: &Scenario) -> NodeSettings {
     // These runs wait for the preferred leaders at their end.
     let leaders = ("leader.imbalance.check.interval.seconds", "1".to_owned());
     let leaders = scenario.has_automatic_moves().then_some(leaders);
-    for (key, value) in fixed.chain(own).chain(rack).chain(retention).chain(leaders).chain(lapse) {
+    for (key, value) in
+        fixed.chain(own).chain(rack).chain(retention).chain(leaders).chain(planted_bug)
+    {
         settings.set(key, &value).expect("the simulated node's settings must be valid");
     }
     settings

@@ -1,14 +1,14 @@
-//! Planted bugs ("lapses"), each of which disables one rule of the broker and must be detected by a
+//! Planted bugs, each of which disables one rule of the broker and must be detected by a
 //! check.
 //!
-//! Production code has no switch for them. A lapse is injected between components: in a node's file
+//! Production code has no switch for them. A bug is injected between components: in a node's file
 //! system, in its recovered state, in the responses to clients, or in the messages between nodes.
 
 pub mod transactions;
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, OnceLock},
 };
 
 use clap::ValueEnum;
@@ -43,7 +43,7 @@ use crate::{
 
 /// A planted bug that disables one rule of the broker. Those of transactions come last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
-pub enum Lapse {
+pub enum PlantedBug {
     /// Records are not synced.
     UnsyncedRecords,
     /// The metadata log is not synced.
@@ -149,69 +149,73 @@ pub struct Expected {
     pub side_effects: &'static [Check],
 }
 
-impl Lapse {
+impl PlantedBug {
     pub fn expected(self) -> Expected {
         use Check::*;
         let (check, side_effects): (Check, &[Check]) = match self {
-            Lapse::AcknowledgedByLeader | Lapse::AcknowledgedAtOnce => (Durability, &[]),
-            Lapse::ReceivedIsHeld => (Durability, &[HighWatermark]),
-            Lapse::ElectedOutsideIsr => (Durability, &[HighWatermark]),
-            Lapse::PutBackUnnoticed => (Durability, &[Assertion, SameMetadata, Convergence]),
-            Lapse::UnsyncedRecords | Lapse::FailedSyncIgnored => {
+            PlantedBug::AcknowledgedByLeader | PlantedBug::AcknowledgedAtOnce => (Durability, &[]),
+            PlantedBug::ReceivedIsHeld => (Durability, &[HighWatermark]),
+            PlantedBug::ElectedOutsideIsr => (Durability, &[HighWatermark]),
+            PlantedBug::PutBackUnnoticed => (Durability, &[Assertion, SameMetadata, Convergence]),
+            PlantedBug::UnsyncedRecords | PlantedBug::FailedSyncIgnored => {
                 (Readable, &[Durability, Convergence])
             }
-            Lapse::UnsyncedSegments | Lapse::SegmentsDamaged => (Readable, &[]),
-            Lapse::UnsyncedNames => (SameMetadata, &[Assertion, Durability, Readable, Convergence]),
-            Lapse::MetadataSkipped => (SameMetadata, &[Assertion]),
+            PlantedBug::UnsyncedSegments | PlantedBug::SegmentsDamaged => (Readable, &[]),
+            PlantedBug::UnsyncedNames => {
+                (SameMetadata, &[Assertion, Durability, Readable, Convergence])
+            }
+            PlantedBug::MetadataSkipped => (SameMetadata, &[Assertion]),
             // The node refuses to start or to join, which loses nothing.
-            Lapse::UnsyncedMetadata | Lapse::SameVoterAfterWipe => {
+            PlantedBug::UnsyncedMetadata | PlantedBug::SameVoterAfterWipe => {
                 (Convergence, &[Assertion, SameMetadata])
             }
-            Lapse::ForgottenProducers | Lapse::Overtaken => (Idempotence, &[]),
-            Lapse::SameEpochAfterRestart => (OneLeader, &[Convergence]),
-            Lapse::EntriesAcknowledgedTooEarly => (Assertion, &[SameMetadata, Convergence]),
-            Lapse::ReadTooEarly | Lapse::HighWatermarkTooHigh => (HighWatermark, &[]),
-            Lapse::EpochsNotCompared | Lapse::NothingCut => (SameRecords, &[Convergence]),
-            Lapse::IsrShrunkAlone => (WaitsForIsr, &[Convergence]),
-            Lapse::IsrJoinedTooEarly => (WaitsForIsr, &[Durability]),
-            Lapse::EmptyRangeOfEntries => (Convergence, &[]),
-            Lapse::VotesForAll => (OneController, &[Assertion, SameMetadata, Convergence]),
-            Lapse::WrongClockTrusted => (Retention, &[Compaction, Idempotence, GroupOffsets]),
-            Lapse::LatestValueCompacted => (Compaction, &[]),
-            Lapse::DeletedValueKept => (DeletedKeys, &[]),
-            Lapse::FilesNotDeleted => (Deletion, &[Bounds]),
-            Lapse::LeaseIgnored => (Lease, &[]),
-            Lapse::SilenceIgnored => (Availability, &[Lease]),
-            Lapse::FencedTooSoon => (StableLeaders, &[Availability]),
-            Lapse::RacksIgnored => (VoterRacks, &[]),
-            Lapse::FreeSpaceHidden => (Balance, &[]),
-            Lapse::RevocationNotAwaited => (OneOwner, &[]),
-            Lapse::AcknowledgementsNotStored => (FinalAcknowledgement, &[]),
-            Lapse::VerificationAlwaysAgrees => (Verification, &[TransactionTimeout, Convergence]),
-            Lapse::EndTxnAnsweredEarly => (DurableOutcome, &[]),
-            Lapse::MarkerAcknowledgedEarly => (DurableMarkers, &[Verification]),
-            Lapse::OppositeMarker => (OneOutcome, &[PreparedMarkers]),
-            Lapse::LateMarkerAccepted => (PreparedMarkers, &[OneOutcome]),
-            Lapse::ForgottenTransactions => (LastStableOffset, &[Aborts, Compaction]),
-            Lapse::ForgottenAborts => (Aborts, &[Compaction]),
-            Lapse::UnstableRecordsRead => (ReadCommitted, &[Aborts]),
-            Lapse::DeposedCoordinatorTrusted => (HangingAborts, &[PreparedMarkers]),
-            Lapse::AbsentReplicaIgnored => (MarkersApplied, &[Compaction]),
+            PlantedBug::ForgottenProducers | PlantedBug::Overtaken => (Idempotence, &[]),
+            PlantedBug::SameEpochAfterRestart => (OneLeader, &[Convergence]),
+            PlantedBug::EntriesAcknowledgedTooEarly => (Assertion, &[SameMetadata, Convergence]),
+            PlantedBug::ReadTooEarly | PlantedBug::HighWatermarkTooHigh => (HighWatermark, &[]),
+            PlantedBug::EpochsNotCompared | PlantedBug::NothingCut => (SameRecords, &[Convergence]),
+            PlantedBug::IsrShrunkAlone => (WaitsForIsr, &[Convergence]),
+            PlantedBug::IsrJoinedTooEarly => (WaitsForIsr, &[Durability]),
+            PlantedBug::EmptyRangeOfEntries => (Convergence, &[]),
+            PlantedBug::VotesForAll => (OneController, &[Assertion, SameMetadata, Convergence]),
+            PlantedBug::WrongClockTrusted => (Retention, &[Compaction, Idempotence, GroupOffsets]),
+            PlantedBug::LatestValueCompacted => (Compaction, &[]),
+            PlantedBug::DeletedValueKept => (DeletedKeys, &[]),
+            PlantedBug::FilesNotDeleted => (Deletion, &[Bounds]),
+            PlantedBug::LeaseIgnored => (Lease, &[]),
+            PlantedBug::SilenceIgnored => (Availability, &[Lease]),
+            PlantedBug::FencedTooSoon => (StableLeaders, &[Availability]),
+            PlantedBug::RacksIgnored => (VoterRacks, &[]),
+            PlantedBug::FreeSpaceHidden => (Balance, &[]),
+            PlantedBug::RevocationNotAwaited => (OneOwner, &[]),
+            PlantedBug::AcknowledgementsNotStored => (FinalAcknowledgement, &[]),
+            PlantedBug::VerificationAlwaysAgrees => {
+                (Verification, &[TransactionTimeout, Convergence])
+            }
+            PlantedBug::EndTxnAnsweredEarly => (DurableOutcome, &[]),
+            PlantedBug::MarkerAcknowledgedEarly => (DurableMarkers, &[Verification]),
+            PlantedBug::OppositeMarker => (OneOutcome, &[PreparedMarkers]),
+            PlantedBug::LateMarkerAccepted => (PreparedMarkers, &[OneOutcome]),
+            PlantedBug::ForgottenTransactions => (LastStableOffset, &[Aborts, Compaction]),
+            PlantedBug::ForgottenAborts => (Aborts, &[Compaction]),
+            PlantedBug::UnstableRecordsRead => (ReadCommitted, &[Aborts]),
+            PlantedBug::DeposedCoordinatorTrusted => (HangingAborts, &[PreparedMarkers]),
+            PlantedBug::AbsentReplicaIgnored => (MarkersApplied, &[Compaction]),
         };
         let mode = match check {
             Lease | Availability | StableLeaders | VoterRacks => Mode::Liveness,
             _ => Mode::Safety,
         };
-        let has_transactions = self >= Lapse::VerificationAlwaysAgrees;
+        let has_transactions = self >= PlantedBug::VerificationAlwaysAgrees;
         Expected { mode, has_transactions, check, side_effects }
     }
 }
 
-static LEFT_OUT: OnceLock<Lapse> = OnceLock::new();
+static ENABLED: OnceLock<PlantedBug> = OnceLock::new();
 
 /// The state that planted bugs keep between calls.
 #[derive(Default)]
-struct LapseState {
+struct PlantedBugState {
     /// The log ends of each node, by its Raft id.
     ends: BTreeMap<(u64, TopicIdPartition), Offset>,
     /// The term and index of the last Raft entry that was sent to each node.
@@ -222,7 +226,7 @@ struct LapseState {
     metadata: Option<Arc<MetadataImage>>,
 }
 
-static MEMORY: Mutex<LapseState> = Mutex::new(LapseState {
+static MEMORY: Mutex<PlantedBugState> = Mutex::new(PlantedBugState {
     ends: BTreeMap::new(),
     entries: BTreeMap::new(),
     leader_epochs: BTreeMap::new(),
@@ -230,39 +234,39 @@ static MEMORY: Mutex<LapseState> = Mutex::new(LapseState {
 });
 
 /// Enables a planted bug for this process.
-pub fn enable(lapse: Lapse) {
-    LEFT_OUT.set(lapse).expect("only one planted bug may be enabled");
+pub fn enable(planted_bug: PlantedBug) {
+    ENABLED.set(planted_bug).expect("only one planted bug may be enabled");
 }
 
 /// Returns whether this planted bug is enabled.
-pub fn is_enabled(lapse: Lapse) -> bool {
-    LEFT_OUT.get() == Some(&lapse)
+pub fn is_enabled(planted_bug: PlantedBug) -> bool {
+    ENABLED.get() == Some(&planted_bug)
 }
 
 /// Returns a node's file system: `disk`, wrapped with the faults of the enabled planted bug.
 pub fn file_system(disk: &MemFileSystem) -> Arc<dyn FileSystem> {
     let disk: Arc<dyn FileSystem> = Arc::new(disk.clone());
     let faults = FaultFileSystem::new(Arc::clone(&disk));
-    match LEFT_OUT.get() {
-        Some(Lapse::UnsyncedRecords) => {
+    match ENABLED.get() {
+        Some(PlantedBug::UnsyncedRecords) => {
             faults.inject(Fault::skipped(Call::Sync).on_path("/data/wal/0"));
         }
-        Some(Lapse::UnsyncedMetadata) => {
+        Some(PlantedBug::UnsyncedMetadata) => {
             faults.inject(Fault::skipped(Call::Sync).on_path("/data/raft"));
         }
-        Some(Lapse::UnsyncedSegments) => {
+        Some(PlantedBug::UnsyncedSegments) => {
             faults.inject(Fault::skipped(Call::Sync).on_path("/data/topics"));
             faults.inject(Fault::skipped(Call::SyncAll));
         }
-        Some(Lapse::UnsyncedNames) => {
+        Some(PlantedBug::UnsyncedNames) => {
             faults.inject(Fault::skipped(Call::SyncDir));
             faults.inject(Fault::skipped(Call::SyncAll));
         }
-        Some(Lapse::FailedSyncIgnored) => {
+        Some(PlantedBug::FailedSyncIgnored) => {
             faults.inject(Fault::error_ignored(Call::Sync));
             faults.inject(Fault::error_ignored(Call::SyncAll));
         }
-        Some(Lapse::FilesNotDeleted) => {
+        Some(PlantedBug::FilesNotDeleted) => {
             faults.inject(Fault::skipped(Call::RemoveFile).on_path(TOPICS_DIRECTORY));
             faults.inject(Fault::skipped(Call::RemoveDir).on_path(TOPICS_DIRECTORY));
         }
@@ -273,25 +277,25 @@ pub fn file_system(disk: &MemFileSystem) -> Arc<dyn FileSystem> {
 
 /// Settings that override those of the scenario.
 pub fn settings() -> &'static [(&'static str, &'static str)] {
-    match LEFT_OUT.get() {
-        Some(Lapse::FencedTooSoon) => {
+    match ENABLED.get() {
+        Some(PlantedBug::FencedTooSoon) => {
             &[("broker.session.timeout.ms", "300"), ("broker.heartbeat.interval.ms", "100")]
         }
-        Some(Lapse::RacksIgnored) => &[("broker.rack", "")],
+        Some(PlantedBug::RacksIgnored) => &[("broker.rack", "")],
         _ => &[],
     }
 }
 
 /// Flips a bit in a segment of each node, just before the final checks.
 pub fn damage_segments(nodes: &[Node]) {
-    for node in nodes.iter().filter(|_| is_enabled(Lapse::SegmentsDamaged)) {
+    for node in nodes.iter().filter(|_| is_enabled(PlantedBug::SegmentsDamaged)) {
         node.flip(node.scenario.seed << 16, |directory| directory.starts_with(TOPICS_DIRECTORY));
     }
 }
 
 /// Rewrites batches for a node's cleaner.
 pub fn rewriter() -> Arc<dyn BatchRewriter> {
-    match is_enabled(Lapse::LatestValueCompacted) || is_enabled(Lapse::DeletedValueKept) {
+    match is_enabled(PlantedBug::LatestValueCompacted) || is_enabled(PlantedBug::DeletedValueKept) {
         true => Arc::new(WrongRewriter),
         false => Arc::new(Rewriter),
     }
@@ -312,7 +316,7 @@ impl BatchRewriter for WrongRewriter {
         keeps: &[bool],
         delete_horizon_ms: Option<i64>,
     ) -> Entry {
-        let keeps_values = is_enabled(Lapse::DeletedValueKept);
+        let keeps_values = is_enabled(PlantedBug::DeletedValueKept);
         let records = opened.records.iter().zip(keeps);
         let keeps =
             records.map(|(record, keeps)| if record.has_value { keeps_values } else { *keeps });
@@ -324,10 +328,10 @@ impl BatchRewriter for WrongRewriter {
     }
 }
 
-/// Saves the leader epochs of a stopping process, so that [`Lapse::ForgottenProducers`] loses only
-/// producer state.
+/// Saves the leader epochs of a stopping process, so that [`PlantedBug::ForgottenProducers`] loses
+/// only producer state.
 pub fn note_stop(id: BrokerId, running: &Running) {
-    if !is_enabled(Lapse::ForgottenProducers) {
+    if !is_enabled(PlantedBug::ForgottenProducers) {
         return;
     }
     let topics = running.broker.replicas().topics();
@@ -361,7 +365,7 @@ pub fn recovered(id: BrokerId, mut partitions: Vec<RecoveredPartition>) -> Vec<R
 /// Returns the incarnation id that a broker registers with. A planted bug keeps it the same across
 /// restarts.
 pub fn incarnation(id: BrokerId, incarnation_id: Uuid) -> Uuid {
-    match is_enabled(Lapse::SameEpochAfterRestart) {
+    match is_enabled(PlantedBug::SameEpochAfterRestart) {
         true => Uuid([id.0 as u8; 16]),
         false => incarnation_id,
     }
@@ -369,34 +373,34 @@ pub fn incarnation(id: BrokerId, incarnation_id: Uuid) -> Uuid {
 
 /// Returns the `acks` level for simulated producers: `all`, unless a planted bug weakens it.
 pub fn acks() -> Acks {
-    match LEFT_OUT.get() {
-        Some(Lapse::AcknowledgedByLeader) => Acks::Leader,
-        Some(Lapse::AcknowledgedAtOnce) => Acks::None,
+    match ENABLED.get() {
+        Some(PlantedBug::AcknowledgedByLeader) => Acks::Leader,
+        Some(PlantedBug::AcknowledgedAtOnce) => Acks::None,
         _ => Acks::All,
     }
 }
 
 /// Returns the offset up to which a consumer may read.
 pub fn readable_end(view: &OffsetSnapshot) -> Offset {
-    if is_enabled(Lapse::ReadTooEarly) { view.log_end_offset } else { view.high_watermark }
+    if is_enabled(PlantedBug::ReadTooEarly) { view.log_end_offset } else { view.high_watermark }
 }
 
-/// Returns whether [`Lapse::MetadataSkipped`] hides this Raft event from the node.
+/// Returns whether [`PlantedBug::MetadataSkipped`] hides this Raft event from the node.
 pub fn skips(id: BrokerId, event: &RaftEvent) -> bool {
     let is_one = |index: u64| id.0 == 2 && index.is_multiple_of(13);
-    is_enabled(Lapse::MetadataSkipped)
+    is_enabled(PlantedBug::MetadataSkipped)
         && matches!(event, RaftEvent::Committed { index, .. } if is_one(*index))
 }
 
 /// Records a node's metadata and log end offsets for the planted bugs that need them.
 pub fn note_received(raft_id: u64, running: &Running) {
-    if is_enabled(Lapse::IsrJoinedTooEarly) || is_enabled(Lapse::AbsentReplicaIgnored) {
+    if is_enabled(PlantedBug::IsrJoinedTooEarly) || is_enabled(PlantedBug::AbsentReplicaIgnored) {
         let (image, known) = (running.broker.image(), &mut memory().metadata);
         if known.as_ref().is_none_or(|known| known.index() < image.index()) {
             *known = Some(Arc::clone(image));
         }
     }
-    if !is_enabled(Lapse::ReceivedIsHeld) {
+    if !is_enabled(PlantedBug::ReceivedIsHeld) {
         return;
     }
     let topics = running.broker.replicas().topics();
@@ -405,7 +409,7 @@ pub fn note_received(raft_id: u64, running: &Running) {
     }
 }
 
-/// Returns a forged response to an ISR change under [`Lapse::IsrShrunkAlone`], so that the
+/// Returns a forged response to an ISR change under [`PlantedBug::IsrShrunkAlone`], so that the
 /// controller never sees the request.
 pub fn forged_response(request: &Request) -> Option<Response> {
     let Request::AlterIsr { proposals, .. } = request else { return None };
@@ -417,30 +421,30 @@ pub fn forged_response(request: &Request) -> Option<Response> {
             isr: wish.isr.iter().map(|(id, _)| *id).collect(),
         }),
     };
-    is_enabled(Lapse::IsrShrunkAlone)
+    is_enabled(PlantedBug::IsrShrunkAlone)
         .then(|| Response::IsrAltered { results: proposals.iter().map(agree).collect(), index: 0 })
 }
 
 /// Applies the enabled planted bug to a request from the node with Raft id `from`.
 pub fn tamper_request(from: u64, mut request: Request) -> Request {
     transactions::tamper_request(&mut request);
-    match (LEFT_OUT.get(), &mut request) {
-        (Some(Lapse::AcknowledgementsNotStored), Request::ShareState(request)) => {
+    match (ENABLED.get(), &mut request) {
+        (Some(PlantedBug::AcknowledgementsNotStored), Request::ShareState(request)) => {
             if let ShareStateOperation::Write(snapshot) = &mut request.operation {
                 snapshot.batches.clear();
             }
         }
-        (Some(Lapse::ReceivedIsHeld), Request::DurableOffsets { partitions, .. }) => {
+        (Some(PlantedBug::ReceivedIsHeld), Request::DurableOffsets { partitions, .. }) => {
             let memory = memory();
             for DurableOffsets { id, durable_end_offset, .. } in partitions {
                 let received = memory.ends.get(&(from, *id)).copied().unwrap_or_default();
                 *durable_end_offset = received.max(*durable_end_offset);
             }
         }
-        (Some(Lapse::EpochsNotCompared), Request::Fetch(fetch)) => {
+        (Some(PlantedBug::EpochsNotCompared), Request::Fetch(fetch)) => {
             fetch.positions.iter_mut().for_each(|at| at.last_fetched_epoch = LeaderEpoch::NONE);
         }
-        (Some(Lapse::IsrJoinedTooEarly), Request::AlterIsr { proposals, .. }) => {
+        (Some(PlantedBug::IsrJoinedTooEarly), Request::AlterIsr { proposals, .. }) => {
             let metadata = memory().metadata.clone().unwrap_or_default();
             proposals.iter_mut().for_each(|request| add_all_replicas(request, &metadata));
         }
@@ -464,17 +468,20 @@ fn add_all_replicas(request: &mut IsrRequest, metadata: &MetadataImage) {
 pub fn tamper_response(mut response: Response) -> Response {
     transactions::tamper_response(&mut response);
     if let Response::DiskUsage { free_bytes, .. } = &mut response
-        && is_enabled(Lapse::FreeSpaceHidden)
+        && is_enabled(PlantedBug::FreeSpaceHidden)
     {
         *free_bytes = Some(0);
     }
     let Response::Fetched(fetched) = &mut response else { return response };
     for FetchedPartition { outcome, .. } in fetched {
-        match (LEFT_OUT.get(), &mut *outcome) {
-            (Some(Lapse::HighWatermarkTooHigh), FetchOutcome::Records { high_watermark, .. }) => {
+        match (ENABLED.get(), &mut *outcome) {
+            (
+                Some(PlantedBug::HighWatermarkTooHigh),
+                FetchOutcome::Records { high_watermark, .. },
+            ) => {
                 *high_watermark = Offset(i64::MAX);
             }
-            (Some(Lapse::NothingCut), FetchOutcome::Diverging { .. }) => {
+            (Some(PlantedBug::NothingCut), FetchOutcome::Diverging { .. }) => {
                 let (high_watermark, log_start_offset) = (Offset::ZERO, Offset::ZERO);
                 *outcome = FetchOutcome::Records {
                     high_watermark,
@@ -491,13 +498,13 @@ pub fn tamper_response(mut response: Response) -> Response {
 
 /// Applies the enabled planted bug to a Raft message in transit.
 pub fn tamper_raft_message(mut message: Message) -> Message {
-    match (LEFT_OUT.get(), message.get_msg_type()) {
-        (Some(Lapse::EntriesAcknowledgedTooEarly), MessageType::MsgAppend) => {
+    match (ENABLED.get(), message.get_msg_type()) {
+        (Some(PlantedBug::EntriesAcknowledgedTooEarly), MessageType::MsgAppend) => {
             if let Some(last) = message.entries.last() {
                 memory().entries.insert(message.to, (message.term, last.index));
             }
         }
-        (Some(Lapse::EntriesAcknowledgedTooEarly), MessageType::MsgAppendResponse) => {
+        (Some(PlantedBug::EntriesAcknowledgedTooEarly), MessageType::MsgAppendResponse) => {
             let sent = memory().entries.get(&message.from).copied();
             if let Some((_, last)) = sent.filter(|(term, _)| *term == message.term)
                 && !message.reject
@@ -505,11 +512,13 @@ pub fn tamper_raft_message(mut message: Message) -> Message {
                 message.index = message.index.max(last);
             }
         }
-        (Some(Lapse::EmptyRangeOfEntries), MessageType::MsgAppend) if message.entries.len() > 2 => {
+        (Some(PlantedBug::EmptyRangeOfEntries), MessageType::MsgAppend)
+            if message.entries.len() > 2 =>
+        {
             message.entries.clear();
         }
         (
-            Some(Lapse::VotesForAll),
+            Some(PlantedBug::VotesForAll),
             MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse,
         ) => message.reject = false,
         _ => {}
@@ -517,6 +526,6 @@ pub fn tamper_raft_message(mut message: Message) -> Message {
     message
 }
 
-fn memory() -> MutexGuard<'static, LapseState> {
-    MEMORY.lock().unwrap_or_else(PoisonError::into_inner)
+fn memory() -> MutexGuard<'static, PlantedBugState> {
+    tidelog_base::lock(&MEMORY)
 }

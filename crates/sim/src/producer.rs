@@ -20,7 +20,7 @@ use crate::{
     invariants::ClusterModel,
     libc_overrides,
     node::Node,
-    planted_bugs::{self, Lapse},
+    planted_bugs::{self, PlantedBug},
     records::BatchId,
     scenario_config::Mode,
     violation::{Check, ensure},
@@ -374,7 +374,7 @@ impl Connection {
                     .is_none_or(|log| log.ignores_earlier_rejection(&batch))
             };
             let refusal = self.rejected.check(&request.sent, may_judge);
-            let refusal = refusal.filter(|_| !planted_bugs::is_enabled(Lapse::Overtaken));
+            let refusal = refusal.filter(|_| !planted_bugs::is_enabled(PlantedBug::Overtaken));
             let judged = refusal.map_or_else(|| request.try_append(node, partition), Err);
             match judged {
                 Ok(Some(appended)) => request.status = appended,

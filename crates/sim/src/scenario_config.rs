@@ -8,7 +8,7 @@ use tidelog_metadata::CreateTopic;
 
 use crate::{
     consumer_group::OFFSETS_TOPIC,
-    planted_bugs::{self, Lapse},
+    planted_bugs::{self, PlantedBug},
     transactions::{COPIERS, STATE_TOPIC},
 };
 
@@ -196,7 +196,7 @@ impl Scenario {
             ("file.delete.delay.ms", "100".to_owned()),
             (
                 "unclean.leader.election.enable",
-                planted_bugs::is_enabled(Lapse::ElectedOutsideIsr).to_string(),
+                planted_bugs::is_enabled(PlantedBug::ElectedOutsideIsr).to_string(),
             ),
         ];
         match topic.cleanup {

@@ -12,7 +12,7 @@ use clap::ValueEnum as _;
 
 use crate::{
     fault_plan,
-    planted_bugs::Lapse,
+    planted_bugs::PlantedBug,
     scenario_config::{Mode, Scenario},
     situation_coverage::{self, Situation},
     violation::{Check, name},
@@ -22,17 +22,17 @@ use crate::{
 const LINES_SHOWN: usize = 60;
 
 /// The number of seeds within which a planted bug must be detected.
-const SEEDS_PER_LAPSE: usize = 500;
-/// The output of an earlier `--every-lapse`: each line has a planted bug and a seed that shows it.
+const SEEDS_PER_PLANTED_BUG: usize = 500;
+/// The output of an earlier `--every-planted-bug`: each line has a bug and a seed that shows it.
 /// The search tries that seed first. A missing or outdated line only costs time.
-const LAPSE_SEEDS: &str = include_str!("../lapse_seeds.txt");
+const PLANTED_BUG_SEEDS: &str = include_str!("../planted_bug_seeds.txt");
 
 /// The arguments that fully determine a simulation run.
 #[derive(Debug, Clone)]
 pub struct RunSpec {
     pub seed: u64,
     pub mode: Mode,
-    pub lapse: Option<Lapse>,
+    pub planted_bug: Option<PlantedBug>,
     /// The omitted faults, by their indexes in the fault plan.
     pub without: Vec<usize>,
 }
@@ -85,16 +85,22 @@ pub fn run_all(template: RunSpec, seeds: impl Iterator<Item = u64>, keeps_going:
 /// Enables each planted bug in turn, and prints a seed with which its expected check detects it.
 /// Fails if there is none.
 #[expect(clippy::print_stdout, reason = "the seeds are the output of this command")]
-pub fn detect_all_lapses(but: &[Lapse]) -> ExitCode {
+pub fn detect_all_planted_bugs(but: &[PlantedBug]) -> ExitCode {
     let mut code = ExitCode::SUCCESS;
-    for lapse in Lapse::value_variants().iter().filter(|lapse| !but.contains(lapse)) {
-        match detect_lapse(*lapse) {
+    for planted_bug in
+        PlantedBug::value_variants().iter().filter(|planted_bug| !but.contains(planted_bug))
+    {
+        match detect_planted_bug(*planted_bug) {
             Ok((seed, line)) => {
-                println!("{} {seed}", name(lapse));
-                eprintln!("{}: {line}", name(lapse));
+                println!("{} {seed}", name(planted_bug));
+                eprintln!("{}: {line}", name(planted_bug));
             }
             Err(why) => {
-                eprintln!("{}: FAILED: expected [{}], {why}", name(lapse), lapse.expected().check);
+                eprintln!(
+                    "{}: FAILED: expected [{}], {why}",
+                    name(planted_bug),
+                    planted_bug.expected().check
+                );
                 code = ExitCode::FAILURE;
             }
         }
@@ -104,9 +110,10 @@ pub fn detect_all_lapses(but: &[Lapse]) -> ExitCode {
 
 /// Runs seeds with a planted bug, and returns the first that violates the bug's expected check,
 /// with that violation.
-fn detect_lapse(lapse: Lapse) -> Result<(u64, String), String> {
-    let expected = lapse.expected();
-    let template = RunSpec { seed: 0, mode: expected.mode, lapse: Some(lapse), without: vec![] };
+fn detect_planted_bug(planted_bug: PlantedBug) -> Result<(u64, String), String> {
+    let expected = planted_bug.expected();
+    let template =
+        RunSpec { seed: 0, mode: expected.mode, planted_bug: Some(planted_bug), without: vec![] };
     let fits = move |seed: &u64| {
         let scenario = Scenario::new(*seed, expected.mode);
         scenario.transactions.is_some() == expected.has_transactions
@@ -114,9 +121,10 @@ fn detect_lapse(lapse: Lapse) -> Result<(u64, String), String> {
             && scenario.has_modern_groups
                 == matches!(expected.check, Check::OneOwner | Check::FinalAcknowledgement)
     };
-    let prefix = format!("{} ", name(&lapse));
-    let known = LAPSE_SEEDS.lines().find_map(|line| line.strip_prefix(&prefix)?.parse().ok());
-    let runs = Runs::new(template, known.into_iter().chain(0..).filter(fits).take(SEEDS_PER_LAPSE));
+    let prefix = format!("{} ", name(&planted_bug));
+    let known = PLANTED_BUG_SEEDS.lines().find_map(|line| line.strip_prefix(&prefix)?.parse().ok());
+    let runs =
+        Runs::new(template, known.into_iter().chain(0..).filter(fits).take(SEEDS_PER_PLANTED_BUG));
     for (history, output) in runs.filter(|(_, output)| !output.status.success()) {
         let line = first_line(&output);
         match Check::named_in(&line) {
@@ -125,7 +133,7 @@ fn detect_lapse(lapse: Lapse) -> Result<(u64, String), String> {
             check => return Err(format!("but [{check}] failed: {line}")),
         }
     }
-    Err(format!("but it passed in {SEEDS_PER_LAPSE} histories"))
+    Err(format!("but it passed in {SEEDS_PER_PLANTED_BUG} histories"))
 }
 
 /// Removes faults one at a time, as long as the run still fails at the same source line.
@@ -215,7 +223,7 @@ impl RunSpec {
         let options = [
             ("--seed", Some(self.seed.to_string())),
             ("--mode", Some(name(&self.mode))),
-            ("--lapse", self.lapse.as_ref().map(name)),
+            ("--planted-bug", self.planted_bug.as_ref().map(name)),
             ("--without", (!without.is_empty()).then(|| without.join(","))),
         ];
         options

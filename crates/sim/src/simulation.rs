@@ -25,7 +25,7 @@ use crate::{
     modern_groups::ModernGroups,
     network::Network,
     node::{Node, Running},
-    planted_bugs::{self, Lapse},
+    planted_bugs::{self, PlantedBug},
     producer::Producer,
     resource_limits,
     scenario_config::{Mode, Scenario, Timings},
@@ -234,7 +234,8 @@ impl Simulation {
     /// Steps every node and client, runs the checks, and advances time to the next event.
     fn step(&mut self) {
         self.steps += 1;
-        if planted_bugs::is_enabled(Lapse::PutBackUnnoticed) && self.steps.is_multiple_of(400) {
+        if planted_bugs::is_enabled(PlantedBug::PutBackUnnoticed) && self.steps.is_multiple_of(400)
+        {
             self.nodes.iter_mut().for_each(Node::copy_disk);
         }
         let drift_max = self.now / 1_000_000 * self.drift_ppm_max;

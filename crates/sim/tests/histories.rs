@@ -5,16 +5,11 @@ use std::{
     process::{Command, Output},
 };
 
-/// Planted bugs that only about one seed in a hundred detects, so testing them takes minutes.
-const RARE: &str =
-    "failed-sync-ignored,received-is-held,entries-acknowledged-too-early,elected-outside-isr";
+use tidelog_testkit::is_full;
+
 /// Situations that few histories with transactions reach, so the default sample may miss them.
 const RARE_SITUATIONS: [&str; 3] =
     ["retention-passed-transaction", "late-end-txn-rejected", "marker-removed"];
-
-fn is_full_run() -> bool {
-    std::env::var_os("TIDELOG_TEST_FULL").is_some()
-}
 
 /// Runs the simulator with these arguments.
 fn simulate(arguments: &[&str]) -> Output {
@@ -38,7 +33,7 @@ fn unreached(mode: &str, seeds: &str, options: &[&str]) -> BTreeSet<String> {
 #[test]
 fn a_sample_of_both_modes_passes_and_reaches_every_situation() {
     let mut never = &unreached("safety", "0..100", &[]) & &unreached("liveness", "0..50", &[]);
-    if is_full_run() {
+    if is_full() {
         never = &never & &unreached("safety", "100..900", &["--only-transactions"]);
     } else {
         never.retain(|situation| !RARE_SITUATIONS.contains(&situation.as_str()));
@@ -48,11 +43,7 @@ fn a_sample_of_both_modes_passes_and_reaches_every_situation() {
 
 #[test]
 fn every_planted_bug_is_detected_by_its_expected_check() {
-    let mut arguments = vec!["--every-lapse"];
-    if !is_full_run() {
-        arguments.extend(["--but", RARE]);
-    }
-    let output = simulate(&arguments);
+    let output = simulate(&["--every-planted-bug"]);
     assert!(output.status.success(), "{}", text(&output.stderr));
 }
 
@@ -71,11 +62,11 @@ fn the_same_seed_gives_the_same_history() {
 
 #[test]
 fn a_failing_run_is_reported_and_minimized() {
-    let lapse = ["--seed", "0", "--lapse", "acknowledged-at-once"];
-    let output = simulate(&lapse);
+    let planted_bug = ["--seed", "0", "--planted-bug", "acknowledged-at-once"];
+    let output = simulate(&planted_bug);
     assert_eq!(output.status.code(), Some(1));
     assert!(text(&output.stderr).starts_with("seed 0: "), "{}", text(&output.stderr));
-    let short = simulate(&[&lapse[..], &["--minimize"]].concat());
+    let short = simulate(&[&planted_bug[..], &["--minimize"]].concat());
     assert!(
         text(&short.stderr).contains("To see the history: cargo run -p tidelog-sim -- --seed 0")
     );
@@ -83,7 +74,7 @@ fn a_failing_run_is_reported_and_minimized() {
 
 #[test]
 fn an_idle_learner_has_no_more_to_do_in_a_larger_cluster() {
-    let sizes: &[&str] = if is_full_run() { &["7", "50", "100"] } else { &["7"] };
+    let sizes: &[&str] = if is_full() { &["7", "50", "100"] } else { &["7"] };
     for nodes in sizes {
         let output = simulate(&["--idle", nodes]);
         let report = text(&output.stderr);

@@ -14,7 +14,7 @@ use tokio::sync::oneshot::{Receiver, error::TryRecvError};
 
 use crate::{
     node::Node,
-    planted_bugs::{self, Lapse},
+    planted_bugs::{self, PlantedBug},
     scenario_config::TOPIC,
     situation_coverage::{Situation, reach},
 };
@@ -103,7 +103,7 @@ impl Member {
 
     fn heartbeat(&self) -> MemberHeartbeat {
         let is_consumer = self.kind == GroupKind::Consumer;
-        let is_hidden = planted_bugs::is_enabled(Lapse::RevocationNotAwaited);
+        let is_hidden = planted_bugs::is_enabled(PlantedBug::RevocationNotAwaited);
         MemberHeartbeat {
             group_id: self.kind.name().to_owned(),
             member_id: self.id.clone(),

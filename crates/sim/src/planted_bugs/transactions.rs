@@ -15,13 +15,13 @@ use tidelog_types::{
 };
 use tidelog_wal::RecoveredPartition;
 
-use super::{LEFT_OUT, Lapse, is_enabled, memory};
+use super::{ENABLED, PlantedBug, is_enabled, memory};
 use crate::{invariants::ClusterModel, scenario_config::COMPACTED};
 
 /// Applies the enabled planted bug to a request between nodes.
 pub(super) fn tamper_request(request: &mut Request) {
     if let Request::WriteMarkers(markers) = request
-        && is_enabled(Lapse::OppositeMarker)
+        && is_enabled(PlantedBug::OppositeMarker)
     {
         markers[0].result = match markers[0].result {
             TransactionResult::Commit => TransactionResult::Abort,
@@ -31,10 +31,10 @@ pub(super) fn tamper_request(request: &mut Request) {
 }
 
 /// Makes the late copy of a marker look newer than any verification, under
-/// [`Lapse::LateMarkerAccepted`].
+/// [`PlantedBug::LateMarkerAccepted`].
 pub fn tamper_late_copy(mut request: Request) -> Request {
     if let Request::WriteMarkers(markers) = &mut request
-        && is_enabled(Lapse::LateMarkerAccepted)
+        && is_enabled(PlantedBug::LateMarkerAccepted)
     {
         markers.iter_mut().for_each(|marker| marker.prepared_at.offset = Offset(i64::MAX));
     }
@@ -42,36 +42,36 @@ pub fn tamper_late_copy(mut request: Request) -> Request {
 }
 
 /// Returns the response that a leader sends as soon as it gets markers, under
-/// [`Lapse::MarkerAcknowledgedEarly`]. It still appends them.
+/// [`PlantedBug::MarkerAcknowledgedEarly`]. It still appends them.
 pub fn early_marker_response(request: &Request) -> Option<Response> {
     let Request::WriteMarkers(markers) = request else { return None };
-    is_enabled(Lapse::MarkerAcknowledgedEarly)
+    is_enabled(PlantedBug::MarkerAcknowledgedEarly)
         .then(|| Response::MarkersWritten(vec![ErrorCode::None; markers.len()]))
 }
 
 /// Returns the response that a coordinator sends as soon as it gets an EndTxn for an ongoing
-/// transaction, under [`Lapse::EndTxnAnsweredEarly`].
+/// transaction, under [`PlantedBug::EndTxnAnsweredEarly`].
 pub fn early_end_txn_response(
     producer: ProducerIdAndEpoch,
     model: &ClusterModel,
 ) -> Option<TransactionResponse> {
-    (is_enabled(Lapse::EndTxnAnsweredEarly) && model.transactions.is_ongoing(producer))
+    (is_enabled(PlantedBug::EndTxnAnsweredEarly) && model.transactions.is_ongoing(producer))
         .then_some(TransactionResponse::Producer(Ok(producer)))
 }
 
 /// Applies the enabled planted bug to a response from a peer.
 pub(super) fn tamper_response(response: &mut Response) {
-    match (LEFT_OUT.get(), response) {
-        (Some(Lapse::VerificationAlwaysAgrees), Response::Verified(verdicts)) => {
+    match (ENABLED.get(), response) {
+        (Some(PlantedBug::VerificationAlwaysAgrees), Response::Verified(verdicts)) => {
             let coordinator_epoch = LeaderEpoch(i32::MAX);
             for verdict in verdicts.iter_mut().filter(|verdict| verdict.is_err()) {
                 *verdict = Ok(CoordinatorPosition { coordinator_epoch, offset: Offset::ZERO });
             }
         }
-        (Some(Lapse::DeposedCoordinatorTrusted), Response::TransactionsFound(found)) => {
+        (Some(PlantedBug::DeposedCoordinatorTrusted), Response::TransactionsFound(found)) => {
             found.fill(false);
         }
-        (Some(Lapse::AbsentReplicaIgnored), Response::Fetched(fetched)) => {
+        (Some(PlantedBug::AbsentReplicaIgnored), Response::Fetched(fetched)) => {
             fetched.iter_mut().for_each(remove_missed_markers);
         }
         _ => {}
@@ -98,9 +98,11 @@ fn remove_missed_markers(FetchedPartition { id, outcome, .. }: &mut FetchedParti
 
 /// Removes the open or the aborted transactions from a recovered snapshot, if a planted bug does.
 pub(super) fn tamper_snapshot(partition: &mut RecoveredPartition) {
-    let forget: fn(&mut PartitionSnapshot) = match LEFT_OUT.get() {
-        Some(Lapse::ForgottenTransactions) => |it| it.transactions.clear_open(),
-        Some(Lapse::ForgottenAborts) => |it| it.transactions.truncate_from_start(Offset(i64::MAX)),
+    let forget: fn(&mut PartitionSnapshot) = match ENABLED.get() {
+        Some(PlantedBug::ForgottenTransactions) => |it| it.transactions.clear_open(),
+        Some(PlantedBug::ForgottenAborts) => {
+            |it| it.transactions.truncate_from_start(Offset(i64::MAX))
+        }
         _ => return,
     };
     let Some(snapshot) = &mut partition.snapshot else { return };
@@ -112,5 +114,5 @@ pub(super) fn tamper_snapshot(partition: &mut RecoveredPartition) {
 
 /// Returns the offset up to which a `read_committed` consumer may read.
 pub fn stable_end(view: &OffsetSnapshot, range: &StableRange) -> Offset {
-    if is_enabled(Lapse::UnstableRecordsRead) { view.high_watermark } else { range.end_offset }
+    if is_enabled(PlantedBug::UnstableRecordsRead) { view.high_watermark } else { range.end_offset }
 }

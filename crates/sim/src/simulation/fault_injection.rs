@@ -17,7 +17,7 @@ use crate::{
     logging,
     network::{Block, HEALTHY},
     node::{Node, QUICK_SYNCS},
-    planted_bugs::{self, Lapse},
+    planted_bugs::{self, PlantedBug},
     producer::Producer,
     scenario_config::TEMPORARY_TOPIC,
     situation_coverage::{Situation, reach},
@@ -206,7 +206,7 @@ impl Simulation {
         }
         self.drift_ppm_max = DRIFT_PPM_MAX as u32;
         self.nodes[index].clock.set_drift(self.now, drift_ppm);
-        let wrong = if planted_bugs::is_enabled(Lapse::WrongClockTrusted) {
+        let wrong = if planted_bugs::is_enabled(PlantedBug::WrongClockTrusted) {
             0..self.nodes.len()
         } else {
             index..index + 1
@@ -217,7 +217,7 @@ impl Simulation {
     fn flip(&mut self, index: usize, choice: u64) {
         let id = self.nodes[index].id;
         if !self.model.has_other_isr_members(id, &self.nodes) {
-            return info!("skipped a fault that could destroy the last copy of some data");
+            return info!("skipped: the fault could destroy the last copy of some data");
         }
         let may_damage = |directory: &Path| self.model.damage.can_flip(id, directory);
         if let Some(file) = self.nodes[index].flip(choice, may_damage) {
@@ -234,7 +234,7 @@ impl Simulation {
             && self.model.damage.can_replace_disk(id)
             && self.model.has_other_isr_members(id, &self.nodes);
         if !is_dispensable {
-            return info!("skipped a fault that could destroy the last copy of some data");
+            return info!("skipped: the fault could destroy the last copy of some data");
         }
         self.stop(index, down);
         self.nodes[index].wipe();
