@@ -5,6 +5,7 @@ use std::{path::PathBuf, time::Duration};
 use anyhow::{Result, ensure};
 use clap::{Args, Subcommand, ValueEnum};
 use serde::{Serialize, Serializer};
+use tidelog_base::{parse_duration, parse_timeout};
 use tidelog_client::ClientConfig;
 use tidelog_types::{Compression, transaction_messages::TransactionVersion};
 
@@ -75,7 +76,7 @@ pub struct LoadArgs {
     #[arg(long, value_name = "N", default_value_t = 1)]
     #[serde(skip_serializing_if = "is_one")]
     pub topics: usize,
-    /// What the clients do.
+    /// The workload that the clients run.
     #[arg(long, value_enum, default_value_t = Mode::Produce)]
     pub mode: Mode,
     /// The client implementation that generates the load.
@@ -118,7 +119,7 @@ pub struct LoadArgs {
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     #[serde(serialize_with = "as_optional_seconds")]
     pub backlog: Option<Duration>,
-    /// Which acknowledgement to wait for.
+    /// The producers' acks setting.
     #[arg(long, value_enum, default_value_t = AcksArg::All)]
     pub acks: AcksArg,
     /// How batches are compressed.
@@ -127,7 +128,7 @@ pub struct LoadArgs {
     /// Use idempotent producers, as Kafka's clients do by default: the broker drops duplicates.
     #[arg(long)]
     pub idempotent: bool,
-    /// The protocol of --mode transactions; the newest that the broker has if not given.
+    /// The transaction.version for --mode transactions; by default the broker's newest.
     #[arg(long, value_enum, value_name = "VERSION")]
     pub transaction_version: Option<TransactionVersionArg>,
     /// How often each key is used. A key always goes to the same partition; records without keys go
@@ -454,31 +455,6 @@ impl CompressionArg {
     }
 }
 
-/// Reads a duration of 1 ms to 24 h, the range of `--timeout` in all commands.
-pub(crate) fn parse_timeout(text: &str) -> Result<Duration, String> {
-    let timeout = parse_duration(text)?;
-    let is_allowed = (Duration::from_millis(1)..=Duration::from_hours(24)).contains(&timeout);
-    is_allowed.then_some(timeout).ok_or_else(|| format!("{text:?}: expected 1ms to 24h"))
-}
-
-/// Reads `30s`, `500ms`, `2m`, `1h` or bare seconds.
-pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    let (number, factor) = if let Some(number) = text.strip_suffix("ms") {
-        (number, 0.001)
-    } else if let Some(number) = text.strip_suffix('s') {
-        (number, 1.0)
-    } else if let Some(number) = text.strip_suffix('m') {
-        (number, 60.0)
-    } else if let Some(number) = text.strip_suffix('h') {
-        (number, 3600.0)
-    } else {
-        (text, 1.0)
-    };
-    let expected = || format!("{text:?}: expected a time such as 30s, 500ms or 2m");
-    let number: f64 = number.parse().map_err(|_| expected())?;
-    Duration::try_from_secs_f64(number * factor).map_err(|_| expected())
-}
-
 fn as_seconds<S: Serializer>(duration: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_str(&format_args!("{}s", duration.as_secs_f64()))
 }
@@ -496,20 +472,4 @@ fn as_optional_seconds<S: Serializer>(
 /// Reports omit such a default, so that they remain comparable with reports from before the flag.
 fn is_one(count: &usize) -> bool {
     *count == 1
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn times_are_read_with_their_units() {
-        let cases = [("30s", 30_000), ("500ms", 500), ("2m", 120_000), ("1.5", 1_500)];
-        for (text, milliseconds) in cases {
-            assert_eq!(parse_duration(text), Ok(Duration::from_millis(milliseconds)), "{text}");
-        }
-        for text in ["", "s", "-1s", "soon"] {
-            assert!(parse_duration(text).is_err(), "{text}");
-        }
-    }
 }

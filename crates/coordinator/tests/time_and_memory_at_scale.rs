@@ -1,4 +1,6 @@
 //! Scale tests: the time and memory that many members and many groups cost.
+//!
+//! This is a separate test binary because it measures the process's resident memory.
 
 #![allow(clippy::disallowed_types, reason = "a test of speed looks at the clock")]
 
@@ -11,6 +13,7 @@ use tidelog_coordinator::request::{
 use tidelog_coordinator::{
     Event, GroupRequest, GroupResponse, GroupSettings, GroupShard, Now, Planned, RequestId,
 };
+use tidelog_testkit::check_speed;
 use tidelog_types::transaction_messages::CoordinatorPosition;
 use tidelog_types::{ErrorCode, LeaderEpoch, Offset, TopicId, Uuid};
 
@@ -145,11 +148,7 @@ fn a_thousand_members_rebalance_in_seconds() {
         let alive = GroupResponse::Heartbeat(ErrorCode::None);
         assert!(test.replies.drain(..).all(|(_, response)| response == alive));
     }
-    let took = began.elapsed();
-    eprintln!("three generations of {MEMBERS} members took {took:?}");
-    if std::env::var_os("TIDELOG_TEST_FULL").is_some() {
-        assert!(took < Duration::from_secs(10), "{took:?}");
-    }
+    check_speed("three generations", began.elapsed(), Duration::from_secs(10));
 }
 
 /// Each group has one consumer and committed offsets for ten partitions.

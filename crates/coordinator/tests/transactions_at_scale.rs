@@ -1,4 +1,6 @@
 //! Scale test: the time and memory that many transactional ids cost.
+//!
+//! This is a separate test binary because it measures the process's resident memory.
 
 #![allow(clippy::disallowed_types, reason = "a test of speed looks at the clock")]
 
@@ -10,6 +12,7 @@ use tidelog_coordinator::transaction::{
     TransactionSettings, TransactionShard, TransactionSummary,
 };
 use tidelog_coordinator::{Now, RequestId};
+use tidelog_testkit::check_speed;
 use tidelog_types::transaction_messages::{
     CoordinatorPosition, ProducerIdAndEpoch, TransactionVersion,
 };
@@ -41,14 +44,12 @@ fn a_hundred_thousand_ids_load_and_are_found_in_seconds() {
         assert_eq!(replies, [(RequestId(0), found)]);
     }
     let took = began.elapsed();
-    eprintln!("{IDS} ids took {took:?} and {used} bytes, estimated as {}", shard.memory_bytes());
+    eprintln!("{IDS} ids took {used} bytes, estimated as {}", shard.memory_bytes());
     let open = TransactionSummary { ids: 100_000, open: 10_000, oldest_open: Some(Duration::ZERO) };
     assert_eq!(shard.summary(now), open);
     // The shard's memory estimate is within a factor of two of the measured usage.
     assert!((used / 2..used * 2).contains(&shard.memory_bytes()));
-    if std::env::var_os("TIDELOG_TEST_FULL").is_some() {
-        assert!(took < Duration::from_secs(10), "{took:?}");
-    }
+    check_speed("loading and finding the ids", took, Duration::from_secs(10));
 }
 
 fn record(number: i64) -> TransactionRecord {

@@ -71,7 +71,10 @@ pub enum FollowerError {
         follower: BrokerId,
     },
     /// The leader has already seen a newer broker epoch from this follower.
-    #[error("broker {follower} sent broker epoch {}, but is registered with {}", .broker_epoch.0, .current.0)]
+    #[error(
+        "broker {follower} sent broker epoch {}, but is registered with {}",
+        .broker_epoch.0, .current.0
+    )]
     StaleBroker {
         /// The broker that sent the request.
         follower: BrokerId,
@@ -178,7 +181,10 @@ pub enum SessionError {
     },
     /// The request has an unexpected session epoch, because a request was lost, duplicated or
     /// reordered.
-    #[error("fetch session {} expects epoch {}, but the request has {}", id.0, current.0, requested.0)]
+    #[error(
+        "fetch session {} expects epoch {}, but the request has {}",
+        id.0, current.0, requested.0
+    )]
     InvalidEpoch {
         /// The session id.
         id: SessionId,
@@ -211,7 +217,10 @@ impl SessionError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ProducerError {
     /// The batch has a producer id, but a negative epoch or sequence.
-    #[error("producer {} sent an invalid epoch or sequence: epoch {}, sequence {base_sequence}", .producer_id.0, .epoch.0)]
+    #[error(
+        "producer {} sent an invalid epoch or sequence: epoch {}, sequence {base_sequence}",
+        .producer_id.0, .epoch.0
+    )]
     Malformed {
         /// The producer id in the batch.
         producer_id: ProducerId,
@@ -221,7 +230,10 @@ pub enum ProducerError {
         base_sequence: i32,
     },
     /// The producer has already written to this partition with a newer epoch.
-    #[error("producer {} sent epoch {}, but its current epoch is {}", .producer_id.0, .epoch.0, .current.0)]
+    #[error(
+        "producer {} sent epoch {}, but its current epoch is {}",
+        .producer_id.0, .epoch.0, .current.0
+    )]
     InvalidEpoch {
         /// The producer id in the batch.
         producer_id: ProducerId,
@@ -283,7 +295,10 @@ pub enum TransactionError {
         producer_id: ProducerId,
     },
     /// The batch is not transactional, but its producer has an open transaction.
-    #[error("producer {} has an open transaction, but its batch is not transactional", .producer_id.0)]
+    #[error(
+        "producer {} has an open transaction, but its batch is not transactional",
+        .producer_id.0
+    )]
     NotTransactional {
         /// The producer id in the batch.
         producer_id: ProducerId,

@@ -203,12 +203,9 @@ fn draining_copies_only_the_replicas_of_that_broker() {
     }
 }
 
-mod only_full {
-    use super::*;
-
-    #[test]
-    fn a_cluster_of_100_000_partitions_and_30_brokers_is_balanced() {
-        let layout = Random::new(0).layout(&"-".repeat(30), 27, 1000, 100);
-        assert!(balance(&layout, 0) <= 105);
-    }
+#[test]
+#[ignore = "balancing 100,000 partitions is slow"]
+fn a_cluster_of_100_000_partitions_and_30_brokers_is_balanced() {
+    let layout = Random::new(0).layout(&"-".repeat(30), 27, 1000, 100);
+    assert!(balance(&layout, 0) <= 105);
 }

@@ -1,11 +1,12 @@
 //! Measures how fast consumers drain a backlog, and the producers' latency before and meanwhile.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{Arc, Mutex},
     time::Instant,
 };
 
 use hdrhistogram::Histogram;
+use tidelog_base::lock;
 
 use super::{
     stats_collector::latency,
@@ -32,16 +33,16 @@ struct DrainProgress {
 
 impl BacklogMeter {
     pub fn add_consumer(&self) {
-        self.lock().consumers_behind += 1;
+        lock(&self.0).consumers_behind += 1;
     }
 
     pub fn on_consumer_started(&self, now: Instant) {
-        self.lock().started.get_or_insert(now);
+        lock(&self.0).started.get_or_insert(now);
     }
 
     /// Counts a response to a consumer that was behind. `is_drained` is true for its last one.
     pub fn on_fetch(&self, volume: Volume, is_drained: bool, now: Instant) {
-        let mut progress = self.lock();
+        let mut progress = lock(&self.0);
         progress.read += volume;
         progress.consumers_behind -= usize::from(is_drained);
         if progress.consumers_behind == 0 {
@@ -51,7 +52,7 @@ impl BacklogMeter {
 
     /// Records the latency of a Produce request. It counts as *meanwhile* if it overlaps the drain.
     pub fn on_produce(&self, intended: Instant, now: Instant) {
-        let mut progress = self.lock();
+        let mut progress = lock(&self.0);
         if progress.drained.is_some_and(|drained| intended >= drained) {
             return;
         }
@@ -64,7 +65,7 @@ impl BacklogMeter {
 
     /// Returns the results of a run that was measured until `end`, if its consumers have started.
     pub fn result(&self, end: Instant) -> Option<Backlog> {
-        let progress = self.lock();
+        let progress = lock(&self.0);
         let (started, until) = (progress.started?, progress.drained.unwrap_or(end));
         Some(Backlog {
             is_drained: progress.drained.is_some(),
@@ -75,10 +76,6 @@ impl BacklogMeter {
             produce_meanwhile_ms: progress.produce_meanwhile_us.as_ref().map(latency),
             requests_meanwhile: progress.produce_meanwhile_us.as_ref().map_or(0, Histogram::len),
         })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, DrainProgress> {
-        self.0.lock().expect("no load thread has panicked")
     }
 }
 

@@ -15,6 +15,10 @@ use hdrhistogram::{
 use super::thread_stats::{Counts, Interval, OperationStats, StatsUpdate, Volume, Window};
 use crate::report::{Latency, Operation, OperationResult, Second};
 
+/// The most empty seconds that end the series of a run that lost all its connections. The rest of
+/// its `--duration` may be years, which would not fit in memory.
+const EMPTY_SECONDS_MAX: usize = 3_600;
+
 /// The results of one second, merged across all load threads.
 pub(crate) type MergedSecond = BTreeMap<Operation, Second>;
 
@@ -119,7 +123,8 @@ impl Collector {
             }
         }
         let seconds = ended.saturating_duration_since(self.window.start).as_secs_f64().ceil();
-        let second_count = self.closed.len().max(seconds as usize);
+        let reported = self.closed.len();
+        let second_count = (seconds as usize).clamp(reported, reported + EMPTY_SECONDS_MAX);
         self.closed.resize_with(second_count, MergedSecond::new);
     }
 

@@ -4,9 +4,10 @@ use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use anyhow::{Result, ensure};
 use clap::Args;
+use tidelog_base::{parse_duration, parse_timeout};
 
 use crate::{
-    args::{AcksArg, TransactionVersionArg, parse_duration, parse_timeout},
+    args::{AcksArg, TransactionVersionArg},
     command_config::{self, SecurityArgs},
 };
 

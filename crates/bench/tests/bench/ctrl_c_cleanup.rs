@@ -14,7 +14,7 @@ use crate::mock::{Fault, Mock, MockConfig};
 fn an_interrupted_load_deletes_its_topic_and_prints_its_results() {
     for load in ["", "--rate 10", "--mode round-trip", "sweep --concurrency 1,2"] {
         let sync_time = Duration::from_micros(100);
-        let config = MockConfig { partitions: 4, sync_time, keep: true, fault: Fault::NoTopic };
+        let config = MockConfig { partitions: 4, sync_time, fault: Fault::NoTopic };
         let (mock, address) = Mock::start(config, 1);
         let started = Instant::now();
         let mut bench = Command::new(env!("CARGO_BIN_EXE_tidelog-bench"))

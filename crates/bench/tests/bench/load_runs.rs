@@ -46,8 +46,7 @@ fn run(arguments: &str) -> Run {
 
 fn start(fault: Fault) -> (Arc<Mock>, String) {
     let sync_time = Duration::from_micros(100);
-    let (mock, address) =
-        Mock::start(MockConfig { partitions: 4, sync_time, keep: true, fault }, 1);
+    let (mock, address) = Mock::start(MockConfig { partitions: 4, sync_time, fault }, 1);
     (mock, format!("--bootstrap-servers {address} --topic t --quiet"))
 }
 
@@ -272,7 +271,7 @@ fn consumers_skip_deleted_and_compacted_offsets() {
 #[test]
 fn the_report_shows_the_actual_topic_not_the_requested_one() {
     let sync_time = Duration::ZERO;
-    let config = MockConfig { partitions: 2, sync_time, keep: true, fault: Fault::None };
+    let config = MockConfig { partitions: 2, sync_time, fault: Fault::None };
     let (_mock, address) = Mock::start(config, 1);
     let load = format!("--bootstrap-servers {address} --quiet --duration 100ms --warmup 0s");
     let report = try_run(&load).expect("a load that can be run");
@@ -314,9 +313,17 @@ fn a_run_counts_its_full_duration_after_the_broker_disconnects() {
 }
 
 #[test]
+fn a_run_of_a_century_is_reported_after_the_broker_disconnects() {
+    let load = format!("{} --duration 100years --warmup 0s", broker(Fault::Disconnects));
+    let report = try_run(&load).expect("a load that can be run");
+    assert!(report.to_text().contains("error, 1 client"), "{}", report.to_text());
+    tidelog_bench::report::page(&[report]).expect("a page");
+}
+
+#[test]
 fn records_acknowledged_before_replication_are_not_reported_lost() {
     let sync_time = Duration::from_millis(400);
-    let config = MockConfig { partitions: 4, sync_time, keep: true, fault: Fault::AcksEarly };
+    let config = MockConfig { partitions: 4, sync_time, fault: Fault::AcksEarly };
     let (_mock, address) = Mock::start(config, 1);
     for mode in ["produce", "round-trip"] {
         let load = "--acks 1 --rate 200 --warmup 0s --quiet";

@@ -20,7 +20,7 @@ fn bench(address: &str, load: &str) -> (String, Vec<String>) {
 
 fn start() -> String {
     let sync_time = Duration::from_micros(100);
-    let config = MockConfig { partitions: 4, sync_time, keep: true, fault: Fault::None };
+    let config = MockConfig { partitions: 4, sync_time, fault: Fault::None };
     Mock::start(config, 1).1.to_string()
 }
 

@@ -27,7 +27,7 @@ struct Cli {
 
 fn broker(fault: Fault) -> (Arc<Mock>, SocketAddr) {
     let sync_time = Duration::from_micros(500);
-    Mock::start(MockConfig { partitions: 2, sync_time, keep: true, fault }, 1)
+    Mock::start(MockConfig { partitions: 2, sync_time, fault }, 1)
 }
 
 /// Verifies a new broker until each partition has received enough requests for every fault.

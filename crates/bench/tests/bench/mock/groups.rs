@@ -1,10 +1,6 @@
 //! The mock broker's group coordinator, which stores committed offsets.
 
-use std::{
-    collections::BTreeMap,
-    net::SocketAddr,
-    sync::{Mutex, PoisonError},
-};
+use std::{collections::BTreeMap, net::SocketAddr, sync::Mutex};
 
 use kafka_protocol::{
     messages::{
@@ -15,6 +11,7 @@ use kafka_protocol::{
     },
     protocol::StrBytes,
 };
+use tidelog_base::lock;
 
 use super::Fault;
 
@@ -34,7 +31,7 @@ impl Groups {
         fault: Fault,
         request: &OffsetCommitRequest,
     ) -> Option<OffsetCommitResponse> {
-        let mut groups = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut groups = lock(&self.0);
         let topic = &request.topics[0];
         let mut partitions = Vec::new();
         for requested in &topic.partitions {
@@ -56,12 +53,12 @@ impl Groups {
 
     /// Stores the offset of a transaction that has ended.
     pub fn store(&self, group: &str, partition: i32, offset: i64) {
-        let mut groups = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut groups = lock(&self.0);
         groups.entry((group.to_owned(), partition)).or_default().push(offset);
     }
 
     pub fn fetch(&self, request: &OffsetFetchRequest) -> OffsetFetchResponse {
-        let groups = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let groups = lock(&self.0);
         let topic = &request.topics.as_ref().expect("a topic")[0];
         let committed = |index: &i32| {
             let committed = groups.get(&(request.group_id.to_string(), *index));

@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     sync::{
-        Arc, Mutex, MutexGuard,
+        Arc, Mutex,
         atomic::{AtomicI64, Ordering},
     },
     task::Waker,
@@ -12,6 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use tidelog_base::lock;
 use tidelog_types::{
     BATCH_HEADER_LEN, BatchHeader, LeaderEpoch, Offset, ProducerId,
     batch_header::patch_offset_and_epoch,
@@ -132,8 +133,4 @@ pub(super) fn run_sync(queue: &Mutex<Queue>, sync_time: Duration) {
             wakers.into_iter().for_each(Waker::wake);
         }
     }
-}
-
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().expect("no panic")
 }

@@ -24,6 +24,7 @@ use kafka_protocol::{
     },
     protocol::Encodable,
 };
+use tidelog_base::lock;
 use tidelog_net::{
     CloseReason, ConnectionInfo, Handled, Limits, Listener, NetConfig, NetMetrics, Reply, Service,
     limits::DescriptorLimits,
@@ -38,7 +39,7 @@ use tidelog_protocol::{
 use tidelog_types::{BatchHeader, ErrorCode};
 
 use groups::Groups;
-use log::{Log, Queue, lock, run_sync};
+use log::{Log, Queue, run_sync};
 use transactions::Transactions;
 
 /// The fault that the mock broker injects.
@@ -141,8 +142,6 @@ pub struct MockConfig {
     pub partitions: usize,
     /// The duration of one simulated sync.
     pub sync_time: Duration,
-    /// Whether batches are kept, to be fetched.
-    pub keep: bool,
     pub fault: Fault,
 }
 
@@ -171,15 +170,7 @@ pub struct Mock {
 impl Mock {
     /// Starts a broker on a free port, its sockets on a runtime of `workers` threads.
     pub fn start(config: MockConfig, workers: usize) -> (Arc<Mock>, SocketAddr) {
-        Mock::start_on(config, workers, SocketAddr::from(([127, 0, 0, 1], 0)))
-    }
-
-    /// Starts a broker on an address.
-    pub fn start_on(
-        config: MockConfig,
-        workers: usize,
-        address: SocketAddr,
-    ) -> (Arc<Mock>, SocketAddr) {
+        let address = SocketAddr::from(([127, 0, 0, 1], 0));
         let metrics = NetMetrics::register(&prometheus::Registry::new()).expect("a new registry");
         let limits = Limits::new(NetConfig::default(), metrics, DescriptorLimits::default());
         let listener = Listener::bind("MOCK", address, &limits).expect("a free port");

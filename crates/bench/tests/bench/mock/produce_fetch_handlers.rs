@@ -8,6 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use tidelog_base::lock;
 use tidelog_net::{CloseReason, Handled, PendingReply, Reply};
 use tidelog_protocol::{
     RecordChunks, RequestHeader, TopicRef,
@@ -19,7 +20,7 @@ use tidelog_types::{BatchHeader, ErrorCode, Offset};
 
 use super::{
     Fault, Mock,
-    log::{Log, LogState, lock, with_base_offset},
+    log::{Log, LogState, with_base_offset},
 };
 
 /// The delay of a fetch under `Fault::ServesSlowly`.
@@ -147,9 +148,8 @@ impl Mock {
         if header.is_transactional() {
             state.open.entry(header.producer_id.0).or_insert(base);
         }
-        if self.config.keep {
-            state.batches.push(with_base_offset(batch, base));
-        }
+
+        state.batches.push(with_base_offset(batch, base));
     }
 
     pub(super) fn fetch(&self, header: &RequestHeader, body: Bytes) -> Outgoing {

@@ -18,9 +18,10 @@ use kafka_protocol::{
     },
     protocol::StrBytes,
 };
+use tidelog_base::lock;
 use tidelog_types::ErrorCode;
 
-use super::{Fault, Mock, log::lock};
+use super::{Fault, Mock};
 
 impl Mock {
     pub(super) fn list_offsets(&self, request: &ListOffsetsRequest) -> ListOffsetsResponse {

@@ -22,16 +22,14 @@ use kafka_protocol::{
     },
     protocol::{Decodable, Encodable, Request as _},
 };
+use tidelog_base::lock;
 use tidelog_protocol::{batch_builder::marker_batch, fetch::AbortedTransaction};
 use tidelog_types::{
     ErrorCode, LeaderEpoch, Offset, ProducerEpoch, ProducerId,
     transaction_messages::{EndTxnMarker, ProducerIdAndEpoch, TransactionResult},
 };
 
-use super::{
-    Fault, Mock,
-    log::{LogState, lock},
-};
+use super::{Fault, Mock, log::LogState};
 
 const VERSION: i16 = 1;
 

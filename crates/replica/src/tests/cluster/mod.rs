@@ -9,6 +9,7 @@ mod random;
 
 use std::{collections::VecDeque, time::Duration};
 
+use tidelog_testkit::{SeedGuard, by_size, seeds};
 use tidelog_types::{
     BatchHeader, BrokerEpoch, BrokerId, ErrorCode, LeaderEpoch, Offset, ProducerEpoch, ProducerId,
     replication_messages::{
@@ -417,20 +418,7 @@ fn value_of(producer: usize, base_sequence: i32) -> u64 {
     (base_sequence as u64) * PRODUCERS as u64 + producer as u64
 }
 
-/// Prints the seed of a simulation run if the run panics.
-struct SeedPrinter(u64);
-
-impl Drop for SeedPrinter {
-    #[expect(clippy::print_stdout, reason = "cargo shows it beside the panic")]
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            println!("SEED={} shows it alone", self.0);
-        }
-    }
-}
-
 fn run(seed: u64) {
-    let _seed_printer = SeedPrinter(seed);
     let mut world = World::new(seed, false);
     let fault_percent = [1, 2, 5, 10][world.random.below(4)];
     for _ in 0..400 {
@@ -446,7 +434,6 @@ fn run(seed: u64) {
 /// Runs a simulation with unclean elections, in which a replica that lacks records may become
 /// leader.
 fn run_unclean(seed: u64) {
-    let _told = SeedPrinter(seed);
     let mut world = World::new(seed, true);
     for _ in 0..400 {
         world.step(10);
@@ -456,12 +443,10 @@ fn run_unclean(seed: u64) {
     invariants::check_pairs(&world);
 }
 
-/// Runs the simulation for as many seeds as `HISTORIES` specifies, or only for the seed in `SEED`.
 fn each_history(run: impl Fn(u64)) {
-    let number = |name| std::env::var(name).ok().and_then(|number| number.parse::<u64>().ok());
-    match number("SEED") {
-        Some(seed) => run(seed),
-        None => (0..number("HISTORIES").unwrap_or(2000)).for_each(run),
+    for seed in seeds(0, by_size(100, 2_000, 20_000)) {
+        let _guard = SeedGuard(seed);
+        run(seed);
     }
 }
 
