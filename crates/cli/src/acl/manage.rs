@@ -263,7 +263,7 @@ mod tests {
             ("-u a -t t", "--operation"),
             ("-u a --consumer -t t", "--group"),
             ("-u a --producer -t t -g g", "no operation on a Group"),
-            ("-u a --operation write -g g", "it has Read, Delete"),
+            ("-u a --operation write -g g", "expected one of Read, Delete"),
             ("-u a --operation fly -t t", "expected one of All, Read"),
             ("-u a --operation read -t * --prefix", "leave out --prefix"),
             ("-u a --operation read -t t --host 10.0.0.0/8", "expected an IP address"),
