@@ -134,27 +134,24 @@ async fn an_address_over_its_creation_rate_is_delayed_and_then_refused() {
 
 #[tokio::test]
 async fn connections_over_the_creation_rate_are_delayed_and_served() {
-    repeat_if_stalled(|| async {
-        for key in
-            ["max.connection.creation.rate", "listener.name.plaintext.max.connection.creation.rate"]
-        {
-            let test = start_with(key, "20");
-            let start = Instant::now();
-            let mut peers = Vec::new();
-            for _ in 0..30 {
-                peers.push(test.connect().await);
-            }
-            for peer in &mut peers {
-                assert!(peer.is_served().await, "{key}");
-            }
-            // The first 20 connections are accepted at once, and the other ten take half a second.
-            assert!(start.elapsed() >= Duration::from_millis(400), "{key}: {:?}", start.elapsed());
-            let waited = test.metric("tidelog_accept_throttled_seconds_total", "");
-            assert!((0.3..2.0).contains(&waited), "{key}: {waited} s");
-            assert_eq!(test.metric("tidelog_connections_refused_total", ""), 0.0, "{key}");
+    for key in
+        ["max.connection.creation.rate", "listener.name.plaintext.max.connection.creation.rate"]
+    {
+        let test = start_with(key, "2");
+        let start = Instant::now();
+        let mut peers = Vec::new();
+        for _ in 0..5 {
+            peers.push(test.connect().await);
         }
-    })
-    .await;
+        for peer in &mut peers {
+            assert!(peer.is_served().await, "{key}");
+        }
+        // Three are accepted at once. The others wait half a second each, far longer than a stall.
+        assert!(start.elapsed() >= Duration::from_millis(400), "{key}: {:?}", start.elapsed());
+        let waited = test.metric("tidelog_accept_throttled_seconds_total", "");
+        assert!((0.3..2.0).contains(&waited), "{key}: {waited} s");
+        assert_eq!(test.metric("tidelog_connections_refused_total", ""), 0.0, "{key}");
+    }
 }
 
 #[tokio::test]
