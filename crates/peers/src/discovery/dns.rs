@@ -130,7 +130,7 @@ mod tests {
             lock(&answers).recv().map_err(|_| io::Error::other("the server is gone"))
         });
         let late = names.resolve("slow:1").await.expect_err("no answer yet").to_string();
-        assert!(late.contains("within 700ms"), "{late}");
+        assert!(late.contains("after 700ms"), "{late}");
         let address = SocketAddr::from(([10, 0, 0, 1], 1));
         server.send(vec![address]).expect("it is still asked");
         drop(server); // a second lookup would fail

@@ -228,12 +228,17 @@ mod tests {
                 2,
                 "as an ordinary Raft message",
             ),
-            (&raft_frame(&many_messages), 1, 2, "sent 4097 messages at once, over 4096"),
+            (
+                &raft_frame(&many_messages),
+                1,
+                2,
+                "sent 4097 messages in one frame; the limit is 4096",
+            ),
             (
                 &raft_frame(&[many_entries.clone(), many_entries]),
                 1,
                 2,
-                "sent 131074 entries at once, over 131072",
+                "sent 131074 entries in one frame; the limit is 131072",
             ),
         ] {
             let refused = raft_messages(frame, from, to).expect_err(expected).to_string();
@@ -245,7 +250,11 @@ mod tests {
     fn a_snapshot_begins_with_its_own_message() {
         for (kind, entries, expected) in [
             (MessageType::MsgSnapshot, 0, None),
-            (MessageType::MsgSnapshot, 1, Some("sent 1 entries at once, over 0")),
+            (
+                MessageType::MsgSnapshot,
+                1,
+                Some("the peer sent 1 entries in one frame; the limit is 0"),
+            ),
             (
                 MessageType::MsgAppend,
                 0,
