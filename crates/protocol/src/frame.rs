@@ -193,7 +193,7 @@ impl FrameDecoder {
             bytes.reserve_exact(capacity - bytes.len());
         }
         let free = bytes.capacity().min(*length) - bytes.len();
-        assert!(free > 0, "the buffer of an incomplete request is full");
+        assert!(free > 0, "the broker reserved too little memory for a request of {length} bytes");
         Some(bytes.limit(free))
     }
 

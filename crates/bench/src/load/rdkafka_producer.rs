@@ -54,21 +54,21 @@ pub(crate) fn check(args: &LoadArgs, concurrency: usize) -> Result<()> {
     ensure!(args.mode == Mode::Produce, "--client rdkafka only produces (--mode produce): {own}");
     ensure!(
         args.client_config().security.is_plaintext(),
-        "--command-config with --client rdkafka, which is built without OpenSSL and so has no TLS \
+        "--command-config can't be used with --client rdkafka, which is built with no TLS \
          and no login: {own}",
     );
     ensure!(
         args.key_distribution == KeyDistribution::None,
-        "--key-distribution with --client rdkafka, which sends records without keys: {own}",
+        "--key-distribution can't be used with --client rdkafka, which sends no keys: {own}",
     );
     ensure!(
         args.topics == 1 && args.partitions_per_request == 1,
-        "--topics or --partitions-per-request with --client rdkafka, which sends one batch of one \
-         topic in each request: {own}",
+        "--topics or --partitions-per-request can't be used with --client rdkafka, which sends \
+         one batch of one topic in each request: {own}",
     );
     ensure!(
         args.connections(concurrency) == concurrency && args.threads == 1,
-        "--connections or --threads with --client rdkafka, whose producers have their own: {own}",
+        "--connections or --threads can't be used with --client rdkafka, which has its own: {own}",
     );
     Ok(())
 }

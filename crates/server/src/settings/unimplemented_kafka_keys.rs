@@ -194,7 +194,7 @@ const KEYS: &[(&str, KeyClass)] = &[
     ),
     (
         "add.partitions.to.txn.*",
-        NoEffect("the coordinator delays an early request itself, so it needs no retry backoff"),
+        NoEffect("Tidelog waits for the previous transaction to end, and needs no retry backoff"),
     ),
     (
         "producer.id.expiration.*",

@@ -46,7 +46,7 @@ impl Members {
     fn isolation(&mut self, silent: Vec<BrokerId>, image: &MetadataImage) -> LeaderIsolation {
         let now = self.now();
         self.isolated_at.retain(|_, at| now.saturating_sub(*at) < ISOLATION_BACKOFF);
-        let sessions = self.sessions.as_ref().expect("the controller must have broker sessions");
+        let sessions = self.sessions.as_ref().expect("the active controller must track heartbeats");
         let is_responsive = |id: &BrokerId| {
             let heard_at = self.cluster.peers.last_received_at(*id);
             let is_recent = heard_at.is_some_and(|at| at.elapsed() <= RESPONSIVE_WITHIN);

@@ -75,7 +75,8 @@ impl RunningLoop {
             &active.as_ref().expect("this node must be the active controller").controller;
         let members = members.as_mut().expect("this node must be part of a cluster");
         let now = members.now();
-        let sessions = members.sessions.as_mut().expect("the controller must have broker sessions");
+        let sessions =
+            members.sessions.as_mut().expect("the active controller must track heartbeats");
         let own = &self.inputs.registration;
         let planned = sessions.register(controller, &registration, own, now);
         let broker = registration.broker_id;
@@ -150,7 +151,8 @@ impl RunningLoop {
         controller.reachability_mut().report(broker_id, heartbeat.broken_links.clone());
         let members = self.inputs.members.as_mut().expect("this node must be part of a cluster");
         let now = members.now();
-        let sessions = members.sessions.as_mut().expect("the controller must have broker sessions");
+        let sessions =
+            members.sessions.as_mut().expect("the active controller must track heartbeats");
         sessions.on_heartbeat(broker_id, now);
         // A broker that can't write hands over what it can and keeps serving the rest, so its lag
         // doesn't count.
@@ -165,7 +167,7 @@ impl RunningLoop {
         let paused = members
             .sessions
             .as_mut()
-            .expect("the controller must have broker sessions")
+            .expect("the active controller must track heartbeats")
             .unconfirmed_for(now);
         Response::Heartbeat {
             is_fenced,
@@ -239,7 +241,7 @@ impl RunningLoop {
         members
             .sessions
             .as_mut()
-            .expect("the controller must have broker sessions")
+            .expect("the active controller must track heartbeats")
             .on_heartbeat(broker_id, now);
         let (keep_running, may_exit) =
             (self.heartbeat_response(false), self.heartbeat_response(true));

@@ -125,7 +125,7 @@ impl Members {
     fn find_dead(&mut self, image: &MetadataImage) -> Vec<(BrokerId, BrokerEpoch, Death)> {
         let (now, silence_max, quorum_age) =
             (self.now(), self.silence_max(image), self.quorum_age());
-        let sessions = self.sessions.as_mut().expect("the controller must have broker sessions");
+        let sessions = self.sessions.as_mut().expect("the active controller must track heartbeats");
         sessions.set_silence_max(silence_max);
         self.cluster.peers.dead().into_iter().for_each(|id| sessions.on_death(id));
         self.liveness.poll_contacts(&self.cluster.peers, image, sessions, now);
@@ -179,7 +179,7 @@ impl RunningLoop {
         members
             .sessions
             .as_mut()
-            .expect("the controller must have broker sessions")
+            .expect("the active controller must track heartbeats")
             .on_death(broker_id);
         self.fence_dead();
     }
@@ -231,7 +231,8 @@ impl RunningLoop {
         let requested_at = *members.liveness.leaving.entry(except).or_insert(now);
         members.pace_learner_heartbeats(&self.image);
         let since = now.checked_sub(window).map_or(requested_at, |window| window.max(requested_at));
-        let sessions = members.sessions.as_ref().expect("the controller must have broker sessions");
+        let sessions =
+            members.sessions.as_ref().expect("the active controller must track heartbeats");
         members.liveness.dead.is_empty()
             && sessions.has_contact_with_all(except, self.image.cluster())
             && members.all_alive_since(since, except, &self.image)
@@ -254,7 +255,7 @@ impl RunningLoop {
         members
             .sessions
             .as_mut()
-            .expect("the controller must have broker sessions")
+            .expect("the active controller must track heartbeats")
             .on_registration_request(broker_id);
         !self.are_successors_alive(broker_id)
     }
