@@ -95,7 +95,7 @@ impl Cluster {
     /// Like [`Cluster::new`], with network links that a test can break. One more node may join.
     #[must_use]
     pub fn new_linked(nodes: usize, options: Options) -> Cluster {
-        let options = options.expect_log("no sign of life for");
+        let options = options.expect_log("the peer timed out after");
         Cluster::with(nodes, options, Some(Links::start(nodes + 1)))
     }
 

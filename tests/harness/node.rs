@@ -42,8 +42,8 @@ pub(crate) const SLOW_PEER_WARNINGS: [&str; 6] = [
     "not registered with the cluster yet; trying again",
     "cannot send a metadata snapshot to another node",
     // A node is paused during a handshake, or connections queue up while it is paused.
-    "no sign of life for",
-    "too many connections say nothing",
+    "the peer timed out after",
+    "too many connections have not completed their handshake",
 ];
 
 /// The settings, environment and expected log lines with which a broker is started.

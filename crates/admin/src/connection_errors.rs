@@ -162,9 +162,8 @@ fn bootstrap_failure(error: &ConnectError) -> Failure {
         }
         ClientError::Disconnected(_) => failure.tip(
             "if this port has TLS, pass --command-config FILE with security.protocol=SSL or \
-             SASL_SSL. It may also be Tidelog's admin port. Or all connections are in use: \
-             `tidelog status --admin HOST:PORT` shows that, and so do tidelog_connections and \
-             tidelog_connections_limit in /metrics",
+             SASL_SSL. Otherwise it may be Tidelog's admin port, or the node may have reached \
+             tidelog_connections_limit, which `tidelog status --admin HOST:PORT` reports",
         ),
         ClientError::TimedOut(_) => failure.tip(NO_RESPONSE_TIP),
         _ => failure,

@@ -22,7 +22,7 @@ fn a_stopped_node_verifies_and_every_kind_of_damage_is_named() {
     assert!(node.terminate().success());
     let intact = run_on_dir(&["wal", "verify"], node.dir());
     assert!(intact.status.success(), "{}", text(&intact));
-    assert!(text(&intact).contains("everything that was synced reads"), "{}", text(&intact));
+    assert!(text(&intact).contains("all checksums match"), "{}", text(&intact));
     let is_empty = text(&intact).contains("batches in segments  0 ");
     assert!(!is_empty, "nothing was spilled, nothing read: {}", text(&intact));
 

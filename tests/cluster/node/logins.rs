@@ -252,7 +252,7 @@ fn a_login_gets_no_response_while_the_token_keys_are_missing() {
         ("sasl.enabled.mechanisms", "OAUTHBEARER"),
         ("sasl.oauthbearer.jwks.endpoint.url", &url),
     ]);
-    sasl.node.change(|options| options.expect_log("can't read the token keys"));
+    sasl.node.change(|options| options.expect_log("cannot refresh the token keys"));
     let mut wire = sasl.connect();
     assert_eq!(handshake(&mut wire, "OAUTHBEARER", 1), 0);
     let header = BASE64_URL_SAFE_NO_PAD.encode(r#"{"alg":"RS256","kid":"k"}"#);

@@ -19,7 +19,7 @@ fn tidelog_output(arguments: &str) -> String {
 #[test]
 fn a_node_uses_logs_and_reports_the_budgets_of_its_memory() {
     let node = Node::start(Options::default().memory(256 * MIB).set("wal.max.bytes", "536870912"));
-    node.wait_for_log("using the memory of node.memory.bytes");
+    node.wait_for_log("using the memory size in node.memory.bytes");
     for (key, metric, bytes, source) in [
         ("wal.tail.max.bytes", "wal_tail", 32 * MIB, "default"),
         ("wal.queue.max.bytes", "wal_queue_depth", 8 * MIB, "default"),

@@ -21,13 +21,13 @@ use crate::{
 
 pub const ALL_RESTORED: &str = "all nodes were restored";
 const SET_ASIDE: &str = "this partition is not in the metadata: its log was set aside";
-const DIVERGED: &str = "it has committed metadata that the controller of the cluster lacks";
+const DIVERGED: &str = "this node has committed metadata that the active controller lacks";
 /// A restore makes producer ids jump by this much.
 const PRODUCER_ID_JUMP: i64 = 1_000_000_000;
 
 pub fn expect_restore() -> Options {
     // A node that notices its restore takes a new Raft id, and rejects messages to the old one.
-    let lines = [ALL_RESTORED, "elected the best log", "sent a message from"];
+    let lines = [ALL_RESTORED, "elected the best log", "sent a Raft message from"];
     lines.iter().fold(expect_restored_node().small_bounds().keep_leaders(), |options, lines| {
         options.expect_log(lines)
     })

@@ -19,7 +19,7 @@ use tidelog_tests::{
 use crate::{metadata_comparison::common_image, voter_changes::voters};
 
 pub const RESTORE_DETECTED: &str = "this data directory was restored: it does not vote";
-const WAITS: &str = "waiting for a metadata leader";
+const WAITS: &str = "waiting for an active controller";
 const COMMAND: &str = "tidelog raft lead-alone";
 
 /// The kind of backup that a data directory is restored from.
@@ -34,7 +34,7 @@ pub enum BackupKind {
 pub fn expect_restored_node() -> Options {
     let options = Options::default().short_sessions().expect_torn_tails().expect_node_failures();
     let lines =
-        [RESTORE_DETECTED, WAITS, "put back from a copy", "the cluster has gone on without"];
+        [RESTORE_DETECTED, WAITS, "restored from a backup and lacks", "the cluster was recovered without"];
     lines.iter().fold(options, |options, lines| options.expect_log(lines))
 }
 
