@@ -46,8 +46,8 @@ find_tidelog() {
         tidelog="$(command -v "$TIDELOG_BIN")" || die "TIDELOG_BIN: $TIDELOG_BIN is no program."
     else
         echo "building tidelog (a few minutes the first time)"
-        cargo build --manifest-path "$root/Cargo.toml" --profile quickstart -p tidelog-server
-        tidelog="${CARGO_TARGET_DIR:-$root/target}/quickstart/tidelog"
+        cargo build --manifest-path "$root/Cargo.toml" -p tidelog-server
+        tidelog="${CARGO_TARGET_DIR:-$root/target}/debug/tidelog"
     fi
     tidelog="$(realpath "$tidelog")"
 }
