@@ -218,7 +218,7 @@ mod tests {
         assert_eq!(analyze_sweep(&[run((1, 0, 0.0))]), None);
         let never_run = Run { concurrency: 2, ..Run::default() };
         let found = analyze_sweep(&[run((1, 100, 1.0)), never_run]).expect("something succeeded");
-        let expected = "Throughput collapses at 2 clients (nothing was answered).";
+        let expected = "Throughput collapses at 2 clients (no responses).";
         assert!(found.to_string().ends_with(expected), "{found}");
     }
 }

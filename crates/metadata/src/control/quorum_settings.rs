@@ -129,7 +129,7 @@ mod tests {
         assert_eq!(remove(&test, 1, directory(1, 0)), last);
         assert_eq!(remove(&test, 9, directory(9, 0)), "Broker 9 is not registered.");
         let [old, new] = [0, 1].map(|disk| directory(1, disk));
-        let text = format!("Broker 1 has the directory {old}, not {new}.");
+        let text = format!("Broker 1 has directory id {old}, not {new}.");
         assert_eq!(remove(&test, 1, new), text);
     }
 

@@ -309,7 +309,7 @@ fn an_invalid_field_is_named_in_the_error() {
         (missing, "malformed metadata: not all message fields set"),
         (proto::Record::new(), "Record.kind is nothing"),
     ] {
-        assert_eq!(rejection(&envelope(vec![record])), text);
+        assert_eq!(rejection(&envelope(vec![record])), format!("invalid metadata field: {text}"));
     }
     let empty = decode_records(&Bytes::new());
     assert!(matches!(empty, Err(DecodeError::Malformed(_))), "{empty:?}");

@@ -173,7 +173,7 @@ fn an_invalid_config_is_rejected_and_its_resource_is_unchanged() {
     for (resource, change, code, text) in [
         (of_topic(), ("segment.byte", to("4096")), config, "did you mean \"segment.bytes\""),
         (of_topic(), ("segment.bytes", to("x")), config, "expected a whole number"),
-        (of_topic(), ("flush.ms", to(&long)), config, "at most 4096 bytes"),
+        (of_topic(), ("flush.ms", to(&long)), config, "the limit is 4096"),
         (
             of_topic(),
             ("flush.ms", Append("1".to_owned())),
