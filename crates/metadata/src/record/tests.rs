@@ -304,12 +304,12 @@ fn an_invalid_field_is_named_in_the_error() {
     let mut missing = proto::Record::new();
     missing.mut_topic().set_name("t".to_owned());
     for (record, text) in [
-        (id, "RemoveTopic.topic_id is 15 bytes"),
-        (level, "FeatureLevel.level is 40000"),
+        (id, "invalid metadata field: RemoveTopic.topic_id is 15 bytes"),
+        (level, "invalid metadata field: FeatureLevel.level is 40000"),
         (missing, "malformed metadata: not all message fields set"),
-        (proto::Record::new(), "Record.kind is nothing"),
+        (proto::Record::new(), "invalid metadata field: Record.kind is nothing"),
     ] {
-        assert_eq!(rejection(&envelope(vec![record])), format!("invalid metadata field: {text}"));
+        assert_eq!(rejection(&envelope(vec![record])), text);
     }
     let empty = decode_records(&Bytes::new());
     assert!(matches!(empty, Err(DecodeError::Malformed(_))), "{empty:?}");
