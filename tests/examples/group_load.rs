@@ -48,7 +48,7 @@ fn main() {
     };
     let port = u16::try_from(number(0)).expect("a port");
     let mut wire = Wire::connect(port).expect("a broker");
-    wire.create_topic(TOPIC, &[]).expect("an answer"); // may already exist
+    wire.create_topic(TOPIC, &[]).expect("a response"); // may already exist
     await_coordinator(&mut wire, TOPIC);
     match arguments.get(1).map(String::as_str) {
         Some("commits") => commits(port, number(2), Duration::from_secs(number(3) as u64)),
@@ -82,7 +82,7 @@ fn commits(port: u16, connections: usize, duration: Duration) {
                 wire.send(commit, 8).expect("a broker that listens");
             }
             for (wire, _) in &mut groups {
-                let response = wire.receive::<OffsetCommitRequest>(8).expect("an answer");
+                let response = wire.receive::<OffsetCommitRequest>(8).expect("a response");
                 assert_eq!(response.topics[0].partitions[0].error_code, 0, "a commit is taken");
                 waits_us.push(sent.elapsed().as_micros());
             }
@@ -128,9 +128,9 @@ fn sync_request(group: &str, joined: &JoinGroupResponse) -> SyncGroupRequest {
 /// Joins as clients do: retries with the member id from the `MEMBER_ID_REQUIRED` response.
 fn join(wire: &mut Wire, group: &str) -> JoinGroupResponse {
     let first_response =
-        wire.call(&join_request(group, StrBytes::default()), 9).expect("an answer");
+        wire.call(&join_request(group, StrBytes::default()), 9).expect("a response");
     assert_eq!(first_response.error_code, MEMBER_ID_REQUIRED);
-    wire.call(&join_request(group, first_response.member_id), 9).expect("an answer")
+    wire.call(&join_request(group, first_response.member_id), 9).expect("a response")
 }
 
 fn members(port: u16, count: usize) {
@@ -156,21 +156,21 @@ fn join_until_stable(mut wire: Wire, group: &str) -> (i32, Instant) {
     let mut joined = join(&mut wire, group);
     loop {
         assert_eq!(joined.error_code, 0, "a member joins");
-        let synced = wire.call(&sync_request(group, &joined), 5).expect("an answer");
+        let synced = wire.call(&sync_request(group, &joined), 5).expect("a response");
         let (mut code, stable_since) = (synced.error_code, Instant::now());
         while code == 0 {
             let beat = HeartbeatRequest::default()
                 .with_group_id(group_id(group))
                 .with_generation_id(joined.generation_id)
                 .with_member_id(joined.member_id.clone());
-            code = wire.call(&beat, 4).expect("an answer").error_code;
+            code = wire.call(&beat, 4).expect("a response").error_code;
             if code == 0 && stable_since.elapsed() > STABLE_AFTER {
                 return (joined.generation_id, stable_since);
             }
             thread::sleep(HEARTBEAT_INTERVAL);
         }
         assert_eq!(code, REBALANCE_IN_PROGRESS);
-        joined = wire.call(&join_request(group, joined.member_id), 9).expect("an answer");
+        joined = wire.call(&join_request(group, joined.member_id), 9).expect("a response");
     }
 }
 
@@ -181,12 +181,12 @@ fn groups(port: u16, count: usize) {
         for number in (thread..count).step_by(64) {
             let group = format!("idle-{number}");
             let joined = join(&mut wire, &group);
-            let synced = wire.call(&sync_request(&group, &joined), 5).expect("an answer");
+            let synced = wire.call(&sync_request(&group, &joined), 5).expect("a response");
             assert_eq!(synced.error_code, 0);
             let commit = commit_request(&group, TOPIC, 1, 7)
                 .with_generation_id_or_member_epoch(joined.generation_id)
                 .with_member_id(joined.member_id);
-            wire.call(&commit, 8).expect("an answer");
+            wire.call(&commit, 8).expect("a response");
         }
     };
     let threads: Vec<_> = (0..64).map(|n| thread::spawn(move || load(n))).collect();
@@ -200,7 +200,7 @@ fn outage(port: u16) {
     const GROUP: &str = "survivor";
     let mut wire = Wire::connect(port).expect("a broker");
     let joined = join(&mut wire, GROUP);
-    assert_eq!(wire.call(&sync_request(GROUP, &joined), 5).expect("an answer").error_code, 0);
+    assert_eq!(wire.call(&sync_request(GROUP, &joined), 5).expect("a response").error_code, 0);
     let commit = commit_request(GROUP, TOPIC, 1, 7)
         .with_generation_id_or_member_epoch(joined.generation_id)
         .with_member_id(joined.member_id);

@@ -215,7 +215,7 @@ impl RunSpec {
 
     /// Returns the shell command that reproduces this run.
     fn command(&self) -> String {
-        format!("cargo run -p tidelog-sim -- {}", self.arguments().join(" "))
+        format!("cargo run --profile ci -p tidelog-sim -- {}", self.arguments().join(" "))
     }
 
     fn arguments(&self) -> Vec<String> {

@@ -68,7 +68,8 @@ fn a_failing_run_is_reported_and_minimized() {
     assert!(text(&output.stderr).starts_with("seed 0: "), "{}", text(&output.stderr));
     let short = simulate(&[&planted_bug[..], &["--minimize"]].concat());
     assert!(
-        text(&short.stderr).contains("To see the history: cargo run -p tidelog-sim -- --seed 0")
+        text(&short.stderr)
+            .contains("To see the history: cargo run --profile ci -p tidelog-sim -- --seed 0")
     );
 }
 

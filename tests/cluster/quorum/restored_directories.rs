@@ -33,8 +33,12 @@ pub enum BackupKind {
 
 pub fn expect_restored_node() -> Options {
     let options = Options::default().short_sessions().expect_torn_tails().expect_node_failures();
-    let lines =
-        [RESTORE_DETECTED, WAITS, "restored from a backup and lacks", "the cluster was recovered without"];
+    let lines = [
+        RESTORE_DETECTED,
+        WAITS,
+        "restored from a backup and lacks",
+        "the cluster was recovered without",
+    ];
     lines.iter().fold(options, |options, lines| options.expect_log(lines))
 }
 

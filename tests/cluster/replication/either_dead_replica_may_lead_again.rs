@@ -14,7 +14,7 @@ const PAIR: &str = "pair";
 /// Both replicas have all acknowledged records, so the first one to return becomes leader.
 #[test]
 fn either_of_two_replicas_that_died_together_may_lead_again() {
-    let mut cluster = Cluster::start(3, options());
+    let mut cluster = Cluster::start(3, options().real_timeouts());
     let leader = cluster.leader();
     let pair: Vec<usize> = cluster.numbers().filter(|node| *node != leader).collect();
     let topic = NewTopic::on(PAIR, &[&pair]).set("min.insync.replicas", "1");

@@ -13,7 +13,8 @@ use crate::options;
 #[test]
 fn writes_continue_without_a_gap_while_the_controller_is_paused() {
     // A Raft election starts after at least 15 ticks.
-    let cluster = Cluster::start(3, options().set("raft.tick.ms", sized("100", "200")));
+    let cluster =
+        Cluster::start(3, options().real_timeouts().set("raft.tick.ms", sized("100", "200")));
     let leader = cluster.leader();
     let (one, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     NewTopic::on(TOPIC, &[&[one, other][..]; PARTITIONS]).create(&cluster[leader]);

@@ -14,12 +14,13 @@ use crate::{REPLICAS, options};
 
 #[test]
 fn a_new_node_gets_its_share_and_the_replicas_of_a_dead_controller_are_rebuilt() {
-    let mut scenario = Scenario::start(Cluster::start(3, options()), &["--rate", "400"]);
+    let mut scenario =
+        Scenario::start(Cluster::start(3, options().real_timeouts()), &["--rate", "400"]);
     let cluster = &mut scenario.cluster;
     wait_until("the offsets topic exists", CLUSTER_TIMEOUT, || {
         coordinator(&mut cluster[1].wire(), "any").is_some()
     });
-    let new = cluster.join(options());
+    let new = cluster.join(options().real_timeouts());
     for (key, value) in [("auto.balance.rebuild.delay.ms", "1000"), ("auto.balance.enable", "true")]
     {
         assert_eq!(alter(&mut cluster[new].wire(), ConfigResource::EveryNode, key, Some(value)), 0);

@@ -16,7 +16,8 @@ const PAUSE_MAX: &str = "4";
 
 #[test]
 fn a_rolling_restart_that_waits_for_readiness_fails_no_write_and_ends_with_even_leaders() {
-    let mut scenario = Scenario::start(Cluster::start(3, options()), &pause_limit(PAUSE_MAX));
+    let mut scenario =
+        Scenario::start(Cluster::start(3, options().real_timeouts()), &pause_limit(PAUSE_MAX));
     for _ in 0..sized(1, 2) {
         for node in scenario.cluster.numbers() {
             assert!(scenario.cluster[node].terminate().success());

@@ -231,7 +231,6 @@ pub(crate) mod tests {
     }
 
     #[test]
-    #[ignore = "takes about 20 s unoptimised"]
     fn every_partition_that_a_key_maps_to_gets_a_batch() {
         let partitions: Vec<i32> = (0..200).collect();
         // Rare keys fill their partitions' batches long after the other batches are ready, and a

@@ -228,7 +228,6 @@ mod tests {
     use super::*;
 
     #[test]
-    #[ignore = "slow: fills the quota table five times"]
     fn ever_new_client_ids_use_bounded_memory_and_do_not_evict_a_connected_client() {
         let limits = BucketLimits { rate: 1.0, burst: Duration::ZERO, debt_max: DEBT_MAX };
         let (mut buckets, now) = (Buckets::default(), Duration::ZERO);

@@ -215,7 +215,6 @@ fn a_recreated_topic_is_a_new_topic_for_clients_and_on_disk() {
 }
 
 #[test]
-#[ignore = "slow: describes 500,000 producers"]
 fn describe_producers_limits_the_number_of_producers_in_a_response() {
     const EACH: usize = 10_000;
     const ANSWERED: usize = 500_000 / EACH;

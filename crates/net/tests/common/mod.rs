@@ -406,26 +406,3 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Peer<S> {
 pub async fn with_timeout<F: Future>(future: F) -> F::Output {
     timeout(TIMEOUT, future).await.expect("in time")
 }
-
-/// Runs a test that must act before a deadline of the listener, which reads the real clock.
-///
-/// A failure counts unless the runtime's only thread was stalled meanwhile. Then the test may have
-/// missed the deadline through no fault of the listener, and runs again.
-pub async fn repeat_if_stalled<F: Future<Output = ()> + Send + 'static>(test: impl Fn() -> F) {
-    const TICK: Duration = Duration::from_millis(2);
-    const STALL: Duration = Duration::from_millis(20);
-    for _ in 0..20 {
-        let (running, mut was_stalled) = (tokio::spawn(test()), false);
-        while !running.is_finished() {
-            let before = Instant::now();
-            tokio::time::sleep(TICK).await;
-            was_stalled |= before.elapsed() > STALL;
-        }
-        match running.await {
-            Ok(()) => return,
-            Err(_) if was_stalled => {}
-            Err(failure) => std::panic::resume_unwind(failure.into_panic()),
-        }
-    }
-    panic!("the test failed in every attempt");
-}

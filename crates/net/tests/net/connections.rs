@@ -11,7 +11,7 @@ use tidelog_net::{Drained, NetConfig, Phase};
 use tidelog_types::FileBytes;
 use tokio::io::AsyncReadExt as _;
 
-use crate::common::{Action, NetTest, padded_request, repeat_if_stalled, request, with_timeout};
+use crate::common::{Action, NetTest, padded_request, request, with_timeout};
 
 #[tokio::test]
 async fn responses_are_sent_in_request_order() {
@@ -188,27 +188,24 @@ async fn a_waiting_request_blocks_later_requests_on_its_connection() {
 
 #[tokio::test]
 async fn the_time_of_each_request_phase_is_reported() {
-    repeat_if_stalled(|| async {
-        const MS: u32 = 300;
-        let test = NetTest::start(NetConfig::default());
-        let (mut peer, mut clock) = (test.connect().await, test.connect().await);
-        // The second response is queued behind the first.
-        peer.send(&[request(1, Action::After(MS)), request(2, Action::Respond(10))].concat()).await;
-        assert_eq!(peer.receive_ids(2).await, [1, 2]);
-        // The fourth request is queued behind the third.
-        peer.send(&[request(3, Action::Wait), request(4, Action::Respond(0))].concat()).await;
-        test.until("the third is handled", |test| test.service.seen().len() == 3).await;
-        clock.send(&request(5, Action::After(MS))).await;
-        assert_eq!(clock.receive_ids(1).await, [5]);
-        test.service.gate.open();
-        assert_eq!(peer.receive_ids(2).await, [3, 4]);
-        use Phase::{Handle, Queue, Wait, Write};
-        let all = BTreeMap::from([(Queue, 5), (Handle, 5), (Wait, 3), (Write, 5)]);
-        test.until("all is told", |test| test.service.spent(Duration::ZERO) == all).await;
-        let long = test.service.spent(Duration::from_millis(u64::from(MS) - 20));
-        assert_eq!(long, BTreeMap::from([(Queue, 1), (Wait, 3), (Write, 1)]));
-    })
-    .await;
+    const MS: u32 = 1500;
+    let test = NetTest::start(NetConfig::default());
+    let (mut peer, mut clock) = (test.connect().await, test.connect().await);
+    // The second response is queued behind the first.
+    peer.send(&[request(1, Action::After(MS)), request(2, Action::Respond(10))].concat()).await;
+    assert_eq!(peer.receive_ids(2).await, [1, 2]);
+    // The fourth request is queued behind the third.
+    peer.send(&[request(3, Action::Wait), request(4, Action::Respond(0))].concat()).await;
+    test.until("the third is handled", |test| test.service.seen().len() == 3).await;
+    clock.send(&request(5, Action::After(MS))).await;
+    assert_eq!(clock.receive_ids(1).await, [5]);
+    test.service.gate.open();
+    assert_eq!(peer.receive_ids(2).await, [3, 4]);
+    use Phase::{Handle, Queue, Wait, Write};
+    let all = BTreeMap::from([(Queue, 5), (Handle, 5), (Wait, 3), (Write, 5)]);
+    test.until("all is told", |test| test.service.spent(Duration::ZERO) == all).await;
+    let long = test.service.spent(Duration::from_millis(u64::from(MS) * 2 / 3));
+    assert_eq!(long, BTreeMap::from([(Queue, 1), (Wait, 3), (Write, 1)]));
 }
 
 #[tokio::test]
@@ -261,75 +258,65 @@ async fn a_client_that_never_reads_is_bounded_and_closed() {
 
 #[tokio::test]
 async fn a_slow_reader_that_makes_progress_is_not_closed() {
-    repeat_if_stalled(|| async {
-        let config = NetConfig { write_stall_ms: 700, ..NetConfig::default() };
-        let test = NetTest::start(config);
-        let mut peer = test.connect().await;
-        let frames: Vec<u8> =
-            (0..20).flat_map(|id| request(id, Action::Respond(500_000))).collect();
-        peer.send(&frames).await;
-        for id in 0..20 {
-            // The sleep paces the reader, so that the total read time exceeds the write stall
-            // timeout.
-            tokio::time::sleep(Duration::from_millis(40)).await;
-            assert_eq!(peer.receive_ids(1).await, [id]);
-        }
-    })
-    .await;
+    let config = NetConfig { write_stall_ms: 2000, ..NetConfig::default() };
+    let test = NetTest::start(config);
+    let mut peer = test.connect().await;
+    let frames: Vec<u8> = (0..20).flat_map(|id| request(id, Action::Respond(500_000))).collect();
+    peer.send(&frames).await;
+    for id in 0..20 {
+        // The sleep paces the reader, so that the total read time exceeds the write stall
+        // timeout.
+        tokio::time::sleep(Duration::from_millis(120)).await;
+        assert_eq!(peer.receive_ids(1).await, [id]);
+    }
 }
 
 #[tokio::test]
 async fn silent_connections_are_closed_by_their_timeouts() {
-    repeat_if_stalled(|| async {
-        let config = NetConfig { idle_ms: 500, first_request_ms: 300, ..NetConfig::default() };
-        let test = NetTest::start(config);
-        let mut silent = test.connect().await;
-        let mut dripping = test.connect().await;
-        let mut once = test.connect().await;
-        let mut waiting = test.connect().await;
-        once.send(&request(1, Action::Respond(0))).await;
-        waiting.send(&request(2, Action::AtGate)).await;
-        dripping.send(&request(3, Action::Respond(0))[..7]).await;
-        assert_eq!(once.receive_ids(1).await, [1]);
-        assert!(silent.ended().await);
-        assert!(dripping.ended().await);
-        assert!(once.ended().await);
-        let closed = |reason| test.metric("tidelog_connections_closed_total", reason);
-        assert_eq!((closed("no_request"), closed("idle")), (2.0, 1.0));
-        // A connection that waits for a response is not idle, however long the response takes.
-        test.service.gate.open();
-        assert_eq!(waiting.receive_ids(1).await, [2]);
-        assert!(waiting.ended().await);
-    })
-    .await;
+    let config = NetConfig { idle_ms: 2000, first_request_ms: 1500, ..NetConfig::default() };
+    let test = NetTest::start(config);
+    let mut silent = test.connect().await;
+    let mut dripping = test.connect().await;
+    let mut once = test.connect().await;
+    let mut waiting = test.connect().await;
+    once.send(&request(1, Action::Respond(0))).await;
+    waiting.send(&request(2, Action::AtGate)).await;
+    dripping.send(&request(3, Action::Respond(0))[..7]).await;
+    assert_eq!(once.receive_ids(1).await, [1]);
+    assert!(silent.ended().await);
+    assert!(dripping.ended().await);
+    assert!(once.ended().await);
+    let closed = |reason| test.metric("tidelog_connections_closed_total", reason);
+    assert_eq!((closed("no_request"), closed("idle")), (2.0, 1.0));
+    // A connection that waits for a response is not idle, however long the response takes.
+    test.service.gate.open();
+    assert_eq!(waiting.receive_ids(1).await, [2]);
+    assert!(waiting.ended().await);
 }
 
 #[tokio::test]
 async fn the_longest_stalled_partial_request_is_evicted() {
-    repeat_if_stalled(|| async {
-        let config = NetConfig { request_stall_ms: 50, ..two_megabytes() };
-        let test = NetTest::start(config);
-        let large = padded_request(1, Action::Respond(0), (1 << 20) - 100);
-        let (start, end) = large.split_at(900_000);
-        let [mut first, mut second] = [test.connect().await, test.connect().await];
-        first.send(start).await;
-        test.until("one is held", |test| test.limits.request_bytes() >= 900_000).await;
-        // Stall for longer than `request_stall_ms`, so that the first request can be evicted.
-        tokio::time::sleep(Duration::from_millis(60)).await;
-        second.send(start).await;
-        test.until("both are held", |test| test.limits.request_bytes() >= 1_800_000).await;
-        let mut third = test.connect().await;
-        third.send(&large).await;
-        assert!(first.ended().await);
-        assert_eq!(third.receive_ids(1).await, [1]);
-        second.send(end).await;
-        assert_eq!(second.receive_ids(1).await, [1]);
-        assert_eq!(test.metric("tidelog_connections_closed_total", "evicted"), 1.0);
-        drop((second, third));
-        test.until("all closed", |test| test.metric("tidelog_connections", "") == 0.0).await;
-        assert_eq!(test.limits.request_bytes(), 0);
-    })
-    .await;
+    let config = NetConfig { request_stall_ms: 1500, ..two_megabytes() };
+    let test = NetTest::start(config);
+    let large = padded_request(1, Action::Respond(0), (1 << 20) - 100);
+    let (start, end) = large.split_at(900_000);
+    let [mut first, mut second] = [test.connect().await, test.connect().await];
+    first.send(start).await;
+    test.until("one is held", |test| test.limits.request_bytes() >= 900_000).await;
+    // Stall for longer than `request_stall_ms`, so that the first request can be evicted.
+    tokio::time::sleep(Duration::from_millis(1600)).await;
+    second.send(start).await;
+    test.until("both are held", |test| test.limits.request_bytes() >= 1_800_000).await;
+    let mut third = test.connect().await;
+    third.send(&large).await;
+    assert!(first.ended().await);
+    assert_eq!(third.receive_ids(1).await, [1]);
+    second.send(end).await;
+    assert_eq!(second.receive_ids(1).await, [1]);
+    assert_eq!(test.metric("tidelog_connections_closed_total", "evicted"), 1.0);
+    drop((second, third));
+    test.until("all closed", |test| test.metric("tidelog_connections", "") == 0.0).await;
+    assert_eq!(test.limits.request_bytes(), 0);
 }
 
 #[tokio::test]

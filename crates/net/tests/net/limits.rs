@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use tidelog_net::{ListenerLimits, NetConfig};
 use tokio::time::sleep;
 
-use crate::common::{Action, NetTest, Peer, padded_request, repeat_if_stalled, request};
+use crate::common::{Action, NetTest, Peer, padded_request, request};
 
 /// The number of local connections admitted beyond all limits, so that an operator can connect to
 /// fix a limit that is too low.
@@ -112,24 +112,18 @@ async fn limits_can_be_changed_while_connections_are_open() {
 
 #[tokio::test]
 async fn an_address_over_its_creation_rate_is_delayed_and_then_refused() {
-    repeat_if_stalled(|| async {
-        let test = NetTest::start(NetConfig::default());
-        test.service.ip_rates.lock().unwrap().insert([127, 0, 0, 2].into(), 2);
-        let start = Instant::now();
-        let mut peers = Vec::new();
-        for _ in 0..6 {
-            peers.push(test.connect_from("127.0.0.2").await);
-        }
-        assert!(peers[5].ended().await);
-        assert_eq!(
-            test.metric("tidelog_connections_refused_total", "connection_creation_rate"),
-            1.0
-        );
-        served(&test, 10).await;
-        assert!(peers[3].is_served().await);
-        assert!(start.elapsed() >= Duration::from_millis(500), "{:?}", start.elapsed());
-    })
-    .await;
+    let test = NetTest::start(NetConfig::default());
+    test.service.ip_rates.lock().unwrap().insert([127, 0, 0, 2].into(), 2);
+    let start = Instant::now();
+    let mut peers = Vec::new();
+    for _ in 0..6 {
+        peers.push(test.connect_from("127.0.0.2").await);
+    }
+    assert!(peers[5].ended().await);
+    assert_eq!(test.metric("tidelog_connections_refused_total", "connection_creation_rate"), 1.0);
+    served(&test, 10).await;
+    assert!(peers[3].is_served().await);
+    assert!(start.elapsed() >= Duration::from_millis(500), "{:?}", start.elapsed());
 }
 
 #[tokio::test]
@@ -173,21 +167,18 @@ async fn a_request_that_trickles_in_times_out() {
 
 #[tokio::test]
 async fn the_request_timeout_restarts_for_each_request() {
-    repeat_if_stalled(|| async {
-        let test = NetTest::start(with("connection.request.timeout.ms", "300"));
-        let mut peer = test.connect().await;
-        // Each write ends one request and starts the next, so some request is incomplete for longer
-        // than the timeout.
-        let frames: Vec<u8> = (0..12).flat_map(|id| request(id, Action::Respond(0))).collect();
-        let (start, rest) = frames.split_at(10);
-        peer.send(start).await;
-        for piece in rest.chunks(request(0, Action::Respond(0)).len()) {
-            sleep(Duration::from_millis(50)).await;
-            peer.send(piece).await;
-        }
-        assert_eq!(peer.receive_ids(12).await, (0..12).collect::<Vec<_>>());
-    })
-    .await;
+    let test = NetTest::start(with("connection.request.timeout.ms", "1800"));
+    let mut peer = test.connect().await;
+    // Each write ends one request and starts the next, so some request is incomplete for longer
+    // than the timeout.
+    let frames: Vec<u8> = (0..12).flat_map(|id| request(id, Action::Respond(0))).collect();
+    let (start, rest) = frames.split_at(10);
+    peer.send(start).await;
+    for piece in rest.chunks(request(0, Action::Respond(0)).len()) {
+        sleep(Duration::from_millis(200)).await;
+        peer.send(piece).await;
+    }
+    assert_eq!(peer.receive_ids(12).await, (0..12).collect::<Vec<_>>());
 }
 
 #[tokio::test]

@@ -3,7 +3,7 @@
 use tidelog_net::{ListenerSecurity, NetConfig};
 use tokio::io::AsyncWriteExt as _;
 
-use crate::common::{Action, NetTest, padded_request, repeat_if_stalled, request};
+use crate::common::{Action, NetTest, padded_request, request};
 
 const LARGE: usize = 64 * 1024;
 
@@ -55,19 +55,16 @@ async fn a_bare_token_of_any_length_may_lie_between_requests() {
 
 #[tokio::test]
 async fn requests_do_not_extend_the_time_for_a_login() {
-    repeat_if_stalled(|| async {
-        let test = start(NetConfig { login_ms: 200, ..NetConfig::default() });
-        let mut known = test.connect().await;
-        known.send(&request(1, Action::LogIn)).await;
-        known.receive().await;
-        let (mut silent, mut busy) = (test.connect().await, test.connect().await);
-        let requests: Vec<u8> = (0..1000).flat_map(|id| request(id, Action::After(50))).collect();
-        busy.send(&requests).await;
-        assert!(silent.ended().await);
-        test.until_closed("login_timeout", 2).await;
-        assert!(known.is_served().await);
-    })
-    .await;
+    let test = start(NetConfig { login_ms: 1500, ..NetConfig::default() });
+    let mut known = test.connect().await;
+    known.send(&request(1, Action::LogIn)).await;
+    known.receive().await;
+    let (mut silent, mut busy) = (test.connect().await, test.connect().await);
+    let requests: Vec<u8> = (0..1000).flat_map(|id| request(id, Action::After(500))).collect();
+    busy.send(&requests).await;
+    assert!(silent.ended().await);
+    test.until_closed("login_timeout", 2).await;
+    assert!(known.is_served().await);
 }
 
 #[tokio::test]

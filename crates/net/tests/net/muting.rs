@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use tidelog_net::{Drained, NetConfig};
 
-use crate::common::{Action, NetTest, padded_request, repeat_if_stalled, request};
+use crate::common::{Action, NetTest, padded_request, request};
 
 /// A mute that outlasts every test.
 const FOREVER: Action = Action::Mute(3_600_000);
@@ -23,21 +23,18 @@ async fn a_mute_delays_later_requests_but_no_response() {
 
 #[tokio::test]
 async fn a_muted_connection_is_neither_idle_nor_slow() {
-    repeat_if_stalled(|| async {
-        let test =
-            NetTest::start(NetConfig { idle_ms: 150, request_ms: 150, ..NetConfig::default() });
-        let (mut peer, start) = (test.connect().await, Instant::now());
-        let next = padded_request(2, Action::Respond(0), 300_000);
-        peer.send(&[request(1, Action::Mute(400)), next].concat()).await;
-        assert_eq!(peer.receive_ids(2).await, [1, 2]);
-        assert!(start.elapsed() >= Duration::from_millis(400), "{:?}", start.elapsed());
-        peer.send(&request(3, Action::Mute(200))).await;
-        assert_eq!(peer.receive().await.0, 3);
-        assert!(peer.ended().await);
-        assert!(start.elapsed() >= Duration::from_millis(750), "idle time begins after the mute");
-        test.until_closed("idle", 1).await;
-    })
-    .await;
+    let test =
+        NetTest::start(NetConfig { idle_ms: 1500, request_ms: 1500, ..NetConfig::default() });
+    let (mut peer, start) = (test.connect().await, Instant::now());
+    let next = padded_request(2, Action::Respond(0), 300_000);
+    peer.send(&[request(1, Action::Mute(2000)), next].concat()).await;
+    assert_eq!(peer.receive_ids(2).await, [1, 2]);
+    assert!(start.elapsed() >= Duration::from_millis(2000), "{:?}", start.elapsed());
+    peer.send(&request(3, Action::Mute(1600))).await;
+    assert_eq!(peer.receive().await.0, 3);
+    assert!(peer.ended().await);
+    assert!(start.elapsed() >= Duration::from_millis(5100), "idle time begins after the mute");
+    test.until_closed("idle", 1).await;
 }
 
 #[tokio::test]

@@ -147,7 +147,6 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "slow: simulates minutes of replication"]
     fn catching_up_uses_the_bottleneck_and_keeps_its_queue_short() {
         for (rate, delay_ms, queue_ms_max) in
             [(2 << 20, 5, 400), (20 << 20, 5, 200), (20 << 20, 130, 400), (500 << 20, 5, 100)]
