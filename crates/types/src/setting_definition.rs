@@ -257,7 +257,7 @@ macro_rules! settings {
                     $($key => {
                         self.$field = <$type>::read(text).ok_or_else(|| property.invalid(text))?;
                     })*
-                    _ => unreachable!("setting {key} has no field"),
+                    _ => unreachable!("the settings struct has no field for setting {key}"),
                 }
                 Ok(())
             }

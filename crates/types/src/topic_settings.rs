@@ -242,7 +242,9 @@ impl TopicSettings {
             return Err(PropertyError::Unknown { key: key.to_owned(), nearest }.into());
         };
         property.check(value)?;
-        match TopicSettings::support(key).expect("a topic setting must have a support level") {
+        match TopicSettings::support(key)
+            .expect("every topic setting must be listed as supported, ignored or unsupported")
+        {
             Support::Honoured | Support::Accepted(_) => Ok(()),
             Support::NotYet(_) if property.is_default(value) => Ok(()),
             Support::NotYet(reason) => {

@@ -129,7 +129,7 @@ impl AbortFile {
     pub fn of(aborts: &[AbortedTransaction]) -> AbortFile {
         let first_offset = aborts.iter().map(|abort| abort.first_offset).min();
         AbortFile {
-            first_offset: first_offset.expect("an abort file must list a transaction"),
+            first_offset: first_offset.expect("an aborted-transaction file must not be empty"),
             first_marker: aborts[0].marker_offset,
             last_marker: aborts[aborts.len() - 1].marker_offset,
         }

@@ -70,7 +70,8 @@ impl IndexInterval {
     pub(crate) fn damaged_up_to(&self, end: &IndexInterval) -> IndexInterval {
         assert!(
             self.bytes == 0 && end.bytes == 0,
-            "the boundary entries of an index range must be empty, but have {} and {} bytes",
+            "the index entries that mark the start and end of a damaged range must be empty, but \
+             cover {} and {} bytes",
             self.bytes,
             end.bytes
         );

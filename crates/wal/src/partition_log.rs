@@ -576,7 +576,8 @@ impl Log {
     pub fn read_cold(&self, read: ColdRead, done: ReadDone) -> Result<(), ReadError> {
         assert!(
             read.abort_files.is_empty(),
-            "this kind of read cannot return aborted transactions, but was given {} files of them",
+            "a disk read that returns only records was also asked to read {} aborted-transaction \
+             files",
             read.abort_files.len()
         );
         let job = ColdJob::Read { log: Arc::clone(&self.inner), read, done };

@@ -272,7 +272,8 @@ impl WalShared {
                 warn!(
                     partition = self.config.names.partition(records.id),
                     file = %records.path(&self.config.dir).display(),
-                    "deleted truncated records early, because the disk is almost full"
+                    "deleted the saved copy of records truncated after an unclean election before \
+                     the copy expired, because the disk is almost full"
                 );
             }
         }
@@ -307,7 +308,10 @@ impl WalShared {
         if let Err(error) = &deleted
             && error.kind() != io::ErrorKind::NotFound
         {
-            warn!(file = %path.display(), %error, "cannot delete truncated records");
+            warn!(
+                file = %path.display(), %error,
+                "cannot delete the saved copy of records truncated after an unclean election"
+            );
         }
         deleted.is_ok()
     }

@@ -113,8 +113,9 @@ impl Wal {
         let dir = config.dir.clone();
         let (wal, recovered, steppers) = Wal::open_stepped(config, fs, metrics)?;
         steppers.preallocator.check_free_space();
-        wal.start(steppers)
-            .map_err(|error| DiskError::of("cannot start threads for", &dir, error))?;
+        wal.start(steppers).map_err(|error| {
+            DiskError::of("cannot start threads for the data directory", &dir, error)
+        })?;
         Ok((wal, recovered))
     }
 

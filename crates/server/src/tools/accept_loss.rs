@@ -93,7 +93,7 @@ pub fn run(args: &AcceptLoss) -> anyhow::Result<ExitCode> {
     {
         return Ok(code);
     }
-    log.accept(&losses).context("the partitions are unchanged")?;
+    log.accept(&losses).context("the repair failed; the partitions are unchanged")?;
     if args.place.output == Output::Table {
         ignore_broken_pipe(writeln!(
             out,

@@ -29,11 +29,11 @@ pub enum CertCommand {
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("holder").required(true))]
 pub struct NewCertificate {
-    /// For a node: --out is its data directory. A running node applies a renewed certificate within
-    /// seconds
+    /// Issue a node certificate; --out is the node's data directory. A running node applies a
+    /// renewed certificate within seconds
     #[arg(long, group = "holder")]
     node: bool,
-    /// For a client, which becomes User:NAME on an SSL listener
+    /// Issue a client certificate, which authenticates as User:NAME on an SSL listener
     #[arg(long, value_name = "NAME", group = "holder")]
     client: Option<String>,
     /// A name or address at which clients reach the node; may be repeated. A renewed certificate
@@ -78,7 +78,7 @@ fn issue_node(issuer: &SecurityFiles, dir: &Path, args: &NewCertificate) -> anyh
     }
     files.issue_node(issuer, &args.host, args.days)?;
     let mut next = match is_renewal {
-        true => "a running node applies it without a restart".to_owned(),
+        true => "a running node applies the new certificate without a restart".to_owned(),
         false => format!(
             "copy {0} to the node's machine, and start it with `tidelog serve --data-dir {0}`, its \
              --node-id, --advertise and cluster.seeds",
@@ -87,7 +87,7 @@ fn issue_node(issuer: &SecurityFiles, dir: &Path, args: &NewCertificate) -> anyh
     };
     if !is_renewal && files.path(INITIAL_USERS).exists() {
         let path = files.path(INITIAL_USERS);
-        next += &format!("\n{} has the admin's first password", path.display());
+        next += &format!("\n{} has the admin user's initial password", path.display());
     }
     let (path, hosts) = (files.path(NODE_KEYSTORE), files.hosts().join(", "));
     Ok(format!("wrote {} for {hosts}\n{next}\n", path.display()))

@@ -179,8 +179,9 @@ fn print_table(
         out,
         "The cluster will continue with node {me} alone, and without these \
          nodes:\n\n{rows}\n\nYou lose records that only they have, and changes of topics and \
-         settings that did not\nreach node {me}, which has everything up to index {index}. If one \
-         of them still runs, it\nstops serving when it meets node {me}."
+         settings that did not\nreach node {me}, which has the metadata log up to index {index}. \
+         If a removed node still runs,\nit stops serving as soon as it has contact with node \
+         {me}."
     )
 }
 

@@ -50,7 +50,7 @@ pub enum RaftCommand {
         /// The data directory and output format.
         #[command(flatten)]
         place: DataDirArgs,
-        /// The first index; the oldest on disk if not given
+        /// The index of the first entry to print; the oldest on disk if not given
         #[arg(long, value_name = "INDEX", default_value_t = 0)]
         from: u64,
         /// Maximum number of entries to print
@@ -273,8 +273,8 @@ fn status_table(
     }
     writeln!(
         out,
-        "\nfiles (an index counts log entries; a sequence also counts votes and other Raft \
-         state):\n"
+        "\nfiles (sequence numbers count log entries, votes and other Raft state, so they differ \
+         from log indexes):\n"
     )?;
     let mut files = table(&["file", "number", "first sequence", "bytes"]);
     for file in &found.files {
@@ -381,14 +381,19 @@ fn inspection_table(
     }
     writeln!(out, "{partitions}")?;
     if !empty.is_empty() {
-        writeln!(out, "\nempty and left out: {} (--output json lists all)", empty.len())?;
+        writeln!(
+            out,
+            "\npartitions that are empty and left out: {} (--output json lists all)",
+            empty.len()
+        )?;
     }
     writeln!(out, "\n{files}")?;
     if found.early_bytes > 0 {
         let bytes = found.early_bytes;
         writeln!(
             out,
-            "\nfiles in early/ that hold the newest records or are preallocated: {bytes} bytes"
+            "\nsegment files for large batches, in use or preallocated (directory early/): \
+             {bytes} bytes"
         )?;
     }
     if found.unneeded_bytes > 0 {
@@ -415,7 +420,8 @@ fn damage_lines(
             DamageLocation::InFile(file) => format!(", in {}", file.display()),
             DamageLocation::Gap { missing, after } => {
                 let after = after.as_deref().and_then(Path::file_name);
-                let after = after.map(|name| format!(", and {} ends before them", name.display()));
+                let after =
+                    after.map(|name| format!(", and {} ends before these offsets", name.display()));
                 format!(": there is no {}{}", missing.display(), after.unwrap_or_default())
             }
         };
@@ -498,7 +504,8 @@ fn verified_text(
     if *torn_frames > 0 {
         writeln!(
             out,
-            "never synced         {torn_frames} frames at the end, which the next start truncates"
+            "never synced         {torn_frames} entries at the end of the WAL, which the next \
+             start truncates"
         )?;
     }
     for Damage { path, position, partition, description } in damage {
@@ -509,7 +516,7 @@ fn verified_text(
     }
     let verdict = match damage.is_empty() {
         true => "no damage: all checksums match",
-        false => "damaged: LogDamaged in docs/operations/runbooks.md says what to do",
+        false => "damaged: the section LogDamaged in docs/operations/runbooks.md says what to do",
     };
     writeln!(out, "{verdict}")
 }

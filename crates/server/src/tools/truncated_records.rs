@@ -37,7 +37,7 @@ pub struct Truncated {
     /// Print the records as JSON lines, which `tidelog produce --input json` reads
     #[arg(long, conflicts_with_all = ["delete", "output"])]
     records: bool,
-    /// Delete the files
+    /// Delete the saved copies of the truncated records
     #[arg(long)]
     delete: bool,
     /// Don't ask for confirmation
@@ -117,7 +117,11 @@ fn print_records(out: &mut impl Write, file: &KeptFile) -> io::Result<()> {
 
 fn print_table(out: &mut impl Write, files: &[KeptFile]) -> io::Result<()> {
     if files.is_empty() {
-        return writeln!(out, "no truncated records are kept here");
+        return writeln!(
+            out,
+            "no truncated records are kept here (a node saves a copy of the records that it \
+             truncates after an unclean election)"
+        );
     }
     let mut rows = table(&["partition", "first offset", "last offset", "truncated", "file"]);
     for KeptFile { topic, records, path } in files {

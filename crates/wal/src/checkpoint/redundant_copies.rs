@@ -116,7 +116,7 @@ pub(crate) fn read_and_repair(
         match copies.valid.is_empty() {
             false => tracing::warn!(
                 %path, reason = %reason,
-                "cannot use a copy of the checkpoint: rebuilding it from the other one"
+                "cannot use a copy of the checkpoint: rebuilding it from the other copy"
             ),
             true => tracing::error!(%path, reason = %reason, "cannot use a copy of the checkpoint"),
         }

@@ -156,7 +156,10 @@ impl Cleaner {
         let metrics = &self.shared.metrics;
         match error {
             PassError::Changed => {
-                tracing::debug!(partition = partition(), "a log changed while it was compacted");
+                tracing::debug!(
+                    partition = partition(),
+                    "abandoned a compaction pass, because the log changed during the pass"
+                );
             }
             PassError::Disk(error) => {
                 metrics.cleaner_failures.inc();

@@ -94,8 +94,8 @@ fn save_damaged_copy(
     match reader.copy_log(base, &path) {
         Ok(true) => tracing::warn!(
             file = %path.display(),
-            "rewriting a segment that is damaged or is followed by damage; delete this copy of it \
-             when it is no longer needed"
+            "rewriting a segment that is damaged or is followed by damage; the original is saved \
+             in this file, which you can delete when it is no longer needed"
         ),
         Ok(false) => {}
         Err(error) => {

@@ -209,7 +209,9 @@ impl FileCache {
     pub(crate) fn sync_all(&self, path: &Path) -> Result<(), SegmentError> {
         let number = self.syncs_begun.fetch_add(1, Ordering::SeqCst) + 1;
         let synced = self.with_descriptors(|| self.fs.sync_all(path));
-        synced.map_err(|error| sync_error("cannot sync the file system of", path, error))?;
+        synced.map_err(|error| {
+            sync_error("cannot sync the file system that holds the path", path, error)
+        })?;
         self.last_sync.fetch_max(number, Ordering::SeqCst);
         Ok(())
     }

@@ -304,7 +304,7 @@ fn verify_wal(
     let dir = &*data_dir.join("wal");
     let chain = FoundFiles::inspect(fs, dir, OWNER, checkpoint.oldest_needed)?.chain;
     for file in chain.iter().filter(|file| file.is_own_header_lost) {
-        let what = "the file's header is damaged; its backup copy is intact".to_owned();
+        let what = "the file's header is damaged; the header's backup copy is intact".to_owned();
         verified.report(&file.path, Some(0), None, what);
     }
     let oldest_needed = checkpoint.oldest_needed.max(1);
@@ -323,14 +323,14 @@ fn verify_wal(
             ScanItem::Damaged(header) => {
                 let (first, last) = (header.base_offset.0, header.last_offset.0);
                 let what = format!(
-                    "WAL frame {}: the batch at offsets {first} to {last} does not match its \
+                    "WAL entry {}: the batch at offsets {first} to {last} does not match its \
                      checksum",
                     header.sequence
                 );
                 verified.report(file, Some(location.position), Some(header.id), what);
             }
             ScanItem::Lost { from, to } => {
-                let what = format!("WAL frames {from} to {to} are lost");
+                let what = format!("WAL entries {from} to {to} are lost");
                 verified.report(file, Some(location.position), None, what);
             }
         }

@@ -52,7 +52,9 @@ pub(super) fn verify_partition(
         let index = match swap_range_of(&path) {
             Some(_) => Vec::new(),
             None => with_segment(fs, dir, base, |files, segment| segment.valid_entries(files))
-                .map_err(|error| DiskError::of("cannot read the index of", &path, error))?,
+                .map_err(|error| {
+                    DiskError::of("cannot read the index of the segment", &path, error)
+                })?,
         };
         let holes = if base < entry.holes_below { Holes::Allowed } else { Holes::None };
         let file = open(&**fs, &path)?;
@@ -167,7 +169,10 @@ impl SegmentVerifier<'_> {
     ) -> Result<Option<Cursor>, DiskError> {
         let mut header = vec![0; (self.length - position).min(BATCH_HEADER_LEN as u64) as usize];
         if let Some(error) = self.read(&mut header, position)? {
-            self.report(position, format!("cannot be read from offset {expected} on: {error}"));
+            self.report(
+                position,
+                format!("the segment cannot be read from offset {expected} on: {error}"),
+            );
             return Ok(None);
         }
         let found = header_at(&header, expected, self.holes).map(|(_, batch_header)| batch_header);

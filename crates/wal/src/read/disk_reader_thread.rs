@@ -250,7 +250,8 @@ impl ColdReader {
             partition = self.shared.config.names.partition(log.id),
             first_offset = intact.start.0,
             last_offset = intact.end.0 - 1,
-            "records that were reported as damaged are intact again"
+            "records that were reported as damaged are intact again: a later read of them \
+             succeeded"
         );
     }
 }

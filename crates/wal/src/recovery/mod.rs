@@ -221,14 +221,14 @@ fn read_directory(
     let corrupt = |what| DiskError::Corrupt { path: dir.to_owned(), what };
     match &newest {
         // Recovery writes its checkpoint before the first WAL file.
-        None if !chain.files.is_empty() => {
-            Err(corrupt("WAL files without a checkpoint: restore the directory from a backup"))
-        }
+        None if !chain.files.is_empty() => Err(corrupt(
+            "found WAL files without a checkpoint: restore the directory from a backup",
+        )),
         // Recovery deletes partitions that the checkpoint does not list. Without a checkpoint, that
         // would delete all of them.
-        None if !partition_dirs(config, &**fs)?.is_empty() => {
-            Err(corrupt("no checkpoint, but topics have segments: is the WAL's disk mounted?"))
-        }
+        None if !partition_dirs(config, &**fs)?.is_empty() => Err(corrupt(
+            "the WAL has no checkpoint, but topics have segments: is the WAL's disk mounted?",
+        )),
         Some(checkpoint) if chain.files.is_empty() && checkpoint.durable_sequence > 0 => {
             Err(corrupt("the WAL files are missing, although a checkpoint exists"))
         }
@@ -260,14 +260,16 @@ fn report_torn_tail(
                 partition = names.partition(header.id),
                 from_offset = header.base_offset.0,
                 sequence = header.sequence,
-                "truncated records after the last known sync"
+                "recovery truncated records after the last known sync, because the WAL ends in an \
+                 incomplete or damaged write"
             );
         }
     }
     tracing::warn!(
         from_sequence = sequences.start(),
         to_sequence = sequences.end(),
-        "the WAL ended in an incomplete or damaged write group; it was truncated there"
+        "the WAL ended in an incomplete or damaged write group; it was truncated there (a write \
+         group is the batches written with one sync)"
     );
     Some(TornTailReport { sequences, partitions })
 }
@@ -303,7 +305,11 @@ fn save_torn_tail(
     });
     match kept {
         Err(error @ (DiskError::DiskFull { .. } | DiskError::TooManyOpenFiles { .. })) => {
-            tracing::warn!(%error, "cannot keep a copy of the truncated bytes");
+            tracing::warn!(
+                %error,
+                "cannot keep a copy of the bytes that recovery truncates from the end of the WAL; \
+                 continuing without a copy"
+            );
             Ok(())
         }
         kept => kept,
@@ -336,7 +342,7 @@ fn count_damage(
                     from_sequence = from,
                     to_sequence = to,
                     file = file(),
-                    "frames of the WAL are lost"
+                    "frames of the WAL are lost: these WAL entries are missing or unreadable"
                 );
             }
         }

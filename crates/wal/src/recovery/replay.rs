@@ -144,7 +144,7 @@ impl Replay {
                 state.apply_reset(header.base_offset, header.sequence);
             }
             FrameKind::Idle => {
-                unreachable!("a WAL frame without a partition reached a partition's replay")
+                unreachable!("recovery tried to replay a WAL entry that belongs to no partition")
             }
         }
     }

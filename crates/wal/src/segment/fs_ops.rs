@@ -80,8 +80,9 @@ pub(crate) fn remove_dirs(
     }
     if changed.len() > 1 && fs.can_sync_all(data_dir) {
         let synced = fs.sync_all(data_dir);
-        return synced
-            .map_err(|error| sync_error("cannot sync the file system of", data_dir, error));
+        return synced.map_err(|error| {
+            sync_error("cannot sync the file system that holds the path", data_dir, error)
+        });
     }
     changed.into_iter().try_for_each(|dir| sync_dir(fs, dir))
 }

@@ -274,7 +274,9 @@ impl Segments {
             true => Ok(None),
             false => self.reader.active(&self.files, &self.config),
         };
-        active.map_err(|error| write_error("cannot read the last segment of", &self.dir, error))
+        active.map_err(|error| {
+            write_error("cannot read the last segment in the directory", &self.dir, error)
+        })
     }
 
     fn last(&self) -> Option<Arc<Segment>> {

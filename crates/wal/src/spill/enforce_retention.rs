@@ -109,7 +109,8 @@ impl Spill {
                 tracing::warn!(
                     partition = self.shared.config.names.partition(log.id),
                     %error,
-                    "cannot determine the age of segments"
+                    "cannot determine the age of segments, so this retention check skips the \
+                     partition"
                 );
             }
         }
@@ -182,7 +183,7 @@ impl Spill {
                 Err(error) => tracing::warn!(
                     partition = self.shared.config.names.partition(log.id),
                     %error,
-                    "cannot free disk space now"
+                    "cannot free disk space now: truncating the partition's segments failed"
                 ),
                 Ok(()) => {}
             }

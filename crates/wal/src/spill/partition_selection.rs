@@ -112,7 +112,8 @@ impl SpillSizes {
         }
         assert!(
             wanted == 0 || picked.is_empty() == candidates.is_empty(),
-            "a flush that must free {wanted} bytes selected {} of {} partitions",
+            "a flush that must free {wanted} bytes selected {} of {} partitions, expected at \
+             least one",
             picked.len(),
             candidates.len()
         );

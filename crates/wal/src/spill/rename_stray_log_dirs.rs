@@ -83,8 +83,8 @@ impl Spill {
                 tracing::warn!(
                     partition = self.shared.config.names.partition(log.id),
                     folder = %stray.display(),
-                    "this partition is not in the metadata: its log was set aside; delete the \
-                     folder when it is no longer needed"
+                    "this partition is not in the metadata: its log was set aside (moved to this \
+                     folder); delete the folder when it is no longer needed"
                 );
             }
         }

@@ -35,8 +35,8 @@ impl Spill {
                     Err(error) => tracing::warn!(
                         partition = self.shared.config.names.partition(log.id),
                         %error,
-                        "cannot update the files of aborted transactions; they stay in memory, \
-                         and each checkpoint tries again"
+                        "cannot update the files of aborted transactions; the list of aborted \
+                         transactions stays in memory, and each checkpoint tries again"
                     ),
                     Ok(()) => continue,
                 }

@@ -16,7 +16,11 @@ impl Spill {
             match file.release(&*self.shared.fs) {
                 Err(DiskError::Fatal(fatal)) => return Err(fatal),
                 Err(error) => {
-                    tracing::debug!(%error, "cannot remove a segment's temporary link now");
+                    tracing::debug!(
+                        %error,
+                        "cannot remove a segment's temporary hard link; the next checkpoint tries \
+                         again"
+                    );
                     self.unneeded_early_files.push(file);
                 }
                 Ok(()) => {}

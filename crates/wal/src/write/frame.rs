@@ -137,7 +137,7 @@ impl FrameHeader {
         let bytes = batch.map_or(0, Entry::len);
         assert!(
             bytes == self.payload_bytes as usize,
-            "a WAL frame's payload has {bytes} bytes, but its header says {}",
+            "a WAL entry's payload has {bytes} bytes, but its header says {}",
             self.payload_bytes
         );
         debug_assert!(
@@ -154,12 +154,12 @@ impl FrameHeader {
     ) -> ([u8; FRAME_HEADER_BYTES], [u8; EARLY_RECORD_BYTES]) {
         assert!(
             self.kind == FrameKind::Early,
-            "a WAL frame of type {:?} cannot refer to a batch in a segment file",
+            "a WAL entry of type {:?} cannot refer to a batch in a segment file",
             self.kind
         );
         assert!(
             self.payload_bytes as usize == EARLY_RECORD_BYTES,
-            "a WAL frame's reference to a batch has {} bytes, expected {EARLY_RECORD_BYTES}",
+            "a WAL entry's reference to a batch has {} bytes, expected {EARLY_RECORD_BYTES}",
             self.payload_bytes
         );
         let payload = record.encode();
@@ -172,13 +172,13 @@ impl FrameHeader {
         let mut out = [0; FRAME_HEADER_BYTES];
         assert!(
             self.durable_through < self.sequence,
-            "WAL frame {} reports frame {} as synced, which is not older",
+            "WAL entry {} reports entry {} as synced, but only earlier entries can be synced",
             self.sequence,
             self.durable_through
         );
         assert!(
             self.previous_sequence < self.sequence,
-            "WAL frame {} names frame {} as its predecessor, which is not older",
+            "WAL entry {} names entry {} as its predecessor, but a predecessor must come earlier",
             self.sequence,
             self.previous_sequence
         );

@@ -33,7 +33,7 @@ pub(crate) fn gather(
         let frame_len = frame_bytes(payload) as u64;
         assert!(
             frame_len.is_multiple_of(FRAME_ALIGN as u64),
-            "WAL frame length {frame_len} is not a multiple of {FRAME_ALIGN}"
+            "WAL entry length {frame_len} is not a multiple of {FRAME_ALIGN}"
         );
         if bytes + frame_len > free_bytes {
             return match frames {

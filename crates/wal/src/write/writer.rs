@@ -344,7 +344,7 @@ impl Writer {
             let expected = self.written + 1 + index as u64;
             assert!(
                 header.sequence == expected,
-                "a WAL frame has sequence {}, expected {expected}",
+                "a WAL entry has sequence {}, expected {expected}",
                 header.sequence
             );
             self.buffer.add(index, &header, queued);
@@ -519,7 +519,7 @@ impl GroupBuffer {
                 GroupSlice::Buffered(range) => IoSlice::new(&self.bytes[range.clone()]),
                 GroupSlice::Records(index) => match &frames[*index].entry {
                     Some(entry) => IoSlice::new(&entry.records),
-                    None => unreachable!("a WAL frame without a batch has no records to write"),
+                    None => unreachable!("tried to write the records of a WAL entry with no batch"),
                 },
             });
         }
