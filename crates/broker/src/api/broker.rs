@@ -195,7 +195,10 @@ impl Broker {
         if behind == 0 {
             let comparing = self.replicas.count_comparing(&image);
             if comparing > 0 {
-                return Some(format!("comparing {comparing} logs with those of other replicas"));
+                return Some(format!(
+                    "comparing {comparing} logs with those of other replicas before leading their \
+                     partitions"
+                ));
             }
             self.has_caught_up.store(true, Ordering::Relaxed);
             return None;

@@ -191,7 +191,9 @@ fn check(
         && let Some(key) = PRIVILEGED_KEYS.into_iter().find(changes)
     {
         let allowed = broker.require(context, AclOperation::Alter, Resource::CLUSTER);
-        allowed.map_err(|code| (code, format!("Changing {key} needs Alter on the cluster.")))?;
+        allowed.map_err(|code| {
+            (code, format!("Changing {key} needs the Alter permission on the cluster."))
+        })?;
         check_access_control_key(broker, &resource, key)?;
     }
     if kind == BROKER && forbids_plaintext(&alteration) {

@@ -128,7 +128,7 @@ pub(super) async fn execute(
     request: ClientRequest,
 ) -> io::Result<Bytes> {
     if principal.is_anonymous() && !broker.console.admits_anonymous {
-        return Err(io::Error::other("the node admits no anonymous clients, so log in"));
+        return Err(io::Error::other("the node doesn't accept anonymous clients: log in first"));
     }
     let connection = Arc::new(ConnectionInfo {
         id: broker.console.next_connection_id.fetch_add(1, Ordering::Relaxed),

@@ -86,7 +86,11 @@ fn topic_to_create(broker: &Broker, kind: CoordinatorKind, alive: usize) -> Crea
             );
         }
         (true, false) => {
-            info!(topic, replication_factor, "there are too few brokers for {wanted} replicas");
+            info!(
+                topic,
+                replication_factor,
+                "there are too few brokers for {wanted} replicas: using a lower replication factor"
+            );
         }
         (false, _) => {}
     }

@@ -160,7 +160,8 @@ fn coordinator_problems(
     let is_full = refusals > 0 && used_bytes >= bytes_max / 100 * MEMORY_FULL_PERCENT;
     let full = is_full.then(|| {
         memory_kind.with_detail(format!(
-            "its {name} coordinator rejects new ids: it uses {used_bytes} of {bytes_max} bytes"
+            "its {name} coordinator rejects new ids: it uses {used_bytes} of {bytes_max} bytes of \
+             memory"
         ))
     });
     unreadable.into_iter().chain(full)

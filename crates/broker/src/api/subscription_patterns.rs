@@ -38,7 +38,9 @@ pub(crate) async fn resolve(
         let visible = matching.filter(|it| broker.may_list(&context, Resource::topic(it.name())));
         let topics = visible.map(|topic| topic.shared_name()).collect();
         if started.elapsed() >= MATCH_TIMEOUT {
-            let message = format!("The pattern is too slow. Simplify it: {pattern}");
+            let message = format!(
+                "The pattern is too slow to match against all topic names. Simplify it: {pattern}"
+            );
             return Err(GroupError::new(ErrorCode::InvalidRegularExpression, message));
         }
         Ok(ResolvedPattern { topics, metadata_version: image.index() })

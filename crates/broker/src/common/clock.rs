@@ -135,7 +135,7 @@ impl ClusterClock {
             return;
         }
         match source {
-            _ if !is_skewed => info!("this node trusts its clock again"),
+            _ if !is_skewed => info!("this node trusts its clock again for retention and expiry"),
             TimeSource::OwnClock(_) => warn!(
                 skew_seconds,
                 "this node's clock jumped forward: retention and expiry ignore the jump for an \

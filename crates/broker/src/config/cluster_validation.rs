@@ -121,9 +121,11 @@ impl BrokerSettings {
     fn seed_id_mismatch(&self, seeds: &[Seed], advertised: &Endpoint) -> Option<ListenerProblem> {
         let own = seeds.iter().find(|seed| seed.address == *advertised)?;
         let number = own.node_id.filter(|number| number.0 != self.node_id)?;
-        let problem = format!("this is node {}: set node.id to {number}, or correct the list", {
+        let problem = format!(
+            "the entry has this node's address, but this is node {}: set node.id to {number}, or \
+             correct the list",
             self.node_id
-        });
+        );
         Some(ListenerProblem::new("cluster.seeds", &format!("{number}@{advertised}"), problem))
     }
 }
@@ -194,7 +196,8 @@ mod tests {
             ),
             (
                 settings(["PLAINTEXT://:1", "PLAINTEXT://a:1", "2@a:9093,3@b:9093"]),
-                &["cluster.seeds = \"2@a:9093\": this is node 1: set node.id to 2, or correct"],
+                &["cluster.seeds = \"2@a:9093\": the entry has this node's address, but this is \
+                   node 1: set node.id to 2, or correct"],
             ),
             (settings(["PLAINTEXT://:1", "", "a"]), &["cluster.seeds = \"a\": expected HOST:PORT"]),
         ] {

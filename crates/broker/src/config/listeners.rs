@@ -243,7 +243,7 @@ fn protocol_of(
     if let Some(protocol) = protocols.get(name) {
         return *protocol; // an invalid entry was reported for the protocol map
     }
-    let problem = format!("{PROTOCOLS} does not name its protocol: add {name}:PLAINTEXT there");
+    let problem = format!("{PROTOCOLS} has no entry for this listener: add {name}:PLAINTEXT there");
     problems.push(ListenerProblem::new(LISTENERS, listener.text, problem));
     None
 }
@@ -502,8 +502,8 @@ mod tests {
                     "advertised.listeners = \"IN://:2\": expected a host that clients can reach",
                     "advertised.listeners = \"ELSE://a:1\": listeners does not have ELSE, only \
                      OUT, SSL, IN",
-                    "listeners = \"OUT://:1\": listener.security.protocol.map does not name its \
-                     protocol: add OUT:PLAINTEXT there",
+                    "listeners = \"OUT://:1\": listener.security.protocol.map has no entry \
+                     for this listener: add OUT:PLAINTEXT there",
                 ],
             ),
             (
@@ -546,8 +546,8 @@ mod tests {
             // A custom protocol map must include the controller listener.
             (
                 ["PLAINTEXT://:1,CONTROLLER://:2", "", "PLAINTEXT:PLAINTEXT", "CONTROLLER"],
-                &["listeners = \"CONTROLLER://:2\": listener.security.protocol.map does not name \
-                   its protocol: add CONTROLLER:PLAINTEXT there"],
+                &["listeners = \"CONTROLLER://:2\": listener.security.protocol.map has no entry \
+                   for this listener: add CONTROLLER:PLAINTEXT there"],
             ),
             (
                 ["PLAINTEXT://:1", "PLAINTEXT://a:1,PLAINTEXT://b:1", "", ""],

@@ -266,8 +266,8 @@ impl BrokerLease {
             };
             if checks_with_rivals == CHECKS_BEFORE_CLOSING {
                 warn!(
-                    "lease expired: other brokers may lead this broker's partitions by now; \
-                     disconnecting clients"
+                    "lease expired: other brokers may lead this broker's partitions by now, \
+                     because the controller may have fenced it; disconnecting clients"
                 );
                 disconnect_clients();
             }

@@ -19,7 +19,8 @@ pub enum MetadataLoopError {
     /// Partition logs exist, but the metadata log is empty. Creating a new cluster would remove
     /// them.
     #[error(
-        "{count} partitions are on disk, but the metadata log is empty; refusing to start over"
+        "{count} partitions are on disk, but the metadata log is empty; refusing to start over as \
+         a new cluster, which would remove them"
     )]
     LogsWithoutMetadata {
         /// The number of partition logs on disk.
@@ -32,7 +33,7 @@ pub enum MetadataLoopError {
     #[error("this broker cannot join the cluster: {0}")]
     Rejected(String),
     /// The Raft node stopped before this broker was registered.
-    #[error("the metadata log stopped")]
+    #[error("the metadata log stopped before this broker was registered")]
     Stopped,
 }
 

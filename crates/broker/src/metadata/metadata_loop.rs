@@ -302,7 +302,9 @@ impl RunningLoop {
         discarded.into_iter().for_each(|parked| parked.fail(dropped));
         self.producer_ids.fail_all(ErrorCode::NotController);
         if let Err(error) = self.inputs.raft.resume() {
-            error!(%error, "cannot resume Raft proposals: metadata changes are still dropped");
+            error!(%error,
+                "cannot resume appending to the metadata log: metadata changes will keep failing"
+            );
         }
     }
 

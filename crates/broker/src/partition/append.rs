@@ -252,7 +252,8 @@ impl Partition {
         warn!(
             partition = self.log.name(),
             open = open_max,
-            "new transactions must wait until others end; raise transaction.partition.max.open"
+            "the partition has too many open transactions: new transactions must wait until others \
+             end; raise transaction.partition.max.open"
         );
     }
 }

@@ -155,7 +155,8 @@ impl Partition {
                 drop(state);
                 info!(
                     partition = self.log.name(),
-                    "discarded a replica that may have missed tombstones that its leader removed"
+                    "discarded a replica that may have missed tombstones that compaction has since \
+                     removed on the leader; replicating the partition again"
                 );
             }
             FollowerStep::TruncateFully(offset) => {

@@ -77,14 +77,15 @@ impl Partition {
         match self.log.save_truncated(&records, &is_following) {
             Ok(path) => warn!(
                 partition = self.log.name(), first_offset, last_offset, file = %path.display(),
-                "truncated records after an unclean election; they are kept for 7 days, and \
-                 `tidelog wal truncated` reads them"
+                "truncated records after an unclean election; they are kept in a separate file for \
+                 7 days, and `tidelog wal truncated` reads them"
             ),
             Err(SaveTruncatedError::Cancelled) => return Ok(false),
             Err(error) if error.is_transient() => return Err(StorageError::Busy),
             Err(error) => warn!(
                 partition = self.log.name(), first_offset, last_offset, %error,
-                "truncated records after an unclean election, and could not keep a copy"
+                "truncated records after an unclean election, and could not keep a copy of them \
+                 for manual recovery"
             ),
         }
         Ok(true)

@@ -104,14 +104,15 @@ pub(super) fn replay<P, F>(replica: &mut Replica<P, F>, log: &Log, now_ms: i64) 
         let partition = log.name();
         warn!(
             partition, %from, %below,
-            "producer state was lost: idempotent producers must start over"
+            "producer state was lost: idempotent producers must start over with a new producer id \
+             or epoch"
         );
         replica.mark_producer_history_lost(below, now_ms);
         if !replica.transactions().is_complete() {
             warn!(
                 partition, %below,
-                "transaction markers may be unreadable: read_committed consumers can't pass them, \
-                 and compaction stops; repair the log and restart the node"
+                "transaction markers may be unreadable: read_committed consumers can't read past \
+                 them, and compaction stops; repair the log and restart the node"
             );
         }
     }

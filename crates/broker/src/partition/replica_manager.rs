@@ -294,7 +294,8 @@ impl ReplicaManager {
         if let Err(error) = self.wal.mark_log_stray(id) {
             error!(
                 %id, %error,
-                "cannot set aside a stray log, whose partition is not in the metadata"
+                "found a log whose partition is not in the metadata, but cannot mark the log as \
+                 stray"
             );
         }
     }

@@ -176,7 +176,10 @@ impl<S: Shard> Shards<S> {
             partitions += 1;
         }
         if partitions > 0 {
-            info!(topic = S::TOPIC, partitions, "resigned as the coordinator of partitions");
+            info!(
+                topic = S::TOPIC,
+                partitions, "resigned as the coordinator of partitions whose leadership changed"
+            );
         }
         for (index, led) in led {
             if let Some(owned) = self.owned.get_mut(&index) {

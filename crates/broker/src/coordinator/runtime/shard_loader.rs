@@ -218,7 +218,9 @@ impl<S: Shard> ShardLoader<S> {
             records.keyed().for_each(|record| match record {
                 Ok(record) => {
                     let offset = record.info.offset;
-                    let Some(key) = record.key else { return self.skip(offset, "it has no key") };
+                    let Some(key) = record.key else {
+                        return self.skip(offset, "the record has no key");
+                    };
                     let record = LoggedRecord { key, value: record.value, producer };
                     self.load(Logged::Record(record), offset);
                 }

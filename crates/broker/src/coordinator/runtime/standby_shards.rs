@@ -106,7 +106,7 @@ impl<S: Shard> StandbyShards<S> {
                 // The WAL reports damage itself, and a log may be removed at any time.
                 debug!(
                     topic = S::TOPIC, partition, %error,
-                    "a standby coordinator cannot read its partition"
+                    "a follower cannot read this partition to preload the coordinator state"
                 );
                 standby.stop_until(self.context.clock.elapsed() + READ_BACKOFF);
             }

@@ -39,7 +39,9 @@ impl Shard for TransactionShard {
 
     fn load(&mut self, logged: Logged, offset: Offset) -> Result<(), String> {
         let Logged::Record(LoggedRecord { key, value, .. }) = logged else {
-            return Err("it is a transaction marker".to_owned());
+            return Err(
+                "the record is a transaction marker, which doesn't belong in this topic".to_owned()
+            );
         };
         let record = TransactionRecord::decode(&key, value.as_ref());
         TransactionShard::load(self, record.map_err(|error| error.to_string())?, offset);

@@ -103,7 +103,9 @@ impl RunningLoop {
             Ok(Response::Logs(logs)) => elections.on_response(replica, Some(logs)),
             Err(RpcError::Unsupported { .. }) => elections.on_response(replica, None),
             other => {
-                debug!(node_id = %replica, ?other, "a replica did not describe its logs");
+                debug!(node_id = %replica, ?other,
+                    "a replica did not report its log end offsets for a leader election; retrying"
+                );
                 return elections.on_failure(replica); // the next tick repeats the request
             }
         }
@@ -186,7 +188,8 @@ impl RunningLoop {
         let not_compared: Vec<i32> = elected.not_compared.iter().map(|id| id.0).collect();
         warn!(
             topic, partition, %leader, %leader_epoch, log_end_offset, ?not_compared,
-            "unclean election: elected the best log; acknowledged records may be lost"
+            "unclean election: elected the best log; acknowledged records may be lost (the new \
+             leader has the most complete log of the replicas that were compared)"
         );
     }
 

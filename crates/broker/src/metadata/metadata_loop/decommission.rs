@@ -13,7 +13,9 @@ impl RunningLoop {
         let group = self.inputs.raft.group();
         let planned = active.decommissions.plan(&active.controller, &group.voters, now);
         for broker_id in &planned.response {
-            info!(node_id = %broker_id, "removing a broker that has no replica and no vote left");
+            info!(node_id = %broker_id,
+                "removing a broker from the cluster: it has no replicas left and is not a voter"
+            );
         }
         if !planned.records.is_empty() {
             self.propose(planned.records, Vec::new());

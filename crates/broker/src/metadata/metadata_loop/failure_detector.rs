@@ -132,7 +132,10 @@ impl Members {
         let was_mass_silence = sessions.is_mass_silence();
         let expired = sessions.expired(now, image.cluster(), quorum_age);
         if sessions.is_mass_silence() && !was_mass_silence {
-            info!(delay = ?silence_max, "most brokers are silent: waiting before fencing them");
+            info!(delay = ?silence_max,
+                "most brokers stopped responding: waiting before fencing them, in case the fault \
+                 is the controller's"
+            );
         }
         let dead = &mut self.liveness.dead;
         dead.retain(|id, _| expired.iter().any(|(expired, ..)| expired == id));
@@ -205,7 +208,10 @@ impl RunningLoop {
             controller.reachability_mut().remove_report(*broker);
             let why = match death {
                 Death::Ended => "its process has ended",
-                Death::Silent => "the broker can't reach the controller, or the reverse",
+                Death::Silent => {
+                    "the broker can't reach the controller, or the controller can't reach the \
+                     broker"
+                }
                 Death::Expired => "it sends no heartbeats",
                 Death::Stale => "its metadata is behind and makes no progress",
             };

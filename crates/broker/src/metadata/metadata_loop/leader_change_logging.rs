@@ -26,6 +26,12 @@ pub(super) fn log_elections(changes: &[LeaderChange]) {
         }
     }
     for ((from, reason), partitions) in unnamed {
-        info!(partitions, from, reason, "more partition leaders changed; DEBUG lines name them");
+        info!(
+            partitions,
+            from,
+            reason,
+            "more partition leaders changed than are listed above; the rest are logged at DEBUG \
+             level"
+        );
     }
 }

@@ -168,18 +168,21 @@ impl Publisher {
             info!(
                 from,
                 to,
-                "the metadata level was raised: no node can be downgraded to a release without it"
+                "the metadata feature level was raised: no node can be downgraded to a release \
+                 that doesn't support the new level"
             );
         }
         let [from, to] = [before, &self.image].map(|of| of.features().level(TRANSACTION_FEATURE));
         if from == 0 && to > 0 {
-            info!("transactions are on: no node can be downgraded to a release without them");
+            info!(
+                "transactions are now enabled: no node can be downgraded to a release without them"
+            );
         }
         for feature in [GROUP_FEATURE, SHARE_FEATURE] {
             if before.features().level(feature) == 0 && self.image.features().level(feature) > 0 {
                 info!(
                     feature,
-                    "a feature is on: no node can be downgraded to a release without it"
+                    "a feature is now enabled: no node can be downgraded to a release without it"
                 );
             }
         }

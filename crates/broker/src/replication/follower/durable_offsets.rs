@@ -95,7 +95,10 @@ impl ReplicationContext {
             Ok(Response::DurableOffsets(results)) => Some(results),
             other => {
                 let leader = assignment.leader;
-                debug!(%leader, ?other, "the leader did not accept the durable offsets");
+                debug!(%leader, ?other,
+                    "the leader did not accept this follower's report of the offsets that it has \
+                     synced to disk"
+                );
                 None
             }
         }

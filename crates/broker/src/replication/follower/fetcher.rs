@@ -523,7 +523,7 @@ impl ReplicationContext {
             Ok(ApplyOutcome::Appended | ApplyOutcome::Ignored) => None,
             Err(error) => {
                 warn!(partition = partition.log().name(), %error,
-                    "cannot discard a damaged log to replicate it again"
+                    "cannot discard a damaged log in order to fetch a new copy from the leader"
                 );
                 Some(position)
             }
