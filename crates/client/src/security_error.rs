@@ -27,7 +27,7 @@ impl SecurityError {
 
     /// The broker closed the connection during `phase`.
     pub(crate) fn closed(server: &str, phase: &str, remedy: &'static str) -> SecurityError {
-        let problem = format!("it closed the connection during {phase}");
+        let problem = format!("the broker closed the connection during {phase}");
         SecurityError { is_retriable: true, ..SecurityError::permanent(server, problem, remedy) }
     }
 
@@ -38,16 +38,16 @@ impl SecurityError {
         };
         let (problem, remedy) = match error {
             InvalidCertificate(Certificate::UnknownIssuer | Certificate::BadSignature) => (
-                "its certificate is signed by an unknown CA".to_owned(),
+                "the broker's certificate is signed by an unknown CA".to_owned(),
                 "set ssl.truststore.location in --command-config to the cluster's CA certificate",
             ),
             InvalidCertificate(name @ Certificate::NotValidForNameContext { .. }) => (
                 format!("wrong host name: {}", escaped(&name.to_string())),
                 "connect by a name in the certificate's subjectAltName, or give the broker a \
-                 certificate that has this name there",
+                 certificate that lists the name you used",
             ),
             AlertReceived(Alert::CertificateRequired) => (
-                "it requires a client certificate".to_owned(),
+                "the broker requires a client certificate".to_owned(),
                 "set ssl.keystore.location in --command-config to a key and a certificate that \
                  the broker trusts",
             ),
@@ -59,11 +59,11 @@ impl SecurityError {
                 | Alert::UnsupportedCertificate
                 | Alert::DecryptError),
             ) => (
-                format!("it rejects the client certificate ({alert:?})"),
+                format!("the broker rejects the client certificate ({alert:?})"),
                 "ssl.keystore.location in --command-config needs a valid certificate from a CA in \
                  the broker's truststore",
             ),
-            InvalidMessage(_) => ("it does not speak TLS".to_owned(), NO_TLS_REMEDY),
+            InvalidMessage(_) => ("this port does not speak TLS".to_owned(), NO_TLS_REMEDY),
             _ => (
                 format!("TLS failed: {error}"),
                 tls::remedy(error).unwrap_or("the broker's log may say why"),

@@ -49,7 +49,8 @@ pub(crate) fn check(
     if has_own_origin && (is_own_site || is_link) {
         return Ok(());
     }
-    let tip = "a change needs an Origin header that matches Host. A proxy must pass both unchanged";
+    let tip = "a form submission needs an Origin header that matches Host. A proxy must pass both \
+         headers unchanged";
     Err(PageError::new(StatusCode::FORBIDDEN, "this request doesn't come from the console", tip))
 }
 

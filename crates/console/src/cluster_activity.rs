@@ -28,7 +28,9 @@ pub(crate) fn gaps(activity: &ClusterActivity) -> Vec<String> {
     let missing = activity.missing.iter().map(|id| format!("the metrics of node {id} are missing"));
     let cut_off = activity.reports.iter().find(|(_, report)| report.lacks_controller);
     let stale = cut_off.map(|(id, _)| {
-        format!("node {id} has no controller, so this page may be out of date. See the overview")
+        format!(
+            "node {id} has no known controller, so this page may be out of date. See the overview"
+        )
     });
     stale.into_iter().chain(missing).collect()
 }

@@ -47,7 +47,8 @@ async fn view(visit: &Visit, path: &[&str]) -> PageResult {
 
 async fn read_records(visit: &Visit, topic: &str, rest: &[&str]) -> PageResult {
     if !visit.may_read_records {
-        let message = "records are hidden, because other machines can reach this port";
+        let message = "records are hidden, because other machines can reach this port and you are \
+             not logged in";
         let tip = "log in, or start the node with `console.records.anonymous=true`";
         return Err(PageError::new(StatusCode::FORBIDDEN, message, tip));
     }

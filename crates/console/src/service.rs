@@ -152,7 +152,8 @@ impl Console {
             _ => return Err(PageError::wrong_method()),
         };
         let permit = Arc::clone(&self.connections).try_acquire_owned();
-        let permit = permit.map_err(|_| PageError::busy("too many pages are loading"))?;
+        let permit = permit
+            .map_err(|_| PageError::busy("too many pages are loading from this node at once"))?;
         slot.0.get_or_init(|| permit);
         let visit = Visit {
             path: head.uri.path().to_owned(),

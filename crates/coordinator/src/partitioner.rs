@@ -5,7 +5,10 @@
 /// it.
 #[must_use]
 pub fn partition_for(group_id: &str, partitions: i32) -> i32 {
-    assert!(partitions > 0, "the coordinator's topic has {partitions} partitions");
+    assert!(
+        partitions > 0,
+        "the coordinator's topic has {partitions} partitions; it needs at least 1"
+    );
     let hash = group_id
         .encode_utf16()
         .fold(0_i32, |hash, unit| hash.wrapping_mul(31).wrapping_add(i32::from(unit)));

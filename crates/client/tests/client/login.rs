@@ -123,7 +123,7 @@ async fn a_failed_login_says_why_and_whether_a_retry_may_help() {
             false,
         ),
         (connect(handshake(34)).await, "it accepts no SASL login (error code 34)", false),
-        (closed.await, "it closed the connection during the SASL login", true),
+        (closed.await, "the broker closed the connection during the SASL login", true),
     ] {
         let error = security_error(connected.unwrap_err());
         assert_eq!((error.problem.as_str(), error.is_retriable), (problem, is_retriable));

@@ -38,7 +38,8 @@ pub(crate) async fn serve(
     if let Some(form) = &visit.form {
         if let Some((name, _)) = form.lasting().find(|(name, _)| !fields.contains(name)) {
             let why = format!(
-                "{name} is not a field of this form; expected {}, URL-encoded",
+                "the parameter named {name} is not a field of this form; its fields are {}. The \
+                 request body must be URL-encoded",
                 fields.join(", ")
             );
             return Err(PageError::invalid("form", why));
@@ -47,7 +48,7 @@ pub(crate) async fn serve(
             Ok(Submitted::Preview(preview)) => data["preview"] = preview,
             Ok(Submitted::Done(url)) => return redirect(visit, &url),
             Err(error) => {
-                let advice = "A change may still take effect, so check before you repeat it";
+                let advice = "Your change may still take effect, so check before you repeat it";
                 return error.if_unavailable(advice).within(visit, title, data, view);
             }
         }

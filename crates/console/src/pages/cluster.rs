@@ -98,7 +98,8 @@ const TRANSACTIONS: Table = Table {
     ],
     sort: "-age_ms",
     rows_per_page: ROWS,
-    empty: "no open transaction that you may see. `tidelog transaction list --all` lists idle ids",
+    empty: "no open transaction that you may see. `tidelog transaction list --all` also lists idle \
+         transactional ids",
 };
 const USERS: Table = Table {
     id: "users",

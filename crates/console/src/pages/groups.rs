@@ -48,8 +48,8 @@ const CHARTS: [TimeChart; 2] = [
         lines: &[("lag_seconds", "age")],
     },
 ];
-const NO_HISTORY: &str = "no history yet. It begins some seconds after the first commit, for up \
-                          to 1,000 pairs of group and topic on each node";
+const NO_HISTORY: &str = "no history yet. Lag is recorded from a few seconds after the group's \
+     first commit. Each node tracks up to 1,000 group-topic pairs";
 const MEMBERS: Table = Table {
     id: "members",
     title: "Members",

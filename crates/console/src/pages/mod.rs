@@ -11,7 +11,7 @@ pub(crate) mod topics;
 
 /// The number of rows on a page of a page's main table.
 const ROWS: usize = 50;
-const NO_SAMPLES: &str =
-    "no samples yet. The first point takes up to 10 seconds, or 4 minutes in the 6 h range";
+const NO_SAMPLES: &str = "no samples yet. The chart's first point appears within 10 seconds, \
+     or within 4 minutes in the 6-hour view";
 const NEEDS_DESCRIBE: &str = "this needs the right to describe the cluster. An administrator can \
                               grant it with `tidelog acl add`";

@@ -175,7 +175,7 @@ fn results(visit: &Visit, data: &Value) -> Markup {
     };
     let nothing = match (state, search) {
         _ if is_tail => "no new record yet. The latest 50 appear here as they arrive",
-        ("finished", "") => "no record here. Try `start` in From, or produce one",
+        ("finished", "") => "no record here. Enter `start` in the From field, or produce a record",
         ("finished", _) => "no record has this text. The search is case-sensitive",
         _ => "nothing found so far",
     };

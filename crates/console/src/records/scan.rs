@@ -116,8 +116,8 @@ impl Scan {
     pub async fn open(visit: &Visit, request: ScanRequest<'_>) -> Result<Scan, PageError> {
         let ScanRequest { topic, partition, kind, search, isolation, cursor } = request;
         let permit = Arc::clone(&visit.limits.scans).try_acquire_owned();
-        let permit =
-            permit.map_err(|_| PageError::busy("too many tails and searches are running"))?;
+        let permit = permit
+            .map_err(|_| PageError::busy("too many live record views and searches are running"))?;
         let (position, keep, time_max) = match kind {
             ScanKind::Newest => (Position::End, Keep::Latest, SEARCH_TIME_MAX),
             ScanKind::From(position) => (position, Keep::Earliest, SEARCH_TIME_MAX),
@@ -292,7 +292,8 @@ impl Scan {
         }
         if cursor.take_if(|cursor| cursor.len() > CURSOR_BYTES_MAX).is_some() {
             notes.push(
-                "this topic has too many partitions for paging: choose a partition or a time"
+                "this topic has too many partitions for paging: choose one partition or a start \
+                 time to see other records"
                     .to_owned(),
             );
         }

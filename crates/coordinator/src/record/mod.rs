@@ -148,7 +148,7 @@ pub enum RecordError {
         field: &'static str,
     },
     /// A known record type has a value version newer than this release supports.
-    #[error("version {version} of {field} is not known")]
+    #[error("version {version} of {field} is not known to this release")]
     UnknownVersion {
         /// The field being decoded.
         field: &'static str,
@@ -258,7 +258,7 @@ impl OffsetCommitValue {
     }
 
     fn decode(value: &Bytes) -> Result<OffsetCommitValue, RecordError> {
-        let (version, mut reader) = versioned(value, "the value of an offset")?;
+        let (version, mut reader) = versioned(value, "the value of an offset commit record")?;
         let offset = Offset(reader.i64("an offset")?);
         let leader_epoch =
             if version >= 3 { LeaderEpoch(reader.i32("an epoch")?) } else { LeaderEpoch::NONE };
@@ -316,7 +316,7 @@ impl GroupMetadataValue {
     }
 
     fn decode(value: &Bytes) -> Result<GroupMetadataValue, RecordError> {
-        let (version, mut reader) = versioned(value, "the value of a group")?;
+        let (version, mut reader) = versioned(value, "the value of a group record")?;
         let protocol_type = reader.string("a protocol type")?.into();
         let generation_id = reader.i32("a generation")?;
         let protocol_name = reader.nullable_string("a protocol")?.map(Into::into);

@@ -123,7 +123,8 @@ fn decode_value<V: Value>(
     value: Option<&Bytes>,
 ) -> Result<Option<V>, RecordError> {
     let Some(value) = value else { return Ok(None) };
-    let (mut from, field) = (Reader::with_flexible(value.clone(), true), "the value of a group");
+    let (mut from, field) =
+        (Reader::with_flexible(value.clone(), true), "the value of a group record");
     match from.i16(field)? {
         0 => V::read(kind, &mut from).map(Some),
         version => Err(RecordError::UnknownVersion { field, version }),

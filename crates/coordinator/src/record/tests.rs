@@ -232,11 +232,11 @@ fn malformed_records_report_the_failing_field() {
         (Bytes::from_static(&[0, 2, 0x7f, 0xff, b'g']), None, truncated("a group id")),
         (Bytes::from_static(&[0, 2, 0xff, 0xff]), None, invalid("a group id")),
         (Bytes::from_static(&[0, 2, 0, 1, 0xff]), None, invalid("a group id")),
-        (offset.clone(), of(&[]), truncated("the value of an offset")),
-        (offset.clone(), of(&[0, 5]), newer("the value of an offset")),
-        (offset.clone(), of(&[0xff, 0xfe]), invalid("the value of an offset")),
+        (offset.clone(), of(&[]), truncated("the value of an offset commit record")),
+        (offset.clone(), of(&[0, 5]), newer("the value of an offset commit record")),
+        (offset.clone(), of(&[0xff, 0xfe]), invalid("the value of an offset commit record")),
         (offset.clone(), Some(flexible_and_long.freeze()), invalid("an offset's metadata")),
-        (group.clone(), of(&[0, 5]), newer("the value of a group")),
+        (group.clone(), of(&[0, 5]), newer("the value of a group record")),
         (
             group.clone(),
             // A member count that exceeds the remaining bytes.

@@ -128,8 +128,10 @@ impl TransactionalProducers {
         if self.idle.len() > IDLE_PRODUCERS_MAX {
             let (marker, oldest) =
                 self.idle.pop_first().expect("an idle producer to evict must exist");
-            let forgotten =
-                self.producers.remove(&oldest).expect("an idle producer must have state");
+            let forgotten = self
+                .producers
+                .remove(&oldest)
+                .expect("an idle producer must be in the group coordinator's producer map");
             assert_eq!(forgotten.open, None, "evicted a producer with an open transaction");
             self.forgotten_marker = Some(marker);
         }

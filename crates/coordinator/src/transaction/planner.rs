@@ -281,7 +281,7 @@ impl IdPlanner<'_> {
         assert_eq!(
             metadata.state,
             TransactionState::Ongoing,
-            "the transaction to abort for fencing is not Ongoing"
+            "a transaction that is aborted to fence its producer must be in state Ongoing"
         );
         let prepared =
             metadata.prepared(TransactionResult::Abort, TransactionVersion::V2, self.now_ms());

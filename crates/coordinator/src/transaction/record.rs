@@ -57,7 +57,10 @@ impl TransactionRecord {
         let mut reader = Reader::new(key);
         let version = reader.i16("the version of a key")?;
         if version != KEY_VERSION {
-            return Err(RecordError::UnknownVersion { field: "the key of a transaction", version });
+            return Err(RecordError::UnknownVersion {
+                field: "the key of a transaction record",
+                version,
+            });
         }
         Ok(TransactionRecord {
             transactional_id: reader.string("a transactional id")?.into(),
@@ -135,7 +138,7 @@ fn put_uvarint(value: &mut BytesMut, number: u64) {
 }
 
 fn decode_value(value: &Bytes) -> Result<TransactionMetadata, RecordError> {
-    const FIELD: &str = "the value of a transaction";
+    const FIELD: &str = "the value of a transaction record";
     let version = Reader::new(value).i16(FIELD)?;
     if !(0..=VALUE_VERSION).contains(&version) {
         return Err(RecordError::UnknownVersion { field: FIELD, version });

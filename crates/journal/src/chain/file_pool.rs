@@ -247,7 +247,11 @@ impl FilePool {
     pub(super) fn random_epoch(&self) -> Result<u64, Fatal> {
         let random = self.fs.random();
         random.map_err(|error| {
-            Fatal::new("cannot generate a random epoch for", &self.config.dir, error)
+            Fatal::new(
+                "cannot generate a random epoch for a new log file in",
+                &self.config.dir,
+                error,
+            )
         })
     }
 

@@ -248,7 +248,7 @@ impl SlotFile {
                 return Err(corrupt("the file's header is damaged"));
             }
             Err(HeaderError::Version) => {
-                return Err(corrupt("the file was written by a later version"));
+                return Err(corrupt("the file was written by a later version of Tidelog"));
             }
             Err(HeaderError::Owner) => return Err(corrupt("the file belongs to another log")),
         };

@@ -118,7 +118,11 @@ impl Reserve {
         file.set_len(left_bytes)?;
         // A file system with a journal reuses the blocks only once their release is committed.
         file.sync_all()?;
-        info!(left_bytes, "the disk is full: using the reserve");
+        info!(
+            left_bytes,
+            "the disk is full: using the reserve (space preallocated for startup and \
+             metadata writes)"
+        );
         Ok(true)
     }
 }

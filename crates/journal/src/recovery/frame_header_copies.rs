@@ -41,7 +41,7 @@ impl HeaderCopies {
     pub(super) fn record(&mut self, starts_group: bool, position: u64, header: &[u8]) {
         assert!(
             position.is_multiple_of(FRAME_ALIGN as u64),
-            "log frame position {position} is not a multiple of {FRAME_ALIGN}"
+            "log entry position {position} is not a multiple of {FRAME_ALIGN}"
         );
         if starts_group || self.last_group.headers.is_empty() {
             std::mem::swap(&mut self.before, &mut self.last_group);

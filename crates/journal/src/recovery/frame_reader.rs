@@ -140,8 +140,8 @@ impl<'a> FileReader<'a> {
             if let Some((position, header)) =
                 copies.headers.range(sequence..).next().map(|(_, c)| c)
             {
-                let frame =
-                    F::read(header).expect("a validated copy of a frame header must be decodable");
+                let frame = F::read(header)
+                    .expect("a validated backup copy of a log entry's header must be decodable");
                 let found = FoundFrame { position: *position, frame, copy: Some(header.clone()) };
                 return Ok((end, Some(found)));
             }
@@ -163,7 +163,10 @@ impl<'a> FileReader<'a> {
             }
             self.load_copies::<F>(from, group.max(from));
         }
-        Ok(self.copies.as_ref().expect("the copies of the frame headers must be loaded before use"))
+        Ok(self
+            .copies
+            .as_ref()
+            .expect("the backup copies of the log entry headers must be loaded before use"))
     }
 
     /// Caches the header copies of the group at `group`, which is the first one after `from`.

@@ -61,7 +61,7 @@ pub fn split_torn_tail<F: Frame, P>(
         truncated.first().map_or(scan.next_sequence, |(item, _)| item.first_sequence());
     assert!(
         next_sequence > known_synced_through,
-        "the recovered log ends before sequence {next_sequence}, but was synced through \
+        "the recovered log ends before entry {next_sequence}, but was synced to disk through entry \
          {known_synced_through}"
     );
     scan.headers.truncate_from::<F>(next_sequence);

@@ -228,7 +228,7 @@ impl<F: Frame, P> Scan<F, P> {
     fn mark_lost(&mut self, to: u64, location: FrameLocation) {
         assert!(
             to >= self.next_sequence,
-            "the range of lost log sequences, {} to {to}, is empty",
+            "recovery cannot mark log entries {} to {to} as lost: the range is empty",
             self.next_sequence
         );
         self.items.push((ScanItem::Lost { from: self.next_sequence, to }, location));

@@ -270,7 +270,7 @@ impl Controller {
             let (age, remedy) = if level > max {
                 ("old", "Upgrade that node.")
             } else if level < min {
-                ("new", "Upgrade the other nodes first, then raise the level.")
+                ("new", "Upgrade the other nodes first, then raise the feature level.")
             } else {
                 continue;
             };
@@ -312,8 +312,9 @@ impl Controller {
             return Ok(());
         }
         Err(ControllerError::InvalidRequest(format!(
-            "Another data directory has taken the place of this one as node.id {}. Stop this node \
-             for good, or start it with an empty directory and a node.id of its own.",
+            "Another data directory has taken the place of this one as node.id {}: a replacement \
+             node has registered with that id. Stop this node for good, or start it with an empty \
+             directory and a node.id of its own.",
             request.broker_id
         )))
     }
@@ -329,8 +330,8 @@ impl Controller {
         }
         Err(ControllerError::InvalidRequest(format!(
             "node.id {broker_id} has the only complete replica of {}, in another data directory \
-             than this one. Start it with that directory. If that is lost for good, start it with \
-             node.accept.loss=true: those records are lost then.",
+             than this one. Start the node with that directory. If the directory is lost for good, \
+             start with node.accept.loss=true to give up those records.",
             format_partitions(&lost)
         )))
     }

@@ -67,7 +67,7 @@ impl Controller {
         let (mut seen, mut records) = (BTreeSet::new(), Vec::new());
         for (key, value) in changes {
             if !seen.insert(key) {
-                return Err(format!("The entry names {key:?} more than once."));
+                return Err(format!("The quota entry names {key:?} more than once."));
             }
             let (kind, value) = match (kind_of(entity, key), value) {
                 (Ok(kind), Some(value)) => (kind, Some(check_value(kind, *value)?)),
@@ -82,7 +82,10 @@ impl Controller {
         let is_new = QuotaKind::ALL.iter().all(|kind| quotas.get(entity, *kind).is_none());
         if is_new && !records.is_empty() {
             *room = room.checked_sub(1).ok_or_else(|| {
-                format!("{ENTITIES_MAX} entities have quotas. Remove some, or use a default.")
+                format!(
+                    "{ENTITIES_MAX} entities have quotas, which is the limit. Remove some, or \
+                     use a default quota."
+                )
             })?;
         }
         Ok(records)

@@ -124,7 +124,8 @@ impl Controller {
             return Ok(());
         }
         Err(ControllerError::InvalidRequest(format!(
-            "{CONFIGURED_GROUPS_MAX} groups have settings already: delete those of unused groups"
+            "{CONFIGURED_GROUPS_MAX} groups have settings already, which is the limit: delete the \
+             settings of unused groups"
         )))
     }
 

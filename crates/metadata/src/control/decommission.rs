@@ -67,8 +67,8 @@ impl Controller {
         }
         if !self.remaining_brokers().any(|id| self.image.cluster().may_vote(id)) {
             return reject(format!(
-                "Broker {broker_id} can't be removed, because no remaining broker may vote on the \
-                 metadata. Add another voter first."
+                "Broker {broker_id} can't be removed, because no remaining broker may vote in the \
+                 metadata quorum. Add another voter first."
             ));
         }
         let topics = self.topics_without_room();

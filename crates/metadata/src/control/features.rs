@@ -244,12 +244,13 @@ impl Controller {
                 Err("Can't downgrade to a newer version.".to_owned())
             }
             (Ordering::Less, _) if name == METADATA_FEATURE || *level == 0 => Err(format!(
-                "Level {current} can't be lowered: nodes may have stored data in its formats."
+                "Level {current} can't be lowered: nodes may have stored data in formats that need \
+                 this feature level."
             )),
             (Ordering::Greater, _) if name == METADATA_FEATURE && *level == CLUSTER_LEVEL => {
                 Err(format!(
-                    "Level {CLUSTER_LEVEL} is set when a second node joins. To finalize an \
-                     upgrade, set level {NEWEST_LEVEL}."
+                    "Level {CLUSTER_LEVEL} is set when a second node joins; this feature level \
+                     can't be set manually. To finalize an upgrade, set level {NEWEST_LEVEL}."
                 ))
             }
             (Ordering::Less | Ordering::Equal | Ordering::Greater, _) => Ok(()),
@@ -306,8 +307,8 @@ mod tests {
     fn a_feature_level_changes_only_to_one_that_all_nodes_support() {
         let mut test = ControllerTest::at_level_1(2);
         let range = "The controller only supports versions 1-3";
-        let joining =
-            "Level 2 is set when a second node joins. To finalize an upgrade, set level 3.";
+        let joining = "Level 2 is set when a second node joins; this feature level can't be set \
+             manually. To finalize an upgrade, set level 3.";
         let unknown = "The controller does not support this feature.";
         let negative = "A feature version cannot be less than 0.";
         use UpgradeType::{SafeDowngrade, UnsafeDowngrade, Upgrade};

@@ -54,8 +54,9 @@ impl Controller {
             return Ok(());
         }
         Err(ControllerError::InvalidConfig(format!(
-            "{key} needs metadata level {PLACEMENT_LEVEL}, because the previous release would \
-             ignore it. Upgrade all nodes, then run `tidelog cluster finalize-upgrade`."
+            "{key} needs metadata level {PLACEMENT_LEVEL}, a feature level that the cluster hasn't \
+             reached: the previous release would ignore the setting. Upgrade all nodes, then run \
+             `tidelog cluster finalize-upgrade`."
         )))
     }
 }

@@ -59,8 +59,8 @@ impl Controller {
         };
         if !may_vote && !self.image.desired_quorum_members().iter().any(is_other) {
             return ControllerResult::unchanged(Err(ControllerError::InvalidRequest(format!(
-                "Broker {broker_id} is the last one that may vote on the metadata. Add another \
-                 voter first."
+                "Broker {broker_id} is the last one that may vote in the metadata quorum. Add \
+                 another voter first."
             ))));
         }
         let record = MetadataRecord::VoterRule { broker_id, may_vote };
@@ -115,8 +115,8 @@ mod tests {
     #[test]
     fn removing_the_last_voter_an_unknown_one_or_a_wrong_directory_fails() {
         let mut test = ControllerTest::with_brokers(1);
-        let last = "Broker 1 is the last one that may vote on the metadata. Add another voter \
-                    first.";
+        let last = "Broker 1 is the last one that may vote in the metadata quorum. Add another \
+             voter first.";
         let remove = |test: &ControllerTest, id, directory_id| {
             let planned = test.controller.remove_voter(BrokerId(id), directory_id);
             assert_eq!(planned.records, []);

@@ -76,7 +76,11 @@ impl Controller {
         users: &[AlterScramCredential],
         salt_secret: SaltSecret,
     ) -> Result<Vec<MetadataRecord>, ControllerError> {
-        assert!(self.accepts_initial_users(), "initial SCRAM users can no longer be created");
+        assert!(
+            self.accepts_initial_users(),
+            "initial SCRAM users can no longer be created: the \
+             cluster has had users, or a broker lacks SCRAM support"
+        );
         let mut room = CREDENTIALS_MAX;
         let records = users.iter().map(|user| self.plan_credential(user, &mut room));
         self.with_salt_secret(records.collect::<Result<_, _>>()?, salt_secret)
@@ -125,7 +129,7 @@ impl Controller {
         if !records.is_empty() && self.image.scram().salt_secret().is_none() {
             assert!(
                 self.image.scram().iter().next().is_none(),
-                "SCRAM credentials exist without a salt secret"
+                "SCRAM credentials exist, but the cluster's secret for deriving salts is missing"
             );
             records.insert(0, MetadataRecord::SaltSecret(salt_secret));
         }

@@ -38,7 +38,10 @@ pub(crate) fn check_heartbeat(
         (request.group_id.trim().is_empty(), "GroupId can't be empty."),
         (instance_id.as_deref() == Some(""), "InstanceId can't be empty."),
         (rack_id.as_deref() == Some(""), "RackId can't be empty."),
-        (texts.any(|text| text.len() > STRING_BYTES_MAX), "A name has more than 32,767 bytes."),
+        (
+            texts.any(|text| text.len() > STRING_BYTES_MAX),
+            "An id, topic name or regex in the request has more than 32,767 bytes.",
+        ),
         (*member_epoch < least_epoch, "MemberEpoch must be at least -1, or -2 with an InstanceId."),
         (
             joins && topics.is_none() && pattern.is_none(),

@@ -62,7 +62,11 @@ fn damaged_records_are_rejected_with_the_field_at_fault() {
         assert!(matches!(decoded, Err(RecordError::Truncated { .. })), "{length}: {decoded:?}");
     }
     for (at, byte, error) in [
-        (1, 2, RecordError::UnknownVersion { field: "the value of a transaction", version: 2 }),
+        (
+            1,
+            2,
+            RecordError::UnknownVersion { field: "the value of a transaction record", version: 2 },
+        ),
         (2, 0xff, RecordError::Invalid { field: "a transaction's producer" }),
         (11, 0, RecordError::Invalid { field: "the next producer id" }),
         (9, 8, RecordError::Invalid { field: "the next producer id" }),
@@ -75,7 +79,8 @@ fn damaged_records_are_rejected_with_the_field_at_fault() {
         damaged[at] = byte;
         assert_eq!(TransactionRecord::decode(&key, Some(&damaged.into())), Err(error));
     }
-    let unknown = RecordError::UnknownVersion { field: "the key of a transaction", version: 1 };
+    let unknown =
+        RecordError::UnknownVersion { field: "the key of a transaction record", version: 1 };
     assert_eq!(TransactionRecord::decode(&from_hex("0001"), None), Err(unknown));
 }
 

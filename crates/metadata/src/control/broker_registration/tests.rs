@@ -176,7 +176,8 @@ fn a_release_that_is_too_old_or_too_new_for_the_cluster_is_named() {
         (ErrorCode::UnsupportedVersion, text)
     };
     let too_old = expected("old", "1 to 1", "Upgrade that node.");
-    let too_new = expected("new", "3 to 4", "Upgrade the other nodes first, then raise the level.");
+    let too_new =
+        expected("new", "3 to 4", "Upgrade the other nodes first, then raise the feature level.");
     assert_eq!(rejection(&test, supports(2, 1, 1)), too_old, "already before it is a cluster");
     test.join(3, 1, 0).expect("a valid registration");
     assert_eq!(rejection(&test, supports(2, 1, 1)), too_old);
@@ -241,8 +242,8 @@ fn a_broker_with_an_empty_disk_never_leads_what_it_had() {
     let told = registration_from(2, 2, 1);
     let empty = RegisterBrokerRequest { accepts_loss: false, ..told.clone() };
     let text = "node.id 2 has the only complete replica of alone-1, in another data directory than \
-                this one. Start it with that directory. If that is lost for good, start it with \
-                node.accept.loss=true: those records are lost then.";
+         this one. Start the node with that directory. If the directory is lost for good, start \
+         with node.accept.loss=true to give up those records.";
     assert_eq!(rejection(&test, empty), (ErrorCode::InvalidRequest, text.to_owned()));
     let planned = test.controller.register_broker(&told, &test.own);
     test.play(planned).expect("the id of a broker that is gone");

@@ -64,7 +64,9 @@ impl fmt::Display for ElectionReason {
             ElectionReason::Damaged => "the leader's log is damaged",
             ElectionReason::LeftIsr => "the leader left the ISR",
             ElectionReason::LogConflict => "another replica has records that the leader lacks",
-            ElectionReason::BestLog => "the replica has the best log",
+            ElectionReason::BestLog => {
+                "the new leader has the most recent log, by leader epoch and then end offset"
+            }
         })
     }
 }

@@ -165,7 +165,8 @@ fn check_factor(state: &PartitionRegistration, target: usize) -> Result<(), Cont
         return Ok(());
     }
     Err(ControllerError::InvalidReplicationFactor(format!(
-        "The replication factor is changed from {current} to {target}"
+        "The replication factor is changed from {current} to {target}, which this request does not \
+         allow"
     )))
 }
 

@@ -163,7 +163,7 @@ fn an_invalid_reassignment_is_rejected() {
         partition,
         replicas: Some(ids.iter().map(|id| BrokerId(*id)).collect()),
     };
-    let factor = "The replication factor is changed from 2 to 3";
+    let factor = "The replication factor is changed from 2 to 3, which this request does not allow";
     for (request, code, text) in [
         (request("none", 0, &[1]), ErrorCode::UnknownTopicOrPartition, "does not host"),
         (request("topic", 1, &[1]), ErrorCode::UnknownTopicOrPartition, "does not host"),
