@@ -129,8 +129,8 @@ fn advertised_address_failure(
         "the broker at {bootstrap} tells its clients to connect to {advertised}, but {reason}"
     );
     Failure::new(Exit::Unavailable, what).tip(format!(
-        "start it with an address that works from here: tidelog --advertise {bootstrap} (in Apache \
-         Kafka advertised.listeners)"
+        "start it with an address that works from here: tidelog --advertise {bootstrap} (in \
+         Apache Kafka, set advertised.listeners)"
     ))
 }
 
@@ -142,8 +142,8 @@ fn bootstrap_failure(error: &ConnectError) -> Failure {
         }
         ConnectError::Unreachable { server, .. } if operator_socket(server).is_some() => {
             return Failure::new(Exit::Unavailable, format!("{server}: {}", reason(error))).tip(
-                "expected the data directory of a running node. Only the node's own user and root \
-                 may open its operator socket",
+                "with -b unix:DIR, expected the data directory of a running node as DIR. Only the \
+                 node's own user and root may open its operator socket, the Unix socket in DIR",
             );
         }
         ConnectError::Unresolved { server, .. } | ConnectError::Unreachable { server, .. } => {
@@ -163,7 +163,8 @@ fn bootstrap_failure(error: &ConnectError) -> Failure {
         ClientError::Disconnected(_) => failure.tip(
             "if this port has TLS, pass --command-config FILE with security.protocol=SSL or \
              SASL_SSL. Otherwise it may be Tidelog's admin port, or the node may have reached \
-             tidelog_connections_limit, which `tidelog status --admin HOST:PORT` reports",
+             its connection limit (the metric tidelog_connections_limit), which `tidelog status \
+             --admin HOST:PORT` reports",
         ),
         ClientError::TimedOut(_) => failure.tip(NO_RESPONSE_TIP),
         _ => failure,
@@ -174,7 +175,7 @@ fn bootstrap_failure(error: &ConnectError) -> Failure {
 pub(crate) fn reason(error: &ConnectError) -> String {
     match error {
         ConnectError::Malformed { .. } => "expected HOST:PORT, such as localhost:9092".to_owned(),
-        ConnectError::Unresolved { .. } => "cannot resolve the host name".to_owned(),
+        ConnectError::Unresolved { .. } => "this machine cannot resolve the host name".to_owned(),
         ConnectError::Unreachable { source: ClientError::Disconnected(cause), .. } => {
             describe_io_error(cause)
         }

@@ -379,7 +379,8 @@ impl LoadArgs {
         let has_one_topic = matches!(self.mode, Mode::Metadata | Mode::Transactions);
         ensure!(
             self.topics == 1 || !has_one_topic,
-            "--topics with --mode metadata or transactions, which use one topic: leave it out",
+            "--topics can't be used with --mode metadata or transactions, which use one topic: \
+             leave it out",
         );
         ensure!(self.topics <= TOPICS_MAX, "--topics {}: at most {TOPICS_MAX}", self.topics);
         if self.partitions_per_request > 1 {
@@ -389,8 +390,8 @@ impl LoadArgs {
             );
             ensure!(
                 self.key_distribution == KeyDistribution::None,
-                "--partitions-per-request with --key-distribution, where keys choose the \
-                 partitions: leave one out",
+                "--partitions-per-request can't be used with --key-distribution, because keys \
+                 choose the partitions: leave one out",
             );
         }
         if let Some(backlog) = self.backlog {

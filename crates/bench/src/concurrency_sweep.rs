@@ -13,7 +13,8 @@ use crate::{
 };
 
 fn parse_step(text: &str) -> Result<usize, String> {
-    text.parse().map_err(|_| "steps are numbers, separated by commas, such as 1,8,32".to_owned())
+    text.parse()
+        .map_err(|_| "expected numbers of clients, separated by commas, such as 1,8,32".to_owned())
 }
 
 /// The arguments of `tidelog bench sweep`.

@@ -179,7 +179,7 @@ impl Contact {
             Contact::Silent => Some("it accepts connections, but doesn't respond".to_owned()),
             Contact::Rejected { problem, .. } => Some(problem.clone()),
             Contact::ForeignCluster(id) => {
-                Some(format!("a broker of another cluster ({id}) is there"))
+                Some(format!("a broker of another cluster ({id}) responds at that address"))
             }
             Contact::OtherNode(id) => Some(format!("broker {id} is there")),
         }

@@ -429,8 +429,9 @@ impl Reader {
         let lost = log.position;
         if lost >= start {
             let what = format!("partition {partition} of {} now ends at {end}", self.topic);
-            let what =
-                format!("{what}, before offset {lost}: records were lost, or it is a new topic");
+            let what = format!(
+                "{what}, before offset {lost}: records were lost, or the topic was recreated"
+            );
             return Err(Failure::new(Exit::Failed, what));
         }
         self.notes.push(format!(

@@ -126,7 +126,9 @@ pub(crate) async fn commit_offsets(
         let code = rejected.error_code;
         let has_members = [ErrorCode::UnknownMemberId, ErrorCode::IllegalGeneration];
         if has_members.iter().any(|known| known.code() == code) {
-            let what = format!("group {group} has members again and keeps its offsets in {topic}");
+            let what = format!(
+                "group {group} has members again, so its offsets in {topic} were not reset"
+            );
             return Err(Failure::new(Exit::Failed, what));
         }
         return Err(Failure::from_code(code, what, None));

@@ -72,14 +72,15 @@ pub async fn check(
 fn unchecked(cluster: &Cluster, facts: &ClusterFacts) -> Vec<String> {
     let mut unchecked = Vec::new();
     if cluster.is_operator() && facts.nodes.len() > 1 {
-        let what = "the other nodes and their groups: the operator socket reaches only one node";
+        let what = "the other nodes and their groups: the operator socket reaches only one node \
+             (the one in -b unix:DIR)";
         unchecked.push(what.to_owned());
     }
     let silent = facts.nodes.iter().filter(|it| it.1.contact == Contact::Responds);
     let silent = Vec::from_iter(silent.filter(|it| it.1.report.is_none()).map(|(id, _)| *id));
     if !facts.may_describe_cluster {
         let what = "the nodes' own health, and topics and groups that this user may not describe: \
-                    it lacks Describe on the cluster";
+             the user lacks Describe on the cluster";
         unchecked.push(what.to_owned());
     } else if !silent.is_empty() {
         unchecked.push(format!(

@@ -140,8 +140,10 @@ impl Plan {
             return Ok(false);
         }
         if topic.is_internal {
-            let why =
-                format!("with more partitions in {name}, coordinators would lose their state");
+            let why = format!(
+                "cannot add partitions to the internal topic {name}: ids would map to \
+                     other partitions, and coordinators would lose their state"
+            );
             return Err(Failure::new(Exit::Failed, why));
         }
         self.preview.add_row(name, ["partitions".to_owned(), old.to_string(), new.to_string()]);

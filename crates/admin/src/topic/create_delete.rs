@@ -75,9 +75,9 @@ pub fn deletion_warning(topic: &str) -> Option<String> {
     let cost = match topic {
         OFFSETS_TOPIC => "makes all groups forget their offsets",
         STATE_TOPIC => {
-            "aborts all unfinished transactions, even committed ones in the partitions that still \
-             lack their marker. First stop the transactional producers, and wait until `tidelog \
-             transaction list` is empty"
+            "aborts all unfinished transactions, and even a committed one is aborted in \
+             partitions that still lack its commit marker. First stop the transactional \
+             producers, and wait until `tidelog transaction list` is empty"
         }
         _ => return None,
     };

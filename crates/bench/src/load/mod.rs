@@ -116,7 +116,9 @@ fn measure_on(
     let backlog = plan.backlog.and_then(|meter| meter.result(driven.ended));
     let mut notes = notes(args, &driven);
     if backlog.is_some_and(|backlog| !backlog.is_drained) {
-        notes.push("the backlog was not drained while the producers ran (--duration)".to_owned());
+        notes.push(
+            "the backlog was not drained while the producers ran; raise --duration".to_owned(),
+        );
     }
     let broker = driven.broker.unwrap_or_else(|error| {
         problems.push(format!("monitoring the broker failed during the run: {error:#}"));
@@ -185,8 +187,8 @@ fn notes(args: &LoadArgs, result: &LoadResult) -> Vec<String> {
     let (who, processors) = measured_threads(args);
     if cpu_percent > CPU_PERCENT_MAX * processors {
         notes.push(format!(
-            "the load tool may be the limit and not the broker: {who} used {cpu_percent:.0} % of a \
-             processor"
+            "the load tool may be the limit on throughput, rather than the broker: {who} used \
+             {cpu_percent:.0} % of a processor"
         ));
     }
     if let throttled @ 1.. = result.collector.totals().throttled {
@@ -195,8 +197,8 @@ fn notes(args: &LoadArgs, result: &LoadResult) -> Vec<String> {
     let (left, seconds) = (result.collector.totals().unread, result.seconds);
     if args.reads_once() && left > 0 {
         notes.push(format!(
-            "the topic was not read to its end: {left} offsets were left after {seconds:.1} s \
-             (--duration)"
+            "the topic was not read to its end: {left} offsets were left after {seconds:.1} s; \
+             raise --duration"
         ));
     }
     notes

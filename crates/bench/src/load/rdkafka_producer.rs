@@ -68,7 +68,8 @@ pub(crate) fn check(args: &LoadArgs, concurrency: usize) -> Result<()> {
     );
     ensure!(
         args.connections(concurrency) == concurrency && args.threads == 1,
-        "--connections or --threads can't be used with --client rdkafka, which has its own: {own}",
+        "--connections or --threads can't be used with --client rdkafka, which has its own \
+         connections and threads: {own}",
     );
     Ok(())
 }

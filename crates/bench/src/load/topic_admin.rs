@@ -145,7 +145,8 @@ async fn numbered_leaders(
         let (count, expected) = (leaders.len(), *per_topic.get_or_insert(leaders.len()));
         ensure!(
             count == expected,
-            "topic {name} has {count} partitions and {} has {expected}; name other topics",
+            "topic {name} has {count} partitions and {} has {expected}, but all topics need the \
+             same number; name other topics",
             names[0],
         );
         all.extend(leaders);

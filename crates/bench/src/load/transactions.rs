@@ -55,7 +55,10 @@ pub(crate) fn check(args: &LoadArgs) -> Result<()> {
         (args.acks != AcksArg::All, "--acks", "wait for all in-sync replicas"),
         (args.key_distribution != KeyDistribution::None, "--key-distribution", "send no keys"),
     ] {
-        ensure!(!is_given, "{flag} with --mode transactions, whose producers {why}: leave it out");
+        ensure!(
+            !is_given,
+            "{flag} can't be used with --mode transactions, whose producers {why}: leave it out"
+        );
     }
     Ok(())
 }

@@ -166,7 +166,11 @@ impl Comparison {
             figures.filter_map(move |figure| MetricComparison::of(figure, step, base, new))
         };
         let findings: Vec<MetricComparison> = shared.iter().flat_map(of_step).collect();
-        ensure!(!findings.is_empty(), "there are no responses in {}", base.name());
+        ensure!(
+            !findings.is_empty(),
+            "nothing to compare: there are no responses in {}",
+            base.name()
+        );
         let mut errors = new_errors(base, new);
         errors.extend(shared.iter().flat_map(|step| missing_metrics(*step, base, new)));
         Ok(Comparison { notes, errors, findings })
@@ -309,7 +313,7 @@ fn notes(base: &Report, new: &Report, shared: &[StepKey]) -> Vec<String> {
         [base, new].iter().any(|report| report.rounds(operation, clients).len() == 1)
     };
     if shared.iter().any(single) {
-        let noise = "for a single run, noise is estimated from its thirds";
+        let noise = "for a single run, noise is estimated by splitting the run into three parts";
         notes.push(format!("{noise}: repeat the steps for a better estimate"));
     }
     notes
@@ -322,13 +326,17 @@ fn different_storage(base: &Report, new: &Report) -> Vec<String> {
     let is_known = ![base.durability, new.durability].contains(&Durability::Unknown);
     if is_known && base.durability != new.durability {
         let (base, new) = (base.durability, new.durability);
-        notes
-            .push(format!("the durability of acknowledged records differs: {base}, and now {new}"));
+        notes.push(format!(
+            "the durability of acknowledged records differs: {base} (baseline) \
+                 versus {new} (new report)"
+        ));
     }
     if let (Some(base), Some(new)) = (&base.file_system, &new.file_system)
         && base != new
     {
-        notes.push(format!("the brokers' file systems differ: {base}, and now {new}"));
+        notes.push(format!(
+            "the brokers' file systems differ: {base} (baseline) versus {new} (new report)"
+        ));
     }
     notes
 }

@@ -124,7 +124,11 @@ fn step(run: &Run, operation: Operation) -> SweepStep {
 impl fmt::Display for SweepAnalysis {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.still_rises {
-            true => writeln!(out, "Throughput still rises at {}: add higher steps.", self.peak)?,
+            true => writeln!(
+                out,
+                "Throughput still rises at {}: add steps with more clients.",
+                self.peak
+            )?,
             false => writeln!(out, "Throughput peaks at {}.", self.peak)?,
         }
         match self.p99_breaks {

@@ -121,7 +121,7 @@ impl Verdict {
         let retried_errors: u64 = round.retried_errors.values().sum();
         let outcome = match anomalies {
             0 => "all there, once and in order".to_owned(),
-            _ => format!("NOT AS ACKNOWLEDGED, see topic {}", round.topic),
+            _ => format!("the records read are NOT AS ACKNOWLEDGED, see topic {}", round.topic),
         };
         format!(
             "{} records acknowledged, {retried_errors} interruptions, longest time without an \

@@ -505,9 +505,12 @@ fn invalid_arguments_fail_immediately() {
         ("--inflight 0", "--inflight 0: at least 1 is needed"),
         ("--connections 3 --concurrency 2", "--connections 3: there are only 2 clients"),
         ("--topics 0", "--topics 0: at least 1 is needed"),
-        ("--topics 2 --mode metadata", "--topics with --mode metadata"),
+        ("--topics 2 --mode metadata", "--topics can't be used with --mode metadata"),
         ("--partitions-per-request 2 --mode consume", "--partitions-per-request needs --mode"),
-        ("--partitions-per-request 2 --key-distribution zipf", "--partitions-per-request with"),
+        (
+            "--partitions-per-request 2 --key-distribution zipf",
+            "--partitions-per-request can't be used with",
+        ),
         ("--backlog 1s", "--backlog needs --mode produce-consume"),
         ("--backlog 10s --mode produce-consume", "--backlog must be shorter than --duration"),
         ("--rate 0", "--rate 0: expected requests per second"),
@@ -590,7 +593,11 @@ fn a_transaction_has_a_batch_for_every_partition_and_its_commit_is_timed() {
 fn a_transactional_load_that_cannot_run_as_requested_is_refused() {
     for (fault, flags, expected) in [
         (Fault::None, "--transaction-version 1", "--transaction-version needs --mode transactions"),
-        (Fault::None, "--mode transactions --rate 5", "--rate with --mode transactions"),
+        (
+            Fault::None,
+            "--mode transactions --rate 5",
+            "--rate can't be used with --mode transactions",
+        ),
         (Fault::None, "--mode transactions --transaction-version 2", "transaction.version is 0"),
         (Fault::NoTransactions, "--mode transactions", "transactions: this broker doesn't support"),
     ] {

@@ -326,9 +326,9 @@ fn a_durability_difference_is_noted_unless_a_report_lacks_the_data() {
         comparison.notes
     };
     let expected = [
-        "the durability of acknowledged records differs: synced, and now in the page cache, \
-         not synced to disk",
-        "the brokers' file systems differ: ext4, and now tmpfs",
+        "the durability of acknowledged records differs: synced (baseline) versus in the page \
+         cache, not synced to disk (new report)",
+        "the brokers' file systems differ: ext4 (baseline) versus tmpfs (new report)",
     ];
     assert_eq!(notes(Some(synced.clone()), Some(cached)), expected);
     assert!(notes(None, Some(synced.clone())).is_empty());
@@ -352,7 +352,8 @@ fn more_latency_or_processor_time_is_worse_and_less_is_better() {
 | 8       | produce   | p50 ms                |   1.00 |   1.25 | +25.0% |  0.0% | worse, over 10% |
 | 8       | produce   | p99 ms                |   2.00 |   2.50 | +25.0% |  0.0% | worse, over 10% |
 | 8       | produce   | broker CPU µs/request |   10.0 |   5.00 | -50.0% |  0.0% | better          |
-note: for a single run, noise is estimated from its thirds: repeat the steps for a better estimate
+note: for a single run, noise is estimated by splitting the run into three parts: \
+repeat the steps for a better estimate
 ";
     assert_eq!(Comparison::of(&base, &new).unwrap().to_text(Some(0.1)), expected);
 }

@@ -74,8 +74,8 @@ fn contact(facts: &StatusFacts, id: i32, node: &NodeFacts) -> Option<Finding> {
                     "it is being removed: `tidelog cluster moves` shows the progress".to_owned()
                 }
                 QuorumFacts::Led { voters, .. } if voters.len() == 1 => format!(
-                    "{start}, unless `tidelog raft lead-alone` has excluded it. In that case, or \
-                     if it is permanently lost, {remove}"
+                    "{start}, unless `tidelog raft lead-alone` has excluded it from the metadata \
+                     quorum. In that case, or if it is permanently lost, {remove}"
                 ),
                 _ => format!("{start}. If it is permanently lost, {remove}"),
             };
@@ -84,8 +84,8 @@ fn contact(facts: &StatusFacts, id: i32, node: &NodeFacts) -> Option<Finding> {
     }
 }
 
-const CUT_OFF_REMEDY: &str = "repair the network: every node must reach the controller listener of \
-                              every other. Its log says `not connected to another node`, and why";
+const CUT_OFF_REMEDY: &str = "repair the network: every node must reach the controller listener \
+     of every other. This node's log gives the cause at `not connected to another node`";
 
 /// Diagnoses a broker that runs, but that a client on this machine can't use.
 fn unreachable(cluster: &ClusterFacts, id: i32, node: &NodeFacts, why: &str) -> Finding {
@@ -96,7 +96,8 @@ fn unreachable(cluster: &ClusterFacts, id: i32, node: &NodeFacts, why: &str) -> 
         Contact::WrongProtocol(_) => (
             "wrong_protocol",
             "give that listener the same security protocol as on the other nodes, and check that \
-             advertised.listeners names its port. Or all of its connections are in use"
+             advertised.listeners names its port. If both are right, the broker may be at its \
+             connection limit"
                 .to_owned(),
         ),
         // The only broker is the one that has responded at the bootstrap address.
@@ -104,7 +105,7 @@ fn unreachable(cluster: &ClusterFacts, id: i32, node: &NodeFacts, why: &str) -> 
             "wrong_advertised_address",
             format!(
                 "restart it with an address that clients can reach: --advertise {} (in Apache \
-                 Kafka advertised.listeners)",
+                 Kafka, set advertised.listeners)",
                 cluster.server
             ),
         ),
@@ -138,7 +139,7 @@ fn no_controller(cluster: &ClusterFacts) -> Option<Finding> {
         format!("the metadata quorum has lost its majority, {absent} of {all} voters are down");
     let remedy = format!(
         "start {needed} of {}, without emptying a data directory. If their disks are lost, stop \
-         the last node and run `tidelog raft lead-alone` there",
+         the last node and run `tidelog raft lead-alone` there to make it the only voter",
         broker_list(down)
     );
     Some(Finding::problem("majority_lost", format!("{text}: {effect}"), remedy))
@@ -162,9 +163,11 @@ fn reported(
         Kind::DiskHangs => {
             problem("disk_hangs", "check the node's disk (dmesg, iostat), or stop the node")
         }
-        Kind::ForeignSeed => {
-            problem("foreign_seed", "correct cluster.seeds, or follow the node's advice above")
-        }
+        Kind::ForeignSeed => problem(
+            "foreign_seed",
+            "correct cluster.seeds (the addresses of this cluster's \
+                 nodes), or follow the node's advice above",
+        ),
         // Without a controller, every node's session expires.
         Kind::SessionExpired if matches!(facts.cluster.quorum, QuorumFacts::Leaderless { .. }) => {
             problem("node_cut_off", "wait: the node recovers once there is an active controller")
@@ -176,9 +179,9 @@ fn reported(
         Kind::Stopping => problem("node_stopping", "start the node again once it has stopped"),
         Kind::DamagedPartitions => problem(
             "partition_damaged",
-            "check its disk. If other replicas are in sync, restart the node: it copies theirs. \
-             Otherwise stop it, and restore the segments from a backup or accept the loss of the \
-             records",
+            "check its disk. If other replicas are in sync, restart the node: it copies the \
+             records from them. Otherwise stop it, and restore the segments from a backup or \
+             accept the loss of the records",
         )
         .with_command(format!("tidelog wal accept-loss --data-dir {data_dir}")),
         Kind::UnreadableRecords => problem(
@@ -201,7 +204,7 @@ fn reported(
         }
         Kind::CertificateReload => problem(
             "certificate_reload_failing",
-            "correct the file that the ERROR line `cannot reload TLS` in its log names. Until \
+            "find `cannot reload TLS` in the node's log, and correct the file named there. Until \
              then the old certificates stay in use, and the node can't restart",
         ),
         Kind::AclsNotEnforced => return None, // one finding covers all nodes
@@ -236,7 +239,7 @@ fn make_room(facts: &StatusFacts, id: i32, kind: &'static str, text: String) -> 
     });
     let Some((topic, size)) = largest else { return Finding::problem(kind, text, remedy) };
     let remedy = format!(
-        "{remedy}. Or delete the older half of topic {topic}, which takes {} there",
+        "{remedy}. Or delete the older half of topic {topic}, which takes {} on that disk",
         bytes(size.bytes)
     );
     let flags = format!("-c retention.bytes={}", size.largest_replica_bytes / 2);

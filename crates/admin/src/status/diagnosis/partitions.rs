@@ -25,8 +25,8 @@ pub(super) fn findings(facts: &StatusFacts) -> Vec<Finding> {
     let mut findings = Vec::from_iter(offline_with_absent_replica(cluster, &waiting));
     findings.extend(summary(&lost, "without a leader").map(|text| {
         let remedy = "all replicas run, but none is known to have every acknowledged record. \
-                      Unless a restore is still running, review the loss and run an unclean \
-                      election";
+             Unless a restore from a backup is still running, review the loss and run an unclean \
+             election";
         let command = "tidelog cluster recover".to_owned();
         Finding::problem("partitions_offline", text, remedy).with_command(command)
     }));
@@ -158,8 +158,8 @@ fn lost_records(facts: &StatusFacts) -> Vec<Finding> {
             findings.push(Finding::problem(
                 "records_lost",
                 format!(
-                    "a restore or an election in the last hour may have lost acknowledged \
-                     records; the log of broker {id} names the partitions"
+                    "a restore from a backup or an election in the last hour may have lost \
+                     acknowledged records; the log of broker {id} names the partitions"
                 ),
                 "restart the clients of those partitions. This finding clears after an hour",
             ));
@@ -186,7 +186,8 @@ fn single_copies(cluster: &ClusterFacts) -> Option<Finding> {
     let topics = Some(single_copy_topics(cluster)).filter(|topics| !topics.is_empty())?;
     let names = abbreviated_list(&Vec::from_iter(&topics));
     let text = format!("{} with a single copy: {names}", count(topics.len() as u64, "topic"));
-    let remedy = "add replicas, or the records are offline with their node and lost with its disk";
+    let remedy =
+        "add replicas: a single copy is offline while its node is down, and lost if the disk fails";
     let absent =
         Vec::from_iter(cluster.nodes.keys().copied().filter(|id| !cluster.is_serving(*id)));
     let mut singles = cluster.partitions.iter().filter(|it| it.replicas.len() == 1);

@@ -82,7 +82,10 @@ fn check_unwritten(seen: &PartitionHistory, log: &ObservedLog, recorder: &mut An
             let unwritten = span.part(unwritten);
             recorder.add(AnomalyKind::Unwritten, i64::from(unwritten.count), || {
                 let record = describe_records(unwritten.first(), i64::from(unwritten.count));
-                format!("offset {}: {record} read and never sent", unwritten.offset)
+                format!(
+                    "offset {}: {record} read by a consumer, but never sent by a producer",
+                    unwritten.offset
+                )
             });
         }
     }

@@ -63,7 +63,10 @@ fn add_duplicates(earlier_span: &Span, span: &Span, recorder: &mut AnomalyRecord
         let count = i64::from(later.count);
         recorder.add_unless(is_permitted, AnomalyKind::Duplicate, count, || {
             let record = describe_records(later.first(), count);
-            format!("offsets {} and {}: {record} at both", earlier.offset, later.offset)
+            format!(
+                "offsets {} and {}: {record} duplicated, read at both offsets",
+                earlier.offset, later.offset
+            )
         });
     }
 }
@@ -81,7 +84,7 @@ fn check_acknowledged_offset(
             recorder.add(AnomalyKind::WrongOffset, i64::from(expected.count), || {
                 let record = describe_records(expected.first(), i64::from(expected.count));
                 format!(
-                    "offset {}: {record} acknowledged there and read elsewhere",
+                    "offset {}: {record} acknowledged at this offset, but read at another",
                     expected.offset
                 )
             });

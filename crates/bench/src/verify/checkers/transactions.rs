@@ -64,8 +64,8 @@ fn check_offsets(history: &History, last: &BTreeMap<i32, RecordSet>, findings: &
                     offset.map_or("no offset".to_owned(), |offset| format!("offset {offset}"))
                 });
                 format!(
-                    "{offset}: fetched by transactional producer {}, whose committed transactions \
-                     left {expected}",
+                    "OffsetFetch returned {offset} to transactional producer {}, but its \
+                     transactions last committed {expected}",
                     before.producer
                 )
             });
@@ -94,7 +94,11 @@ fn check_atomicity(
             record_anomaly(findings, write.partition, AnomalyKind::CommittedInPart, count, || {
                 let lost =
                     describe_records(RecordId { number: missing.start, ..write.first }, count);
-                format!("{lost} missing, but records in partition {} are present", there.partition)
+                format!(
+                    "{lost} missing, but the same transaction's records in partition {} are \
+                     present",
+                    there.partition
+                )
             });
         }
     }
@@ -134,7 +138,11 @@ fn check_reads(transactions: &[Transaction], findings: &mut Findings) {
             cycle.len() as i64,
             || {
                 let some: Vec<String> = some.take(3).map(|write| write.first.to_string()).collect();
-                format!("the cycle includes the transactions that wrote {}", some.join(", "))
+                format!(
+                    "transactions read each other's records in a cycle; the cycle includes \
+                     the transactions that wrote {}",
+                    some.join(", ")
+                )
             },
         );
     }
