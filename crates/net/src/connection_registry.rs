@@ -119,7 +119,9 @@ impl Refusal {
             }
             Refusal::PerIp => "max.connections.per.ip",
             Refusal::IpCreationRate => "the quota connection_creation_rate",
-            Refusal::Operators => "connections to the operator socket",
+            Refusal::Operators => {
+                "connections to the operator socket (the Unix socket of -b unix:DIR)"
+            }
         };
         limit.to_owned()
     }

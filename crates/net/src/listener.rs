@@ -290,7 +290,8 @@ impl ListenerState {
         if aborted > 0 {
             warn!(
                 listener = %self.name, aborted,
-                "aborted connections: their responses took too long"
+                "aborted connections: their responses took too long while the listener was \
+                 shutting down"
             );
             self.limits.connections.send_to_listener(self.id, ConnectionCommand::Abort);
             let _ = timeout(ABORT_TIMEOUT, self.none_open()).await;

@@ -125,7 +125,9 @@ impl RejectionLog {
         let age = if version < *served_min { "old" } else { "new" };
         info!(
             %peer, client_id, software, api, version, served = format!("{served_min}–{max}"),
-            suppressed, "a client is too {age}: its connection is closed"
+            suppressed,
+            "a client is too {age}: its connection is closed, because this broker does not \
+             support the request's API version"
         );
     }
 

@@ -60,7 +60,8 @@ pub enum Formed {
 pub enum FormError {
     /// The seeds belong to two clusters, so the choice of cluster would be arbitrary.
     #[error(
-        "cluster.seeds names two clusters: {} belongs to {}, {} to {}. Name seeds of one of them",
+        "cluster.seeds names two clusters: {} belongs to {}, {} to {}. List the nodes of only \
+         one cluster",
         seeds[0], cluster_ids[0], seeds[1], cluster_ids[1]
     )]
     TwoClusters {
@@ -70,7 +71,7 @@ pub enum FormError {
         cluster_ids: [Uuid; 2],
     },
     /// The node was stopped while it waited for its seeds.
-    #[error("stopped before the cluster had formed")]
+    #[error("this node was stopped before the cluster had formed")]
     Stopped,
 }
 
@@ -121,7 +122,8 @@ impl Peers {
         metrics: PeerMetrics,
     ) -> io::Result<Peers> {
         if !fits_in_hello(&me) {
-            let why = "cluster.seeds or the address of the controller listener is too long";
+            let why = "cluster.seeds or the address of the controller listener is too long for the \
+                 handshake between nodes";
             return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
         }
         // The blocking threads run the DNS lookups.

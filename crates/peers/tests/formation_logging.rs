@@ -133,7 +133,8 @@ fn a_new_node_logs_what_it_waits_for_whenever_that_changes() {
     let three = runtime.block_on(async { three.listen(16)?.into_std() }).expect("a listener");
     let disagrees = start(3, 3, &three, &[third]);
     expected.push(format!(
-        "waiting for the same cluster.seeds everywhere: {third} has [{third}], this node [{}]",
+        "waiting for the same cluster.seeds everywhere: {third} has [{third}], but this node has \
+         [{}]",
         seeds.join(", ")
     ));
     log.assert_lines(&expected);

@@ -253,7 +253,7 @@ fn principal(reader: &mut Reader<'_>) -> Result<Principal> {
 }
 
 fn address(reader: &mut Reader<'_>) -> Result<IpAddr> {
-    reader.owned_text()?.parse().map_err(|_| reader.malformed("an invalid IP address"))
+    reader.owned_text()?.parse().map_err(|_| reader.malformed("a field has an invalid IP address"))
 }
 
 #[cfg(test)]

@@ -230,7 +230,7 @@ pub fn validate(records: Bytes, rules: &BatchRules) -> Result<Entry, BatchError>
     assert_eq!(
         entry.len() as i64,
         batch_header.batch_bytes(),
-        "the batch size differs from its header"
+        "the batch size differs from the length in the batch header"
     );
     if rules.needs_keys && batch_header.compression() == Some(Compression::None) {
         check_keys(Records::open(&entry, entry.records.len())?)?;

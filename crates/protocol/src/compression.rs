@@ -206,7 +206,10 @@ fn snappy_block(
     output.resize(filled + length, 0);
     let mut decoder = snap::raw::Decoder::new();
     let written = decoder.decompress(block, &mut output[filled..]).map_err(|_| malformed)?;
-    assert_eq!(written, length, "snappy's output length differs from its header");
+    assert_eq!(
+        written, length,
+        "snappy's output length differs from the length in the snappy header"
+    );
     Ok(())
 }
 

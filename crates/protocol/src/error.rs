@@ -37,7 +37,10 @@ pub enum RequestError {
         memory_bytes: usize,
     },
     /// The request lists too many items. Each item would need an entry in the response.
-    #[error("the {api} request has {items} items; the limit is {items_max}")]
+    #[error(
+        "the {api} request has {items} items (such as topics or partitions); the limit is \
+         {items_max}"
+    )]
     TooMany {
         /// Kafka's name of the API.
         api: &'static str,

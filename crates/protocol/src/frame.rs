@@ -132,7 +132,11 @@ impl FrameDecoder {
     /// Sets whether the following frames are SASL tokens, which have no request header and may be
     /// empty. Clients send them after SaslHandshake version 0.
     pub fn expect_bare_tokens(&mut self, is_expected: bool) {
-        assert!(!self.is_mid_frame(), "the framing changed in the middle of a request");
+        assert!(
+            !self.is_mid_frame(),
+            "the decoder switched between Kafka requests and raw SASL tokens in the middle of a \
+             request"
+        );
         self.expects_bare_tokens = is_expected;
     }
 

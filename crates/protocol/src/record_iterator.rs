@@ -217,7 +217,7 @@ fn read_record(
     let headers_start = reader.position();
     skip_headers(&mut reader)?;
     if reader.remaining() > 0 {
-        return Err(reader.malformed("a record is longer than its fields"));
+        return Err(reader.malformed("a record has extra bytes after its last field"));
     }
     let timestamp_ms = match header.is_log_append_time() {
         true => header.max_timestamp,

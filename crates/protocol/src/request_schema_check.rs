@@ -165,7 +165,9 @@ impl SchemaWalker<'_> {
     ) -> Result<(), Malformed> {
         let wire_bytes_min = item.wire_bytes_min(self.version, self.flexible);
         let count = match self.reader.count_of(self.flexible, wire_bytes_min)? {
-            None if self.version < null.0 => Err(self.reader.malformed("an array is null")),
+            None if self.version < null.0 => {
+                Err(self.reader.malformed("a non-nullable array is null"))
+            }
             count => Ok(count.unwrap_or(0)),
         }?;
         self.memory_bytes += count * item_bytes;

@@ -138,7 +138,7 @@ impl<P> Topics<P> {
                     let (_, end) = decoded
                         .topics
                         .last_mut()
-                        .expect("a decoded partition must follow its topic");
+                        .expect("a request's topic must be decoded before its partitions");
                     *end = decoded.partitions.len();
                 }
             }

@@ -227,7 +227,10 @@ impl RaftStorage {
                 Vec::new()
             }
             ColdResult::SnapshotWritten { .. } => {
-                unreachable!("the result of a snapshot write was passed to the Raft entry cache")
+                unreachable!(
+                    "the result of a snapshot write was passed to the Raft entry cache, which \
+                     handles only reads"
+                )
             }
         }
     }
@@ -301,7 +304,12 @@ impl RaftStorage {
     /// invariant, because memory should hold everything that raft-rs reads this way. A logged slow
     /// read is still better than a panic.
     fn read_now(&self, low: u64, high: u64, max: Option<u64>) -> raft::Result<Vec<Entry>> {
-        error!(low, high, "the Raft thread blocked to read old entries from disk");
+        error!(
+            low,
+            high,
+            "the Raft thread blocked to read old entries from disk; they should have been in \
+             memory"
+        );
         let started = Instant::now();
         let blocks = self
             .files

@@ -18,7 +18,8 @@ impl TermIndex {
     pub(crate) fn new(truncated: u64, term: u64) -> TermIndex {
         assert!(
             (truncated == 0) == (term == 0),
-            "Raft index {truncated} has term {term}, but either both or neither must be 0"
+            "Raft index {truncated} has term {term}, but term 0 and index 0 must only occur \
+             together"
         );
         TermIndex { truncated, last: truncated, runs: vec![(truncated, term)] }
     }

@@ -12,7 +12,7 @@ use crate::fetch_session::{SessionEpoch, SessionId};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum EpochError {
     /// The sender's epoch is older. The sender must refresh its metadata.
-    #[error("leader epoch {requested} is older than {current}")]
+    #[error("leader epoch {requested} is older than this broker's leader epoch, {current}")]
     Fenced {
         /// The leader epoch in the request.
         requested: LeaderEpoch,
@@ -20,7 +20,7 @@ pub enum EpochError {
         current: LeaderEpoch,
     },
     /// The sender's epoch is newer. The sender must retry until this broker has caught up.
-    #[error("leader epoch {requested} is newer than {current}")]
+    #[error("leader epoch {requested} is newer than this broker's leader epoch, {current}")]
     Unknown {
         /// The leader epoch in the request.
         requested: LeaderEpoch,
@@ -156,8 +156,8 @@ pub enum FollowerAppendError {
     },
     /// A batch overlaps the existing log, or has an invalid offset range.
     #[error(
-        "a batch at {base_offset} with last offset delta {last_offset_delta} cannot follow a log \
-         that ends at {end}"
+        "a batch at offset {base_offset} with last offset delta {last_offset_delta} cannot \
+         follow a log that ends at {end}"
     )]
     InvalidOffsets {
         /// The batch's first offset.
@@ -194,7 +194,11 @@ pub enum SessionError {
         current: SessionEpoch,
     },
     /// The session was created with topic names and the request uses topic ids, or vice versa.
-    #[error("fetch session {} and the request differ in their use of topic ids", id.0)]
+    #[error(
+        "fetch session {} and the request do not match: one uses topic ids and the other uses \
+         topic names",
+        id.0
+    )]
     TopicIds {
         /// The session id.
         id: SessionId,
@@ -289,7 +293,10 @@ impl ProducerError {
 pub enum TransactionError {
     /// No coordinator has confirmed the transaction since the producer's last marker, or in this
     /// leader epoch.
-    #[error("the transaction of producer {} must be verified again", .producer_id.0)]
+    #[error(
+        "the transaction of producer {} must be verified again with the transaction coordinator",
+        .producer_id.0
+    )]
     Unverified {
         /// The producer of the write.
         producer_id: ProducerId,
@@ -338,7 +345,10 @@ impl TransactionError {
 /// A `read_committed` request can't be served, because part of the log is unreadable or has not
 /// been replayed since a truncation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the outcome of some transactions is unknown")]
+#[error(
+    "the outcome of some transactions is unknown, because part of the log is unreadable or has \
+     not been replayed yet"
+)]
 pub struct UnknownTransactions;
 
 impl UnknownTransactions {

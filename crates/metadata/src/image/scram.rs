@@ -51,7 +51,11 @@ impl ScramImage {
 
     pub(super) fn replay_salt_secret(&mut self, secret: SaltSecret) {
         let earlier = self.salt_secret.replace(secret);
-        assert!(earlier.is_none(), "the SCRAM salt secret was set twice");
+        assert!(
+            earlier.is_none(),
+            "the metadata log sets the SCRAM salt secret (the key that derives salts for unknown \
+             users) twice"
+        );
     }
 
     pub(super) fn to_records(&self, records: &mut Vec<MetadataRecord>) {

@@ -278,7 +278,7 @@ impl PartitionRegistration {
         if let Some(leader_epoch) = change.leader_epoch {
             assert!(
                 leader_epoch > self.leader_epoch,
-                "new leader epoch {leader_epoch} is not above {}",
+                "new leader epoch {leader_epoch} is not above the current epoch, {}",
                 self.leader_epoch
             );
             self.leader_epoch = leader_epoch;

@@ -159,8 +159,9 @@ impl AddressBook {
         }
         let restored_message = || {
             format!(
-                "the data directory of node.id {} at {} was restored from a backup and lacks its \
-                 later votes and metadata. It can rejoin only as a restored node",
+                "the data directory of node.id {} at {} was restored from a backup and lacks the \
+                 Raft votes and metadata written since the backup, so that node cannot rejoin \
+                 under its old Raft identity",
                 peer.node_id, peer.address
             )
         };
@@ -270,8 +271,8 @@ impl AddressBook {
             [me, peer].map(|node| format!("node.id {} at {}", node.node_id, node.address));
         if !(PROTOCOL_VERSION_MIN..=me.version_max).contains(&hello.version) {
             return Err(format!(
-                "{its} speaks version {} of the protocol between nodes, and {mine} versions \
-                 {PROTOCOL_VERSION_MIN} to {}: upgrade the older of the two",
+                "{its} speaks version {} of the protocol between nodes, but {mine} speaks \
+                 versions {PROTOCOL_VERSION_MIN} to {}: upgrade the older of the two",
                 hello.version, me.version_max,
             ));
         }
@@ -307,8 +308,12 @@ impl AddressBook {
         match hello.purpose {
             None => Err(format!("{its} requested a connection type that {mine} does not support")),
             Some(Purpose::Greeting) => Ok(Purpose::Greeting),
-            Some(_) if me.cluster_id.is_none() => Err(format!("{mine} has no cluster yet")),
-            Some(_) if peer.cluster_id.is_none() => Err(format!("{its} has no cluster yet")),
+            Some(_) if me.cluster_id.is_none() => {
+                Err(format!("{mine} has no cluster yet: it is still waiting to create or join one"))
+            }
+            Some(_) if peer.cluster_id.is_none() => {
+                Err(format!("{its} has no cluster yet: it is still waiting to create or join one"))
+            }
             Some(purpose) => self.stale_reason(me, peer).map_or(Ok(purpose), Err),
         }
     }

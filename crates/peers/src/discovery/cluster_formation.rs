@@ -126,20 +126,23 @@ fn founder<'a>(
         return Err(WaitReason { whom: format!("the seeds {}", missing.join(", ")), errors });
     }
     if !nodes.contains_key(&me.directory_id) {
-        let whom =
-            "the seeds to create a cluster: this node is not one of them, so it can only join";
+        let whom = "the seeds to create a cluster: this node is not listed in cluster.seeds, so \
+                    it can only join";
         return Err(whom.to_owned().into());
     }
     let mut by_node_id: BTreeMap<_, &NodeInfo> = BTreeMap::new();
     for node in nodes.into_values() {
         if !node.is_new {
-            let whom =
-                format!("{} to report its cluster id: its data directory is not new", node.address);
+            let whom = format!(
+                "{} to report its cluster id: its data directory is not new, so that node \
+                 may already belong to a cluster",
+                node.address
+            );
             return Err(whom.into());
         }
         if normalize(&node.seeds) != normalize(&me.seeds) {
             let whom = format!(
-                "the same cluster.seeds everywhere: {} has [{}], this node [{}]",
+                "the same cluster.seeds everywhere: {} has [{}], but this node has [{}]",
                 node.address,
                 node.seeds.join(", "),
                 me.seeds.join(", ")
@@ -254,7 +257,10 @@ mod tests {
                 "in use and without a cluster",
                 &one,
                 &with_two(Some(NodeInfo { is_new: false, ..two.clone() })),
-                wait("host2:1 to report its cluster id: its data directory is not new"),
+                wait(
+                    "host2:1 to report its cluster id: its data directory is not new, so that \
+                     node may already belong to a cluster",
+                ),
             ),
             (
                 "a cluster",
@@ -279,8 +285,8 @@ mod tests {
                 &stranger,
                 &all,
                 wait(
-                    "the seeds to create a cluster: this node is not one of them, so it can only \
-                     join",
+                    "the seeds to create a cluster: this node is not listed in cluster.seeds, so \
+                     it can only join",
                 ),
             ),
             (
@@ -294,8 +300,8 @@ mod tests {
                 &one,
                 &with_two(Some(new(2, &[2]))),
                 wait(
-                    "the same cluster.seeds everywhere: host2:1 has [host2:1], this node [host1:1, \
-                     host2:1, host3:1]",
+                    "the same cluster.seeds everywhere: host2:1 has [host2:1], but this node has \
+                     [host1:1, host2:1, host3:1]",
                 ),
             ),
             (

@@ -112,7 +112,11 @@ pub(crate) async fn keep_greeting(shared: Arc<PeersInner>, seed: String) {
             (Ok(_), Some(cluster_id)) => {
                 let its = cluster_id.to_string();
                 if last_warning.as_ref() != Some(&its) {
-                    warn!(seed, cluster_id = its, "a seed node belongs to a different cluster");
+                    warn!(
+                        seed,
+                        cluster_id = its,
+                        "a node listed in cluster.seeds belongs to a different cluster"
+                    );
                     last_warning = Some(its);
                 }
             }
@@ -125,7 +129,7 @@ pub(crate) async fn keep_greeting(shared: Arc<PeersInner>, seed: String) {
             // Connection failures to known peers are logged elsewhere. A rejection here points to a
             // wrong seed.
             (Err(ConnectionError::Rejected(why)), _) if last_warning.as_ref() != Some(&why) => {
-                warn!(seed, why, "a seed node rejected this node");
+                warn!(seed, why, "a node listed in cluster.seeds rejected this node");
                 last_warning = Some(why);
             }
             (Err(_), _) => {}

@@ -17,7 +17,10 @@ const UUID_VERSION_CUSTOM: u8 = 0x80;
 pub enum StaleDirectory {
     /// The directory was restored from a copy, and has lost votes or acknowledgements that the node
     /// gave.
-    #[error("the node at {by} has seen a newer state of this data directory")]
+    #[error(
+        "the node at {by} has seen a newer state of this data directory, so the directory is an \
+         old copy, such as a backup"
+    )]
     Restored {
         /// The address of the peer that reported this.
         by: String,
@@ -30,8 +33,8 @@ pub enum StaleDirectory {
     Diverged,
     /// An operator moved the cluster to a new generation without this node.
     #[error(
-        "an operator has recovered the cluster without this node: the node at {by} has generation \
-         {generation}"
+        "an operator has recovered the cluster without this node: the node at {by} has \
+         generation {generation} (each recovery raises this number)"
     )]
     Excluded {
         /// The address of the peer that reported this.
@@ -76,7 +79,7 @@ pub(crate) fn generation_mismatch(one: &NodeInfo, other: &NodeInfo) -> Option<St
     let (old, new) = if one.generation < other.generation { (one, other) } else { (other, one) };
     Some(format!(
         "the cluster was recovered without node.id {} at {}, whose data directory has generation \
-         {}, not {}",
+         {}, not {} (each recovery by an operator raises this number)",
         old.node_id, old.address, old.generation, new.generation
     ))
 }

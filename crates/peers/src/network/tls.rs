@@ -115,13 +115,18 @@ impl TlsEndpoint {
     /// Checks that the peer's certificate, which the handshake has verified, belongs to a node. The
     /// error is a message for the operators of both nodes.
     pub(crate) fn authorize(&self, stream: &TlsStream<TcpStream>) -> Result<(), String> {
-        let chain = stream.get_ref().1.peer_certificates().ok_or("no certificate was sent")?;
+        let chain = stream
+            .get_ref()
+            .1
+            .peer_certificates()
+            .ok_or("no certificate was sent in the TLS handshake between the nodes")?;
         let principal = self.keys.principal(chain).map_err(|error| error.to_string())?;
         match self.principals.admits(&principal) {
             true => Ok(()),
             false => Err(format!(
-                "the certificate of {} is trusted, but is not a node's. If it should be, add that \
-                 principal to cluster.node.principals on all nodes",
+                "the certificate of {} is trusted, but is not a node's certificate. If its owner \
+                 is a node of this cluster, add that principal to cluster.node.principals on all \
+                 nodes",
                 principal.as_str().escape_debug()
             )),
         }

@@ -84,7 +84,9 @@ async fn read_requests(
                             handlers.push(async move { (number, response.await) });
                         }
                         _ => {
-                            let violation = "a fetching follower sent a snapshot".to_owned();
+                            let violation =
+                                "the peer violated the protocol: it sent a metadata snapshot on \
+                                 a replica fetch connection".to_owned();
                             return Err(ConnectionError::Protocol(violation));
                         }
                     }

@@ -100,7 +100,8 @@ pub(super) fn parse<M: Message>(bytes: &Bytes, shape: Shape) -> Result<M, Connec
     let name = M::descriptor_static().name();
     if !has_no_groups(bytes, shape) {
         return Err(ConnectionError::Protocol(format!(
-            "the peer sent a {name} that is truncated or uses protobuf groups"
+            "the peer sent a {name} that is truncated or uses protobuf groups, which are not \
+             supported"
         )));
     }
     M::parse_from_carllerche_bytes(bytes).map_err(|error| {
@@ -127,14 +128,14 @@ impl FrameCodec {
     fn check(&self, length: u32, kind: u8) -> Result<(FrameKind, usize), ConnectionError> {
         let accepted = self.accepts.iter().find(|accepted| **accepted as u8 == kind);
         let Some(&kind) = accepted else {
-            let why = "the peer speaks another protocol, or sent an unexpected frame";
+            let why = "the peer speaks another protocol, or sent an unexpected message type";
             return Err(ConnectionError::Protocol(format!("{why} (kind {kind}, {length} bytes)")));
         };
         let (bytes, limit) = (length as usize, 1 + kind.bytes_max());
         match (1..=limit).contains(&bytes) {
             true => Ok((kind, bytes - 1)),
             false => Err(ConnectionError::Protocol(format!(
-                "the peer sent a {kind:?} frame of {bytes} bytes; the limit is {limit}"
+                "the peer sent a {kind:?} message of {bytes} bytes; the limit is {limit}"
             ))),
         }
     }
@@ -209,9 +210,9 @@ mod tests {
         for (bytes, expected) in [
             (
                 &[0, 1, 0, 2, 1][..],
-                Err("the peer sent a Hello frame of 65538 bytes; the limit is 65537"),
+                Err("the peer sent a Hello message of 65538 bytes; the limit is 65537"),
             ),
-            (&[0, 0, 0, 0, 1], Err("the peer sent a Hello frame of 0 bytes; the limit is 65537")),
+            (&[0, 0, 0, 0, 1], Err("the peer sent a Hello message of 0 bytes; the limit is 65537")),
             (&[0, 0, 0, 9, 6], Err("(kind 6, 9 bytes)")),
             (b"GET / HTTP/1.1\r\n", Err("(kind 47, 1195725856 bytes)")),
             (&[0, 1, 0, 1, 1], Ok(None)),

@@ -127,7 +127,8 @@ fn scan(bytes: &Bytes, from: u64, to: u64) -> Result<(Lane, Message), Connection
     if (message.from, message.to) != (from, to) {
         let (of, at) = (message.from, message.to);
         return Err(ConnectionError::Protocol(format!(
-            "the peer sent a Raft message from {of} to {at} on the connection from {from} to {to}"
+            "the peer sent a Raft message from {of} to {at} on the connection from {from} to \
+             {to}; these Raft ids must match"
         )));
     }
     let Some(lane) = Lane::of(&message) else {
@@ -171,7 +172,7 @@ fn check_count(what: &str, count: usize, limit: usize) -> Result<(), ConnectionE
     match count <= limit {
         true => Ok(()),
         false => Err(ConnectionError::Protocol(format!(
-            "the peer sent {count} {what} in one frame; the limit is {limit}"
+            "the peer sent {count} {what} in one network message; the limit is {limit}"
         ))),
     }
 }
@@ -211,8 +212,20 @@ mod tests {
         let many_entries = message(MessageType::MsgAppend, many_entries);
         let many_messages = vec![message(MessageType::MsgHeartbeat, vec![]); RAFT_MESSAGES_MAX + 1];
         for (frame, from, to, expected) in [
-            (&frame, 3, 2, "sent a Raft message from 1 to 2 on the connection from 3 to 2"),
-            (&frame, 1, 3, "sent a Raft message from 1 to 2 on the connection from 1 to 3"),
+            (
+                &frame,
+                3,
+                2,
+                "sent a Raft message from 1 to 2 on the connection from 3 to 2; these Raft ids \
+                 must match",
+            ),
+            (
+                &frame,
+                1,
+                3,
+                "sent a Raft message from 1 to 2 on the connection from 1 to 3; these Raft ids \
+                 must match",
+            ),
             (&groups, 1, 2, "malformed"),
             (&other_group, 1, 2, "sent messages of the unknown Raft group 7"),
             (&raft_frame(&[with_groups]), 1, 2, "a malformed Raft membership change"),
@@ -232,13 +245,13 @@ mod tests {
                 &raft_frame(&many_messages),
                 1,
                 2,
-                "sent 4097 messages in one frame; the limit is 4096",
+                "sent 4097 messages in one network message; the limit is 4096",
             ),
             (
                 &raft_frame(&[many_entries.clone(), many_entries]),
                 1,
                 2,
-                "sent 131074 entries in one frame; the limit is 131072",
+                "sent 131074 entries in one network message; the limit is 131072",
             ),
         ] {
             let refused = raft_messages(frame, from, to).expect_err(expected).to_string();
@@ -253,7 +266,7 @@ mod tests {
             (
                 MessageType::MsgSnapshot,
                 1,
-                Some("the peer sent 1 entries in one frame; the limit is 0"),
+                Some("the peer sent 1 entries in one network message; the limit is 0"),
             ),
             (
                 MessageType::MsgAppend,

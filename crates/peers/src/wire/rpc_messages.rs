@@ -108,7 +108,7 @@ fn parse<T: Field>(frame: &Frame, version: u32) -> Result<(u64, T), ConnectionEr
     read.ok_or_else(|| {
         let (kind, bytes) = (frame.kind, frame.body.len());
         ConnectionError::Protocol(format!(
-            "the peer sent a malformed {kind:?} frame of {bytes} bytes"
+            "the peer sent a malformed {kind:?} message of {bytes} bytes"
         ))
     })
 }

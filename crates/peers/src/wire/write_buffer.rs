@@ -24,7 +24,7 @@ impl WriteBuffer {
         let (bytes, limit) = (frame.body_bytes(), frame.kind.bytes_max());
         assert!(
             bytes <= limit,
-            "a {:?} frame of {bytes} bytes exceeds the limit of {limit}",
+            "a {:?} message of {bytes} bytes exceeds the limit of {limit}",
             frame.kind
         );
         self.bytes += HEADER_BYTES + bytes;

@@ -115,7 +115,8 @@ impl Replay {
         let truncated = self.terms.truncated().0;
         match &self.snapshot {
             Some(snapshot) if snapshot.index < truncated => Err(format!(
-                "the log begins after {truncated}, but its snapshot ends at index {}",
+                "entries are missing: the log begins after index {truncated}, but its snapshot \
+                 ends at index {}",
                 snapshot.index
             )),
             Some(_) => Ok(()),
@@ -140,7 +141,9 @@ impl Replay {
             };
         }
         if (index == 0) != (term == 0) {
-            return Err(format!("index {index} cannot have term {term}"));
+            return Err(format!(
+                "index {index} cannot have term {term}: term 0 and index 0 only occur together"
+            ));
         }
         self.is_anchored = true;
         self.missing_through = index;
@@ -198,7 +201,8 @@ impl Replay {
         }
         if self.terms.term(index) != Some(term) {
             return Err(format!(
-                "the log is truncated at index {index} of term {term}, but has no such entry"
+                "a record says that the log is truncated at index {index} of term {term}, but \
+                 the log has no such entry"
             ));
         }
         self.terms.truncate_prefix(index);

@@ -177,7 +177,7 @@ impl Node {
                 if self.raw.raft.state == StateRole::Leader && members.voters_outgoing.is_empty() {
                     let voters = self.node_ids(&members.voters);
                     let learners = self.node_ids(&members.learners);
-                    info!(%voters, %learners, "the members of the metadata group changed");
+                    info!(%voters, %learners, "the members of the metadata quorum changed");
                 }
                 self.raw.mut_store().set_members_since(entry.index);
                 self.members.change(entry.index, members);

@@ -244,7 +244,10 @@ impl Node {
         {
             self.metrics.elections.inc();
             if let Err(error) = self.raw.campaign() {
-                error!(%error, "the only voter cannot start a controller election");
+                error!(
+                    %error,
+                    "this node is the only voter, but failed to start a controller election"
+                );
             }
         }
     }
