@@ -46,8 +46,8 @@ pub enum ClientCommand {
 /// Connection arguments: the bootstrap servers, the credentials and the request timeout.
 #[derive(Debug, Clone, Args)]
 pub struct BrokerArgs {
-    /// Brokers to connect to first, separated by commas; they know the others. unix:DATA_DIR is a
-    /// node's operator socket
+    /// Bootstrap brokers, separated by commas. unix:DATA_DIR connects to a local node through the
+    /// Unix socket in its data directory (the operator socket)
     #[arg(
         long,
         short,
@@ -79,7 +79,8 @@ pub enum Output {
 
 /// Parses the separator between a key and its value.
 pub(crate) fn parse_separator(text: &str) -> Result<String, String> {
-    let text = unescape(text).ok_or("expected text with \\t, \\n, \\0 or \\\\")?;
+    let text = unescape(text)
+        .ok_or("expected text with no backslash escapes other than \\r, \\t, \\n, \\0 or \\\\")?;
     if text.is_empty() { Err("expected at least one character".to_owned()) } else { Ok(text) }
 }
 

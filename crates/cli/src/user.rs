@@ -84,8 +84,8 @@ pub struct PasswordArgs {
     /// Generates a password and prints it
     #[arg(long, group = "source")]
     pub generate: bool,
-    /// SCRAM-SHA-256 or SCRAM-SHA-512. A new user gets both by default; an existing one keeps its
-    /// own and gains this one
+    /// SCRAM-SHA-256 or SCRAM-SHA-512. A new user gets both by default; an existing user keeps its
+    /// current mechanisms and gains this one
     #[arg(long, value_parser = parse_mechanism)]
     pub mechanism: Option<ScramMechanism>,
     /// The number of SCRAM iterations, from 4096 to 16384
@@ -203,7 +203,8 @@ async fn alter_each(
     let mut changed: Option<ScramMechanism> = None;
     for mechanism in mechanisms {
         alter(cluster, &request(mechanism), failed).await.map_err(|failure| match changed {
-            Some(it) => failure.append_tip(&format!("The change applies to {} only.", it.name())),
+            Some(it) => failure
+                .append_tip(&format!("Only the user's {} credential was changed.", it.name())),
             None => failure,
         })?;
         changed = Some(mechanism);

@@ -115,7 +115,8 @@ fn tls_settings(values: &BTreeMap<String, Secret>) -> Result<TlsSettings, String
         let (key, value) = (key.as_str(), value.expose());
         if key == "enable.ssl.certificate.verification" && !value.eq_ignore_ascii_case("true") {
             return Err(format!(
-                "{key}: certificates are always verified; remove it, and set ssl.ca.location"
+                "{key}: certificates are always verified; remove this setting, and set \
+                 ssl.ca.location"
             ));
         }
         // With `probe`, librdkafka trusts the system's CAs, which is the default here.

@@ -98,7 +98,10 @@ impl Wire {
         login.start();
         self.login = Some(Box::new(login));
         let remedy = match self.tls {
-            Some(_) => "a broker closes connections until it can check logins; its log says why",
+            Some(_) => {
+                "a broker closes connections while it is unable to verify credentials; the \
+                 broker's log says why"
+            }
             None => "if this port has TLS, set security.protocol=SASL_SSL in --command-config",
         };
         let exchange = poll_fn(|cx| {
@@ -329,7 +332,8 @@ impl Incoming {
                                 .to_owned()
                         }
                         _ => format!(
-                            "it does not speak Kafka's protocol: a response of {length} bytes"
+                            "it does not speak Kafka's protocol: it announced a response of \
+                             {length} bytes"
                         ),
                     };
                     io::Error::new(io::ErrorKind::InvalidData, message)

@@ -82,7 +82,9 @@ impl PageClient {
         }
         let reason = match page.status {
             401 if !self.is_private => {
-                "the server requires a login: use an https:// URL".to_owned()
+                "the server requires a login: use an https:// URL, so that the credentials are \
+                 encrypted"
+                    .to_owned()
             }
             401 if !self.sends_login => "it needs a login; pass --command-config FILE".to_owned(),
             401 | 403 => format!("it responds {:?}", page.text.lines().next().unwrap_or_default()),

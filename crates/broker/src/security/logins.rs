@@ -360,11 +360,15 @@ impl Logins {
             return None;
         }
         if self.has_initial_users && self.parts.image.load().scram().salt_secret().is_none() {
-            return Some("the initial users don't exist yet. Set them on every node");
+            return Some(
+                "the initial users don't exist yet. Set sasl.scram.initial.users on every node",
+            );
         }
         let session_expired_for = self.parts.cluster.as_ref()?.lease.session_expired_for();
-        session_expired_for
-            .map(|_| "this node has lost contact with the controller, so its users may be outdated")
+        session_expired_for.map(|_| {
+            "this node has lost contact with the controller, so its copy of the SCRAM users \
+             may be outdated"
+        })
     }
 
     fn report_failure(

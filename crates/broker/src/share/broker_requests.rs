@@ -67,8 +67,8 @@ impl ShareGroups {
                 group = led.group_id,
                 offsets_partition = shard.partition,
                 ?error,
-                "a share group gets no records, because its coordinator doesn't store its state; \
-                 check __consumer_offsets with `tidelog status`"
+                "a share group gets no records, because its coordinator cannot store the group's \
+                 state; check __consumer_offsets with `tidelog status`"
             );
             Err(error)
         })

@@ -116,7 +116,10 @@ pub(super) async fn preview(args: &PreviewArgs) -> Result<(), Failure> {
             };
             output::text(&format!("{refused}\n{}", anonymous_text(&anonymous)))?;
             match observing.is_empty() {
-                true => output::note("no broker is in observe mode: the ACLs are enforced already"),
+                true => output::note(
+                    "no broker is in observe mode (which only records denials): the ACLs are \
+                     enforced already",
+                ),
                 false => note_observing(&observing),
             }
         }
@@ -156,7 +159,8 @@ async fn recent_activity(cluster: &mut Cluster) -> Result<RecentActivity, Failur
     }
     activity.has_gaps = !failures.is_empty();
     for (id, failure) in failures {
-        let failure = failure.context(&format!("the report of broker {} is missing", id.0));
+        let failure =
+            failure.context(&format!("the authorizer report of broker {} is missing", id.0));
         output::note(failure.to_string().trim_end());
     }
     let (mut questions, mut clients) = (BTreeSet::new(), BTreeSet::new());
@@ -263,7 +267,7 @@ fn commands_text(decisions: &[Decision], brokers: &BrokerArgs) -> String {
         (it.operation, it.resource_type) == (AclOperation::Describe, ResourceType::Topic)
     };
     if refused().any(is_first_step) {
-        text += "\nA client needs Describe first, and more afterwards. `tidelog acl add` with \
+        text += "\nA client needs Describe first, and then Read or Write. `tidelog acl add` with \
                  --producer or --consumer grants all that it needs.\n";
     }
     if refused().any(|it| it.principal.is_anonymous()) {

@@ -135,7 +135,8 @@ fn check_preconditions(cluster: &Cluster, facts: &ClusterFacts, node: i32) -> Re
         return Err(Failure::new(Exit::Refused, what).tip(MISSING_RIGHT_REMEDY));
     }
     if cluster.is_operator() && facts.nodes.len() > 1 {
-        let what = "the operator socket reaches only its own node, and all nodes must be checked";
+        let what = "this command must check all nodes, but the operator socket reaches only one \
+                    node (the one in -b unix:DIR)";
         return Err(Failure::new(Exit::Usage, what).tip("use -b HOST:PORT"));
     }
     if !facts.nodes.contains_key(&node) && !facts.quorum.voters().contains(&node) {
@@ -177,7 +178,10 @@ fn objections(facts: &StopFacts, node: i32) -> Vec<Objection> {
     objections.extend(partition_objections(facts, node));
     if facts.hidden_replicas > 0 {
         let replicas = count(facts.hidden_replicas as u64, "replica");
-        let text = format!("it has {replicas} of topics that this user may not describe");
+        let text = format!(
+            "it has {replicas} of topics that this user may not describe, so the check is \
+             incomplete"
+        );
         // No remedy, because the replicas of a topic that was just deleted look the same.
         objections.push(Objection { text, remedy: None });
     }
@@ -193,7 +197,8 @@ fn is_dependable(cluster: &ClusterFacts, id: i32) -> bool {
 
 fn quorum_objection(cluster: &ClusterFacts, node: i32) -> Option<Objection> {
     let QuorumFacts::Led { voters, active, .. } = &cluster.quorum else {
-        let text = "no active controller responds, so its partitions would get no new leaders";
+        let text =
+            "no active controller responds, so this node's partitions would get no new leaders";
         return Some(Objection { text: text.to_owned(), remedy: None });
     };
     // Apache Kafka can have voters that are no brokers.
@@ -360,7 +365,11 @@ mod tests {
             (
                 "the user can't see all of its replicas",
                 |it| it.hidden_replicas = 2,
-                vec!["it has 2 replicas of topics that this user may not describe".to_owned()],
+                vec![
+                    "it has 2 replicas of topics that this user may not describe, so the check \
+                     is incomplete"
+                        .to_owned(),
+                ],
             ),
         ];
         for (name, change, expected) in cases {

@@ -36,7 +36,7 @@ pub(crate) async fn run(args: &FinalizeArgs) -> Result<(), Failure> {
     if finalized >= supported {
         return output::text(&format!(
             "nothing to finalize: the cluster is at level {finalized}, and no running node \
-             supports a higher one\n"
+             supports a higher metadata feature level\n"
         ));
     }
     update(&cluster, supported, true).await?;

@@ -98,7 +98,10 @@ fn check_unchanged(
     for partition in now {
         let name = partition.name();
         if confirmed.get(&name).is_some_and(|shown| *shown != consequence(partition)) {
-            let message = format!("nothing was changed: the preview of {name} is out of date");
+            let message = format!(
+                "nothing was changed: the state of partition {name} has changed, so the plan \
+                 shown above is out of date"
+            );
             return Err(Failure::new(Exit::Failed, message).tip("run the command again"));
         }
     }
@@ -125,8 +128,8 @@ fn preview(offline: &[OfflinePartition]) -> String {
     if !awaited.is_empty() {
         let brokers = broker_list(awaited);
         text += &format!(
-            "\nWaiting loses nothing: a partition continues by itself once a complete replica is \
-             back. Start {brokers} if you can.\n"
+            "\nWaiting loses nothing: a partition continues by itself once a replica with all \
+             acknowledged records is back. Start {brokers} if you can.\n"
         );
     }
     text

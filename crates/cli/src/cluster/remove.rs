@@ -256,7 +256,10 @@ async fn set_cordon(
 ) -> Result<(), Failure> {
     if !snapshot.configs.knows(node, CORDONED_LOG_DIRS) {
         if snapshot.is_alive(node) && log_dirs.is_some() {
-            output::note(&format!("node {node} can't be cordoned, so new topics may still use it"));
+            output::note(&format!(
+                "node {node} can't be cordoned (closed to new replicas), so new topics may still \
+                 use it"
+            ));
         }
         return Ok(());
     }
@@ -295,7 +298,7 @@ async fn cancel(
         return output::text(&format!("nothing to cancel: node {node} is not being removed\n"));
     }
     let moves = count(moves.len() as u64, "running move");
-    output::text(&format!("cancels the removal of node {node} and {moves}\n"))?;
+    output::text(&format!("this command cancels the removal of node {node} and {moves}\n"))?;
     if !change.should_apply(&format!("Keep node {node}?"))? {
         return Ok(());
     }

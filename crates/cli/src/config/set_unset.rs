@@ -54,8 +54,9 @@ pub(super) async fn run(args: &TargetArgs, mut changes: Vec<Change>) -> Result<(
     print_preview(&preview(&affected, &resource, &changes))?;
     if resets_minimum {
         output::note(&format!(
-            "all nodes share one {MIN_INSYNC}, which becomes the active controller's static \
-             value, or else the default. `tidelog config get {MIN_INSYNC}` shows the result"
+            "all nodes share one {MIN_INSYNC}, which is reset to the value in the active \
+             controller's static configuration, or else to the default. `tidelog config get \
+             {MIN_INSYNC}` shows the result"
         ));
     }
     let what = format!("{} of {resource}", count(changes.len() as u64, "setting"));
@@ -147,7 +148,10 @@ fn preview(affected: &[(i32, &Settings)], resource: &Resource, changes: &[Change
             }
             if settings.get(key).is_some_and(|it| it.current.origin < resource.origin()) {
                 let unset = format!("tidelog config unset {} --node {id}", shell_word(key));
-                preview.warn(&name, format!("its own value still applies; `{unset}` removes it"));
+                preview.warn(
+                    &name,
+                    format!("the node's own value still applies; `{unset}` removes it"),
+                );
             }
         }
     }

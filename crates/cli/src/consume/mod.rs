@@ -308,10 +308,10 @@ fn unreadable(
     let partition = first.partition;
     if is_offline {
         return failure.tip(format!(
-            "the broker refuses all of {topic}-{partition}, so no other offset helps. On its \
-             machine, `tidelog wal inspect` says what is damaged. If no replica or backup has the \
-             records, `tidelog wal accept-loss` on the stopped node discards them. See LogDamaged \
-             in docs/operations/runbooks.md"
+            "the broker refuses all of {topic}-{partition}, so no other offset helps. On the \
+             broker's machine, `tidelog wal inspect` says what is damaged. If no replica or \
+             backup has the records, `tidelog wal accept-loss` on the stopped node discards them. \
+             See LogDamaged in docs/operations/runbooks.md"
         ));
     }
     let resume_command = match &args.group {

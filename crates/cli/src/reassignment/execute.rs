@@ -96,7 +96,10 @@ fn check_unchanged(proposal: &Proposal, now: &Snapshot) -> Result<(), Failure> {
         let key = (planned.topic.clone(), planned.partition);
         if !now.partition(&key).is_some_and(|it| it.is_movable && it.replicas == planned.from) {
             let name = partition_name(&key);
-            let message = format!("nothing was changed: the preview of {name} is out of date");
+            let message = format!(
+                "nothing was changed: the state of partition {name} has changed, so the plan \
+                 shown above is out of date"
+            );
             return Err(Failure::new(Exit::Failed, message).tip("run the command again"));
         }
     }
@@ -180,7 +183,7 @@ pub(crate) async fn elect_preferred(
         requests::elect_preferred(cluster, &partitions).await?;
         if retries.backoff(()).await.is_err() {
             let left = count(partitions.len() as u64, "partition");
-            note(&format!("the preferred replica may not lead yet in {left}"));
+            note(&format!("the preferred leader election may not have finished in {left}"));
             return Ok(());
         }
         snapshot = Snapshot::poll(cluster, false).await?;

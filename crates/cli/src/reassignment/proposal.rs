@@ -76,9 +76,9 @@ impl Proposal {
         let first = partition_name(&self.skipped(reason)[0]);
         let remedy = match reason {
             SkipReason::NoLeader => {
-                "start the node that has it, or see what is left with `tidelog cluster recover`. \
-                 If the only copy is lost, delete the topic, or first start that node on an empty \
-                 directory with --set node.accept.loss=true"
+                "start the node that has the partition, or list the remaining replicas with \
+                 `tidelog cluster recover`. If the only copy is lost, delete the topic, or first \
+                 start that node on an empty directory with --set node.accept.loss=true"
             }
             SkipReason::TooFewBrokers => "start or add a node",
             SkipReason::LastInSyncReplica => {

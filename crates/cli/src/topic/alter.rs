@@ -21,7 +21,7 @@ use crate::{
 };
 
 const STILL_PENDING: &str =
-    "settings and partitions are unchanged; repeat the command to change them";
+    "the topic settings and partitions are unchanged; repeat the command to change them";
 
 pub(super) async fn run(args: &AlterArgs) -> Result<(), Failure> {
     let set = args.config.iter().map(|(key, value)| Change::set(key, value));
@@ -50,7 +50,7 @@ pub(super) async fn run(args: &AlterArgs) -> Result<(), Failure> {
         None if plan.topics == 0 => return output::text("nothing to change\n"),
         None => args.change.should_apply(&format!("Change {what}?"))?,
         Some(factor) => {
-            let question = format!("Change {what} once the replicas are in place?");
+            let question = format!("Change {what} once the new replication factor is reached?");
             let is_confirmed =
                 plan.topics > 0 && !args.change.dry_run && args.change.should_apply(&question)?;
             // Replicas come first: writes would fail if min.insync.replicas rose while the new

@@ -93,7 +93,7 @@ fn nothing_hangs(open: &OpenTransactions, partition: &str) -> Failure {
     match (open.gaps.first(), open.known.first()) {
         (Some(gap), _) => Failure::new(
             Exit::Unavailable,
-            format!("{UNCHANGED}, because a coordinator may still commit: {gap}"),
+            format!("{UNCHANGED}, because a coordinator may still commit the transaction: {gap}"),
         ),
         (None, Some(known)) => Failure::new(
             Exit::Failed,
@@ -136,7 +136,7 @@ async fn write_abort_marker(cluster: &mut Cluster, open: &OpenTransaction) -> Re
     let retries = cluster.retry.start();
     while describe_producers(cluster, partitions).await?.contains(open) {
         let failure = Failure::new(Exit::Unavailable, format!("{what}: it is still open"));
-        retries.backoff(failure.tip("the log of the partition's leader says why")).await?;
+        retries.backoff(failure.tip("the server log of the partition's leader says why")).await?;
     }
     Ok(())
 }

@@ -391,8 +391,8 @@ impl Cluster {
     fn address_of(&self, id: BrokerId) -> Result<String> {
         let address = match self.is_operator() {
             true => self.can_reach(id).then(|| self.server.clone()).ok_or(
-                "is on another node, and the operator socket reaches only its own: use -b \
-                 HOST:PORT",
+                "is on another node, and the operator socket reaches only one node (the one in \
+                 -b unix:DIR): use -b HOST:PORT",
             ),
             false => server_of(&self.metadata, id).ok_or("is not available"),
         };
