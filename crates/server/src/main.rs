@@ -179,7 +179,8 @@ fn print_settings(args: &SettingsArgs) -> ExitCode {
     if !args.effective {
         if args.serve != ServeArgs::default() {
             return print_error(
-                "settings: add --effective to see what a start with these options uses",
+                "settings: add --effective to see the values that a node started with these \
+                 options would use",
                 USAGE,
             );
         }

@@ -67,7 +67,8 @@ impl SaslClientConfig {
     ) -> Result<SaslClientConfig, SaslConfigError> {
         let mut keys = ClientKeys { properties, jaas_options: BTreeMap::new() };
         let name = keys.get("sasl.mechanism").or(keys.get("sasl.mechanisms"));
-        let unset = "it is not set. Write SCRAM-SHA-256, SCRAM-SHA-512, PLAIN or OAUTHBEARER";
+        let unset = "SASL needs this setting, but it is not set. Write SCRAM-SHA-256, \
+                     SCRAM-SHA-512, PLAIN or OAUTHBEARER";
         let mechanism = (name.ok_or_else(|| unset.to_owned()).and_then(Mechanism::from_setting))
             .map_err(|problem| SaslConfigError::new("sasl.mechanism", problem))?;
         if let Some(line) = keys.get(JAAS_KEY) {

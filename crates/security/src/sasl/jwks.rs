@@ -133,7 +133,7 @@ impl TokenKeys {
             .map_err(|problem| format!("{} {problem}", self.endpoint))?;
         let mut cache = self.cache();
         if *cache.keys != *keys {
-            info!(endpoint = %self.endpoint, keys = keys.len(), "read new token keys");
+            info!(endpoint = %self.endpoint, keys = keys.len(), "loaded new token signing keys");
         }
         cache.unknown_ids.retain(|id, _| !keys.iter().any(|key| key.matches(Some(id))));
         (cache.keys, cache.last_good_read) = (keys.into(), number);
@@ -153,7 +153,9 @@ impl KeyCache {
             return Ok(Arc::clone(&self.keys));
         }
         let Some(key_id) = key_id.filter(|_| !self.keys.is_empty()) else {
-            return Err(LoginError::Unavailable("the token keys have not been read yet"));
+            return Err(LoginError::Unavailable(
+                "the token keys have not been read yet from the JWKS endpoint",
+            ));
         };
         if key_id.len() > KEY_ID_BYTES_MAX {
             return Err(LoginError::rejected("the token's key id is too long"));
@@ -167,9 +169,9 @@ impl KeyCache {
         let first_seen = *self.unknown_ids.entry(key_id.to_owned()).or_insert(self.reads_started);
         Err(match self.last_good_read > first_seen {
             true => LoginError::rejected("the token's key is not among the issuer's keys"),
-            false => {
-                LoginError::Unavailable("the token keys are being read again for a new key id")
-            }
+            false => LoginError::Unavailable(
+                "the token's key id is unknown, so the broker is reloading the signing keys (JWKS)",
+            ),
         })
     }
 }

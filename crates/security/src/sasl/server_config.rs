@@ -254,13 +254,20 @@ fn server_section(file: &JaasFile) -> Result<Vec<LoginModule>, String> {
     let mut sections = jaas::parse_file(file.text.expose()).map_err(|error| error.to_string())?;
     let modules = (sections.remove(&file.listener_section))
         .or_else(|| sections.remove("KafkaServer"))
-        .ok_or_else(|| format!("add a section KafkaServer or {}", file.listener_section))?;
+        .ok_or_else(|| {
+            format!(
+                "the JAAS file has no section for this listener; add a section KafkaServer or {}",
+                file.listener_section
+            )
+        })?;
     // Java would replace the reference. Taking it literally would make it the password.
     let has_reference = |value: &Secret| {
         value.expose().split_once("${").is_some_and(|(_, rest)| rest.contains('}'))
     };
     match modules.iter().flat_map(|module| &module.options).find(|(_, v)| has_reference(v)) {
-        Some((key, _)) => Err(format!("{key} refers to a Java system property. Write its value")),
+        Some((key, _)) => Err(format!(
+            "{key} refers to a Java system property, which Tidelog can't expand. Write its value"
+        )),
         None => Ok(modules),
     }
 }

@@ -144,7 +144,10 @@ impl CertificateAuthority {
         }
         // rcgen can't reproduce a name that repeats an attribute, such as `DC`.
         if issued.issuer_der != self.certificate.subject_der {
-            return Err(cannot_issue("this CA's name is not supported; sign with the CA's tools"));
+            return Err(cannot_issue(
+                "this CA's name is not supported (its subject may repeat an attribute such as \
+                 DC); sign with the CA's tools",
+            ));
         }
         let key_pem = Secret::new(key.serialize_pem());
         Ok(IssuedCertificate { certificate_pem: signed.pem(), key_pem })

@@ -183,7 +183,10 @@ fn translate_class(characters: &mut Peekable<Chars<'_>>) -> Result<String, Strin
         has_letters |= character.is_alphabetic();
         match character {
             '\\' => class += &translate_escape(characters)?,
-            '-' if class.ends_with('-') => return Err("write -- in a class as \\-\\-".to_owned()),
+            '-' if class.ends_with('-') => return Err(
+                "two hyphens in a character class must be escaped; write -- in a class as \\-\\-"
+                    .to_owned(),
+            ),
             // These are literals in Java, but may be operators here.
             ':' | '~' => class.extend(['\\', character]),
             ']' if class.ends_with('[') || class.ends_with("[^") => class += "\\]",

@@ -47,7 +47,8 @@ pub(super) fn for_client(settings: &TlsSettings) -> Result<Arc<CryptoProvider>, 
         _ => false,
     });
     if provider.cipher_suites.is_empty() {
-        let problem = "no enabled version or cipher suite is left; write TLSv1.3";
+        let problem =
+            "this value excludes every enabled TLS version or cipher suite; write TLSv1.3";
         return Err(TlsError::invalid("ssl.protocol", problem));
     }
     Ok(Arc::new(provider))

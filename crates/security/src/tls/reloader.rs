@@ -101,7 +101,11 @@ impl Watched {
         match &outcome {
             Ok(true) => self.report_certificates(metrics),
             Ok(false) if self.failure.is_some() => {
-                info!(listener, "the keystore and truststore in use have been restored");
+                info!(
+                    listener,
+                    "reloading TLS works again: the keystore and truststore files match the \
+                     certificates in use"
+                );
             }
             Err(error) if self.failure.as_ref() != Some(error) => {
                 error!(listener, %error, "cannot reload TLS; the old certificates stay in use");

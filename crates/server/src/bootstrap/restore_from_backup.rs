@@ -79,17 +79,24 @@ impl StoredMetadata {
         // An older release stores no location, so its directory may have moved.
         let has_moved = before.location != present.location;
         let (provenance, evidence) = match copy_marker::check(data_dir.fs, data_dir.dir)? {
-            copy_marker::CopyStatus::Copy => (Provenance::Copy, Some("its files are copies")),
+            copy_marker::CopyStatus::Copy => (
+                Provenance::Copy,
+                Some("its files are copies, not the files that this node created"),
+            ),
             // A directory gets its marker before its first start in a cluster, so the marker was
             // deleted.
-            copy_marker::CopyStatus::Unmarked if before.incarnation_id.is_some() => {
-                (Provenance::Snapshot, Some("its file `original` was deleted"))
-            }
+            copy_marker::CopyStatus::Unmarked if before.incarnation_id.is_some() => (
+                Provenance::Snapshot,
+                Some("its file `original` was deleted, which marks a data directory as restored"),
+            ),
             _ if has_moved && has_all_new_addresses(&stored.image, before.node_id, addresses) => {
                 copy_marker::unmark(data_dir.fs, data_dir.dir)?;
                 (
                     Provenance::Snapshot,
-                    Some("its path, the node's address and all seeds have changed"),
+                    Some(
+                        "the directory's path, the node's address and all addresses in \
+                         cluster.seeds have changed",
+                    ),
                 )
             }
             origin => {
@@ -171,7 +178,11 @@ pub fn resume(
             None => return Ok(identity),
         },
     };
-    warn!(why, "this data directory was restored: it does not vote until it has current metadata");
+    warn!(
+        why,
+        "this data directory was restored: it does not vote in controller elections until it has \
+         current metadata, because a backup may be out of date"
+    );
     let Identity { raft_id, .. } = Identity::generate(identity.node_id, &mut random_uuid);
     let identity = Identity { raft_id, ..identity };
     peers.reset_identity(raft_id);
@@ -245,8 +256,9 @@ fn become_controller(
     peers.end_restore(identity.generation);
     warn!(
         metadata_index = image.index(),
-        "all nodes were restored: the cluster starts with this node's metadata, which is the \
-         newest, and with the best log of each partition. Later changes and records are lost"
+        "all nodes were restored from backups: the cluster starts with this node's metadata, \
+         which is the newest, and with the most up-to-date replica of each partition. Metadata \
+         changes and records written after the backups are lost"
     );
     Ok(identity)
 }
@@ -324,7 +336,10 @@ fn remedy(survey: &Survey) -> String {
         "run `tidelog raft lead-alone --data-dir DIRECTORY` on it, and start it again";
     match survey.sole_voter_candidate() {
         Some(node_id) => {
-            format!("The other nodes are not a majority: stop node {node_id}, {LEAD_ALONE}")
+            format!(
+                "The nodes that were not restored are not a majority: stop node {node_id}, \
+                 {LEAD_ALONE}"
+            )
         }
         None => format!(
             "Start any missing nodes. As a last resort, if a node can't be restored and no \
@@ -382,7 +397,7 @@ async fn find_snapshots(peers: &Peers, stage: &NodeStatus) {
 
 /// Re-executes the same command in place of this process. Returns only if that fails.
 fn restart_as_restored(fs: &dyn FileSystem, dir: &Path, why: &str) -> anyhow::Error {
-    info!(why, "restarting, because this data directory was restored");
+    info!(why, "restarting, because this data directory was restored from a backup");
     let program = copy_marker::unmark(fs, dir).and_then(|()| env::current_exe());
     let error = match program {
         Ok(program) => Command::new(program).args(env::args_os().skip(1)).exec(),
@@ -406,10 +421,10 @@ fn explain(dir: &Path, behind: &StaleDirectory) -> anyhow::Error {
              others"
         ),
         StaleDirectory::Diverged => anyhow!(
-            "{dir}: {behind}: nodes were restored from snapshots, and older ones have started \
-             without a newer one. To get the newest topics, stop all nodes, restore them again, \
-             and delete the file `original` in each data directory before the start. To keep what \
-             the cluster has now, {REJOIN}"
+            "{dir}: {behind}: nodes were restored from disk snapshots, and nodes with older \
+             metadata started the cluster without a node that has newer metadata. To get the \
+             newest topics, stop all nodes, restore them again, and delete the file `original` in \
+             each data directory before the start. To keep what the cluster has now, {REJOIN}"
         ),
         StaleDirectory::Excluded { .. } => {
             anyhow!("{dir}: {behind}. Stop this node permanently, or {REJOIN}")

@@ -52,10 +52,11 @@ pub fn watch<T>(
             .expect("the thread that probes the address in cluster.seeds must not panic")
         {
             bail!(
-                "{address}, the only seed, refuses connections. A node whose only seed is itself \
-                 runs alone and accepts no other nodes. List the controller listeners of all nodes \
-                 in cluster.seeds (or controller.quorum.voters) on every node, that one included. \
-                 If it belongs to a cluster already, start it first"
+                "{address}, the only seed, refuses connections. A node that lists only itself in \
+                 cluster.seeds runs alone and accepts no other nodes. List the controller \
+                 listeners of all nodes in cluster.seeds (or controller.quorum.voters) on every \
+                 node, that one included. If that node belongs to a cluster already, start it \
+                 first"
             );
         }
         Ok(formed)

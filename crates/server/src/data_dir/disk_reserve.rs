@@ -21,13 +21,21 @@ const REFILL_INTERVAL: Duration = Duration::from_secs(5);
 /// If the thread cannot be spawned.
 pub fn keep_filled(files: ReserveFileSystem) -> io::Result<SyncSender<()>> {
     if let Err(error) = files.refill() {
-        info!(%error, "cannot reserve disk space: on a full disk this node may not start or vote");
+        info!(
+            %error,
+            "cannot reserve disk space: if the disk fills up, this node may be unable to start or \
+             to vote in controller elections"
+        );
     }
     let (running, stopped) = sync_channel(0);
     let refill = move || {
         while stopped.recv_timeout(REFILL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
             if let Err(error) = files.refill() {
-                debug!(%error, "cannot reserve disk space again for use on a full disk");
+                debug!(
+                    %error,
+                    "cannot reallocate the spare space that lets this node start and vote when \
+                     its disk is full"
+                );
             }
         }
     };

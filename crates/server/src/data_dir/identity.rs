@@ -91,7 +91,8 @@ pub enum IdentityError {
     },
     /// The directory holds data but no identity file.
     #[error(
-        "{}: holds data but no identity file; refusing to start as a new node over it",
+        "{}: holds data but no identity file (the file with the node and cluster ids); refusing \
+         to start as a new node over it",
         path.display()
     )]
     Missing {
@@ -245,7 +246,8 @@ impl Identity {
                 let path = temporary.display();
                 tracing::warn!(
                     %path, %error,
-                    "cannot reserve disk space, so the next start needs a free block on the disk"
+                    "cannot reserve disk space, so the next start needs a free block on the disk \
+                     and fails if the disk is full"
                 );
             }
         }
@@ -352,8 +354,8 @@ fn decode(text: &str) -> Result<Identity, &'static str> {
             (HEADING_ALONE, _) | (HEADING, Some("alone")) => JoinMode::Alone,
             (HEADING, Some("founded")) => JoinMode::Founded,
             (HEADING, Some("joined")) => JoinMode::Joined,
-            (HEADING, _) => return Err("the identity file has no founded or joined marker"),
-            _ => return Err("not an identity of version 1 or 2"),
+            (HEADING, _) => return Err("the field `beginning` is missing or invalid"),
+            _ => return Err("unknown file format: not an identity file of version 1 or 2"),
         },
         incarnation_id: match field("incarnation_id") {
             Some(id) => Some(Uuid::parse(id).ok_or("no incarnation_id")?),

@@ -182,7 +182,7 @@ async fn run_nodes(
                 ));
             }
             NodeEvent::Exited(status) => bail!(
-                "node {number} has ended ({status}), and no other is left\n{}",
+                "node {number} has ended ({status}), and no other is left running\n{}",
                 nodes.last_lines(node)
             ),
         }

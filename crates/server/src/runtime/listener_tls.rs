@@ -80,8 +80,8 @@ fn load_for_nodes(settings: &NodeSettings, listener: &str) -> Result<NodeTls, Tl
     }
     let problem = format!(
         "the list lacks this node's own certificate, which the other nodes would therefore \
-         refuse; add {} to cluster.node.principals on all nodes. While that is empty, \
-         super.users applies",
+         refuse; add {} to cluster.node.principals on all nodes. If that setting is empty, \
+         super.users is used instead",
         own.as_str().escape_debug()
     );
     Err(TlsError::Invalid { origin: "cluster.node.principals".to_owned(), problem })

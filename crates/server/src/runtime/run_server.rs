@@ -202,7 +202,9 @@ async fn serve(
     let operator = async {
         let Some(socket) = sockets.operator else { return Ok(()) };
         let drained = socket.serve(Arc::clone(&service), stopped()).await;
-        drained.map(|_| ()).context("the operator socket failed")
+        drained
+            .map(|_| ())
+            .context("the operator socket failed (the Unix socket for local admin commands)")
     };
     let second_signal = async {
         tokio::select! {
@@ -227,7 +229,7 @@ async fn serve(
         drained = try_join(clients, operator) => drained.map(|_| ()),
         never = watched.watch_lease(|| limits.abort_all_connections()) => match never {},
         signal = second_signal => {
-            bail!("{signal} again: exiting now; the next start recovers the log")
+            bail!("received {signal} again: exiting now; the next start recovers the log")
         }
     }
 }
@@ -238,7 +240,11 @@ fn log_client_limit(settings: &NodeSettings, open_files: &OpenFiles) {
     let OpenFiles { allowed, clients, .. } = *open_files;
     let configured = settings.net.connections();
     let clients = usize::try_from(clients).unwrap_or(usize::MAX);
-    info!(clients = configured.min(clients), open_files = allowed, "limit of client connections");
+    info!(
+        clients = configured.min(clients),
+        open_files = allowed,
+        "computed the limit of client connections"
+    );
     // Kafka's default, `i32::MAX`, means no limit.
     let is_limited = (1..i32::MAX).contains(&settings.net.connections_max);
     if is_limited && configured > clients {

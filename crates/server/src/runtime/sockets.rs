@@ -118,7 +118,8 @@ impl Sockets {
                 let listener = &config.name;
                 warn!(
                     %listener,
-                    "listener not in advertised.listeners: its clients find no broker"
+                    "listener not in advertised.listeners: its clients find no broker address in \
+                     Metadata responses"
                 );
             }
             clients.push(socket);
@@ -142,8 +143,8 @@ impl Sockets {
             Ok(socket) => self.operator = Some(socket),
             Err(error) => warn!(
                 path = %dir.join(OPERATOR_SOCKET).display(), %error,
-                "cannot create the operator socket; if admins are locked out, regaining access \
-                 needs a restart"
+                "cannot create the operator socket (the Unix socket for admin commands without a \
+                 login); if admins are locked out, regaining access needs a restart"
             ),
         }
     }

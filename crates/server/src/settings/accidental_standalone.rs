@@ -35,13 +35,13 @@ impl LoadedSettings {
                 [(Some(id), _)]
                     if own_ids.is_empty() || own_ids.iter().any(|identity| identity == id) => {}
                 [(None, address)] => self.warnings.push(remark(format!(
-                    "{} is not read, so this node runs alone. If {address} is another node, \
-                     {remedy}",
+                    "{} is ignored by Tidelog, so this node runs alone. If {address} is another \
+                     node, {remedy}",
                     name(given)
                 ))),
                 _ => self.new_directory_problems.push(remark(format!(
-                    "{} names other nodes, but it is not read, so this node would run alone. To \
-                     form a cluster, {remedy}. To run alone, remove it",
+                    "{} names other nodes, but Tidelog ignores it, so this node would run alone. \
+                     To form a cluster, {remedy}. To run alone, remove it",
                     name(given)
                 ))),
             }
@@ -95,8 +95,8 @@ fn name(given: &RawSetting) -> &str {
 fn remedy(given: &RawSetting) -> String {
     match &given.origin {
         Origin::Variable(name) if name.starts_with("KAFKA_CFG_") => format!(
-            "write KAFKA_ for KAFKA_CFG_ in all variables; {} then sets cluster.seeds, and must \
-             list all nodes",
+            "change the prefix: write KAFKA_ for KAFKA_CFG_ in all variables; {} then sets \
+             cluster.seeds, and must list all nodes",
             name.replacen("_CFG", "", 1)
         ),
         _ => SET_SEEDS.to_owned(),

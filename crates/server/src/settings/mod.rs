@@ -354,7 +354,11 @@ impl LoadedSettings {
         };
         if earlier.value != given.value {
             let (dir, unused, origin) = (&given.value, &earlier.value, given.origin.clone());
-            let text = format!("data is in {dir}, not in {unused} as {} says", earlier.origin);
+            let text = format!(
+                "this variable overrides the configuration file, so data is in {dir}, not in \
+                 {unused} as {} says",
+                earlier.origin
+            );
             self.warnings.push(Diagnostic { origin, text });
         }
     }

@@ -74,7 +74,10 @@ impl LoadedSettings {
         }
         let marker = Path::new(&broker.log_dirs).join(MARKER);
         for (key, text) in found {
-            let text = format!("{text}, because this node is secure (see {})", marker.display());
+            let text = format!(
+                "{text}, because this node was set up with --secure (see {})",
+                marker.display()
+            );
             self.problems.push(Diagnostic { origin: self.origin(key).clone(), text });
         }
         self.warn_about_uncertified_hosts(files);

@@ -169,8 +169,8 @@ impl LoadedSettings {
                     if self.settings.has_security() && !is_limit(&key) =>
                 {
                     let text = format!(
-                        "{key}: listeners has no listener {}; correct the name, or remove the \
-                         setting",
+                        "{key}: the setting listeners has no listener {}; correct the name, or \
+                         remove the setting",
                         listener.to_ascii_uppercase()
                     );
                     self.problems.push(Diagnostic { origin, text });
@@ -200,8 +200,8 @@ impl LoadedSettings {
                 self.security_problems.push(diagnostic(text));
             }
             if key.strip_prefix("cfg.").is_some_and(|key| turns_security_on(key, value)) {
-                let text = "this variable asks for TLS, SASL or ACLs, but it is not read; write \
-                            KAFKA_ for KAFKA_CFG_ in all variables";
+                let text = "this variable asks for TLS, SASL or ACLs, but it is not read \
+                            because of its prefix; write KAFKA_ for KAFKA_CFG_ in all variables";
                 self.new_directory_problems.push(diagnostic(text.to_owned()));
             }
         }

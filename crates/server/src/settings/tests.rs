@@ -222,7 +222,8 @@ fn a_variable_that_overrides_the_files_data_directory_gets_a_warning() {
         warnings
     };
     assert_eq!(warnings("/data"), Vec::<String>::new());
-    let expected_text = "KAFKA_LOG_DIRS: data is in /other, not in /data as node.toml:1 says";
+    let expected_text = "KAFKA_LOG_DIRS: this variable overrides the configuration file, so \
+                         data is in /other, not in /data as node.toml:1 says";
     assert_eq!(warnings("/other"), [expected_text]);
 }
 

@@ -36,7 +36,7 @@ const COMPACTED: &str = "compaction is configured per topic; change the topic's 
 const ELECTION: &str =
     "this is configured per topic; set false here, and set it on the topics that need it";
 const LITERAL: &str = "config providers are not supported; write the values directly";
-const NO_PLUGINS: &str = "Java classes cannot be loaded, so nothing would enforce it; remove it";
+const NO_PLUGINS: &str = "Java classes cannot be loaded, so this plugin would never run; remove it";
 const FIXED_WINDOW: &str = "Tidelog measures replication throttles over a fixed time window";
 const NO_SHARE_COORDINATOR: &str = "the group coordinator stores the state of share groups";
 const NO_TIERS: &str = "there is no tiered storage";
