@@ -51,7 +51,7 @@ impl Options {
 
 /// The log filter under which a node logs each term in which it is the active controller.
 const LOG_LEVEL: &str = "info,tidelog_broker::metadata::metadata_loop=debug";
-const LEADS: &str = "DEBUG leads the metadata term=";
+const LEADS: &str = "DEBUG became the active controller term=";
 
 /// A set of broker processes that form one cluster.
 ///
@@ -327,10 +327,10 @@ impl Drop for Cluster {
         let log = self.nodes.iter().flat_map(Node::log);
         let terms = log.filter_map(|line| Some(line.split_once(LEADS)?.1.to_owned()));
         let mut terms: Vec<String> = terms.collect();
-        assert!(!terms.is_empty(), "somebody led the metadata");
+        assert!(!terms.is_empty(), "no node logged {LEADS:?}");
         terms.sort_unstable();
         let shared = terms.windows(2).find(|pair| pair[0] == pair[1]);
-        assert!(shared.is_none() || self.votes_erased, "a term has one metadata leader: {terms:?}");
+        assert!(shared.is_none() || self.votes_erased, "a term had two controllers: {terms:?}");
     }
 }
 

@@ -31,7 +31,8 @@ const MEMORY_DEFAULTS: [(&str, &str); 2] = [
 /// crash or a stop changes leaders, however busy the machine is.
 const LONG_TIMEOUTS: [(&str, &str); 4] = [
     ("TIDELOG_FALLBACK_BROKER_SESSION_TIMEOUT_MS", "600000"),
-    ("TIDELOG_FALLBACK_REPLICA_LAG_TIME_MAX_MS", "600000"),
+    // A leader scans its ISRs twice in this time, and a test may have to wait for a scan.
+    ("TIDELOG_FALLBACK_REPLICA_LAG_TIME_MAX_MS", "60000"),
     ("TIDELOG_FALLBACK_RAFT_SYNC_TIMEOUT_MS", "600000"),
     ("TIDELOG_FALLBACK_AUTO_LEADER_REBALANCE_ENABLE", "false"),
 ];

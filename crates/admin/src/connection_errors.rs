@@ -175,9 +175,7 @@ fn bootstrap_failure(error: &ConnectError) -> Failure {
 pub(crate) fn reason(error: &ConnectError) -> String {
     match error {
         ConnectError::Malformed { .. } => "expected HOST:PORT, such as localhost:9092".to_owned(),
-        ConnectError::Unresolved { .. } => {
-            "that name has no address (this machine cannot resolve the host name)".to_owned()
-        }
+        ConnectError::Unresolved { .. } => "this machine cannot resolve the host name".to_owned(),
         ConnectError::Unreachable { source: ClientError::Disconnected(cause), .. } => {
             describe_io_error(cause)
         }

@@ -161,8 +161,9 @@ impl PlantedBug {
                 (Readable, &[Durability, Convergence])
             }
             PlantedBug::UnsyncedSegments | PlantedBug::SegmentsDamaged => (Readable, &[]),
+            // A node may refuse to start again and again. No real exit closes its files here.
             PlantedBug::UnsyncedNames => {
-                (SameMetadata, &[Assertion, Durability, Readable, Convergence])
+                (SameMetadata, &[Assertion, Durability, Readable, Convergence, Bounds])
             }
             PlantedBug::MetadataSkipped => (SameMetadata, &[Assertion]),
             // The node refuses to start or to join, which loses nothing.

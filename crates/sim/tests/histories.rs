@@ -7,6 +7,10 @@ use std::{
 
 use tidelog_testkit::is_full;
 
+/// Planted bugs without a recorded seed. Few seeds detect them, so each search takes minutes.
+const RARE_BUGS: &str =
+    "failed-sync-ignored,received-is-held,entries-acknowledged-too-early,elected-outside-isr";
+
 /// Situations that few histories with transactions reach, so the default sample may miss them.
 const RARE_SITUATIONS: [&str; 3] =
     ["retention-passed-transaction", "late-end-txn-rejected", "marker-removed"];
@@ -43,7 +47,8 @@ fn a_sample_of_both_modes_passes_and_reaches_every_situation() {
 
 #[test]
 fn every_planted_bug_is_detected_by_its_expected_check() {
-    let output = simulate(&["--every-planted-bug"]);
+    let but: &[&str] = if is_full() { &[] } else { &["--but", RARE_BUGS] };
+    let output = simulate(&[&["--every-planted-bug"], but].concat());
     assert!(output.status.success(), "{}", text(&output.stderr));
 }
 

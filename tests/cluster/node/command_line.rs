@@ -395,7 +395,7 @@ fn an_unreachable_server_is_reported_with_advice() {
     }
     let misled = fails(&node, 4, &["produce", "t", "--create", "--timeout", "3s"], "a\n");
     let expected =
-        "tells its clients to connect to no-such-host.invalid:9092, but that name has no";
+        "tells its clients to connect to no-such-host.invalid:9092, but this machine cannot";
     assert!(misled.contains(expected) && misled.contains("--advertise"), "{misled}");
 }
 

@@ -386,7 +386,8 @@ impl Controller {
 pub(crate) fn id_is_taken(request: &RegisterBrokerRequest, holder: &[Endpoint]) -> ControllerError {
     ControllerError::DuplicateRegistration(format!(
         "node.id {} belongs to the broker at {}, which is alive, so the one at {} cannot have it. \
-         Give one of them another node.id. To replace the disk of a broker, stop it first.",
+         Give one of them another node.id. To replace the disk of a broker, stop it first. \
+         If it has stopped, its registration expires after broker.session.timeout.ms.",
         request.broker_id,
         address(holder),
         address(&request.endpoints)
