@@ -565,7 +565,7 @@ impl GroupShard {
             self.groups.insert(group_id.clone(), GroupEntry::default());
             self.memory_bytes += GROUP_BYTES + group_id.len();
         }
-        let entry = self.groups.get_mut(group_id).expect("a group to update must exist");
+        let entry = self.groups.get_mut(group_id).expect("cannot update an unknown group");
         let before = entry.next_deadline();
         self.memory_bytes -= entry.memory_bytes();
         change(entry);

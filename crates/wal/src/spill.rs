@@ -419,7 +419,7 @@ impl Spill {
         Ok(self
             .segments
             .get_mut(&log.id)
-            .expect("a partition's segments must be registered as open after they are opened"))
+            .expect("a partition's newly opened segments are missing from the segment map"))
     }
 
     fn sync_segments(

@@ -74,7 +74,8 @@ pub(super) fn drive(
     let brokers = brokers(args);
     let versions = transactional_client::versions(&brokers, args.transaction_version);
     let versions = runtime()?.block_on(versions).context("--mode transactions")?;
-    let version = *versions.last().expect("the broker must support a transaction version");
+    let version =
+        *versions.last().expect("the list of transaction protocol versions to run is empty");
     let threads = args.threads.min(concurrency);
     let spec = |thread| ThreadSpec {
         args: args.clone(),

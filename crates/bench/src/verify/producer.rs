@@ -258,7 +258,7 @@ impl Producer {
             self.last_progress = Instant::now();
             let index = self.pending.iter().position(|pending| pending.first == request.first);
             let pending = index.and_then(|index| self.pending.remove(index));
-            self.finish(&pending.expect("a completed batch must be in flight"));
+            self.finish(&pending.expect("an acknowledged batch is not in the pending queue"));
         } else if session.first_error.is_none() {
             session.first_error = Some(code);
         }

@@ -54,7 +54,7 @@ impl Broker {
         let broker = Arc::clone(self);
         cluster.runtime.spawn(async move {
             sleep(DETECTION_DELAY).await;
-            let cluster = broker.cluster.as_ref().expect("this node must be part of a cluster");
+            let cluster = broker.cluster.as_ref().expect("this node is not in cluster mode");
             let has_new_leaders = || {
                 let dead = cluster.peers.dead();
                 dead.is_empty() || !broker.are_led_by(&topics, |leader| dead.contains(&leader))

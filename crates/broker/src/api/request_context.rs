@@ -141,7 +141,9 @@ impl RequestContext {
     pub fn connection(&self) -> &ClientConnection {
         match &self.origin {
             Origin::Connection(connection) => connection,
-            Origin::Forwarded { .. } => unreachable!("this API must not be forwarded"),
+            Origin::Forwarded { .. } => {
+                unreachable!("a forwarded request has no client connection")
+            }
         }
     }
 

@@ -57,7 +57,7 @@ const SIZE_UNITS: &[(i64, &str)] = &[(1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 1
 /// Returns the settings that most installations set, as a Markdown table.
 #[must_use]
 pub fn common_table() -> String {
-    let property = |key| NodeSettings::property(key).expect("a common setting must exist");
+    let property = |key| NodeSettings::property(key).expect("COMMON lists an unknown setting");
     table(COMMON.into_iter().map(property))
 }
 

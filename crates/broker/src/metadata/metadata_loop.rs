@@ -242,7 +242,7 @@ impl RunningLoop {
     /// Writes a new cluster's first records: its feature levels, then its id.
     fn bootstrap(&mut self) -> Result<(), MetadataLoopError> {
         let controller =
-            &self.active.as_ref().expect("this node must be the active controller").controller;
+            &self.active.as_ref().expect("this node is not the active controller").controller;
         let mut planned = controller.bootstrap(self.inputs.registration.cluster_id);
         if planned.records.is_empty() {
             return Ok(());
@@ -262,7 +262,7 @@ impl RunningLoop {
     /// each partition gets a new leader epoch before it is served.
     fn register(&mut self) -> Result<(), MetadataLoopError> {
         let controller =
-            &self.active.as_ref().expect("this node must be the active controller").controller;
+            &self.active.as_ref().expect("this node is not the active controller").controller;
         let ControllerResult { records, response } =
             controller.register_broker(&self.inputs.registration, &self.inputs.registration);
         response?;
@@ -462,7 +462,7 @@ impl RunningLoop {
         records: Vec<MetadataRecord>,
         mut replies: Vec<OnCommit>,
     ) {
-        let active = self.active.as_mut().expect("this node must be the active controller");
+        let active = self.active.as_mut().expect("this node is not the active controller");
         // A standalone node holds no elections.
         if self.inputs.members.is_some() {
             let changes = active.controller.image().leader_changes(&records, cause);
@@ -489,7 +489,7 @@ impl RunningLoop {
         records: Vec<MetadataRecord>,
         replies: Vec<OnCommit>,
     ) -> Result<(), NotProposed> {
-        let active = self.active.as_mut().expect("this node must be the active controller");
+        let active = self.active.as_mut().expect("this node is not the active controller");
         let ticket = self.next_ticket;
         self.next_ticket += 1;
         match self.inputs.raft.propose(active.term, encode_records(&records), ticket) {

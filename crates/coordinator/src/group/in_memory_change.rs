@@ -121,7 +121,7 @@ impl Group {
         let until = self
             .pending_members
             .remove(member_id)
-            .expect("a pending member to remove must be in the group");
+            .expect("cannot remove a pending member: it is not in the group");
         self.memory_bytes -= PENDING_MEMBER_BYTES + member_id.len();
         self.deadlines.remove(&(until, Timer::PendingMember(member_id.clone())));
     }

@@ -264,8 +264,7 @@ impl Group {
     }
 
     fn take(&mut self, member_id: &Arc<str>) -> Arc<Member> {
-        let member =
-            self.members.remove(member_id).expect("a member to remove must be in the group");
+        let member = self.members.remove(member_id).expect("cannot remove an unknown group member");
         if let Some(instance_id) = &member.group_instance_id {
             let owner = self.static_members.remove(instance_id);
             assert_eq!(
@@ -280,7 +279,7 @@ impl Group {
 
     fn update(&mut self, member_id: &Arc<str>, change: impl FnOnce(&mut Member)) {
         let member =
-            self.members.get_mut(member_id).expect("a member to update must be in the group");
+            self.members.get_mut(member_id).expect("cannot update an unknown group member");
         let member = Arc::make_mut(member);
         let before = MemberCounts::of(member);
         change(member);

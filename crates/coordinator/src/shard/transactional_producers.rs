@@ -127,7 +127,7 @@ impl TransactionalProducers {
         self.idle.insert((at, writer.id));
         if self.idle.len() > IDLE_PRODUCERS_MAX {
             let (marker, oldest) =
-                self.idle.pop_first().expect("an idle producer to evict must exist");
+                self.idle.pop_first().expect("there is no idle producer to evict");
             let forgotten = self
                 .producers
                 .remove(&oldest)

@@ -281,7 +281,7 @@ impl IdPlanner<'_> {
         assert_eq!(
             metadata.state,
             TransactionState::Ongoing,
-            "a transaction that is aborted to fence its producer must be in state Ongoing"
+            "cannot abort a transaction to fence its producer: its state is not Ongoing"
         );
         let prepared =
             metadata.prepared(TransactionResult::Abort, TransactionVersion::V2, self.now_ms());

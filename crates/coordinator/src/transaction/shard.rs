@@ -168,7 +168,7 @@ impl TransactionShard {
                 let index = self.held.iter().position(|held| held.id == *id);
                 let held = index.and_then(|index| self.held.remove(index));
                 self.memory_bytes -= held
-                    .expect("a delayed transaction request to resume must be in the queue")
+                    .expect("cannot resume a delayed transaction request: it is not in the queue")
                     .reserved_bytes();
             }
             ShardChange::Swept { up_to, next } => self.sweep = Some((*next, up_to.clone())),

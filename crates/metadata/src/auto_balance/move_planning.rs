@@ -76,11 +76,7 @@ impl PlanningJob {
         let goal = if lacks_sizes { Goal::Required } else { self.goal };
         let plan = tidelog_balancer::plan(&self.layout(usage), goal);
         let planned = |Move { topic, partition, to, .. }| {
-            let topic = self
-                .image
-                .topics()
-                .get(&topic)
-                .expect("a topic to balance must be in the metadata");
+            let topic = self.image.topics().get(&topic).expect("cannot balance an unknown topic");
             PlannedMove { topic: Arc::clone(topic), partition, target: to }
         };
         let moves = plan.moves.into_iter().map(planned).collect();
@@ -147,9 +143,7 @@ impl PlannedMove {
     }
 
     fn before(&self) -> &PartitionRegistration {
-        self.topic
-            .partition(self.partition)
-            .expect("a partition to balance must be in the metadata")
+        self.topic.partition(self.partition).expect("cannot balance an unknown partition")
     }
 }
 

@@ -211,7 +211,7 @@ impl TopicsImage {
     }
 
     pub(super) fn replay_remove(&mut self, topic_id: TopicId) -> Arc<TopicImage> {
-        let topic = self.topics.remove(&topic_id).expect("a topic to delete must exist");
+        let topic = self.topics.remove(&topic_id).expect("cannot delete an unknown topic");
         self.names.remove(&topic.name);
         if let Some(key) = collision_key(&topic.name) {
             self.collision_names.remove(&key);

@@ -120,7 +120,7 @@ impl<S: Shard> StandbyShards<S> {
         while self.memory_bytes() > bytes_max {
             let largest = self.shards.iter_mut().max_by_key(|(_, standby)| standby.memory_bytes());
             let (partition, standby) = largest
-                .expect("a standby coordinator that uses memory must have a loaded partition");
+                .expect("a standby coordinator is over its memory limit with no partition loaded");
             info!(
                 topic = S::TOPIC,
                 partition,

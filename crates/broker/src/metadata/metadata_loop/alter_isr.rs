@@ -26,8 +26,8 @@ impl RunningLoop {
         reply: oneshot::Sender<Response>,
     ) {
         let controller =
-            &self.active.as_ref().expect("this node must be the active controller").controller;
-        let members = self.inputs.members.as_mut().expect("this node must be part of a cluster");
+            &self.active.as_ref().expect("this node is not the active controller").controller;
+        let members = self.inputs.members.as_mut().expect("this node is not in cluster mode");
         let isolation = members.isolation(silent, &self.image);
         let ControllerResult { records, response } =
             controller.alter_isr(leader, broker_epoch, requests, &isolation);

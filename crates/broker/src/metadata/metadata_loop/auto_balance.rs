@@ -24,8 +24,8 @@ const DISK_USAGE_TIMEOUT: Duration = Duration::from_secs(2);
 impl RunningLoop {
     /// Runs a round of the automatic balancer, if one is due.
     pub(super) fn move_replicas(&mut self) {
-        let active = self.active.as_mut().expect("this node must be the active controller");
-        let members = self.inputs.members.as_ref().expect("this node must be part of a cluster");
+        let active = self.active.as_mut().expect("this node is not the active controller");
+        let members = self.inputs.members.as_ref().expect("this node is not in cluster mode");
         let now = members.now();
         if !active.auto_balancer.is_due(now) {
             return;

@@ -57,7 +57,7 @@ impl RunningLoop {
     /// Plans an ElectLeaders request that starts best-log elections.
     pub(super) fn start_elections(&mut self, operation: Box<dyn ControllerOperation>) {
         let deadline = self.now() + WAITING_TIMEOUT;
-        let active = self.active.as_mut().expect("this node must be the active controller");
+        let active = self.active.as_mut().expect("this node is not the active controller");
         if active.best_logs.waiting.len() >= WAITING_MAX {
             return operation.reject(ErrorCode::RequestTimedOut);
         }
@@ -130,7 +130,7 @@ impl RunningLoop {
     }
 
     fn request_logs(&mut self, replica: BrokerId, partitions: Vec<TopicIdPartition>) {
-        let active = self.active.as_mut().expect("this node must be the active controller");
+        let active = self.active.as_mut().expect("this node is not the active controller");
         let Some(members) = &self.inputs.members else {
             let PublishMode::Inline(publisher) = &self.publishing else {
                 unreachable!("a standalone node must publish metadata on the metadata thread");
@@ -149,7 +149,7 @@ impl RunningLoop {
 
     fn finish_elections(&mut self) {
         let now = self.now();
-        let active = self.active.as_mut().expect("this node must be the active controller");
+        let active = self.active.as_mut().expect("this node is not the active controller");
         let planned = active.best_logs.elections.plan(&active.controller, now);
         if !planned.records.is_empty() {
             let with_loss = planned.response.iter().filter(|elected| elected.may_lose_records);
@@ -160,7 +160,7 @@ impl RunningLoop {
     }
 
     fn respond_to_waiting(&mut self, now: Duration) {
-        let active = self.active.as_mut().expect("this node must be the active controller");
+        let active = self.active.as_mut().expect("this node is not the active controller");
         let topics = active.controller.image().topics();
         let mut replies = Vec::new();
         for mut request in mem::take(&mut active.best_logs.waiting) {

@@ -21,7 +21,7 @@ impl RunningLoop {
                 self.inputs
                     .members
                     .as_mut()
-                    .expect("this node must be part of a cluster")
+                    .expect("this node is not in cluster mode")
                     .on_producer_ids_response();
                 match block {
                     Ok(block) => self.producer_ids.refill(block),
@@ -38,7 +38,7 @@ impl RunningLoop {
                 self.alter_isr((broker_id, broker_epoch), &proposals, silent, reply);
             }
             BrokerRequest::ReportLogConflicts { broker_id, broker_epoch, conflicts, reply } => {
-                let active = self.active.as_ref().expect("this node must be the active controller");
+                let active = self.active.as_ref().expect("this node is not the active controller");
                 let controller = &active.controller;
                 let planned = controller.report_log_conflicts(broker_id, broker_epoch, &conflicts);
                 self.propose_and_respond(planned, reply, |(), _| Response::LogConflictsReported);
@@ -48,7 +48,7 @@ impl RunningLoop {
             }
             BrokerRequest::MovesPlanned { term, plan } => self.on_moves_planned(term, *plan),
             BrokerRequest::ProducerIds { broker_id, broker_epoch, reply } => {
-                let active = self.active.as_ref().expect("this node must be the active controller");
+                let active = self.active.as_ref().expect("this node is not the active controller");
                 let planned = active.controller.allocate_producer_ids(broker_id, broker_epoch);
                 self.propose_and_respond(planned, reply, |block, _| Response::ProducerIds {
                     first: block.first,
@@ -65,15 +65,14 @@ impl RunningLoop {
         reply: oneshot::Sender<Response>,
     ) {
         if self.must_wait(&registration) {
-            let members =
-                self.inputs.members.as_mut().expect("this node must be part of a cluster");
+            let members = self.inputs.members.as_mut().expect("this node is not in cluster mode");
             members.pending_registrations.insert(registration.broker_id, (registration, reply));
             return;
         }
         let (active, members) = (&self.active, &mut self.inputs.members);
         let controller =
-            &active.as_ref().expect("this node must be the active controller").controller;
-        let members = members.as_mut().expect("this node must be part of a cluster");
+            &active.as_ref().expect("this node is not the active controller").controller;
+        let members = members.as_mut().expect("this node is not in cluster mode");
         let now = members.now();
         let sessions =
             members.sessions.as_mut().expect("the active controller must track heartbeats");
@@ -100,8 +99,8 @@ impl RunningLoop {
     fn on_heartbeat(&mut self, heartbeat: Heartbeat, reply: oneshot::Sender<Response>) {
         let Heartbeat { broker_id, broker_epoch, metadata_index, wants_shutdown, .. } = heartbeat;
         let controller =
-            &self.active.as_ref().expect("this node must be the active controller").controller;
-        let members = self.inputs.members.as_ref().expect("this node must be part of a cluster");
+            &self.active.as_ref().expect("this node is not the active controller").controller;
+        let members = self.inputs.members.as_ref().expect("this node is not in cluster mode");
         let is_fenced_in =
             |image: &MetadataImage| image.cluster().broker(broker_id).is_some_and(|it| it.fenced);
         let (was_fenced, committed) = (is_fenced_in(controller.image()), is_fenced_in(&self.image));
@@ -130,7 +129,7 @@ impl RunningLoop {
             self.inputs
                 .members
                 .as_mut()
-                .expect("this node must be part of a cluster")
+                .expect("this node is not in cluster mode")
                 .liveness
                 .cancel_leaving(broker_id);
         }
@@ -147,9 +146,9 @@ impl RunningLoop {
     fn renew_session(&mut self, heartbeat: &Heartbeat) {
         let Heartbeat { broker_id, metadata_index, cannot_write, .. } = *heartbeat;
         let controller =
-            &mut self.active.as_mut().expect("this node must be the active controller").controller;
+            &mut self.active.as_mut().expect("this node is not the active controller").controller;
         controller.reachability_mut().report(broker_id, heartbeat.broken_links.clone());
-        let members = self.inputs.members.as_mut().expect("this node must be part of a cluster");
+        let members = self.inputs.members.as_mut().expect("this node is not in cluster mode");
         let now = members.now();
         let sessions =
             members.sessions.as_mut().expect("the active controller must track heartbeats");
@@ -162,7 +161,7 @@ impl RunningLoop {
 
     /// Builds the response to a heartbeat, from which the broker computes its lease.
     fn heartbeat_response(&mut self, is_fenced: bool) -> Response {
-        let members = self.inputs.members.as_mut().expect("this node must be part of a cluster");
+        let members = self.inputs.members.as_mut().expect("this node is not in cluster mode");
         let now = members.now();
         let paused = members
             .sessions
@@ -180,7 +179,7 @@ impl RunningLoop {
     /// Moves leadership away from a broker's damaged replicas, which then replicate from scratch.
     fn replace_damaged(&mut self, broker_id: BrokerId, damaged: &[DamagedReplica]) {
         let controller =
-            &mut self.active.as_mut().expect("this node must be the active controller").controller;
+            &mut self.active.as_mut().expect("this node is not the active controller").controller;
         controller.damaged_mut().report(broker_id, damaged);
         let planned = controller.replace_damaged(broker_id, controller.damaged());
         if !planned.records.is_empty() {
@@ -199,7 +198,7 @@ impl RunningLoop {
             return; // the next heartbeat tries again
         }
         let controller =
-            &self.active.as_ref().expect("this node must be the active controller").controller;
+            &self.active.as_ref().expect("this node is not the active controller").controller;
         let records = controller.hand_over_leaders(broker_id, broker_epoch).records;
         if !records.is_empty() {
             info!(
@@ -217,11 +216,11 @@ impl RunningLoop {
             return; // the next heartbeat tries again
         }
         let signs =
-            &self.inputs.members.as_ref().expect("this node must be part of a cluster").liveness;
+            &self.inputs.members.as_ref().expect("this node is not in cluster mode").liveness;
         let brokers = self.image.cluster().alive().map(|broker| broker.broker_id);
         let healthy: Vec<_> = brokers.filter(|id| !signs.is_leaving(*id)).collect();
         let controller =
-            &self.active.as_ref().expect("this node must be the active controller").controller;
+            &self.active.as_ref().expect("this node is not the active controller").controller;
         let records = controller.replace_slow_leader(broker_id, &healthy);
         if !records.is_empty() {
             self.propose_for(Some(ElectionReason::SlowDisk), records, Vec::new());
@@ -236,7 +235,7 @@ impl RunningLoop {
         broker_epoch: BrokerEpoch,
         reply: oneshot::Sender<Response>,
     ) {
-        let members = self.inputs.members.as_mut().expect("this node must be part of a cluster");
+        let members = self.inputs.members.as_mut().expect("this node is not in cluster mode");
         let now = members.now();
         members
             .sessions
@@ -250,7 +249,7 @@ impl RunningLoop {
             return self.propose_and_respond(later, reply, |(), _| keep_running);
         }
         let controller =
-            &self.active.as_ref().expect("this node must be the active controller").controller;
+            &self.active.as_ref().expect("this node is not the active controller").controller;
         let planned = controller.begin_shutdown(broker_id, broker_epoch);
         if planned.response.is_err() || !planned.records.is_empty() {
             return self.propose_and_respond(planned, reply, |_, _| keep_running);
@@ -285,7 +284,7 @@ impl RunningLoop {
 
     /// Adapts the Raft tick length to the round-trip time of the slowest voter.
     fn adapt_tick_length(&mut self) {
-        let members = self.inputs.members.as_mut().expect("this node must be part of a cluster");
+        let members = self.inputs.members.as_mut().expect("this node is not in cluster mode");
         let now = members.now();
         if !members.tick_tuner.is_due(now) {
             return;
@@ -294,7 +293,7 @@ impl RunningLoop {
         let current = members.tick(&self.image);
         let Some(tick_ms) = members.tick_tuner.better_tick(current, slowest) else { return };
         let controller =
-            &self.active.as_ref().expect("this node must be the active controller").controller;
+            &self.active.as_ref().expect("this node is not the active controller").controller;
         let records = controller.set_tick_length(tick_ms).records;
         if !records.is_empty() {
             info!(

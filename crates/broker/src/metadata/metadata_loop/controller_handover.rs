@@ -19,8 +19,8 @@ impl RunningLoop {
     /// Nodes detect a broker's failure at different times within that period.
     pub(super) fn hand_over_to_better_controller(&mut self) {
         let controller =
-            &self.active.as_ref().expect("this node must be the active controller").controller;
-        let members = self.inputs.members.as_mut().expect("this node must be part of a cluster");
+            &self.active.as_ref().expect("this node is not the active controller").controller;
+        let members = self.inputs.members.as_mut().expect("this node is not in cluster mode");
         let (cluster, group) = (controller.image().cluster(), self.inputs.raft.group());
         let brokers = cluster.brokers().filter_map(|it| Some((it.broker_id, it.raft_id?)));
         let (voters, raft_ids): (Vec<_>, Vec<_>) =
@@ -36,7 +36,7 @@ impl RunningLoop {
             return;
         }
         info!(
-            node_id = %broker_id,
+            to_node_id = %broker_id,
             "transferring controller leadership to a voter that reaches more brokers"
         );
         let index = voters

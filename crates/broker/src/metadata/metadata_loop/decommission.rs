@@ -8,8 +8,8 @@ use super::RunningLoop;
 impl RunningLoop {
     /// Unregisters the decommissioned brokers that have neither a replica nor a vote.
     pub(super) fn finish_decommissions(&mut self) {
-        let active = self.active.as_mut().expect("this node must be the active controller");
-        let now = self.inputs.members.as_ref().expect("this node must be part of a cluster").now();
+        let active = self.active.as_mut().expect("this node is not the active controller");
+        let now = self.inputs.members.as_ref().expect("this node is not in cluster mode").now();
         let group = self.inputs.raft.group();
         let planned = active.decommissions.plan(&active.controller, &group.voters, now);
         for broker_id in &planned.response {
@@ -24,8 +24,8 @@ impl RunningLoop {
 
     /// Deletes `reassignment.throttled.rate` once no reassignment is left.
     pub(super) fn expire_reassignment_throttle(&mut self) {
-        let active = self.active.as_mut().expect("this node must be the active controller");
-        let now = self.inputs.members.as_ref().expect("this node must be part of a cluster").now();
+        let active = self.active.as_mut().expect("this node is not the active controller");
+        let now = self.inputs.members.as_ref().expect("this node is not in cluster mode").now();
         if let Some(record) = active.throttle_expiry.plan(&active.controller, now) {
             info!("deleting the reassignment throttle, because no reassignment is left");
             self.propose(vec![record], Vec::new());

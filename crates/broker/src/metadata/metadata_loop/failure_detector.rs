@@ -178,7 +178,7 @@ impl Members {
 impl RunningLoop {
     /// Fences a broker whose process has exited, without waiting for its session to expire.
     pub(super) fn on_death(&mut self, broker_id: BrokerId) {
-        let members = self.inputs.members.as_mut().expect("this node must be part of a cluster");
+        let members = self.inputs.members.as_mut().expect("this node is not in cluster mode");
         members
             .sessions
             .as_mut()
@@ -190,13 +190,13 @@ impl RunningLoop {
     /// Fences the brokers that count as dead. The same change moves their leaderships and removes
     /// them from every ISR, so that no write waits for them.
     pub(super) fn fence_dead(&mut self) {
-        let members = self.inputs.members.as_mut().expect("this node must be part of a cluster");
+        let members = self.inputs.members.as_mut().expect("this node is not in cluster mode");
         let dead = members.find_dead(&self.image);
         if dead.is_empty() {
             return;
         }
         let controller =
-            &mut self.active.as_mut().expect("this node must be the active controller").controller;
+            &mut self.active.as_mut().expect("this node is not the active controller").controller;
         let brokers: Vec<_> = dead.iter().map(|(id, epoch, _)| (*id, *epoch)).collect();
         let planned = controller.fence_all(&brokers);
         if planned.records.iter().any(shrinks_isr_to_one)
@@ -231,7 +231,7 @@ impl RunningLoop {
     /// Each must have sent a message after the first request of `except`. Brokers that died
     /// together with it were also seen shortly before.
     pub(super) fn are_successors_alive(&mut self, except: BrokerId) -> bool {
-        let members = self.inputs.members.as_mut().expect("this node must be part of a cluster");
+        let members = self.inputs.members.as_mut().expect("this node is not in cluster mode");
         let window = CONTACT_WINDOW.max(members.tick(&self.image) * CONTACT_WINDOW_TICKS);
         let now = Instant::now();
         let requested_at = *members.liveness.leaving.entry(except).or_insert(now);
@@ -257,7 +257,7 @@ impl RunningLoop {
         if !is_restart {
             return false;
         }
-        let members = self.inputs.members.as_mut().expect("this node must be part of a cluster");
+        let members = self.inputs.members.as_mut().expect("this node is not in cluster mode");
         members
             .sessions
             .as_mut()
@@ -268,7 +268,7 @@ impl RunningLoop {
 
     /// Retries the delayed registrations.
     pub(super) fn retry_registrations(&mut self) {
-        let members = self.inputs.members.as_mut().expect("this node must be part of a cluster");
+        let members = self.inputs.members.as_mut().expect("this node is not in cluster mode");
         for (registration, reply) in
             std::mem::take(&mut members.pending_registrations).into_values()
         {

@@ -20,7 +20,7 @@ pub(crate) fn initial_users(settings: &BrokerSettings) -> Vec<AlterScramCredenti
 impl RunningLoop {
     pub(super) fn create_initial_users(&mut self) {
         let controller =
-            &self.active.as_ref().expect("this node must be the active controller").controller;
+            &self.active.as_ref().expect("this node is not the active controller").controller;
         let users = &mut self.inputs.initial_users;
         if users.is_empty() || !controller.accepts_initial_users() {
             return;

@@ -30,7 +30,7 @@ impl RunningLoop {
     /// Adds missing replicas. The check reads whole topics, so it runs only after a change.
     fn grow_topics(&mut self) {
         let index = Some(self.image.index());
-        let active = self.active.as_ref().expect("this node must be the active controller");
+        let active = self.active.as_ref().expect("this node is not the active controller");
         if active.fully_grown_at == index {
             return;
         }
@@ -42,7 +42,7 @@ impl RunningLoop {
             self.propose(grown, Vec::new());
         }
         self.grow_early_topics();
-        let active = self.active.as_mut().expect("this node must be the active controller");
+        let active = self.active.as_mut().expect("this node is not the active controller");
         // A proposal that fails or is dropped leaves the index as it is.
         if active.parked.is_empty() && self.next_ticket == ticket {
             active.fully_grown_at = index;
@@ -51,7 +51,7 @@ impl RunningLoop {
 
     fn grow_early_topics(&mut self) {
         let controller =
-            &self.active.as_ref().expect("this node must be the active controller").controller;
+            &self.active.as_ref().expect("this node is not the active controller").controller;
         let records = controller.grow_early_topics().records;
         let is_change = |record: &&_| matches!(record, MetadataRecord::PartitionChange(_));
         if let partitions @ 1.. = records.iter().filter(is_change).count() {
@@ -67,7 +67,7 @@ impl RunningLoop {
         let interval = u64::try_from(settings.leader_imbalance_check_interval_seconds);
         let interval =
             Duration::from_secs(interval.expect("a configured interval must be positive"));
-        let members = self.inputs.members.as_mut().expect("this node must be part of a cluster");
+        let members = self.inputs.members.as_mut().expect("this node is not in cluster mode");
         let now = members.now();
         members.observe_stability(&self.image, now);
         let is_due = now.saturating_sub(members.last_rebalance.at) >= interval;
@@ -75,7 +75,7 @@ impl RunningLoop {
             return;
         }
         let controller =
-            &self.active.as_ref().expect("this node must be the active controller").controller;
+            &self.active.as_ref().expect("this node is not the active controller").controller;
         if !controller.reachability().is_complete(members.me, self.image.cluster()) {
             return; // a new controller doesn't know yet which preferred leaders are unreachable
         }
