@@ -287,7 +287,7 @@ impl ColdWorker {
             Ok(blocks) => (blocks, None),
             Err(ColdError::Gone) => (Vec::new(), None),
             Err(error @ ColdError::Io(_)) => {
-                error!(%error, low, "cannot read old Raft entries");
+                error!(%error, from_index = low, "cannot read old Raft entries");
                 (Vec::new(), None)
             }
             Err(ref error @ ColdError::Damaged { ref block, .. }) => {

@@ -272,8 +272,8 @@ impl WalShared {
                 warn!(
                     partition = self.config.names.partition(records.id),
                     file = %records.path(&self.config.dir).display(),
-                    "deleted the saved copy of records truncated after an unclean election before \
-                     the copy expired, because the disk is almost full"
+                    "the disk is almost full: deleted an unexpired copy of the records that were \
+                     truncated after an unclean election"
                 );
             }
         }

@@ -68,7 +68,7 @@ fn snapshots_of_running_nodes_start_with_the_newest_topics_and_records() {
     let mut cluster = backed_up_in_turn(NodeState::Running);
     cluster.numbers().for_each(|node| restore_node(&cluster, node, BackupKind::Snapshot));
     cluster[3].spawn();
-    wait_until_unready(&cluster, 3, "missing nodes: 1, 2;");
+    wait_until_unready(&cluster, 3, "missing node ids: 1, 2;");
     cluster.restart();
     assert_has_everything(&cluster);
 }
@@ -109,8 +109,11 @@ fn without_one_backup_the_cluster_names_the_node_and_lead_alone_leaves_it_out() 
         restore_node(&cluster, node, BackupKind::Copy);
         cluster[node].spawn();
     }
-    let text =
-        wait_until_unready(&cluster, 3, "missing nodes: 1; restored nodes, which can't vote: 2, 3");
+    let text = wait_until_unready(
+        &cluster,
+        3,
+        "missing node ids: 1; node ids restored from backup (can't vote): 2, 3",
+    );
     assert!(text.contains("tidelog raft lead-alone"), "{text}");
     cluster.terminate();
     lead_alone(cluster[3].dir());

@@ -59,7 +59,7 @@ impl UnsupportedFeatureLog {
         let software = context.client_software();
         info!(
             %peer, client_id, software, mechanism = quoted(mechanism), suppressed,
-            "a client logs in with SASL, but this listener doesn't use SASL: set the client's \
+            "a client tried a SASL login, but this listener doesn't use SASL: set the client's \
              security.protocol to PLAINTEXT or SSL, as on this listener"
         );
     }

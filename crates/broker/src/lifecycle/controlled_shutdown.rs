@@ -57,7 +57,7 @@ impl Cluster {
         if is_raft_leader() {
             let Some(successor) = best_successor(&self.raft.group()) else { return };
             let node_id = self.peers.node_id(successor).map(|id| id.0);
-            info!(node_id, "transferring controller leadership to another node");
+            info!(to_node_id = node_id, "transferring controller leadership to another node");
             runtime.block_on(self.forwarded.drain());
             self.raft.transfer_leadership(successor);
             let handed_over = async {

@@ -103,14 +103,14 @@ pub(super) fn replay<P, F>(replica: &mut Replica<P, F>, log: &Log, now_ms: i64) 
     if let Some(below) = lost {
         let partition = log.name();
         warn!(
-            partition, %from, %below,
+            partition, replayed_from_offset = %from, lost_before_offset = %below,
             "producer state was lost: idempotent producers must start over with a new producer id \
              or epoch"
         );
         replica.mark_producer_history_lost(below, now_ms);
         if !replica.transactions().is_complete() {
             warn!(
-                partition, %below,
+                partition, before_offset = %below,
                 "transaction markers may be unreadable: read_committed consumers can't read past \
                  them, and compaction stops; repair the log and restart the node"
             );

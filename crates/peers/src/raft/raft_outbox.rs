@@ -57,7 +57,10 @@ impl RaftOutbox {
         let bytes = message.compute_size() as usize;
         if bytes > RAFT_BYTES_MAX {
             let (to, limit) = (message.to, RAFT_BYTES_MAX);
-            error!(to, bytes, limit, "dropped a Raft message that exceeds the size limit");
+            error!(
+                to_raft_id = to,
+                bytes, limit, "dropped a Raft message that exceeds the size limit"
+            );
             return false;
         }
         let queued = self.queued_bytes.fetch_add(bytes, Ordering::Relaxed);

@@ -480,8 +480,8 @@ impl Node {
             debug!(
                 group = self.config.group,
                 term,
-                node_id = self.transport.node_id(leader),
-                is_leader,
+                leader_node_id = self.transport.node_id(leader),
+                this_node_is_leader = is_leader,
                 "the Raft leader changed"
             );
         }

@@ -74,8 +74,8 @@ pub fn adjust_raft_tick(settings: &mut NodeSettings) {
         true => info!(election_ms, "Raft and peer network threads run at a raised priority"),
         false => info!(
             election_ms,
-            "this process may not raise its threads' priority (ulimit -e), so elections wait \
-             longer before replacing a silent Raft leader"
+            "this process cannot raise its threads' priority (ulimit -e), so elections wait \
+             longer before replacing an unresponsive Raft leader"
         ),
     }
 }

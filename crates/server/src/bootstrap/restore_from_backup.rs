@@ -327,7 +327,7 @@ fn describe(survey: &Survey) -> String {
         false => ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "),
     };
     let (missing, restored) = (list(survey.missing()), list(survey.restored()));
-    format!("missing nodes: {missing}; restored nodes, which can't vote: {restored}")
+    format!("missing node ids: {missing}; node ids restored from backup (can't vote): {restored}")
 }
 
 /// Says how an operator can give the cluster a controller.
@@ -343,7 +343,9 @@ fn remedy(survey: &Survey) -> String {
         }
         None => format!(
             "Start any missing nodes. As a last resort, if a node can't be restored and no \
-             majority is intact, stop the node with the newest metadata, {LEAD_ALONE}"
+             majority is intact, stop the node with the newest metadata, {LEAD_ALONE}. That \
+             command prints the node's metadata log index before it asks for confirmation; the \
+             highest index is the newest"
         ),
     }
 }

@@ -173,8 +173,9 @@ impl Cleaner {
                 metrics.cleaner_uncleanable.set(self.uncleanable.len() as i64);
                 tracing::error!(
                     partition = partition(), %error,
-                    "a damaged log is not compacted until it is replicated again or the node \
-                     restarts"
+                    "stopped compacting a damaged log; follow the LogDamaged runbook. Compaction \
+                     is retried after a restart, or once this node has fetched a new copy of the \
+                     log from the leader"
                 );
             }
         }
