@@ -74,7 +74,7 @@ impl SecurityError {
 }
 
 /// The remedy for a port that does not complete a TLS handshake.
-pub(crate) const NO_TLS_REMEDY: &str = "if this port has no TLS, connect to one that has, or set \
+pub(crate) const NO_TLS_REMEDY: &str = "if this port has no TLS, connect to a TLS port, or set \
                                         security.protocol to PLAINTEXT or SASL_PLAINTEXT";
 
 /// What to do about an error code for which [`is_authorization_code`] holds.

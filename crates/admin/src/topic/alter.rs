@@ -24,7 +24,7 @@ use crate::{
 /// Every broker since Kafka 2.0 supports this version.
 const CREATE_PARTITIONS_VERSION: i16 = 1;
 const KEYS_MOVE: &str = "keys will map to other partitions, so consumers may read the records of a \
-                         key out of order. Partitions can't be removed again";
+                         key out of order. Partitions can't be removed later";
 
 /// The changes of settings and partition counts. Replicas have a plan of their own.
 pub struct Plan {

@@ -54,7 +54,7 @@ pub(crate) fn check(args: &LoadArgs, concurrency: usize) -> Result<()> {
     ensure!(args.mode == Mode::Produce, "--client rdkafka only produces (--mode produce): {own}");
     ensure!(
         args.client_config().security.is_plaintext(),
-        "--command-config can't be used with --client rdkafka, which is built with no TLS \
+        "--command-config can't be used with --client rdkafka, whose build has no TLS \
          and no login: {own}",
     );
     ensure!(

@@ -45,13 +45,13 @@ impl Report {
         for run in &self.runs {
             let clients = clients(run.concurrency);
             for (name, count) in &run.errors {
-                let _ = writeln!(text, "error, {clients}: {count} × {name}");
+                let _ = writeln!(text, "error, in the run with {clients}: {count} × {name}");
             }
             for problem in &run.problems {
-                let _ = writeln!(text, "problem, {clients}: {problem}");
+                let _ = writeln!(text, "problem, in the run with {clients}: {problem}");
             }
             for note in &run.notes {
-                let _ = writeln!(text, "note, {clients}: {note}");
+                let _ = writeln!(text, "note, in the run with {clients}: {note}");
             }
         }
         text

@@ -107,7 +107,7 @@ impl VerifyArgs {
         let partitions = u32::try_from(self.partitions)?;
         ensure!(
             self.transactions || self.concurrency >= partitions,
-            "--concurrency {}: {partitions} partitions need as many producers, at least one each",
+            "--concurrency {}: each of the {partitions} partitions needs at least one producer",
             self.concurrency
         );
         ensure!(

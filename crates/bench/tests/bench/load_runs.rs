@@ -316,7 +316,7 @@ fn a_run_counts_its_full_duration_after_the_broker_disconnects() {
 fn a_run_of_a_century_is_reported_after_the_broker_disconnects() {
     let load = format!("{} --duration 100years --warmup 0s", broker(Fault::Disconnects));
     let report = try_run(&load).expect("a load that can be run");
-    assert!(report.to_text().contains("error, 1 client"), "{}", report.to_text());
+    assert!(report.to_text().contains("error, in the run with 1 client"), "{}", report.to_text());
     tidelog_bench::report::page(&[report]).expect("a page");
 }
 
@@ -437,7 +437,10 @@ fn a_failed_sweep_step_keeps_the_earlier_steps() {
     let steps: Vec<_> = report.runs.iter().map(|run| (run.concurrency, run.is_clean())).collect();
     assert_eq!(steps, [(1, true), (2, false)]);
     let text = report.to_text();
-    assert!(text.contains("problem, 2 clients: the sweep ended here: cannot create"), "{text}");
+    assert!(
+        text.contains("problem, in the run with 2 clients: the sweep ended here: cannot create"),
+        "{text}"
+    );
 }
 
 #[test]

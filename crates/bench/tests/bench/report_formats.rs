@@ -133,9 +133,9 @@ steps: acks=all batch-records=100 topic=t
 Throughput peaks at 8 clients (3,000,000 records/s, p99 2.00 ms).
 p99 breaks at 64 clients (2,500,000 records/s, p99 25.0 ms).
 Throughput collapses at 64 clients (2,500,000 records/s, p99 25.0 ms).
-problem, 1 client: partition 0 lost 7 records
-note, 8 clients: it was noisy
-error, 64 clients: 3 × NOT_ENOUGH_REPLICAS
+problem, in the run with 1 client: partition 0 lost 7 records
+note, in the run with 8 clients: it was noisy
+error, in the run with 64 clients: 3 × NOT_ENOUGH_REPLICAS
 ";
     assert_eq!(sweep.to_text(), expected);
     sweep.settings.insert("rate".to_owned(), "10000".to_owned());

@@ -46,7 +46,7 @@ const REFUSED: i16 = ErrorCode::ClusterAuthorizationFailed as i16;
 /// The message for a whole response. Single items have none, so that a response stays about as
 /// small as its request.
 const MESSAGE: &str =
-    "Not authorized for the cluster. `tidelog acl why` shows the missing permission.";
+    "Not authorized for the cluster. Ask an administrator to run `tidelog acl why`.";
 
 /// A request that has a response for `CLUSTER_AUTHORIZATION_FAILED`.
 pub(super) trait Refusable: CodecRequest {

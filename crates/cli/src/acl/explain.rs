@@ -278,7 +278,7 @@ fn commands_text(decisions: &[Decision], brokers: &BrokerArgs) -> String {
 
 fn anonymous_text(clients: &[(AnonymousClient, Duration)]) -> String {
     if clients.is_empty() {
-        return "Every client has logged in.\n".to_owned();
+        return "The brokers have seen no anonymous clients.\n".to_owned();
     }
     let row = |(client, age): &(AnonymousClient, Duration)| {
         let AnonymousClient { address, listener, client_id } = client.clone();

@@ -133,7 +133,7 @@ fn is_stored(affected: &[(i32, &Settings)], resource: &Resource, key: &str) -> b
         }
         _ => String::new(),
     };
-    output::note(&format!("{resource} stores no value of {key}{elsewhere}"));
+    output::note(&format!("{resource} has no dynamic value for {key}{elsewhere}"));
     false
 }
 

@@ -308,7 +308,7 @@ fn unreadable(
     let partition = first.partition;
     if is_offline {
         return failure.tip(format!(
-            "the broker refuses all of {topic}-{partition}, so no other offset helps. On the \
+            "the broker refuses to read {topic}-{partition} at any offset. On the \
              broker's machine, `tidelog wal inspect` says what is damaged. If no replica or \
              backup has the records, `tidelog wal accept-loss` on the stopped node discards them. \
              See LogDamaged in docs/operations/runbooks.md"

@@ -18,7 +18,7 @@ pub(super) async fn run(args: &DescribeArgs) -> Result<(), Failure> {
     let mut cluster = connect(&args.brokers).await?;
     let logs = LogFacts::fetch(&mut cluster, &args.topics).await?;
     if logs.dirs.is_refused {
-        output::note("the sizes are left out: they need the right to describe the cluster");
+        output::note("the sizes are left out: this user lacks Describe on the cluster");
     }
     let mut described = Vec::new();
     for name in &args.topics {

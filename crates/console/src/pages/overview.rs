@@ -69,7 +69,7 @@ const BUSIEST: Table = Table {
     ],
     sort: "",
     rows_per_page: TOP,
-    empty: "no traffic in the last seconds. A topic appears here while clients use it",
+    empty: "no traffic in the last few seconds. A topic appears here while clients use it",
 };
 const LAGGING: Table = Table {
     id: "lagging",

@@ -258,7 +258,7 @@ fn field(excerpt: &Value, search: &str, more: &'static str) -> Markup {
         }
         @if excerpt["truncated"] == true {
             small.soft {
-                "The beginning of " (Cell::Bytes.show(&excerpt["bytes"])) ". "
+                "Shown in part; the full size is " (Cell::Bytes.show(&excerpt["bytes"])) ". "
                 (hint(more))
             }
         }
