@@ -35,7 +35,7 @@ pub enum StorageError {
     #[error("the partition may have lost records")]
     Suspect,
     /// The given offset is in a damaged range.
-    #[error("the log is damaged at the requested offset")]
+    #[error("this broker's log is damaged at the requested offset")]
     Damaged,
     /// The disk cannot be read right now; retry later.
     #[error("the disk is busy")]

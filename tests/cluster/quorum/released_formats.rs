@@ -18,11 +18,8 @@ const RELEASED: &str = "tests/formats/00eec95";
 const SECOND: &str = "tests/formats/9704db1/cluster";
 /// Also has a user, ACLs, a quota and a share group.
 const THIRD: &str = "tests/formats/79e0991/cluster";
-/// The controller ports in the released cluster's metadata. On other ports, the nodes would count
-/// as a clone.
-const RELEASED_PORTS: [u16; 3] = [26911, 26912, 26913];
 
-/// All archives are tested in one test, because they need the same ports.
+/// A release's archives are tested in one test, because they need the same ports.
 #[test]
 fn a_released_cluster_opens_whole_in_place_after_its_stop_and_its_kill() {
     for release in [SECOND, THIRD] {
@@ -41,7 +38,7 @@ fn a_released_cluster_opens_whole_from_copies_and_keeps_its_level_until_it_is_fi
     };
     assert!(finalize().starts_with("finalized at level 3"));
     for node in cluster.numbers() {
-        cluster[node].wait_for_log("no node can be downgraded to a release without it from=2 to=3");
+        cluster[node].wait_for_log("doesn't support the new level from=2 to=3");
     }
     assert!(finalize().starts_with("nothing to finalize"));
 }
@@ -62,7 +59,9 @@ fn cluster_opens_whole(release: &str, archive: &str, from: BackupKind) -> Cluste
     }
     let mut cluster = Cluster::new(3, options);
     if from == BackupKind::Snapshot {
-        cluster.use_controller_ports(&RELEASED_PORTS);
+        // On other ports than those in their metadata, the nodes would count as a clone.
+        let base = if release == THIRD { 26710 } else { 26910 };
+        cluster.use_controller_ports(&[base + 1, base + 2, base + 3]);
     }
     let (stored, unpacked) = (root().join(release), cluster.scratch_path("released"));
     std::fs::create_dir(&unpacked).expect("a directory of ours");

@@ -29,6 +29,8 @@ fn kafkas_timeouts_allow_longer_pauses_and_close_no_connection() {
     let options = options.set("broker.heartbeat.interval.ms", "2000");
     // A follower that left the ISR would change the outcome of the writes.
     let options = options.set("replica.lag.time.max.ms", "30000");
+    // A write that is in flight during the pause would count as a hanging disk.
+    let options = options.set("raft.sync.timeout.ms", "30000");
     pause_a_follower_and_the_controller(options, Duration::from_secs(2));
 }
 

@@ -118,7 +118,8 @@ impl LoadPlan<'_> {
         let load = |(address, templates): (_, Vec<_>)| {
             ensure!(
                 !templates.is_empty(),
-                "--key-range {}: no key goes to a partition that {address} leads",
+                "--key-range {} is too small to load every broker: no key goes to a partition \
+                 that {address} leads",
                 self.args.key_range,
             );
             let (args, topics) = (self.args.clone(), Arc::clone(&self.topics.set));

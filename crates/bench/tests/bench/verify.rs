@@ -128,7 +128,7 @@ fn correct_transactions_pass() {
 fn broken_transaction_guarantees_are_found() {
     for (fault, expected) in [
         (Fault::ServesUncommitted, "refused or aborted, and yet read"),
-        (Fault::ServesUncommitted, "read by its own transaction"),
+        (Fault::ServesUncommitted, "read while its transaction was open"),
         (Fault::ServesUncommitted, "transactions that read one another"),
         (Fault::CommitsAborted, "refused or aborted, and yet read"),
         (Fault::CommitsInPart, "lost"),

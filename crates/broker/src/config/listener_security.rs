@@ -83,7 +83,8 @@ impl Listeners {
         let reason = match self.inter_broker(settings) {
             Some(listener) if listener.security_protocol.has_sasl() => no_sasl,
             None if !is_default && (key == INTER_BROKER_PROTOCOL || self.has_secure_client()) => {
-                "this listener name is not defined in `listeners`"
+                "this listener name is not defined in `listeners`. Tidelog replicates through the \
+                 controller listener, which has no TLS here"
             }
             Some(_) | None => return None,
         };

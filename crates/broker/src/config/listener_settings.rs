@@ -57,7 +57,7 @@ impl<'a> ListenerKey<'a> {
             Some(_) => limits.set(key, text).map(|()| limits.get(key)),
             None => settings.set(key, text).map(|()| settings.get(key)),
         };
-        Ok(shown?.expect("a listener setting must have a value once it is set"))
+        Ok(shown?.expect("cannot read back the listener setting that was just parsed"))
     }
 }
 

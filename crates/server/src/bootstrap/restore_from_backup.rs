@@ -399,7 +399,10 @@ async fn find_snapshots(peers: &Peers, stage: &NodeStatus) {
 
 /// Re-executes the same command in place of this process. Returns only if that fails.
 fn restart_as_restored(fs: &dyn FileSystem, dir: &Path, why: &str) -> anyhow::Error {
-    info!(why, "restarting, because this data directory was restored from a backup");
+    info!(
+        evidence = why,
+        "this data directory seems restored from a backup: restarting to recover"
+    );
     let program = copy_marker::unmark(fs, dir).and_then(|()| env::current_exe());
     let error = match program {
         Ok(program) => Command::new(program).args(env::args_os().skip(1)).exec(),

@@ -287,7 +287,7 @@ fn a_remedy_is_offered_only_if_it_can_work_now() {
                 it.cluster.kill_and_fence(3);
             },
             "node_down partitions_offline (single_copy)",
-            &["node.accept.loss=true", "recover`\n$ none", "broker 3. Then add", "disk\n$ none"],
+            &["node.accept.loss=true", "recover`\n$ none", "broker 3. Then add", "fails\n$ none"],
         ),
         (
             |it| {

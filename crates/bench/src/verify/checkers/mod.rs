@@ -111,7 +111,7 @@ impl AnomalyKind {
             AnomalyKind::CommittedInPart => "committed in part",
             AnomalyKind::FencedCommit => "committed by a fenced producer",
             AnomalyKind::OffsetDisagrees => "offset disagrees with the committed records",
-            AnomalyKind::PrecommittedRead => "read by its own transaction",
+            AnomalyKind::PrecommittedRead => "read while its transaction was open",
             AnomalyKind::CircularRead => "transactions that read one another",
             AnomalyKind::Unwritten => "read and never written",
             AnomalyKind::PollSkipped => "skipped by a consumer",
