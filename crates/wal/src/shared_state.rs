@@ -396,10 +396,8 @@ impl WalShared {
     /// Requests that the spill thread swap in a compacted segment.
     pub(crate) fn request_swap(&self, job: SwapJob) {
         let mut mailbox = lock(&self.swaps);
-        assert!(
-            mailbox.job.is_none() && mailbox.outcome.is_none(),
-            "the log cleaner started a segment swap before the previous one finished"
-        );
+        assert!(mailbox.job.is_none(), "the log cleaner queued two segment swaps at once");
+        assert!(mailbox.outcome.is_none(), "the log cleaner ignored the result of a segment swap");
         mailbox.job = Some(job);
         drop(mailbox);
         self.wakers.spill.wake();

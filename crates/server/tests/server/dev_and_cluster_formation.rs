@@ -352,7 +352,8 @@ fn former_standalone_nodes_are_not_ready_together_until_one_is_wiped_and_joins()
         "it serves its clients"
     );
     let status = tidelog().args(["status", "-b", &broker]).output().expect("it runs");
-    let status = String::from_utf8_lossy(&status.stdout).replace("\n         ", " "); // joins wrapped lines
+    // Joins wrapped lines.
+    let status = String::from_utf8_lossy(&status.stdout).replace("\n         ", " ");
     assert!(status.contains("belongs to the cluster"), "{status}");
 
     assert_eq!(second.terminate(), Some(0));
