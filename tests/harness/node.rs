@@ -13,8 +13,8 @@ use rustix::process::{Pid, Resource, Rlimit, Signal, getuid, kill_process, prlim
 use tempfile::TempDir;
 
 use crate::{
-    external_programs, external_programs::wait_until, http, machine_lock, ports,
-    process_log::ProcessLog, wire::Wire,
+    external_programs, external_programs::wait_until, http, ports, process_log::ProcessLog,
+    timeout_tests_lock, wire::Wire,
 };
 
 /// The value of `authorizer.class.name` that turns ACLs on.
@@ -87,7 +87,7 @@ impl Options {
     }
 
     /// Uses the timeouts and the leader rebalancing that users get, for a test of those features.
-    /// The test then runs alone, and must allow any warnings about slow peers itself.
+    /// Such tests run one at a time, and must allow any warnings about slow peers themselves.
     pub fn real_timeouts(mut self) -> Options {
         self.has_real_timeouts = true;
         self
@@ -198,7 +198,9 @@ impl Node {
 
     /// Creates a broker for the given directory, without starting it.
     pub fn at(dir: PathBuf, options: Options) -> Node {
-        machine_lock::acquire(options.has_real_timeouts);
+        if options.has_real_timeouts {
+            timeout_tests_lock::acquire();
+        }
         Node {
             options,
             dir,

@@ -34,7 +34,7 @@ const FAULTS: [(&str, Fault); 4] = [
     ("leader and controller silent", Fault { is_killed: false, is_controller: true }),
 ];
 
-/// `docs/internals/measuring.md` has the command for a release build.
+/// `docs/internals/measuring.md` says how to run it with a release build.
 #[test]
 #[ignore = "a measurement, for a machine that does nothing else"]
 fn writes_pause_for_less_than_five_seconds_after_any_single_failure() {

@@ -20,7 +20,7 @@ use crate::text::{abbreviated_list, count};
 const TOPICS_MAX: usize = 10;
 /// The maximum number of partitions of one topic that a list names. More are only counted.
 const NAMED_PARTITIONS_MAX: usize = 10;
-/// Tidelog's default `min.insync.replicas` for a partition with at least [`DEFAULT_REPLICAS`].
+/// Tidelog's default `min.insync.replicas` for a partition with at least `DEFAULT_REPLICAS`.
 const DEFAULT_MIN_ISR: usize = 2;
 const DEFAULT_REPLICAS: usize = 3;
 

@@ -2,7 +2,7 @@
 //!
 //! Tidelog has one setting for it, which its controller deletes after the last move. Apache Kafka
 //! has two rates, and two lists of replicas in each topic. There the commands end each list with
-//! [`OWNER_MARK`], so that any later command can tell their throttle from that of another tool.
+//! `OWNER_MARK`, so that any later command can tell their throttle from that of another tool.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,7 +32,7 @@ const OWNER_MARK: &str = "2147483647:2147483647";
 /// Kafka's throttle settings, by their owner.
 #[derive(Debug, Default)]
 struct KafkaThrottle {
-    /// The topics whose lists have the [`OWNER_MARK`].
+    /// The topics whose lists have the `OWNER_MARK`.
     own_topics: Vec<String>,
     /// A setting that another tool made, and the command that deletes it.
     foreign: Option<(String, String)>,
