@@ -86,6 +86,10 @@ pub enum NodeProblemKind {
     CertificateReload = 12,
     /// The authorizer is in observe mode, so it refuses nothing.
     AclsNotEnforced = 13,
+    /// A limit rejects new work. The detail names its setting.
+    LimitReached = 14,
+    /// A share group can't write to its dead-letter topic.
+    DeadLettersBlocked = 15,
 }
 
 /// How far a node's connections to the other nodes are secured.
@@ -175,7 +179,7 @@ impl NodeReport {
 }
 
 impl NodeProblemKind {
-    const ALL: [NodeProblemKind; 13] = [
+    const ALL: [NodeProblemKind; 15] = [
         NodeProblemKind::DiskFull,
         NodeProblemKind::DiskHangs,
         NodeProblemKind::ForeignSeed,
@@ -189,6 +193,8 @@ impl NodeProblemKind {
         NodeProblemKind::ConnectionLimit,
         NodeProblemKind::CertificateReload,
         NodeProblemKind::AclsNotEnforced,
+        NodeProblemKind::LimitReached,
+        NodeProblemKind::DeadLettersBlocked,
     ];
 
     /// Creates a problem of this kind.

@@ -190,6 +190,10 @@ fn reported(
                                            verify its data",
         )
         .with_command(format!("tidelog wal verify --data-dir {data_dir}")),
+        Kind::LimitReached => problem("limit_reached", "reduce the use, or raise the setting"),
+        Kind::DeadLettersBlocked => {
+            problem("dead_letters_blocked", "repair the dead-letter topic, or name another one")
+        }
         Kind::GroupMemory => problem(
             "coordinator_memory_full",
             "delete unused groups, or raise group.memory.max.bytes and restart the node",
