@@ -361,6 +361,11 @@ impl ProducerEntry {
         if epoch < self.epoch {
             return Err(ProducerError::InvalidEpoch { producer_id, epoch, current: self.epoch });
         }
+        // Only a marker is known. The batches before it may have been deleted before this replica
+        // copied the log, so any sequence may follow, as for an unknown producer.
+        if epoch == self.epoch && self.batches().is_empty() {
+            return Ok(AppendVerdict::Append);
+        }
         let expected = if epoch > self.epoch { 0 } else { self.next_sequence() };
         if base_sequence != expected {
             return Err(ProducerError::OutOfOrderSequence { producer_id, base_sequence, expected });

@@ -27,8 +27,7 @@ pub struct ScannedBatches<'a> {
     pub batches: &'a [BatchHeader],
     /// The markers among the batches, by offset.
     pub markers: &'a BTreeMap<Offset, EndTxnMarker>,
-    /// An offset gap before a batch that starts below this offset may be from compaction, and is
-    /// not treated as loss.
+    /// Missing offsets below this one may be from compaction, and are not treated as loss.
     pub holes_below: Offset,
     /// If corrupt batches were skipped, the offset that all of them are below.
     pub damaged_below: Option<Offset>,
@@ -92,8 +91,8 @@ impl<P, F> Replica<P, F> {
             !gap.is_empty() && any_damage_below.is_some_and(|below| gap.start < below)
         };
         for batch in scanned.batches.iter().filter(|batch| batch.next_offset() > from) {
-            if batch.base_offset > expected && batch.base_offset >= scanned.holes_below {
-                lost = Some(batch.base_offset);
+            if batch.base_offset > expected && batch.base_offset > scanned.holes_below {
+                lost = lost.max(Some(batch.base_offset));
             }
             // Lost batches may have belonged to this epoch, so start it at the gap. Compaction, in
             // contrast, keeps each epoch's first batch.
@@ -101,6 +100,7 @@ impl<P, F> Replica<P, F> {
             let begins_at = if is_damaged { expected } else { batch.base_offset.max(from) };
             if is_unreadable(&(expected..batch.base_offset)) {
                 self.transactions.mark_batches_lost(expected..batch.base_offset);
+                lost = lost.max(any_damage_below.min(Some(batch.base_offset)));
             }
             let marker = scanned.markers.get(&batch.base_offset).copied();
             self.replay(batch, marker, begins_at, now_ms);
@@ -223,11 +223,20 @@ mod tests {
     }
 
     #[test]
+    fn a_batch_that_the_wal_lost_between_compaction_gaps_is_detected() {
+        let (mut replica, batches) = (replica(25), [batch(10, 5), batch(20, 5)]);
+        replica.mark_damaged_below(Some(Offset(20)));
+        let lost = replica.replay_all(scanned(&batches, 25, None), Offset(10), 0);
+        assert_eq!(lost, Some(Offset(20)));
+    }
+
+    #[test]
     fn compaction_gaps_are_not_treated_as_damage() {
         let batches = [batch(10, 5), batch(20, 5)];
         for (holes_below, damaged_below, lost) in [
             (21, None, None),
-            (20, None, Some(20)), // not compacted at that offset
+            (20, None, None), // a follower's last gap ends exactly there
+            (19, None, Some(20)),
             (0, None, Some(20)),
             (21, Some(18), Some(18)),
         ] {

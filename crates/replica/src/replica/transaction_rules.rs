@@ -194,7 +194,7 @@ impl<P, F> Replica<P, F> {
         // Sequences restart with each version 2 transaction, so this one lacks a batch.
         if version == TransactionVersion::V2
             && base_sequence != 0
-            && self.producers.get(producer_id, now_ms).is_none()
+            && self.producers.get(producer_id, now_ms).is_none_or(|it| it.batches().is_empty())
         {
             let error =
                 ProducerError::OutOfOrderSequence { producer_id, base_sequence, expected: 0 };

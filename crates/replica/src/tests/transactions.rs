@@ -13,8 +13,8 @@ use tidelog_types::{
 
 use super::batch;
 use crate::{
-    PartitionSnapshot, ProducerState, RecoveredLog, Replica, ScannedBatches, StableRange,
-    UnknownTransactions, producer_state::EXPIRATION_MS,
+    AppendVerdict, PartitionSnapshot, ProducerState, RecoveredLog, Replica, ScannedBatches,
+    StableRange, UnknownTransactions, producer_state::EXPIRATION_MS,
 };
 
 /// A producer's batch, or its marker if there is a result.
@@ -122,6 +122,13 @@ fn a_producer_with_an_open_transaction_is_neither_evicted_nor_expired() {
     let (batch, marker) = header(5, (3, Some(Abort)));
     producers.replay(&batch, marker, 5);
     assert_eq!((producers.expire(2 * EXPIRATION_MS), ids(&producers)), (1, vec![1, 4]));
+}
+
+#[test]
+fn a_producer_of_which_only_a_marker_remains_continues_its_sequence() {
+    let producers = replayed(&[(1, Some(Commit))]).producers;
+    let next = BatchHeader { base_sequence: 7, ..header(1, (1, None)).0 };
+    assert_eq!(producers.check(&next, 0), Ok(AppendVerdict::Append));
 }
 
 #[test]
