@@ -6,6 +6,7 @@
 mod backoff;
 mod duration;
 pub mod heap_trim;
+mod last_rejection;
 mod log_throttle;
 pub mod metrics;
 mod mutex;
@@ -14,5 +15,6 @@ pub mod thread_priority;
 
 pub use backoff::Backoff;
 pub use duration::{parse_duration, parse_timeout};
+pub use last_rejection::LastRejection;
 pub use log_throttle::{ClientLog, LogThrottle, RepeatFilter};
 pub use mutex::lock;

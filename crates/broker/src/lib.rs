@@ -31,6 +31,7 @@ mod transactions;
 pub use api::{
     broker::{Broker, BrokerIdentity},
     dispatch::BrokerService,
+    node_limits::NodeLimit,
     node_report::{DISK_HANGS, ProcessInfo},
 };
 pub use common::{clock::SystemClock, random_uuid};

@@ -76,6 +76,8 @@ pub struct BrokerMetrics {
     pub open_transactions: OpenTransactionMetrics,
     /// The metrics of the authorizer.
     pub authorizer: AuthorizerMetrics,
+    /// The node's problems and limits.
+    pub health: HealthMetrics,
     /// The metrics of logins.
     pub logins: LoginMetrics,
     /// Whether this broker is the active controller.
@@ -211,6 +213,18 @@ metrics_table! {
     }
 }
 
+metrics_table! {
+    /// The metrics of a node's problems and limits.
+    pub struct HealthMetrics {
+        /// 1 while the node has a problem of this kind. `tidelog status` has the details.
+        pub problems: SeriesTable<1> = gauge_table("tidelog_node_problem", ["kind"]);
+        /// The share of a limit that is in use.
+        pub limit_usage: SeriesTable<1> = gauge_table("tidelog_limit_usage_ratio", ["setting"]);
+        /// 1 while a limit rejects new work.
+        pub limit_rejecting: SeriesTable<1> = gauge_table("tidelog_limit_rejecting", ["setting"]);
+    }
+}
+
 /// One API's metrics.
 #[derive(Debug)]
 pub struct ApiMetrics {
@@ -261,6 +275,7 @@ impl BrokerMetrics {
             replication: ReplicationMetrics::register(registry)?,
             open_transactions: OpenTransactionMetrics::register(registry)?,
             authorizer: AuthorizerMetrics::register(registry)?,
+            health: HealthMetrics::register(registry)?,
             logins: LoginMetrics::register(registry)?,
             is_controller: gauge(registry, "tidelog_controller_active", help)?,
             clock_skew_seconds: gauge(registry, "tidelog_clock_skew_seconds", skew_help)?,

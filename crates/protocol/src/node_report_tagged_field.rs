@@ -90,6 +90,14 @@ pub enum NodeProblemKind {
     LimitReached = 14,
     /// A share group can't write to its dead-letter topic.
     DeadLettersBlocked = 15,
+    /// A thread that clients depend on is blocked.
+    ThreadStuck = 16,
+    /// The keys that sign tokens are unknown, so every login with a token fails.
+    NoTokenKeys = 17,
+    /// A listener presents an expired certificate.
+    CertificateExpired = 18,
+    /// Clients must authenticate, but other nodes need not.
+    ControllerPortOpen = 19,
 }
 
 /// How far a node's connections to the other nodes are secured.
@@ -179,22 +187,27 @@ impl NodeReport {
 }
 
 impl NodeProblemKind {
-    const ALL: [NodeProblemKind; 15] = [
-        NodeProblemKind::DiskFull,
-        NodeProblemKind::DiskHangs,
-        NodeProblemKind::ForeignSeed,
-        NodeProblemKind::SessionExpired,
-        NodeProblemKind::CatchingUp,
-        NodeProblemKind::Stopping,
-        NodeProblemKind::DamagedPartitions,
-        NodeProblemKind::UnreadableRecords,
-        NodeProblemKind::GroupMemory,
-        NodeProblemKind::TransactionMemory,
-        NodeProblemKind::ConnectionLimit,
-        NodeProblemKind::CertificateReload,
-        NodeProblemKind::AclsNotEnforced,
-        NodeProblemKind::LimitReached,
-        NodeProblemKind::DeadLettersBlocked,
+    /// Every known kind, with its label in `tidelog_node_problem`.
+    pub const ALL: &[(NodeProblemKind, &str)] = &[
+        (NodeProblemKind::DiskFull, "disk_full"),
+        (NodeProblemKind::DiskHangs, "disk_hangs"),
+        (NodeProblemKind::ForeignSeed, "foreign_seed"),
+        (NodeProblemKind::SessionExpired, "session_expired"),
+        (NodeProblemKind::CatchingUp, "catching_up"),
+        (NodeProblemKind::Stopping, "stopping"),
+        (NodeProblemKind::DamagedPartitions, "damaged_partitions"),
+        (NodeProblemKind::UnreadableRecords, "unreadable_records"),
+        (NodeProblemKind::GroupMemory, "group_memory"),
+        (NodeProblemKind::TransactionMemory, "transaction_memory"),
+        (NodeProblemKind::ConnectionLimit, "connection_limit"),
+        (NodeProblemKind::CertificateReload, "certificate_reload"),
+        (NodeProblemKind::AclsNotEnforced, "acls_not_enforced"),
+        (NodeProblemKind::LimitReached, "limit_reached"),
+        (NodeProblemKind::DeadLettersBlocked, "dead_letters_blocked"),
+        (NodeProblemKind::ThreadStuck, "thread_stuck"),
+        (NodeProblemKind::NoTokenKeys, "no_token_keys"),
+        (NodeProblemKind::CertificateExpired, "certificate_expired"),
+        (NodeProblemKind::ControllerPortOpen, "controller_port_open"),
     ];
 
     /// Creates a problem of this kind.
@@ -207,9 +220,18 @@ impl NodeProblemKind {
     #[must_use]
     pub fn makes_unready(self) -> bool {
         use NodeProblemKind::{
-            CatchingUp, DiskFull, DiskHangs, ForeignSeed, SessionExpired, Stopping,
+            CatchingUp, DiskFull, DiskHangs, ForeignSeed, SessionExpired, Stopping, ThreadStuck,
         };
-        matches!(self, DiskFull | DiskHangs | ForeignSeed | SessionExpired | CatchingUp | Stopping)
+        matches!(
+            self,
+            DiskFull
+                | DiskHangs
+                | ForeignSeed
+                | SessionExpired
+                | CatchingUp
+                | Stopping
+                | ThreadStuck
+        )
     }
 }
 
@@ -262,7 +284,7 @@ fn broker_id(reader: &mut Reader<'_>) -> Result<BrokerId> {
 
 fn problem(reader: &mut Reader<'_>) -> Result<NodeProblem> {
     let code = reader.int8()?;
-    let kind = NodeProblemKind::ALL.into_iter().find(|kind| *kind as i8 == code);
+    let kind = NodeProblemKind::ALL.iter().map(|(kind, _)| *kind).find(|kind| *kind as i8 == code);
     Ok(kind.unwrap_or(NodeProblemKind::Unknown).with_detail(reader.owned_text()?))
 }
 
@@ -304,7 +326,7 @@ mod tests {
             wall_ms: 1 << 40,
             has_metadata_leader: true,
             voters: vec![BrokerId(1), BrokerId(3)],
-            problems: NodeProblemKind::ALL.map(|kind| kind.with_detail("é")).into(),
+            problems: NodeProblemKind::ALL.iter().map(|(kind, _)| kind.with_detail("é")).collect(),
             peer_tls: Some(PeerTlsState { is_required: false, plaintext_peers: vec![BrokerId(2)] }),
             stalled_groups: vec![StalledGroup {
                 group_id: "g".to_owned(),

@@ -295,7 +295,8 @@ fn add_labels(families: &mut BTreeMap<String, MetricFamily>, line: &str) {
 }
 
 /// The sections of `docs/metrics.md`, with the prefixes of their metrics' names after `tidelog_`.
-const SECTIONS: [(&str, &[&str]); 13] = [
+const SECTIONS: [(&str, &[&str]); 14] = [
+    ("Health", &["limit_", "logging_", "node_"]),
     ("Partitions and replication", &["partition", "replication_", "topics", "unclean_"]),
     ("Produce and fetch", &["fetch_", "produce_", "topic_"]),
     ("Requests", &["inflight_", "request", "response_"]),

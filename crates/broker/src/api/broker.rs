@@ -221,6 +221,7 @@ impl Broker {
             &self.replicas.topics(),
             topics_max,
         );
+        self.export_health();
     }
 
     /// Stops the coordinators. Clients with pending requests get an error that makes them find

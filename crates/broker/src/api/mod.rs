@@ -18,6 +18,7 @@ pub(crate) mod heartbeat_pacer;
 mod internal_topic_creation;
 mod leader_hints;
 mod metadata_during_failover;
+pub(crate) mod node_limits;
 pub(crate) mod node_report;
 pub(crate) mod offsets_topic;
 mod partition_metadata;

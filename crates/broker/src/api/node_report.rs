@@ -10,15 +10,13 @@ use tidelog_protocol::node_report_tagged_field::{
 use tidelog_types::{BrokerId, TopicIdPartition, acl::Resource};
 
 use super::{
-    broker::Broker, handlers::describe_log_dirs::log_dir, request_context::RequestContext,
+    broker::Broker, handlers::describe_log_dirs::log_dir, node_limits::NodeLimit,
+    request_context::RequestContext,
 };
 use crate::{metrics::coordinator::CoordinatorMetrics, partition::Partition};
 
 /// The not-ready reason for a disk that hangs without returning an error.
 pub const DISK_HANGS: &str = "a write to the metadata log is overdue: the disk hangs or is full";
-/// The share of its memory limit above which a coordinator that has rejected requests is reported.
-/// It rejects a new entry that would take it above 90 %, so its use stays a little below that.
-const MEMORY_FULL_PERCENT: i64 = 80;
 
 /// The part of a node's report that comes from the process around the broker.
 pub struct ProcessInfo {
@@ -57,13 +55,16 @@ impl Broker {
         });
         let mut offline_logs = self.offline_logs(&image);
         offline_logs.retain(|log| self.may_list(context, Resource::topic(&log.topic)));
+        let mut problems = self.problems(&self.limits());
+        let damage = self.replicas.damaged_partitions();
+        problems.extend(damage.sentences().map(|it| Kind::DamagedPartitions.with_detail(it)));
         NodeReport {
             node_id: self.identity.node_id,
             version: self.process.get().map_or("", |process| process.version).to_owned(),
             data_dir: log_dir(self),
             has_metadata_leader: self.raft.status().leader.is_some(),
             voters: self.voter_ids(&image),
-            problems: self.problems(),
+            problems,
             peer_tls: self.peer_tls(),
             stalled_groups,
             reassignment_idle: self.reassignment_idle(&image),
@@ -72,23 +73,36 @@ impl Broker {
         }
     }
 
-    fn problems(&self) -> Vec<NodeProblem> {
+    /// Updates the metrics of problems and limits.
+    pub(super) fn export_health(&self) {
+        let (limits, logs) = (self.limits(), &self.metrics.logs);
+        let mut kinds = Vec::from_iter(self.problems(&limits).iter().map(|problem| problem.kind));
+        if logs.unavailable.get() + logs.damaged.get() > 0 {
+            kinds.push(Kind::DamagedPartitions);
+        }
+        let metrics = &self.metrics.health;
+        let flag = |label: &str, is_set: bool| ([label.to_owned()], f64::from(is_set));
+        let problems = Kind::ALL.iter().map(|(kind, label)| flag(label, kinds.contains(kind)));
+        metrics.problems.replace(problems);
+        metrics.limit_rejecting.replace(limits.iter().map(|it| flag(it.setting, it.is_rejecting)));
+        let ratios = limits.iter().map(|it| ([it.setting.to_owned()], it.usage_ratio()));
+        metrics.limit_usage.replace(ratios);
+    }
+
+    /// Returns all problems except damaged partitions. A scrape calls this, so it takes no
+    /// partition's lock and waits for no other thread.
+    fn problems(&self, limits: &[NodeLimit]) -> Vec<NodeProblem> {
         let is_stopping = self.cluster.as_ref().is_some_and(|it| *it.shutting_down.borrow());
         let stopping = is_stopping.then(|| Kind::Stopping.with_detail("it is shutting down"));
         let mut problems = Vec::from_iter(stopping.or_else(|| self.unready_problem()));
         problems.extend(self.process.get().into_iter().flat_map(|process| (process.problems)()));
-        let damage = self.replicas.damaged_partitions();
-        problems.extend(damage.sentences().map(|it| Kind::DamagedPartitions.with_detail(it)));
         if self.has_authorizer() && self.metrics.authorizer.observing.get() == 1 {
             problems.push(Kind::AclsNotEnforced.with_detail("authorizer.mode is observe"));
         }
-        let (groups, settings) = (&self.metrics.coordinator, &self.settings.broker);
-        let memory = (groups.memory_bytes.get(), settings.group_memory_max_bytes);
-        problems.extend(coordinator_problems(Kind::GroupMemory, "group", &groups.runtime, memory));
-        let transactions = &self.metrics.transaction_coordinator;
-        let memory = (transactions.memory_bytes.get(), settings.transaction_memory_max_bytes);
-        let kind = Kind::TransactionMemory;
-        problems.extend(coordinator_problems(kind, "transaction", &transactions.runtime, memory));
+        problems.extend(unreadable_records("group", &self.metrics.coordinator.runtime));
+        let transactions = &self.metrics.transaction_coordinator.runtime;
+        problems.extend(unreadable_records("transaction", transactions));
+        problems.extend(limits.iter().filter_map(NodeLimit::problem));
         problems
     }
 
@@ -145,24 +159,8 @@ impl Broker {
     }
 }
 
-/// Returns the problems of the coordinator `name`, whose memory problem is of `memory_kind`.
-fn coordinator_problems(
-    memory_kind: Kind,
-    name: &str,
-    metrics: &CoordinatorMetrics,
-    (used_bytes, bytes_max): (i64, i64),
-) -> impl Iterator<Item = NodeProblem> {
-    let (unreadable, refusals) = (metrics.unreadable_records.get(), metrics.memory_refusals.get());
-    let unreadable = (unreadable > 0).then(|| {
-        let detail = format!("its {name} coordinator has skipped {unreadable} unreadable records");
-        Kind::UnreadableRecords.with_detail(detail)
-    });
-    let is_full = refusals > 0 && used_bytes >= bytes_max / 100 * MEMORY_FULL_PERCENT;
-    let full = is_full.then(|| {
-        memory_kind.with_detail(format!(
-            "its {name} coordinator rejects new ids: it uses {used_bytes} of {bytes_max} bytes of \
-             memory"
-        ))
-    });
-    unreadable.into_iter().chain(full)
+fn unreadable_records(coordinator: &str, metrics: &CoordinatorMetrics) -> Option<NodeProblem> {
+    let count = Some(metrics.unreadable_records.get()).filter(|count| *count > 0)?;
+    let detail = format!("its {coordinator} coordinator has skipped {count} unreadable records");
+    Some(Kind::UnreadableRecords.with_detail(detail))
 }

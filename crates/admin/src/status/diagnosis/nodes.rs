@@ -145,6 +145,13 @@ fn no_controller(cluster: &ClusterFacts) -> Option<Finding> {
     Some(Finding::problem("majority_lost", format!("{text}: {effect}"), remedy))
 }
 
+const NO_TOKEN_KEYS_REMEDY: &str = "check sasl.oauthbearer.jwks.endpoint.url and the identity \
+     provider. The node's log has the error, and the node keeps trying";
+const EXPIRED_CERTIFICATE_REMEDY: &str = "replace the keystore, which the node reloads by itself. \
+     Don't restart the node before that: it doesn't start with an expired certificate";
+const OPEN_CONTROLLER_PORT_REMEDY: &str = "make the nodes authenticate each other on the \
+     controller listener (docs/operations/security.md)";
+
 /// Diagnoses a problem in a node's own report.
 fn reported(
     facts: &StatusFacts,
@@ -211,6 +218,10 @@ fn reported(
             "find `cannot reload TLS` in the node's log, and correct the file named there. Until \
              then the old certificates stay in use, and the node can't restart",
         ),
+        Kind::ThreadStuck => problem("thread_stuck", "check the node's disk, and restart the node"),
+        Kind::NoTokenKeys => problem("no_token_keys", NO_TOKEN_KEYS_REMEDY),
+        Kind::CertificateExpired => problem("certificate_expired", EXPIRED_CERTIFICATE_REMEDY),
+        Kind::ControllerPortOpen => problem("controller_port_open", OPEN_CONTROLLER_PORT_REMEDY),
         Kind::AclsNotEnforced => return None, // one finding covers all nodes
         Kind::Unknown => problem("node_problem", "the node's log has the details"),
     })

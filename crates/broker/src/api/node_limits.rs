@@ -1,0 +1,81 @@
+//! The table of a node's limits, which feeds `tidelog status`, the metrics and their alerts.
+//!
+//! A scrape reads the table, so a row takes no partition's lock and waits for no other thread.
+
+use prometheus::IntGauge;
+use tidelog_protocol::node_report_tagged_field::{NodeProblem, NodeProblemKind as Kind};
+
+use super::broker::Broker;
+
+/// The share of its memory limit above which a coordinator that has rejected requests is reported.
+/// It rejects a new entry that would take it above 90 %, so its use stays a little below that.
+const MEMORY_FULL_PERCENT: u64 = 80;
+
+/// One limit of a node, and how much of it is in use.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeLimit {
+    /// The setting that raises the limit. It is also the label of the limit's metrics.
+    pub setting: &'static str,
+    /// What the node rejects at the limit, such as "new groups".
+    pub rejects: &'static str,
+    /// The current use, in the setting's unit.
+    pub used: u64,
+    /// The use at which rejections begin. An alert fires at 80 % of it.
+    pub max: u64,
+    /// Whether the limit rejects work now. See [`tidelog_base::LastRejection`].
+    pub is_rejecting: bool,
+}
+
+impl Broker {
+    /// Returns one row for each limit.
+    pub(super) fn limits(&self) -> Vec<NodeLimit> {
+        let mut limits = Vec::new();
+        limits.extend(self.coordinator_limits());
+        limits
+    }
+
+    fn coordinator_limits(&self) -> [NodeLimit; 2] {
+        let row = |setting, rejects, used: &IntGauge, max: i64, refusals: u64| {
+            let (used, max) = (used.get().unsigned_abs(), max.unsigned_abs());
+            let is_rejecting = refusals > 0 && used >= max / 100 * MEMORY_FULL_PERCENT;
+            NodeLimit { setting, rejects, used, max, is_rejecting }
+        };
+        let (groups, settings) = (&self.metrics.coordinator, &self.settings.broker);
+        let transactions = &self.metrics.transaction_coordinator;
+        [
+            row(
+                "group.memory.max.bytes",
+                "new groups",
+                &groups.memory_bytes,
+                settings.group_memory_max_bytes,
+                groups.runtime.memory_refusals.get(),
+            ),
+            row(
+                "transaction.memory.max.bytes",
+                "new transactional ids",
+                &transactions.memory_bytes,
+                settings.transaction_memory_max_bytes,
+                transactions.runtime.memory_refusals.get(),
+            ),
+        ]
+    }
+}
+
+impl NodeLimit {
+    /// Returns the problem to report, if the limit rejects work.
+    pub(super) fn problem(&self) -> Option<NodeProblem> {
+        let NodeLimit { setting, rejects, used, max, is_rejecting } = *self;
+        // These limits have remedies of their own.
+        let kind = match setting {
+            "group.memory.max.bytes" => Kind::GroupMemory,
+            "transaction.memory.max.bytes" => Kind::TransactionMemory,
+            _ => Kind::LimitReached,
+        };
+        let detail = || format!("it rejects {rejects}: {used} of {max} are in use ({setting})");
+        is_rejecting.then(|| kind.with_detail(detail()))
+    }
+
+    pub(super) fn usage_ratio(&self) -> f64 {
+        self.used as f64 / self.max.max(1) as f64
+    }
+}
