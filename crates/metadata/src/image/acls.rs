@@ -2,15 +2,11 @@
 //! and takes logarithmic time.
 
 mod authorizer;
+mod chunked_list;
 #[cfg(test)]
 mod tests;
 
-use std::{
-    collections::BTreeMap,
-    iter,
-    ops::Bound::{Included, Unbounded},
-    sync::Arc,
-};
+use std::{iter, sync::Arc};
 
 pub use authorizer::{AuthorizerConfig, Requester};
 use tidelog_types::{
@@ -18,6 +14,7 @@ use tidelog_types::{
     acl_filter::{AclFilter, PatternFilter},
 };
 
+use self::chunked_list::ChunkedList;
 use crate::record::MetadataRecord;
 
 /// All ACLs of the cluster.
@@ -27,16 +24,13 @@ pub struct AclsImage {
     literal: [AclIndex; ResourceType::ALL.len()],
     /// For each resource type, the prefixed ACLs by prefix.
     prefixed: [AclIndex; ResourceType::ALL.len()],
-    by_principal: AclIndex,
+    by_principal: ChunkedList<Arc<Acl>>,
     count: usize,
 }
 
 /// Sorted, non-empty lists of ACLs, by key.
-///
-/// An image that changes an index copies its keys once. A persistent map would avoid that, but its
-/// range queries allocate.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-struct AclIndex(Arc<BTreeMap<Arc<[u8]>, SharedAcls>>);
+struct AclIndex(ChunkedList<(Arc<[u8]>, SharedAcls)>);
 
 type SharedAcls = Arc<Vec<Arc<Acl>>>;
 
@@ -50,12 +44,12 @@ impl AclsImage {
     /// Returns whether this ACL exists.
     #[must_use]
     pub fn contains(&self, acl: &Acl) -> bool {
-        search(self.by_principal.get(acl.principal.as_str()), acl).is_ok()
+        search(self.index(acl.resource_type, acl.pattern_type).get(&acl.resource_name), acl).is_ok()
     }
 
     /// Returns all ACLs, ordered by principal.
     pub fn iter(&self) -> impl Iterator<Item = &Acl> {
-        self.by_principal.0.values().flat_map(|acls| acls.iter()).map(AsRef::as_ref)
+        self.by_principal.iter().map(AsRef::as_ref)
     }
 
     /// Returns the ACLs that `filter` selects.
@@ -71,11 +65,23 @@ impl AclsImage {
             }
             _ => None,
         };
-        let by_principal = filter.principal.as_ref().map(|it| self.by_principal.get(it));
-        match by_name.into_iter().chain(by_principal).min_by_key(|acls| acls.len()) {
-            Some(acls) => Box::new(acls.iter().map(AsRef::as_ref)),
-            None => Box::new(self.iter()),
+        let Some(principal) = &filter.principal else {
+            return match by_name {
+                Some(acls) => Box::new(acls.iter().map(AsRef::as_ref)),
+                None => Box::new(self.iter()),
+            };
+        };
+        let by_principal = || self.of_principal(principal.clone());
+        match by_name.filter(|acls| by_principal().nth(acls.len()).is_some()) {
+            Some(fewer) => Box::new(fewer.iter().map(AsRef::as_ref)),
+            None => Box::new(by_principal()),
         }
+    }
+
+    fn of_principal(&self, principal: impl AsRef<str> + Clone) -> impl Iterator<Item = &Acl> {
+        let first = principal.clone();
+        let from = self.by_principal.iter_from(move |acl| acl.principal.as_str() < first.as_ref());
+        from.take_while(move |acl| acl.principal.as_str() == principal.as_ref()).map(AsRef::as_ref)
     }
 
     fn index(&self, resource_type: ResourceType, pattern_type: PatternType) -> &AclIndex {
@@ -93,14 +99,20 @@ impl AclsImage {
             PatternType::Literal => &mut self.literal[slot(acl.resource_type)],
             PatternType::Prefixed => &mut self.prefixed[slot(acl.resource_type)],
         };
+        let is_before = |other: &Arc<Acl>| (&other.principal, &**other) <= (&acl.principal, acl);
         if is_present {
             let shared = Arc::new(acl.clone());
-            by_name.insert(&acl.resource_name, Arc::clone(&shared));
-            self.by_principal.insert(acl.principal.as_str(), shared);
+            self.by_principal.insert(is_before, Arc::clone(&shared));
+            by_name.update(&acl.resource_name, |acls| {
+                acls.insert(search(acls, acl).expect_err("a new ACL must be in no index"), shared);
+            });
             self.count += 1;
         } else {
-            by_name.remove(&acl.resource_name, acl);
-            self.by_principal.remove(acl.principal.as_str(), acl);
+            by_name.update(&acl.resource_name, |acls| {
+                acls.remove(search(acls, acl).expect("an ACL must be in every ACL index"));
+            });
+            let removed = self.by_principal.remove_last(is_before);
+            assert_eq!(*removed, *acl, "an ACL must be in every ACL index");
             self.count -= 1;
         }
     }
@@ -113,7 +125,8 @@ impl AclsImage {
 
 impl AclIndex {
     fn get(&self, key: &str) -> &[Arc<Acl>] {
-        self.0.get(key.as_bytes()).map_or(&[], |acls| acls)
+        let last = self.0.last(|(other, _)| **other <= *key.as_bytes());
+        last.filter(|(other, _)| **other == *key.as_bytes()).map_or(&[], |(_, acls)| acls)
     }
 
     /// Returns the lists whose keys are prefixes of `name`, longest first.
@@ -123,8 +136,7 @@ impl AclIndex {
         iter::from_fn(move || {
             loop {
                 let bound = rest?;
-                let mut up_to = self.0.range::<[u8], _>((Unbounded, Included(bound)));
-                let (key, acls) = up_to.next_back()?;
+                let (key, acls) = self.0.last(|(key, _)| **key <= *bound)?;
                 let common = iter::zip(key.iter(), bound).take_while(|(a, b)| a == b).count();
                 if common == key.len() {
                     rest = bound[..common].split_last().map(|(_, shorter)| shorter);
@@ -139,19 +151,16 @@ impl AclIndex {
         })
     }
 
-    fn insert(&mut self, key: &str, acl: Arc<Acl>) {
-        let acls = Arc::make_mut(&mut self.0).entry(key.as_bytes().into()).or_default();
-        let position = search(acls, &acl).expect_err("an ACL must be in every ACL index");
-        Arc::make_mut(acls).insert(position, acl);
-    }
-
-    fn remove(&mut self, key: &str, acl: &Acl) {
-        let lists = Arc::make_mut(&mut self.0);
-        let acls = lists.get_mut(key.as_bytes()).expect("an ACL's key must be in the ACL index");
-        let position = search(acls, acl).expect("an ACL must be in every ACL index");
-        Arc::make_mut(acls).remove(position);
-        if acls.is_empty() {
-            lists.remove(key.as_bytes());
+    /// Changes the list of a key.
+    fn update(&mut self, key: &str, change: impl FnOnce(&mut Vec<Arc<Acl>>)) {
+        let is_before = |(other, _): &(Arc<[u8]>, SharedAcls)| **other <= *key.as_bytes();
+        let (key, mut acls) = match self.get(key) {
+            [] => (key.as_bytes().into(), SharedAcls::default()),
+            _ => self.0.remove_last(is_before),
+        };
+        change(Arc::make_mut(&mut acls));
+        if !acls.is_empty() {
+            self.0.insert(is_before, (key, acls));
         }
     }
 }

@@ -105,7 +105,7 @@ impl AclsImage {
             return Rule::Acl(acl);
         }
         let principals = [requester.principal.as_str(), WILDCARD_PRINCIPAL].into_iter();
-        let allows = principals.flat_map(|it| self.by_principal.get(it)).filter(|acl| {
+        let allows = principals.flat_map(|it| self.of_principal(it)).filter(|acl| {
             acl.resource_type == resource_type
                 && is(acl, AclPermission::Allow)
                 && [requester.host.as_str(), WILDCARD].contains(&acl.host.as_str())

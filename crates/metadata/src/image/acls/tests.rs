@@ -1,6 +1,8 @@
 //! Tests of the ACL indexes, decisions and filters. `tests/clients/acl_oracle.rs` compares the
 //! decisions with Kafka's.
 
+use std::collections::BTreeMap;
+
 use proptest::prelude::*;
 use tidelog_types::{
     Principal,
@@ -101,6 +103,19 @@ fn a_filter_compares_names_according_to_its_pattern() {
         let users: String = image.matching(&filter).map(|acl| acl.principal.name()).collect();
         assert_eq!(users, expected, "{filter:?}");
     }
+}
+
+#[test]
+fn one_more_acl_copies_a_small_part_of_the_image() {
+    let mut before = AclsImage::default();
+    (0..10_000).for_each(|topic| before.replay(&acl(&format!("Allow a * Read {topic}")), true));
+    let mut after = before.clone();
+    after.replay(&acl("Allow a * Read 5x"), true);
+    let lists = before.index(ResourceType::Topic, PatternType::Literal).0.iter();
+    // Each ACL is in two indexes.
+    let copied = lists.filter(|(_, it)| Arc::strong_count(it) > 1 || Arc::strong_count(&it[0]) > 2);
+    assert!((1..1_024).contains(&copied.count()));
+    assert_eq!((before.iter().count(), after.iter().count()), (10_000, 10_001));
 }
 
 proptest! {
