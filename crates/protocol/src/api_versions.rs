@@ -95,13 +95,13 @@ apis! {
     ListOffsets = 2, advertised 1, served 1 to 11, flexible 6, frame MIB, Local;
     Metadata = 3, advertised 0, served 0 to 13, flexible 9, frame 8 * MIB, ForwardToCreate;
     OffsetCommit = 8, advertised 2, served 2 to 10, flexible 8, frame 8 * MIB, Local;
-    OffsetFetch = 9, advertised 1, served 1 to 10, flexible 6, frame MIB, Local;
-    FindCoordinator = 10, advertised 0, served 0 to 6, flexible 3, frame MIB, ForwardToCreate;
+    OffsetFetch = 9, advertised 1, served 1 to 10, flexible 6, frame 8 * MIB, Local;
+    FindCoordinator = 10, advertised 0, served 0 to 6, flexible 3, frame 8 * MIB, ForwardToCreate;
     JoinGroup = 11, advertised 0, served 0 to 9, flexible 6, frame 8 * MIB, Local;
     Heartbeat = 12, advertised 0, served 0 to 4, flexible 4, frame MIB, Local;
     LeaveGroup = 13, advertised 0, served 0 to 5, flexible 4, frame MIB, Local;
     SyncGroup = 14, advertised 0, served 0 to 5, flexible 4, frame 8 * MIB, Local;
-    DescribeGroups = 15, advertised 0, served 0 to 6, flexible 5, frame MIB, Local;
+    DescribeGroups = 15, advertised 0, served 0 to 6, flexible 5, frame 8 * MIB, Local;
     ListGroups = 16, advertised 0, served 0 to 5, flexible 3, frame MIB, Local;
     SaslHandshake = 17, advertised 0, served 0 to 1, flexible NEVER, frame MIB, Local;
     ApiVersions = 18, advertised 0, served 0 to 4, flexible 3, frame MIB, Local;
@@ -128,7 +128,7 @@ apis! {
     RenewDelegationToken = 39, advertised 1, served 1 to 2, flexible 2, frame MIB, Local;
     ExpireDelegationToken = 40, advertised 1, served 1 to 2, flexible 2, frame MIB, Local;
     DescribeDelegationToken = 41, advertised 1, served 1 to 3, flexible 2, frame MIB, Local;
-    DeleteGroups = 42, advertised 0, served 0 to 2, flexible 2, frame MIB, Local;
+    DeleteGroups = 42, advertised 0, served 0 to 2, flexible 2, frame 8 * MIB, Local;
     ElectLeaders = 43, advertised 0, served 0 to 2, flexible 2, frame MIB, Forward;
     IncrementalAlterConfigs = 44, advertised 0, served 0 to 1, flexible 1, frame MIB, Forward;
     AlterPartitionReassignments = 45, advertised 0, served 0 to 1, flexible 0, frame MIB, Forward;
@@ -143,21 +143,21 @@ apis! {
     DescribeCluster = 60, advertised 0, served 0 to 2, flexible 0, frame MIB, Local;
     DescribeProducers = 61, advertised 0, served 0 to 0, flexible 0, frame MIB, Local;
     UnregisterBroker = 64, advertised 0, served 0 to 0, flexible 0, frame MIB, Forward;
-    DescribeTransactions = 65, advertised 0, served 0 to 0, flexible 0, frame MIB, Local;
+    DescribeTransactions = 65, advertised 0, served 0 to 0, flexible 0, frame 8 * MIB, Local;
     ListTransactions = 66, advertised 0, served 0 to 2, flexible 0, frame MIB, Local;
     ConsumerGroupHeartbeat = 68, advertised 0, served 0 to 1, flexible 0, frame MIB,
         ForwardToCreate;
-    ConsumerGroupDescribe = 69, advertised 0, served 0 to 1, flexible 0, frame MIB, Local;
+    ConsumerGroupDescribe = 69, advertised 0, served 0 to 1, flexible 0, frame 8 * MIB, Local;
     ListConfigResources = 74, advertised 0, served 0 to 1, flexible 0, frame MIB, Local;
     DescribeTopicPartitions = 75, advertised 0, served 0 to 0, flexible 0, frame MIB, Local;
     ShareGroupHeartbeat = 76, advertised 1, served 1 to 1, flexible 1, frame MIB, ForwardToCreate;
-    ShareGroupDescribe = 77, advertised 1, served 1 to 1, flexible 1, frame MIB, Local;
+    ShareGroupDescribe = 77, advertised 1, served 1 to 1, flexible 1, frame 8 * MIB, Local;
     ShareFetch = 78, advertised 1, served 1 to 2, flexible 1, frame MIB, Local;
     ShareAcknowledge = 79, advertised 1, served 1 to 2, flexible 1, frame MIB, Local;
     AddRaftVoter = 80, advertised 0, served 0 to 0, flexible 0, frame MIB, Forward;
     RemoveRaftVoter = 81, advertised 0, served 0 to 0, flexible 0, frame MIB, Forward;
-    StreamsGroupDescribe = 89, advertised 0, served 0 to 0, flexible 0, frame MIB, Local;
-    DescribeShareGroupOffsets = 90, advertised 0, served 0 to 1, flexible 0, frame MIB, Local;
+    StreamsGroupDescribe = 89, advertised 0, served 0 to 0, flexible 0, frame 8 * MIB, Local;
+    DescribeShareGroupOffsets = 90, advertised 0, served 0 to 1, flexible 0, frame 8 * MIB, Local;
     AlterShareGroupOffsets = 91, advertised 0, served 0 to 0, flexible 0, frame MIB,
         ForwardToCreate;
     DeleteShareGroupOffsets = 92, advertised 0, served 0 to 0, flexible 0, frame MIB, Local;

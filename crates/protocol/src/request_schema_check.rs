@@ -21,6 +21,8 @@ use crate::{
 pub const MEMORY_FACTOR: usize = 64;
 /// The fixed number of bytes that every request may use in addition to its size-based limit.
 pub const MEMORY_SLACK_BYTES: usize = 4096;
+/// The maximum memory of a decoded request of any size, besides the slack.
+const MEMORY_BYTES_MAX: usize = 64 << 20;
 
 /// Upper bounds on the memory of unknown tagged fields: for the map's first node, and per field.
 const TAG_MAP_BYTES: usize = 544;
@@ -84,7 +86,7 @@ pub fn check(api: ApiKey, version: i16, body: &[u8]) -> Result<ShapeCost, Reques
     if body.len() > bytes_max {
         return Err(RequestError::TooLarge { api: api.name(), bytes: body.len(), bytes_max });
     }
-    let memory_max = MEMORY_FACTOR * body.len() + MEMORY_SLACK_BYTES;
+    let memory_max = (MEMORY_FACTOR * body.len()).min(MEMORY_BYTES_MAX) + MEMORY_SLACK_BYTES;
     let mut walk = SchemaWalker {
         reader: Reader::new(body),
         version,

@@ -107,6 +107,18 @@ fn a_request_that_would_expand_too_much_in_memory_is_rejected() {
 }
 
 #[test]
+fn a_request_may_name_all_groups_but_its_memory_stays_bounded() {
+    let check = |count: u32, id: &[u8]| {
+        let id = [&[0, u8::try_from(id.len()).unwrap()], id].concat();
+        let body = [count.to_be_bytes().to_vec(), id.repeat(count as usize)].concat();
+        request_schema_check::check(ApiKey::DescribeGroups, 0, &body).map(drop)
+    };
+    assert_eq!(check(100_000, &[b'g'; 60]), Ok(()));
+    let rejected = check(2_200_000, b"");
+    assert!(matches!(rejected, Err(RequestError::TooCostly { .. })), "{rejected:?}");
+}
+
+#[test]
 fn a_request_over_its_apis_limit_is_rejected() {
     let body = vec![0; 1024 * 1024 + 1];
     let rejected = request_schema_check::check(ApiKey::ListOffsets, 1, &body);
