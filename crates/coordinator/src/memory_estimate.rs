@@ -46,7 +46,7 @@ const OWNED_PARTITION_BYTES: usize = 112;
 pub struct MemoryGrowth {
     /// An upper bound on the added bytes.
     pub bytes: usize,
-    /// Whether the request creates a new group, member or transactional id.
+    /// Whether the request creates a new group or transactional id.
     pub adds_entry: bool,
     /// Whether the request only continues a rebalance, and at most doubles its group. Refusing it
     /// would fail every member's heartbeat, and the whole group would expire.

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidelog_types::transaction_messages::CoordinatorPosition;
-use tidelog_types::{ErrorCode, Offset, TopicId};
+use tidelog_types::{ErrorCode, Offset, TopicId, TopicIdPartition};
 
 use crate::cluster_metadata::{ClusterMetadata, MetadataSnapshot};
 use crate::group::classic::{
@@ -19,6 +19,7 @@ use crate::group::classic::{
 };
 use crate::group::group_change_planner::{PlanBuilder, volatile};
 use crate::group::in_memory_change::GroupChange;
+use crate::group::modern::classic_partitions;
 use crate::group::{Group, offsets};
 use crate::memory_estimate::{GROUP_BYTES, MemoryGrowth};
 use crate::modern_request::GroupKind;
@@ -173,6 +174,36 @@ impl<'a> GroupSummary<'a> {
         });
         let committed = entry.offsets.iter();
         committed.map(|(topic, partition, value)| (&**topic, partition, value.offset)).chain(shared)
+    }
+
+    /// Returns a function from a topic and partition to the index of the member that owns it.
+    pub fn owners(&self) -> impl Fn(&str, i32) -> Option<usize> + use<'a> {
+        let GroupSummary { entry, metadata, .. } = *self;
+        let mut owners = BTreeMap::new();
+        if let Some(group) = entry.modern() {
+            owners.extend(group.owned_partitions());
+        } else if entry.group.uses_consumer_protocol() {
+            for (index, member) in entry.group.members.values().enumerate() {
+                let partitions = classic_partitions(&member.assignment, &**metadata);
+                owners.extend(partitions.into_iter().map(|id| (id, index)));
+            }
+        }
+        move |topic, partition| {
+            let (topic_id, _) = metadata.topic(topic)?;
+            owners.get(&TopicIdPartition { topic_id, partition }).copied()
+        }
+    }
+
+    /// Returns the time of the group's latest offset commit, or 0.
+    #[must_use]
+    pub fn last_commit_ms(&self) -> i64 {
+        self.entry.offsets.last_commit_ms
+    }
+
+    /// Returns whether the group is known to have committed more than once in some partition.
+    #[must_use]
+    pub fn has_recommitted(&self) -> bool {
+        self.entry.offsets.has_recommitted
     }
 
     /// Returns the number of partitions with a committed offset.
@@ -396,6 +427,13 @@ impl GroupShard {
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
         self.memory_bytes + self.producers.memory_bytes()
+    }
+
+    /// Returns the shard's copy of a group's id, and the group's estimated memory.
+    #[must_use]
+    pub fn memory_of(&self, group_id: &str) -> Option<(&Arc<str>, usize)> {
+        let (group_id, entry) = self.groups.get_key_value(group_id)?;
+        Some((group_id, GROUP_BYTES + group_id.len() + entry.memory_bytes()))
     }
 
     /// All groups, for metrics.

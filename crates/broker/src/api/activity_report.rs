@@ -56,7 +56,8 @@ impl Broker {
         };
         if query.lags {
             let current = Arc::clone(&lock(&self.metrics.coordinator.lag_history).current);
-            for (key @ (group, topic), lag) in current.iter() {
+            let dormant = Arc::clone(&lock(&self.metrics.coordinator.lag_history).dormant);
+            for (key @ (group, topic), lag) in dormant.iter().chain(current.iter()) {
                 let Some(redact) = self.lag_access(context, key) else { continue };
                 let topics = report.lags.entry(group.to_string()).or_default();
                 topics.insert(topic.clone(), redact(*lag));

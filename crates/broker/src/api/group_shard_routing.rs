@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use tidelog_coordinator::{GroupRequest, GroupResponse};
 use tidelog_net::request_handler_trait::{CloseReason, Handled};
 use tidelog_protocol::Outgoing;
-use tidelog_types::{ErrorCode, TopicIdPartition};
+use tidelog_types::{ErrorCode, Principal, TopicIdPartition};
 use tokio::time::timeout;
 
 use super::{
@@ -35,6 +35,7 @@ pub(crate) enum GroupCall {
 /// `timeout` of `None`, only the shards' own timers apply.
 pub(crate) fn call_shards<F>(
     broker: &Arc<Broker>,
+    user: Option<Principal>,
     calls: Vec<GroupCall>,
     timeout: Option<Duration>,
     finish: F,
@@ -55,12 +56,13 @@ where
         let (topic_id, partition) = topic_id.zip(partition).ok_or(ErrorCode::NotCoordinator)?;
         Ok((TopicIdPartition { topic_id, partition }, request))
     });
-    call_coordinator(broker, &broker.groups.handle, calls, timeout, finish)
+    call_coordinator(broker, user, &broker.groups.handle, calls, timeout, finish)
 }
 
 /// Sends one request to a group's shard, for a handler that has more to do afterwards.
 pub(crate) async fn call_group(
     broker: &Broker,
+    user: Option<Principal>,
     group_id: &str,
     request: GroupRequest,
 ) -> ShardResult {
@@ -68,6 +70,7 @@ pub(crate) async fn call_group(
     let shard = offsets_topic::find(&image).zip(partition_of(&image, group_id));
     let shard = shard.map(|(topic_id, partition)| TopicIdPartition { topic_id, partition });
     let shard = shard.filter(|it| !broker.may_be_deposed(*it)).ok_or(ErrorCode::NotCoordinator)?;
-    let response = timeout(COMMIT_TIMEOUT, broker.groups.handle.call(shard.partition, request));
+    let response =
+        timeout(COMMIT_TIMEOUT, broker.groups.handle.call_as(user, shard.partition, request));
     response.await.unwrap_or(Err(ErrorCode::CoordinatorNotAvailable))
 }

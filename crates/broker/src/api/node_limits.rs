@@ -2,14 +2,13 @@
 //!
 //! A scrape reads the table, so a row takes no partition's lock and waits for no other thread.
 
+use std::sync::atomic::Ordering::Relaxed;
+
 use prometheus::IntGauge;
 use tidelog_protocol::node_report_tagged_field::{NodeProblem, NodeProblemKind as Kind};
 
 use super::broker::Broker;
-
-/// The share of its memory limit above which a coordinator that has rejected requests is reported.
-/// It rejects a new entry that would take it above 90 %, so its use stays a little below that.
-const MEMORY_FULL_PERCENT: u64 = 80;
+use crate::metrics::coordinator::CoordinatorMetrics;
 
 /// One limit of a node, and how much of it is in use.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,12 +34,15 @@ impl Broker {
     }
 
     fn coordinator_limits(&self) -> [NodeLimit; 2] {
-        let row = |setting, rejects, used: &IntGauge, max: i64, refusals: u64| {
-            let (used, max) = (used.get().unsigned_abs(), max.unsigned_abs());
-            let is_rejecting = refusals > 0 && used >= max / 100 * MEMORY_FULL_PERCENT;
+        let row = |setting, rejects, used: &IntGauge, limit: i64, runtime: &CoordinatorMetrics| {
+            let (used, tenth) = (used.get().unsigned_abs(), limit.unsigned_abs() / 10);
+            let max = limit.unsigned_abs() - tenth;
+            // A full coordinator stays below `max` by up to the size of the rejected entry.
+            let is_rejecting = used + runtime.refused_bytes.load(Relaxed).min(tenth) > max;
             NodeLimit { setting, rejects, used, max, is_rejecting }
         };
-        let (groups, settings) = (&self.metrics.coordinator, &self.settings.broker);
+        let settings = self.effective_settings(&self.image.load());
+        let (groups, settings) = (&self.metrics.coordinator, &settings.broker);
         let transactions = &self.metrics.transaction_coordinator;
         [
             row(
@@ -48,14 +50,14 @@ impl Broker {
                 "new groups",
                 &groups.memory_bytes,
                 settings.group_memory_max_bytes,
-                groups.runtime.memory_refusals.get(),
+                &groups.runtime,
             ),
             row(
                 "transaction.memory.max.bytes",
                 "new transactional ids",
                 &transactions.memory_bytes,
                 settings.transaction_memory_max_bytes,
-                transactions.runtime.memory_refusals.get(),
+                &transactions.runtime,
             ),
         ]
     }

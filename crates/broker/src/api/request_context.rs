@@ -121,6 +121,11 @@ impl RequestContext {
         }
     }
 
+    /// The client's identity, unless it is anonymous.
+    pub fn user(&self) -> Option<Principal> {
+        (!self.principal.is_anonymous()).then(|| self.principal.clone())
+    }
+
     /// The client's address.
     pub fn client_address(&self) -> SocketAddr {
         match &self.origin {

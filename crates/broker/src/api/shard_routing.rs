@@ -3,6 +3,7 @@
 
 use std::{
     future::Future as _,
+    iter,
     pin::Pin,
     task::{Context, Poll},
     time::{Duration, Instant},
@@ -10,7 +11,7 @@ use std::{
 
 use tidelog_net::request_handler_trait::{CloseReason, Handled, PendingReply, Reply};
 use tidelog_protocol::Outgoing;
-use tidelog_types::{ErrorCode, TopicIdPartition};
+use tidelog_types::{ErrorCode, Principal, TopicIdPartition};
 use tokio::sync::oneshot;
 
 use super::broker::Broker;
@@ -22,6 +23,7 @@ use crate::coordinator::runtime::command_queue::{
 /// in the same order. With a `timeout` of `None`, only the shards' own timers apply.
 pub(crate) fn call_coordinator<Request, Response, F>(
     broker: &Broker,
+    user: Option<Principal>,
     handle: &CoordinatorHandle<Request, Response>,
     calls: impl ExactSizeIterator<Item = Result<(TopicIdPartition, Request), ErrorCode>>,
     timeout: Option<Duration>,
@@ -34,7 +36,8 @@ where
     F: Send + Unpin + 'static,
 {
     let mut requests = Vec::with_capacity(calls.len());
-    let results = calls.map(|call| match call {
+    let users = iter::repeat_n(user, calls.len());
+    let results = calls.zip(users).map(|(call, user)| match call {
         Err(code) => PendingResult::Ready(Err(code)),
         // Another coordinator may have newer state.
         Ok((shard, _)) if broker.may_be_deposed(shard) => {
@@ -42,7 +45,7 @@ where
         }
         Ok((TopicIdPartition { partition, .. }, request)) => {
             let (sender, receiver) = oneshot::channel();
-            requests.push(ShardRequest { partition, request, reply: ReplyTo(sender) });
+            requests.push(ShardRequest { partition, request, user, reply: ReplyTo(sender) });
             PendingResult::Waiting(receiver)
         }
     });

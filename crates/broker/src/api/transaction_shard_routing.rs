@@ -8,7 +8,7 @@ use tidelog_coordinator::transaction::{
 use tidelog_net::request_handler_trait::{CloseReason, Handled};
 use tidelog_protocol::Outgoing;
 use tidelog_types::{
-    ErrorCode, ProducerEpoch, ProducerId, TopicIdPartition,
+    ErrorCode, Principal, ProducerEpoch, ProducerId, TopicIdPartition,
     transaction_messages::ProducerIdAndEpoch,
 };
 use tracing::error;
@@ -35,20 +35,30 @@ pub(crate) fn producers_shard(
 }
 
 /// Sends the calls to their shards, and passes the results to `finish` in the same order.
-pub(crate) fn call_shards<F>(broker: &Broker, calls: Vec<TransactionCall>, finish: F) -> Handled
+pub(crate) fn call_shards<F>(
+    broker: &Broker,
+    user: Option<Principal>,
+    calls: Vec<TransactionCall>,
+    finish: F,
+) -> Handled
 where
     F: FnOnce(Vec<ShardResult>) -> Result<Outgoing, CloseReason> + Send + Unpin + 'static,
 {
     let handle = &broker.transaction_coordinator.handle;
-    call_coordinator(broker, handle, calls.into_iter(), Some(COMMIT_TIMEOUT), finish)
+    call_coordinator(broker, user, handle, calls.into_iter(), Some(COMMIT_TIMEOUT), finish)
 }
 
 /// As [`call_shards`], for a single call.
-pub(crate) fn call_shard<F>(broker: &Broker, call: TransactionCall, finish: F) -> Handled
+pub(crate) fn call_shard<F>(
+    broker: &Broker,
+    user: Option<Principal>,
+    call: TransactionCall,
+    finish: F,
+) -> Handled
 where
     F: FnOnce(ShardResult) -> Result<Outgoing, CloseReason> + Send + Unpin + 'static,
 {
-    call_shards(broker, vec![call], |mut results| finish(results.remove(0)))
+    call_shards(broker, user, vec![call], |mut results| finish(results.remove(0)))
 }
 
 /// Converts a producer's id and epoch from their wire types.

@@ -469,11 +469,12 @@ settings! {
         /// refused at three quarters of it, and no new records are delivered while it is full.
         share_memory_max_bytes: i64 = "share.memory.max.bytes",
             Kind::Long { min: 65_536, max: i64::MAX }, "67108864";
-        /// Memory for all groups, their members and offsets, in bytes. New groups and members are
-        /// refused when it is almost full; raise it if `tidelog_group_memory_refusals_total` rises.
+        /// Memory for all groups, their members and offsets, in bytes. New groups are refused
+        /// from 90 % on. Existing groups and other users then share a reserve of half this size.
         group_memory_max_bytes: i64 = "group.memory.max.bytes",
-            Kind::Long { min: 1_048_576, max: i64::MAX }, "268435456";
+            Kind::Long { min: 1_048_576, max: i64::MAX }, "268435456", dynamic;
         /// How many partitions of groups have lag metrics, those with the greatest lag first.
+        /// Abandoned groups can't displace all others.
         group_lag_metrics_max: i32 = "group.lag.metrics.max",
             Kind::Int { min: 0, max: 100_000 }, "1000";
         /// How many topics have metrics of their own on a node: those with the most traffic, and
@@ -511,10 +512,10 @@ settings! {
         transaction_remove_expired_transaction_cleanup_interval_ms: i32 =
             "transaction.remove.expired.transaction.cleanup.interval.ms",
             Kind::Int { min: 1, max: INT_MAX }, "3600000";
-        /// Memory for all transactional ids and their transactions, in bytes. New ones are refused
-        /// when it is almost full; raise it if `tidelog_transaction_memory_refusals_total` rises.
+        /// Memory for all transactional ids and their transactions, in bytes. New ids are refused
+        /// from 90 % on. Existing ids and other users then share a reserve of half this size.
         transaction_memory_max_bytes: i64 = "transaction.memory.max.bytes",
-            Kind::Long { min: 1_048_576, max: i64::MAX }, "268435456";
+            Kind::Long { min: 1_048_576, max: i64::MAX }, "268435456", dynamic;
         /// When a record is acknowledged: `synced` once it is on disk, `page-cache` before. With
         /// `page-cache` a power loss can lose acknowledged records; it is meant for comparisons.
         wal_durability: String = "wal.durability", Kind::Choice(&["synced", "page-cache"]),

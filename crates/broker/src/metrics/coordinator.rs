@@ -1,5 +1,7 @@
 //! The metrics that the coordinator runtime updates. Each coordinator registers its own set.
 
+use std::sync::atomic::AtomicU64;
+
 use prometheus::{Histogram, HistogramOpts, IntCounter, IntGauge, Registry};
 use tidelog_base::metrics::register;
 
@@ -31,6 +33,8 @@ pub struct CoordinatorMetrics {
     pub lost: IntCounter,
     /// The number of requests rejected for lack of memory.
     pub memory_refusals: IntCounter,
+    /// The memory that the last of those requests needed. It is not exported.
+    pub refused_bytes: AtomicU64,
 }
 
 impl CoordinatorMetrics {
@@ -91,6 +95,7 @@ impl CoordinatorMetrics {
                     "Times that a partition of {topic} was loaded again because it refused a write."
                 ),
             )?,
+            refused_bytes: AtomicU64::new(0),
             memory_refusals: counter(
                 "memory_refusals_total",
                 format!(

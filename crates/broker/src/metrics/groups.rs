@@ -75,7 +75,7 @@ impl GroupMetrics {
             memory_bytes: gauge(
                 "tidelog_group_memory_bytes",
                 "Memory for groups, members and offsets, in bytes, estimated every few seconds. At \
-                 90 % of group.memory.max.bytes, new groups and members are refused.",
+                 90 % of group.memory.max.bytes, new groups are refused.",
             )?,
             offset_commits: counter(
                 "tidelog_group_offset_commits_total",

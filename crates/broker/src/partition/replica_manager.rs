@@ -101,7 +101,7 @@ fn startup_check_deadline(started_at: Duration, registered_at: Duration) -> Dura
 
 /// Opens partitions, changes their roles and removes them as the metadata requires.
 pub struct ReplicaManager {
-    me: BrokerId,
+    pub(crate) me: BrokerId,
     wal: Wal,
     clock: Arc<dyn Clock>,
     metrics: Arc<BrokerMetrics>,

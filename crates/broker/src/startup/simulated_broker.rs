@@ -256,8 +256,12 @@ impl SteppedBroker {
             ReplyTo(sender).respond(Err(ErrorCode::NotCoordinator));
             return Some(receiver);
         }
-        let shard_request =
-            ShardRequest { partition: shard.partition, request, reply: ReplyTo(sender) };
+        let shard_request = ShardRequest {
+            partition: shard.partition,
+            request,
+            user: None,
+            reply: ReplyTo(sender),
+        };
         coordinator.try_send(vec![shard_request]).is_ok().then_some(receiver)
     }
 }

@@ -21,7 +21,7 @@ use std::{future::pending, sync::Arc};
 use arc_swap::{ArcSwap, Guard};
 use tidelog_coordinator::{GroupRequest, GroupResponse};
 use tidelog_metadata::MetadataImage;
-use tidelog_types::{BrokerId, Clock, ErrorCode, TopicIdPartition};
+use tidelog_types::{BrokerId, Clock, ErrorCode, Principal, TopicIdPartition};
 use tidelog_wal::Wal;
 use tokio::{runtime::Handle, sync::oneshot, task::AbortHandle};
 
@@ -83,6 +83,17 @@ impl Transactions {
         shard: TopicIdPartition,
         request: Request,
     ) -> impl Future<Output = Result<Response, ErrorCode>> + use<Request, Response> {
+        self.send_as(None, coordinator, shard, request).await
+    }
+
+    /// As [`Transactions::send_to_shard`], for a user's request.
+    async fn send_as<Request, Response>(
+        &self,
+        user: Option<Principal>,
+        coordinator: &CoordinatorHandle<Request, Response>,
+        shard: TopicIdPartition,
+        request: Request,
+    ) -> impl Future<Output = Result<Response, ErrorCode>> + use<Request, Response> {
         let TransactionsParts { me, image, cluster, .. } = &self.parts;
         let (sender, receiver) = oneshot::channel();
         let reply = ReplyTo(sender);
@@ -90,7 +101,7 @@ impl Transactions {
             reply.respond(Err(ErrorCode::NotCoordinator));
         } else {
             let partition = shard.partition;
-            coordinator.send(vec![ShardRequest { partition, request, reply }]).await;
+            coordinator.send(vec![ShardRequest { partition, request, user, reply }]).await;
         }
         // A closed channel means that the loop stopped with the broker.
         async { receiver.await.unwrap_or(Err(ErrorCode::NotCoordinator)) }

@@ -6,7 +6,7 @@ use tidelog_coordinator::{
     request::{CommitOffsets, CommitTxnOffsets, Verification},
 };
 use tidelog_types::{
-    ErrorCode, TopicIdPartition,
+    ErrorCode, Principal, TopicIdPartition,
     transaction_messages::{ProducerIdAndEpoch, TransactionVersion, VerifyRequest},
 };
 
@@ -33,13 +33,18 @@ pub struct TxnOffsetCommit {
 impl Transactions {
     /// Writes pending offsets to a group that this broker coordinates. Returns an error code for
     /// each offset once they are on all in-sync replicas. The caller sets the timeout.
-    pub async fn commit_offsets(&self, request: TxnOffsetCommit) -> Vec<ErrorCode> {
-        let result = self.verify_and_commit(&request).await;
+    pub async fn commit_offsets(
+        &self,
+        user: Option<Principal>,
+        request: TxnOffsetCommit,
+    ) -> Vec<ErrorCode> {
+        let result = self.verify_and_commit(user, &request).await;
         result.unwrap_or_else(|code| vec![code; request.commit.offsets.len()])
     }
 
     async fn verify_and_commit(
         &self,
+        user: Option<Principal>,
         request: &TxnOffsetCommit,
     ) -> Result<Vec<ErrorCode>, ErrorCode> {
         let TxnOffsetCommit { ref transactional_id, producer, version, ref commit } = *request;
@@ -48,7 +53,8 @@ impl Transactions {
         loop {
             let attempt = CommitTxnOffsets { commit: commit.clone(), producer, verification };
             let attempt = GroupRequest::CommitTxnOffsets(attempt);
-            let guard = match self.send_to_shard(&self.parts.groups, shard, attempt).await.await? {
+            let response = self.send_as(user.clone(), &self.parts.groups, shard, attempt).await;
+            let guard = match response.await? {
                 GroupResponse::CommitOffsets(codes) => return Ok(codes),
                 GroupResponse::VerificationRequired(guard) => guard,
                 other => unreachable!("unexpected response to TxnOffsetCommit: {other:?}"),

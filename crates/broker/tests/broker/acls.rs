@@ -67,7 +67,7 @@ impl BrokerTest {
         acl_messages::from_resources(&response.resources).expect("valid ACLs")
     }
 
-    fn set_on_all_brokers(&self, key: &str, value: &str) -> i16 {
+    pub fn set_on_all_brokers(&self, key: &str, value: &str) -> i16 {
         self.set_on_broker("", key, value)
     }
 

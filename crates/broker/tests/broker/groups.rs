@@ -51,7 +51,7 @@ pub fn with_groups() -> BrokerTest {
     test
 }
 
-fn until(what: &str, condition: impl Fn() -> bool) {
+pub fn until(what: &str, condition: impl Fn() -> bool) {
     let started = Instant::now();
     while !condition() {
         assert!(started.elapsed() < TIMEOUT, "not in {TIMEOUT:?}: {what}");
@@ -60,13 +60,13 @@ fn until(what: &str, condition: impl Fn() -> bool) {
 }
 
 /// Waits until no shard reports that it is loading.
-fn wait_until_loaded(test: &BrokerTest) {
+pub fn wait_until_loaded(test: &BrokerTest) {
     const COORDINATOR_LOAD_IN_PROGRESS: i16 = 14;
     let list = || test.call(4, &ListGroupsRequest::default()).error_code;
     until("all shards are loaded", || list() != COORDINATOR_LOAD_IN_PROGRESS);
 }
 
-fn find_coordinator(test: &BrokerTest) -> (i16, i32) {
+pub fn find_coordinator(test: &BrokerTest) -> (i16, i32) {
     let request = FindCoordinatorRequest::default().with_coordinator_keys(vec![text("group")]);
     let found = test.call(4, &request).coordinators.remove(0);
     (found.error_code, found.node_id.0)
@@ -116,7 +116,7 @@ pub fn commit(generation: i32, member_id: &str, offsets: &[(&str, i64)]) -> Offs
         .with_topics(offsets.iter().map(topic).collect())
 }
 
-fn commit_codes(test: &BrokerTest, request: &OffsetCommitRequest) -> Vec<i16> {
+pub fn commit_codes(test: &BrokerTest, request: &OffsetCommitRequest) -> Vec<i16> {
     let response = test.call(8, request);
     response.topics.iter().map(|topic| topic.partitions[0].error_code).collect()
 }
@@ -150,7 +150,7 @@ fn stable(test: &BrokerTest) -> (JoinGroupResponse, SyncGroupResponse) {
 }
 
 #[test]
-fn find_coordinator_creates_the_offsets_topic() {
+pub fn find_coordinator_creates_the_offsets_topic() {
     let test = BrokerTest::new();
     let unknown = test.call(3, &join(""));
     assert_eq!(unknown.error_code, NOT_COORDINATOR, "there is no topic yet");
@@ -327,7 +327,7 @@ fn a_full_disk_rejects_commits_keeps_members_and_defers_offset_deletion() {
 }
 
 #[test]
-fn at_the_group_memory_limit_existing_members_stay_and_new_ones_are_rejected() {
+fn at_the_group_memory_limit_existing_members_stay_and_new_groups_are_rejected() {
     const MEMORY_BYTES: f64 = (1 << 20) as f64;
     let delay = ("group.initial.rebalance.delay.ms", "0");
     let test = BrokerTest::with(&[delay, ("group.memory.max.bytes", "1048576")]);

@@ -75,9 +75,11 @@ pub struct BrokerTest {
     pub connection_state: Arc<<BrokerService as Service>::ConnectionState>,
     /// The id of the connection that requests arrive on.
     pub connection_id: u64,
+    /// How the test's client is connected.
+    pub transport: tidelog_net::Transport,
     /// The client software name that the test's connection has sent.
     pub software: OnceLock<Box<str>>,
-    registry: Registry,
+    pub registry: Registry,
     wal: Wal,
     pub raft: RaftHandle,
 }
@@ -187,6 +189,7 @@ impl BrokerTest {
             service,
             listener: "PLAINTEXT".into(),
             connection_id: 1,
+            transport: tidelog_net::Transport::Plaintext,
             connection_state,
             software,
             registry,
@@ -266,7 +269,7 @@ impl BrokerTest {
             listener,
             peer,
             local,
-            transport: tidelog_net::Transport::Plaintext,
+            transport: self.transport.clone(),
             replies,
             software,
             control: ConnectionControl::default(),

@@ -1,6 +1,7 @@
 //! Broker integration tests, which send requests through the dispatcher on a disk that can lose
 //! power.
 
+mod abandoned_groups;
 mod aborts_in_files;
 mod acks_wait_for_sync;
 mod acls;

@@ -19,16 +19,9 @@ pub(crate) struct PlanBuilder<'a> {
     pub(crate) now: Now,
     pub(crate) group_id: Arc<str>,
     pub(crate) group: Group,
-    before: InitialSize,
+    /// The memory of the group before planning.
+    initial_bytes: usize,
     planned: Planned,
-}
-
-/// The size of the group before planning, used to compute memory growth.
-#[derive(Default)]
-struct InitialSize {
-    memory_bytes: usize,
-    members: usize,
-    pending_members: usize,
 }
 
 impl<'a> PlanBuilder<'a> {
@@ -38,23 +31,15 @@ impl<'a> PlanBuilder<'a> {
         group_id: Arc<str>,
         group: Group,
     ) -> PlanBuilder<'a> {
-        let before = InitialSize {
-            memory_bytes: group.memory_bytes(),
-            members: group.members.len(),
-            pending_members: group.pending_members.len(),
-        };
-        PlanBuilder { settings, now, group_id, group, before, planned: Planned::default() }
+        let initial_bytes = group.memory_bytes();
+        PlanBuilder { settings, now, group_id, group, initial_bytes, planned: Planned::default() }
     }
 
     /// Returns the finished plan, to be replayed on the real group.
     pub(crate) fn into_planned(self) -> Planned {
-        let PlanBuilder { group, before, planned, .. } = self;
-        let growth = MemoryGrowth {
-            is_essential: false,
-            bytes: group.memory_bytes().saturating_sub(before.memory_bytes),
-            adds_entry: group.members.len() > before.members
-                || group.pending_members.len() > before.pending_members,
-        };
+        let PlanBuilder { group, initial_bytes, planned, .. } = self;
+        let bytes = group.memory_bytes().saturating_sub(initial_bytes);
+        let growth = MemoryGrowth { bytes, ..MemoryGrowth::default() };
         Planned { growth, ..planned }
     }
 

@@ -17,12 +17,24 @@ use crate::request::{
 use crate::settings::GroupSettings;
 
 /// A group's offsets, by topic and partition.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, Eq)]
 pub(crate) struct Offsets {
     committed: BTreeMap<Arc<str>, BTreeMap<i32, OffsetCommitValue>>,
     pub(crate) pending: PendingOffsets,
     /// The estimated memory of the committed offsets.
     memory_bytes: usize,
+    /// The time of the latest commit that was replayed.
+    pub(crate) last_commit_ms: i64,
+    /// Whether a replayed commit has replaced another.
+    pub(crate) has_recommitted: bool,
+}
+
+/// Ignores the history of commits, which compaction removes.
+impl PartialEq for Offsets {
+    fn eq(&self, other: &Offsets) -> bool {
+        (&self.committed, &self.pending, self.memory_bytes)
+            == (&other.committed, &other.pending, other.memory_bytes)
+    }
 }
 
 impl Offsets {
@@ -74,6 +86,8 @@ impl Offsets {
                 }
             };
             let before = partitions.insert(partition, value.clone());
+            self.last_commit_ms = self.last_commit_ms.max(value.commit_timestamp_ms);
+            self.has_recommitted |= before.is_some();
             self.memory_bytes += offset_bytes(value);
             self.memory_bytes -= before.as_ref().map_or(0, offset_bytes);
         } else if let Some(partitions) = self.committed.get_mut(topic) {

@@ -39,7 +39,7 @@ fn client_supplied_bytes_are_counted_and_released() {
 }
 
 #[test]
-fn growth_counts_only_added_bytes_and_flags_new_groups_and_members() {
+fn growth_counts_only_added_bytes_and_flags_only_new_groups() {
     let mut test = GroupTest::new();
     let member_id = test.stable(1).remove(0);
     assert_eq!(test.commit(member_commit(&member_id, 1)), [ErrorCode::None]);
@@ -54,13 +54,13 @@ fn growth_counts_only_added_bytes_and_flags_new_groups_and_members() {
     let elsewhere = test.growth(commit(elsewhere));
     assert!(!elsewhere.adds_entry && elsewhere.bytes > 0, "{elsewhere:?}");
     let pending_join = JoinGroup { requires_known_member_id: true, ..dynamic("") };
-    for newcomer in [
-        join_with_metadata("", 1),
-        GroupRequest::Join(pending_join),
-        commit(non_member_commit("another", "topic", 0, 1)),
+    for (newcomer, is_group) in [
+        (join_with_metadata("", 1), false),
+        (GroupRequest::Join(pending_join), false),
+        (commit(non_member_commit("another", "topic", 0, 1)), true),
     ] {
         let growth = test.growth(newcomer);
-        assert!(growth.adds_entry && growth.bytes > 0, "{growth:?}");
+        assert!(growth.adds_entry == is_group && growth.bytes > 0, "{growth:?}");
     }
     assert_eq!(test.growth(GroupRequest::Join(dynamic("nobody"))), MemoryGrowth::default());
 }

@@ -235,6 +235,15 @@ impl TransactionShard {
         self.memory_bytes
     }
 
+    /// Returns the shard's copy of a transactional id, and the estimated memory of the id, its
+    /// transaction and its held requests.
+    #[must_use]
+    pub fn memory_of(&self, transactional_id: &str) -> Option<(&Arc<str>, usize)> {
+        let (id, entry) = self.ids.get_key_value(transactional_id)?;
+        let held: usize = self.held_for(id).map(HeldRequest::reserved_bytes).sum();
+        Some((id, id_bytes(id) + entry.metadata.transaction_bytes() + held))
+    }
+
     /// Returns the shard's totals. The cost grows with the open transactions, not with the ids.
     #[must_use]
     pub fn summary(&self, now: Now) -> TransactionSummary {

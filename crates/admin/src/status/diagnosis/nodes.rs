@@ -203,12 +203,12 @@ fn reported(
         }
         Kind::GroupMemory => problem(
             "coordinator_memory_full",
-            "delete unused groups, or raise group.memory.max.bytes and restart the node",
+            "delete unused groups, or raise group.memory.max.bytes with `tidelog config set`",
         ),
         Kind::TransactionMemory => problem(
             "coordinator_memory_full",
             "make producers reuse their transactional ids, or raise transaction.memory.max.bytes \
-             and restart the node",
+             with `tidelog config set`",
         ),
         Kind::ConnectionLimit => {
             problem("connection_limit", "disconnect some clients, or raise max.connections")

@@ -63,7 +63,7 @@ pub(crate) fn add_partitions(
     let calls = transactions.iter().zip(&resolved);
     let calls = calls.map(|(transaction, resolved)| call(broker, &context, transaction, resolved));
     let (calls, owner) = (calls.collect(), Arc::clone(broker));
-    Ok(call_shards(broker, calls, move |results| {
+    Ok(call_shards(broker, context.user(), calls, move |results| {
         let results = transactions.into_iter().zip(resolved).zip(results);
         let mut results: Vec<_> = results
             .map(|((transaction, resolved), result)| {
@@ -105,7 +105,7 @@ pub(crate) fn add_offsets(
         Ok((shard, TransactionRequest::AddPartitions(add)))
     });
     let owner = Arc::clone(broker);
-    Ok(call_shard(broker, call, move |result| {
+    Ok(call_shard(broker, context.user(), call, move |result| {
         let code = wire_error(&owner, &context, shard_codes(1, result)[0], FENCED_FROM);
         context.encode(&owner.metrics, &AddOffsetsToTxnResponse::default().with_error_code(code))
     }))

@@ -38,7 +38,7 @@ pub(crate) fn handle(
     });
     let calls = calls.collect();
     let owner = Arc::clone(broker);
-    Ok(call_shards(broker, calls, Some(COMMIT_TIMEOUT), move |result| {
+    Ok(call_shards(broker, context.user(), calls, Some(COMMIT_TIMEOUT), move |result| {
         let results = request.groups_names.iter().zip(result).map(|(group_id, result)| {
             DeletableGroupResult::default()
                 .with_group_id(group_id.clone())

@@ -58,7 +58,7 @@ pub(crate) fn handle(
     });
     let calls = calls.collect();
     let owner = Arc::clone(broker);
-    Ok(call_shards(broker, calls, Some(COMMIT_TIMEOUT), move |result| {
+    Ok(call_shards(broker, context.user(), calls, Some(COMMIT_TIMEOUT), move |result| {
         let groups = request.groups.iter().zip(result).map(|(group_id, result)| {
             let group = group_result(&owner, &context, group_id.clone(), result);
             if !request.include_authorized_operations || group.error_code != 0 {

@@ -50,7 +50,7 @@ pub(crate) fn handle(
         Ok((shard, TransactionRequest::Describe { transactional_id: id.to_string() }))
     });
     let (calls, owner) = (calls.collect(), Arc::clone(broker));
-    Ok(call_shards(broker, calls, move |results| {
+    Ok(call_shards(broker, context.user(), calls, move |results| {
         let states = ids.into_iter().zip(results).map(|(id, result)| {
             let described = result.and_then(|response| match response {
                 TransactionResponse::Described(described) => described,

@@ -69,7 +69,7 @@ fn send(broker: &Arc<Broker>, context: RequestContext, end: Result<EndTxn, Error
         Ok((producers_shard(broker, &end.transactional_id)?, TransactionRequest::EndTxn(end)))
     });
     let owner = Arc::clone(broker);
-    call_shard(broker, call, move |result| {
+    call_shard(broker, context.user(), call, move |result| {
         let next = match result {
             Ok(TransactionResponse::Producer(next)) => next,
             Ok(TransactionResponse::StaleConnection) => return Err(CloseReason::Superseded),

@@ -27,7 +27,7 @@ pub(crate) fn handle(
         Ok(()) => GroupCall::ForGroup(string(&request.group_id), heartbeat(&request)),
     };
     let owner = Arc::clone(broker);
-    Ok(call_shards(broker, vec![call], Some(COMMIT_TIMEOUT), move |mut results| {
+    Ok(call_shards(broker, context.user(), vec![call], Some(COMMIT_TIMEOUT), move |mut results| {
         let code = code(results.pop().expect("the coordinator must return a response"));
         let response = HeartbeatResponse::default();
         let error_code = context.error(&owner.metrics, code);

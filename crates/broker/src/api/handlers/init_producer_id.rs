@@ -65,7 +65,7 @@ pub(crate) fn handle(
                 InitProducerId { transactional_id, timeout_ms, expected, unused_producer_id };
             (shard, TransactionRequest::InitProducerId(init))
         });
-        call_shard(&Arc::clone(&broker), call, move |result| {
+        call_shard(&Arc::clone(&broker), context.user(), call, move |result| {
             let initialized = result.and_then(|response| match response {
                 TransactionResponse::Producer(initialized) => initialized,
                 other => Err(unexpected(&other)),

@@ -50,7 +50,7 @@ pub(crate) fn handle(
         }
     };
     let owner = Arc::clone(broker);
-    Ok(call_shards(broker, vec![call], None, move |mut results| {
+    Ok(call_shards(broker, context.user(), vec![call], None, move |mut results| {
         let joined =
             joined(results.pop().expect("the coordinator must return a response"), &member_id);
         context.encode(&owner.metrics, &respond(&owner, &context, joined))

@@ -41,7 +41,7 @@ pub(crate) fn handle(
         Ok(()) => GroupCall::ForGroup(string(&request.group_id), leave(&request)),
     };
     let owner = Arc::clone(broker);
-    Ok(call_shards(broker, vec![call], Some(COMMIT_TIMEOUT), move |mut results| {
+    Ok(call_shards(broker, context.user(), vec![call], Some(COMMIT_TIMEOUT), move |mut results| {
         let left = left(results.pop().expect("the coordinator must return a response"));
         context.encode(&owner.metrics, &respond(&owner, &context, &request, &left))
     }))

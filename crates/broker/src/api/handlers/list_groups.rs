@@ -47,7 +47,7 @@ pub(crate) fn handle(
         shards.map(|shard| GroupCall::ForPartition(shard, GroupRequest::List(list.clone())));
     let calls = calls.collect();
     let owner = Arc::clone(broker);
-    Ok(call_shards(broker, calls, Some(COMMIT_TIMEOUT), move |results| {
+    Ok(call_shards(broker, context.user(), calls, Some(COMMIT_TIMEOUT), move |results| {
         context.encode(&owner.metrics, &respond(&owner, &context, results))
     }))
 }

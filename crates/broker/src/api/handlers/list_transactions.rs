@@ -46,7 +46,7 @@ pub(crate) fn handle(
         Err(code) => (vec![Err(code)], None),
     };
     let owner = Arc::clone(broker);
-    Ok(call_shards(broker, calls, move |results| {
+    Ok(call_shards(broker, context.user(), calls, move |results| {
         let unknown = request.state_filters.into_iter().filter(|name| !is_state(name));
         let response =
             ListTransactionsResponse::default().with_unknown_state_filters(unknown.collect());

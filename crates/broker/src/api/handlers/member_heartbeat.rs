@@ -141,7 +141,7 @@ fn send(
     let (group_id, member_id) = (heartbeat.group_id.clone(), heartbeat.member_id.clone());
     let request = GroupRequest::MemberHeartbeat(kind, Box::new(heartbeat));
     let (call, owner) = (GroupCall::ForGroup(group_id.clone(), request), Arc::clone(broker));
-    call_shards(broker, vec![call], Some(COMMIT_TIMEOUT), move |mut results| {
+    call_shards(broker, context.user(), vec![call], Some(COMMIT_TIMEOUT), move |mut results| {
         match results.pop().expect("the coordinator must return a response") {
             Ok(GroupResponse::MemberHeartbeat(Ok(mut result))) => {
                 if let Some(pattern) = result.stale_pattern.take() {
@@ -166,7 +166,7 @@ fn refresh_pattern(broker: &Arc<Broker>, context: &RequestContext, id: String, p
         let update = async {
             let resolved = resolve(&broker, &context, &pattern).await.map_err(|it| it.code)?;
             let request = GroupRequest::UpdatePattern { group_id: id.clone(), pattern, resolved };
-            call_group(&broker, &id, request).await
+            call_group(&broker, context.user(), &id, request).await
         };
         let remedy = match update.await {
             Err(ErrorCode::InvalidRegularExpression) => "simplify it",

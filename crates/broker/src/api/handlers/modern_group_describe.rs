@@ -73,7 +73,7 @@ fn describe(
         }
     });
     let (calls, owner) = (calls.collect(), Arc::clone(broker));
-    Ok(call_shards(broker, calls, Some(COMMIT_TIMEOUT), move |results| {
+    Ok(call_shards(broker, context.user(), calls, Some(COMMIT_TIMEOUT), move |results| {
         let groups = group_ids.into_iter().zip(results).map(|(id, result)| {
             let operations = || owner.authorized_operations(&context, Resource::group(&id));
             let group = match group(&owner, &context, result) {

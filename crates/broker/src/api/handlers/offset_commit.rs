@@ -48,7 +48,7 @@ pub(crate) fn handle(
     let commit = commit(&context, &request, offsets);
     let call = GroupCall::ForGroup(commit.group_id.clone(), GroupRequest::CommitOffsets(commit));
     let owner = Arc::clone(broker);
-    Ok(call_shards(broker, vec![call], Some(COMMIT_TIMEOUT), move |mut results| {
+    Ok(call_shards(broker, context.user(), vec![call], Some(COMMIT_TIMEOUT), move |mut results| {
         let codes = codes(results.pop().expect("the coordinator must return a response"), count);
         let committed = codes.iter().filter(|code| **code == ErrorCode::None).count();
         owner.metrics.coordinator.offset_commits.inc_by(committed as u64);

@@ -79,7 +79,7 @@ pub(crate) fn handle(
     });
     let calls = calls.collect();
     let owner = Arc::clone(broker);
-    Ok(call_shards(broker, calls, Some(COMMIT_TIMEOUT), move |result| {
+    Ok(call_shards(broker, context.user(), calls, Some(COMMIT_TIMEOUT), move |result| {
         // These topics are at least as new as the metadata that the coordinator validated any
         // offset with.
         let topics = owner.replicas.topics();

@@ -126,7 +126,8 @@ pub(crate) fn alter(
     }
     let broker = Arc::clone(broker);
     Ok(respond_with(async move {
-        match call(&broker, &request.group_id, ShareOffsetsRequest::Alter(offsets)).await {
+        match call(&broker, &context, &request.group_id, ShareOffsetsRequest::Alter(offsets)).await
+        {
             Ok(_) => context.encode(&broker.metrics, &response),
             Err(error) => fail_alter(&broker, &context, error),
         }
@@ -161,7 +162,7 @@ async fn describe_group(
 ) -> Result<Vec<DescribedTopic>, ErrorCode> {
     let offsets = async {
         check_existing_group(broker, context, AclOperation::Describe, &group.group_id)?;
-        call(broker, &group.group_id, ShareOffsetsRequest::Describe).await
+        call(broker, context, &group.group_id, ShareOffsetsRequest::Describe).await
     };
     let offsets = match offsets.await.map_err(|error| error.code) {
         Err(ErrorCode::GroupIdNotFound | ErrorCode::InvalidGroupId) => ShareOffsets::new(),
@@ -221,7 +222,7 @@ async fn delete_topics(
     let find = |name: &TopicName| Ok(find_topic(broker, context, AclOperation::Read, name)?.0);
     let found: Vec<_> = request.topics.iter().map(|topic| find(&topic.topic_name)).collect();
     let deletion = ShareOffsetsRequest::Delete(found.iter().flatten().copied().collect());
-    let before = call(broker, &request.group_id, deletion).await?;
+    let before = call(broker, context, &request.group_id, deletion).await?;
     let had_offsets: BTreeSet<TopicId> = before.keys().map(|id| id.topic_id).collect();
     let results = request.topics.into_iter().zip(found).map(|(topic, found)| {
         let code = match found {
@@ -239,11 +240,12 @@ async fn delete_topics(
 
 async fn call(
     broker: &Broker,
+    context: &RequestContext,
     group_id: &str,
     request: ShareOffsetsRequest,
 ) -> Result<ShareOffsets, GroupError> {
     let request = GroupRequest::ShareOffsets(group_id.to_owned(), request);
-    match call_group(broker, group_id, request).await? {
+    match call_group(broker, context.user(), group_id, request).await? {
         GroupResponse::ShareOffsets(offsets) => Ok(offsets?.into_iter().collect()),
         other => Err(unexpected(&other).into()),
     }

@@ -34,7 +34,7 @@ pub(crate) fn handle(
         Ok(()) => GroupCall::ForGroup(string(&request.group_id), GroupRequest::Sync(sync(request))),
     };
     let owner = Arc::clone(broker);
-    Ok(call_shards(broker, vec![call], None, move |mut results| {
+    Ok(call_shards(broker, context.user(), vec![call], None, move |mut results| {
         let synced = synced(results.pop().expect("the coordinator must return a response"));
         context.encode(&owner.metrics, &respond(&owner, &context, synced))
     }))

@@ -51,7 +51,8 @@ pub(crate) fn handle(
     let commit = commit(context.version(), &request, offsets);
     // The connection waits, so that a later commit can't overtake this one's verification.
     Ok(Handled::Wait(Box::pin(async move {
-        let codes = timeout(COMMIT_TIMEOUT, broker.transactions.commit_offsets(commit)).await;
+        let codes = broker.transactions.commit_offsets(context.user(), commit);
+        let codes = timeout(COMMIT_TIMEOUT, codes).await;
         let codes = codes.unwrap_or_else(|_| vec![ErrorCode::CoordinatorNotAvailable; count]);
         let committed = codes.iter().filter(|code| **code == ErrorCode::None).count();
         broker.metrics.coordinator.offset_commits.inc_by(committed as u64);

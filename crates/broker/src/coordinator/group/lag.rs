@@ -21,7 +21,8 @@ use tokio::runtime::{Builder, Runtime};
 
 use super::{
     lag_offset_lookup,
-    stall_detector::{Backlog, StallDetector},
+    lag_selection::{GroupOffset, LagInput, Reader},
+    stall_detector::{MemberPosition, StallDetector},
 };
 use crate::{
     lifecycle::Cluster,
@@ -35,28 +36,9 @@ use crate::{
     partition::replica_manager::ReplicaManager,
 };
 
-/// The maximum number of committed offsets in one measurement, over all groups.
-pub(crate) const OFFSETS_MAX: usize = 100_000;
-
-/// A group's committed offset in one partition.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct GroupOffset {
-    /// The group id.
-    pub group_id: Arc<str>,
-    /// The topic name.
-    pub topic: String,
-    /// The partition index.
-    pub partition: i32,
-    /// The offset of the next record to consume.
-    pub offset: Offset,
-}
-
-/// The coordinator's state for one measurement.
-pub(crate) struct LagInput {
-    pub offsets: Vec<GroupOffset>,
-    /// The groups that have members.
-    pub active_groups: BTreeSet<Arc<str>>,
-}
+/// The maximum number of searches for unread records in one measurement, besides one per series. A
+/// later measurement makes the rest.
+const EXTRA_SEARCHES_MAX: usize = 1_000;
 
 /// The sender to the lag thread, which exits when this is dropped. Offsets that are sent while the
 /// thread is busy are dropped.
@@ -89,6 +71,7 @@ pub(crate) struct Lag {
     records: i64,
     id: TopicIdPartition,
     high_watermark: Offset,
+    reader: Reader,
 }
 
 impl Lag {
@@ -102,12 +85,21 @@ impl Lag {
         LagSample { records: Some(self.high_watermark.0 - self.next.0), oldest_ms }
     }
 
-    /// Returns the backlog if every consumer can read its first record. No open transaction is then
-    /// in the way.
-    fn backlog(&self, cache: &UnreadCache) -> Option<Backlog> {
-        let (_, record) = cache.get(&self.series).filter(|(_, record)| record.is_stable)?;
-        let committed = self.high_watermark.plus(-self.records);
-        Some(Backlog { series: self.series.clone(), committed, first_unread: record.offset })
+    fn committed(&self) -> Offset {
+        self.high_watermark.plus(-self.records)
+    }
+
+    /// Returns the position of the member that consumes the partition, if the group has one.
+    fn position(&self, cache: &UnreadCache) -> Option<MemberPosition> {
+        let Reader::Member(member) = self.reader else { return None };
+        let readable = cache.get(&self.series).filter(|(_, record)| record.is_stable);
+        Some(MemberPosition {
+            series: self.series.clone(),
+            member,
+            committed: self.committed(),
+            high_watermark: self.high_watermark,
+            first_unread: readable.map(|(_, record)| record.offset),
+        })
     }
 }
 
@@ -127,22 +119,29 @@ impl LagMeter {
     fn run(&self, runtime: &Runtime, queue: &Receiver<LagInput>) {
         let mut cache = UnreadCache::new();
         let mut stalls = StallDetector::default();
-        for LagInput { offsets, active_groups } in queue {
-            let mut partition_counts: BTreeMap<GroupTopic, usize> = BTreeMap::new();
-            for GroupOffset { group_id, topic, .. } in &offsets {
-                *partition_counts.entry((Arc::clone(group_id), topic.clone())).or_default() += 1;
-            }
+        for LagInput { offsets, dormant, omitted } in queue {
+            let counts = partition_counts(&offsets);
             let lags = runtime.block_on(self.lags(offsets));
-            cache = runtime.block_on(self.export(&lags, &cache));
-            let samples = sum_by_topic(partition_counts, &lags, &cache);
-            lock(&self.metrics.lag_history).record(activity::now_ms() / 1000, samples);
-            let active = lags.iter().filter(|lag| active_groups.contains(&lag.series.0));
-            let backlogs = active.filter_map(|lag| lag.backlog(&cache));
-            *lock(&self.metrics.stalled) = stalls.observe(backlogs, self.clock.elapsed());
+            let omitted = omitted + lags.len().saturating_sub(self.series_max);
+            self.metrics.lags_omitted.set(omitted as i64);
+            let may_stall = |lag: &Lag| stalls.was_at(&lag.series, lag.committed());
+            cache = runtime.block_on(self.export(&lags, &cache, may_stall));
+            let positions = lags.iter().filter_map(|lag| lag.position(&cache)).collect();
+            *lock(&self.metrics.stalled) = stalls.observe(positions, self.clock.elapsed());
+            let in_use = lags.iter().filter(|lag| lag.reader != Reader::Absent);
+            let in_use = in_use.map(|lag| &*lag.series.0).collect();
+            let (now_s, samples) = (activity::now_ms() / 1000, sum_by_topic(counts, &lags, &cache));
+            lock(&self.metrics.lag_history).record(now_s, samples, &in_use);
+            if let Some(offsets) = dormant {
+                let counts = partition_counts(&offsets);
+                let samples = sum_by_topic(counts, &runtime.block_on(self.lags(offsets)), &cache);
+                lock(&self.metrics.lag_history).record_dormant(now_s, samples);
+            }
         }
     }
 
-    /// Returns the lags in the partitions whose leaders respond, largest first.
+    /// Returns the lags in the partitions whose leaders respond, largest first. The kinds of
+    /// [`Reader`] take turns, because abandoned groups have the largest lags.
     pub(crate) async fn lags(&self, progress: Vec<GroupOffset>) -> Vec<Lag> {
         let topics = Arc::clone(&self.replicas.topics());
         let progress = progress.into_iter().filter_map(|progress| {
@@ -154,21 +153,36 @@ impl LagMeter {
         let results = self.query(ids.iter().map(|id| (*id, None))).await;
         let offsets: BTreeMap<_, _> = ids.into_iter().zip(results).collect();
         let lags = progress.into_iter().filter_map(|(id, progress)| {
-            let GroupOffset { group_id, topic, partition, offset } = progress;
+            let GroupOffset { group_id, topic, partition, offset, reader } = progress;
             let LogOffsets { log_start_offset, high_watermark, .. } = offsets[&id]?;
             let records = high_watermark.0.saturating_sub(offset.0).max(0);
             let series = (group_id, topic, partition);
-            Some(Lag { series, next: offset.max(log_start_offset), records, id, high_watermark })
+            let next = offset.max(log_start_offset);
+            Some(Lag { series, next, records, id, high_watermark, reader })
         });
         let mut lags: Vec<Lag> = lags.collect();
         lags.sort_by(|a, b| b.records.cmp(&a.records).then_with(|| a.series.cmp(&b.series)));
-        lags
+        let mut ranks = [0; 3];
+        let ranked = lags.into_iter().map(|lag| {
+            let kind = match lag.reader {
+                Reader::Member(_) => 0,
+                Reader::Committer => 1,
+                Reader::Absent => 2,
+            };
+            ranks[kind] += 1;
+            ((lag.records == 0, ranks[kind], kind), lag)
+        });
+        ranked.collect::<BTreeMap<_, _>>().into_values().collect()
     }
 
     /// Returns each lag's first unread record, where it can be looked up now.
-    async fn first_unread(&self, lags: &[Lag], cache: &UnreadCache) -> UnreadCache {
+    async fn first_unread(
+        &self,
+        lags: impl Iterator<Item = &Lag>,
+        cache: &UnreadCache,
+    ) -> UnreadCache {
         let (mut found, mut searches) = (UnreadCache::new(), Vec::new());
-        for lag in lags.iter().filter(|lag| lag.next < lag.high_watermark) {
+        for lag in lags.filter(|lag| lag.next < lag.high_watermark) {
             let cached = cache
                 .get(&lag.series)
                 .filter(|(next, record)| *next == lag.next && record.offset <= lag.high_watermark);
@@ -179,6 +193,7 @@ impl LagMeter {
                 None => searches.push((lag, lag.next)),
             }
         }
+        searches.truncate(self.series_max + EXTRA_SEARCHES_MAX);
         let results = self.query(searches.iter().map(|(lag, from)| (lag.id, Some(*from)))).await;
         found.extend(searches.into_iter().zip(results).filter_map(|((lag, _), offsets)| {
             Some((lag.series.clone(), (lag.next, offsets?.next_record?)))
@@ -196,10 +211,16 @@ impl LagMeter {
     }
 
     /// Exports the first `series_max` lags. Returns the records to cache for the next measurement.
-    pub(crate) async fn export(&self, lags: &[Lag], cache: &UnreadCache) -> UnreadCache {
+    /// They include those of further lags that `may_stall`.
+    pub(crate) async fn export(
+        &self,
+        lags: &[Lag],
+        cache: &UnreadCache,
+        may_stall: impl Fn(&Lag) -> bool,
+    ) -> UnreadCache {
         let (lags, omitted) = lags.split_at(lags.len().min(self.series_max));
-        self.metrics.lags_omitted.set(omitted.len() as i64);
-        let cache = self.first_unread(lags, cache).await;
+        let searched = lags.iter().chain(omitted.iter().filter(|lag| may_stall(lag)));
+        let cache = self.first_unread(searched, cache).await;
         let now_ms = self.clock.wall_ms();
         let (mut records, mut ages) = (Vec::new(), Vec::new());
         for lag in lags {
@@ -222,6 +243,11 @@ impl LagMeter {
         self.metrics.lag_seconds.replace(ages);
         cache
     }
+}
+
+fn partition_counts(offsets: &[GroupOffset]) -> BTreeMap<GroupTopic, usize> {
+    let runs = offsets.chunk_by(|a, b| a.group_id == b.group_id && a.topic == b.topic);
+    runs.map(|run| ((Arc::clone(&run[0].group_id), run[0].topic.clone()), run.len())).collect()
 }
 
 /// Sums the lags of each group in each topic. The sum is unknown if a partition is missing.

@@ -2,10 +2,11 @@
 
 pub(crate) mod lag;
 pub(crate) mod lag_offset_lookup;
+pub(crate) mod lag_selection;
 mod runtime_adapter;
 mod stall_detector;
 
-use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 
 use tidelog_coordinator::{GroupRequest, GroupResponse, GroupSettings, GroupShard, Rebalance};
 use tidelog_types::Clock;
@@ -13,11 +14,12 @@ use tidelog_wal::Wal;
 use tracing::info;
 
 use super::{
-    group::lag::{GroupOffset, LagInput, LagMeter, LagSender, OFFSETS_MAX},
+    group::lag::LagMeter,
     runtime::{
         command_queue::{CoordinatorHandle, commands},
         coordinator_thread::CoordinatorThread,
         event_loop::{Coordinator, StatsReporter},
+        memory_limit::MemoryBudget,
     },
 };
 use crate::{
@@ -34,6 +36,8 @@ use crate::{
 
 /// The maximum length of a group id in a log line.
 const LOGGED_ID_BYTES_MAX: usize = 255;
+/// The interval between two measurements of the lag of dormant groups.
+const DORMANT_INTERVAL: Duration = Duration::from_mins(5);
 
 /// The coordinator of all groups that this broker manages.
 pub(crate) type GroupCoordinator = CoordinatorThread<GroupShard>;
@@ -56,7 +60,7 @@ pub(crate) fn start(
         metrics: Arc::clone(&metrics.coordinator),
         series_max: usize::try_from(settings.group_lag_metrics_max).unwrap_or(0),
     };
-    let report = stats_reporter(Arc::clone(&metrics.coordinator), meter.start()?);
+    let report = stats_reporter(meter)?;
     let (handle, parts) = coordinator(settings, shared, (replicas, wal, clock), metrics, report);
     CoordinatorThread::start("groups", handle, parts)
 }
@@ -72,7 +76,7 @@ pub(crate) fn coordinator(
     let (handle, commands) = commands();
     let parts = Coordinator {
         settings: group_settings(settings),
-        memory_bytes_max: usize::try_from(settings.group_memory_max_bytes).unwrap_or(0),
+        memory: MemoryBudget::new(settings.group_memory_max_bytes, settings.node_memory_bytes),
         replicas,
         wal,
         clock,
@@ -97,34 +101,32 @@ fn rebalance_reporter(metrics: Arc<GroupMetrics>) -> Reporter<GroupShard> {
     })
 }
 
-/// Returns the callback that updates the group, member and memory gauges, and triggers a lag
-/// measurement.
-fn stats_reporter(
-    metrics: Arc<GroupMetrics>,
-    measurements: LagSender,
-) -> StatsReporter<GroupShard> {
-    Box::new(move |shards| {
-        let (mut groups, mut members, mut offsets) = ([0; STATES.len()], 0, Vec::new());
-        let (mut memory_bytes, mut active_groups) = (0, BTreeSet::new());
+/// Starts the lag thread. Returns the callback that updates the group, member and memory gauges,
+/// and triggers a lag measurement.
+fn stats_reporter(meter: LagMeter) -> io::Result<StatsReporter<GroupShard>> {
+    let (metrics, clock) = (Arc::clone(&meter.metrics), Arc::clone(&meter.clock));
+    let (series_max, measurements) = (meter.series_max, meter.start()?);
+    let mut dormant_at = Duration::ZERO;
+    Ok(Box::new(move |shards| {
+        let (mut counts, mut members, mut memory_bytes) = ([0; STATES.len()], 0, 0);
         let counted = shards.inspect(|shard| memory_bytes += shard.memory_bytes());
-        for group in counted.flat_map(GroupShard::groups) {
+        let groups: Vec<_> = counted.flat_map(GroupShard::groups).collect();
+        for group in &groups {
             let index = STATES.iter().position(|state| *state == group.state);
-            groups[index.expect("the group's state must have a metric")] += 1;
+            counts[index.expect("the group's state must have a metric")] += 1;
             members += group.members;
-            let left = OFFSETS_MAX - offsets.len();
-            let group_id: Arc<str> = group.group_id.into();
-            active_groups.extend((group.members > 0).then(|| Arc::clone(&group_id)));
-            offsets.extend(group.offsets().take(left).map(|(topic, partition, offset)| {
-                let group_id = Arc::clone(&group_id);
-                GroupOffset { group_id, topic: topic.to_owned(), partition, offset }
-            }));
         }
-        metrics.set_groups(&groups);
+        metrics.set_groups(&counts);
         metrics.members.set(i64::try_from(members).unwrap_or(i64::MAX));
         metrics.memory_bytes.set(i64::try_from(memory_bytes).unwrap_or(i64::MAX));
+        let now = clock.elapsed();
+        let input = lag_selection::select(groups, clock.wall_ms(), series_max, now >= dormant_at);
+        let has_dormant = input.dormant.as_ref().is_some_and(|offsets| !offsets.is_empty());
         // If the previous measurement is still running, skip this one.
-        let _ = measurements.try_send(LagInput { offsets, active_groups });
-    })
+        if measurements.try_send(input).is_ok() && has_dormant {
+            dormant_at = now + DORMANT_INTERVAL;
+        }
+    }))
 }
 
 /// Converts the broker settings into the shards' settings.

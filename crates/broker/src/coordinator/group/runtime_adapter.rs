@@ -26,6 +26,7 @@ impl Shard for GroupShard {
     type Effect = Infallible;
 
     const TOPIC: &'static str = "__consumer_offsets";
+    const MEMORY_SETTING: &'static str = "group.memory.max.bytes";
     const MEMORY_ADVICE: &'static str = "delete unused groups, or raise group.memory.max.bytes";
 
     fn new(settings: &GroupSettings) -> GroupShard {
@@ -93,6 +94,26 @@ impl Shard for GroupShard {
 
     fn memory_bytes(&self) -> usize {
         GroupShard::memory_bytes(self)
+    }
+
+    fn entry_id(request: &GroupRequest) -> Option<&str> {
+        match request {
+            GroupRequest::Join(join) => Some(&join.group_id),
+            GroupRequest::Sync(sync) => Some(&sync.group_id),
+            GroupRequest::Heartbeat(heartbeat) => Some(&heartbeat.group_id),
+            GroupRequest::Leave(leave) => Some(&leave.group_id),
+            GroupRequest::CommitOffsets(commit) => Some(&commit.group_id),
+            GroupRequest::CommitTxnOffsets(request) => Some(&request.commit.group_id),
+            GroupRequest::MemberHeartbeat(_, heartbeat) => Some(&heartbeat.group_id),
+            GroupRequest::ShareState(request) => Some(&request.group_id),
+            GroupRequest::UpdatePattern { group_id, .. }
+            | GroupRequest::ShareOffsets(group_id, _) => Some(group_id),
+            _ => None,
+        }
+    }
+
+    fn entry_memory(&self, id: &str) -> Option<(&Arc<str>, usize)> {
+        self.memory_of(id)
     }
 
     fn plan_reconcile(&self, topics: &Topics) -> Plan<GroupShard> {

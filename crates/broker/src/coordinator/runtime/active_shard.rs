@@ -7,7 +7,7 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     mem,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Relaxed},
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -20,8 +20,8 @@ use tidelog_wal::{Reservation, ReserveTicket};
 
 use super::{
     batch_accumulator::{BatchAccumulator, fits},
-    command_queue::ReplyTo,
-    memory_limit::MemoryBudget,
+    command_queue::{ReplyTo, ShardRequest},
+    memory_limit::{Charge, MemoryBudget},
     shard_context::ShardContext,
     shard_trait::{Plan, Shard},
 };
@@ -175,10 +175,9 @@ impl<S: Shard> ActiveShard<S> {
     /// Plans a request, or rejects it and leaves the shard's state unchanged.
     pub fn handle(
         &mut self,
-        request: &S::Request,
-        reply: ReplyTo<S::Response>,
+        ShardRequest { partition, ref request, user, reply }: ShardRequest<S::Request, S::Response>,
         now: Now,
-        memory: &MemoryBudget,
+        memory: &mut MemoryBudget,
     ) {
         // Clients retry this code in every coordinator API.
         const RETRY: ErrorCode = ErrorCode::CoordinatorNotAvailable;
@@ -204,12 +203,26 @@ impl<S: Shard> ActiveShard<S> {
             }
             return reply.respond(Err(code));
         }
-        if !finishes_work && !memory.admits(plan.growth) {
+        let entry_id = S::entry_id(request).unwrap_or_default();
+        if !finishes_work && !memory.admits(plan.growth, entry_id, user.as_ref()) {
             self.context.metrics.memory_refusals.inc();
+            self.context.metrics.refused_bytes.store(plan.growth.bytes as u64, Relaxed);
             return reply.respond(Err(RETRY));
         }
         self.waiting.insert(id, reply);
+        let is_charged = plan.growth.bytes > 0 && memory.needs_reserve(plan.growth.bytes);
+        let from_bytes = is_charged.then(|| self.entry_bytes(entry_id));
         self.apply_plan(plan, now);
+        if let Some(from_bytes) = from_bytes
+            && let Some((entry_id, to_bytes)) = self.shard.entry_memory(entry_id)
+        {
+            memory.charge(Arc::clone(entry_id), Charge { partition, user, from_bytes, to_bytes });
+        }
+    }
+
+    /// Returns the estimated memory use of a group or transactional id; 0 if it doesn't exist.
+    pub fn entry_bytes(&self, entry_id: &str) -> usize {
+        self.shard.entry_memory(entry_id).map_or(0, |(_, bytes)| bytes)
     }
 
     /// Drops the state of deleted topics, and runs the timers that are overdue by `grace`. Both

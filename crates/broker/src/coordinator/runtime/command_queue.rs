@@ -1,7 +1,7 @@
 //! The bounded command queue and the mailbox through which other threads reach a coordinator's
 //! loop.
 
-use tidelog_types::ErrorCode;
+use tidelog_types::{ErrorCode, Principal};
 use tokio::sync::{
     mpsc::{self, error::TrySendError},
     oneshot,
@@ -17,6 +17,8 @@ pub(crate) struct ShardRequest<Request, Response> {
     pub partition: i32,
     /// The request for the shard's state machine.
     pub request: Request,
+    /// The logged-in user who is charged for the memory that the request adds.
+    pub user: Option<Principal>,
     /// The channel for the response.
     pub reply: ReplyTo<Response>,
 }
@@ -73,8 +75,18 @@ impl<Request, Response> CoordinatorHandle<Request, Response> {
 
     /// Sends one request to a shard, and waits for its response.
     pub async fn call(&self, partition: i32, request: Request) -> Result<Response, ErrorCode> {
+        self.call_as(None, partition, request).await
+    }
+
+    /// As [`CoordinatorHandle::call`], for a user's request.
+    pub async fn call_as(
+        &self,
+        user: Option<Principal>,
+        partition: i32,
+        request: Request,
+    ) -> Result<Response, ErrorCode> {
         let (sender, receiver) = oneshot::channel();
-        self.send(vec![ShardRequest { partition, request, reply: ReplyTo(sender) }]).await;
+        self.send(vec![ShardRequest { partition, request, user, reply: ReplyTo(sender) }]).await;
         receiver.await.unwrap_or(Err(ErrorCode::NotCoordinator))
     }
 

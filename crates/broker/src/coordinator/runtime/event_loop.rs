@@ -26,6 +26,7 @@ use super::{
     standby_shards::StandbyShards,
 };
 use crate::{
+    config::dynamic_config::dynamic_override,
     metadata::coordinator_mailbox::CoordinatorMailbox,
     metrics::coordinator::CoordinatorMetrics,
     partition::replica_manager::{ReplicaManager, Topic},
@@ -42,7 +43,7 @@ const WARNING_INTERVAL: Duration = Duration::from_mins(1);
 pub(crate) struct Coordinator<S: Shard> {
     pub settings: S::Settings,
     /// The memory limit for all shards together. Standby shards get what the others leave.
-    pub memory_bytes_max: usize,
+    pub memory: MemoryBudget,
     pub replicas: Arc<ReplicaManager>,
     pub wal: Wal,
     pub clock: Arc<dyn Clock>,
@@ -73,7 +74,7 @@ pub(crate) async fn run_coordinator<S: Shard>(parts: Coordinator<S>) {
         effects,
     });
     let Coordinator { shared, mut commands, mut report_stats, .. } = parts;
-    let mut shards = Shards::new(Arc::clone(&context), parts.memory_bytes_max);
+    let mut shards = Shards::new(Arc::clone(&context), parts.memory);
     let mut batch = Vec::new();
     let mut report_at = STATS_INTERVAL;
     loop {
@@ -104,6 +105,7 @@ pub(crate) async fn run_coordinator<S: Shard>(parts: Coordinator<S>) {
         let now = context.clock.elapsed();
         if now >= report_at {
             report_at = now + STATS_INTERVAL;
+            shards.refund_memory();
             report_stats(&mut shards.serving().map(ActiveShard::shard));
         }
     }
@@ -138,12 +140,12 @@ struct Shards<S: Shard> {
 }
 
 impl<S: Shard> Shards<S> {
-    fn new(context: Arc<ShardContext<S>>, memory_bytes_max: usize) -> Shards<S> {
+    fn new(context: Arc<ShardContext<S>>, memory: MemoryBudget) -> Shards<S> {
         Shards {
             standby: StandbyShards::new(Arc::clone(&context)),
             context,
             owned: BTreeMap::new(),
-            memory: MemoryBudget { bytes_max: memory_bytes_max, used_bytes: 0 },
+            memory,
             warned_refusals: 0,
             next_warning_at: Duration::ZERO,
             is_behind: false,
@@ -166,7 +168,10 @@ impl<S: Shard> Shards<S> {
         let topics = self.context.replicas.topics();
         let topic = topics.named(S::TOPIC).ok();
         let led = topic.map(|topic| led_partitions(topic)).unwrap_or_default();
-        self.context.metadata.store(shared.metadata.load_full());
+        let metadata = shared.metadata.load_full();
+        let limit = dynamic_override(&metadata.image, self.context.replicas.me, S::MEMORY_SETTING);
+        self.memory.dynamic_bytes_max = limit.and_then(|bytes| bytes.parse().ok());
+        self.context.metadata.store(metadata);
         let is_lost = |index: &i32, owned: &mut OwnedShard<S>| {
             led.get(index).is_none_or(|led| !owned.is_of(led))
         };
@@ -223,7 +228,7 @@ impl<S: Shard> Shards<S> {
             return request.reply.respond(Err(ErrorCode::NotCoordinator));
         };
         let before = owned.memory_bytes();
-        owned.handle(request, &self.memory);
+        owned.handle(request, &mut self.memory);
         self.memory.used_bytes -= before;
         self.memory.used_bytes += owned.memory_bytes();
     }
@@ -241,7 +246,7 @@ impl<S: Shard> Shards<S> {
         let grace = if self.is_behind { OVERDUE_MAX } else { Duration::ZERO };
         self.owned.values_mut().for_each(|owned| owned.advance(now, grace));
         self.update_memory_use();
-        self.standby.evict_down_to(self.memory.bytes_max.saturating_sub(self.memory.used_bytes));
+        self.standby.evict_down_to(self.memory.bytes_max().saturating_sub(self.memory.used_bytes));
         self.standby.advance(now.elapsed);
         self.warn_of_memory_refusals(now.elapsed);
         self.update_gauges();
@@ -250,6 +255,13 @@ impl<S: Shard> Shards<S> {
     /// Recomputes the memory use of all owned shards. Between calls, only requests update it.
     fn update_memory_use(&mut self) {
         self.memory.used_bytes = self.owned.values().map(OwnedShard::memory_bytes).sum();
+    }
+
+    fn refund_memory(&mut self) {
+        self.memory.refund(|partition, entry_id| {
+            let serving = self.owned.get(&partition).and_then(OwnedShard::serving);
+            serving.map_or(0, |serving| serving.entry_bytes(entry_id))
+        });
     }
 
     fn warn_of_memory_refusals(&mut self, now: Duration) {

@@ -9,7 +9,7 @@ mod batch_accumulator;
 pub(crate) mod command_queue;
 pub(crate) mod coordinator_thread;
 pub(crate) mod event_loop;
-mod memory_limit;
+pub(crate) mod memory_limit;
 mod owned_shard;
 mod shard_context;
 mod shard_loader;

@@ -120,7 +120,7 @@ impl<S: Shard> OwnedShard<S> {
     pub fn handle(
         &mut self,
         request: ShardRequest<S::Request, S::Response>,
-        memory: &MemoryBudget,
+        memory: &mut MemoryBudget,
     ) {
         let now = self.context.now();
         // A burst of requests must not fill a shard whose log could take their records. The loop
@@ -129,7 +129,7 @@ impl<S: Shard> OwnedShard<S> {
             && self.poll(now, &mut Context::from_waker(Waker::noop())).is_ready()
         {}
         if let Phase::Serving(serving) = &mut self.phase {
-            serving.handle(&request.request, request.reply, now, memory);
+            serving.handle(request, now, memory);
         } else if self.delays_requests(now) && self.delayed.len() < DELAYED_MAX {
             self.delayed.push(request);
         } else {

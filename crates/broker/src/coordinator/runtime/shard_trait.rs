@@ -33,6 +33,8 @@ pub(crate) trait Shard: Send + 'static {
 
     /// The internal topic whose partitions store the shards' records.
     const TOPIC: &'static str;
+    /// The key of the coordinator's memory limit.
+    const MEMORY_SETTING: &'static str;
     /// What the operator can do when the memory limit rejects requests. It names the setting.
     const MEMORY_ADVICE: &'static str;
 
@@ -78,6 +80,12 @@ pub(crate) trait Shard: Send + 'static {
 
     /// Returns the shard's estimated memory use.
     fn memory_bytes(&self) -> usize;
+
+    /// Returns the id of the group or transaction to which a request may add memory.
+    fn entry_id(request: &Self::Request) -> Option<&str>;
+
+    /// Returns the shard's copy of such an id, and the entry's estimated memory use.
+    fn entry_memory(&self, id: &str) -> Option<(&Arc<str>, usize)>;
 
     /// Plans the removal of state for topics that no longer exist.
     fn plan_reconcile(&self, topics: &Topics) -> Plan<Self>;

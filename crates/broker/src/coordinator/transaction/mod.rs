@@ -20,6 +20,7 @@ use super::runtime::{
     command_queue::{CoordinatorHandle, commands},
     coordinator_thread::CoordinatorThread,
     event_loop::{Coordinator, StatsReporter},
+    memory_limit::MemoryBudget,
     shard_trait::{EffectSink, Reporter},
 };
 use crate::{
@@ -70,7 +71,10 @@ pub(crate) fn coordinator(
     let metrics = &metrics.transaction_coordinator;
     let parts = Coordinator {
         settings: transaction_settings(settings),
-        memory_bytes_max: usize::try_from(settings.transaction_memory_max_bytes).unwrap_or(0),
+        memory: MemoryBudget::new(
+            settings.transaction_memory_max_bytes,
+            settings.node_memory_bytes,
+        ),
         report_stats: stats_reporter(Arc::clone(metrics), Arc::clone(&clock)),
         reporter: outcome_reporter(Arc::clone(metrics)),
         metrics: Arc::clone(&metrics.runtime),

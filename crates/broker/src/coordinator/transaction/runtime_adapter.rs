@@ -1,6 +1,6 @@
 //! Adapts `TransactionShard` to the coordinator runtime.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use tidelog_coordinator::{
     Now, RequestId,
@@ -30,6 +30,7 @@ impl Shard for TransactionShard {
     type Effect = WriteMarkers;
 
     const TOPIC: &'static str = TRANSACTION_STATE_TOPIC;
+    const MEMORY_SETTING: &'static str = "transaction.memory.max.bytes";
     const MEMORY_ADVICE: &'static str =
         "raise transaction.memory.max.bytes, or lower transactional.id.expiration.ms";
 
@@ -81,6 +82,19 @@ impl Shard for TransactionShard {
 
     fn memory_bytes(&self) -> usize {
         TransactionShard::memory_bytes(self)
+    }
+
+    fn entry_id(request: &TransactionRequest) -> Option<&str> {
+        match request {
+            TransactionRequest::InitProducerId(init) => Some(&init.transactional_id),
+            TransactionRequest::AddPartitions(add) => Some(&add.transactional_id),
+            TransactionRequest::EndTxn(end) => Some(&end.transactional_id),
+            _ => None,
+        }
+    }
+
+    fn entry_memory(&self, id: &str) -> Option<(&Arc<str>, usize)> {
+        self.memory_of(id)
     }
 
     /// A deleted topic stays in its transactions, and gets no markers when they end.

@@ -1,6 +1,9 @@
 //! The lag of each group in each topic, now and over the last hours.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use tidelog_protocol::activity_tagged_field::{Lag, Window};
 
@@ -42,19 +45,36 @@ impl LagSample {
 pub(crate) struct LagHistory {
     /// The latest measurement.
     pub current: Arc<Vec<(GroupTopic, Lag)>>,
+    /// The latest of the rare measurements of long unused groups. `current` takes precedence.
+    pub dormant: Arc<Vec<(GroupTopic, Lag)>>,
     timelines: BTreeMap<GroupTopic, Timeline<LagSample>>,
 }
 
 impl LagHistory {
-    /// Adds a measurement of all groups, and forgets those that it lacks.
-    pub fn record(&mut self, now_s: i64, samples: BTreeMap<GroupTopic, LagSample>) {
-        self.timelines.retain(|key, _| samples.contains_key(key));
-        for (key, sample) in &samples {
-            if self.timelines.len() < TIMELINES_MAX || self.timelines.contains_key(key) {
-                self.timelines.entry(key.clone()).or_default().record(now_s, *sample);
-            }
+    /// Adds a measurement of all but the dormant groups, and forgets those that it lacks. The
+    /// groups that are `in_use` get a history first.
+    pub fn record(
+        &mut self,
+        now_s: i64,
+        samples: BTreeMap<GroupTopic, LagSample>,
+        in_use: &BTreeSet<&str>,
+    ) {
+        let mut previous = std::mem::take(&mut self.timelines);
+        let mut ranked = Vec::from_iter(&samples);
+        ranked.sort_by_cached_key(|(key, _)| {
+            (!in_use.contains(&*key.0), !previous.contains_key(*key))
+        });
+        for (key, sample) in ranked.into_iter().take(TIMELINES_MAX) {
+            let mut timeline = previous.remove(key).unwrap_or_default();
+            timeline.record(now_s, *sample);
+            self.timelines.insert(key.clone(), timeline);
         }
         self.current = Arc::new(samples.into_iter().map(|(key, it)| (key, it.at(now_s))).collect());
+    }
+
+    /// Replaces the measurement of the dormant groups.
+    pub fn record_dormant(&mut self, now_s: i64, samples: BTreeMap<GroupTopic, LagSample>) {
+        self.dormant = Arc::new(samples.into_iter().map(|(key, it)| (key, it.at(now_s))).collect());
     }
 
     /// Returns a group's lag in a topic at the end of each interval, if it has a history.
@@ -78,13 +98,13 @@ mod tests {
         let (key, mut history): (GroupTopic, _) = (("g".into(), "t".into()), LagHistory::default());
         let behind = LagSample { records: Some(3), oldest_ms: Some(237_000) };
         for (now_s, sample) in [(118, LagSample::CAUGHT_UP), (238, behind), (358, behind)] {
-            history.record(now_s, [(key.clone(), sample)].into());
+            history.record(now_s, [(key.clone(), sample)].into(), &BTreeSet::new());
         }
         let lag = |records, seconds| Lag { records: Some(records), seconds: Some(seconds) };
         let window = Window::before(361, Window::COARSE_STEP_S);
         let expected = vec![(120, lag(0, 0)), (240, lag(3, 1)), (360, lag(3, 123))];
         assert_eq!(history.series(&key, window), Some(expected));
-        history.record(363, BTreeMap::new());
+        history.record(363, BTreeMap::new(), &BTreeSet::new());
         assert_eq!(history.series(&key, window), None);
     }
 
@@ -92,8 +112,11 @@ mod tests {
     fn groups_over_the_limit_have_a_lag_but_no_history() {
         let sample = |id: usize| ((id.to_string().into(), "t".to_owned()), LagSample::CAUGHT_UP);
         let mut history = LagHistory::default();
-        history.record(5, (0..=TIMELINES_MAX).map(sample).collect());
+        history.record(5, (0..=TIMELINES_MAX).map(sample).collect(), &BTreeSet::new());
         let sizes = (history.current.len(), history.timelines.len());
         assert_eq!(sizes, (TIMELINES_MAX + 1, TIMELINES_MAX));
+        assert!(!history.timelines.contains_key(&sample(999).0));
+        history.record(10, (0..=TIMELINES_MAX).map(sample).collect(), &["999"].into());
+        assert!(history.timelines.contains_key(&sample(999).0), "a group in use comes first");
     }
 }

@@ -54,6 +54,12 @@ pub(super) fn read_assignment(
     Ok(ClassicAssignment { partitions, has_user_data })
 }
 
+/// Returns the partitions in a classic member's assignment; none if it is unreadable.
+pub(crate) fn classic_partitions(assignment: &Bytes, metadata: &dyn ClusterMetadata) -> Partitions {
+    let mut from = Reader::new(assignment);
+    from.i16("a version").and_then(|_| read_partitions(&mut from, metadata)).unwrap_or_default()
+}
+
 /// Writes an assignment in version 0. Later versions have the same fields.
 pub(super) fn write_assignment(
     partitions: &AssignedPartitions,

@@ -1,5 +1,7 @@
 //! What administrators, metrics and the expiration of offsets see of a modern group.
 
+use tidelog_types::TopicIdPartition;
+
 use super::ModernGroup;
 use crate::group::subscription::Subscription;
 use crate::modern_request::{DescribedModernGroup, DescribedModernMember, GroupKind};
@@ -36,6 +38,12 @@ impl ModernGroup {
             assignor: self.assignor().name(),
             members: members.collect(),
         }
+    }
+
+    /// Returns each owned partition, with the index of its member.
+    pub(crate) fn owned_partitions(&self) -> impl Iterator<Item = (TopicIdPartition, usize)> {
+        let assignments = self.assignments.values().enumerate();
+        assignments.flat_map(|(index, assignment)| assignment.owned().map(move |id| (*id, index)))
     }
 
     /// Returns the union of the members' subscriptions.

@@ -22,7 +22,9 @@ use imbl::{OrdMap, OrdSet};
 use tidelog_types::{TopicIdPartition, share_messages::ShareSnapshot};
 
 use self::target_assignment::{member_hash, pattern_hash};
-pub(crate) use self::{heartbeat::check_heartbeat, planner::ModernPlanner};
+pub(crate) use self::{
+    consumer_protocol::classic_partitions, heartbeat::check_heartbeat, planner::ModernPlanner,
+};
 use crate::memory_estimate::{MODERN_GROUP_BYTES, modern_record_bytes};
 use crate::modern_request::{GroupKind, Partitions};
 use crate::record::modern::{

@@ -26,7 +26,6 @@ pub(crate) struct ModernPlanner<'a> {
     /// Whether the request is the heartbeat of a member whose subscription is unchanged.
     pub(super) is_plain_heartbeat: bool,
     initial_bytes: usize,
-    initial_members: usize,
 }
 
 /// The settings of a group that apply to its kind.
@@ -58,16 +57,8 @@ impl<'a> ModernPlanner<'a> {
         let [session_timeout, heartbeat_interval, assignment_interval] =
             milliseconds.map(|ms| Duration::from_millis(ms.into()));
         let timing = GroupTiming { session_timeout, heartbeat_interval, assignment_interval };
-        let (initial_bytes, initial_members) = (group.memory_bytes(), group.member_count());
-        ModernPlanner {
-            base,
-            metadata,
-            group,
-            timing,
-            is_plain_heartbeat: false,
-            initial_bytes,
-            initial_members,
-        }
+        let initial_bytes = group.memory_bytes();
+        ModernPlanner { base, metadata, group, timing, is_plain_heartbeat: false, initial_bytes }
     }
 
     pub(crate) fn into_planned(self) -> Planned {
@@ -75,7 +66,6 @@ impl<'a> ModernPlanner<'a> {
         let bytes = planned.growth.bytes + self.group.memory_bytes();
         planned.growth.bytes = bytes.saturating_sub(self.initial_bytes);
         planned.growth.is_essential = self.is_plain_heartbeat && bytes <= 2 * self.initial_bytes;
-        planned.growth.adds_entry |= self.group.member_count() > self.initial_members;
         planned
     }
 

@@ -129,7 +129,7 @@ fn deliver(node: &Node, request: &Request) -> PendingResponse {
             })
         }
         Request::TxnOffsetCommit(request) => spawn(running, async move {
-            let codes = transactions.commit_offsets(request).await;
+            let codes = transactions.commit_offsets(None, request).await;
             Ok(Response::Group(GroupResponse::CommitOffsets(codes)))
         }),
         Request::Group(request) => {

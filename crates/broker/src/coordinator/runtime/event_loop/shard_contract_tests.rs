@@ -85,6 +85,7 @@ impl Shard for Recorder {
     type Effect = CoordinatorPosition;
 
     const TOPIC: &'static str = "__recorder";
+    const MEMORY_SETTING: &'static str = "recorder.memory.max.bytes";
     const MEMORY_ADVICE: &'static str = "raise recorder.memory.max.bytes";
 
     fn new(settings: &Arc<RecorderSettings>) -> Recorder {
@@ -129,6 +130,14 @@ impl Shard for Recorder {
 
     fn memory_bytes(&self) -> usize {
         self.records.len() * RECORD_BYTES
+    }
+
+    fn entry_id(_: &Vec<Logged>) -> Option<&str> {
+        None
+    }
+
+    fn entry_memory(&self, _: &str) -> Option<(&Arc<str>, usize)> {
+        None
     }
 
     fn plan_reconcile(&self, _: &Topics) -> Plan<Self> {
@@ -195,7 +204,7 @@ impl Fixture {
             reporter: Arc::new(|()| {}),
             effects: Arc::new(move |index, effect| sink.lock().unwrap().push((index, effect))),
         });
-        let shards = Shards::new(Arc::clone(&context), 1 << 30);
+        let shards = Shards::new(Arc::clone(&context), MemoryBudget::new(1 << 30, -1));
         let mailbox = CoordinatorMailbox::default();
         Fixture { shards, context, mailbox, clock, effects, partition_epoch: 0 }
     }
@@ -237,7 +246,12 @@ impl Fixture {
         request: &[Logged],
     ) -> ResponseReceiver<CoordinatorPosition> {
         let (reply, response) = oneshot::channel();
-        let request = ShardRequest { partition, request: request.to_vec(), reply: ReplyTo(reply) };
+        let request = ShardRequest {
+            partition,
+            request: request.to_vec(),
+            user: None,
+            reply: ReplyTo(reply),
+        };
         self.shards.handle_all(&self.mailbox, [request]);
         response
     }
@@ -494,7 +508,7 @@ fn a_plan_whose_records_get_other_offsets_fails_and_the_shard_reloads_after_a_ba
 #[test]
 fn the_memory_limit_admits_markers_and_names_its_setting_once_a_minute() {
     let mut test = Fixture::new();
-    test.shards.memory.bytes_max = RECORD_BYTES;
+    test.shards.memory.static_bytes_max = RECORD_BYTES;
     test.lead(0, &[ME], 1);
     assert_eq!(test.call(0, &[transactional(1)]), Ok(Offset(0)));
     let output = tempfile::NamedTempFile::new().unwrap();
@@ -582,7 +596,7 @@ fn a_standby_reloads_if_its_log_loses_a_record_that_matters() {
 #[test]
 fn a_standby_gives_its_memory_to_serving_shards_and_returns_when_there_is_room() {
     let mut test = Fixture::new();
-    test.shards.memory.bytes_max = 3 * RECORD_BYTES;
+    test.shards.memory.static_bytes_max = 3 * RECORD_BYTES;
     test.follow();
     test.replicate(&[(0, "a"), (1, "b")], 0, 2);
     test.catch_up(2);
@@ -590,7 +604,7 @@ fn a_standby_gives_its_memory_to_serving_shards_and_returns_when_there_is_room()
     test.advance_clock(Duration::from_mins(1));
     test.run();
     assert_eq!((test.shards.standby.memory_bytes(), test.loaded()), (0, 2));
-    test.shards.memory.bytes_max = 4 * RECORD_BYTES;
+    test.shards.memory.static_bytes_max = 4 * RECORD_BYTES;
     test.advance_clock(Duration::from_mins(10));
     test.catch_up(2);
 }

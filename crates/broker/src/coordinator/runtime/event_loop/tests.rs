@@ -26,7 +26,10 @@ use super::*;
 use crate::{
     common::clock::SystemClock,
     coordinator::{
-        group::lag::{GroupOffset, LagMeter, UnreadCache},
+        group::{
+            lag::{LagMeter, UnreadCache},
+            lag_selection::{GroupOffset, Reader},
+        },
         runtime::command_queue::{ReplyTo, ResponseReceiver},
     },
     metrics::{BrokerMetrics, groups::GroupMetrics},
@@ -79,7 +82,7 @@ impl ShardsTest {
             reporter: Arc::new(|_| {}),
             effects: Arc::new(|_, _| {}),
         };
-        let shards = Shards::new(Arc::new(context), 1 << 20);
+        let shards = Shards::new(Arc::new(context), MemoryBudget::new(1 << 20, -1));
         let partition = partition.expect("led here");
         let shared = CoordinatorMailbox::default();
         let metrics = Arc::clone(&metrics.coordinator);
@@ -130,7 +133,8 @@ impl ShardsTest {
 
     fn send(&mut self, request: GroupRequest) -> ResponseReceiver<GroupResponse> {
         let (reply, response) = oneshot::channel();
-        let shard_request = ShardRequest { partition: 0, request, reply: ReplyTo(reply) };
+        let shard_request =
+            ShardRequest { partition: 0, request, user: None, reply: ReplyTo(reply) };
         self.shards.handle_all(&self.shared, [shard_request]);
         response
     }
@@ -194,6 +198,10 @@ fn led_in(leader_epoch: i32) -> Leadership {
 fn topic(name: &str, id: u8) -> TopicSpec {
     let settings = TopicSettings::default();
     TopicSpec { id: Uuid([id; 16]), name: name.into(), settings, partitions: Vec::new() }
+}
+
+fn group_offset(group_id: Arc<str>, offset: Offset) -> GroupOffset {
+    GroupOffset { group_id, topic: OFFSETS.into(), partition: 0, offset, reader: Reader::Absent }
 }
 
 fn commit_of(topic: &str, topic_id: TopicId, offset: Offset) -> CommitOffsets {
@@ -370,7 +378,7 @@ fn a_broker_with_old_metadata_keeps_the_offsets_of_a_topic_that_it_does_not_know
     // epoch 2, but the publisher has not stored that metadata's topics yet.
     let (reply, _answer) = oneshot::channel();
     let request = GroupRequest::CommitOffsets(commit_of("topic", Uuid([9; 16]), Offset(3)));
-    test.shards.handle(ShardRequest { partition: 0, request, reply: ReplyTo(reply) });
+    test.shards.handle(ShardRequest { partition: 0, request, user: None, reply: ReplyTo(reply) });
     test.run_until_idle();
     test.shards.owned.clear();
     test.partition.lead(ME, &led_in(2));
@@ -416,16 +424,18 @@ async fn a_group_has_no_time_lag_if_all_its_unread_records_were_deleted() {
     let meter =
         LagMeter { replicas, cluster: None, clock: Arc::new(Later), metrics, series_max: 1 };
     let group_id: Arc<str> = "group".into();
-    let progress = GroupOffset { group_id, topic: OFFSETS.into(), partition: 0, offset: Offset(1) };
+    let progress = group_offset(group_id, Offset(1));
     let seconds = || {
         let labels = ["group", OFFSETS, "0"];
         test.metrics.lag_seconds.get(labels).expect("a series")
     };
-    let cache = meter.export(&meter.lags(vec![progress.clone()]).await, &UnreadCache::new()).await;
+    let cache = meter
+        .export(&meter.lags(vec![progress.clone()]).await, &UnreadCache::new(), |_| false)
+        .await;
     assert!(seconds() >= 3_600.0, "{}", seconds());
     let waiter = ProduceWaiter { wait: ProduceWait::new(1), slot: 0 };
     test.partition.delete_records(None, waiter).expect("a leader");
-    meter.export(&meter.lags(vec![progress]).await, &cache).await;
+    meter.export(&meter.lags(vec![progress]).await, &cache, |_| false).await;
     assert_eq!(seconds(), 0.0);
 }
 
@@ -450,8 +460,8 @@ async fn a_record_without_a_timestamp_has_no_age() {
     let mut cache = UnreadCache::new();
     for (offset, has_age) in [(Offset(0), true), (before, false)] {
         let group_id: Arc<str> = "group".into();
-        let progress = GroupOffset { group_id, topic: OFFSETS.into(), partition: 0, offset };
-        cache = meter.export(&meter.lags(vec![progress]).await, &cache).await;
+        let progress = group_offset(group_id, offset);
+        cache = meter.export(&meter.lags(vec![progress]).await, &cache, |_| false).await;
         let shown = test.metrics.lag_seconds.collect()[0].get_metric().len();
         assert_eq!(shown, usize::from(has_age), "{offset}");
     }
@@ -495,8 +505,7 @@ async fn markers_and_aborted_records_are_no_lag() {
         let offset = appended.expect("a leader").base_offset;
         poll_fn(|context| wait.poll(context)).await;
         let group_id = "group".into();
-        let progress =
-            GroupOffset { group_id, topic: OFFSETS.into(), partition: 0, offset: Offset(1) };
+        let progress = group_offset(group_id, Offset(1));
         let lags = meter.lags(vec![progress]).await;
         for (known, is_spilled) in
             [(UnreadCache::new(), false), (cache.clone(), false), (UnreadCache::new(), true)]
@@ -506,7 +515,7 @@ async fn markers_and_aborted_records_are_no_lag() {
                 partition.log().advance_log_start(Offset(0), Box::new(|| _ = spilled.send(())));
                 done.await.expect("a checkpoint");
             }
-            cache = meter.export(&lags, &known).await;
+            cache = meter.export(&lags, &known, |_| false).await;
             let labels = ["group", OFFSETS, "0"];
             let records = test.metrics.lag_records.get(labels).expect("a series") as i64;
             let hours = test.metrics.lag_seconds.get(labels).expect("a series") as i64 / 3_600;
@@ -524,13 +533,9 @@ async fn lag_is_reported_for_any_committed_offset() {
     let (replicas, metrics) = (Arc::clone(&test.replicas), Arc::clone(&test.metrics));
     let clock = Arc::new(SystemClock::default());
     let meter = LagMeter { replicas, cluster: None, clock, metrics, series_max: 3 };
-    let progress = [i64::MIN, 0, i64::MAX].map(|offset| GroupOffset {
-        group_id: offset.to_string().into(),
-        topic: OFFSETS.into(),
-        partition: 0,
-        offset: Offset(offset),
-    });
-    meter.export(&meter.lags(progress.to_vec()).await, &UnreadCache::new()).await;
+    let progress = [i64::MIN, 0, i64::MAX]
+        .map(|offset| group_offset(offset.to_string().into(), Offset(offset)));
+    meter.export(&meter.lags(progress.to_vec()).await, &UnreadCache::new(), |_| false).await;
     let records = |group: i64| {
         let labels = [&*group.to_string(), OFFSETS, "0"];
         test.metrics.lag_records.get(labels).expect("a series") as i64
@@ -550,7 +555,8 @@ fn a_groups_size_is_limited_by_the_offsets_topics_max_message_bytes() {
         test.apply_metadata();
         let (reply, mut response) = oneshot::channel();
         let request = GroupRequest::Join(join_of(member, vec![7; 100 << 10]));
-        let shard_request = ShardRequest { partition: 0, request, reply: ReplyTo(reply) };
+        let shard_request =
+            ShardRequest { partition: 0, request, user: None, reply: ReplyTo(reply) };
         test.shards.handle_all(&test.shared, [shard_request]);
         let rejected = matches!(
             response.try_recv(),

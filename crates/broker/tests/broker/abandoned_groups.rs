@@ -1,0 +1,131 @@
+//! Tests that abandoned groups and transactional ids neither lock out nor hide those in use.
+
+use tidelog_net::Transport;
+use tidelog_protocol::{
+    kafka_protocol::messages::{
+        DescribeClusterRequest, DescribeGroupsRequest, FindCoordinatorRequest,
+        InitProducerIdRequest,
+    },
+    node_report_tagged_field::{NodeProblemKind, NodeReport},
+};
+use tidelog_types::Principal;
+
+use crate::{
+    groups::{commit, commit_codes, find_coordinator, group, join, sync, until, wait_until_loaded},
+    harness::{BrokerTest, text},
+    record_helpers::{batch, produce},
+    transactional_producer::{self, Producer, V1},
+};
+
+const GROUP_MEMORY: &str = "group.memory.max.bytes";
+const TRANSACTION_MEMORY: &str = "transaction.memory.max.bytes";
+const MIB: &str = "1048576";
+const REJECTED: i16 = 15;
+
+/// Starts a broker whose topic has two records, of which "group" has read the first.
+fn start(settings: &[(&str, &str)]) -> BrokerTest {
+    let test = BrokerTest::with(&[&[("group.initial.rebalance.delay.ms", "0")], settings].concat());
+    find_coordinator(&test);
+    wait_until_loaded(&test);
+    test.create_topic("topic", 1, &[]);
+    produce(&test, "topic", batch(&["a", "b"]));
+    assert_eq!(commit_codes(&test, &commit(-1, "", &[("topic", 1)])), [0]);
+    test
+}
+
+fn new_group(test: &BrokerTest, number: i32) -> i16 {
+    let id = group(&format!("{number:020000}"));
+    commit_codes(test, &commit(-1, "", &[("topic", 0)]).with_group_id(id))[0]
+}
+
+fn new_transactional_id(test: &BrokerTest, number: i32) -> i16 {
+    let id = text(&format!("{number:020000}"));
+    let request = InitProducerIdRequest::default().with_transactional_id(Some(id.into()));
+    test.call(4, &request.with_transaction_timeout_ms(60_000)).error_code
+}
+
+/// Joins "group" as its only member, which owns partition 0 of "topic".
+fn start_consumer(test: &BrokerTest) {
+    let joined = test.call(3, &join("").with_session_timeout_ms(1_800_000));
+    assert_eq!(joined.error_code, 0);
+    let mut request = sync(&joined);
+    let assignment = b"\0\0\0\0\0\x01\0\x05topic\0\0\0\x01\0\0\0\0\0\0\0\0";
+    request.assignments[0].assignment = assignment.to_vec().into();
+    assert_eq!(test.call(5, &request).error_code, 0);
+}
+
+/// Makes the group coordinator take its periodic measurements, and returns the node's report.
+fn next_report(test: &BrokerTest) -> NodeReport {
+    test.advance_ms(5_000);
+    wait_until_loaded(test);
+    // Polling any faster could move the clock past the consumer's session.
+    std::thread::sleep(std::time::Duration::from_millis(60));
+    let fields = NodeReport::request_fields();
+    let request = DescribeClusterRequest::default().with_unknown_tagged_fields(fields);
+    NodeReport::from_tagged_fields(&test.call(1, &request).unknown_tagged_fields).expect("a report")
+}
+
+/// A lowered limit leaves the coordinators with as much excess as a failover does.
+#[test]
+fn far_above_the_dynamic_limits_only_new_groups_and_transactional_ids_are_rejected() {
+    let test = start(&[]);
+    transactional_producer::find_coordinator(&test);
+    Producer::init(&test, V1);
+    let create = |number| [new_group(&test, number), new_transactional_id(&test, number)];
+    let set_limits = |bytes| {
+        let keys = [GROUP_MEMORY, TRANSACTION_MEMORY];
+        assert_eq!(keys.map(|key| test.set_on_all_brokers(key, bytes)), [0, 0]);
+    };
+    assert!((0..100).all(|number| create(number) == [0, 0]));
+    set_limits(MIB);
+    until("the node reports the limit before any rejection", || {
+        next_report(&test).problems.iter().any(|it| it.kind == NodeProblemKind::GroupMemory)
+    });
+    assert_eq!(create(100), [REJECTED; 2]);
+    start_consumer(&test);
+    let mut producer = Producer::init(&test, V1);
+    producer.write(&test, "topic", 0);
+    producer.commit();
+    set_limits("2600000");
+    assert_eq!(create(100), [0, 0]);
+    assert_eq!(next_report(&test).problems, []);
+}
+
+#[test]
+fn one_user_leaves_room_for_the_groups_and_transactional_ids_of_another() {
+    let mut test = start(&[(GROUP_MEMORY, MIB), (TRANSACTION_MEMORY, MIB)]);
+    transactional_producer::find_coordinator(&test);
+    for create in [new_group, new_transactional_id] {
+        test.transport = Transport::Tls { certificate: Some(Principal::user("a")) };
+        assert!((0..52).any(|number| create(&test, number) == REJECTED));
+        next_report(&test);
+        assert_eq!(create(&test, 100), REJECTED);
+        test.transport = Transport::Tls { certificate: Some(Principal::user("b")) };
+        assert_eq!(create(&test, 100), 0);
+    }
+}
+
+#[test]
+fn a_stuck_group_is_reported_and_has_a_series_beside_larger_lags() {
+    for (series_max, expected) in [("1", &["group"][..]), ("0", &[])] {
+        let test = start(&[("group.lag.metrics.max", series_max)]);
+        assert_eq!(new_group(&test, 0), 0);
+        start_consumer(&test);
+        until("the group is stalled", || !next_report(&test).stalled_groups.is_empty());
+        let families = test.registry.gather();
+        let lags = families.iter().filter(|family| family.name() == "tidelog_group_lag_records");
+        let groups = lags.flat_map(|it| it.get_metric()).map(|it| it.get_label()[0].value());
+        assert!(groups.eq(expected.iter().copied()));
+    }
+}
+
+#[test]
+fn one_request_finds_and_describes_twenty_thousand_groups() {
+    let test = start(&[]);
+    let ids = || (0..20_000).map(|number| text(&format!("{number:060}")));
+    let find = FindCoordinatorRequest::default().with_coordinator_keys(ids().collect());
+    assert_eq!(test.call(4, &find).coordinators.len(), 20_000);
+    let describe = DescribeGroupsRequest::default().with_groups(ids().map(Into::into).collect());
+    let groups = test.call(5, &describe).groups;
+    assert_eq!(groups.iter().filter(|group| group.error_code == 0).count(), 20_000);
+}
