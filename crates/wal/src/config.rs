@@ -77,6 +77,9 @@ pub struct WalConfig {
 }
 
 impl WalConfig {
+    /// The size limit of the file that is created for a batch that exceeds `file_bytes`.
+    pub(crate) const FILE_BYTES_MAX: u64 = 1 << 30;
+
     /// Returns the default settings for the data directory `dir`.
     #[must_use]
     pub fn new(dir: impl Into<PathBuf>) -> WalConfig {

@@ -40,8 +40,8 @@ pub enum StorageError {
     /// The disk cannot be read right now; retry later.
     #[error("the disk is busy")]
     Busy,
-    /// A batch is larger than a WAL file.
-    #[error("a batch of {bytes} bytes is too large for a WAL file")]
+    /// A batch is larger than any WAL file can be.
+    #[error("a batch of {bytes} bytes is too large: the limit is 1 GiB")]
     TooLarge {
         /// The batch's size.
         bytes: u64,

@@ -14,6 +14,7 @@ use tidelog_types::{
 };
 
 use crate::{
+    WalConfig,
     compaction::ReplicaProgress,
     early_segments,
     error::{ReadError, StorageError},
@@ -346,7 +347,7 @@ impl Log {
         reservation: &mut Reservation,
         leader_epoch: impl Fn(&BatchHeader, Offset) -> LeaderEpoch,
     ) -> Result<(), StorageError> {
-        let bytes_max = self.shared.config.file_bytes - BLOCK_BYTES;
+        let bytes_max = WalConfig::FILE_BYTES_MAX - BLOCK_BYTES;
         let too_large = |entry: &&Entry| frame_bytes(entry.len()) as u64 > bytes_max;
         if let Some(entry) = entries.as_ref().iter().find(too_large) {
             return Err(StorageError::TooLarge { bytes: entry.len() as u64 });

@@ -45,6 +45,8 @@ struct PoolFiles {
     filling: usize,
     /// Whether the next file may exceed `files_max` by one.
     may_exceed: bool,
+    /// The size of the file that the writer waits for, if that exceeds `file_bytes`.
+    oversized_bytes: Option<u64>,
     /// The largest number of files by which `files_max` was exceeded.
     exceeded: usize,
     next_slot: u64,
@@ -55,9 +57,17 @@ struct PoolFiles {
 
 impl PoolFiles {
     fn wants_file(&self, config: &ChainConfig) -> bool {
+        if self.missing_oversized_bytes().is_some() {
+            // The ready files don't count against the limit, because the writer can't use them.
+            return self.filling == 0 && (self.live.len() < config.files_max || self.may_exceed);
+        }
         let coming = self.ready_full_size(config) + self.filling;
         let may_exceed = self.may_exceed && coming == 0;
         coming < config.files_ready && (self.files(config) < config.files_max || may_exceed)
+    }
+
+    fn missing_oversized_bytes(&self) -> Option<u64> {
+        self.oversized_bytes.filter(|bytes| self.ready.iter().all(|blank| blank.bytes < *bytes))
     }
 
     fn files(&self, config: &ChainConfig) -> usize {
@@ -102,6 +112,18 @@ impl FilePool {
         self.throttle.unthrottle();
     }
 
+    /// Makes the next file large enough for a group that no file of the configured size can hold.
+    /// That file is deleted after its use.
+    pub(super) fn request_oversized_file(&self, group_bytes: u64) {
+        self.lock().oversized_bytes = Some(BLOCK_BYTES + block_align(group_bytes));
+    }
+
+    /// Returns the size of the next file to be created.
+    #[must_use]
+    pub fn next_file_bytes(&self) -> u64 {
+        self.lock().missing_oversized_bytes().unwrap_or(self.config.file_bytes)
+    }
+
     /// Abandons any zero-filling in progress, because the log is closing.
     pub fn cancel_zeroing(&self) {
         self.throttle.cancel();
@@ -131,8 +153,12 @@ impl FilePool {
     /// Returns whether the disk has space for one more file.
     #[must_use]
     pub fn has_space(&self) -> bool {
+        self.has_space_for(self.next_file_bytes())
+    }
+
+    fn has_space_for(&self, bytes: u64) -> bool {
         // If free space is unknown, assume there is enough: the write will fail if not.
-        self.fs.free_bytes(&self.config.dir).unwrap_or(u64::MAX) >= self.config.file_bytes
+        self.fs.free_bytes(&self.config.dir).unwrap_or(u64::MAX) >= bytes
     }
 
     /// Creates and zero-fills one file if one is needed, and returns whether it did. Blocks on disk
@@ -154,12 +180,13 @@ impl FilePool {
     }
 
     fn fill(&self, throttle: Option<Zeroing<'_>>) -> Result<bool, DiskError> {
-        let slot = {
+        let (slot, bytes) = {
             let mut state = self.lock();
             if !state.wants_file(&self.config) {
                 return Ok(false);
             }
-            if !self.has_space() {
+            let bytes = state.missing_oversized_bytes().unwrap_or(self.config.file_bytes);
+            if !self.has_space_for(bytes) {
                 // Don't even start, because other writers may need the remaining space.
                 let path = self.config.dir.join(file_name(state.next_slot));
                 return Err(DiskError::DiskFull { path });
@@ -171,9 +198,11 @@ impl FilePool {
             }
             state.filling += 1;
             state.next_slot += 1;
-            state.next_slot - 1
+            (state.next_slot - 1, bytes)
         };
-        let created = self.create(slot, self.config.file_bytes, throttle);
+        // The writer is waiting for an oversized file.
+        let created =
+            self.create(slot, bytes, throttle.filter(|_| bytes == self.config.file_bytes));
         let mut state = self.lock();
         state.filling -= 1;
         let Some(blank) = created? else { return Ok(false) };
@@ -272,6 +301,7 @@ impl FilePool {
         let mut state = self.lock();
         let index = state.ready.iter().position(|blank| blank.bytes >= bytes_min)?;
         let blank = state.ready.remove(index)?;
+        state.oversized_bytes = None;
         if is_newest_empty && let Some(empty) = state.live.pop_back() {
             state.ready.push_back(FreeFile::of(&empty));
         }

@@ -76,7 +76,7 @@ impl ChainWriter {
         left.saturating_sub(self.last_group.bytes())
     }
 
-    /// Bytes of the largest group that any file can hold.
+    /// Bytes of the largest group that a file of the configured size can hold.
     #[must_use]
     pub fn group_bytes_max(&self) -> u64 {
         self.pool.config().file_bytes - BLOCK_BYTES
@@ -124,6 +124,9 @@ impl ChainWriter {
             }
         }
         let Some(file) = file else {
+            if bytes_min > self.group_bytes_max() {
+                self.pool.request_oversized_file(bytes_min + self.last_group.bytes());
+            }
             self.pool.unthrottle();
             return Ok(false);
         };

@@ -197,8 +197,37 @@ fn files_of_any_size_are_filled_to_the_last_block() {
         run_until_idle(&mut node);
     }
     assert_eq!(log.durable_end_offset(), Offset(60));
-    let entry = batch(log.log_end_offset(), 1, 25_000 - 4096 - 61 - 96, 1);
+}
+
+/// A follower must store what its leader accepted, whatever the size of its own files.
+#[test]
+fn a_batch_that_exceeds_a_wal_file_gets_a_larger_one() {
+    let mem = MemFileSystem::new();
+    let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
+    let mut node = Node::open(&fs, small_config()).unwrap();
+    let (log, _) = node.log(0);
+    let mut written = Vec::new();
+    for (tag, size) in (0..).zip([21_000, 100, 200_000, 30_000].repeat(5)) {
+        written.push(node.append(&log, 1, size, tag));
+        run_until_idle(&mut node);
+        assert_eq!(log.durable_end_offset(), log.log_end_offset(), "batch {tag}");
+    }
+    assert!(node.wal.shared().pool.live_bytes() <= small_config().wal_bytes_max);
+    // The last batch is not spilled, so recovery must read it from the WAL.
+    written.push(node.append(&log, 1, 25_000, 99));
+    for _ in 0..3 {
+        node.steppers.writer.step().unwrap();
+        node.steppers.preallocator.step().unwrap();
+    }
+    drop((node, log));
+    mem.crash(1);
+    let mut node = Node::open(&fs, small_config()).unwrap();
+    let (log, _) = node.log(0);
+    assert!(read_all(&mut node, &log, Offset(0)) == bytes(&written));
+
+    let entry = batch(log.log_end_offset(), 1, 100, 1);
     let mut reservation = node.wal.try_reserve(entry.len() as u64).unwrap().unwrap();
+    let entry = Entry { records: vec![0; 1 << 30].into(), ..entry };
     let refused = log.append(EPOCH, vec![entry], &mut reservation);
     assert!(matches!(refused, Err(crate::StorageError::TooLarge { .. })), "{refused:?}");
 }

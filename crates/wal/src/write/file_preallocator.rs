@@ -80,6 +80,6 @@ impl Preallocator {
     }
 
     fn report_disk_full(&self) {
-        self.shared.set_disk_full(DiskUser::Preallocator, Some(self.shared.config.file_bytes));
+        self.shared.set_disk_full(DiskUser::Preallocator, Some(self.shared.pool.next_file_bytes()));
     }
 }
