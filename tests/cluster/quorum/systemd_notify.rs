@@ -1,6 +1,9 @@
 //! Tests what a node sends to `NOTIFY_SOCKET`, with the test in the role of systemd.
 
-use std::os::unix::net::UnixDatagram;
+use std::os::{
+    linux::net::SocketAddrExt as _,
+    unix::net::{SocketAddr, UnixDatagram},
+};
 
 use tempfile::TempDir;
 use tidelog_tests::{
@@ -74,4 +77,15 @@ fn a_node_serves_although_its_notify_socket_is_gone() {
     let options = NotifySocket::bind().add_to(Options::default());
     let node = Node::start(options.expect_log("cannot notify systemd"));
     node.wait_for_log("cannot notify systemd");
+}
+
+#[test]
+fn a_node_reports_to_an_abstract_socket() {
+    let mut systemd = NotifySocket::bind();
+    let name = systemd.dir.path().display().to_string();
+    let address = SocketAddr::from_abstract_name(&name).unwrap();
+    systemd.socket = UnixDatagram::bind_addr(&address).unwrap();
+    systemd.socket.set_read_timeout(Some(CLUSTER_TIMEOUT)).unwrap();
+    let _node = Node::start(Options::default().env("NOTIFY_SOCKET", &format!("@{name}")));
+    systemd.wait_for("READY=1");
 }

@@ -2,6 +2,10 @@
 
 use std::{
     env, io,
+    os::{
+        linux::net::SocketAddrExt as _,
+        unix::net::{SocketAddr, UnixDatagram},
+    },
     sync::{
         Arc, Once,
         mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel},
@@ -10,7 +14,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use sd_notify::NotifyState;
 use tracing::warn;
 
 use crate::monitoring::readiness::NodeStatus;
@@ -43,15 +46,15 @@ impl SystemdNotifier {
 
     /// Reports that the node serves clients.
     pub fn ready(&self) {
-        self.announce(NotifyState::Ready);
+        self.announce("READY=1");
     }
 
     /// Reports that the node has begun its shutdown.
     pub fn stopping(&self) {
-        self.announce(NotifyState::Stopping);
+        self.announce("STOPPING=1");
     }
 
-    fn announce(&self, state: NotifyState<'_>) {
+    fn announce(&self, state: &str) {
         send(state);
         // This fails if an update is pending, or if no thread runs.
         let _ = self.wake.try_send(());
@@ -65,13 +68,13 @@ fn report_status(status: &NodeStatus, woken: &Receiver<()>) {
         let (_, text) = status.readiness();
         if summary(&text) != reported {
             reported = summary(&text).to_owned();
-            send(NotifyState::Status(&reported));
+            send(&format!("STATUS={reported}"));
         }
         if !status.is_waiting_for_cluster() {
             wait_began = Instant::now();
         } else if wait_began.elapsed() >= CLUSTER_WAIT_MAX {
             // systemd ignores every READY but the first.
-            send(NotifyState::Ready);
+            send("READY=1");
             wait_began = Instant::now();
         }
         if woken.recv_timeout(STATUS_INTERVAL) == Err(RecvTimeoutError::Disconnected) {
@@ -87,11 +90,20 @@ fn summary(readiness: &str) -> &str {
     line.split_once(": ").map_or(line, |(clause, _)| clause)
 }
 
-fn send(state: NotifyState<'_>) {
+fn send(state: &str) {
     static WARNING: Once = Once::new();
-    if let Err(error) = sd_notify::notify(&[state]) {
+    if let Err(error) = try_send(state) {
         WARNING.call_once(|| warn!(%error, "cannot notify systemd through NOTIFY_SOCKET"));
     }
+}
+
+fn try_send(state: &str) -> io::Result<()> {
+    let Some(name) = env::var_os("NOTIFY_SOCKET") else { return Ok(()) };
+    let address = match name.as_encoded_bytes().strip_prefix(b"@") {
+        Some(name) => SocketAddr::from_abstract_name(name)?,
+        None => SocketAddr::from_pathname(&name)?,
+    };
+    UnixDatagram::unbound()?.send_to_addr(format!("{state}\n").as_bytes(), &address).map(drop)
 }
 
 #[cfg(test)]
