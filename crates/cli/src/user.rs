@@ -253,7 +253,7 @@ fn password(args: &PasswordArgs) -> Result<Secret, Failure> {
     let failed =
         |problem| Failure::new(Exit::Usage, format!("no password from {source}: {problem}"));
     let text = text.map_err(|error| failed(error.to_string()))?;
-    match text.lines().collect::<Vec<_>>()[..] {
+    match text.trim_start_matches('\u{feff}').lines().collect::<Vec<_>>()[..] {
         [line] if !line.is_empty() && !line.contains('\0') => Ok(Secret::new(line)),
         _ => Err(failed("expected one line of text".to_owned())),
     }

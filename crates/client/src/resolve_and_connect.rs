@@ -104,6 +104,8 @@ impl Wire {
             let connected = in_time(config, Socket::connect_unix(path)).await;
             return connected.map(new_wire).map_err(unreachable);
         }
+        // Kafka's clients also ignore a listener's name: only their settings select TLS and SASL.
+        let server = server.split_once("://").map_or(server, |(_, address)| address);
         let host = host_of(server).ok_or_else(|| ConnectError::Malformed { server: owned() })?;
         let unresolved = |source| ConnectError::Unresolved { server: owned(), source };
         let mut connected = Err(io::Error::from(io::ErrorKind::NotFound).into());

@@ -24,6 +24,8 @@ const CHUNK_BYTES: usize = 1 << 20;
 /// The maximum number of chunks queued for the writer.
 const CHUNKS_MAX: usize = 2;
 const BUFFER_BYTES: usize = 256 << 10;
+/// What Windows programs write at the start of UTF-8 text.
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 /// The options for parsing lines into records.
 #[derive(Debug, Clone)]
@@ -96,7 +98,7 @@ impl<R: Read> Lines<R> {
         while records.is_empty() || bytes < CHUNK_BYTES && self.input.buffer().contains(&b'\n') {
             match self.next_record() {
                 Ok(Some((record, length))) => {
-                    records.push(record);
+                    records.extend(record);
                     bytes += length;
                 }
                 Ok(None) => break,
@@ -110,24 +112,28 @@ impl<R: Read> Lines<R> {
         Ok((!records.is_empty()).then_some(records))
     }
 
-    /// Reads the next record, and returns it with its length in the input.
-    fn next_record(&mut self) -> Result<Option<(NewRecord, usize)>, Failure> {
+    /// Reads the next line, and returns its record and length. A blank JSON line has no record.
+    fn next_record(&mut self) -> Result<Option<(Option<NewRecord>, usize)>, Failure> {
         let mut line = Vec::new();
-        let mut input = (&mut self.input).take(LINE_BYTES_MAX as u64 + 2);
+        let mut input = (&mut self.input).take((BYTE_ORDER_MARK.len() + LINE_BYTES_MAX + 2) as u64);
         let read = match self.options.input {
             Input::Whole => input.read_to_end(&mut line),
             Input::Lines | Input::Json => input.read_until(b'\n', &mut line),
         };
         self.line += 1;
-        let length = match read {
-            Ok(0) if self.line > 1 || self.options.input != Input::Whole => return Ok(None),
+        let is_text = self.options.input != Input::Whole;
+        if is_text && self.line == 1 && line.starts_with(BYTE_ORDER_MARK) {
+            line.drain(..BYTE_ORDER_MARK.len());
+        }
+        let length = match read.map(|_| line.len()) {
+            Ok(0) if self.line > 1 || is_text => return Ok(None),
             Ok(length) => length,
             Err(error) => {
                 let what = format!("cannot read {} from line {} on", self.name, self.line);
                 return Err(Failure::new(Exit::Failed, format!("{what}: {error}")));
             }
         };
-        if self.options.input != Input::Whole && line.last() == Some(&b'\n') {
+        if is_text && line.last() == Some(&b'\n') {
             line.pop();
             line.pop_if(|last| *last == b'\r');
         }
@@ -135,8 +141,11 @@ impl<R: Read> Lines<R> {
             let what = format!("the record is larger than {} MiB", LINE_BYTES_MAX >> 20);
             return Err(self.invalid_line(&what));
         }
+        if self.options.input == Input::Json && line.trim_ascii().is_empty() {
+            return Ok(Some((None, length)));
+        }
         let record = self.options.record(line).map_err(|what| self.invalid_line(&what))?;
-        Ok(Some((NewRecord { line: self.line, ..record }, length)))
+        Ok(Some((Some(NewRecord { line: self.line, ..record }), length)))
     }
 
     fn invalid_line(&self, what: &str) -> Failure {
