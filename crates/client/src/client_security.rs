@@ -2,13 +2,15 @@
 
 use std::{
     collections::BTreeMap,
-    fs,
+    env,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
 use tidelog_security::{
+    config_providers::ConfigProviders,
     sasl::SaslClientConfig,
+    text_file,
     tls::{self, TlsSettings},
 };
 use tidelog_types::{Secret, properties, setting_definition::nearest};
@@ -60,7 +62,7 @@ impl ClientSecurity {
     /// # Errors
     /// Names the file, and the first line or key that is wrong.
     pub fn load(path: &Path) -> Result<ClientSecurity, CommandConfigError> {
-        let text = fs::read_to_string(path).map_err(|error| format!("cannot read it: {error}"));
+        let text = text_file::read(path).map_err(|error| format!("cannot read it: {error}"));
         let loaded = text.and_then(|text| ClientSecurity::parse(&text));
         loaded.map_err(|problem| CommandConfigError { path: path.to_owned(), problem })
     }
@@ -77,7 +79,7 @@ impl ClientSecurity {
             return Err(format!("line {}: {}", error.line, error.what));
         }
         let values = entries.into_iter().map(|entry| (entry.key, Secret::new(entry.value)));
-        let values: BTreeMap<String, Secret> = values.collect();
+        let values = resolve_references(values.collect())?;
         let (has_tls, has_sasl) = protocol(&values)?;
         let tls_settings = Arc::new(tls_settings(&values)?);
         let tls = has_tls.then(|| tls::client_config(&tls_settings));
@@ -88,6 +90,22 @@ impl ClientSecurity {
             tls_settings,
         })
     }
+}
+
+/// Replaces the references to config providers in the settings that concern security.
+fn resolve_references(
+    mut values: BTreeMap<String, Secret>,
+) -> Result<BTreeMap<String, Secret>, String> {
+    let settings = values.iter().map(|(key, value)| (key.as_str(), value.expose()));
+    let providers = ConfigProviders::new(settings, env::vars_os());
+    let is_read = |key: &str| [PROTOCOL_KEY, "ssl.", "sasl."].iter().any(|it| key.starts_with(it));
+    for (key, value) in values.iter_mut().filter(|(key, _)| is_read(key)) {
+        let resolved = providers.resolve(value.expose());
+        if let Some(resolved) = resolved.map_err(|error| format!("{key}: {error}"))? {
+            *value = Secret::new(resolved);
+        }
+    }
+    Ok(values)
 }
 
 /// Returns whether `security.protocol` has TLS, and whether it has SASL.

@@ -1,9 +1,11 @@
-//! Keystores, TLS settings and SASL mechanisms, for both ends of a connection.
+//! Keystores, TLS settings, SASL mechanisms and config providers, for both ends of a connection.
 //!
 //! Architecture invariant: no task and no Kafka request. Callers move the bytes of a handshake or a
-//! login. Only reading a keystore and fetching token keys block, so callers do those on threads.
+//! login. Only reading a file and fetching token keys block, so callers do those on threads.
 //!
 //! Architecture invariant: no error, log line or `Debug` output contains a secret.
 
+pub mod config_providers;
 pub mod sasl;
+pub mod text_file;
 pub mod tls;

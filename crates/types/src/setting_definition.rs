@@ -2,6 +2,8 @@
 
 use std::fmt::Write as _;
 
+use crate::secret::redact;
+
 /// The type of a setting and its valid values.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Kind {
@@ -71,7 +73,7 @@ pub enum PropertyError {
     Invalid {
         /// The setting's key.
         key: &'static str,
-        /// The value as the operator wrote it.
+        /// The value as the operator wrote it, without secrets.
         value: String,
         /// A description of the valid values.
         expected: String,
@@ -154,7 +156,7 @@ impl Property {
     /// The error that names this setting, the value and what was expected.
     #[must_use]
     pub fn invalid(&self, text: &str) -> PropertyError {
-        let value = text.to_owned();
+        let value = redact(text);
         PropertyError::Invalid { key: self.key, value, expected: self.expected() }
     }
 

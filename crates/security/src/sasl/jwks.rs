@@ -64,11 +64,13 @@ impl TokenKeys {
         Arc::new(TokenKeys { endpoint, schedule, cache: Mutex::default() })
     }
 
+    /// Reads the keys if they are in a file, and otherwise the truststore for their server.
+    pub fn read_files(&self) -> Result<(), String> {
+        if self.endpoint.is_file() { self.read() } else { self.endpoint.check_truststore() }
+    }
+
     pub fn start_refresh(self: &Arc<Self>) -> Result<KeyRefresher, String> {
-        match self.endpoint.is_file() {
-            true => self.read()?,
-            false => self.endpoint.check_truststore()?,
-        }
+        self.read_files()?;
         let (wake, woken) = mpsc::sync_channel(1);
         self.cache().wake = Some(wake);
         let keys = Arc::clone(self);

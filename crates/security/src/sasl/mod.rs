@@ -25,7 +25,7 @@ pub use scram::generate_password;
 pub use server::{Authenticated, CredentialStore, LoginError, Rejection, SaslServer, Step};
 pub use server_config::SaslServerConfig;
 pub use settings::{SaslConfigError, SaslSettings};
-use tidelog_types::scram_credential::ScramMechanism;
+use tidelog_types::{scram_credential::ScramMechanism, secret::redact};
 
 /// A supported SASL mechanism.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -68,7 +68,7 @@ impl Mechanism {
         Mechanism::from_name(name).ok_or_else(|| {
             let problem = match name {
                 "GSSAPI" => "GSSAPI (Kerberos) is not supported".to_owned(),
-                _ => format!("{name:?} is not a supported mechanism"),
+                _ => format!("{:?} is not a supported mechanism", redact(name)),
             };
             format!("{problem}. Write SCRAM-SHA-256, SCRAM-SHA-512, PLAIN or OAUTHBEARER")
         })

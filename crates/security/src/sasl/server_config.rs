@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use ring::digest;
-use tidelog_types::Secret;
+use tidelog_types::{Secret, secret::redact};
 
 use super::{
     Mechanism, SaslConfigError, SaslSettings,
@@ -13,6 +13,7 @@ use super::{
     jwt::{Signatures, TokenValidator},
     settings::{JaasFile, MechanismSettings, list_items, prefixed},
 };
+use crate::tls::TlsSettings;
 
 const MECHANISMS_KEY: &str = "sasl.enabled.mechanisms";
 const JAAS_KEY: &str = "sasl.jaas.config";
@@ -105,6 +106,17 @@ impl SaslServerConfig {
         &self.warnings
     }
 
+    /// Reads the files that [`SaslServerConfig::start_key_refresh`] needs, and contacts no server.
+    ///
+    /// # Errors
+    /// Fails if a file with keys or trusted certificates can't be used.
+    pub fn check_key_files(&self) -> Result<(), SaslConfigError> {
+        let Some(Signatures::Verified(keys)) = self.tokens.as_ref().map(|t| &t.signatures) else {
+            return Ok(());
+        };
+        keys.read_files().map_err(|problem| SaslConfigError::new(JWKS_KEY, problem))
+    }
+
     /// Starts the thread that reads the token keys, if OAUTHBEARER needs any. A file is read before
     /// this returns. A server may be down for now, so it is only queried by the thread.
     ///
@@ -133,7 +145,9 @@ impl SaslServerConfig {
                     Some((key.strip_prefix("user_")?.to_owned(), password_digest(password)))
                 }));
             }
-            Mechanism::OAuthBearer => self.tokens = Some(self.validator(&settings, &options)?),
+            Mechanism::OAuthBearer => {
+                self.tokens = Some(self.validator(&settings, &options, &all.default_truststore)?);
+            }
         }
         self.mechanisms.insert(mechanism, settings.reauth_ms_max);
         Ok(())
@@ -143,6 +157,7 @@ impl SaslServerConfig {
         &mut self,
         settings: &MechanismSettings,
         options: &BTreeMap<String, Secret>,
+        default_truststore: &TlsSettings,
     ) -> Result<TokenValidator, SaslConfigError> {
         check_class(VALIDATOR_KEY, &settings.jwt_validator, &VALIDATORS)?;
         let names_unsigned_handler = settings.callback_handler.ends_with(UNSIGNED_HANDLER);
@@ -177,7 +192,8 @@ impl SaslServerConfig {
             );
         }
         let endpoint = Endpoint::parse(&settings.jwks_url, options)
-            .map_err(|problem| SaslConfigError::new(JWKS_KEY, problem))?;
+            .map_err(|problem| SaslConfigError::new(JWKS_KEY, problem))?
+            .or_trusting(default_truststore);
         if endpoint.is_unprotected() {
             self.warnings.push(format!(
                 "{JWKS_KEY} has no TLS, so anyone on the network path can supply keys and log in \
@@ -277,6 +293,7 @@ pub(super) fn check_class(key: &str, class: &str, known: &[&str]) -> Result<(), 
     if class.is_empty() || class.strip_prefix(PACKAGE).is_some_and(|name| known.contains(&name)) {
         return Ok(());
     }
+    let class = redact(class);
     let problem = format!(
         "the class {class:?} is refused, because Tidelog can't load Java classes. Remove the \
          setting, or write {PACKAGE}{}",

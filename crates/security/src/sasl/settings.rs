@@ -9,6 +9,7 @@ use tidelog_types::{
 };
 
 use super::Mechanism;
+use crate::tls::TlsSettings;
 
 const INT_MAX: i64 = i32::MAX as i64;
 
@@ -62,6 +63,8 @@ pub struct SaslSettings {
     pub(super) common: MechanismSettings,
     overrides: BTreeMap<(Mechanism, &'static str), Secret>,
     pub(super) jaas_file: Option<JaasFile>,
+    /// Names the truststore for a JWKS URL, if the JAAS line names none.
+    pub default_truststore: TlsSettings,
 }
 
 /// The file that `java.security.auth.login.config` names.

@@ -116,7 +116,7 @@ fn respond(stream: impl Read + Write, status: u16, body: &str) -> io::Result<Str
     let length = request.lines().find_map(|line| line.strip_prefix("content-length: "));
     let length = length.map_or(0, |length| length.parse().expect("a number"));
     stream.by_ref().take(length).read_to_string(&mut request)?;
-    let head = format!("HTTP/1.1 {status} X\r\ncontent-length: {}", body.len());
+    let head = format!("HTTP/1.1 {status} X\r\nlocation: /moved\r\ncontent-length: {}", body.len());
     write!(stream.get_mut(), "{head}\r\n\r\n{body}")?;
     stream.get_mut().flush().map(|()| request)
 }
@@ -241,24 +241,46 @@ fn a_token_is_not_rejected_while_its_key_may_be_missing() {
     }
 }
 
+/// Starts an HTTPS server that sends one response per connection, and returns its URL.
+fn serve_https(authority: &CertificateAuthority, responses: Vec<(u16, String)>) -> String {
+    let issued = authority.issue("idp", &["127.0.0.1"], Duration::from_secs(3600)).expect("a key");
+    let identity = TlsSettings {
+        keystore_certificate_chain: Secret::new(issued.certificate_pem),
+        keystore_key: issued.key_pem,
+        ..TlsSettings::default()
+    };
+    let tls = ServerTls::load(&identity).expect("a valid key").config();
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let url = format!("https://{}/path", listener.local_addr().expect("an address"));
+    thread::spawn(move || {
+        for (status, body) in responses {
+            let session = rustls::ServerConnection::new(tls.clone()).expect("a session");
+            let stream = rustls::StreamOwned::new(session, listener.accept().expect("a client").0);
+            // The handshake fails if the client doesn't trust the authority.
+            let _ = respond(stream, status, &body);
+        }
+    });
+    url
+}
+
+#[test]
+fn keys_are_read_through_a_redirect_with_the_default_truststore() {
+    let (issuer, authority) = (Issuer::new("k"), CertificateAuthority::generate("A").unwrap());
+    let url = serve_https(&authority, vec![(302, String::new()), (200, issuer.key_set())]);
+    let no_retry =
+        [("sasl.oauthbearer.jwks.endpoint.retry.backoff.ms", "600000"), (NO_BACKOFF.0, "600000")];
+    let mut settings = settings(&[[ENABLED, (JWKS_URL, &url)], no_retry].concat());
+    let (file, _) = file_with(authority.certificate_pem());
+    settings.default_truststore.truststore_location = file.path().display().to_string();
+    let config = SaslServerConfig::new(&settings).unwrap();
+    let _refresher = config.start_key_refresh().unwrap();
+    assert_eq!(verify_eventually(&config, &issuer.token(&alice())).as_deref(), Ok("alice"));
+}
+
 #[test]
 fn an_https_endpoint_is_trusted_by_the_truststore_in_the_jaas_line() {
     let [trusted, other] = ["A", "B"].map(|name| CertificateAuthority::generate(name).unwrap());
-    let issued = trusted.issue("idp", &["127.0.0.1"], Duration::from_secs(3600)).unwrap();
-    let mut identity = TlsSettings::default();
-    identity.set("ssl.keystore.certificate.chain", &issued.certificate_pem).unwrap();
-    identity.set("ssl.keystore.key", issued.key_pem.expose()).unwrap();
-    let tls = ServerTls::load(&identity).unwrap().config();
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let url = format!("https://{}/token", listener.local_addr().unwrap());
-    thread::spawn(move || {
-        for socket in listener.incoming().take(2) {
-            let session = rustls::ServerConnection::new(tls.clone()).unwrap();
-            let stream = rustls::StreamOwned::new(session, socket.unwrap());
-            // The handshake with the second client fails.
-            let _ = respond(stream, 200, r#"{"access_token":"opaque"}"#);
-        }
-    });
+    let url = serve_https(&trusted, vec![(200, r#"{"access_token":"opaque"}"#.to_owned()); 2]);
     let token_trusting = |authority: &CertificateAuthority| {
         let (file, _) = file_with(authority.certificate_pem());
         let truststore = format!("ssl.truststore.location=\"{}\"", file.path().display());

@@ -7,7 +7,7 @@ pub mod jks;
 use std::{fs::File, io::Read as _};
 
 use rustls::pki_types::UnixTime;
-use tidelog_types::Secret;
+use tidelog_types::{Secret, secret::redact};
 
 use self::formats::{Contents, PEM_BEGIN, Password};
 pub(super) use self::identity::Identity;
@@ -102,7 +102,7 @@ fn check_type(key: &str, value: &str) -> Result<(), TlsError> {
     if ["", "JKS", "PKCS12", "PEM"].iter().any(|known| known.eq_ignore_ascii_case(value)) {
         return Ok(());
     }
-    let problem = format!("{value:?} is not supported; convert the store to PKCS12, JKS or PEM");
+    let problem = "this type is not supported; convert the store to PKCS12, JKS or PEM";
     Err(TlsError::invalid(key, problem))
 }
 
@@ -149,7 +149,7 @@ impl Source {
             // The text may be a private key, so the error must not quote it.
             return Err(TlsError::invalid(key, "expected the path of a file, not PEM text"));
         }
-        let mut source = Source { origin: format!("{key} ({path})"), bytes: Vec::new() };
+        let mut source = Source { origin: format!("{key} ({})", redact(path)), bytes: Vec::new() };
         let file = File::open(path).map(|file| file.take(STORE_BYTES_MAX));
         match file.and_then(|mut file| file.read_to_end(&mut source.bytes)) {
             Ok(length) if (length as u64) < STORE_BYTES_MAX => Ok(Some(source)),

@@ -143,7 +143,7 @@ fn unusable_settings_are_rejected_with_their_key_and_file() {
             "client.auth=required truststore.location=a.key",
             "ssl.truststore.location (a.key): there",
         ),
-        ("keystore.type=PKCS11", "ssl.keystore.type: \"PKCS11\" is not supported"),
+        ("keystore.type=PKCS11", "ssl.keystore.type: this type is not supported"),
         ("enabled.protocols=TLSv1,TLSv1.1", "ssl.enabled.protocols: no supported version"),
         ("cipher.suites=TLS_RSA_WITH_AES_128_CBC_SHA", "ssl.cipher.suites: no supported suite"),
         ("principal.mapping.rules=RULE:a", "ssl.principal.mapping.rules: at `RULE:a`: expected"),
