@@ -36,7 +36,7 @@ use crate::{
     common::{clock::ClusterClock, timer_thread::TimerThread},
     config::{
         BrokerSettings, NodeSettings, listener_settings::ListenerKey, listeners::Listeners,
-        topic_defaults::topic_defaults,
+        no_effect_settings, topic_defaults::topic_defaults,
     },
     coordinator::{
         group::{self, GroupCoordinator},
@@ -512,13 +512,15 @@ fn controller_config(settings: &NodeSettings) -> ControllerConfig {
             settings.get(property.key).expect("the config key must be a known node setting");
         BrokerSetting { property, value }
     };
+    let no_effect = no_effect_settings::PROPERTIES;
+    let unset = no_effect.iter().map(|property| BrokerSetting { property, value: String::new() });
     let keys = NodeSettings::properties().map(|property| property.key);
     ControllerConfig {
         num_partitions: settings.broker.num_partitions,
         replication_factor: i16::try_from(factor).expect("the replication factor must fit an i16"),
         topic_defaults: topic_defaults(settings),
-        broker_settings: NodeSettings::properties().map(setting).collect(),
-        listener_settings: ListenerKey::properties().collect(),
+        broker_settings: NodeSettings::properties().map(setting).chain(unset).collect(),
+        listener_settings: ListenerKey::properties().chain(no_effect).collect(),
         explicit: keys.filter(|key| settings.is_explicit(key)).collect(),
         limits: settings.cluster_limits(),
     }

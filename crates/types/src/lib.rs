@@ -25,6 +25,7 @@ pub mod scram_credential;
 pub mod secret;
 pub mod setting_definition;
 pub mod share_messages;
+pub mod throttled_replicas;
 pub mod topic_settings;
 pub mod transaction_messages;
 

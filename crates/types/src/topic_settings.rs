@@ -5,6 +5,7 @@ use crate::{
     Compression,
     setting_definition::{Kind, Property, PropertyError, nearest},
     settings,
+    throttled_replicas::ThrottledReplicas,
 };
 
 const COUNT_INT: Kind = Kind::Int { min: 0, max: i32::MAX as i64 };
@@ -47,14 +48,14 @@ settings! {
         flush_ms: i64 = "flush.ms", COUNT_LONG, "9223372036854775807";
         /// Replicas whose followers replicate at a limited rate, as `partition:broker`, or `*` for
         /// all.
-        follower_replication_throttled_replicas: String =
+        follower_replication_throttled_replicas: ThrottledReplicas =
             "follower.replication.throttled.replicas", Kind::List(&[]), "";
         /// Bytes of records between two entries of a segment's index. Smaller values speed up small
         /// reads of old records and make the index larger.
         index_interval_bytes: i32 = "index.interval.bytes", COUNT_INT, "4096";
         /// Replicas whose leaders replicate at a limited rate, as `partition:broker`, or `*` for
         /// all.
-        leader_replication_throttled_replicas: String =
+        leader_replication_throttled_replicas: ThrottledReplicas =
             "leader.replication.throttled.replicas", Kind::List(&[]), "";
         /// Bytes of each partition that stay on the local disk with tiered storage; -2 means
         /// `retention.bytes`.
@@ -242,6 +243,9 @@ impl TopicSettings {
             return Err(PropertyError::Unknown { key: key.to_owned(), nearest }.into());
         };
         property.check(value)?;
+        if key.ends_with(".throttled.replicas") {
+            ThrottledReplicas::check(property, value)?;
+        }
         match TopicSettings::support(key)
             .expect("every topic setting must be listed as supported, ignored or unsupported")
         {

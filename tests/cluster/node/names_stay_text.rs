@@ -52,7 +52,8 @@ fn ids_and_settings_stay_text_in_tables_json_errors_and_suggested_commands() {
         r#"tidelog topic describe "$NAME""#,
         r#"tidelog topic trim "$NAME" --before end"#,
         r#"tidelog topic alter t -c "leader.replication.throttled.replicas=$NAME" --yes"#,
-        "tidelog topic describe t",
+        r#"tidelog config set "cordoned.log.dirs=/$NAME" --node 1 --yes"#,
+        "tidelog config get",
         r#"tidelog consume "$NAME""#,
         r#"tidelog config get "$NAME""#,
         r#"tidelog settings --effective --set "broker.rack=$NAME""#,
@@ -66,7 +67,6 @@ fn ids_and_settings_stay_text_in_tables_json_errors_and_suggested_commands() {
         ("group list", "/0/group"),
         ("group describe members", "/0/members/0/client_id"),
         ("transaction list --all", "/0/id"),
-        ("topic describe t", "/0/config/leader.replication.throttled.replicas"),
     ] {
         let json: Value = shell(&node, &format!("tidelog {line} -o json")).parse().unwrap();
         assert_eq!(json.pointer(pointer), Some(&NAME.into()), "{line}: {json}");

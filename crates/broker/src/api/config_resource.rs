@@ -20,7 +20,8 @@ use super::{
     request_context::{RequestContext, message},
 };
 use crate::config::{
-    authorizer_settings::AUTHORIZER_MODE, dynamic_config::dynamic_value,
+    authorizer_settings::AUTHORIZER_MODE,
+    dynamic_config::{check_value, dynamic_value},
     node_authentication::PLAINTEXT_ALLOWED,
 };
 
@@ -196,8 +197,13 @@ fn check(
         })?;
         check_access_control_key(broker, &resource, key)?;
     }
-    if kind == BROKER && forbids_plaintext(&alteration) {
-        check_all_nodes_have_tls(broker)?;
+    if kind == BROKER {
+        for (key, value) in new_values(&alteration) {
+            check_value(key, value).map_err(|text| (ErrorCode::InvalidRequest, text))?;
+            if key == PLAINTEXT_ALLOWED && bool::read(value) == Some(false) {
+                check_all_nodes_have_tls(broker)?;
+            }
+        }
     }
     Ok(AlterConfigs { resource, alteration })
 }
@@ -219,15 +225,18 @@ fn check_access_control_key(
     Err((ErrorCode::InvalidConfig, text))
 }
 
-fn forbids_plaintext(alteration: &Alteration) -> bool {
-    let forbids = |key: &str, value: &str| {
-        key == PLAINTEXT_ALLOWED && bool::read(value.trim()) == Some(false)
-    };
+/// Returns the keys that an alteration sets, with their values as the controller would store them.
+fn new_values(alteration: &Alteration) -> BTreeMap<&str, &str> {
     match alteration {
-        Alteration::Incremental(changes) => changes.iter().any(|(key, operation)| {
-            matches!(operation, ConfigOperation::Set(value) if forbids(key, value))
-        }),
-        Alteration::ReplaceAll(values) => values.iter().any(|(key, value)| forbids(key, value)),
+        Alteration::Incremental(changes) => (changes.iter())
+            .filter_map(|(key, operation)| match operation {
+                ConfigOperation::Set(value) => Some((key.as_str(), value.trim())),
+                _ => None,
+            })
+            .collect(),
+        Alteration::ReplaceAll(values) => {
+            values.iter().map(|(key, value)| (key.as_str(), value.trim())).collect()
+        }
     }
 }
 

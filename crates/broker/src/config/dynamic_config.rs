@@ -7,10 +7,13 @@ use std::{
 };
 
 use tidelog_metadata::{MIN_INSYNC, MetadataImage, record::ConfigResource};
-use tidelog_types::BrokerId;
+use tidelog_types::{BrokerId, TopicSettings, setting_definition::Kind};
 use tracing::{info, warn};
 
-use crate::config::NodeSettings;
+use crate::config::{
+    NodeSettings,
+    no_effect_settings::{self, UNCLEAN_ELECTION},
+};
 
 /// Returns the resources that can override a broker's setting, highest precedence first.
 pub(crate) fn resources(me: BrokerId) -> [ConfigResource; 2] {
@@ -23,7 +26,8 @@ pub(crate) fn dynamic_value<'a>(
     resource: &ConfigResource,
     key: &str,
 ) -> Option<&'a str> {
-    let is_dynamic = NodeSettings::property(key).is_some_and(|property| property.dynamic);
+    let property = NodeSettings::property(key).or_else(|| no_effect_settings::property(key));
+    let is_dynamic = property.is_some_and(|property| property.dynamic);
     let set = image.configs().get(resource).filter(|_| is_dynamic)?;
     set.get(key).map(String::as_str)
 }
@@ -48,7 +52,7 @@ pub(crate) fn effective<'a>(
     for resource in resources(me).iter().rev() {
         let set = image.configs().get(resource);
         for (key, value) in set.into_iter().flat_map(|set| set.iter()) {
-            if dynamic_value(image, resource, key).is_some() {
+            if NodeSettings::property(key).is_some_and(|property| property.dynamic) {
                 // Another release may have stored a value that this one rejects. Such a value is
                 // ignored.
                 let _ = settings.to_mut().set(key, value);
@@ -58,10 +62,54 @@ pub(crate) fn effective<'a>(
     settings
 }
 
+/// Checks what the controller can't tell from a broker setting's type and bounds.
+pub(crate) fn check_value(key: &str, value: &str) -> Result<(), String> {
+    if key == UNCLEAN_ELECTION && value.eq_ignore_ascii_case("true") {
+        return Err(format!("{key} is configured per topic: set it on the topics that need it"));
+    }
+    match NodeSettings::property(key) {
+        Some(property) if property.dynamic && matches!(property.kind, Kind::Form(_)) => {
+            NodeSettings::default().set(key, value).map_err(|error| error.to_string())
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns the keys without effect that are stored for this broker.
+pub(crate) fn keys_without_effect(image: &MetadataImage, me: BrokerId) -> BTreeSet<&str> {
+    let sets = resources(me).into_iter().filter_map(|resource| image.configs().get(&resource));
+    let keys = sets.flat_map(|set| set.keys().map(String::as_str));
+    keys.filter(|key| no_effect_settings::property(key).is_some()).collect()
+}
+
+/// Warns about the malformed values that another release has stored.
+pub(crate) fn log_malformed_values(image: &MetadataImage) {
+    for (resource, error) in malformed_values(image) {
+        warn!(%resource, error, "a malformed stored value is ignored; correct or remove it");
+    }
+}
+
+fn malformed_values(image: &MetadataImage) -> impl Iterator<Item = (&ConfigResource, String)> {
+    image.configs().resources().flat_map(|resource| {
+        let values = image.configs().get(resource).into_iter().flat_map(|set| set.iter());
+        values.filter_map(move |(key, value)| {
+            let error = match resource {
+                ConfigResource::Topic(_) => TopicSettings::check(key, value).err()?.to_string(),
+                ConfigResource::Broker(_) => check_value(key, value).err()?,
+                ConfigResource::Group(_) => return None,
+            };
+            Some((resource, error))
+        })
+    })
+}
+
 /// The broker settings in the metadata that apply to one broker, by key. All were set by request,
 /// except `min.insync.replicas`, which is stored when a cluster forms.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct DynamicOverrides(BTreeMap<String, Override>);
+pub(crate) struct DynamicOverrides {
+    values: BTreeMap<String, Override>,
+    without_effect: BTreeSet<String>,
+}
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Override {
@@ -94,17 +142,19 @@ impl DynamicOverrides {
                 }
             }
         }
-        DynamicOverrides(changes)
+        let without_effect = keys_without_effect(image, me).into_iter().map(str::to_owned);
+        DynamicOverrides { values: changes, without_effect: without_effect.collect() }
     }
 
     /// Returns the stored `min.insync.replicas`, as text.
     pub fn min_insync(&self) -> Option<&str> {
-        self.0.get(MIN_INSYNC).map(|change| change.value.as_str())
+        self.values.get(MIN_INSYNC).map(|change| change.value.as_str())
     }
 
     /// Logs the static settings that dynamic ones override, with the command that removes each
     /// override.
     pub fn log_overridden(&self, settings: &NodeSettings, is_cluster: bool) {
+        log_without_effect(self.without_effect.iter());
         for (key, change, started_with) in self.overridden(settings) {
             if is_cluster && key == MIN_INSYNC {
                 log_shared_minimum(&change.value, settings);
@@ -129,13 +179,14 @@ impl DynamicOverrides {
 
     fn overridden(&self, started_with: &NodeSettings) -> Vec<(&str, &Override, String)> {
         let with_start = |(key, change)| Some((key, change, started_with.get(key)?));
-        let changes = self.0.iter().map(|(key, change)| (key.as_str(), change));
+        let changes = self.values.iter().map(|(key, change)| (key.as_str(), change));
         let changes = changes.filter_map(with_start);
         changes.filter(|(_, change, started_with)| change.value != *started_with).collect()
     }
 
     /// Logs the settings that have changed since `before`.
     pub fn log_since(&self, before: &DynamicOverrides, started_with: &NodeSettings) {
+        log_without_effect(self.without_effect.difference(&before.without_effect));
         for (setting, from, to) in self.since(before, started_with) {
             info!(setting, from, to, "a dynamic setting changed");
         }
@@ -148,13 +199,20 @@ impl DynamicOverrides {
         before: &'a DynamicOverrides,
         started_with: &NodeSettings,
     ) -> Vec<ValueChange<'a>> {
-        let keys: BTreeSet<&String> = before.0.keys().chain(self.0.keys()).collect();
+        let keys: BTreeSet<&String> = before.values.keys().chain(self.values.keys()).collect();
         let value = |changes: &DynamicOverrides, key: &str| {
-            let changed = changes.0.get(key).map(|change| change.value.clone());
+            let changed = changes.values.get(key).map(|change| change.value.clone());
             changed.or_else(|| started_with.get(key)).unwrap_or_default()
         };
         let step = |key: &'a String| (key.as_str(), value(before, key), value(self, key));
         keys.into_iter().map(step).filter(|(_, from, to)| from != to).collect()
+    }
+}
+
+fn log_without_effect<'a>(keys: impl Iterator<Item = &'a String>) {
+    let keys: Vec<&str> = keys.map(String::as_str).collect();
+    if !keys.is_empty() {
+        warn!("dynamic settings without effect here: {}", keys.join(", "));
     }
 }
 
@@ -259,5 +317,13 @@ mod tests {
             let found = found.iter().map(|(key, from, to)| (*key, from.as_str(), to.as_str()));
             assert_eq!(found.collect::<Vec<_>>(), expected, "{before:?} {now:?}");
         }
+    }
+
+    #[test]
+    fn a_malformed_stored_value_is_reported() {
+        let key = "max.connections.per.ip.overrides";
+        let image = image(&[(None, key, "host"), (Some(1), key, "127.0.0.1:5")]);
+        let found: Vec<_> = malformed_values(&image).map(|(resource, _)| resource).collect();
+        assert_eq!(found, [&ConfigResource::Broker(None)]);
     }
 }

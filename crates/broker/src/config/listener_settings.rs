@@ -97,6 +97,11 @@ impl NodeSettings {
         sasl
     }
 
+    /// Sets the truststore for JWKS URLs whose JAAS line names none.
+    pub fn set_default_truststore(&mut self, truststore: TlsSettings) {
+        self.sasl.default_truststore = truststore;
+    }
+
     /// Returns the connection limits of the listeners that have any, by name in upper case.
     #[must_use]
     pub fn listener_limits(&self) -> BTreeMap<String, ListenerLimits> {

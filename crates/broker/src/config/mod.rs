@@ -13,6 +13,7 @@ mod listener_security;
 pub mod listener_settings;
 pub mod listeners;
 pub mod memory_budgets;
+pub(crate) mod no_effect_settings;
 pub(crate) mod node_authentication;
 mod placement_validation;
 pub mod seeds;
@@ -29,6 +30,7 @@ use tidelog_raft::RaftSettings;
 use tidelog_security::{sasl::SaslSettings, tls::TlsSettings};
 use tidelog_types::{
     Secret,
+    secret::redact,
     setting_definition::{Kind, Property, PropertyError, nearest},
     settings,
 };
@@ -532,7 +534,7 @@ settings! {
         /// When it is full, producers wait until records are in segment files.
         wal_max_bytes: i64 = "wal.max.bytes",
             Kind::Long { min: 1_048_576, max: i64::MAX }, "2147483648";
-        /// Size of one file of the write-ahead log, in bytes. Every batch must fit into a file.
+        /// Size of one file of the write-ahead log, in bytes. A larger batch gets its own file.
         wal_file_bytes: i64 = "wal.file.bytes",
             Kind::Long { min: 1_048_576, max: 1_073_741_824 }, "67108864";
         /// Size of the first write-ahead log file of a new directory, in bytes. A small file makes
@@ -632,12 +634,11 @@ impl NodeSettings {
     /// a listener's key that is not set.
     #[must_use]
     pub fn get(&self, key: &str) -> Option<String> {
-        if let Some(text) = self.of_listeners.get(key) {
-            return ListenerKey::parse(key)?.display(text.expose()).ok();
-        }
-        let value = self.broker.get(key).or_else(|| self.net.get(key));
+        let display = |text: &Secret| ListenerKey::parse(key)?.display(text.expose()).ok();
+        let value = self.of_listeners.get(key).and_then(display);
+        let value = value.or_else(|| self.broker.get(key)).or_else(|| self.net.get(key));
         let value = value.or_else(|| self.raft.get(key)).or_else(|| self.tls.get(key));
-        value.or_else(|| self.sasl.get(key))
+        value.or_else(|| self.sasl.get(key)).map(|value| redact(&value))
     }
 }
 

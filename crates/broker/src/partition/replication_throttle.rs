@@ -87,16 +87,6 @@ impl Throttle {
     }
 }
 
-/// Returns whether a topic's `…replication.throttled.replicas` list includes a replica.
-pub(crate) fn lists_replica(list: &str, partition: i32, broker: i32) -> bool {
-    let is_named = |item: &str| {
-        let named = item.split_once(':');
-        let named = named.map(|(partition, broker)| (partition.parse(), broker.parse()));
-        item == "*" || named == Some((Ok(partition), Ok(broker)))
-    };
-    list.split(',').map(str::trim).any(is_named)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -112,14 +102,5 @@ mod tests {
         assert_eq!(throttle.blocked_until(12 * second), None);
         throttle.set(i64::MAX);
         assert_eq!(throttle.blocked_until(10 * second), None);
-    }
-
-    #[test]
-    fn a_list_names_replicas_or_all() {
-        for (list, expected) in
-            [("", false), ("*", true), ("0:1,3:2", true), ("3:1", false), ("x, 3:2", true)]
-        {
-            assert_eq!(lists_replica(list, 3, 2), expected, "{list:?}");
-        }
     }
 }

@@ -347,23 +347,23 @@ async fn a_leader_throttles_only_listed_replicas_that_are_out_of_sync() {
         replicas: vec![LEADER, FOLLOWER],
         min_insync_replicas: 1,
     });
-    let leader = Node::new(LEADER, 4, &role);
-    let named = [("leader.replication.throttled.replicas", "0:2,1:2,2:3")];
-    leader.replicas.apply(vec![topic(4, &role, &named)], &[], &mut |_| None);
+    let leader = Node::new(LEADER, 5, &role);
+    let named = [("leader.replication.throttled.replicas", "0:2,1:2,2:3,4:1")];
+    leader.replicas.apply(vec![topic(5, &role, &named)], &[], &mut |_| None);
     leader.replicas.throttles().leader.set(1);
     let alone = [LEADER];
-    let isrs = [&alone[..], &[LEADER, FOLLOWER], &alone, &alone];
+    let isrs = [&alone[..], &[LEADER, FOLLOWER], &alone, &alone, &alone];
     let followers = leader.followers_with_image(scripted_peers::image_of(3, &isrs, &[]));
     let mut sent = Vec::new();
-    for request in [first(4, LONG_WAIT_MS), next(1, LONG_WAIT_MS)] {
-        (0..4).for_each(|partition| leader.append(partition, 10));
+    for request in [first(5, LONG_WAIT_MS), next(1, LONG_WAIT_MS)] {
+        (0..5).for_each(|partition| leader.append(partition, 10));
         let response = fetched(followers.fetch(FOLLOWER, request).await);
         sent.push(
             records(&response).into_iter().map(|(partition, _)| partition).collect::<Vec<_>>(),
         );
     }
     sent[1].sort_unstable();
-    assert_eq!(sent, [vec![0, 1, 2, 3], vec![1, 2, 3]]);
+    assert_eq!(sent, [vec![0, 1, 2, 3, 4], vec![1, 2, 3]]);
 }
 
 #[tokio::test]

@@ -249,3 +249,65 @@ fn clients_cannot_create_internal_topics() {
         assert_eq!(produce(&test, name, batch(&["value"])).0, 3, "{name}");
     }
 }
+
+#[test]
+fn malformed_lists_are_rejected_and_spaces_around_a_value_are_removed() {
+    const REPLICAS: &str = "follower.replication.throttled.replicas";
+    const OVERRIDES: &str = "max.connections.per.ip.overrides";
+    let test = BrokerTest::new();
+    test.create_topic("topic", 1, &[]);
+    let cases = [
+        (TOPIC, "topic", REPLICAS, "0:1,2", Err(40)),
+        (TOPIC, "topic", REPLICAS, "*,0:1", Err(40)),
+        (TOPIC, "topic", REPLICAS, "0:-1", Err(40)),
+        (TOPIC, "topic", REPLICAS, "0:1, 1:2,", Ok("0:1, 1:2,")),
+        (TOPIC, "topic", "retention.ms", " 5\n", Ok("5")),
+        (BROKER, "", OVERRIDES, "127.0.0.1", Err(42)),
+        (BROKER, "", OVERRIDES, " 127.0.0.1:5 ", Ok("127.0.0.1:5")),
+    ];
+    let found = cases.map(|(kind, name, key, value, _)| {
+        match alter(&test, kind, name, &[(key, SET, Some(value))]).0 {
+            0 => Ok(described(&test, kind, name, key).unwrap().0),
+            code => Err(code),
+        }
+    });
+    assert_eq!(found, cases.map(|(.., expected)| expected.map(str::to_owned)));
+    test.create_topic("spaces", 1, &[("retention.ms", " 5 ")]);
+    assert_eq!(described(&test, TOPIC, "spaces", "retention.ms"), config_entry("5", 1, false));
+}
+
+#[test]
+fn a_list_of_throttled_replicas_may_be_as_long_as_a_response_can_hold() {
+    let test = BrokerTest::new();
+    test.create_topic("topic", 1, &[]);
+    let (key, list) = ("leader.replication.throttled.replicas", ["0:1"; 8192].join(","));
+    assert_eq!(alter(&test, TOPIC, "topic", &[(key, SET, Some(&list))]), (0, String::new()));
+    let too_long = format!("{key}: the value has 32771 bytes; the limit is 32767");
+    assert_eq!(alter(&test, TOPIC, "topic", &[(key, APPEND, Some("1:1"))]), (40, too_long));
+    let test = test.after_power_loss(1);
+    assert_eq!(described(&test, TOPIC, "topic", key), config_entry(&list, 1, false));
+}
+
+#[test]
+fn kafkas_dynamic_settings_without_effect_are_stored_and_described() {
+    let test = BrokerTest::new();
+    for (name, key, value, source) in [
+        ("", "num.io.threads", "16", 3),
+        ("", "unclean.leader.election.enable", "false", 3),
+        ("1", "listener.name.plaintext.num.network.threads", "4", 2),
+        ("1", "metric.reporters", "${env:PATH}", 2),
+    ] {
+        assert_eq!(alter(&test, BROKER, name, &[(key, SET, Some(value))]), (0, String::new()));
+        assert_eq!(described(&test, BROKER, name, key), config_entry(value, source, false));
+        assert_eq!(alter(&test, BROKER, name, &[(key, DELETE, None)]).0, 0);
+        assert_eq!(described(&test, BROKER, name, key), None);
+    }
+    for (key, value, advice) in [
+        ("num.io.threads", "many", "a whole number"),
+        ("unclean.leader.election.enable", "true", "per topic"),
+        ("config.providers", "env", "restart the broker"),
+    ] {
+        let (code, message) = alter(&test, BROKER, "", &[(key, SET, Some(value))]);
+        assert!(code == 42 && message.contains(advice), "{code} {message}");
+    }
+}

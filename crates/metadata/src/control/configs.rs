@@ -17,6 +17,8 @@ use crate::{
 
 /// Maximum size of a stored config value, in bytes.
 const VALUE_BYTES_MAX: usize = 4096;
+/// The same for a list, such as that of throttled replicas: the longest string in Kafka's protocol.
+const LIST_BYTES_MAX: usize = 32_767;
 /// The most groups with settings, and the longest id of one. Any id can have settings, so nothing
 /// else bounds them.
 const CONFIGURED_GROUPS_MAX: usize = 10_000;
@@ -211,7 +213,7 @@ impl Controller {
         }
         let present = || current.cloned().unwrap_or(default);
         let value = match operation {
-            ConfigOperation::Set(value) => value.clone(),
+            ConfigOperation::Set(value) => value.trim().to_owned(),
             ConfigOperation::Append(words) => {
                 check_is_list(property, "APPEND")?;
                 append(&present(), words)
@@ -359,17 +361,14 @@ fn operations<'a>(
 /// Appends the items of `words` that are not yet in the comma-separated `list`.
 fn append(list: &str, words: &str) -> String {
     let mut all = words_of(list);
-    for word in words_of(words) {
-        if !all.contains(&word) {
-            all.push(word);
-        }
-    }
+    let mut seen: BTreeSet<&str> = all.iter().copied().collect();
+    all.extend(words_of(words).into_iter().filter(|word| seen.insert(word)));
     all.join(",")
 }
 
 /// Removes the items of `words` from the comma-separated `list`.
 fn subtract(list: &str, words: &str) -> String {
-    let taken = words_of(words);
+    let taken = BTreeSet::from_iter(words_of(words));
     let mut kept = words_of(list);
     kept.retain(|word| !taken.contains(word));
     kept.join(",")
@@ -402,7 +401,7 @@ pub(super) fn check_topic_configs(
 ) -> Result<BTreeMap<String, String>, ControllerError> {
     let mut checked = BTreeMap::new();
     for (key, value) in configs {
-        let Some(value) = value else {
+        let Some(value) = value.as_deref().map(str::trim) else {
             return Err(ControllerError::InvalidConfig(format!(
                 "Null value not supported for topic configs: {key}"
             )));
@@ -416,7 +415,7 @@ pub(super) fn check_topic_configs(
 }
 
 fn check_topic_config(key: &str, value: &str) -> Result<(), ControllerError> {
-    check_length(key, value)?;
+    TopicSettings::property(key).map_or(Ok(()), |property| check_length(property, value))?;
     TopicSettings::check(key, value)
         .map_err(|error| ControllerError::InvalidConfig(error.to_string()))
 }
@@ -424,15 +423,20 @@ fn check_topic_config(key: &str, value: &str) -> Result<(), ControllerError> {
 /// Validates a broker config value. Kafka returns INVALID_REQUEST here, but INVALID_CONFIG for a
 /// topic config (KAFKA-13609).
 fn check_broker_config(property: &Property, value: &str) -> Result<(), ControllerError> {
-    check_length(property.key, value)?;
+    check_length(property, value)?;
     property.check(value).map_err(|error| ControllerError::InvalidRequest(error.to_string()))
 }
 
-fn check_length(key: &str, value: &str) -> Result<(), ControllerError> {
+fn check_length(
+    &Property { key, kind, .. }: &Property,
+    value: &str,
+) -> Result<(), ControllerError> {
+    let is_list = matches!(kind, Kind::List([]) | Kind::Form(_));
+    let bytes_max = if is_list { LIST_BYTES_MAX } else { VALUE_BYTES_MAX };
     match value.len() {
-        ..=VALUE_BYTES_MAX => Ok(()),
+        bytes if bytes <= bytes_max => Ok(()),
         bytes => Err(ControllerError::InvalidConfig(format!(
-            "{key}: the value has {bytes} bytes; the limit is {VALUE_BYTES_MAX}"
+            "{key}: the value has {bytes} bytes; the limit is {bytes_max}"
         ))),
     }
 }

@@ -36,7 +36,7 @@ use crate::{
         request_context::{RequestContext, message},
     },
     config::{
-        NodeSettings, dynamic_config,
+        NodeSettings, dynamic_config, no_effect_settings,
         topic_defaults::{self, topic_defaults},
     },
 };
@@ -287,7 +287,8 @@ fn inherited(broker: &Broker, image: &MetadataImage, property: &'static Property
     synonyms
 }
 
-/// Describes this node's settings in table order, and then those that are set for listeners.
+/// Describes this node's settings in table order, then those that are set for listeners, and then
+/// the stored ones without effect.
 fn node(broker: &Broker, image: &MetadataImage) -> Vec<DescribedConfig> {
     let describe = |key: &str, property: &'static Property| {
         let synonyms = broker_synonyms(broker, image, key, property);
@@ -302,7 +303,9 @@ fn node(broker: &Broker, image: &MetadataImage) -> Vec<DescribedConfig> {
     let of_listeners = effective.listener_keys();
     let of_listeners =
         of_listeners.filter_map(|key| Some(describe(key, NodeSettings::property(key)?)));
-    of_node.chain(of_listeners).collect()
+    let stored = dynamic_config::keys_without_effect(image, broker.identity.node_id).into_iter();
+    let stored = stored.filter_map(|key| Some(describe(key, no_effect_settings::property(key)?)));
+    of_node.chain(of_listeners).chain(stored).collect()
 }
 
 /// Describes only the cluster-wide dynamic broker defaults.

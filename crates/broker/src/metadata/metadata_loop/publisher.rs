@@ -259,6 +259,7 @@ impl Publisher {
     /// set aside: the metadata may come from an older backup.
     fn on_registered(&mut self) {
         self.parts.wal.all_known_opened();
+        dynamic_config::log_malformed_values(&self.image);
         self.overrides.log_overridden(&self.parts.settings, self.parts.cluster.is_some());
         let unknown = |id: &TopicIdPartition| self.image.topics().partition(*id).is_none();
         let stray: Vec<_> = self.parts.recovered.keys().copied().filter(unknown).collect();

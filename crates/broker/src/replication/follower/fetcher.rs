@@ -29,9 +29,8 @@ use crate::{
     common::RETRY_BACKOFF,
     common::spawn_blocking::spawn_blocking,
     partition::{
-        ApplyError, ApplyOutcome, Partition,
-        fetcher_assignments::LeaderAssignment,
-        replication_throttle::{Throttles, lists_replica},
+        ApplyError, ApplyOutcome, Partition, fetcher_assignments::LeaderAssignment,
+        replication_throttle::Throttles,
     },
     replication::{FETCHES_IN_FLIGHT_MAX, ReplicationContext, response_bytes_max},
 };
@@ -537,7 +536,7 @@ impl ReplicationContext {
         let is_listed = follower.is_limited()
             && self.replicas.topics().with_id(id.topic_id).is_some_and(|topic| {
                 let named = &topic.settings.follower_replication_throttled_replicas;
-                lists_replica(named, id.partition, self.me.0)
+                named.contains(id.partition, self.me)
             });
         let is_copying = reassignment_in.is_limited()
             && self.image.load().topics().partition(id).is_some_and(|it| it.is_copying_to(self.me));

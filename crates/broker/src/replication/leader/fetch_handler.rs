@@ -28,7 +28,7 @@ use crate::{
     partition::{
         Partition,
         replica_manager::{ReplicaManager, Topics},
-        replication_throttle::{Throttle, Throttles, lists_replica},
+        replication_throttle::{Throttle, Throttles},
     },
     replication::response_bytes_max,
 };
@@ -239,8 +239,10 @@ impl FollowerThrottle<'_> {
         let Some(topic) = topics.with_id(id.topic_id) else { return false };
         let named = &topic.settings.leader_replication_throttled_replicas;
         let image = self.service.image.load();
-        let state = image.topics().partition(id);
-        lists_replica(named, id.partition, self.follower.0)
-            && state.is_some_and(|state| !state.isr.contains(&self.follower))
+        let Some(state) = image.topics().partition(id) else { return false };
+        // Kafka's tools list the leader's replica. Listing a follower's throttles only that one.
+        let mut ends = state.leader.into_iter().chain([self.follower]);
+        ends.any(|broker| named.contains(id.partition, broker))
+            && !state.isr.contains(&self.follower)
     }
 }
