@@ -198,8 +198,7 @@ fn print_settings(args: &SettingsArgs) -> ExitCode {
 
 fn check(config: Option<PathBuf>, output: Output) -> ExitCode {
     let mut loaded = LoadedSettings::read(&ServeArgs { config, ..ServeArgs::default() });
-    loaded.check_directory();
-    loaded.load_tls();
+    loaded.check_without_starting();
     let _ = report::check(&mut io::stdout().lock(), &loaded, output);
     if loaded.problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(USAGE) }
 }

@@ -206,3 +206,52 @@ fn bitnamis_variables_for_three_nodes_stop_a_new_node_and_warn_a_used_one() {
     assert_serves(&used);
     used.wait_for_log(REMEDY);
 }
+
+/// Runs a command in `dir`, and returns all its output.
+fn output_of(dir: &Path, line: &str) -> String {
+    let mut command = Command::new(tidelog());
+    command.args(line.split(' ')).current_dir(dir).env("MY_PROTOCOL", "PLAINTEXT");
+    let output = command.output().expect("the binary");
+    String::from_utf8([output.stdout, output.stderr].concat()).expect("text")
+}
+
+#[test]
+fn config_check_finds_all_refusals_at_once_and_names_listeners_without_ipv6() {
+    let (node, dir) = (Node::start(Options::default()), tempfile::tempdir().unwrap());
+    let secure = "log.dirs=a,b\nlisteners=SASL_SSL://0.0.0.0:1\nssl.keystore.location=no.jks\n\
+        sasl.enabled.mechanisms=OAUTHBEARER\nsasl.oauthbearer.jwks.endpoint.url=file:no.json";
+    let other_id = format!("node.id=77\nlog.dirs={}", node.dir().display());
+    let mut missed = Vec::new();
+    for (text, parts) in [
+        (secure, &["several are not supported", "no.jks", "no.json", "only IPv4"][..]),
+        (&other_id, &["cannot start"]),
+    ] {
+        fs::write(dir.path().join("a.properties"), text).unwrap();
+        let output = output_of(dir.path(), "config check a.properties");
+        missed.extend(parts.iter().copied().filter(|part| !output.contains(part)));
+    }
+    assert_eq!(missed, [""; 0]);
+}
+
+#[test]
+fn commands_take_kafkas_addresses_config_providers_and_files_from_windows() {
+    let (node, dir) = (Node::start(Options::default()), tempfile::tempdir().unwrap());
+    let providers = "\u{feff}config.providers=env\r\nsecurity.protocol=${env:MY_PROTOCOL}\r\n\
+        config.providers.env.class=org.apache.kafka.common.config.provider.EnvVarConfigProvider";
+    for (options, text) in [
+        ("--file a -b ", "\u{feff}marked\r\n"),
+        ("--file a -b ", "\u{feff}"),
+        ("--file a --input json -b ", "\u{feff}{\"value\":\"json\"}\n"),
+        ("--file a --input json -b ", "\r\n{\"value\":\"blank\"}\n \n"),
+        ("--file a --input whole -b ", "\u{feff}whole"),
+        ("--file a -b PLAINTEXT://", "named"),
+        ("--file a --command-config client -b ", "provided"),
+    ] {
+        fs::write(dir.path().join("a"), text).unwrap();
+        fs::write(dir.path().join("client"), providers).unwrap();
+        output_of(dir.path(), &format!("produce t --create {options}{}", node.bootstrap()));
+    }
+    let line = format!("consume t --from start --until end -b {}", node.bootstrap());
+    let expected = "marked\njson\nblank\n\u{feff}whole\nnamed\nprovided\n";
+    assert_eq!(output_of(dir.path(), &line), expected);
+}

@@ -12,7 +12,7 @@ use std::{
 
 use anyhow::{anyhow, bail};
 use tidelog_console::HOME;
-use tidelog_types::Secret;
+use tidelog_types::{Secret, secret::redact};
 
 use crate::{
     data_dir::security_files::SecurityFiles,
@@ -135,7 +135,9 @@ pub fn shell_command(program: &str, arguments: &[String]) -> String {
     let own = arguments.iter().filter(|argument| *argument != ENDS_WITH_PARENT);
     let shown = own.map(|word| match key_prefix(word) {
         key if may_be_secret(key) => format!("{key}={}", Secret::HIDDEN),
-        _ => word.clone(),
+        _ => word
+            .split_once('=')
+            .map_or_else(|| word.clone(), |(key, value)| format!("{key}={}", redact(value))),
     });
     let words =
         [program.to_owned()].into_iter().chain(shown).map(|word| quoted(&word).into_owned());

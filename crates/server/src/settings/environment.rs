@@ -8,7 +8,11 @@ use std::{
 };
 
 use tidelog_broker::config::{NodeSettings, listener_settings::LISTENER_PREFIX};
-use tidelog_types::setting_definition::{Property, nearest};
+use tidelog_security::{config_providers::PROVIDERS_KEY, tls::TlsSettings};
+use tidelog_types::{
+    Secret,
+    setting_definition::{Property, nearest},
+};
 
 use super::{Diagnostic, Origin, RawSetting, file, security, unimplemented_kafka_keys};
 
@@ -49,9 +53,10 @@ const KAFKA_SCRIPT_VARIABLES: &[&str] = &[
     "KAFKA_TOOLS_LOG4J_LOGLEVEL",
     "KAFKA_VERSION",
 ];
-/// Java's options in Kafka's scripts, and the one among them that names the JAAS file.
+/// Java's options in Kafka's scripts.
 pub const JAVA_OPTIONS: &str = "KAFKA_OPTS";
-const JAAS_OPTION: &str = "-Djava.security.auth.login.config=";
+const KEPT_BACKSLASH: &str = "the value has a single backslash, which Tidelog keeps, although \
+    Kafka's image reads it as an escape; write \\\\ for a backslash";
 /// The directory in which Kafka's image expects the files of [`FILE_VARIABLES`].
 const SECRETS_DIR: &str = "/etc/kafka/secrets";
 /// The keys under which Kafka's image takes a file's name, each with the setting that results. A
@@ -78,6 +83,8 @@ pub struct Environment {
     pub config: Option<PathBuf>,
     /// The JAAS file that `KAFKA_OPTS` names.
     pub jaas_file: Option<PathBuf>,
+    /// The truststore that `KAFKA_OPTS` names.
+    pub truststore: Option<TlsSettings>,
     /// Defaults that every other source overrides.
     pub fallbacks: Vec<RawSetting>,
     /// Settings from `KAFKA_*` variables.
@@ -113,7 +120,7 @@ pub fn read(variables: impl IntoIterator<Item = (OsString, OsString)>) -> Enviro
             continue;
         }
         if name == JAVA_OPTIONS {
-            found.jaas_file = jaas_file(&value.to_string_lossy());
+            found.read_java_options(&value.to_string_lossy());
             continue;
         }
         let is_other =
@@ -122,7 +129,7 @@ pub fn read(variables: impl IntoIterator<Item = (OsString, OsString)>) -> Enviro
             continue;
         }
         match value.into_string() {
-            Ok(value) => found.add(name, value.trim()),
+            Ok(value) => found.add(name, &value),
             Err(_) => {
                 let text = "not valid UTF-8".to_owned();
                 found.problems.push(Diagnostic { origin: Origin::Variable(name), text });
@@ -133,14 +140,27 @@ pub fn read(variables: impl IntoIterator<Item = (OsString, OsString)>) -> Enviro
     found
 }
 
-/// Returns the JAAS file among Java's options. The last one counts, and its path may follow `==`.
-fn jaas_file(options: &str) -> Option<PathBuf> {
-    let unquoted = options.replace(['"', '\''], "");
-    let path = unquoted.split_whitespace().rev().find_map(|it| it.strip_prefix(JAAS_OPTION))?;
-    Some(path.trim_start_matches('=').trim_start_matches("file:").into())
-}
-
 impl Environment {
+    fn read_java_options(&mut self, options: &str) {
+        const QUOTES: [char; 2] = ['"', '\''];
+        // If a system property is repeated, the last one counts.
+        let property = |name: &str| {
+            let prefix = format!("-D{name}=");
+            let mut words = options.split_whitespace().rev().map(|it| it.trim_matches(QUOTES));
+            Some(words.find_map(|word| word.strip_prefix(&prefix))?.trim_matches(QUOTES))
+        };
+        // The path may follow `==`.
+        self.jaas_file = property("java.security.auth.login.config").map(|path| {
+            path.replace(QUOTES, "").trim_start_matches('=').trim_start_matches("file:").into()
+        });
+        let password = property("javax.net.ssl.trustStorePassword").unwrap_or_default();
+        self.truststore = property("javax.net.ssl.trustStore").map(|path| TlsSettings {
+            truststore_location: path.to_owned(),
+            truststore_password: Secret::new(password),
+            ..TlsSettings::default()
+        });
+    }
+
     /// Replaces the variables of [`FILE_VARIABLES`] with the settings that they stand for.
     fn resolve_file_variables(&mut self) {
         // Only then does Kafka's image let them override the settings' own variables.
@@ -175,6 +195,11 @@ impl Environment {
 
     fn add(&mut self, name: String, value: &str) {
         let origin = Origin::Variable(name.clone());
+        let (value, keeps_backslash) = match name.starts_with(KAFKA_PREFIX) {
+            true => unescape(value),
+            false => (value.to_owned(), false),
+        };
+        let value = value.trim();
         let given =
             |key: String| RawSetting { key, value: value.to_owned(), origin: origin.clone() };
         if let Some(rest) = name.strip_prefix(KAFKA_PREFIX) {
@@ -190,6 +215,11 @@ impl Environment {
                         value: on_all_interfaces(value),
                         ..given("listeners".into())
                     });
+                }
+                // In PEM text, `\n` becomes a line break later.
+                if keeps_backslash && !value.starts_with("-----BEGIN ") {
+                    let text = KEPT_BACKSLASH.to_owned();
+                    self.warnings.push(Diagnostic { origin: origin.clone(), text });
                 }
                 self.kafka_vars.push(given(key));
                 return;
@@ -210,7 +240,10 @@ impl Environment {
             None => (&mut self.tidelog_vars, &name[TIDELOG_PREFIX.len()..]),
         };
         let key = key(rest);
-        if NodeSettings::property(&key).is_some() || key.starts_with(LISTENER_PREFIX) {
+        if NodeSettings::property(&key).is_some()
+            || key.starts_with(LISTENER_PREFIX)
+            || key.starts_with(PROVIDERS_KEY)
+        {
             target.push(given(key));
             return;
         }
@@ -221,6 +254,27 @@ impl Environment {
         let text = format!("unknown setting; {instead}");
         self.problems.push(Diagnostic { origin, text });
     }
+}
+
+/// Resolves continued lines, `\\` and `\"`, because Kafka's image writes its variables into a
+/// properties file. Also returns whether the value has other backslashes. Those stay, so that
+/// `\w` in a mapping rule keeps its meaning.
+fn unescape(mut rest: &str) -> (String, bool) {
+    let (mut value, mut keeps_backslash) = (String::new(), false);
+    while let Some((before, after)) = rest.split_once('\\') {
+        value.push_str(before);
+        rest = if let Some(line) = after.strip_prefix("\r\n").or(after.strip_prefix('\n')) {
+            line.trim_start_matches([' ', '\t'])
+        } else if after.starts_with(['\\', '"']) {
+            value.push_str(&after[..1]);
+            &after[1..]
+        } else {
+            value.push('\\');
+            keeps_backslash = true;
+            after
+        };
+    }
+    (value + rest, keeps_backslash)
 }
 
 /// Converts a variable's name, without its prefix, to a key.

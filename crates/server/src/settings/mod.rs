@@ -4,12 +4,14 @@
 //! overridden value may be invalid.
 
 mod accidental_standalone;
+mod addresses;
 pub mod default_config;
 mod environment;
 mod file;
 mod listener_keys;
 pub mod memory_detection;
 pub mod report;
+mod secret_values;
 mod secure_mode;
 mod security;
 mod toml;
@@ -28,12 +30,22 @@ use tidelog_broker::config::{
     listeners::{ListenerConfig, Listeners},
 };
 use tidelog_journal::env::os_file_system::StdFileSystem;
-use tidelog_types::setting_definition::{Kind, PropertyError};
+use tidelog_types::{
+    BrokerId,
+    secret::redact,
+    setting_definition::{Kind, PropertyError, nearest},
+};
 
-use self::{file::Format, memory_detection::DetectedMemory, unimplemented_kafka_keys::KeyClass};
+use self::{
+    file::Format, memory_detection::DetectedMemory, secret_values::Reference,
+    unimplemented_kafka_keys::KeyClass,
+};
 use crate::{
     cli::ServeArgs,
-    data_dir::{identity::Identity, security_files::SecurityFiles},
+    data_dir::{
+        identity::{Identity, IdentityError},
+        security_files::SecurityFiles,
+    },
     runtime::acquire_dir_and_ports::reject_foreign_dir,
 };
 
@@ -139,6 +151,12 @@ pub struct LoadedSettings {
     /// Mistakes in security settings. They are only warnings if the node has no security, because
     /// it then uses none of those settings.
     security_problems: Vec<Diagnostic>,
+    /// Whether the listeners and their security are valid, so that their files can be checked.
+    has_valid_listeners: bool,
+    /// The settings that refer to config providers.
+    references: Vec<Reference>,
+    /// Public settings whose values hold a secret.
+    with_secrets: Vec<RawSetting>,
 }
 
 /// The settings from one source, such as the file or the flags.
@@ -171,7 +189,8 @@ impl LoadedSettings {
         variables: impl IntoIterator<Item = (OsString, OsString)>,
     ) -> LoadedSettings {
         let mut loaded = LoadedSettings::default();
-        let environment = environment::read(variables);
+        let variables = Vec::from_iter(variables);
+        let environment = environment::read(variables.clone());
         let path = args.config.clone().or(environment.config);
         let file = path.and_then(|path| loaded.read_file(&path));
         let flags = args.to_settings(&mut loaded.problems);
@@ -184,6 +203,7 @@ impl LoadedSettings {
         layers.extend(file);
         layers.push(Layer { given: environment.kafka_vars, is_kafka_source: true });
         layers.extend([ours(environment.tidelog_vars), ours(flags)]);
+        loaded.resolve_references(&mut layers, variables);
         let default_dir = &loaded.settings.broker.log_dirs;
         let files = SecurityFiles::of(last_value(&layers, "log.dirs").unwrap_or(default_dir));
         let files = (args.secure || files.is_secure()).then_some(files);
@@ -197,7 +217,14 @@ impl LoadedSettings {
         listener_keys::normalize(&mut layers);
         loaded.merge_layers(layers);
         loaded.check_dir_and_addresses();
+        let other_problems = loaded.problems.len();
         loaded.check_security(environment.jaas_file.as_deref());
+        loaded.has_valid_listeners = loaded.problems.len() == other_problems
+            && Listeners::read(&loaded.settings.broker).is_ok()
+            && loaded.settings.broker.cluster_problems().is_empty();
+        if let Some(truststore) = environment.truststore {
+            loaded.apply_java_truststore(truststore);
+        }
         if let Some(files) = files {
             loaded.check_secure_mode(&files);
             loaded.security_files = Some(files);
@@ -205,6 +232,7 @@ impl LoadedSettings {
         loaded.warn_about_risks();
         loaded.note_cluster_signs();
         loaded.problems.sort_by(|one, other| one.origin.cmp(&other.origin));
+        loaded.redact_messages();
         loaded
     }
 
@@ -226,6 +254,23 @@ impl LoadedSettings {
             let origin = self.origin("log.dirs").clone();
             self.problems.push(Diagnostic { origin, text: error.to_string() });
         }
+    }
+
+    /// Runs the checks of a start that need no port, lock or other node, for `config check`.
+    pub fn check_without_starting(&mut self) {
+        self.check_directory();
+        let broker = &self.settings.broker;
+        if let Some(dir) = broker.data_dir().ok().filter(|it| Identity::exists(&StdFileSystem, it))
+            && let Err(error) = Identity::find(&StdFileSystem, &dir, BrokerId(broker.node_id))
+            // The node's user may have permissions that this one lacks.
+            && !matches!(error, IdentityError::Io { .. })
+        {
+            let origin = self.origin("log.dirs").clone();
+            self.problems.push(Diagnostic { origin, text: error.to_string() });
+        }
+        self.warn_about_ipv4_wildcards();
+        self.check_token_key_files();
+        self.load_tls();
     }
 
     fn read_file(&mut self, path: &Path) -> Option<Layer> {
@@ -364,26 +409,45 @@ impl LoadedSettings {
     }
 
     fn apply_value(&mut self, key: String, given: RawSetting, is_kafka_source: bool) {
-        let RawSetting { key: written, value, origin } = &given;
-        // A password may begin and end with a quote.
-        let is_public = NodeSettings::property(&key).is_some_and(|it| it.kind != Kind::Secret);
-        let text = if is_public && is_quoted(value) {
-            format!("{written} = {value}: the quotes are part of the value; remove them")
-        } else {
-            match self.settings.set(&key, &unimplemented_kafka_keys::translate(&key, value)) {
-                Ok(()) => {
-                    self.origins.insert(key, given.origin);
-                    return;
-                }
-                Err(PropertyError::Unknown { nearest, .. }) => {
-                    return self.handle_unknown_key(given, nearest, is_kafka_source);
-                }
-                Err(error) => error.to_string(),
-            }
+        let kind = NodeSettings::property(&key).map(|property| property.kind);
+        let Some(kind) = kind else {
+            let nearest = nearest(&key, &Vec::from_iter(NodeSettings::properties().copied()));
+            return self.handle_unknown_key(given, nearest, is_kafka_source);
+        };
+        if kind != Kind::Secret && redact(&given.value) != given.value {
+            self.with_secrets.push(given.clone());
+        }
+        let Err(text) = self.set_value(&key, kind, &given) else {
+            self.origins.insert(key, given.origin);
+            return;
         };
         let is_security = security::is_security_key(&key);
         let problems = if is_security { &mut self.security_problems } else { &mut self.problems };
-        problems.push(Diagnostic { origin: origin.clone(), text });
+        problems.push(Diagnostic { origin: given.origin, text });
+    }
+
+    fn set_value(&mut self, key: &str, kind: Kind, given: &RawSetting) -> Result<(), String> {
+        self.check_reference(given)?;
+        let RawSetting { key: written, value, .. } = given;
+        // An invalid value from a provider or among the security settings may well be a password.
+        let is_hidden = security::is_security_key(key) || self.reference(given).is_some();
+        // A password may begin and end with a quote.
+        if kind != Kind::Secret && is_quoted(value) {
+            let shown = if is_hidden { written } else { &format!("{written} = {value}") };
+            return Err(format!("{shown}: the quotes are part of the value; remove them"));
+        }
+        let value = if matches!(kind, Kind::Text | Kind::Secret) { value } else { value.trim() };
+        let value = match key {
+            "advertised.listeners" => addresses::with_host_name(value),
+            "max.connections.per.ip.overrides" => self.valid_overrides(given),
+            _ => unimplemented_kafka_keys::translate(key, value),
+        };
+        self.settings.set(key, &value).map_err(|error| match error {
+            PropertyError::Invalid { expected, .. } if is_hidden => {
+                format!("{written}: expected {expected}")
+            }
+            error => error.to_string(),
+        })
     }
 
     /// Classifies a key that is not a node setting: accepted silently, without effect, a warning or
@@ -413,7 +477,7 @@ impl LoadedSettings {
                 | KeyClass::UnsupportedSecurity(is_requested, _),
             ) if !is_requested(&value) => return,
             Some(KeyClass::Unsupported(_, what)) => {
-                (&mut self.problems, format!("{key} = {value:?}: {what}"))
+                (&mut self.problems, format!("{key} = {:?}: {what}", redact(&value)))
             }
             Some(KeyClass::UnsupportedSecurity(_, what)) => {
                 (&mut self.security_problems, format!("{key}: {what}"))
@@ -509,5 +573,7 @@ fn new_name(given: &RawSetting) -> Option<&'static str> {
     }
 }
 
+#[cfg(test)]
+mod deployment_tests;
 #[cfg(test)]
 mod tests;

@@ -12,7 +12,7 @@ use tidelog_broker::{
 use tidelog_metadata::record::SecurityProtocol;
 use tidelog_security::{
     sasl::{SaslConfigError, SaslServerConfig, SaslSettings, parse_initial_users},
-    tls::TlsSettings,
+    tls::{self, TlsSettings},
 };
 use tidelog_types::Secret;
 
@@ -58,10 +58,15 @@ fn is_limit(key: &str) -> bool {
 impl LoadedSettings {
     /// Reads the keystores and truststores. Returns `None` if the node can't start.
     pub fn load_tls(&mut self) -> Option<ListenerTls> {
-        // The errors would only repeat a problem with the settings.
-        if !self.problems.is_empty() {
-            return None;
-        }
+        // The errors would only repeat a problem with the settings, which also keeps `--secure`
+        // from creating its files.
+        let can_load = self.has_valid_listeners && self.security_files.is_none();
+        let tls = if can_load || self.problems.is_empty() { self.read_stores() } else { None };
+        self.redact_messages();
+        tls.filter(|_| self.problems.is_empty())
+    }
+
+    fn read_stores(&mut self) -> Option<ListenerTls> {
         let errors = match ListenerTls::load(&self.settings) {
             Ok(tls) => return Some(tls),
             Err(errors) => errors,
@@ -90,6 +95,33 @@ impl LoadedSettings {
         match self.settings.has_security() {
             true => self.problems.append(&mut self.security_problems),
             false => self.warnings.append(&mut self.security_problems),
+        }
+    }
+
+    /// Trusts Java's default truststore for JWKS URLs. As in Java, a missing one is no error.
+    pub(super) fn apply_java_truststore(&mut self, truststore: TlsSettings) {
+        if !self.origins.keys().any(|key| key.ends_with(".jwks.endpoint.url")) {
+            return;
+        }
+        let Err(error) = tls::client_config(&truststore) else {
+            return self.settings.set_default_truststore(truststore);
+        };
+        let text =
+            format!("javax.net.ssl.trustStore is ignored, so the system's CAs apply: {error}");
+        self.warnings.push(Diagnostic { origin: Origin::Variable(JAVA_OPTIONS.to_owned()), text });
+    }
+
+    /// Reads the files from which OAUTHBEARER gets its keys, or the CAs of their server.
+    pub(super) fn check_token_key_files(&mut self) {
+        let listeners = Listeners::read(&self.settings.broker).map(|it| it.clients);
+        for listener in listeners.iter().flatten().filter(|it| it.security_protocol.has_sasl()) {
+            let name = &listener.name;
+            let config = SaslServerConfig::new(&self.settings.sasl_for(name));
+            if let Ok(Err(error)) = config.map(|config| config.check_key_files()) {
+                let origin = self.origin_for(name, &error.key);
+                self.problems
+                    .push(Diagnostic { origin, text: format!("listener {name}: {error}") });
+            }
         }
     }
 
@@ -286,6 +318,11 @@ impl<'a> KeyUsage<'a> {
             found.map(|client| client.name.to_ascii_lowercase()).collect()
         };
         let (mut all, mut with_tls) = (clients(|_| true), clients(SecurityProtocol::has_tls));
+        // A name in the protocol map is no typo: other nodes may have that listener.
+        let mapped = broker.listener_security_protocol_map.split(',');
+        let mapped = mapped.filter_map(|entry| Some(entry.split_once(':')?.0.trim()));
+        let custom = mapped.filter(|name| SecurityProtocol::from_name(name).is_none());
+        all.extend(custom.map(str::to_ascii_lowercase));
         let controllers = broker.controller_listener_names.split(',').map(str::trim);
         all.extend(controllers.chain(["controller", ADMIN_LISTENER]).map(str::to_ascii_lowercase));
         with_tls.extend(broker.node_tls_listener().map(|name| name.to_ascii_lowercase()));

@@ -35,14 +35,12 @@ const BOTH_ROLES: &str = "separate roles are not supported: every node is a brok
 const COMPACTED: &str = "compaction is configured per topic; change the topic's cleanup.policy";
 const ELECTION: &str =
     "this is configured per topic; set false here, and set it on the topics that need it";
-const LITERAL: &str = "config providers are not supported; write the values directly";
+const PER_TOPIC: &str = "throttled replicas are configured per topic";
 const NO_PLUGINS: &str = "Java classes cannot be loaded, so this plugin would never run; remove it";
 const FIXED_WINDOW: &str = "Tidelog measures replication throttles over a fixed time window";
 const NO_SHARE_COORDINATOR: &str = "the group coordinator stores the state of share groups";
 const NO_TIERS: &str = "there is no tiered storage";
 const NO_TIERS_TO_ENABLE: &str = "there is no tiered storage; set false";
-const NO_KERBEROS: &str =
-    "Kerberos is not supported; remove it, and use SCRAM, OAUTHBEARER or client certificates";
 const NO_TOKENS: &str = "delegation tokens are not supported; remove it, and create SCRAM users";
 const NO_BUILDER: &str =
     "Java classes cannot be loaded; remove it, and name users with ssl.principal.mapping.rules";
@@ -122,7 +120,6 @@ const KEYS: &[(&str, KeyClass)] = &[
     ("password.encoder.*", NoEffect("Tidelog stores no password settings in its metadata")),
     ("principal.builder.class", UnsupportedSecurity(is_foreign_class, NO_BUILDER)),
     ("sasl.client.callback.handler.class", UnsupportedSecurity(is_foreign_class, NO_CLASSES)),
-    ("sasl.kerberos.service.name", UnsupportedSecurity(is_set, NO_KERBEROS)),
     ("sasl.kerberos.*", NoEffect("Tidelog doesn't support Kerberos")),
     ("sasl.login.callback.handler.class", UnsupportedSecurity(is_foreign_class, NO_CLASSES)),
     ("sasl.login.class", UnsupportedSecurity(is_foreign_class, NO_CLASSES)),
@@ -150,6 +147,7 @@ const KEYS: &[(&str, KeyClass)] = &[
     ("ssl.trustmanager.algorithm", NoEffect(FOR_JAVA)),
     // Clients' keys, which many brokers' files and environments have too.
     ("sasl.mechanism", NoEffect(FOR_CLIENTS)),
+    ("sasl.oauthbearer.header.urlencode", NoEffect(FOR_CLIENTS)),
     ("sasl.password", NoEffect(FOR_CLIENTS)),
     ("sasl.username", NoEffect(FOR_CLIENTS)),
     ("security.protocol", NoEffect(FOR_CLIENTS)),
@@ -157,7 +155,7 @@ const KEYS: &[(&str, KeyClass)] = &[
     ("alter.config.policy.class.name", Unsupported(is_set, NO_PLUGINS)),
     ("client.quota.callback.class", Unsupported(is_set, NO_PLUGINS)),
     ("create.topic.policy.class.name", Unsupported(is_set, NO_PLUGINS)),
-    ("config.providers", Unsupported(is_set, LITERAL)),
+    ("config.providers", Satisfied),
     ("config.providers.*", Satisfied),
     ("auto.include.jmx.reporter", NoEffect(METRICS)),
     ("kafka.metrics.*", NoEffect(METRICS)),
@@ -229,6 +227,8 @@ const KEYS: &[(&str, KeyClass)] = &[
     ("alter.log.dirs.replication.quota.*", NoEffect(FIXED_WINDOW)),
     ("quota.*", NoEffect("set default quotas with `tidelog quota set`")),
     ("replication.quota.*", NoEffect(FIXED_WINDOW)),
+    ("follower.replication.throttled.replicas", NoEffect(PER_TOPIC)),
+    ("leader.replication.throttled.replicas", NoEffect(PER_TOPIC)),
     ("server.max.startup.time.ms", NoEffect("startup has no timeout")),
     ("unstable.*", NoEffect("unstable APIs and features are never enabled")),
 ];
@@ -361,9 +361,16 @@ mod tests {
     fn every_row_of_the_table_is_the_first_match_for_some_key() {
         let (present, old) = every_key();
         let of_plugins = ["config.providers.a.class"];
-        let of_clients = ["sasl.mechanism", "sasl.password", "sasl.username", "security.protocol"];
+        let of_clients = [
+            "sasl.mechanism",
+            "sasl.password",
+            "sasl.username",
+            "security.protocol",
+            "sasl.oauthbearer.header.urlencode",
+        ];
+        let of_topics = TopicSettings::PROPERTIES.iter().map(|property| property.key);
         let keys = present.iter().map(|(key, _)| *key).chain(old);
-        let keys = keys.chain(of_plugins).chain(of_clients);
+        let keys = keys.chain(of_plugins).chain(of_clients).chain(of_topics);
         let mut unused: Vec<&str> = KEYS.iter().map(|(pattern, _)| *pattern).collect();
         for key in keys.filter(|key| NodeSettings::property(key).is_none()) {
             if let Some((first, _)) = find(key) {

@@ -97,7 +97,6 @@ fn a_bad_security_setting_stops_a_secure_node_and_is_reported_on_an_open_one() {
     for (line, advice) in [
         ("sasl.enabled.mechanisms=GSSAPI", "Kerberos) is not supported. Write SCRAM-SHA-256"),
         ("sasl.enabled.mechanisms=DIGEST-MD5", "Write SCRAM-SHA-256"),
-        ("sasl.kerberos.service.name=kafka", "Kerberos is not supported"),
         ("delegation.token.secret.key=x", "create SCRAM users"),
         ("principal.builder.class=com.example.Builder", "ssl.principal.mapping.rules"),
         ("ssl.engine.factory.class=com.example.Factory", "remove it"),
