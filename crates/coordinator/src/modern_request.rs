@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use tidelog_types::{ErrorCode, Offset, TopicId, TopicIdPartition};
+use tidelog_types::{ErrorCode, LeaderEpoch, Offset, TopicId, TopicIdPartition};
 
 use crate::record::modern::{MemberSubscription, ResolvedPattern};
 
@@ -115,7 +115,8 @@ pub enum ShareOffsetsRequest {
     /// DescribeShareGroupOffsets.
     Describe,
     /// AlterShareGroupOffsets, with the new start offsets. It creates a missing group.
-    Alter(Vec<(TopicIdPartition, Offset)>),
+    /// Each comes with its partition's current leader epoch.
+    Alter(Vec<(TopicIdPartition, Offset, LeaderEpoch)>),
     /// DeleteShareGroupOffsets.
     Delete(BTreeSet<TopicId>),
 }

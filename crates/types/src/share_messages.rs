@@ -11,7 +11,8 @@ pub struct ShareSnapshot {
     pub state_epoch: i32,
     /// Orders the writes of one state epoch. It wraps around.
     pub snapshot_epoch: i32,
-    /// The epoch of the partition leader that loaded the state last.
+    /// The partition's leader epoch at the last write or reset. The offsets refer to that leader's
+    /// log.
     pub leader_epoch: LeaderEpoch,
     /// All earlier records are finished. `None` until a leader applies `share.auto.offset.reset`.
     pub start_offset: Option<Offset>,
@@ -43,24 +44,28 @@ pub enum DeliveryState {
     Archiving = 3,
 }
 
-/// A partition leader's request to a share group's coordinator.
+/// A request between a partition's leader and a share group's coordinator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShareStateRequest {
     /// The share group.
     pub group_id: String,
     /// The partition that the sender leads.
     pub partition: TopicIdPartition,
-    /// What the coordinator must do.
+    /// What the receiver must do.
     pub operation: ShareStateOperation,
 }
 
 /// An operation on a [`ShareSnapshot`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ShareStateOperation {
-    /// Returns the state in a new state epoch, unless a later leader has loaded it.
+    /// Returns the state in a new state epoch, unless a later leader has written it.
     Load(LeaderEpoch),
-    /// Replaces the state, unless its state epoch has changed.
+    /// The load of release 3, which also overwrites the state's leader epoch.
+    LegacyLoad(LeaderEpoch),
+    /// Replaces the state, unless its state epoch has changed. A repeated write stores nothing.
     Write(ShareSnapshot),
+    /// From the coordinator to each broker: the group's state in any partition may have been reset.
+    AnnounceReset,
 }
 
 /// Consecutive records that are locked for a consumer.

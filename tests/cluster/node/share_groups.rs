@@ -38,8 +38,23 @@ fn a_session_that_outlives_a_reset_reads_from_the_new_offset() {
     session.fetch();
     assert_eq!(session.acknowledge(1, 1, ACCEPT), 0);
     command(&node, "group reset workers --topic jobs --to start --yes", "");
+    assert_eq!(session.fetch(), [(0, 1, 1)]);
+}
+
+#[test]
+fn a_slow_member_and_a_new_session_store_nothing_for_an_idle_partition() {
+    let node = queue(Options::default(), "share.delivery.count.limit=2", "a\n");
+    let mut session = Session::open(&node, "a");
+    session.fetch();
+    let stored = || command(&node, "consume __consumer_offsets -o json", "").lines().count();
+    let before = stored();
     sleep(Duration::from_millis(1100)); // the pause in fetching is the input of this test
-    assert_eq!([session.fetch(), session.fetch()], [vec![], vec![(0, 1, 1)]]);
+    for session in [&mut session, &mut Session::open(&node, "b")] {
+        session.request.max_wait_ms = 100;
+        assert_eq!(session.fetch(), []);
+    }
+    assert_eq!(session.acknowledge(1, 1, ACCEPT), 0);
+    assert_eq!(stored(), before + 1);
 }
 
 #[test]
@@ -209,7 +224,8 @@ impl Session {
         let mut wire = node.wire();
         let request = ShareFetchRequest::default()
             .with_group_id(Some(group_id("workers")))
-            .with_member_id(Some(text(member_id)));
+            .with_member_id(Some(text(member_id)))
+            .with_max_wait_ms(60_000);
         Session { topic_id: wire.topic_id("jobs").expect("a response"), wire, request }
     }
 
@@ -231,7 +247,8 @@ impl Session {
         let topic =
             FetchTopic::default().with_topic_id(self.topic_id).with_partitions(vec![partition]);
         let request = self.request.clone().with_topics(vec![topic]).with_max_records(records_max);
-        let request = request.with_max_wait_ms(if records_max > 0 { 60_000 } else { 0 });
+        let request =
+            request.with_max_wait_ms(if records_max > 0 { self.request.max_wait_ms } else { 0 });
         self.wire.send(&request, 1).expect("a connection");
         self.request.share_session_epoch += 1;
     }

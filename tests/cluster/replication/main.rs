@@ -59,6 +59,7 @@ mod power_loss_loses_nothing;
 mod reassignments_obey_their_throttle;
 mod replicas_are_balanced_and_rebuilt_automatically;
 mod rolling_restarts_lose_nothing;
+mod share_groups_follow_a_truncated_log;
 mod short_pauses_change_no_leader;
 mod simultaneous_shutdowns_do_not_block;
 mod status_names_causes_and_remedies;

@@ -18,6 +18,7 @@ use tidelog_types::{
 use tidelog_wal::ReserveTicket;
 use tokio::{
     sync::Semaphore,
+    task::JoinSet,
     time::{sleep, timeout},
 };
 use tracing::warn;
@@ -35,6 +36,8 @@ use crate::{
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a load or write is retried. It outlasts a failover, but not a client's request timeout.
 const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a reset waits for the brokers to drop their states.
+const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 /// The requests in flight to one broker: half of the slots that transactions leave on a connection.
 const IN_FLIGHT_MAX: usize = 64;
@@ -74,6 +77,26 @@ impl ShareGroups {
         })
     }
 
+    /// Makes all brokers drop the states that a reset or deletion of the group has outdated. A
+    /// member may leave its group and keep its sessions, which keep those states loaded.
+    pub(crate) async fn announce_reset(&self, group_id: &str) {
+        let Ok(partition) = self.shard_of(group_id) else { return };
+        let operation = ShareStateOperation::AnnounceReset;
+        let request = ShareStateRequest { group_id: group_id.to_owned(), partition, operation };
+        let (image, mut sent) = (self.parts.image.load_full(), JoinSet::new());
+        if let Some(cluster) = &self.parts.cluster {
+            let running = image.cluster().brokers().filter(|it| !it.fenced);
+            for id in running.map(|it| it.broker_id).filter(|id| *id != self.parts.me) {
+                let (cluster, request) =
+                    (Arc::clone(cluster), Request::ShareState(request.clone()));
+                let deadline = Instant::now() + ANNOUNCEMENT_TIMEOUT;
+                sent.spawn(async move { cluster.peers.send(id, request, deadline).await });
+            }
+        }
+        let _ = timeout(ANNOUNCEMENT_TIMEOUT, self.check_for_reset(group_id)).await;
+        while sent.join_next().await.is_some() {}
+    }
+
     /// Sends a request to a partition's leader. After an error, it may still have been executed.
     pub(super) async fn send(
         &self,
@@ -110,6 +133,10 @@ impl ShareGroups {
     pub(crate) async fn serve_broker(&self, request: Request) -> Result<Response, ErrorCode> {
         let response = async {
             match request {
+                Request::ShareState(it) if it.operation == ShareStateOperation::AnnounceReset => {
+                    self.check_for_reset(&it.group_id).await;
+                    Ok(Response::ShareState(Ok(None)))
+                }
                 Request::ShareState(request) => self.call_shard(request).await,
                 Request::AppendDeadLetters { partition, batch } => {
                     self.append_dead_letters(partition, batch).await
@@ -118,6 +145,16 @@ impl ShareGroups {
             }
         };
         timeout(REQUEST_TIMEOUT, response).await.unwrap_or(Err(ErrorCode::RequestTimedOut))
+    }
+
+    /// Waits until each of the group's states on this broker is confirmed or dropped.
+    async fn check_for_reset(&self, group_id: &str) {
+        let of_group = |led: &&Arc<LedPartition>| led.group_id == group_id;
+        let check = |led: &Arc<LedPartition>| (Arc::clone(led), led.check_for_reset());
+        let checks: Vec<_> = lock(&self.partitions).values().filter(of_group).map(check).collect();
+        for (led, version) in checks {
+            let _ = led.await_stored(version).await;
+        }
     }
 
     /// A deposed coordinator can't commit, so it confirms nothing. Its refusal only causes a load.

@@ -41,8 +41,10 @@ pub(super) struct LedPartition {
 struct VersionedState {
     /// `None` before the load, and once the state is dropped.
     records: Option<SharePartition>,
-    /// Rises with every change that must be stored.
+    /// Rises with every change that must be stored, and with every check for a reset.
     version: u64,
+    /// The version of the last change.
+    changed_version: u64,
     /// The fetches that wait for records, by session.
     waiters: BTreeMap<u64, Arc<FetchWait>>,
     memory: MemoryCharge,
@@ -56,7 +58,13 @@ impl LedPartition {
         mut memory: MemoryCharge,
     ) -> LedPartition {
         memory.set(PARTITION_BYTES);
-        let state = VersionedState { records: None, version: 0, waiters: BTreeMap::new(), memory };
+        let state = VersionedState {
+            records: None,
+            version: 0,
+            changed_version: 0,
+            waiters: BTreeMap::new(),
+            memory,
+        };
         LedPartition {
             group_id: group_id.to_owned(),
             partition,
@@ -102,13 +110,23 @@ impl LedPartition {
         state.memory.set(PARTITION_BYTES + ranges * RANGE_BYTES);
         state.version += 1;
         let version = state.version;
+        state.changed_version = version;
         drop(state);
         self.changed.notify_one();
         Some((result, version))
     }
 
-    pub fn request_write(&self) {
-        self.change(|_| ());
+    /// Repeats the last write, which stores nothing, but fails after a reset. Returns the version
+    /// to wait for.
+    pub fn check_for_reset(&self) -> u64 {
+        let mut state = lock(&self.state);
+        state.version += 1;
+        self.changed.notify_one();
+        state.version
+    }
+
+    pub fn changed_version(&self) -> u64 {
+        lock(&self.state).changed_version
     }
 
     /// Waits until the coordinator has stored a version. The writer's timeout bounds the wait.

@@ -122,8 +122,8 @@ impl ShareGroups {
             partition.offsets(LeaderEpoch::NONE).map_err(|it| it.error_code())?.leader_epoch;
         let (key, mut partitions) = ((group_id.to_owned(), id), lock(&self.partitions));
         if let Some(led) = partitions.get(&key).filter(|led| led.is_current()) {
-            // The group may have been reset since the load. The next write detects that.
-            led.request_write();
+            // The announcement of a reset can be lost.
+            led.check_for_reset();
             return Ok(Arc::clone(led));
         }
         let led =

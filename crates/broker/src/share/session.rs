@@ -29,9 +29,7 @@ const CLOSE_EPOCH: i32 = -1;
 /// The memory of a session, and of each of its partitions.
 const SESSION_BYTES: usize = 1024;
 const SESSION_PARTITION_BYTES: usize = 128;
-/// A member may leave its group and keep its session, and only a write detects a reset meanwhile.
-/// So a fetch requests writes after a pause of this length, and at this interval.
-const RESET_CHECK_PAUSE: Duration = Duration::from_secs(1);
+/// How often a session checks for a reset whose announcement was lost.
 const RESET_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A ShareFetch or ShareAcknowledge request.
@@ -66,7 +64,6 @@ struct SessionState {
     epoch: i32,
     /// The number of fetches, by which the partitions take turns at being first.
     fetches: usize,
-    fetch_ended_at: Duration,
     reset_checked_at: Duration,
     partitions: BTreeMap<TopicIdPartition, SessionPartition>,
     memory: MemoryCharge,
@@ -128,7 +125,6 @@ impl ShareGroups {
             state: Mutex::new(SessionState {
                 epoch: OPEN_EPOCH,
                 fetches: 0,
-                fetch_ended_at: self.now(),
                 reset_checked_at: self.now(),
                 partitions,
                 memory,
@@ -170,7 +166,6 @@ impl ShareSession {
             } else if let Some(limits) = request.fetch.as_mut().filter(|it| it.records_max > 0) {
                 let fetch = ShareFetch::new(self, &config, limits);
                 response.partitions = fetch.run(self.fetched_partitions(authorize)).await;
-                lock(&self.state).fetch_ended_at = self.shares.now();
             }
         };
         let mut outcomes = Vec::new();
@@ -272,8 +267,7 @@ impl ShareSession {
     ) -> Vec<(TopicIdPartition, Result<Arc<LedPartition>, ErrorCode>)> {
         let mut state = lock(&self.state);
         let now = self.shares.now();
-        let checks_reset = now > state.fetch_ended_at + RESET_CHECK_PAUSE
-            || now > state.reset_checked_at + RESET_CHECK_INTERVAL;
+        let checks_reset = now > state.reset_checked_at + RESET_CHECK_INTERVAL;
         if checks_reset {
             state.reset_checked_at = now;
         }

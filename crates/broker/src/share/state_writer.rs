@@ -6,7 +6,7 @@
 use std::{mem, sync::Arc, time::Duration};
 
 use tidelog_base::lock;
-use tidelog_replica::share_partition::SharePartition;
+use tidelog_replica::{EpochEnd, share_partition::SharePartition};
 use tidelog_types::{
     ErrorCode, Offset,
     group_config::AutoOffsetReset,
@@ -57,7 +57,9 @@ async fn load_and_write(shares: &ShareGroups, led: &Arc<LedPartition>) -> Result
             let ((start, batches), version) = led.read(SharePartition::snapshot).expect(loaded);
             let (total, _) = led.read(SharePartition::exhausted_records).expect(loaded);
             shares.metrics().exhausted.inc_by(total - mem::replace(&mut exhausted, total));
-            header.snapshot_epoch = header.snapshot_epoch.wrapping_add(1);
+            if led.changed_version() > stored {
+                header.snapshot_epoch = header.snapshot_epoch.wrapping_add(1);
+            }
             let snapshot = ShareSnapshot { start_offset: Some(start), batches, ..header };
             shares.call_coordinator(led, ShareStateOperation::Write(snapshot)).await?;
             (stored, idle_checks) = (version, 0);
@@ -74,25 +76,38 @@ async fn load_and_write(shares: &ShareGroups, led: &Arc<LedPartition>) -> Result
 
 /// Loads the state, and returns its epochs.
 async fn load(shares: &ShareGroups, led: &LedPartition) -> Result<ShareSnapshot, ErrorCode> {
-    let loaded = shares.call_coordinator(led, ShareStateOperation::Load(led.leader_epoch)).await?;
+    let call = |operation| shares.call_coordinator(led, operation);
+    let loaded = match call(ShareStateOperation::Load(led.leader_epoch)).await {
+        // A coordinator of release 3 rejects every such load.
+        Err(ErrorCode::FencedLeaderEpoch) => {
+            call(ShareStateOperation::LegacyLoad(led.leader_epoch)).await?
+        }
+        loaded => loaded?,
+    };
     let loaded = loaded.filter(ShareSnapshot::is_well_formed).ok_or(ErrorCode::InvalidRequest)?;
     let start_offset = match loaded.start_offset {
         Some(start_offset) => start_offset,
         None => initial_offset(shares, led).await?,
     };
     let mut records = SharePartition::new(start_offset, &loaded.batches);
-    if records.truncate(led.offsets()?.log_end_offset) {
+    // The group can't have seen the records of later epochs, whatever their offsets are.
+    let epoch_end = led.partition.epoch_end(loaded.leader_epoch);
+    let log_end_offset = led.offsets()?.log_end_offset;
+    let offset =
+        if epoch_end == EpochEnd::UNDEFINED { log_end_offset } else { epoch_end.end_offset };
+    if records.truncate(offset) {
         let (group, partition) = (led.group_id.as_str(), led.partition.log().name());
         warn!(
             group,
             partition,
-            "a share group's offset was beyond the log end offset: reset it to the log end"
+            %offset,
+            "a share group's progress covered records that the log lacks: moved it back"
         );
     }
     led.set_records(Some(records));
-    // This stores an initial offset, and lets pending dead letters resume.
-    led.request_write();
-    Ok(ShareSnapshot { batches: Vec::new(), ..loaded })
+    // This stores the leader epoch and an initial offset, and lets pending dead letters resume.
+    led.change(|_| ());
+    Ok(ShareSnapshot { leader_epoch: led.leader_epoch, batches: Vec::new(), ..loaded })
 }
 
 /// Applies `share.auto.offset.reset`. A duration selects the start of a batch.

@@ -227,9 +227,11 @@ impl MessageGenerator {
             9 => Request::ShareState(ShareStateRequest {
                 group_id: "workers".to_owned(),
                 partition: self.id(),
-                operation: match self.0.random() {
-                    true => ShareStateOperation::Load(self.epoch()),
-                    false => ShareStateOperation::Write(self.share_snapshot()),
+                operation: match self.0.random_range(0..4) {
+                    0 => ShareStateOperation::Load(LeaderEpoch(self.0.random_range(0..3))),
+                    1 => ShareStateOperation::LegacyLoad(LeaderEpoch(self.0.random_range(0..3))),
+                    2 => ShareStateOperation::AnnounceReset,
+                    _ => ShareStateOperation::Write(self.share_snapshot()),
                 },
             }),
             10 => Request::AppendDeadLetters { partition: self.id(), batch: self.bytes() },

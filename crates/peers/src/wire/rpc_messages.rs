@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use tidelog_types::{
+    LeaderEpoch,
     replication_messages::{
         BrokenLinks, DamagedReplica, DurableOffsets, FetchOutcome, FetchPosition, FetchRecords,
         FetchedPartition, IsrRequest, IsrResponse, IsrState, LogConflict, LogSummary,
@@ -180,10 +181,6 @@ enums! {
         1 => V1,
         2 => V2,
     }
-    ShareStateOperation {
-        1 => Load(leader_epoch),
-        2 => Write(snapshot),
-    }
     DeliveryState {
         0 => Available,
         2 => Finished,
@@ -219,4 +216,33 @@ structs! {
     ShareStateRequest { group_id, partition, operation }
     ShareSnapshot { state_epoch, snapshot_epoch, leader_epoch, start_offset, batches }
     StateBatch { first_offset, last_offset, state, delivery_count }
+}
+
+/// Operations that release 3 lacks are loads with a negative epoch, which it rejects as fenced.
+impl Field for ShareStateOperation {
+    fn write(&self, out: &mut FieldWriter) {
+        let epoch = match self {
+            ShareStateOperation::LegacyLoad(epoch) => epoch.0,
+            ShareStateOperation::Load(epoch) => (-2_i32).saturating_sub(epoch.0),
+            ShareStateOperation::AnnounceReset => i32::MIN,
+            ShareStateOperation::Write(snapshot) => {
+                2_u8.write(out);
+                return snapshot.write(out);
+            }
+        };
+        1_u8.write(out);
+        epoch.write(out);
+    }
+
+    fn read(from: &mut FieldReader) -> Option<ShareStateOperation> {
+        match u8::read(from)? {
+            1 => Some(match i32::read(from)? {
+                i32::MIN => ShareStateOperation::AnnounceReset,
+                epoch if epoch <= -2 => ShareStateOperation::Load(LeaderEpoch(-2 - epoch)),
+                epoch => ShareStateOperation::LegacyLoad(LeaderEpoch(epoch)),
+            }),
+            2 => ShareSnapshot::read(from).map(ShareStateOperation::Write),
+            _ => None,
+        }
+    }
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use kafka_protocol::messages::{
     DeleteGroupsRequest, DeleteGroupsResponse, delete_groups_response::DeletableGroupResult,
 };
-use tidelog_coordinator::{GroupRequest, GroupResponse};
+use tidelog_coordinator::{GroupRequest, GroupResponse, modern_request::GroupKind};
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{RequestError, request};
 use tidelog_types::{
@@ -16,6 +16,7 @@ use tidelog_types::{
 
 use crate::api::{
     broker::Broker,
+    group_features,
     group_shard_routing::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
     handlers::group_api_helpers::{string, unexpected},
     request_context::RequestContext,
@@ -45,8 +46,23 @@ pub(crate) fn handle(
                 .with_error_code(context.error(&owner.metrics, code(result)))
         });
         let response = DeleteGroupsResponse::default().with_results(results.collect());
+        if group_features::is_enabled(&owner, &context, GroupKind::Share) {
+            announce_deletions(&owner, &response);
+        }
         context.encode(&owner.metrics, &response)
     }))
+}
+
+/// Any of the deleted groups may be a share group whose state a partition's leader still holds.
+fn announce_deletions(broker: &Broker, response: &DeleteGroupsResponse) {
+    let deleted = response.results.iter().filter(|it| it.error_code == 0);
+    let deleted: Vec<String> = deleted.map(|it| string(&it.group_id)).collect();
+    let shares = Arc::clone(&broker.shares);
+    tokio::spawn(async move {
+        for group_id in deleted {
+            shares.announce_reset(&group_id).await;
+        }
+    });
 }
 
 fn code(result: ShardResult) -> ErrorCode {

@@ -33,7 +33,7 @@ use tidelog_protocol::{
     share_groups::{LAG_TAG, encode_offsets},
 };
 use tidelog_types::{
-    ErrorCode, Offset, TopicId, TopicIdPartition,
+    ErrorCode, LeaderEpoch, Offset, TopicId, TopicIdPartition,
     acl::{AclOperation, Resource},
 };
 
@@ -110,9 +110,13 @@ pub(crate) fn alter(
                 }
                 Ok(_) if wanted.start_offset < 0 => ErrorCode::InvalidRequest,
                 Ok((topic_id, _)) => {
+                    let id = TopicIdPartition { topic_id, partition };
+                    let epoch =
+                        broker.image.load().topics().partition(id).map(|it| it.leader_epoch);
                     offsets.push((
-                        TopicIdPartition { topic_id, partition },
+                        id,
                         Offset(wanted.start_offset),
+                        epoch.unwrap_or(LeaderEpoch::NONE),
                     ));
                     ErrorCode::None
                 }
@@ -244,11 +248,16 @@ async fn call(
     group_id: &str,
     request: ShareOffsetsRequest,
 ) -> Result<ShareOffsets, GroupError> {
+    let is_reset = request != ShareOffsetsRequest::Describe;
     let request = GroupRequest::ShareOffsets(group_id.to_owned(), request);
-    match call_group(broker, context.user(), group_id, request).await? {
-        GroupResponse::ShareOffsets(offsets) => Ok(offsets?.into_iter().collect()),
-        other => Err(unexpected(&other).into()),
+    let offsets = match call_group(broker, context.user(), group_id, request).await? {
+        GroupResponse::ShareOffsets(offsets) => offsets?,
+        other => return Err(unexpected(&other).into()),
+    };
+    if is_reset {
+        broker.shares.announce_reset(group_id).await;
     }
+    Ok(offsets.into_iter().collect())
 }
 
 /// Authorizes an operation on a topic, and returns the topic's id and partition count.

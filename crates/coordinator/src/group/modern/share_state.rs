@@ -24,19 +24,25 @@ impl ModernPlanner<'_> {
         let stored = self.group.share_states.get(&request.partition);
         let stored = stored.ok_or(ErrorCode::FencedStateEpoch)?;
         match &request.operation {
-            ShareStateOperation::Load(epoch) if *epoch < stored.leader_epoch => {
+            ShareStateOperation::Load(epoch) | ShareStateOperation::LegacyLoad(epoch)
+                if *epoch < stored.leader_epoch =>
+            {
                 Err(ErrorCode::FencedLeaderEpoch)
             }
-            ShareStateOperation::Load(epoch) => {
+            ShareStateOperation::Load(epoch) | ShareStateOperation::LegacyLoad(epoch) => {
+                // The leader may fail before it has stored the state that fits its log. Its
+                // successor then still needs the earlier epoch.
+                let is_legacy = matches!(request.operation, ShareStateOperation::LegacyLoad(_));
                 let loaded = ShareSnapshot {
                     state_epoch: log_offset.0 as i32 & i32::MAX,
                     snapshot_epoch: 0,
-                    leader_epoch: *epoch,
+                    leader_epoch: if is_legacy { *epoch } else { stored.leader_epoch },
                     ..ShareSnapshot::clone(stored)
                 };
                 self.store(request.partition, loaded.clone());
                 Ok(Some(loaded))
             }
+            ShareStateOperation::AnnounceReset => Err(ErrorCode::InvalidRequest),
             ShareStateOperation::Write(written) if !written.is_well_formed() => {
                 Err(ErrorCode::InvalidRequest)
             }
@@ -47,6 +53,7 @@ impl ModernPlanner<'_> {
             {
                 Err(ErrorCode::FencedStateEpoch)
             }
+            ShareStateOperation::Write(written) if *written == **stored => Ok(None),
             ShareStateOperation::Write(written) => {
                 self.store(request.partition, written.clone());
                 Ok(None)
@@ -68,12 +75,13 @@ impl ModernPlanner<'_> {
             }
             ShareOffsetsRequest::Alter(offsets) => {
                 self.after_removals(RebalanceCause::TopicsChanged);
-                for (id, start_offset) in offsets {
+                for (id, start_offset, leader_epoch) in offsets {
                     let name = self.metadata.topic_name(id.topic_id);
                     let topic = name.and_then(|name| self.metadata.topic(name));
                     let (_, count) = topic.ok_or(ErrorCode::UnknownTopicOrPartition)?;
                     self.create_share_states(id.topic_id, count);
-                    self.store(*id, initial_state(Some(*start_offset)));
+                    let state = initial_state(Some(*start_offset));
+                    self.store(*id, ShareSnapshot { leader_epoch: *leader_epoch, ..state });
                 }
             }
             ShareOffsetsRequest::Delete(topics) => {

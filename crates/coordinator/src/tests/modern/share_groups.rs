@@ -36,7 +36,7 @@ impl GroupTest {
     }
 
     fn reset(&mut self, offset: i64) -> Result<(), ErrorCode> {
-        let request = ShareOffsetsRequest::Alter(vec![(id(0), Offset(offset))]);
+        let request = ShareOffsetsRequest::Alter(vec![(id(0), Offset(offset), LeaderEpoch(0))]);
         match self.call(GroupRequest::ShareOffsets(GROUP.into(), request)) {
             GroupResponse::ShareOffsets(result) => result.map(drop).map_err(|error| error.code),
             other => panic!("no offsets: {other:?}"),
@@ -58,7 +58,7 @@ fn partitions_that_are_added_to_a_shared_topic_start_at_0() {
 fn a_write_is_fenced_by_a_later_write_load_or_reset() {
     let mut test = with_partitions(1);
     test.share("a", 0).unwrap();
-    let loaded = test.load_state(0, 3).unwrap();
+    let loaded = ShareSnapshot { leader_epoch: LeaderEpoch(3), ..test.load_state(0, 3).unwrap() };
     let (first_offset, state) = (Offset(5), DeliveryState::Archiving);
     let batches =
         vec![StateBatch { first_offset, last_offset: Offset(6), state, delivery_count: 2 }];
@@ -78,6 +78,19 @@ fn a_write_is_fenced_by_a_later_write_load_or_reset() {
     assert_eq!(test.reset(2), Ok(()));
     assert_eq!(test.write_state(&reloaded), Err(ErrorCode::FencedStateEpoch));
     assert_eq!(test.load_state(0, 3).unwrap().start_offset, Some(Offset(2)));
+}
+
+#[test]
+fn the_leader_epoch_of_the_offsets_outlasts_leaders_that_only_load_them() {
+    let mut test = with_partitions(1);
+    test.reset(20).unwrap();
+    for epoch in [1, 1, 2] {
+        assert_eq!(test.load_state(0, epoch).unwrap().leader_epoch, LeaderEpoch(0));
+        test.restart();
+    }
+    // A leader of release 3 writes the epoch that its load has returned.
+    let loaded = test.share_state(0, ShareStateOperation::LegacyLoad(LeaderEpoch(3)));
+    assert_eq!(loaded.unwrap().unwrap().leader_epoch, LeaderEpoch(3));
 }
 
 #[test]
