@@ -13,7 +13,7 @@ use tidelog_types::Offset;
 use super::support::*;
 use crate::{Log, LogSettings, ReadOutcome, WalConfig, threads::Step};
 
-fn bytes(entries: &[tidelog_types::Entry]) -> Vec<u8> {
+pub(super) fn bytes(entries: &[tidelog_types::Entry]) -> Vec<u8> {
     entries.iter().flat_map(|e| e.header.iter().copied().chain(e.records.iter().copied())).collect()
 }
 

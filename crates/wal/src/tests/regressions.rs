@@ -21,7 +21,7 @@ use tidelog_journal::{
 };
 use tidelog_types::{Entry, Offset};
 
-use super::support::*;
+use super::{append_and_read::bytes, support::*};
 use crate::{
     ColdRead, ColdReply, Log, LogSettings, ReadError, Wal, WalConfig, inspect::verify,
     segment::base_of, threads::Step,
