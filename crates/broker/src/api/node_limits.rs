@@ -4,7 +4,6 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use prometheus::IntGauge;
 use tidelog_protocol::node_report_tagged_field::{NodeProblem, NodeProblemKind as Kind};
 
 use super::broker::Broker;
@@ -34,11 +33,13 @@ impl Broker {
     }
 
     fn coordinator_limits(&self) -> [NodeLimit; 2] {
-        let row = |setting, rejects, used: &IntGauge, limit: i64, runtime: &CoordinatorMetrics| {
-            let (used, tenth) = (used.get().unsigned_abs(), limit.unsigned_abs() / 10);
+        let row = |setting, rejects, limit: i64, runtime: &CoordinatorMetrics| {
+            let (used, tenth) = (runtime.used_bytes.load(Relaxed), limit.unsigned_abs() / 10);
             let max = limit.unsigned_abs() - tenth;
-            // A full coordinator stays below `max` by up to the size of the rejected entry.
-            let is_rejecting = used + runtime.refused_bytes.load(Relaxed).min(tenth) > max;
+            // A full coordinator stays below `max` by up to the size of the rejected entry. The
+            // lower bound keeps members that come and go from toggling the alert.
+            let margin = runtime.refused_bytes.load(Relaxed).clamp(tenth / 10, tenth);
+            let is_rejecting = used + margin > max;
             NodeLimit { setting, rejects, used, max, is_rejecting }
         };
         let settings = self.effective_settings(&self.image.load());
@@ -48,14 +49,12 @@ impl Broker {
             row(
                 "group.memory.max.bytes",
                 "new groups",
-                &groups.memory_bytes,
                 settings.group_memory_max_bytes,
                 &groups.runtime,
             ),
             row(
                 "transaction.memory.max.bytes",
                 "new transactional ids",
-                &transactions.memory_bytes,
                 settings.transaction_memory_max_bytes,
                 &transactions.runtime,
             ),

@@ -35,6 +35,8 @@ pub struct CoordinatorMetrics {
     pub memory_refusals: IntCounter,
     /// The memory that the last of those requests needed. It is not exported.
     pub refused_bytes: AtomicU64,
+    /// The memory of the owned shards, which is more recent than the exported sample.
+    pub used_bytes: AtomicU64,
 }
 
 impl CoordinatorMetrics {
@@ -96,6 +98,7 @@ impl CoordinatorMetrics {
                 ),
             )?,
             refused_bytes: AtomicU64::new(0),
+            used_bytes: AtomicU64::new(0),
             memory_refusals: counter(
                 "memory_refusals_total",
                 format!(

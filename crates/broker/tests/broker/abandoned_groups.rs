@@ -60,6 +60,10 @@ fn next_report(test: &BrokerTest) -> NodeReport {
     wait_until_loaded(test);
     // Polling any faster could move the clock past the consumer's session.
     std::thread::sleep(std::time::Duration::from_millis(60));
+    report(test)
+}
+
+fn report(test: &BrokerTest) -> NodeReport {
     let fields = NodeReport::request_fields();
     let request = DescribeClusterRequest::default().with_unknown_tagged_fields(fields);
     NodeReport::from_tagged_fields(&test.call(1, &request).unknown_tagged_fields).expect("a report")
@@ -78,9 +82,8 @@ fn far_above_the_dynamic_limits_only_new_groups_and_transactional_ids_are_reject
     };
     assert!((0..100).all(|number| create(number) == [0, 0]));
     set_limits(MIB);
-    until("the node reports the limit before any rejection", || {
-        next_report(&test).problems.iter().any(|it| it.kind == NodeProblemKind::GroupMemory)
-    });
+    let problems = Vec::from_iter(report(&test).problems.iter().map(|problem| problem.kind));
+    assert_eq!(problems, [NodeProblemKind::GroupMemory, NodeProblemKind::TransactionMemory]);
     assert_eq!(create(100), [REJECTED; 2]);
     start_consumer(&test);
     let mut producer = Producer::init(&test, V1);
@@ -88,7 +91,7 @@ fn far_above_the_dynamic_limits_only_new_groups_and_transactional_ids_are_reject
     producer.commit();
     set_limits("2600000");
     assert_eq!(create(100), [0, 0]);
-    assert_eq!(next_report(&test).problems, []);
+    assert_eq!(report(&test).problems, []);
 }
 
 #[test]

@@ -6,7 +6,7 @@
 use std::{
     collections::BTreeMap,
     future::poll_fn,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Relaxed},
     task::{Context, Poll},
     time::Duration,
 };
@@ -279,6 +279,7 @@ impl<S: Shard> Shards<S> {
     }
 
     fn update_gauges(&self) {
+        self.context.metrics.used_bytes.store(self.memory.used_bytes as u64, Relaxed);
         let loading = self.owned.len() - self.serving().count();
         self.context.metrics.shards.set(i64::try_from(self.owned.len()).unwrap_or(i64::MAX));
         self.context.metrics.shards_loading.set(i64::try_from(loading).unwrap_or(i64::MAX));
