@@ -194,6 +194,12 @@ impl Peers {
         Ok(formed)
     }
 
+    /// Returns how many nodes [`Peers::form`] found if a seed names several, and otherwise 0.
+    #[must_use]
+    pub fn nodes_behind_seeds(&self) -> usize {
+        self.shared.me().seeds.len() - self.shared.seeds.len()
+    }
+
     /// Returns the generation of this node's cluster, even if the node has only just founded or
     /// joined it.
     #[must_use]
@@ -461,7 +467,7 @@ impl Peers {
 
     fn greet_seeds(&self) {
         let me = self.shared.me();
-        for seed in me.seeds.into_iter().filter(|seed| *seed != me.address) {
+        for seed in self.shared.seeds.iter().filter(|seed| **seed != me.address).cloned() {
             self.shared
                 .runtime
                 .spawn(seed_discovery::keep_greeting(Arc::clone(&self.shared), seed));

@@ -111,6 +111,8 @@ pub(crate) struct Attached {
 
 pub(crate) struct PeersInner {
     me: Mutex<NodeInfo>,
+    /// `cluster.seeds`, as configured.
+    pub(crate) seeds: Vec<String>,
     book: Mutex<AddressBook>,
     outgoing: Mutex<BTreeMap<u64, Arc<PeerClient>>>,
     pub(crate) inbound: InboundConnections,
@@ -150,6 +152,7 @@ impl PeersInner {
         let mut book = AddressBook::default();
         book.stored_incarnations = mem::take(&mut options.incarnations);
         PeersInner {
+            seeds: me.seeds.clone(),
             me: Mutex::new(me),
             book: Mutex::new(book),
             outgoing: Mutex::default(),

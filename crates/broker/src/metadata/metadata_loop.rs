@@ -252,7 +252,8 @@ impl RunningLoop {
             return Err(MetadataLoopError::LogsWithoutMetadata { count });
         }
         let seeds = self.inputs.settings.broker.seeds().map_or(0, |seeds| seeds.len());
-        planned.records.extend(controller.store_cluster_defaults(seeds));
+        let found = self.inputs.members.as_ref().map(|it| it.cluster.peers.nodes_behind_seeds());
+        planned.records.extend(controller.store_cluster_defaults(seeds.max(found.unwrap_or(0))));
         info!(cluster_id = %self.inputs.registration.cluster_id, "created a new cluster");
         self.propose(planned.records, Vec::new());
         Ok(())

@@ -3,13 +3,20 @@
 //! Pure. Only the responses of a single round count, so that no decision rests on outdated
 //! information.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+};
 
 use tidelog_types::Uuid;
 
 use crate::discovery::node_info::NodeInfo;
 
-/// The result of greeting one seed.
+/// How many nodes must share the only seed's name before one of them founds a cluster. At first,
+/// a name server may give each node only its own address.
+const SHARED_SEED_NODES_MIN: usize = 3;
+
+/// The result of greeting one address of a seed.
 #[derive(Debug, Clone)]
 pub(crate) struct SeedResponse {
     /// The seed's address, as written in `cluster.seeds`.
@@ -94,6 +101,19 @@ pub(crate) fn decide(me: &NodeInfo, responses: &[SeedResponse]) -> FormationDeci
     }
 }
 
+/// Returns the seeds that a new node advertises after a round: the configured ones and, if one
+/// names several nodes, the address of each node that responded. A founder requires equal lists, so
+/// nodes that got different addresses from their name servers don't found two clusters.
+pub(crate) fn advertised_seeds(configured: &[String], responses: &[SeedResponse]) -> Vec<String> {
+    let mut seeds = configured.to_vec();
+    if configured.iter().any(|seed| node_count(seed, responses) > 1) {
+        let nodes = responses.iter().flat_map(|response| &response.result);
+        let nodes: BTreeSet<_> = nodes.map(|node| (&node.address, node.directory_id)).collect();
+        seeds.extend(nodes.into_iter().map(|(address, _)| address.clone()));
+    }
+    seeds
+}
+
 /// Returns the seed that founds the cluster: the one with the lowest `node.id`, provided that all
 /// seeds are new and configured consistently.
 fn founder<'a>(
@@ -106,6 +126,8 @@ fn founder<'a>(
     for SeedResponse { seed, result } in responses {
         match result {
             Ok(node) => drop(nodes.insert(node.directory_id, node)),
+            // A name may have addresses at which its node doesn't listen.
+            Err(SeedError::Unreachable(_)) if node_count(seed, responses) == 1 => {}
             // A node need not be able to reach itself at the address that its peers use.
             Err(_) if is_same_address(seed, &me.address) => drop(nodes.insert(me.directory_id, me)),
             Err(SeedError::Rejected(why)) => {
@@ -122,6 +144,7 @@ fn founder<'a>(
         return Ok(me);
     }
     if !missing.is_empty() {
+        missing.dedup();
         let errors = (!errors.is_empty()).then(|| errors.join("; "));
         return Err(WaitReason { whom: format!("the seeds {}", missing.join(", ")), errors });
     }
@@ -129,6 +152,17 @@ fn founder<'a>(
         let whom = "the seeds to create a cluster: this node is not listed in cluster.seeds, so \
                     it can only join";
         return Err(whom.to_owned().into());
+    }
+    if let Some(seed) = shared_only_seed(me, responses)
+        && nodes.len() < SHARED_SEED_NODES_MIN
+    {
+        let whom = format!(
+            "{SHARED_SEED_NODES_MIN} nodes at the addresses of {seed}, the only seed; found {}. \
+             For a smaller cluster, list each node in cluster.seeds, this one as {}",
+            nodes.len(),
+            me.address
+        );
+        return Err(whom.into());
     }
     let mut by_node_id: BTreeMap<_, &NodeInfo> = BTreeMap::new();
     for node in nodes.into_values() {
@@ -158,6 +192,19 @@ fn founder<'a>(
         }
     }
     Ok(by_node_id.into_values().next().expect("cluster.seeds must include this node"))
+}
+
+/// Returns the only seed if it is a name that other nodes may have too.
+fn shared_only_seed<'a>(me: &NodeInfo, responses: &'a [SeedResponse]) -> Option<&'a str> {
+    let seed = responses.first()?.seed.as_str();
+    let is_own = is_same_address(seed, &me.address) || seed.parse::<SocketAddr>().is_ok();
+    (!is_own && responses.iter().all(|response| response.seed == seed)).then_some(seed)
+}
+
+/// Returns how many nodes responded at the addresses of a seed.
+fn node_count(seed: &str, responses: &[SeedResponse]) -> usize {
+    let nodes = responses.iter().filter(|it| it.seed == seed).flat_map(|it| &it.result);
+    nodes.map(|node| node.directory_id).collect::<BTreeSet<_>>().len()
 }
 
 fn normalize(seeds: &[String]) -> BTreeSet<String> {
@@ -312,6 +359,35 @@ mod tests {
             ),
         ] {
             assert_eq!(decision(me, said), expected, "{what}");
+        }
+    }
+
+    /// Returns node `number` after a round in which its only seed led to the nodes `found`.
+    fn pod(number: u8, found: &[u8]) -> NodeInfo {
+        let found = behind_one_name(found.iter().map(|number| Some(new(*number, &[]))));
+        NodeInfo { seeds: advertised_seeds(&["pods:1".to_owned()], &found), ..new(number, &[]) }
+    }
+
+    fn behind_one_name(nodes: impl Iterator<Item = Option<NodeInfo>>) -> Vec<SeedResponse> {
+        let results = nodes.map(|node| node.ok_or(SeedError::Unreachable("refused".to_owned())));
+        results.map(|result| SeedResponse { seed: "pods:1".to_owned(), result }).collect()
+    }
+
+    #[test]
+    fn nodes_behind_one_name_found_a_cluster_only_if_three_or_more_agree_on_who_they_are() {
+        let agreed = |number| Some(pod(number, &[1, 2, 3]));
+        for (nodes, expected) in [
+            (vec![agreed(1), agreed(2), agreed(3)], "Found"),
+            (vec![Some(pod(1, &[1]))], "the only seed; found 1"),
+            (vec![Some(pod(1, &[1])), None, None], "the only seed; found 1"),
+            (vec![Some(pod(1, &[1, 2])), Some(pod(2, &[1, 2]))], "the only seed; found 2"),
+            (vec![agreed(1), agreed(2), agreed(3), None], "the seeds pods:1"),
+            (vec![agreed(1), Some(pod(2, &[2, 3, 4])), agreed(3)], "the same cluster.seeds"),
+            (vec![agreed(1), None, Some(member(3, X))], "Join"),
+        ] {
+            let me = nodes[0].clone().expect("the first node is the local one");
+            let decision = format!("{:?}", decide(&me, &behind_one_name(nodes.into_iter())));
+            assert!(decision.contains(expected), "{decision}, expected {expected}");
         }
     }
 

@@ -80,6 +80,10 @@ impl Resolver {
         let stopped = || Err("the DNS lookup was cancelled: this node is stopping".to_owned());
         result
             .map_or_else(stopped, |result| result.addresses)
+            .and_then(|addresses| match addresses.is_empty() {
+                true => Err(format!("cannot resolve {address}")),
+                false => Ok(addresses),
+            })
             .map_err(ConnectionError::PeerNotFound)
     }
 

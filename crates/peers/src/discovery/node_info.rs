@@ -17,7 +17,8 @@ pub struct NodeInfo {
     pub incarnation_id: Uuid,
     /// The advertised `host:port` of the node's controller listener.
     pub address: String,
-    /// `cluster.seeds`, as configured.
+    /// `cluster.seeds`, as configured. If a seed names several nodes, a new node appends the
+    /// addresses of all nodes that it has found.
     pub seeds: Vec<String>,
     /// Whether the node's data directory has never been used.
     pub is_new: bool,

@@ -1,22 +1,24 @@
 //! Greets the seeds, so that a new node finds its cluster and existing nodes find each other.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use tidelog_base::{Backoff, RepeatFilter};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tracing::{info, warn};
 
 use crate::{
     discovery::{
-        backup_restore_detection::Survey,
+        backup_restore_detection::{StoredState, Survey},
         cluster_formation::{
-            FormationDecision, SeedCluster, SeedError, SeedResponse, WaitReason, decide,
+            FormationDecision, SeedCluster, SeedError, SeedResponse, WaitReason, advertised_seeds,
+            decide,
         },
+        node_info::NodeInfo,
     },
     network::{
         backoff::{BACKOFF_MIN, jittered},
-        dial::{greet, greet_for_state},
+        dial::{Target, greet},
     },
     shared_state::PeersInner,
     wire::ConnectionError,
@@ -26,31 +28,32 @@ use crate::{
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// The interval at which a new node logs again what it is waiting for.
 const REPEAT_AFTER: Duration = Duration::from_secs(10);
+/// Limits a seed's greetings. Each of their steps has a shorter timeout of its own.
+const GREETING_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The outcome of greeting one address of a name.
+struct Greeting {
+    /// `None` if the name doesn't resolve.
+    socket: Option<SocketAddr>,
+    result: Result<(NodeInfo, Option<StoredState>), ConnectionError>,
+}
 
 /// Greets all seeds in rounds until a new node can found or join a cluster. Also returns the
 /// generation of the cluster to join.
 pub(crate) async fn form(
     shared: &Arc<PeersInner>,
 ) -> Result<(FormationDecision, u32), [SeedCluster; 2]> {
-    let me = shared.me();
     let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
     let mut throttle = RepeatFilter::new(REPEAT_AFTER);
     loop {
         let started = Instant::now();
-        let responses = join_all(me.seeds.iter().map(|seed| async {
-            let result = greet(shared, seed).await.map_err(|broken| match broken {
-                ConnectionError::Rejected(why) => SeedError::Rejected(why),
-                // A client listener closes the connection like this.
-                ConnectionError::Closed => SeedError::Unreachable(format!(
-                    "{}; is that the controller listener's port?",
-                    ConnectionError::Closed
-                )),
-                broken => SeedError::Unreachable(broken.to_string()),
-            });
-            SeedResponse { seed: seed.clone(), result }
+        let rounds = join_all(shared.seeds.iter().map(|seed| async {
+            let greetings = greet_each_address(shared, seed, GREETING_TIMEOUT).await;
+            Vec::from_iter(greetings.into_iter().map(|greeting| seed_response(seed, greeting)))
         }));
-        let responses = responses.await;
-        let WaitReason { whom, errors } = match decide(&me, &responses) {
+        let responses = rounds.await.concat();
+        shared.update_me(|me| me.seeds = advertised_seeds(&shared.seeds, &responses));
+        let WaitReason { whom, errors } = match decide(&shared.me(), &responses) {
             FormationDecision::Wait(waiting) => waiting,
             FormationDecision::TwoClusters(clusters) => return Err(clusters),
             decided => {
@@ -72,12 +75,12 @@ pub(crate) async fn form(
 /// Greets the seeds and all known nodes once, and gives each `limit` to respond.
 pub(crate) async fn survey(shared: &Arc<PeersInner>, limit: Duration) -> Survey {
     let me = shared.me();
-    let mut addresses: BTreeSet<String> = me.seeds.iter().cloned().collect();
+    let mut addresses: BTreeSet<String> = shared.seeds.iter().cloned().collect();
     addresses.extend(shared.book().advertised_peers().into_iter().map(|known| known.address));
     addresses.remove(&me.address);
-    let greet = |address| timeout(limit, greet_for_state(shared, address));
+    let greet = |address| greet_each_address(shared, address, limit);
     let responses = join_all(addresses.iter().map(String::as_str).map(greet)).await;
-    let others = responses.into_iter().flatten().flatten();
+    let others = responses.into_iter().flatten().flat_map(|greeting| greeting.result);
     let others = others.filter(|(peer, _)| peer.cluster_id == me.cluster_id);
     // A seed may be another name of this node.
     let others = others.filter(|(peer, _)| peer.incarnation_id != me.incarnation_id);
@@ -100,40 +103,86 @@ pub(crate) async fn keep_greeting(shared: Arc<PeersInner>, seed: String) {
     loop {
         let started = Instant::now();
         let me = shared.me();
-        let result = greet(&shared, &seed).await;
-        let cluster_id = result.as_ref().ok().and_then(|peer| peer.cluster_id);
-        let foreign_cluster = cluster_id.filter(|cluster_id| Some(*cluster_id) != me.cluster_id);
+        let greetings = greet_each_address(&shared, &seed, GREETING_TIMEOUT).await;
+        let nodes = || greetings.iter().flat_map(|it| &it.result).map(|(node, _)| node);
+        let errors = || greetings.iter().filter_map(|it| it.result.as_ref().err());
+        let foreign_cluster =
+            nodes().filter_map(|node| node.cluster_id).find(|id| Some(*id) != me.cluster_id);
         // A timeout does not mean that the seed has changed its cluster.
-        if !matches!(result, Err(ConnectionError::TimedOut(_))) {
+        if nodes().count() > 0 || !errors().any(|it| matches!(it, ConnectionError::TimedOut(_))) {
             shared.update_foreign_seed(&seed, foreign_cluster);
         }
-        match (result, foreign_cluster) {
-            (Ok(peer), _) if peer.raft_id == me.raft_id => return,
-            (Ok(_), Some(cluster_id)) => {
-                let its = cluster_id.to_string();
-                if last_warning.as_ref() != Some(&its) {
-                    warn!(
-                        seed,
-                        cluster_id = its,
-                        "a node listed in cluster.seeds belongs to a different cluster"
-                    );
-                    last_warning = Some(its);
-                }
+        // Connection failures to known peers are logged elsewhere. A rejection here points to a
+        // wrong seed.
+        let rejection = errors().find(|error| matches!(error, ConnectionError::Rejected(_)));
+        if let Some(cluster_id) = foreign_cluster.map(|id| id.to_string()) {
+            if last_warning.replace(cluster_id.clone()).as_ref() != Some(&cluster_id) {
+                warn!(
+                    seed,
+                    cluster_id, "a node listed in cluster.seeds belongs to a different cluster"
+                );
             }
-            (Ok(peer), None) => {
-                last_warning = None;
-                while shared.is_up(peer.raft_id) {
-                    sleep(BACKOFF_MAX * shared.idle_slowdown()).await;
-                }
-            }
-            // Connection failures to known peers are logged elsewhere. A rejection here points to a
-            // wrong seed.
-            (Err(ConnectionError::Rejected(why)), _) if last_warning.as_ref() != Some(&why) => {
+        } else if let Some(why) = rejection.map(ToString::to_string) {
+            if last_warning.replace(why.clone()).as_ref() != Some(&why) {
                 warn!(seed, why, "a node listed in cluster.seeds rejected this node");
-                last_warning = Some(why);
             }
-            (Err(_), _) => {}
+        } else if nodes().count() > 0 {
+            last_warning = None;
+            wait_while_connected(&shared, &seed, &Vec::from_iter(nodes())).await;
         }
         sleep_until(started + jittered(backoff.delay())).await;
     }
+}
+
+/// Waits until greeting a seed, at which `nodes` responded, may find a node that isn't connected.
+async fn wait_while_connected(shared: &PeersInner, seed: &str, nodes: &[&NodeInfo]) {
+    let my_raft_id = shared.me().raft_id;
+    let is_up = |raft_id| raft_id == my_raft_id || shared.is_up(raft_id);
+    // A name that no node advertises may gain the address of any member.
+    let is_shared = nodes.iter().all(|node| node.address != seed);
+    while nodes.iter().all(|node| is_up(node.raft_id)) {
+        sleep(BACKOFF_MAX * shared.idle_slowdown()).await;
+        let members = if is_shared { shared.book().members() } else { continue };
+        if members.is_empty() || !members.iter().all(|(raft_id, _)| is_up(*raft_id)) {
+            return;
+        }
+    }
+}
+
+/// Greets every address of a `host:port`, because each may be another node. Omits the failures in
+/// an IP version in which no node responds, if one does in the other.
+async fn greet_each_address(
+    shared: &Arc<PeersInner>,
+    address: &str,
+    limit: Duration,
+) -> Vec<Greeting> {
+    let (deadline, late) = (Instant::now() + limit, || ConnectionError::TimedOut(limit));
+    let resolved = timeout_at(deadline, shared.options.resolver.resolve(address)).await;
+    let sockets = match resolved.unwrap_or_else(|_| Err(late())) {
+        Ok(sockets) => BTreeSet::from_iter(sockets),
+        Err(error) => return vec![Greeting { socket: None, result: Err(error) }],
+    };
+    let greetings = sockets.into_iter().map(Some).map(|socket| async move {
+        let result = timeout_at(deadline, greet(shared, Target { address, socket })).await;
+        Greeting { socket, result: result.unwrap_or_else(|_| Err(late())) }
+    });
+    let mut greetings = join_all(greetings).await;
+    let version = |greeting: &Greeting| greeting.socket.map(|socket| socket.is_ipv6());
+    let used: BTreeSet<_> = greetings.iter().filter(|it| it.result.is_ok()).map(version).collect();
+    greetings.retain(|greeting| used.is_empty() || used.contains(&version(greeting)));
+    greetings
+}
+
+fn seed_response(seed: &str, Greeting { socket, result }: Greeting) -> SeedResponse {
+    let resolved = socket.filter(|socket| socket.to_string() != seed);
+    let at = resolved.map(|socket| format!(" at {}", socket.ip())).unwrap_or_default();
+    let result = result.map(|(node, _)| node).map_err(|broken| match broken {
+        ConnectionError::Rejected(why) => SeedError::Rejected(why),
+        // A client listener closes the connection like this.
+        ConnectionError::Closed => {
+            SeedError::Unreachable(format!("{broken}{at}; is that the controller listener's port?"))
+        }
+        broken => SeedError::Unreachable(format!("{broken}{at}")),
+    });
+    SeedResponse { seed: seed.to_owned(), result }
 }

@@ -1,6 +1,6 @@
 //! Opens outbound connections to peers and performs the handshake.
 
-use std::{sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use tokio::{net::TcpStream, time::timeout};
 use tokio_util::either::Either;
@@ -25,6 +25,15 @@ const TLS_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a peer may take to respond to a hello.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Where a connection goes.
+#[derive(Clone, Copy)]
+pub(crate) struct Target<'a> {
+    /// A `host:port`.
+    pub(crate) address: &'a str,
+    /// One of the host's addresses; `None` for the first that accepts the connection.
+    pub(crate) socket: Option<SocketAddr>,
+}
+
 /// Opens a connection to a peer, trying each of its known addresses.
 pub(crate) async fn dial(
     shared: &Arc<PeersInner>,
@@ -35,7 +44,8 @@ pub(crate) async fn dial(
         ConnectionError::PeerNotFound("the node's address is not known yet".to_owned());
     let addresses = shared.book().addresses(raft_id);
     for address in addresses {
-        match open(shared, &address, purpose, Some(raft_id)).await {
+        let target = Target { address: &address, socket: None };
+        match open(shared, target, purpose, Some(raft_id)).await {
             Ok((_, peer, _)) if peer.raft_id != raft_id => {
                 shared.book().remove_address(raft_id, &address);
                 broken = ConnectionError::PeerNotFound(format!(
@@ -48,7 +58,7 @@ pub(crate) async fn dial(
             // Follow up with a greeting: only its response shows whether this node's directory was
             // restored from a copy.
             Err(error @ ConnectionError::Rejected(_)) => {
-                let _ = greet(shared, &address).await;
+                let _ = greet(shared, target).await;
                 broken = error;
             }
             // Keep the "connection refused" error: a timeout at another address is less
@@ -60,32 +70,24 @@ pub(crate) async fn dial(
     Err(broken)
 }
 
-/// Performs only the handshake with an address, and returns the identity of the node there.
+/// Performs only the handshake. Returns the node's identity, and the stored state that it reports.
 pub(crate) async fn greet(
     shared: &Arc<PeersInner>,
-    address: &str,
-) -> Result<NodeInfo, ConnectionError> {
-    open(shared, address, Purpose::Greeting, None).await.map(|(_, peer, _)| peer)
-}
-
-/// As [`greet`], with the stored state that the node reports.
-pub(crate) async fn greet_for_state(
-    shared: &Arc<PeersInner>,
-    address: &str,
+    target: Target<'_>,
 ) -> Result<(NodeInfo, Option<StoredState>), ConnectionError> {
-    open(shared, address, Purpose::Greeting, None).await.map(|(_, peer, stored)| (peer, stored))
+    open(shared, target, Purpose::Greeting, None).await.map(|(_, peer, stored)| (peer, stored))
 }
 
 async fn open(
     shared: &Arc<PeersInner>,
-    address: &str,
+    target: Target<'_>,
     purpose: Purpose,
     wanted: Option<u64>,
 ) -> Result<((Reader, Writer), NodeInfo, Option<StoredState>), ConnectionError> {
     let me = shared.me();
     let supports_tls = shared.options.tls.is_some();
     let hello = Hello { wanted, supports_tls, ..Hello::new(me.clone(), purpose) };
-    let ((mut reader, writer), welcome) = negotiate(shared, address, &hello).await?;
+    let ((mut reader, writer), welcome) = negotiate(shared, target, &hello).await?;
     // Ignore the rollback claim of a peer that was excluded from the current generation.
     if welcome.is_rolled_back && welcome.me.generation >= me.generation {
         shared.mark_stale(&me, StaleDirectory::Restored { by: welcome.me.address.clone() });
@@ -104,11 +106,11 @@ async fn open(
 /// finds that out: a node without TLS would reset a handshake, and then count as dead.
 async fn negotiate(
     shared: &Arc<PeersInner>,
-    address: &str,
+    target: Target<'_>,
     hello: &Hello,
 ) -> Result<((Reader, Writer), Welcome), ConnectionError> {
     let in_plaintext =
-        async { send_hello(shared, Either::Left(connect(shared, address).await?), hello).await };
+        async { send_hello(shared, Either::Left(connect(shared, target).await?), hello).await };
     let Some(tls) = &shared.options.tls else {
         return in_plaintext.await.map_err(|broken| match broken {
             ConnectionError::TlsOffered(why) => ConnectionError::Rejected(why),
@@ -121,7 +123,7 @@ async fn negotiate(
             result => return result,
         }
     }
-    let stream = authenticate(tls, connect(shared, address).await?).await?;
+    let stream = authenticate(tls, connect(shared, target).await?).await?;
     send_hello(shared, stream, hello).await
 }
 
@@ -154,9 +156,16 @@ async fn send_hello(
     Ok(((reader, writer), welcome))
 }
 
-async fn connect(shared: &Arc<PeersInner>, address: &str) -> Result<TcpStream, ConnectionError> {
+async fn connect(
+    shared: &PeersInner,
+    Target { address, socket }: Target<'_>,
+) -> Result<TcpStream, ConnectionError> {
     let mut broken = ConnectionError::PeerNotFound(format!("cannot resolve {address}"));
-    for socket in shared.options.resolver.resolve(address).await? {
+    let sockets = match socket {
+        Some(socket) => vec![socket],
+        None => shared.options.resolver.resolve(address).await?,
+    };
+    for socket in sockets {
         match timeout(CONNECT_TIMEOUT, TcpStream::connect(socket)).await {
             Ok(Ok(socket)) => {
                 socket.set_nodelay(true)?;

@@ -13,7 +13,7 @@ use crate::{
     discovery::address_book::NODES_MAX,
     network::{
         backoff::{BACKOFF_MIN, jittered},
-        dial::greet,
+        dial::{Target, greet},
         incoming_connections::handle_request,
     },
     requests::request::{Request, Response, RpcError},
@@ -123,7 +123,8 @@ async fn discover_addresses(shared: &Arc<PeersInner>, raft_id: u64) {
     let addresses = shared.book().addresses(raft_id);
     if let Some(address) = addresses.first().filter(|_| shared.options.simulated_network.is_none())
     {
-        let _ = greet(shared, address).await; // a failure shows in the next attempt
+        let target = Target { address, socket: None };
+        let _ = greet(shared, target).await; // a failure shows in the next attempt
     }
 }
 

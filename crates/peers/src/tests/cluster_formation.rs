@@ -230,3 +230,17 @@ fn a_seed_that_times_out_keeps_its_last_reported_cluster() {
     wait_for_greetings(3); // by now the second greeting has timed out
     assert_eq!(one.peers.foreign_seed(), stranger);
 }
+
+#[test]
+fn members_find_each_other_when_their_only_seed_gains_an_address() {
+    let [(one, first), (two, second)] = [listener(), listener()];
+    let names = NameServer::default();
+    names.add("pods:1", &first);
+    let me = NodeInfo { seeds: vec!["pods:1".to_owned()], ..member(1, &first) };
+    let one = Node::start_with_options(names.options(), me, one);
+    one.attach();
+    eventually("it has greeted itself", || one.metrics.received_bytes.get() > 0);
+    let two = Node::start(member(2, &second), two);
+    names.add("pods:1", &second);
+    one.reaches(&two);
+}

@@ -82,22 +82,21 @@ pub(super) fn client_request(frame: impl Into<Bytes>) -> ClientRequest {
 /// A fake DNS server. Names that were not added fail to resolve.
 #[derive(Clone, Default)]
 pub(super) struct NameServer {
-    known: Arc<Mutex<BTreeMap<String, SocketAddr>>>,
+    known: Arc<Mutex<BTreeMap<String, Vec<SocketAddr>>>>,
 }
 
 impl NameServer {
-    /// Makes `name`, a `host:port`, resolve to `address` from now on.
+    /// Makes `name`, a `host:port`, also resolve to `address`.
     pub(super) fn add(&self, name: &str, address: &str) {
         let address = address.parse().expect("an address");
-        lock(&self.known).insert(name.to_owned(), address);
+        lock(&self.known).entry(name.to_owned()).or_default().push(address);
     }
 
     /// Returns the options for a node that resolves names with this server.
     pub(super) fn options(&self) -> PeersOptions {
         let known = Arc::clone(&self.known);
         let resolver = Resolver::new(move |name| {
-            let address = lock(&known).get(name).copied();
-            address.map(|address| vec![address]).ok_or_else(|| io::ErrorKind::NotFound.into())
+            lock(&known).get(name).cloned().ok_or_else(|| io::ErrorKind::NotFound.into())
         });
         PeersOptions { resolver, ..PeersOptions::default() }
     }

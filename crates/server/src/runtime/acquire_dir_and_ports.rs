@@ -10,6 +10,7 @@ use tidelog_net::limits::DescriptorLimits;
 use tidelog_types::{BrokerId, OPERATOR_SOCKET};
 
 use crate::{
+    bootstrap::host_name_check,
     data_dir::{
         identity::{self, Identity},
         security_files::MARKER,
@@ -57,6 +58,8 @@ impl ExclusiveResources {
         let mut sockets = Sockets::bind(settings, tls, registry, connection_slots)?;
         let lock = locked.map_or_else(lock, Ok)?;
         let known = Identity::find(fs, dir, BrokerId(settings.broker.node_id))?;
+        let listening = sockets.nodes.as_ref().map(|nodes| nodes.addresses.listening);
+        host_name_check::check(&settings.broker, listening, known.is_none())?;
         if settings.has_security() {
             sockets.bind_operator(dir);
         }
