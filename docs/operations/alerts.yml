@@ -297,11 +297,13 @@ groups:
 
       # A rolling restart that adds TLS should be over in less time.
       - alert: PlaintextPeersAllowed
-        expr: tidelog_peer_tls_enabled{job="tidelog"} == 1 unless tidelog_peer_tls_required{job="tidelog"} == 1
+        expr: >-
+          (tidelog_peer_tls_enabled{job="tidelog"} == 1 unless tidelog_peer_tls_required{job="tidelog"} == 1)
+          or (tidelog_peer_login_enabled{job="tidelog"} == 1 unless tidelog_peer_login_required{job="tidelog"} == 1)
         for: 6h
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} still admits nodes without TLS"
+          summary: "{{ $labels.instance }} still admits nodes without TLS or a login"
           description: "cluster.plaintext.allowed is true, so anyone who reaches the controller listener can act as a node."
           runbook_url: "docs/operations/runbooks.md#plaintextpeersallowed"
 

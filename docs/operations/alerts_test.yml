@@ -284,6 +284,8 @@ tests:
       - {series: 'tidelog_peer_tls_required{job="tidelog",instance="b"}', values: '0x60 1x309'}
       - {series: 'tidelog_peer_tls_enabled{job="tidelog",instance="c"}', values: '0x370'}
       - {series: 'tidelog_peer_tls_required{job="tidelog",instance="c"}', values: '0x370'}
+      - {series: 'tidelog_peer_login_enabled{job="tidelog",instance="d"}', values: '1x370'}
+      - {series: 'tidelog_peer_login_required{job="tidelog",instance="d"}', values: '0x370'}
     alert_rule_test:
       - {alertname: PlaintextPeersAllowed, eval_time: 5h, exp_alerts: []}
       - alertname: PlaintextPeersAllowed
@@ -291,7 +293,12 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: tidelog, instance: a}
             exp_annotations:
-              summary: a still admits nodes without TLS
+              summary: a still admits nodes without TLS or a login
+              description: cluster.plaintext.allowed is true, so anyone who reaches the controller listener can act as a node.
+              runbook_url: docs/operations/runbooks.md#plaintextpeersallowed
+          - exp_labels: {severity: warning, job: tidelog, instance: d}
+            exp_annotations:
+              summary: d still admits nodes without TLS or a login
               description: cluster.plaintext.allowed is true, so anyone who reaches the controller listener can act as a node.
               runbook_url: docs/operations/runbooks.md#plaintextpeersallowed
 

@@ -9,8 +9,8 @@ use crate::{
     PROTOCOL_VERSION,
     raft::snapshot_receiver::SnapshotReceiver,
     wire::{
-        ConnectionError, Frame, FrameCodec, FrameKind, Hello, RpcRequest, RpcResponse, Welcome,
-        raft_frame, raft_messages,
+        Challenge, ConnectionError, Frame, FrameCodec, FrameKind, Hello, Proof, RpcRequest,
+        RpcResponse, Welcome, raft_frame, raft_messages,
     },
 };
 
@@ -52,8 +52,8 @@ impl StreamDecoder {
     #[must_use]
     pub fn new(kind: StreamKind) -> StreamDecoder {
         let mut codec = FrameCodec::new(match kind {
-            StreamKind::Hello => &[FrameKind::Hello],
-            StreamKind::Welcome => &[FrameKind::Welcome, FrameKind::Refusal],
+            StreamKind::Hello => &[FrameKind::Hello, FrameKind::Proof],
+            StreamKind::Welcome => &[FrameKind::Welcome, FrameKind::Refusal, FrameKind::Challenge],
             StreamKind::Raft => &[FrameKind::Ping, FrameKind::SlowPing, FrameKind::Raft],
             StreamKind::Requests => &[FrameKind::Ping, FrameKind::SlowPing, FrameKind::Request],
             StreamKind::Responses => &[FrameKind::Ack, FrameKind::Response],
@@ -98,6 +98,14 @@ fn check_round_trip(
 ) -> Result<(), ConnectionError> {
     match kind {
         _ if frame.body.is_empty() => {}
+        _ if frame.kind == FrameKind::Challenge => {
+            let challenge = Challenge::parse(frame)?;
+            assert_eq!(Challenge::parse(&challenge.frame())?, challenge);
+        }
+        _ if frame.kind == FrameKind::Proof => {
+            let proof = Proof::parse(frame)?;
+            assert_eq!(Proof::parse(&proof.frame())?, proof);
+        }
         StreamKind::Hello => {
             let hello = Hello::parse(frame)?;
             assert_eq!(Hello::parse(&hello.frame())?, hello);

@@ -5,9 +5,9 @@
 //! * No file I/O, and no knowledge of what metadata or a client request contains: a [`PeerService`]
 //!   handles requests.
 //! * One dedicated thread, on which nothing blocks or queues behind client traffic. Only replica
-//!   fetch traffic runs on the runtime that serves clients, and TLS handshakes have a thread
-//!   of their own.
-//! * Where TLS is required, no frame is acted on before both nodes are authenticated.
+//!   fetch traffic runs on the runtime that serves clients, and the cryptography of handshakes has
+//!   a thread of its own.
+//! * Where TLS or a login is required, no frame is acted on before both nodes are authenticated.
 //! * Input from a peer is size-checked before it is buffered, and scanned before it is parsed.
 //! * A request that may have been executed is never retried, and every wait has a timeout.
 //! * The node that opens a connection sends on it, and receives only acknowledgements and
@@ -29,8 +29,9 @@ pub use discovery::cluster_formation::SeedCluster;
 pub use discovery::node_info::{KnownPeer, NodeInfo};
 pub use discovery::stale_directory::{StaleDirectory, incarnation, start_number};
 pub use metrics::PeerMetrics;
+pub use network::login::PeerLogin;
+pub use network::security::{NodePrincipals, PeerSecurity};
 pub use network::simulated_network::SimulatedNetwork;
-pub use network::tls::{NodePrincipals, PeerTls};
 pub use peers::{FormError, Formed, Peers};
 pub use requests::request::{
     ClientRequest, Heartbeat, LogOffsets, NextRecord, OffsetsQuery, PeerService, Request, Response,

@@ -22,6 +22,8 @@ pub struct PeerMetrics {
     plaintext_connections: Arc<Mutex<IntGaugeVec>>,
     pub(crate) tls_enabled: IntGauge,
     pub(crate) tls_required: IntGauge,
+    pub(crate) login_enabled: IntGauge,
+    pub(crate) login_required: IntGauge,
     pub(crate) received_bytes: IntCounter,
     pub(crate) sent_bytes: IntCounter,
     pub(crate) refused: IntCounter,
@@ -64,19 +66,29 @@ impl PeerMetrics {
             plaintext_connections: Arc::new(Mutex::new(gauges(
                 registry,
                 "tidelog_peer_plaintext_connections",
-                "Open plaintext connections to and from another node. Counted only if this \
-                     node has TLS.",
+                "Open connections to and from another node that lack the TLS or the login that \
+                 this node has.",
                 &["peer"],
             )?)),
             tls_enabled: gauge(
                 registry,
                 "tidelog_peer_tls_enabled",
-                "1 if this node uses mutual TLS with the other nodes that have it.",
+                "1 if this node uses TLS with the other nodes that have it.",
             )?,
             tls_required: gauge(
                 registry,
                 "tidelog_peer_tls_required",
                 "1 if this node refuses nodes without TLS.",
+            )?,
+            login_enabled: gauge(
+                registry,
+                "tidelog_peer_login_enabled",
+                "1 if this node logs in to the other nodes that have a login.",
+            )?,
+            login_required: gauge(
+                registry,
+                "tidelog_peer_login_required",
+                "1 if this node refuses nodes without a login.",
             )?,
             received_bytes: counter(
                 registry,

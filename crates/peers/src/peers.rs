@@ -26,7 +26,7 @@ use crate::{
     metrics::PeerMetrics,
     network::{
         incoming_connections,
-        tls::{PeerTls, TlsEndpoint},
+        security::{Authenticator, PeerSecurity},
     },
     raft::raft_transport::PeerTransport,
     requests::{
@@ -83,18 +83,18 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// Starts the network thread, which accepts and opens peer connections. Without `tls`, they are
-    /// all plaintext.
+    /// Starts the network thread, which accepts and opens peer connections. Without `security`,
+    /// they are all plaintext.
     ///
     /// # Errors
     /// If the operating system reports an error, or if `me` is too large for a hello frame.
     pub fn start(
         me: NodeInfo,
         listener: TcpListener,
-        tls: Option<PeerTls>,
+        security: Option<PeerSecurity>,
         metrics: PeerMetrics,
     ) -> io::Result<Peers> {
-        Peers::start_with_options(PeersOptions::default(), me, listener, tls, metrics)
+        Peers::start_with_options(PeersOptions::default(), me, listener, security, metrics)
     }
 
     /// As [`Peers::start`], for a node that has metadata on disk. `incarnations` are those that
@@ -106,19 +106,19 @@ impl Peers {
         me: NodeInfo,
         (stored, incarnations): (StoredState, BTreeMap<u64, Uuid>),
         listener: TcpListener,
-        tls: Option<PeerTls>,
+        security: Option<PeerSecurity>,
         metrics: PeerMetrics,
     ) -> io::Result<Peers> {
         let options =
             PeersOptions { stored: Some(stored), incarnations, ..PeersOptions::default() };
-        Peers::start_with_options(options, me, listener, tls, metrics)
+        Peers::start_with_options(options, me, listener, security, metrics)
     }
 
     pub(crate) fn start_with_options(
         options: PeersOptions,
         me: NodeInfo,
         listener: TcpListener,
-        tls: Option<PeerTls>,
+        security: Option<PeerSecurity>,
         metrics: PeerMetrics,
     ) -> io::Result<Peers> {
         if !fits_in_hello(&me) {
@@ -136,9 +136,9 @@ impl Peers {
             let _entered = runtime.enter();
             tokio::net::TcpListener::from_std(listener)?
         };
-        let started = tls.map(|tls| TlsEndpoint::start(tls, &metrics));
-        let (tls, handshakes) = started.transpose()?.unzip();
-        let options = PeersOptions { tls, ..options };
+        let started = security.map(|security| Authenticator::start(security, &metrics));
+        let (security, handshakes) = started.transpose()?.unzip();
+        let options = PeersOptions { security, ..options };
         let has_cluster = me.cluster_id.is_some();
         let shared = Arc::new(PeersInner::new(me, metrics, runtime.handle().clone(), options));
         let listening = incoming_connections::listen(Arc::clone(&shared), listener);
@@ -339,21 +339,33 @@ impl Peers {
         self.shared.inbound.close_rolled_back(&book);
     }
 
-    /// Applies `cluster.plaintext.allowed`; `false` closes the open plaintext connections. Has no
-    /// effect on a node without TLS.
+    /// Applies `cluster.plaintext.allowed`; `false` closes the connections that lack the TLS or the
+    /// login that this node has.
     pub fn set_plaintext_allowed(&self, is_allowed: bool) {
-        if let Some(tls) = &self.shared.options.tls {
-            tls.set_plaintext_allowed(is_allowed, &self.shared.metrics);
+        if let Some(security) = &self.shared.options.security {
+            security.set_plaintext_allowed(is_allowed, &self.shared.metrics);
         }
     }
 
-    /// Returns whether this node refuses nodes without TLS, or `None` if it has no TLS itself.
+    /// Returns whether this node admits anyone as a node: it requires neither TLS nor a login.
     #[must_use]
-    pub fn is_tls_required(&self) -> Option<bool> {
-        self.shared.options.tls.as_ref().map(|_| self.shared.metrics.tls_required.get() == 1)
+    pub fn is_plaintext_allowed(&self) -> bool {
+        self.shared.is_plaintext_allowed()
     }
 
-    /// Returns the nodes with which this node has plaintext connections although it has TLS.
+    /// Returns whether this node has TLS for other nodes.
+    #[must_use]
+    pub fn has_tls(&self) -> bool {
+        self.shared.tls().is_some()
+    }
+
+    /// Returns whether this node has a login for other nodes.
+    #[must_use]
+    pub fn has_login(&self) -> bool {
+        self.shared.logins().is_some()
+    }
+
+    /// Returns the nodes whose connections lack the TLS or the login that this node has.
     #[must_use]
     pub fn plaintext_peers(&self) -> Vec<BrokerId> {
         self.shared.metrics.plaintext_peers()

@@ -31,8 +31,9 @@ use crate::{
     },
     metrics::PeerMetrics,
     network::{
-        incoming_connections::InboundConnections, outgoing_connections::PeerClient,
-        ping_schedule::idle_slowdown, simulated_network::SimulatedNetwork, tls::TlsEndpoint,
+        connection::Reader, incoming_connections::InboundConnections, login::Logins,
+        outgoing_connections::PeerClient, ping_schedule::idle_slowdown, security::Authenticator,
+        simulated_network::SimulatedNetwork, tls::TlsEndpoint,
     },
     raft::snapshot_receiver::SnapshotReceiver,
     requests::request::PeerService,
@@ -46,8 +47,8 @@ const REQUESTS_MAX: usize = 4096;
 /// The initial state of a node's networking, and the dependencies and timeouts that tests override.
 pub(crate) struct PeersOptions {
     pub(crate) resolver: Resolver,
-    /// `None` if this node has only plaintext.
-    pub(crate) tls: Option<TlsEndpoint>,
+    /// `None` if this node has neither TLS nor a login.
+    pub(crate) security: Option<Authenticator>,
     /// How long a snapshot transfer may go without progress.
     pub(crate) snapshot_timeout: Duration,
     /// How long this node keeps dialing an unreachable peer that is not a member.
@@ -64,7 +65,7 @@ impl Default for PeersOptions {
     fn default() -> PeersOptions {
         PeersOptions {
             resolver: Resolver::default(),
-            tls: None,
+            security: None,
             snapshot_timeout: Duration::from_secs(10),
             non_member_timeout: Duration::from_secs(60),
             simulated_network: None,
@@ -217,19 +218,38 @@ impl PeersInner {
         }
     }
 
-    /// Runs an open connection. If it is plaintext although this node has TLS, it is counted, and
-    /// ends once plaintext is no longer allowed.
+    pub(crate) fn tls(&self) -> Option<&TlsEndpoint> {
+        self.options.security.as_ref()?.tls.as_ref()
+    }
+
+    pub(crate) fn logins(&self) -> Option<&Logins> {
+        self.options.security.as_ref()?.logins.as_ref()
+    }
+
+    /// Returns whether this node admits peers without TLS or a login.
+    pub(crate) fn is_plaintext_allowed(&self) -> bool {
+        self.options.security.as_ref().is_none_or(Authenticator::is_plaintext_allowed)
+    }
+
+    /// Returns whether a connection lacks the TLS or the login that this node has.
+    pub(crate) fn is_unprotected(&self, reader: &Reader) -> bool {
+        self.tls().is_some() && reader.tls_exporter.is_none()
+            || self.logins().is_some() && !reader.has_login
+    }
+
+    /// Runs a connection. An unprotected one is counted, and ends once plaintext is no longer
+    /// allowed.
     pub(crate) async fn run_connection<T>(
         &self,
         peer: Option<BrokerId>,
-        is_plaintext: bool,
+        is_unprotected: bool,
         running: impl Future<Output = Result<T, ConnectionError>>,
     ) -> Result<T, ConnectionError> {
-        let Some(tls) = self.options.tls.as_ref().filter(|_| is_plaintext) else {
+        let Some(security) = self.options.security.as_ref().filter(|_| is_unprotected) else {
             return running.await;
         };
         let _counted = peer.map(|peer| self.metrics.count_plaintext_connection(peer));
-        tls.while_plaintext_allowed(running).await
+        security.while_plaintext_allowed(running).await
     }
 
     /// Returns the client for a peer, and creates it if necessary. Its connections open on demand.

@@ -100,11 +100,22 @@ pub enum NodeProblemKind {
     ControllerPortOpen = 19,
 }
 
+/// How nodes authenticate each other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PeerAuthentication {
+    /// By their certificates.
+    MutualTls = 1,
+    /// By a password, inside TLS.
+    LoginWithTls = 2,
+    /// By a password, without encryption.
+    Login = 3,
+}
+
 /// How far a node's connections to the other nodes are secured.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerTlsState {
-    /// Whether the node refuses nodes without TLS.
-    pub is_required: bool,
+    /// What the node requires of other nodes; `None` while it allows plaintext.
+    pub required: Option<PeerAuthentication>,
     /// The nodes with which it has plaintext connections.
     pub plaintext_peers: Vec<BrokerId>,
 }
@@ -169,7 +180,7 @@ impl NodeReport {
             out.put_string(true, Some(&problem.detail));
         });
         put_list(&mut out, self.peer_tls.as_slice(), |out, tls| {
-            out.push(tls.is_required.into());
+            out.push(tls.required.map_or(0, |required| required as u8));
             put_list(out, &tls.plaintext_peers, |out, id| out.put_int32(id.0));
         });
         put_list(&mut out, &self.stalled_groups, put_stalled_group);
@@ -289,7 +300,13 @@ fn problem(reader: &mut Reader<'_>) -> Result<NodeProblem> {
 }
 
 fn peer_tls(reader: &mut Reader<'_>) -> Result<PeerTlsState> {
-    Ok(PeerTlsState { is_required: reader.int8()? != 0, plaintext_peers: reader.list(broker_id)? })
+    let required = match reader.int8()? {
+        0 => None,
+        2 => Some(PeerAuthentication::LoginWithTls),
+        3 => Some(PeerAuthentication::Login),
+        _ => Some(PeerAuthentication::MutualTls),
+    };
+    Ok(PeerTlsState { required, plaintext_peers: reader.list(broker_id)? })
 }
 
 fn stalled_group(reader: &mut Reader<'_>) -> Result<StalledGroup> {
@@ -327,7 +344,10 @@ mod tests {
             has_metadata_leader: true,
             voters: vec![BrokerId(1), BrokerId(3)],
             problems: NodeProblemKind::ALL.iter().map(|(kind, _)| kind.with_detail("é")).collect(),
-            peer_tls: Some(PeerTlsState { is_required: false, plaintext_peers: vec![BrokerId(2)] }),
+            peer_tls: Some(PeerTlsState {
+                required: Some(PeerAuthentication::Login),
+                plaintext_peers: vec![BrokerId(2)],
+            }),
             stalled_groups: vec![StalledGroup {
                 group_id: "g".to_owned(),
                 topic: "t".to_owned(),

@@ -1,11 +1,16 @@
-//! Tests a cluster with mutual TLS between its nodes.
+//! Tests a cluster with mutual TLS or logins between its nodes.
 
-use std::time::{Duration, Instant};
+use std::{
+    process::Command,
+    time::{Duration, Instant},
+};
 
 use tidelog_security::tls::CertificateAuthority;
 use tidelog_testkit::{check_speed, sized};
 use tidelog_tests::{
     cluster::{CLUSTER_TIMEOUT, Cluster},
+    external_programs::{tidelog, wait_until},
+    node::Options,
     topics::{NewTopic, wait_until_in_sync},
 };
 
@@ -80,4 +85,67 @@ fn a_stranger_is_refused_until_it_has_a_nodes_certificate() {
     issue(&ours, (&cluster, 3), NODE, DAY);
     cluster[3].wait_until_ready();
     wait_until_in_sync(&cluster, TOPIC, REPLICAS);
+}
+
+/// Sets a node's login. Every node also knows the passwords of `node` and of the client `alice`.
+fn log_in_as(options: Options, user: &str, password: &str) -> Options {
+    let entry = format!(
+        "org.apache.kafka.common.security.plain.PlainLoginModule required username={user} \
+         password={password} user_node=node-pw user_alice=alice-pw;"
+    );
+    options
+        .set("listener.security.protocol.map", "CONTROLLER:SASL_SSL")
+        .set("sasl.mechanism.controller.protocol", "PLAIN")
+        .set("listener.name.controller.plain.sasl.jaas.config", &entry)
+        .set("cluster.node.principals", "")
+}
+
+#[test]
+fn a_node_joins_with_the_nodes_password_but_not_with_a_wrong_one_or_a_clients() {
+    const WRONG: &str = "the peer has another password for the user node";
+    let authority = CertificateAuthority::generate("cluster").unwrap();
+    let options = [WRONG, "is not a node's", "refused the login"]
+        .into_iter()
+        .fold(options(), Options::expect_log)
+        .set("authorizer.class.name", "org.apache.kafka.metadata.authorizer.StandardAuthorizer")
+        .set("super.users", "User:node;User:ANONYMOUS");
+    let mut cluster = Cluster::new(3, options);
+    for node in cluster.numbers() {
+        let add_tls = with_tls(&authority, (&cluster, node));
+        cluster[node].change(|options| log_in_as(add_tls(options), "node", "node-pw"));
+    }
+    cluster.restart();
+    NewTopic::on(TOPIC, &[&[1, 2, 3]]).create(&cluster[1]);
+    write_at(&cluster, &[1], TOPIC, 0);
+    wait_until("status shows the login, and no open port", CLUSTER_TIMEOUT, || {
+        let status =
+            Command::new(tidelog()).args(["status", "-b", &cluster[1].bootstrap()]).output();
+        let status = status.expect("the command runs");
+        let text = String::from_utf8_lossy(&status.stdout);
+        text.contains("login and TLS required") && !text.contains("anyone")
+    });
+    assert!(cluster[3].terminate().success());
+    cluster[3].wipe();
+
+    let refusals = |cluster: &Cluster| {
+        let log = cluster[3].log();
+        log.iter()
+            .filter(|it| it.contains("waiting for") && it.contains("refused the login"))
+            .count()
+    };
+    for (user, password, why) in
+        [("node", "wrong-pw", WRONG), ("alice", "alice-pw", "the user alice is not a node's")]
+    {
+        let before = refusals(&cluster);
+        cluster[3].change(|options| log_in_as(options, user, password));
+        cluster[3].spawn();
+        cluster[1].wait_for_log(why);
+        wait_until("the node says why it waits", CLUSTER_TIMEOUT, || refusals(&cluster) > before);
+        assert!(!cluster[3].dir().join("identity").exists(), "{user} has joined");
+        cluster[3].kill();
+    }
+    cluster[3].change(|options| log_in_as(options, "node", "node-pw"));
+    cluster[3].restart();
+    wait_until_in_sync(&cluster, TOPIC, REPLICAS);
+    assert!(cluster.numbers().all(|node| !cluster[node].log_text().contains("-pw")));
 }

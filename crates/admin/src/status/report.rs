@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, path::Path};
 
 use serde_json::{Value, json};
-use tidelog_protocol::node_report_tagged_field::PeerTlsState;
+use tidelog_protocol::node_report_tagged_field::{PeerAuthentication, PeerTlsState};
 
 use super::{
     Status,
@@ -191,7 +191,11 @@ pub fn add_flags(command: &str, servers: &[String], command_config: Option<&Path
 
 fn peer_tls_json(tls: &PeerTlsState) -> Value {
     let plaintext = Vec::from_iter(tls.plaintext_peers.iter().map(|id| id.0));
-    json!({ "tls_required": tls.is_required, "plaintext": plaintext })
+    json!({
+        "tls_required": tls.required.is_some_and(|it| it != PeerAuthentication::Login),
+        "login_required": tls.required.is_some_and(|it| it != PeerAuthentication::MutualTls),
+        "plaintext": plaintext,
+    })
 }
 
 #[cfg(test)]

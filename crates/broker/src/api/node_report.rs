@@ -5,7 +5,7 @@ use std::time::Duration;
 use tidelog_base::lock;
 use tidelog_metadata::MetadataImage;
 use tidelog_protocol::node_report_tagged_field::{
-    NodeProblem, NodeProblemKind as Kind, NodeReport, OfflineLog, PeerTlsState,
+    NodeProblem, NodeProblemKind as Kind, NodeReport, OfflineLog, PeerAuthentication, PeerTlsState,
 };
 use tidelog_types::{BrokerId, TopicIdPartition, acl::Resource};
 
@@ -117,8 +117,14 @@ impl Broker {
 
     fn peer_tls(&self) -> Option<PeerTlsState> {
         let peers = &self.cluster.as_ref()?.peers;
-        let is_required = peers.is_tls_required()?;
-        Some(PeerTlsState { is_required, plaintext_peers: peers.plaintext_peers() })
+        let authentication = match (peers.has_login(), peers.has_tls()) {
+            (true, true) => PeerAuthentication::LoginWithTls,
+            (true, false) => PeerAuthentication::Login,
+            (false, true) => PeerAuthentication::MutualTls,
+            (false, false) => return None,
+        };
+        let required = (!peers.is_plaintext_allowed()).then_some(authentication);
+        Some(PeerTlsState { required, plaintext_peers: peers.plaintext_peers() })
     }
 
     /// Returns the shortest idle time, because a throttle lets the new replicas take turns.

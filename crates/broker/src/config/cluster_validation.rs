@@ -36,10 +36,7 @@ impl Listeners {
             name,
             address,
             ipv6_only: declared.is_some_and(|declared| declared.ipv6_only),
-            security_protocol: match self.node_tls_listener(settings) {
-                Some(_) => SecurityProtocol::Ssl,
-                None => SecurityProtocol::Plaintext,
-            },
+            security_protocol: self.node_protocol(settings),
             advertised: Some(advertised),
         }
     }
@@ -91,14 +88,15 @@ impl BrokerSettings {
         problems
     }
 
-    /// Returns the controller listener if it binds to a wildcard address without TLS. Any host that
-    /// can reach its port can then act as a peer.
+    /// Returns the controller listener if it binds to a wildcard address without TLS or a login.
+    /// Any host that can reach its port can then act as a peer.
     #[must_use]
     pub fn exposed_controller_listener(&self) -> Option<ListenerConfig> {
         let seeds = self.seeds().ok().filter(|_| !self.is_standalone())?;
         let own = Listeners::read(self).ok()?.controller_listener(self);
         let is_reachable = self.unreachable(&seeds, &own).is_none();
-        let is_open = is_wildcard(&own.address.host) && !own.security_protocol.has_tls();
+        let is_open =
+            is_wildcard(&own.address.host) && own.security_protocol == SecurityProtocol::Plaintext;
         (is_reachable && is_open).then_some(own)
     }
 

@@ -1,10 +1,10 @@
-//! Decides from the listener settings whether nodes use TLS with each other, and with which keys.
+//! Decides from the listener settings whether nodes use TLS or a login with each other.
 
 use tidelog_metadata::record::SecurityProtocol;
 
 use super::{
     BrokerSettings, NodeSettings,
-    listeners::{ListenerConfig, ListenerProblem, Listeners},
+    listeners::{ListenerProblem, Listeners, protocols},
 };
 
 const INTER_BROKER_NAME: &str = "inter.broker.listener.name";
@@ -16,9 +16,7 @@ impl NodeSettings {
     pub fn has_security(&self) -> bool {
         let broker = &self.broker;
         let has_secure_listener = Listeners::read(broker).is_ok_and(|it| it.has_secure_client());
-        has_secure_listener
-            || broker.node_tls_listener().is_some()
-            || broker.authorizer_class_name.is_set()
+        has_secure_listener || broker.authenticates_nodes() || broker.authorizer_class_name.is_set()
     }
 
     /// Returns whether any listener serves clients that have neither a login nor a certificate.
@@ -39,7 +37,22 @@ impl BrokerSettings {
     #[must_use]
     pub fn node_tls_listener(&self) -> Option<String> {
         let listeners = Listeners::read(self).ok().filter(|_| !self.is_standalone())?;
-        listeners.node_tls_listener(self).map(str::to_owned)
+        let mut both = listeners.between_nodes(self).into_iter();
+        both.find(|(_, protocol)| protocol.has_tls()).map(|(name, _)| name)
+    }
+
+    /// Returns the protocol that the settings ask for between nodes; PLAINTEXT on a standalone
+    /// node. With SSL, a node whose certificate can't identify it logs in as well.
+    #[must_use]
+    pub fn node_protocol(&self) -> SecurityProtocol {
+        let listeners = Listeners::read(self).ok().filter(|_| !self.is_standalone());
+        listeners.map_or(SecurityProtocol::Plaintext, |listeners| listeners.node_protocol(self))
+    }
+
+    /// Returns whether this node has other nodes, and identifies them by certificate or login.
+    #[must_use]
+    pub fn authenticates_nodes(&self) -> bool {
+        self.node_protocol() != SecurityProtocol::Plaintext
     }
 }
 
@@ -51,53 +64,65 @@ impl Listeners {
     }
 
     /// Records travel over the controller listener here, and over the inter-broker listener in
-    /// Kafka. They stay encrypted if either has TLS.
-    pub(super) fn node_tls_listener(&self, settings: &BrokerSettings) -> Option<&str> {
-        let (name, protocol) = &self.for_nodes;
-        if *protocol == SecurityProtocol::Ssl {
-            return Some(name);
+    /// Kafka. So nodes use the protection of both.
+    pub(super) fn node_protocol(&self, settings: &BrokerSettings) -> SecurityProtocol {
+        let both = self.between_nodes(settings);
+        let either = |has: fn(SecurityProtocol) -> bool| both.iter().any(|(_, it)| has(*it));
+        // Mutual TLS on the controller listener takes the place of the other listener's login.
+        let has_login =
+            self.for_nodes.1 != SecurityProtocol::Ssl && either(SecurityProtocol::has_sasl);
+        match (has_login, either(SecurityProtocol::has_tls)) {
+            (true, true) => SecurityProtocol::SaslSsl,
+            (true, false) => SecurityProtocol::SaslPlaintext,
+            (false, true) => SecurityProtocol::Ssl,
+            (false, false) => SecurityProtocol::Plaintext,
         }
-        let inter_broker = self.inter_broker(settings)?;
-        (inter_broker.security_protocol == SecurityProtocol::Ssl).then_some(&inter_broker.name)
     }
 
-    /// Returns a problem if the settings ask for protection that the controller port won't have.
+    /// Returns the name and protocol of the controller listener, then of the inter-broker listener.
+    pub(super) fn between_nodes(
+        &self,
+        settings: &BrokerSettings,
+    ) -> Vec<(String, SecurityProtocol)> {
+        [self.for_nodes.clone()].into_iter().chain(self.inter_broker(settings)).collect()
+    }
+
+    /// Returns the configured protocol of a listener for clients or nodes.
+    pub(super) fn protocol(
+        &self,
+        settings: &BrokerSettings,
+        listener: &str,
+    ) -> Option<SecurityProtocol> {
+        let clients = self.clients.iter().map(|it| (it.name.clone(), it.security_protocol));
+        let mut all = clients.chain(self.between_nodes(settings));
+        all.find(|(name, _)| name.eq_ignore_ascii_case(listener)).map(|(_, protocol)| protocol)
+    }
+
+    /// Returns a problem if the inter-broker listener is undefined, and may have meant TLS.
     pub(super) fn unprotected_nodes(&self, settings: &BrokerSettings) -> Option<ListenerProblem> {
         let (name, protocol) = &self.for_nodes;
-        let remedy = format!(
-            "write {name}:SSL in listener.security.protocol.map, give each node \
-             ssl.keystore.location and ssl.truststore.location, and list the nodes' certificates \
-             in cluster.node.principals"
-        );
-        let no_sasl = "nodes authenticate each other with TLS certificates, not with SASL";
-        if protocol.has_sasl() {
-            let (key, value) = ("listener.security.protocol.map", protocol.name());
-            let problem = format!("{no_sasl}: {remedy}");
-            return Some(ListenerProblem::new(key, &format!("{name}:{value}"), problem));
-        }
-        if self.node_tls_listener(settings).is_some() {
-            return None;
-        }
         let (key, value) = inter_broker_setting(settings);
         let is_default = value.is_empty() || value.eq_ignore_ascii_case("PLAINTEXT");
-        let reason = match self.inter_broker(settings) {
-            Some(listener) if listener.security_protocol.has_sasl() => no_sasl,
-            None if !is_default && (key == INTER_BROKER_PROTOCOL || self.has_secure_client()) => {
+        let is_undefined = !is_default && self.inter_broker(settings).is_none();
+        let may_be_secure = key == INTER_BROKER_PROTOCOL || self.has_secure_client();
+        (is_undefined && may_be_secure && !protocol.has_tls()).then(|| {
+            let problem = format!(
                 "this listener name is not defined in `listeners`. Tidelog replicates through the \
-                 controller listener, which has no TLS here"
-            }
-            Some(_) | None => return None,
-        };
-        let problem = format!(
-            "{reason}, so {name} would admit anyone as a node: {remedy}. On a trusted network, \
-             remove {key} instead"
-        );
-        Some(ListenerProblem::new(key, value, problem))
+                 controller listener, which has no TLS here: correct the name, or write {name}:SSL \
+                 in listener.security.protocol.map. On a trusted network, remove {key} instead"
+            );
+            ListenerProblem::new(key, value, problem)
+        })
     }
 
-    fn inter_broker(&self, settings: &BrokerSettings) -> Option<&ListenerConfig> {
-        let (_, name) = inter_broker_setting(settings);
-        self.clients.iter().find(|client| client.name.eq_ignore_ascii_case(name))
+    fn inter_broker(&self, settings: &BrokerSettings) -> Option<(String, SecurityProtocol)> {
+        let name = inter_broker_setting(settings).1.to_ascii_uppercase();
+        let protocol = match self.clients.is_empty() {
+            // A controller's file has the listener only in the protocol map.
+            true => protocols(settings, &[], &mut Vec::new()).remove(&name)??,
+            false => self.clients.iter().find(|client| client.name == name)?.security_protocol,
+        };
+        Some((name, protocol))
     }
 }
 
@@ -139,17 +164,36 @@ mod tests {
             assert_eq!(settings.node_tls_listener().as_deref(), expected, "{protocols}");
             assert_eq!(settings.cluster_problems(), [], "{protocols}");
             let own = Listeners::read(&settings).unwrap().controller_listener(&settings);
+            assert!(!own.security_protocol.has_sasl(), "{protocols}");
             assert_eq!(own.security_protocol.has_tls(), expected.is_some(), "{protocols}");
         }
     }
 
-    /// SCRAM between controllers needs metadata that isn't loaded yet: bitnami/containers#52253.
+    /// Release 3 starts with the pairs that give PLAINTEXT or SSL here, and uses the same protocol.
     #[test]
-    fn sasl_between_nodes_stops_a_cluster_member_but_not_a_standalone_node() {
+    fn nodes_use_the_protection_of_both_listeners_on_brokers_and_controllers() {
+        use SecurityProtocol::{Plaintext, SaslPlaintext, SaslSsl, Ssl};
+        for (controller, expected) in [
+            (Plaintext, [Plaintext, Ssl, SaslPlaintext, SaslSsl]),
+            (Ssl, [Ssl; 4]),
+            (SaslPlaintext, [SaslPlaintext, SaslSsl, SaslPlaintext, SaslSsl]),
+            (SaslSsl, [SaslSsl; 4]),
+        ] {
+            let found = [Plaintext, Ssl, SaslPlaintext, SaslSsl].map(|inter_broker| {
+                let map = format!("CONTROLLER:{},IN:{}", controller.name(), inter_broker.name());
+                let settings = settings(&map, (INTER_BROKER_NAME, "IN"));
+                let only = Listeners { clients: vec![], ..Listeners::read(&settings).unwrap() };
+                assert_eq!(only.node_protocol(&settings), settings.node_protocol(), "{map}");
+                settings.node_protocol()
+            });
+            assert_eq!(found, expected, "{controller:?}");
+        }
+    }
+
+    #[test]
+    fn an_undefined_inter_broker_listener_stops_a_cluster_member_but_not_a_standalone_node() {
         for (protocols, inter_broker, named) in [
-            ("IN:SSL,CONTROLLER:SASL_SSL", (INTER_BROKER_NAME, "IN"), "CONTROLLER:SASL_SSL"),
-            ("IN:SASL_SSL", (INTER_BROKER_NAME, "IN"), "IN"),
-            ("IN:SASL_PLAINTEXT", (INTER_BROKER_NAME, "IN"), "IN"),
+            ("IN:SSL,CONTROLLER:SASL_PLAINTEXT", (INTER_BROKER_NAME, "TYPO"), "TYPO"),
             ("IN:SSL", (INTER_BROKER_NAME, "TYPO"), "TYPO"),
             ("IN:PLAINTEXT,SSL:PLAINTEXT", (INTER_BROKER_PROTOCOL, "SASL_SSL"), "SASL_SSL"),
         ] {

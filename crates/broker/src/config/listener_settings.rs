@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use tidelog_metadata::record::SecurityProtocol;
 use tidelog_net::ListenerLimits;
 use tidelog_security::{sasl::SaslSettings, tls::TlsSettings};
 use tidelog_types::{
@@ -73,9 +74,9 @@ impl NodeSettings {
         let mut tls = self.tls.clone();
         // As in Kafka (KIP-684), only its own setting makes a SASL listener ask for certificates.
         // The admin port takes passwords too, so it follows the same rule.
-        let listeners = Listeners::read(&self.broker).map(|it| it.clients).unwrap_or_default();
-        let named = listeners.iter().find(|it| it.name.eq_ignore_ascii_case(listener));
-        if named.map_or(listener == ADMIN_LISTENER, |named| named.security_protocol.has_sasl()) {
+        let listeners = Listeners::read(&self.broker).ok();
+        let protocol = listeners.and_then(|it| it.protocol(&self.broker, listener));
+        if protocol.map_or(listener == ADMIN_LISTENER, SecurityProtocol::has_sasl) {
             tls.client_auth = TlsSettings::default().client_auth;
         }
         for (key, text) in self.values_of(listener, TlsSettings::PROPERTIES) {

@@ -197,7 +197,7 @@ fn endpoint(text: &str) -> Result<Endpoint, &'static str> {
 }
 
 /// Returns the protocol of each listener name, or `None` for a name whose entry is invalid.
-fn protocols(
+pub(super) fn protocols(
     settings: &BrokerSettings,
     controller_names: &[String],
     problems: &mut Vec<ListenerProblem>,

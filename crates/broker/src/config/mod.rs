@@ -15,6 +15,7 @@ pub mod listeners;
 pub mod memory_budgets;
 pub(crate) mod no_effect_settings;
 pub(crate) mod node_authentication;
+pub mod node_login;
 mod placement_validation;
 pub mod seeds;
 pub mod topic_defaults;
@@ -91,11 +92,11 @@ settings! {
         /// Where the nodes of the cluster find each other: HOST:PORT of their controller listeners,
         /// separated by commas, the same on every node. If empty, the node is standalone.
         cluster_seeds: String = "cluster.seeds", Kind::Text, "";
-        /// The principals whose certificates may act as nodes, separated by semicolons. If empty,
-        /// those of `super.users`; if that is empty too, every certificate that the truststore
-        /// accepts.
+        /// The principals that may act as nodes, separated by semicolons. If empty, those of
+        /// `super.users`. If that is empty too, mutual TLS admits every trusted certificate, and a
+        /// login only the node's own user.
         cluster_node_principals: PrincipalList = "cluster.node.principals", PrincipalList::KIND, "";
-        /// Lets a node with TLS between nodes also connect with nodes that don't have it yet.
+        /// Lets a node with TLS or a login between nodes also connect with nodes that lack them.
         /// While it is true, anyone who reaches the controller listener can act as a node.
         cluster_plaintext_allowed: bool = "cluster.plaintext.allowed",
             Kind::Boolean, "false", dynamic;
@@ -103,11 +104,18 @@ settings! {
         /// opened only if `cluster.seeds` is set, on port 9093 if `listeners` does not have it.
         controller_listener_names: String = "controller.listener.names", Kind::Text, "";
         /// The listener that Kafka's brokers would use with each other. Nodes always use the
-        /// controller listener, but with this listener's TLS settings if only this one is SSL.
+        /// controller listener, but with this listener's TLS or login if only this one has it.
         inter_broker_listener_name: String = "inter.broker.listener.name", Kind::Text, "";
         /// Replaces `inter.broker.listener.name` if that is empty.
         security_inter_broker_protocol: String = "security.inter.broker.protocol", Kind::Text,
             "PLAINTEXT";
+        /// The mechanism whose JAAS entry on the controller listener has the node's login: PLAIN,
+        /// SCRAM-SHA-256 or SCRAM-SHA-512.
+        sasl_mechanism_controller: String = "sasl.mechanism.controller.protocol", Kind::Text, "";
+        /// The mechanism whose JAAS entry on the inter-broker listener has the node's login, if the
+        /// controller listener has no SASL.
+        sasl_mechanism_inter_broker: String = "sasl.mechanism.inter.broker.protocol",
+            Kind::Text, "";
         /// Interval between checks for changed keystores and truststores, in milliseconds.
         ssl_reload_interval_ms: u64 = "ssl.reload.interval.ms",
             Kind::Long { min: 10, max: 86_400_000 }, "10000";

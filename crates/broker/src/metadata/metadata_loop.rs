@@ -253,7 +253,8 @@ impl RunningLoop {
         }
         let seeds = self.inputs.settings.broker.seeds().map_or(0, |seeds| seeds.len());
         let found = self.inputs.members.as_ref().map(|it| it.cluster.peers.nodes_behind_seeds());
-        planned.records.extend(controller.store_cluster_defaults(seeds.max(found.unwrap_or(0))));
+        let seeds = seeds.max(found.unwrap_or(0));
+        planned.records.extend(controller.store_cluster_defaults(seeds));
         info!(cluster_id = %self.inputs.registration.cluster_id, "created a new cluster");
         self.propose(planned.records, Vec::new());
         Ok(())

@@ -12,7 +12,7 @@ use tidelog_admin::{
     },
     text::{self, NONE, count, printable},
 };
-use tidelog_protocol::node_report_tagged_field::PeerTlsState;
+use tidelog_protocol::node_report_tagged_field::{PeerAuthentication, PeerTlsState};
 
 use crate::{
     common_args::BrokerArgs,
@@ -147,10 +147,12 @@ fn labelled(label: &str, text: &str) -> String {
 
 fn peer_tls_text(tls: &PeerTlsState) -> String {
     let peers = Vec::from_iter(tls.plaintext_peers.iter().map(|id| id.0.to_string()));
-    match (tls.is_required, peers.is_empty()) {
+    match (tls.required, peers.is_empty()) {
         (_, false) => format!("plaintext with node.id {}", peers.join(", ")),
-        (false, true) => "no plaintext peer, but cluster.plaintext.allowed is true".to_owned(),
-        (true, true) => "mutual TLS required".to_owned(),
+        (None, true) => "no plaintext peer, but cluster.plaintext.allowed is true".to_owned(),
+        (Some(PeerAuthentication::MutualTls), true) => "mutual TLS required".to_owned(),
+        (Some(PeerAuthentication::LoginWithTls), true) => "login and TLS required".to_owned(),
+        (Some(PeerAuthentication::Login), true) => "login required, without TLS".to_owned(),
     }
 }
 

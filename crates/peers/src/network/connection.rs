@@ -58,7 +58,10 @@ pub(crate) struct Reader {
     last_received: LastReceived,
     /// The protocol version of the connection, which hello and welcome determine.
     pub(crate) version: u32,
-    pub(crate) is_plaintext: bool,
+    /// Identifies the TLS session, if there is one.
+    pub(crate) tls_exporter: Option<[u8; 32]>,
+    /// Whether both nodes have proved a password.
+    pub(crate) has_login: bool,
 }
 
 /// The write half of a peer connection, which sends frames.
@@ -116,8 +119,11 @@ pub(crate) fn split(
     stream: Stream,
     accepts: &'static [FrameKind],
     metrics: &PeerMetrics,
-) -> (Reader, Writer) {
-    let is_plaintext = matches!(stream, Either::Left(_));
+) -> io::Result<(Reader, Writer)> {
+    let tls_exporter = match &stream {
+        Either::Left(_) => None,
+        Either::Right(stream) => Some(tls::exporter(stream)?),
+    };
     let last_received = LastReceived(Arc::new(Mutex::new(Reception::now())));
     let (read_half, write_half) = tokio::io::split(stream);
     let (received, sent) = (metrics.received_bytes.clone(), metrics.sent_bytes.clone());
@@ -132,8 +138,14 @@ pub(crate) fn split(
     let read_half = InspectReader::new(read_half, on_read);
     let write_half = InspectWriter::new(write_half, on_write);
     let frames = FramedRead::new(read_half, FrameCodec::new(accepts));
-    let reader = Reader { frames, last_received, version: PROTOCOL_VERSION_MIN, is_plaintext };
-    (reader, Writer { socket: write_half })
+    let reader = Reader {
+        frames,
+        last_received,
+        version: PROTOCOL_VERSION_MIN,
+        tls_exporter,
+        has_login: false,
+    };
+    Ok((reader, Writer { socket: write_half }))
 }
 
 /// Returns the timeout for transferring `bytes` at the lowest accepted throughput.
@@ -159,8 +171,8 @@ pub(crate) fn move_to_current_runtime(
     };
     // A TLS stream only lends its socket, so replace the socket with a duplicate.
     *socket = TcpStream::from_std(socket.as_fd().try_clone_to_owned()?.into())?;
-    let (moved, writer) = split(stream, &[], metrics);
-    Ok((Reader { version: reader.version, ..moved }, writer))
+    let (moved, writer) = split(stream, &[], metrics)?;
+    Ok((Reader { version: reader.version, has_login: reader.has_login, ..moved }, writer))
 }
 
 /// Sends a rejection, and waits until the peer has closed the connection.

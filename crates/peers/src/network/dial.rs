@@ -2,6 +2,7 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
+use tidelog_security::sasl::node_login::nonce;
 use tokio::{net::TcpStream, time::timeout};
 use tokio_util::either::Either;
 
@@ -11,6 +12,7 @@ use crate::{
     },
     network::{
         connection::{Reader, Stream, Writer, reject, split},
+        login::NO_LOGIN_REMEDY,
         tls::TlsEndpoint,
     },
     shared_state::PeersInner,
@@ -22,7 +24,7 @@ use crate::{
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(700);
 /// How long a peer may take for its part of a TLS handshake.
 const TLS_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a peer may take to respond to a hello.
+/// How long a peer may take to respond to a hello, and to a proof.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Where a connection goes.
@@ -85,7 +87,7 @@ async fn open(
     wanted: Option<u64>,
 ) -> Result<((Reader, Writer), NodeInfo, Option<StoredState>), ConnectionError> {
     let me = shared.me();
-    let supports_tls = shared.options.tls.is_some();
+    let supports_tls = shared.tls().is_some();
     let hello = Hello { wanted, supports_tls, ..Hello::new(me.clone(), purpose) };
     let ((mut reader, writer), welcome) = negotiate(shared, target, &hello).await?;
     // Ignore the rollback claim of a peer that was excluded from the current generation.
@@ -111,25 +113,29 @@ async fn negotiate(
 ) -> Result<((Reader, Writer), Welcome), ConnectionError> {
     let in_plaintext =
         async { send_hello(shared, Either::Left(connect(shared, target).await?), hello).await };
-    let Some(tls) = &shared.options.tls else {
+    let Some(tls) = shared.tls() else {
         return in_plaintext.await.map_err(|broken| match broken {
             ConnectionError::TlsOffered(why) => ConnectionError::Rejected(why),
             broken => broken,
         });
     };
-    if tls.is_plaintext_allowed() {
-        match tls.while_plaintext_allowed(in_plaintext).await {
+    if shared.is_plaintext_allowed() {
+        match shared.run_connection(None, true, in_plaintext).await {
             Err(ConnectionError::TlsOffered(_)) => {}
             result => return result,
         }
     }
-    let stream = authenticate(tls, connect(shared, target).await?).await?;
+    let stream = authenticate(tls, connect(shared, target).await?, target.address).await?;
     send_hello(shared, stream, hello).await
 }
 
 /// Performs the TLS handshake, and checks that the server is a node.
-async fn authenticate(tls: &TlsEndpoint, socket: TcpStream) -> Result<Stream, ConnectionError> {
-    let handshake = timeout(TLS_TIMEOUT, tls.connect(socket)).await;
+async fn authenticate(
+    tls: &TlsEndpoint,
+    socket: TcpStream,
+    address: &str,
+) -> Result<Stream, ConnectionError> {
+    let handshake = timeout(TLS_TIMEOUT, tls.connect(socket, address)).await;
     let stream = handshake.map_err(|_| ConnectionError::TimedOut(TLS_TIMEOUT))??;
     let verdict = tls.authorize(&stream);
     let stream = Either::Right(Box::new(stream));
@@ -140,20 +146,38 @@ async fn authenticate(tls: &TlsEndpoint, socket: TcpStream) -> Result<Stream, Co
     Ok(stream)
 }
 
+/// Sends the hello, and logs in if both nodes have a login.
 async fn send_hello(
     shared: &PeersInner,
     stream: Stream,
     hello: &Hello,
 ) -> Result<((Reader, Writer), Welcome), ConnectionError> {
-    let (mut reader, mut writer) =
-        split(stream, &[FrameKind::Welcome, FrameKind::Refusal], &shared.metrics);
-    let exchange = async {
-        writer.write(hello.frame()).await?;
-        Welcome::parse(&reader.read().await?)
+    let accepts: &[FrameKind] = match shared.logins() {
+        Some(_) => &[FrameKind::Challenge, FrameKind::Welcome, FrameKind::Refusal],
+        None => &[FrameKind::Welcome, FrameKind::Refusal],
     };
-    let silent = ConnectionError::TimedOut(WELCOME_TIMEOUT);
-    let welcome = timeout(WELCOME_TIMEOUT, exchange).await.unwrap_or(Err(silent))?;
-    Ok(((reader, writer), welcome))
+    let mut connection = split(stream, accepts, &shared.metrics)?;
+    let hello = Hello { login_nonce: shared.logins().map(|_| nonce()), ..hello.clone() }.frame();
+    let silent = |_| ConnectionError::TimedOut(WELCOME_TIMEOUT);
+    let exchange = async {
+        connection.1.write(hello.clone()).await?;
+        connection.0.read().await
+    };
+    let response = timeout(WELCOME_TIMEOUT, exchange).await.map_err(silent)??;
+    if let (Some(logins), FrameKind::Challenge) = (shared.logins(), response.kind) {
+        let login = logins.respond(&mut connection, hello, response);
+        let welcome = timeout(WELCOME_TIMEOUT, login).await.map_err(silent)??;
+        connection.0.has_login = true;
+        return Ok((connection, welcome));
+    }
+    let welcome = Welcome::parse(&response)?;
+    if shared.logins().is_some() && !shared.is_plaintext_allowed() {
+        return Err(ConnectionError::Rejected(format!(
+            "this node requires a login between nodes, and node.id {} has none. {NO_LOGIN_REMEDY}",
+            welcome.me.node_id
+        )));
+    }
+    Ok((connection, welcome))
 }
 
 async fn connect(

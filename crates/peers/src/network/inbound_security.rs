@@ -1,31 +1,37 @@
-//! Reads the hello of an accepted connection, over TLS or in plaintext as this node permits.
+//! Reads the hello of an accepted connection, with the TLS and the login that this node requires.
 //!
 //! Nothing here changes the node's state. A hello can: one that claims a later generation stops the
-//! node. So where TLS is required, only an authenticated node's hello gets past this file.
+//! node. So where either is required, only an authenticated node's hello gets past this file.
 
 use std::{net::SocketAddr, time::Duration};
 
-use tokio::{net::TcpStream, time::timeout};
+use tokio::{
+    net::TcpStream,
+    time::{sleep, timeout},
+};
 use tokio_util::either::Either;
 
 use crate::{
     network::{
         connection::{Reader, Writer, linger, reject, split},
         kafka_client_rejection::{WRONG_LISTENER, is_kafka_client, offer_no_apis},
+        login::{NO_LOGIN_REMEDY, VerifiedLogin},
         tls::{HANDSHAKE_RECORD, TlsEndpoint},
     },
     shared_state::PeersInner,
-    wire::{ConnectionError, FrameKind, Hello, rejection_frame, tls_offer_frame},
+    wire::{ConnectionError, Frame, FrameKind, Hello, rejection_frame, tls_offer_frame},
 };
 
 /// How long a Kafka client gets to learn that this listener serves no API. It ends before the
 /// timeout for a hello, which would log the connection again.
 const CLIENT_TIMEOUT: Duration = Duration::from_millis(1500);
-const NO_TLS_HERE: &str = "the peer uses TLS, but this node's controller listener is PLAINTEXT. \
+/// Slows down the guessing of passwords.
+const FAILED_LOGIN_DELAY: Duration = Duration::from_millis(100);
+const NO_TLS_HERE: &str = "the peer uses TLS, but this node's controller listener has none. \
     Until all nodes use TLS, set cluster.plaintext.allowed=true on those that do";
 
-/// A connection that may proceed, and its hello.
-type Greeted = ((Reader, Writer), Hello);
+/// A connection that may proceed, with its hello and its login.
+type Greeted = ((Reader, Writer), Hello, Option<VerifiedLogin>);
 
 /// Reads the hello. Returns `None` for a connection that was rejected and needs no further log
 /// line.
@@ -37,7 +43,7 @@ pub(crate) async fn read_hello(
     socket.set_nodelay(true)?;
     let mut first_byte = [0];
     socket.peek(&mut first_byte).await?;
-    match (first_byte, &shared.options.tls) {
+    match (first_byte, shared.tls()) {
         ([HANDSHAKE_RECORD], Some(tls)) => over_tls(shared, tls, socket, from).await,
         ([HANDSHAKE_RECORD], None) => {
             shared.log_rejection(from, NO_TLS_HERE);
@@ -75,9 +81,9 @@ async fn over_tls(
         return Ok(None);
     }
     let (mut reader, writer) =
-        split(stream, &[FrameKind::Hello, FrameKind::Refusal], &shared.metrics);
-    let hello = Hello::parse(&reader.read().await?)?;
-    Ok(Some(((reader, writer), hello)))
+        split(stream, &[FrameKind::Hello, FrameKind::Refusal], &shared.metrics)?;
+    let frame = reader.read().await?;
+    check_login(shared, (reader, writer), (Hello::parse(&frame)?, frame), from).await
 }
 
 async fn in_plaintext(
@@ -91,20 +97,57 @@ async fn in_plaintext(
         return Ok(None);
     }
     let (mut reader, mut writer) =
-        split(Either::Left(socket), &[FrameKind::Hello], &shared.metrics);
-    let hello = Hello::parse(&reader.read().await?)?;
-    let tls = shared.options.tls.as_ref();
-    if tls.is_none_or(|tls| tls.is_plaintext_allowed() && !hello.supports_tls) {
-        return Ok(Some(((reader, writer), hello)));
+        split(Either::Left(socket), &[FrameKind::Hello], &shared.metrics)?;
+    let frame = reader.read().await?;
+    let hello = Hello::parse(&frame)?;
+    if shared.tls().is_none() || shared.is_plaintext_allowed() && !hello.supports_tls {
+        return check_login(shared, (reader, writer), (hello, frame), from).await;
     }
     let (mine, its) = (shared.me().node_id, hello.me.node_id);
     let why = format!(
         "node.id {mine} requires TLS between nodes, and node.id {its} has none. Give node.id \
-         {its} a certificate and an SSL controller listener, or set cluster.plaintext.allowed=true"
+         {its} a certificate and TLS on its controller listener, or set \
+         cluster.plaintext.allowed=true"
     );
     if !hello.supports_tls {
         shared.log_rejection(from, &why);
     }
     writer.write(tls_offer_frame(&why)).await?;
+    Ok(None)
+}
+
+async fn check_login(
+    shared: &PeersInner,
+    mut connection: (Reader, Writer),
+    (hello, frame): (Hello, Frame),
+    from: SocketAddr,
+) -> Result<Option<Greeted>, ConnectionError> {
+    let (mine, its) = (shared.me().node_id, hello.me.node_id);
+    let refusal = match (shared.logins(), hello.login_nonce) {
+        (Some(logins), Some(_)) => match logins.challenge(&mut connection, frame).await? {
+            Ok(login) => {
+                connection.0.has_login = true;
+                return Ok(Some((connection, hello, Some(login))));
+            }
+            Err(why) => {
+                shared.log_rejection(from, &why);
+                sleep(FAILED_LOGIN_DELAY).await;
+                format!(
+                    "node.id {mine} refused the login: the password is wrong, or the user is not a \
+                     node's. That node's log says which"
+                )
+            }
+        },
+        (Some(_), None) if !shared.is_plaintext_allowed() => {
+            let why = format!(
+                "node.id {mine} requires a login between nodes, and node.id {its} has none. \
+                 {NO_LOGIN_REMEDY}"
+            );
+            shared.log_rejection(from, &why);
+            why
+        }
+        _ => return Ok(Some((connection, hello, None))),
+    };
+    connection.1.write(rejection_frame(&refusal)).await?;
     Ok(None)
 }

@@ -27,6 +27,7 @@ use crate::{
     network::{
         connection::{LastReceived, OUTBOUND_TIMEOUT, Reader, Writer, move_to_current_runtime},
         inbound_security::read_hello,
+        login::VerifiedLogin,
         pending_handshakes::PendingHandshakes,
         ping_schedule::PING_INTERVAL,
     },
@@ -42,7 +43,7 @@ use crate::{
     },
 };
 
-/// How long an accepted connection may take for its TLS handshake and its hello.
+/// How long an accepted connection may take for its TLS handshake, its hello and its login.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of inbound connections from peers.
 const CONNECTIONS_MAX: usize = 4096;
@@ -166,8 +167,8 @@ async fn expire_partial_snapshots(shared: Arc<PeersInner>) {
 async fn handshake(shared: Arc<PeersInner>, socket: TcpStream, from: SocketAddr) {
     let exchange = async {
         let greeted = read_hello(&shared, socket, from).await?;
-        let ((mut reader, mut writer), hello) = greeted.ok_or(ConnectionError::Closed)?;
-        let purpose = admit(&shared, &hello, from, &mut writer).await?;
+        let ((mut reader, mut writer), hello, login) = greeted.ok_or(ConnectionError::Closed)?;
+        let purpose = admit(&shared, &hello, login, from, &mut writer).await?;
         reader.version = shared.me().version_with(&hello.me);
         Ok((reader, writer, hello.me, purpose))
     };
@@ -210,6 +211,7 @@ async fn handshake(shared: Arc<PeersInner>, socket: TcpStream, from: SocketAddr)
 async fn admit(
     shared: &Arc<PeersInner>,
     hello: &Hello,
+    login: Option<VerifiedLogin>,
     from: SocketAddr,
     writer: &mut Writer,
 ) -> Result<Purpose, ConnectionError> {
@@ -237,7 +239,12 @@ async fn admit(
     shared.on_peer_connected(hello.me.raft_id);
     let known = shared.book().advertised_peers();
     let stored = shared.stored();
-    writer.write(Welcome { me, known, is_rolled_back, stored }.frame()).await?;
+    let welcome = Welcome { me, known, is_rolled_back, stored }.frame();
+    let mut frames = WriteBuffer::from(welcome.clone());
+    if let Some(login) = login {
+        frames.add(login.proof_frame(&welcome));
+    }
+    writer.write(frames).await?;
     Ok(purpose)
 }
 
@@ -269,7 +276,7 @@ async fn serve_connection(
     from: SocketAddr,
 ) {
     let _guard = ConnectionGuard::new(Arc::clone(&shared), peer.raft_id);
-    let is_plaintext = connection.0.is_plaintext;
+    let is_unprotected = shared.is_unprotected(&connection.0);
     let serving = async {
         match purpose {
             Purpose::Greeting => Ok(()),
@@ -283,7 +290,7 @@ async fn serve_connection(
             }
         }
     };
-    let ended = shared.run_connection(Some(peer.node_id), is_plaintext, serving).await;
+    let ended = shared.run_connection(Some(peer.node_id), is_unprotected, serving).await;
     if let Err(ConnectionError::Protocol(why) | ConnectionError::Rejected(why)) = ended {
         shared.log_rejection(from, &why);
     }

@@ -259,11 +259,11 @@ impl ConnectionTask {
             *lock(&self.link.last_received) = Some(connection.0.last_received());
             self.log.up(&self.shared, self.link.raft_id);
         }
-        let is_plaintext = connection.0.is_plaintext;
+        let is_unprotected = self.shared.is_unprotected(&connection.0);
         let (shared, link) = (Arc::clone(&self.shared), Arc::clone(&self.link));
         let pings = PingSchedule { shared, link, purpose: self.purpose };
         let running = outbound_write_loop::run(connection, queue, handler, &pings, close_when_idle);
-        let Err(broken) = self.shared.run_connection(node_id, is_plaintext, running).await;
+        let Err(broken) = self.shared.run_connection(node_id, is_unprotected, running).await;
         connections.iter().for_each(IntGauge::dec);
         self.last_up = Instant::now();
         broken

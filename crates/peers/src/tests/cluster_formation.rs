@@ -241,6 +241,6 @@ fn members_find_each_other_when_their_only_seed_gains_an_address() {
     one.attach();
     eventually("it has greeted itself", || one.metrics.received_bytes.get() > 0);
     let two = Node::start(member(2, &second), two);
-    names.add("pods:1", &second);
+    names.append("pods:1", &second);
     one.reaches(&two);
 }

@@ -31,7 +31,7 @@ use tokio::{
 };
 
 use crate::{
-    ClientRequest, NodeInfo, PeerMetrics, PeerService, PeerTls, Peers, Request, Response,
+    ClientRequest, NodeInfo, PeerMetrics, PeerSecurity, PeerService, Peers, Request, Response,
     discovery::dns::Resolver,
     shared_state::{PeersOptions, RaftGroup},
 };
@@ -86,8 +86,13 @@ pub(super) struct NameServer {
 }
 
 impl NameServer {
-    /// Makes `name`, a `host:port`, also resolve to `address`.
+    /// Makes `name`, a `host:port`, resolve to `address` from now on.
     pub(super) fn add(&self, name: &str, address: &str) {
+        lock(&self.known).insert(name.to_owned(), vec![address.parse().expect("an address")]);
+    }
+
+    /// Gives `name` a further address.
+    pub(super) fn append(&self, name: &str, address: &str) {
         let address = address.parse().expect("an address");
         lock(&self.known).entry(name.to_owned()).or_default().push(address);
     }
@@ -133,28 +138,28 @@ impl Node {
         Node::launch(options, me, listener, None)
     }
 
-    /// As [`Node::start`], with TLS.
-    pub(super) fn start_with_tls(
+    /// As [`Node::start`], with TLS or a login.
+    pub(super) fn start_secured(
         me: NodeInfo,
         listener: TcpListener,
-        tls: Option<PeerTls>,
+        security: Option<PeerSecurity>,
     ) -> Node {
-        let node = Node::launch(PeersOptions::default(), me, listener, tls);
+        let node = Node::launch(PeersOptions::default(), me, listener, security);
         node.attach();
         node
     }
 
-    /// Starts a node that has no metadata group yet, with custom options and TLS.
+    /// Starts a node that has no metadata group yet, with custom options and security.
     pub(super) fn launch(
         options: PeersOptions,
         me: NodeInfo,
         listener: TcpListener,
-        tls: Option<PeerTls>,
+        security: Option<PeerSecurity>,
     ) -> Node {
         let registry = Registry::new();
         let metrics = PeerMetrics::register(&registry).expect("new names");
         let started =
-            Peers::start_with_options(options, me.clone(), listener, tls, metrics.clone());
+            Peers::start_with_options(options, me.clone(), listener, security, metrics.clone());
         let recorder = Recorder { number: me.node_id.0, ..Recorder::default() };
         Node { peers: started.expect("a thread"), group: Arc::new(recorder), metrics, registry, me }
     }

@@ -5,6 +5,7 @@ mod cluster_formation;
 mod frame_round_trip;
 mod fuzz_corpus;
 mod harness;
+mod logins;
 mod mutual_tls;
 mod protocol_versions;
 mod protocol_violations;

@@ -22,14 +22,15 @@ use super::{
     protocol_violations::{connect, encode_frames, hello, read_until_closed},
 };
 use crate::{
-    FETCH_BYTES_MAX, KnownPeer, NodeInfo, NodePrincipals, PeerService, PeerTls, Request, Response,
-    RpcError, StaleDirectory,
+    FETCH_BYTES_MAX, KnownPeer, NodeInfo, NodePrincipals, PeerSecurity, PeerService, Request,
+    Response, RpcError, StaleDirectory,
     network::{pending_handshakes::HANDSHAKES_MAX, tls::HANDSHAKE_RECORD},
     shared_state::PeersOptions,
     wire::Purpose,
 };
 
-static AUTHORITY: LazyLock<CertificateAuthority> = LazyLock::new(|| authority("cluster"));
+pub(super) static AUTHORITY: LazyLock<CertificateAuthority> =
+    LazyLock::new(|| authority("cluster"));
 
 fn authority(name: &str) -> CertificateAuthority {
     CertificateAuthority::generate(name).expect("a key")
@@ -37,7 +38,7 @@ fn authority(name: &str) -> CertificateAuthority {
 
 /// Returns settings with a certificate from `issuer`. They trust it and [`AUTHORITY`], and admit
 /// `CN=node`.
-fn tls_of(issuer: &CertificateAuthority, common_name: &str) -> PeerTls {
+fn tls_of(issuer: &CertificateAuthority, common_name: &str) -> PeerSecurity {
     let issued = issuer.issue(common_name, &[], Duration::from_secs(3600)).expect("a key");
     let trusted = [issuer.certificate_pem(), AUTHORITY.certificate_pem()].concat();
     let settings = TlsSettings {
@@ -46,35 +47,36 @@ fn tls_of(issuer: &CertificateAuthority, common_name: &str) -> PeerTls {
         truststore_certificates: Secret::new(trusted),
         ..TlsSettings::default()
     };
-    PeerTls {
-        keys: Arc::new(NodeTls::load(&settings).expect("a valid pair")),
+    PeerSecurity {
+        tls: Some(Arc::new(NodeTls::load(&settings).expect("a valid pair"))),
+        login: None,
         principals: NodePrincipals([Principal::user("CN=node")].into()),
         is_plaintext_allowed: false,
     }
 }
 
-fn required() -> Option<PeerTls> {
+fn required() -> Option<PeerSecurity> {
     Some(tls_of(&AUTHORITY, "node"))
 }
 
-fn optional() -> Option<PeerTls> {
-    required().map(|tls| PeerTls { is_plaintext_allowed: true, ..tls })
+fn optional() -> Option<PeerSecurity> {
+    required().map(|tls| PeerSecurity { is_plaintext_allowed: true, ..tls })
 }
 
-fn start(number: u8, tls: Option<PeerTls>) -> Node {
+pub(super) fn start(number: u8, tls: Option<PeerSecurity>) -> Node {
     let (listener, address) = listener();
-    Node::start_with_tls(member(number, &address), listener, tls)
+    Node::start_secured(member(number, &address), listener, tls)
 }
 
 /// Starts two nodes that have each other in their metadata.
-fn pair(first: Option<PeerTls>, second: Option<PeerTls>) -> [Node; 2] {
+pub(super) fn pair(first: Option<PeerSecurity>, second: Option<PeerSecurity>) -> [Node; 2] {
     let nodes = [start(1, first), start(2, second)];
     introduce(&nodes[0], &nodes[1]);
     introduce(&nodes[1], &nodes[0]);
     nodes
 }
 
-fn introduce(to: &Node, other: &Node) {
+pub(super) fn introduce(to: &Node, other: &Node) {
     let NodeInfo { raft_id, node_id, address, .. } = other.me.clone();
     to.peers.set_members(vec![KnownPeer { raft_id, node_id, address }]);
 }
@@ -85,7 +87,7 @@ fn send(from: &Node, to: &Node, request: Request) -> Result<Response, RpcError> 
 }
 
 /// Waits until a request isn't sent for a reason that contains `text`.
-fn assert_refused(from: &Node, to: &Node, text: &str) {
+pub(super) fn assert_refused(from: &Node, to: &Node, text: &str) {
     eventually(text, || {
         let result = send(from, to, Request::Time);
         matches!(result, Err(RpcError::NotSent { why }) if why.contains(text))
@@ -139,7 +141,8 @@ fn each_side_learns_why_a_connection_is_refused() {
 
 #[test]
 fn an_empty_list_of_principals_admits_every_trusted_certificate() {
-    let any = |name| PeerTls { principals: NodePrincipals([].into()), ..tls_of(&AUTHORITY, name) };
+    let any =
+        |name| PeerSecurity { principals: NodePrincipals([].into()), ..tls_of(&AUTHORITY, name) };
     let [one, two] = pair(Some(any("one")), Some(any("two")));
     assert_eq!(send(&one, &two, Request::Time), Ok(Response::NotLeader { leader: None }));
 }
@@ -186,7 +189,7 @@ fn only_an_authenticated_hello_can_exclude_a_node_that_requires_tls() {
     let node = start(1, required());
     let (listener, address) = listener();
     let me = NodeInfo { generation: 1, ..member(9, &address) };
-    let client = Node::start_with_tls(me, listener, Some(tls_of(&AUTHORITY, "alice")));
+    let client = Node::start_secured(me, listener, Some(tls_of(&AUTHORITY, "alice")));
     introduce(&client, &node);
     assert_refused(&client, &node, "is not a node's");
     assert_eq!((node.peers.stale_directory(), node.peers.node_id(109)), (None, None));

@@ -37,6 +37,9 @@ pub(crate) enum FrameKind {
     Records = 9,
     /// A ping after which the sender may be silent for long. Has no body. From version 4 on.
     SlowPing = 10,
+    /// Responds only to a hello that offers a login.
+    Challenge = 11,
+    Proof = 12,
 }
 
 impl FrameKind {
@@ -44,7 +47,7 @@ impl FrameKind {
     pub(crate) fn bytes_max(self) -> usize {
         match self {
             FrameKind::Ack | FrameKind::Ping | FrameKind::SlowPing => 0,
-            FrameKind::Refusal => 4 << 10,
+            FrameKind::Refusal | FrameKind::Challenge | FrameKind::Proof => 4 << 10,
             FrameKind::Hello => 64 << 10,
             FrameKind::Welcome => 512 << 10,
             FrameKind::Raft | FrameKind::Request | FrameKind::Response => PLAIN_BYTES_MAX,

@@ -66,13 +66,15 @@ pub(crate) struct Hello {
     pub(crate) wanted: Option<u64>,
     /// Whether the connecting node can use TLS.
     pub(crate) supports_tls: bool,
+    /// Present if the connecting node has a login.
+    pub(crate) login_nonce: Option<[u8; 32]>,
 }
 
 impl Hello {
-    /// Returns the hello of a node without TLS, meant for any node.
+    /// Returns the hello of a node without TLS or a login, meant for any node.
     pub(crate) fn new(me: NodeInfo, purpose: Purpose) -> Hello {
         let (version, purpose) = (PROTOCOL_VERSION_MIN, Some(purpose));
-        Hello { version, purpose, me, wanted: None, supports_tls: false }
+        Hello { version, purpose, me, wanted: None, supports_tls: false, login_nonce: None }
     }
 
     pub(crate) fn frame(&self) -> Frame {
@@ -84,6 +86,7 @@ impl Hello {
         if self.supports_tls {
             hello.set_supports_tls(true);
         }
+        self.login_nonce.iter().for_each(|nonce| hello.set_login_nonce(nonce.to_vec().into()));
         Frame::new(FrameKind::Hello, &hello)
     }
 
@@ -92,11 +95,13 @@ impl Hello {
         check_not_refused(frame)?;
         let mut hello: proto::Hello = frame.parse(HELLO)?;
         let purpose = hello.get_purpose();
+        let login_nonce = hello.has_login_nonce().then(|| login_field(hello.get_login_nonce()));
         Ok(Hello {
             version: hello.get_version(),
             purpose: Purpose::ALL.into_iter().find(|known| *known as u32 == purpose),
             wanted: hello.has_wanted().then(|| hello.get_wanted()),
             supports_tls: hello.get_supports_tls(),
+            login_nonce: login_nonce.transpose()?,
             me: node_info_from_proto(hello.take_me())?,
         })
     }
@@ -105,9 +110,59 @@ impl Hello {
 /// Returns whether this node's identity fits in a hello that peers will accept.
 pub(crate) fn fits_in_hello(me: &NodeInfo) -> bool {
     let hello = Hello::new(me.clone(), Purpose::Greeting);
-    let hello = Hello { wanted: Some(u64::MAX), supports_tls: true, ..hello };
+    let hello =
+        Hello { wanted: Some(u64::MAX), supports_tls: true, login_nonce: Some([0; 32]), ..hello };
     let frame = hello.frame();
     frame.body.len() <= FrameKind::Hello.bytes_max() && Hello::parse(&frame).is_ok()
+}
+
+/// The request to prove a password.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Challenge {
+    pub(crate) nonce: [u8; 32],
+    pub(crate) salt: [u8; 32],
+    /// The sender's user, if its settings may have no other node's password.
+    pub(crate) user: Option<String>,
+}
+
+impl Challenge {
+    pub(crate) fn frame(&self) -> Frame {
+        let mut challenge = proto::Challenge::new();
+        challenge.set_nonce(self.nonce.to_vec().into());
+        challenge.set_salt(self.salt.to_vec().into());
+        self.user.iter().for_each(|user| challenge.set_user(user.clone()));
+        Frame::new(FrameKind::Challenge, &challenge)
+    }
+
+    pub(crate) fn parse(frame: &Frame) -> Result<Challenge, ConnectionError> {
+        let mut challenge: proto::Challenge = frame.parse(FLAT)?;
+        Ok(Challenge {
+            nonce: login_field(challenge.get_nonce())?,
+            salt: login_field(challenge.get_salt())?,
+            user: challenge.has_user().then(|| challenge.take_user()),
+        })
+    }
+}
+
+/// Shows that the sender knows a user's password.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Proof {
+    pub(crate) user: String,
+    pub(crate) hmac: [u8; 32],
+}
+
+impl Proof {
+    pub(crate) fn frame(&self) -> Frame {
+        let mut proof = proto::Proof::new();
+        proof.set_user(self.user.clone());
+        proof.set_hmac(self.hmac.to_vec().into());
+        Frame::new(FrameKind::Proof, &proof)
+    }
+
+    pub(crate) fn parse(frame: &Frame) -> Result<Proof, ConnectionError> {
+        let mut proof: proto::Proof = frame.parse(FLAT)?;
+        Ok(Proof { hmac: login_field(proof.get_hmac())?, user: proof.take_user() })
+    }
 }
 
 /// The response to an accepted hello.
@@ -261,6 +316,15 @@ fn uuid(bytes: &[u8]) -> Result<Uuid, ConnectionError> {
     id.map_err(|_| {
         ConnectionError::Protocol(format!(
             "the peer sent an id of {} bytes; expected 16",
+            bytes.len()
+        ))
+    })
+}
+
+fn login_field(bytes: &[u8]) -> Result<[u8; 32], ConnectionError> {
+    bytes.try_into().map_err(|_| {
+        ConnectionError::Protocol(format!(
+            "the peer sent a nonce, salt or proof of {} bytes; expected 32",
             bytes.len()
         ))
     })

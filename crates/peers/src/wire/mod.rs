@@ -14,7 +14,8 @@ pub use frame_codec::FETCH_BYTES_MAX;
 pub(crate) use frame_codec::{Frame, FrameCodec, FrameKind};
 pub use handshake::PROTOCOL_VERSION;
 pub(crate) use handshake::{
-    Hello, PROTOCOL_VERSION_MIN, Purpose, Welcome, fits_in_hello, rejection_frame, tls_offer_frame,
+    Challenge, Hello, PROTOCOL_VERSION_MIN, Proof, Purpose, Welcome, fits_in_hello,
+    rejection_frame, tls_offer_frame,
 };
 pub(crate) use raft_frames::{
     GROUP, Lane, RAFT_BYTES_MAX, RAFT_MESSAGES_MAX, raft_frame, raft_messages, snapshot_message,
@@ -34,7 +35,7 @@ pub(crate) enum ConnectionError {
     /// The peer violated the protocol.
     #[error("{0}")]
     Protocol(String),
-    /// One of the two nodes rejected the other's hello or certificate.
+    /// One of the two nodes rejected the other's hello, certificate or login.
     #[error("{0}")]
     Rejected(String),
     /// The peer rejected a plaintext hello, and accepts TLS instead.

@@ -8,6 +8,7 @@ mod initial_users;
 pub mod jaas;
 mod jwks;
 mod jwt;
+pub mod node_login;
 pub mod scram;
 mod server;
 mod server_config;

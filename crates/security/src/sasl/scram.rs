@@ -260,7 +260,7 @@ pub(super) fn random_text() -> String {
     base36(random_bytes().to_vec())
 }
 
-fn random_bytes() -> [u8; 32] {
+pub(super) fn random_bytes() -> [u8; 32] {
     let mut random = [0; 32];
     SystemRandom::new().fill(&mut random).expect("the operating system must provide random bytes");
     random

@@ -241,7 +241,7 @@ fn unsigned_validator(
 }
 
 /// Returns the options of the mechanism's login module, from its JAAS line or else from the file.
-fn jaas_options(
+pub(super) fn jaas_options(
     mechanism: Mechanism,
     line: &Secret,
     file: Option<&JaasFile>,

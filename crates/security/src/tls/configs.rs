@@ -57,23 +57,41 @@ impl ServerTls {
     }
 }
 
-/// The configuration for mutual TLS 1.3 between nodes. It checks no host names.
+/// The configuration for TLS 1.3 between nodes.
 #[derive(Debug)]
 pub struct NodeTls(Reloading<NodeConfigs>);
 
 struct NodeConfigs {
     server: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
+    /// Whether a login identifies a node, so that its certificate may have any principal.
+    has_login: bool,
 }
 
 impl NodeTls {
-    /// Reads the keystore and the truststore. Blocks.
+    /// Reads the keystore and the truststore for mutual TLS, which checks no host names. Blocks.
     ///
     /// # Errors
     /// If a setting or a store is unusable, or if a node with the same truststore would reject the
     /// certificate.
     pub fn load(settings: &TlsSettings) -> Result<NodeTls, TlsError> {
-        Reloading::load(settings.clone(), build_node).map(NodeTls)
+        let settings = TlsSettings {
+            client_auth: "required".to_owned(),
+            endpoint_identification_algorithm: String::new(),
+            ..settings.clone()
+        };
+        Reloading::load(settings, |settings, stores| build_node(settings, stores, false))
+            .map(NodeTls)
+    }
+
+    /// Reads the stores of a node that also logs in. The settings decide whether it requires client
+    /// certificates and checks host names. Blocks.
+    ///
+    /// # Errors
+    /// As [`NodeTls::load`].
+    pub fn load_for_login(settings: &TlsSettings) -> Result<NodeTls, TlsError> {
+        Reloading::load(settings.clone(), |settings, stores| build_node(settings, stores, true))
+            .map(NodeTls)
     }
 
     /// Returns the configuration for a connection from another node.
@@ -82,7 +100,7 @@ impl NodeTls {
         Arc::clone(&self.0.current.load().configs.server)
     }
 
-    /// Returns the configuration for a connection to another node. Any server name will do.
+    /// Returns the configuration for a connection to another node.
     #[must_use]
     pub fn client_config(&self) -> Arc<ClientConfig> {
         Arc::clone(&self.0.current.load().configs.client)
@@ -111,19 +129,23 @@ impl NodeTls {
 /// # Errors
 /// If a setting or a store is unusable, or the client's certificate has expired.
 pub fn client_config(settings: &TlsSettings) -> Result<Arc<ClientConfig>, TlsError> {
-    let checks_host_name = match &*settings.endpoint_identification_algorithm.to_lowercase() {
-        "https" => true,
-        "" | "none" => false,
-        _ => {
-            let problem = "expected https, or the empty string to check no host names";
-            return Err(TlsError::invalid("ssl.endpoint.identification.algorithm", problem));
-        }
-    };
+    let checks_host_name = checks_host_name(settings)?;
     let stores = Stores::read(settings)?;
     let identity = stores.identity(settings, UnixTime::now())?;
     let mut verifier = Verifier::new(stores.trusted(settings)?.map_or_else(system_roots, Ok)?);
     verifier.checks_host_name = checks_host_name;
     Ok(client(provider::for_client(settings)?, identity.as_ref(), Arc::new(verifier)))
+}
+
+fn checks_host_name(settings: &TlsSettings) -> Result<bool, TlsError> {
+    match &*settings.endpoint_identification_algorithm.to_lowercase() {
+        "https" => Ok(true),
+        "" | "none" => Ok(false),
+        _ => {
+            let problem = "expected https, or the empty string to check no host names";
+            Err(TlsError::invalid("ssl.endpoint.identification.algorithm", problem))
+        }
+    }
 }
 
 fn system_roots() -> Result<Vec<Certificate>, TlsError> {
@@ -151,6 +173,9 @@ impl Reloadable for NodeTls {
     /// Rejects a certificate with another principal, which the other nodes might not admit.
     fn reload(&self) -> Result<bool, TlsError> {
         self.0.reload(|loaded| {
+            if loaded.configs.has_login {
+                return Ok(());
+            }
             let old = self.own_principal()?;
             let new = self.0.mapping.principal(&loaded.certificates[0].subject)?;
             if new == old {
@@ -245,36 +270,51 @@ fn build_server(
     Ok(Loaded { stores, configs, certificates })
 }
 
-fn build_node(settings: &TlsSettings, stores: Stores) -> Result<Loaded<NodeConfigs>, TlsError> {
+fn build_node(
+    settings: &TlsSettings,
+    stores: Stores,
+    has_login: bool,
+) -> Result<Loaded<NodeConfigs>, TlsError> {
     let now = UnixTime::now();
     let identity = required_identity(settings, &stores, now)?;
-    let trusted = required_truststore(settings, &stores)?;
+    let is_mutual = settings.client_auth == "required";
+    let trusted = match is_mutual {
+        true => Some(required_truststore(settings, &stores)?),
+        false => stores.trusted(settings)?,
+    };
     let mut certificates = summaries(&identity.chain, Store::Keystore);
-    certificates.extend(summaries(&trusted, Store::Truststore));
-    let mut verifier = Verifier::new(trusted);
+    certificates.extend(summaries(trusted.as_deref().unwrap_or_default(), Store::Truststore));
+    let mut verifier = Verifier::new(trusted.map_or_else(system_roots, Ok)?);
     verifier.checks_host_name = false;
     // A certificate that the other nodes reject would take this node out of its cluster.
-    verify_in_both_roles(&verifier, &identity, now).map_err(|error| {
+    verify_own(&verifier, &identity, is_mutual, now).map_err(|error| {
         let advice = remedy(&error).map(|remedy| format!("; {remedy}")).unwrap_or_default();
         let problem =
             format!("nodes with this truststore reject the certificate ({error}){advice}");
         TlsError::invalid(stores.keystore_origin(), problem)
     })?;
+    verifier.checks_host_name = checks_host_name(settings)?;
     let (provider, verifier) = (provider::for_nodes(settings), Arc::new(verifier));
-    let server = server(Arc::clone(&provider), &identity, Arc::clone(&verifier) as _);
+    let of_clients: Arc<dyn ClientCertVerifier> =
+        if is_mutual { Arc::clone(&verifier) as _ } else { Arc::new(NoClientAuth) };
+    let server = server(Arc::clone(&provider), &identity, of_clients);
     let client = client(provider, Some(&identity), verifier);
-    Ok(Loaded { stores, configs: NodeConfigs { server, client }, certificates })
+    Ok(Loaded { stores, configs: NodeConfigs { server, client, has_login }, certificates })
 }
 
-fn verify_in_both_roles(
+fn verify_own(
     verifier: &Verifier,
     identity: &Identity,
+    is_mutual: bool,
     now: UnixTime,
 ) -> Result<(), rustls::Error> {
     let chain: Vec<_> = identity.chain.iter().map(|certificate| certificate.der.clone()).collect();
     let any_host = ServerName::try_from("node").expect("the placeholder host name must be valid");
     verifier.verify_server_cert(&chain[0], &chain[1..], &any_host, &[], now)?;
-    verifier.verify_client_cert(&chain[0], &chain[1..], now).map(drop)
+    if is_mutual {
+        verifier.verify_client_cert(&chain[0], &chain[1..], now)?;
+    }
+    Ok(())
 }
 
 fn required_identity(

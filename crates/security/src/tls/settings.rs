@@ -18,7 +18,7 @@ settings! {
         /// The allowed TLS versions. Those before `TLSv1.2` are never used.
         enabled_protocols: String = "ssl.enabled.protocols", Kind::List(&[]), "TLSv1.2,TLSv1.3";
         /// With `https`, a client checks that the server's certificate names the host. Empty turns
-        /// the check off. Nodes never check each other's host names.
+        /// the check off. Nodes check each other's host names only if they log in.
         endpoint_identification_algorithm: String =
             "ssl.endpoint.identification.algorithm", Kind::Text, "https";
         /// A PEM file with the private key for `ssl.certificate.location`.

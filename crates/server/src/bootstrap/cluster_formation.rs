@@ -8,9 +8,8 @@ use prometheus::Registry;
 use tidelog_base::thread_priority;
 use tidelog_broker::{NodeSettings, random_uuid};
 use tidelog_journal::env::FileSystem;
-use tidelog_peers::{FormError, Formed, NodeInfo, PeerMetrics, PeerTls, Peers};
+use tidelog_peers::{FormError, Formed, NodeInfo, PeerMetrics, PeerSecurity, Peers};
 use tidelog_raft::{RaftHandle, Transport, eraftpb::Message};
-use tidelog_security::tls::NodeTls;
 use tidelog_types::BrokerId;
 use tokio::time::{Duration, sleep};
 use tracing::{info, warn};
@@ -153,16 +152,16 @@ pub fn join_cluster(
         version_max: tidelog_peers::PROTOCOL_VERSION,
     };
     let metrics = PeerMetrics::register(registry)?;
-    let tls = nodes.tls.map(|keys| peer_tls(keys, settings, stored.as_ref()));
+    let security = peer_security(&nodes, settings, stored.as_ref());
     if let Some(stored) = stored {
         let state = (stored.state.clone(), stored.incarnations());
-        let peers = Peers::start_with_state(me, state, nodes.socket, tls, metrics)?;
+        let peers = Peers::start_with_state(me, state, nodes.socket, security, metrics)?;
         return Ok((
             restore_from_backup::resume(data_dir, (current, stored), &peers, (start, stage))?,
             peers,
         ));
     }
-    let peers = Peers::start(me, nodes.socket, tls, metrics)?;
+    let peers = Peers::start(me, nodes.socket, security, metrics)?;
     let form = || found_or_join(data_dir, current, &peers, start);
     let identity = if data_dir.known.is_some() {
         form()?
@@ -172,13 +171,22 @@ pub fn join_cluster(
     Ok((identity, peers))
 }
 
-/// Returns the settings for TLS between nodes. A cluster that has forbidden plaintext has that in
+/// Returns how nodes authenticate each other. A cluster that has forbidden plaintext has that in
 /// the `stored` metadata, so a restart doesn't open this node again.
-fn peer_tls(
-    keys: Arc<NodeTls>,
+fn peer_security(
+    nodes: &NodeSocket,
     settings: &NodeSettings,
     stored: Option<&StoredMetadata>,
-) -> PeerTls {
+) -> Option<PeerSecurity> {
+    let (tls, login) = (nodes.tls.clone(), nodes.login.clone());
+    match &login {
+        Some(login) => {
+            let user = &login.credentials.user;
+            info!(user, tls = tls.is_some(), "nodes authenticate each other with a password");
+        }
+        None if tls.is_some() => info!("nodes authenticate each other with mutual TLS"),
+        None => return None,
+    }
     let principals = settings.broker.node_principals();
     let is_plaintext_allowed = match stored {
         Some(stored) => settings.is_plaintext_allowed(&stored.image),
@@ -187,10 +195,10 @@ fn peer_tls(
     if is_plaintext_allowed {
         warn!(
             "cluster.plaintext.allowed is true, so anyone who reaches the controller listener can \
-             act as a node; set it to false once all nodes have TLS"
+             act as a node; set it to false once all nodes have the same TLS and login settings"
         );
     }
-    PeerTls { keys, principals, is_plaintext_allowed }
+    Some(PeerSecurity { tls, login, principals, is_plaintext_allowed })
 }
 
 /// Waits until a node without metadata has founded or joined a cluster, and persists its identity.

@@ -7,6 +7,7 @@ use tidelog_broker::{
     NodeSettings,
     config::{listener_settings::ADMIN_LISTENER, listeners::Listeners},
 };
+use tidelog_peers::PeerLogin;
 use tidelog_security::tls::{CertificateReloader, NodeTls, Reloadable, ServerTls, TlsError};
 
 /// The TLS configurations of a node's listeners.
@@ -16,6 +17,8 @@ pub struct ListenerTls {
     pub clients: BTreeMap<String, Arc<ServerTls>>,
     /// The controller listener's name and configuration, if nodes use TLS with each other.
     pub nodes: Option<(String, Arc<NodeTls>)>,
+    /// The login between nodes. It depends on whether the certificate identifies this node.
+    pub node_login: Option<PeerLogin>,
     /// The admin port's configuration, if it serves HTTPS.
     pub admin: Option<Arc<ServerTls>>,
 }
@@ -36,9 +39,10 @@ impl ListenerTls {
                 Err(error) => errors.push((name, error)),
             }
         }
+        loaded.node_login = settings.node_login().expect("a validated login must be readable");
         if let Some(with_keys) = settings.broker.node_tls_listener() {
             let name = listeners.controller_listener(&settings.broker).name;
-            match load_for_nodes(settings, &with_keys) {
+            match load_for_nodes(settings, &with_keys, &mut loaded.node_login) {
                 Ok(tls) => loaded.nodes = Some((name, Arc::new(tls))),
                 Err(error) => errors.push((with_keys, error)),
             }
@@ -71,8 +75,29 @@ impl ListenerTls {
     }
 }
 
-/// Loads the keys of `listener` for use between nodes, and checks that they are a node's.
-fn load_for_nodes(settings: &NodeSettings, listener: &str) -> Result<NodeTls, TlsError> {
+/// Loads the keys of `listener` for use between nodes. Drops an optional login if mutual TLS works,
+/// so that no password admits a node then.
+fn load_for_nodes(
+    settings: &NodeSettings,
+    listener: &str,
+    login: &mut Option<PeerLogin>,
+) -> Result<NodeTls, TlsError> {
+    let beside_login = || NodeTls::load_for_login(&settings.tls_beside_login(listener));
+    if settings.broker.node_protocol().has_sasl() {
+        return beside_login();
+    }
+    match load_mutual(settings, listener) {
+        Ok(tls) => {
+            *login = None;
+            Ok(tls)
+        }
+        Err(error) if login.is_some() => beside_login().map_err(|_| error),
+        Err(error) => Err(error),
+    }
+}
+
+/// Loads the keys of `listener` for mutual TLS, and checks that they are a node's.
+fn load_mutual(settings: &NodeSettings, listener: &str) -> Result<NodeTls, TlsError> {
     let tls = NodeTls::load(&settings.tls_for(listener))?;
     let own = tls.own_principal()?;
     if settings.broker.node_principals().admits(&own) {

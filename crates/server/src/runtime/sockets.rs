@@ -23,6 +23,7 @@ use tidelog_net::{
     Limits, Listener, ListenerSecurity, NetMetrics, OperatorSocket, limits::DescriptorLimits,
     listener,
 };
+use tidelog_peers::PeerLogin;
 use tidelog_security::tls::NodeTls;
 use tidelog_types::OPERATOR_SOCKET;
 use tracing::{info, warn};
@@ -62,8 +63,10 @@ pub struct NodeSocket {
     pub socket: StdListener,
     /// The listener's bound and advertised addresses.
     pub addresses: ListenerAddresses,
-    /// The keys for mutual TLS, if nodes use it.
+    /// The keys for TLS, if nodes use it.
     pub tls: Option<Arc<NodeTls>>,
+    /// The passwords, if nodes log in.
+    pub login: Option<PeerLogin>,
 }
 
 impl NodeSocket {
@@ -180,7 +183,7 @@ fn is_alone(settings: &BrokerSettings, listeners: &Listeners) -> anyhow::Result<
     Err(anyhow!(problem))
 }
 
-fn bind_nodes(config: ListenerConfig, tls: &ListenerTls) -> anyhow::Result<NodeSocket> {
+fn bind_nodes(mut config: ListenerConfig, tls: &ListenerTls) -> anyhow::Result<NodeSocket> {
     let socket = bind(&config.address).with_context(|| {
         format!(
             "{} for other nodes (listeners = ...,{0}://HOST:PORT chooses another address)",
@@ -189,13 +192,19 @@ fn bind_nodes(config: ListenerConfig, tls: &ListenerTls) -> anyhow::Result<NodeS
     })?;
     let listening = socket.local_addr()?;
     let advertised = config.advertised_endpoint(listening.port());
+    let login = tls.node_login.clone();
     let tls = tls.nodes.as_ref().map(|(_, tls)| Arc::clone(tls));
     assert_eq!(
         tls.is_some(),
         config.security_protocol.has_tls(),
         "the TLS configuration doesn't match the listener's protocol: {config:?}"
     );
-    Ok(NodeSocket { socket, addresses: ListenerAddresses { config, listening, advertised }, tls })
+    assert!(login.is_some() || !config.security_protocol.has_sasl(), "no login for {config:?}");
+    if tls.is_some() && login.is_some() {
+        config.security_protocol = record::SecurityProtocol::SaslSsl;
+    }
+    let addresses = ListenerAddresses { config, listening, advertised };
+    Ok(NodeSocket { socket, addresses, tls, login })
 }
 
 fn client_security(

@@ -7,6 +7,7 @@ use tidelog_broker::{
     config::{
         listener_settings::{ADMIN_LISTENER, LISTENER_PREFIX, ListenerKey},
         listeners::Listeners,
+        node_login::LoginSource,
     },
 };
 use tidelog_metadata::record::SecurityProtocol;
@@ -68,7 +69,10 @@ impl LoadedSettings {
 
     fn read_stores(&mut self) -> Option<ListenerTls> {
         let errors = match ListenerTls::load(&self.settings) {
-            Ok(tls) => return Some(tls),
+            Ok(tls) => {
+                self.warn_about_unlisted_nodes(&tls);
+                return Some(tls);
+            }
             Err(errors) => errors,
         };
         for (listener, error) in errors {
@@ -77,6 +81,16 @@ impl LoadedSettings {
             self.problems.push(Diagnostic { origin, text: format!("listener {listener}: {text}") });
         }
         None
+    }
+
+    fn warn_about_unlisted_nodes(&mut self, tls: &ListenerTls) {
+        let is_mutual = tls.nodes.is_some() && tls.node_login.is_none();
+        if is_mutual && self.settings.broker.node_principals().0.is_empty() {
+            let text = "every certificate that the truststore accepts can act as a node, and so as \
+                        any user; list the nodes' principals in cluster.node.principals";
+            let origin = self.origin("cluster.node.principals").clone();
+            self.warnings.push(Diagnostic { origin, text: text.to_owned() });
+        }
     }
 
     /// Reads the JAAS file, and checks everything about security that needs no other file.
@@ -88,6 +102,10 @@ impl LoadedSettings {
             self.read_jaas_file(path, &listeners);
         }
         self.check_sasl(&listeners, jaas_file);
+        if let Err(problem) = self.settings.node_login() {
+            let origin = self.origins.get(problem.key).unwrap_or_else(|| self.origin("listeners"));
+            self.problems.push(Diagnostic { origin: origin.clone(), text: problem.to_string() });
+        }
         self.read_initial_users();
         self.report_unused_keys(&listeners);
         self.report_unread_variables();
@@ -127,13 +145,16 @@ impl LoadedSettings {
 
     fn read_jaas_file(&mut self, path: &Path, listeners: &Listeners) {
         let origin = Origin::Variable(JAVA_OPTIONS.to_owned());
-        if !listeners.clients.iter().any(|client| client.security_protocol.has_sasl()) {
+        let is_needed = listeners.clients.iter().any(|client| client.security_protocol.has_sasl())
+            || self.settings.broker.node_protocol().has_sasl();
+        if !is_needed && self.settings.login_sources().is_empty() {
             let (key, reason) = (JAAS_FILE.to_owned(), "no listener uses SASL");
             return self.no_effect.push(NoEffectKey { key, origin, reason });
         }
         match file::read_text(path) {
             Ok(text) => self.settings.jaas_file = Some(Secret::new(text)),
-            Err(text) => self.problems.push(Diagnostic { origin, text }),
+            Err(text) if is_needed => self.problems.push(Diagnostic { origin, text }),
+            Err(text) => self.warnings.push(Diagnostic { origin, text }),
         }
     }
 
@@ -242,10 +263,7 @@ impl LoadedSettings {
     fn warn_about_weak_listeners(&mut self, listeners: &Listeners) {
         let (settings, mut found) = (&self.settings, Vec::new());
         let broker = &settings.broker;
-        if settings.has_security()
-            && !broker.is_standalone()
-            && broker.node_tls_listener().is_none()
-        {
+        if settings.has_security() && !broker.is_standalone() && !broker.authenticates_nodes() {
             let name = listeners.controller_listener(broker).name;
             let text = format!(
                 "the controller listener {name} is PLAINTEXT, so anyone who reaches its port can \
@@ -254,11 +272,7 @@ impl LoadedSettings {
             );
             found.push(("listeners", text));
         }
-        if broker.node_tls_listener().is_some() && broker.node_principals().0.is_empty() {
-            let text = "every certificate that the truststore accepts can act as a node, and so as \
-                        any user; list the nodes' principals in cluster.node.principals";
-            found.push(("cluster.node.principals", text.to_owned()));
-        }
+        found.extend(settings.unprotected_controllers_warning().map(|text| ("listeners", text)));
         for key in ["super.users", "cluster.node.principals"] {
             if settings.get(key).is_some_and(|value| value.replace(' ', "").contains(",User:")) {
                 found
@@ -308,6 +322,7 @@ struct KeyUsage<'a> {
     all: Vec<String>,
     with_tls: Vec<String>,
     with_sasl: Vec<String>,
+    logins: Vec<LoginSource>,
 }
 
 impl<'a> KeyUsage<'a> {
@@ -329,7 +344,11 @@ impl<'a> KeyUsage<'a> {
         if broker.admin_has_tls() {
             with_tls.push(ADMIN_LISTENER.to_owned());
         }
-        KeyUsage { settings, all, with_tls, with_sasl: clients(SecurityProtocol::has_sasl) }
+        let (mut with_sasl, logins) =
+            (clients(SecurityProtocol::has_sasl), settings.login_sources());
+        with_sasl.extend(logins.iter().map(|source| source.listener.to_ascii_lowercase()));
+        all.extend(with_tls.iter().chain(&with_sasl).cloned());
+        KeyUsage { settings, all, with_tls, with_sasl, logins }
     }
 
     fn has_listener(&self, name: &str) -> bool {
@@ -347,8 +366,12 @@ impl<'a> KeyUsage<'a> {
                 _ if property.is_default(&settings.get(key)?) => None,
                 _ if is_tls && self.with_tls.is_empty() => Some("no listener uses TLS"),
                 _ if is_sasl && self.with_sasl.is_empty() => Some("no listener uses SASL"),
+                _ if key.starts_with("sasl.mechanism.") => {
+                    let is_used = self.logins.iter().any(|source| source.mechanism_key == key);
+                    (!is_used).then_some("nodes don't log in with this listener's settings")
+                }
                 // By default the super users are also the principals of the nodes.
-                "super.users" if settings.broker.node_tls_listener().is_some() => None,
+                "super.users" if settings.broker.authenticates_nodes() => None,
                 "super.users" | "allow.everyone.if.no.acl.found" if !has_acls => {
                     Some("without authorizer.class.name, every client may do everything")
                 }
@@ -364,9 +387,14 @@ impl<'a> KeyUsage<'a> {
         let mechanism = setting.strip_suffix(property.key)?.strip_suffix('.')?;
         let enabled = settings.sasl_for(listener).get("sasl.enabled.mechanisms")?;
         let is_enabled = enabled.split(',').any(|name| name.trim().eq_ignore_ascii_case(mechanism));
-        (!is_enabled).then_some("this mechanism is not in sasl.enabled.mechanisms")
+        let mut logins = self.logins.iter().filter(|it| it.listener.eq_ignore_ascii_case(listener));
+        let has_login = logins
+            .any(|it| it.mechanism.is_some_and(|own| own.name().eq_ignore_ascii_case(mechanism)));
+        (!is_enabled && !has_login).then_some("this mechanism is not in sasl.enabled.mechanisms")
     }
 }
 
+#[cfg(test)]
+mod node_login_tests;
 #[cfg(test)]
 mod tests;

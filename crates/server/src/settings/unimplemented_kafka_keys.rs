@@ -45,7 +45,7 @@ const NO_TOKENS: &str = "delegation tokens are not supported; remove it, and cre
 const NO_BUILDER: &str =
     "Java classes cannot be loaded; remove it, and name users with ssl.principal.mapping.rules";
 const NO_CLASSES: &str = "Java classes cannot be loaded; remove it";
-const NO_LOGIN: &str = "nodes don't log in to each other; they use TLS certificates";
+const NO_LOGIN: &str = "nodes log in to each other only with a password";
 const FOR_CLIENTS: &str = "this setting applies only to clients";
 const FOR_JAVA: &str = "this setting is for Java's TLS library, which Tidelog doesn't use";
 const WHOLE_NODE: &str = "this setting can only be set for the whole node, not per listener";
@@ -124,7 +124,6 @@ const KEYS: &[(&str, KeyClass)] = &[
     ("sasl.login.callback.handler.class", UnsupportedSecurity(is_foreign_class, NO_CLASSES)),
     ("sasl.login.class", UnsupportedSecurity(is_foreign_class, NO_CLASSES)),
     ("sasl.login.*", NoEffect(NO_LOGIN)),
-    ("sasl.mechanism.*", NoEffect(NO_LOGIN)),
     ("sasl.oauthbearer.assertion.*", NoEffect(NO_LOGIN)),
     ("sasl.oauthbearer.client.credentials.*", NoEffect(NO_LOGIN)),
     ("sasl.oauthbearer.jwt.retriever.class", UnsupportedSecurity(is_foreign_class, NO_CLASSES)),
