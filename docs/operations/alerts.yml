@@ -13,6 +13,47 @@ groups:
           summary: "{{ $labels.instance }} does not respond"
           description: "Prometheus got no metrics from {{ $labels.instance }} for a minute. The node, its machine or the network is down."
           runbook_url: "docs/operations/runbooks.md#nodedown"
+      # With service discovery, a node without an address has no target, and so no `up` series.
+      - alert: NodeMissing
+        expr: max by (job) (tidelog_nodes_registered{job="tidelog"}) - count by (job) (up{job="tidelog"}) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Nodes of the cluster have no scrape target"
+          description: "Registered nodes that Prometheus does not find: {{ $value }}. In Kubernetes, a pod may be Pending."
+          runbook_url: "docs/operations/runbooks.md#nodemissing"
+      - alert: AllNodesMissing
+        expr: absent(up{job="tidelog"})
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Prometheus finds no node"
+          description: "The scrape job has no target, so no other alert can fire."
+          runbook_url: "docs/operations/runbooks.md#allnodesmissing"
+      - alert: NodeNotServing
+        expr: tidelog_node_serving{job="tidelog"} == 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} runs, but serves no clients"
+          description: "It waits for other nodes, or is still starting or stopping. /readyz has the reason."
+          runbook_url: "docs/operations/runbooks.md#nodenotserving"
+      # Other alerts cover the excluded kinds.
+      - alert: NodeProblem
+        expr: tidelog_node_problem{job="tidelog", kind!~"acls_not_enforced|catching_up|certificate_expired|certificate_reload|controller_port_open|damaged_partitions|disk_full|disk_hangs|group_memory|limit_reached|stopping|transaction_memory"} == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has the problem {{ $labels.kind }}"
+          description: "`tidelog status` has the details and the remedy."
+          runbook_url: "docs/operations/runbooks.md#nodeproblem"
+      - alert: LogLinesDropped
+        expr: increase(tidelog_logging_lines_dropped_total{job="tidelog"}[30m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The log of {{ $labels.instance }} is incomplete"
+          description: "Its standard error is not read in time, or cannot be written."
+          runbook_url: "docs/operations/runbooks.md#loglinesdropped"
       # All nodes report the same count, so only the active controller alerts.
       - alert: PartitionsWithoutLeader
         expr: tidelog_partitions_without_leader{job="tidelog"} > 0 and on (job, instance) tidelog_controller_active{job="tidelog"} == 1
@@ -57,8 +98,9 @@ groups:
           description: "All of its followers lack records, and it has sent them nothing for five minutes. These records may be on this node only."
           runbook_url: "docs/operations/runbooks.md#replicationstalled"
       # Restarting all nodes in turn moves each partition's leader away and back: twice.
+      # Partitions that were deleted since then still count.
       - alert: PartitionLeadersUnstable
-        expr: sum by (job) (increase(tidelog_partition_elections_total{job="tidelog"}[30m])) > 3 * sum by (job) (tidelog_partitions{job="tidelog"})
+        expr: sum by (job) (increase(tidelog_partition_elections_total{job="tidelog"}[30m])) > 3 * max_over_time(sum by (job) (tidelog_partitions{job="tidelog"})[30m:1m])
         labels: {severity: warning}
         annotations:
           summary: "Partition leaders keep changing"
@@ -98,6 +140,23 @@ groups:
 
   - name: tidelog-clients
     rules:
+      - alert: LimitAlmostReached
+        expr: tidelog_limit_usage_ratio{job="tidelog"} > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is close to its limit {{ $labels.setting }}"
+          description: "{{ $value | humanizePercentage }} are in use. At the limit, the node rejects new work."
+          runbook_url: "docs/operations/runbooks.md#limitalmostreached"
+      # The window bridges the pauses of a client that retries. One rejection raises no alert.
+      - alert: LimitReached
+        expr: max_over_time(tidelog_limit_rejecting{job="tidelog"}[2m]) == 1
+        for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} rejects work at its limit {{ $labels.setting }}"
+          description: "`tidelog status` says what it rejects."
+          runbook_url: "docs/operations/runbooks.md#limitreached"
       # A leader change causes errors for a few seconds, which producers retry.
       - alert: ProduceErrors
         expr: sum by (job, topic) (rate(tidelog_topic_produce_errors_total{job="tidelog"}[2m])) > 0
@@ -130,6 +189,23 @@ groups:
           description: "ACLs deny the requests of a client. `tidelog acl why` shows the missing permission."
           runbook_url: "docs/operations/runbooks.md#requestsrefused"
 
+      # A rolling restart that adds the authorizer should be over in less time.
+      - alert: AuthorizerMissing
+        expr: tidelog_authorizer_enabled{job="tidelog"} == 0 and on (job) tidelog_authorizer_enabled{job="tidelog"} == 1
+        for: 15m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} allows every request"
+          description: "It has no authorizer, while other nodes check ACLs."
+          runbook_url: "docs/operations/runbooks.md#authorizermissing"
+      - alert: ControllerPortOpen
+        expr: tidelog_node_problem{job="tidelog", kind="controller_port_open"} == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} admits anyone as a node"
+          description: "Its controller listener bypasses the logins and ACLs of its client listeners."
+          runbook_url: "docs/operations/runbooks.md#controllerportopen"
       - alert: AclsNotEnforced
         expr: tidelog_authorizer_observing{job="tidelog"} == 1
         for: 6h
@@ -182,7 +258,7 @@ groups:
           runbook_url: "docs/operations/runbooks.md#walsyncslow"
       # WalSyncSlow can't see this: a sync is measured only when it ends.
       - alert: DiskHangs
-        expr: tidelog_raft_log_sync_overdue{job="tidelog"} == 1
+        expr: tidelog_raft_log_sync_overdue{job="tidelog"} == 1 or max without (kind) (tidelog_node_problem{job="tidelog", kind="disk_hangs"}) == 1
         for: 1m
         labels: {severity: critical}
         annotations:

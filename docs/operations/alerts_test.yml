@@ -751,3 +751,175 @@ tests:
               description: It has been open for 40m 0s. Consumers with read_committed read nothing after its first record.
               runbook_url: docs/operations/runbooks.md#oldestopentransaction
       - {alertname: OldestOpenTransaction, eval_time: 46m, exp_alerts: []}
+
+  - name: NodeMissing fires for a pod that stays Pending
+    interval: 1m
+    input_series:
+      - {series: 'tidelog_nodes_registered{job="tidelog",instance="a"}', values: '2x20'}
+      - {series: 'up{job="tidelog",instance="a"}', values: '1x20'}
+      - {series: 'up{job="tidelog",instance="b"}', values: '1 1 stale _x5 1x10'}
+    alert_rule_test:
+      - {alertname: NodeMissing, eval_time: 3m, exp_alerts: []}
+      - alertname: NodeMissing
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: tidelog}
+            exp_annotations:
+              summary: "Nodes of the cluster have no scrape target"
+              description: "Registered nodes that Prometheus does not find: 1. In Kubernetes, a pod may be Pending."
+              runbook_url: docs/operations/runbooks.md#nodemissing
+      - {alertname: NodeMissing, eval_time: 10m, exp_alerts: []}
+
+  - name: AllNodesMissing fires when the last target is gone, not when it is down
+    interval: 1m
+    input_series:
+      - {series: 'up{job="tidelog",instance="a"}', values: '0x3 stale _x5 1x10'}
+    alert_rule_test:
+      - {alertname: AllNodesMissing, eval_time: 5m, exp_alerts: []}
+      - alertname: AllNodesMissing
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: tidelog}
+            exp_annotations:
+              summary: "Prometheus finds no node"
+              description: "The scrape job has no target, so no other alert can fire."
+              runbook_url: docs/operations/runbooks.md#allnodesmissing
+      - {alertname: AllNodesMissing, eval_time: 12m, exp_alerts: []}
+
+  - name: NodeNotServing fires for a node that waits, not for a restart
+    interval: 1m
+    input_series:
+      - {series: 'tidelog_node_serving{job="tidelog",instance="a"}', values: '0x9 1x5'}
+      - {series: 'tidelog_node_serving{job="tidelog",instance="b"}', values: '1x4 0x2 1x8'}
+    alert_rule_test:
+      - {alertname: NodeNotServing, eval_time: 4m, exp_alerts: []}
+      - alertname: NodeNotServing
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: tidelog, instance: a}
+            exp_annotations:
+              summary: "a runs, but serves no clients"
+              description: "It waits for other nodes, or is still starting or stopping. /readyz has the reason."
+              runbook_url: docs/operations/runbooks.md#nodenotserving
+      - {alertname: NodeNotServing, eval_time: 11m, exp_alerts: []}
+
+  - name: NodeProblem fires for the kinds that have no other alert
+    interval: 1m
+    input_series:
+      - {series: 'tidelog_node_problem{job="tidelog",instance="a",kind="thread_stuck"}', values: '0 1x5 0x5'}
+      - {series: 'tidelog_node_problem{job="tidelog",instance="a",kind="catching_up"}', values: '1x12'}
+    alert_rule_test:
+      - {alertname: NodeProblem, eval_time: 2m, exp_alerts: []}
+      - alertname: NodeProblem
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: tidelog, instance: a, kind: thread_stuck}
+            exp_annotations:
+              summary: "a has the problem thread_stuck"
+              description: "`tidelog status` has the details and the remedy."
+              runbook_url: docs/operations/runbooks.md#nodeproblem
+      - {alertname: NodeProblem, eval_time: 8m, exp_alerts: []}
+
+  - name: LogLinesDropped lasts half an hour
+    interval: 1m
+    input_series:
+      - {series: 'tidelog_logging_lines_dropped_total{job="tidelog",instance="a"}', values: '0x4 9x40'}
+    alert_rule_test:
+      - {alertname: LogLinesDropped, eval_time: 3m, exp_alerts: []}
+      - alertname: LogLinesDropped
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: tidelog, instance: a}
+            exp_annotations:
+              summary: "The log of a is incomplete"
+              description: "Its standard error is not read in time, or cannot be written."
+              runbook_url: docs/operations/runbooks.md#loglinesdropped
+      - {alertname: LogLinesDropped, eval_time: 40m, exp_alerts: []}
+
+  - name: LimitAlmostReached fires before a budget is full
+    interval: 1m
+    input_series:
+      - {series: 'tidelog_limit_usage_ratio{job="tidelog",instance="a",setting="group.memory.max.bytes"}', values: '0.7x9 0.85x9 0.5x5'}
+    alert_rule_test:
+      - {alertname: LimitAlmostReached, eval_time: 14m, exp_alerts: []}
+      - alertname: LimitAlmostReached
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: tidelog, instance: a, setting: group.memory.max.bytes}
+            exp_annotations:
+              summary: "a is close to its limit group.memory.max.bytes"
+              description: "85% are in use. At the limit, the node rejects new work."
+              runbook_url: docs/operations/runbooks.md#limitalmostreached
+      - {alertname: LimitAlmostReached, eval_time: 21m, exp_alerts: []}
+
+  - name: LimitReached fires for repeated rejections, not for one
+    interval: 1m
+    input_series:
+      - {series: 'tidelog_limit_rejecting{job="tidelog",instance="a",setting="group.memory.max.bytes"}', values: '0 1 0x7 1 0 1 0 1 0x9'}
+    alert_rule_test:
+      - {alertname: LimitReached, eval_time: 4m, exp_alerts: []}
+      - alertname: LimitReached
+        eval_time: 14m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: tidelog, instance: a, setting: group.memory.max.bytes}
+            exp_annotations:
+              summary: "a rejects work at its limit group.memory.max.bytes"
+              description: "`tidelog status` says what it rejects."
+              runbook_url: docs/operations/runbooks.md#limitreached
+      - {alertname: LimitReached, eval_time: 18m, exp_alerts: []}
+
+  - name: AuthorizerMissing fires only if another node has an authorizer
+    interval: 1m
+    input_series:
+      - {series: 'tidelog_authorizer_enabled{job="tidelog",instance="a"}', values: '0x39 1x5'}
+      - {series: 'tidelog_authorizer_enabled{job="tidelog",instance="b"}', values: '0x19 1x25'}
+    alert_rule_test:
+      - {alertname: AuthorizerMissing, eval_time: 30m, exp_alerts: []}
+      - alertname: AuthorizerMissing
+        eval_time: 37m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: tidelog, instance: a}
+            exp_annotations:
+              summary: "a allows every request"
+              description: "It has no authorizer, while other nodes check ACLs."
+              runbook_url: docs/operations/runbooks.md#authorizermissing
+      - {alertname: AuthorizerMissing, eval_time: 42m, exp_alerts: []}
+
+  - name: ControllerPortOpen ends when nodes must authenticate
+    interval: 1m
+    input_series:
+      - {series: 'tidelog_node_problem{job="tidelog",instance="a",kind="controller_port_open"}', values: '1x19 0x5'}
+    alert_rule_test:
+      - {alertname: ControllerPortOpen, eval_time: 10m, exp_alerts: []}
+      - alertname: ControllerPortOpen
+        eval_time: 17m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: tidelog, instance: a, kind: controller_port_open}
+            exp_annotations:
+              summary: "a admits anyone as a node"
+              description: "Its controller listener bypasses the logins and ACLs of its client listeners."
+              runbook_url: docs/operations/runbooks.md#controllerportopen
+      - {alertname: ControllerPortOpen, eval_time: 22m, exp_alerts: []}
+
+  - name: PartitionLeadersUnstable ignores topics that are deleted after a rolling restart
+    interval: 1m
+    input_series:
+      - {series: 'tidelog_partitions{job="tidelog",instance="a"}', values: '100x9 3x30'}
+      - {series: 'tidelog_partition_elections_total{job="tidelog",instance="a"}', values: '0x4 200x35'}
+    alert_rule_test:
+      - {alertname: PartitionLeadersUnstable, eval_time: 20m, exp_alerts: []}
+
+  - name: DiskHangs also fires for the write-ahead log
+    interval: 1m
+    input_series:
+      - {series: 'tidelog_raft_log_sync_overdue{job="tidelog",instance="a"}', values: '0x5'}
+      - {series: 'tidelog_node_problem{job="tidelog",instance="a",kind="disk_hangs"}', values: '1x5'}
+    alert_rule_test:
+      - alertname: DiskHangs
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: tidelog, instance: a}
+            exp_annotations:
+              summary: The disk of a hangs
+              description: A sync has not returned for a minute. The node acknowledges no writes until it does.
+              runbook_url: docs/operations/runbooks.md#diskhangs

@@ -12,6 +12,7 @@ pub mod cluster_under_load;
 pub mod console;
 pub mod external_programs;
 pub mod failover_client;
+pub mod frozen_threads;
 pub mod groups;
 pub mod hanging_disks;
 pub mod http;

@@ -160,6 +160,12 @@ impl Options {
         self
     }
 
+    /// Sends standard output and standard error to this file, instead of [`Node::log`].
+    pub fn output_to(mut self, path: &str) -> Options {
+        self.before.push(format!("exec >'{path}' 2>&1"));
+        self
+    }
+
     /// Lets [`Node::refuse_writes`] fail a write instead of killing the broker by a signal.
     pub fn survives_refused_writes(mut self) -> Options {
         self.before.push("trap '' XFSZ".to_owned());
@@ -399,7 +405,7 @@ impl Node {
         prlimit(Some(self.pid()), Resource::Fsize, nothing).expect("a child of ours");
     }
 
-    fn pid(&self) -> Pid {
+    pub(crate) fn pid(&self) -> Pid {
         Pid::from_child(&self.process.as_ref().expect("the broker runs").child)
     }
 

@@ -34,7 +34,7 @@ pub use api::{
     node_limits::NodeLimit,
     node_report::{DISK_HANGS, ProcessInfo},
 };
-pub use common::{clock::SystemClock, random_uuid};
+pub use common::{clock::SystemClock, random_uuid, thread_pulse::Pulse};
 pub use config::NodeSettings;
 pub use lifecycle::startup_signal::MetadataLoopError;
 pub use metadata::metadata_loop::ReconfigureCallback;

@@ -11,7 +11,7 @@ pub(crate) mod topics;
 pub(crate) mod transaction_coordinator;
 
 use std::{
-    sync::{Arc, Mutex, OnceLock},
+    sync::{Arc, Mutex, OnceLock, atomic::AtomicU64},
     time::{Duration, Instant},
 };
 
@@ -19,7 +19,7 @@ use prometheus::{
     Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, Opts, Registry,
 };
 use tidelog_base::{
-    lock,
+    LastRejection, lock,
     metrics::{counter, counters, gauge, gauges, register},
     metrics_table,
 };
@@ -38,6 +38,7 @@ use self::{
     topics::TopicMetrics,
     transaction_coordinator::TransactionCoordinatorMetrics,
 };
+use crate::common::thread_pulse::Pulse;
 
 /// Histogram buckets for request durations, in seconds.
 const SECONDS: &[f64] = &[
@@ -55,6 +56,10 @@ pub struct BrokerMetrics {
     last_unclean_election: Mutex<Option<Instant>>,
     pub(crate) traffic_history: Mutex<TrafficHistory>,
     pub(crate) events: Mutex<EventLog>,
+    pub(crate) metadata_pulse: Pulse,
+    pub(crate) publisher_pulse: Pulse,
+    /// The most transactions that are open in one partition.
+    pub(crate) most_open_transactions: AtomicU64,
     pub(crate) clients: Arc<ConnectedClients>,
     /// The metrics of Produce requests.
     pub produce: ProduceMetrics,
@@ -180,7 +185,7 @@ metrics_table! {
         pub under_min_isr: IntGauge = gauge("tidelog_partitions_under_min_isr");
         /// Records that a follower has not synced yet, in the partition with the largest lag.
         pub lag: SeriesTable<1> = gauge_table("tidelog_replication_lag_records", ["follower"]);
-        /// Times that this node became the leader of a partition.
+        /// Times that this node became the leader of a partition, except as its first leader.
         pub elections: IntCounter = counter("tidelog_partition_elections_total");
         /// Elections that may have lost acknowledged records, counted on the active controller.
         pub unclean_elections: IntCounter = counter("tidelog_unclean_elections_total");
@@ -208,6 +213,8 @@ metrics_table! {
         pub refusals: IntCounter = counter("tidelog_authorizer_refusals_total");
         /// Operations that only observe mode allowed. `tidelog acl preview` lists them.
         pub observed: IntCounter = counter("tidelog_authorizer_observed_refusals_total");
+        /// 1 if the node has an authorizer. Without one, it allows every request.
+        pub enabled: IntGauge = gauge("tidelog_authorizer_enabled");
         /// 1 while `authorizer.mode` is `observe`, so that the ACLs refuse nothing.
         pub observing: IntGauge = gauge("tidelog_authorizer_observing");
     }
@@ -218,6 +225,8 @@ metrics_table! {
     pub struct HealthMetrics {
         /// 1 while the node has a problem of this kind. `tidelog status` has the details.
         pub problems: SeriesTable<1> = gauge_table("tidelog_node_problem", ["kind"]);
+        /// Nodes that are registered in the cluster, including those that are down.
+        pub nodes: IntGauge = gauge("tidelog_nodes_registered");
         /// The share of a limit that is in use.
         pub limit_usage: SeriesTable<1> = gauge_table("tidelog_limit_usage_ratio", ["setting"]);
         /// 1 while a limit rejects new work.
@@ -238,6 +247,8 @@ pub struct ApiMetrics {
     all_phases: HistogramVec,
     errors: Vec<OnceLock<IntCounter>>,
     errors_by_code: IntCounterVec,
+    /// The last response with `GROUP_MAX_SIZE_REACHED`.
+    pub(crate) full_group: LastRejection,
 }
 
 impl BrokerMetrics {
@@ -260,6 +271,9 @@ impl BrokerMetrics {
             last_unclean_election: Mutex::default(),
             traffic_history: Mutex::default(),
             events: Mutex::default(),
+            metadata_pulse: Pulse::default(),
+            publisher_pulse: Pulse::default(),
+            most_open_transactions: AtomicU64::new(0),
             clients: Arc::default(),
             produce: ProduceMetrics::register(registry)?,
             fetch: FetchMetrics::register(registry)?,
@@ -328,6 +342,9 @@ impl ApiMetrics {
         if code == ErrorCode::None {
             return;
         }
+        if code == ErrorCode::GroupMaxSizeReached {
+            self.full_group.record();
+        }
         let index = ErrorCode::ALL
             .iter()
             .position(|known| *known == code)
@@ -362,6 +379,7 @@ fn register_apis(registry: &Registry) -> Result<Vec<ApiMetrics>, prometheus::Err
             phases: OnceLock::new(),
             all_phases: all.phases.clone(),
             errors: ErrorCode::ALL.iter().map(|_| OnceLock::new()).collect(),
+            full_group: LastRejection::default(),
             errors_by_code: register(registry, IntCounterVec::new(errors, &["error"])?)?,
         });
     }

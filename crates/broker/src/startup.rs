@@ -193,6 +193,7 @@ impl Broker {
             traffic_sampler: OnceLock::new(),
             console,
             has_caught_up: AtomicBool::new(false),
+            stalls: Mutex::default(),
             process: OnceLock::new(),
             thread: Mutex::new(Some(thread)),
         });

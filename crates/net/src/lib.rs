@@ -25,6 +25,7 @@ pub mod listener;
 pub mod metrics;
 mod operator_socket;
 mod pending_logins;
+pub mod recent_refusals;
 mod rejection_logging;
 pub mod request_handler_trait;
 pub mod response_memory_budget;

@@ -1,11 +1,16 @@
 //! Network metrics, labelled by listener.
 
+use std::sync::Arc;
+
 use prometheus::{
     Counter, CounterVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
 };
 use tidelog_base::metrics::{counters, gauge, gauges, register};
 
-use crate::{connection_registry::Refusal, request_handler_trait::CloseReason};
+use crate::{
+    connection_registry::Refusal, recent_refusals::RecentRefusals,
+    request_handler_trait::CloseReason,
+};
 
 /// All listeners' metrics.
 #[derive(Debug, Clone)]
@@ -25,6 +30,7 @@ pub struct NetMetrics {
     pub(crate) reply_bytes: IntGauge,
     pub(crate) reply_bytes_max: IntGauge,
     pub(crate) connections_max: IntGauge,
+    pub(crate) recent_refusals: Arc<RecentRefusals>,
 }
 
 /// One listener's metrics, resolved once.
@@ -45,6 +51,7 @@ pub(crate) struct ListenerMetrics {
     pub sent_bytes: IntCounter,
     pub in_flight: IntGauge,
     closed: Vec<(CloseReason, IntCounter)>,
+    recent_refusals: Arc<RecentRefusals>,
 }
 
 impl NetMetrics {
@@ -54,6 +61,7 @@ impl NetMetrics {
     /// When a name is registered already.
     pub fn register(registry: &Registry) -> Result<NetMetrics, prometheus::Error> {
         Ok(NetMetrics {
+            recent_refusals: Arc::default(),
             connections: gauges(
                 registry,
                 "tidelog_connections",
@@ -168,12 +176,14 @@ impl NetMetrics {
             sent_bytes: self.sent_bytes.with_label_values(&[name]),
             in_flight: self.in_flight.with_label_values(&[name]),
             closed: CloseReason::ALL.into_iter().map(closed).collect(),
+            recent_refusals: Arc::clone(&self.recent_refusals),
         }
     }
 }
 
 impl ListenerMetrics {
     pub(crate) fn refused(&self, refusal: Refusal) {
+        self.recent_refusals.record(refusal);
         match refusal {
             Refusal::OpenFiles => self.refused_open_files.inc(),
             Refusal::Total => self.refused_total_limit.inc(),
@@ -184,6 +194,9 @@ impl ListenerMetrics {
     }
 
     pub(crate) fn closed(&self, reason: CloseReason) {
+        if reason == CloseReason::Displaced {
+            self.recent_refusals.before_login.record();
+        }
         let counter = self.closed.iter().find(|(known, _)| *known == reason);
         counter.expect("every close reason must have a counter").1.inc();
     }

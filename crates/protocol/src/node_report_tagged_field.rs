@@ -44,6 +44,8 @@ pub struct NodeReport {
     pub reassignment_idle: Option<Duration>,
     /// Its replicas of the partitions that have no leader.
     pub offline_logs: Vec<OfflineLog>,
+    /// Whether it checks ACLs. `None` if its release does not report that.
+    pub has_authorizer: Option<bool>,
 }
 
 /// One problem of a node.
@@ -98,6 +100,8 @@ pub enum NodeProblemKind {
     CertificateExpired = 18,
     /// Clients must authenticate, but other nodes need not.
     ControllerPortOpen = 19,
+    /// The node has founded a cluster, and some of its seeds have not registered yet.
+    ClusterForming = 20,
 }
 
 /// How nodes authenticate each other.
@@ -186,6 +190,7 @@ impl NodeReport {
         put_list(&mut out, &self.stalled_groups, put_stalled_group);
         put_list(&mut out, self.reassignment_idle.as_slice(), put_seconds);
         put_list(&mut out, &self.offline_logs, put_offline_log);
+        out.extend(self.has_authorizer.map(u8::from));
         BTreeMap::from([(TAG, out.into())])
     }
 
@@ -219,6 +224,7 @@ impl NodeProblemKind {
         (NodeProblemKind::NoTokenKeys, "no_token_keys"),
         (NodeProblemKind::CertificateExpired, "certificate_expired"),
         (NodeProblemKind::ControllerPortOpen, "controller_port_open"),
+        (NodeProblemKind::ClusterForming, "cluster_forming"),
     ];
 
     /// Creates a problem of this kind.
@@ -286,6 +292,7 @@ fn report(reader: &mut Reader<'_>) -> Result<NodeReport> {
         stalled_groups: reader.list(stalled_group)?,
         reassignment_idle: reader.list(Reader::seconds)?.pop(),
         offline_logs: reader.list(offline_log)?,
+        has_authorizer: reader.int8().ok().map(|flag| flag != 0),
     })
 }
 
@@ -341,6 +348,7 @@ mod tests {
             version: "0.1.0".to_owned(),
             data_dir: "/data".to_owned(),
             wall_ms: 1 << 40,
+            has_authorizer: Some(true),
             has_metadata_leader: true,
             voters: vec![BrokerId(1), BrokerId(3)],
             problems: NodeProblemKind::ALL.iter().map(|(kind, _)| kind.with_detail("é")).collect(),
@@ -367,7 +375,9 @@ mod tests {
         };
         let field = report.to_tagged_fields()[&TAG].clone();
         let decode = |field: Bytes| NodeReport::from_tagged_fields(&[(TAG, field)].into());
-        for length in 0..field.len() {
+        let of_release_3 = NodeReport { has_authorizer: None, ..report.clone() };
+        assert_eq!(decode(field.slice(..field.len() - 1)), Some(of_release_3));
+        for length in 0..field.len() - 1 {
             assert_eq!(decode(field.slice(..length)), None, "{length}");
         }
         assert_eq!(decode([&field[..], b"of a later release"].concat().into()), Some(report));

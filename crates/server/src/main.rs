@@ -14,6 +14,7 @@ use std::{
     panic,
     path::PathBuf,
     process::{self, ExitCode},
+    thread,
 };
 
 use rustix::process::{Signal, set_parent_process_death_signal};
@@ -21,7 +22,10 @@ use rustix::process::{Signal, set_parent_process_death_signal};
 use crate::{
     cli::{Cli, Command, ConfigCommand, LogCommand, MetadataCommand, ServeArgs, SettingsArgs},
     data_dir::security_files::SecurityFiles,
-    monitoring::logging::{self, Format},
+    monitoring::{
+        log_queue::{self, FLUSH_TIMEOUT, QueuedStderr},
+        logging::{self, Format},
+    },
     runtime::run_server,
     settings::{Diagnostic, LoadedSettings, Origin, default_config, report},
     tools::{
@@ -97,6 +101,12 @@ fn main() -> ExitCode {
 fn abort_on_panic() {
     let default_hook = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
+        // The default hook blocks while nothing reads standard error.
+        let _ = thread::Builder::new().spawn(|| {
+            thread::sleep(FLUSH_TIMEOUT * 2);
+            process::abort();
+        });
+        log_queue::flush();
         default_hook(info);
         process::abort();
     }));
@@ -119,6 +129,9 @@ fn run(args: &ServeArgs) -> ExitCode {
         Ok(level) => level,
         Err(error) => return fail(format, &error, USAGE),
     };
+    if let Err(error) = log_queue::start() {
+        return fail(format, &format!("cannot start the log's thread: {error}"), 1);
+    }
     report::warn(&loaded);
     match run_server::run(&loaded, &tls, level) {
         Ok(()) => ExitCode::SUCCESS,
@@ -170,7 +183,7 @@ fn fail(format: Format, message: &str, code: u8) -> ExitCode {
 }
 
 fn print_error(message: &str, code: u8) -> ExitCode {
-    let _ = writeln!(io::stderr(), "tidelog: {message}");
+    let _ = QueuedStderr.write_all(format!("tidelog: {message}\n").as_bytes());
     ExitCode::from(code)
 }
 
@@ -205,7 +218,7 @@ fn check(config: Option<PathBuf>, output: Output) -> ExitCode {
 
 #[cfg(test)]
 mod tests {
-    use std::{env, os::unix::process::ExitStatusExt as _, process::Command, thread};
+    use std::{env, os::unix::process::ExitStatusExt as _, process::Command};
 
     use tidelog_journal::error::DiskError;
     use tidelog_raft::RaftError;

@@ -296,7 +296,7 @@ fn add_labels(families: &mut BTreeMap<String, MetricFamily>, line: &str) {
 
 /// The sections of `docs/metrics.md`, with the prefixes of their metrics' names after `tidelog_`.
 const SECTIONS: [(&str, &[&str]); 14] = [
-    ("Health", &["limit_", "logging_", "node_"]),
+    ("Health", &["limit_", "logging_", "node"]),
     ("Partitions and replication", &["partition", "replication_", "topics", "unclean_"]),
     ("Produce and fetch", &["fetch_", "produce_", "topic_"]),
     ("Requests", &["inflight_", "request", "response_"]),

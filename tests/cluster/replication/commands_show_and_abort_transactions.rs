@@ -66,6 +66,8 @@ fn a_transaction_that_blocks_readers_is_named_and_aborted() {
     wait_until("status names the transaction", CLUSTER_TIMEOUT, || {
         unwrapped(&run(&cluster, &["status"]).0).contains(named)
     });
+    let usage = "tidelog_limit_usage_ratio{setting=\"transaction.partition.max.open\"}";
+    wait_until(usage, CLUSTER_TIMEOUT, || cluster[LEADER].metric(usage).unwrap() == 1.0 / 5000.0);
 
     for (line, code, expected) in [
         (&["--topic", TOPIC, "--partition", "0", "--yes"][..], 1, "has a coordinator"),

@@ -8,6 +8,7 @@ use kafka_protocol::messages::{
     MetadataResponse,
 };
 use tidelog_client::{Client, Cluster, is_retriable_code};
+use tidelog_protocol::node_report_tagged_field::NodeProblemKind;
 use tidelog_types::acl::AclOperation;
 use tokio::time::{sleep, timeout};
 
@@ -37,6 +38,10 @@ pub async fn collect_on(
     servers: &[String],
 ) -> Result<(Cluster, ClusterFacts), Failure> {
     let (mut cluster, mut facts) = check_nodes(cluster, servers).await?;
+    // The reports of a forming cluster can be newer than the list of its nodes.
+    if list_nodes(&cluster).await.0.len() > facts.nodes.len() {
+        (cluster, facts) = check_nodes(cluster, servers).await?;
+    }
     if let Some(address) = better_informed_server(&facts).filter(|_| !cluster.is_operator()) {
         let informed = Cluster::connect(vec![address], cluster.config, cluster.retry).await?;
         let (other_cluster, other) = check_nodes(informed, &[]).await?;
@@ -89,7 +94,10 @@ async fn check_nodes(
             Ok(Responder { client, report }) => {
                 node.contact = Contact::Responds;
                 (node.report, node.clock_offset_ms) = report.unzip();
-                cluster.set_connection(BrokerId(*id), Ok(client));
+                // Further requests might wait for the stuck thread until they time out.
+                let stuck = node.problems().find(|it| it.kind == NodeProblemKind::ThreadStuck);
+                let failure = stuck.map(|problem| format!("broker {id}: {}", problem.detail));
+                cluster.set_connection(BrokerId(*id), failure.map_or(Ok(client), Err));
             }
             Err(contact) => {
                 if let Some(why) = contact.failure() {

@@ -23,6 +23,7 @@ pub fn node(id: i32) -> NodeFacts {
         version: "0.1.0".to_owned(),
         data_dir: "/data dir".to_owned(),
         wall_ms: 0,
+        has_authorizer: None,
         has_metadata_leader: true,
         voters: (1..=3).map(BrokerId).collect(),
         problems: Vec::new(),

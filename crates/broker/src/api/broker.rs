@@ -29,7 +29,7 @@ use tokio::sync::Semaphore;
 use super::{
     console_relay::ConsoleRelay, fetch_sessions::FetchSessions, heartbeat_pacer::HeartbeatPacer,
     node_report::ProcessInfo, recompressor::Recompressor, request_context::RequestContext,
-    throttling, timestamp_scan_thread::RecordWalker,
+    stalls::Stalls, throttling, timestamp_scan_thread::RecordWalker,
     unsupported_feature_logging::UnsupportedFeatureLog,
 };
 use crate::{
@@ -91,6 +91,7 @@ pub struct Broker {
     pub(crate) has_caught_up: AtomicBool,
     /// Set by the server once the broker has started.
     pub(crate) process: OnceLock<ProcessInfo>,
+    pub(crate) stalls: Mutex<Stalls>,
     /// The metadata thread.
     pub(crate) thread: Mutex<Option<JoinHandle<()>>>,
 }
@@ -127,13 +128,16 @@ impl Broker {
     }
 
     /// Calls `on_change` with the number of registered brokers, now and whenever it changes.
-    /// Returns immediately on a standalone node.
+    /// Also records the end of the cluster's formation. Returns immediately on a standalone node.
     pub async fn watch_broker_count(&self, on_change: impl Fn(usize)) {
         let Some(cluster) = &self.cluster else { return };
         let (mut published, mut known) = (cluster.published.subscribe(), None);
         loop {
             let count = self.image.load().cluster().brokers().count();
             if known.replace(count) != Some(count) {
+                if count >= cluster.founding_seeds.load(Ordering::Relaxed) {
+                    cluster.founding_seeds.store(0, Ordering::Relaxed);
+                }
                 on_change(count);
             }
             if published.changed().await.is_err() {

@@ -29,6 +29,7 @@ pub(crate) mod recompressor;
 mod replica_selector;
 mod request_context;
 mod shard_routing;
+mod stalls;
 mod subscription_patterns;
 mod throttling;
 pub(crate) mod timestamp_scan_thread;

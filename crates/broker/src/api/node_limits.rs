@@ -4,7 +4,10 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use tidelog_protocol::node_report_tagged_field::{NodeProblem, NodeProblemKind as Kind};
+use tidelog_protocol::{
+    ApiKey,
+    node_report_tagged_field::{NodeProblem, NodeProblemKind as Kind},
+};
 
 use super::broker::Broker;
 use crate::metrics::coordinator::CoordinatorMetrics;
@@ -12,13 +15,13 @@ use crate::metrics::coordinator::CoordinatorMetrics;
 /// One limit of a node, and how much of it is in use.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeLimit {
-    /// The setting that raises the limit. It is also the label of the limit's metrics.
+    /// The setting that raises the limit, or the name of a fixed one. It labels the metrics.
     pub setting: &'static str,
     /// What the node rejects at the limit, such as "new groups".
     pub rejects: &'static str,
     /// The current use, in the setting's unit.
     pub used: u64,
-    /// The use at which rejections begin. An alert fires at 80 % of it.
+    /// The use at which rejections begin. An alert fires at 80 % of it. 0 if no use is measured.
     pub max: u64,
     /// Whether the limit rejects work now. See [`tidelog_base::LastRejection`].
     pub is_rejecting: bool,
@@ -27,7 +30,10 @@ pub struct NodeLimit {
 impl Broker {
     /// Returns one row for each limit.
     pub(super) fn limits(&self) -> Vec<NodeLimit> {
-        let mut limits = Vec::new();
+        let mut limits = self.process.get().map_or_else(Vec::new, |process| (process.limits)());
+        limits.extend(self.metadata_limits());
+        limits.extend(self.group_size_limits());
+        limits.push(self.open_transactions_limit());
         limits.extend(self.coordinator_limits());
         limits
     }
@@ -60,9 +66,53 @@ impl Broker {
             ),
         ]
     }
+
+    /// Only the active controller reports these limits, because its settings apply.
+    fn metadata_limits(&self) -> Vec<NodeLimit> {
+        if self.metrics.is_controller.get() == 0 {
+            return Vec::new();
+        }
+        let image = self.image.load();
+        let usage = self.effective_settings(&image).cluster_limits().usage_in(&image);
+        usage
+            .map(|(setting, rejects, used, max)| NodeLimit::counted(setting, rejects, used, max))
+            .into()
+    }
+
+    fn group_size_limits(&self) -> [NodeLimit; 3] {
+        let row = |setting, api| {
+            let is_rejecting = self.metrics.api(api).full_group.is_recent();
+            NodeLimit::unmeasured(setting, "new members of a full group", is_rejecting)
+        };
+        [
+            row("group.max.size", ApiKey::JoinGroup),
+            row("group.consumer.max.size", ApiKey::ConsumerGroupHeartbeat),
+            row("group.share.max.size", ApiKey::ShareGroupHeartbeat),
+        ]
+    }
+
+    fn open_transactions_limit(&self) -> NodeLimit {
+        NodeLimit::counted(
+            "transaction.partition.max.open",
+            "new transactions in a partition",
+            self.metrics.most_open_transactions.load(Relaxed),
+            self.settings.broker.transaction_partition_max_open as u64,
+        )
+    }
 }
 
 impl NodeLimit {
+    /// Creates the row of a limit of which only the rejections are known.
+    #[must_use]
+    pub fn unmeasured(setting: &'static str, rejects: &'static str, is_rejecting: bool) -> Self {
+        NodeLimit { setting, rejects, used: 0, max: 0, is_rejecting }
+    }
+
+    /// Creates the row of a limit that rejects work exactly while it is full.
+    fn counted(setting: &'static str, rejects: &'static str, used: u64, max: u64) -> Self {
+        NodeLimit { setting, rejects, used, max, is_rejecting: used >= max }
+    }
+
     /// Returns the problem to report, if the limit rejects work.
     pub(super) fn problem(&self) -> Option<NodeProblem> {
         let NodeLimit { setting, rejects, used, max, is_rejecting } = *self;
@@ -72,11 +122,14 @@ impl NodeLimit {
             "transaction.memory.max.bytes" => Kind::TransactionMemory,
             _ => Kind::LimitReached,
         };
-        let detail = || format!("it rejects {rejects}: {used} of {max} are in use ({setting})");
+        let detail = || match max {
+            0 => format!("it rejects {rejects} ({setting})"),
+            _ => format!("it rejects {rejects}: {used} of {max} are in use ({setting})"),
+        };
         is_rejecting.then(|| kind.with_detail(detail()))
     }
 
-    pub(super) fn usage_ratio(&self) -> f64 {
-        self.used as f64 / self.max.max(1) as f64
+    pub(super) fn usage_ratio(&self) -> Option<f64> {
+        (self.max > 0).then(|| self.used as f64 / self.max as f64)
     }
 }

@@ -1,6 +1,6 @@
 //! Builds this node's report on its own health, for `tidelog status` and the readiness check.
 
-use std::time::Duration;
+use std::{sync::atomic::Ordering, time::Duration};
 
 use tidelog_base::lock;
 use tidelog_metadata::MetadataImage;
@@ -24,6 +24,8 @@ pub struct ProcessInfo {
     pub version: &'static str,
     /// Returns the problems that the broker can't detect.
     pub problems: Box<dyn Fn() -> Vec<NodeProblem> + Send + Sync>,
+    /// Returns the limits on connections.
+    pub limits: Box<dyn Fn() -> Vec<NodeLimit> + Send + Sync>,
 }
 
 impl Broker {
@@ -40,6 +42,9 @@ impl Broker {
         }
         if self.raft.status().is_sync_overdue {
             return Some(Kind::DiskHangs.with_detail(DISK_HANGS));
+        }
+        if let Some(problem) = self.stall_problem() {
+            return Some(problem);
         }
         let expired = self.expired_session_message().map(|it| Kind::SessionExpired.with_detail(it));
         expired.or_else(|| Some(Kind::CatchingUp.with_detail(self.catching_up()?)))
@@ -69,6 +74,7 @@ impl Broker {
             stalled_groups,
             reassignment_idle: self.reassignment_idle(&image),
             offline_logs,
+            has_authorizer: Some(self.has_authorizer()),
             wall_ms: self.clock.wall_ms(),
         }
     }
@@ -85,12 +91,15 @@ impl Broker {
         let problems = Kind::ALL.iter().map(|(kind, label)| flag(label, kinds.contains(kind)));
         metrics.problems.replace(problems);
         metrics.limit_rejecting.replace(limits.iter().map(|it| flag(it.setting, it.is_rejecting)));
-        let ratios = limits.iter().map(|it| ([it.setting.to_owned()], it.usage_ratio()));
+        let ratios =
+            limits.iter().filter_map(|it| Some(([it.setting.to_owned()], it.usage_ratio()?)));
         metrics.limit_usage.replace(ratios);
+        metrics.nodes.set(self.image.load().cluster().brokers().count() as i64);
+        self.metrics.authorizer.enabled.set(self.has_authorizer().into());
     }
 
     /// Returns all problems except damaged partitions. A scrape calls this, so it takes no
-    /// partition's lock and waits for no other thread.
+    /// partition's lock once the node has caught up, and waits for no other thread.
     fn problems(&self, limits: &[NodeLimit]) -> Vec<NodeProblem> {
         let is_stopping = self.cluster.as_ref().is_some_and(|it| *it.shutting_down.borrow());
         let stopping = is_stopping.then(|| Kind::Stopping.with_detail("it is shutting down"));
@@ -99,11 +108,33 @@ impl Broker {
         if self.has_authorizer() && self.metrics.authorizer.observing.get() == 1 {
             problems.push(Kind::AclsNotEnforced.with_detail("authorizer.mode is observe"));
         }
+        if self.logins.lacks_token_keys() {
+            let detail = "it has not read the token keys (JWKS), so every login with a token fails";
+            problems.push(Kind::NoTokenKeys.with_detail(detail));
+        }
+        problems.extend(self.open_controller_port());
+        problems.extend(self.missing_seeds());
         problems.extend(unreadable_records("group", &self.metrics.coordinator.runtime));
         let transactions = &self.metrics.transaction_coordinator.runtime;
         problems.extend(unreadable_records("transaction", transactions));
         problems.extend(limits.iter().filter_map(NodeLimit::problem));
         problems
+    }
+
+    /// Reports a controller listener that bypasses the logins or ACLs of the client listeners.
+    fn open_controller_port(&self) -> Option<NodeProblem> {
+        let admits_anyone = self.cluster.as_ref()?.peers.is_plaintext_allowed();
+        let restricts_clients = self.has_authorizer() || !self.settings.admits_anonymous_clients();
+        let detail = "anyone who reaches its controller listener can join as a node, and so read \
+                      all records and act as any user";
+        (restricts_clients && admits_anyone).then(|| Kind::ControllerPortOpen.with_detail(detail))
+    }
+
+    fn missing_seeds(&self) -> Option<NodeProblem> {
+        let seeds = self.cluster.as_ref()?.founding_seeds.load(Ordering::Relaxed);
+        let nodes = self.image.load().cluster().brokers().count();
+        let detail = || format!("the cluster is forming: {nodes} of {seeds} seeds have joined");
+        (nodes < seeds).then(|| Kind::ClusterForming.with_detail(detail()))
     }
 
     /// Returns the node id of each voter that is registered.

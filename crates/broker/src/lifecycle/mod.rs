@@ -12,7 +12,7 @@ mod voter_clock_polling;
 use std::{
     sync::{
         Arc, Mutex,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicU64, AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -94,6 +94,8 @@ pub(crate) struct Cluster {
     pub clock: Arc<ClusterClock>,
     /// The Raft term in which this node is the active controller, or 0 if it isn't.
     active_term: AtomicU64,
+    /// For how many of the watchdog's checks in a row a thread has been stuck.
+    stuck_checks: AtomicUsize,
     /// The index of the newest image that the metadata thread has built.
     pub applied: watch::Sender<u64>,
     /// The image that is about to be published. Clients that a leader change redirects get the new
@@ -105,6 +107,9 @@ pub(crate) struct Cluster {
     pub shutting_down: watch::Sender<bool>,
     /// Whether the controller has removed this broker from the cluster.
     pub decommissioned: watch::Sender<bool>,
+    /// The number of seeds with which this process has founded the cluster. It is 0 once all have
+    /// registered, because a node that is removed later may stay in `cluster.seeds`.
+    pub founding_seeds: AtomicUsize,
     /// The lease that acknowledged heartbeats grant this broker.
     pub lease: BrokerLease,
     /// The brokers that were fenced recently.
@@ -131,11 +136,13 @@ impl Cluster {
             raft,
             clock,
             active_term: AtomicU64::new(0),
+            stuck_checks: AtomicUsize::new(0),
             applied: watch::Sender::new(0),
             next_image: ArcSwap::default(),
             published: watch::Sender::new(0),
             shutting_down: watch::Sender::new(false),
             decommissioned: watch::Sender::new(false),
+            founding_seeds: AtomicUsize::new(0),
             lease: BrokerLease::default(),
             recently_fenced: RecentlyFenced::default(),
             heartbeat_now: Notify::new(),
@@ -164,6 +171,28 @@ impl Cluster {
     pub fn is_active_controller(&self) -> bool {
         let status = self.raft.status();
         status.role == Role::Leader && status.term == self.active_term.load(Ordering::Acquire)
+    }
+
+    /// Applies the result of one of the watchdog's checks. A node with a stuck thread hands over
+    /// the controller's role and sends no heartbeats, so that the next controller fences it.
+    pub fn set_stuck(&self, is_stuck: bool) {
+        if !is_stuck {
+            return self.stuck_checks.store(0, Ordering::Relaxed);
+        }
+        let attempt = self.stuck_checks.fetch_add(1, Ordering::Relaxed);
+        if self.raft.status().role != Role::Leader {
+            return;
+        }
+        let group = self.raft.group();
+        let voters = group.peers.iter().filter(|peer| group.voters.contains(&peer.raft_id));
+        // The voters take turns, because another one may be stuck too.
+        if let Some(successor) = voters.filter(|peer| peer.is_active).cycle().nth(attempt) {
+            self.raft.transfer_leadership(successor.raft_id);
+        }
+    }
+
+    fn is_stuck(&self) -> bool {
+        self.stuck_checks.load(Ordering::Relaxed) > 0
     }
 
     /// Builds a `NotLeader` response that names the Raft leader, if one is known.

@@ -142,6 +142,10 @@ impl LifecycleManager {
         loop {
             let sent_at = Instant::now();
             let wants_shutdown = *leaving.borrow_and_update();
+            if self.cluster.is_stuck() && !wants_shutdown {
+                sleep(FENCED_INTERVAL).await;
+                continue;
+            }
             let (hangs, broken_links) = (self.is_disk_hung(), self.cluster.peers.broken_links());
             let heartbeat = Request::Heartbeat(Heartbeat {
                 broker_id: self.registration.broker_id,

@@ -21,7 +21,11 @@ mod publisher_thread;
 mod raft_tick_tuner;
 mod simulated_loop;
 
-use std::{collections::VecDeque, process, sync::Arc};
+use std::{
+    collections::VecDeque,
+    process,
+    sync::{Arc, atomic::Ordering},
+};
 
 use bytes::Bytes;
 use crossbeam::{
@@ -49,6 +53,7 @@ pub(crate) use self::{
     simulated_loop::SteppedLoop,
 };
 use crate::{
+    common::thread_pulse::Pulse,
     config::{NodeSettings, dynamic_config, topic_defaults::topic_defaults},
     lifecycle::startup_signal::{MetadataLoopError, StartupSignal},
     metadata::controller_handle::{Command, Completion, PlanFailure, ReplyTo},
@@ -178,7 +183,9 @@ impl RunningLoop {
                     Err(_) => return Ok(()),
                 },
                 recv(ticks) -> _ => self.on_tick(),
+                default(Pulse::INTERVAL) => {}
             }
+            self.inputs.metrics.metadata_pulse.beat();
         }
     }
 
@@ -255,6 +262,9 @@ impl RunningLoop {
         let found = self.inputs.members.as_ref().map(|it| it.cluster.peers.nodes_behind_seeds());
         let seeds = seeds.max(found.unwrap_or(0));
         planned.records.extend(controller.store_cluster_defaults(seeds));
+        if let Some(members) = &self.inputs.members {
+            members.cluster.founding_seeds.store(seeds, Ordering::Relaxed);
+        }
         info!(cluster_id = %self.inputs.registration.cluster_id, "created a new cluster");
         self.propose(planned.records, Vec::new());
         Ok(())

@@ -461,7 +461,9 @@ impl ReplicaManager {
         ) {
             (false, true) => {
                 self.metrics.logs.partitions.inc();
-                self.metrics.replication.elections.inc();
+                if matches!(now, HostedPartition::Leader(_, leader_epoch) if leader_epoch.0 > 0) {
+                    self.metrics.replication.elections.inc();
+                }
             }
             (true, false) => self.metrics.logs.partitions.dec(),
             (false, false) | (true, true) => {}

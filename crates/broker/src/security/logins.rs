@@ -138,6 +138,11 @@ impl Logins {
         }
     }
 
+    /// Returns whether a listener accepts tokens, but has no keys to verify them.
+    pub fn lacks_token_keys(&self) -> bool {
+        self.listeners.key_refreshers.iter().any(|refresher| !refresher.has_keys())
+    }
+
     /// Returns a listener's configuration, or `None` if the listener has no logins.
     pub fn config(&self, listener: &str) -> Option<&Arc<SaslServerConfig>> {
         self.listeners.configs.iter().find(|(name, _)| name == listener).map(|(_, config)| config)

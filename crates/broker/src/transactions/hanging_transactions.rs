@@ -6,7 +6,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -92,6 +92,11 @@ impl Transactions {
             open.extend(led_transactions(&partition));
             partition.has_transactions() || self.is_offsets_partition(id)
         });
+        let most = open.chunk_by(|a, b| a.partition == b.partition).map(<[_]>::len).max();
+        self.parts
+            .metrics
+            .most_open_transactions
+            .store(most.unwrap_or(0) as u64, Ordering::Relaxed);
         let (now, before) = (self.parts.clock.elapsed(), std::mem::take(first_seen));
         open.retain(|led| {
             let key = (led.partition, led.open.first_offset);

@@ -10,7 +10,7 @@ use tidelog_types::{
 use crate::{Controller, ControllerError, ControllerResult, MetadataRecord};
 
 /// The maximum number of ACLs in a cluster.
-const ACLS_MAX: usize = 100_000;
+pub(super) const ACLS_MAX: usize = 100_000;
 /// The maximum length of an ACL's resource name, principal and host together.
 const ACL_BYTES_MAX: usize = 2048;
 /// The maximum number of ACLs that one request creates or deletes, as in Kafka.

@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// The maximum number of entities with quotas. Every node keeps all of them in memory.
-const ENTITIES_MAX: usize = 100_000;
+pub(super) const ENTITIES_MAX: usize = 100_000;
 
 /// One entry of an AlterClientQuotas request.
 #[derive(Debug, Clone, PartialEq)]

@@ -21,7 +21,7 @@ const VALUE_BYTES_MAX: usize = 4096;
 const LIST_BYTES_MAX: usize = 32_767;
 /// The most groups with settings, and the longest id of one. Any id can have settings, so nothing
 /// else bounds them.
-const CONFIGURED_GROUPS_MAX: usize = 10_000;
+pub(super) const CONFIGURED_GROUPS_MAX: usize = 10_000;
 const GROUP_ID_BYTES_MAX: usize = 1024;
 
 /// The definition and static value of a broker setting, which the controller needs to validate

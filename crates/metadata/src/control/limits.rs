@@ -7,8 +7,13 @@ use std::collections::BTreeMap;
 
 use tidelog_types::BrokerId;
 
-use super::replication::INTERNAL_TOPICS;
-use crate::{controller::Controller, error::ControllerError, record::PartitionRegistration};
+use super::{
+    acls::ACLS_MAX, client_quotas::ENTITIES_MAX, configs::CONFIGURED_GROUPS_MAX,
+    replication::INTERNAL_TOPICS, scram_credentials::CREDENTIALS_MAX,
+};
+use crate::{
+    MetadataImage, controller::Controller, error::ControllerError, record::PartitionRegistration,
+};
 
 /// How large a cluster may grow. Internal topics don't count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,6 +33,25 @@ impl ClusterLimits {
         broker_replicas_max: u64::MAX,
         nodes_max: u64::MAX,
     };
+
+    /// Lists the limits on what clients add to the metadata. Each comes with its name, what it
+    /// rejects, its use and its maximum.
+    #[must_use]
+    pub fn usage_in(self, image: &MetadataImage) -> [(&'static str, &'static str, u64, u64); 6] {
+        let Usage { partitions, replicas, .. } = Usage::of(image, self);
+        let replicas = replicas.into_values().max().unwrap_or(0);
+        let (users, groups) = (image.scram().iter().count(), image.configs().groups().count());
+        let fixed =
+            |name, rejects, used: usize, max: usize| (name, rejects, used as u64, max as u64);
+        [
+            ("cluster.partitions.max", "new partitions", partitions, self.partitions_max),
+            ("broker.replicas.max", "new replicas", replicas, self.broker_replicas_max),
+            fixed("ACLs", "new ACLs", image.acls().count(), ACLS_MAX),
+            fixed("SCRAM credentials", "new users", users, CREDENTIALS_MAX),
+            fixed("quota entities", "new quotas", image.client_quotas().len(), ENTITIES_MAX),
+            fixed("configured groups", "settings for more groups", groups, CONFIGURED_GROUPS_MAX),
+        ]
+    }
 }
 
 /// The partitions and replicas that count towards the limits, including those that one request has
@@ -41,18 +65,7 @@ pub(crate) struct Usage {
 impl Controller {
     /// Returns the usage before a request, to be checked against `limits`.
     pub(crate) fn usage(&self, limits: ClusterLimits) -> Usage {
-        let topics = self.image.topics();
-        let (mut partitions, mut replicas) =
-            (topics.partition_count(), BTreeMap::from_iter(topics.replica_counts()));
-        let internal = INTERNAL_TOPICS.iter().filter_map(|name| topics.get(name));
-        for (_, state) in internal.flat_map(|topic| topic.partitions()) {
-            partitions -= 1;
-            for id in &state.replicas {
-                *replicas.get_mut(id).expect("a broker with replicas must have a replica count") -=
-                    1;
-            }
-        }
-        Usage { limits, partitions, replicas }
+        Usage::of(&self.image, limits)
     }
 
     /// Rejects a broker id that would be one node too many.
@@ -71,6 +84,21 @@ impl Controller {
 }
 
 impl Usage {
+    fn of(image: &MetadataImage, limits: ClusterLimits) -> Usage {
+        let topics = image.topics();
+        let (mut partitions, mut replicas) =
+            (topics.partition_count(), BTreeMap::from_iter(topics.replica_counts()));
+        let internal = INTERNAL_TOPICS.iter().filter_map(|name| topics.get(name));
+        for (_, state) in internal.flat_map(|topic| topic.partitions()) {
+            partitions -= 1;
+            for id in &state.replicas {
+                *replicas.get_mut(id).expect("a broker with replicas must have a replica count") -=
+                    1;
+            }
+        }
+        Usage { limits, partitions, replicas }
+    }
+
     /// Counts new partitions with these replicas, or counts nothing if they exceed a limit.
     pub(crate) fn add_partitions(&mut self, new: &[Vec<BrokerId>]) -> Result<(), ControllerError> {
         let (current, more, limit) =

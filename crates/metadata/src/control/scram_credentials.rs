@@ -7,7 +7,7 @@ use tidelog_types::scram_credential::{ITERATIONS, SaltSecret, ScramCredential, S
 use crate::{Controller, ControllerError, ControllerResult, MetadataRecord};
 
 /// The most credentials that a cluster stores. Every node keeps all of them in memory.
-const CREDENTIALS_MAX: usize = 100_000;
+pub(super) const CREDENTIALS_MAX: usize = 100_000;
 /// The longest user name and the longest salt. Both must fit into a login's messages.
 const FIELD_BYTES_MAX: usize = 1024;
 

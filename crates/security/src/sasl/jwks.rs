@@ -53,6 +53,14 @@ struct KeyCache {
 /// Stops the thread that reads token keys when it is dropped.
 pub struct KeyRefresher(Arc<TokenKeys>);
 
+impl KeyRefresher {
+    /// Returns whether the keys have been read at least once.
+    #[must_use]
+    pub fn has_keys(&self) -> bool {
+        !self.0.cache().keys.is_empty()
+    }
+}
+
 impl Drop for KeyRefresher {
     fn drop(&mut self) {
         self.0.cache().wake = None;

@@ -8,10 +8,10 @@ use std::{
         mpsc::{self, RecvTimeoutError, SyncSender},
     },
     thread,
-    time::Duration,
+    time::{Duration, UNIX_EPOCH},
 };
 
-use prometheus::{IntGaugeVec, Registry};
+use prometheus::{IntGaugeVec, Registry, core::Collector as _, proto::Metric};
 use tidelog_base::metrics::gauges;
 use tracing::{error, info};
 
@@ -35,6 +35,7 @@ pub trait Reloadable: Send + Sync {
 pub struct CertificateReloader {
     _stop: SyncSender<()>,
     names: Vec<String>,
+    expiry: IntGaugeVec,
     reload_failing: IntGaugeVec,
 }
 
@@ -54,7 +55,7 @@ impl CertificateReloader {
     ) -> io::Result<CertificateReloader> {
         let metrics = CertificateMetrics::register(registry).map_err(io::Error::other)?;
         let names = listeners.iter().map(|(name, _)| name.clone()).collect();
-        let reload_failing = metrics.reload_failing.clone();
+        let (expiry, reload_failing) = (metrics.expiry.clone(), metrics.reload_failing.clone());
         let mut listeners: Vec<_> =
             listeners.into_iter().map(|(name, tls)| Watched::new(name, tls, &metrics)).collect();
         let (stop, stopped) = mpsc::sync_channel(0);
@@ -65,7 +66,28 @@ impl CertificateReloader {
                 }
             })?;
         }
-        Ok(CertificateReloader { _stop: stop, names, reload_failing })
+        Ok(CertificateReloader { _stop: stop, names, expiry, reload_failing })
+    }
+
+    /// Returns a check that names the listeners that present an expired certificate. It reads the
+    /// metrics, so it agrees with the alert and never waits for a reload.
+    pub fn expired_listeners(&self) -> impl Fn() -> Vec<String> + Send + Sync + use<> {
+        let (names, expiry) = (self.names.clone(), self.expiry.clone());
+        move || {
+            let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64();
+            let families = expiry.collect();
+            let has = |series: &Metric, label: (&str, &str)| {
+                series.get_label().iter().any(|it| (it.name(), it.value()) == label)
+            };
+            let is_expired = |name: &&String| {
+                families.iter().flat_map(|family| family.get_metric()).any(|series| {
+                    series.get_gauge().get_value() <= now
+                        && has(series, ("store", "keystore"))
+                        && has(series, ("listener", name))
+                })
+            };
+            names.iter().filter(is_expired).cloned().collect()
+        }
     }
 
     /// Returns a check that names the listeners whose changed files are unusable.

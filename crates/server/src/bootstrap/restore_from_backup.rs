@@ -29,7 +29,10 @@ use crate::{
         copy_marker,
         identity::{Identity, JoinMode},
     },
-    monitoring::readiness::{LifecycleState, NodeStatus},
+    monitoring::{
+        log_queue,
+        readiness::{LifecycleState, NodeStatus},
+    },
     runtime::signals::{StartupSignals, Stopped},
     tools::{accept_loss::image_of, force_sole_voter, inspect},
 };
@@ -403,6 +406,7 @@ fn restart_as_restored(fs: &dyn FileSystem, dir: &Path, why: &str) -> anyhow::Er
         evidence = why,
         "this data directory seems restored from a backup: restarting to recover"
     );
+    log_queue::flush();
     let program = copy_marker::unmark(fs, dir).and_then(|()| env::current_exe());
     let error = match program {
         Ok(program) => Command::new(program).args(env::args_os().skip(1)).exec(),

@@ -1,9 +1,18 @@
 //! Rate-limits repeated log lines per call site, so that they don't drown out the other lines.
+//!
+//! A line about a partition, a file, a node or a setting may be the only record of a fact. So it is
+//! limited only if it repeats an earlier line exactly.
 
-use std::{collections::HashMap, fmt, sync::Mutex, time::Instant};
+use std::{
+    collections::{HashMap, HashSet},
+    fmt,
+    hash::{DefaultHasher, Hash as _, Hasher as _},
+    sync::Mutex,
+    time::{Duration, Instant},
+};
 
 use tidelog_base::{LogThrottle, lock};
-use tracing::{Event, Level, Subscriber, callsite::Identifier};
+use tracing::{Event, Level, Subscriber, callsite::Identifier, field::Field};
 use tracing_subscriber::{
     fmt::{
         FmtContext, FormatEvent, FormatFields,
@@ -14,27 +23,52 @@ use tracing_subscriber::{
 
 /// The maximum number of lines per call site and minute. Further lines are only counted.
 const LINES_MAX: u64 = 20;
+/// The fields that name the subject of a fact. A client can't make up their values.
+const SUBJECT_FIELDS: [&str; 8] =
+    ["partition", "topic_id", "id", "path", "file", "from_sequence", "node_id", "setting"];
+/// How many facts are remembered, and for how long. A forgotten one is written again.
+const FACTS_MAX: usize = 200_000;
+const FACTS_KEPT_FOR: Duration = Duration::from_mins(10);
 
 /// A log format that wraps `F` and writes at most [`LINES_MAX`] lines per minute and call site.
-/// DEBUG and TRACE lines are never suppressed.
+/// New facts, and DEBUG and TRACE lines, are never suppressed.
 pub struct Throttled<F> {
     format: F,
     // One entry per call site that has logged, so the program's size bounds the map.
     call_sites: Mutex<HashMap<Identifier, CallSite>>,
+    /// The fingerprints of the facts that were written since that time.
+    facts: Mutex<(HashSet<u64>, Instant)>,
 }
 
 impl<F> Throttled<F> {
     /// Wraps `format`, with all line counts at zero.
     pub fn new(format: F) -> Throttled<F> {
-        Throttled { format, call_sites: Mutex::default() }
+        let facts = Mutex::new((HashSet::new(), Instant::now()));
+        Throttled { format, call_sites: Mutex::default(), facts }
     }
 
     fn admit(&self, event: &Event<'_>) -> Option<SuppressionNote> {
-        if *event.metadata().level() > Level::INFO {
+        if *event.metadata().level() > Level::INFO || self.is_new_fact(event) {
             return Some(SuppressionNote::None);
         }
         let mut call_sites = lock(&self.call_sites);
         call_sites.entry(event.metadata().callsite()).or_default().admit(Instant::now())
+    }
+
+    fn is_new_fact(&self, event: &Event<'_>) -> bool {
+        let names = || event.fields().map(|field| field.name());
+        // A line without fields, such as a warning about a setting, has its subject in the message.
+        if !names().any(|name| SUBJECT_FIELDS.contains(&name)) && names().count() > 1 {
+            return false;
+        }
+        let mut hasher = DefaultHasher::new();
+        event.metadata().callsite().hash(&mut hasher);
+        event.record(&mut |_: &Field, it: &dyn fmt::Debug| format!("{it:?}").hash(&mut hasher));
+        let (written, since) = &mut *lock(&self.facts);
+        if written.len() == FACTS_MAX || since.elapsed() >= FACTS_KEPT_FOR {
+            (*written, *since) = (HashSet::new(), Instant::now());
+        }
+        written.insert(hasher.finish())
     }
 }
 
@@ -119,7 +153,7 @@ impl CallSite {
 
 #[cfg(test)]
 mod tests {
-    use std::{io, sync::Arc, time::Duration};
+    use std::{io, sync::Arc};
 
     use tracing_subscriber::layer::SubscriberExt as _;
 
@@ -149,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_repeating_call_site_is_throttled_and_others_are_not() {
+    fn repeats_are_throttled_but_no_line_that_is_the_only_record_of_a_fact() {
         let page = CapturedLog::default();
         let writer = page.clone();
         let lines = tracing_subscriber::fmt::layer().with_writer(move || writer.clone());
@@ -157,6 +191,9 @@ mod tests {
         tracing::subscriber::with_default(tracing_subscriber::registry().with(lines), || {
             for number in 0..100 {
                 tracing::warn!(number, "again");
+                tracing::warn!(partition = number, "lost records");
+                tracing::warn!(partition = 7, "retrying");
+                tracing::warn!("setting {number} is ignored");
                 tracing::debug!("asked for");
             }
             tracing::warn!("else");
@@ -164,6 +201,7 @@ mod tests {
         let lines = page.lines();
         let count = |word: &str| lines.iter().filter(|line| line.contains(word)).count();
         assert_eq!((count("again"), count("asked for"), count("else")), (20, 100, 1));
+        assert_eq!((count("lost records"), count("is ignored"), count("retrying")), (100, 100, 21));
         let last = lines.iter().rposition(|line| line.contains("again")).expect("said");
         assert!(lines[last + 1].contains("are left out for up to a minute"), "{lines:?}");
     }

@@ -19,7 +19,7 @@ use tracing_subscriber::{
     util::SubscriberInitExt as _,
 };
 
-use crate::monitoring::log_throttle::Throttled;
+use crate::monitoring::{log_queue::QueuedStderr, log_throttle::Throttled};
 
 /// The variable that sets the log filter, such as `debug` or `info,tidelog_raft=trace`. It
 /// overrides the static `logging.level`, but not a dynamic change of that setting.
@@ -85,7 +85,7 @@ pub fn start(format: Format, setting: &str) -> Result<Level, String> {
     };
     let filter = filter(&text).map_err(|expected| format!("{origin}={text:?}: {expected}"))?;
     let (filter, handle) = reload::Layer::new(filter);
-    let lines = fmt::layer().with_writer(io::stderr);
+    let lines = fmt::layer().with_writer(|| QueuedStderr);
     let registry = tracing_subscriber::registry().with(filter);
     match format {
         Format::Plain => {
@@ -104,7 +104,7 @@ pub fn start(format: Format, setting: &str) -> Result<Level, String> {
 
 /// Writes a fatal error as a JSON line, regardless of the log level.
 pub fn log_fatal_json(message: &str) {
-    let lines = fmt().json().flatten_event(true).with_writer(io::stderr).finish();
+    let lines = fmt().json().flatten_event(true).with_writer(|| QueuedStderr).finish();
     tracing::subscriber::with_default(lines, || tracing::error!("{message}"));
 }
 

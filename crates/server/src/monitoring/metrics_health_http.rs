@@ -277,7 +277,9 @@ async fn readyz(
     headers: HeaderMap,
 ) -> (StatusCode, String) {
     let access = state.access.check(&reader, headers.get(header::AUTHORIZATION)).await;
-    let (is_ready, details) = state.stage.readiness();
+    // The check takes locks that a stuck thread may hold, and `/healthz` must still respond.
+    let checked = tokio::task::spawn_blocking(move || state.stage.readiness()).await;
+    let (is_ready, details) = checked.expect("the readiness check must not panic");
     let (status, summary) = match is_ready {
         true => (StatusCode::OK, "ready\n"),
         false => (StatusCode::SERVICE_UNAVAILABLE, "not ready; the node's log says why\n"),

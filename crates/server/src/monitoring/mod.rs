@@ -3,8 +3,10 @@
 pub mod admin_access;
 pub mod audit_files;
 pub mod console_routes;
+pub mod log_queue;
 pub mod log_throttle;
 pub mod logging;
 pub mod metrics_health_http;
 pub mod readiness;
 pub mod systemd_notify;
+pub mod watchdog;

@@ -58,6 +58,11 @@ impl NodeStatus {
         matches!(*self.0.read().unwrap_or_else(PoisonError::into_inner), LifecycleState::Joining(_))
     }
 
+    /// Returns whether the node has started and is not stopping.
+    pub fn is_serving(&self) -> bool {
+        matches!(*self.0.read().unwrap_or_else(PoisonError::into_inner), LifecycleState::Serving(_))
+    }
+
     /// Updates the broker's metrics that are computed only for a scrape.
     pub fn refresh(&self) {
         if let LifecycleState::Serving(health) =

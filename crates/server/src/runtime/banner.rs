@@ -1,6 +1,14 @@
 //! The startup banner: the node's addresses and example commands.
 
-use std::{env, io, net::SocketAddr, path::Path};
+use std::{
+    env,
+    io::{self, Write as _},
+    net::SocketAddr,
+    path::Path,
+    sync::mpsc::sync_channel,
+    thread,
+    time::Duration,
+};
 
 use tidelog_broker::config::{BrokerSettings, Endpoint};
 use tidelog_console::HOME;
@@ -12,9 +20,12 @@ use crate::{
         security_files::{ADMIN, CLIENT_PROPERTIES, LIBRDKAFKA_PROPERTIES, SecurityFiles},
     },
     dev::quoted,
+    monitoring::log_queue,
     runtime::sockets::ListenerAddresses,
 };
 
+/// How long the start waits for a reader of standard output that has stalled.
+const PRINT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The banner text between the program's version and the reason why the node is not ready.
 pub const NOT_READY: &str = " is running, but not ready: ";
 
@@ -29,8 +40,14 @@ pub fn print(
 ) {
     // Use the program name as typed, since the binary may not be on the `PATH`.
     let program = env::args().next().unwrap_or_else(|| "tidelog".to_owned());
-    let out = &mut io::stdout().lock();
-    let _ = write(out, &program, problem.as_deref(), dir, identity, listeners, admin_lines);
+    let mut text = Vec::new();
+    let _ = write(&mut text, &program, problem.as_deref(), dir, identity, listeners, admin_lines);
+    let (printed, is_printed) = sync_channel(1);
+    let _ = thread::Builder::new().name("banner".to_owned()).spawn(move || {
+        log_queue::flush(); // a terminal shows both streams
+        let _ = printed.send(io::stdout().write_all(&text));
+    });
+    let _ = is_printed.recv_timeout(PRINT_TIMEOUT);
 }
 
 fn write(

@@ -9,8 +9,8 @@ use std::{
 
 use prometheus::{IntGauge, Registry};
 use tidelog_broker::{
-    Broker, BrokerIdentity, BrokerMetrics, BrokerParts, DISK_HANGS, NodeSettings, ProcessInfo,
-    ReconfigureCallback, StorageMetrics, config::BrokerSettings, metadata_events,
+    Broker, BrokerIdentity, BrokerMetrics, BrokerParts, DISK_HANGS, NodeLimit, NodeSettings,
+    ProcessInfo, ReconfigureCallback, StorageMetrics, config::BrokerSettings, metadata_events,
 };
 use tidelog_journal::{
     env::{FileSystem, disk_reserve::ReserveFileSystem},
@@ -283,6 +283,10 @@ impl Node {
     /// Gives the broker what only the server knows, for its report to `tidelog status`.
     pub fn share_process_info(&self, limits: Arc<Limits>, reloader: &CertificateReloader) {
         let failing_listeners = reloader.failing_listeners();
+        let expired_listeners = reloader.expired_listeners();
+        let refusals = limits.recent_refusals();
+        let row = |(limit, is_recent)| NodeLimit::unmeasured(limit, "new connections", is_recent);
+        let rows = Box::new(move || refusals.by_limit().map(row).into());
         let (foreign, uncleanable) = (self.foreign_cluster.clone(), self.uncleanable.clone());
         let problems = move || {
             let foreign_seed = foreign.as_ref().and_then(ForeignClusterCheck::problem);
@@ -294,7 +298,10 @@ impl Node {
             let failing = Some(failing_listeners().join(", ")).filter(|names| !names.is_empty());
             let failing =
                 failing.map(|names| format!("it can't reload the certificates of {names}"));
+            let expired = Some(expired_listeners().join(", ")).filter(|names| !names.is_empty());
+            let expired = expired.map(|names| format!("a certificate of {names} has expired"));
             let found = [
+                (NodeProblemKind::CertificateExpired, expired),
                 (NodeProblemKind::CertificateReload, failing),
                 (NodeProblemKind::ForeignSeed, foreign_seed),
                 (NodeProblemKind::UnreadableRecords, uncleanable),
@@ -303,7 +310,11 @@ impl Node {
             found.into_iter().filter_map(|(kind, detail)| Some(kind.with_detail(detail?))).collect()
         };
         let version = env!("VERSION_AND_COMMIT");
-        self.broker.set_process_info(ProcessInfo { version, problems: Box::new(problems) });
+        self.broker.set_process_info(ProcessInfo {
+            version,
+            problems: Box::new(problems),
+            limits: rows,
+        });
     }
 
     /// Shuts the node down. Notifies the other nodes first, then stops the metadata log so that no

@@ -26,11 +26,12 @@ use crate::{
     },
     monitoring::{
         admin_access::AdminAccess,
-        console_routes,
+        console_routes, log_queue,
         logging::Level,
         metrics_health_http::{self, AdminState},
         readiness::{LifecycleState, NodeStatus},
         systemd_notify::SystemdNotifier,
+        watchdog::{DATA_THREAD, Watchdog},
     },
     runtime::{
         acquire_dir_and_ports::{ExclusiveResources, file_system},
@@ -93,7 +94,7 @@ fn start_and_serve(loaded: &LoadedSettings, tls: &ListenerTls, level: Level) -> 
         limits.set_listener_limits(effective.listener_limits());
         level.apply(changed_level);
     });
-    let runtime = runtime()?;
+    let (runtime, watchdog) = runtime()?;
     let start = StartupSignals::begin(&runtime)?;
     idle_heap_trim::start()?;
     let stage = Arc::new(NodeStatus::new(STARTING));
@@ -106,7 +107,7 @@ fn start_and_serve(loaded: &LoadedSettings, tls: &ListenerTls, level: Level) -> 
         let state = AdminState {
             registry: registry.clone(),
             stage: Arc::clone(&stage),
-            refresh: register_process_metrics(&registry, &fs, &dir)?,
+            refresh: register_process_metrics(&registry, &fs, &dir, Arc::clone(&stage))?,
             access: Arc::clone(&access),
             tls: tls.admin.clone(),
             console: console_routes::routes(
@@ -170,8 +171,10 @@ fn start_and_serve(loaded: &LoadedSettings, tls: &ListenerTls, level: Level) -> 
         let reserve = |brokers| limits.reserve_slots(open_files.reserved_for_peers(brokers));
         broker.watch_broker_count(reserve).await;
     });
+    let watching = watchdog.start(Arc::clone(&node.broker), &runtime, &settings)?;
     let served =
         runtime.block_on(serve(sockets, Arc::clone(&node.broker), signals, &stage, &systemd));
+    drop(watching);
     // A stuck task must not prevent the WAL from closing.
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     served?;
@@ -258,24 +261,27 @@ fn log_client_limit(settings: &NodeSettings, open_files: &OpenFiles) {
 }
 
 /// Builds the data runtime, leaving one core for the WAL's thread.
-fn runtime() -> io::Result<Runtime> {
+fn runtime() -> io::Result<(Runtime, Watchdog)> {
     let cores = thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let workers = cores.saturating_sub(1).max(1);
-    Builder::new_multi_thread()
+    let (mut builder, watchdog) = (Builder::new_multi_thread(), Watchdog::default());
+    watchdog.watch_workers(&mut builder);
+    let runtime = builder
         .worker_threads(workers)
         .max_blocking_threads(2)
-        .thread_name("data")
+        .thread_name(DATA_THREAD)
         .enable_io()
         .enable_time()
-        .build()
+        .build()?;
+    Ok((runtime, watchdog))
 }
 
-/// Registers the build, disk and process metrics. Returns a function that updates those of the
-/// disk.
+/// Registers the build, disk and process metrics. Returns a function that updates them.
 fn register_process_metrics(
     registry: &Registry,
     fs: &Arc<dyn FileSystem>,
     dir: &Path,
+    stage: Arc<NodeStatus>,
 ) -> Result<Box<dyn Fn() + Send + Sync>, prometheus::Error> {
     let opts = Opts::new("tidelog_build_info", "Always 1. The label names the version.");
     let info = IntGauge::with_opts(opts.const_label("version", env!("CARGO_PKG_VERSION")))?;
@@ -285,11 +291,15 @@ fn register_process_metrics(
     let free = metrics::gauge(registry, "tidelog_storage_free_bytes", help)?;
     let help = "Size of the data directory's disk, in bytes.";
     let total = metrics::gauge(registry, "tidelog_storage_total_bytes", help)?;
+    let help = "0 while the node starts, waits for other nodes or stops.";
+    let serving = metrics::gauge(registry, "tidelog_node_serving", help)?;
+    log_queue::register_metrics(registry)?;
     // CPU time, memory and descriptors, under the standard Prometheus names.
     registry.register(Box::new(ProcessCollector::for_self()))?;
     let (fs, dir) = (Arc::clone(fs), dir.to_owned());
     let refresh = move || {
         let gauge = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
+        serving.set(stage.is_serving().into());
         free.set(gauge(fs.free_bytes(&dir).unwrap_or(0)));
         total.set(statvfs(&dir).map_or(0, |disk| gauge(disk.f_blocks * disk.f_frsize)));
     };

@@ -37,6 +37,7 @@ pub(super) fn findings(facts: &StatusFacts) -> Vec<Finding> {
     );
     findings.extend(wrong_clocks(cluster));
     findings.extend(voters_in_one_rack(cluster));
+    findings.extend(missing_authorizer(cluster));
     findings.extend(acls_not_enforced(cluster));
     findings
 }
@@ -197,7 +198,7 @@ fn reported(
                                            verify its data",
         )
         .with_command(format!("tidelog wal verify --data-dir {data_dir}")),
-        Kind::LimitReached => problem("limit_reached", "reduce the use, or raise the setting"),
+        Kind::LimitReached => problem("limit_reached", "reduce the use, or raise the limit"),
         Kind::DeadLettersBlocked => {
             problem("dead_letters_blocked", "repair the dead-letter topic, or name another one")
         }
@@ -222,6 +223,7 @@ fn reported(
         Kind::NoTokenKeys => problem("no_token_keys", NO_TOKEN_KEYS_REMEDY),
         Kind::CertificateExpired => problem("certificate_expired", EXPIRED_CERTIFICATE_REMEDY),
         Kind::ControllerPortOpen => problem("controller_port_open", OPEN_CONTROLLER_PORT_REMEDY),
+        Kind::ClusterForming => problem("cluster_forming", "wait, or read the other seeds' logs"),
         Kind::AclsNotEnforced => return None, // one finding covers all nodes
         Kind::Unknown => problem("node_problem", "the node's log has the details"),
     })
@@ -301,6 +303,19 @@ fn voters_in_one_rack(cluster: &ClusterFacts) -> Option<Finding> {
     let remedy = "run nodes in three racks, each with its broker.rack. The controller then \
                   spreads the voters over the racks";
     Some(Finding::problem("voters_in_one_rack", text, remedy).warning_if(true))
+}
+
+fn missing_authorizer(cluster: &ClusterFacts) -> Option<Finding> {
+    let nodes = cluster.nodes.iter();
+    let known = nodes.filter_map(|(id, node)| Some((*id, node.report.as_ref()?.has_authorizer?)));
+    let (closed, open): (Vec<_>, Vec<_>) = known.partition(|(_, has_authorizer)| *has_authorizer);
+    if closed.is_empty() || open.is_empty() {
+        return None;
+    }
+    let open = broker_list(open.into_iter().map(|(id, _)| id));
+    let text = format!("every request is allowed on {open}, while the other nodes check ACLs");
+    let remedy = "set authorizer.class.name there as on the other nodes, and restart";
+    Some(Finding::problem("authorizer_missing", text, remedy))
 }
 
 fn acls_not_enforced(cluster: &ClusterFacts) -> Option<Finding> {

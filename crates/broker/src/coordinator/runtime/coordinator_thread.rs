@@ -14,11 +14,12 @@ use super::{
     event_loop::{Coordinator, run_coordinator},
     shard_trait::Shard,
 };
-use crate::metadata::coordinator_mailbox::CoordinatorMailbox;
+use crate::{common::thread_pulse::Pulse, metadata::coordinator_mailbox::CoordinatorMailbox};
 
 /// A running coordinator.
 pub(crate) struct CoordinatorThread<S: Shard> {
     pub handle: CoordinatorHandle<S::Request, S::Response>,
+    pub pulse: Pulse,
     mailbox: Arc<CoordinatorMailbox>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
@@ -35,9 +36,11 @@ impl<S: Shard> CoordinatorThread<S> {
     ) -> io::Result<CoordinatorThread<S>> {
         let mailbox = Arc::clone(&coordinator.shared);
         let runtime = Builder::new_current_thread().enable_time().build()?;
+        let pulse = Pulse::default();
+        runtime.spawn(pulse.clone().keep_beating());
         let run = move || runtime.block_on(run_coordinator(coordinator));
         let thread = thread::Builder::new().name(name.to_owned()).spawn(run)?;
-        Ok(CoordinatorThread { handle, mailbox, thread: Mutex::new(Some(thread)) })
+        Ok(CoordinatorThread { handle, pulse, mailbox, thread: Mutex::new(Some(thread)) })
     }
 
     /// Stops the thread. Pending requests fail with `NOT_COORDINATOR`.

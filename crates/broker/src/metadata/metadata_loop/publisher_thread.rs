@@ -14,7 +14,7 @@ use crossbeam::channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use tidelog_metadata::{MetadataDelta, MetadataImage};
 
 use super::publisher::Publisher;
-use crate::metadata::controller_handle::Completion;
+use crate::{common::thread_pulse::Pulse, metadata::controller_handle::Completion};
 
 /// Capacity of the queue of unpublished images. The metadata thread blocks while it is full.
 pub(super) const PUBLICATIONS_MAX: usize = 4096;
@@ -110,8 +110,10 @@ impl Publication {
 fn run(mut publisher: Publisher, publications: &Receiver<Publication>) {
     let mut reopened_at = Instant::now();
     loop {
+        publisher.parts.metrics.publisher_pulse.beat();
         let is_pending = publisher.parts.replicas.has_pending_reopen();
-        match publications.recv_timeout(if is_pending { REOPEN_INTERVAL } else { Duration::MAX }) {
+        let timeout = if is_pending { REOPEN_INTERVAL } else { Pulse::INTERVAL };
+        match publications.recv_timeout(timeout) {
             Ok(publication) => publication.publish(&mut publisher),
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return,
