@@ -363,7 +363,7 @@ async fn a_leader_throttles_only_listed_replicas_that_are_out_of_sync() {
         );
     }
     sent[1].sort_unstable();
-    assert_eq!(sent, [vec![0, 1, 2, 3, 4], vec![1, 2, 3]]);
+    assert_eq!(sent, [vec![0, 1, 2, 3], vec![1, 2, 3]], "partition 0 exhausts the throttle");
 }
 
 #[tokio::test]

@@ -204,7 +204,8 @@ fn files_of_any_size_are_filled_to_the_last_block() {
 fn a_batch_that_exceeds_a_wal_file_gets_a_larger_one() {
     let mem = MemFileSystem::new();
     let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
-    let mut node = Node::open(&fs, small_config()).unwrap();
+    let config = WalConfig { tail_bytes_max: 16 << 20, ..small_config() };
+    let mut node = Node::open(&fs, config).unwrap();
     let (log, _) = node.log(0);
     let mut written = Vec::new();
     for (tag, size) in (0..).zip([21_000, 100, 200_000, 30_000].repeat(5)) {
