@@ -239,13 +239,13 @@ fn commands_take_kafkas_addresses_config_providers_and_files_from_windows() {
     let providers = "\u{feff}config.providers=env\r\nsecurity.protocol=${env:MY_PROTOCOL}\r\n\
         config.providers.env.class=org.apache.kafka.common.config.provider.EnvVarConfigProvider";
     for (options, text) in [
-        ("--file a -b ", "\u{feff}marked\r\n"),
-        ("--file a -b ", "\u{feff}"),
-        ("--file a --input json -b ", "\u{feff}{\"value\":\"json\"}\n"),
-        ("--file a --input json -b ", "\r\n{\"value\":\"blank\"}\n \n"),
-        ("--file a --input whole -b ", "\u{feff}whole"),
-        ("--file a -b PLAINTEXT://", "named"),
-        ("--file a --command-config client -b ", "provided"),
+        ("a -b ", "\u{feff}marked\r\n"),
+        ("a -b ", "\u{feff}"),
+        ("a --input json -b ", "\u{feff}{\"value\":\"json\"}\n"),
+        ("a --input json -b ", "\r\n{\"value\":\"blank\"}\n \n"),
+        ("a --input whole -b ", "\u{feff}whole"),
+        ("a -b PLAINTEXT://", "named"),
+        ("a --command-config client -b ", "provided"),
     ] {
         fs::write(dir.path().join("a"), text).unwrap();
         fs::write(dir.path().join("client"), providers).unwrap();

@@ -57,7 +57,7 @@ pub(super) fn with_host_name(advertised: &str) -> String {
     advertised.split(',').map(complete).collect::<Vec<_>>().join(",")
 }
 
-/// Adds the domain that a hosts file gives a name. Only with it can other pods resolve a pod's name.
+/// Adds the domain that a hosts file gives a name. Other pods need it to resolve a pod's name.
 fn qualified<'a>(host: &'a str, hosts: &'a str) -> &'a str {
     let lines = hosts.lines().filter_map(|line| line.split('#').next());
     let own = lines.filter(|line| line.split_whitespace().any(|name| name == host));
