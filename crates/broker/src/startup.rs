@@ -147,11 +147,16 @@ impl Broker {
             groups.handle.clone(),
             service.as_ref(),
         );
-        let shares = shared.share_groups(&settings.broker, groups.handle.clone(), service.as_ref());
+        let authorizer = shared.authorizer(&settings.broker, &audit);
+        let shares = shared.share_groups(
+            &settings.broker,
+            groups.handle.clone(),
+            service.as_ref(),
+            authorizer.clone(),
+        );
         let SharedState { image, replicas, metrics, controller, clock, cluster, .. } = shared;
         let (session_clock, session_metrics) = (Arc::clone(&clock), Arc::clone(&metrics));
         let fetch_sessions = FetchSessions::new(&settings.broker, session_clock, session_metrics);
-        let authorizer = Authorizer::new(&settings.broker, &image, &clock, &metrics, &audit);
         let logins_parts = LoginsParts {
             image: Arc::clone(&image),
             cluster: cluster.clone(),
@@ -272,17 +277,28 @@ impl SharedState {
         transaction::coordinator(settings, mailbox, self.hosted(), &self.metrics, effects)
     }
 
+    fn authorizer(
+        &self,
+        settings: &BrokerSettings,
+        audit: &Arc<AuditLog>,
+    ) -> Option<Arc<Authorizer>> {
+        Authorizer::new(settings, &self.image, &self.clock, &self.metrics, audit).map(Arc::new)
+    }
+
     /// Builds the partition leaders' side of share groups.
     fn share_groups(
         &self,
         settings: &BrokerSettings,
         groups: CoordinatorHandle<GroupRequest, GroupResponse>,
         service: Option<&ClusterService>,
+        authorizer: Option<Arc<Authorizer>>,
     ) -> Arc<ShareGroups> {
         let (replicas, wal, clock) = self.hosted();
         let (image, metrics) = (Arc::clone(&self.image), Arc::clone(&self.metrics));
         let (me, cluster) = (self.me, self.cluster.clone());
-        let parts = ShareParts { me, image, replicas, wal, clock, metrics, cluster, groups };
+        let authorizer = authorizer.map(Authorizer::for_dead_letters);
+        let parts =
+            ShareParts { me, image, replicas, wal, clock, metrics, cluster, groups, authorizer };
         let shares = Arc::new(ShareGroups::new(parts, settings));
         service.inspect(|service| service.accept_share_requests(&shares));
         shares

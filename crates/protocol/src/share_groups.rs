@@ -55,6 +55,8 @@ pub struct ShareResponse {
 pub struct SharePartitionResponse {
     /// The reason why nothing could be fetched.
     pub fetch_error: Option<ErrorCode>,
+    /// The message of that error, if its code doesn't say enough.
+    pub fetch_message: Option<String>,
     /// The reason why the acknowledgements are not confirmed.
     pub acknowledge_error: Option<ErrorCode>,
     /// The leader, if the client has contacted another broker.
@@ -180,11 +182,10 @@ impl ShareResponse {
 impl SharePartitionResponse {
     fn encode(&self, index: i32, is_fetch: bool, frame: &mut Vec<u8>) {
         frame.put_int32(index);
-        for error in
-            is_fetch.then_some(self.fetch_error).into_iter().chain([self.acknowledge_error])
-        {
+        let fetch_error = is_fetch.then_some((self.fetch_error, self.fetch_message.as_deref()));
+        for (error, message) in fetch_error.into_iter().chain([(self.acknowledge_error, None)]) {
             frame.put_int16(error.map_or(0, ErrorCode::code));
-            frame.put_string(true, None);
+            frame.put_string(true, message);
         }
         frame.put_int32(self.current_leader.as_ref().map_or(-1, |it| it.leader_id.0));
         frame.put_int32(self.current_leader.as_ref().map_or(-1, |it| it.leader_epoch.0));

@@ -258,7 +258,7 @@ impl SharePartition {
         })
     }
 
-    /// Finishes the records that retention has deleted. Pending dead letters are still written.
+    /// Finishes the records that retention has deleted. Pending dead letters stay pending.
     pub fn advance_log_start(&mut self, log_start_offset: Offset) {
         if log_start_offset > self.log_start_offset {
             self.log_start_offset = log_start_offset;

@@ -1,8 +1,9 @@
 //! The settings that each consumer group and share group can override, with Kafka's keys.
 
-use std::{fmt, time::Duration};
+use std::{fmt, net::IpAddr, time::Duration};
 
 use crate::{
+    Principal,
     setting_definition::{Kind, PropertyValue},
     settings,
 };
@@ -11,8 +12,12 @@ const SESSION_MS: Kind = Kind::Int { min: 6_000, max: 1_800_000 };
 const HEARTBEAT_MS: Kind = Kind::Int { min: 50, max: 60_000 };
 const ASSIGNMENT_MS: Kind = Kind::Int { min: 0, max: 15_000 };
 
-/// The prefix of every dead-letter topic. The broker writes to them with its own rights.
+/// The prefix of every dead-letter topic.
 pub const DEAD_LETTER_PREFIX: &str = "dlq.";
+/// The key that names a group's dead-letter topic.
+pub const DEAD_LETTER_TOPIC: &str = "errors.deadletterqueue.topic.name";
+/// The key under which a [`DeadLetterOwner`] is stored. Clients can neither see nor set it.
+pub const DEAD_LETTER_OWNER: &str = "errors.deadletterqueue.owner";
 
 settings! {
     /// The effective settings of one group.
@@ -67,6 +72,15 @@ settings! {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeadLetterTopic(pub Option<String>);
 
+/// The client that set up a group's dead letters. They are written with its rights.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DeadLetterOwner {
+    /// The client's address, for ACLs that name a host.
+    pub address: IpAddr,
+    /// The client's principal.
+    pub principal: Principal,
+}
+
 /// Where a share group starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AutoOffsetReset {
@@ -76,6 +90,24 @@ pub enum AutoOffsetReset {
     Earliest,
     /// At the first record that is at most this old.
     ByDuration(Duration),
+}
+
+impl DeadLetterOwner {
+    /// Parses `ADDRESS PRINCIPAL`.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<DeadLetterOwner> {
+        let (address, principal) = text.split_once(' ')?;
+        Some(DeadLetterOwner {
+            address: address.parse().ok()?,
+            principal: Principal::parse(principal)?,
+        })
+    }
+}
+
+impl fmt::Display for DeadLetterOwner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.address, self.principal)
+    }
 }
 
 impl PropertyValue for DeadLetterTopic {

@@ -3,23 +3,33 @@
 use std::{process::Command, thread::sleep, time::Duration};
 
 use kafka_protocol::messages::{
-    ShareFetchRequest, ShareFetchResponse,
+    ConsumerGroupHeartbeatRequest, ShareFetchRequest, ShareFetchResponse,
     share_fetch_request::{AcknowledgementBatch, FetchPartition, FetchTopic},
 };
 use serde_json::Value;
 use tidelog_tests::{
+    alter_configs::{ConfigResource, alter_request},
+    batch::Batch,
     external_programs::{on_path, python, run, tidelog, wait_until},
-    groups::group_id,
-    node::{NODE_TIMEOUT, Node, Options},
-    wire::{Wire, text},
+    groups::{group_id, join_alone},
+    node::{NODE_TIMEOUT, Node, Options, STANDARD_AUTHORIZER},
+    ports,
+    status::{wait_for_finding, wait_until_fixed},
+    wire::{Wire, text, topic_name},
 };
 use uuid::Uuid;
 
 const ACCEPT: i8 = 1;
 const RELEASE: i8 = 2;
 const REJECT: i8 = 3;
+const TOPIC_AUTHORIZATION_FAILED: i16 = 29;
+const INVALID_CONFIG: i16 = 40;
+const GROUP_ID_NOT_FOUND: i16 = 69;
 const INVALID_RECORD_STATE: i16 = 121;
 const SHARE_SESSION_LIMIT_REACHED: i16 = 133;
+const DEAD_LETTERS: &str =
+    "errors.deadletterqueue.topic.name=dlq.jobs errors.deadletterqueue.copy.record.enable=true";
+const CREATE_DLQ: &str = "topic create dlq.jobs -c errors.deadletterqueue.group.enable=true";
 
 #[test]
 fn a_closed_connection_releases_its_records_and_counts_the_delivery() {
@@ -58,15 +68,158 @@ fn a_slow_member_and_a_new_session_store_nothing_for_an_idle_partition() {
 }
 
 #[test]
-fn a_session_that_exceeds_the_memory_limit_is_refused_with_the_name_of_the_setting() {
-    let node = Node::start(Options::default().set("share.memory.max.bytes", "65536"));
-    command(&node, "topic create jobs --partitions 20", "");
-    let Session { mut wire, topic_id, request } = Session::open(&node, "a");
+fn a_user_with_too_many_partitions_gets_records_and_an_error_and_leaves_memory_to_others() {
+    let (node, log_in) =
+        queue_with_users(Options::default().set("share.memory.max.bytes", "65536"));
+    command(&node, "topic create wide --partitions 20", "");
+    command(&node, "produce wide --partition 0", "a\n");
+    command(&node, "group reset workers --topic wide --to start --yes", "");
+    wait_until_memory_is_returned(&node);
+    let Session { mut wire, request, .. } = Session::over(log_in("ann"), "a");
     let partitions = (0..20).map(|index| FetchPartition::default().with_partition_index(index));
-    let topic = FetchTopic::default().with_topic_id(topic_id).with_partitions(partitions.collect());
-    let refused = wire.call(&request.with_topics(vec![topic]), 1).unwrap();
-    assert_eq!(refused.error_code, SHARE_SESSION_LIMIT_REACHED);
-    assert!(refused.error_message.unwrap().contains("share.memory.max.bytes"));
+    let topic = FetchTopic::default().with_topic_id(wire.topic_id("wide").unwrap());
+    let request = request.with_topics(vec![topic.with_partitions(partitions.collect())]);
+    let response = wire.call(&request.with_max_records(1), 1).unwrap();
+    assert_eq!(acquired(&response), [(0, 0, 1)]);
+    let refused = response.responses[0].partitions.iter().find(|it| it.error_code != 0).unwrap();
+    assert!(refused.error_message.as_ref().unwrap().contains("share.memory.max.bytes"));
+    assert!(wait_for_finding(&flags(&node), "limit_reached").text.contains("share.memory"));
+    assert_eq!(Session::over(log_in("bob"), "b").fetch(), [(1, 1, 1)]);
+}
+
+#[test]
+fn one_user_cannot_take_all_sessions() {
+    let (node, log_in) =
+        queue_with_users(Options::default().set("group.share.max.share.sessions", "4"));
+    let mut sessions = Vec::new();
+    let codes = ["ann", "ann", "ann", "ann", "bob"].map(|user| {
+        let mut session = Session::over(log_in(user), &sessions.len().to_string());
+        session.send(None, 0);
+        let code = session.receive().error_code;
+        sessions.push(session);
+        code
+    });
+    assert_eq!(codes, [0, 0, 0, SHARE_SESSION_LIMIT_REACHED, 0]);
+    drop(sessions);
+    wait_until_memory_is_returned(&node);
+}
+
+#[test]
+fn a_reopened_session_keeps_its_locks_until_its_own_connection_closes() {
+    let node = queue(Options::default(), "share.record.lock.duration.ms=3600000", "a\nb\n");
+    let (mut first, mut second) = (Session::open(&node, "a"), Session::open(&node, "a"));
+    assert_eq!(first.fetch(), [(1, 2, 1)]);
+    second.send(None, 0);
+    second.receive();
+    drop(first);
+    assert_eq!(second.acknowledge(1, 1, ACCEPT), 0);
+    drop(second);
+    assert_eq!(Session::open(&node, "b").fetch(), [(2, 2, 2)]);
+}
+
+#[test]
+fn a_fetch_waits_for_its_minimum_size_or_its_timeout() {
+    let node = queue(Options::default(), "share.delivery.count.limit=2", "a\n");
+    let mut session = Session::open(&node, "a");
+    session.request.min_bytes = 1000;
+    session.send(None, 500);
+    for _ in 0..2 {
+        command(&node, "produce jobs", &format!("{}\n", "x".repeat(600)));
+    }
+    assert_eq!(acquired(&session.receive()), [(1, 3, 1)]);
+    command(&node, "produce jobs", "b\n");
+    session.request.max_wait_ms = 100;
+    assert_eq!(session.fetch(), [(4, 4, 1)]);
+}
+
+#[test]
+fn a_refused_migration_is_logged_with_its_reason() {
+    let reason = "can't become a consumer group while it has members: a member's metadata";
+    let node = queue(Options::default().expect_log(reason), "share.delivery.count.limit=2", "a\n");
+    let mut wire = node.wire();
+    join_alone(&mut wire, "classic", "jobs");
+    let join = ConsumerGroupHeartbeatRequest::default()
+        .with_group_id(group_id("classic"))
+        .with_rebalance_timeout_ms(1000)
+        .with_subscribed_topic_names(Some(vec![topic_name("jobs")]))
+        .with_topic_partitions(Some(Vec::new()));
+    assert_eq!(wire.call(&join, 0).unwrap().error_code, GROUP_ID_NOT_FOUND);
+    node.wait_for_log(reason);
+}
+
+#[test]
+fn dead_letters_obey_their_topics_limit_and_never_block_a_compacted_topic() {
+    let node = queue(Options::default().set("message.max.bytes", "10000000"), DEAD_LETTERS, "a\n");
+    command(
+        &node,
+        &format!("{CREATE_DLQ} -c max.message.bytes=2100000 -c cleanup.policy=compact"),
+        "",
+    );
+    produce_keyed(&node, &[("fits", 2_000_000), ("large", 2_200_000)]);
+    let (mut session, mut next) = (Session::open(&node, "a"), 1);
+    while next <= 3 {
+        next = session.fetch()[0].1 + 1;
+    }
+    assert_eq!(session.acknowledge(1, 3, REJECT), 0);
+    assert_eq!(dead_letters(&node), ["jobs-0-1: 1", "fits: 2000000", "large: 0, omitted"]);
+}
+
+#[test]
+fn an_offset_that_compaction_removed_gets_no_dead_letter() {
+    let node = queue(Options::default().set("log.cleaner.backoff.ms", "20"), DEAD_LETTERS, "a\n");
+    command(&node, CREATE_DLQ, "");
+    produce_keyed(&node, &[("a", 1), ("b", 2), ("b", 3)]);
+    let mut session = Session::open(&node, "a");
+    assert_eq!(session.fetch(), [(1, 4, 1)]);
+    let compacted = "-c cleanup.policy=compact -c segment.ms=100 -c max.compaction.lag.ms=100";
+    command(&node, &format!("topic alter jobs {compacted} --yes"), "");
+    wait_until("the batch is compacted", NODE_TIMEOUT, || {
+        produce_keyed(&node, &[("later", 1)]);
+        !command(&node, "consume jobs", "").lines().any(|value| value == "xx")
+    });
+    assert_eq!(session.acknowledge(2, 4, REJECT), 0);
+    let written = r#"tidelog_share_records_total{event="dead_letter"}"#;
+    wait_until("the dead letters are written", NODE_TIMEOUT, || {
+        node.metric(written).unwrap() > 0.0
+    });
+    assert_eq!(command(&node, "consume dlq.jobs --null none", ""), "x\nxxx\n");
+}
+
+#[test]
+fn dead_letters_need_the_rights_of_the_user_that_set_them_up() {
+    let options = Options::default()
+        .set("authorizer.class.name", STANDARD_AUTHORIZER)
+        .set("super.users", "User:ANONYMOUS")
+        .expect_log("lacks Read on topic jobs");
+    let (node, log_in) = queue_with_users(options);
+    let set = |user, key: &str, value| {
+        let key = format!("errors.deadletterqueue.{key}");
+        let mut request = alter_request(ConfigResource::Topic("workers"), &key, value);
+        request.resources[0].resource_type = 32; // a group
+        log_in(user).call(&request, 1).unwrap().responses[0].error_code
+    };
+    command(&node, CREATE_DLQ, "");
+    command(&node, "acl add --user * --operation AlterConfigs --group workers", "");
+    command(&node, "acl add --user ann --operation write --topic dlq.jobs", "");
+    for (user, key, value, code) in [
+        ("bob", "topic.name", Some("dlq.jobs"), TOPIC_AUTHORIZATION_FAILED),
+        ("ann", "topic.name", Some("dlq.jobs"), 0),
+        ("bob", "copy.record.enable", Some(" TRUE "), TOPIC_AUTHORIZATION_FAILED),
+        ("ann", "copy.record.enable", Some("true"), 0),
+        ("ann", "owner", Some("127.0.0.1 User:ANONYMOUS"), INVALID_CONFIG),
+        ("ann", "owner", None, INVALID_CONFIG),
+    ] {
+        assert_eq!(set(user, key, value), code, "{user} sets {key}");
+    }
+    let mut session = Session::open(&node, "a");
+    session.fetch();
+    assert_eq!(session.acknowledge(1, 1, REJECT), 0);
+    let blocked = wait_for_finding(&flags(&node), "dead_letters_blocked");
+    assert!(blocked.text.contains("lacks Read on topic jobs"), "{blocked:?}");
+    assert_eq!(command(&node, "consume dlq.jobs", ""), "");
+    command(&node, "acl add --user ann --operation read --topic jobs", "");
+    assert_eq!(dead_letters(&node), [": 1"]);
+    wait_until_fixed(&flags(&node), "dead_letters_blocked");
 }
 
 #[test]
@@ -105,10 +258,8 @@ fn a_confirmed_acknowledgement_survives_a_power_loss() {
 
 #[test]
 fn a_dead_letter_that_is_too_large_or_expands_too_much_has_only_its_headers() {
-    let settings = "errors.deadletterqueue.topic.name=dlq.jobs \
-                    errors.deadletterqueue.copy.record.enable=true";
     let options = Options::default().expect_torn_tails().expect_log("topic dlq.jobs is missing");
-    let mut node = queue(options, settings, &format!("small\n{}\n", "x".repeat(5_000)));
+    let mut node = queue(options, DEAD_LETTERS, &format!("small\n{}\n", "x".repeat(5_000)));
     // The last record is small, but its batch exceeds 16 times the topic's later limit.
     let mut kcat = on_path("kcat");
     kcat.args(["-P", "-b", &node.bootstrap(), "-t", "jobs", "-z", "gzip", "-H"]);
@@ -118,6 +269,8 @@ fn a_dead_letter_that_is_too_large_or_expands_too_much_has_only_its_headers() {
     let mut session = Session::open(&node, "a");
     assert_eq!(session.fetch(), [(1, 3, 1)]);
     assert_eq!(session.acknowledge(1, 3, REJECT), 0);
+    let blocked = wait_for_finding(&flags(&node), "dead_letters_blocked");
+    assert!(blocked.text.contains("jobs-0: topic dlq.jobs is missing"), "{blocked:?}");
 
     // The records wait for their topic, also across a restart.
     node.kill();
@@ -130,6 +283,7 @@ fn a_dead_letter_that_is_too_large_or_expands_too_much_has_only_its_headers() {
     assert_eq!(command(&node, "consume dlq.jobs --null none", ""), "small\nnone\nnone\n");
     let letters = command(&node, "consume dlq.jobs -o json", "");
     assert_eq!(letters.matches("__dlq.errors.offset").count(), 3, "{letters}");
+    assert_eq!(letters.matches("__dlq.errors.omitted").count(), 2, "{letters}");
 }
 
 #[test]
@@ -157,10 +311,9 @@ fn a_session_beyond_the_limit_is_refused_with_the_name_of_the_setting() {
     let refused = second.receive();
     assert_eq!(refused.error_code, SHARE_SESSION_LIMIT_REACHED);
     assert!(refused.error_message.unwrap().contains("group.share.max.share.sessions"));
+    assert!(wait_for_finding(&flags(&node), "limit_reached").text.contains("max.share.sessions"));
     drop(first);
-    wait_until("all memory is returned", NODE_TIMEOUT, || {
-        node.metric("tidelog_share_memory_bytes").unwrap() == 0.0
-    });
+    wait_until_memory_is_returned(&node);
 }
 
 #[test]
@@ -194,6 +347,54 @@ fn queue(options: Options, settings: &str, lines: &str) -> Node {
     node
 }
 
+/// Starts a queue with one record, and returns a function that logs `ann` or `bob` in.
+fn queue_with_users(options: Options) -> (Node, impl Fn(&str) -> Wire) {
+    let port = ports::free();
+    let users =
+        "SCRAM-SHA-256=[name=ann,password=hunter2] SCRAM-SHA-256=[name=bob,password=hunter2]";
+    let options = options
+        .listen(&format!("SASL_PLAINTEXT://127.0.0.1:{port}"))
+        .set("sasl.enabled.mechanisms", "PLAIN")
+        .env("KAFKA_SASL_SCRAM_INITIAL_USERS", users)
+        .expect_log("SASL_PLAINTEXT");
+    let log_in = move |user: &str| {
+        let mut wire = Wire::connect(port).expect("a running node");
+        wire.log_in(user, "hunter2").expect("a login");
+        wire
+    };
+    (queue(options, "share.delivery.count.limit=2", "a\n"), log_in)
+}
+
+/// Appends one batch with these keys and value sizes.
+fn produce_keyed(node: &Node, records: &[(&str, usize)]) {
+    let (keys, values) =
+        records.iter().map(|(key, size)| (key.as_bytes().to_vec(), vec![b'x'; *size])).unzip();
+    let batch = Batch { keys, ..Batch::new(values) }.encode().freeze();
+    assert_eq!(node.wire().produce("jobs", batch).expect("a response").0, 0);
+}
+
+/// Waits until all records are finished, and returns each dead letter's key and value size.
+fn dead_letters(node: &Node) -> Vec<String> {
+    wait_until("the dead letters are written", NODE_TIMEOUT, || lag(node) == 0);
+    let describe = |line: &str| {
+        let letter: Value = serde_json::from_str(line).expect("JSON");
+        let (key, value) = (letter["key"].as_str().unwrap_or_default(), letter["value"].as_str());
+        let omitted = if line.contains("__dlq.errors.omitted") { ", omitted" } else { "" };
+        format!("{key}: {}{omitted}", value.expect("no tombstone").len())
+    };
+    command(node, "consume dlq.jobs -o json", "").lines().map(describe).collect()
+}
+
+fn wait_until_memory_is_returned(node: &Node) {
+    wait_until("all memory is returned", NODE_TIMEOUT, || {
+        node.metric("tidelog_share_memory_bytes").expect("a metric") == 0.0
+    });
+}
+
+fn flags(node: &Node) -> String {
+    format!("-b {}", node.bootstrap())
+}
+
 fn command(node: &Node, arguments: &str, input: &str) -> String {
     let mut command = Command::new(tidelog());
     command.args(arguments.split(' ')).args(["-b", &node.bootstrap()]);
@@ -221,7 +422,10 @@ struct Session {
 
 impl Session {
     fn open(node: &Node, member_id: &str) -> Session {
-        let mut wire = node.wire();
+        Session::over(node.wire(), member_id)
+    }
+
+    fn over(mut wire: Wire, member_id: &str) -> Session {
         let request = ShareFetchRequest::default()
             .with_group_id(Some(group_id("workers")))
             .with_member_id(Some(text(member_id)))

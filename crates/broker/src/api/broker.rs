@@ -65,7 +65,7 @@ pub struct Broker {
     pub(crate) unsupported: UnsupportedFeatureLog,
     pub(crate) logins: Logins,
     /// `None` without `authorizer.class.name`.
-    pub(crate) authorizer: Option<Authorizer>,
+    pub(crate) authorizer: Option<Arc<Authorizer>>,
     pub(crate) audit: Arc<AuditLog>,
     pub(crate) walker: RecordWalker,
     pub(crate) raft: RaftHandle,

@@ -16,6 +16,7 @@ use tidelog_types::{
 
 use super::{
     broker::Broker,
+    dead_letter_rights,
     pending_reply::{DEFAULT_TIMEOUT, park},
     request_context::{RequestContext, message},
 };
@@ -177,7 +178,7 @@ fn check(
     context: &RequestContext,
     kind: i8,
     name: &str,
-    alteration: Alteration,
+    mut alteration: Alteration,
 ) -> Result<AlterConfigs, ResourceError> {
     authorize(broker, context, AclOperation::AlterConfigs, kind, name)?;
     let resource = resource(kind, name)?;
@@ -204,6 +205,9 @@ fn check(
                 check_all_nodes_have_tls(broker)?;
             }
         }
+    }
+    if kind == GROUP {
+        dead_letter_rights::authorize(broker, context, &resource, &mut alteration)?;
     }
     Ok(AlterConfigs { resource, alteration })
 }

@@ -35,6 +35,10 @@ impl Broker {
         limits.extend(self.group_size_limits());
         limits.push(self.open_transactions_limit());
         limits.extend(self.coordinator_limits());
+        limits.extend(self.shares.budgets().map(|(budget, rejects, (used, max))| {
+            let is_rejecting = budget.last_rejection.is_recent();
+            NodeLimit { setting: budget.setting, rejects, used, max, is_rejecting }
+        }));
         limits
     }
 

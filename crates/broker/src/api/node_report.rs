@@ -105,6 +105,8 @@ impl Broker {
         let stopping = is_stopping.then(|| Kind::Stopping.with_detail("it is shutting down"));
         let mut problems = Vec::from_iter(stopping.or_else(|| self.unready_problem()));
         problems.extend(self.process.get().into_iter().flat_map(|process| (process.problems)()));
+        let blocked = self.shares.blocked_dead_letters();
+        problems.extend(blocked.map(|it| Kind::DeadLettersBlocked.with_detail(it)));
         if self.has_authorizer() && self.metrics.authorizer.observing.get() == 1 {
             problems.push(Kind::AclsNotEnforced.with_detail("authorizer.mode is observe"));
         }

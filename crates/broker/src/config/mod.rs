@@ -475,8 +475,8 @@ settings! {
         /// Maximum share consumers that fetch from this node.
         group_share_max_share_sessions: usize = "group.share.max.share.sessions",
             Kind::Int { min: 1, max: INT_MAX }, "2000";
-        /// Memory for the sessions and record locks of share consumers, in bytes. New sessions are
-        /// refused at three quarters of it, and no new records are delivered while it is full.
+        /// Memory for the sessions and record locks of share consumers, in bytes. Further
+        /// partitions are refused at 85 % of it, or at two thirds for a single user.
         share_memory_max_bytes: i64 = "share.memory.max.bytes",
             Kind::Long { min: 65_536, max: i64::MAX }, "67108864";
         /// Memory for all groups, their members and offsets, in bytes. New groups are refused

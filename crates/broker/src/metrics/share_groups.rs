@@ -29,8 +29,8 @@ impl ShareMetrics {
             IntCounterVec::new(Opts::new("tidelog_share_records_total", help), &["event"]);
         let records = register(registry, records?)?;
         let event = |name: &str| records.with_label_values(&[name]);
-        let help = "Estimated memory for share sessions and record locks, in bytes. At \
-                    share.memory.max.bytes, no new records are delivered.";
+        let help = "Estimated memory for share sessions and record locks, in bytes. Its limit is \
+                    share.memory.max.bytes.";
         Ok(ShareMetrics {
             delivered: event("delivered"),
             acknowledged: ["skipped", "accepted", "released", "rejected", "renewed"].map(event),

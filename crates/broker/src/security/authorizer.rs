@@ -26,6 +26,7 @@ use crate::{
         dynamic_config,
     },
     metrics::BrokerMetrics,
+    share::TopicAuthorizer,
 };
 
 /// The authorizer of a broker that has `authorizer.class.name`.
@@ -106,6 +107,18 @@ impl Authorizer {
         let is_observing = self.is_observing(&image);
         self.record_refusal(action, source, rule, !is_observing);
         is_observing
+    }
+
+    /// Returns the check of the rights with which dead letters are written.
+    pub fn for_dead_letters(self: Arc<Self>) -> TopicAuthorizer {
+        Box::new(move |principal, address, operation, topic| {
+            let (resource_type, resource_name) = (ResourceType::Topic, Some(topic));
+            let action = Action { principal, address, operation, resource_type, resource_name };
+            self.authorize(
+                action,
+                RequestSource { api: "DeadLetters", listener: "", client_id: "" },
+            )
+        })
     }
 
     /// Returns the same as [`Authorizer::authorize`], but records nothing.

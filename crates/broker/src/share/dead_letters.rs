@@ -6,19 +6,26 @@
 use std::{collections::BTreeMap, convert::Infallible, future::pending};
 
 use bytes::Bytes;
+use tidelog_base::lock;
+use tidelog_metadata::{MetadataImage, record::ConfigResource};
 use tidelog_peers::Request;
 use tidelog_protocol::{batch_builder::BatchBuilder, record_iterator::Records};
 use tidelog_replica::StableRange;
-use tidelog_types::{Entry, ErrorCode, Offset, TopicIdPartition, group_config::DEAD_LETTER_PREFIX};
+use tidelog_types::{
+    Entry, ErrorCode, Offset, Principal, TopicIdPartition,
+    acl::AclOperation,
+    group_config::{DEAD_LETTER_OWNER, DEAD_LETTER_PREFIX, DeadLetterOwner, GroupConfig},
+};
 use tokio::time::sleep;
 use tracing::warn;
 
-use super::{ShareGroups, led_partition::LedPartition};
+use super::{ShareGroups, group_limits, led_partition::LedPartition};
 use crate::{
     common::{
         RETRY_BACKOFF, decompression_limits::decompressed_size_limit,
         spawn_blocking::spawn_blocking,
     },
+    config::group_config::group_config,
     partition::{error_codes, replica_manager::Topic},
 };
 
@@ -26,21 +33,34 @@ use crate::{
 const BATCH_RECORDS_MAX: usize = 500;
 /// The size after which a batch takes no further record.
 const BATCH_BYTES: usize = 256 << 10;
-/// The limit on a batch with one large record, so that it fits into a request to another broker.
-const BATCH_BYTES_MAX: usize = 1_048_588;
+/// The limit on a batch in a cluster, so that it fits into a request to another broker.
+const CLUSTER_BATCH_BYTES_MAX: usize = 15 << 20;
+/// Larger batches are sent one at a time, which bounds their memory.
+const CONCURRENT_BATCH_BYTES_MAX: usize = 1 << 20;
 /// An upper bound on the size of a dead letter's headers, without the group id and the topic.
-const HEADER_BYTES_MAX: usize = 320;
-/// The number of failures in a row that is logged. A failover causes fewer.
+const HEADER_BYTES_MAX: usize = 360;
+/// The number of failures in a row that is reported. A failover causes fewer.
 const FAILURES_PER_WARNING: u32 = 20;
 
-/// A record's key and value.
-type KeyAndValue = (Option<Bytes>, Option<Bytes>);
+/// What a dead letter has of its original record.
+#[derive(Default)]
+struct RecordCopy {
+    key: Option<Bytes>,
+    value: Option<Bytes>,
+    /// The parts that could not be copied, for the header `__dlq.errors.omitted`.
+    omitted: Option<&'static str>,
+}
 
 /// Why dead letters were not written.
 #[derive(Debug, thiserror::Error)]
 enum DeadLetterError {
     #[error("topic {0} is missing, or lacks errors.deadletterqueue.group.enable=true")]
     UnusableTopic(String),
+    #[error(
+        "{:?}, which set up the group's dead letters, lacks {} on topic {}",
+        .0.as_str(), .1.name(), .2
+    )]
+    Denied(Principal, AclOperation, String),
     #[error("{}", .0.text())]
     Failed(ErrorCode),
 }
@@ -50,11 +70,12 @@ struct OriginalRecords<'a> {
     led: &'a LedPartition,
     pending: &'a [(Offset, i16)],
     decompressed_bytes_max: usize,
-    records: BTreeMap<Offset, KeyAndValue>,
+    copies_records: bool,
+    records: BTreeMap<Offset, RecordCopy>,
     read_end: Offset,
 }
 
-/// Returns whether the broker may write dead letters to a topic, which it does with its own rights.
+/// Returns whether the broker may write dead letters to a topic.
 pub(super) fn takes_dead_letters(topic: &Topic) -> bool {
     topic.name.starts_with(DEAD_LETTER_PREFIX) && topic.settings.errors_deadletterqueue_group_enable
 }
@@ -77,10 +98,15 @@ pub(super) async fn run(shares: &ShareGroups, led: &LedPartition) -> Infallible 
                     records[..count].iter().for_each(|(offset, _)| it.archive(*offset))
                 });
                 led.wake_fetches();
+                *lock(&led.dead_letter_error) = None;
                 (backoff, failures) = (RETRY_BACKOFF, 0);
             }
             Err(error) => {
                 failures += 1;
+                if failures >= FAILURES_PER_WARNING || !matches!(error, DeadLetterError::Failed(_))
+                {
+                    *lock(&led.dead_letter_error) = Some(error.to_string());
+                }
                 if failures % FAILURES_PER_WARNING == 0 {
                     let (group, partition) = (led.group_id.as_str(), led.partition.log().name());
                     warn!(group, partition, %error, "cannot write to the dead-letter topic");
@@ -91,51 +117,95 @@ pub(super) async fn run(shares: &ShareGroups, led: &LedPartition) -> Infallible 
     }
 }
 
-/// Writes the dead letters of the first of these records, and returns their number.
+/// Writes the dead letters of the first of these records, and returns their number. An
+/// offset without a record gets no dead letter.
 async fn write_batch(
     shares: &ShareGroups,
     led: &LedPartition,
     pending: &[(Offset, i16)],
 ) -> Result<usize, DeadLetterError> {
-    let (config, id) = (shares.config(&led.group_id), led.partition.id());
+    let (image, id) = (shares.parts.image.load_full(), led.partition.id());
+    let config = group_config(&shares.defaults, &image, &led.group_id);
     let Some(name) = config.dead_letter_topic.0.clone() else { return Ok(pending.len()) };
     let topics = shares.parts.replicas.topics().clone();
     let source = topics.with_id(id.topic_id).ok_or(ErrorCode::UnknownTopicId)?;
     let target = topics.named(&name).ok().filter(|topic| takes_dead_letters(topic));
     let target = target.ok_or(DeadLetterError::UnusableTopic(name))?;
-    let bytes_max = BATCH_BYTES_MAX.min(target.settings.max_message_bytes as usize);
-    let decompressed_bytes_max = decompressed_size_limit(source.settings.max_message_bytes);
-    let (records, read_end) = (BTreeMap::new(), Offset(0));
+    authorize(shares, &image, &led.group_id, &config, [source, target])?;
+    let limit = shares.parts.cluster.as_ref().map_or(usize::MAX, |_| CLUSTER_BATCH_BYTES_MAX);
+    let bytes_max = limit.min(target.settings.max_message_bytes as usize);
     let turn = shares.decompression.acquire().await;
-    let mut originals = OriginalRecords { led, pending, decompressed_bytes_max, records, read_end };
+    let mut originals = OriginalRecords::new(led, pending, source, &config);
     let now_ms = shares.parts.clock.wall_ms();
-    let (mut batch, mut count) = (BatchBuilder::new(now_ms), 0);
+    let (mut batch, mut count, mut letters) = (BatchBuilder::new(now_ms), 0, 0);
     for &(offset, deliveries) in pending {
-        let (mut key, mut value) = match config.dead_letter_copies_record {
-            true => originals.take(offset).await?,
-            false => (None, None),
-        };
-        let header_bytes = HEADER_BYTES_MAX + led.group_id.len() + source.name.len();
-        let record_bytes = BatchBuilder::record_bytes_max(key.as_deref(), value.as_deref());
-        let bytes = batch.bytes() + header_bytes + record_bytes;
-        if count > 0 && bytes > bytes_max.min(BATCH_BYTES) {
-            break;
+        if let Some(mut copy) = originals.take(offset).await? {
+            let location = || format!("{}-{}-{offset}", source.name, id.partition);
+            let spare_key = target.settings.is_compacted().then(location);
+            let names = led.group_id.len() + source.name.len();
+            let used = batch.bytes()
+                + HEADER_BYTES_MAX
+                + names
+                + spare_key.as_ref().map_or(0, String::len);
+            if letters > 0 && used + copy.bytes() > bytes_max.min(BATCH_BYTES) {
+                break;
+            }
+            copy.shrink_to(bytes_max.saturating_sub(used));
+            // A compacted topic needs a key, and would take a missing value for a deletion.
+            if let Some(key) = spare_key {
+                copy.key.get_or_insert(key.into());
+                copy.value.get_or_insert_default();
+            }
+            let is_exhausted = deliveries >= group_limits(&config).deliveries_max;
+            copy.push(
+                &mut batch,
+                now_ms,
+                &headers(led, &source.name, offset, deliveries, is_exhausted),
+            );
+            letters += 1;
         }
-        if bytes > bytes_max {
-            (key, value) = (None, None); // the headers still locate the record
-        }
-        let is_exhausted = deliveries >= shares.limits(&config).deliveries_max;
-        let headers = headers(led, &source.name, offset, deliveries, is_exhausted);
-        let headers = headers.each_ref().map(|(name, text)| (*name, Some(text.as_bytes())));
-        batch.push_with_headers(now_ms, key.as_deref(), value.as_deref(), &headers);
         count += 1;
     }
-    drop((originals, turn));
-    let index = id.partition % target.partition_count();
-    let partition = TopicIdPartition { topic_id: target.id, partition: index };
-    shares.send(partition, Request::AppendDeadLetters { partition, batch: batch.build() }).await?;
-    shares.metrics().dead_letters.inc_by(count as u64);
+    drop(originals);
+    let _turn = (batch.bytes() > CONCURRENT_BATCH_BYTES_MAX).then_some(turn);
+    if letters > 0 {
+        let index = id.partition % target.partition_count();
+        let partition = TopicIdPartition { topic_id: target.id, partition: index };
+        shares
+            .send(partition, Request::AppendDeadLetters { partition, batch: batch.build() })
+            .await?;
+        shares.metrics().dead_letters.inc_by(letters);
+    }
     Ok(count)
+}
+
+/// Checks that the user that set up the dead letters could write them itself. Settings that were
+/// made without an authorizer, or by release 3, have no such user.
+fn authorize(
+    shares: &ShareGroups,
+    image: &MetadataImage,
+    group_id: &str,
+    config: &GroupConfig,
+    [source, target]: [&Topic; 2],
+) -> Result<(), DeadLetterError> {
+    let overrides = image.configs().get(&ConfigResource::Group(group_id.to_owned()));
+    let owner = overrides.and_then(|it| it.get(DEAD_LETTER_OWNER));
+    let Some((owner, is_allowed)) = owner.zip(shares.parts.authorizer.as_ref()) else {
+        return Ok(());
+    };
+    let owner = DeadLetterOwner::parse(owner).ok_or(ErrorCode::InvalidConfig)?;
+    let reading =
+        if config.dead_letter_copies_record { AclOperation::Read } else { AclOperation::Describe };
+    for (operation, topic) in [(reading, source), (AclOperation::Write, target)] {
+        if !is_allowed(&owner.principal, owner.address, operation, &topic.name) {
+            return Err(DeadLetterError::Denied(
+                owner.principal,
+                operation,
+                topic.name.to_string(),
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Returns Kafka's headers of a dead letter.
@@ -160,10 +230,50 @@ fn headers(
     ]
 }
 
-impl OriginalRecords<'_> {
-    /// Returns a record's key and value. Both are `None` if the record has been deleted, or its
-    /// batch can't be decompressed within the limit. Offsets must ascend.
-    async fn take(&mut self, offset: Offset) -> Result<KeyAndValue, ErrorCode> {
+impl RecordCopy {
+    const OMITTED: RecordCopy = RecordCopy { key: None, value: None, omitted: Some("key,value") };
+
+    fn bytes(&self) -> usize {
+        BatchBuilder::record_bytes_max(self.key.as_deref(), self.value.as_deref())
+    }
+
+    /// Omits the value if the copy is too large, and the key if it still is.
+    fn shrink_to(&mut self, bytes_max: usize) {
+        if self.bytes() > bytes_max && self.value.take().is_some() {
+            self.omitted = Some("value");
+        }
+        if self.bytes() > bytes_max && self.key.is_some() {
+            *self = RecordCopy::OMITTED;
+        }
+    }
+
+    fn push(&self, batch: &mut BatchBuilder, now_ms: i64, headers: &[(&str, String)]) {
+        let headers = headers.iter().map(|(name, text)| (*name, text.as_str()));
+        let headers = headers.chain(self.omitted.map(|parts| ("__dlq.errors.omitted", parts)));
+        let headers: Vec<_> = headers.map(|(name, text)| (name, Some(text.as_bytes()))).collect();
+        batch.push_with_headers(now_ms, self.key.as_deref(), self.value.as_deref(), &headers);
+    }
+}
+
+impl<'a> OriginalRecords<'a> {
+    fn new(
+        led: &'a LedPartition,
+        pending: &'a [(Offset, i16)],
+        source: &Topic,
+        config: &GroupConfig,
+    ) -> OriginalRecords<'a> {
+        OriginalRecords {
+            led,
+            pending,
+            decompressed_bytes_max: decompressed_size_limit(source.settings.max_message_bytes),
+            copies_records: config.dead_letter_copies_record,
+            records: BTreeMap::new(),
+            read_end: Offset(0),
+        }
+    }
+
+    /// Returns the copy of a record, or `None` if the log no longer has it. Offsets must ascend.
+    async fn take(&mut self, offset: Offset) -> Result<Option<RecordCopy>, ErrorCode> {
         let view = self.led.offsets()?;
         if offset >= view.high_watermark {
             return Err(ErrorCode::OffsetNotAvailable); // this leader is new
@@ -173,24 +283,42 @@ impl OriginalRecords<'_> {
                 StableRange { end_offset: view.high_watermark, ..StableRange::default() };
             let read = self.led.partition.read_batches(offset, &mut range, 1, &mut 1).await;
             let batch = read.map_err(|error| error_codes::read(&error))?.into_iter().next();
-            let Some(batch) = batch else { return Ok((None, None)) };
+            let Some(batch) = batch else { return Ok(None) };
             self.read_end = batch.batch_header().next_offset();
             let (pending, bytes_max) = (self.pending.to_vec(), self.decompressed_bytes_max);
             let decoding = spawn_blocking(move || pending_records(&batch, &pending, bytes_max));
             self.records = decoding.await.or(Err(ErrorCode::UnknownServerError))?;
         }
-        Ok(self.records.remove(&offset).unwrap_or_default())
+        let copy = self.records.remove(&offset);
+        Ok(copy.map(|copy| if self.copies_records { copy } else { RecordCopy::default() }))
     }
 }
 
+/// Copies the pending records of a batch. If it is malformed or expands beyond the limit, any of
+/// its offsets may have a record.
 fn pending_records(
     batch: &Entry,
     pending: &[(Offset, i16)],
     bytes_max: usize,
-) -> BTreeMap<Offset, KeyAndValue> {
-    let records = Records::open(batch, bytes_max).into_iter().flat_map(Records::keyed);
-    let records = records.map_while(Result::ok).map(|it| (it.info.offset, (it.key, it.value)));
-    records.filter(|(offset, _)| pending.binary_search_by_key(offset, |it| it.0).is_ok()).collect()
+) -> BTreeMap<Offset, RecordCopy> {
+    let (header, mut copies) = (batch.batch_header(), BTreeMap::new());
+    let mut unread = header.base_offset..header.next_offset();
+    let decoded = Records::open(batch, bytes_max).and_then(|records| {
+        for record in records.keyed() {
+            let record = record?;
+            let (offset, key, value) = (record.info.offset, record.key, record.value);
+            if pending.binary_search_by_key(&offset, |it| it.0).is_ok() {
+                copies.insert(offset, RecordCopy { key, value, omitted: None });
+            }
+            unread.start = offset.plus(1);
+        }
+        Ok(())
+    });
+    if decoded.is_err() {
+        let unread = pending.iter().filter(|(offset, _)| unread.contains(offset));
+        copies.extend(unread.map(|(offset, _)| (*offset, RecordCopy::OMITTED)));
+    }
+    copies
 }
 
 impl From<ErrorCode> for DeadLetterError {

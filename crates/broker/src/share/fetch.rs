@@ -12,7 +12,7 @@ use tidelog_protocol::share_groups::SharePartitionResponse;
 use tidelog_replica::{
     StableRange,
     fetch_session::Slot,
-    share_partition::{LogBatch, RecordBudget},
+    share_partition::{LogBatch, RecordBudget, RecordLock, ShareLimits},
 };
 use tidelog_types::{Entry, ErrorCode, Offset, TopicIdPartition, group_config::GroupConfig};
 use tokio::{
@@ -46,7 +46,9 @@ pub struct ShareFetchLimits {
     pub has_record_limit: bool,
     /// The size of all batches. The first one is sent even if it is larger.
     pub bytes_max: usize,
-    /// The time to wait for the first record.
+    /// The size of the available batches that ends the wait.
+    pub bytes_min: usize,
+    /// The longest wait.
     pub wait: Duration,
     /// The response's share of `queued.max.response.bytes`. `None` in the simulator.
     pub memory: Option<ReplyReservation>,
@@ -64,8 +66,8 @@ pub(super) struct ShareFetch<'a> {
     /// The partitions that the fetch reads, and is registered with.
     targets: Vec<Arc<LedPartition>>,
     responses: BTreeMap<TopicIdPartition, SharePartitionResponse>,
-    /// The versions that must be stored before the records are sent.
-    acquisitions: Vec<(Arc<LedPartition>, u64)>,
+    /// The new locks, and the versions that must be stored before the records are sent.
+    acquisitions: Vec<(Arc<LedPartition>, RecordLock, u64)>,
 }
 
 impl<'a> ShareFetch<'a> {
@@ -93,17 +95,26 @@ impl<'a> ShareFetch<'a> {
         mut self,
         partitions: Vec<(TopicIdPartition, Result<Arc<LedPartition>, ErrorCode>)>,
     ) -> BTreeMap<TopicIdPartition, SharePartitionResponse> {
+        let mut refused = None;
         for (id, led) in partitions {
             match led {
                 Ok(led) => self.targets.push(led),
+                Err(ErrorCode::ShareSessionLimitReached) => refused = Some(id),
                 Err(code) => self.fail(id, code),
             }
         }
+        // Java's consumer logs this code for each partition, so one stands for all. The limit's own
+        // code would make it drop the records that it has just fetched.
+        if let Some(id) = refused {
+            let response = self.responses.entry(id).or_default();
+            response.fetch_error = Some(ErrorCode::UnknownServerError);
+            response.fetch_message = Some(self.session.shares.memory.refusal());
+        }
         self.acquire_or_wait().await;
-        for (led, version) in std::mem::take(&mut self.acquisitions) {
+        for (led, new_lock, version) in std::mem::take(&mut self.acquisitions) {
             // A session that another request has closed meanwhile must not keep these locks.
             if self.session.is_closed() {
-                self.session.shares.release(&led, |lock| lock.session == self.session.id);
+                self.session.shares.release(&led, |lock| lock == new_lock);
                 self.responses.remove(&led.partition.id());
             } else if let Err(code) = led.await_stored(version).await {
                 self.fail(led.partition.id(), code);
@@ -117,6 +128,9 @@ impl<'a> ShareFetch<'a> {
         wait.set_read_committed(self.is_read_committed());
         let waiter = || FetchWaiter { wait: Arc::clone(&wait), slot: Slot(0) };
         let _watches: Vec<_> = targets.iter().map(|led| led.partition.watch(waiter())).collect();
+        if self.limits.bytes_min > 1 && !targets.is_empty() {
+            Box::pin(self.await_min_bytes(&targets)).await;
+        }
         let has_partitions = !targets.is_empty() || !self.responses.is_empty();
         while has_partitions && !self.session.is_closed() {
             wait.begin_read();
@@ -140,17 +154,53 @@ impl<'a> ShareFetch<'a> {
         }
     }
 
+    /// Waits for `fetch.min.bytes`. It locks nothing, because the locks could expire meanwhile.
+    async fn await_min_bytes(&mut self, targets: &[Arc<LedPartition>]) {
+        while !self.session.is_closed() && Instant::now() < self.deadline {
+            self.wait.begin_read();
+            let mut missing = self.limits.bytes_min.min(self.limits.bytes_max);
+            for led in targets {
+                led.set_waiter(self.session.id, Some(&self.wait));
+                let available = self.available_bytes(led, missing).await;
+                self.limits.memory.iter_mut().for_each(|it| it.resize(0));
+                match available {
+                    Ok(bytes) if bytes < missing => missing -= bytes,
+                    _ => return,
+                }
+            }
+            self.wait.wait_for(missing as u64);
+            let wait = &self.wait;
+            let _ = timeout_at(self.deadline, poll_fn(|task| wait.poll(task))).await;
+        }
+    }
+
+    /// Returns the size of the batches from the first available record on, or `wanted` if they
+    /// exceed one read.
+    async fn available_bytes(
+        &mut self,
+        led: &LedPartition,
+        wanted: usize,
+    ) -> Result<usize, ErrorCode> {
+        let (view, limits) = (led.offsets()?, self.share_limits());
+        let Some((Some(from), _)) = led.read(|it| it.fetch_offset(limits)) else { return Ok(0) };
+        let (entries, batches) =
+            self.read(led, &view, from.max(view.log_start_offset), wanted).await?;
+        let has_more = batches.last().is_some_and(|it| it.offsets.end < self.end_offset(&view));
+        Ok(if has_more { wanted } else { entries.iter().map(Entry::len).sum() })
+    }
+
     /// Reads a partition once, and adds the records that it could lock to the response.
     async fn acquire(&mut self, led: &Arc<LedPartition>) -> Result<(), ErrorCode> {
         let _turn = led.read_turn.acquire().await;
-        let (view, limits) = (led.offsets()?, self.session.shares.limits(self.config));
+        let (view, limits) = (led.offsets()?, self.share_limits());
         let Some((Some(from), _)) = led.read(|it| it.fetch_offset(limits)) else { return Ok(()) };
         if from < view.log_start_offset {
             led.change(|it| it.advance_log_start(view.log_start_offset));
             self.wait.interrupt();
             return Ok(());
         }
-        let (entries, batches) = self.read(led, &view, from).await?;
+        let expected = led.record_bytes.load(Ordering::Relaxed) * self.budget.records as usize;
+        let (entries, batches) = self.read(led, &view, from, expected).await?;
         if entries.is_empty() {
             return Ok(());
         }
@@ -174,30 +224,28 @@ impl<'a> ShareFetch<'a> {
         self.session.shares.metrics().delivered.inc_by(records.sum());
         led.partition.topic_counters().fetched(bytes as u64);
         self.bytes += bytes;
-        self.acquisitions.push((Arc::clone(led), version));
+        self.acquisitions.push((Arc::clone(led), lock, version));
         let response = SharePartitionResponse { batches, acquired, ..Default::default() };
         self.responses.insert(led.partition.id(), response);
         Ok(())
     }
 
-    /// Reads about as many records as the response still takes.
+    /// Reads a little more than `expected` bytes, within the response's limits.
     async fn read(
         &mut self,
         led: &LedPartition,
         view: &OffsetSnapshot,
         from: Offset,
+        expected: usize,
     ) -> Result<(Vec<Entry>, Vec<LogBatch>), ErrorCode> {
-        let is_read_committed = self.is_read_committed();
-        let end_offset =
-            if is_read_committed { view.last_stable_offset } else { view.high_watermark };
+        let end_offset = self.end_offset(view);
         if from >= end_offset {
             return Ok(Default::default());
         }
-        let mut range = match is_read_committed {
+        let mut range = match self.is_read_committed() {
             true => led.partition.stable_range(from, end_offset).map_err(|it| it.error_code())?,
             false => StableRange { end_offset, ..StableRange::default() },
         };
-        let expected = led.record_bytes.load(Ordering::Relaxed) * self.budget.records as usize;
         let bytes_left = self.limits.bytes_max - self.bytes;
         let wanted = (expected + READ_BYTES_MIN).min(READ_BYTES_MAX).min(bytes_left).max(1) as u64;
         let Some(bytes) = self.limits.memory.as_mut().map_or(Some(wanted), |it| it.reserve(wanted))
@@ -225,6 +273,14 @@ impl<'a> ShareFetch<'a> {
         });
         let batches = batches.collect();
         Ok((entries, batches))
+    }
+
+    fn share_limits(&self) -> ShareLimits {
+        self.session.shares.fetch_limits(self.config, self.session.user.as_ref())
+    }
+
+    fn end_offset(&self, view: &OffsetSnapshot) -> Offset {
+        if self.is_read_committed() { view.last_stable_offset } else { view.high_watermark }
     }
 
     fn is_read_committed(&self) -> bool {

@@ -12,11 +12,11 @@ use tidelog_replica::share_partition::SharePartition;
 use tidelog_types::{ErrorCode, LeaderEpoch};
 use tokio::sync::{Notify, Semaphore, watch};
 
-use super::MemoryCharge;
+use super::budget::Charge;
 use crate::partition::{OffsetSnapshot, Partition, purgatory::FetchWait};
 
 /// The memory of a partition's task and empty state.
-pub(super) const PARTITION_BYTES: usize = 4096;
+const PARTITION_BYTES: usize = 4096;
 /// The memory of a range of records, with its copy in a snapshot.
 const RANGE_BYTES: usize = 128;
 /// The client's error for a state that was dropped. The client refreshes its metadata and retries.
@@ -35,6 +35,8 @@ pub(super) struct LedPartition {
     pub read_turn: Semaphore,
     /// The mean size of a record in the last read, by which the next read is sized.
     pub record_bytes: AtomicUsize,
+    /// Why the pending dead letters are blocked.
+    pub dead_letter_error: Mutex<Option<String>>,
     state: Mutex<VersionedState>,
 }
 
@@ -47,7 +49,12 @@ struct VersionedState {
     changed_version: u64,
     /// The fetches that wait for records, by session.
     waiters: BTreeMap<u64, Arc<FetchWait>>,
-    memory: MemoryCharge,
+    memory: Charge,
+}
+
+/// Returns the memory of a group's state without records in flight.
+pub(super) fn empty_state_bytes(group_id: &str) -> usize {
+    PARTITION_BYTES + 2 * group_id.len()
 }
 
 impl LedPartition {
@@ -55,9 +62,8 @@ impl LedPartition {
         group_id: &str,
         partition: Arc<Partition>,
         leader_epoch: LeaderEpoch,
-        mut memory: MemoryCharge,
+        memory: Charge,
     ) -> LedPartition {
-        memory.set(PARTITION_BYTES);
         let state = VersionedState {
             records: None,
             version: 0,
@@ -73,6 +79,7 @@ impl LedPartition {
             stored: watch::Sender::new(Some(0)),
             read_turn: Semaphore::new(1),
             record_bytes: AtomicUsize::new(256),
+            dead_letter_error: Mutex::default(),
             state: Mutex::new(state),
         }
     }
@@ -107,7 +114,7 @@ impl LedPartition {
         let mut state = lock(&self.state);
         let records = state.records.as_mut()?;
         let (result, ranges) = (change(records), records.range_count());
-        state.memory.set(PARTITION_BYTES + ranges * RANGE_BYTES);
+        state.memory.set(empty_state_bytes(&self.group_id) + ranges * RANGE_BYTES);
         state.version += 1;
         let version = state.version;
         state.changed_version = version;

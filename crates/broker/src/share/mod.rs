@@ -9,6 +9,7 @@
 //! * No fetch is woken under a lock.
 
 mod broker_requests;
+mod budget;
 mod dead_letters;
 mod fetch;
 mod led_partition;
@@ -17,23 +18,27 @@ mod state_writer;
 
 use std::{
     collections::BTreeMap,
+    net::IpAddr,
     sync::{Arc, Mutex, Weak, atomic::AtomicU64},
     time::Duration,
 };
 
 use arc_swap::ArcSwap;
-use prometheus::IntGauge;
 use tidelog_base::lock;
 use tidelog_coordinator::{GroupRequest, GroupResponse};
 use tidelog_metadata::MetadataImage;
 use tidelog_replica::share_partition::ShareLimits;
 use tidelog_types::{
-    BrokerId, Clock, ErrorCode, LeaderEpoch, TopicIdPartition, group_config::GroupConfig,
+    BrokerId, Clock, ErrorCode, LeaderEpoch, Principal, TopicIdPartition, acl::AclOperation,
+    group_config::GroupConfig,
 };
 use tidelog_wal::Wal;
 use tokio::sync::{Semaphore, watch};
 
-use self::led_partition::LedPartition;
+use self::{
+    budget::Budget,
+    led_partition::{LedPartition, empty_state_bytes},
+};
 pub use self::{
     fetch::ShareFetchLimits,
     session::{ShareRequest, ShareSession},
@@ -49,13 +54,20 @@ use crate::{
     partition::replica_manager::ReplicaManager,
 };
 
+/// The records that a partition may have in flight while memory is short.
+const IN_FLIGHT_MIN: i64 = 8;
+
+/// Returns whether a principal at an address may perform an operation on a topic.
+pub(crate) type TopicAuthorizer =
+    Box<dyn Fn(&Principal, IpAddr, AclOperation, &str) -> bool + Send + Sync>;
+
 /// Serves the share consumers of the partitions that this broker leads. Its futures must be polled
 /// on a tokio runtime.
 pub struct ShareGroups {
     parts: ShareParts,
     defaults: GroupConfig,
-    sessions_max: usize,
-    memory_bytes_max: i64,
+    session_count: Arc<Budget>,
+    memory: Arc<Budget>,
     /// By group id and member id. A session belongs to the connection that opened it.
     sessions: Mutex<BTreeMap<(String, String), Weak<ShareSession>>>,
     next_session_id: AtomicU64,
@@ -63,7 +75,7 @@ pub struct ShareGroups {
     partitions: Mutex<BTreeMap<(String, TopicIdPartition), Arc<LedPartition>>>,
     /// Limits the requests in flight to each broker.
     request_limits: Mutex<BTreeMap<BrokerId, Arc<Semaphore>>>,
-    /// Lets one partition at a time decompress records for dead letters.
+    /// Lets one partition at a time decompress records for dead letters, or send a large one.
     decompression: Semaphore,
     is_stopping: watch::Sender<bool>,
 }
@@ -79,21 +91,20 @@ pub(crate) struct ShareParts {
     /// `None` on a standalone node.
     pub cluster: Option<Arc<Cluster>>,
     pub groups: CoordinatorHandle<GroupRequest, GroupResponse>,
-}
-
-/// Memory that counts against `share.memory.max.bytes` until this is dropped.
-struct MemoryCharge {
-    total: IntGauge,
-    bytes: i64,
+    /// `None` without an authorizer.
+    pub authorizer: Option<TopicAuthorizer>,
 }
 
 impl ShareGroups {
     pub(crate) fn new(parts: ShareParts, settings: &BrokerSettings) -> ShareGroups {
+        let gauge = parts.metrics.coordinator.share.memory_bytes.clone();
+        let sessions_max = settings.group_share_max_share_sessions as u64;
+        let bytes_max = settings.share_memory_max_bytes.unsigned_abs();
         ShareGroups {
             parts,
             defaults: group_defaults(settings),
-            sessions_max: settings.group_share_max_share_sessions,
-            memory_bytes_max: settings.share_memory_max_bytes,
+            session_count: Budget::new("group.share.max.share.sessions", sessions_max, None),
+            memory: Budget::new("share.memory.max.bytes", bytes_max, Some(gauge)),
             sessions: Mutex::default(),
             next_session_id: AtomicU64::new(0),
             partitions: Mutex::default(),
@@ -108,12 +119,39 @@ impl ShareGroups {
         self.is_stopping.send_replace(true);
     }
 
+    /// Returns each budget with what it rejects, its use, and the use at which rejections begin.
+    pub(crate) fn budgets(&self) -> [(&Budget, &'static str, (u64, u64)); 2] {
+        let (count, memory) = (&*self.session_count, &*self.memory);
+        [
+            (count, "new share sessions", count.usage(budget::WHOLE_LIMIT)),
+            (memory, "further partitions of share consumers", memory.usage(budget::PARTITIONS)),
+        ]
+    }
+
+    /// Describes the partitions whose dead letters can't be written, if there are any.
+    pub(crate) fn blocked_dead_letters(&self) -> Option<String> {
+        let partitions = lock(&self.partitions);
+        let mut blocked = partitions
+            .values()
+            .filter_map(|led| Some((led, lock(&led.dead_letter_error).clone()?)));
+        let (led, error) = blocked.next()?;
+        let (group, partition) = (&led.group_id, led.partition.log().name());
+        let first =
+            format!("share group {group:?} can't write dead letters of {partition}: {error}");
+        Some(match blocked.count() {
+            0 => first,
+            more => format!("{first} ({} partitions are blocked)", more + 1),
+        })
+    }
+
     /// Returns a group's state in a partition that this broker leads, and starts to load it if
-    /// necessary.
+    /// necessary. Its memory counts for the user that loads it. A reload is never refused.
     fn open_partition(
         self: &Arc<Self>,
         group_id: &str,
         id: TopicIdPartition,
+        user: Option<&Principal>,
+        is_reload: bool,
     ) -> Result<Arc<LedPartition>, ErrorCode> {
         let topics = self.parts.replicas.topics();
         let topic = topics.with_id(id.topic_id).ok_or(ErrorCode::UnknownTopicId)?;
@@ -126,8 +164,12 @@ impl ShareGroups {
             led.check_for_reset();
             return Ok(Arc::clone(led));
         }
-        let led =
-            Arc::new(LedPartition::new(group_id, Arc::clone(partition), epoch, self.charge()));
+        let bytes = empty_state_bytes(group_id);
+        if !is_reload && !self.memory.admits(user, bytes, budget::PARTITIONS) {
+            return Err(ErrorCode::ShareSessionLimitReached);
+        }
+        let memory = self.memory.charge(user, bytes);
+        let led = Arc::new(LedPartition::new(group_id, Arc::clone(partition), epoch, memory));
         partitions.insert(key, Arc::clone(&led));
         tokio::spawn(state_writer::run(Arc::clone(self), Arc::clone(&led)));
         Ok(led)
@@ -137,17 +179,11 @@ impl ShareGroups {
         group_config(&self.defaults, &self.parts.image.load(), group_id)
     }
 
-    /// Returns a group's limits. While memory is short, its partitions deliver no new records.
-    fn limits(&self, config: &GroupConfig) -> ShareLimits {
-        let has_memory = self.metrics().memory_bytes.get() < self.memory_bytes_max;
-        ShareLimits {
-            deliveries_max: i16::try_from(config.share_delivery_count_limit).unwrap_or(i16::MAX),
-            in_flight_max: if has_memory {
-                config.share_partition_max_record_locks.into()
-            } else {
-                0
-            },
-            has_dead_letters: config.dead_letter_topic.0.is_some(),
+    /// Returns the limits for a user's fetch. While memory is short, few records are in flight.
+    fn fetch_limits(&self, config: &GroupConfig, user: Option<&Principal>) -> ShareLimits {
+        match self.memory.admits(user, 1, budget::WHOLE_LIMIT) {
+            true => group_limits(config),
+            false => ShareLimits { in_flight_max: IN_FLIGHT_MIN, ..group_limits(config) },
         }
     }
 
@@ -158,21 +194,12 @@ impl ShareGroups {
     fn metrics(&self) -> &ShareMetrics {
         &self.parts.metrics.coordinator.share
     }
-
-    fn charge(&self) -> MemoryCharge {
-        MemoryCharge { total: self.metrics().memory_bytes.clone(), bytes: 0 }
-    }
 }
 
-impl MemoryCharge {
-    fn set(&mut self, bytes: usize) {
-        self.total.add(bytes as i64 - self.bytes);
-        self.bytes = bytes as i64;
-    }
-}
-
-impl Drop for MemoryCharge {
-    fn drop(&mut self) {
-        self.set(0);
+fn group_limits(config: &GroupConfig) -> ShareLimits {
+    ShareLimits {
+        deliveries_max: i16::try_from(config.share_delivery_count_limit).unwrap_or(i16::MAX),
+        in_flight_max: config.share_partition_max_record_locks.into(),
+        has_dead_letters: config.dead_letter_topic.0.is_some(),
     }
 }

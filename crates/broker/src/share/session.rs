@@ -12,15 +12,17 @@ use tidelog_coordinator::modern_request::GroupError;
 use tidelog_protocol::share_groups::ShareResponse;
 use tidelog_replica::share_partition::{RecordLock, SharePartition};
 use tidelog_types::{
-    ErrorCode, TopicId, TopicIdPartition,
+    ErrorCode, Principal, TopicId, TopicIdPartition,
     group_config::GroupConfig,
     share_messages::{AcknowledgeType, Acknowledgement},
 };
 
 use super::{
-    MemoryCharge, ShareFetchLimits, ShareGroups,
+    ShareFetchLimits, ShareGroups,
+    budget::{self, Budget, Charge},
     fetch::ShareFetch,
-    led_partition::{LedPartition, PARTITION_BYTES, UNLOADED},
+    group_limits,
+    led_partition::{LedPartition, UNLOADED},
 };
 
 /// The session epochs that open and close a session.
@@ -39,6 +41,8 @@ pub struct ShareRequest {
     pub group_id: String,
     /// The member that owns the session.
     pub member_id: String,
+    /// The client's principal, if it has logged in.
+    pub user: Option<Principal>,
     /// 0 opens a session, and -1 closes it. In between, each request has the next number.
     pub session_epoch: i32,
     /// The partitions that the request names, with their acknowledgements if those are valid. A
@@ -54,6 +58,9 @@ pub struct ShareRequest {
 pub struct ShareSession {
     pub(super) shares: Arc<ShareGroups>,
     pub(super) id: u64,
+    /// Identifies the session's locks. A reopened session takes it over.
+    lock_owner: u64,
+    pub(super) user: Option<Principal>,
     /// The group id and the member id.
     key: (String, String),
     state: Mutex<SessionState>,
@@ -66,7 +73,8 @@ struct SessionState {
     fetches: usize,
     reset_checked_at: Duration,
     partitions: BTreeMap<TopicIdPartition, SessionPartition>,
-    memory: MemoryCharge,
+    memory: Charge,
+    count: Charge,
 }
 
 #[derive(Default)]
@@ -99,35 +107,42 @@ impl ShareGroups {
                 let message = "A request that opens a share session can't acknowledge records.";
                 return Err(GroupError::new(ErrorCode::InvalidRequest, message));
             }
-            OPEN_EPOCH => {
-                existing.inspect(|replaced| replaced.close());
-                self.open_session(key)?
-            }
+            OPEN_EPOCH => self.open_session(key, request.user.as_ref(), existing.as_deref())?,
             _ => existing.ok_or(ErrorCode::ShareSessionNotFound)?,
         };
         session.advance(request)?;
         Ok(session)
     }
 
+    /// Opens a session, which takes over the locks of the one that it replaces.
     fn open_session(
         self: &Arc<Self>,
         key: (String, String),
+        user: Option<&Principal>,
+        replaced: Option<&ShareSession>,
     ) -> Result<Arc<ShareSession>, GroupError> {
         let mut sessions = lock(&self.sessions);
-        if sessions.len() >= self.sessions_max {
-            return Err(limit_reached("group.share.max.share.sessions"));
+        let bytes = session_bytes(&key, 0);
+        if replaced.is_none() {
+            admit(&self.session_count, user, 1, budget::WHOLE_LIMIT)?;
+            admit(&self.memory, user, bytes, budget::SESSIONS)?;
         }
-        let (partitions, memory) = (BTreeMap::new(), self.charge());
+        let mut partitions = replaced.map(ShareSession::end).unwrap_or_default();
+        partitions.values_mut().for_each(|it| it.is_forgotten = true);
+        let id = self.next_session_id.fetch_add(1, Ordering::Relaxed);
         let session = Arc::new(ShareSession {
             shares: Arc::clone(self),
-            id: self.next_session_id.fetch_add(1, Ordering::Relaxed),
+            id,
+            lock_owner: replaced.filter(|_| !partitions.is_empty()).map_or(id, |it| it.lock_owner),
+            user: user.cloned(),
             key: key.clone(),
             state: Mutex::new(SessionState {
                 epoch: OPEN_EPOCH,
                 fetches: 0,
                 reset_checked_at: self.now(),
+                memory: self.memory.charge(user, session_bytes(&key, partitions.len())),
+                count: self.session_count.charge(user, 1),
                 partitions,
-                memory,
             }),
         });
         sessions.insert(key, Arc::downgrade(&session));
@@ -136,7 +151,7 @@ impl ShareGroups {
 
     /// Makes the records of the selected locks available again, and counts their delivery.
     pub(super) fn release(&self, led: &LedPartition, selects: impl Fn(RecordLock) -> bool) {
-        let limits = self.limits(&self.config(&led.group_id));
+        let limits = group_limits(&self.config(&led.group_id));
         if let Some((records, _)) = led.change(|it| it.release(selects, limits)) {
             self.metrics().abandoned.inc_by(records);
             led.wake_fetches();
@@ -195,7 +210,7 @@ impl ShareSession {
     /// Returns a lock of this session that starts now.
     pub(super) fn new_lock(&self, config: &GroupConfig) -> RecordLock {
         let duration = Duration::from_millis(config.share_record_lock_duration_ms.into());
-        RecordLock { session: self.id, until: self.shares.now() + duration }
+        RecordLock { session: self.lock_owner, until: self.shares.now() + duration }
     }
 
     /// Checks the request's epoch, and applies its changes to the session's partitions.
@@ -208,12 +223,9 @@ impl ShareSession {
         }
         let named = request.partitions.iter().map(|(id, _)| id).filter(|_| request.fetch.is_some());
         let added = named.clone().filter(|id| !state.partitions.contains_key(id));
-        let added: usize = added.map(|id| self.bytes_to_add(*id)).sum();
-        // A quarter of the memory is left to locks, so that open sessions can always make progress.
-        let needed = self.shares.metrics().memory_bytes.get() + added as i64;
-        let grows = added > 0 || state.epoch == OPEN_EPOCH;
-        if grows && needed > self.shares.memory_bytes_max / 4 * 3 {
-            return Err(limit_reached("share.memory.max.bytes"));
+        let bytes = added.count() * SESSION_PARTITION_BYTES;
+        if bytes > 0 {
+            admit(&self.shares.memory, self.user.as_ref(), bytes, budget::SESSIONS)?;
         }
         state.epoch = state.epoch.checked_add(1).unwrap_or(1);
         named.for_each(|id| state.partitions.entry(*id).or_default().is_forgotten = false);
@@ -221,16 +233,9 @@ impl ShareSession {
             state.partitions.entry(*id).and_modify(|it| it.is_forgotten = true);
         }
         state.partitions.retain(|_, it| !it.is_forgotten || self.locked_in(it).is_some());
-        let names = 2 * (self.key.0.len() + self.key.1.len());
-        let bytes = SESSION_BYTES + names + state.partitions.len() * SESSION_PARTITION_BYTES;
+        let bytes = session_bytes(&self.key, state.partitions.len());
         state.memory.set(bytes);
         Ok(())
-    }
-
-    /// Returns the memory that another partition of the session would take.
-    fn bytes_to_add(&self, id: TopicIdPartition) -> usize {
-        let is_loaded = lock(&self.shares.partitions).contains_key(&(self.key.0.clone(), id));
-        SESSION_PARTITION_BYTES + if is_loaded { 0 } else { PARTITION_BYTES }
     }
 
     /// Applies a partition's acknowledgements, and returns the version that must be stored.
@@ -244,7 +249,7 @@ impl ShareSession {
         let led = lock(&self.state).partitions.get(&id).and_then(|it| it.led.clone());
         let led = led.filter(|_| !renews || config.share_renew_acknowledge_enable);
         let led = led.ok_or(ErrorCode::InvalidRecordState)?;
-        let (record_lock, limits) = (self.new_lock(config), self.shares.limits(config));
+        let (record_lock, limits) = (self.new_lock(config), group_limits(config));
         let apply = |records: &mut SharePartition| {
             let valid =
                 acknowledgements.iter().filter(|it| records.acknowledge(it, record_lock, limits));
@@ -275,7 +280,11 @@ impl ShareSession {
             authorize(id.topic_id)?;
             match slot.as_ref().filter(|led| led.is_current() && !checks_reset) {
                 Some(led) => Ok(Arc::clone(led)),
-                None => Ok(Arc::clone(slot.insert(self.shares.open_partition(&self.key.0, id)?))),
+                None => {
+                    let (group_id, user) = (&self.key.0, self.user.as_ref());
+                    let led = self.shares.open_partition(group_id, id, user, slot.is_some())?;
+                    Ok(Arc::clone(slot.insert(led)))
+                }
             }
         };
         let fetched = state.partitions.iter_mut().filter(|(_, it)| !it.is_forgotten);
@@ -289,7 +298,7 @@ impl ShareSession {
     /// Returns the partition's state if the session has locks in it.
     fn locked_in<'a>(&self, partition: &'a SessionPartition) -> Option<&'a LedPartition> {
         let led = partition.led.as_deref()?;
-        led.read(|it| it.locks().any(|lock| lock.session == self.id))?.0.then_some(led)
+        led.read(|it| it.locks().any(|lock| lock.session == self.lock_owner))?.0.then_some(led)
     }
 
     fn close(&self) {
@@ -298,14 +307,18 @@ impl ShareSession {
             sessions.remove(&self.key);
         }
         drop(sessions);
+        for led in self.end().values().filter_map(|partition| self.locked_in(partition)) {
+            self.shares.release(led, |lock| lock.session == self.lock_owner);
+        }
+    }
+
+    /// Marks the session as closed, and returns its partitions. Their locks remain.
+    fn end(&self) -> BTreeMap<TopicIdPartition, SessionPartition> {
         let mut state = lock(&self.state);
         state.epoch = CLOSE_EPOCH;
         state.memory.set(0);
-        let partitions = mem::take(&mut state.partitions);
-        drop(state);
-        for led in partitions.values().filter_map(|partition| self.locked_in(partition)) {
-            self.shares.release(led, |lock| lock.session == self.id);
-        }
+        state.count.set(0);
+        mem::take(&mut state.partitions)
     }
 }
 
@@ -337,7 +350,18 @@ impl ShareRequest {
     }
 }
 
-fn limit_reached(key: &str) -> GroupError {
-    let message = format!("The broker has reached {key}. Raise it, or run fewer share consumers.");
-    GroupError::new(ErrorCode::ShareSessionLimitReached, message)
+fn session_bytes((group_id, member_id): &(String, String), partitions: usize) -> usize {
+    SESSION_BYTES + 2 * (group_id.len() + member_id.len()) + partitions * SESSION_PARTITION_BYTES
+}
+
+fn admit(
+    budget: &Budget,
+    user: Option<&Principal>,
+    added: usize,
+    threshold: budget::Threshold,
+) -> Result<(), GroupError> {
+    match budget.admits(user, added, threshold) {
+        true => Ok(()),
+        false => Err(GroupError::new(ErrorCode::ShareSessionLimitReached, budget.refusal())),
+    }
 }

@@ -88,7 +88,7 @@ impl SteppedBroker {
             groups.clone(),
             Some(&service),
         );
-        let shares = shared.share_groups(&settings, groups.clone(), Some(&service));
+        let shares = shared.share_groups(&settings, groups.clone(), Some(&service), None);
         let (me, leased) = (context.me, Arc::clone(&cluster));
         let (image, replicas) = (Arc::clone(&shared.image), Arc::clone(&shared.replicas));
         runtime.spawn(async move { leased.lease.watch(me, &image, &replicas, || {}).await });

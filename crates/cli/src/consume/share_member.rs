@@ -199,8 +199,10 @@ impl ShareMember<'_> {
             .with_topics(vec![topic]);
         let confirmed = client.call(&request, 1).await.map_err(|error| retriable(&error))?;
         let results = confirmed.responses.iter().flat_map(|topic| &topic.partitions);
-        let fetch_codes = fetched().map(|it| it.error_code).filter(|_| self.remaining() > 0);
-        let codes = fetch_codes.chain(results.map(|it| it.error_code));
+        for data in fetched().filter(|_| self.remaining() > 0) {
+            self.check(data.error_code, data.error_message.as_deref())?;
+        }
+        let codes = results.map(|it| it.error_code);
         codes.chain([confirmed.error_code]).try_for_each(|code| self.check(code, None))
     }
 

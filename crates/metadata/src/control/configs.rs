@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tidelog_types::{
-    group_config::GroupConfig,
+    group_config::{DEAD_LETTER_OWNER, DEAD_LETTER_TOPIC, GroupConfig},
     setting_definition::{Kind, Property, PropertyError, nearest},
     topic_settings::TopicSettings,
 };
@@ -140,11 +140,21 @@ impl Controller {
         self.check_resource(resource)?;
         let none = BTreeMap::new();
         let set = self.image.configs().get(resource).map_or(&none, AsRef::as_ref);
-        let operations = operations(alteration, set)?;
+        let mut operations = operations(alteration, set)?;
+        let is_group = matches!(resource, ConfigResource::Group(_));
+        let keeps_topic = |it: &ConfigOperation| *it != ConfigOperation::Delete;
+        if is_group
+            && !operations
+                .get(DEAD_LETTER_TOPIC)
+                .map_or(set.contains_key(DEAD_LETTER_TOPIC), keeps_topic)
+        {
+            operations.insert(DEAD_LETTER_OWNER, ConfigOperation::Delete);
+        }
         let mut records = Vec::new();
         for (key, operation) in operations {
             let value = match operation {
                 ConfigOperation::Delete => self.value_after_delete(resource, key),
+                ConfigOperation::Set(owner) if is_group && key == DEAD_LETTER_OWNER => Some(owner),
                 _ => Some(self.new_value(resource, key, &operation, set.get(key))?),
             };
             if value.as_ref() != set.get(key) {

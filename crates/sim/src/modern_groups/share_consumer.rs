@@ -152,6 +152,7 @@ impl Connection {
         ShareRequest {
             group_id: GroupKind::Share.name().to_owned(),
             member_id: self.member_id.clone(),
+            user: None,
             session_epoch: self.epoch,
             partitions: vec![(self.partition, Some(self.acknowledgements.clone()))],
             forgotten: Vec::new(),
@@ -159,6 +160,7 @@ impl Connection {
                 records_max: random.random_range(1..80),
                 has_record_limit: random.random(),
                 bytes_max: 1 << 20,
+                bytes_min: 1,
                 wait: Duration::from_millis(50),
                 memory: None,
             }),

@@ -199,9 +199,10 @@ fn reported(
         )
         .with_command(format!("tidelog wal verify --data-dir {data_dir}")),
         Kind::LimitReached => problem("limit_reached", "reduce the use, or raise the limit"),
-        Kind::DeadLettersBlocked => {
-            problem("dead_letters_blocked", "repair the dead-letter topic, or name another one")
-        }
+        Kind::DeadLettersBlocked => problem(
+            "dead_letters_blocked",
+            "repair the dead-letter topic or the ACLs, or name another topic",
+        ),
         Kind::GroupMemory => problem(
             "coordinator_memory_full",
             "delete unused groups, or raise group.memory.max.bytes with `tidelog config set`",

@@ -149,7 +149,14 @@ fn send(
                 }
                 context.encode(&owner.metrics, &response(&owner, member_id, result))
             }
-            Ok(GroupResponse::MemberHeartbeat(Err(error))) => fail(&owner, &context, error),
+            Ok(GroupResponse::MemberHeartbeat(Err(error))) => {
+                // Some clients show only the code, which suggests that the group is missing.
+                if error.code == ErrorCode::GroupIdNotFound {
+                    let reason = &error.message;
+                    warn!(group = group_id, reason, "refused a member of another group protocol");
+                }
+                fail(&owner, &context, error)
+            }
             Ok(other) => fail(&owner, &context, unexpected(&other).into()),
             Err(code) => fail(&owner, &context, code.into()),
         }

@@ -66,12 +66,15 @@ pub(crate) fn fetch(
         records_max: if flags.renews || allowance == Some(0) { 0 } else { request.max_records },
         has_record_limit: flags.has_record_limit,
         bytes_max: bytes_max.min(allowance.unwrap_or(usize::MAX)),
+        bytes_min: request.min_bytes.max(0) as usize,
         wait: duration(request.max_wait_ms).min(WAIT_MAX),
         memory: Some(ReplyReservation::new(&connection.replies, connection.id)),
     };
     let forgotten = request.forgotten_topics_data.iter();
     let forgotten = forgotten.flat_map(|it| partition_ids(it.topic_id, &it.partitions)).collect();
-    let request = ShareRequest { forgotten, fetch: Some(limits), ..share_request!(request, flags) };
+    let user = context.user();
+    let request =
+        ShareRequest { forgotten, user, fetch: Some(limits), ..share_request!(request, flags) };
     Ok(serve(broker, context, request))
 }
 

@@ -100,7 +100,10 @@ impl ModernPlanner<'_> {
         let subscription = read_subscription(&bytes, self.metadata).map_err(unreadable)?;
         let assignment = read_assignment(&member.assignment, self.metadata).map_err(unreadable)?;
         if assignment.has_user_data {
-            return Err(self.cannot_upgrade("its assignor adds user data, which would be lost"));
+            return Err(self.cannot_upgrade(
+                "its assignor adds user data, which would be lost; librdkafka's \
+                 cooperative-sticky does that",
+            ));
         }
         let with_epoch =
             |partitions: &Partitions| partitions.iter().map(|id| (*id, epoch)).collect();
