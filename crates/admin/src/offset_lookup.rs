@@ -18,6 +18,9 @@ use crate::{
 
 /// The first ListOffsets version with an isolation level.
 const LIST_OFFSETS_VERSION: i16 = 2;
+/// Why a leader doesn't report its end offset after an election.
+const NEW_LEADER_TEXT: &str = "the new leader waits until min.insync.replicas replicas are in \
+    sync; start the missing nodes, or lower min.insync.replicas";
 
 /// A topic's name and a partition's number.
 pub type Partition = (String, i32);
@@ -179,6 +182,10 @@ impl OffsetLookup {
                         true if code == ErrorCode::KafkaStorageError.code() => {
                             (Some(STORAGE_ERROR_TEXT), STORAGE_ERROR_TIMEOUT)
                         }
+                        // Before version 5, this code stands for OFFSET_NOT_AVAILABLE.
+                        true if code == ErrorCode::LeaderNotAvailable.code() => {
+                            (Some(NEW_LEADER_TEXT), Duration::MAX)
+                        }
                         true => (None, Duration::MAX),
                         false => (None, Duration::ZERO),
                     };
@@ -295,5 +302,16 @@ mod tests {
         ] {
             assert_eq!(range.resolve(position, by_time), expected, "{position:?}");
         }
+    }
+
+    #[test]
+    fn the_error_of_a_leader_with_a_stale_high_watermark_names_min_insync_replicas() {
+        let mut response = ListOffsetsResponse::default().with_topics(vec![<_>::default()]);
+        response.topics[0].partitions.push(<_>::default());
+        response.topics[0].partitions[0].error_code = ErrorCode::LeaderNotAvailable.code();
+        let mut lookup = OffsetLookup::default();
+        lookup.add_response(&response);
+        let text = lookup.error.expect("an error").failure.to_string();
+        assert!(text.contains("lower min.insync.replicas"), "{text}");
     }
 }

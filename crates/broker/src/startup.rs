@@ -60,7 +60,8 @@ use crate::{
     },
     metrics::BrokerMetrics,
     partition::{
-        compaction_scheduler, metrics_sampler::MetricsSampler, replica_manager::ReplicaManager,
+        compaction_scheduler, housekeeping, metrics_sampler::MetricsSampler,
+        producer_budget::ProducerBudget, replica_manager::ReplicaManager,
         retention_scheduler::Retention,
     },
     replication::ReplicationContext,
@@ -233,6 +234,7 @@ impl Background {
             CoordinatorThread::start("transactions", handle, coordinator)?;
         let (replicas, wal, clock) = shared.hosted();
         let compaction = compaction_scheduler::start(&wal, Arc::clone(&clock), settings)?;
+        let housekeeping = housekeeping::start(wal.clone(), Arc::clone(&replicas))?;
         let retention = Retention { wal, clock }.start(settings.log_retention_check_interval_ms)?;
         let sampler = MetricsSampler {
             replicas,
@@ -240,7 +242,7 @@ impl Background {
             topics_max: settings.topic_metrics_max as usize,
             partitions_max: settings.partition_metrics_max as usize,
         };
-        let timers = vec![retention, compaction, sampler.start()?];
+        let timers = vec![housekeeping, retention, compaction, sampler.start()?];
         Ok(Background { groups, transaction_coordinator, timers })
     }
 }
@@ -376,6 +378,10 @@ pub(crate) fn assemble(parts: BrokerParts) -> MetadataComponents {
     let replica_clock = Arc::clone(&clock);
     let replicas =
         ReplicaManager::new(identity.node_id, wal.clone(), replica_clock, Arc::clone(&metrics))
+            .with_producer_budget(ProducerBudget::new(
+                usize::try_from(settings.broker.producer_memory_max_bytes).unwrap_or(usize::MAX),
+                settings.broker.producer_id_expiration_ms.into(),
+            ))
             .with_open_transactions_max(settings.broker.transaction_partition_max_open as usize);
     let (replicas, groups_mailbox) = (Arc::new(replicas), Arc::new(CoordinatorMailbox::default()));
     let transactions_mailbox = Arc::new(CoordinatorMailbox::default());

@@ -269,6 +269,12 @@ pub enum ProducerError {
         /// The base sequence in the batch.
         base_sequence: i32,
     },
+    /// The producer is new to the partition, and the node's budget for producer state is full.
+    #[error(
+        "the leader has no memory for another producer of this partition: reuse producers, or \
+         raise producer.memory.max.bytes"
+    )]
+    BudgetFull,
 }
 
 impl ProducerError {
@@ -278,6 +284,7 @@ impl ProducerError {
     pub fn error_code(&self) -> ErrorCode {
         match self {
             ProducerError::Malformed { .. } => ErrorCode::InvalidRecord,
+            ProducerError::BudgetFull => ErrorCode::NotEnoughReplicas, // every client retries it
             ProducerError::InvalidEpoch { .. } => ErrorCode::InvalidProducerEpoch,
             // On this error a producer bumps its epoch or fails. It never retries on the assumption
             // that nothing was stored.

@@ -9,6 +9,10 @@ use tidelog_types::{BrokerEpoch, Offset};
 /// tombstone removal.
 pub(crate) const FULL_COPY_STALL_MAX: Duration = Duration::from_secs(3600);
 
+/// The lag up to which a follower that makes progress stays in the ISR. It is Kafka's default for
+/// `replica.lag.time.max.ms`.
+const PROGRESSING_LAG_MAX: Duration = Duration::from_secs(30);
+
 /// The replication progress of one follower, as tracked by the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FollowerProgress {
@@ -28,6 +32,11 @@ pub(crate) struct FollowerProgress {
     pub(crate) is_joining: bool,
     /// The follower's durable end offset when it last exceeded the lag limit as an ISR member.
     pub(crate) stalled_at: Option<Offset>,
+    /// The last time at which the follower's disk completed work, for any partition.
+    pub(crate) progressed_at: Option<Duration>,
+    /// Whether the follower has repeated its fetch position and synced nothing here since. Its
+    /// fetches of this partition may be failing, so its other progress doesn't count.
+    pub(crate) is_retrying: bool,
     /// The last time at which the follower was caught up with the leader's log end, or `None` if it
     /// never was.
     caught_up_at: Option<Duration>,
@@ -84,6 +93,8 @@ impl FollowerProgress {
             is_damaged: false,
             is_joining: false,
             stalled_at: None,
+            progressed_at: None,
+            is_retrying: false,
             caught_up_at: is_member.then_some(now),
             target: Some(CatchUpTarget { log_end_offset, sampled_at: now }),
             full_copy: None,
@@ -134,6 +145,15 @@ impl FollowerProgress {
             self.caught_up_at
         };
         caught_up_at.max(self.joined_at).map(|at| now.saturating_sub(at))
+    }
+
+    /// Returns whether an ISR member with this lag is overloaded rather than stuck, because it has
+    /// made progress within `timeout`.
+    pub(crate) fn is_progressing(&self, lag: Duration, now: Duration, timeout: Duration) -> bool {
+        self.is_matched
+            && !self.is_retrying
+            && lag <= PROGRESSING_LAG_MAX
+            && self.progressed_at.is_some_and(|at| now.saturating_sub(at) <= timeout)
     }
 
     /// Records that the follower has an empty log and starts to replicate from the log start

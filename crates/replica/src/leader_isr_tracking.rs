@@ -131,7 +131,7 @@ impl Leader {
     pub(crate) fn on_match(&mut self, follower: BrokerId, fetch_offset: Offset) {
         let progress =
             self.progress_mut(follower).expect("the leader must have state for each follower");
-        progress.is_matched = true;
+        progress.is_retrying = std::mem::replace(&mut progress.is_matched, true);
         progress.durable_end = progress.durable_end.min(fetch_offset);
     }
 
@@ -192,10 +192,23 @@ impl Leader {
             return Err(FollowerError::BeyondLogEnd { follower, held, log_end_offset });
         }
         progress.advance_full_copy(held, now);
+        progress.is_retrying &= held <= progress.durable_end && held < log_end_offset;
         (progress.durable_end, progress.log_start) = (held, log_start_offset);
         progress.is_damaged = is_damaged;
         progress.update_caught_up(log_end_offset, now);
         Ok(())
+    }
+
+    /// Updates when each follower last made progress. `progressed_at` gets a follower's id and its
+    /// durable end offset.
+    pub(crate) fn update_progress(
+        &mut self,
+        progressed_at: impl Fn(BrokerId, Offset) -> Option<Duration>,
+    ) {
+        for (id, follower) in &mut self.followers {
+            let latest = progressed_at(*id, follower.durable_end);
+            follower.progressed_at = follower.progressed_at.max(latest);
+        }
     }
 
     /// Decides which followers must leave the ISR and which can join it. Returns the ISR to propose
@@ -211,10 +224,13 @@ impl Leader {
         let (mut joining, mut leaving) = (Vec::new(), Vec::new());
         for (id, follower) in &mut self.followers {
             follower.update_caught_up(log_end_offset, now);
-            let is_caught_up = follower.lag(uncommitted, now).is_some_and(|lag| lag <= lag_max);
+            let lag = follower.lag(uncommitted, now);
+            let is_caught_up = lag.is_some_and(|lag| lag <= lag_max);
             if self.isr.confirmed().contains(id) {
                 follower.is_joining = false;
-                if !is_caught_up {
+                if !is_caught_up
+                    && !lag.is_some_and(|lag| follower.is_progressing(lag, now, lag_max))
+                {
                     follower.stalled_at = Some(follower.durable_end);
                     leaving.push(*id);
                 }

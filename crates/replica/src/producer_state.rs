@@ -13,22 +13,24 @@ use crate::{error::ProducerError, transactions::Transactions};
 /// The number of batches retained for each producer, which equals the maximum that a client may
 /// have in flight.
 pub const BATCHES_PER_PRODUCER: usize = 5;
-/// Milliseconds after its last write at which a producer's state expires.
-/// `producer.id.expiration.ms`
+/// The default of `producer.id.expiration.ms`.
 pub const EXPIRATION_MS: i64 = 86_400_000;
-/// The maximum number of producers tracked per partition. At the limit, the least recently active
-/// are evicted. An evicted producer is treated as new if it returns, so its retries may be stored
-/// twice. A producer with an open transaction is never evicted, and never expires.
-pub const PRODUCERS_MAX: usize = 10_000;
+/// Milliseconds after its last write from which a producer may be evicted. An evicted producer's
+/// retry would be stored twice, but clients give up on a batch much sooner.
+pub const EVICTABLE_AFTER_MS: i64 = 15 * 60_000;
+/// The memory of one producer in one partition. Ids arrive in ascending order, which leaves the
+/// map's nodes half empty.
+pub const PRODUCER_BYTES: usize = 2 * size_of::<(ProducerId, ProducerEntry)>();
 
 /// The state of the idempotent producers of one partition.
 ///
-/// Invariant: it equals the result of replaying the partition's batches in order, minus expired
-/// producers.
+/// Invariant: it equals the result of replaying the partition's batches in order, minus expired and
+/// evicted producers. A producer with an open transaction is never evicted, and never expires.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProducerState {
     producers: BTreeMap<ProducerId, ProducerEntry>,
-    producers_max: usize,
+    /// Milliseconds after its last write at which a producer expires. `producer.id.expiration.ms`
+    pub(crate) expiration_ms: i64,
     /// The unreadable part of the log, if any. Not stored in snapshots, because recovery detects it
     /// again.
     lost: Option<LostBatches>,
@@ -40,8 +42,8 @@ pub struct ProducerState {
 struct LostBatches {
     /// All unreadable batches are below this offset.
     below: Offset,
-    /// The time at which the producers of the unreadable batches would have expired anyway.
-    until_ms: i64,
+    /// The time of the recovery that found them, from which their producers count as idle.
+    found_ms: i64,
 }
 
 /// The state of one producer. Its batches are consecutive, in one epoch, and ordered oldest first.
@@ -110,18 +112,11 @@ pub enum AppendVerdict {
 
 impl Default for ProducerState {
     fn default() -> Self {
-        ProducerState::with_producers_max(PRODUCERS_MAX)
+        ProducerState { producers: BTreeMap::new(), expiration_ms: EXPIRATION_MS, lost: None }
     }
 }
 
 impl ProducerState {
-    /// Creates an empty state that tracks at most `producers_max` producers.
-    #[must_use]
-    pub fn with_producers_max(producers_max: usize) -> ProducerState {
-        assert!(producers_max > 0, "the limit of producers per partition is 0");
-        ProducerState { producers: BTreeMap::new(), producers_max, lost: None }
-    }
-
     /// Validates the producer epoch and sequence of a produced batch before it is assigned offsets.
     ///
     /// # Errors
@@ -158,14 +153,14 @@ impl ProducerState {
     /// There are two exceptions: a new producer epoch, and sequence 0 from an unknown producer,
     /// which is nearly always a new producer.
     pub fn mark_batches_lost(&mut self, below: Offset, now_ms: i64) {
-        self.lost = Some(LostBatches { below, until_ms: now_ms.saturating_add(EXPIRATION_MS) });
+        self.lost = Some(LostBatches { below, found_ms: now_ms });
     }
 
     /// Returns whether unreadable batches may belong to unexpired producers. If so, the state must
     /// not be written to a snapshot.
     #[must_use]
     pub fn is_incomplete(&self, now_ms: i64) -> bool {
-        self.lost.is_some_and(|lost| now_ms < lost.until_ms)
+        self.lost.is_some_and(|lost| now_ms.saturating_sub(lost.found_ms) < self.expiration_ms)
     }
 
     /// Updates the state with a batch that has been assigned offsets. This also runs during
@@ -177,22 +172,50 @@ impl ProducerState {
         if batch.producer_id.0 < 0 || (batch.is_control() && marker.is_none()) {
             return;
         }
-        if self.producers.len() >= self.producers_max
-            && !self.producers.contains_key(&batch.producer_id)
-        {
-            self.evict_oldest();
-        }
         let producer = self.producers.entry(batch.producer_id);
         let producer = producer.or_insert_with(|| ProducerEntry::new(batch.producer_epoch, now_ms));
         producer.replay(batch, marker, now_ms);
     }
 
-    /// Removes producers that have not written for [`EXPIRATION_MS`], and returns how many were
-    /// removed.
+    /// Removes the expired producers, and returns how many.
     pub fn expire(&mut self, now_ms: i64) -> usize {
-        let before = self.producers.len();
-        self.producers.retain(|_, producer| !producer.is_expired(now_ms));
-        before - self.producers.len()
+        self.remove_idle(self.expiration_ms, now_ms)
+    }
+
+    /// Removes the producers that have expired or are evictable, and returns how many.
+    pub fn evict(&mut self, now_ms: i64) -> usize {
+        self.remove_idle(self.expiration_ms.min(EVICTABLE_AFTER_MS), now_ms)
+    }
+
+    /// Evicts the batch's producer if compaction may have removed its latest batches before this
+    /// replica copied the log, which happens once the leader has evicted it. `holes_below` is
+    /// the end of the compacted range.
+    pub(crate) fn evict_if_outdated(
+        &mut self,
+        batch: &BatchHeader,
+        holes_below: Offset,
+        now_ms: i64,
+    ) {
+        let is_outdated = self.producers.get(&batch.producer_id).is_some_and(|producer| {
+            producer.is_idle_for(EVICTABLE_AFTER_MS, now_ms)
+                && producer.batches().last().is_some_and(|last| last.last_offset() < holes_below)
+                && (batch.producer_epoch, batch.base_sequence)
+                    > (producer.epoch, producer.next_sequence())
+        });
+        if is_outdated {
+            self.producers.remove(&batch.producer_id);
+        }
+    }
+
+    /// Returns whether appending the batch would add a producer.
+    #[must_use]
+    pub fn is_new(&self, batch: &BatchHeader) -> bool {
+        batch.producer_id.0 >= 0 && !self.producers.contains_key(&batch.producer_id)
+    }
+
+    /// Replaces the producers with those of `other`, and keeps the expiration setting.
+    pub(crate) fn replace(&mut self, other: ProducerState) {
+        *self = ProducerState { expiration_ms: self.expiration_ms, ..other };
     }
 
     /// Removes the batches at or after the new log end offset. Returns the number of producers that
@@ -212,7 +235,10 @@ impl ProducerState {
 
     /// The producers that have not expired, by id, without their open transactions.
     pub(crate) fn active(&self, now_ms: i64) -> impl Iterator<Item = ActiveProducer> {
-        let active = self.producers.iter().filter(move |(_, known)| !known.is_expired(now_ms));
+        let active = self
+            .producers
+            .iter()
+            .filter(move |(_, known)| !known.is_idle_for(self.expiration_ms, now_ms));
         active.map(|(producer_id, known)| ActiveProducer {
             producer_id: *producer_id,
             producer_epoch: known.epoch,
@@ -250,7 +276,9 @@ impl ProducerState {
 
     /// Returns a producer, unless it is unknown or has expired.
     pub(crate) fn get(&self, producer_id: ProducerId, now_ms: i64) -> Option<&ProducerEntry> {
-        self.producers.get(&producer_id).filter(|producer| !producer.is_expired(now_ms))
+        self.producers
+            .get(&producer_id)
+            .filter(|producer| !producer.is_idle_for(self.expiration_ms, now_ms))
     }
 
     /// Adds a producer from a snapshot. Returns false if it already exists.
@@ -265,13 +293,19 @@ impl ProducerState {
         }
     }
 
+    fn remove_idle(&mut self, idle_ms: i64, now_ms: i64) -> usize {
+        let before = self.producers.len();
+        self.producers.retain(|_, producer| !producer.is_idle_for(idle_ms, now_ms));
+        before - self.producers.len()
+    }
+
     fn check_lost(
         &self,
         known: Option<&ProducerEntry>,
         batch: &BatchHeader,
         now_ms: i64,
     ) -> Result<(), ProducerError> {
-        let Some(lost) = self.lost.filter(|lost| now_ms < lost.until_ms) else { return Ok(()) };
+        let Some(lost) = self.lost.filter(|_| self.is_incomplete(now_ms)) else { return Ok(()) };
         let BatchHeader { producer_id, producer_epoch: epoch, base_sequence, .. } = *batch;
         let is_certain = match known {
             None => base_sequence == 0,
@@ -286,21 +320,6 @@ impl ProducerState {
             Ok(())
         } else {
             Err(ProducerError::HistoryLost { producer_id, base_sequence })
-        }
-    }
-
-    /// Evicts the least recently active producers, an eighth of the limit at once, to amortize the
-    /// cost.
-    fn evict_oldest(&mut self) {
-        let evictable = self.producers.iter().filter(|(_, producer)| !producer.is_pinned);
-        let mut writes: Vec<_> = evictable.map(|(id, it)| (it.last_write_ms, *id)).collect();
-        let excess = self.producers.len() - self.producers_max;
-        let count = (excess + (self.producers_max / 8).max(1)).min(writes.len());
-        if count < writes.len() {
-            writes.select_nth_unstable(count);
-        }
-        for (_, id) in &writes[..count] {
-            self.producers.remove(id);
         }
     }
 }
@@ -349,8 +368,8 @@ impl ProducerEntry {
         batch.max(marker).map_or(NO_TIMESTAMP, |(_, timestamp)| timestamp)
     }
 
-    fn is_expired(&self, now_ms: i64) -> bool {
-        !self.is_pinned && now_ms.saturating_sub(self.last_write_ms) >= EXPIRATION_MS
+    fn is_idle_for(&self, idle_ms: i64, now_ms: i64) -> bool {
+        !self.is_pinned && now_ms.saturating_sub(self.last_write_ms) >= idle_ms
     }
 
     fn check(&self, batch: &BatchHeader) -> Result<AppendVerdict, ProducerError> {

@@ -459,6 +459,7 @@ impl Running {
             return Ok(());
         }
         if self.cleanup.is_due(disk.now, CLEANUP_INTERVAL) {
+            self.wal.wal().store_high_watermarks();
             self.broker.run_retention();
             self.broker.run_compaction();
         }

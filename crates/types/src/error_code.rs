@@ -131,7 +131,7 @@ error_codes! {
     UnknownLeaderEpoch = 75 1 "The request's leader epoch is newer than the broker's.",
     UnsupportedCompressionType = 76 0 "The API version does not support the compression type.",
     StaleBrokerEpoch = 77 0 "The broker epoch is stale.",
-    OffsetNotAvailable = 78 1 "The high watermark has not caught up since the election.",
+    OffsetNotAvailable = 78 1 "The new leader waits for min.insync.replicas replicas to catch up.",
     MemberIdRequired = 79 0 "The member must rejoin with its assigned member id.",
     PreferredLeaderNotAvailable = 80 1 "The preferred leader is not available.",
     GroupMaxSizeReached = 81 0 "The group is full.",

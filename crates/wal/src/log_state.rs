@@ -60,6 +60,8 @@ pub(crate) struct LogState {
     first_since_entry: Option<u64>,
     /// The sequence of this partition's newest frame.
     pub(crate) last_sequence: u64,
+    /// The sequence of this partition's newest truncation or reset.
+    pub(crate) last_truncation_sequence: u64,
     pub(crate) pending_truncations: VecDeque<PendingTruncation>,
     pub(crate) segment_truncation: Option<SegmentTruncation>,
     /// The number of truncations and resets so far. Other threads compare it to detect that what
@@ -71,6 +73,8 @@ pub(crate) struct LogState {
     pub(crate) bytes_since_snapshot: u64,
     /// Whether the next spill should write a producer snapshot, however few bytes were spilled.
     pub(crate) is_snapshot_wanted: bool,
+    /// Whether the next spill should seal the active segment, so that it can be compacted.
+    pub(crate) is_seal_wanted: bool,
     /// The files of aborted transactions on disk, whether or not the partition lists them.
     pub(crate) abort_files: BTreeSet<AbortFile>,
     pub(crate) rebuilt_abort_file: Option<RebuiltAbortFile>,
@@ -205,6 +209,7 @@ impl LogState {
     /// cache.
     pub(crate) fn apply_truncate(&mut self, to: Offset, sequence: u64) -> u64 {
         self.begin_early_cooldown();
+        self.last_truncation_sequence = sequence;
         let (bytes, inside) = self.tail.truncate(to);
         self.log_end = self.log_end.min(to);
         if let Some(base) = inside {
@@ -250,6 +255,7 @@ impl LogState {
     /// Applies a reset, both live and during replay. Returns the bytes freed from the tail cache.
     pub(crate) fn apply_reset(&mut self, start: Offset, sequence: u64) -> u64 {
         self.begin_early_cooldown();
+        self.last_truncation_sequence = sequence;
         let bytes = self.tail.clear();
         self.log_start = start;
         self.checkpointable_start = start;

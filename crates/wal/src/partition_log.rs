@@ -275,6 +275,18 @@ impl Log {
         self.inner.state().tombstones_removed_below
     }
 
+    /// Returns the offset below which compaction may have removed batches.
+    #[must_use]
+    pub fn holes_below(&self) -> Offset {
+        self.inner.state().holes_below
+    }
+
+    /// Requests a producer snapshot, which the spill thread takes later.
+    pub fn request_snapshot(&self) {
+        self.inner.state().is_snapshot_wanted = true;
+        self.shared.request_spill_of(&self.inner);
+    }
+
     /// Returns how often the log was truncated or reset since it was opened.
     #[must_use]
     pub fn truncation_count(&self) -> u64 {

@@ -69,6 +69,8 @@ pub(crate) struct WalShared {
     pub(crate) spill_due_bytes: AtomicU64,
     /// Whether some logs have requested a spill through their `is_spill_wanted` flag.
     log_spills_wanted: AtomicBool,
+    /// The number of writes to segments that the spill thread has completed.
+    pub(crate) spill_writes: AtomicU64,
     /// Whether a client's `DeleteRecords` request is waiting for one of the requested spills.
     pub(crate) is_client_waiting: AtomicBool,
     /// Whether a checkpoint is wanted, and all logs are to be spilled.
@@ -256,6 +258,7 @@ impl WalShared {
             sync_wanted: AtomicBool::new(false),
             spill_wanted: AtomicBool::new(false),
             spill_due_bytes: AtomicU64::new(0),
+            spill_writes: AtomicU64::new(0),
             log_spills_wanted: AtomicBool::new(false),
             is_client_waiting: AtomicBool::new(false),
             snapshot_ahead: AtomicBool::new(false),

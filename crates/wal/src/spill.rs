@@ -321,6 +321,7 @@ impl Spill {
         let mut end = selected.spilled_end;
         for chunk in pace.chunks(&batches) {
             self.append(log, end, chunk)?;
+            self.shared.spill_writes.fetch_add(1, Ordering::Relaxed);
             end = chunk[chunk.len() - 1].last.plus(1);
             self.evict(pace.on_written(chunk));
         }
@@ -335,6 +336,7 @@ impl Spill {
             segments.close_last()?;
             self.untrimmed.insert(log.id);
         }
+        self.seal_if_wanted(log)?;
         let spilled = SpilledBatches {
             truncation_count: selected.truncation_count,
             end: selected.end,
@@ -344,6 +346,18 @@ impl Spill {
             snapshot_name: None,
         };
         Ok(Some(PartitionSpill { spilled, evictable, early_bytes, snapshot }))
+    }
+
+    /// Seals the log's active segment if the cleaner has requested that. After an error, the
+    /// cleaner's next run repeats the request.
+    fn seal_if_wanted(&mut self, log: &LogInner) -> Result<(), DiskError> {
+        let is_wanted = std::mem::take(&mut log.state().is_seal_wanted);
+        if is_wanted && let Some(segments) = self.segments.get_mut(&log.id) {
+            log.state().end_early_file();
+            segments.seal()?;
+            self.untrimmed.insert(log.id);
+        }
+        Ok(())
     }
 
     fn append(

@@ -208,6 +208,33 @@ impl Wal {
         self.shared.request_retention(now_ms);
     }
 
+    /// Requests a checkpoint if a partition's high watermark is above the stored one. Returns
+    /// without waiting for it.
+    pub fn store_high_watermarks(&self) {
+        if self.shared.is_disk_full() {
+            return;
+        }
+        let mut is_due = false;
+        for log in self.shared.all_logs() {
+            let Some(observer) = log.observer() else { continue };
+            let high_watermark = observer.high_watermark();
+            let state = log.state();
+            let storable = match self.shared.config.durability {
+                Durability::Synced => state.durable_end,
+                Durability::PageCache => state.spilled_end,
+            };
+            is_due |= high_watermark.min(storable) > state.entry.high_watermark;
+            // Replaying a truncation lowers the stored high watermark, so spill past its frame.
+            if state.last_truncation_sequence > state.entry.spilled_through {
+                log.is_spill_wanted.store(true, Ordering::Release);
+                is_due = true;
+            }
+        }
+        if is_due {
+            self.shared.request_log_spills();
+        }
+    }
+
     /// Starts the log cleaner thread, which compacts the logs that `run_compaction` finds due.
     ///
     /// # Errors
@@ -340,6 +367,26 @@ impl Wal {
     #[must_use]
     pub fn write_in_flight_for(&self) -> Option<Duration> {
         lock(&self.shared.write_times).in_flight_for(Instant::now())
+    }
+
+    /// Returns whether appends wait for more than the next sync: behind a long queue, for memory,
+    /// or for a new WAL file. A full disk doesn't count.
+    #[must_use]
+    pub fn has_backlog(&self) -> bool {
+        let (queue_bytes, _) = self.shared.budget.used();
+        let is_waiting = queue_bytes > self.shared.config.commit_bytes_max
+            || self.shared.budget.has_waiters()
+            || (queue_bytes > 0 && self.write_in_flight_for().is_none());
+        is_waiting && !self.shared.is_disk_full()
+    }
+
+    /// Returns a number that grows whenever the disk completes work that appends may wait for: a
+    /// WAL sync, a part of a spill, or a part of a new WAL file.
+    #[must_use]
+    pub fn disk_progress(&self) -> u64 {
+        self.shared.durable_sequence()
+            + self.shared.spill_writes.load(Ordering::Relaxed)
+            + self.shared.pool.zeroing_writes()
     }
 
     /// Returns whether the latest WAL writes each took well over a quarter of `timeout`, and longer

@@ -17,6 +17,7 @@ mod documentation;
 mod file_systems;
 mod full_disk;
 mod generate_command;
+mod housekeeping;
 mod idempotence;
 mod inspect_commands;
 mod kafka_config_compatibility;

@@ -39,7 +39,19 @@ impl Broker {
             let is_rejecting = budget.last_rejection.is_recent();
             NodeLimit { setting: budget.setting, rejects, used, max, is_rejecting }
         }));
+        limits.push(self.producer_limit());
         limits
+    }
+
+    fn producer_limit(&self) -> NodeLimit {
+        let budget = self.replicas.producer_budget();
+        NodeLimit {
+            setting: "producer.memory.max.bytes",
+            rejects: "new producers",
+            used: budget.used_bytes() as u64,
+            max: budget.full_bytes() as u64,
+            is_rejecting: budget.is_full(),
+        }
     }
 
     fn coordinator_limits(&self) -> [NodeLimit; 2] {

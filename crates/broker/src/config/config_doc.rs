@@ -40,6 +40,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
     ("Fetch requests", &["fetch.", "max.incremental.", "min.incremental.", "replica.selector."]),
     ("Consumer groups", &["group.", "offset"]),
     ("Share groups", &["group.share.", "share."]),
+    ("Producers", &["producer."]),
     ("Transactions", &["transaction"]),
     ("TLS", &["ssl.", "cluster.node.principals", "cluster.plaintext."]),
     ("SASL", &["sasl.", "connections.max.reauth.", "connection.failed.authentication."]),

@@ -18,7 +18,7 @@ const WAL_BYTES_MIN: i64 = GIB;
 
 /// The budgets that are a share of the memory. Together they are about half of it. The rest is for
 /// the partitions' state, the allocator's overhead, socket buffers and the page cache.
-const BUDGETS: [(&str, Share); 10] = [
+const BUDGETS: [(&str, Share); 11] = [
     // A start after a crash replays what the tail cache held, so a larger one would slow it down.
     ("wal.tail.max.bytes", Share::bytes(8, 24 * MIB, GIB)),
     // Queued records are part of the tail cache. A longer queue would only add latency.
@@ -27,6 +27,8 @@ const BUDGETS: [(&str, Share); 10] = [
     ("queued.max.response.bytes", Share::bytes(16, 8 * MIB, 256 * MIB)),
     ("group.memory.max.bytes", Share::bytes(16, 8 * MIB, 256 * MIB)),
     ("transaction.memory.max.bytes", Share::bytes(16, 8 * MIB, 256 * MIB)),
+    // A part of the partitions' state.
+    ("producer.memory.max.bytes", Share::bytes(16, 4 * MIB, GIB)),
     ("share.memory.max.bytes", Share::bytes(64, 2 * MIB, 64 * MIB)),
     ("log.cleaner.dedupe.buffer.size", Share::bytes(16, 4 * MIB, 128 * MIB)),
     ("raft.cold.cache.bytes", Share::bytes(64, 2 * MIB, 16 * MIB)),
@@ -195,7 +197,9 @@ mod tests {
     #[test]
     fn all_budgets_together_leave_two_fifths_of_the_memory() {
         for memory in [128 * MIB, 256 * MIB, GIB, 4 * GIB, 64 * GIB] {
-            let shares = BUDGETS.iter().filter(|(key, _)| *key != "wal.queue.max.bytes");
+            // These are parts of the tail cache and of the partitions' state.
+            let parts = ["wal.queue.max.bytes", "producer.memory.max.bytes"];
+            let shares = BUDGETS.iter().filter(|(key, _)| !parts.contains(key));
             let shares = shares.map(|(_, share)| *share).chain([TIMESTAMP_SEARCHES]);
             let total: i64 = shares.map(|share| share.of(memory) * share.item_bytes).sum();
             assert!(total <= memory / 5 * 3, "{total} of {memory}");

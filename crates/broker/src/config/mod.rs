@@ -132,8 +132,9 @@ settings! {
         /// Interval between heartbeats that a node sends to the active controller, in milliseconds.
         broker_heartbeat_interval_ms: i32 = "broker.heartbeat.interval.ms",
             Kind::Int { min: 10, max: INT_MAX }, "500";
-        /// How long a replica may lag behind its leader and still count as in sync, in
-        /// milliseconds. A replica that is stuck can delay writes with `acks=all` for this long.
+        /// How long a replica may lag behind its leader without progress and still count as in
+        /// sync, in milliseconds. A replica that is stuck can delay writes with `acks=all` for this
+        /// long. One that makes progress may lag for 30 s, while the leader slows its producers.
         replica_lag_time_max_ms: i64 = "replica.lag.time.max.ms",
             Kind::Long { min: 100, max: 86_400_000 }, "1500";
         /// Maximum bytes per second that this node sends to replicas that are not in sync. Applies
@@ -249,6 +250,16 @@ settings! {
         /// it if producers get MESSAGE_TOO_LARGE.
         message_max_bytes: i32 = "message.max.bytes",
             Kind::Int { min: 0, max: INT_MAX }, "1048588", dynamic;
+        /// How long a partition remembers an idle producer that has no open transaction, in
+        /// milliseconds. Keep it above the producers' `delivery.timeout.ms`, or a retry may be
+        /// stored twice.
+        producer_id_expiration_ms: i32 = "producer.id.expiration.ms",
+            Kind::Int { min: 1, max: INT_MAX }, "86400000";
+        /// Memory for the state of idempotent and transactional producers in all replicas, in
+        /// bytes. Above half of it, the node evicts producers that have been idle for 15 minutes.
+        /// When it is nearly full, new producers get a retriable error.
+        producer_memory_max_bytes: i64 = "producer.memory.max.bytes",
+            Kind::Long { min: 65_536, max: i64::MAX }, "1073741824";
         /// Transactions that may be open in one partition. Beyond that, new ones get a retriable
         /// error until others end.
         transaction_partition_max_open: i32 = "transaction.partition.max.open",

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use tidelog_protocol::batch_builder::marker_batch;
-use tidelog_replica::{AppendVerdict, Replica, TransactionError, VerificationGuard};
+use tidelog_replica::{
+    AppendRejection, AppendVerdict, ProducerError, Replica, TransactionError, VerificationGuard,
+};
 use tidelog_types::{
     Acks, BatchHeader, ClockReading, Entry, ErrorCode, LeaderEpoch, Offset,
     transaction_messages::{
@@ -44,6 +46,8 @@ struct Appender<'a> {
     /// The time by which producers expire.
     expiry_ms: i64,
     now: Duration,
+    /// Whether the budget for producer state has room for a new producer.
+    has_room: bool,
     /// The follower fetches to wake once the lock is released.
     followers: Vec<FetchWaiter>,
 }
@@ -72,7 +76,7 @@ impl Partition {
         let batch = entry.batch_header();
         let mut superseded = None;
         let appended = self.append_with(LeaderEpoch::NONE, acks, waiter, reservation, |appender| {
-            let (_, verdict) = appender.replica.check_append(&batch, acks, appender.expiry_ms)?;
+            let verdict = appender.check(&batch, acks)?;
             if let AppendVerdict::Duplicate { base_offset, timestamp, .. } = verdict {
                 let header = BatchHeader { base_offset, max_timestamp: timestamp, ..batch };
                 return Ok(AppendedBatch { header, is_duplicate: true });
@@ -220,9 +224,10 @@ impl Partition {
         if state.replica.is_checking_log(|| now) {
             return Err(AppendError::CheckingLog);
         }
+        let has_room = state.producer_account.has_room();
         let (log, replica, followers) = (&*self.log, &mut state.replica, Vec::new());
         let mut appender =
-            Appender { log, replica, reservation, now_ms, expiry_ms, now, followers };
+            Appender { log, replica, reservation, now_ms, expiry_ms, now, has_room, followers };
         let written = write(&mut appender);
         let Appender { replica, followers, .. } = appender;
         let info = written.map(|batch| {
@@ -230,6 +235,7 @@ impl Partition {
             let done = waiter.and_then(|waiter| replica.wait(acks, end_offset, waiter));
             (batch.info(log.log_start_offset()), done)
         });
+        state.count_producers();
         state.schedule_isr_check();
         drop(state);
         followers.iter().for_each(FetchWaiter::wake);
@@ -259,6 +265,21 @@ impl Partition {
 }
 
 impl Appender<'_> {
+    /// Validates a client's batch against its producer's state, and a new producer against the
+    /// budget.
+    fn check(&mut self, batch: &BatchHeader, acks: Acks) -> Result<AppendVerdict, AppendError> {
+        let mut checked = self.replica.check_append(batch, acks, self.expiry_ms);
+        if let Err(AppendRejection::Producer(ProducerError::OutOfOrderSequence { .. })) = checked {
+            self.replica.evict_outdated_producer(batch, self.log.holes_below(), self.expiry_ms);
+            checked = self.replica.check_append(batch, acks, self.expiry_ms);
+        }
+        let (_, verdict) = checked?;
+        if !self.has_room && self.replica.producers().is_new(batch) {
+            return Err(ProducerError::BudgetFull.into());
+        }
+        Ok(verdict)
+    }
+
     /// Assigns offsets to a batch and queues it. A marker comes with its transaction's version.
     fn write(
         &mut self,

@@ -163,6 +163,14 @@ impl LeaderAssignment {
         partitions.iter().filter_map(|partition| partition.durable_offsets()).collect()
     }
 
+    /// Returns the durable offsets of the first partition that has any, changed or not.
+    pub fn first_durable_offsets(&self) -> Option<DurableOffsets> {
+        let mut partitions: Vec<_> =
+            lock(&self.state).followed.values().map(|it| Arc::clone(&it.partition)).collect();
+        partitions.sort_unstable_by_key(|partition| partition.id());
+        partitions.iter().find_map(|partition| partition.durable_offsets())
+    }
+
     fn push_change(&self, id: TopicIdPartition, partition: Option<Arc<Partition>>) {
         lock(&self.state).changes.insert(id, partition);
         self.changed.notify_one();

@@ -23,6 +23,7 @@ use tracing::{info, warn};
 use super::{
     ApplyError, LockedReplica, Partition,
     open_and_recover::{replay, restore},
+    producer_budget::written_at_ms,
     wake_all,
 };
 use crate::partition::purgatory::{FetchWaiter, ProduceWaiter};
@@ -214,7 +215,8 @@ impl Partition {
         let replica = &mut state.replica;
         let now_ms = self.shared.clock.wall_ms();
         for (index, batch) in headers.iter().enumerate().skip(skip) {
-            replica.on_follower_append(batch, markers.get(&index).copied(), now_ms);
+            let written_ms = written_at_ms(batch, high_watermark, now_ms);
+            replica.on_follower_append(batch, markers.get(&index).copied(), written_ms);
         }
         let must_report = replica.on_fetch_applied(high_watermark);
         let readers = replica.wake_consumer_fetches();
@@ -222,6 +224,7 @@ impl Partition {
         replica.on_min_replica_offset(min_replica_offset);
         replica.on_leader_log_start(log_start_offset);
         let leaders_start = replica.log_start_to_follow();
+        state.count_fetched_producers(&self.log, || self.shared.clock.expiry_ms());
         let offsets = state.on_durable.clone().zip(offsets);
         drop(state);
         readers.iter().for_each(FetchWaiter::wake);
@@ -286,9 +289,9 @@ impl Partition {
     /// batches that they reflect. The log can't change meanwhile: the apply lock excludes fetch
     /// responses and becoming the leader.
     fn rebuild_state(&self) {
-        let (now_ms, expiry_ms) = (self.shared.clock.wall_ms(), self.shared.clock.expiry_ms());
+        let now_ms = self.shared.clock.wall_ms();
         let mut found: Replica<ProduceWaiter, FetchWaiter> = match self.log.describe() {
-            Ok(recovered) => restore(&recovered, expiry_ms),
+            Ok(recovered) => restore(&recovered),
             Err(error) => {
                 warn!(
                     partition = self.log.name(), %error,
@@ -298,11 +301,12 @@ impl Partition {
                     (self.log.log_start_offset(), self.log.log_end_offset());
                 let found =
                     RecoveredLog { log_start_offset, log_end_offset, ..RecoveredLog::default() };
-                Replica::restore(found, expiry_ms)
+                Replica::restore(found)
             }
         };
         replay(&mut found, &self.log, now_ms);
         self.shared.lock().replica.adopt_rebuilt_state(found);
+        self.remove_idle_producers();
     }
 }
 

@@ -5,8 +5,10 @@
 //! while a follower is down.
 
 use std::{
+    collections::BTreeMap,
     mem,
     sync::{Arc, Mutex, Weak},
+    time::Duration,
 };
 
 use tidelog_base::lock;
@@ -18,6 +20,8 @@ use super::{LockedReplica, Partition};
 #[derive(Default)]
 pub(crate) struct IsrWatch {
     partitions: Mutex<Vec<Weak<Partition>>>,
+    /// When each follower last reported durable offsets, of any partition.
+    reported_at: Mutex<BTreeMap<BrokerId, Duration>>,
 }
 
 /// What a partition needs to add itself to an [`IsrWatch`].
@@ -41,6 +45,11 @@ impl IsrWatch {
         state.schedule_isr_check();
     }
 
+    /// Records that a follower has reported durable offsets, which shows that its disk works.
+    pub fn on_report(&self, follower: BrokerId, now: Duration) {
+        lock(&self.reported_at).insert(follower, now);
+    }
+
     /// Takes the partitions to check. The caller must call [`Partition::on_isr_checked`] for each.
     pub fn take(&self) -> Vec<Arc<Partition>> {
         let partitions = mem::take(&mut *lock(&self.partitions));
@@ -58,6 +67,14 @@ impl Partition {
 }
 
 impl LockedReplica {
+    /// Passes the time of each follower's last report to the replica.
+    pub(super) fn update_follower_progress(&mut self, now: Duration) {
+        if let Some(link) = &self.isr_watch {
+            let reported_at = lock(&link.watch.reported_at);
+            self.replica.update_follower_progress(|id| reported_at.get(&id).copied(), now);
+        }
+    }
+
     /// Adds the partition to its [`IsrWatch`] if its ISR may have to change.
     pub(super) fn schedule_isr_check(&mut self) {
         self.schedule_isr_check_with(|_| true);

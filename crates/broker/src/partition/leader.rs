@@ -1,6 +1,6 @@
 //! A partition's leader side: serves followers, tracks their progress and proposes ISR changes.
 
-use std::time::Duration;
+use std::{sync::atomic::Ordering, time::Duration};
 
 use tidelog_replica::Leader;
 use tidelog_types::{
@@ -155,12 +155,26 @@ impl Partition {
         eligible: &dyn Fn(BrokerId) -> Option<BrokerEpoch>,
     ) -> Option<IsrRequest> {
         let mut state = self.shared.lock();
+        state.update_follower_progress(now);
         let (request, wakes) =
             state.replica.propose_isr_change(self.id(), (now, lag_max), eligible);
+        let is_lagging = state.replica.isr_lag(now).is_some_and(|lag| lag > lag_max);
+        self.shared.is_throttling.store(is_lagging && request.is_none(), Ordering::Relaxed);
+        state.throttled_above = lag_max;
         state.schedule_isr_check(); // only the lag check repeats a proposal that was lost
         drop(state);
         wake_all(wakes);
         request
+    }
+
+    /// Returns whether producers should wait, because a follower that stays in the ISR lags by more
+    /// than `replica.lag.time.max.ms`.
+    #[must_use]
+    pub fn is_overloaded(&self) -> bool {
+        self.shared.is_throttling.load(Ordering::Relaxed) && {
+            let (now, state) = (self.shared.clock.elapsed(), self.shared.lock());
+            state.replica.isr_lag(now).is_some_and(|lag| lag > state.throttled_above)
+        }
     }
 
     /// Returns the state of the ISR, or `None` unless this broker is the leader.

@@ -14,12 +14,14 @@ pub(crate) mod error_codes;
 mod fetch_watch;
 pub(crate) mod fetcher_assignments;
 mod follower;
+pub(crate) mod housekeeping;
 pub(crate) mod isr_watch;
 mod leader;
 mod log_comparison;
 pub(crate) mod log_conflict_queue;
 pub(crate) mod metrics_sampler;
 mod open_and_recover;
+pub(crate) mod producer_budget;
 pub mod purgatory;
 pub mod rejected_batches;
 pub mod replica_manager;
@@ -32,7 +34,7 @@ pub(crate) mod transaction_watch;
 mod wal_callbacks;
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, OnceLock, Weak},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, Weak, atomic::AtomicBool},
     time::Duration,
 };
 
@@ -99,6 +101,8 @@ struct PartitionInner {
     apply_lock: Mutex<()>,
     /// Held while the partition's role changes, or a follower's log does.
     role_lock: Mutex<()>,
+    /// Whether the last ISR check kept a follower that lags. Producers read it without the lock.
+    is_throttling: AtomicBool,
     state: Mutex<LockedReplica>,
 }
 
@@ -116,6 +120,9 @@ struct LockedReplica {
     next_limit_warning: Duration,
     /// When this replica last appended a leader's records, or else when it was opened.
     last_fetched_at: Duration,
+    producer_account: producer_budget::ProducerAccount,
+    /// The lag of the ISR above which producers wait, while `is_throttling` is set.
+    throttled_above: Duration,
 }
 
 impl Partition {

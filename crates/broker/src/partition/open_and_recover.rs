@@ -1,6 +1,6 @@
 //! Opens a partition: opens its log and rebuilds its replica state from a snapshot and the log.
 
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, atomic::AtomicBool};
 
 use tidelog_replica::{PartitionSnapshot, RecoveredLog, Replica, ScannedBatches};
 use tidelog_types::{Clock, Offset, TopicIdPartition};
@@ -22,8 +22,8 @@ impl Partition {
         settings: LogSettings,
         clock: Arc<dyn Clock>,
     ) -> Result<Partition, WalError> {
-        let (now_ms, expiry_ms) = (clock.wall_ms(), clock.expiry_ms());
-        let replica = recovered.map_or_else(Replica::default, |found| restore(found, expiry_ms));
+        let now_ms = clock.wall_ms();
+        let replica = recovered.map_or_else(Replica::default, restore);
         let last_fetched_at = clock.elapsed();
         let shared = Arc::new(PartitionInner {
             id,
@@ -31,6 +31,7 @@ impl Partition {
             log: OnceLock::new(),
             apply_lock: Mutex::default(),
             role_lock: Mutex::default(),
+            is_throttling: AtomicBool::new(false),
             state: Mutex::new(LockedReplica {
                 replica,
                 last_fetched_at,
@@ -46,7 +47,7 @@ impl Partition {
 }
 
 /// Restores the replica state from the newest snapshot. The batches after it are replayed later.
-pub(super) fn restore<P, F>(recovered: &RecoveredPartition, expiry_ms: i64) -> Replica<P, F> {
+pub(super) fn restore<P, F>(recovered: &RecoveredPartition) -> Replica<P, F> {
     let snapshot =
         recovered.snapshot.as_ref().and_then(|snapshot| {
             match PartitionSnapshot::decode(&snapshot.bytes) {
@@ -62,7 +63,7 @@ pub(super) fn restore<P, F>(recovered: &RecoveredPartition, expiry_ms: i64) -> R
         });
     let RecoveredPartition { log_start_offset, log_end_offset, high_watermark, .. } = *recovered;
     let found = RecoveredLog { log_start_offset, log_end_offset, high_watermark, snapshot };
-    Replica::restore(found, expiry_ms)
+    Replica::restore(found)
 }
 
 /// Replays the batches after the snapshot. If some are unreadable, producers whose latest batches

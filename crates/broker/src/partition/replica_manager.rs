@@ -30,8 +30,8 @@ use crate::{
     partition::{
         Leadership, Partition, damaged_partition_report::DamagedPartitions,
         fetcher_assignments::FetcherAssignments, isr_watch::IsrWatch,
-        log_conflict_queue::LogConflicts, replication_throttle::Throttles,
-        transaction_watch::TransactionWatch,
+        log_conflict_queue::LogConflicts, producer_budget::ProducerBudget,
+        replication_throttle::Throttles, transaction_watch::TransactionWatch,
     },
 };
 
@@ -119,6 +119,7 @@ pub struct ReplicaManager {
     at_startup: OnceLock<(BTreeSet<TopicId>, Duration)>,
     started_at: Duration,
     open_transactions_max: usize,
+    producer_budget: Arc<ProducerBudget>,
 }
 
 impl ReplicaManager {
@@ -146,6 +147,7 @@ impl ReplicaManager {
             transaction_watch: TransactionWatch::default(),
             at_startup: OnceLock::new(),
             open_transactions_max: OPEN_TRANSACTIONS_MAX,
+            producer_budget: Arc::default(),
         }
     }
 
@@ -153,6 +155,16 @@ impl ReplicaManager {
     #[must_use]
     pub fn with_open_transactions_max(self, open_transactions_max: usize) -> ReplicaManager {
         ReplicaManager { open_transactions_max, ..self }
+    }
+
+    /// Sets the budget for the producer state of all partitions.
+    pub(crate) fn with_producer_budget(self, budget: ProducerBudget) -> ReplicaManager {
+        ReplicaManager { producer_budget: Arc::new(budget), ..self }
+    }
+
+    /// Returns the budget for the producer state of all partitions.
+    pub(crate) fn producer_budget(&self) -> &ProducerBudget {
+        &self.producer_budget
     }
 
     /// Returns a snapshot of all topics.
@@ -409,6 +421,7 @@ impl ReplicaManager {
         let (recovered, clock) = (recovered.as_ref(), Arc::clone(&self.clock));
         let partition = Partition::open(&self.wal, change.id, recovered, change.settings, clock)?;
         partition.limit_open_transactions(self.open_transactions_max);
+        partition.join_producer_budget(&self.producer_budget);
         if let Some((topics, deadline)) = self.at_startup.get()
             && topics.contains(&change.id.topic_id)
         {

@@ -1,5 +1,6 @@
 //! Tests of a leader and a follower partition on real logs whose threads are stepped by hand.
 
+mod producer_budget;
 mod transaction_model;
 mod transaction_storage;
 mod transactions;
@@ -48,11 +49,19 @@ impl TestBroker {
     /// Opens the broker's disk. `before_partition` runs after the WAL is open and before the
     /// partition is.
     fn start(me: BrokerId, fs: Arc<dyn FileSystem>, before_partition: impl FnOnce()) -> TestBroker {
+        TestBroker::start_with_clock(me, fs, Arc::new(SystemClock::default()), before_partition)
+    }
+
+    fn start_with_clock(
+        me: BrokerId,
+        fs: Arc<dyn FileSystem>,
+        clock: Arc<dyn Clock>,
+        before_partition: impl FnOnce(),
+    ) -> TestBroker {
         let mut config = WalConfig::new("/data");
         (config.file_bytes, config.first_file_bytes) = (1 << 20, 1 << 20);
         let metrics = WalMetrics::register(&Registry::new()).expect("new names");
         let (wal, recovered) = SteppedWal::open(config, fs, metrics).expect("a log");
-        let clock: Arc<dyn Clock> = Arc::new(SystemClock::default());
         let (id, found) = (TopicIdPartition::default(), recovered.partitions.first());
         before_partition();
         let partition = Partition::open(wal.wal(), id, found, LogSettings::default(), clock);

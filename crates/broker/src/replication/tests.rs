@@ -41,6 +41,7 @@ struct Node {
     wal: Wal,
     replicas: Arc<ReplicaManager>,
     metrics: Arc<BrokerMetrics>,
+    clock: Arc<dyn Clock>,
 }
 
 impl Node {
@@ -58,14 +59,15 @@ impl Node {
         let (wal, recovered) =
             Wal::open(config, Arc::new(disk.clone()), metrics).expect("a healthy disk");
         let metrics = Arc::new(BrokerMetrics::register(&registry).expect("new names"));
-        let clock = Arc::new(SystemClock::default());
-        let replicas = ReplicaManager::new(me, wal.clone(), clock, Arc::clone(&metrics));
+        let clock: Arc<dyn Clock> = Arc::new(SystemClock::default());
+        let replicas =
+            ReplicaManager::new(me, wal.clone(), Arc::clone(&clock), Arc::clone(&metrics));
         let mut recovered = recovered.partitions;
         replicas.apply(vec![topic(partitions, role, &[])], &[], &mut |id| {
             let index = recovered.iter().position(|found| found.id == id)?;
             Some(recovered.swap_remove(index))
         });
-        Node { wal, replicas: Arc::new(replicas), metrics }
+        Node { wal, replicas: Arc::new(replicas), metrics, clock }
     }
 
     fn leader(partitions: usize) -> Node {
@@ -98,8 +100,8 @@ impl Node {
     /// Returns the leader's service for followers, with this metadata image.
     fn followers_with_image(&self, image: MetadataImage) -> FollowerService {
         let (replicas, metrics) = (Arc::clone(&self.replicas), Arc::clone(&self.metrics));
-        let (image, clock) = (ArcSwap::from_pointee(image), SystemClock::default());
-        FollowerService::new(replicas, Arc::default(), metrics, Arc::new(image), Arc::new(clock))
+        let (image, clock) = (ArcSwap::from_pointee(image), Arc::clone(&self.clock));
+        FollowerService::new(replicas, Arc::default(), metrics, Arc::new(image), clock)
     }
 
     fn partition(&self, index: usize) -> Arc<Partition> {

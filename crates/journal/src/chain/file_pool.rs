@@ -5,7 +5,10 @@ use std::{
     collections::VecDeque,
     io::IoSlice,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, atomic::AtomicBool},
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
 };
 
 use tidelog_base::lock;
@@ -34,6 +37,7 @@ pub struct FilePool {
     state: Mutex<PoolFiles>,
     /// Throttles the zero-filling of new files.
     throttle: ZeroingThrottle,
+    zeroing_writes: AtomicU64,
 }
 
 #[derive(Debug, Default)]
@@ -99,6 +103,7 @@ impl FilePool {
             config,
             state: Mutex::new(state),
             throttle: ZeroingThrottle::default(),
+            zeroing_writes: AtomicU64::new(0),
         })
     }
 
@@ -127,6 +132,12 @@ impl FilePool {
     /// Abandons any zero-filling in progress, because the log is closing.
     pub fn cancel_zeroing(&self) {
         self.throttle.cancel();
+    }
+
+    /// Returns how many writes of zeros to new files have completed.
+    #[must_use]
+    pub fn zeroing_writes(&self) -> u64 {
+        self.zeroing_writes.load(Ordering::Relaxed)
     }
 
     /// Whether a file should be zeroed now.
@@ -465,7 +476,7 @@ impl FilePool {
             }
             other => other?,
         };
-        write_zeros(&*file, bytes, throttle)
+        write_zeros(&*file, bytes, throttle, &self.zeroing_writes)
     }
 
     fn lock(&self) -> MutexGuard<'_, PoolFiles> {
@@ -477,6 +488,7 @@ fn write_zeros(
     file: &dyn File,
     bytes: u64,
     throttle: Option<Zeroing<'_>>,
+    writes: &AtomicU64,
 ) -> std::io::Result<bool> {
     let align = crate::env::DIRECT_ALIGN;
     let piece = ZEROS_BYTES.min(block_align(bytes) as usize);
@@ -492,6 +504,7 @@ fn write_zeros(
         let piece = zeros.len().min((bytes - position) as usize);
         write_all_at(file, &mut [IoSlice::new(&zeros[..piece])], position)?;
         position += piece as u64;
+        writes.fetch_add(1, Ordering::Relaxed);
         if position < bytes
             && throttle.as_ref().is_some_and(|throttle| !throttle.wait_for_allowance(position))
         {

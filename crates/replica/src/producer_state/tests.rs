@@ -116,14 +116,18 @@ fn a_producer_that_is_idle_for_a_day_expires() {
 }
 
 #[test]
-fn at_the_limit_the_least_recently_active_producers_are_evicted() {
-    let mut state = ProducerState::with_producers_max(16);
-    for id in 0..1000 {
-        state.replay(&batch(id, 0, 0, 1, id), None, id);
-        assert!(state.len() <= 16);
+fn only_an_idle_producer_may_skip_sequences_that_compaction_may_have_removed() {
+    for (sequence, holes_below, now_ms, is_accepted) in [
+        (9, 200, EVICTABLE_AFTER_MS, true),
+        (9, 200, EVICTABLE_AFTER_MS - 1, false),
+        (9, 100, EVICTABLE_AFTER_MS, false),
+        (2, 200, EVICTABLE_AFTER_MS, false),
+    ] {
+        let (mut state, sent) = (replayed(&[batch(7, 0, 4, 1, 100)]), batch(7, 0, sequence, 1, 0));
+        state.evict_if_outdated(&sent, Offset(holes_below), now_ms);
+        let checked = state.check(&sent, now_ms);
+        assert_eq!(checked.is_ok(), is_accepted, "{sequence} {holes_below} {now_ms}");
     }
-    let kept: Vec<_> = state.producers().map(|(id, _)| id.0).collect();
-    assert_eq!(kept.first().map(|first| 1000 - first), Some(kept.len() as i64));
 }
 
 #[test]

@@ -224,7 +224,7 @@ impl<P, F> Replica<P, F> {
         self.set_end_offsets(start, durable_end_offset);
         self.durable_log_start = start;
         self.leader_epochs = LeaderEpochCache::default();
-        self.producers = ProducerState::default();
+        self.producers.replace(ProducerState::default());
         self.transactions = Transactions::default();
         self.needs_state_rebuild = false;
         self.damaged_below = None;
@@ -237,7 +237,7 @@ impl<P, F> Replica<P, F> {
             rebuilt.log_end_offset, self.log_end_offset,
             "the log end offset changed while the producer state was rebuilt"
         );
-        self.producers = rebuilt.producers;
+        self.producers.replace(rebuilt.producers);
         self.transactions = rebuilt.transactions;
         self.leader_epochs = rebuilt.leader_epochs;
         self.needs_state_rebuild = rebuilt.needs_state_rebuild;

@@ -210,9 +210,24 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
         Ok(self.advance_watermarks())
     }
 
-    /// Returns the ISR change to send to the controller, if any. Followers that have not caught up
-    /// for `lag_max` leave, and followers that have reached the high watermark join. `eligible`
-    /// returns the broker epoch of each broker that may be in the ISR.
+    /// Updates when each follower last made progress. `reported_at` returns when a broker last
+    /// reported durable offsets, of any partition, because all of them share its WAL. A follower
+    /// that keeps pace with the leader's own disk delays no write, which counts as progress too.
+    pub fn update_follower_progress(
+        &mut self,
+        reported_at: impl Fn(BrokerId) -> Option<Duration>,
+        now: Duration,
+    ) {
+        let Role::Leader(leader) = &mut self.role else { return };
+        let unsynced = self.durable_end_offset..self.log_end_offset;
+        leader.update_progress(|id, durable_end| {
+            if unsynced.contains(&durable_end) { Some(now) } else { reported_at(id) }
+        });
+    }
+
+    /// Returns the ISR change to send to the controller, if any. Followers leave if they have
+    /// neither caught up nor made progress for `lag_max`, and join when they have reached the high
+    /// watermark. `eligible` returns the broker epoch of each broker that may be in the ISR.
     ///
     /// Must not be called while an earlier request is in flight, because a response is matched to
     /// the latest request. A suspect leader proposes nothing, since it rejects its followers'

@@ -339,6 +339,27 @@ impl<P, F> Replica<P, F> {
         &self.producers
     }
 
+    /// Sets `producer.id.expiration.ms`.
+    pub fn set_producer_expiration(&mut self, expiration_ms: i64) {
+        self.producers.expiration_ms = expiration_ms;
+    }
+
+    /// Removes the expired producers, and the evictable ones too if `evicts`. Returns how many.
+    pub fn remove_idle_producers(&mut self, evicts: bool, now_ms: i64) -> usize {
+        if evicts { self.producers.evict(now_ms) } else { self.producers.expire(now_ms) }
+    }
+
+    /// Evicts the batch's producer if it is idle, and if the batches that it seems to have skipped
+    /// may have been compacted below `holes_below`.
+    pub fn evict_outdated_producer(
+        &mut self,
+        batch: &BatchHeader,
+        holes_below: Offset,
+        now_ms: i64,
+    ) {
+        self.producers.evict_if_outdated(batch, holes_below, now_ms);
+    }
+
     /// Returns the leader epoch cache.
     #[must_use]
     pub fn leader_epochs(&self) -> &LeaderEpochCache {

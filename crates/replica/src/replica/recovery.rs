@@ -37,7 +37,7 @@ impl<P, F> Replica<P, F> {
     /// Creates a replica from the snapshot. [`Replica::replay_all`] then brings it up to the log
     /// end.
     #[must_use]
-    pub fn restore(log: RecoveredLog, now_ms: i64) -> Replica<P, F> {
+    pub fn restore(log: RecoveredLog) -> Replica<P, F> {
         let RecoveredLog { log_start_offset, log_end_offset, high_watermark, snapshot } = log;
         let (snapshot_offset, snapshot) =
             snapshot.unwrap_or_else(|| (log_start_offset, PartitionSnapshot::default()));
@@ -51,7 +51,6 @@ impl<P, F> Replica<P, F> {
             producers.pin(&transactions);
         }
         transactions.truncate_from_start(log_start_offset);
-        producers.expire(now_ms);
         leader_epochs.truncate_from_start(log_start_offset);
         // Drop a trailing epoch without records, because the batches after the snapshot may have an
         // older epoch.
@@ -192,7 +191,7 @@ mod tests {
 
     fn replica(log_end_offset: i64) -> Replica<(), ()> {
         let log_end_offset = Offset(log_end_offset);
-        Replica::restore(RecoveredLog { log_end_offset, ..RecoveredLog::default() }, 0)
+        Replica::restore(RecoveredLog { log_end_offset, ..RecoveredLog::default() })
     }
 
     #[test]

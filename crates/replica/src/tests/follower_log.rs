@@ -148,7 +148,7 @@ fn invalid_batches_are_rejected_and_existing_ones_are_skipped() {
 /// unreadable.
 fn damaged_leader() -> Replica<u64, ()> {
     let found = RecoveredLog { log_end_offset: Offset(30), ..RecoveredLog::default() };
-    let mut replica = Replica::restore(found, 0);
+    let mut replica = Replica::restore(found);
     let batches =
         [(0, 1), (20, 4)].map(|(base, epoch)| batch(Offset(base), 10, LeaderEpoch(epoch)));
     let damaged_below = Some(Offset(20));

@@ -305,8 +305,8 @@ fn a_follower_that_is_always_one_sync_behind_stays_in_the_isr() {
 
 /// A record that arrives just after a sync began is on disk two syncs later.
 #[test]
-fn steady_syncs_drop_a_follower_only_if_records_wait_longer_than_the_limit() {
-    for (sync_ms, stays) in [(450, true), (700, true), (850, false), (1200, false)] {
+fn steady_syncs_drop_a_follower_only_if_one_takes_longer_than_the_limit() {
+    for (sync_ms, stays) in [(450, true), (700, true), (850, true), (1500, true), (1600, false)] {
         let mut fixture = TestLeader::new(&[1, 2], 1);
         fixture.match_at(B, 10);
         let (mut syncing, mut is_dropped) = (10, false);
@@ -316,11 +316,41 @@ fn steady_syncs_drop_a_follower_only_if_records_wait_longer_than_the_limit() {
             if ms % sync_ms == 0 {
                 let synced = std::mem::replace(&mut syncing, received);
                 fixture.report(B, synced).expect("it has the same log");
+                fixture.replica.update_follower_progress(|_| Some(fixture.now), fixture.now);
             }
             is_dropped |= fixture.propose_isr().is_some();
             fixture.advance_ms(50);
         }
         assert_eq!(!is_dropped, stays, "syncs of {sync_ms} ms");
+    }
+}
+
+#[test]
+fn a_lagging_follower_stays_while_it_makes_progress_or_the_leader_is_as_slow() {
+    for (progress_until_ms, leader_syncs_ms, is_retrying, leaves_ms) in [
+        (0, 0, false, 1600),
+        (5000, 0, false, 6600),
+        (60_000, 0, false, 30_100),
+        (60_000, 0, true, 1600),
+        (0, 3000, false, 4500),
+    ] {
+        let mut fixture = TestLeader::new(&[1, 2], 1);
+        fixture.match_at(B, 10);
+        fixture.append(5);
+        if is_retrying {
+            fixture.match_at(B, 10);
+        }
+        let began = fixture.now;
+        let left_ms = (0..60_000).step_by(100).find(|ms: &u64| {
+            fixture.now = began + Duration::from_millis(*ms);
+            if *ms == leader_syncs_ms {
+                let _ = fixture.replica.on_durable(Offset(15));
+            }
+            let reported_at = fixture.now.min(began + Duration::from_millis(progress_until_ms));
+            fixture.replica.update_follower_progress(|_| Some(reported_at), fixture.now);
+            fixture.propose_isr().is_some()
+        });
+        assert_eq!(left_ms, Some(leaves_ms));
     }
 }
 

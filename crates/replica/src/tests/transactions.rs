@@ -58,7 +58,7 @@ fn recovered(log: RecoveredLog, damaged: Option<i64>) -> Replica<u64, ()> {
     let end = Offset(WRITES.len() as i64);
     let from = log.log_start_offset;
     let mut replica =
-        Replica::restore(RecoveredLog { log_end_offset: end, high_watermark: end, ..log }, 0);
+        Replica::restore(RecoveredLog { log_end_offset: end, high_watermark: end, ..log });
     let readable = (0..).zip(WRITES).filter(|(offset, _)| Some(*offset) != damaged);
     let scanned: Vec<_> = readable.map(|(offset, write)| header(offset, write)).collect();
     let batches: Vec<_> = scanned.iter().map(|(batch, _)| *batch).collect();
@@ -108,7 +108,7 @@ fn the_last_stable_offset_passes_a_transaction_when_the_high_watermark_passes_it
 
 #[test]
 fn a_producer_with_an_open_transaction_is_neither_evicted_nor_expired() {
-    let mut producers = ProducerState::with_producers_max(2);
+    let mut producers = ProducerState::default();
     for (offset, write) in
         (0..).zip([(1, None), (2, None), (3, None), (2, Some(Commit)), (4, None)])
     {
@@ -118,6 +118,7 @@ fn a_producer_with_an_open_transaction_is_neither_evicted_nor_expired() {
     let ids = |producers: &ProducerState| -> Vec<i64> {
         producers.active(2 * EXPIRATION_MS).map(|producer| producer.producer_id.0).collect()
     };
+    assert_eq!(producers.evict(EXPIRATION_MS / 2), 1);
     assert_eq!((producers.len(), ids(&producers)), (3, vec![1, 3, 4]));
     let (batch, marker) = header(5, (3, Some(Abort)));
     producers.replay(&batch, marker, 5);

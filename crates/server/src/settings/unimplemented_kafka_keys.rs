@@ -194,8 +194,8 @@ const KEYS: &[(&str, KeyClass)] = &[
         NoEffect("Tidelog waits for the previous transaction to end, and needs no retry backoff"),
     ),
     (
-        "producer.id.expiration.*",
-        NoEffect("Tidelog always expires idle producer ids after 24 hours"),
+        "producer.id.expiration.check.interval.ms",
+        NoEffect("Tidelog checks whether a producer id has expired whenever it is used"),
     ),
     // Groups.
     ("group.consumer.*", NoEffect(FIXED_BOUNDS)),

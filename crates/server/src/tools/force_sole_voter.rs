@@ -102,7 +102,10 @@ pub fn run(args: &LeadAlone) -> anyhow::Result<ExitCode> {
     if args.place.output == Output::Table {
         ignore_broken_pipe(writeln!(
             out,
-            "done: start this node, then start new nodes to replace the others"
+            "done: start this node, then start new nodes to replace the others\n\
+             Until min.insync.replicas replicas are in sync, writes with acks=all fail and\n\
+             consumers may miss the newest records. To serve clients before then, run\n\
+             `tidelog config set min.insync.replicas=1`."
         ))?;
     }
     Ok(ExitCode::SUCCESS)

@@ -215,6 +215,7 @@ impl Cleaner {
         for log in self.shared.all_logs() {
             let Some(limits) = self.config_if_cleanable(&log) else { continue };
             wants_spills |= self.request_spill_if_rolling(&log);
+            wants_spills |= self.request_seal_if_overdue(&log, &limits, time.expiry_ms);
             let Some(DirtyLog { dirty, .. }) = self.check_dirty(&log, &limits, time.expiry_ms)
             else {
                 continue;
@@ -324,6 +325,33 @@ impl Cleaner {
             log.is_spill_wanted.store(true, Ordering::Release);
         }
         would_roll
+    }
+
+    /// Marks the log for a spill that seals its active segment, if a record there or in the tail
+    /// cache has exceeded `max.compaction.lag.ms`. Returns whether the spill thread must be
+    /// notified.
+    fn request_seal_if_overdue(
+        &self,
+        log: &LogInner,
+        limits: &CompactionConfig,
+        now_ms: i64,
+    ) -> bool {
+        if limits.max_lag_ms == i64::MAX {
+            return false;
+        }
+        // The check for a dirty range reports a read error.
+        let active_ms = log.reader().and_then(|reader| reader.active_since_ms(&self.files).ok()?);
+        let mut state = log.state();
+        let active_ms = active_ms.filter(|_| state.clean_below < state.spilled_end);
+        let unspilled = state.tail.unspilled().next().map(|first| first.entry.batch_header());
+        let unspilled_ms = unspilled.map(|batch| batch.latest_timestamp()).filter(|ms| *ms >= 0);
+        let mut times = active_ms.into_iter().chain(unspilled_ms);
+        let is_overdue = times.any(|ms| now_ms.saturating_sub(ms) > limits.max_lag_ms);
+        if is_overdue {
+            state.is_seal_wanted = true;
+            log.is_spill_wanted.store(true, Ordering::Release);
+        }
+        is_overdue
     }
 
     fn context(&self) -> PassContext<'_> {

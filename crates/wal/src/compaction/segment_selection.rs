@@ -22,6 +22,8 @@ pub(crate) struct SegmentInfo {
     /// if unknown or not requested.
     pub(crate) first_ms: Option<i64>,
     pub(crate) newest_ms: Option<i64>,
+    /// Whether batches may still be appended to the segment.
+    pub(crate) is_active: bool,
 }
 
 /// The offsets that bound the cleanable part of a log.
@@ -73,7 +75,6 @@ pub(crate) fn dirty_range(
     limits: &CompactionConfig,
     now_ms: i64,
 ) -> Option<DirtyRange> {
-    let (_, closed) = segments.split_last()?;
     let from = bounds.clean_below.max(bounds.log_start);
     let is_young = |segment: &SegmentInfo| {
         limits.min_lag_ms > 0
@@ -82,9 +83,11 @@ pub(crate) fn dirty_range(
                 .is_none_or(|newest| newest > now_ms.saturating_sub(limits.min_lag_ms))
     };
     let is_cleanable = |segment: &&SegmentInfo| {
-        segment.end <= bounds.stable && (segment.end <= from || !is_young(segment))
+        !segment.is_active
+            && segment.end <= bounds.stable
+            && (segment.end <= from || !is_young(segment))
     };
-    let cleanable: Vec<&SegmentInfo> = closed.iter().take_while(is_cleanable).collect();
+    let cleanable: Vec<&SegmentInfo> = segments.iter().take_while(is_cleanable).collect();
     let upper = cleanable.last()?.end;
     if upper <= from {
         return None;
@@ -153,6 +156,7 @@ mod tests {
             bytes: *bytes,
             first_ms: Some(NOW_MS - age_ms - 5),
             newest_ms: Some(NOW_MS - age_ms),
+            is_active: usize::try_from(n + 1) == Ok(of.len()),
         };
         (0..).zip(of).map(segment).collect()
     }
@@ -164,7 +168,6 @@ mod tests {
 
     #[test]
     fn neither_the_active_segment_nor_unstable_offsets_are_compacted() {
-        let four = segments(&[(100, 0); 4]);
         for (count, bounds, expected) in [
             (4, bounds(0, 0, 40), Some((0, 30))),
             (4, bounds(0, 0, 30), Some((0, 30))),
@@ -177,7 +180,7 @@ mod tests {
             (1, bounds(0, 0, 40), None),
             (0, bounds(0, 0, 0), None),
         ] {
-            let found = dirty_range(&four[..count], &bounds, &LIMITS, NOW_MS);
+            let found = dirty_range(&segments(&[(100, 0); 4][..count]), &bounds, &LIMITS, NOW_MS);
             assert_eq!(found.map(|d| (d.from.0, d.upper.0)), expected, "{count} {bounds:?}");
         }
     }

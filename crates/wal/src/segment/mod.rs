@@ -120,7 +120,7 @@ pub struct Segments {
     holes_below: Offset,
     /// The swap in progress, if a compacted segment is replacing older ones.
     swapping: Option<Swap>,
-    /// Whether the next append must roll a new segment, because the last segment's end is damaged
+    /// Whether the next append must roll a new segment, because the last segment is sealed, damaged
     /// or cannot be appended to.
     must_roll: bool,
     dirty_files: Vec<(PathBuf, WriteHandle)>,
@@ -220,6 +220,25 @@ impl Segments {
             sync_dir(&**self.files.fs(), dir)?;
             self.dirty_dirs.pop_last();
         }
+        Ok(())
+    }
+
+    /// Closes the last segment, so that it can be compacted. The next append rolls a new one. A
+    /// truncation or a restart reopens it.
+    ///
+    /// # Errors
+    /// See [`SegmentError`].
+    pub(crate) fn seal(&mut self) -> Result<(), SegmentError> {
+        self.finish_swap()?;
+        self.close_last()?;
+        self.must_roll = true;
+        let (mut view, end) = (self.reader.view_mut(), self.end_offset());
+        assert!(
+            view.sealed_below <= end,
+            "segments are sealed up to offset {}, but end at {end}",
+            view.sealed_below
+        );
+        view.sealed_below = end;
         Ok(())
     }
 

@@ -193,6 +193,7 @@ impl Segments {
         // Block appends to the last segment until its new end is known, in case this call fails
         // midway.
         self.must_roll = true;
+        view.sealed_below = Offset::ZERO;
         while let Some(last) = view.segments.pop_if(|segment| segment.base >= to) {
             self.reader.set_end(last.base);
             self.unlink(&last)?;
@@ -220,6 +221,7 @@ impl Segments {
         self.holes_below = Offset::ZERO;
         let reader = Arc::clone(&self.reader);
         let mut view = reader.view_mut();
+        view.sealed_below = Offset::ZERO;
         while let Some(last) = view.segments.pop() {
             self.unlink(&last)?;
         }

@@ -29,9 +29,25 @@ impl SegmentReader {
             };
             let newest_ms = if wants_newest { segment.newest_ms(files, end)? } else { None };
             let bytes = segment.bytes(files)?;
-            infos.push(SegmentInfo { base: segment.base, end, bytes, first_ms, newest_ms });
+            let is_last = infos.len() + 1 == view.segments.len();
+            let is_active = is_last && segment.base >= view.sealed_below;
+            infos.push(SegmentInfo {
+                base: segment.base,
+                end,
+                bytes,
+                first_ms,
+                newest_ms,
+                is_active,
+            });
         }
         Ok(infos)
+    }
+
+    /// Returns the timestamp of the active segment's first batch, or `None` if it is sealed.
+    pub(crate) fn active_since_ms(&self, files: &FileCache) -> io::Result<Option<i64>> {
+        let view = self.view();
+        let active = view.segments.last().filter(|last| last.base >= view.sealed_below);
+        active.map_or(Ok(None), |active| first_ms(active, files, self.end_offset()))
     }
 
     /// Returns the state of the active segment. Reads its first batch's timestamp from disk, once,
@@ -66,8 +82,11 @@ pub(crate) fn roll_tracker(
     Ok(RollTracker::new(active, end, SegmentLimits::new(config, dir)))
 }
 
-/// Returns the largest timestamp in a segment's first index interval.
+/// Returns the timestamp of a segment's first batch, or else of its first index interval.
 fn first_ms(segment: &Arc<Segment>, files: &FileCache, end: Offset) -> io::Result<Option<i64>> {
+    if let Some(first_ms) = segment.first_timestamp_ms(files)? {
+        return Ok(Some(first_ms));
+    }
     let first = segment.first_interval(files, end, |_| true)?;
     Ok(first.map(|interval| interval.max_timestamp).filter(|first_ms| *first_ms >= 0))
 }

@@ -378,14 +378,15 @@ impl Segments {
         swap.replaced.iter().for_each(|old| old.close_descriptors(&self.files));
     }
 
-    /// Returns the segments that cover exactly `range`. Empty unless another segment follows them.
+    /// Returns the segments that cover exactly `range`. Empty unless all of them are closed.
     fn segments_of(&self, range: ReplacedRange) -> Vec<Arc<Segment>> {
         let view = self.reader.view();
         let inside = |segment: &&Arc<Segment>| (range.base..range.end).contains(&segment.base);
         let found: Vec<_> = view.segments.iter().filter(inside).cloned().collect();
         let is_followed = view.segments.iter().any(|segment| segment.base == range.end);
         let starts_at_base = found.first().is_some_and(|first| first.base == range.base);
-        if starts_at_base && is_followed { found } else { Vec::new() }
+        let is_sealed = view.sealed_below == range.end;
+        if starts_at_base && (is_followed || is_sealed) { found } else { Vec::new() }
     }
 
     fn swap_path(&self, range: ReplacedRange, kind: &str) -> PathBuf {

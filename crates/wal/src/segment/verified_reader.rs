@@ -42,12 +42,19 @@ pub struct SegmentReader {
 pub(crate) struct SegmentList {
     pub(crate) start: Offset,
     pub(crate) segments: Vec<Arc<Segment>>,
+    /// No batch is appended to a segment that starts below this offset.
+    pub(crate) sealed_below: Offset,
     pub(crate) is_removed: bool,
 }
 
 impl SegmentReader {
     pub(crate) fn new(files: Arc<FileCache>, start: Offset, end: Offset) -> SegmentReader {
-        let view = SegmentList { start, segments: Vec::new(), is_removed: false };
+        let view = SegmentList {
+            start,
+            segments: Vec::new(),
+            sealed_below: Offset::ZERO,
+            is_removed: false,
+        };
         SegmentReader { files, view: RwLock::new(view), end: AtomicI64::new(end.0) }
     }
 

@@ -135,7 +135,8 @@ pub(crate) fn select(
     let new_start = state.uncheckpointable_start();
     let is_due =
         state.is_snapshot_wanted || state.bytes_since_snapshot >= pass_start.snapshot_interval;
-    let has_work = state.oldest_needed.is_some() || !is_final && (new_start.is_some() || is_due);
+    let has_work = state.oldest_needed.is_some()
+        || !is_final && (new_start.is_some() || is_due || state.is_seal_wanted);
     if state.has_pending_truncation() || state.segment_truncation.is_some() || !has_work {
         return None;
     }

@@ -115,3 +115,30 @@ fn an_idle_wal_is_spilled_once_and_then_does_no_io() {
     }
     assert_eq!(calls(), before);
 }
+
+#[test]
+fn a_high_watermark_is_stored_once_and_survives_a_power_loss() {
+    for was_truncated in [false, true] {
+        let mem = MemFileSystem::new();
+        let fs: Arc<dyn FileSystem> = Arc::new(mem.clone());
+        let mut node = Node::open(&fs, small_config()).unwrap();
+        let (log, observer) = node.log(0);
+        if was_truncated {
+            node.append(&log, 1, 100, 1);
+            log.truncate(EPOCH, Offset(0)).unwrap();
+        }
+        node.append(&log, 3, 100, 2);
+        node.write().unwrap();
+        *observer.high_watermark.lock().unwrap() = Offset(3);
+        for _ in 0..2 {
+            node.wal.store_high_watermarks();
+            while node.steppers.spill.step().unwrap() == Step::Worked {}
+        }
+        let metrics = &node.wal.shared().metrics;
+        assert_eq!((metrics.checkpoints.get(), metrics.spill_bytes.get() > 0), (1, was_truncated));
+        drop((node, log));
+        mem.crash(1);
+        let node = Node::open(&fs, small_config()).unwrap();
+        assert_eq!(node.recovered.partitions[0].high_watermark, Offset(3), "{was_truncated}");
+    }
+}

@@ -183,6 +183,7 @@ struct World {
     is_follower: bool,
     /// Whether checkpoints may use format version 4.
     is_finalized: bool,
+    max_lag_ms: i64,
     now_ms: i64,
     /// Every record that is durable, by offset.
     records: BTreeMap<i64, Record>,
@@ -227,6 +228,7 @@ impl World {
             dedupe_bytes,
             is_follower: seed.is_multiple_of(3),
             is_finalized: seed.is_multiple_of(2),
+            max_lag_ms: i64::MAX,
             now_ms: 1_000_000,
             records: BTreeMap::new(),
             producers: BTreeMap::new(),
@@ -254,7 +256,9 @@ impl World {
             return Err(format!("damaged after a crash: {:?}", found.damaged));
         }
         let partition = Arc::new(Partition::default());
-        let log = node.wal.open_log(id(0), settings(ALWAYS), partition.clone()).unwrap();
+        let limits = CompactionConfig { max_lag_ms: self.max_lag_ms, ..ALWAYS };
+        let settings = LogSettings { segment_ms: self.max_lag_ms, ..settings(limits) };
+        let log = node.wal.open_log(id(0), settings, partition.clone()).unwrap();
         *lock(&partition.high_watermark) = log.durable_end_offset();
         for (producer, (_, end)) in &self.producers {
             lock(&partition.producers).insert(*producer, Offset(end - 1));
@@ -610,7 +614,8 @@ impl World {
 fn histories(first_seed: u64, crashes: bool) -> CheckResult {
     for seed in tidelog_testkit::seeds(first_seed, tidelog_testkit::by_size(12, 200, 200)) {
         let steps = [20, 40, 80][seed as usize % 3];
-        World::new(seed)
+        let max_lag_ms = if seed % 5 < 2 { 10 } else { i64::MAX };
+        World { max_lag_ms, ..World::new(seed) }
             .run(steps, crashes)
             .map_err(|what| format!("TIDELOG_SEED={seed}: {what}"))?;
     }

@@ -207,6 +207,11 @@ impl MemoryBudget {
         MemoryPressure { tail_bytes: state.tail_bytes, waits_for_tail }
     }
 
+    /// Returns whether an append waits for memory.
+    pub(crate) fn has_waiters(&self) -> bool {
+        !self.lock().waiters.is_empty()
+    }
+
     /// Returns the bytes not yet written and the bytes not yet in segments.
     pub(crate) fn used(&self) -> (u64, u64) {
         let state = self.lock();

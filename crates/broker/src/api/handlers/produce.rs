@@ -11,7 +11,7 @@ use std::{
     future::poll_fn,
     sync::Arc,
     task::{Context, Poll},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -50,6 +50,11 @@ const PINNED_DIVISOR: usize = 8;
 /// Enough for the other fields of a typical request.
 const PINNED_BYTES: usize = 96;
 
+/// The longest time that a request waits for overloaded followers before it is appended anyway.
+const OVERLOAD_DELAY_MAX: Duration = Duration::from_secs(1);
+/// How often such a request checks whether the followers have caught up.
+const OVERLOAD_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
 /// The partition that a batch is for, or the reason why the producer can't write to it.
 type Target<'a> = Result<(&'a Topic, &'a Arc<Partition>), ErrorCode>;
 
@@ -62,6 +67,11 @@ struct ProducePlan {
 }
 
 impl ProducePlan {
+    fn has_overloaded_partition(&self) -> bool {
+        let mut batches = self.partitions().filter_map(|planned| planned.batch.as_ref().ok());
+        batches.any(|(partition, _)| partition.is_overloaded())
+    }
+
     fn partitions(&self) -> impl Iterator<Item = &PlannedPartition> {
         self.topics.iter().flat_map(|(_, partitions)| partitions)
     }
@@ -122,8 +132,23 @@ pub(crate) fn handle(
     })
 }
 
-/// Appends the plan's batches, at once unless they need decompression or memory is short.
+/// Appends the plan's batches, after a delay if followers are overloaded. The connection reads
+/// nothing meanwhile, which slows the producer and keeps its batches in order.
 fn execute(broker: Arc<Broker>, context: RequestContext, plan: ProducePlan) -> Handled {
+    if !plan.has_overloaded_partition() {
+        return start_append(broker, context, plan);
+    }
+    let deadline = Instant::now() + OVERLOAD_DELAY_MAX.min(timeout(plan.timeout_ms) / 2);
+    Handled::Wait(Box::pin(async move {
+        while plan.has_overloaded_partition() && Instant::now() < deadline {
+            tokio::time::sleep(OVERLOAD_CHECK_INTERVAL).await;
+        }
+        start_append(broker, context, plan)
+    }))
+}
+
+/// Appends the plan's batches, at once unless they need decompression or memory is short.
+fn start_append(broker: Arc<Broker>, context: RequestContext, plan: ProducePlan) -> Handled {
     if plan.partitions().any(|planned| planned.decompression.is_some()) {
         return Handled::Wait(Box::pin(decompress_and_append(broker, context, plan)));
     }

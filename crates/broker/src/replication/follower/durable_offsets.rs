@@ -30,6 +30,9 @@ const KEEPALIVE_AFTER_FETCH: Duration = MAX_WAIT.saturating_add(Duration::from_m
 /// While the follower neither reports nor fetches, it sends an empty report every [`MAX_WAIT`] as a
 /// keepalive. A follower with a slow disk can't fetch more, and the leader must not mistake that
 /// for a lost connection.
+///
+/// The leader takes any other report as progress. So while the WAL works through a backlog that
+/// delays this leader's records, the follower repeats one partition's offsets about as often.
 pub(crate) async fn run_offset_reporter(
     context: Arc<ReplicationContext>,
     assignment: Arc<LeaderAssignment>,
@@ -39,8 +42,16 @@ pub(crate) async fn run_offset_reporter(
     // others.
     let (mut rejected, mut retry_at) = (Vec::new(), Instant::now());
     let mut keepalive_at = Instant::now() + MAX_WAIT;
+    let (mut reported_progress, mut repeat_at) = (context.wal.disk_progress(), Instant::now());
     loop {
-        let offsets = assignment.take_durable_offsets(PARTITIONS_MAX);
+        let mut offsets = assignment.take_durable_offsets(PARTITIONS_MAX);
+        if !offsets.is_empty() || Instant::now() >= repeat_at {
+            let before = mem::replace(&mut reported_progress, context.wal.disk_progress());
+            if offsets.is_empty() && reported_progress > before && context.wal.has_backlog() {
+                offsets.extend(assignment.first_durable_offsets());
+            }
+            repeat_at = Instant::now() + MAX_WAIT / 2;
+        }
         let is_following = assignment.is_following();
         if let Some(fetched_at) = assignment.fetched_at() {
             keepalive_at = keepalive_at.max(fetched_at + KEEPALIVE_AFTER_FETCH);

@@ -96,10 +96,14 @@ impl FollowerService {
             }
             Ok(high_watermark)
         };
-        let results = held.iter().map(count).collect();
+        let results: Vec<_> = held.iter().map(count).collect();
+        let now = self.clock.elapsed();
+        if results.iter().any(Result::is_ok) {
+            self.replicas.isr_watch().on_report(follower, now);
+        }
         let session = self.sessions().get(&follower).cloned();
         if let Some(session) = session {
-            session.on_durable_offsets(held, self.clock.elapsed());
+            session.on_durable_offsets(held, now);
         }
         Response::DurableOffsets(results)
     }

@@ -116,3 +116,16 @@ async fn a_quiet_partitions_high_watermark_reaches_the_follower_while_another_is
     };
     assert_eq!(outcome, expected);
 }
+
+#[tokio::test]
+async fn progress_in_another_partition_keeps_a_follower_in_sync_and_slows_producers() {
+    let test = Replicated::new(2).await;
+    test.leader.append(0, 10);
+    let partition = test.leader.partition(0);
+    // With no lag allowed, only a report at the very time of a check counts as progress.
+    let shrinks = |now| partition.propose_isr_change(now, Duration::ZERO, &|_| None).is_some();
+    let now = test.leader.clock.elapsed();
+    test.report(1, Offset::ZERO);
+    assert_eq!((shrinks(now), partition.is_overloaded()), (false, true));
+    assert_eq!((shrinks(now + TIMEOUT), partition.is_overloaded()), (true, false));
+}

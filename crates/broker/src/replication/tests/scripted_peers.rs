@@ -519,3 +519,23 @@ async fn a_damaged_log_is_discarded_unless_its_replica_is_in_the_isr_or_elr() {
     }
     assert_eq!(partition.log().damage(), None);
 }
+
+#[tokio::test]
+async fn a_follower_with_a_backlog_repeats_its_offsets_only_while_its_disk_makes_progress() {
+    let node = Node::follower(2);
+    assert_eq!(node.apply(one_record(0).await), ApplyOutcome::Appended);
+    let assignment = node.replicas.fetcher_assignments().for_leader(LEADER);
+    assignment.remove(id(1)); // its syncs stand for those of another leader's partition
+    let (sent, received) = bounded(100);
+    let Fixture { context, _events } = Fixture::new(FOLLOWER, &node, move |request| {
+        let Request::DurableOffsets { partitions, .. } = request else { panic!("{request:?}") };
+        sent.send(partitions.len()).expect("the test waits");
+        Some(Response::DurableOffsets(Vec::new()))
+    });
+    let _backlog = node.wal.try_reserve(8 << 20).expect("an open log").expect("there is room");
+    let task = tokio::spawn(durable_offsets::run_offset_reporter(context, assignment));
+    wait_until("an empty report", || received.try_recv() == Ok(0)).await;
+    assert_eq!(node.apply(one_record(1).await), ApplyOutcome::Appended);
+    wait_until("a repeated report", || received.try_recv() == Ok(1)).await;
+    task.abort();
+}

@@ -235,7 +235,7 @@ impl Node {
             high_watermark: *start,
             snapshot,
         };
-        let mut replica = Replica::restore(found, NOW_MS);
+        let mut replica = Replica::restore(found);
         let from = replica.replayed_end_offset().max(*start);
         let later = batches.iter().map(|written| written.batch);
         let later: Vec<_> = later.filter(|batch| batch.next_offset() > from).collect();

@@ -192,35 +192,31 @@ fn compacted_batches_are_not_served_stale_from_the_tail_cache() {
     assert!(read == on_disk.collect::<Vec<_>>().concat(), "it is read as it is on the disk");
 }
 
-/// As in Kafka, a segment rolls at the first batch that is more than `max.compaction.lag.ms` newer
-/// than its first batch.
 #[test]
-fn a_record_past_max_compaction_lag_is_compacted_after_the_next_append() {
-    let limits = CompactionConfig { min_dirty_ratio: 1.0, max_lag_ms: 5000, ..ALWAYS };
-    let mut world = World::new(3);
-    let open = |world: &mut World| {
-        world.open().unwrap();
-        let settings = LogSettings { segment_ms: limits.max_lag_ms, ..settings(limits) };
-        world.node.as_ref().unwrap().0.wal.update_settings(id(0), settings);
-    };
-    open(&mut world);
-    let mut passes = Vec::new();
-    for now_ms in (0..=22_000).step_by(1000) {
-        if now_ms % 7000 == 0 {
-            write(&mut world, now_ms);
+fn a_record_past_max_compaction_lag_is_compacted_without_another_append() {
+    let mut world = World { max_lag_ms: 5000, ..World::new(3) };
+    world.open().unwrap();
+    for (written_ms, is_spilled, restarts) in
+        [(0, false, false), (20_000, true, false), (40_000, false, true), (60_000, true, true)]
+    {
+        (0..3).for_each(|_| write(&mut world, written_ms));
+        if is_spilled {
+            world.node.as_mut().unwrap().0.spill().unwrap();
         }
-        run_cleaner(&mut world, now_ms);
-        if world.passes() > passes.len() as u64 {
-            passes.push(now_ms);
+        if restarts {
+            world.node = None;
+            world.mem.kill();
+            world.open().unwrap();
         }
+        let before = world.passes();
+        let passes = [5000, 5001, 5002, 15_000, 15_001].map(|age_ms| {
+            run_cleaner(&mut world, written_ms + age_ms);
+            world.passes() - before
+        });
+        assert_eq!(passes, [0, 0, 1, 1, 1], "the run after the one that found it overdue");
+        let records = world.read().into_iter().map(|entry| entry.batch_header().records_count);
+        assert_eq!(records.sum::<i32>(), 1, "{written_ms}");
     }
-    assert_eq!(passes, [8000, 15_000, 22_000], "the search after the one that found it due");
-    world.node = None;
-    world.mem.kill();
-    open(&mut world);
-    write(&mut world, 30_000);
-    (30_000..32_000).step_by(1000).for_each(|now_ms| run_cleaner(&mut world, now_ms));
-    assert_eq!(world.passes(), 1, "a segment of the life before ends like any other");
 }
 
 /// Otherwise, with `cleanup.policy=compact,delete`, the segment would be kept for up to another
