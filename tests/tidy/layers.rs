@@ -79,7 +79,7 @@ const LAYERS: &[Layer] = &[
     Layer {
         name: "cli",
         ours: &["base", "types", "protocol", "balancer", "client", "security", "admin"],
-        effects: &["tokio", "clap", "dialoguer", "indicatif"],
+        effects: &["tokio", "clap", "dialoguer", "indicatif", "rustix"],
     },
     Layer {
         name: "admin",

@@ -114,7 +114,7 @@ async fn run_command(command: ClientCommand) -> Result<(), Failure> {
 }
 
 /// Runs a command until it finishes or Ctrl-C is pressed. An open confirmation prompt receives
-/// Ctrl-C as an error, so that it can restore the terminal.
+/// Ctrl-C as an error, because it blocks the runtime.
 async fn interruptible(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
     select! {
         biased;

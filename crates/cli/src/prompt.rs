@@ -1,9 +1,12 @@
 //! The confirmation that a command needs before it changes the cluster.
 
-use std::io::{self, IsTerminal as _};
+use std::io::{self, IsTerminal as _, Write as _};
 
 use clap::Args;
-use dialoguer::{Confirm, Error, console::Term};
+use rustix::{
+    event::{PollFd, PollFlags, poll},
+    termios::{QueueSelector, tcflush},
+};
 use tidelog_admin::{
     command_error::{Exit, Failure},
     text::printable,
@@ -39,7 +42,7 @@ impl ChangeArgs {
     }
 }
 
-/// Asks the user for confirmation. Scripts pass `--yes` instead.
+/// Asks the user for confirmation, which is a line with only `y` or `yes`. Scripts pass `--yes`.
 ///
 /// # Errors
 /// Fails if the user declines or there is no terminal. `unchanged` becomes the error message.
@@ -51,16 +54,34 @@ pub(crate) fn confirm(question: &str, unchanged: &str) -> Result<(), Failure> {
         )
         .tip("--yes skips the confirmation"));
     }
-    let confirmed = Confirm::new().with_prompt(printable(question)).default(false).interact_opt();
-    match confirmed {
-        Ok(Some(true)) => Ok(()),
+    match read_reply(question) {
+        Ok(reply) if matches!(reply.to_ascii_lowercase().trim_ascii(), b"y" | b"yes") => Ok(()),
         Ok(_) => Err(Failure::new(Exit::Failed, unchanged)),
-        Err(Error::IO(error)) if error.kind() == io::ErrorKind::Interrupted => {
-            // The prompt hid the cursor and left the line unfinished.
-            let _ = Term::stderr().show_cursor();
+        Err(error) if error.kind() == io::ErrorKind::Interrupted => {
             note("");
             Err(Failure::Silent(Exit::Interrupted))
         }
         Err(error) => Err(Failure::new(Exit::Failed, format!("{unchanged}: {error}"))),
+    }
+}
+
+/// Discards what was typed ahead, shows the question, and reads one line. The reply is empty if the
+/// input ends before the line does.
+fn read_reply(question: &str) -> io::Result<Vec<u8>> {
+    let terminal = io::stdin();
+    tcflush(&terminal, QueueSelector::IFlush)?;
+    write!(io::stderr(), "{} [y/N] ", printable(question))?;
+    let (mut reply, mut byte) = (Vec::new(), [0]);
+    loop {
+        // Ctrl-C interrupts `poll`, whereas the kernel restarts `read`.
+        poll(&mut [PollFd::new(&terminal, PollFlags::IN)], None)?;
+        if rustix::io::read(&terminal, &mut byte)? == 0 {
+            note("");
+            return Ok(Vec::new());
+        }
+        match byte {
+            [b'\n' | b'\r'] => return Ok(reply),
+            [other] => reply.push(other),
+        }
     }
 }

@@ -10,6 +10,7 @@ mod command_config;
 mod command_line;
 mod compaction;
 mod compression_bombs;
+mod confirmation_prompt;
 mod console;
 mod corruption_reporting;
 mod disk_corruption;

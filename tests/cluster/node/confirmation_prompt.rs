@@ -1,0 +1,38 @@
+//! Tests the commands' confirmation prompt, in the terminal that `script` provides.
+
+use std::{
+    io::{BufRead as _, BufReader, Write as _},
+    process::Stdio,
+};
+
+use tidelog_tests::{
+    external_programs::{on_path, tidelog},
+    node::{Node, Options},
+    status::run_line,
+};
+
+#[test]
+fn only_a_whole_line_after_the_question_confirms() {
+    let node = Node::start(Options::default());
+    let servers = node.bootstrap();
+    assert_eq!(run_line(&format!("tidelog topic create t -b {servers}")).0, 0);
+    for (typed_ahead, reply, expected) in [
+        ("", "sorry, no\n", 1),
+        ("", "yes, later\n", 1),
+        ("y\n", "n\n", 1),
+        ("y", "\n", 1),
+        ("", "y\x04\x04", 1),
+        ("no\n", "Yes\n", 0),
+    ] {
+        let line = format!("read -r start; exec \"$PROGRAM\" topic delete t -b {servers}");
+        let mut script = on_path("script");
+        script.args(["-qec", &line, "/dev/null"]).env("PROGRAM", tidelog()).env("SHELL", "/bin/sh");
+        let mut child = script.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let mut keyboard = child.stdin.take().unwrap();
+        let mut screen = BufReader::new(child.stdout.take().unwrap());
+        keyboard.write_all(format!("\n{typed_ahead}").as_bytes()).unwrap();
+        screen.skip_until(b']').unwrap();
+        keyboard.write_all(reply.as_bytes()).unwrap();
+        assert_eq!(child.wait().unwrap().code(), Some(expected), "{typed_ahead:?} {reply:?}");
+    }
+}
