@@ -168,6 +168,17 @@ impl OffsetLookup {
         }
     }
 
+    /// Drops offsets that were not requested, and reports a partition that the responses omit.
+    fn match_request(&mut self, requested: &[Partition]) {
+        let offset = |it: &Partition| Some((it.clone(), *self.offsets.get(it)?));
+        self.offsets = requested.iter().filter_map(offset).collect();
+        let omitted = requested.iter().find(|it| !self.offsets.contains_key(it));
+        if let (Some((topic, index)), None) = (omitted, &self.error) {
+            let what = format!("the ListOffsets response omits partition {index} of topic {topic}");
+            self.set_error(Failure::new(Exit::Failed, what), Duration::ZERO);
+        }
+    }
+
     fn add_response(&mut self, response: &ListOffsetsResponse) {
         for topic in &response.topics {
             for partition in &topic.partitions {
@@ -234,6 +245,7 @@ pub(crate) async fn list_once(
             }
         }
     }
+    lookup.match_request(partitions);
     lookup
 }
 
@@ -281,8 +293,26 @@ pub fn select_partitions(
 #[cfg(test)]
 mod tests {
     use chrono::Utc;
+    use kafka_protocol::messages::ApiKey;
+    use tidelog_client::request_builders::METADATA_VERSION;
 
     use super::*;
+    use crate::scripted_broker::{ScriptedBroker, bind, connect_to, encoded, metadata};
+
+    #[tokio::test]
+    async fn a_response_that_omits_a_partition_is_an_error() {
+        let (listener, port) = bind().await;
+        let script = move |key| match key {
+            ApiKey::Metadata => encoded(&metadata(&[port], &[1]), METADATA_VERSION),
+            _ => encoded(&ListOffsetsResponse::default(), LIST_OFFSETS_VERSION),
+        };
+        let _broker = ScriptedBroker::start(listener, std::sync::Arc::new(script));
+        let mut cluster = connect_to(port).await;
+        cluster.refresh(None).await.unwrap();
+        let partitions = [("t".to_owned(), 0)];
+        let ranges = offset_ranges(&mut cluster, &partitions, Isolation::ReadUncommitted).await;
+        assert!(ranges.unwrap_err().to_string().contains("omits partition 0 of topic t"));
+    }
 
     #[test]
     fn a_position_is_clamped_to_the_offset_range() {

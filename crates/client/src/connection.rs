@@ -30,7 +30,7 @@ use tokio::{
     time::{Instant, sleep_until, timeout},
 };
 
-use crate::{ClientSecurity, ConnectError, Relay, SecurityError, Wire};
+use crate::{ClientSecurity, ConnectError, Relay, SecurityError, Wire, response_lengths};
 
 /// The maximum number of requests queued for sending.
 const CALLS_MAX: usize = 1024;
@@ -347,11 +347,9 @@ pub fn decode_response<R: Request>(
 ) -> Result<R::Response, ClientError> {
     let header_version = <R::Response as HeaderVersion>::header_version(version);
     ResponseHeader::decode(&mut frame, header_version)
-        .and_then(|_| R::Response::decode(&mut frame, version))
-        .map_err(|error| {
-            let reason = error.to_string();
-            ClientError::Undecodable { api_key: R::KEY, version, reason }
-        })
+        .map_err(|error| error.to_string())
+        .and_then(|_| response_lengths::decode(frame, version))
+        .map_err(|reason| ClientError::Undecodable { api_key: R::KEY, version, reason })
 }
 
 /// Runs the task that owns the connection: sends requests and delivers responses in order.

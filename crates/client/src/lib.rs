@@ -20,6 +20,7 @@ mod partitioner;
 mod relay;
 pub mod request_builders;
 mod resolve_and_connect;
+mod response_lengths;
 mod retry;
 mod retrying_client;
 mod security_error;

@@ -5,7 +5,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidelog_client::{Client, ClientConfig, ClientError};
+use kafka_protocol::{
+    messages::{MetadataRequest, MetadataResponse, metadata_response::MetadataResponseTopic},
+    protocol::Encodable as _,
+};
+use tidelog_client::{Client, ClientConfig, ClientError, decode_response};
 use tidelog_types::OPERATOR_SOCKET;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -122,5 +126,24 @@ async fn the_operator_socket_is_found_in_a_directory_with_a_long_path_and_needs_
         let mut broker = listener.accept().await.unwrap().0;
         tokio::spawn(async move { client.exchange(frame(9, 0), 9).await });
         assert_eq!(broker.read_u64().await.unwrap(), 4 << 32 | 9);
+    }
+}
+
+#[test]
+fn a_huge_number_is_decoded_but_a_huge_array_length_is_an_error() {
+    let response = MetadataResponse::default()
+        .with_throttle_time_ms(i32::MAX)
+        .with_topics(vec![MetadataResponseTopic::default(); 200]);
+    for (version, header_bytes, huge) in
+        [(8, 4, &[0x7f, 0xff, 0xff, 0xff][..]), (12, 5, &[0xff, 0xff, 0xff, 0xff, 0x0f])]
+    {
+        let decode = |frame: Vec<u8>| decode_response::<MetadataRequest>(frame.into(), version);
+        let mut frame = vec![0; header_bytes];
+        response.encode(&mut frame, version).unwrap();
+        assert_eq!(decode(frame.clone()).unwrap(), response);
+        for position in 0..100 {
+            let decoded = decode([&frame[..position], huge].concat());
+            assert!(matches!(decoded, Err(ClientError::Undecodable { .. })), "{position}");
+        }
     }
 }
