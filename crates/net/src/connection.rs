@@ -31,6 +31,7 @@ use crate::{
     http_tls_rejection,
     limits::{Limits, MemoryAccount},
     listener::ListenerState,
+    muted_input::{MutedInput, READ_AHEAD_BYTES},
     pending_logins::{LOGIN_BYTES_MAX, LOGIN_READ_BYTES, LoginStage, PendingLogin},
     request_handler_trait::{CloseReason, Handled, Phase, Reply, Service},
     response_memory_budget::ReplyReservation,
@@ -76,6 +77,7 @@ pub(crate) struct Connection<S: Service> {
     listener: Arc<ListenerState>,
     handle: Arc<ConnectionHandle>,
     account: MemoryAccount,
+    muted_input: MutedInput,
     decoder: FrameDecoder,
     /// The time at which the unhandled input was read.
     arrived: Instant,
@@ -137,6 +139,7 @@ impl<S: Service> Connection<S> {
             listener,
             handle,
             account,
+            muted_input: MutedInput::default(),
             decoder,
             arrived: now,
             leftover: Bytes::new(),
@@ -349,10 +352,18 @@ impl<S: Service> Connection<S> {
         self.decoder.set_bytes_max(self.limits().config.request_bytes_max as usize);
     }
 
-    /// Ends a mute that has expired. The client isn't at fault for the time of a mute, so that time
-    /// counts neither as idle nor as stalled.
+    /// Accounts for the input of a muted connection, or ends a mute that has expired. The client
+    /// isn't at fault for a mute, so its time counts neither as idle nor as stalled.
     fn update_mute(&mut self, now: Instant) {
         let Some(until) = self.info.muted_until() else { return };
+        let bytes = if until > now { self.unhandled_bytes() } else { 0 };
+        self.listener.limits.muted_input.resize(&mut self.muted_input, bytes);
+        if self.muted_input.overflows {
+            if self.unfinished_bytes() > 0 && self.handle.stalled_since().is_none() {
+                self.handle.set_stalled_since(self.limits().clock(now));
+            }
+            return;
+        }
         if until > now {
             self.account.stop_waiting();
             return self.handle.set_stalled_since(0);
@@ -365,7 +376,7 @@ impl<S: Service> Connection<S> {
     }
 
     fn is_muted(&self) -> bool {
-        self.info.muted_until().is_some()
+        self.info.muted_until().is_some() && !self.muted_input.overflows
     }
 
     fn may_handle(&self) -> bool {
@@ -402,7 +413,9 @@ impl<S: Service> Connection<S> {
             return if is_over { Err(CloseReason::Disconnected) } else { Ok(false) };
         }
         self.arrived = now;
-        let bytes_max = if self.login.is_some() { LOGIN_READ_BYTES } else { SCRATCH_BYTES };
+        // During a mute, this read may complete the partial request, but must not begin another.
+        self.muted_input.overflows = false;
+        let bytes_max = self.read_bytes_max();
         let read = if self.socket.tls.is_some() {
             self.read_tls(bytes_max)
         } else if self.decoder.missing_bytes() >= DIRECT_BYTES_MIN {
@@ -431,6 +444,16 @@ impl<S: Service> Connection<S> {
         Ok(true)
     }
 
+    fn read_bytes_max(&self) -> usize {
+        if self.login.is_some() {
+            LOGIN_READ_BYTES
+        } else if self.muted_input.has_overflowed {
+            SCRATCH_BYTES.min(self.decoder.missing_bytes() + READ_AHEAD_BYTES)
+        } else {
+            SCRATCH_BYTES
+        }
+    }
+
     fn read_direct(&mut self) -> io::Result<usize> {
         let mut buffer =
             self.decoder.body_mut().expect("a partially read request must have a buffer");
@@ -445,7 +468,14 @@ impl<S: Service> Connection<S> {
     fn read_scratch(&mut self, bytes_max: usize) -> io::Result<usize> {
         SCRATCH.with_borrow_mut(|scratch| {
             let count = self.socket.read(&mut scratch[..bytes_max])?;
-            self.handle_input(&scratch[..count]);
+            let mut input = &scratch[..count];
+            if self.is_muted() {
+                self.decoder.fill(&mut input);
+                if let Some(frame) = self.decoder.take_frame() {
+                    self.handle_frame(frame);
+                }
+            }
+            self.handle_input(input);
             Ok(count)
         })
     }
@@ -575,12 +605,12 @@ impl<S: Service> Connection<S> {
 
     /// Updates the connection's memory account and the listener's metrics.
     fn update_accounting(&mut self) {
-        let unfinished = self.unfinished_bytes();
         let waiting = self.waiting.as_ref().map_or(0, |(_, request)| request.bytes);
-        let leftover = if self.leftover.is_empty() { 0 } else { self.leftover_bytes };
-        let costly = self.costly.as_ref().map_or(0, |(frame, _)| frame.len() as u64);
-        let finished = self.replies.request_bytes() + waiting + costly + leftover;
-        self.account.set_usage(finished + unfinished, unfinished);
+        let (unhandled, unfinished) = match self.muted_input.bytes {
+            0 => (self.unhandled_bytes(), self.unfinished_bytes()),
+            _ => (0, 0),
+        };
+        self.account.set_usage(self.replies.request_bytes() + waiting + unhandled, unfinished);
         let metrics = &self.listener.metrics;
         if self.local_metrics.received > 0 {
             metrics.received_bytes.inc_by(std::mem::take(&mut self.local_metrics.received));
@@ -589,6 +619,13 @@ impl<S: Service> Connection<S> {
             metrics.requests.inc_by(std::mem::take(&mut self.local_metrics.requests));
         }
         self.local_metrics.in_flight(&self.listener, self.replies.len());
+    }
+
+    /// Returns the memory held by all input that no handler has received.
+    fn unhandled_bytes(&self) -> u64 {
+        let leftover = if self.leftover.is_empty() { 0 } else { self.leftover_bytes };
+        let costly = self.costly.as_ref().map_or(0, |(frame, _)| frame.len() as u64);
+        leftover + costly + self.unfinished_bytes()
     }
 
     /// Returns the memory held by the partially received request.
@@ -639,7 +676,8 @@ impl<S: Service> Connection<S> {
     /// A producer with `acks=0` may close right after its last request. A quota only delays such
     /// requests, so a muted connection with unhandled input ends only on a reset.
     fn has_client_left(&self) -> bool {
-        if self.is_muted() && (!self.leftover.is_empty() || self.socket.unread_bytes() > 0) {
+        let has_input = || !self.leftover.is_empty() || self.socket.unread_bytes() > 0;
+        if self.info.muted_until().is_some() && has_input() {
             self.socket.is_reset()
         } else {
             self.socket.is_peer_closed()
@@ -676,6 +714,7 @@ impl<S: Service> Drop for Connection<S> {
         let reason = self.closing.unwrap_or(CloseReason::Shutdown);
         self.local_metrics.in_flight(&self.listener, 0);
         self.account.release();
+        self.listener.limits.muted_input.resize(&mut self.muted_input, 0);
         self.listener.closed(self.info.peer, reason);
     }
 }

@@ -23,6 +23,7 @@ mod http_tls_rejection;
 pub mod limits;
 pub mod listener;
 pub mod metrics;
+mod muted_input;
 mod operator_socket;
 mod pending_logins;
 pub mod recent_refusals;

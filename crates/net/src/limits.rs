@@ -20,6 +20,7 @@ use crate::{
     connection_registry::{AdmissionLimits, ConnectionCommand, ConnectionHandle, Connections},
     connection_timeouts::Timeouts,
     metrics::NetMetrics,
+    muted_input::MutedInputBudget,
     pending_logins::{PendingLogin, PendingLogins},
     response_memory_budget::ReplyBudget,
     tls_handshake::HandshakeThreads,
@@ -89,6 +90,7 @@ pub struct Limits {
     granted: AtomicU64,
     /// The id of the one connection whose decoding may exceed the memory limit, or 0 if none.
     decoding: AtomicU64,
+    pub(crate) muted_input: MutedInputBudget,
     pub(crate) replies: Arc<ReplyBudget>,
     listeners: AtomicU64,
     start: Instant,
@@ -148,6 +150,7 @@ impl Limits {
             next_eviction_scan: AtomicU64::new(0),
             granted: AtomicU64::new(0),
             decoding: AtomicU64::new(0),
+            muted_input: MutedInputBudget::new(bound),
             replies: ReplyBudget::new(reply_bound, reply_bytes),
             listeners: AtomicU64::new(0),
             start: Instant::now(),

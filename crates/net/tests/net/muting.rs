@@ -60,3 +60,25 @@ async fn a_mute_does_not_delay_the_shutdown() {
     test.stop();
     assert_eq!(test.stopped().await, Drained { connections: 1, aborted: 0 });
 }
+
+#[tokio::test]
+async fn muted_connections_leave_the_request_memory_to_others() {
+    let mut config = NetConfig::default();
+    config.set("queued.max.request.bytes", "1048576").unwrap();
+    let test = NetTest::start(config);
+    let mut muted = Vec::new();
+    for _ in 0..60 {
+        let mut peer = test.connect().await;
+        let next = padded_request(2, Action::Nothing, 60_000);
+        peer.send(&[&request(1, FOREVER), &next[..50_000]].concat()).await;
+        assert_eq!(peer.receive().await.0, 1);
+        peer.send(&[&next[50_000..], &request(3, Action::Nothing)].concat()).await;
+        muted.push(peer);
+    }
+    let mut other = test.connect().await;
+    other.send(&padded_request(4, Action::Respond(0), 200_000)).await;
+    assert_eq!(other.receive().await.0, 4);
+    test.until("the memory is free", |test| test.limits.request_bytes() == 0).await;
+    let count = |id| test.service.seen().into_iter().filter(|seen| *seen == id).count();
+    assert_eq!([count(2), count(3)], [55, 0], "five requests fit, and no later one is begun");
+}
