@@ -1,7 +1,9 @@
 //! The fields of an X.509 certificate that keystores, verification and metrics need.
 
 use rustls::pki_types::{CertificateDer, UnixTime};
-use x509_parser::{time::ASN1Time, x509::X509Version};
+use x509_parser::{
+    certificate::X509Certificate, extensions::ParsedExtension, time::ASN1Time, x509::X509Version,
+};
 
 use super::distinguished_name;
 
@@ -43,6 +45,45 @@ pub(super) struct Certificate {
     /// Whether it may sign other certificates.
     pub is_authority: bool,
     pub has_name_constraints: bool,
+    pub usage: Usage,
+}
+
+/// What a certificate's extensions allow its holder to do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Usage {
+    pub allows_server: bool,
+    pub allows_client: bool,
+    pub has_alternative_names: bool,
+    /// Whether it is marked as a CA or has critical policies, and has no unknown critical
+    /// extension. Java accepts such a client, but rustls doesn't.
+    pub needs_direct_issuer: bool,
+}
+
+impl Usage {
+    fn of(certificate: &X509Certificate<'_>) -> Usage {
+        let (mut signs, mut server, mut client) = (true, true, true);
+        let (mut has_alternative_names, mut is_unusual, mut is_understood) = (false, false, true);
+        for extension in certificate.extensions() {
+            match extension.parsed_extension() {
+                ParsedExtension::KeyUsage(usage) => signs &= usage.digital_signature(),
+                ParsedExtension::ExtendedKeyUsage(usage) => {
+                    server &= usage.any || usage.server_auth;
+                    client &= usage.any || usage.client_auth;
+                }
+                ParsedExtension::SubjectAlternativeName(_) => has_alternative_names = true,
+                ParsedExtension::BasicConstraints(constraints) => is_unusual |= constraints.ca,
+                ParsedExtension::CertificatePolicies(_) => is_unusual |= extension.critical,
+                ParsedExtension::ParseError { .. } => is_understood = false,
+                _ => is_understood &= !extension.critical,
+            }
+        }
+        Usage {
+            allows_server: signs && server,
+            allows_client: signs && client,
+            has_alternative_names,
+            needs_direct_issuer: is_unusual && is_understood,
+        }
+    }
 }
 
 impl Certificate {
@@ -65,6 +106,7 @@ impl Certificate {
             is_version_1,
             is_authority: is_old_root || (parsed.is_ca() && may_sign),
             has_name_constraints: !matches!(parsed.name_constraints(), Ok(None)),
+            usage: Usage::of(&parsed),
         })
     }
 

@@ -18,7 +18,7 @@ use tidelog_types::{Principal, Secret};
 use super::{
     CertificateSummary, Reloadable, Store, TlsError, TlsSettings,
     certificate::Certificate,
-    keystore::{Identity, Stores},
+    keystore::{Identity, Role, Stores},
     principal_mapping::PrincipalMapping,
     provider, remedy,
     verifier::Verifier,
@@ -26,7 +26,12 @@ use super::{
 
 /// The TLS configuration of a listener for clients.
 #[derive(Debug)]
-pub struct ServerTls(Reloading<Arc<ServerConfig>>);
+pub struct ServerTls(Reloading<ListenerConfigs>);
+
+struct ListenerConfigs {
+    server: Arc<ServerConfig>,
+    verifier: Arc<dyn ClientCertVerifier>,
+}
 
 impl ServerTls {
     /// Reads the keystore, and the truststore if clients are asked for a certificate. Blocks.
@@ -45,7 +50,18 @@ impl ServerTls {
     /// Returns the configuration for a new connection.
     #[must_use]
     pub fn config(&self) -> Arc<ServerConfig> {
-        Arc::clone(&self.0.current.load().configs)
+        Arc::clone(&self.0.current.load().configs.server)
+    }
+
+    /// Returns whether this listener would accept a client's chain. Another listener's handshake
+    /// must have proved that the client has its key.
+    #[must_use]
+    pub fn trusts(&self, chain: &[CertificateDer<'_>]) -> bool {
+        let Some((leaf, intermediates)) = chain.split_first() else { return false };
+        let verifier = &self.0.current.load().configs.verifier;
+        verifier.offer_client_auth()
+            && verifier.verify_client_cert(leaf, intermediates, UnixTime::now()).is_ok()
+            && self.principal(chain).is_ok()
     }
 
     /// Returns the principal of a client whose handshake has verified this chain.
@@ -131,7 +147,7 @@ impl NodeTls {
 pub fn client_config(settings: &TlsSettings) -> Result<Arc<ClientConfig>, TlsError> {
     let checks_host_name = checks_host_name(settings)?;
     let stores = Stores::read(settings)?;
-    let identity = stores.identity(settings, UnixTime::now())?;
+    let identity = stores.identity(settings, Role::Client, UnixTime::now())?;
     let mut verifier = Verifier::new(stores.trusted(settings)?.map_or_else(system_roots, Ok)?);
     verifier.checks_host_name = checks_host_name;
     Ok(client(provider::for_client(settings)?, identity.as_ref(), Arc::new(verifier)))
@@ -254,8 +270,8 @@ impl<T> fmt::Debug for Reloading<T> {
 fn build_server(
     settings: &TlsSettings,
     stores: Stores,
-) -> Result<Loaded<Arc<ServerConfig>>, TlsError> {
-    let identity = required_identity(settings, &stores, UnixTime::now())?;
+) -> Result<Loaded<ListenerConfigs>, TlsError> {
+    let identity = required_identity(settings, &stores, Role::Server, UnixTime::now())?;
     let mut certificates = summaries(&identity.chain, Store::Keystore);
     let verifier: Arc<dyn ClientCertVerifier> = if settings.requests_client_certificate() {
         let trusted = required_truststore(settings, &stores)?;
@@ -266,8 +282,8 @@ fn build_server(
     } else {
         Arc::new(NoClientAuth)
     };
-    let configs = server(provider::for_server(settings)?, &identity, verifier);
-    Ok(Loaded { stores, configs, certificates })
+    let server = server(provider::for_server(settings)?, &identity, Arc::clone(&verifier));
+    Ok(Loaded { stores, configs: ListenerConfigs { server, verifier }, certificates })
 }
 
 fn build_node(
@@ -276,8 +292,9 @@ fn build_node(
     has_login: bool,
 ) -> Result<Loaded<NodeConfigs>, TlsError> {
     let now = UnixTime::now();
-    let identity = required_identity(settings, &stores, now)?;
     let is_mutual = settings.client_auth == "required";
+    let role = if is_mutual { Role::Node } else { Role::Server };
+    let identity = required_identity(settings, &stores, role, now)?;
     let trusted = match is_mutual {
         true => Some(required_truststore(settings, &stores)?),
         false => stores.trusted(settings)?,
@@ -320,10 +337,11 @@ fn verify_own(
 fn required_identity(
     settings: &TlsSettings,
     stores: &Stores,
+    role: Role,
     now: UnixTime,
 ) -> Result<Identity, TlsError> {
     let problem = "TLS needs a private key and a certificate; name a PEM, PKCS12 or JKS file";
-    stores.identity(settings, now)?.ok_or(TlsError::invalid("ssl.keystore.location", problem))
+    stores.identity(settings, role, now)?.ok_or(TlsError::invalid("ssl.keystore.location", problem))
 }
 
 /// Java would fall back to the system's CAs, which would admit every holder of a public

@@ -69,17 +69,22 @@ fn certificate_remedy(error: &CertificateError) -> Option<&'static str> {
         }
         E::InvalidPurpose | E::InvalidPurposeContext { .. } => {
             "reissue the certificate with the extended key usage clientAuth for a client, or both \
-             serverAuth and clientAuth for a node"
+             serverAuth and clientAuth for a node; a key usage must include digitalSignature"
         }
         E::UnsupportedSignatureAlgorithmContext { .. }
         | E::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => {
-            "reissue the certificate with SHA-256 or better, and with RSA keys of at least 2048 \
-             bits, P-256, P-384 or Ed25519"
+            "P-521, ECDSA with SHA-512, and SHA-1 are not supported; reissue the certificate with \
+             SHA-256 or SHA-384, from a CA with RSA of at least 2048 bits, P-256, P-384 or \
+             Ed25519, or add this very certificate to the truststore"
         }
-        // rustls has no variant for this error of its certificate library.
+        // rustls has no variants for these errors of its certificate library.
         E::Other(other) if format!("{other:?}").contains("CaUsedAsEndEntity") => {
             "the certificate is marked as a CA; add this very certificate to the truststore, or \
              reissue it with basicConstraints=CA:FALSE"
+        }
+        E::Other(other) if format!("{other:?}").contains("UnsupportedCriticalExtension") => {
+            "the chain has an unsupported critical extension, such as certificatePolicies; reissue \
+             the certificate without the critical flag, or add it to the truststore"
         }
         _ => return None,
     })

@@ -1,10 +1,12 @@
 //! Decides whether a peer's certificate is trusted, by Java's rules where rustls's differ.
 //!
-//! rustls verifies every chain, with three differences that existing Kafka setups depend on:
+//! rustls verifies every chain, with these differences that existing Kafka setups depend on:
 //! * A certificate that is itself in the truststore is trusted.
 //! * Such a certificate can sign others only if it is a CA. rustls would let every entry sign.
 //! * A version 1 certificate is trusted if a CA in the truststore signed it directly. OpenSSL
 //!   before 3.2 issues these by default.
+//! * So is a client's certificate that is marked as a CA, or has critical policies.
+//! * A client's key usage must allow signatures, and `anyExtendedKeyUsage` includes `clientAuth`.
 
 use std::sync::Arc;
 
@@ -22,6 +24,7 @@ use rustls::{
         danger::{ClientCertVerified, ClientCertVerifier},
     },
 };
+use webpki::{EndEntityCert, ExtendedKeyUsageValidator, KeyPurposeIdIter};
 
 use super::{certificate::Certificate, crypto_provider, der};
 
@@ -83,16 +86,42 @@ impl Verifier {
         if let Some(trusted) = self.trusted.iter().find(|trusted| trusted.der == *leaf) {
             return Some(check_validity(trusted, now));
         }
-        let leaf = version_1(leaf)?;
+        let leaf = rejected_by_rustls(leaf).filter(|leaf| leaf.is_version_1)?;
+        Some(match self.has_trusted_issuer(&leaf) {
+            true => check_validity(&leaf, now),
+            false => Err(CertificateError::UnknownIssuer.into()),
+        })
+    }
+
+    fn has_trusted_issuer(&self, leaf: &Certificate) -> bool {
         // Only rustls evaluates name constraints, so a CA that has them doesn't count here.
-        let mut issuers = self.trusted.iter().filter(|issuer| {
+        self.trusted.iter().any(|issuer| {
             issuer.is_authority
                 && !issuer.has_name_constraints
                 && issuer.subject_der == leaf.issuer_der
-        });
-        Some(match issuers.any(|issuer| self.has_signed(issuer, &leaf)) {
-            true => check_validity(&leaf, now),
-            false => Err(CertificateError::UnknownIssuer.into()),
+                && self.has_signed(issuer, leaf)
+        })
+    }
+
+    /// Verifies a client's chain as rustls does, but also accepts `anyExtendedKeyUsage`.
+    fn is_valid_for_any_usage(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> bool {
+        let (algorithms, roots) = (self.algorithms.all, &self.authorities.roots);
+        EndEntityCert::try_from(leaf).is_ok_and(|leaf| {
+            leaf.verify_for_usage(
+                algorithms,
+                roots,
+                intermediates,
+                now,
+                ClientOrAnyUsage,
+                None,
+                None,
+            )
+            .is_ok()
         })
     }
 
@@ -112,7 +141,7 @@ impl Verifier {
         leaf: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let Some(leaf) = version_1(leaf) else {
+        let Some(leaf) = rejected_by_rustls(leaf) else {
             return crypto::verify_tls12_signature(message, leaf, signed, &self.algorithms);
         };
         let named = self.algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
@@ -129,7 +158,7 @@ impl Verifier {
         leaf: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let Some(leaf) = version_1(leaf) else {
+        let Some(leaf) = rejected_by_rustls(leaf) else {
             return crypto::verify_tls13_signature(message, leaf, signed, &self.algorithms);
         };
         let key = leaf.public_key_der.into();
@@ -137,12 +166,31 @@ impl Verifier {
     }
 }
 
-/// Parses a certificate if it has version 1, which rustls rejects.
-fn version_1(der: &CertificateDer<'_>) -> Option<Certificate> {
+/// Accepts a certificate whose extended key usage is absent or includes clients.
+struct ClientOrAnyUsage;
+
+impl ExtendedKeyUsageValidator for ClientOrAnyUsage {
+    fn validate(&self, usages: KeyPurposeIdIter<'_, '_>) -> Result<(), webpki::Error> {
+        const CLIENT_AUTH: &[usize] = &[1, 3, 6, 1, 5, 5, 7, 3, 2];
+        const ANY: &[usize] = &[2, 5, 29, 37, 0];
+        let mut verdict = Ok(());
+        // The library expects all of them to be read.
+        for usage in usages.collect::<Result<Vec<_>, _>>()? {
+            if matches!(&usage.to_decoded_oid()[..], CLIENT_AUTH | ANY) {
+                return Ok(());
+            }
+            verdict = Err(webpki::Error::ExtensionValueInvalid);
+        }
+        verdict
+    }
+}
+
+/// Parses a certificate that rustls can't parse, such as one of version 1.
+fn rejected_by_rustls(der: &CertificateDer<'_>) -> Option<Certificate> {
     if ParsedCertificate::try_from(der).is_ok() {
         return None;
     }
-    Certificate::parse(der).filter(|certificate| certificate.is_version_1)
+    Certificate::parse(der)
 }
 
 fn check_validity(certificate: &Certificate, now: UnixTime) -> Result<(), Error> {
@@ -184,8 +232,22 @@ impl ClientCertVerifier for Verifier {
         if let Some(verdict) = self.verify_directly(leaf, now) {
             return verdict.map(|()| ClientCertVerified::assertion());
         }
+        let parsed = Certificate::parse(leaf).ok_or(CertificateError::BadEncoding)?;
+        if !parsed.usage.allows_client {
+            return Err(CertificateError::InvalidPurpose.into());
+        }
+        if parsed.usage.needs_direct_issuer && self.has_trusted_issuer(&parsed) {
+            return check_validity(&parsed, now).map(|()| ClientCertVerified::assertion());
+        }
         let chains = self.client_chains.as_ref().ok_or(CertificateError::UnknownIssuer)?;
-        chains.verify_client_cert(leaf, intermediates, now)
+        match chains.verify_client_cert(leaf, intermediates, now) {
+            Err(Error::InvalidCertificate(CertificateError::InvalidPurposeContext { .. }))
+                if self.is_valid_for_any_usage(leaf, intermediates, now) =>
+            {
+                Ok(ClientCertVerified::assertion())
+            }
+            verdict => verdict,
+        }
     }
 
     fn verify_tls12_signature(

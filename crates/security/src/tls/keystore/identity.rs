@@ -8,7 +8,7 @@ use rustls::{
 };
 
 use crate::tls::{
-    certificate::Certificate,
+    certificate::{Certificate, Usage},
     crypto_provider,
     der::{self, BIT_STRING, EXPLICIT_1, INTEGER, OCTET_STRING, SEQUENCE},
 };
@@ -20,21 +20,43 @@ pub struct Identity {
     pub chain: Vec<Certificate>,
 }
 
+/// The end of a connection for which a key is selected.
+#[derive(Clone, Copy)]
+pub enum Role {
+    Server,
+    Client,
+    /// A node presents one certificate at both ends.
+    Node,
+}
+
+impl Role {
+    fn is_allowed_by(self, usage: Usage) -> bool {
+        match self {
+            Role::Server => usage.allows_server,
+            Role::Client => usage.allows_client,
+            Role::Node => usage.allows_server && usage.allows_client,
+        }
+    }
+}
+
 impl Identity {
     /// Selects a key and its certificate by the public key, so neither order nor aliases matter.
     /// An error is a message for the operator.
     pub fn select(
         keys: &[PrivateKeyDer<'static>],
         certificates: &[Certificate],
+        role: Role,
         now: UnixTime,
     ) -> Result<Identity, String> {
         if keys.is_empty() {
             return Err("there is no private key; a truststore can't serve as a keystore".into());
         }
         let pairs = keys.iter().flat_map(|key| pairs_of(key, certificates));
-        // A keystore may also hold the CA's key, or a certificate that has been replaced.
+        // A keystore may also hold the CA's key, the other role's key, or a replaced certificate.
         let best = pairs.max_by_key(|(_, leaf)| {
-            (!leaf.is_authority, leaf.is_valid_at(now), leaf.not_after_seconds)
+            let (is_allowed, is_valid) = (role.is_allowed_by(leaf.usage), leaf.is_valid_at(now));
+            let names_hosts = matches!(role, Role::Server) && leaf.usage.has_alternative_names;
+            (!leaf.is_authority, is_allowed, is_valid, names_hosts, leaf.not_after_seconds)
         });
         let (key, leaf) = best.ok_or(
             "no certificate matches the private key, or the key is of an unsupported kind; add \

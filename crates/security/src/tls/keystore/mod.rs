@@ -10,7 +10,7 @@ use rustls::pki_types::UnixTime;
 use tidelog_types::{Secret, secret::redact};
 
 use self::formats::{Contents, PEM_BEGIN, Password};
-pub(super) use self::identity::Identity;
+pub(super) use self::identity::{Identity, Role};
 use super::{TlsError, TlsSettings, certificate::Certificate};
 
 /// The size limit of a store. A bundle of all public CAs has about 250 KB.
@@ -47,6 +47,7 @@ impl Stores {
     pub fn identity(
         &self,
         settings: &TlsSettings,
+        role: Role,
         now: UnixTime,
     ) -> Result<Option<Identity>, TlsError> {
         if self.keystore.is_empty() {
@@ -61,7 +62,7 @@ impl Stores {
                 keys.push(key.decrypt(key_password).map_err(|problem| source.error(problem))?);
             }
         }
-        let identity = Identity::select(&keys, &certificates, now);
+        let identity = Identity::select(&keys, &certificates, role, now);
         identity.map(Some).map_err(|problem| TlsError::invalid(self.keystore_origin(), problem))
     }
 

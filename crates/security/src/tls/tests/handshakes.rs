@@ -171,6 +171,70 @@ fn a_leaf_in_the_truststore_is_trusted_but_cannot_sign() {
 }
 
 #[test]
+fn a_client_certificate_must_allow_signatures() {
+    let files = Files::new();
+    files.issue("node");
+    files.issue_with("alice", "ca", 1, "keyUsage=keyEncipherment");
+    let error = files.login(MUTUAL, &client("alice")).unwrap_err();
+    assert!(remedy(&error).unwrap().contains("digitalSignature"), "{error}");
+}
+
+#[test]
+fn unusual_client_certificates_are_accepted_or_get_a_remedy() {
+    const CA: &str = "basicConstraints=CA:TRUE";
+    const ANY: &str = "extendedKeyUsage=anyExtendedKeyUsage";
+    const POLICY: &str = "certificatePolicies=critical,2.5.29.32.0";
+    let files = Files::new();
+    files.issue("node");
+    files.issue_with("middle", "ca", 1, CA);
+    let namesake = CertificateAuthority::generate("test CA").unwrap();
+    files.write("namesake.crt", namesake.certificate_pem());
+    files.write("namesake.key", namesake.key_pem().expose());
+    for (issuer, extensions, advice) in [
+        ("ca", CA, None),
+        ("ca", POLICY, None),
+        ("ca", "keyUsage=critical,digitalSignature", None),
+        ("middle", ANY, None),
+        ("middle", CA, Some("marked as a CA")),
+        ("middle", POLICY, Some("critical extension")),
+        ("namesake", CA, Some("marked as a CA")),
+        ("namesake", ANY, Some("clientAuth")),
+        ("ca", &format!("{CA} extendedKeyUsage=serverAuth"), Some("clientAuth")),
+        ("ca", &format!("{POLICY} 1.2.3=critical,DER:0500"), Some("critical extension")),
+    ] {
+        files.issue_with("alice", issuer, 1, extensions);
+        for version in VERSIONS {
+            let login = files.login(MUTUAL, &format!("{} protocol={version}", client("alice")));
+            let case = format!("{issuer} {extensions} {version}: {login:?}");
+            match advice {
+                None => assert_eq!(login.as_deref(), Ok("User:CN=alice"), "{case}"),
+                Some(advice) => {
+                    let found = login.err().as_ref().and_then(remedy);
+                    assert!(found.is_some_and(|text| text.contains(advice)), "{case}");
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn each_end_takes_its_own_key_from_a_shared_keystore() {
+    const HOST: &str = "subjectAltName=DNS:localhost";
+    let files = Files::new();
+    let usage = |name| format!("{HOST} extendedKeyUsage={name}");
+    for (server_days, of_server, of_client) in [
+        (1, usage("serverAuth"), usage("clientAuth")),
+        (3, usage("serverAuth"), usage("clientAuth")),
+        (1, HOST.to_owned(), "basicConstraints=CA:FALSE".to_owned()),
+    ] {
+        files.issue_with("server", "ca", server_days, &of_server);
+        files.issue_with("alice", "ca", 2, &of_client);
+        files.run("cat server.pem alice.pem > node.pem");
+        assert_eq!(files.login(MUTUAL, &client("node")).as_deref(), Ok("User:CN=alice"));
+    }
+}
+
+#[test]
 fn nodes_use_tls_1_3_and_ignore_host_names() {
     let files = Files::new();
     files.write_issued("node", &files.authority.issue("node", &["elsewhere"], DAY).unwrap());

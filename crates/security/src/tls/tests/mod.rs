@@ -40,6 +40,16 @@ impl Files {
         self.write_issued(name, &issued.expect("a certificate"));
     }
 
+    /// As [`Files::issue`], with OpenSSL and only these extensions. `NAME.pem` has the issuer too.
+    fn issue_with(&self, name: &str, issuer: &str, days: u32, extensions: &str) {
+        let extensions = extensions.replace(' ', " -addext ");
+        self.run(&format!(
+            "openssl req -config /dev/null -x509 -newkey ed25519 -nodes -subj /CN={name} \
+             -keyout {name}.key -out {name}.crt -CA {issuer}.crt -CAkey {issuer}.key \
+             -days {days} -addext {extensions}; cat {name}.key {name}.crt {issuer}.crt > {name}.pem"
+        ));
+    }
+
     fn write_issued(&self, name: &str, issued: &IssuedCertificate) {
         let (certificate, key) = (&issued.certificate_pem, issued.key_pem.expose());
         self.write(&format!("{name}.crt"), certificate);
