@@ -216,3 +216,15 @@ fn no_output_and_no_stored_file_has_a_secret_from_the_settings() {
         assert_eq!(String::from_utf8_lossy(&bytes).lines().find(|it| it.contains(SECRET)), None);
     }
 }
+
+#[test]
+fn other_users_cannot_read_the_metadata_of_a_new_or_an_existing_directory() {
+    let mut node = Node::start(Options::default());
+    let dir = node.dir().join("raft");
+    let mode = || fs::metadata(&dir).unwrap().permissions().mode() & 0o777;
+    assert_eq!(mode() & 0o007, 0);
+    node.kill();
+    fs::set_permissions(&dir, fs::Permissions::from_mode(0o755)).unwrap();
+    node.restart();
+    assert_eq!(mode(), 0o750);
+}

@@ -1,6 +1,12 @@
 //! Acquires the resources that a node needs exclusively: its data directory and its ports.
 
-use std::{io, path::Path, sync::Arc};
+use std::{
+    fs::{Permissions, set_permissions},
+    io,
+    os::unix::fs::PermissionsExt as _,
+    path::Path,
+    sync::Arc,
+};
 
 use anyhow::{Context as _, bail};
 use prometheus::Registry;
@@ -8,6 +14,7 @@ use tidelog_broker::NodeSettings;
 use tidelog_journal::env::{FileSystem, os_file_system::StdFileSystem};
 use tidelog_net::limits::DescriptorLimits;
 use tidelog_types::{BrokerId, OPERATOR_SOCKET};
+use tracing::warn;
 
 use crate::{
     bootstrap::host_name_check,
@@ -60,11 +67,32 @@ impl ExclusiveResources {
         let known = Identity::find(fs, dir, BrokerId(settings.broker.node_id))?;
         let listening = sockets.nodes.as_ref().map(|nodes| nodes.addresses.listening);
         host_name_check::check(&settings.broker, listening, known.is_none())?;
+        let metadata_dir = dir.join(LOCKED);
+        // A node without security may get its users before its first secure listener.
+        if let Err(error) = deny_other_users(&metadata_dir)
+            && settings.has_security()
+        {
+            warn!(
+                dir = %metadata_dir.display(), %error,
+                "all local users can read the SCRAM keys: run `chmod o=` on this directory"
+            );
+        }
         if settings.has_security() {
             sockets.bind_operator(dir);
         }
         Ok(ExclusiveResources { lock, known, sockets })
     }
+}
+
+/// Closes a directory and all below it to users other than its owner and its group. Backups and
+/// Kubernetes volumes rely on the group.
+fn deny_other_users(dir: &Path) -> io::Result<()> {
+    const OTHERS: u32 = 0o007;
+    let mode = dir.metadata()?.permissions().mode();
+    if mode & OTHERS == 0 {
+        return Ok(());
+    }
+    set_permissions(dir, Permissions::from_mode(mode & !OTHERS))
 }
 
 /// Rejects a data directory path that must be a mistake: a regular file, an Apache Kafka directory,
