@@ -107,8 +107,6 @@ impl GroupProgress {
         for member in &self.group.members {
             member.partitions.iter().for_each(|it| owners.entry(it).or_default().push(member));
         }
-        let partitions: BTreeSet<&Partition> =
-            self.committed.keys().chain(owners.keys().copied()).collect();
         let row = |partition| Row {
             partition,
             committed: self.committed.get(partition).copied(),
@@ -118,7 +116,11 @@ impl GroupProgress {
             oldest_age_ms: (self.oldest_unread.timestamps_ms.get(partition))
                 .map(|timestamp_ms| self.now_ms - timestamp_ms),
         };
-        partitions.into_iter().map(row).collect()
+        let is_relevant = |row: &Row<'_>| {
+            let may_have_records = row.lacks_commit() || row.range == ReportedRange::Unknown;
+            row.committed.is_some() || !row.members.is_empty() || may_have_records
+        };
+        self.ranges.keys().map(row).filter(is_relevant).collect()
     }
 
     pub fn to_json(&self) -> Value {
@@ -144,15 +146,16 @@ impl GroupProgress {
             })
         };
         // Report no total if any lag is unknown: monitoring must not see the sum drop because
-        // leaders are missing.
-        let lag =
-            (count_unknown(&rows) == 0).then(|| rows.iter().filter_map(Row::lag).sum::<i64>());
+        // leaders or commits are missing.
+        let known: i64 = rows.iter().filter_map(Row::lag).sum();
+        let lag = is_complete(&rows).then_some(known);
         let has_ages = lag.is_some() && !rows.iter().any(Row::lacks_age);
         json!({
             "group": self.group.name,
             "state": self.group.state,
             "type": self.group.kind,
             "lag": lag,
+            "lag_at_least": known,
             "lag_seconds": rows.iter().filter_map(Row::lag_seconds).max().filter(|_| has_ages),
             "partitions_without_commit": rows.iter().filter(|row| row.lacks_commit()).count(),
             "members": self.group.members.iter().map(member).collect::<Vec<_>>(),
@@ -173,6 +176,11 @@ pub fn first_unread<'a>(
     });
     let lagging: BTreeSet<_> = lagging.collect();
     lagging.into_iter().map(|(_, partition, offset)| (partition, offset)).collect()
+}
+
+/// Returns whether the lags of the rows add up to the group's whole lag.
+pub fn is_complete(rows: &[Row<'_>]) -> bool {
+    count_unknown(rows) == 0 && !rows.iter().any(Row::lacks_commit)
 }
 
 /// Counts the partitions whose offset range is unknown.

@@ -330,25 +330,33 @@ pub async fn lags(
             }
         }
     }
-    let partitions: BTreeSet<Partition> =
-        positions.values().flat_map(|positions| positions.keys().cloned()).collect();
-    let committed = positions.values().flatten().filter_map(|(of, offset)| Some((of, (*offset)?)));
-    let ranges = offset_ranges(cluster, &partitions, committed).await?;
-    let lag = |(name, positions): (String, GroupPositions)| {
-        let partitions =
-            positions.iter().map(|(partition, committed)| (*committed, ranges[partition]));
-        Some((name, lag::of_group(partitions)?))
-    };
-    let mut lags: BTreeMap<_, _> = positions.into_iter().filter_map(lag).collect();
+    let mut share_lags = BTreeMap::new();
     for group in shared {
         if let Ok(client) = cluster.broker(group.coordinator).await
             && let Ok(progress) = share::progress(&client, &group.name).await
             && progress.lags.len() == progress.starts.len()
         {
-            lags.insert(group.name, progress.lags.values().sum());
+            let starts = progress.starts.into_iter().map(|(key, start)| (key, Some(start)));
+            positions.insert(group.name.clone(), starts.collect());
+            share_lags.insert(group.name, progress.lags.values().sum::<i64>());
         }
     }
-    Ok(lags)
+    let partitions: BTreeSet<Partition> =
+        positions.values().flat_map(|positions| positions.keys().cloned()).collect();
+    let committed = positions.values().flatten().filter_map(|(of, offset)| Some((of, (*offset)?)));
+    let ranges = offset_ranges(cluster, &partitions, committed).await?;
+    let lag = |(name, positions): (String, GroupPositions)| {
+        let topics = BTreeSet::from_iter(positions.keys().map(|(topic, _)| topic));
+        let of_topic = |it: &String| ranges.range((it.clone(), i32::MIN)..=(it.clone(), i32::MAX));
+        let partitions = topics.into_iter().flat_map(of_topic);
+        let total = lag::of_group(
+            partitions
+                .map(|(partition, range)| (positions.get(partition).copied().flatten(), *range)),
+        );
+        let unfinished = share_lags.get(&name).filter(|_| total.is_some() || positions.is_empty());
+        Some((name, unfinished.copied().or(total)?))
+    };
+    Ok(positions.into_iter().filter_map(lag).collect())
 }
 
 /// Fetches a group's partitions and committed offsets. Returns `None` if the offset fetch fails.
@@ -373,16 +381,21 @@ async fn fetch_positions(
     Some(positions)
 }
 
-/// Fetches the offset range of each partition in one attempt, without waiting for leaders. Also
-/// checks whether any record is left behind the `committed` offsets that are near the end.
+/// Fetches the offset ranges of these partitions and of all others in their topics, in one attempt
+/// that doesn't wait for leaders. Also checks whether any record is left behind the `committed`
+/// offsets that are near the end.
 pub(super) async fn offset_ranges<'a>(
     cluster: &mut Cluster,
     partitions: &BTreeSet<Partition>,
     committed: impl Iterator<Item = (&'a Partition, i64)>,
 ) -> Result<BTreeMap<Partition, ReportedRange>, Failure> {
-    let topics = partitions.iter().map(|(topic, _)| topic.clone());
-    let topics: BTreeSet<String> = topics.chain([STATE_TOPIC.to_owned()]).collect();
-    cluster.refresh(Some(&topics.into_iter().collect::<Vec<_>>())).await?;
+    let topics = BTreeSet::from_iter(partitions.iter().map(|(topic, _)| topic.clone()));
+    let requested = BTreeSet::from_iter(topics.iter().cloned().chain([STATE_TOPIC.to_owned()]));
+    cluster.refresh(Some(&Vec::from_iter(requested))).await?;
+    let mut partitions = partitions.clone();
+    for topic in topics {
+        partitions.extend(cluster.partitions(&topic).into_iter().map(|it| (topic.clone(), it)));
+    }
     let exists = |(topic, partition): &&Partition| !cluster.is_deleted(topic, *partition);
     let existing: Vec<Partition> = partitions.iter().filter(exists).cloned().collect();
     let isolation = Isolation::ReadUncommitted;

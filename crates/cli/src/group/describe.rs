@@ -6,7 +6,7 @@ use tidelog_admin::{
     command_error::Failure,
     group::{
         lag,
-        progress::{GroupProgress, Row, count_unknown},
+        progress::{GroupProgress, Row, count_unknown, is_complete},
         queries::Member,
     },
     text::{NONE, abbreviated_list, count, format_json, printable},
@@ -114,7 +114,7 @@ fn age_text(progress: &GroupProgress, rows: &[Row<'_>]) -> String {
     let mut text = String::new();
     let lagging = rows.iter().filter(|row| row.lag() > Some(0));
     if let Some(seconds) = lagging.filter_map(Row::lag_seconds).max() {
-        let is_partial = count_unknown(rows) > 0 || rows.iter().any(Row::lacks_age);
+        let is_partial = !is_complete(rows) || rows.iter().any(Row::lacks_age);
         let bound = if is_partial { "at least " } else { "" };
         let age = show_age(Duration::from_secs(seconds.unsigned_abs()));
         text += &format!("the oldest unread record is {bound}{age} old\n");
@@ -221,9 +221,10 @@ mod tests {
     }
 
     #[test]
-    fn json_has_the_total_lag_and_the_number_of_partitions_it_omits() {
+    fn json_has_only_a_lower_bound_if_a_partition_lacks_a_commit() {
         let json = progress(&[(None, 0, 500), (Some(10), 60, 100)]).to_json();
-        assert_eq!((&json["lag"], &json["partitions_without_commit"]), (&json!(40), &json!(1)));
+        let figures = ["lag", "lag_at_least", "partitions_without_commit"].map(|key| &json[key]);
+        assert_eq!(json!(figures), json!([null, 40, 1]));
         let partition = json!({
             "topic": "t", "partition": 1, "committed": 10, "start": 60, "end": 100, "lag": 40,
             "lag_seconds": null, "member": "m",

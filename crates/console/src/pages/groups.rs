@@ -104,7 +104,15 @@ pub(crate) async fn group(visit: &Visit, group: &str) -> PageResult {
     let mut data = session.group(group).await?;
     let activity =
         session.activity(&ActivityQuery { lag_history, ..ActivityQuery::default() }).await?;
-    data["gaps"] = gaps(&activity).into();
+    let mut gaps = gaps(&activity);
+    if data["lag"].is_null() {
+        gaps.push(format!(
+            "the lag is at least {}. The total is unknown, because a partition is unreachable, or \
+             has records but no committed offset",
+            data["lag_at_least"]
+        ));
+    }
+    data["gaps"] = gaps.into();
     let history = BTreeMap::from_iter(activity.reports.into_values().flat_map(|it| it.lag_history));
     let points = history.into_iter().map(|(time_s, Lag { records, seconds })| {
         json!({ "time_ms": time_s * 1000, "lag": records, "lag_seconds": seconds })

@@ -20,7 +20,7 @@ use tidelog_types::{Clock, Offset, TopicIdPartition};
 use tokio::runtime::{Builder, Runtime};
 
 use super::{
-    lag_offset_lookup,
+    lag_coverage, lag_offset_lookup,
     lag_selection::{GroupOffset, LagInput, Reader},
     stall_detector::{MemberPosition, StallDetector},
 };
@@ -120,7 +120,7 @@ impl LagMeter {
         let mut cache = UnreadCache::new();
         let mut stalls = StallDetector::default();
         for LagInput { offsets, dormant, omitted } in queue {
-            let counts = partition_counts(&offsets);
+            let counts = runtime.block_on(self.needed_counts(&offsets));
             let lags = runtime.block_on(self.lags(offsets));
             let omitted = omitted + lags.len().saturating_sub(self.series_max);
             self.metrics.lags_omitted.set(omitted as i64);
@@ -133,11 +133,21 @@ impl LagMeter {
             let (now_s, samples) = (activity::now_ms() / 1000, sum_by_topic(counts, &lags, &cache));
             lock(&self.metrics.lag_history).record(now_s, samples, &in_use);
             if let Some(offsets) = dormant {
-                let counts = partition_counts(&offsets);
+                let counts = runtime.block_on(self.needed_counts(&offsets));
                 let samples = sum_by_topic(counts, &runtime.block_on(self.lags(offsets)), &cache);
                 lock(&self.metrics.lag_history).record_dormant(now_s, samples);
             }
         }
+    }
+
+    /// Returns how many lags each total needs at least. A partition without a commit has no lag, so
+    /// a total that needs it is unknown.
+    async fn needed_counts(&self, offsets: &[GroupOffset]) -> BTreeMap<GroupTopic, usize> {
+        let mut counts = partition_counts(offsets);
+        for key in lag_coverage::partly_committed(self, offsets).await {
+            *counts.entry(key).or_default() += 1;
+        }
+        counts
     }
 
     /// Returns the lags in the partitions whose leaders respond, largest first. The kinds of

@@ -1,6 +1,7 @@
 //! The group coordinator: starts its thread and gives handlers access to it.
 
 pub(crate) mod lag;
+mod lag_coverage;
 pub(crate) mod lag_offset_lookup;
 pub(crate) mod lag_selection;
 mod runtime_adapter;
