@@ -41,7 +41,7 @@ pub use metadata::metadata_loop::ReconfigureCallback;
 pub use metrics::{BrokerMetrics, activity::traffic_history::StorageMetrics};
 pub use partition::damaged_partition_report::{DamagedPartitions, PartitionNames};
 pub use security::audit_log::{AuditSink, AuditStream};
-pub use security::logins::LoginStartError;
+pub use security::logins::{AdminLogin, LoginStartError};
 pub use share::{ShareFetchLimits, ShareGroups, ShareRequest, ShareSession};
 pub use startup::{BrokerParts, StartError, metadata_events, simulated_broker::SteppedBroker};
 pub use tokio::runtime;

@@ -17,8 +17,9 @@ mod records;
 mod routes;
 mod service;
 mod urls;
+mod user_slots;
 mod visit;
 
-pub use service::{ConnectionSlot, Console, ConsoleConfig, LoginFailure, User};
+pub use service::{ConnectionSlot, Console, ConsoleConfig, LoginFailure, User, UserSession};
 pub use tidelog_client::{Relay, RelayedResponse};
 pub use urls::HOME;

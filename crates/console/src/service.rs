@@ -17,7 +17,7 @@ use percent_encoding::percent_decode;
 use tidelog_client::Relay;
 use tokio::{
     runtime::Builder,
-    sync::{OnceCell, OwnedSemaphorePermit, Semaphore, mpsc, oneshot},
+    sync::{OnceCell, Semaphore, mpsc, oneshot},
     task::{LocalSet, spawn_local},
 };
 
@@ -26,6 +26,7 @@ use crate::{
     page::PageError,
     records::scan::TAIL_TIME_MAX,
     routes,
+    user_slots::{Slot, UserSlots},
     visit::{Fields, Visit, WorkLimits},
 };
 
@@ -59,7 +60,13 @@ pub struct User {
     /// This node's advertised address.
     pub server: String,
     /// Sends Kafka requests as this user.
-    pub relay: Arc<dyn Relay>,
+    pub relay: Arc<dyn UserSession>,
+}
+
+/// The relay of one user, whose login may end during a long request.
+pub trait UserSession: Relay {
+    /// Returns whether the user's token has expired, or the user was deleted.
+    fn has_ended(&self) -> bool;
 }
 
 /// The reason why a request has no [`User`].
@@ -76,7 +83,7 @@ pub struct LoginFailure {
 /// Counts a connection against the console's limit, from its request until the last clone is
 /// dropped.
 #[derive(Debug, Clone, Default)]
-pub struct ConnectionSlot(Arc<OnceLock<OwnedSemaphorePermit>>);
+pub struct ConnectionSlot(Arc<OnceLock<Arc<Slot>>>);
 
 impl ConnectionSlot {
     /// Returns how much longer than others this connection may stay open.
@@ -92,7 +99,7 @@ type PageJob = (Visit, oneshot::Sender<Response>);
 /// One node's console.
 pub struct Console {
     config: ConsoleConfig,
-    connections: Arc<Semaphore>,
+    connections: UserSlots,
     limits: Arc<WorkLimits>,
     /// The queue of the thread, which starts with the first page.
     jobs: OnceCell<mpsc::Sender<PageJob>>,
@@ -102,9 +109,9 @@ impl Console {
     /// Creates a console. It costs nothing until it is used.
     #[must_use]
     pub fn new(config: ConsoleConfig) -> Console {
-        let scans = Arc::new(Semaphore::new((config.connections_max / 2).clamp(1, SCANS_MAX)));
+        let scans = UserSlots::new((config.connections_max / 2).clamp(1, SCANS_MAX));
         let limits = Arc::new(WorkLimits { pages: Semaphore::new(PAGES_MAX), scans });
-        let connections = Arc::new(Semaphore::new(config.connections_max));
+        let connections = UserSlots::new(config.connections_max);
         Console { config, connections, limits, jobs: OnceCell::new() }
     }
 
@@ -136,6 +143,9 @@ impl Console {
         let (head, body) = request.into_parts();
         browser_checks::check(&self.config.hosts, &head.method, &head.headers)?;
         let user = login.await.map_err(|it| PageError::new(it.status, it.message, it.tip))?;
+        // Before the body, so that unfinished forms can't take the connections of probes.
+        let busy = || PageError::busy("too many pages are loading from this node at once");
+        let permit = self.connections.take(&user).ok_or_else(busy)?;
         let body = to_bytes(body, FORM_BYTES_MAX).await.map_err(|_| {
             let message = format!("the form is incomplete or over {} KiB", FORM_BYTES_MAX >> 10);
             PageError::new(StatusCode::PAYLOAD_TOO_LARGE, message, "use the `tidelog` command")
@@ -151,9 +161,6 @@ impl Console {
             Method::POST => Some(Fields::parse(&body)),
             _ => return Err(PageError::wrong_method()),
         };
-        let permit = Arc::clone(&self.connections).try_acquire_owned();
-        let permit = permit
-            .map_err(|_| PageError::busy("too many pages are loading from this node at once"))?;
         slot.0.get_or_init(|| permit);
         let visit = Visit {
             path: head.uri.path().to_owned(),

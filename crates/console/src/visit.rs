@@ -6,7 +6,7 @@ use axum::http::Uri;
 use tidelog_admin::session::Session;
 use tokio::sync::Semaphore;
 
-use crate::{User, page::PageError};
+use crate::{User, page::PageError, user_slots::UserSlots};
 
 /// The maximum number of fields that are read from a query or a form.
 const FIELDS_MAX: usize = 64;
@@ -32,7 +32,7 @@ pub(crate) struct Visit {
 /// The permits that all requests share.
 pub(crate) struct WorkLimits {
     pub pages: Semaphore,
-    pub scans: Arc<Semaphore>,
+    pub scans: UserSlots,
 }
 
 /// The representation that a request asks for.
@@ -50,7 +50,7 @@ pub(crate) struct Fields(BTreeMap<String, String>);
 
 impl Visit {
     pub async fn session(&self) -> Result<Session, PageError> {
-        Ok(Session::open(self.user.server.clone(), Arc::clone(&self.user.relay)).await?)
+        Ok(Session::open(self.user.server.clone(), Arc::clone(&self.user.relay) as _).await?)
     }
 
     /// Returns this page's URL with some fields of its query replaced.

@@ -1,8 +1,17 @@
 //! Tests HTTPS and logins on the admin port, with `curl`, `tidelog status` and `tidelog bench`.
 
-use std::{fs, process::Command, time::Duration};
+use std::{
+    fs,
+    io::{BufRead as _, BufReader, Write as _},
+    net::TcpStream,
+    process::Command,
+    time::{Duration, Instant, UNIX_EPOCH},
+};
 
-use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD};
+use base64::{
+    Engine as _,
+    prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD},
+};
 use serde_json::json;
 use tempfile::TempDir;
 use tidelog_security::tls::CertificateAuthority;
@@ -26,6 +35,15 @@ const CERTIFICATES: [(&str, &str); 3] = [
     ("listener.name.admin.ssl.client.auth", "requested"),
     ("listener.name.admin.ssl.truststore.location", "DIR/ca.pem"),
     ("listener.name.admin.ssl.principal.mapping.rules", "RULE:^CN=(.*)$/$1/"),
+];
+/// Accepts unsigned tokens besides passwords.
+const TOKENS: [(&str, &str); 2] = [
+    ("sasl.enabled.mechanisms", "SCRAM-SHA-256,OAUTHBEARER"),
+    (
+        "listener.name.sasl_ssl.oauthbearer.sasl.jaas.config",
+        "org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule required \
+         unsecuredLoginStringClaim_sub=\"broker\";",
+    ),
 ];
 
 /// A node whose only listener is SASL_SSL, and a directory with keys and client settings.
@@ -67,6 +85,7 @@ impl ClosedNode {
             .set("sasl.enabled.mechanisms", "SCRAM-SHA-256")
             .env("KAFKA_SASL_SCRAM_INITIAL_USERS", USERS)
             .expect_log("OAUTHBEARER accepts unsigned tokens")
+            .expect_log("settings without effect here: sasl.enabled.mechanisms;")
             .expect_log("cannot reload TLS");
         for (key, value) in settings {
             options = options.set(key, &value.replace("DIR", &path));
@@ -100,6 +119,20 @@ impl ClosedNode {
         (status.parse().expect("a status"), body)
     }
 
+    /// Starts a tail of the topic `t`, and returns its further lines unless the node refuses it.
+    fn tail(&self, authorization: &str) -> Option<impl Iterator<Item = String> + use<>> {
+        let request = format!(
+            "GET /console/topics/t/records?tail=1&format=events HTTP/1.1\r\n\
+             Host: localhost\r\nAuthorization: {authorization}\r\n\r\n"
+        );
+        let mut socket = TcpStream::connect(("127.0.0.1", self.node.admin_port())).expect("a node");
+        socket.write_all(request.as_bytes()).expect("a running node");
+        let deadline = Instant::now() + NODE_TIMEOUT;
+        let lines = BufReader::new(socket).lines().map_while(Result::ok);
+        let mut lines = lines.take_while(move |_| Instant::now() < deadline);
+        lines.any(|line| line.contains("data-state=\"running\"")).then_some(lines)
+    }
+
     /// Runs `tidelog` as a user, and returns its exit code and all its output.
     fn command(&self, user: &str, arguments: &str) -> (i32, String) {
         let mut command = Command::new(tidelog());
@@ -109,6 +142,10 @@ impl ClosedNode {
         let text = String::from_utf8([output.stdout, output.stderr].concat()).expect("text");
         (output.status.code().expect("an exit"), text)
     }
+}
+
+fn basic(user_and_password: &str) -> String {
+    format!("Basic {}", BASE64_STANDARD.encode(user_and_password))
 }
 
 /// Returns the arguments with which `curl` sends an unsigned token.
@@ -121,13 +158,7 @@ fn bearer(user: &str, expiry_seconds: u64) -> String {
 #[test]
 fn metrics_need_a_login_and_describe_on_the_cluster() {
     const FAR_FUTURE_SECONDS: u64 = 4_000_000_000;
-    let jaas = "org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule required \
-                unsecuredLoginStringClaim_sub=\"broker\";";
-    let tokens = [
-        ("sasl.enabled.mechanisms", "SCRAM-SHA-256,OAUTHBEARER"),
-        ("listener.name.sasl_ssl.oauthbearer.sasl.jaas.config", jaas),
-    ];
-    let closed = ClosedNode::start("https", &[&ACLS[..], &CERTIFICATES, &tokens].concat());
+    let closed = ClosedNode::start("https", &[&ACLS[..], &CERTIFICATES, &TOKENS].concat());
     let other = CertificateAuthority::generate("other").unwrap();
     let stranger = other.issue("root", &[], Duration::from_hours(1)).unwrap();
     closed.write("stranger.pem", &(stranger.certificate_pem + stranger.key_pem.expose()));
@@ -230,4 +261,60 @@ fn status_and_bench_read_the_pages_with_the_clients_settings() {
         let report = fs::read_to_string(closed.dir.path().join("report.json")).unwrap();
         assert!(report.contains("tidelog_storage_free_bytes") && !report.contains("hunter2"));
     }
+}
+
+#[test]
+fn the_console_needs_all_that_a_client_listener_needs() {
+    let (password, certificate) = ("-u root:hunter2", "--cert root.pem");
+    let both = format!("{password} {certificate}");
+    let logins = [password, certificate, &both, "-u root:hunter2 --cert alice.pem"];
+    for (protocol, client_auth, expected) in [
+        ("sasl_ssl", "required", [403, 401, 200, 403]),
+        ("sasl_ssl", "none", [200, 401, 200, 200]),
+        ("ssl", "required", [403, 200, 200, 403]),
+    ] {
+        let listeners = format!("{}://127.0.0.1:{}", protocol.to_uppercase(), ports::free());
+        let key = format!("listener.name.{protocol}.ssl.client.auth");
+        let only_root = ("ssl.truststore.location", "DIR/root.pem");
+        let settings = [("listeners", &*listeners), (&key, client_auth), only_root];
+        let closed = ClosedNode::start("https", &[CERTIFICATES, settings].concat());
+        let statuses = logins.map(|login| closed.curl("/console/topics", login).0);
+        assert_eq!(statuses, expected, "{protocol} {client_auth}");
+    }
+}
+
+#[test]
+fn a_private_plaintext_listener_does_not_open_the_console() {
+    for (setting, expected) in [
+        (("console.hosts", "proxy.example"), 401),
+        (("super.users", "User:ANONYMOUS"), 401),
+        (ACLS[1], 200),
+    ] {
+        let (public, private) = (ports::free(), ports::free());
+        let listeners = format!("SASL_SSL://127.0.0.1:{public},PLAINTEXT://127.0.0.2:{private}");
+        let closed = ClosedNode::start("http", &[ACLS[0], setting, ("listeners", &listeners)]);
+        let statuses = ["", "-u root:hunter2"].map(|login| closed.curl("/console/topics", login).0);
+        assert_eq!(statuses, [expected, 200], "{setting:?}");
+    }
+}
+
+#[test]
+fn one_users_tails_leave_room_for_another_user() {
+    let closed = ClosedNode::start("http", &[]);
+    assert_eq!(closed.command("root", "topic create t").0, 0);
+    let tails = ["alice:hunter3", "root:hunter2"]
+        .map(|user| Vec::from_iter((0..8).map_while(|_| closed.tail(&basic(user)))));
+    assert_eq!(tails.map(|of_user| of_user.len()), [4, 2]);
+}
+
+#[test]
+fn a_tail_ends_with_its_token_or_its_user() {
+    let closed = ClosedNode::start("http", &TOKENS);
+    assert_eq!(closed.command("root", "topic create t").0, 0);
+    let token = bearer("bob", UNIX_EPOCH.elapsed().unwrap().as_secs() + 6);
+    let logins = [token.replace("--oauth2-bearer", "Bearer"), basic("alice:hunter3")];
+    let tails = logins.map(|login| closed.tail(&login).unwrap());
+    assert_eq!(closed.command("root", "user delete alice --yes").0, 0);
+    let ended = tails.map(|mut tail| tail.any(|line| line.contains("your user was deleted")));
+    assert_eq!(ended, [true, true]);
 }

@@ -211,3 +211,36 @@ fn a_client_is_listed_while_it_is_connected_and_only_with_a_valid_id() {
     drop(wires);
     wait_until("no client is listed", NODE_TIMEOUT, || connections().is_empty());
 }
+
+#[test]
+fn the_produce_form_obeys_the_quota() {
+    let node = Node::start(Options::default().set("console.write", "true"));
+    run(&node, "tidelog topic create t -p 1; tidelog quota set --user ANONYMOUS --produce 1KiB");
+    let (console, form) = (Console::of(&node, &[]), format!("value={}", "x".repeat(100_000)));
+    assert_eq!(console.post("topics/t/produce", &form).0, 303);
+    let (status, page) = console.post("topics/t/produce", "value=x");
+    assert_eq!((status, page.contains("exceeded your quota")), (503, true));
+    assert_eq!(column(&console.json("topics/t/records")["records"], "/offset"), [0]);
+}
+
+#[test]
+fn the_lag_in_some_partitions_is_not_shown_as_the_total() {
+    let node = Node::start(Options::default());
+    run(
+        &node,
+        "tidelog topic create t -p 1; seq 3 | tidelog produce t
+         tidelog group reset partial --create -t t --to start --yes
+         tidelog topic alter t -p 2 --yes; seq 4 | tidelog produce t -p 1
+         tidelog group reset whole --create -t t --to start --yes
+         tidelog topic alter t -p 3 --yes",
+    );
+    let console = Console::of(&node, &[]);
+    let measured = || column(&console.json("groups")["groups"], "/lag");
+    wait_until("the lags are measured", NODE_TIMEOUT, || measured().contains(&json!(7)));
+    let printed = ["list", "describe partial whole"].map(|verb| {
+        let line = format!("tidelog group {verb} --output json -b {}", node.bootstrap());
+        column(&serde_json::from_str(&run_line(&line).1).unwrap(), "/lag")
+    });
+    assert_eq!(json!([measured(), printed]), json!([[null, 7], [[null, 7], [null, 7]]]));
+    assert!(console.get("groups/partial").1.contains("lag is at least 3."));
+}

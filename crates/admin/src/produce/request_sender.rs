@@ -202,7 +202,12 @@ impl Writer {
         };
         let mut partitions = response.responses.iter().flat_map(|topic| &topic.partition_responses);
         match partitions.next() {
-            Some(response) => classify_partition(partition, response),
+            Some(result) if result.error_code == ErrorCode::ThrottlingQuotaExceeded.code() => {
+                let seconds = response.throttle_time_ms / 1000 + 1;
+                let failure = Failure::new(Exit::Retriable, "you have exceeded your quota");
+                ProduceOutcome::Rejected(failure.tip(format!("try again in {seconds} s")))
+            }
+            Some(result) => classify_partition(partition, result),
             None => ProduceOutcome::Rejected(Failure::new(
                 Exit::Failed,
                 "the Produce response has no partition",

@@ -22,7 +22,7 @@ use tidelog_metadata::{
 };
 use tidelog_raft::RaftHandle;
 use tidelog_security::sasl::LoginError;
-use tidelog_types::{BrokerId, Clock, Principal, Secret, TopicIdPartition, Uuid};
+use tidelog_types::{BrokerId, Clock, Secret, TopicIdPartition, Uuid};
 use tidelog_wal::Wal;
 use tokio::sync::Semaphore;
 
@@ -43,7 +43,12 @@ use crate::{
         damaged_partition_report::DamagedPartitions, replica_manager::ReplicaManager, scrape,
     },
     replication::Replication,
-    security::{audit_log::AuditLog, authorizer::Authorizer, logins::Logins, quotas::Quotas},
+    security::{
+        audit_log::AuditLog,
+        authorizer::Authorizer,
+        logins::{AdminLogin, Logins},
+        quotas::Quotas,
+    },
     share::ShareGroups,
     transactions::{TransactionTasks, Transactions},
 };
@@ -146,7 +151,7 @@ impl Broker {
         }
     }
 
-    /// Verifies a password for the admin port, which admits the users of all SASL listeners.
+    /// Verifies a password for the admin port, as any of these listeners would.
     ///
     /// # Errors
     /// A failure is delayed, counted and audited like that of a SASL login.
@@ -155,8 +160,9 @@ impl Broker {
         user: &str,
         password: Secret,
         client: SocketAddr,
-    ) -> Result<Principal, LoginError> {
-        self.logins.authenticate_password(user, password, client).await
+        listeners: &[&str],
+    ) -> Result<AdminLogin, LoginError> {
+        self.logins.authenticate_password(user, password, client, listeners).await
     }
 
     /// Verifies a bearer token for the admin port.
@@ -167,8 +173,15 @@ impl Broker {
         &self,
         token: Secret,
         client: SocketAddr,
-    ) -> Result<Principal, LoginError> {
-        self.logins.authenticate_token(token, client).await
+        listeners: &[&str],
+    ) -> Result<AdminLogin, LoginError> {
+        self.logins.authenticate_token(token, client, listeners).await
+    }
+
+    /// Returns whether the login's token has expired, or its user was deleted.
+    #[must_use]
+    pub fn has_login_ended(&self, login: &AdminLogin) -> bool {
+        self.logins.has_ended(login)
     }
 
     /// Returns the controller handle to use for this request.

@@ -120,6 +120,9 @@ fn dispatch(
     context.quotas = quotas;
     broker.record_if_anonymous(&context);
     context.list_connection(&broker.metrics);
+    if throttling::is_console_write_over_quota(&context) {
+        return super::handlers::produce::reject_over_quota(broker, context, body);
+    }
     match original {
         Some(original) if forwarding::is_controller_only(api_key) => {
             return forwarding::to_controller(broker, context, original);

@@ -32,6 +32,15 @@ pub(super) fn quotas_of(
     broker.quotas.of_client(broker.image.load().client_quotas(), principal, client_id, cache)
 }
 
+/// Returns whether a request must be rejected instead of delayed. The console has no connection
+/// that a mute could pause.
+pub(super) fn is_console_write_over_quota(context: &RequestContext) -> bool {
+    let Some(quotas) = &context.quotas else { return false };
+    context.is_from_console()
+        && context.header.api_key == ApiKey::Produce
+        && (quotas.is_exceeded(QuotaKind::Produce) || quotas.is_exceeded(QuotaKind::Request))
+}
+
 /// Runs a handler, and counts the request's size and the handler's time against the quotas.
 pub(super) fn metered<T>(
     context: RequestContext,

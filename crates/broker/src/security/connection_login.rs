@@ -115,7 +115,7 @@ impl ConnectionLogin {
 }
 
 impl Session {
-    fn check(&self, now: Duration, credentials: &ScramImage) -> Result<(), Refusal> {
+    pub(super) fn check(&self, now: Duration, credentials: &ScramImage) -> Result<(), Refusal> {
         if self.expiry.is_some_and(|expiry| now >= expiry) {
             return Err(Refusal::SessionExpired);
         }

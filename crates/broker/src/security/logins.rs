@@ -112,6 +112,18 @@ pub(crate) struct LoginResponse {
     pub session_lifetime: Option<Duration>,
 }
 
+/// A login at the admin port, with a password or a token.
+#[derive(Debug)]
+pub struct AdminLogin(Session);
+
+impl AdminLogin {
+    /// Returns the user's principal.
+    #[must_use]
+    pub fn principal(&self) -> &Principal {
+        &self.0.principal
+    }
+}
+
 /// One verification of a client's credentials.
 struct Attempt<'a> {
     listener: &'a str,
@@ -233,18 +245,19 @@ impl Logins {
         Some(self.conclude(&attempt, response).await)
     }
 
-    /// Verifies a password for the admin port, which admits the users of all SASL listeners.
+    /// Verifies a password for the admin port, as any of these listeners would.
     pub async fn authenticate_password(
         &self,
         user: &str,
         password: Secret,
         address: SocketAddr,
-    ) -> Result<Principal, LoginError> {
+        listeners: &[&str],
+    ) -> Result<AdminLogin, LoginError> {
         let user = user.to_owned();
         let verify = move |config: &SaslServerConfig, store: &StoredCredentials| {
             config.verify_password(store, &user, &password)
         };
-        self.authenticate(Mechanism::Plain, address, verify).await
+        self.authenticate(Mechanism::Plain, address, listeners, verify).await
     }
 
     /// Verifies a token for the admin port.
@@ -252,22 +265,29 @@ impl Logins {
         &self,
         token: Secret,
         address: SocketAddr,
-    ) -> Result<Principal, LoginError> {
+        listeners: &[&str],
+    ) -> Result<AdminLogin, LoginError> {
         let now_ms = self.parts.clock.wall_ms();
         let verify = move |config: &SaslServerConfig, _: &_| config.verify_token(&token, now_ms);
-        self.authenticate(Mechanism::OAuthBearer, address, verify).await
+        self.authenticate(Mechanism::OAuthBearer, address, listeners, verify).await
+    }
+
+    /// Returns whether the login's token has expired, or its user was deleted.
+    pub fn has_ended(&self, login: &AdminLogin) -> bool {
+        login.0.check(self.parts.clock.elapsed(), self.parts.image.load().scram()).is_err()
     }
 
     async fn authenticate(
         &self,
         mechanism: Mechanism,
         address: SocketAddr,
+        listeners: &[&str],
         verify: impl Fn(&SaslServerConfig, &StoredCredentials) -> Result<Authenticated, LoginError>
         + Send
         + 'static,
-    ) -> Result<Principal, LoginError> {
+    ) -> Result<AdminLogin, LoginError> {
         let uses_password = mechanism == Mechanism::Plain;
-        let configs = self.listeners.configs.iter().map(|(_, config)| config);
+        let configs = listeners.iter().filter_map(|name| self.config(name));
         let configs = configs.filter(|config| uses_password || config.is_enabled(mechanism));
         let configs: Vec<_> = configs.cloned().collect();
         let attempt = Attempt {
@@ -291,7 +311,14 @@ impl Logins {
             };
             outcome = self.on_login_thread(try_each).await;
         }
-        self.conclude(&attempt, outcome).await.map(|login| Principal::user(&login.user))
+        let login = self.conclude(&attempt, outcome).await?;
+        let now = self.parts.clock.elapsed();
+        Ok(AdminLogin(Session {
+            principal: Principal::user(&login.user),
+            mechanism,
+            credential: login.credential,
+            expiry: self.token_lifetime(&login).map(|left| left.saturating_add(now)),
+        }))
     }
 
     async fn verify_message(
@@ -330,10 +357,13 @@ impl Logins {
         mechanism: Mechanism,
         login: &Authenticated,
     ) -> Option<Duration> {
+        self.token_lifetime(login).into_iter().chain(config.session_lifetime_max(mechanism)).min()
+    }
+
+    fn token_lifetime(&self, login: &Authenticated) -> Option<Duration> {
         // At least 1 ms, because 0 tells the client that there is no limit.
         let left_ms = |expiry_ms: i64| expiry_ms.saturating_sub(self.parts.clock.wall_ms()).max(1);
-        let of_token = login.expiry_ms.map(|it| Duration::from_millis(left_ms(it).unsigned_abs()));
-        of_token.into_iter().chain(config.session_lifetime_max(mechanism)).min()
+        login.expiry_ms.map(|it| Duration::from_millis(left_ms(it).unsigned_abs()))
     }
 
     /// Counts an attempt. A failure is returned at a fixed time after the attempt began, so the

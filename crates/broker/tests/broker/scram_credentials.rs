@@ -54,7 +54,9 @@ fn credentials_are_altered_and_described_with_kafkas_errors() {
 fn the_admin_port_admits_only_users_whom_a_listener_admits() {
     let log_in = |test: &BrokerTest, password| {
         let client = ([127, 0, 0, 1], 1).into();
-        RUNTIME.block_on(test.broker.authenticate_password("alice", Secret::new(password), client))
+        let (password, listeners) = (Secret::new(password), ["SASL_PLAINTEXT", "PLAINTEXT"]);
+        let login = test.broker.authenticate_password("alice", password, client, &listeners);
+        RUNTIME.block_on(login).map(|login| login.principal().clone())
     };
     let test = BrokerTest::with(&[ALICE, ("listeners", "SASL_PLAINTEXT://:9092")]);
     assert_eq!(log_in(&test, "a"), Ok(Principal::user("alice")));

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use axum::http::StatusCode;
 use memchr::memmem::Finder;
 use serde_json::{Value, json};
 use tidelog_admin::session::{
@@ -9,7 +10,6 @@ use tidelog_admin::session::{
 };
 use tidelog_protocol::record_iterator::KeyedRecord;
 use tokio::{
-    sync::OwnedSemaphorePermit,
     task::yield_now,
     time::{Instant, sleep, timeout_at},
 };
@@ -18,7 +18,7 @@ use super::{
     excerpt::RecordExcerpt,
     selection::{Keep, Selection},
 };
-use crate::{page::PageError, urls, visit::Visit};
+use crate::{UserSession, page::PageError, urls, user_slots::Slot, visit::Visit};
 
 /// How long a tail may run.
 pub(crate) const TAIL_TIME_MAX: Duration = Duration::from_mins(10);
@@ -109,15 +109,15 @@ pub(crate) struct Scan {
     /// When a tail of all partitions next checks for new ones.
     next_discovery: Option<Instant>,
     pub error: Option<PageError>,
-    _permit: OwnedSemaphorePermit,
+    user: Arc<dyn UserSession>,
+    _slot: Arc<Slot>,
 }
 
 impl Scan {
     pub async fn open(visit: &Visit, request: ScanRequest<'_>) -> Result<Scan, PageError> {
         let ScanRequest { topic, partition, kind, search, isolation, cursor } = request;
-        let permit = Arc::clone(&visit.limits.scans).try_acquire_owned();
-        let permit = permit
-            .map_err(|_| PageError::busy("too many live record views and searches are running"))?;
+        let busy = || PageError::busy("too many live record views and searches are running");
+        let slot = visit.limits.scans.take(&visit.user).ok_or_else(busy)?;
         let (position, keep, time_max) = match kind {
             ScanKind::Newest => (Position::End, Keep::Latest, SEARCH_TIME_MAX),
             ScanKind::From(position) => (position, Keep::Earliest, SEARCH_TIME_MAX),
@@ -157,7 +157,8 @@ impl Scan {
             deadline: Instant::now() + time_max,
             next_discovery: (kind == ScanKind::Tail && partition.is_none()).then(Instant::now),
             error: None,
-            _permit: permit,
+            user: Arc::clone(&visit.user.relay),
+            _slot: slot,
         })
     }
 
@@ -213,6 +214,10 @@ impl Scan {
         }
         if let Ok(Err(failure)) = timeout_at(self.deadline, self.reader.fetch()).await {
             self.error = Some(failure.into());
+        }
+        if self.user.has_ended() {
+            let message = "your token has expired, or your user was deleted";
+            self.error = Some(PageError::new(StatusCode::FORBIDDEN, message, "log in again"));
         }
         self.reader.notes.truncate(NOTES_MAX);
         while self.is_running()

@@ -1,10 +1,11 @@
 //! Decides who may read the admin pages that name topics and groups.
 //!
 //! The metrics need Describe on the cluster. Anonymous readers count only if a Kafka listener
-//! admits anonymous clients too, so the admin port is never the way around a login.
+//! admits anonymous clients too, so the admin port is never the way around a login. The console
+//! shows records, so it follows the stricter rules of `console_admission`.
 
 use std::{
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::{Arc, OnceLock, Weak},
 };
 
@@ -13,9 +14,15 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use base64::{Engine as _, prelude::BASE64_STANDARD};
-use tidelog_broker::{Broker, NodeSettings};
+use tidelog_broker::{AdminLogin, Broker, NodeSettings};
 use tidelog_security::sasl::LoginError;
 use tidelog_types::{Principal, Secret};
+use tokio_rustls::rustls::pki_types::CertificateDer;
+
+use crate::{
+    monitoring::console_admission::ConsoleAdmission,
+    runtime::{listener_tls::ListenerTls, sockets::ListenerAddresses},
+};
 
 /// The rules of one node's admin port.
 pub struct AdminAccess {
@@ -25,6 +32,7 @@ pub struct AdminAccess {
     admits_anonymous: bool,
     /// Whether ACLs apply.
     has_authorizer: bool,
+    admission: ConsoleAdmission,
     /// Checks logins and ACLs, once the node has started.
     broker: OnceLock<Weak<Broker>>,
 }
@@ -34,6 +42,8 @@ pub struct AdminAccess {
 pub struct Reader {
     /// The client's address, which ACLs can name.
     pub address: SocketAddr,
+    /// This node's address, as the client reached it.
+    pub local_ip: IpAddr,
     /// How the client has connected.
     pub channel: Channel,
 }
@@ -44,7 +54,7 @@ impl Reader {
         match self.channel {
             Channel::Probe => false,
             Channel::Plain => self.address.ip().to_canonical().is_loopback(),
-            Channel::Tls(_) => true,
+            Channel::Tls(..) => true,
         }
     }
 
@@ -53,8 +63,12 @@ impl Reader {
         match &self.channel {
             Channel::Probe => Err(Denial::NeedsTls),
             Channel::Plain => Ok(None),
-            Channel::Tls(certificate) => Ok(certificate.clone()),
+            Channel::Tls(principal, _) => Ok(principal.clone()),
         }
+    }
+
+    fn chain(&self) -> &[CertificateDer<'static>] {
+        if let Channel::Tls(_, chain) = &self.channel { chain } else { &[] }
     }
 }
 
@@ -65,8 +79,8 @@ pub enum Channel {
     Plain,
     /// Plain HTTP, to a port with TLS. It serves probes, which have no certificates.
     Probe,
-    /// TLS, with the principal of the client's certificate.
-    Tls(Option<Principal>),
+    /// TLS, with the principal and the chain of the client's certificate.
+    Tls(Option<Principal>, Vec<CertificateDer<'static>>),
 }
 
 /// The reason why a reader gets no details.
@@ -76,6 +90,8 @@ pub enum Denial {
     NeedsLogin { is_private: bool },
     /// The connection must be encrypted.
     NeedsTls,
+    /// The client listeners require a certificate, and the reader has none that they trust.
+    NeedsCertificate,
     /// Holds a message that reveals nothing about users.
     LoginFailed(String),
     /// The principal may not describe the cluster.
@@ -89,11 +105,16 @@ const NOT_SERVING: Denial =
 
 impl AdminAccess {
     /// Returns the rules of a node that is still starting.
-    pub fn of(settings: &NodeSettings) -> AdminAccess {
+    pub fn of(
+        settings: &NodeSettings,
+        listeners: &[ListenerAddresses],
+        tls: &ListenerTls,
+    ) -> AdminAccess {
         AdminAccess {
             is_public: settings.broker.admin_metrics_anonymous,
             admits_anonymous: settings.admits_anonymous_clients(),
             has_authorizer: settings.broker.authorizer_class_name.is_set(),
+            admission: ConsoleAdmission::new(settings, listeners, tls),
             broker: OnceLock::new(),
         }
     }
@@ -124,21 +145,30 @@ impl AdminAccess {
         if self.is_public || (self.admits_anonymous && may_read(&Principal::anonymous())?) {
             return Ok(());
         }
-        let principal = authenticate(broker.as_deref(), reader, authorization, certificate).await?;
+        let listeners = self.admission.listener_names();
+        let (principal, _) =
+            authenticate(broker.as_deref(), reader, authorization, certificate, &listeners).await?;
         if may_read(&principal)? { Ok(()) } else { Err(Denial::LacksRight(principal)) }
     }
 
-    /// Returns the broker and the principal of a console's user, whose rights the broker checks for
-    /// each request. `admin.metrics.anonymous` has no effect here.
+    /// Returns the broker, and the principal and the login of a console's user, whose rights the
+    /// broker checks for each request. `admin.metrics.anonymous` has no effect here.
     pub async fn identify(
         &self,
         reader: &Reader,
         authorization: Option<&HeaderValue>,
-    ) -> Result<(Arc<Broker>, Principal), Denial> {
-        let known = reader.certificate()?.or(self.admits_anonymous.then(Principal::anonymous));
+    ) -> Result<(Arc<Broker>, Principal, Option<AdminLogin>), Denial> {
+        let presented = reader.certificate()?.unwrap_or_else(Principal::anonymous);
+        let accepted = self.admission.accepted(reader.local_ip, reader.chain());
+        let (known, listeners) =
+            (accepted.without_sasl.then_some(presented), accepted.sasl_listeners);
+        if known.is_none() && listeners.is_empty() {
+            return Err(Denial::NeedsCertificate);
+        }
         let broker = self.broker.get().and_then(Weak::upgrade).ok_or(NOT_SERVING)?;
-        let principal = authenticate(Some(&broker), reader, authorization, known).await?;
-        Ok((broker, principal))
+        let (principal, login) =
+            authenticate(Some(&broker), reader, authorization, known, &listeners).await?;
+        Ok((broker, principal, login))
     }
 }
 
@@ -148,11 +178,15 @@ async fn authenticate(
     reader: &Reader,
     authorization: Option<&HeaderValue>,
     known: Option<Principal>,
-) -> Result<Principal, Denial> {
+    listeners: &[&str],
+) -> Result<(Principal, Option<AdminLogin>), Denial> {
     match (authorization, reader.is_private()) {
         (Some(_), false) => Err(Denial::NeedsTls),
-        (Some(value), true) => log_in(broker.ok_or(NOT_SERVING)?, value, reader).await,
-        (None, is_private) => known.ok_or(Denial::NeedsLogin { is_private }),
+        (Some(value), true) => {
+            let login = log_in(broker.ok_or(NOT_SERVING)?, value, reader, listeners).await?;
+            Ok((login.principal().clone(), Some(login)))
+        }
+        (None, is_private) => Ok((known.ok_or(Denial::NeedsLogin { is_private })?, None)),
     }
 }
 
@@ -161,13 +195,16 @@ async fn log_in(
     broker: &Broker,
     authorization: &HeaderValue,
     reader: &Reader,
-) -> Result<Principal, Denial> {
+    listeners: &[&str],
+) -> Result<AdminLogin, Denial> {
     let malformed = || Denial::LoginFailed("expected Basic or Bearer credentials".to_owned());
     let login = match Credentials::parse(authorization).ok_or_else(malformed)? {
         Credentials::Password(user, password) => {
-            broker.authenticate_password(&user, password, reader.address).await
+            broker.authenticate_password(&user, password, reader.address, listeners).await
         }
-        Credentials::Token(token) => broker.authenticate_token(token, reader.address).await,
+        Credentials::Token(token) => {
+            broker.authenticate_token(token, reader.address, listeners).await
+        }
     };
     login.map_err(|error| match error {
         LoginError::Rejected { .. } => Denial::LoginFailed(error.to_string()),
@@ -218,6 +255,9 @@ impl IntoResponse for Denial {
                 let text = "use https://, with admin.listener=https://HOST:PORT\n";
                 (StatusCode::FORBIDDEN, text).into_response()
             }
+            Denial::NeedsCertificate => {
+                (StatusCode::FORBIDDEN, "present a client certificate\n").into_response()
+            }
             Denial::LoginFailed(reason) => {
                 (StatusCode::UNAUTHORIZED, CHALLENGE, reason + "\n").into_response()
             }
@@ -245,29 +285,31 @@ mod tests {
             is_public,
             admits_anonymous,
             has_authorizer,
+            admission: ConsoleAdmission::default(),
             broker: OnceLock::new(),
         };
         let (open, public) = (access(false, true, false), access(true, false, true));
         let (logins, acls) = (access(false, false, false), access(false, true, true));
         let (local, remote) = ("[::ffff:127.0.0.1]:1", "192.0.2.1:1");
-        let certified = || Channel::Tls(Some(Principal::user("alice")));
+        let certified = || Channel::Tls(Some(Principal::user("alice")), Vec::new());
         let basic = HeaderValue::from_static("Basic YTpi");
         let needs_login = |is_private| Err(Denial::NeedsLogin { is_private });
         for (access, address, channel, authorization, expected) in [
             (&open, remote, Channel::Plain, None, Ok(())),
             (&open, remote, Channel::Plain, Some(&basic), Ok(())),
-            (&public, remote, Channel::Tls(None), None, Ok(())),
+            (&public, remote, Channel::Tls(None, Vec::new()), None, Ok(())),
             (&public, local, Channel::Probe, None, Err(Denial::NeedsTls)),
             (&logins, local, Channel::Plain, None, needs_login(true)),
             (&logins, remote, Channel::Plain, None, needs_login(false)),
-            (&logins, remote, Channel::Tls(None), None, needs_login(true)),
+            (&logins, remote, Channel::Tls(None, Vec::new()), None, needs_login(true)),
             (&logins, remote, Channel::Plain, Some(&basic), Err(Denial::NeedsTls)),
             (&logins, local, Channel::Plain, Some(&basic), Err(NOT_SERVING)),
             (&logins, remote, certified(), None, Ok(())),
             (&acls, remote, certified(), None, Err(NOT_SERVING)),
             (&acls, local, Channel::Plain, None, Err(NOT_SERVING)),
         ] {
-            let reader = Reader { address: address.parse().unwrap(), channel };
+            let address: SocketAddr = address.parse().unwrap();
+            let reader = Reader { address, local_ip: address.ip(), channel };
             let verdict = access.check(&reader, authorization).now_or_never();
             assert_eq!(verdict, Some(expected), "{reader:?} {authorization:?}");
         }

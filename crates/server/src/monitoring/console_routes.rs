@@ -13,9 +13,10 @@ use axum::{
     response::{Redirect, Response},
     routing::any,
 };
-use tidelog_broker::{Broker, NodeSettings, config::BrokerSettings};
+use tidelog_broker::{AdminLogin, Broker, NodeSettings, config::BrokerSettings};
 use tidelog_console::{
     ConnectionSlot, Console, ConsoleConfig, HOME, LoginFailure, Relay, RelayedResponse, User,
+    UserSession,
 };
 use tidelog_types::Principal;
 
@@ -36,6 +37,7 @@ struct ConsoleState {
 struct UserRelay {
     broker: Arc<Broker>,
     user: (Principal, SocketAddr),
+    login: Option<AdminLogin>,
 }
 
 /// Returns the console's routes for an admin port that listens on `ip` and admits this many
@@ -84,13 +86,13 @@ async fn serve(
     let authorization = authorization.filter(|_| state.has_logins);
     let login = async {
         let identified = state.access.identify(&reader, authorization.as_ref()).await;
-        let (broker, principal) = identified.map_err(login_failure)?;
+        let (broker, principal, login) = identified.map_err(login_failure)?;
         let client = SocketAddr::new(reader.address.ip().to_canonical(), reader.address.port());
         Ok(User {
             name: (!principal.is_anonymous()).then(|| principal.as_str().to_owned()),
             can_log_in: state.has_logins && reader.is_private(),
             server: broker.relay_address(),
-            relay: Arc::new(UserRelay { broker, user: (principal, client) }),
+            relay: Arc::new(UserRelay { broker, user: (principal, client), login }),
         })
     };
     state.console.respond(request, &slot, login).await
@@ -98,7 +100,7 @@ async fn serve(
 
 fn login_failure(denial: Denial) -> LoginFailure {
     const LOG_IN: &str = "reload the page, and enter the name and the password of a Kafka user. A \
-                          client certificate or a bearer token works too";
+                          bearer token works too, and so does the certificate of an SSL client";
     const USE_TLS: &str = "open it with https://, which needs `admin.listener=https://HOST:PORT`";
     let (status, message, tip) = match &denial {
         Denial::NeedsLogin { is_private: true } => {
@@ -108,6 +110,12 @@ fn login_failure(denial: Denial) -> LoginFailure {
         Denial::NeedsLogin { is_private: false } | Denial::NeedsTls => {
             (StatusCode::FORBIDDEN, "the console needs an encrypted connection", USE_TLS)
         }
+        Denial::NeedsCertificate => (
+            StatusCode::FORBIDDEN,
+            "the console needs a client certificate that the node's client listeners accept",
+            "present one. The node requests it with `admin.listener=https://HOST:PORT` and \
+             `listener.name.admin.ssl.client.auth=requested`",
+        ),
         Denial::LacksRight(_) => (StatusCode::FORBIDDEN, "permission denied", LOG_IN),
         Denial::Unavailable(reason) => (
             StatusCode::SERVICE_UNAVAILABLE,
@@ -121,6 +129,12 @@ fn login_failure(denial: Denial) -> LoginFailure {
 impl Relay for UserRelay {
     fn exchange<'a>(&'a self, server: &'a str, request: Bytes) -> RelayedResponse<'a> {
         Box::pin(Arc::clone(&self.broker).relay(self.user.clone(), server, request))
+    }
+}
+
+impl UserSession for UserRelay {
+    fn has_ended(&self) -> bool {
+        self.login.as_ref().is_some_and(|login| self.broker.has_login_ended(login))
     }
 }
 

@@ -1,24 +1,29 @@
 //! The HTTP server for metrics, health checks and the console, on loopback by default.
 //!
 //! It runs on its own thread, so that its system calls don't delay Kafka clients and it still
-//! responds when the broker doesn't. Connections are limited in number and duration, so an
-//! incomplete request or handshake can't block later ones.
+//! responds when the broker doesn't. Connections are limited in number and duration. At the limit,
+//! those without a request are closed, so that they can't delay probes.
 //!
 //! A port with TLS also serves plain HTTP, but only the pages for probes, which have no secrets.
 
 use std::{
+    future::pending,
     io,
     net::{SocketAddr, TcpListener as StdListener},
     pin::pin,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     thread,
     time::{Duration, Instant},
 };
 
 use axum::{
     Extension, Router,
-    extract::State,
+    extract::{Request, State},
     http::{HeaderMap, StatusCode, header},
+    middleware::map_request,
     response::{IntoResponse, Redirect, Response},
     routing::get,
 };
@@ -36,7 +41,7 @@ use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpListener, TcpStream},
     runtime::Builder,
-    sync::Semaphore,
+    sync::{Semaphore, watch},
     time::{sleep, timeout},
 };
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
@@ -51,6 +56,8 @@ use crate::monitoring::{
 const HEADER_BYTES_MAX: usize = 64 << 10;
 /// The timeout for a client's first bytes, for its handshake, and for its request's header.
 const HEADER_TIME_MAX: Duration = Duration::from_secs(5);
+/// The time for all of those together, while the port is at its connection limit.
+const IDLE_TIME_WHEN_FULL: Duration = Duration::from_millis(250);
 /// The maximum lifetime of a connection, unless the console extends it.
 const CONNECTION_TIME_MAX: Duration = Duration::from_secs(15);
 /// The number of leading bytes that identify a client of another protocol.
@@ -65,6 +72,8 @@ struct HttpLimits {
     connections_max: usize,
     /// The timeout for a client's first bytes, for its handshake, and for its request's header.
     header_time_max: Duration,
+    /// The time for all of those together, while `connections_max` are open.
+    idle_time_when_full: Duration,
     /// The maximum lifetime of a connection, which serves one request.
     connection_time_max: Duration,
 }
@@ -102,6 +111,7 @@ pub fn start(listener: StdListener, connections_max: usize, state: AdminState) -
     let bounds = HttpLimits {
         connections_max,
         header_time_max: HEADER_TIME_MAX,
+        idle_time_when_full: IDLE_TIME_WHEN_FULL,
         connection_time_max: CONNECTION_TIME_MAX,
     };
     start_with_limits(bounds, listener, state)
@@ -128,13 +138,16 @@ fn start_with_limits(
 impl AdminServer {
     async fn serve(self: Arc<AdminServer>, listener: &TcpListener) {
         let permits = Arc::new(Semaphore::new(self.bounds.connections_max));
+        let is_full = watch::Sender::new(false);
         loop {
+            is_full.send_replace(permits.available_permits() == 0);
             let permit = Arc::clone(&permits).acquire_owned().await;
+            is_full.send_replace(false);
             match listener.accept().await {
                 Ok((socket, peer)) => {
-                    let server = Arc::clone(&self);
+                    let (server, is_full) = (Arc::clone(&self), is_full.subscribe());
                     tokio::spawn(async move {
-                        server.serve_in_time(socket, peer).await;
+                        server.serve_unless_idle(socket, peer, is_full).await;
                         drop(permit);
                     });
                 }
@@ -143,9 +156,36 @@ impl AdminServer {
         }
     }
 
-    async fn serve_in_time(&self, socket: TcpStream, peer: SocketAddr) {
+    async fn serve_unless_idle(
+        &self,
+        socket: TcpStream,
+        peer: SocketAddr,
+        mut is_full: watch::Receiver<bool>,
+    ) {
+        let has_request = Arc::new(AtomicBool::new(false));
+        let received = Arc::clone(&has_request);
+        let routes = self.routes.clone().layer(map_request(move |request: Request| {
+            received.store(true, Ordering::Relaxed);
+            async { request }
+        }));
+        let displaced = async {
+            sleep(self.bounds.idle_time_when_full).await;
+            // The sender lives as long as the server.
+            let _ = is_full.wait_for(|is_full| *is_full).await;
+            if has_request.load(Ordering::Relaxed) {
+                pending::<()>().await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = self.serve_in_time(routes, socket, peer) => {}
+            () = displaced => {}
+        }
+    }
+
+    async fn serve_in_time(&self, routes: Router, socket: TcpStream, peer: SocketAddr) {
         let slot = ConnectionSlot::default();
-        let routes = self.routes.clone().layer(Extension(slot.clone()));
+        let routes = routes.layer(Extension(slot.clone()));
         let mut connection = pin!(self.serve_connection(routes, socket, peer));
         if timeout(self.bounds.connection_time_max, &mut connection).await.is_err() {
             let _ = timeout(slot.extra_time(), connection).await;
@@ -155,14 +195,15 @@ impl AdminServer {
     async fn serve_connection(&self, routes: Router, socket: TcpStream, peer: SocketAddr) {
         let mut start = [0; START_BYTES];
         let peeked = timeout(self.bounds.header_time_max, socket.peek(&mut start)).await;
-        let Ok(Ok(length)) = peeked else { return };
+        let (Ok(Ok(length)), Ok(local)) = (peeked, socket.local_addr()) else { return };
+        let reader = |channel| Reader { address: peer, local_ip: local.ip(), channel };
         match (ForeignProtocol::at_http_port(&start[..length]), &self.tls) {
-            (None, None) => self.serve_request(routes, socket, peer, Channel::Plain).await,
-            (None, Some(_)) => self.serve_request(routes, socket, peer, Channel::Probe).await,
+            (None, None) => self.serve_request(routes, socket, reader(Channel::Plain)).await,
+            (None, Some(_)) => self.serve_request(routes, socket, reader(Channel::Probe)).await,
             (Some(ForeignProtocol::Tls), Some(tls)) => {
                 match timeout(self.bounds.header_time_max, handshake(tls, socket)).await {
                     Ok(Ok((stream, channel))) => {
-                        self.serve_request(routes, stream, peer, channel).await
+                        self.serve_request(routes, stream, reader(channel)).await
                     }
                     Ok(Err(error)) => self.log_failed_handshake(peer, &error),
                     Err(timed_out) => self.log_failed_handshake(peer, &timed_out.into()),
@@ -176,10 +217,9 @@ impl AdminServer {
         &self,
         routes: Router,
         stream: impl AsyncRead + AsyncWrite + Unpin,
-        address: SocketAddr,
-        channel: Channel,
+        reader: Reader,
     ) {
-        let routes = routes.layer(Extension(Reader { address, channel }));
+        let routes = routes.layer(Extension(reader));
         let connection = http1::Builder::new()
             .timer(TokioTimer::new())
             .header_read_timeout(self.bounds.header_time_max)
@@ -222,8 +262,11 @@ async fn handshake(
     socket: TcpStream,
 ) -> io::Result<(TlsStream<TcpStream>, Channel)> {
     let stream = TlsAcceptor::from(tls.config()).accept(socket).await?;
-    let principal = stream.get_ref().1.peer_certificates().map(|chain| tls.principal(chain));
-    Ok((stream, Channel::Tls(principal.transpose().map_err(io::Error::other)?)))
+    let chain = stream.get_ref().1.peer_certificates();
+    let principal =
+        chain.map(|chain| tls.principal(chain)).transpose().map_err(io::Error::other)?;
+    let channel = Channel::Tls(principal, chain.unwrap_or_default().to_vec());
+    Ok((stream, channel))
 }
 
 fn routes(state: AdminState) -> Router {
@@ -304,6 +347,7 @@ mod tests {
     use tidelog_types::Secret;
 
     use super::*;
+    use crate::runtime::listener_tls::ListenerTls;
 
     /// A timeout that never expires during a test.
     const LONG: Duration = Duration::from_secs(60);
@@ -326,7 +370,8 @@ mod tests {
         let listener = StdListener::bind("127.0.0.1:0").expect("a free port");
         let address = listener.local_addr().expect("a bound socket");
         let stage = Arc::new(NodeStatus::new("starting"));
-        let access = Arc::new(AdminAccess::of(&tidelog_broker::NodeSettings::default()));
+        let settings = tidelog_broker::NodeSettings::default();
+        let access = Arc::new(AdminAccess::of(&settings, &[], &ListenerTls::default()));
         let state =
             AdminState { registry, stage, refresh: Box::new(|| {}), access, tls, console: None };
         start_with_limits(bounds, listener, state).expect("a thread");
@@ -353,6 +398,7 @@ mod tests {
         let bounds = HttpLimits {
             connections_max: 2,
             header_time_max: Duration::from_millis(300),
+            idle_time_when_full: LONG,
             connection_time_max: LONG,
         };
         let address = start_server(bounds);
@@ -368,10 +414,25 @@ mod tests {
     }
 
     #[test]
+    fn connections_without_a_request_make_room_for_a_probe() {
+        let address = start_server(HttpLimits {
+            connections_max: 4,
+            header_time_max: LONG,
+            idle_time_when_full: IDLE_TIME_WHEN_FULL,
+            connection_time_max: LONG,
+        });
+        let mut scrape = send(address, REQUEST);
+        let _idle = [0, 0, 0, 10, 10, 10].map(|bytes| send(address, &REQUEST[..bytes]));
+        assert_served(address);
+        assert!(scrape.read_to_end(&mut Vec::new()).unwrap() > 16_000_000);
+    }
+
+    #[test]
     fn a_silent_client_and_an_unfinished_handshake_are_disconnected() {
         let bounds = HttpLimits {
             connections_max: 1,
             header_time_max: Duration::from_millis(200),
+            idle_time_when_full: LONG,
             connection_time_max: LONG,
         };
         let issued =
@@ -390,8 +451,12 @@ mod tests {
 
     #[test]
     fn a_client_of_another_protocol_is_disconnected_at_once() {
-        let bounds =
-            HttpLimits { connections_max: 1, header_time_max: LONG, connection_time_max: LONG };
+        let bounds = HttpLimits {
+            connections_max: 1,
+            header_time_max: LONG,
+            idle_time_when_full: LONG,
+            connection_time_max: LONG,
+        };
         let address = start_server(bounds);
         let api_versions: &[u8] = &[0, 0, 0, 10, 0, 18, 0, 0, 0, 0, 0, 1, 0xff, 0xff];
         let client_hello: &[u8] = &[0x16, 3, 1, 2, 0, 1, 0, 1, 0xfc, 3, 3];
@@ -409,6 +474,7 @@ mod tests {
         let bounds = HttpLimits {
             connections_max: 1,
             header_time_max: LONG,
+            idle_time_when_full: LONG,
             connection_time_max: Duration::from_millis(500),
         };
         let address = start_server(bounds);

@@ -2,6 +2,7 @@
 
 pub mod admin_access;
 pub mod audit_files;
+pub mod console_admission;
 pub mod console_routes;
 pub mod log_queue;
 pub mod log_throttle;

@@ -132,6 +132,16 @@ pub(crate) fn handle(
     })
 }
 
+/// Rejects all batches of a user who is over a quota.
+pub(crate) fn reject_over_quota(
+    broker: &Arc<Broker>,
+    context: RequestContext,
+    body: Bytes,
+) -> Result<Handled, RequestError> {
+    let request = ProduceRequest::decode(context.version(), body)?;
+    Ok(reject_all(broker, context, &request, ErrorCode::ThrottlingQuotaExceeded))
+}
+
 /// Appends the plan's batches, after a delay if followers are overloaded. The connection reads
 /// nothing meanwhile, which slows the producer and keeps its batches in order.
 fn execute(broker: Arc<Broker>, context: RequestContext, plan: ProducePlan) -> Handled {
