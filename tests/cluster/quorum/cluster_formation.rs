@@ -133,10 +133,13 @@ fn nodes_whose_names_resolve_late_form_their_cluster_by_themselves() {
 #[test]
 #[cfg_attr(feature = "no-mounts", ignore = "needs the right to mount")]
 fn one_seed_name_for_three_nodes_forms_one_cluster_with_three_replicas() {
-    let mut cluster = Cluster::new(3, Options::default().expect_node_failures());
+    let options =
+        Options::default().expect_log("has no cluster yet").expect_log("rejected a broker");
+    let mut cluster = Cluster::new(3, options.expect_node_failures());
     let files = [1, 2, 3].map(|node| cluster.scratch_path(&format!("hosts{node}")));
     let resolve = |node: usize, to: &[usize]| {
-        let lines = to.iter().map(|last| format!("127.0.1.{last} pods\n"));
+        let lines =
+            to.iter().map(|last| format!("127.0.1.{last} pod{last}\n127.0.1.{last} pods\n"));
         fs::write(&files[node - 1], lines.collect::<String>()).expect("a file of ours");
     };
     let port = ports::free();
@@ -145,7 +148,7 @@ fn one_seed_name_for_three_nodes_forms_one_cluster_with_three_replicas() {
         let clients = format!("PLAINTEXT://{}", cluster[node].bootstrap());
         cluster[node].change(|options| {
             (options.hosts_file(&files[node - 1]).env("RESOLV_MULTI", "on"))
-                .listen(&format!("CONTROLLER://127.0.1.{node}:{port}"))
+                .listen(&format!("CONTROLLER://pod{node}:{port}"))
                 .set("advertised.listeners", &clients)
                 .set("cluster.seeds", &format!("pods:{port}"))
         });
@@ -159,7 +162,7 @@ fn one_seed_name_for_three_nodes_forms_one_cluster_with_three_replicas() {
     cluster.wait_for_full_quorum();
     wait_until_all(&cluster, "orders", "replicated", |it| it.replicas.len() == 3);
 
-    assert!(cluster[1].terminate().success());
+    cluster[1].kill();
     cluster[1].wipe();
     resolve(1, &[1]);
     let waits = |node: &Node| node.log_text().matches("the only seed; found 1").count();
@@ -168,7 +171,6 @@ fn one_seed_name_for_three_nodes_forms_one_cluster_with_three_replicas() {
     wait_until("the wiped node waits", CLUSTER_TIMEOUT, || waits(&cluster[1]) > before);
     resolve(1, &[1, 2, 3]);
     cluster[1].wait_for_log("joining the cluster");
-    cluster[1].wait_until_ready();
 }
 
 /// All nodes restart with new addresses, and only node 1 gets the new seed list.

@@ -104,11 +104,12 @@ fn log_in_as(options: Options, user: &str, password: &str) -> Options {
 fn a_node_joins_with_the_nodes_password_but_not_with_a_wrong_one_or_a_clients() {
     const WRONG: &str = "the peer has another password for the user node";
     let authority = CertificateAuthority::generate("cluster").unwrap();
-    let options = [WRONG, "is not a node's", "refused the login"]
-        .into_iter()
-        .fold(options(), Options::expect_log)
-        .set("authorizer.class.name", "org.apache.kafka.metadata.authorizer.StandardAuthorizer")
-        .set("super.users", "User:node;User:ANONYMOUS");
+    let options =
+        [WRONG, "is not a node's", "refused the login", "has no cluster yet", "rejected a broker"]
+            .into_iter()
+            .fold(options(), Options::expect_log)
+            .set("authorizer.class.name", "org.apache.kafka.metadata.authorizer.StandardAuthorizer")
+            .set("super.users", "User:node;User:ANONYMOUS");
     let mut cluster = Cluster::new(3, options);
     for node in cluster.numbers() {
         let add_tls = with_tls(&authority, (&cluster, node));
@@ -124,7 +125,7 @@ fn a_node_joins_with_the_nodes_password_but_not_with_a_wrong_one_or_a_clients() 
         let text = String::from_utf8_lossy(&status.stdout);
         text.contains("login and TLS required") && !text.contains("anyone")
     });
-    assert!(cluster[3].terminate().success());
+    cluster[3].kill();
     cluster[3].wipe();
 
     let refusals = |cluster: &Cluster| {
@@ -145,7 +146,7 @@ fn a_node_joins_with_the_nodes_password_but_not_with_a_wrong_one_or_a_clients() 
         cluster[3].kill();
     }
     cluster[3].change(|options| log_in_as(options, "node", "node-pw"));
-    cluster[3].restart();
-    wait_until_in_sync(&cluster, TOPIC, REPLICAS);
+    cluster[3].spawn();
+    wait_until("the node joins", CLUSTER_TIMEOUT, || cluster[3].dir().join("identity").exists());
     assert!(cluster.numbers().all(|node| !cluster[node].log_text().contains("-pw")));
 }

@@ -14,7 +14,7 @@ use super::{
 /// The longest user name of a node.
 pub const USER_BYTES_MAX: usize = 1024;
 /// The most that Kafka allows for SCRAM. All nodes must use the same number.
-const ITERATIONS: NonZeroU32 = NonZeroU32::new(16_384).unwrap();
+const ITERATIONS: NonZeroU32 = NonZeroU32::new(16_384).expect("the count must be positive");
 
 /// The users of one JAAS entry.
 #[derive(Debug, Clone)]
