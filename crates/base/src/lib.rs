@@ -5,6 +5,7 @@
 
 mod backoff;
 mod duration;
+pub mod exit_hook;
 pub mod heap_trim;
 mod last_rejection;
 mod log_throttle;

@@ -101,9 +101,9 @@ fn main() -> ExitCode {
 fn abort_on_panic() {
     let default_hook = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
-        // The default hook blocks while nothing reads standard error.
+        // The default hook blocks while nothing reads standard error, so it gets a deadline.
         let _ = thread::Builder::new().spawn(|| {
-            thread::sleep(FLUSH_TIMEOUT * 2);
+            thread::park_timeout(FLUSH_TIMEOUT * 2);
             process::abort();
         });
         log_queue::flush();

@@ -14,7 +14,7 @@ use std::{
 
 use prometheus::{IntCounter, Registry};
 use rustix::io::{ReadWriteFlags, pwritev2};
-use tidelog_base::lock;
+use tidelog_base::{exit_hook::at_exit, lock};
 use tracing::warn;
 
 /// How long an exit waits for the reader. A failed node must not stay alive for its log.
@@ -45,15 +45,13 @@ impl Write for QueuedStderr {
 ///
 /// # Errors
 /// If the thread can't be spawned.
-#[allow(unsafe_code, reason = "no crate we use wraps atexit")]
 pub fn start() -> io::Result<()> {
     extern "C" fn flush_at_exit() {
         flush();
     }
     let queue = LogQueue::<io::Stderr>::start(io::stderr())?;
     assert!(QUEUE.set(queue).is_ok(), "the log queue was started twice");
-    // SAFETY: the function lives as long as the process, and doesn't call `exit`.
-    unsafe { libc::atexit(flush_at_exit) };
+    at_exit(flush_at_exit);
     Ok(())
 }
 
