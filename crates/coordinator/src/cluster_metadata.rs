@@ -1,8 +1,8 @@
-//! What a group shard knows about the cluster: its topics, and the settings of its groups.
+//! What a shard knows about the cluster: its topics, and the settings of its groups.
 
 use std::{fmt, ops::Deref, sync::Arc};
 
-use tidelog_types::{TopicId, group_config::GroupConfig};
+use tidelog_types::{LeaderEpoch, TopicId, group_config::GroupConfig};
 
 /// An immutable snapshot of the cluster's metadata.
 pub trait ClusterMetadata: Send + Sync {
@@ -14,6 +14,11 @@ pub trait ClusterMetadata: Send + Sync {
 
     /// Returns the name of the topic with this id.
     fn topic_name(&self, topic_id: TopicId) -> Option<&str>;
+
+    /// Returns a partition's leader epoch, if it is known.
+    fn leader_epoch(&self, _topic: &str, _partition: i32) -> Option<LeaderEpoch> {
+        None
+    }
 
     /// Returns a group's effective settings. The group need not exist.
     fn group_config(&self, group_id: &str) -> GroupConfig;

@@ -64,6 +64,7 @@ fn record(number: i64) -> TransactionRecord {
         timeout_ms: 60_000,
         state,
         partitions: (0..partitions).map(partition).collect(),
+        unclean_elections: None,
         start_time_ms: 0,
         update_time_ms: 0,
         version: TransactionVersion::V1,

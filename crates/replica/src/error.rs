@@ -326,6 +326,9 @@ pub enum TransactionError {
     /// The write or marker is stale.
     #[error("a later producer epoch, coordinator or transaction has fenced the request")]
     Fenced(Fenced),
+    /// The producer's transaction was open at an unclean election.
+    #[error("an unclean election interrupted the producer's transaction; abort it and try again")]
+    Interrupted,
     /// The transaction to abort has ended meanwhile.
     #[error("the transaction is no longer open")]
     NotOpen,
@@ -345,6 +348,8 @@ impl TransactionError {
                 ErrorCode::InvalidTxnState
             }
             TransactionError::Fenced(fenced) => fenced.error_code(),
+            // As after a transaction timeout, from which clients recover with a new epoch.
+            TransactionError::Interrupted => ErrorCode::InvalidProducerEpoch,
         }
     }
 }

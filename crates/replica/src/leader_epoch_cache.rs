@@ -90,6 +90,16 @@ impl LeaderEpochCache {
         Some(self.entries[above.checked_sub(1)?].leader_epoch)
     }
 
+    /// Returns the log end offset at the last unclean election, or zero if no record precedes one.
+    #[must_use]
+    pub fn unclean_election_offset(&self) -> Offset {
+        let Some(latest) = self.latest() else { return Offset::ZERO };
+        match self.entries.partition_point(|entry| latest.is_unclean_since(entry.leader_epoch)) {
+            0 => Offset::ZERO,
+            first_after => self.entries[first_after].start_offset,
+        }
+    }
+
     /// The latest epoch.
     #[must_use]
     pub fn latest(&self) -> Option<LeaderEpoch> {

@@ -31,6 +31,16 @@ pub struct LeaderEpoch(pub i32);
 impl LeaderEpoch {
     /// The wire value for an unknown leader epoch.
     pub const NONE: LeaderEpoch = LeaderEpoch(-1);
+
+    /// The number of epochs that an unclean election skips. The gap marks the election in the log,
+    /// for every later leader (ADR 36).
+    pub const UNCLEAN_GAP: i32 = 10_000;
+
+    /// Returns whether an unclean election may lie between `earlier` and this epoch.
+    #[must_use]
+    pub fn is_unclean_since(self, earlier: LeaderEpoch) -> bool {
+        self.0.saturating_sub(earlier.0) >= LeaderEpoch::UNCLEAN_GAP
+    }
 }
 
 impl fmt::Display for LeaderEpoch {

@@ -178,6 +178,30 @@ pub struct MarkerRequest {
     pub prepared_at: CoordinatorPosition,
 }
 
+impl MarkerRequest {
+    /// Returns the result to write where the producer has the transaction `open`. It is an abort if
+    /// that may be an earlier transaction, whose own marker was lost. The records below
+    /// `unclean_election_offset` were written before an unclean election.
+    #[must_use]
+    pub fn result_for(
+        &self,
+        open: Option<OpenTransaction>,
+        unclean_election_offset: Offset,
+    ) -> TransactionResult {
+        let may_be_earlier = open.is_some_and(|open| match self.version {
+            // Successive transactions share an epoch, so the marker doesn't identify its own.
+            TransactionVersion::V1 => {
+                open.producer.epoch < self.producer.epoch
+                    || open.first_offset < unclean_election_offset
+            }
+            TransactionVersion::V2 => {
+                open.producer.epoch.0.saturating_add(1) < self.producer.epoch.0
+            }
+        });
+        if may_be_earlier { TransactionResult::Abort } else { self.result }
+    }
+}
+
 /// A partition leader's request that the coordinator confirm a transactional write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VerifyRequest {

@@ -1,10 +1,10 @@
-//! Presents a metadata image to the group shards, which don't know the metadata crate.
+//! Presents a metadata image to the coordinators' shards, which don't know the metadata crate.
 
 use std::sync::Arc;
 
 use tidelog_coordinator::ClusterMetadata;
 use tidelog_metadata::MetadataImage;
-use tidelog_types::{TopicId, group_config::GroupConfig};
+use tidelog_types::{LeaderEpoch, TopicId, group_config::GroupConfig};
 
 use crate::config::group_config::group_config;
 
@@ -26,6 +26,10 @@ impl ClusterMetadata for CoordinatorMetadata {
 
     fn topic_name(&self, topic_id: TopicId) -> Option<&str> {
         self.image.topics().get_by_id(topic_id).map(|topic| topic.name())
+    }
+
+    fn leader_epoch(&self, topic: &str, partition: i32) -> Option<LeaderEpoch> {
+        Some(self.image.topics().get(topic)?.partition(partition)?.leader_epoch)
     }
 
     fn group_config(&self, group_id: &str) -> GroupConfig {

@@ -129,13 +129,26 @@ impl Partition {
         waiter: ProduceWaiter,
         reservation: &mut Reservation,
     ) -> Result<(), AppendError> {
-        let MarkerRequest { leader_epoch, producer, result, version, prepared_at, .. } = *request;
-        let marker = EndTxnMarker { result, coordinator_epoch: prepared_at.coordinator_epoch };
+        let MarkerRequest { leader_epoch, producer, version, prepared_at, .. } = *request;
         self.append_with(leader_epoch, Acks::All, Some(waiter), reservation, |appender| {
             appender.replica.check_marker(request, appender.expiry_ms)?;
+            let result = appender.replica.marker_result(request);
+            let marker = EndTxnMarker { result, coordinator_epoch: prepared_at.coordinator_epoch };
             appender.write(marker_batch(producer, marker, appender.now_ms), Some((marker, version)))
         })?;
         Ok(())
+    }
+
+    /// Returns the open transaction that this commit marker would abort instead.
+    pub(crate) fn aborted_despite(&self, request: &MarkerRequest) -> Option<OpenTransaction> {
+        let replica = &self.shared.lock().replica;
+        let open = replica.transactions().open_of(request.producer.id);
+        open.filter(|_| replica.marker_result(request) != request.result)
+    }
+
+    /// Returns the log end offset at the last unclean election, or zero if no record precedes one.
+    pub(crate) fn unclean_election_offset(&self) -> Offset {
+        self.shared.lock().replica.leader_epochs().unclean_election_offset()
     }
 
     /// Aborts a transaction that no coordinator will end. The waiter is handled as in

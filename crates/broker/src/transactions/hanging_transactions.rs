@@ -17,7 +17,6 @@ use tidelog_types::{
     transaction_messages::{ProducerIdAndEpoch, TransactionQuery},
 };
 use tokio::time::timeout;
-use tracing::warn;
 
 use super::{
     Transactions,
@@ -130,8 +129,9 @@ impl Transactions {
                 return codes;
             }
         }
-        let (indexes, hanging): (Vec<_>, Vec<_>) = suspects.into_iter().unzip();
-        for (index, code) in indexes.into_iter().zip(self.abort(&hanging).await) {
+        let (indexes, hanging): (Vec<_>, Vec<_>) =
+            suspects.into_iter().map(|(index, led)| (index, Marker::Hanging(led))).unzip();
+        for (index, code) in indexes.into_iter().zip(self.append_markers(&hanging).await) {
             codes[index] = code;
         }
         codes
@@ -195,30 +195,11 @@ impl Transactions {
         Ok(found)
     }
 
-    async fn abort(&self, hanging: &[LedTransaction]) -> Vec<ErrorCode> {
-        let markers: Vec<_> = hanging.iter().copied().map(Marker::Hanging).collect();
-        let codes = self.append_markers(&markers).await;
-        for (led, _) in hanging.iter().zip(&codes).filter(|(_, code)| **code == ErrorCode::None) {
-            self.parts.metrics.open_transactions.hanging_aborted.inc();
-            let name = name_of(&self.parts.replicas.topics(), led.partition);
-            warn!(
-                topic = name.as_ref().map(|name| &*name.topic),
-                partition = led.partition.partition,
-                producer_id = led.open.producer.id.0,
-                producer_epoch = led.open.producer.epoch.0,
-                first_offset = led.open.first_offset.0,
-                "aborted a hanging transaction: its marker or its coordinator's records were lost, \
-                 and it may have committed in other partitions"
-            );
-        }
-        codes
-    }
-
     fn is_still_open(&self, led: &LedTransaction) -> bool {
         self.led_partition(led.partition).is_some_and(|it| led_transactions(&it).contains(led))
     }
 
-    fn led_partition(&self, id: TopicIdPartition) -> Option<Arc<Partition>> {
+    pub(super) fn led_partition(&self, id: TopicIdPartition) -> Option<Arc<Partition>> {
         self.parts.replicas.topics().with_id(id.topic_id)?.partition(id.partition).ok().cloned()
     }
 }

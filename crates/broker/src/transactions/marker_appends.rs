@@ -13,8 +13,9 @@ use tidelog_types::{
 };
 use tidelog_wal::{Reservation, ReserveTicket};
 use tokio::time::timeout;
+use tracing::warn;
 
-use super::{Transactions, broker_requests::SERVE_TIMEOUT};
+use super::{Transactions, broker_requests::SERVE_TIMEOUT, verification::name_of};
 use crate::{
     coordinator::runtime::shard_trait::Shard as _,
     partition::{
@@ -45,10 +46,39 @@ impl Transactions {
     /// time gets `REQUEST_TIMED_OUT`.
     pub(super) async fn append_markers(&self, markers: &[Marker]) -> Vec<ErrorCode> {
         let wait = ProduceWait::new(markers.len());
-        match timeout(SERVE_TIMEOUT, self.append_and_wait(markers, &wait)).await {
+        let hanging: Vec<_> = markers.iter().map(|it| self.hanging_transaction(it)).collect();
+        let codes = match timeout(SERVE_TIMEOUT, self.append_and_wait(markers, &wait)).await {
             Ok(Err(code)) => vec![code; markers.len()],
             Ok(Ok(())) | Err(_) => (0..markers.len()).map(|slot| wait.outcome(slot)).collect(),
+        };
+        for ((marker, hanging), code) in markers.iter().zip(hanging).zip(&codes) {
+            if let (Some(open), ErrorCode::None) = (hanging, code) {
+                self.report_abort(marker.partition(), open);
+            }
         }
+        codes
+    }
+
+    /// Returns the transaction that a marker aborts although no coordinator has requested that.
+    fn hanging_transaction(&self, marker: &Marker) -> Option<OpenTransaction> {
+        match marker {
+            Marker::Requested(it) => self.led_partition(it.partition)?.aborted_despite(it),
+            Marker::Hanging(hanging) => Some(hanging.open),
+        }
+    }
+
+    fn report_abort(&self, id: TopicIdPartition, open: OpenTransaction) {
+        self.parts.metrics.open_transactions.hanging_aborted.inc();
+        let name = name_of(&self.parts.replicas.topics(), id);
+        warn!(
+            topic = name.as_ref().map(|name| &*name.topic),
+            partition = id.partition,
+            producer_id = open.producer.id.0,
+            producer_epoch = open.producer.epoch.0,
+            first_offset = open.first_offset.0,
+            "aborted a hanging transaction: its marker or its coordinator's records may be lost, \
+             and it may have committed in other partitions"
+        );
     }
 
     async fn append_and_wait(

@@ -7,7 +7,8 @@
 //! * No timer runs while transactions succeed, except timeouts. A broker without transactions runs
 //!   none at all.
 //! * No request carries the work of two transactions, so none waits for another's slow partition.
-//! * A leader aborts a transaction on its own only if no coordinator can end it. It never commits.
+//! * A leader aborts a transaction on its own only if no coordinator can end it, or if a commit
+//!   marker may belong to a later transaction. It never commits one on its own.
 
 mod broker_requests;
 mod hanging_transactions;

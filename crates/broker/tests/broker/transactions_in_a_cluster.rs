@@ -72,6 +72,26 @@ fn a_marker_that_is_lost_in_an_unclean_election_blocks_no_reader() {
     wait_until("the abort is counted", || aborted() == 1.0);
 }
 
+#[test]
+fn the_next_commit_does_not_commit_records_whose_abort_marker_was_lost() {
+    for (version, sequence) in [(V1, 1), (V2, 0)] {
+        let [coordinator, leader, follower] = start(&[("replica.lag.time.max.ms", "2000")]);
+        create_topic(&coordinator, "topic", &[&leader, &follower]);
+        let mut producer = Producer::init(&coordinator.test, version);
+        producer.write(&leader.test, "topic", 0);
+        fill_disk(&follower);
+        producer.abort();
+        producer.write(&leader.test, "topic", sequence);
+        fill_disk(&leader); // only the next leader gets the commit marker
+        producer.commit();
+        leader.kill();
+        follower.test.fs.set_capacity(u64::MAX);
+        assert_eq!(aborts_once_stable(&follower.test, "topic", 2), [0], "version {version}");
+        let aborted = || follower.test.metric("tidelog_hanging_transactions_aborted_total");
+        wait_until("the abort is counted", || aborted() == 1.0);
+    }
+}
+
 /// Starts three voters, and returns the transaction coordinator first.
 fn start(settings: &[(&'static str, &'static str)]) -> [Node; 3] {
     let mut nodes = start_three_nodes_with(&[SETTINGS, settings].concat());
@@ -101,10 +121,11 @@ fn create_topic(via: &Node, name: &str, replicas: &[&Node]) {
 
 /// Writes to a node until its log rejects all appends.
 fn fill_disk(node: &Node) {
-    create_topic(node, "filler", &[node]);
+    let topic = format!("filler-{}", node.id);
+    create_topic(node, &topic, &[node]);
     node.test.fs.set_capacity(8 << 20);
     let filler = batch(&[&"x".repeat(100_000)]);
     wait_until("the disk is full", || {
-        produce(&node.test, "filler", filler.clone()).0 == ErrorCode::KafkaStorageError.code()
+        produce(&node.test, &topic, filler.clone()).0 == ErrorCode::KafkaStorageError.code()
     });
 }

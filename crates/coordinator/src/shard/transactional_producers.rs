@@ -27,6 +27,8 @@ pub(super) struct TransactionalProducers {
     idle: BTreeSet<(Offset, ProducerId)>,
     /// The offset of the newest marker whose producer was forgotten.
     forgotten_marker: Option<Offset>,
+    /// A transaction that starts below this offset was open at an unclean election.
+    pub(super) unclean_election_offset: Offset,
     /// The estimated memory of the open transactions. Idle producers have their own bound.
     memory_bytes: usize,
 }
@@ -63,6 +65,12 @@ impl TransactionalProducers {
         let first_offset = producer.open.as_ref()?.first_offset;
         let producer = ProducerIdAndEpoch { id, epoch: producer.epoch };
         Some(OpenTransaction { producer, first_offset })
+    }
+
+    /// Returns whether the producer's transaction in this epoch was open at an unclean election.
+    pub(super) fn is_interrupted(&self, producer: ProducerIdAndEpoch) -> bool {
+        let open = self.open_transaction(producer.id).filter(|open| open.producer == producer);
+        open.is_some_and(|open| open.first_offset < self.unclean_election_offset)
     }
 
     /// Returns whether the producer's last marker is at or after `offset`.

@@ -31,6 +31,11 @@ impl GroupShard {
         self.producers.verifications().map(|(producer_id, at)| verified(producer_id, at)).collect()
     }
 
+    /// Sets the offset below which the loaded records precede an unclean election.
+    pub fn set_unclean_election_offset(&mut self, offset: Offset) {
+        self.producers.unclean_election_offset = offset;
+    }
+
     pub(super) fn plan_txn_commit(
         &self,
         id: RequestId,
@@ -47,6 +52,9 @@ impl GroupShard {
         let fence = self.producers.fence(producer.id);
         if let Err(fenced) = fence.check_epoch(producer.epoch) {
             return reject(fenced.error_code());
+        }
+        if self.producers.is_interrupted(*producer) {
+            return reject(ErrorCode::InvalidProducerEpoch);
         }
         let is_verified = match verification {
             Some(verification) => self.is_current(verification, *producer, position),
@@ -81,7 +89,9 @@ impl GroupShard {
         let checked = check_leader_epoch(request.leader_epoch, position.coordinator_epoch)
             .and_then(|()| fence.check_marker(request).map_err(|fenced| fenced.error_code()));
         let coordinator_epoch = request.prepared_at.coordinator_epoch;
-        let marker = EndTxnMarker { result: request.result, coordinator_epoch };
+        let open = self.producers.open_transaction(request.producer.id);
+        let result = request.result_for(open, self.producers.unclean_election_offset);
+        let marker = EndTxnMarker { result, coordinator_epoch };
         let event = Event::Marker { producer: request.producer, marker, offset: position.offset };
         self.respond_with_marker(id, checked.map(|()| event))
     }

@@ -146,6 +146,23 @@ fn a_late_copy_of_a_marker_does_not_end_the_next_transaction() {
 }
 
 #[test]
+fn offsets_that_were_pending_at_an_unclean_election_are_committed_only_by_their_own_marker() {
+    for (version, marker_epoch, expected) in
+        [(V1, 5, None), (V1, 6, None), (V2, 7, None), (V2, 6, Some(1))]
+    {
+        let mut test = GroupTest::new();
+        test.txn_commit(FIRST, offset(1));
+        test.restart();
+        test.shard.set_unclean_election_offset(Offset(1));
+        let next_write = test.attempt(FIRST, offset(2), None);
+        let marker = test.marker(producer(1, marker_epoch), Commit, version);
+        assert_eq!(test.write_marker(marker), ErrorCode::None);
+        assert_eq!(test.stable_offset(), Ok(expected), "{version:?} {marker_epoch}");
+        assert_eq!(next_write, committed(ErrorCode::InvalidProducerEpoch));
+    }
+}
+
+#[test]
 fn stale_producers_and_coordinators_stay_fenced_after_a_reload() {
     let mut test = GroupTest::new();
     test.end(FIRST, Abort);

@@ -30,6 +30,9 @@ pub struct TransactionMetadata {
     pub state: TransactionState,
     /// The partitions of the unfinished transaction, sorted and distinct.
     pub partitions: Arc<[TopicPartition]>,
+    /// The number of unclean elections that the ongoing transaction's partitions had before they
+    /// were added. `None` in other states, and if an earlier release has added a partition.
+    pub unclean_elections: Option<i32>,
     /// When the newest transaction started, in milliseconds since 1970, or -1.
     pub start_time_ms: i64,
     /// When this state was written, in milliseconds since 1970.
@@ -53,6 +56,7 @@ impl TransactionMetadata {
             timeout_ms,
             state: TransactionState::Empty,
             partitions: Arc::default(),
+            unclean_elections: None,
             start_time_ms: -1,
             update_time_ms: now_ms,
             version: TransactionVersion::V1,
@@ -104,6 +108,7 @@ impl TransactionMetadata {
                 TransactionResult::Commit => TransactionState::PrepareCommit,
                 TransactionResult::Abort => TransactionState::PrepareAbort,
             },
+            unclean_elections: None,
             start_time_ms: if self.is_unfinished() { self.start_time_ms } else { now_ms },
             update_time_ms: now_ms,
             version,

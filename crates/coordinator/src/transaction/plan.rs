@@ -45,7 +45,7 @@ impl TransactionEvent {
     }
 }
 
-/// An event for metrics and logs. Each transaction ends with exactly one of the first four.
+/// An event for metrics and logs. Each transaction ends with exactly one of the first five.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TransactionNotice {
     /// A producer committed its transaction.
@@ -67,6 +67,16 @@ pub enum TransactionNotice {
         transactional_id: Arc<str>,
         /// The transaction's producer.
         producer: ProducerIdAndEpoch,
+    },
+    /// The coordinator refused a commit, because a partition had an unclean election.
+    Interrupted {
+        /// The transactional id.
+        transactional_id: Arc<str>,
+    },
+    /// The coordinator removes the ids whose state precedes an unclean election of its own log.
+    Outdated {
+        /// The number of ids.
+        ids: usize,
     },
     /// The coordinator removed an idle transactional id.
     Expired {

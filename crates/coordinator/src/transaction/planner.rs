@@ -9,16 +9,17 @@ use std::time::Duration;
 use tidelog_types::transaction_messages::{
     CoordinatorPosition, ProducerIdAndEpoch, TransactionResult, TransactionVersion,
 };
-use tidelog_types::{ErrorCode, Offset, ProducerId};
+use tidelog_types::{ErrorCode, LeaderEpoch, Offset, ProducerId};
 
 use super::metadata::{TransactionMetadata, bumped, first_epoch, is_exhausted};
 use super::plan::{PlanBuilder, ShardChange, Tracking, TransactionNotice};
 use super::record::encoded_len_max;
 use super::request::{
-    AddPartitions, EndTxn, InitProducerId, TransactionRequest, TransactionResponse,
+    AddPartitions, EndTxn, InitProducerId, TopicPartition, TransactionRequest, TransactionResponse,
     TransactionState, WriteMarkers,
 };
 use super::settings::TransactionSettings;
+use crate::ClusterMetadata;
 use crate::record::STRING_BYTES_MAX;
 
 /// One transactional id in memory.
@@ -55,6 +56,7 @@ pub(super) struct IdPlanner<'a> {
     pub transactional_id: Arc<str>,
     pub entry: IdEntry,
     pub record_bytes_max: usize,
+    pub cluster: &'a dyn ClusterMetadata,
 }
 
 /// Rejects an InitProducerId that is invalid in every state.
@@ -123,14 +125,14 @@ impl IdPlanner<'_> {
         }
     }
 
-    /// Completes the transaction that was prepared at `prepared_at`, if it is still waiting for its
-    /// markers. Returns whether it was.
-    pub(super) fn complete(&mut self, prepared_at: CoordinatorPosition) -> bool {
-        let is_waiting = self.entry.metadata.is_prepared() && self.position() == prepared_at;
-        if is_waiting {
-            self.write(self.entry.metadata.completed(self.now_ms()));
-        }
-        is_waiting
+    /// Returns whether the transaction that was prepared at `prepared_at` waits for its markers.
+    pub(super) fn awaits_markers(&self, prepared_at: CoordinatorPosition) -> bool {
+        self.entry.metadata.is_prepared() && self.position() == prepared_at
+    }
+
+    /// Completes the prepared transaction.
+    pub(super) fn complete(&mut self) {
+        self.write(self.entry.metadata.completed(self.now_ms()));
     }
 
     fn init_producer_id(
@@ -189,7 +191,11 @@ impl IdPlanner<'_> {
         let has_all = request.topic_partitions().all(|partition| metadata.contains(partition));
         if !has_all || metadata.state != TransactionState::Ongoing {
             let added = request.topic_partitions();
-            let ongoing = metadata.with_partitions(added, request.version, self.now_ms());
+            let mut ongoing = metadata.with_partitions(added, request.version, self.now_ms());
+            let new = ongoing.partitions.iter().filter(|partition| !metadata.contains(partition));
+            let known = if metadata.is_unfinished() { metadata.unclean_elections } else { Some(0) };
+            ongoing.unclean_elections =
+                known.map(|known| known.saturating_add(self.unclean_elections(new)));
             // The Prepare record must fit too, or the transaction could never end.
             let bytes = encoded_len_max(&self.transactional_id, &ongoing.partitions);
             if bytes > self.record_bytes_max {
@@ -240,11 +246,30 @@ impl IdPlanner<'_> {
         metadata.check_producer(request.producer)?;
         self.check_not_prepared()?;
         match (metadata.state, request.result, request.version) {
+            (TransactionState::Ongoing, Commit, _) if self.is_interrupted() => {
+                let transactional_id = self.transactional_id.clone();
+                self.notify(TransactionNotice::Interrupted { transactional_id });
+                self.fence(Some(request.producer));
+                Err(ErrorCode::ProducerFenced)
+            }
             // In version 2 a producer may abort without knowing whether it added a partition.
             (TransactionState::Ongoing, ..) | (_, Abort, V2) => self.decide(request),
             (_, result, V1) if metadata.result() == Some(result) => Ok(metadata.producer),
             _ => Err(ErrorCode::InvalidTxnState),
         }
+    }
+
+    /// Returns whether a partition had an unclean election since it was added, so that it may have
+    /// lost records of the ongoing transaction.
+    fn is_interrupted(&self) -> bool {
+        let TransactionMetadata { unclean_elections, partitions, .. } = &self.entry.metadata;
+        unclean_elections.is_some_and(|known| self.unclean_elections(partitions.iter()) > known)
+    }
+
+    /// Returns a count that rises with each unclean election of these partitions.
+    fn unclean_elections<'p>(&self, partitions: impl Iterator<Item = &'p TopicPartition>) -> i32 {
+        let epochs = partitions.filter_map(|it| self.cluster.leader_epoch(&it.topic, it.partition));
+        epochs.map(|epoch| epoch.0 / LeaderEpoch::UNCLEAN_GAP).fold(0, i32::saturating_add)
     }
 
     fn decide(&mut self, request: &EndTxn) -> Result<ProducerIdAndEpoch, ErrorCode> {

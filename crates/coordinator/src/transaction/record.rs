@@ -23,6 +23,8 @@ const NEXT_PRODUCER_ID_TAG: u64 = 1;
 const CLIENT_TRANSACTION_VERSION_TAG: u64 = 2;
 /// Kafka uses tag 3 for two-phase commit.
 const LAST_PRODUCER_EPOCH_TAG: u64 = 4;
+/// Tidelog's own field, far above Kafka's tags.
+const UNCLEAN_ELECTIONS_TAG: u64 = 10_000;
 
 /// An upper bound on the bytes of a key and a value, excluding the id and the topics.
 const FIXED_BYTES_MAX: usize = 80;
@@ -119,11 +121,13 @@ fn encode_tagged_fields(value: &mut BytesMut, metadata: &TransactionMetadata) {
     let next_id = metadata.next_producer_id.map(|id| id.0.to_be_bytes());
     let version = (metadata.version == TransactionVersion::V2).then_some(2_i16.to_be_bytes());
     let last_epoch = metadata.last_producer.map(|last| last.epoch.0.to_be_bytes());
+    let elections = metadata.unclean_elections.map(i32::to_be_bytes);
     let fields = [
         previous_id.as_ref().map(|field| (PREVIOUS_PRODUCER_ID_TAG, &field[..])),
         next_id.as_ref().map(|field| (NEXT_PRODUCER_ID_TAG, &field[..])),
         version.as_ref().map(|field| (CLIENT_TRANSACTION_VERSION_TAG, &field[..])),
         last_epoch.as_ref().map(|field| (LAST_PRODUCER_EPOCH_TAG, &field[..])),
+        elections.as_ref().map(|field| (UNCLEAN_ELECTIONS_TAG, &field[..])),
     ];
     put_uvarint(value, fields.iter().flatten().count() as u64);
     for (tag, field) in fields.into_iter().flatten() {
@@ -153,6 +157,7 @@ fn decode_value(value: &Bytes) -> Result<TransactionMetadata, RecordError> {
         timeout_ms: reader.i32("a transaction timeout")?,
         state: decode_state(&mut reader)?,
         partitions: decode_partitions(&mut reader)?,
+        unclean_elections: None,
         update_time_ms: reader.i64("a timestamp")?,
         start_time_ms: reader.i64("a timestamp")?,
         version: TransactionVersion::V1,
@@ -220,6 +225,9 @@ fn decode_tagged_fields(
                 metadata.version = TransactionVersion::V2;
             }
             LAST_PRODUCER_EPOCH_TAG => last_epoch = short.map(ProducerEpoch),
+            UNCLEAN_ELECTIONS_TAG => {
+                metadata.unclean_elections = field[..].try_into().ok().map(i32::from_be_bytes);
+            }
             _ => {}
         }
     })?;

@@ -5,7 +5,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidelog_types::transaction_messages::CoordinatorPosition;
+use tidelog_types::transaction_messages::{CoordinatorPosition, TransactionVersion};
 use tidelog_types::{ErrorCode, Offset, ProducerId};
 
 use super::metadata::{TransactionMetadata, first_epoch};
@@ -19,6 +19,7 @@ use super::request::{
     TransactionRequest, TransactionResponse,
 };
 use super::settings::TransactionSettings;
+use crate::cluster_metadata::{ClusterMetadata, MetadataSnapshot};
 use crate::memory_estimate::TRANSACTIONAL_ID_BYTES;
 use crate::{MemoryGrowth, Now, RequestId};
 
@@ -42,6 +43,9 @@ const DEFAULT_RECORD_BYTES_MAX: usize = 1_000_000;
 pub struct TransactionShard {
     settings: TransactionSettings,
     record_bytes_max: usize,
+    cluster: MetadataSnapshot,
+    /// An id whose newest record is below this offset is outdated: later ones may be lost.
+    unclean_election_offset: Offset,
     ids: BTreeMap<Arc<str>, IdEntry>,
     /// The ids that have an unfinished transaction, each with its producer id.
     unfinished: BTreeSet<(ProducerId, Arc<str>)>,
@@ -73,6 +77,8 @@ impl TransactionShard {
         TransactionShard {
             settings,
             record_bytes_max: DEFAULT_RECORD_BYTES_MAX,
+            cluster: MetadataSnapshot::default(),
+            unclean_election_offset: Offset::ZERO,
             ids: BTreeMap::new(),
             unfinished: BTreeSet::new(),
             deadlines: BTreeSet::new(),
@@ -85,6 +91,17 @@ impl TransactionShard {
     /// Sets the limit for a record's key and value. It bounds the partitions of a transaction.
     pub fn set_record_bytes_max(&mut self, bytes: usize) {
         self.record_bytes_max = bytes;
+    }
+
+    /// Replaces the cluster metadata that the shard plans with.
+    pub fn set_metadata(&mut self, metadata: Arc<dyn ClusterMetadata>) {
+        self.cluster = MetadataSnapshot(metadata);
+    }
+
+    /// Sets the offset below which the loaded records precede an unclean election. Call it before
+    /// [`TransactionShard::plan_loaded`].
+    pub fn set_unclean_election_offset(&mut self, offset: Offset) {
+        self.unclean_election_offset = offset;
     }
 
     /// Plans a request without changing the shard.
@@ -185,11 +202,14 @@ impl TransactionShard {
     }
 
     /// Plans the end of loading: starts each ongoing transaction's timeout in full, requests the
-    /// markers of decided transactions again, and schedules the expiration of ids.
+    /// markers of decided transactions again, removes outdated ids, and schedules the expiration
+    /// of the others.
     #[must_use]
     pub fn plan_loaded(&self, now: Now, position: CoordinatorPosition) -> TransactionPlan {
         let mut builder = PlanBuilder::new(now, position);
-        for (_, transactional_id) in &self.unfinished {
+        self.plan_removal_of_outdated(&mut builder);
+        let resumed = self.unfinished.iter().filter(|(_, id)| self.is_usable(&self.ids[id]));
+        for (_, transactional_id) in resumed {
             self.planner(&mut builder, transactional_id)
                 .expect("the transactional id must be known to the coordinator")
                 .resume();
@@ -255,6 +275,28 @@ impl TransactionShard {
         }
     }
 
+    /// Removes the outdated ids. Their partitions may have later producer epochs and transactions,
+    /// so they start again with new producer ids, and leaders abort what they left open.
+    fn plan_removal_of_outdated(&self, builder: &mut PlanBuilder) {
+        let mut ids = 0;
+        for (transactional_id, _) in self.ids.iter().filter(|(_, entry)| !self.is_usable(entry)) {
+            builder.write(transactional_id.clone(), None);
+            ids += 1;
+        }
+        builder.plan.notices.extend((ids > 0).then_some(TransactionNotice::Outdated { ids }));
+    }
+
+    /// Returns whether a loaded id may be acted on. An outdated one may only finish its markers,
+    /// and only in version 2, where they can't end a later transaction.
+    fn is_usable(&self, entry @ IdEntry { metadata, .. }: &IdEntry) -> bool {
+        !self.is_outdated(entry)
+            || (metadata.is_prepared() && metadata.version == TransactionVersion::V2)
+    }
+
+    fn is_outdated(&self, entry: &IdEntry) -> bool {
+        entry.offset < self.unclean_election_offset
+    }
+
     /// Plans a producer's request for an existing id. Returns `None` if the request is held.
     fn plan_for_id(
         &self,
@@ -297,9 +339,19 @@ impl TransactionShard {
         prepared_at: CoordinatorPosition,
     ) {
         let Some(mut planner) = self.planner(builder, transactional_id) else { return };
-        if !planner.complete(prepared_at) {
+        if !planner.awaits_markers(prepared_at) {
             return;
         }
+        if self.is_outdated(&planner.entry) {
+            builder.write(transactional_id.into(), None);
+            builder.plan.notices.push(TransactionNotice::Outdated { ids: 1 });
+            for held in self.held_for(transactional_id) {
+                let retry = error_response(&held.request, ErrorCode::ConcurrentTransactions);
+                builder.release(held.id, retry);
+            }
+            return;
+        }
+        planner.complete();
         for held in self.held_for(transactional_id) {
             if let Some(response) = planner.plan(&held.request) {
                 planner.builder.release(held.id, response);
@@ -373,7 +425,7 @@ impl TransactionShard {
     }
 
     fn planner<'a>(
-        &self,
+        &'a self,
         builder: &'a mut PlanBuilder,
         transactional_id: &str,
     ) -> Option<IdPlanner<'a>> {
@@ -383,6 +435,7 @@ impl TransactionShard {
             transactional_id: transactional_id.clone(),
             entry: entry.clone(),
             record_bytes_max: self.record_bytes_max,
+            cluster: &*self.cluster,
         })
     }
 

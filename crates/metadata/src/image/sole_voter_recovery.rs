@@ -9,7 +9,7 @@ use super::{ClusterImage, MetadataImage};
 use crate::{Controller, record::MetadataRecord};
 
 /// The jump in epochs after a forced recovery. It exceeds what a cluster can use up while one node
-/// is offline.
+/// is offline. It also exceeds `LeaderEpoch::UNCLEAN_GAP`, since any log may have lost records.
 const EPOCH_JUMP: i32 = 1_000_000;
 const PRODUCER_ID_JUMP: i64 = 1_000_000_000;
 

@@ -6,7 +6,7 @@ use tidelog_types::{
     producer_fence::ProducerFence,
     transaction_messages::{
         AbortedTransaction, CoordinatorPosition, MarkerRequest, OpenTransaction,
-        ProducerIdAndEpoch, TransactionVersion,
+        ProducerIdAndEpoch, TransactionResult, TransactionVersion,
     },
 };
 
@@ -102,6 +102,13 @@ impl<P, F> Replica<P, F> {
         Ok(())
     }
 
+    /// Returns the result to write for a coordinator's marker. See [`MarkerRequest::result_for`].
+    #[must_use]
+    pub fn marker_result(&self, request: &MarkerRequest) -> TransactionResult {
+        let open = self.transactions.open_of(request.producer.id);
+        request.result_for(open, self.leader_epochs.unclean_election_offset())
+    }
+
     /// Returns the transaction that an earlier epoch of an accepted batch's producer has left open.
     /// The coordinator has ended it, so its marker was lost. The caller must abort it first, or its
     /// records would share the outcome of the batch's transaction.
@@ -186,7 +193,13 @@ impl<P, F> Replica<P, F> {
             return Err(ProducerError::Malformed { producer_id, epoch, base_sequence }.into());
         }
         let producer = ProducerIdAndEpoch { id: producer_id, epoch };
-        if self.is_open(producer) {
+        if let Some(open) = self.transactions.open_of(producer_id)
+            && open.producer == producer
+        {
+            // Its marker may be lost, and the batch would then join an earlier transaction.
+            if open.first_offset < self.leader_epochs.unclean_election_offset() {
+                return Err(TransactionError::Interrupted.into());
+            }
             return Ok(());
         }
         let version = self.verifications.confirmed(producer);

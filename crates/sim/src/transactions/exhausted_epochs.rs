@@ -41,6 +41,7 @@ fn append(running: &Running, partition: &Partition, copier: CopierId) {
         timeout_ms: 1000,
         state: TransactionState::Empty,
         partitions: [].into(),
+        unclean_elections: None,
         start_time_ms: -1,
         update_time_ms: now_ms,
         version: TransactionVersion::V1,

@@ -124,6 +124,10 @@ impl Shard for GroupShard {
         GroupShard::set_metadata(self, metadata);
     }
 
+    fn set_unclean_election_offset(&mut self, offset: Offset) {
+        GroupShard::set_unclean_election_offset(self, offset);
+    }
+
     fn set_batch_bytes_max(&mut self, bytes: usize) {
         self.set_group_record_bytes_max(bytes - FRAME_BYTES_MAX.min(bytes / 2));
     }

@@ -119,6 +119,7 @@ impl<S: Shard> ActiveShard<S> {
     ) -> ActiveShard<S> {
         shard.set_batch_bytes_max(batch_bytes_max);
         shard.set_metadata(context.metadata.load_full());
+        shard.set_unclean_election_offset(partition.unclean_election_offset());
         let wait = ProduceWait::surviving_full_disk(1);
         partition.await_committed(leader_epoch, ProduceWaiter { wait: Arc::clone(&wait), slot: 0 });
         let loaded = InFlightAppend { wait, batches: 1, outputs: Outputs::default() };

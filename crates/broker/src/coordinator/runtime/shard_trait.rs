@@ -93,6 +93,9 @@ pub(crate) trait Shard: Send + 'static {
     /// Replaces the metadata that the shard plans with.
     fn set_metadata(&mut self, _: Arc<CoordinatorMetadata>) {}
 
+    /// Sets the offset below which the loaded records precede an unclean election.
+    fn set_unclean_election_offset(&mut self, _: Offset) {}
+
     /// Sets the maximum batch size of the shard's log. `max.message.bytes`
     fn set_batch_bytes_max(&mut self, bytes: usize);
 

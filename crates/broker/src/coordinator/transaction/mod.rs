@@ -103,6 +103,18 @@ fn outcome_reporter(metrics: Arc<TransactionCoordinatorMetrics>) -> Reporter<Tra
             let (transactional_id, producer_id) = (shortened(transactional_id), producer.id.0);
             info!(transactional_id, producer_id, "aborting a transaction: its producer is fenced");
         }
+        TransactionNotice::Interrupted { transactional_id } => {
+            metrics.fencing_aborts.inc();
+            info!(
+                transactional_id = shortened(transactional_id),
+                "aborting a transaction: one of its partitions had an unclean election"
+            );
+        }
+        TransactionNotice::Outdated { ids } => info!(
+            ids,
+            "removing the transactional ids whose newest records an unclean election may have \
+             lost; their producers must restart, and get new producer ids"
+        ),
         TransactionNotice::Expired { transactional_id } => {
             debug!(transactional_id = shortened(transactional_id), "a transactional id expired");
         }

@@ -15,6 +15,7 @@ use tidelog_types::{ErrorCode, Offset, TopicId, transaction_messages::Coordinato
 use super::TRANSACTION_STATE_TOPIC;
 use crate::{
     coordinator::runtime::shard_trait::{Logged, LoggedRecord, Plan, Shard},
+    metadata::coordinator_metadata::CoordinatorMetadata,
     partition::replica_manager::Topics,
 };
 
@@ -100,6 +101,14 @@ impl Shard for TransactionShard {
     /// A deleted topic stays in its transactions, and gets no markers when they end.
     fn plan_reconcile(&self, _: &Topics) -> Plan<Self> {
         TransactionPlan::default().into()
+    }
+
+    fn set_metadata(&mut self, metadata: Arc<CoordinatorMetadata>) {
+        TransactionShard::set_metadata(self, metadata);
+    }
+
+    fn set_unclean_election_offset(&mut self, offset: Offset) {
+        TransactionShard::set_unclean_election_offset(self, offset);
     }
 
     fn set_batch_bytes_max(&mut self, bytes: usize) {

@@ -365,3 +365,32 @@ fn retention_passes_an_open_transaction_and_removes_the_aborts_of_deleted_marker
     leader.replicate_to(&mut follower, 1);
     assert_eq!((leader.last_stable_offset(), leader.aborts()), (5, vec![(0, 4)]));
 }
+
+#[test]
+fn a_transaction_that_was_open_at_an_unclean_election_is_committed_only_by_its_own_marker() {
+    const ELECTED: i32 = 2 + LeaderEpoch::UNCLEAN_GAP;
+    for (version, marker_epoch, is_aborted) in
+        [(V1, 0, true), (V1, 1, true), (V2, 2, true), (V2, 1, false)]
+    {
+        for has_next_leader in [false, true] {
+            let (old, new) = ((producer(5, 0), version), (producer(6, 0), V1));
+            let mut leader = leader();
+            leader.write(old, 0, position(0, 1)).unwrap();
+            leader.lead(ELECTED);
+            leader.write(new, 0, position(0, 2)).unwrap();
+            if has_next_leader {
+                let mut next = TestBroker::new(TWO);
+                next.follow(ELECTED);
+                leader.replicate_to(&mut next, ELECTED);
+                next.lead(ELECTED + 1);
+                leader = next;
+            }
+            let next_write = leader.write(old, 1, position(0, 3));
+            leader.end((producer(5, marker_epoch), version), Commit, position(0, 4)).unwrap();
+            leader.end(new, Commit, position(0, 5)).unwrap();
+            let expected = Vec::from_iter(is_aborted.then_some((0, 2)));
+            assert_eq!(leader.aborts(), expected, "{version:?} {marker_epoch}");
+            assert_eq!(next_write, Err(TransactionError::Interrupted.into()));
+        }
+    }
+}

@@ -8,6 +8,7 @@ mod queries;
 mod randomized_invariants;
 mod records;
 mod timeouts_and_failover;
+mod unclean_elections;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -53,6 +54,7 @@ struct ShardTest {
     replies: Vec<(TransactionRequest, TransactionResponse)>,
     effects: Vec<WriteMarkers>,
     notices: Vec<TransactionNotice>,
+    unclean_election_offset: Offset,
 }
 
 impl ShardTest {
@@ -67,6 +69,7 @@ impl ShardTest {
             replies: Vec::new(),
             effects: Vec::new(),
             notices: Vec::new(),
+            unclean_election_offset: Offset::ZERO,
         };
         test.apply(test.shard.plan_loaded(test.now, test.position));
         test
@@ -159,6 +162,7 @@ impl ShardTest {
         assert_eq!(self.load(), self.shard);
         self.position.coordinator_epoch.0 += 1;
         self.pending.clear();
+        self.shard.set_unclean_election_offset(self.unclean_election_offset);
         self.apply(self.shard.plan_loaded(self.now, self.position));
     }
 

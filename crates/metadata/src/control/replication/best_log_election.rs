@@ -154,7 +154,8 @@ impl Controller {
         // After a restore, the logs may have higher leader epochs than the metadata.
         let seen = logs.values().flatten().map(|log| log.highest_epoch);
         let highest = seen.fold(before.leader_epoch, LeaderEpoch::max);
-        let leader_epoch = LeaderEpoch(highest.0.saturating_add(1));
+        let gap = if may_lose_records { LeaderEpoch::UNCLEAN_GAP } else { 0 };
+        let leader_epoch = LeaderEpoch(highest.0.saturating_add(gap + 1));
         let mut change = diff_partition(id.topic_id, id.partition, before, &after)?;
         change.leader_epoch = Some(leader_epoch);
         let is_unknown = |replica: &BrokerId| logs.get(replica).is_none_or(Option::is_none);

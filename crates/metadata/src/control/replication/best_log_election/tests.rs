@@ -150,7 +150,7 @@ fn the_new_leader_epoch_is_above_every_replicas() {
     let mut it = ElectionTest::restored();
     let ahead = log(&[(3, 0)], 1).map(|log| LogSummary { highest_epoch: LeaderEpoch(70), ..log });
     assert_eq!(it.elect_among([log(&[(40, 0)], 9), ahead, log(&[], 0)]), Some((2, true)));
-    assert_eq!(it.state().leader_epoch, LeaderEpoch(71));
+    assert_eq!(it.state().leader_epoch, LeaderEpoch(71 + LeaderEpoch::UNCLEAN_GAP));
 }
 
 #[test]
