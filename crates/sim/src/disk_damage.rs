@@ -31,12 +31,18 @@ pub struct Damage {
     /// Directories that contain flipped bits, by node. A partition is never damaged on two nodes,
     /// because then no disk might have an intact copy.
     flipped: Vec<(BrokerId, PathBuf)>,
+    has_flipped: bool,
 }
 
 impl Damage {
     /// Whether a node may lack records although the metadata counts it as complete.
     pub fn is_lossy(&self, node: BrokerId) -> bool {
         self.lossy.contains(&node)
+    }
+
+    /// Whether any bit was flipped in this run, even on a disk that was replaced since.
+    pub fn has_flipped(&self) -> bool {
+        self.has_flipped
     }
 
     pub fn is_any_lossy(&self) -> bool {
@@ -59,6 +65,7 @@ impl Damage {
     /// Records that a bit in this file was flipped.
     pub fn flip(&mut self, node: BrokerId, file: &Path) {
         self.lossy.insert(node);
+        self.has_flipped = true;
         self.flipped.extend(file.parent().map(|directory| (node, directory.to_owned())));
     }
 

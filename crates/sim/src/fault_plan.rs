@@ -78,6 +78,9 @@ pub enum FaultKind {
     Flip { node: usize, place: u64 },
     /// A node does a controlled shutdown and restarts.
     Leave { node: usize, down: Duration },
+    /// A follower is down for `lag`, and its leader is killed just as it returns. `choice` decides
+    /// the partition.
+    LoseRecords { choice: usize, lag: Duration, down: Duration },
     /// Clients lose their connections.
     HangUp,
     /// An operator moves a partition; `choice` decides which one and where to.
@@ -94,6 +97,7 @@ pub enum FaultKind {
 pub fn plan(scenario: &Scenario) -> Vec<Fault> {
     let mut planner = Planner { scenario, random: StdRng::seed_from_u64(scenario.seed ^ 0xfa17) };
     let mut faults = match scenario.mode {
+        _ if scenario.loses_records => planner.losses(),
         Mode::Safety => planner.short_faults(),
         Mode::Liveness if scenario.is_mild => planner.mild_slowness(),
         Mode::Liveness => planner.lasting_faults(),
@@ -179,6 +183,26 @@ impl Planner<'_> {
             20 if self.random.random_bool(0.4) => FaultKind::CancelReassignments,
             _ => FaultKind::Reassign { choice: self.random.random() },
         }
+    }
+
+    /// Plans one loss whose leader never returns, or two losses among a few short faults.
+    fn losses(&mut self) -> Vec<Fault> {
+        if self.scenario.mode == Mode::Liveness {
+            return vec![self.loss(300..1500, FOR_EVER)];
+        }
+        let mut faults = self.short_faults();
+        faults.retain(|it| !matches!(it.what, FaultKind::Flip { .. } | FaultKind::Wipe { .. }));
+        faults.truncate(self.random.random_range(0..=4));
+        for start_ms in [500..1500, 3000..4500] {
+            let down = self.time(800..2000);
+            faults.push(self.loss(start_ms, down));
+        }
+        faults
+    }
+
+    fn loss(&mut self, start_ms: Range<u64>, down: Duration) -> Fault {
+        let (choice, lag) = (self.random.random_range(0..1000), self.time(300..1500));
+        Fault { at: self.time(start_ms), what: FaultKind::LoseRecords { choice, lag, down } }
     }
 
     /// Plans a decommission, and a death that outlasts the rebuild delay, if the scenario has them.

@@ -23,6 +23,7 @@ use crate::{
     scenario_config::Scenario,
     situation_coverage::{Situation, reach},
     transactions::model::{TransactionModel, check_no_hanging_aborts, replica_checks},
+    unclean_elections::UncleanElections,
     violation::{Check, ensure},
 };
 
@@ -35,6 +36,8 @@ pub struct ClusterModel {
     pub partitions: BTreeMap<TopicIdPartition, CommittedLog>,
     pub transactions: TransactionModel,
     pub damage: Damage,
+    /// Set if the scenario loses records. The committed logs then stay empty.
+    pub unclean_elections: Option<UncleanElections>,
     /// Topics whose deletion was requested.
     pub deletions: BTreeSet<TopicId>,
     /// The partitions whose reassignment an operator has requested, by topic name and index.
@@ -69,6 +72,7 @@ struct Replica<'a> {
 impl ClusterModel {
     pub fn new(scenario: Scenario) -> ClusterModel {
         ClusterModel {
+            unclean_elections: scenario.loses_records.then(UncleanElections::default),
             scenario,
             time: TrueTime::default(),
             partitions: BTreeMap::new(),
@@ -112,6 +116,9 @@ impl ClusterModel {
     /// Checks all invariants that have no time limit.
     pub fn check(&mut self, nodes: &mut [Node]) {
         self.observe(nodes);
+        if self.scenario.loses_records {
+            return;
+        }
         self.transactions.check_completed(&self.newest);
         self.for_each_replica(nodes, |model, replica| {
             let view = replica.partition.offsets(LeaderEpoch::NONE).ok();
@@ -128,6 +135,10 @@ impl ClusterModel {
             let Some(running) = &node.running else { continue };
             self.check_metadata(running);
             self.check_raft(node, running);
+        }
+        if let Some(elections) = &mut self.unclean_elections {
+            self.transactions.on_missed_batch();
+            return elections.observe(nodes, &self.newest, &self.transactions.clients);
         }
         if self.scenario.transactions.is_some() {
             check_no_hanging_aborts(nodes);

@@ -14,11 +14,13 @@ use tidelog_types::BrokerId;
 use tracing::Level;
 use tracing_subscriber::{
     Layer as _,
-    filter::Targets,
+    filter::{LevelFilter, Targets},
     fmt::{format::Writer, layer as fmt_layer, time::FormatTime},
     layer::SubscriberExt as _,
     util::SubscriberInitExt as _,
 };
+
+use crate::damage_signs::DamageSigns;
 
 /// The exit code of a run that failed a check.
 pub const VIOLATION_EXIT_CODE: i32 = 1;
@@ -49,13 +51,15 @@ pub fn init(seed: u64, detail: Detail) {
         Detail::Short => Some(Level::INFO),
         Detail::All => Some(Level::DEBUG),
     };
-    if let Some(level) = level {
+    let output = level.map(|level| {
         let lines = fmt_layer().with_ansi(false).with_target(false).with_timer(Stamp);
         // raft-rs logs its own timers at debug level. They are random and unused, so omit those
         // lines.
         let some = Targets::new().with_default(level).with_target("raft", Level::INFO);
-        tracing_subscriber::registry().with(lines.with_writer(io::stdout).with_filter(some)).init();
-    }
+        lines.with_writer(io::stdout).with_filter(some)
+    });
+    let signs = DamageSigns.with_filter(LevelFilter::WARN);
+    tracing_subscriber::registry().with(output).with(signs).init();
     panic::set_hook(Box::new(move |panic| on_panic(seed, panic)));
 }
 

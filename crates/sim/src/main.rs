@@ -9,12 +9,14 @@
 //! `violation.rs` lists the checks. `invariants.rs` and `committed_log.rs` run theirs after every
 //! event, `liveness.rs` runs the checks with a time limit, and `final_checks.rs` reads every
 //! replica at the end. `balancing.rs` checks the controller's own moves, and `transactions/` has
-//! the clients and checks of transactions.
+//! the clients and checks of transactions. `unclean_elections.rs` checks the runs that lose
+//! records.
 
 mod balancing;
 mod committed_log;
 mod consumer;
 mod consumer_group;
+mod damage_signs;
 mod disk_damage;
 mod fault_plan;
 mod final_checks;
@@ -34,6 +36,7 @@ mod seed_runner;
 mod simulation;
 mod situation_coverage;
 mod transactions;
+mod unclean_elections;
 mod violation;
 
 use std::{process::ExitCode, thread};
@@ -75,6 +78,9 @@ struct Arguments {
     /// Skips the seeds without a consumer group and a share group.
     #[arg(long, requires = "seeds")]
     only_groups: bool,
+    /// Skips the seeds without unclean elections.
+    #[arg(long, requires = "seeds")]
+    only_unclean: bool,
     /// Prints one line for each seed that fails, and continues.
     #[arg(long, requires = "seeds")]
     keep_going: bool,
@@ -116,6 +122,7 @@ fn main() -> ExitCode {
                 (!arguments.only_transactions || scenario.transactions.is_some())
                     && (!arguments.only_balancing || scenario.has_automatic_moves())
                     && (!arguments.only_groups || scenario.has_modern_groups)
+                    && (!arguments.only_unclean || scenario.loses_records)
             };
             seed_runner::run_all(history, range.clone().filter(is_wanted), arguments.keep_going)
         }

@@ -5,6 +5,7 @@
 //! system, in its recovered state, in the responses to clients, or in the messages between nodes.
 
 pub mod transactions;
+pub mod unclean_elections;
 
 use std::{
     collections::BTreeMap,
@@ -26,7 +27,7 @@ use tidelog_raft::{
 };
 use tidelog_replica::{LeaderEpochCache, PartitionSnapshot};
 use tidelog_types::{
-    Acks, BrokerId, Entry, LeaderEpoch, Offset, PartitionEpoch, TopicIdPartition, Uuid,
+    Acks, BrokerId, Entry, LeaderEpoch, Offset, PartitionEpoch, TopicId, TopicIdPartition, Uuid,
     replication_messages::{
         DurableOffsets, FetchOutcome, FetchedPartition, IsrRequest, IsrResponse, IsrState,
     },
@@ -41,7 +42,8 @@ use crate::{
     violation::Check,
 };
 
-/// A planted bug that disables one rule of the broker. Those of transactions come last.
+/// A planted bug that disables one rule of the broker. Those of transactions come last, and
+/// among them those of unclean elections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum PlantedBug {
     /// Records are not synced.
@@ -94,6 +96,8 @@ pub enum PlantedBug {
     VotesForAll,
     /// Segments get damaged although the simulator records no flipped bit.
     SegmentsDamaged,
+    /// A partition's snapshot can't be decoded, so that recovery replays the log.
+    SnapshotGarbled,
     /// Retention follows one node's wrong date: all nodes adopt it.
     WrongClockTrusted,
     /// Compaction removes the last value of a key.
@@ -136,6 +140,12 @@ pub enum PlantedBug {
     DeposedCoordinatorTrusted,
     /// Compaction removes commit markers that a replica outside the ISR doesn't have yet.
     AbsentReplicaIgnored,
+    /// A leader doesn't know that an unclean election may have lost markers.
+    MarkerLossUnnoticed,
+    /// A transaction coordinator doesn't know that an unclean election may have lost its records.
+    StateLossUnnoticed,
+    /// A leader compares a share group's progress only with its log end offset.
+    ShareEpochIgnored,
 }
 
 /// The way in which the checks must detect a planted bug.
@@ -143,6 +153,8 @@ pub struct Expected {
     pub mode: Mode,
     /// Whether the bug is sought in the scenarios with transactions, or in those without.
     pub has_transactions: bool,
+    /// The same for unclean elections.
+    pub loses_records: bool,
     /// The check that must fail for at least one seed.
     pub check: Check,
     /// Other checks that the planted bug may fail. A run that ends with one of them proves nothing.
@@ -202,13 +214,21 @@ impl PlantedBug {
             PlantedBug::UnstableRecordsRead => (ReadCommitted, &[Aborts]),
             PlantedBug::DeposedCoordinatorTrusted => (HangingAborts, &[PreparedMarkers]),
             PlantedBug::AbsentReplicaIgnored => (MarkersApplied, &[Compaction]),
+            PlantedBug::SnapshotGarbled => (DamageSigns, &[]),
+            // Without the gap in the leader epochs, the checks miss the election too.
+            PlantedBug::MarkerLossUnnoticed => {
+                (ReadCommitted, &[Durability, ShareDelivery, Convergence])
+            }
+            PlantedBug::StateLossUnnoticed => (Fencing, &[ReadCommitted, Durability, Convergence]),
+            PlantedBug::ShareEpochIgnored => (ShareDelivery, &[]),
         };
         let mode = match check {
             Lease | Availability | StableLeaders | VoterRacks => Mode::Liveness,
             _ => Mode::Safety,
         };
         let has_transactions = self >= PlantedBug::VerificationAlwaysAgrees;
-        Expected { mode, has_transactions, check, side_effects }
+        let loses_records = self >= PlantedBug::MarkerLossUnnoticed;
+        Expected { mode, has_transactions, loses_records, check, side_effects }
     }
 }
 
@@ -225,6 +245,8 @@ struct PlantedBugState {
     leader_epochs: BTreeMap<(BrokerId, TopicIdPartition), LeaderEpochCache>,
     /// The newest metadata of any node.
     metadata: Option<Arc<MetadataImage>>,
+    /// The id of `__transaction_state`.
+    state_topic: Option<TopicId>,
 }
 
 static MEMORY: Mutex<PlantedBugState> = Mutex::new(PlantedBugState {
@@ -232,6 +254,7 @@ static MEMORY: Mutex<PlantedBugState> = Mutex::new(PlantedBugState {
     entries: BTreeMap::new(),
     leader_epochs: BTreeMap::new(),
     metadata: None,
+    state_topic: None,
 });
 
 /// Enables a planted bug for this process.
@@ -242,6 +265,11 @@ pub fn enable(planted_bug: PlantedBug) {
 /// Returns whether this planted bug is enabled.
 pub fn is_enabled(planted_bug: PlantedBug) -> bool {
     ENABLED.get() == Some(&planted_bug)
+}
+
+/// Returns whether a planted bug excuses logged damage, so that its own check gets to detect it.
+pub fn may_log_damage() -> bool {
+    ENABLED.get().is_some_and(|bug| *bug != PlantedBug::SnapshotGarbled)
 }
 
 /// Returns a node's file system: `disk`, wrapped with the faults of the enabled planted bug.
@@ -352,6 +380,9 @@ pub fn note_stop(id: BrokerId, running: &Running) {
 pub fn recovered(id: BrokerId, mut partitions: Vec<RecoveredPartition>) -> Vec<RecoveredPartition> {
     for found in &mut partitions {
         transactions::tamper_snapshot(found);
+        if is_enabled(PlantedBug::SnapshotGarbled) {
+            found.snapshot.iter_mut().for_each(|snapshot| snapshot.bytes.truncate(1));
+        }
         let Some(mut leader_epochs) = memory().leader_epochs.remove(&(id, found.id)) else {
             continue;
         };
@@ -468,6 +499,7 @@ fn add_all_replicas(request: &mut IsrRequest, metadata: &MetadataImage) {
 /// Applies the enabled planted bug to a response from a peer.
 pub fn tamper_response(mut response: Response) -> Response {
     transactions::tamper_response(&mut response);
+    unclean_elections::tamper_response(&mut response);
     if let Response::DiskUsage { free_bytes, .. } = &mut response
         && is_enabled(PlantedBug::FreeSpaceHidden)
     {

@@ -59,6 +59,8 @@ pub struct Scenario {
     pub decommissions: bool,
     /// Whether a consumer group (KIP-848) and a share group read the topic.
     pub has_modern_groups: bool,
+    /// Whether unclean elections lose records. See `unclean_elections.rs`.
+    pub loses_records: bool,
 }
 
 /// The parameters of a scenario with transactions.
@@ -70,6 +72,9 @@ pub struct TransactionPlan {
     pub starts_exhausted: [bool; COPIERS],
     /// The maximum time between two transactions of a producer.
     pub idle_max: Duration,
+    /// Whether the copiers have no faults of their own, and wait for an outage to end. A producer
+    /// of version 1 then keeps its epoch through an election.
+    pub has_steady_clients: bool,
 }
 
 /// The timeouts of the nodes.
@@ -126,8 +131,12 @@ impl Scenario {
             auto_balances: false,
             decommissions: false,
             has_modern_groups: StdRng::seed_from_u64(seed ^ 0x932).random_ratio(1, 4),
+            loses_records: false,
         };
         let random = &mut StdRng::seed_from_u64(seed ^ 0x7a25);
+        if seed % 12 == 8 {
+            return scenario.with_unclean_elections(random);
+        }
         // Transactions make a run up to three times as expensive.
         if random.random_ratio(1, if is_liveness { 16 } else { 8 }) {
             scenario.add_transactions(random);
@@ -148,6 +157,7 @@ impl Scenario {
             has_racks: false,
             transactions: None,
             auto_balances: false,
+            loses_records: false,
             ..Scenario::new(seed, Mode::Liveness)
         }
     }
@@ -157,10 +167,36 @@ impl Scenario {
         self.auto_balances || self.decommissions
     }
 
+    /// With two replicas and a minimum ISR of one, records can be lost while a quorum runs.
+    fn with_unclean_elections(self, random: &mut StdRng) -> Scenario {
+        let transactions = TransactionPlan {
+            state_partitions: random.random_range(1..=2),
+            starts_exhausted: [false; COPIERS],
+            idle_max: Duration::from_millis(40),
+            has_steady_clients: random.random(),
+        };
+        let topic = TopicPlan { name: TOPIC, partitions: 2, cleanup: Cleanup::Keep };
+        Scenario {
+            is_mild: false,
+            topics: vec![topic, COMPACTED],
+            replicas: 2,
+            min_insync: 1,
+            transactions: Some(transactions),
+            has_modern_groups: true,
+            loses_records: true,
+            ..self
+        }
+    }
+
     fn add_transactions(&mut self, random: &mut StdRng) {
         let (state_partitions, starts_exhausted) = (random.random_range(1..=2), random.random());
         let idle_max = Duration::from_millis(if self.mode == Mode::Safety { 40 } else { 600 });
-        self.transactions = Some(TransactionPlan { state_partitions, starts_exhausted, idle_max });
+        self.transactions = Some(TransactionPlan {
+            state_partitions,
+            starts_exhausted,
+            idle_max,
+            has_steady_clients: false,
+        });
         if self.topic(COMPACTED.name).is_none() && random.random() {
             self.topics[0].partitions = (self.topics[0].partitions - 1).max(1);
             self.topics.push(COMPACTED);
@@ -190,14 +226,13 @@ impl Scenario {
     }
 
     fn create_request(&self, topic: &TopicPlan) -> CreateTopic {
+        let is_unclean =
+            self.loses_records || planted_bugs::is_enabled(PlantedBug::ElectedOutsideIsr);
         let mut configs = vec![
             ("min.insync.replicas", self.min_insync.to_string()),
             ("segment.bytes", "8192".to_owned()),
             ("file.delete.delay.ms", "100".to_owned()),
-            (
-                "unclean.leader.election.enable",
-                planted_bugs::is_enabled(PlantedBug::ElectedOutsideIsr).to_string(),
-            ),
+            ("unclean.leader.election.enable", is_unclean.to_string()),
         ];
         match topic.cleanup {
             Cleanup::Keep => {}

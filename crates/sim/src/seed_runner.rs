@@ -116,6 +116,9 @@ fn detect_planted_bug(planted_bug: PlantedBug) -> Result<(u64, String), String> 
         RunSpec { seed: 0, mode: expected.mode, planted_bug: Some(planted_bug), without: vec![] };
     let fits = move |seed: &u64| {
         let scenario = Scenario::new(*seed, expected.mode);
+        if scenario.loses_records || expected.loses_records {
+            return scenario.loses_records == expected.loses_records;
+        }
         scenario.transactions.is_some() == expected.has_transactions
             && scenario.has_automatic_moves() == (expected.check == Check::Balance)
             && scenario.has_modern_groups

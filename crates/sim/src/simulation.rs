@@ -7,7 +7,8 @@ mod idle_cost;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
-use tidelog_metadata::MetadataImage;
+use tidelog_coordinator::modern_request::GroupKind;
+use tidelog_metadata::{MetadataImage, record::ConfigResource};
 use tidelog_types::{ProducerId, TopicIdPartition};
 use tracing::{info, warn};
 
@@ -17,6 +18,7 @@ use crate::{
     committed_log::{CommittedLog, TrueTime},
     consumer::Consumer,
     consumer_group::Group,
+    damage_signs,
     fault_plan::{FAULT_PERIOD, Fault},
     final_checks,
     invariants::ClusterModel,
@@ -31,6 +33,7 @@ use crate::{
     scenario_config::{Mode, Scenario, Timings},
     situation_coverage::{Situation, has_reached, reach},
     transactions::clients::TransactionClients,
+    unclean_elections,
     violation::{Check, ensure},
 };
 
@@ -123,6 +126,9 @@ impl Simulation {
     pub fn run(mut self, faults: Vec<Fault>) {
         info!(scenario = ?self.scenario, "starting a cluster");
         self.form_cluster();
+        if self.scenario.loses_records {
+            self.start_share_group_at_earliest();
+        }
         self.is_producing = true;
         self.transaction_clients = self
             .scenario
@@ -134,6 +140,10 @@ impl Simulation {
         for Fault { at, what } in faults {
             self.run_to(began + at);
             self.inject(what);
+        }
+        if self.scenario.loses_records {
+            self.finish_with_losses(began);
+            return info!(steps = self.steps, "the history ends without a violation");
         }
         match self.scenario.mode == Mode::Liveness && !self.scenario.is_mild {
             true => self.run_to(self.now + WRITE_WITHIN + OBSERVED_LONGER),
@@ -162,7 +172,7 @@ impl Simulation {
         self.run_until(Check::VoterRacks, "the voters are spread over the racks", |world| {
             liveness::are_voters_spread(&world.scenario, &world.voters()?)
         });
-        self.availability = Some(Availability::new(&self.model));
+        self.availability = (!self.scenario.loses_records).then(|| Availability::new(&self.model));
         if self.scenario.is_mild {
             reach(Situation::MildSlowness);
             self.stable_leaders = Some(Arc::clone(self.model.metadata()));
@@ -199,6 +209,42 @@ impl Simulation {
         });
         self.run_until(Check::Deletion, "the files of removed replicas are deleted", |world| {
             final_checks::are_removed_logs_gone(&world.model, &world.nodes)
+        });
+    }
+
+    /// Makes the share group skip no record even if its own state is lost.
+    fn start_share_group_at_earliest(&mut self) {
+        let group = ConfigResource::Group(GroupKind::Share.name().to_owned());
+        self.run_until(Check::Convergence, "the share group has its setting", |world| {
+            for controller in world.controllers() {
+                controller.broker.set_config(group.clone(), "share.auto.offset.reset", "earliest");
+            }
+            let configs = world.model.metadata().configs().get(&group);
+            configs.map(drop).ok_or_else(|| "no controller has stored it".to_owned())
+        });
+    }
+
+    /// Ends a run with unclean elections. In liveness mode, the copiers must commit again while the
+    /// former leader is still down.
+    fn finish_with_losses(&mut self, began: Duration) {
+        if self.scenario.mode == Mode::Safety {
+            self.run_to(began + FAULT_PERIOD);
+        } else {
+            self.run_to(self.now + OBSERVED_LONGER);
+            self.transaction_clients
+                .iter_mut()
+                .for_each(|it| it.heal(&self.nodes, &mut self.model));
+            self.finish_transactions();
+        }
+        self.is_producing = false;
+        self.repair_all();
+        self.finish_transactions();
+        self.run_until(Check::Convergence, "all replicas are in sync and stable", |world| {
+            unclean_elections::has_converged(&world.model, &world.nodes)
+        });
+        let records = unclean_elections::check_final_logs(&self.model, &mut self.nodes);
+        self.run_until(Check::ShareDelivery, "the share group has all new records", |world| {
+            world.modern_groups.iter().try_for_each(|groups| groups.have_received(&records))
         });
     }
 
@@ -281,6 +327,7 @@ impl Simulation {
             return;
         }
         let ended = node.step(&self.network, self.now, &mut self.random);
+        damage_signs::check(node, &self.model.damage);
         if let Err(why) = ended.and_then(|()| logging::ended_process()) {
             info!(why = format!("{why:#}"), "the process ends");
             if self.scenario.transactions.is_some() {
@@ -292,6 +339,18 @@ impl Simulation {
     }
 
     fn run_clients(&mut self) {
+        if !self.scenario.loses_records {
+            self.run_plain_clients();
+        }
+        let Simulation { nodes, model, .. } = self;
+        self.transaction_clients.iter_mut().for_each(|clients| clients.step(nodes, model));
+        if let Some(groups) = &mut self.modern_groups {
+            groups.step(nodes, model.metadata(), self.now, self.is_producing);
+        }
+    }
+
+    /// Steps the producers, consumers and classic group, whose checks allow no lost record.
+    fn run_plain_clients(&mut self) {
         let Simulation { nodes, model, random, clients, producers_started, .. } = self;
         clients.retain(|id, _| model.partitions.contains_key(id));
         // With transactions, the copiers write as much as the second producer would.
@@ -312,10 +371,6 @@ impl Simulation {
         }
         self.availability.iter_mut().for_each(|rule| rule.step(nodes, model, random));
         self.group.step(nodes, model.metadata(), random, self.now);
-        self.transaction_clients.iter_mut().for_each(|clients| clients.step(nodes, model));
-        if let Some(groups) = &mut self.modern_groups {
-            groups.step(nodes, model.metadata(), self.now, self.is_producing);
-        }
     }
 
     fn run_timed_checks(&mut self) {
@@ -336,7 +391,9 @@ impl Simulation {
         let others = others.map(|(_, node)| node.as_known_peer()).collect();
         let node = &mut self.nodes[index];
         info!("starts");
-        if let Err(why) = node.start(&self.network, others, self.now) {
+        let started = node.start(&self.network, others, self.now);
+        damage_signs::check(node, &self.model.damage);
+        if let Err(why) = started {
             warn!(why = format!("{why:#}"), "does not start");
             self.stop(index, RESTARTS_AFTER);
         }

@@ -107,6 +107,18 @@ pub enum Situation {
     PartitionRevoked,
     /// A share consumer's acknowledgement was confirmed.
     AcknowledgementConfirmed,
+    /// An unclean election lost committed records of a partition without an open transaction.
+    RecordsLost,
+    /// An unclean election lost committed records, and left a transaction open.
+    RecordsLostInTransaction,
+    /// An unclean election lost committed records of `__transaction_state`.
+    TransactionStateLost,
+    /// An unclean election lost committed records of `__consumer_offsets`.
+    OffsetsLost,
+    /// A leader aborted a transaction by itself after an unclean election.
+    HangingTransactionAborted,
+    /// A share consumer got a new record at the offset of a lost one that the group had finished.
+    FinishedOffsetReused,
 }
 
 /// One bit for each situation that this process has reached.

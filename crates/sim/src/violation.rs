@@ -29,6 +29,8 @@ pub enum Check {
     Idempotence,
     /// A log reports damage or a read error only where the simulator caused one.
     Readable,
+    /// No node logs damage in a run without a flipped bit.
+    DamageSigns,
     /// Retention deletes only records that exceed the topic's limit, measured in true time.
     Retention,
     /// Compaction removes only superseded records and expired tombstones.
@@ -88,6 +90,8 @@ pub enum Check {
     OneOwner,
     /// A fetch that begins after a record's acceptance or rejection was confirmed doesn't get it.
     FinalAcknowledgement,
+    /// A share group gets every record that is written after an unclean election.
+    ShareDelivery,
 }
 
 /// Fails the simulation with a violation of `$check` unless `$holds` is true.

@@ -54,8 +54,10 @@ fn every_planted_bug_is_detected_by_its_expected_check() {
 
 #[test]
 fn the_same_seed_gives_the_same_history() {
-    // Seed 5 has transactions.
-    for (mode, seed) in [("safety", "0"), ("safety", "1"), ("safety", "5"), ("liveness", "0")] {
+    // Seed 5 has transactions, and seed 8 has unclean elections.
+    for (mode, seed) in
+        [("safety", "0"), ("safety", "1"), ("safety", "5"), ("safety", "8"), ("liveness", "0")]
+    {
         let arguments = ["--trace", "--mode", mode, "--seed", seed];
         let [one, other] = [(); 2].map(|()| text(&simulate(&arguments).stdout));
         assert!(one.contains("a fault") && one.contains("the history ends"), "seed {seed}:\n{one}");

@@ -209,9 +209,13 @@ impl SteppedBroker {
     /// Starts a broker's decommission if this broker is the controller. Only the metadata shows the
     /// result.
     pub fn decommission(&self, broker_id: BrokerId) {
-        let set = (DECOMMISSION.to_owned(), ConfigOperation::Set("true".to_owned()));
-        let (resource, alteration) =
-            (ConfigResource::Broker(Some(broker_id)), Alteration::Incremental(vec![set]));
+        self.set_config(ConfigResource::Broker(Some(broker_id)), DECOMMISSION, "true");
+    }
+
+    /// Changes a setting if this broker is the controller. Only the metadata shows the result.
+    pub fn set_config(&self, resource: ConfigResource, key: &str, value: &str) {
+        let set = (key.to_owned(), ConfigOperation::Set(value.to_owned()));
+        let alteration = Alteration::Incremental(vec![set]);
         drop(self.controller.alter_configs(vec![AlterConfigs { resource, alteration }], false));
     }
 

@@ -3,7 +3,7 @@
 mod member;
 mod share_consumer;
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use rand::{SeedableRng as _, rngs::StdRng};
 use tidelog_coordinator::modern_request::GroupKind;
@@ -17,6 +17,7 @@ use crate::{
     consumer_group::OFFSETS_TOPIC,
     node::Node,
     scenario_config::{Cleanup, Scenario, TOPIC},
+    unclean_elections::RecordId,
     violation::{Check, ensure},
 };
 
@@ -38,7 +39,7 @@ impl ModernGroups {
             consumers: [0, 1, 2].map(|number| Member::new(GroupKind::Consumer, number)),
             share_consumers: [0, 1]
                 .map(|it| (Member::new(GroupKind::Share, it), Default::default())),
-            deliveries: Deliveries::default(),
+            deliveries: Deliveries::new(scenario.loses_records),
             is_log_dense: is_kept && scenario.transactions.is_none(),
         }
     }
@@ -60,6 +61,9 @@ impl ModernGroups {
             member.step(coordinator, &mut self.random, now, has_churn);
             consumer.step(member, nodes, &mut self.deliveries, &mut self.random, now);
         }
+        if self.deliveries.may_be_lost {
+            return; // a coordinator that has lost records may assign a partition again
+        }
         let [a, b, c] = &self.consumers;
         for (one, other) in [(a, b), (a, c), (b, c)] {
             let are_members = one.is_surely_member(now) && other.is_surely_member(now);
@@ -72,6 +76,12 @@ impl ModernGroups {
                 other.id
             );
         }
+    }
+
+    /// Checks that the share group has received these records.
+    pub fn have_received(&self, records: &BTreeSet<RecordId>) -> Result<(), String> {
+        let skipped = records.difference(&self.deliveries.records).next();
+        skipped.map_or(Ok(()), |record| Err(format!("{record:?} was not delivered")))
     }
 
     /// Checks that each partition has an owner, and that the share group has skipped nothing.

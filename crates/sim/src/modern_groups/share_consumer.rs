@@ -1,7 +1,11 @@
 //! A share consumer that fetches from any node that believes it leads, and the record of what such
 //! consumers were delivered and have had confirmed.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use rand::{Rng as _, rngs::StdRng, seq::IteratorRandom as _};
 use tidelog_broker::{ShareFetchLimits, ShareRequest};
@@ -18,14 +22,21 @@ use crate::{
     consumer::leader_partition,
     node::Node,
     situation_coverage::{Situation, reach},
+    unclean_elections::{RecordId, record_ids},
     violation::{Check, ensure},
 };
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Each delivered record, and when its acceptance or rejection was confirmed.
+/// What the share group has received.
 #[derive(Default)]
-pub struct Deliveries(BTreeMap<(TopicIdPartition, Offset), Option<Duration>>);
+pub struct Deliveries {
+    /// Each delivered offset, and when its acceptance or rejection was confirmed.
+    offsets: BTreeMap<(TopicIdPartition, Offset), Option<Duration>>,
+    pub records: BTreeSet<RecordId>,
+    /// Whether unclean elections may lose records and acknowledgements.
+    pub may_be_lost: bool,
+}
 
 /// A consumer that reads one partition at a time.
 #[derive(Default)]
@@ -47,9 +58,25 @@ struct Connection {
 }
 
 impl Deliveries {
+    pub fn new(may_be_lost: bool) -> Deliveries {
+        Deliveries { may_be_lost, ..Deliveries::default() }
+    }
+
+    fn add_records(&mut self, id: TopicIdPartition, response: &SharePartitionResponse) {
+        let records = response.batches.iter().flat_map(|batch| record_ids(id, batch));
+        for record @ (_, offset, _) in records {
+            if response.acquired.iter().any(|it| it.offsets.contains(&offset))
+                && self.records.insert(record)
+                && self.offsets.get(&(id, offset)).is_some_and(Option::is_some)
+            {
+                reach(Situation::FinishedOffsetReused);
+            }
+        }
+    }
+
     /// Returns an offset that was not delivered although an earlier and a later one were.
     pub fn first_skipped(&self) -> Option<(TopicIdPartition, Offset)> {
-        let mut pairs = self.0.keys().zip(self.0.keys().skip(1));
+        let mut pairs = self.offsets.keys().zip(self.offsets.keys().skip(1));
         let (before, _) = pairs.find(|(a, b)| a.0 == b.0 && a.1.plus(1) != b.1)?;
         Some((before.0, before.1.plus(1)))
     }
@@ -120,20 +147,22 @@ impl Connection {
             Err(TryRecvError::Empty) if now < sent_at + REQUEST_TIMEOUT => return Some(self),
             response => response.ok()?.partitions.remove(&self.partition).unwrap_or_default(),
         };
+        deliveries.add_records(self.partition, &response);
         let SharePartitionResponse { fetch_error, acknowledge_error, acquired, .. } = response;
         for Acknowledgement { offsets, kind } in self.acknowledgements.drain(..) {
             if acknowledge_error.is_none() && kind != AcknowledgeType::Release {
-                deliveries.0.insert((self.partition, offsets.start), Some(now));
+                deliveries.offsets.insert((self.partition, offsets.start), Some(now));
                 reach(Situation::AcknowledgementConfirmed);
             }
         }
         for offset in
             acquired.iter().flat_map(|it| it.offsets.start.0..it.offsets.end.0).map(Offset)
         {
-            let confirmed_at = *deliveries.0.entry((self.partition, offset)).or_default();
+            let confirmed_at = *deliveries.offsets.entry((self.partition, offset)).or_default();
             ensure!(
                 Check::FinalAcknowledgement,
-                confirmed_at.is_none_or(|confirmed_at| confirmed_at >= sent_at),
+                deliveries.may_be_lost
+                    || confirmed_at.is_none_or(|confirmed_at| confirmed_at >= sent_at),
                 "offset {offset} of {:?} is delivered after its confirmation at {confirmed_at:?}",
                 self.partition
             );

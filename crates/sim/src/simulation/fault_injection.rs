@@ -36,7 +36,7 @@ pub(super) enum Repair {
     DiskSpace {
         node: usize,
     },
-    /// Stops the process of a node that has handed over its leaderships.
+    /// Stops a node's process.
     Stop {
         node: usize,
         down: Duration,
@@ -106,6 +106,7 @@ impl Simulation {
                     self.repair_after(DRAINS_FOR, Repair::Stop { node, down });
                 }
             }
+            FaultKind::LoseRecords { choice, lag, down } => self.lose_records(choice, lag, down),
             FaultKind::HangUp => self.producers().for_each(Producer::disconnect),
             FaultKind::Reassign { choice } => self.reassign(choice),
             FaultKind::CancelReassignments => self.cancel_reassignments(),
@@ -198,6 +199,21 @@ impl Simulation {
                 self.die_silently(node, down);
             }
         }
+    }
+
+    fn lose_records(&mut self, choice: usize, lag: Duration, down: Duration) {
+        let index = |id: BrokerId| self.nodes.iter().position(|node| node.id == id);
+        let partitions = self.model.metadata().topics().iter().flat_map(|it| it.partitions());
+        let pairs = partitions.filter_map(|(_, state)| {
+            let follower = state.replicas.iter().find(|id| Some(**id) != state.leader)?;
+            index(state.leader?).zip(index(*follower))
+        });
+        let pairs: Vec<_> = pairs.collect();
+        let Some(&(leader, follower)) = pairs.get(choice % pairs.len().max(1)) else {
+            return info!("skipped: no partition has a leader");
+        };
+        self.stop(follower, lag);
+        self.repair_after(lag, Repair::Stop { node: leader, down });
     }
 
     fn set_clock(&mut self, index: usize, drift_ppm: i64, date_off_ms: i64) {

@@ -20,7 +20,7 @@ pub const COPIERS: usize = 3;
 pub struct CopierId(usize);
 
 /// Identifies a transaction as its client sees it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TransactionNumber(usize);
 
 impl CopierId {

@@ -15,6 +15,8 @@ use crate::{
 /// Transaction timeouts in milliseconds, each with its weight. The longest one outlasts the
 /// interval at which leaders look for hanging transactions.
 const TIMEOUTS_MS: [(u64, u32); 3] = [(300, 30), (1500, 10), (7000, 1)];
+/// The transaction timeout of steady clients, which outlasts a failover.
+const STEADY_TIMEOUT: Duration = Duration::from_secs(4);
 /// The maximum time until a crashed or fenced process is replaced, unless it stays down.
 const RESTART_DELAY_MAX: Duration = Duration::from_millis(60);
 /// The maximum time for which a zombie is stalled.
@@ -95,6 +97,7 @@ impl Copier {
             *versions.get(self.id.0).or(any).expect("the list of random choices must not be empty");
         let timeout = TIMEOUTS_MS.choose_weighted(context.random, |(_, weight)| *weight);
         let timeout = Duration::from_millis(timeout.expect("the random weights must be valid").0);
+        let timeout = if context.shared.is_steady { STEADY_TIMEOUT } else { timeout };
         let process = context.shared.next_number() as usize;
         info!(copier = self.id.0, process, ?version, ?timeout, "a copier starts");
         TransactionalProducer::new(self.id, process, version, timeout)

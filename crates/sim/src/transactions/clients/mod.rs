@@ -42,6 +42,8 @@ struct SharedState {
     numbers_used: i64,
     /// See [`TransactionPlan::idle_max`].
     idle_max: Duration,
+    /// See [`TransactionPlan::has_steady_clients`].
+    is_steady: bool,
 }
 
 /// What a client needs during one step.
@@ -61,7 +63,11 @@ impl TransactionClients {
             copiers: CopierId::all().map(Copier::new).collect(),
             consumers: BTreeMap::new(),
             offset_client: OffsetClient::default(),
-            shared: SharedState { idle_max: plan.idle_max, ..SharedState::default() },
+            shared: SharedState {
+                idle_max: plan.idle_max,
+                is_steady: plan.has_steady_clients,
+                ..SharedState::default()
+            },
             healed_at: None,
         }
     }
@@ -76,7 +82,7 @@ impl TransactionClients {
             let consumer = consumers.entry(*id).or_insert_with(|| ReadCommittedConsumer::new(*id));
             consumer.step(nodes, model, random);
         }
-        let has_faults = self.healed_at.is_none();
+        let has_faults = self.healed_at.is_none() && !shared.is_steady;
         let context = &mut ClientContext { nodes, model, random, shared, has_faults };
         self.copiers.iter_mut().for_each(|copier| copier.step(context, self.healed_at));
         self.offset_client.step(context);

@@ -17,7 +17,7 @@ use super::{
 use crate::{
     consumer_group::OFFSETS_TOPIC,
     scenario_config::TOPIC,
-    transactions::{GROUP, model::group_offsets::Revision},
+    transactions::{GROUP, TransactionNumber, model::group_offsets::Revision},
 };
 
 /// The input for which all clients commit offsets, so that their commits overlap.
@@ -98,6 +98,11 @@ impl OffsetFetch {
         }
         for found in offsets.iter().filter(|_| model.is_complete()) {
             model.offsets.check_fetched(found, self.since, self.require_stable);
+        }
+        for found in &offsets {
+            if let Ok(number) = found.metadata.parse() {
+                model.clients.check_committed(TransactionNumber(number), format_args!("{found:?}"));
+            }
         }
         Some(offsets)
     }

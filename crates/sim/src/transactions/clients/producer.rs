@@ -427,7 +427,8 @@ impl TransactionalProducer {
             Step::InitProducerId => self.is_fenced = true,
             Step::EndTxn(_) => self.steps = [Step::InitProducerId].into(),
             Step::Add(_) | Step::Produce { .. } | Step::TxnOffsetCommit(_) => {
-                if !code.is_retriable() || context.random.random_bool(GIVE_UP_SHARE) {
+                let give_up_share = if context.shared.is_steady { 0.0 } else { GIVE_UP_SHARE };
+                if !code.is_retriable() || context.random.random_bool(give_up_share) {
                     self.abort();
                 }
             }

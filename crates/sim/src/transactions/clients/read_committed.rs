@@ -5,7 +5,8 @@ use std::sync::mpsc::{self, TryRecvError};
 use rand::{Rng as _, rngs::StdRng, seq::IndexedRandom as _};
 use tidelog_protocol::batch_validation;
 use tidelog_types::{
-    Entry, LeaderEpoch, Offset, TopicIdPartition, Uuid, transaction_messages::AbortedTransaction,
+    Entry, LeaderEpoch, Offset, TopicIdPartition, Uuid,
+    transaction_messages::{AbortedTransaction, TransactionResult},
 };
 use tidelog_wal::{ReadError, ReadOutcome, SendableBatches};
 
@@ -15,7 +16,7 @@ use crate::{
     node::Node,
     planted_bugs,
     situation_coverage::{Situation, reach},
-    transactions::model::replica_checks::{check_aborts, check_delivered},
+    transactions::model::replica_checks::{check_aborts, check_delivered, results_for_consumer},
 };
 
 /// A consumer of one partition.
@@ -87,6 +88,15 @@ impl ReadCommittedConsumer {
     }
 
     fn check(&mut self, node: &Node, Fetched { batches, aborts }: Fetched, model: &ClusterModel) {
+        if model.unclean_elections.is_some() {
+            for (header, result) in results_for_consumer(&batches, aborts) {
+                if result == TransactionResult::Commit {
+                    model.transactions.check_read_as_committed(self.id, &header);
+                }
+            }
+            self.next = batches.last().map_or(self.next, |it| it.batch_header().next_offset());
+            return;
+        }
         let log = &model.partitions[&self.id];
         if log.committed_end == log.high_watermark {
             let replica = format_args!("{log}: node {}", node.id);

@@ -69,6 +69,28 @@ impl ClientHistory {
         &self.transactions[number.0]
     }
 
+    /// Returns the number that the next transaction gets.
+    pub fn next_number(&self) -> TransactionNumber {
+        TransactionNumber(self.transactions.len())
+    }
+
+    /// Whether a transaction is known to have committed as a whole.
+    pub fn has_committed(&self, number: TransactionNumber) -> bool {
+        let transaction = self.get(number);
+        transaction.result == Some(TransactionResult::Commit)
+            && !self.is_excused(transaction.copier)
+    }
+
+    /// Checks that a record or an offset is read as committed only if its producer requested that.
+    pub fn check_committed(&self, number: TransactionNumber, what: Arguments<'_>) {
+        let transaction = self.get(number);
+        ensure!(
+            Check::ReadCommitted,
+            transaction.has_requested_commit || self.is_excused(transaction.copier),
+            "{what} is read as committed, and belongs to {transaction:?}"
+        );
+    }
+
     pub fn link(&mut self, number: TransactionNumber, coordinated: CoordinatedNumber) {
         self.transactions[number.0].coordinated.get_or_insert(coordinated);
     }

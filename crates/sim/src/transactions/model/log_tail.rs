@@ -57,8 +57,8 @@ impl LogTail {
     }
 }
 
-/// Returns the records of a batch that a coordinator wrote.
+/// Returns the records of a stored batch.
 pub fn records(batch: &Entry) -> impl Iterator<Item = KeyedRecord> {
-    let records = Records::open(batch, usize::MAX).expect("a coordinator's batch must decode");
-    records.keyed().map(|record| record.expect("a coordinator's record must decode"))
+    let records = Records::open(batch, usize::MAX).expect("a stored batch must decode");
+    records.keyed().map(|record| record.expect("a stored record must decode"))
 }

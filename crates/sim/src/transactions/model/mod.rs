@@ -7,11 +7,14 @@
 pub mod client_history;
 mod coordinator_log;
 pub mod group_offsets;
-mod log_tail;
+pub mod log_tail;
 pub mod replica_checks;
 pub mod transaction_index;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use tidelog_coordinator::{
     GroupRecord,
@@ -140,6 +143,32 @@ impl TransactionModel {
                 let (number, batch) = self.sent[&(id, producer_of(header), header.base_sequence)];
                 self.on_write(id, producer_of(header), (number, Some(batch)), metadata);
             }
+        }
+    }
+
+    /// Checks a batch that a `read_committed` consumer gets against what its producer requested.
+    pub fn check_read_as_committed(&self, id: TopicIdPartition, header: &BatchHeader) {
+        let (number, _) = self.sent[&(id, producer_of(header), header.base_sequence)];
+        self.clients.check_committed(number, format_args!("offset {} of {id}", header.base_offset));
+    }
+
+    /// Checks that `committed` has the batches of every confirmed commit from `first` on.
+    pub fn check_commits_kept(
+        &self,
+        id: TopicIdPartition,
+        committed: &[&Entry],
+        first: TransactionNumber,
+    ) {
+        let headers = committed.iter().map(|batch| batch.batch_header());
+        let found: BTreeSet<_> =
+            headers.map(|it| (id, producer_of(&it), it.base_sequence)).collect();
+        for (key, (number, batch)) in self.sent.iter().filter(|(key, _)| key.0 == id) {
+            ensure!(
+                Check::Durability,
+                *number < first || !self.clients.has_committed(*number) || found.contains(key),
+                "{id} lacks {batch:?} of {:?}, which began after the last unclean election",
+                self.clients.get(*number)
+            );
         }
     }
 
@@ -340,7 +369,7 @@ impl TransactionModel {
 }
 
 /// Checks that no leader has aborted a transaction by itself. Only lost records can leave a
-/// transaction without a coordinator, and no simulated fault loses any.
+/// transaction without a coordinator, so this holds only without unclean elections.
 pub fn check_no_hanging_aborts(nodes: &[Node]) {
     for node in nodes {
         let aborts = node.running.as_ref().map_or(0, |running| running.hanging_aborts.get());

@@ -84,30 +84,15 @@ pub fn check_aborts(
     }
 }
 
-/// Filters a fetch response as Kafka's consumer does, and checks that exactly the committed
-/// records remain.
+/// Checks that a consumer gets exactly the committed records of a fetch response.
 pub fn check_delivered(
     replica: Arguments<'_>,
     index: &TransactionIndex,
     batches: &[Entry],
-    mut upcoming: Vec<AbortedTransaction>,
+    aborts: Vec<AbortedTransaction>,
 ) {
-    let mut aborting = BTreeSet::new();
-    for batch in batches {
-        let header = batch.batch_header();
-        let begun = upcoming.extract_if(.., |abort| abort.first_offset < header.next_offset());
-        aborting.extend(begun.map(|abort| abort.producer_id));
-        if EndTxnMarker::in_batch(batch).is_some_and(|it| it.result == TransactionResult::Abort) {
-            aborting.remove(&header.producer_id);
-        }
-        let Some(transaction) = index.at(header.base_offset).filter(|_| has_records(&header))
-        else {
-            continue;
-        };
-        let seen_as = match aborting.contains(&header.producer_id) {
-            true => TransactionResult::Abort,
-            false => TransactionResult::Commit,
-        };
+    for (header, seen_as) in results_for_consumer(batches, aborts) {
+        let Some(transaction) = index.at(header.base_offset) else { continue };
         ensure!(
             Check::ReadCommitted,
             transaction.result() == Some(seen_as),
@@ -118,6 +103,27 @@ pub fn check_delivered(
             reach(Situation::AbortedRecordSkipped);
         }
     }
+}
+
+/// Returns each batch with records in a fetch response, and its result as Kafka's consumer sees it.
+pub fn results_for_consumer(
+    batches: &[Entry],
+    mut upcoming: Vec<AbortedTransaction>,
+) -> impl Iterator<Item = (BatchHeader, TransactionResult)> {
+    let mut aborting = BTreeSet::new();
+    batches.iter().filter_map(move |batch| {
+        let header = batch.batch_header();
+        let begun = upcoming.extract_if(.., |abort| abort.first_offset < header.next_offset());
+        aborting.extend(begun.map(|abort| abort.producer_id));
+        if EndTxnMarker::in_batch(batch).is_some_and(|it| it.result == TransactionResult::Abort) {
+            aborting.remove(&header.producer_id);
+        }
+        let result = match aborting.contains(&header.producer_id) {
+            true => TransactionResult::Abort,
+            false => TransactionResult::Commit,
+        };
+        has_records(&header).then_some((header, result))
+    })
 }
 
 /// Whether a batch has records for the application. Compaction may have emptied it.
