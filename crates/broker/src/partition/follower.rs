@@ -143,6 +143,13 @@ impl Partition {
                 self.append_fetched(state, entries, &fetched, reservation)?;
                 return Ok(ApplyOutcome::Appended);
             }
+            // Compaction may have removed values that only the lost records had replaced.
+            FollowerStep::TruncateTo(to)
+                if state.replica.accepts_loss() && to < self.log.holes_below() =>
+            {
+                self.truncate_fully(&mut state, leader_epoch, Offset::ZERO)?;
+                drop(state);
+            }
             FollowerStep::TruncateTo(to) => {
                 drop(state);
                 let lacks_batches = self.truncate(leader_epoch, to)?;

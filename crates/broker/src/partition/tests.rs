@@ -229,6 +229,28 @@ fn a_former_leader_truncates_its_diverging_records_and_keeps_its_producer_state(
 }
 
 #[test]
+fn a_follower_copies_the_log_again_if_it_was_compacted_with_records_that_are_lost() {
+    let (old, elected, follower) =
+        (TestBroker::new(ONE), TestBroker::new(ONE), TestBroker::new(TWO));
+    for (leader, records) in [(&old, 4), (&elected, 2)] {
+        leader.lead(1);
+        for sequence in 0..records {
+            leader.append(batch(sequence), None).expect("it leads");
+        }
+    }
+    follower.follow(1);
+    let mut compacted = old.answer(&follower);
+    let FetchOutcome::Records { batches, .. } = &mut compacted else { panic!("{compacted:?}") };
+    batches.retain(|batch| [&old.bytes()[1], &old.bytes()[3]].contains(&batch));
+    follower.apply(compacted, 1).expect("a valid leader");
+    elected.lead(2);
+    follower.follow(2);
+    follower.partition.accept_loss(LeaderEpoch(2));
+    follower.catch_up(&elected, 2);
+    assert_eq!(follower.bytes(), elected.bytes());
+}
+
+#[test]
 fn a_stale_sync_notification_does_not_advance_the_durable_end_offset() {
     let mut leader = TestBroker::new(ONE);
     leader.lead(0);

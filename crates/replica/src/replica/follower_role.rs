@@ -107,7 +107,9 @@ impl<P, F> Replica<P, F> {
         }
     }
 
-    fn accepts_loss(&self) -> bool {
+    /// Returns whether this follower may truncate committed records, after an unclean election.
+    #[must_use]
+    pub fn accepts_loss(&self) -> bool {
         matches!(&self.role, Role::Follower(follower) if follower.accepts_loss)
     }
 
