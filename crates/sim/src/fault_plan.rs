@@ -193,8 +193,8 @@ impl Planner<'_> {
         let mut faults = self.short_faults();
         faults.retain(|it| !matches!(it.what, FaultKind::Flip { .. } | FaultKind::Wipe { .. }));
         faults.truncate(self.random.random_range(0..=4));
-        for start_ms in [500..1500, 3000..4500] {
-            let down = self.time(800..2000);
+        for start_ms in [300..1200, 3000..4000] {
+            let down = self.time(400..1500);
             faults.push(self.loss(start_ms, down));
         }
         faults

@@ -599,6 +599,13 @@ fn settings(id: BrokerId, scenario: &Scenario) -> NodeSettings {
     // These runs wait for the preferred leaders at their end.
     let leaders = ("leader.imbalance.check.interval.seconds", "1".to_owned());
     let leaders = scenario.has_automatic_moves().then_some(leaders);
+    if scenario.loses_records {
+        // The internal topics must not grow, or they would lose no records.
+        for key in ["offsets.topic.replication.factor", "transaction.state.log.replication.factor"]
+        {
+            settings.set(key, &scenario.replicas.to_string()).expect("the factor must be valid");
+        }
+    }
     for (key, value) in
         fixed.chain(own).chain(rack).chain(retention).chain(leaders).chain(planted_bug)
     {

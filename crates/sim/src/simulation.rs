@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 use tidelog_coordinator::modern_request::GroupKind;
-use tidelog_metadata::{MetadataImage, record::ConfigResource};
+use tidelog_metadata::{BEST_LOG_TIMEOUT, MetadataImage, record::ConfigResource};
 use tidelog_types::{ProducerId, TopicIdPartition};
 use tracing::{info, warn};
 
@@ -128,6 +128,8 @@ impl Simulation {
         self.form_cluster();
         if self.scenario.loses_records {
             self.start_share_group_at_earliest();
+            // A new controller delays unclean elections.
+            self.run_to(BEST_LOG_TIMEOUT);
         }
         self.is_producing = true;
         self.transaction_clients = self
@@ -270,6 +272,7 @@ impl Simulation {
         what: &str,
         mut holds: impl FnMut(&mut Simulation) -> Result<(), String>,
     ) {
+        info!("waiting until {what}");
         let end = self.now + CONVERGENCE_TIMEOUT;
         while let Err(why) = holds(self) {
             ensure!(check, self.now < end, "timed out waiting until {what}: {why}");

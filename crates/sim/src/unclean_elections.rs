@@ -97,10 +97,14 @@ pub fn has_converged(model: &ClusterModel, nodes: &[Node]) -> Result<(), String>
         for (partition, state) in topic.partitions() {
             let id = TopicIdPartition { topic_id: topic.topic_id(), partition };
             let replicas = nodes.iter().filter(|node| state.replicas.contains(&node.id));
-            let ends = replicas.flat_map(|node| {
+            let ends = replicas.map(|node| {
                 let log = local_partition(node, id);
                 let view = log.and_then(|it| it.local_offsets(state.leader_epoch).ok());
-                [view.map(|it| it.last_stable_offset), view.map(|it| it.log_end_offset)]
+                // An idle follower receives the high watermark only after seconds.
+                let is_leader = state.leader == Some(node.id);
+                let view =
+                    view.filter(|it| !is_leader || it.last_stable_offset == it.log_end_offset);
+                view.map(|it| it.log_end_offset)
             });
             let ends: Vec<_> = ends.collect();
             let are_equal = ends.iter().all(|end| end.is_some() && *end == ends[0]);

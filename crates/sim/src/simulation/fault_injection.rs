@@ -19,7 +19,7 @@ use crate::{
     node::{Node, QUICK_SYNCS},
     planted_bugs::{self, PlantedBug},
     producer::Producer,
-    scenario_config::TEMPORARY_TOPIC,
+    scenario_config::{Mode, TEMPORARY_TOPIC},
     situation_coverage::{Situation, reach},
 };
 
@@ -208,7 +208,14 @@ impl Simulation {
             let follower = state.replicas.iter().find(|id| Some(**id) != state.leader)?;
             index(state.leader?).zip(index(*follower))
         });
-        let pairs: Vec<_> = pairs.collect();
+        let mut pairs: Vec<_> = pairs.collect();
+        // A new controller would wait for the leader's return.
+        let spares_controller = |(leader, follower): &(usize, usize)| {
+            [leader, follower].iter().all(|node| self.nodes[**node].as_controller().is_none())
+        };
+        if self.scenario.mode == Mode::Safety && pairs.iter().any(spares_controller) {
+            pairs.retain(spares_controller);
+        }
         let Some(&(leader, follower)) = pairs.get(choice % pairs.len().max(1)) else {
             return info!("skipped: no partition has a leader");
         };
