@@ -193,15 +193,17 @@ impl Planner<'_> {
         let mut faults = self.short_faults();
         faults.retain(|it| !matches!(it.what, FaultKind::Flip { .. } | FaultKind::Wipe { .. }));
         faults.truncate(self.random.random_range(0..=4));
-        for start_ms in [300..1200, 3000..4000] {
-            let down = self.time(400..1500);
+        // A restarted leader waits 3 s for longer logs. So the records of the first loss usually
+        // return with their node, and those of the second don't.
+        for (start_ms, down_ms) in [(200..600, 200..800), (2000..3000, 3500..4500)] {
+            let down = self.time(down_ms);
             faults.push(self.loss(start_ms, down));
         }
         faults
     }
 
     fn loss(&mut self, start_ms: Range<u64>, down: Duration) -> Fault {
-        let (choice, lag) = (self.random.random_range(0..1000), self.time(300..1500));
+        let (choice, lag) = (self.random.random_range(0..1000), self.time(200..1000));
         Fault { at: self.time(start_ms), what: FaultKind::LoseRecords { choice, lag, down } }
     }
 

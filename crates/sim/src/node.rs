@@ -492,7 +492,6 @@ impl Running {
         while self.raft.step_raft(Instant::now()) {}
         let events = self.events.0.try_iter().filter(|event| !planted_bugs::skips(id, event));
         events.for_each(|event| {
-            let event = planted_bugs::unclean_elections::tamper_event(event, self.broker.image());
             self.events.1.send(event).expect("the broker's event queue must be open")
         });
         while self.broker.step_metadata()? {}

@@ -5,7 +5,6 @@
 //! system, in its recovered state, in the responses to clients, or in the messages between nodes.
 
 pub mod transactions;
-pub mod unclean_elections;
 
 use std::{
     collections::BTreeMap,
@@ -27,7 +26,7 @@ use tidelog_raft::{
 };
 use tidelog_replica::{LeaderEpochCache, PartitionSnapshot};
 use tidelog_types::{
-    Acks, BrokerId, Entry, LeaderEpoch, Offset, PartitionEpoch, TopicId, TopicIdPartition, Uuid,
+    Acks, BrokerId, Entry, LeaderEpoch, Offset, PartitionEpoch, TopicIdPartition, Uuid,
     replication_messages::{
         DurableOffsets, FetchOutcome, FetchedPartition, IsrRequest, IsrResponse, IsrState,
     },
@@ -140,10 +139,8 @@ pub enum PlantedBug {
     DeposedCoordinatorTrusted,
     /// Compaction removes commit markers that a replica outside the ISR doesn't have yet.
     AbsentReplicaIgnored,
-    /// A leader doesn't know that an unclean election may have lost markers.
-    MarkerLossUnnoticed,
-    /// A transaction coordinator doesn't know that an unclean election may have lost its records.
-    StateLossUnnoticed,
+    /// After an unclean election, a leader commits the records of aborted transactions.
+    CommittedAfterLoss,
     /// A leader compares a share group's progress only with its log end offset.
     ShareEpochIgnored,
 }
@@ -215,11 +212,7 @@ impl PlantedBug {
             PlantedBug::DeposedCoordinatorTrusted => (HangingAborts, &[PreparedMarkers]),
             PlantedBug::AbsentReplicaIgnored => (MarkersApplied, &[Compaction]),
             PlantedBug::SnapshotGarbled => (DamageSigns, &[]),
-            // Without the gap in the leader epochs, the checks miss the election too.
-            PlantedBug::MarkerLossUnnoticed => {
-                (ReadCommitted, &[Durability, ShareDelivery, Convergence])
-            }
-            PlantedBug::StateLossUnnoticed => (Fencing, &[ReadCommitted, Durability, Convergence]),
+            PlantedBug::CommittedAfterLoss => (ReadCommitted, &[]),
             PlantedBug::ShareEpochIgnored => (ShareDelivery, &[]),
         };
         let mode = match check {
@@ -227,7 +220,7 @@ impl PlantedBug {
             _ => Mode::Safety,
         };
         let has_transactions = self >= PlantedBug::VerificationAlwaysAgrees;
-        let loses_records = self >= PlantedBug::MarkerLossUnnoticed;
+        let loses_records = self >= PlantedBug::CommittedAfterLoss;
         Expected { mode, has_transactions, loses_records, check, side_effects }
     }
 }
@@ -245,8 +238,6 @@ struct PlantedBugState {
     leader_epochs: BTreeMap<(BrokerId, TopicIdPartition), LeaderEpochCache>,
     /// The newest metadata of any node.
     metadata: Option<Arc<MetadataImage>>,
-    /// The id of `__transaction_state`.
-    state_topic: Option<TopicId>,
 }
 
 static MEMORY: Mutex<PlantedBugState> = Mutex::new(PlantedBugState {
@@ -254,7 +245,6 @@ static MEMORY: Mutex<PlantedBugState> = Mutex::new(PlantedBugState {
     entries: BTreeMap::new(),
     leader_epochs: BTreeMap::new(),
     metadata: None,
-    state_topic: None,
 });
 
 /// Enables a planted bug for this process.
@@ -499,7 +489,11 @@ fn add_all_replicas(request: &mut IsrRequest, metadata: &MetadataImage) {
 /// Applies the enabled planted bug to a response from a peer.
 pub fn tamper_response(mut response: Response) -> Response {
     transactions::tamper_response(&mut response);
-    unclean_elections::tamper_response(&mut response);
+    if let Response::ShareState(Ok(Some(snapshot))) = &mut response
+        && is_enabled(PlantedBug::ShareEpochIgnored)
+    {
+        snapshot.leader_epoch = LeaderEpoch(i32::MAX);
+    }
     if let Response::DiskUsage { free_bytes, .. } = &mut response
         && is_enabled(PlantedBug::FreeSpaceHidden)
     {

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
-use tidelog_metadata::CreateTopic;
+use tidelog_metadata::{CreateTopic, ReplicaAssignment};
+use tidelog_types::BrokerId;
 
 use crate::{
     consumer_group::OFFSETS_TOPIC,
@@ -222,7 +223,11 @@ impl Scenario {
 
     /// The requests that create all topics.
     pub fn create_requests(&self) -> Vec<CreateTopic> {
-        self.all_topics().map(|topic| self.create_request(&topic)).collect()
+        let random = &mut StdRng::seed_from_u64(self.seed ^ 0x1055);
+        let requests = self.all_topics().map(|topic| self.create_request(&topic));
+        requests
+            .map(|it| if self.loses_records { placed_at_random(it, random) } else { it })
+            .collect()
     }
 
     fn create_request(&self, topic: &TopicPlan) -> CreateTopic {
@@ -253,6 +258,18 @@ impl Scenario {
             is_internal: self.topic(topic.name).is_none(),
         }
     }
+}
+
+/// Assigns two replicas to each partition, so that the seed decides which ones lose records
+/// together. Half of them avoid the first controller.
+fn placed_at_random(request: CreateTopic, random: &mut StdRng) -> CreateTopic {
+    const PAIRS: [[i32; 2]; 4] = [[2, 3], [3, 2], [1, 2], [3, 1]];
+    let assign = |partition| {
+        let broker_ids = PAIRS[random.random_range(0..PAIRS.len())].map(BrokerId).into();
+        ReplicaAssignment { partition, broker_ids }
+    };
+    let assignments = (0..request.num_partitions).map(assign).collect();
+    CreateTopic { num_partitions: -1, replication_factor: -1, assignments, ..request }
 }
 
 fn topics(mode: Mode, random: &mut StdRng) -> Vec<TopicPlan> {

@@ -230,9 +230,9 @@ impl Simulation {
     /// former leader is still down.
     fn finish_with_losses(&mut self, began: Duration) {
         if self.scenario.mode == Mode::Safety {
-            self.run_to(began + FAULT_PERIOD);
+            self.run_to(began + FAULT_PERIOD + OBSERVED_LONGER);
         } else {
-            self.run_to(self.now + OBSERVED_LONGER);
+            self.run_to(began + FAULT_PERIOD);
             self.transaction_clients
                 .iter_mut()
                 .for_each(|it| it.heal(&self.nodes, &mut self.model));

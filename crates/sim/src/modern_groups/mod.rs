@@ -78,6 +78,11 @@ impl ModernGroups {
         }
     }
 
+    /// Makes the share consumers fetch nothing before this time.
+    pub fn stall_share_consumers(&mut self, until: Duration) {
+        self.share_consumers.iter_mut().for_each(|(_, consumer)| consumer.stall(until));
+    }
+
     /// Checks that the share group has received these records.
     pub fn have_received(&self, records: &BTreeSet<RecordId>) -> Result<(), String> {
         let skipped = records.difference(&self.deliveries.records).next();

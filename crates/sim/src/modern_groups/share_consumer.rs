@@ -16,6 +16,7 @@ use tidelog_types::{
     share_messages::{AcknowledgeType, Acknowledgement},
 };
 use tokio::sync::mpsc::{self, error::TryRecvError};
+use tracing::debug;
 
 use super::member::Member;
 use crate::{
@@ -83,6 +84,11 @@ impl Deliveries {
 }
 
 impl ShareConsumer {
+    /// Closes the connection, and sends nothing before this time.
+    pub fn stall(&mut self, until: Duration) {
+        (self.connection, self.next_request_at) = (None, until);
+    }
+
     pub fn step(
         &mut self,
         member: &Member,
@@ -149,6 +155,7 @@ impl Connection {
         };
         deliveries.add_records(self.partition, &response);
         let SharePartitionResponse { fetch_error, acknowledge_error, acquired, .. } = response;
+        debug!(id = %self.partition, ?fetch_error, ?acknowledge_error, ?acquired, "a share fetch");
         for Acknowledgement { offsets, kind } in self.acknowledgements.drain(..) {
             if acknowledge_error.is_none() && kind != AcknowledgeType::Release {
                 deliveries.offsets.insert((self.partition, offsets.start), Some(now));

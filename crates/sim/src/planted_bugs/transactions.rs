@@ -21,6 +21,12 @@ use crate::{invariants::ClusterModel, scenario_config::COMPACTED};
 /// Applies the enabled planted bug to a request between nodes.
 pub(super) fn tamper_request(request: &mut Request) {
     if let Request::WriteMarkers(markers) = request
+        && is_enabled(PlantedBug::CommittedAfterLoss)
+    {
+        let elected = markers.iter_mut().filter(|it| it.leader_epoch.0 >= LeaderEpoch::UNCLEAN_GAP);
+        elected.for_each(|marker| marker.result = TransactionResult::Commit);
+    }
+    if let Request::WriteMarkers(markers) = request
         && is_enabled(PlantedBug::OppositeMarker)
     {
         markers[0].result = match markers[0].result {

@@ -25,6 +25,8 @@ use crate::{
 
 /// The time that a node in controlled shutdown gets to hand over its leaderships.
 const DRAINS_FOR: Duration = Duration::from_secs(1);
+/// The longest time for which share consumers stay away after a node has stopped.
+const SHARE_STALL_MAX: Duration = Duration::from_secs(4);
 
 /// The action that ends a fault.
 pub(super) enum Repair {
@@ -146,7 +148,14 @@ impl Simulation {
             Repair::NetworkConditions => self.network.set_conditions(HEALTHY),
             Repair::SyncTime { node } => self.nodes[node].sync_takes = QUICK_SYNCS,
             Repair::DiskSpace { node } => self.nodes[node].repair_disk(),
-            Repair::Stop { node, down } => self.stop(node, down),
+            Repair::Stop { node, down } => {
+                self.stop(node, down);
+                if self.scenario.loses_records && self.random.random_bool(0.7) {
+                    // New records then take the lost offsets before the group's state is loaded.
+                    let until = self.now + down.min(SHARE_STALL_MAX);
+                    self.modern_groups.iter_mut().for_each(|it| it.stall_share_consumers(until));
+                }
+            }
         }
     }
 
