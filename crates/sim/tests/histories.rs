@@ -36,7 +36,7 @@ fn unreached(mode: &str, seeds: &str, options: &[&str]) -> BTreeSet<String> {
 
 #[test]
 fn a_sample_of_both_modes_passes_and_reaches_every_situation() {
-    let mut never = &unreached("safety", "0..100", &[]) & &unreached("liveness", "0..50", &[]);
+    let mut never = &unreached("safety", "0..100", &[]) & &unreached("liveness", "0..80", &[]);
     if is_full() {
         never = &never & &unreached("safety", "100..900", &["--only-transactions"]);
     } else {
