@@ -102,6 +102,8 @@ pub enum NodeProblemKind {
     ControllerPortOpen = 19,
     /// The node has founded a cluster, and some of its seeds have not registered yet.
     ClusterForming = 20,
+    /// A follower that stays in sync keeps delaying the producers of this leader.
+    SlowFollower = 21,
 }
 
 /// How nodes authenticate each other.
@@ -225,6 +227,7 @@ impl NodeProblemKind {
         (NodeProblemKind::CertificateExpired, "certificate_expired"),
         (NodeProblemKind::ControllerPortOpen, "controller_port_open"),
         (NodeProblemKind::ClusterForming, "cluster_forming"),
+        (NodeProblemKind::SlowFollower, "slow_follower"),
     ];
 
     /// Creates a problem of this kind.

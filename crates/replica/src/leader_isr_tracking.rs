@@ -113,6 +113,12 @@ impl Leader {
         self.awaited_followers().any(|(id, _)| *id == follower)
     }
 
+    /// Returns the follower that is furthest behind, of those that the high watermark waits for.
+    #[must_use]
+    pub fn slowest_follower(&self) -> Option<BrokerId> {
+        self.awaited_followers().min_by_key(|(_, follower)| follower.durable_end).map(|(id, _)| *id)
+    }
+
     /// The longest lag among the followers that the high watermark waits for.
     pub(crate) fn longest_lag(&self, uncommitted: &Uncommitted<'_>, now: Duration) -> Duration {
         let lags =

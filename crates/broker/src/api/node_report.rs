@@ -107,6 +107,10 @@ impl Broker {
         problems.extend(self.process.get().into_iter().flat_map(|process| (process.problems)()));
         let blocked = self.shares.blocked_dead_letters();
         problems.extend(blocked.map(|it| Kind::DeadLettersBlocked.with_detail(it)));
+        for id in self.replicas.isr_watch().slow_followers(self.clock.elapsed()) {
+            let detail = format!("it delays producers, because its follower on broker {id} lags");
+            problems.push(Kind::SlowFollower.with_detail(detail));
+        }
         if self.has_authorizer() && self.metrics.authorizer.observing.get() == 1 {
             problems.push(Kind::AclsNotEnforced.with_detail("authorizer.mode is observe"));
         }

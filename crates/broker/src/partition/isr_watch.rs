@@ -7,14 +7,21 @@
 use std::{
     collections::BTreeMap,
     mem,
+    ops::Range,
     sync::{Arc, Mutex, Weak},
     time::Duration,
 };
 
 use tidelog_base::lock;
+use tidelog_replica::Leader;
 use tidelog_types::BrokerId;
 
 use super::{LockedReplica, Partition};
+
+/// How long a follower must delay producers before it is reported.
+const SLOW_FOLLOWER_AFTER: Duration = Duration::from_secs(20);
+/// The longest gap within one period of throttling. Each delay lets the follower catch up briefly.
+const THROTTLING_GAP_MAX: Duration = Duration::from_secs(10);
 
 /// A list of partitions with a single reader. It has each partition at most once.
 #[derive(Default)]
@@ -22,6 +29,8 @@ pub(crate) struct IsrWatch {
     partitions: Mutex<Vec<Weak<Partition>>>,
     /// When each follower last reported durable offsets, of any partition.
     reported_at: Mutex<BTreeMap<BrokerId, Duration>>,
+    /// The latest period in which each follower delayed producers, of any partition.
+    throttling: Mutex<BTreeMap<BrokerId, Range<Duration>>>,
 }
 
 /// What a partition needs to add itself to an [`IsrWatch`].
@@ -50,6 +59,15 @@ impl IsrWatch {
         lock(&self.reported_at).insert(follower, now);
     }
 
+    /// Returns the followers that keep delaying producers.
+    pub fn slow_followers(&self, now: Duration) -> Vec<BrokerId> {
+        let is_slow = |period: &Range<Duration>| {
+            period.end >= period.start + SLOW_FOLLOWER_AFTER
+                && now <= period.end + THROTTLING_GAP_MAX
+        };
+        lock(&self.throttling).iter().filter(|(_, it)| is_slow(it)).map(|(id, _)| *id).collect()
+    }
+
     /// Takes the partitions to check. The caller must call [`Partition::on_isr_checked`] for each.
     pub fn take(&self) -> Vec<Arc<Partition>> {
         let partitions = mem::take(&mut *lock(&self.partitions));
@@ -73,6 +91,18 @@ impl LockedReplica {
             let reported_at = lock(&link.watch.reported_at);
             self.replica.update_follower_progress(|id| reported_at.get(&id).copied(), now);
         }
+    }
+
+    /// Records that producers wait for this partition's slowest follower.
+    pub(super) fn record_throttling(&self, now: Duration) {
+        let slowest = self.replica.leader().and_then(Leader::slowest_follower);
+        let Some((link, follower)) = self.isr_watch.as_ref().zip(slowest) else { return };
+        let mut periods = lock(&link.watch.throttling);
+        let period = periods.entry(follower).or_insert(now..now);
+        if now > period.end + THROTTLING_GAP_MAX {
+            period.start = now;
+        }
+        period.end = now;
     }
 
     /// Adds the partition to its [`IsrWatch`] if its ISR may have to change.

@@ -159,7 +159,11 @@ impl Partition {
         let (request, wakes) =
             state.replica.propose_isr_change(self.id(), (now, lag_max), eligible);
         let is_lagging = state.replica.isr_lag(now).is_some_and(|lag| lag > lag_max);
-        self.shared.is_throttling.store(is_lagging && request.is_none(), Ordering::Relaxed);
+        let is_throttling = is_lagging && request.is_none();
+        self.shared.is_throttling.store(is_throttling, Ordering::Relaxed);
+        if is_throttling {
+            state.record_throttling(now);
+        }
         state.throttled_above = lag_max;
         state.schedule_isr_check(); // only the lag check repeats a proposal that was lost
         drop(state);

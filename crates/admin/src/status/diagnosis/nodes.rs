@@ -150,6 +150,8 @@ const NO_TOKEN_KEYS_REMEDY: &str = "check sasl.oauthbearer.jwks.endpoint.url and
      provider. The node's log has the error, and the node keeps trying";
 const EXPIRED_CERTIFICATE_REMEDY: &str = "replace the keystore, which the node reloads by itself. \
      Don't restart the node before that: it doesn't start with an expired certificate";
+const SLOW_FOLLOWER_REMEDY: &str = "check the follower's disk and network. If only that node is \
+     slow, stop it. Otherwise reduce the load";
 const OPEN_CONTROLLER_PORT_REMEDY: &str = "make the nodes authenticate each other on the \
      controller listener (docs/operations/security.md)";
 
@@ -225,6 +227,7 @@ fn reported(
         Kind::CertificateExpired => problem("certificate_expired", EXPIRED_CERTIFICATE_REMEDY),
         Kind::ControllerPortOpen => problem("controller_port_open", OPEN_CONTROLLER_PORT_REMEDY),
         Kind::ClusterForming => problem("cluster_forming", "wait, or read the other seeds' logs"),
+        Kind::SlowFollower => problem("slow_follower", SLOW_FOLLOWER_REMEDY),
         Kind::AclsNotEnforced => return None, // one finding covers all nodes
         Kind::Unknown => problem("node_problem", "the node's log has the details"),
     })

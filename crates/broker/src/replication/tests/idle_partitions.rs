@@ -129,3 +129,24 @@ async fn progress_in_another_partition_keeps_a_follower_in_sync_and_slows_produc
     assert_eq!((shrinks(now), partition.is_overloaded()), (false, true));
     assert_eq!((shrinks(now + TIMEOUT), partition.is_overloaded()), (true, false));
 }
+
+#[tokio::test]
+async fn a_follower_is_reported_only_while_it_keeps_delaying_producers() {
+    for (checks_s, now_s, expected) in [
+        (&[2, 12][..], 22, &[][..]),
+        (&[2, 12, 22], 22, &[FOLLOWER]),
+        (&[2, 13, 22], 22, &[]),
+        (&[2, 12, 22], 33, &[]),
+    ] {
+        let Replicated { leader, .. } = &Replicated::new(1).await;
+        let (began, watch) = (leader.clock.elapsed(), leader.replicas.isr_watch());
+        leader.append(0, 10);
+        for now in checks_s.iter().map(|it| began + Duration::from_secs(*it)) {
+            watch.on_report(FOLLOWER, now);
+            let request = leader.partition(0).propose_isr_change(now, Duration::ZERO, &|_| None);
+            assert_eq!(request, None);
+        }
+        let reported = watch.slow_followers(began + Duration::from_secs(now_s));
+        assert_eq!(reported, expected, "{checks_s:?} {now_s}");
+    }
+}
