@@ -133,7 +133,8 @@ impl Broker {
         let sasl_listeners = SaslListeners::start(&parts.settings)?;
         let walker = RecordWalker::start(parts.settings.timestamp_search_bytes())
             .map_err(StartError::Thread)?;
-        let recompressor = Recompressor::start().map_err(StartError::Thread)?;
+        let recompressor = Recompressor::start(parts.settings.recompressor_threads_max())
+            .map_err(StartError::Thread)?;
         let BrokerParts { settings, identity, wal, raft, .. } = &parts;
         let (settings, identity) = (settings.clone(), identity.clone());
         let (wal, raft) = (wal.clone(), raft.clone());

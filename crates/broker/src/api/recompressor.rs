@@ -31,12 +31,12 @@ pub(crate) struct RecompressPermit {
 
 impl Recompressor {
     /// Starts one thread per two CPUs, which leaves the rest for requests that need no
-    /// recompression.
+    /// recompression, but no more than `threads_max`.
     ///
     /// # Errors
     /// Fails if a thread can't be spawned.
-    pub fn start() -> io::Result<Recompressor> {
-        let threads = available_parallelism().map_or(1, NonZero::get).div_ceil(2);
+    pub fn start(threads_max: usize) -> io::Result<Recompressor> {
+        let threads = available_parallelism().map_or(1, NonZero::get).div_ceil(2).min(threads_max);
         let permits = threads * PERMITS_PER_THREAD;
         let (jobs, queue): (Sender<Work>, Receiver<Work>) = bounded(permits);
         for number in 0..threads {
@@ -87,7 +87,7 @@ mod tests {
 
     #[test]
     fn jobs_of_disconnected_clients_are_skipped_and_release_their_permits() {
-        let recompressor = Recompressor::start().expect("threads");
+        let recompressor = Recompressor::start(2).expect("threads");
         let permits = recompressor.permits.available_permits();
         let mut context = Context::from_waker(Waker::noop());
         let (go, wait) = mpsc::sync_channel::<()>(1);
@@ -119,7 +119,7 @@ mod tests {
     #[test]
     fn a_job_without_a_permit_waits_until_one_is_released() {
         let runtime = Builder::new_current_thread().build().expect("a runtime");
-        let recompressor = Recompressor::start().expect("threads");
+        let recompressor = Recompressor::start(2).expect("threads");
         let permits = recompressor.jobs.capacity().expect("a bounded queue");
         runtime.block_on(async {
             let mut held = Vec::new();

@@ -41,6 +41,9 @@ const BUDGETS: [(&str, Share); 11] = [
 /// The memory for batches that lookups by timestamp read. It has no setting.
 const TIMESTAMP_SEARCHES: Share = Share::bytes(32, 4 * MIB, 64 * MIB);
 
+/// The recompressor's threads. Each has two requests, which may grow to 128 MiB each.
+const RECOMPRESSOR_THREADS: Share = Share { divisor: 4, item_bytes: 256 * MIB, min: 1, max: 1024 };
+
 /// A fraction of the node's memory, clamped to a range.
 #[derive(Debug, Clone, Copy)]
 struct Share {
@@ -115,6 +118,12 @@ impl NodeSettings {
         usize::try_from(bytes).expect("the memory budget must fit a usize")
     }
 
+    /// Returns how many threads may decompress produced batches, however many cores the host has.
+    pub(crate) fn recompressor_threads_max(&self) -> usize {
+        let threads = RECOMPRESSOR_THREADS.of(self.memory_bytes().unwrap_or(i64::MAX));
+        usize::try_from(threads).expect("the number of threads must fit a usize")
+    }
+
     fn memory_bytes(&self) -> Option<i64> {
         Some(self.broker.node_memory_bytes).filter(|bytes| *bytes >= 0)
     }
@@ -161,6 +170,12 @@ mod tests {
 
     fn value(settings: &NodeSettings, key: &str) -> i64 {
         settings.get(key).and_then(|text| text.parse().ok()).expect("a number")
+    }
+
+    #[test]
+    fn the_memory_limits_the_threads_that_decompress() {
+        let threads = |memory| fitted(memory, &[]).recompressor_threads_max();
+        assert_eq!([256 * MIB, 2 * GIB, 32 * GIB].map(threads), [1, 2, 32]);
     }
 
     #[test]
