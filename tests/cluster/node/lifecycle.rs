@@ -55,6 +55,15 @@ fn a_second_process_on_the_same_directory_fails_and_the_first_keeps_serving() {
 }
 
 #[test]
+fn a_node_keeps_serving_after_sighup() {
+    let mut node = Node::start(Options::default());
+    node.signal(Signal::HUP);
+    node.wait_for_log("ignoring SIGHUP");
+    node.wire().api_versions().expect("a response");
+    assert!(node.terminate().success());
+}
+
+#[test]
 fn a_busy_port_fails_the_start_and_is_named() {
     let first = Node::start(Options::default());
     let dir = tempfile::tempdir().expect("a temporary directory");

@@ -1,5 +1,5 @@
 //! Handles SIGTERM and SIGINT, also during startup, so that a node waiting for its peers stops at
-//! once.
+//! once. A node ignores SIGHUP.
 
 use std::{
     future::pending,
@@ -24,7 +24,7 @@ const SIGNAL_AGAIN_AFTER: Duration = Duration::from_secs(1);
 pub struct Signals {
     terminate: Signal,
     interrupt: Signal,
-    /// SIGHUP, sent when the terminal closes; `None` if its default action ends the process.
+    /// SIGHUP, sent when the terminal closes; `None` if it requests no shutdown.
     hangup: Option<Signal>,
 }
 
@@ -99,6 +99,7 @@ impl StartupSignals {
     pub fn begin(runtime: &Runtime) -> io::Result<StartupSignals> {
         let signals = {
             let _entered = runtime.enter();
+            runtime.spawn(ignore_hangups(signal(SignalKind::hangup())?));
             Signals::new()?
         };
         let phase = Arc::new(Mutex::new(StartupPhase::Working));
@@ -134,6 +135,13 @@ impl StartupSignals {
         // If the receiver is gone, a signal is already ending the process.
         let _ = self.ready.send(());
         runtime.block_on(self.listener).map_err(|_| Stopped)
+    }
+}
+
+/// Tools that rotate logs or renew certificates send SIGHUP, and expect the process to continue.
+async fn ignore_hangups(mut hangup: Signal) {
+    while hangup.recv().await.is_some() {
+        info!("ignoring SIGHUP: certificates reload automatically, and SIGTERM stops the node");
     }
 }
 
