@@ -22,6 +22,8 @@ const FILE: &str = "original";
 /// while the first time matches, because an older release rewrites only `original`.
 const RAFT_FILE: &str = "raft/original";
 const FIELD: &str = "made_ns=";
+/// Replaces the creation time in the marker of a directory that peers found to be a copy.
+const KNOWN_COPY: &str = "0";
 /// The size limit of a marker file.
 const BYTES_MAX: u64 = 64;
 
@@ -45,10 +47,14 @@ pub fn check(files: &dyn FileSystem, dir: &Path) -> io::Result<CopyStatus> {
     if !files.exists(&path)? {
         return Ok(CopyStatus::Unmarked);
     }
-    // A crash may have left the marker empty. No peer knew of the directory at that point.
-    let Some(marked) = read_mark(files, &path)? else { return Ok(CopyStatus::Unmarked) };
-    let is_copy =
-        |path: &Path, marked: &str| created_ns(path).is_some_and(|created| created != marked);
+    let Some(marked) = read_mark(files, &path)? else {
+        // Without creation times, the marker is always empty. With them, a crash left it empty,
+        // and no peer knew of the directory at that point.
+        return Ok(created_ns(&path).map_or(CopyStatus::NotACopy, |_| CopyStatus::Unmarked));
+    };
+    let is_copy = |path: &Path, marked: &str| {
+        created_ns(path).map_or(marked == KNOWN_COPY, |created| created != marked)
+    };
     let raft_is_copy = raft_mark(files, dir)?.is_some_and(|it| is_copy(&dir.join(RAFT_FILE), &it));
     Ok(if is_copy(&path, &marked) || raft_is_copy {
         CopyStatus::Copy
@@ -86,7 +92,7 @@ pub fn ensure_marked(files: &dyn FileSystem, dir: &Path, status: CopyStatus) -> 
 /// # Errors
 /// If a file system operation fails.
 pub fn mark_as_copy(files: &dyn FileSystem, dir: &Path) -> io::Result<()> {
-    write_mark(files, &dir.join(FILE), |_| "0".to_owned())
+    write_mark(files, &dir.join(FILE), |_| Some(KNOWN_COPY.to_owned()))
 }
 
 /// Returns a checksum of the host name and the directory's path. A snapshot that is mounted
@@ -115,7 +121,7 @@ pub fn unmark(files: &dyn FileSystem, dir: &Path) -> io::Result<()> {
 fn mark_raft(files: &dyn FileSystem, dir: &Path) {
     let Some(parent) = created_ns(&dir.join(FILE)) else { return };
     if let Err(error) =
-        write_mark(files, &dir.join(RAFT_FILE), |created| format!("{parent} {created}"))
+        write_mark(files, &dir.join(RAFT_FILE), |created| Some(format!("{parent} {}", created?)))
     {
         debug!(%error, "cannot write {RAFT_FILE}");
     }
@@ -144,7 +150,7 @@ fn read_mark(files: &dyn FileSystem, path: &Path) -> io::Result<Option<String>> 
 fn write_mark(
     files: &dyn FileSystem,
     path: &Path,
-    value: impl FnOnce(String) -> String,
+    value: impl FnOnce(Option<String>) -> Option<String>,
 ) -> io::Result<()> {
     if files.exists(path)? {
         files.remove_file(path)?;
@@ -153,8 +159,8 @@ fn write_mark(
     file.sync()?;
     files.sync_dir(path.parent().expect("the marker file must have a parent directory"))?;
     // Without a creation time the marker stays empty, and only peers can detect a copy.
-    let Some(created) = created_ns(path) else { return Ok(()) };
-    let line = format!("{FIELD}{}\n", value(created));
+    let Some(value) = value(created_ns(path)) else { return Ok(()) };
+    let line = format!("{FIELD}{value}\n");
     write_all_at(&*file, &mut [IoSlice::new(line.as_bytes())], 0)?;
     file.sync()
 }
@@ -169,9 +175,22 @@ fn created_ns(path: &Path) -> Option<String> {
 mod tests {
     use std::process::Command;
 
-    use tidelog_journal::env::os_file_system::StdFileSystem;
+    use tidelog_journal::env::{mem::MemFileSystem, os_file_system::StdFileSystem};
 
     use super::*;
+
+    #[test]
+    fn without_creation_times_only_a_deleted_or_replaced_marker_shows_a_restore() {
+        let (files, dir) = (MemFileSystem::new(), Path::new("/in-memory"));
+        files.create_dir_all(dir).expect("a directory");
+        let status = || check(&files, dir).expect("a directory");
+        mark(&files, dir).expect("a file");
+        assert_eq!(status(), CopyStatus::NotACopy);
+        mark_as_copy(&files, dir).expect("a file");
+        assert_eq!(status(), CopyStatus::Copy);
+        unmark(&files, dir).expect("a file");
+        assert_eq!(status(), CopyStatus::Unmarked);
+    }
 
     #[test]
     fn a_copy_is_detected_wherever_it_is_placed() {
