@@ -1,7 +1,8 @@
-//! The data directory: its identity, copy detection, disk reserve and topic names.
+//! The data directory: its identity, owner, copy detection, disk reserve and topic names.
 
 pub mod copy_marker;
 pub mod disk_reserve;
 pub mod identity;
+pub mod owner;
 pub mod security_files;
 pub mod topic_names;

@@ -20,6 +20,7 @@ use crate::{
     bootstrap::host_name_check,
     data_dir::{
         identity::{self, Identity},
+        owner::reject_root,
         security_files::MARKER,
     },
     runtime::{listener_tls::ListenerTls, sockets::Sockets},
@@ -141,8 +142,9 @@ pub fn is_in_use(fs: &dyn FileSystem, dir: &Path) -> bool {
 /// Creates a data directory if it is missing, and locks it until the result is dropped.
 ///
 /// # Errors
-/// If another process holds the lock, or the directory can't be written.
+/// If another process holds the lock, or this user can't or shouldn't write to the directory.
 pub fn lock(fs: &dyn FileSystem, dir: &Path) -> anyhow::Result<Box<dyn Send + Sync>> {
+    reject_root(dir)?;
     let locked = dir.join(LOCKED);
     let verb = if dir.exists() { "write to" } else { "create" };
     fs.create_dir_all(&locked).with_context(|| format!("cannot {verb} {}", dir.display()))?;

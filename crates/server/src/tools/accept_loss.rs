@@ -3,9 +3,7 @@
 
 use std::{
     collections::BTreeMap,
-    fs,
     io::{self, Write as _},
-    os::unix::fs::MetadataExt as _,
     path::Path,
     process::ExitCode,
     sync::Arc,
@@ -27,6 +25,7 @@ use tidelog_wal::{
 use crate::{
     data_dir::{
         identity::{Identity, reject_missing_wal},
+        owner::check_owner,
         topic_names,
     },
     monitoring::logging::{self, Format},
@@ -196,39 +195,6 @@ fn to_json(losses: &[Loss], names: &BTreeMap<TopicId, String>) -> Value {
     Value::Array(losses.iter().map(loss).collect())
 }
 
-/// Checks that `user` owns the data directory: the node could not open files that another user
-/// creates.
-///
-/// # Errors
-/// If this process runs as another user.
-pub fn check_owner(dir: &Path, user: u32) -> anyhow::Result<()> {
-    // The node created the identity file itself, while the directory may have another owner.
-    let found = fs::metadata(dir.join("identity")).or_else(|_| fs::metadata(dir));
-    match found.map(|found| found.uid()) {
-        Ok(owner) if owner != user => {
-            let owner = user_name(owner);
-            bail!(
-                "{}: belongs to the user {owner}; run this command as that user (sudo -u \
-                 '{owner}'), or the node cannot open its files afterwards",
-                dir.display()
-            );
-        }
-        // The caller reports a missing directory.
-        _ => Ok(()),
-    }
-}
-
-/// Formats a user for `sudo -u`: by name, or as `#uid` if `/etc/passwd` doesn't list the user.
-fn user_name(id: u32) -> String {
-    let id = id.to_string();
-    let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
-    let name = users.lines().find_map(|line| match line.split(':').collect::<Vec<_>>()[..] {
-        [name, _, found, ..] if found == id => Some(name.to_owned()),
-        _ => None,
-    });
-    name.unwrap_or_else(|| format!("#{id}"))
-}
-
 /// Returns the partitions that the metadata assigns to this node.
 fn partitions_of_node(dir: &Path) -> anyhow::Result<Vec<TopicIdPartition>> {
     let own = Identity::read(&StdFileSystem, dir)?;
@@ -298,23 +264,5 @@ mod tests {
         assert_eq!(nothing_lost(&[]), "nothing is lost");
         assert_eq!(nothing_lost(&named[..1]), "nothing is lost in pay-1");
         assert_eq!(nothing_lost(&named), "nothing is lost in pay-1, pay-2");
-    }
-
-    #[test]
-    fn only_the_nodes_own_user_may_write_to_its_directory() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let own = geteuid().as_raw();
-        for has_identity in [false, true] {
-            if has_identity {
-                fs::write(dir.path().join("identity"), "").expect("a file");
-            }
-            assert!(check_owner(dir.path(), own).is_ok(), "be it root");
-            let refused = check_owner(dir.path(), own + 1).expect_err("not the owner");
-            let (at, owner) = (dir.path().display(), user_name(own));
-            let said = format!("{at}: belongs to the user {owner}; run this command as that user");
-            assert!(refused.to_string().starts_with(&said), "{refused}");
-        }
-        assert!(check_owner(&dir.path().join("none"), own).is_ok());
-        assert_eq!((user_name(0), user_name(u32::MAX - 7)), ("root".into(), "#4294967288".into()));
     }
 }

@@ -11,9 +11,12 @@ use tidelog_journal::env::os_file_system::StdFileSystem;
 use tidelog_types::{Principal, Secret};
 
 use crate::{
-    data_dir::security_files::{
-        INITIAL_USERS, NODE_KEYSTORE, NODE_NAME, SecurityFiles, VALIDITY_DAYS, keystore,
-        truststore_properties, write_private,
+    data_dir::{
+        owner::reject_root,
+        security_files::{
+            INITIAL_USERS, NODE_KEYSTORE, NODE_NAME, SecurityFiles, VALIDITY_DAYS, keystore,
+            truststore_properties, write_private,
+        },
     },
     runtime::acquire_dir_and_ports::reject_foreign_dir,
 };
@@ -71,6 +74,7 @@ pub fn run(args: &NewCertificate) -> anyhow::Result<String> {
 }
 
 fn issue_node(issuer: &SecurityFiles, dir: &Path, args: &NewCertificate) -> anyhow::Result<String> {
+    reject_root(dir)?;
     let files = SecurityFiles::of(dir);
     let is_renewal = files.exist();
     if !files.is_secure() {

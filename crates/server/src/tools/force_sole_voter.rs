@@ -26,10 +26,10 @@ use tidelog_raft::{RaftConfig, StoppedNode};
 use tidelog_types::BrokerId;
 
 use crate::{
-    data_dir::{copy_marker, identity::Identity},
+    data_dir::{copy_marker, identity::Identity, owner::check_owner},
     monitoring::logging::{self, Format},
     tools::{
-        accept_loss::{check_owner, image},
+        accept_loss::image,
         inspect::{DataDirArgs, Output, ignore_broken_pipe, print_json, table},
     },
 };
