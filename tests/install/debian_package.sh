@@ -21,9 +21,11 @@ WORK=/run/test
 main() {
     isolate "$1"
     check_installation
+    check_start_as_root
     check_quickstart
     check_unit
     check_upgrade
+    check_start_as_root
     check_purge
 }
 
@@ -55,7 +57,9 @@ expect() { [ "$2" = "$3" ] || die "$1: expected \"$2\", found \"$3\""; }
 
 check_installation() {
     say "installing"
-    dpkg --install tidelog.deb
+    # Container images tell dpkg to leave out documentation.
+    dpkg --path-include='/usr/share/doc/*' --install tidelog.deb
+    [ -s /usr/share/doc/tidelog/docs/operations/runbooks.md ] || die "The manual is missing."
     expect "the settings" "root:tidelog 640" "$(stat -c '%U:%G %a' "$SETTINGS")"
     expect "the data directory" "tidelog:tidelog 750" "$(stat -c '%U:%G %a' /var/lib/tidelog)"
     expect "symbol tables" 0 "$(readelf --sections /usr/bin/tidelog | grep -c SYMTAB)"
@@ -98,6 +102,15 @@ check_upgrade() {
     expect "the changed settings" '"num.partitions" = 3' "$(tail -n 1 "$SETTINGS")"
     expect "the record" kept "$(tidelog consume greetings)"
     stop_node
+}
+
+check_start_as_root() {
+    say "starting as root"
+    local status=0
+    timeout 20 tidelog serve --config "$SETTINGS" 2>root.log || status=$?
+    expect "the exit code" 1 "$status"
+    grep -q "sudo -u 'tidelog'" root.log || die "The error names no remedy:" "$(cat root.log)"
+    expect "root's files" "" "$(find /var/lib/tidelog -user root)"
 }
 
 check_purge() {
