@@ -1,38 +1,83 @@
-# Three nodes, for clients in the same Kubernetes cluster. See ../install.md.
-# Before you apply this, set `image`, and the size of the volumes.
+# Before you apply this, set `image`, and the size of the volumes. See ../kubernetes.md.
+# Generated from chart/ by: TIDELOG_REGENERATE=1 scripts/test --all tests/quorum helm_chart
+---
+# Source: tidelog/templates/policies.yaml
+# Without TLS, any pod that reaches the controller port can act as a node.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: tidelog
+spec:
+  podSelector:
+    matchLabels: {app.kubernetes.io/name: "tidelog"}
+  policyTypes: [Ingress]
+  ingress:
+    - ports: [{port: 9092}, {port: 9644}]
+    - ports: [{port: 9093}]
+      from:
+        - podSelector:
+            matchLabels: {app.kubernetes.io/name: "tidelog"}
+
+---
+# Source: tidelog/templates/policies.yaml
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: tidelog
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app.kubernetes.io/name: "tidelog"}
+---
+# Source: tidelog/templates/services.yaml
 apiVersion: v1
 kind: Service
 metadata:
   name: tidelog
-  labels: {app.kubernetes.io/name: tidelog}
+  labels: {app.kubernetes.io/name: "tidelog"}
 spec:
   clusterIP: None
   # A node is ready only after it has found the others, so their names must resolve before that.
   publishNotReadyAddresses: true
-  selector: {app.kubernetes.io/name: tidelog}
+  selector: {app.kubernetes.io/name: "tidelog"}
   ports:
     - {name: kafka, port: 9092}
     - {name: admin, port: 9644}
 ---
+# Source: tidelog/templates/services.yaml
+# Clients bootstrap here, because this Service has only ready pods.
+apiVersion: v1
+kind: Service
+metadata:
+  name: tidelog-bootstrap
+  labels: {app.kubernetes.io/name: "tidelog"}
+spec:
+  selector: {app.kubernetes.io/name: "tidelog"}
+  ports:
+    - {name: kafka, port: 9092}
+
+---
+# Source: tidelog/templates/statefulset.yaml
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: tidelog
-  labels: {app.kubernetes.io/name: tidelog}
+  labels: {app.kubernetes.io/name: "tidelog"}
 spec:
   serviceName: tidelog
   replicas: 3
   # By default, the second pod would wait for the first, which waits for the second.
-  # Updates still replace one pod at a time.
   podManagementPolicy: Parallel
   selector:
-    matchLabels: {app.kubernetes.io/name: tidelog}
+    matchLabels: {app.kubernetes.io/name: "tidelog"}
   template:
     metadata:
-      labels: {app.kubernetes.io/name: tidelog}
+      labels: {app.kubernetes.io/name: "tidelog"}
     spec:
       automountServiceAccountToken: false
-      terminationGracePeriodSeconds: 300
+      enableServiceLinks: false
+      # The wait of the preStop hook, and five minutes for the shutdown.
+      terminationGracePeriodSeconds: 2100
       securityContext:
         runAsNonRoot: true
         runAsUser: 65532
@@ -47,31 +92,74 @@ spec:
               podAffinityTerm:
                 topologyKey: kubernetes.io/hostname
                 labelSelector:
-                  matchLabels: {app.kubernetes.io/name: tidelog}
+                  matchLabels: {app.kubernetes.io/name: "tidelog"}
       containers:
         - name: tidelog
-          image: YOUR_REGISTRY/tidelog:0.1.0
+          image: YOUR_REGISTRY/tidelog:0.2.0
           # The pod tidelog-2 is node 2.
-          command: [sh, -c, 'exec tidelog serve --node-id "${POD_NAME##*-}"']
+          command:
+            - sh
+            - -c
+            - |
+              exec tidelog serve --node-id "${POD_NAME##*-}"
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: POD_NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
-            # Change cluster.local if your cluster has another domain.
             - name: DOMAIN
               value: tidelog.$(POD_NAMESPACE).svc.cluster.local
+            - name: TIDELOG_ADMIN_LISTENER
+              value: ":9644"
             - name: TIDELOG_ADVERTISED_LISTENERS
-              value: PLAINTEXT://$(POD_NAME).$(DOMAIN):9092
+              value: "PLAINTEXT://$(POD_NAME).$(DOMAIN):9092"
             - name: TIDELOG_CLUSTER_SEEDS
-              value: tidelog-0.$(DOMAIN):9093,tidelog-1.$(DOMAIN):9093,tidelog-2.$(DOMAIN):9093
+              value: "tidelog-0.$(DOMAIN):9093,tidelog-1.$(DOMAIN):9093,tidelog-2.$(DOMAIN):9093"
+            - name: TIDELOG_LISTENERS
+              value: "PLAINTEXT://:9092,CONTROLLER://:9093"
+            # For the preStop hook and `kubectl exec`.
+            - name: TIDELOG_BOOTSTRAP_SERVERS
+              value: $(POD_NAME).$(DOMAIN):9092
           ports:
             - {name: kafka, containerPort: 9092}
             - {name: controller, containerPort: 9093}
             - {name: admin, containerPort: 9644}
+          # An update can delete this pod while another is down, and ignores the disruption budget.
+          lifecycle:
+            preStop:
+              exec:
+                command:
+                  - bash
+                  - -c
+                  - |
+                    #!/usr/bin/env bash
+                    # Waits up to $1 seconds until this node can stop. Unlike `can-stop --wait`, it keeps waiting for
+                    # another node even if a topic with one replica is a permanent objection.
+                    failures=0
+                    while true; do
+                        verdict=$(tidelog cluster can-stop "${POD_NAME##*-}" --output json --timeout 10s 2>&1)
+                        case $? in
+                        0) exit 0 ;;
+                        5)
+                            failures=0
+                            grep -q '"remedy": *null' <<<"$verdict" || break
+                            ;;
+                        # A node that doesn't respond serves no client either.
+                        *) ((++failures < 5)) || break ;;
+                        esac
+                        ((SECONDS < $1)) || break
+                        sleep 1
+                    done
+                    echo "$verdict"
+                    exit 1
+                  - pre-stop
+                  - "1800"
           # A node is ready once it has caught up, so an update or a drain waits for that.
           readinessProbe:
             httpGet: {path: /readyz, port: admin}
+            # Clients must resolve this pod's new address before the next pod stops. With Parallel,
+            # older releases of Kubernetes ignore minReadySeconds.
+            initialDelaySeconds: 60
             periodSeconds: 5
             timeoutSeconds: 3
           # This responds during a long recovery too, so no startup probe is needed.
@@ -79,10 +167,13 @@ spec:
             httpGet: {path: /healthz, port: admin}
             timeoutSeconds: 5
             failureThreshold: 6
+            terminationGracePeriodSeconds: 60
           resources:
-            requests: {cpu: "1", memory: 2Gi}
-            # The node fits its memory budgets to the limit. It can't see the request.
-            limits: {memory: 2Gi}
+            limits:
+              memory: 2Gi
+            requests:
+              cpu: "1"
+              memory: 2Gi
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -95,28 +186,3 @@ spec:
         accessModes: [ReadWriteOnce]
         resources:
           requests: {storage: 100Gi}
----
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: tidelog
-spec:
-  maxUnavailable: 1
-  selector:
-    matchLabels: {app.kubernetes.io/name: tidelog}
----
-# Without TLS, any pod that reaches the controller port can act as a node.
-apiVersion: networking.k8s.io/v1
-kind: NetworkPolicy
-metadata:
-  name: tidelog
-spec:
-  podSelector:
-    matchLabels: {app.kubernetes.io/name: tidelog}
-  policyTypes: [Ingress]
-  ingress:
-    - ports: [{port: 9092}, {port: 9644}]
-    - ports: [{port: 9093}]
-      from:
-        - podSelector:
-            matchLabels: {app.kubernetes.io/name: tidelog}

@@ -1,18 +1,19 @@
-//! Starts real nodes from the settings in the compose file and in the Kubernetes manifests.
+//! Starts real nodes from the settings in the compose file and in the Helm chart.
 //!
 //! No container engine is involved. Each container's host name resolves to the loopback address,
 //! and each of its ports is replaced by a free one.
 
+mod helm_chart;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
-    os::unix::fs::symlink,
     path::{Path, PathBuf},
     process::Command,
 };
 
 use kafka_protocol::messages::MetadataRequest;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tempfile::TempDir;
 use tidelog_tests::{
     cluster::CLUSTER_TIMEOUT,
@@ -23,7 +24,6 @@ use tidelog_tests::{
     wire::Wire,
 };
 
-const NAMESPACE: &str = "streaming";
 /// The ports that a node uses without any setting.
 const CLIENT_PORT: u16 = 9092;
 const CONTROLLER_PORT: u16 = 9093;
@@ -65,41 +65,8 @@ fn the_compose_file_forms_a_cluster_that_the_host_and_prometheus_reach() {
     }
 }
 
-#[test]
-#[cfg_attr(feature = "no-mounts", ignore = "needs the right to mount")]
-fn the_kubernetes_manifests_form_a_cluster_whose_probes_pass() {
-    let manifests = read_yaml(&fs::read_to_string(deploy_file("kubernetes.yml")).unwrap());
-    let of_kind = |kind: &str| manifests.iter().find(|it| it["kind"] == kind).unwrap();
-    let (service, set) = (of_kind("Service"), of_kind("StatefulSet"));
-    // Without these, Kubernetes would not start and name all pods at once, as this test does.
-    assert_eq!(set["spec"]["podManagementPolicy"], "Parallel");
-    assert_eq!(service["spec"]["publishNotReadyAddresses"], true);
-    assert_eq!(service["spec"]["clusterIP"], "None");
-    assert_eq!(set["spec"]["serviceName"], service["metadata"]["name"]);
-    let labels = &set["spec"]["template"]["metadata"]["labels"];
-    assert_eq!(&service["spec"]["selector"], labels);
-    let budget = json!({"maxUnavailable": 1, "selector": {"matchLabels": labels}});
-    assert_eq!(of_kind("PodDisruptionBudget")["spec"], budget);
-
-    let ordinals = 0..set["spec"]["replicas"].as_u64().unwrap();
-    let pods: Vec<_> = ordinals.map(|ordinal| pod_container(set, ordinal)).collect();
-    let hosts: Vec<_> = pods.iter().map(|pod| pod.host.clone()).collect();
-    let deployment = Deployment::start(pods);
-    let addresses: Vec<_> = hosts.iter().map(|it| deployment.address(it, CLIENT_PORT)).collect();
-    let container = &set["spec"]["template"]["spec"]["containers"][0];
-    for host in &hosts {
-        wait_for_brokers(deployment.port(host, CLIENT_PORT), &[0, 1, 2], &addresses);
-        for probe in ["readinessProbe", "livenessProbe"].map(|it| &container[it]["httpGet"]) {
-            let port = list(&container["ports"]).iter().find(|it| it["name"] == probe["port"]);
-            let port = port.unwrap()["containerPort"].as_u64().unwrap().try_into().unwrap();
-            wait_until(&format!("{probe} passes on {host}"), CLUSTER_TIMEOUT, || {
-                http::get(deployment.port(host, port), text(&probe["path"])).unwrap().0 == 200
-            });
-        }
-    }
-}
-
 /// What a container engine would start from the image.
+#[derive(Clone)]
 struct Container {
     /// The name under which the other containers find it.
     host: String,
@@ -119,43 +86,6 @@ fn compose_container(name: &str, service: &Value) -> Container {
         variables: variables.map(|(key, value)| (key.clone(), text(value).to_owned())).collect(),
         volume: volume.to_owned(),
     }
-}
-
-fn pod_container(set: &Value, ordinal: u64) -> Container {
-    let pod = format!("{}-{ordinal}", text(&set["metadata"]["name"]));
-    let container = &set["spec"]["template"]["spec"]["containers"][0];
-    let mut variables: BTreeMap<String, String> = BTreeMap::new();
-    for variable in list(&container["env"]) {
-        let value = match variable["valueFrom"]["fieldRef"]["fieldPath"].as_str() {
-            Some("metadata.name") => pod.as_str(),
-            Some("metadata.namespace") => NAMESPACE,
-            _ => text(&variable["value"]),
-        };
-        // As in Kubernetes, `$(NAME)` refers only to the variables above.
-        let mut expanded = value.to_owned();
-        for (name, earlier) in &variables {
-            expanded = expanded.replace(&format!("$({name})"), earlier);
-        }
-        variables.insert(text(&variable["name"]).to_owned(), expanded);
-    }
-    let service = text(&set["spec"]["serviceName"]);
-    Container {
-        host: format!("{pod}.{service}.{NAMESPACE}.svc.cluster.local"),
-        arguments: arguments_of(list(&container["command"]), &variables),
-        variables,
-        volume: text(&container["volumeMounts"][0]["mountPath"]).to_owned(),
-    }
-}
-
-/// Runs a container's command with `echo` in place of `tidelog`, to learn the arguments.
-fn arguments_of(words: &[Value], variables: &BTreeMap<String, String>) -> Vec<String> {
-    let programs = tempfile::tempdir().expect("a temporary directory");
-    let stand_in = programs.path().join("tidelog");
-    symlink("/bin/echo", stand_in).expect("a link");
-    let mut command = Command::new(text(&words[0]));
-    command.args(words[1..].iter().map(text)).envs(variables);
-    command.env("PATH", format!("{}:/bin", programs.path().display()));
-    run(command, "").split_whitespace().map(str::to_owned).collect()
 }
 
 /// The nodes of some containers, and the ports that replace theirs.

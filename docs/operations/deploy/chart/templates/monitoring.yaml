@@ -1,0 +1,42 @@
+{{- if .Values.monitoring.enabled }}
+{{- $isOpen := eq (get .Values.settings "admin.metrics.anonymous" | toString) "true" }}
+{{- if and .Values.users.secretName (not .Values.monitoring.loginSecretName) (not $isOpen) }}
+  {{- fail "with users, monitoring needs monitoring.loginSecretName, or the setting admin.metrics.anonymous" }}
+{{- end -}}
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{ toJson .Values.monitoring.labels }}
+spec:
+  selector:
+    matchLabels: {{ include "tidelog.labels" . }}
+  podMetricsEndpoints:
+    - port: admin
+      interval: 15s
+      relabelings:
+        - {targetLabel: job, replacement: {{ quote .Values.monitoring.job }}}
+        # Unlike its address, a pod's name survives a restart.
+        - {targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
+      {{- with .Values.tls.secretName }}
+      scheme: https
+      tlsConfig:
+        serverName: {{ $.Release.Name }}-bootstrap
+        ca:
+          secret: {name: {{ quote . }}, key: ca.crt}
+      {{- end }}
+      {{- with .Values.monitoring.loginSecretName }}
+      basicAuth:
+        username: {name: {{ quote . }}, key: username}
+        password: {name: {{ quote . }}, key: password}
+      {{- end }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PrometheusRule
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{ toJson .Values.monitoring.labels }}
+spec:
+  {{- $job := printf "job=%q" .Values.monitoring.job }}
+  {{- .Files.Get "files/alerts.yml" | replace `job="tidelog"` $job | nindent 2 }}
+{{- end }}

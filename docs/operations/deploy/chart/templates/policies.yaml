@@ -1,0 +1,24 @@
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ .Release.Name }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {{ include "tidelog.labels" . }}
+---
+# Without TLS, any pod that reaches the controller port can act as a node.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ .Release.Name }}
+spec:
+  podSelector:
+    matchLabels: {{ include "tidelog.labels" . }}
+  policyTypes: [Ingress]
+  ingress:
+    - ports: [{port: 9092}, {{ if .Values.external.domain }}{port: 9094}, {{ end }}{port: 9644}]
+    - ports: [{port: 9093}{{ if .Values.tls.secretName }}, {port: 9095}{{ end }}]
+      from:
+        - podSelector:
+            matchLabels: {{ include "tidelog.labels" . }}

@@ -1,0 +1,65 @@
+# ../../kubernetes.md explains how to use these values.
+image:
+  # Required: where you pushed the image.
+  repository: ""
+  # By default, the chart's version.
+  tag: ""
+  pullSecrets: []
+
+# At least 3. Before you lower it, remove the nodes with `tidelog cluster remove`.
+replicas: 3
+clusterDomain: cluster.local
+
+# Kubernetes doesn't let an upgrade change these.
+storage:
+  size: 100Gi
+  className: ""
+
+resources:
+  requests: {cpu: "1", memory: 2Gi}
+  # The node fits its memory budgets to the limit. It can't see the request.
+  limits: {memory: 2Gi}
+nodeSelector: {}
+tolerations: []
+podAnnotations: {}
+
+# Tidelog's settings, such as `num.partitions: 6`. They override the chart's.
+settings: {}
+
+# Spreads the pods over zones, and makes each pod's zone its broker.rack. Needs Kubernetes 1.35.
+zonesAsRacks: false
+
+tls:
+  # A Secret with tls.crt, tls.key and ca.crt. It turns on TLS for all ports.
+  secretName: ""
+  # The subject of that certificate. Its holder is a node and a super user.
+  subject: CN=tidelog
+
+users:
+  # A Secret with each user's password under the user's name. It turns on SCRAM and ACLs.
+  secretName: ""
+  # The users that a new cluster creates.
+  names: [admin]
+  superUsers: [admin]
+
+external:
+  # Gives each pod a load balancer, which clients must reach as POD.DOMAIN:9094.
+  domain: ""
+  annotations: {}
+  sourceRanges: []
+
+updates:
+  # How long a deleted pod keeps serving while the cluster depends on it.
+  canStopTimeoutSeconds: 1800
+  # Must outlast the DNS caches: by default, 30 s in CoreDNS and then 30 s in Java.
+  readinessDelaySeconds: 60
+
+monitoring:
+  # Creates a PodMonitor and the alerts. Needs the Prometheus Operator.
+  enabled: false
+  # Each cluster that one Prometheus scrapes needs its own job.
+  job: tidelog
+  # The labels that your Prometheus selects.
+  labels: {}
+  # With users: a Secret with the `username` and `password` of one that may describe the cluster.
+  loginSecretName: ""
