@@ -295,7 +295,10 @@ groups:
       - record: instance:tidelog_nodes_reached:count
         expr: 1 + (count by (job, instance) (tidelog_peer_connections{job="tidelog"} > 0) or on (job, instance) 0 * tidelog_raft_voters{job="tidelog"})
       - alert: RaftMajorityLost
-        expr: instance:tidelog_nodes_reached:count <= on (job, instance) tidelog_raft_voters{job="tidelog"} / 2
+        # The first condition counts learners too, but also covers nodes that are still starting.
+        expr: >-
+          instance:tidelog_nodes_reached:count <= on (job, instance) tidelog_raft_voters{job="tidelog"} / 2
+          or on (job, instance) tidelog_raft_voters_unreachable{job="tidelog"} > on (job, instance) tidelog_raft_voters{job="tidelog"} / 2
         for: 1m
         labels: {severity: critical}
         annotations:

@@ -511,6 +511,16 @@ tests:
           - *no_majority_at_b
       - {alertname: RaftMajorityLost, eval_time: 14m, exp_alerts: []}
 
+  - name: RaftMajorityLost fires on a broker that reaches other brokers, but too few controllers
+    interval: 15s
+    input_series:
+      - {series: 'tidelog_raft_voters{job="tidelog",instance="b"}', values: '3x40'}
+      - {series: 'tidelog_raft_voters_unreachable{job="tidelog",instance="b"}', values: '1x20 2x20'}
+      - {series: 'tidelog_peer_connections{job="tidelog",instance="b",peer="5"}', values: '2x40'}
+    alert_rule_test:
+      - {alertname: RaftMajorityLost, eval_time: 4m, exp_alerts: []}
+      - {alertname: RaftMajorityLost, eval_time: 9m, exp_alerts: [*no_majority_at_b]}
+
   - name: RaftMajorityLost stays quiet while a majority is there, and for a node that is alone
     interval: 15s
     input_series:

@@ -227,6 +227,8 @@ metrics_table! {
         pub problems: SeriesTable<1> = gauge_table("tidelog_node_problem", ["kind"]);
         /// Nodes that are registered in the cluster, including those that are down.
         pub nodes: IntGauge = gauge("tidelog_nodes_registered");
+        /// Voters to which this node has no connection.
+        pub unreachable_voters: IntGauge = gauge("tidelog_raft_voters_unreachable");
         /// The share of a limit that is in use.
         pub limit_usage: SeriesTable<1> = gauge_table("tidelog_limit_usage_ratio", ["setting"]);
         /// 1 while a limit rejects new work.

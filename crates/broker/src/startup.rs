@@ -15,7 +15,7 @@ use crossbeam::channel::{Receiver, Sender, bounded};
 use tidelog_coordinator::{GroupRequest, GroupResponse, transaction::TransactionShard};
 use tidelog_metadata::{
     BrokerSetting, ControllerConfig, MetadataImage, RegisterBrokerRequest,
-    control::features::supported_features,
+    control::features::supported_features, record::SupportedFeature,
 };
 use tidelog_peers::Peers;
 use tidelog_raft::{RaftEvent, RaftHandle};
@@ -351,7 +351,7 @@ fn start_metadata_thread(
     parts: BrokerParts,
 ) -> Result<(SharedState, Option<ClusterService>, JoinHandle<()>), StartError> {
     let MetadataComponents { shared, metadata_loop, publisher, joining, registered } =
-        assemble(parts);
+        assemble(parts, supported_features());
     let publishing = match &shared.cluster {
         None => PublishMode::inline(publisher),
         Some(_) => PublishMode::threaded(publisher).map_err(StartError::Thread)?,
@@ -370,7 +370,7 @@ fn start_metadata_thread(
     Ok((shared, service, thread))
 }
 
-pub(crate) fn assemble(parts: BrokerParts) -> MetadataComponents {
+pub(crate) fn assemble(parts: BrokerParts, features: Vec<SupportedFeature>) -> MetadataComponents {
     let BrokerParts { settings, identity, wal, raft, runtime, clock, .. } = parts;
     let (image, metrics) = (Arc::new(ArcSwap::default()), Arc::new(parts.metrics));
     let skew = metrics.clock_skew_seconds.clone();
@@ -392,7 +392,8 @@ pub(crate) fn assemble(parts: BrokerParts) -> MetadataComponents {
     let suspects =
         parts.recovered.iter().filter(|partition| partition.suspect).map(|partition| partition.id);
     let suspects = suspects.collect();
-    let registration = registration(&settings, &identity, raft.status().raft_id, suspects);
+    let registration =
+        registration(&settings, &identity, raft.status().raft_id, suspects, features);
     let joined = parts.peers.map(|peers| {
         let (requests, queue) = bounded(lifecycle::REQUESTS_MAX);
         let cluster = Cluster::new(peers, runtime.clone(), raft.clone(), cluster_clock, requests);
@@ -512,6 +513,7 @@ fn registration(
     identity: &BrokerIdentity,
     raft_id: u64,
     suspects: BTreeSet<TopicIdPartition>,
+    features: Vec<SupportedFeature>,
 ) -> RegisterBrokerRequest {
     let rack = Some(settings.broker.broker_rack.clone()).filter(|rack| !rack.is_empty());
     RegisterBrokerRequest {
@@ -521,11 +523,13 @@ fn registration(
         endpoints: identity.endpoints.clone(),
         rack,
         directories: vec![identity.directory_id],
-        features: supported_features(),
+        features,
         raft_id,
         suspects,
         accepts_loss: settings.broker.node_accept_loss,
-        is_cordoned: !settings.broker.cordoned_log_dirs.is_empty(),
+        is_cordoned: !settings.broker.cordoned_log_dirs.is_empty()
+            || settings.broker.is_only_controller(),
+        only_role: settings.broker.only_role(),
     }
 }
 

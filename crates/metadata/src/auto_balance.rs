@@ -146,7 +146,8 @@ impl AutoBalancer {
         // If half of the cluster is down, the cause is more likely a network or a power supply than
         // lost disks, and the rest may not have the room. The timers start once that is over.
         let missing = down.iter().filter(|id| image.placement(**id) != Placement::Draining);
-        let is_outage = missing.count() >= image.cluster().alive().count();
+        let alive = image.cluster().alive().filter(|node| image.serves_clients(node));
+        let is_outage = missing.count() >= alive.count();
         let since = |id| self.down_since.get(&id).copied().filter(|_| !is_outage).unwrap_or(now);
         self.down_since = down.into_iter().map(|id| (id, since(id))).collect();
     }
@@ -164,7 +165,8 @@ impl AutoBalancer {
                 .map(|(id, _)| *id)
         };
         let gone = down_for(settings.rebuild_delay).filter(|_| settings.is_enabled);
-        let active = image.cluster().brokers().filter(|broker| broker.is_active());
+        let active =
+            image.cluster().brokers().filter(|it| it.is_active() && image.serves_clients(it));
         PlanningRules {
             active: active.map(|it| (it.broker_id, image.placement(it.broker_id))).collect(),
             leaving: image.draining_brokers().chain(gone).collect(),

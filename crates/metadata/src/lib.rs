@@ -53,6 +53,6 @@ pub use delta::{MetadataDelta, TopicDelta};
 pub use error::{ControllerError, DecodeError};
 pub use image::{MetadataImage, QuorumMember};
 pub use record::{
-    MetadataRecord, decode_records, decode_registration, encode_records, encode_registration,
-    split_records,
+    MetadataRecord, ProcessRole, decode_records, decode_registration, encode_records,
+    encode_registration, split_records,
 };

@@ -247,6 +247,7 @@ pub(crate) fn registration_from(
         suspects: BTreeSet::new(),
         accepts_loss: true,
         is_cordoned: false,
+        only_role: None,
     }
 }
 

@@ -31,6 +31,7 @@ mod admin_calls_survive_controller_shutdown;
 mod alerts_fire_and_resolve;
 mod an_open_cluster_is_closed_without_an_outage;
 mod bench_verify_passes_under_faults;
+mod brokers_and_controllers_run_apart;
 mod commands_change_topics_and_settings;
 mod commands_grow_and_shrink_a_cluster;
 mod commands_move_replicas;

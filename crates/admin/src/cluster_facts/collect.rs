@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{
     ClusterFacts, Contact, NodeFacts, PartitionFacts, QuorumFacts,
-    node_probe::{Responder, probe},
+    node_probe::{Responder, probe, probe_controllers},
 };
 use crate::{
     command_error::Failure,
@@ -28,7 +28,7 @@ const UNLISTED_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time within which a running node fetches from the controller. Kafka's wait up to 500 ms.
 const FETCH_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// The first DescribeCluster version that can include fenced brokers.
-const FENCED_BROKERS_VERSION: i16 = 2;
+pub(super) const FENCED_BROKERS_VERSION: i16 = 2;
 
 /// Checks every node, with a client that is connected to one of these bootstrap servers. The
 /// returned [`Cluster`] has the metadata of all topics, and sends no further request to a broker
@@ -47,6 +47,9 @@ pub async fn collect_on(
         let (other_cluster, other) = check_nodes(informed, &[]).await?;
         cluster = other_cluster;
         facts.nodes = other.nodes;
+    }
+    if facts.is_tidelog() {
+        facts.nodes.extend(probe_controllers(&cluster).await?);
     }
     facts.quorum = describe_quorum(&cluster, &facts).await;
     cluster.refresh(None).await?;

@@ -31,7 +31,7 @@ pub struct ClusterFacts {
     pub server: String,
     /// Whether the user may describe the cluster. Otherwise no node sends a report.
     pub may_describe_cluster: bool,
-    /// The brokers that are registered or have replicas, by id.
+    /// The brokers that are registered or have replicas, and Tidelog's controllers, by id.
     pub nodes: BTreeMap<i32, NodeFacts>,
     pub quorum: QuorumFacts,
     /// The partitions, sorted by name, with the internal topics last.
@@ -40,7 +40,7 @@ pub struct ClusterFacts {
     pub foreign_servers: Vec<(String, String)>,
 }
 
-/// One broker.
+/// One node.
 #[derive(Debug, Clone, Default)]
 pub struct NodeFacts {
     /// Its advertised address on the bootstrap server's listener, if it has one.
@@ -48,6 +48,9 @@ pub struct NodeFacts {
     pub rack: Option<String>,
     /// Whether the metadata omits it.
     pub is_fenced: bool,
+    /// Whether it serves no clients. A broker then relays its report, and its address is that of
+    /// its controller listener.
+    pub is_only_controller: bool,
     pub contact: Contact,
     /// `None` for Apache Kafka, for older releases, and without Describe on the cluster.
     pub report: Option<NodeReport>,
@@ -65,7 +68,7 @@ pub enum Contact {
     NotTried,
     /// No connection was established, for this reason.
     Unreachable(String),
-    /// The console's node got no response from it, for this reason.
+    /// The relaying node got no response from it, for this reason.
     NotRelayed(String),
     /// The server accepts connections and sends nothing, as a paused or starting process does.
     Silent,
@@ -120,6 +123,20 @@ pub struct PartitionFacts {
 }
 
 impl ClusterFacts {
+    /// Returns the ids of the nodes that serve clients.
+    pub fn brokers(&self) -> impl Iterator<Item = i32> {
+        self.nodes.iter().filter(|(_, node)| !node.is_only_controller).map(|(id, _)| *id)
+    }
+
+    /// Names nodes by their role: `controller 1 and brokers 4, 5`.
+    pub fn names(&self, ids: impl IntoIterator<Item = i32>) -> String {
+        let is_controller = |id: &i32| self.nodes.get(id).is_some_and(|it| it.is_only_controller);
+        let (controllers, brokers): (Vec<_>, Vec<_>) = ids.into_iter().partition(is_controller);
+        let roles = [("controller", controllers), ("broker", brokers)].into_iter();
+        let lists = roles.filter(|(_, ids)| !ids.is_empty()).map(|(role, ids)| id_list(role, ids));
+        Vec::from_iter(lists).join(" and ")
+    }
+
     pub fn state_of(&self, id: i32) -> NodeState {
         let Some(node) = self.nodes.get(&id) else { return NodeState::Down };
         // The metadata lists a dead broker until a controller has fenced it.
@@ -232,8 +249,12 @@ pub fn partition_list(partitions: &[&PartitionFacts]) -> String {
 
 /// Names brokers: `broker 3`, `brokers 2, 3`.
 pub fn broker_list(ids: impl IntoIterator<Item = i32>) -> String {
+    id_list("broker", ids)
+}
+
+fn id_list(noun: &str, ids: impl IntoIterator<Item = i32>) -> String {
     let ids = Vec::from_iter(BTreeSet::from_iter(ids));
-    format!("broker{} {}", if ids.len() == 1 { "" } else { "s" }, abbreviated_list(&ids))
+    format!("{noun}{} {}", if ids.len() == 1 { "" } else { "s" }, abbreviated_list(&ids))
 }
 
 #[cfg(test)]

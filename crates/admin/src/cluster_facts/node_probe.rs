@@ -14,13 +14,19 @@ use tidelog_client::{
 use tidelog_protocol::node_report_tagged_field::NodeReport;
 use tokio::time::timeout;
 
-use super::Contact;
-use crate::connection_errors::{describe_io_error, reason};
+use super::{Contact, NodeFacts, collect::FENCED_BROKERS_VERSION};
+use crate::{
+    command_error::Failure,
+    connection_errors::{describe_io_error, reason},
+};
+
+/// The endpoint type with which DescribeCluster requests the controllers.
+const CONTROLLERS: i8 = 2;
 
 /// A broker of the cluster that has responded.
 pub struct Responder {
     pub client: Client,
-    /// Its report, and [`super::NodeFacts::clock_offset_ms`].
+    /// Its report, and [`NodeFacts::clock_offset_ms`].
     pub report: Option<(NodeReport, i64)>,
 }
 
@@ -39,6 +45,35 @@ pub(super) async fn probe(
         Err(Contact::WrongProtocol(_)) => probe_once(cluster, address, limit).await,
         probed => probed,
     }
+}
+
+/// Checks the nodes that are only controllers, through a Tidelog broker. Release 3 lists none.
+pub(super) async fn probe_controllers(cluster: &Cluster) -> Result<Vec<(i32, NodeFacts)>, Failure> {
+    let request = DescribeClusterRequest::default()
+        .with_endpoint_type(CONTROLLERS)
+        .with_unknown_tagged_fields(NodeReport::request_fields());
+    let sent = (Utc::now().timestamp_millis(), Instant::now());
+    let response = cluster.send(&request, FENCED_BROKERS_VERSION).await?;
+    let controllers = response.brokers.iter().map(|entry| {
+        let fields = &entry.unknown_tagged_fields;
+        let report = NodeReport::from_tagged_fields(fields);
+        let (report, clock_offset_ms) = report.map(|it| with_clock_offset(it, sent)).unzip();
+        let contact = match fields.is_empty() {
+            true => Contact::NotRelayed(format!("{} gets no response from it", cluster.server)),
+            false => Contact::Responds,
+        };
+        let node = NodeFacts {
+            address: (entry.port > 0).then(|| format!("{}:{}", entry.host.as_str(), entry.port)),
+            rack: entry.rack.as_deref().map(str::to_owned),
+            is_fenced: entry.is_fenced,
+            is_only_controller: true,
+            contact,
+            report,
+            clock_offset_ms,
+        };
+        (entry.broker_id.0, node)
+    });
+    Ok(controllers.collect())
 }
 
 async fn probe_once(
@@ -70,15 +105,18 @@ async fn probe_once(
 async fn request_report(client: &Client) -> Result<Option<(NodeReport, i64)>, ClientError> {
     let request =
         DescribeClusterRequest::default().with_unknown_tagged_fields(NodeReport::request_fields());
-    let (sent_ms, sent) = (Utc::now().timestamp_millis(), Instant::now());
+    let sent = (Utc::now().timestamp_millis(), Instant::now());
     let response = client.call(&request, 0).await?;
+    let report = NodeReport::from_tagged_fields(&response.unknown_tagged_fields);
+    Ok(report.map(|report| with_clock_offset(report, sent)))
+}
+
+fn with_clock_offset(report: NodeReport, (sent_ms, sent): (i64, Instant)) -> (NodeReport, i64) {
     let round_trip_ms = i64::try_from(sent.elapsed().as_millis()).unwrap_or(i64::MAX);
-    Ok(NodeReport::from_tagged_fields(&response.unknown_tagged_fields).map(|report| {
-        // The node read its clock at some time during the round trip.
-        let since_sent_ms = report.wall_ms.saturating_sub(sent_ms);
-        let offset_ms = since_sent_ms - since_sent_ms.clamp(0, round_trip_ms);
-        (report, offset_ms)
-    }))
+    // The node read its clock at some time during the round trip.
+    let since_sent_ms = report.wall_ms.saturating_sub(sent_ms);
+    let offset_ms = since_sent_ms - since_sent_ms.clamp(0, round_trip_ms);
+    (report, offset_ms)
 }
 
 fn contact_of(error: ClientError) -> Contact {

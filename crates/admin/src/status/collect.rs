@@ -51,7 +51,8 @@ pub async fn check(
     let mut checks = Checks { cluster, facts, unchecked };
     let responding =
         checks.facts.cluster.nodes.iter().filter(|it| it.1.contact == Contact::Responds);
-    let responding = responding.map(|(id, _)| BrokerId(*id)).collect();
+    let responding =
+        responding.filter(|it| !it.1.is_only_controller).map(|(id, _)| BrokerId(*id)).collect();
     let level = Level::of(&mut checks.cluster, responding).await;
     checks.storage().await;
     checks.topic_configs().await;
@@ -78,6 +79,12 @@ fn unchecked(cluster: &Cluster, facts: &ClusterFacts) -> Vec<String> {
     }
     let silent = facts.nodes.iter().filter(|it| it.1.contact == Contact::Responds);
     let silent = Vec::from_iter(silent.filter(|it| it.1.report.is_none()).map(|(id, _)| *id));
+    let (controllers, silent): (Vec<_>, Vec<_>) =
+        silent.into_iter().partition(|id| facts.nodes[id].is_only_controller);
+    if !controllers.is_empty() {
+        let names = facts.names(controllers);
+        unchecked.push(format!("{names}: there, the user lacks Describe on the cluster"));
+    }
     if !facts.may_describe_cluster {
         let what = "the nodes' own health, and topics and groups that this user may not describe: \
              the user lacks Describe on the cluster";

@@ -56,12 +56,14 @@ impl Status {
         };
         let (topics, partitions) = self.topics_and_partitions();
         let transactions = self.facts.blocking_transactions.iter().map(|it| it.to_json());
+        let controllers = self.node_rows().filter(|row| row.node.is_only_controller);
         json!({
             "well": self.problems().next().is_none(),
             "problems": Vec::from_iter(self.problems().map(|problem| &problem.text)),
             "findings": Vec::from_iter(self.findings.iter().map(finding)),
             "unchecked": self.unchecked,
-            "brokers": Vec::from_iter(self.node_rows().map(|row| row.to_json())),
+            "brokers": Vec::from_iter(self.broker_rows().map(|row| row.to_json())),
+            "controllers": Vec::from_iter(controllers.map(|row| row.to_json())),
             "level": self.level.map(Level::to_json),
             "topics": topics,
             "partitions": partitions,
@@ -71,6 +73,10 @@ impl Status {
             "blocking_transactions": Vec::from_iter(transactions),
             "groups": Vec::from_iter(self.groups.iter().map(group)),
         })
+    }
+
+    pub fn broker_rows(&self) -> impl Iterator<Item = NodeRow<'_>> {
+        self.node_rows().filter(|row| !row.node.is_only_controller)
     }
 
     pub fn node_rows(&self) -> impl Iterator<Item = NodeRow<'_>> {

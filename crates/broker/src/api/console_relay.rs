@@ -55,7 +55,8 @@ impl ConsoleRelay {
         ConsoleRelay {
             runtime,
             endpoint: clients.iter().find_map(|listener| advertised(&listener.name)),
-            admits_anonymous: settings.admits_anonymous_clients(),
+            // The brokers decide who may request a controller's report.
+            admits_anonymous: settings.admits_anonymous_clients() || clients.is_empty(),
             replies: ReplyBudget::unshared(RESPONSE_BYTES_MAX),
             next_connection_id: AtomicU64::new(FIRST_CONNECTION_ID),
             permits: Mutex::default(),
@@ -93,6 +94,16 @@ impl Broker {
         let node =
             self.node_at(server).ok_or_else(|| io::Error::other("no node has this address"))?;
         let request = ClientRequest { frame, listener: self.console.listener().to_owned(), client };
+        self.relay_to(node, principal, request, REQUEST_TIMEOUT).await
+    }
+
+    pub(super) async fn relay_to(
+        self: Arc<Broker>,
+        node: BrokerId,
+        principal: Principal,
+        request: ClientRequest,
+        peer_timeout: Duration,
+    ) -> io::Result<Bytes> {
         let permit = self.console.permits_for(node).acquire_owned().await;
         // The task keeps the permit even if the caller gives up, because the request goes on.
         let task = self.console.runtime.clone().spawn(async move {
@@ -101,7 +112,7 @@ impl Broker {
                 None => execute(self, principal, request).await,
                 Some(cluster) => {
                     let request = Request::Console { principal, request };
-                    let deadline = Instant::now() + REQUEST_TIMEOUT;
+                    let deadline = Instant::now() + peer_timeout;
                     relayed_frame(cluster.peers.send(node, request, deadline).await)
                 }
             }

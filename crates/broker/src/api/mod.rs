@@ -8,6 +8,7 @@ mod change_audit;
 mod cluster_refusals;
 mod config_resource;
 pub(crate) mod console_relay;
+mod controller_reports;
 mod dead_letter_rights;
 pub(crate) mod dispatch;
 pub(crate) mod fetch_sessions;

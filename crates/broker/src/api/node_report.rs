@@ -95,6 +95,9 @@ impl Broker {
             limits.iter().filter_map(|it| Some(([it.setting.to_owned()], it.usage_ratio()?)));
         metrics.limit_usage.replace(ratios);
         metrics.nodes.set(self.image.load().cluster().brokers().count() as i64);
+        let voters = self.voter_ids(&self.image.load());
+        let unreachable = self.cluster.iter().flat_map(|it| it.peers.broken_links().outbound);
+        metrics.unreachable_voters.set(unreachable.filter(|id| voters.contains(id)).count() as i64);
         self.metrics.authorizer.enabled.set(self.has_authorizer().into());
     }
 

@@ -14,7 +14,7 @@ pub(crate) struct ReachableBrokers<'a> {
 impl<'a> ReachableBrokers<'a> {
     pub fn of(image: &'a MetadataImage, listener: &str) -> ReachableBrokers<'a> {
         let reachable = |broker: &'a std::sync::Arc<BrokerRegistration>| {
-            let endpoint = broker.endpoint(listener)?;
+            let endpoint = broker.endpoint(listener).filter(|_| image.serves_clients(broker))?;
             Some((&**broker, endpoint))
         };
         ReachableBrokers { brokers: image.cluster().alive().filter_map(reachable).collect() }

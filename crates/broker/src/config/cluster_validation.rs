@@ -14,21 +14,32 @@ const PORT: u16 = 9093;
 
 impl Listeners {
     /// Returns the listener that other nodes connect to. If `listeners` doesn't have one, it binds
-    /// to the host that is advertised to clients, never to a wildcard address.
+    /// to the host that is advertised to clients, never to an unauthenticated wildcard address.
     #[must_use]
     pub fn controller_listener(&self, settings: &BrokerSettings) -> ListenerConfig {
         let declared = self.controllers.first();
         let name = self.for_nodes.0.clone();
-        let clients = self.clients.iter().find_map(|client| client.advertised.as_ref());
+        // In a Kafka broker's file, only this listener is known to be reachable by other nodes.
+        let inter_broker = self.inter_broker(settings).filter(|_| settings.is_only_broker());
+        let inter_broker =
+            inter_broker.and_then(|(name, _)| self.clients.iter().find(|it| it.name == name));
+        let security_protocol = self.node_protocol(settings);
+        let clients = inter_broker
+            .into_iter()
+            .chain(&self.clients)
+            .find_map(|client| client.advertised.as_ref());
         let client_host =
             clients.map_or_else(|| "localhost".to_owned(), |advertised| advertised.host.clone());
         let advertised = advertised_as(settings, &name).or_else(|| own_seed(settings));
         let address = declared.map(|declared| declared.address.clone()).unwrap_or_else(|| {
             let port = advertised.as_ref().map_or(PORT, |advertised| advertised.port);
-            Endpoint { host: client_host.clone(), port }
+            let is_protected = security_protocol != SecurityProtocol::Plaintext;
+            let host = inter_broker.map(|listener| &listener.address.host);
+            let host = host.filter(|host| is_protected || !is_wildcard(host));
+            Endpoint { host: host.unwrap_or(&client_host).clone(), port }
         });
         let advertised = advertised.unwrap_or_else(|| {
-            let is_unspecified = is_wildcard(&address.host);
+            let is_unspecified = declared.is_none() || is_wildcard(&address.host);
             let host = if is_unspecified { client_host } else { address.host.clone() };
             Endpoint { host, port: address.port }
         });
@@ -36,17 +47,25 @@ impl Listeners {
             name,
             address,
             ipv6_only: declared.is_some_and(|declared| declared.ipv6_only),
-            security_protocol: self.node_protocol(settings),
+            security_protocol,
             advertised: Some(advertised),
         }
+    }
+
+    /// Returns whether this is a broker whose settings name no port for other nodes, as in Kafka.
+    #[must_use]
+    pub fn may_choose_node_port(&self, settings: &BrokerSettings) -> bool {
+        let named = advertised_as(settings, &self.for_nodes.0).or_else(|| own_seed(settings));
+        settings.is_only_broker() && self.controllers.is_empty() && named.is_none()
     }
 }
 
 impl BrokerSettings {
-    /// Returns whether this node is standalone: it has no seeds, or is its own only seed.
+    /// Returns whether this node is standalone: it has both roles, and no seed but itself.
     #[must_use]
     pub fn is_standalone(&self) -> bool {
-        self.seeds().is_ok_and(|seeds| seeds.is_empty()) || self.is_only_seed()
+        self.only_role().is_none()
+            && (self.seeds().is_ok_and(|seeds| seeds.is_empty()) || self.is_only_seed())
     }
 
     /// Returns the problems that keep this node from forming a cluster with `cluster.seeds`. A
@@ -58,12 +77,14 @@ impl BrokerSettings {
             Ok(seeds) => seeds,
             Err(problems) => return problems,
         };
-        let mut problems = Vec::new();
+        let mut problems = Vec::from_iter(self.missing_controllers());
         if let Ok(listeners) = Listeners::read(self) {
             let own = listeners.controller_listener(self);
             let advertised =
                 own.advertised.as_ref().expect("the controller listener must be advertised");
-            problems.extend(self.seed_id_mismatch(&seeds, advertised));
+            if !listeners.may_choose_node_port(self) {
+                problems.extend(self.seed_id_mismatch(&seeds, advertised));
+            }
             let unprotected = listeners.unprotected_nodes(self);
             problems.extend(unprotected.or_else(|| self.unchecked_node_principals()));
             // A single seed may be this machine under another name.

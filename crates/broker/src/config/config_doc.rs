@@ -34,7 +34,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
     ("Cluster size and placement", &["cluster.", "broker.", "node.", "cordoned.", "auto.balance."]),
     ("Failure detection", &["broker.silence.", "broker.session.", "broker.heartbeat."]),
     ("Replication", &["replica.", "leader.", "follower.", "reassignment.", "auto.leader."]),
-    ("Metadata quorum", &["raft.", "controller."]),
+    ("Metadata quorum", &["raft.", "controller.", "process."]),
     ("Deletion and compaction", &["log.", "delete."]),
     ("Write-ahead log", &["wal."]),
     ("Fetch requests", &["fetch.", "max.incremental.", "min.incremental.", "replica.selector."]),

@@ -20,9 +20,13 @@ impl NodeSettings {
     }
 
     /// Returns whether any listener serves clients that have neither a login nor a certificate.
+    /// A controller without client listeners counts as open unless it has security settings.
     #[must_use]
     pub fn admits_anonymous_clients(&self) -> bool {
         let clients = Listeners::read(&self.broker).map(|it| it.clients).unwrap_or_default();
+        if clients.is_empty() && self.broker.is_only_controller() {
+            return !self.has_security();
+        }
         clients.iter().any(|client| match client.security_protocol {
             SecurityProtocol::Plaintext => true,
             SecurityProtocol::Ssl => self.tls_for(&client.name).client_auth != "required",
@@ -115,7 +119,10 @@ impl Listeners {
         })
     }
 
-    fn inter_broker(&self, settings: &BrokerSettings) -> Option<(String, SecurityProtocol)> {
+    pub(super) fn inter_broker(
+        &self,
+        settings: &BrokerSettings,
+    ) -> Option<(String, SecurityProtocol)> {
         let name = inter_broker_setting(settings).1.to_ascii_uppercase();
         let protocol = match self.clients.is_empty() {
             // A controller's file has the listener only in the protocol map.

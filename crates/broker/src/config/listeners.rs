@@ -19,7 +19,7 @@ const FORM: &str = "expected NAME://HOST:PORT, such as PLAINTEXT://localhost:909
 /// All listeners of a broker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listeners {
-    /// The client listeners, in the order of `listeners`. There is at least one.
+    /// The client listeners, in the order of `listeners`. Only a controller may have none.
     pub clients: Vec<ListenerConfig>,
     /// The listeners in `controller.listener.names`, in that order. A standalone node opens none of
     /// them. In a cluster, other nodes connect to the first.
@@ -95,7 +95,7 @@ impl Listeners {
         }
         if parts(&settings.listeners).next().is_none() {
             problems.push(ListenerProblem::new(LISTENERS, &settings.listeners, FORM));
-        } else if problems.is_empty() && clients.is_empty() {
+        } else if problems.is_empty() && clients.is_empty() && !settings.is_only_controller() {
             let problem = format!("{CONTROLLERS} leaves no listener for clients");
             problems.push(ListenerProblem::new(LISTENERS, &settings.listeners, problem));
         }

@@ -17,6 +17,7 @@ pub(crate) mod no_effect_settings;
 pub(crate) mod node_authentication;
 pub mod node_login;
 mod placement_validation;
+mod process_roles;
 pub mod seeds;
 pub mod topic_defaults;
 
@@ -54,6 +55,9 @@ settings! {
     pub struct BrokerSettings {
         /// This node's id, which must be unique in the cluster.
         node_id: i32 = "node.id", Kind::Int { min: 0, max: INT_MAX }, "1";
+        /// A `broker` holds replicas and serves clients. A `controller` may vote in the quorum.
+        process_roles: String = "process.roles",
+            Kind::List(&["broker", "controller"]), "broker,controller";
         /// The directory for all data of this node. Only one is supported.
         log_dirs: String = "log.dirs", Kind::Text, "./tidelog-data";
         /// The memory from which the default memory budgets are derived, in bytes; -1 means the

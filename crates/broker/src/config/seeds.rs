@@ -67,6 +67,9 @@ impl BrokerSettings {
             return node_id.0 == self.node_id;
         }
         let Ok(listeners) = Listeners::read(self) else { return false };
+        if listeners.may_choose_node_port(self) {
+            return false;
+        }
         let own = listeners.controller_listener(self);
         let is_own_port = own.address.port == address.port;
         own.advertised.as_ref() == Some(address) || is_own_port && is_loopback(&address.host)

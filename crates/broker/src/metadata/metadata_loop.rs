@@ -261,7 +261,9 @@ impl RunningLoop {
         let seeds = self.inputs.settings.broker.seeds().map_or(0, |seeds| seeds.len());
         let found = self.inputs.members.as_ref().map(|it| it.cluster.peers.nodes_behind_seeds());
         let seeds = seeds.max(found.unwrap_or(0));
-        planned.records.extend(controller.store_cluster_defaults(seeds));
+        // With separate roles, the seeds say nothing about the number of brokers.
+        let brokers = if self.inputs.registration.only_role.is_some() { usize::MAX } else { seeds };
+        planned.records.extend(controller.store_cluster_defaults(brokers));
         if let Some(members) = &self.inputs.members {
             members.cluster.founding_seeds.store(seeds, Ordering::Relaxed);
         }

@@ -11,7 +11,10 @@ use tidelog_coordinator::{
 };
 use tidelog_metadata::{
     AlterConfigs, Alteration, ConfigOperation, CreateTopic, CreateTopicResult, MetadataImage,
-    Reassignment, TopicReference, image::placement::DECOMMISSION, record::ConfigResource,
+    Reassignment, TopicReference,
+    control::features::{ROLES_FEATURE, supported_features},
+    image::placement::DECOMMISSION,
+    record::ConfigResource,
 };
 use tidelog_types::{BrokerId, ErrorCode, TopicIdPartition};
 use tokio::sync::oneshot;
@@ -69,8 +72,11 @@ impl SteppedBroker {
         spawn_blocking::set_single_threaded();
         let settings = parts.settings.broker.clone();
         let runtime = parts.runtime.clone();
+        // Simulated nodes have both roles, and recorded seeds depend on a registration's size.
+        let mut features = supported_features();
+        features.retain(|feature| feature.name != ROLES_FEATURE);
         let MetadataComponents { shared, metadata_loop, publisher, joining, registered } =
-            assemble(parts);
+            assemble(parts, features);
         let (lifecycle, context) = joining.expect("a simulated node must be part of a cluster");
         let cluster = Arc::clone(&context.cluster);
         let service = ClusterService::join(&cluster, lifecycle);

@@ -55,6 +55,7 @@ fn registration(broker_id: i32) -> RegisterBrokerRequest {
         suspects: Default::default(),
         accepts_loss: false,
         is_cordoned: false,
+        only_role: None,
     }
 }
 

@@ -60,6 +60,7 @@ impl MetadataBuilder {
             suspects: Default::default(),
             accepts_loss: false,
             is_cordoned: false,
+            only_role: None,
         };
         let planned = self.controller.register_broker(&request, &request);
         self.replay(planned).expect("a valid registration");

@@ -132,6 +132,7 @@ impl FakeCluster {
             suspects: BTreeSet::new(),
             accepts_loss: false,
             is_cordoned: false,
+            only_role: None,
         };
         match self.send_from(node, Request::Register(encode_registration(&registration))) {
             Response::Registered { broker_epoch, .. } => broker_epoch,

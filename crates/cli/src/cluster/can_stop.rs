@@ -12,7 +12,7 @@ use kafka_protocol::messages::BrokerId;
 use serde_json::json;
 use tidelog_admin::{
     cluster_facts::{
-        ClusterFacts, Contact, NodeState, PartitionFacts, QuorumFacts, broker_list,
+        ClusterFacts, Contact, NodeState, PartitionFacts, QuorumFacts,
         collect::partitions_of,
         partition_list,
         topic_configs::{TopicConfig, describe_topic_configs},
@@ -140,7 +140,7 @@ fn check_preconditions(cluster: &Cluster, facts: &ClusterFacts, node: i32) -> Re
         return Err(Failure::new(Exit::Usage, what).tip("use -b HOST:PORT"));
     }
     if !facts.nodes.contains_key(&node) && !facts.quorum.voters().contains(&node) {
-        let ids = abbreviated_list(&Vec::from_iter(facts.nodes.keys()));
+        let ids = abbreviated_list(&Vec::from_iter(facts.brokers()));
         let what = format!("there is no node {node}");
         return Err(Failure::new(Exit::NotFound, what).tip(format!("the brokers are {ids}")));
     }
@@ -153,7 +153,7 @@ async fn partition_views(
     facts: &ClusterFacts,
 ) -> Result<Vec<PartitionFacts>, Failure> {
     let mut requests = Vec::new();
-    for id in facts.nodes.keys().copied().filter(|id| facts.state_of(*id) == NodeState::Up) {
+    for id in facts.brokers().filter(|id| facts.state_of(*id) == NodeState::Up) {
         let client = cluster.broker(BrokerId(id)).await?;
         requests.push(async move {
             let response = client.call(&metadata_of(None), METADATA_VERSION).await;
@@ -214,8 +214,11 @@ fn quorum_objection(cluster: &ClusterFacts, node: i32) -> Option<Objection> {
         true => "the metadata quorum would have no majority without this node".to_owned(),
         false => format!("the metadata quorum would lose its majority{}", absence(cluster, absent)),
     };
-    let is_too_small = voters.len() < 3 && cluster.nodes.len() < 3;
-    let remedy = is_too_small.then(|| "grow the cluster to three nodes".to_owned());
+    let (candidates, remedy) = match cluster.nodes.len() - cluster.brokers().count() {
+        0 => (cluster.nodes.len(), "grow the cluster to three nodes"),
+        controllers => (controllers, "run three controllers"),
+    };
+    let remedy = (voters.len() < 3 && candidates < 3).then(|| remedy.to_owned());
     Some(Objection { text, remedy })
 }
 
@@ -268,7 +271,7 @@ fn absence(cluster: &ClusterFacts, ids: BTreeSet<i32>) -> String {
         };
         by_reason.entry(reason).or_default().push(id);
     }
-    let parts = by_reason.into_iter().map(|(why, ids)| format!("{} {why}", broker_list(ids)));
+    let parts = by_reason.into_iter().map(|(why, ids)| format!("{} {why}", cluster.names(ids)));
     let parts: Vec<String> = parts.collect();
     if parts.is_empty() { String::new() } else { format!(" ({})", parts.join("; ")) }
 }
@@ -276,7 +279,7 @@ fn absence(cluster: &ClusterFacts, ids: BTreeSet<i32>) -> String {
 /// Returns the remedy for partitions with too few replicas. Tidelog's controller adds replicas to
 /// internal topics by itself.
 fn more_replicas(facts: &StopFacts, partitions: &[&PartitionFacts]) -> Option<String> {
-    let nodes = &facts.cluster.nodes;
+    let nodes = Vec::from_iter(facts.cluster.brokers());
     let needed = partitions.iter().map(|it| it.min_isr(&facts.configs) + 1).max()?;
     if needed > nodes.len() {
         return Some(format!("these partitions need {needed} replicas, so add a node first"));

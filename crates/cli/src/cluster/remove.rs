@@ -3,7 +3,7 @@
 //! Tidelog's controller does the steps once it has a setting. Against Apache Kafka, and before
 //! an upgrade is finalized, the command does them itself.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use clap::Args;
 use kafka_protocol::messages::UnregisterBrokerRequest;
@@ -52,6 +52,8 @@ Examples:
 
 /// How many topics a suggested command names.
 const SUGGESTED_TOPICS_MAX: usize = 10;
+/// The interval between checks whether a controller has left.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Arguments of `tidelog cluster remove`.
 #[derive(Debug, Args)]
@@ -76,6 +78,9 @@ pub struct RemoveArgs {
 pub(super) async fn run(args: &RemoveArgs) -> Result<(), Failure> {
     let (cluster, node) = (&mut connect(&args.brokers).await?, BrokerId(args.node));
     let snapshot = name_lost_majority(Snapshot::read(cluster).await, args).await?;
+    if snapshot.broker(node).is_none() && is_controller(args).await? {
+        return remove_controller(cluster, args).await;
+    }
     check_registered(&snapshot, node)?;
     if args.cancel {
         return cancel(cluster, &snapshot, node, args.change).await;
@@ -93,6 +98,35 @@ pub(super) async fn run(args: &RemoveArgs) -> Result<(), Failure> {
         true => decommission(cluster, &proposal, node, &args.reassign).await,
         false => remove_in_steps(cluster, &proposal.snapshot, node, &args.reassign).await,
     }
+}
+
+async fn is_controller(args: &RemoveArgs) -> Result<bool, Failure> {
+    let (_, facts) = Box::pin(collect(&args.brokers)).await?;
+    Ok(facts.nodes.get(&args.node).is_some_and(|node| node.is_only_controller))
+}
+
+/// Removes a node that is only a controller, or cancels that. It has no replicas to move.
+async fn remove_controller(cluster: &mut Cluster, args: &RemoveArgs) -> Result<(), Failure> {
+    let (node, change) = (args.node, decommission_change(BrokerId(args.node), !args.cancel));
+    configs::validate(cluster, &change).await?;
+    output::text(&format!(
+        "node {node} is only a controller. With fewer than three controllers, only one votes\n"
+    ))?;
+    let verb = if args.cancel { "Keep" } else { "Remove" };
+    if !args.change.should_apply(&format!("{verb} node {node}?"))? {
+        return Ok(());
+    }
+    configs::alter(cluster, &change).await?;
+    if args.cancel {
+        return output::text(&format!("node {node} stays\n"));
+    }
+    if args.reassign.no_wait {
+        return output::text(&format!("started to remove node {node}\n"));
+    }
+    while is_controller(args).await? {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    print_removed(BrokerId(node))
 }
 
 /// Replaces a failure if the cluster has no controller, because no other remedy works then.
@@ -200,6 +234,10 @@ async fn decommission(
         output::note(&format!("node {node} stays in the cluster until its last replica has moved"));
         return proposal.check_complete();
     }
+    print_removed(node)
+}
+
+fn print_removed(node: BrokerId) -> Result<(), Failure> {
     output::text(&format!(
         "removed node {node}; take it out of cluster.seeds before the other nodes restart\n"
     ))

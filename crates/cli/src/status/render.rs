@@ -39,8 +39,9 @@ pub(super) fn to_text(status: &Status, brokers: &BrokerArgs) -> String {
 }
 
 fn node_table(status: &Status) -> String {
+    let has_controllers = status.facts.cluster.nodes.values().any(|it| it.is_only_controller);
     let columns = [
-        ("broker", Align::Right),
+        (if has_controllers { "node" } else { "broker" }, Align::Right),
         ("address", Align::Left),
         ("state", Align::Left),
         ("role", Align::Left),
@@ -70,14 +71,14 @@ fn storage_table(status: &Status) -> String {
         });
         vec![row.id.to_string(), disk, row.leaders.to_string(), row.replicas.to_string()]
     };
-    format_table(&columns, status.node_rows().map(cells))
+    format_table(&columns, status.broker_rows().map(cells))
 }
 
 fn summary(status: &Status) -> String {
-    let responding = status.node_rows().filter(NodeRow::responds).count();
+    let responding = status.broker_rows().filter(NodeRow::responds).count();
     let (topics, partitions) = status.topics_and_partitions();
     let mut text =
-        format!("brokers  {responding} of {} responding\n", status.facts.cluster.nodes.len());
+        format!("brokers  {responding} of {} responding\n", status.facts.cluster.brokers().count());
     if let Some(level) = status.level.filter(|level| level.finalized < level.supported) {
         let advice = "once all nodes are upgraded, run `tidelog cluster finalize-upgrade`";
         text +=

@@ -14,7 +14,7 @@ use crate::{
     controller::{Controller, ControllerResult},
     error::ControllerError,
     image::BrokerRegistration,
-    record::{Endpoint, MetadataRecord, RegisterBroker, SupportedFeature},
+    record::{Endpoint, MetadataRecord, ProcessRole, RegisterBroker, SupportedFeature},
 };
 
 /// The registration request that a broker sends when it starts.
@@ -44,6 +44,8 @@ pub struct RegisterBrokerRequest {
     pub accepts_loss: bool,
     /// Whether the broker was started with `cordoned.log.dirs`.
     pub is_cordoned: bool,
+    /// The node's role in `process.roles`, unless it has both.
+    pub only_role: Option<ProcessRole>,
 }
 
 impl Controller {
@@ -68,6 +70,9 @@ impl Controller {
             true => self.plan_own_registration(request),
             false => self.plan_registration(request, own),
         };
+        let planned = planned.and_then(|(records, broker_epoch)| {
+            Ok((self.admit_role(request, records)?, broker_epoch))
+        });
         match planned {
             Ok((records, broker_epoch)) => ControllerResult { records, response: Ok(broker_epoch) },
             Err(error) => ControllerResult::unchanged(Err(error)),
@@ -233,6 +238,7 @@ impl Controller {
             raft_id,
             replaced_raft_id,
             is_cordoned: request.is_cordoned && self.image.features().has_level(PLACEMENT_LEVEL),
+            only_role: request.only_role,
         }
     }
 

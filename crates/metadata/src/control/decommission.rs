@@ -16,7 +16,7 @@ use crate::{
     error::ControllerError,
     image::{BrokerRegistration, TopicImage},
     is_internal_topic,
-    record::{ConfigResource, MetadataRecord},
+    record::{ConfigResource, MetadataRecord, ProcessRole},
 };
 
 /// How long a broker stays registered after its last replica has left. It redirects its clients
@@ -65,7 +65,7 @@ impl Controller {
                 "Broker {broker_id} can't be removed, because no other broker would remain."
             ));
         }
-        if !self.remaining_brokers().any(|id| self.image.cluster().may_vote(id)) {
+        if !self.remaining(ProcessRole::Controller).any(|id| self.image.cluster().may_vote(id)) {
             return reject(format!(
                 "Broker {broker_id} can't be removed, because no remaining broker may vote in the \
                  metadata quorum. Add another voter first."
@@ -85,7 +85,12 @@ impl Controller {
 
     /// Returns the registered brokers that are not being decommissioned.
     pub(super) fn remaining_brokers(&self) -> impl Iterator<Item = BrokerId> {
-        let ids = self.image.cluster().brokers().map(|broker| broker.broker_id);
+        self.remaining(ProcessRole::Broker)
+    }
+
+    fn remaining(&self, role: ProcessRole) -> impl Iterator<Item = BrokerId> {
+        let nodes = self.image.cluster().brokers().filter(move |node| node.has_role(role));
+        let ids = nodes.map(|node| node.broker_id);
         ids.filter(|id| self.image.placement(*id) != Placement::Draining)
     }
 

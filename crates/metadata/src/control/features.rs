@@ -58,6 +58,9 @@ pub const SHARE_FEATURE: &str = "share.version";
 /// it at the first use.
 pub const SHARE_LEVEL: i16 = 2;
 
+/// The feature that allows nodes with only one of `process.roles`. The first of them raises it.
+pub const ROLES_FEATURE: &str = "tidelog.roles.version";
+
 /// All features that this release supports.
 pub const FEATURES: &[Feature] = &[
     Feature {
@@ -85,6 +88,7 @@ pub const FEATURES: &[Feature] = &[
         max_level: SHARE_LEVEL,
         bootstrap_level: SHARE_LEVEL,
     },
+    Feature { name: ROLES_FEATURE, min_level: 0, max_level: 1, bootstrap_level: 0 },
 ];
 
 /// A request to change the finalized level of one feature.

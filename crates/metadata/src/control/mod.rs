@@ -11,6 +11,7 @@ pub mod fencing;
 pub mod leadership_handoff;
 pub mod limits;
 mod placement_settings;
+mod process_roles;
 pub mod producer_ids;
 pub mod quorum_settings;
 pub mod reassignment_throttle;

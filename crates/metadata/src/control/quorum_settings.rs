@@ -8,7 +8,7 @@ use crate::{
     controller::{Controller, ControllerResult},
     error::ControllerError,
     image::QuorumMember,
-    record::MetadataRecord,
+    record::{MetadataRecord, ProcessRole},
 };
 
 impl Controller {
@@ -49,6 +49,11 @@ impl Controller {
     ) -> ControllerResult<Result<(), ControllerError>> {
         if let Err(error) = self.check_directory(broker_id, directory_id) {
             return ControllerResult::unchanged(Err(error));
+        }
+        if may_vote && self.image.cluster().only_role(broker_id) == Some(ProcessRole::Broker) {
+            return ControllerResult::unchanged(Err(ControllerError::InvalidRequest(format!(
+                "Broker {broker_id} can't become a voter. Add controller to its process.roles."
+            ))));
         }
         if self.image.cluster().may_vote(broker_id) == may_vote {
             return ControllerResult::unchanged(Ok(()));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet, Vector};
 use tidelog_types::{BrokerEpoch, BrokerId, Uuid};
 
-use crate::record::{Endpoint, MetadataRecord, RegisterBroker};
+use crate::record::{Endpoint, MetadataRecord, ProcessRole, RegisterBroker};
 
 /// The number of decommissioned data directories that the image retains. An older one can register
 /// again.
@@ -54,7 +54,13 @@ impl ClusterImage {
         self.brokers.get(&id)
     }
 
-    /// All brokers, by id.
+    /// Returns the role of a registered node that has only one.
+    #[must_use]
+    pub fn only_role(&self, id: BrokerId) -> Option<ProcessRole> {
+        self.broker(id)?.only_role
+    }
+
+    /// All nodes, by id. Those with only the controller role register as brokers too.
     pub fn brokers(&self) -> impl Iterator<Item = &Arc<BrokerRegistration>> {
         self.brokers.values()
     }

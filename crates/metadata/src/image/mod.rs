@@ -25,7 +25,7 @@ pub use topics::{TopicImage, TopicsImage};
 use crate::{
     control::features::{METADATA_FEATURE, SECURITY_FEATURE},
     delta::MetadataDelta,
-    record::{ConfigResource, MetadataRecord},
+    record::{ConfigResource, MetadataRecord, ProcessRole},
 };
 
 /// The cluster's metadata as of one index of the Raft log.
@@ -185,11 +185,26 @@ impl MetadataImage {
                 broker_id: broker.broker_id,
                 raft_id: broker.raft_id?,
                 may_vote: self.cluster.may_vote(broker.broker_id)
+                    && broker.has_role(ProcessRole::Controller)
                     && !self.is_drained(broker.broker_id),
                 replaces: broker.replaced_raft_id,
             })
         };
         self.cluster.brokers().filter_map(|broker| member(broker)).collect()
+    }
+
+    /// Like [`MetadataImage::desired_quorum_members`], given the Raft ids of the present `voters`.
+    /// A voter that has lost the controller role stays while the quorum would otherwise shrink.
+    #[must_use]
+    pub fn quorum_members_after(&self, voters: &[u64]) -> Vec<QuorumMember> {
+        let mut members = self.desired_quorum_members();
+        let missing = voters.len().saturating_sub(members.iter().filter(|it| it.may_vote).count());
+        let brokers = members.iter_mut().filter(|it| {
+            let is_allowed = self.cluster.may_vote(it.broker_id) && !self.is_drained(it.broker_id);
+            !it.may_vote && is_allowed && voters.contains(&it.raft_id)
+        });
+        brokers.take(missing).for_each(|broker| broker.may_vote = true);
+        members
     }
 
     /// Topics and their partitions.

@@ -6,7 +6,7 @@ use tidelog_types::{BrokerId, TopicIdPartition};
 use super::{BrokerRegistration, MetadataImage, TopicImage};
 use crate::{
     is_internal_topic,
-    record::{ConfigResource, PartitionRegistration},
+    record::{ConfigResource, PartitionRegistration, ProcessRole},
 };
 
 /// The key of the broker setting that keeps new replicas off a broker (KIP-1066).
@@ -25,8 +25,10 @@ impl MetadataImage {
             Some(dirs) => !dirs.is_empty(),
             None => self.cluster.broker(broker_id).is_some_and(|broker| broker.is_cordoned),
         };
-        match (value(DECOMMISSION), is_cordoned) {
+        let is_controller = self.cluster.only_role(broker_id) == Some(ProcessRole::Controller);
+        match (value(DECOMMISSION), is_cordoned || is_controller) {
             (Some("true"), _) => Placement::Draining,
+            _ if is_controller && self.has_replicas(broker_id) => Placement::Draining,
             (_, true) => Placement::Cordoned,
             (_, false) => Placement::Open,
         }
@@ -38,7 +40,17 @@ impl MetadataImage {
         self.placement(broker_id) == Placement::Open
     }
 
-    /// Returns the brokers that are being decommissioned.
+    /// Returns whether clients are told about a node. A controller counts while it has replicas.
+    #[must_use]
+    pub fn serves_clients(&self, node: &BrokerRegistration) -> bool {
+        node.has_role(ProcessRole::Broker) || self.has_replicas(node.broker_id)
+    }
+
+    pub(crate) fn has_replicas(&self, broker_id: BrokerId) -> bool {
+        self.topics.replica_counts().any(|(id, _)| id == broker_id)
+    }
+
+    /// Returns the brokers that are being decommissioned, and the controllers that have replicas.
     pub fn draining_brokers(&self) -> impl Iterator<Item = BrokerId> {
         let ids = self.cluster.brokers().map(|broker| broker.broker_id);
         ids.filter(|id| self.placement(*id) == Placement::Draining)
@@ -47,8 +59,7 @@ impl MetadataImage {
     /// Returns whether a broker is being decommissioned and has no replica left.
     #[must_use]
     pub fn is_drained(&self, broker_id: BrokerId) -> bool {
-        self.placement(broker_id) == Placement::Draining
-            && self.topics.replica_counts().all(|(id, _)| id != broker_id)
+        self.placement(broker_id) == Placement::Draining && !self.has_replicas(broker_id)
     }
 
     /// Returns a function that counts the brokers on which a partition with the given replicas can
@@ -76,7 +87,8 @@ impl MetadataImage {
             placement: self.placement(broker.broker_id),
             free_bytes: free_bytes(broker.broker_id),
         };
-        let brokers = self.cluster.brokers().map(|broker| describe(broker)).collect();
+        let brokers = self.cluster.brokers().filter(|node| self.serves_clients(node));
+        let brokers = brokers.map(|broker| describe(broker)).collect();
         let possible_holders = self.possible_holders();
         let mut partitions = Vec::new();
         for topic in self.topics.iter() {

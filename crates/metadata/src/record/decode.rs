@@ -5,7 +5,8 @@ use tidelog_types::{BrokerEpoch, BrokerId, LeaderEpoch, PartitionEpoch, Producer
 
 use super::{
     ClusterDefaults, ConfigResource, Endpoint, LeaderRecoveryState, MetadataRecord,
-    PartitionChange, PartitionRegistration, RegisterBroker, SecurityProtocol, SupportedFeature,
+    PartitionChange, PartitionRegistration, ProcessRole, RegisterBroker, SecurityProtocol,
+    SupportedFeature,
     codec::reject_unknown_fields,
     encode::{BROKER_RESOURCE, GROUP_RESOURCE, TOPIC_RESOURCE},
     proto::{self, Record_oneof_kind as Kind},
@@ -70,7 +71,20 @@ fn register_broker(mut m: proto::RegisterBroker) -> Result<MetadataRecord, Decod
         raft_id: m.has_raft_id().then(|| m.get_raft_id()),
         replaced_raft_id: m.has_replaced_raft_id().then(|| m.get_replaced_raft_id()),
         is_cordoned: m.get_is_cordoned(),
+        only_role: only_role(NAME, m.get_only_role())?,
     }))
+}
+
+pub(super) fn only_role(
+    message: &'static str,
+    number: i32,
+) -> Result<Option<ProcessRole>, DecodeError> {
+    match number {
+        0 => Ok(None),
+        1 => Ok(Some(ProcessRole::Broker)),
+        2 => Ok(Some(ProcessRole::Controller)),
+        _ => Err(invalid(message, "only_role", number)),
+    }
 }
 
 pub(super) fn endpoint(mut m: proto::Endpoint) -> Result<Endpoint, DecodeError> {

@@ -129,6 +129,7 @@ fn register_broker(broker: &RegisterBroker) -> proto::RegisterBroker {
     out.set_features(broker.features.iter().map(supported_feature).collect());
     broker.raft_id.into_iter().for_each(|id| out.set_raft_id(id));
     broker.replaced_raft_id.into_iter().for_each(|id| out.set_replaced_raft_id(id));
+    broker.only_role.into_iter().for_each(|role| out.set_only_role(role as i32));
     if broker.is_cordoned {
         out.set_is_cordoned(true);
     }

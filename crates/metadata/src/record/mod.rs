@@ -176,7 +176,11 @@ impl MetadataRecord {
     #[must_use]
     pub fn level(&self) -> i16 {
         match self {
-            MetadataRecord::RegisterBroker(broker) if broker.is_cordoned => 3,
+            MetadataRecord::RegisterBroker(broker)
+                if broker.is_cordoned || broker.only_role.is_some() =>
+            {
+                3
+            }
             MetadataRecord::RegisterBroker(broker) => match broker.raft_id {
                 Some(_) => 2,
                 None => 1,
@@ -240,9 +244,26 @@ pub struct RegisterBroker {
     pub replaced_raft_id: Option<u64>,
     /// Whether the broker was started with `cordoned.log.dirs`. False before metadata level 3.
     pub is_cordoned: bool,
+    /// The node's role, unless it has both. Requires `tidelog.roles.version`.
+    pub only_role: Option<ProcessRole>,
+}
+
+/// A value of `process.roles`, with its number in records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ProcessRole {
+    /// Holds replicas and serves clients.
+    Broker = 1,
+    /// May vote in the metadata quorum.
+    Controller = 2,
 }
 
 impl RegisterBroker {
+    /// Returns whether `role` is among the node's `process.roles`.
+    #[must_use]
+    pub fn has_role(&self, role: ProcessRole) -> bool {
+        self.only_role.is_none_or(|only| only == role)
+    }
+
     /// Returns the broker's endpoint for the listener with this name. The operator socket has no
     /// endpoint, so its clients get the first one.
     #[must_use]

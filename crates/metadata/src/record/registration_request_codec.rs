@@ -7,8 +7,11 @@ use protobuf::{
 };
 use tidelog_types::{BrokerId, TopicIdPartition};
 
-use super::{codec, decode, encode, proto};
-use crate::{control::broker_registration::RegisterBrokerRequest, error::DecodeError};
+use super::{SupportedFeature, codec, decode, encode, proto};
+use crate::{
+    control::{broker_registration::RegisterBrokerRequest, features::METADATA_FEATURE},
+    error::DecodeError,
+};
 
 /// The maximum size of an accepted registration request, in bytes. Every node stores its contents.
 pub const REGISTRATION_BYTES_MAX: usize = 64 * 1024;
@@ -40,6 +43,13 @@ pub fn encode_registration(request: &RegisterBrokerRequest) -> Bytes {
     if request.is_cordoned {
         out.set_is_cordoned(true);
     }
+    if let Some(role) = request.only_role {
+        out.set_only_role(role as i32);
+        // A controller of release 3 would skip the role. It rejects this range as too new.
+        let too_new =
+            SupportedFeature { name: METADATA_FEATURE.to_owned(), min_level: 4, max_level: 4 };
+        out.mut_features().insert(0, encode::supported_feature(&too_new));
+    }
     let bytes = out.write_to_bytes();
     Bytes::from(bytes.expect("a metadata message must have all required protobuf fields"))
 }
@@ -56,6 +66,7 @@ pub fn decode_registration(bytes: &Bytes) -> Result<RegisterBrokerRequest, Decod
     }
     reject_groups(bytes, &MESSAGES)?;
     let mut m: proto::Registration = codec::parse(bytes)?;
+    let only_role = decode::only_role(NAME, m.get_only_role())?;
     Ok(RegisterBrokerRequest {
         broker_id: BrokerId(m.get_broker_id()),
         cluster_id: decode::uuid(NAME, "cluster_id", m.get_cluster_id())?,
@@ -70,10 +81,12 @@ pub fn decode_registration(bytes: &Bytes) -> Result<RegisterBrokerRequest, Decod
         raft_id: m.get_raft_id(),
         accepts_loss: m.get_accepts_loss(),
         is_cordoned: m.get_is_cordoned(),
+        only_role,
         suspects: m.get_suspects().iter().map(read_partition).collect::<Result<_, _>>()?,
         features: m
             .take_features()
             .into_iter()
+            .skip(only_role.is_some().into())
             .map(decode::supported_feature)
             .collect::<Result<_, _>>()?,
     })
@@ -136,6 +149,7 @@ mod tests {
             raft_id: u64::MAX,
             accepts_loss: false,
             is_cordoned: true,
+            only_role: None,
             suspects: (0..3).map(|partition| TopicIdPartition { partition, topic_id }).collect(),
             ..registration(3, 4)
         };

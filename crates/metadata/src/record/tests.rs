@@ -54,6 +54,7 @@ fn register() -> impl Strategy<Value = MetadataRecord> {
             raft_id: raft_ids.map(|(raft_id, _)| raft_id),
             replaced_raft_id: raft_ids.and_then(|(_, replaced)| replaced),
             is_cordoned: flags[2],
+            only_role: None,
         })
     })
 }
@@ -370,6 +371,7 @@ fn one_of_each() -> Vec<MetadataRecord> {
             raft_id: None,
             replaced_raft_id: None,
             is_cordoned: false,
+            only_role: None,
         }),
         MetadataRecord::BrokerChange {
             broker_id: one,

@@ -133,7 +133,10 @@ pub fn join_cluster(
     let current = Identity { location, ..current.next_start(&mut random_uuid) };
     let address = nodes.address().to_string();
     let seeds = settings.broker.seeds().unwrap_or_default();
-    let seeds: Vec<String> = seeds.iter().map(|seed| seed.address.to_string()).collect();
+    let seeds: Vec<String> = match settings.broker.is_only_seed() {
+        true => vec![address.clone()], // a sole controller, perhaps under another name
+        false => seeds.iter().map(|seed| seed.address.to_string()).collect(),
+    };
     info!(address, seeds = seeds.join(","), "advertising this address to other nodes");
     let addresses = [seeds.as_slice(), slice::from_ref(&address)].concat();
     let stored =

@@ -20,6 +20,7 @@ pub fn check(
     is_new: bool,
 ) -> anyhow::Result<()> {
     let problem = match listening {
+        Some(_) if is_new && settings.is_only_seed() => alone_behind_shared_name(settings, resolve),
         Some(listening) => hidden_on_loopback(settings, listening, resolve),
         None if is_new => alone_behind_shared_name(settings, resolve),
         None => None,

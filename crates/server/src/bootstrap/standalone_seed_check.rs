@@ -18,6 +18,8 @@ use tidelog_peers::Peers;
 
 /// How long a seed that starts at the same time gets to open its controller listener.
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same for a node with one role. Kafka's brokers wait this long for their controller.
+const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Runs `form`, which waits for a cluster until `peers` are stopped, and aborts it if the only seed
@@ -34,10 +36,11 @@ pub fn watch<T>(
     let seeds = settings.broker.seeds().unwrap_or_default();
     let [seed] = seeds.as_slice() else { return Ok(form()) };
     let address = &seed.address;
+    let timeout = settings.broker.only_role().map_or(LISTEN_TIMEOUT, |_| CONTROLLER_TIMEOUT);
     let (forming, ended) = sync_channel::<()>(0);
     thread::scope(|scope| {
         let watcher = scope.spawn(move || {
-            while ended.recv_timeout(LISTEN_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
+            while ended.recv_timeout(timeout) == Err(RecvTimeoutError::Timeout) {
                 if refuses_connections(address) {
                     peers.stop();
                     return true;
@@ -56,7 +59,7 @@ pub fn watch<T>(
                  cluster.seeds runs alone and accepts no other nodes. List the controller \
                  listeners of all nodes in cluster.seeds (or controller.quorum.voters) on every \
                  node, that one included. If that node belongs to a cluster already, start it \
-                 first"
+                 first. A sole voter admits brokers if it has process.roles=controller"
             );
         }
         Ok(formed)

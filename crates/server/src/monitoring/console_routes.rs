@@ -41,14 +41,15 @@ struct UserRelay {
 }
 
 /// Returns the console's routes for an admin port that listens on `ip` and admits this many
-/// connections, unless the console is switched off.
+/// connections, unless the console is switched off or the node is only a controller.
 pub fn routes(
     settings: &NodeSettings,
     listeners: &[ListenerAddresses],
     (ip, connections_max): (IpAddr, usize),
     access: Arc<AdminAccess>,
 ) -> Option<Router> {
-    let settings = Some(&settings.broker).filter(|settings| settings.console_enable)?;
+    let settings =
+        Some(&settings.broker).filter(|it| it.console_enable && !it.is_only_controller())?;
     let mut config = console_config(settings, ip, connections_max);
     config.hosts.extend(listeners.iter().filter_map(|it| Some(it.advertised.clone()?.host)));
     let console = Console::new(config);

@@ -78,7 +78,7 @@ impl ExclusiveResources {
                 "all local users can read the SCRAM keys: run `chmod o=` on this directory"
             );
         }
-        if settings.has_security() {
+        if settings.has_security() && !settings.broker.is_only_controller() {
             sockets.bind_operator(dir);
         }
         Ok(ExclusiveResources { lock, known, sockets })

@@ -82,7 +82,9 @@ fn write(
         writeln!(out, "  {heading:9} {advertised} ({name}{protocol}listening on {listening})")?;
         heading = "";
     }
-    if listeners.iter().all(advertises_only_localhost) {
+    if listeners.is_empty() {
+        writeln!(out, "  clients   none: this node is only a controller")?;
+    } else if listeners.iter().all(advertises_only_localhost) {
         let address = match listeners {
             [ListenerAddresses { advertised: Some(Endpoint { port, .. }), .. }] => {
                 format!("HOST:{port}")
@@ -124,7 +126,8 @@ pub fn admin_lines(address: SocketAddr, settings: &BrokerSettings) -> String {
         true => format!("localhost:{}", address.port()),
         false => address.to_string(),
     };
-    let console = settings.console_enable.then(|| format!("  console   {scheme}://{host}{HOME}\n"));
+    let console = (settings.console_enable && !settings.is_only_controller())
+        .then(|| format!("  console   {scheme}://{host}{HOME}\n"));
     format!("  metrics   {scheme}://{address}/metrics\n{}", console.unwrap_or_default())
 }
 

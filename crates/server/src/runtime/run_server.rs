@@ -203,7 +203,10 @@ async fn serve(
         drained.with_context(|| format!("the listener {name} failed"))
     }));
     let operator = async {
-        let Some(socket) = sockets.operator else { return Ok(()) };
+        let Some(socket) = sockets.operator else {
+            stopped().await; // a controller may have no listener that keeps it running
+            return Ok(());
+        };
         let drained = socket.serve(Arc::clone(&service), stopped()).await;
         drained
             .map(|_| ())

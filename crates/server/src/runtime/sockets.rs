@@ -98,7 +98,7 @@ impl Sockets {
         })?;
         let nodes = match is_alone(&settings.broker, &listeners)? {
             true => None,
-            false => Some(bind_nodes(listeners.controller_listener(&settings.broker), tls)?),
+            false => Some(bind_nodes(node_listener(&settings.broker, &listeners), tls)?),
         };
         let used = nodes.as_ref().map(|nodes| nodes.addresses.config.name.as_str());
         for ListenerConfig { name, .. } in &listeners.controllers {
@@ -133,7 +133,7 @@ impl Sockets {
         });
         let clients = secured.collect::<io::Result<_>>()?;
         let admin = settings.broker.admin()?;
-        let admin = admin.as_ref().map(bind).transpose();
+        let admin = admin.map(|address| bind_admin(settings, address)).transpose();
         let admin = admin.map_err(|error| with_remedy(error, "--admin"));
         let admin = admin.context("admin.listener (--admin)")?;
         Ok(Sockets { clients, addresses, nodes, operator: None, limits, admin })
@@ -175,12 +175,32 @@ fn is_alone(settings: &BrokerSettings, listeners: &Listeners) -> anyhow::Result<
     let seeds = settings.seeds().unwrap_or_default();
     let [Seed { address, .. }] = &seeds[..] else { return Ok(false) };
     let Some(problem) = settings.unreachable(&seeds, &own) else { return Ok(false) };
-    // Binding succeeds only for a local address.
-    let is_here = |address: SocketAddr| StdListener::bind((address.ip(), 0)).is_ok();
-    if address.port == own.address.port && resolve(address).is_ok_and(is_here) {
-        return Ok(true);
+    let has_both_roles = settings.only_role().is_none();
+    if (address.port == own.address.port || !has_both_roles) && is_local(address) {
+        return Ok(has_both_roles);
     }
     Err(anyhow!(problem))
+}
+
+fn is_local(endpoint: &Endpoint) -> bool {
+    // Binding succeeds only for a local address.
+    resolve(endpoint).is_ok_and(|address| StdListener::bind((address.ip(), 0)).is_ok())
+}
+
+/// Returns the controller listener. A broker that names no port for it takes a free one if the
+/// default is in use, or may be needed by a controller on this machine.
+fn node_listener(settings: &BrokerSettings, listeners: &Listeners) -> ListenerConfig {
+    let mut own = listeners.controller_listener(settings);
+    let is_taken = || {
+        listeners.clients.iter().any(|client| client.address.port == own.address.port)
+            || settings.seeds().iter().flatten().any(|seed| is_local(&seed.address))
+            || bind(&own.address).is_err()
+    };
+    if listeners.may_choose_node_port(settings) && is_taken() {
+        own.address.port = 0;
+        own.advertised.iter_mut().for_each(|advertised| advertised.port = 0);
+    }
+    own
 }
 
 fn bind_nodes(mut config: ListenerConfig, tls: &ListenerTls) -> anyhow::Result<NodeSocket> {
@@ -205,6 +225,19 @@ fn bind_nodes(mut config: ListenerConfig, tls: &ListenerTls) -> anyhow::Result<N
     }
     let addresses = ListenerAddresses { config, listening, advertised };
     Ok(NodeSocket { socket, addresses, tls, login })
+}
+
+/// Binds the admin port. Kafka's files don't name it, and a broker and a controller often share a
+/// machine, so such a node takes a free port if the default is in use.
+fn bind_admin(settings: &NodeSettings, address: Endpoint) -> anyhow::Result<StdListener> {
+    let may_move = settings.broker.only_role().is_some() && !settings.is_explicit("admin.listener");
+    match bind(&address) {
+        Err(error) if may_move => {
+            warn!("{error:#}; serving metrics on a free port. Set admin.listener to choose one");
+            bind(&Endpoint { port: 0, ..address })
+        }
+        bound => bound,
+    }
 }
 
 fn client_security(

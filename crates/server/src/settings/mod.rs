@@ -10,6 +10,7 @@ mod environment;
 mod file;
 mod listener_keys;
 pub mod memory_detection;
+mod process_roles;
 pub mod report;
 mod secret_values;
 mod secure_mode;
@@ -216,6 +217,7 @@ impl LoadedSettings {
         }
         listener_keys::normalize(&mut layers);
         loaded.merge_layers(layers);
+        loaded.advertise_controller_host();
         loaded.check_dir_and_addresses();
         let other_problems = loaded.problems.len();
         loaded.check_security(environment.jaas_file.as_deref());
@@ -269,6 +271,7 @@ impl LoadedSettings {
             self.problems.push(Diagnostic { origin, text: error.to_string() });
         }
         self.warn_about_ipv4_wildcards();
+        self.warn_about_broker_file();
         self.check_token_key_files();
         self.load_tls();
     }

@@ -336,7 +336,9 @@ impl<'a> KeyUsage<'a> {
         // A name in the protocol map is no typo: other nodes may have that listener.
         let mapped = broker.listener_security_protocol_map.split(',');
         let mapped = mapped.filter_map(|entry| Some(entry.split_once(':')?.0.trim()));
-        let custom = mapped.filter(|name| SecurityProtocol::from_name(name).is_none());
+        let custom = mapped.filter(|name| {
+            listeners.clients.is_empty() || SecurityProtocol::from_name(name).is_none()
+        });
         all.extend(custom.map(str::to_ascii_lowercase));
         let controllers = broker.controller_listener_names.split(',').map(str::trim);
         all.extend(controllers.chain(["controller", ADMIN_LISTENER]).map(str::to_ascii_lowercase));

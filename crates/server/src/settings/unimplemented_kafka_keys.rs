@@ -30,8 +30,6 @@ pub enum KeyClass {
 
 use KeyClass::{NoEffect, Renamed, Replaced, Satisfied, Unsupported, UnsupportedSecurity};
 
-const BOTH_ROLES: &str = "separate roles are not supported: every node is a broker and a \
-    controller; set broker,controller";
 const COMPACTED: &str = "compaction is configured per topic; change the topic's cleanup.policy";
 const ELECTION: &str =
     "this is configured per topic; set false here, and set it on the topics that need it";
@@ -82,7 +80,6 @@ const NAMES_OF_SEEDS: [&str; 2] =
 const KEYS: &[(&str, KeyClass)] = &[
     // The node and its cluster.
     ("broker.id", Renamed("node.id")),
-    ("process.roles", Unsupported(lacks_a_role, BOTH_ROLES)),
     ("controller.quorum.voters", Renamed(SEEDS)),
     ("controller.quorum.bootstrap.servers", Renamed(SEEDS)),
     ("controlled.shutdown.enable", Satisfied),
@@ -312,11 +309,6 @@ fn is_foreign_class(value: &str) -> bool {
     is_set(value) && !value.starts_with("org.apache.kafka.common.security.")
 }
 
-fn lacks_a_role(value: &str) -> bool {
-    let has = |role| value.split(',').any(|part| part.trim() == role);
-    is_set(value) && !(has("broker") && has("controller"))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -382,8 +374,7 @@ mod tests {
     #[test]
     fn whether_a_key_is_unsupported_depends_on_its_value() {
         for (key, fine, missing) in [
-            ("process.roles", &["broker,controller", "controller, broker"][..], &["broker"][..]),
-            ("log.cleaner.enable", &["true", "TRUE"], &["false", "False"]),
+            ("log.cleaner.enable", &["true", "TRUE"][..], &["false", "False"][..]),
             ("remote.log.storage.system.enable", &["false"], &["true"]),
         ] {
             let Some(Unsupported(is_requested, _)) = class(key) else { panic!("{key}") };

@@ -6,7 +6,7 @@ use tidelog_protocol::node_report_tagged_field::{NodeProblem, NodeProblemKind as
 
 use super::{Finding, StatusFacts, alter_command};
 use crate::{
-    cluster_facts::{ClusterFacts, Contact, NodeFacts, NodeState, QuorumFacts, broker_list},
+    cluster_facts::{ClusterFacts, Contact, NodeFacts, NodeState, QuorumFacts},
     log_dirs::DiskSpace,
     text::{bytes, count, shell_word},
     transaction::show_age,
@@ -44,6 +44,7 @@ pub(super) fn findings(facts: &StatusFacts) -> Vec<Finding> {
 
 fn contact(facts: &StatusFacts, id: i32, node: &NodeFacts) -> Option<Finding> {
     let cluster = &facts.cluster;
+    let name = cluster.names([id]);
     let at = node.address.as_ref().map_or(String::new(), |address| format!(" at {address}"));
     let why = node.contact.failure().unwrap_or_else(|| "the controller has fenced it".to_owned());
     match cluster.state_of(id) {
@@ -52,7 +53,12 @@ fn contact(facts: &StatusFacts, id: i32, node: &NodeFacts) -> Option<Finding> {
         NodeState::Fenced if node.unready_problem().is_some() => None,
         NodeState::Fenced => Some(Finding::problem(
             "node_cut_off",
-            format!("broker {id}{at} responds, but {why}"),
+            format!("{name}{at} responds, but {why}"),
+            CUT_OFF_REMEDY,
+        )),
+        NodeState::Unreachable if node.is_only_controller => Some(Finding::problem(
+            "node_cut_off",
+            format!("{name}{at} runs, but {why}"),
             CUT_OFF_REMEDY,
         )),
         NodeState::Unreachable => Some(unreachable(cluster, id, node, &why)),
@@ -80,7 +86,7 @@ fn contact(facts: &StatusFacts, id: i32, node: &NodeFacts) -> Option<Finding> {
                 ),
                 _ => format!("{start}. If it is permanently lost, {remove}"),
             };
-            Some(Finding::problem("node_down", format!("broker {id}{at} is down: {why}"), remedy))
+            Some(Finding::problem("node_down", format!("{name}{at} is down: {why}"), remedy))
         }
     }
 }
@@ -102,7 +108,7 @@ fn unreachable(cluster: &ClusterFacts, id: i32, node: &NodeFacts, why: &str) -> 
                 .to_owned(),
         ),
         // The only broker is the one that has responded at the bootstrap address.
-        _ if cluster.nodes.len() == 1 => (
+        _ if cluster.brokers().count() == 1 => (
             "wrong_advertised_address",
             format!(
                 "restart it with an address that clients can reach: --advertise {} (in Apache \
@@ -141,7 +147,7 @@ fn no_controller(cluster: &ClusterFacts) -> Option<Finding> {
     let remedy = format!(
         "start {needed} of {}, without emptying a data directory. If their disks are lost, stop \
          the last node and run `tidelog raft lead-alone` there to make it the only voter",
-        broker_list(down)
+        cluster.names(down)
     );
     Some(Finding::problem("majority_lost", format!("{text}: {effect}"), remedy))
 }
@@ -163,8 +169,8 @@ fn reported(
     NodeProblem { kind, detail }: &NodeProblem,
 ) -> Option<Finding> {
     let text = match kind.makes_unready() {
-        true => format!("broker {id} is not ready: {detail}"),
-        false => format!("broker {id}: {detail}"),
+        true => format!("{} is not ready: {detail}", facts.cluster.names([id])),
+        false => format!("{}: {detail}", facts.cluster.names([id])),
     };
     let data_dir = shell_word(&node.report.as_ref()?.data_dir);
     let problem = |name, remedy: &str| Finding::problem(name, text.clone(), remedy);
@@ -288,7 +294,7 @@ fn wrong_clocks(cluster: &ClusterFacts) -> Vec<Finding> {
     // Of only two clocks, either may be the wrong one.
     let is_ambiguous = known.len() == 1;
     let others = if is_ambiguous { "this machine's" } else { "the others" };
-    let nodes = known.iter().filter_map(|(id, ms)| wrong(format!("broker {id}"), *ms, others));
+    let nodes = known.iter().filter_map(|(id, ms)| wrong(cluster.names([*id]), *ms, others));
     let own = wrong("this machine".to_owned(), 0, "the cluster's").map(|it| it.warning_if(true));
     nodes.map(|finding| finding.warning_if(is_ambiguous)).chain(own).collect()
 }
@@ -316,7 +322,7 @@ fn missing_authorizer(cluster: &ClusterFacts) -> Option<Finding> {
     if closed.is_empty() || open.is_empty() {
         return None;
     }
-    let open = broker_list(open.into_iter().map(|(id, _)| id));
+    let open = cluster.names(open.into_iter().map(|(id, _)| id));
     let text = format!("every request is allowed on {open}, while the other nodes check ACLs");
     let remedy = "set authorizer.class.name there as on the other nodes, and restart";
     Some(Finding::problem("authorizer_missing", text, remedy))
@@ -326,7 +332,8 @@ fn acls_not_enforced(cluster: &ClusterFacts) -> Option<Finding> {
     let observes = |node: &NodeFacts| node.problems().any(|it| it.kind == Kind::AclsNotEnforced);
     let ids = Vec::from_iter(cluster.nodes.iter().filter(|it| observes(it.1)).map(|it| *it.0));
     ids.first()?;
-    let text = format!("ACLs are not enforced on {}: authorizer.mode is observe", broker_list(ids));
+    let text =
+        format!("ACLs are not enforced on {}: authorizer.mode is observe", cluster.names(ids));
     let remedy = "see what would be refused with `tidelog acl preview`, then enforce the ACLs";
     let command = "tidelog config set authorizer.mode=enforce".to_owned();
     Some(Finding::problem("acls_not_enforced", text, remedy).with_command(command).warning_if(true))

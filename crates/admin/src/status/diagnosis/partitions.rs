@@ -48,7 +48,7 @@ pub(in crate::status) fn is_offline(cluster: &ClusterFacts, partition: &Partitio
 /// Returns the topics with a partition that has one replica. A single broker can hold no second.
 pub(in crate::status) fn single_copy_topics(cluster: &ClusterFacts) -> BTreeSet<&str> {
     let single = cluster.partitions.iter().filter(|it| it.replicas.len() == 1);
-    single.filter(|_| cluster.nodes.len() > 1).map(|it| it.topic.as_str()).collect()
+    single.filter(|_| cluster.brokers().nth(1).is_some()).map(|it| it.topic.as_str()).collect()
 }
 
 /// Counts and names partitions. Returns `None` if there are none.
@@ -188,15 +188,14 @@ fn single_copies(cluster: &ClusterFacts) -> Option<Finding> {
     let text = format!("{} with a single copy: {names}", count(topics.len() as u64, "topic"));
     let remedy =
         "add replicas: a single copy is offline while its node is down, and lost if the disk fails";
-    let absent =
-        Vec::from_iter(cluster.nodes.keys().copied().filter(|id| !cluster.is_serving(*id)));
+    let absent = Vec::from_iter(cluster.brokers().filter(|id| !cluster.is_serving(*id)));
     let mut singles = cluster.partitions.iter().filter(|it| it.replicas.len() == 1);
-    let must_wait = cluster.nodes.len() - absent.len() < cluster.nodes.len().min(3)
+    let must_wait = cluster.brokers().count() - absent.len() < cluster.brokers().count().min(3)
         || singles.any(|partition| absent.contains(&partition.replicas[0]));
     if must_wait {
         let remedy = format!("bring back {}. Then {remedy}", broker_list(absent));
         return Some(Finding::problem("single_copy", text, remedy).warning_if(true));
     }
-    let command = more_replicas_command(topics, 2, cluster.nodes.len());
+    let command = more_replicas_command(topics, 2, cluster.brokers().count());
     Some(Finding::problem("single_copy", text, remedy).with_command(command).warning_if(true))
 }

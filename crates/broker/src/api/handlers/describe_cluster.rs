@@ -18,7 +18,8 @@ use tidelog_protocol::{
 use tidelog_types::{ErrorCode, acl::Resource};
 
 use crate::api::{
-    broker::Broker, reachable_brokers::ReachableBrokers, request_context::RequestContext,
+    broker::Broker, controller_reports, reachable_brokers::ReachableBrokers,
+    request_context::RequestContext,
 };
 
 /// The endpoint types: clients request the brokers, or, on a controller listener, the controllers
@@ -34,6 +35,11 @@ pub(crate) fn handle(
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: DescribeClusterRequest = request::decode(context.version(), body)?;
+    let wants_report = NodeReport::is_requested(&request.unknown_tagged_fields)
+        && broker.may_list(&context, Resource::CLUSTER);
+    if wants_report && request.endpoint_type == CONTROLLERS && context.version() >= FENCED_FROM {
+        return Ok(controller_reports::respond(Arc::clone(broker), context));
+    }
     let code = match request.endpoint_type {
         BROKERS => ErrorCode::None,
         CONTROLLERS => ErrorCode::MismatchedEndpointType,
@@ -54,9 +60,7 @@ pub(crate) fn handle(
     if request.include_cluster_authorized_operations {
         response.cluster_authorized_operations = broker.cluster_operations(&context);
     }
-    if NodeReport::is_requested(&request.unknown_tagged_fields)
-        && broker.may_list(&context, Resource::CLUSTER)
-    {
+    if wants_report {
         response.unknown_tagged_fields = broker.node_report(&context).to_tagged_fields();
     }
     if context.is_from_console()
@@ -75,7 +79,8 @@ fn brokers(
 ) -> Vec<DescribeClusterBroker> {
     let wanted = image.cluster().brokers().filter(|broker| !broker.fenced || include_fenced);
     let described = wanted.filter_map(|broker| {
-        let endpoint = broker.endpoint(context.listener())?;
+        let endpoint =
+            broker.endpoint(context.listener()).filter(|_| image.serves_clients(broker))?;
         let described = DescribeClusterBroker::default()
             .with_broker_id(WireBrokerId(broker.broker_id.0))
             .with_host(StrBytes::from_string(endpoint.host.clone()))

@@ -291,6 +291,7 @@ mod tests {
             raft_id,
             replaced_raft_id: None,
             is_cordoned: false,
+            only_role: None,
         }
     }
 

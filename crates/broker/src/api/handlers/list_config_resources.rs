@@ -61,7 +61,8 @@ pub(crate) fn handle(
 /// Returns the names of all resources of one type. Groups are listed if they have settings.
 /// Loggers and client metrics have none.
 fn names(image: &MetadataImage, kind: i8) -> Vec<StrBytes> {
-    let brokers = image.cluster().brokers().map(|broker| broker.broker_id.to_string());
+    let brokers = image.cluster().brokers().filter(|node| image.serves_clients(node));
+    let brokers = brokers.map(|broker| broker.broker_id.to_string());
     let topics = image.topics().iter().map(|topic| topic.name().to_owned());
     match kind {
         TOPIC => topics.map(StrBytes::from_string).collect(),

@@ -61,6 +61,8 @@ pub(crate) struct Members {
     pub(super) learner_heartbeat_interval: Duration,
     /// Whether a request for a block of producer ids is in flight.
     is_requesting_ids: bool,
+    /// Whether the desired membership lets a node without the controller role keep its vote.
+    has_voting_broker: bool,
 }
 
 /// The inputs of [`Members`].
@@ -112,6 +114,7 @@ impl Members {
             better_controller: None,
             learner_heartbeat_interval: Duration::ZERO,
             is_requesting_ids: false,
+            has_voting_broker: false,
         }
     }
 
@@ -175,7 +178,14 @@ impl Members {
         self.changed_at.get(&broker_id).is_none_or(|changed_at| metadata_index >= *changed_at)
     }
 
-    fn update_raft_membership(&self, image: &MetadataImage) {
+    /// Follows changes of the voters, so that a broker that has lost its vote doesn't regain it.
+    pub fn review_voting_brokers(&mut self, image: &MetadataImage) {
+        if self.has_voting_broker && !self.raft.group().is_joint {
+            self.update_raft_membership(image);
+        }
+    }
+
+    fn update_raft_membership(&mut self, image: &MetadataImage) {
         let cluster = image.cluster();
         let wanted = |member: QuorumMember| {
             let QuorumMember { broker_id, raft_id, may_vote, replaces } = member;
@@ -184,7 +194,9 @@ impl Members {
             let rack = name.and_then(|_| cluster.brokers().position(|of| of.rack.as_ref() == name));
             DesiredMember { raft_id, may_vote, replaces, rack }
         };
-        let members = image.desired_quorum_members().into_iter().map(wanted).collect();
+        let members = image.quorum_members_after(&self.raft.group().voters);
+        self.has_voting_broker = members != image.desired_quorum_members();
+        let members = members.into_iter().map(wanted).collect();
         self.raft.set_desired_members(DesiredMembership { members });
     }
 

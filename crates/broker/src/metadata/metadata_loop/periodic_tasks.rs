@@ -25,6 +25,7 @@ impl RunningLoop {
         self.grow_topics();
         self.move_replicas();
         self.balance_leaders();
+        self.inputs.members.iter_mut().for_each(|it| it.review_voting_brokers(&self.image));
     }
 
     /// Adds missing replicas. The check reads whole topics, so it runs only after a change.

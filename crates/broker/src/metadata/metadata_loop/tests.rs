@@ -143,6 +143,7 @@ fn registration(broker_id: BrokerId) -> RegisterBrokerRequest {
         suspects: Default::default(),
         accepts_loss: false,
         is_cordoned: false,
+        only_role: None,
     }
 }
 

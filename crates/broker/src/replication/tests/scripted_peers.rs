@@ -135,6 +135,7 @@ pub(super) fn image_of(leader_epoch: i32, isrs: &[&[BrokerId]], elr: &[BrokerId]
             raft_id: None,
             replaced_raft_id: None,
             is_cordoned: false,
+            only_role: None,
         })
     };
     let registration = |isr: &&[BrokerId]| PartitionRegistration {

@@ -127,6 +127,7 @@ fn the_first_other_node_raises_the_metadata_to_the_level_of_clusters_in_one_entr
             raft_id: Some(request.raft_id),
             replaced_raft_id: None,
             is_cordoned: false,
+            only_role: None,
         })
     };
     let level = MetadataRecord::FeatureLevel { name, level: 2 };

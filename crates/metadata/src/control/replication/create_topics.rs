@@ -245,7 +245,8 @@ impl Controller {
         error: PlacementError,
     ) -> ControllerError {
         let mut text = format!("Unable to replicate the partition {replicas} time(s): {error}");
-        let ids = self.image.cluster().brokers().map(|broker| broker.broker_id);
+        let brokers = self.image.cluster().brokers().filter(|it| self.image.serves_clients(it));
+        let ids = brokers.map(|broker| broker.broker_id);
         let cordoned: Vec<_> =
             ids.filter(|id| !self.image.is_open(*id)).map(|id| id.to_string()).collect();
         if !cordoned.is_empty() {
@@ -317,7 +318,7 @@ impl Controller {
         }
         let mut seen = BTreeSet::new();
         for id in broker_ids {
-            if self.image.cluster().broker(*id).is_none() {
+            if self.image.cluster().broker(*id).is_none_or(|it| !self.image.serves_clients(it)) {
                 return wrong(format!(
                     "The manual partition assignment includes broker {id}, but no such broker is \
                      registered."
