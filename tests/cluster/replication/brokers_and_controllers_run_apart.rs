@@ -21,7 +21,7 @@ use crate::node_certificates::DAY;
 
 const PLAIN: &str = "org.apache.kafka.common.security.plain.PlainLoginModule required";
 const VERIFY: &str = "bench verify --concurrency 3 --partitions 3 --replication-factor 3 \
-                      --consumers 1 --rate 100 --round 4s --duration 4s";
+                      --consumers 1 --rate 100 --round 15s --duration 15s";
 
 #[test]
 fn three_controllers_and_three_brokers_with_sasl_ssl_pass_verify_through_a_rolling_restart() {
