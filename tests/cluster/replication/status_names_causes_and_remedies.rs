@@ -138,12 +138,13 @@ fn recover_shows_the_loss_and_elects_only_what_it_was_asked_to() {
         NewTopic::on(topic, &[&[2, 3]]).set("min.insync.replicas", "1").create(&cluster[1]);
         wait_until_in_sync(&cluster, topic, 2);
     }
-    NewTopic::on("stranded", &[&[2]]).create(&cluster[1]);
     let end = produce_to(&cluster[2], TOPIC, &Batch::new(vec![b"kept".to_vec()])) + 1;
     assert!(cluster[3].terminate().success());
     for topic in [TOPIC, "other"] {
         wait_until_all(&cluster, topic, "only on node 2", |it| it.isr == [2]);
     }
+    // Node 3 misses this change, so node 1 becomes the controller. Only node 1 sees node 2 die.
+    NewTopic::on("stranded", &[&[2]]).create(&cluster[1]);
     write_at(&cluster, &[2], TOPIC, 0);
     cluster[2].kill();
     cluster[3].restart();
