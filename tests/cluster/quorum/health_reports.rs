@@ -27,7 +27,7 @@ fn flags(node: &Node) -> String {
 /// Waits until the metrics and `tidelog status` have this problem, and returns its text.
 fn wait_for_problem(node: &Node, kind: &str) -> String {
     let series = format!("tidelog_node_problem{{kind=\"{kind}\"}}");
-    wait_until(kind, NODE_TIMEOUT, || node.metric(&series).unwrap() == 1.0);
+    wait_until(kind, NODE_TIMEOUT, || node.metric(&series).expect("a metric") == 1.0);
     wait_for_finding(&flags(node), kind).text
 }
 

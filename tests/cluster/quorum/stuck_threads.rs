@@ -80,11 +80,14 @@ fn freeze_on_the_controller(threads: &[(&str, &str)]) {
         wait_until_in_sync(&cluster, name, 3);
 
         let frozen = FrozenThreads::of(node, name);
-        let probe = |path| http::get(node.admin_port(), path).unwrap();
+        let probe = |path| http::get(node.admin_port(), path).expect("a response");
         let reason = format!("the {name} thread is stuck\n");
         wait_until(&reason, CLUSTER_TIMEOUT, || probe("/readyz") == (503, reason.clone()));
         assert_eq!(probe("/healthz").0, 200);
-        assert_eq!(node.metric("tidelog_node_problem{kind=\"thread_stuck\"}").unwrap(), 1.0);
+        assert_eq!(
+            node.metric("tidelog_node_problem{kind=\"thread_stuck\"}").expect("a metric"),
+            1.0
+        );
         wait_until("another node takes writes", CLUSTER_TIMEOUT, || {
             let state = partitions(&cluster[next], name).ok();
             let leader = state.and_then(|it| it[0].leader).filter(|leader| *leader != stuck);

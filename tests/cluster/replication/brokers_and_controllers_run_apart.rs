@@ -139,7 +139,7 @@ fn spawn(dir: &Path, id: usize, controller_port: Option<u16>, shared: &str) -> N
         Vec::from_iter(shared.lines().filter(is_used)).join("\n")
     );
     let file = format!("{}/{id}.properties", dir.display());
-    fs::write(&file, text).unwrap();
+    fs::write(&file, text).expect("a writable file");
     let (code, check) = run_line(&format!("SECRET_NODE=node-pw tidelog config check {file}"));
     assert_eq!(code, 0, "{check}");
     assert_eq!(check.contains("also listens for other nodes"), role == "broker", "{check}");
@@ -151,9 +151,9 @@ fn spawn(dir: &Path, id: usize, controller_port: Option<u16>, shared: &str) -> N
 
 /// Writes the secrets and a client's file. Returns the settings that refer to those secrets.
 fn secure_settings(dir: &Path) -> String {
-    let authority = CertificateAuthority::generate("cluster").unwrap();
-    let issued = authority.issue("node", &["127.0.0.1"], DAY).unwrap();
-    let write = |name: &str, text: &str| fs::write(dir.join(name), text).unwrap();
+    let authority = CertificateAuthority::generate("cluster").expect("a certificate");
+    let issued = authority.issue("node", &["127.0.0.1"], DAY).expect("a certificate");
+    let write = |name: &str, text: &str| fs::write(dir.join(name), text).expect("a writable file");
     let dir = dir.display();
     let trust = format!("ssl.truststore.type=PEM\nssl.truststore.location={dir}/ca.pem");
     write("ca.pem", &String::from_iter([authority.certificate_pem()]));

@@ -101,7 +101,7 @@ fn start_and_serve(loaded: &LoadedSettings, tls: &ListenerTls, level: Level) -> 
     let systemd = SystemdNotifier::start(&stage)?;
     let admin_address = sockets.admin.as_ref().map(StdListener::local_addr).transpose()?;
     let admin_lines = admin_address.map(|address| banner::admin_lines(address, &settings.broker));
-    let access = Arc::new(AdminAccess::of(&settings, &sockets.addresses, &tls));
+    let access = Arc::new(AdminAccess::of(&settings, &sockets.addresses, tls));
     if let Some(admin) = sockets.admin.take() {
         let port = (admin.local_addr()?.ip(), open_files.admin);
         let state = AdminState {
