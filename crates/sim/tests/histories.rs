@@ -97,3 +97,8 @@ fn an_idle_learner_has_no_more_to_do_in_a_larger_cluster() {
 fn the_model_follows_a_damaged_leader_whose_followers_lack_the_high_watermark() {
     assert!(!unreached("safety", "10933..10934", &[]).contains("damage-found"));
 }
+
+#[test]
+fn writes_continue_beside_a_follower_that_spills_between_syncs_of_two_seconds() {
+    assert!(!unreached("liveness", "867..868", &[]).contains("write-with-slow-disk"));
+}

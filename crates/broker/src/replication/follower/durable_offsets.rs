@@ -23,6 +23,9 @@ const PARTITIONS_MAX: usize = 10_000;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long after a fetch the first keepalive is due. An idle follower fetches again before then.
 const KEEPALIVE_AFTER_FETCH: Duration = MAX_WAIT.saturating_add(Duration::from_millis(100));
+/// How often a busy follower checks its disk's progress. A late report would make old progress look
+/// recent, and keep a follower in the ISR whose every sync exceeds the lag limit.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Sends reports until the node stops. Offsets that change while one report is in flight go into
 /// the next.
@@ -32,7 +35,7 @@ const KEEPALIVE_AFTER_FETCH: Duration = MAX_WAIT.saturating_add(Duration::from_m
 /// for a lost connection.
 ///
 /// The leader takes any other report as progress. So while the WAL works through a backlog that
-/// delays this leader's records, the follower repeats one partition's offsets about as often.
+/// delays this leader's records, the follower repeats one partition's offsets after each step.
 pub(crate) async fn run_offset_reporter(
     context: Arc<ReplicationContext>,
     assignment: Arc<LeaderAssignment>,
@@ -43,27 +46,30 @@ pub(crate) async fn run_offset_reporter(
     let (mut rejected, mut retry_at) = (Vec::new(), Instant::now());
     let mut keepalive_at = Instant::now() + MAX_WAIT;
     let (mut reported_progress, mut repeat_at) = (context.wal.disk_progress(), Instant::now());
+    let mut is_busy = false;
     loop {
         let mut offsets = assignment.take_durable_offsets(PARTITIONS_MAX);
         if !offsets.is_empty() || Instant::now() >= repeat_at {
             let before = mem::replace(&mut reported_progress, context.wal.disk_progress());
-            if offsets.is_empty() && reported_progress > before && context.wal.has_backlog() {
+            is_busy = !offsets.is_empty() || context.wal.has_backlog();
+            if offsets.is_empty() && is_busy && reported_progress > before {
                 offsets.extend(assignment.first_durable_offsets());
             }
-            repeat_at = Instant::now() + MAX_WAIT / 2;
+            repeat_at = Instant::now() + PROGRESS_INTERVAL;
         }
         let is_following = assignment.is_following();
         if let Some(fetched_at) = assignment.fetched_at() {
             keepalive_at = keepalive_at.max(fetched_at + KEEPALIVE_AFTER_FETCH);
         }
         if offsets.is_empty() && !(is_following && Instant::now() >= keepalive_at) {
+            let wake_at = if is_busy { keepalive_at.min(repeat_at) } else { keepalive_at };
             tokio::select! {
                 biased;
                 () = assignment.report_due.notified() => {}
                 () = sleep_until(retry_at.into()), if !rejected.is_empty() => {
                     assignment.mark_unreported(mem::take(&mut rejected));
                 }
-                () = sleep_until(keepalive_at.into()), if is_following => {}
+                () = sleep_until(wake_at.into()), if is_following => {}
             }
             continue;
         }
