@@ -140,6 +140,10 @@ impl NodeLimit {
         };
         let detail = || match max {
             0 => format!("it rejects {rejects} ({setting})"),
+            _ if setting.ends_with(".bytes") => format!(
+                "it rejects {rejects}: {used} bytes are in use, and {setting} admits new work up \
+                 to {max}"
+            ),
             _ => format!("it rejects {rejects}: {used} of {max} are in use ({setting})"),
         };
         is_rejecting.then(|| kind.with_detail(detail()))

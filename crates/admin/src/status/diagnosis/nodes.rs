@@ -70,7 +70,7 @@ fn contact(facts: &StatusFacts, id: i32, node: &NodeFacts) -> Option<Finding> {
                 Contact::Silent => {
                     "it hangs, is paused or is still starting: see its log, or restart it"
                 }
-                _ => "its log says why it stopped: start it again",
+                _ => "its log says why it stopped or can't join: start it again",
             };
             let start = format!("{start} with its own settings and directory");
             let remove = format!("replace it, or run `tidelog cluster remove {id}`");
