@@ -54,15 +54,12 @@ pub(super) struct Usage {
     pub allows_server: bool,
     pub allows_client: bool,
     pub has_alternative_names: bool,
-    /// Whether it is marked as a CA or has critical policies, and has no unknown critical
-    /// extension. Java accepts such a client, but rustls doesn't.
-    pub needs_direct_issuer: bool,
 }
 
 impl Usage {
     fn of(certificate: &X509Certificate<'_>) -> Usage {
         let (mut signs, mut server, mut client) = (true, true, true);
-        let (mut has_alternative_names, mut is_unusual, mut is_understood) = (false, false, true);
+        let mut has_alternative_names = false;
         for extension in certificate.extensions() {
             match extension.parsed_extension() {
                 ParsedExtension::KeyUsage(usage) => signs &= usage.digital_signature(),
@@ -71,17 +68,13 @@ impl Usage {
                     client &= usage.any || usage.client_auth;
                 }
                 ParsedExtension::SubjectAlternativeName(_) => has_alternative_names = true,
-                ParsedExtension::BasicConstraints(constraints) => is_unusual |= constraints.ca,
-                ParsedExtension::CertificatePolicies(_) => is_unusual |= extension.critical,
-                ParsedExtension::ParseError { .. } => is_understood = false,
-                _ => is_understood &= !extension.critical,
+                _ => {}
             }
         }
         Usage {
             allows_server: signs && server,
             allows_client: signs && client,
             has_alternative_names,
-            needs_direct_issuer: is_unusual && is_understood,
         }
     }
 }

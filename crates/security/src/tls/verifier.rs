@@ -5,7 +5,6 @@
 //! * Such a certificate can sign others only if it is a CA. rustls would let every entry sign.
 //! * A version 1 certificate is trusted if a CA in the truststore signed it directly. OpenSSL
 //!   before 3.2 issues these by default.
-//! * So is a client's certificate that is marked as a CA, or has critical policies.
 //! * A client's key usage must allow signatures, and `anyExtendedKeyUsage` includes `clientAuth`.
 
 use std::sync::Arc;
@@ -235,9 +234,6 @@ impl ClientCertVerifier for Verifier {
         let parsed = Certificate::parse(leaf).ok_or(CertificateError::BadEncoding)?;
         if !parsed.usage.allows_client {
             return Err(CertificateError::InvalidPurpose.into());
-        }
-        if parsed.usage.needs_direct_issuer && self.has_trusted_issuer(&parsed) {
-            return check_validity(&parsed, now).map(|()| ClientCertVerified::assertion());
         }
         let chains = self.client_chains.as_ref().ok_or(CertificateError::UnknownIssuer)?;
         match chains.verify_client_cert(leaf, intermediates, now) {

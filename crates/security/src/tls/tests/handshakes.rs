@@ -191,8 +191,8 @@ fn unusual_client_certificates_are_accepted_or_get_a_remedy() {
     files.write("namesake.crt", namesake.certificate_pem());
     files.write("namesake.key", namesake.key_pem().expose());
     for (issuer, extensions, advice) in [
-        ("ca", CA, None),
-        ("ca", POLICY, None),
+        ("ca", CA, Some("marked as a CA")),
+        ("ca", POLICY, Some("critical extension")),
         ("ca", "keyUsage=critical,digitalSignature", None),
         ("middle", ANY, None),
         ("middle", CA, Some("marked as a CA")),
@@ -214,6 +214,18 @@ fn unusual_client_certificates_are_accepted_or_get_a_remedy() {
                 }
             }
         }
+    }
+}
+
+#[test]
+fn a_client_certificate_with_critical_policies_works_from_the_truststore() {
+    let files = Files::new();
+    files.issue("node");
+    files.issue_with("alice", "ca", 1, "certificatePolicies=critical,2.5.29.32.0");
+    files.run("cat alice.crt >> ca.crt");
+    for version in VERSIONS {
+        let login = files.login(MUTUAL, &format!("{} protocol={version}", client("alice")));
+        assert_eq!(login.as_deref(), Ok("User:CN=alice"), "{version}");
     }
 }
 
