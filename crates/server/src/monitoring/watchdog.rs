@@ -1,8 +1,9 @@
 //! Finds the threads that are stuck, and tells them from those that are only slow.
 //!
 //! A thread is stuck if its pulse has stopped and the kernel shows it in one and the same wait. A
-//! thread that computes, waits for a processor or makes many slow calls gets much more time. Time
-//! is counted in checks, so a pause of the whole process counts as one.
+//! thread that computes, waits for a processor or the disk, or makes many slow calls gets much more
+//! time, and so does one that may wait for such a thread. Time is counted in checks, so a pause of
+//! the whole process counts as one.
 
 use std::{
     fs, io,
@@ -103,10 +104,15 @@ impl Watchdog {
     fn check(&self, checks_max: u64) -> Option<&'static str> {
         let mut threads = lock(&self.0);
         threads.iter_mut().for_each(WatchedThread::update);
+        // A slow thread's lock or full queue can block others, but not before its last beat. The
+        // data threads' common pulse also stops if a blocked worker holds their timers.
+        let slow = (threads.iter())
+            .filter(|it| it.name != DATA_THREAD && it.stall.blocked_checks < checks_max);
+        let slow_checks = slow.map(|it| it.stall.checks + 1).max().unwrap_or(0);
         let is_stuck = |WatchedThread { stall, worker, .. }: &&WatchedThread| {
             // A worker under full load never parks.
             let is_endless = worker.is_none() && stall.checks >= checks_max * ENDLESS_FACTOR;
-            stall.blocked_checks >= checks_max || is_endless
+            stall.blocked_checks >= checks_max.max(slow_checks + 1) || is_endless
         };
         threads.iter().find(is_stuck).map(|thread| thread.name)
     }
@@ -139,13 +145,13 @@ fn common_wait(name: &str) -> Option<u64> {
     folders.filter(has_name).map(|folder| current_wait(&folder)).reduce(|a, b| Some(a? + b?))?
 }
 
-/// Returns a number that identifies the wait of a blocked thread. `None` if the thread runs or
-/// could run, or if the kernel doesn't count its waits.
+/// Returns a number that identifies the wait of a blocked thread. `None` if the thread runs, could
+/// run or waits for the disk, or if the kernel doesn't count its waits.
 fn current_wait(folder: &Path) -> Option<u64> {
     let status = fs::read_to_string(folder.join("status")).ok()?;
     let field = |name| status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
     let waits = field("voluntary_ctxt_switches:")?.parse().ok()?;
-    (waits > 0 && !field("State:")?.starts_with('R')).then_some(waits)
+    (waits > 0 && !field("State:")?.starts_with(['R', 'D'])).then_some(waits)
 }
 
 #[cfg(test)]
@@ -190,6 +196,35 @@ mod tests {
             assert_eq!(stuck_at, Some(expected), "{name}");
             pulse.beat();
             assert_eq!(watchdog.check(CHECKS_MAX), None, "{name}");
+        }
+    }
+
+    #[test]
+    fn waiting_for_the_disk_or_for_a_slow_thread_is_not_stuck() {
+        // The metadata thread blocks at check 3. The publisher has this state after its last beat.
+        for (state, last_beat, expected) in [
+            ("D (disk sleep)", 0, None),
+            ("R (running)", 3, None),
+            ("R (running)", 4, Some((6, "metadata"))),
+            ("S (sleeping)", 0, Some((4, "publisher"))),
+        ] {
+            let watchdog = Watchdog::default();
+            let threads = [("publisher", state, last_beat), ("metadata", "S (sleeping)", 2)];
+            let threads = threads.map(|(name, state, last_beat)| {
+                let (folder, pulse) = (tempfile::tempdir().unwrap(), Pulse::default());
+                let status = format!("State: {state}\nvoluntary_ctxt_switches: 1\n");
+                fs::write(folder.path().join("status"), status).unwrap();
+                watchdog.watch(name, pulse.clone(), Some(folder.path().to_owned()));
+                (folder, pulse, last_beat)
+            });
+            let stuck = (1..CHECKS_MAX * ENDLESS_FACTOR).find_map(|check| {
+                for (_, pulse, _) in threads.iter().filter(|it| check <= it.2) {
+                    pulse.beat();
+                    pulse.beat(); // an odd count means parked
+                }
+                Some((check, watchdog.check(CHECKS_MAX)?))
+            });
+            assert_eq!(stuck, expected, "{state} {last_beat}");
         }
     }
 
