@@ -29,6 +29,9 @@ fn topics_and_settings_change_as_previewed_on_three_nodes() {
     alter_topics(&cli);
     trim_and_measure_lag(&cli);
     change_broker_settings(&cli);
+    cli.exits("config set num.io.threads=many -y", 1, "a whole number");
+    cli.exits("config set num.io.threads=16 -y", 0, "num.io.threads has no effect in Tidelog");
+    cli.wait_for("config get num.io.threads", "16     cluster");
     change_one_of_three_nodes(&cli);
     change_replicas(&cli, &cluster);
 

@@ -1,5 +1,7 @@
 //! `tidelog config set` and `unset`: validates a change of broker settings, previews and stores it.
 
+use std::slice;
+
 use kafka_protocol::messages::BrokerId;
 use tidelog_admin::{
     command_error::{Exit, Failure},
@@ -9,7 +11,7 @@ use tidelog_admin::{
         settings::{Change, MIN_INSYNC, Origin, Setting, Settings, check_distinct},
     },
     reassignment::snapshot::registered_brokers,
-    text::{abbreviated_list, count, shell_word},
+    text::{abbreviated_list, count, printable, shell_word},
 };
 use tidelog_client::Cluster;
 
@@ -31,7 +33,12 @@ pub(super) async fn run(args: &TargetArgs, mut changes: Vec<Change>) -> Result<(
         check_registered(&cluster, id).await?;
     }
     for change in &mut changes {
-        check_key(&nodes, &change.key)?;
+        if let Err(failure) = check_key(&nodes, &change.key) {
+            if !has_no_effect(&mut cluster, &nodes, &resource, change).await? {
+                return Err(failure);
+            }
+            output::note(&printable(&format!("{} has no effect in Tidelog", change.key)));
+        }
         change.is_secret = is_secret(&nodes, &change.key);
     }
     let unknown = Settings::new();
@@ -93,6 +100,23 @@ fn check_key(nodes: &NodeSettings, key: &str) -> Result<(), Failure> {
         ));
     }
     Ok(())
+}
+
+/// Returns whether the change sets one of Kafka's keys that Tidelog only stores. Nodes describe
+/// such a key only once it is set, so the controller decides.
+async fn has_no_effect(
+    cluster: &mut Cluster,
+    nodes: &NodeSettings,
+    resource: &Resource,
+    change: &Change,
+) -> Result<bool, Failure> {
+    if change.value.is_none() || nodes.has_key(&change.key) || !nodes.has_key(TIDELOG_KEY) {
+        return Ok(false);
+    }
+    match alter(cluster, resource, slice::from_ref(change), Mode::ValidateOnly).await {
+        Err(failure) if failure.to_string().contains("unknown setting") => Ok(false),
+        result => result.map(|()| true),
+    }
 }
 
 /// Rejects the removal of the cluster's `min.insync.replicas` if it would have no effect. Tidelog's
