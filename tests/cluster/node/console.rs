@@ -239,7 +239,9 @@ fn the_lag_in_some_partitions_is_not_shown_as_the_total() {
     wait_until("the lags are measured", NODE_TIMEOUT, || measured().contains(&json!(7)));
     let printed = ["list", "describe partial whole"].map(|verb| {
         let line = format!("tidelog group {verb} --output json -b {}", node.bootstrap());
-        column(&serde_json::from_str(&run_line(&line).1).unwrap(), "/lag")
+        let groups = serde_json::from_str(&run_line(&line).1).unwrap();
+        assert_eq!(json!(column(&groups, "/lag_at_least")), json!([3, 7]), "{verb}");
+        column(&groups, "/lag")
     });
     assert_eq!(json!([measured(), printed]), json!([[null, 7], [[null, 7], [null, 7]]]));
     assert!(console.get("groups/partial").1.contains("lag is at least 3."));

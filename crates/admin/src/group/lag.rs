@@ -17,6 +17,15 @@ pub enum ReportedRange {
     Deleted,
 }
 
+/// A group's lag over all partitions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct GroupLag {
+    /// `None` if [`of_group`] is unknown.
+    pub total: Option<i64>,
+    /// The sum over the partitions whose lag is known.
+    pub at_least: i64,
+}
+
 impl ReportedRange {
     pub fn known(self) -> Option<OffsetRange> {
         match self {

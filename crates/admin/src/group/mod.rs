@@ -17,10 +17,19 @@ use crate::{
     text::count,
 };
 
-pub fn to_json(groups: &[queries::ListedGroupInfo], lags: &BTreeMap<String, i64>) -> Value {
+pub fn to_json(
+    groups: &[queries::ListedGroupInfo],
+    lags: &BTreeMap<String, lag::GroupLag>,
+) -> Value {
     let group = |group: &queries::ListedGroupInfo| {
         let lag = lags.get(&group.name);
-        json!({"group": group.name, "state": group.state, "type": group.kind, "lag": lag})
+        let total = lag.and_then(|lag| lag.total);
+        let mut row =
+            json!({"group": group.name, "state": group.state, "type": group.kind, "lag": total});
+        if let Some(lag) = lag {
+            row["lag_at_least"] = lag.at_least.into();
+        }
+        row
     };
     groups.iter().map(group).collect()
 }

@@ -304,12 +304,11 @@ pub fn offsets_of(response: &OffsetFetchResponse) -> Offsets {
 /// The partitions that a group consumes, with the committed offset of each.
 type GroupPositions = BTreeMap<Partition, Option<i64>>;
 
-/// Returns the lag of each group. Omits groups whose coordinator doesn't respond, and groups for
-/// which [`lag::of_group`] is unknown.
+/// Returns the lag of each group. Omits groups whose coordinator doesn't respond.
 pub async fn lags(
     cluster: &mut Cluster,
     groups: &[ListedGroupInfo],
-) -> Result<BTreeMap<String, i64>, Failure> {
+) -> Result<BTreeMap<String, lag::GroupLag>, Failure> {
     let version = cluster.version::<ConsumerGroupDescribeRequest>(0..=0);
     let mut positions: BTreeMap<String, GroupPositions> = BTreeMap::new();
     let (shared, groups): (Vec<_>, Vec<_>) =
@@ -348,15 +347,16 @@ pub async fn lags(
     let lag = |(name, positions): (String, GroupPositions)| {
         let topics = BTreeSet::from_iter(positions.keys().map(|(topic, _)| topic));
         let of_topic = |it: &String| ranges.range((it.clone(), i32::MIN)..=(it.clone(), i32::MAX));
-        let partitions = topics.into_iter().flat_map(of_topic);
-        let total = lag::of_group(
-            partitions
-                .map(|(partition, range)| (positions.get(partition).copied().flatten(), *range)),
-        );
-        let unfinished = share_lags.get(&name).filter(|_| total.is_some() || positions.is_empty());
-        Some((name, unfinished.copied().or(total)?))
+        let partitions = (topics.iter().copied().flat_map(of_topic))
+            .map(|(partition, range)| (positions.get(partition).copied().flatten(), *range));
+        let known = partitions.clone().filter_map(|(at, range)| lag::of_partition(at, range));
+        let unfinished = share_lags.get(&name).copied();
+        let at_least = unfinished.unwrap_or_else(|| known.sum());
+        let is_total =
+            lag::of_group(partitions).is_some() || (unfinished.is_some() && positions.is_empty());
+        (name, lag::GroupLag { total: is_total.then_some(at_least), at_least })
     };
-    Ok(positions.into_iter().filter_map(lag).collect())
+    Ok(positions.into_iter().map(lag).collect())
 }
 
 /// Fetches a group's partitions and committed offsets. Returns `None` if the offset fetch fails.

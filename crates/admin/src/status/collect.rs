@@ -226,11 +226,11 @@ impl Checks {
             true => BTreeMap::new(),
         };
         let with_lag = |group: ListedGroupInfo| {
-            let lag = lags.get(&group.name).copied();
+            let lag = lags.get(&group.name).and_then(|lag| lag.total);
             (group, lag)
         };
         let mut groups = Vec::from_iter(groups.into_iter().map(with_lag));
-        groups.sort_by_key(|(_, lag)| std::cmp::Reverse(*lag));
+        groups.sort_by_key(|(it, _)| std::cmp::Reverse(lags.get(&it.name).map(|lag| lag.at_least)));
         Ok(groups)
     }
 }

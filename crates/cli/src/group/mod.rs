@@ -10,7 +10,7 @@ use clap::{Args, Subcommand};
 use kafka_protocol::messages::DeleteGroupsRequest;
 use tidelog_admin::{
     command_error::{Exit, Failure},
-    group::{queries, require_empty, to_json},
+    group::{lag::GroupLag, queries, require_empty, to_json},
     offset_argument::{self, Position},
     text::{NONE, count, printable},
 };
@@ -167,7 +167,7 @@ async fn list(args: &ListArgs) -> Result<(), Failure> {
 
 fn print_table(
     groups: &[queries::ListedGroupInfo],
-    lags: &BTreeMap<String, i64>,
+    lags: &BTreeMap<String, GroupLag>,
 ) -> Result<(), Failure> {
     let columns = [
         ("group", Align::Left),
@@ -177,7 +177,8 @@ fn print_table(
     ];
     let or_none = |text: &str| if text.is_empty() { NONE.to_owned() } else { text.to_owned() };
     let row = |group: &queries::ListedGroupInfo| {
-        let lag = lags.get(&group.name).map_or(NONE.to_owned(), i64::to_string);
+        let lag = lags.get(&group.name).and_then(|lag| lag.total);
+        let lag = lag.map_or(NONE.to_owned(), |total| total.to_string());
         vec![output::name_cell(&group.name), or_none(&group.state), or_none(&group.kind), lag]
     };
     output::table(&columns, groups.iter().map(row))
