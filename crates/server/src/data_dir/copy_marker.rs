@@ -92,7 +92,11 @@ pub fn ensure_marked(files: &dyn FileSystem, dir: &Path, status: CopyStatus) -> 
 /// # Errors
 /// If a file system operation fails.
 pub fn mark_as_copy(files: &dyn FileSystem, dir: &Path) -> io::Result<()> {
-    write_mark(files, &dir.join(FILE), |_| Some(KNOWN_COPY.to_owned()))
+    // A crash must not leave the marker empty: without creation times, that means "not a copy".
+    let temporary = dir.join(FILE).with_extension("tmp");
+    write_mark(files, &temporary, |_| Some(KNOWN_COPY.to_owned()))?;
+    files.rename(&temporary, &dir.join(FILE))?;
+    files.sync_dir(dir)
 }
 
 /// Returns a checksum of the host name and the directory's path. A snapshot that is mounted
