@@ -148,8 +148,10 @@ impl FollowerProgress {
     }
 
     /// Returns whether an ISR member with this lag is overloaded rather than stuck, because it has
-    /// made progress within `timeout`.
-    pub(crate) fn is_progressing(&self, lag: Duration, now: Duration, timeout: Duration) -> bool {
+    /// made progress within `lag_max`. Far behind, it must make progress more often: a write may
+    /// wait for four of its syncs.
+    pub(crate) fn is_progressing(&self, lag: Duration, now: Duration, lag_max: Duration) -> bool {
+        let timeout = if lag / 2 > lag_max { lag_max / 3 * 2 } else { lag_max };
         self.is_matched
             && !self.is_retrying
             && lag <= PROGRESSING_LAG_MAX

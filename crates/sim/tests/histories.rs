@@ -99,6 +99,8 @@ fn the_model_follows_a_damaged_leader_whose_followers_lack_the_high_watermark() 
 }
 
 #[test]
-fn writes_continue_beside_a_follower_that_spills_between_syncs_of_two_seconds() {
-    assert!(!unreached("liveness", "867..868", &[]).contains("write-with-slow-disk"));
+fn writes_continue_beside_a_follower_whose_syncs_take_about_the_lag_limit() {
+    for seeds in ["289..290", "867..868"] {
+        assert!(!unreached("liveness", seeds, &[]).contains("write-with-slow-disk"), "{seeds}");
+    }
 }

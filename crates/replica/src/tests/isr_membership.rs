@@ -329,10 +329,11 @@ fn steady_syncs_drop_a_follower_only_if_one_takes_longer_than_the_limit() {
 fn a_lagging_follower_stays_while_it_makes_progress_or_the_leader_is_as_slow() {
     for (progress_until_ms, leader_syncs_ms, is_retrying, leaves_ms) in [
         (0, 0, false, 1600),
-        (5000, 0, false, 6600),
+        (1000, 0, false, 2600),
+        (5000, 0, false, 6100),
         (60_000, 0, false, 30_100),
         (60_000, 0, true, 1600),
-        (0, 3000, false, 4500),
+        (0, 3000, false, 4000),
     ] {
         let mut fixture = TestLeader::new(&[1, 2], 1);
         fixture.match_at(B, 10);
