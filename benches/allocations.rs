@@ -119,7 +119,7 @@ fn ten_thousand_acls_add_no_allocation_to_a_produce_request() {
         let (before, frame) =
             (observed(), encode(9, &produce_request(topic, -1, &[(0, batch(&["x"]))])));
         let mut added =
-            (0..TRIES).map(|_| of_requests(&checked, &frame) - of_requests(&open, &frame));
+            (0..TRIES).map(|_| of_waiting(&checked, &frame) - of_waiting(&open, &frame));
         assert!(added.any(|added| added < 0.5), "{topic}");
         assert_eq!(observed() == before, is_granted, "{topic}");
     }
@@ -155,6 +155,21 @@ fn of_requests(test: &BrokerTest, frame: &Bytes) -> f64 {
             for _ in 0..REQUESTS {
                 let response = resolve(test.send_frame(frame.clone()));
                 response.expect("the connection stays").expect("an answer");
+            }
+        })
+    })
+}
+
+/// Counts for produce requests that always wait for their sync. Otherwise the scheduler would
+/// decide which of two brokers responds at once, with fewer allocations.
+fn of_waiting(test: &BrokerTest, frame: &Bytes) -> f64 {
+    least(|| {
+        count(|| {
+            for _ in 0..REQUESTS {
+                test.syncs.hold();
+                let handled = test.send_frame(frame.clone());
+                test.syncs.release();
+                resolve(handled).expect("the connection stays").expect("a response");
             }
         })
     })
