@@ -104,3 +104,8 @@ fn writes_continue_beside_a_follower_whose_syncs_take_about_the_lag_limit() {
         assert!(!unreached("liveness", seeds, &[]).contains("write-with-slow-disk"), "{seeds}");
     }
 }
+
+#[test]
+fn a_disk_read_that_a_truncation_overtakes_returns_no_aborted_record() {
+    assert!(!unreached("liveness", "488..489", &[]).contains("committed-read-from-follower"));
+}

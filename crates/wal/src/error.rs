@@ -85,8 +85,8 @@ pub enum ReadError {
     /// The process is out of file descriptors; retry later.
     #[error("too many open files")]
     TooManyOpenFiles,
-    /// The queue of disk reads is full; retry later.
-    #[error("too many disk reads are queued")]
+    /// The queue of disk reads is full, or a truncation overtook the read; retry later.
+    #[error("too many disk reads are queued, or the log was truncated during the read")]
     Busy,
     /// The log was closed or removed.
     #[error("the log is closed")]

@@ -48,6 +48,8 @@ pub struct ColdRead {
     pub(crate) abort_files: Vec<AbortFile>,
     /// Whether [`Log::send_cold`] may return a file range.
     pub(crate) allows_sendfile: bool,
+    /// The log's number of truncations when the read was planned.
+    pub(crate) truncation_count: u64,
 }
 
 impl ColdRead {
@@ -516,6 +518,7 @@ impl Log {
                 at_least_one,
                 abort_files,
                 allows_sendfile: true,
+                truncation_count: state.truncation_count,
             })
         };
         let upper = match readable_end(&state, from, upper) {
@@ -559,6 +562,10 @@ impl Log {
         abort_files: &[AbortFile],
     ) -> Result<ReadOutcome, ReadError> {
         let from = offsets.start;
+        if abort_files.is_empty() {
+            return self.read(from, offsets.end, max_bytes, at_least_one);
+        }
+        let truncation_count = self.inner.state().truncation_count;
         let outcome = self.read(from, offsets.end, max_bytes, at_least_one)?;
         let upper = match &outcome {
             ReadOutcome::Cold(read) => read.upper,
@@ -579,6 +586,7 @@ impl Log {
             at_least_one,
             abort_files,
             allows_sendfile: true,
+            truncation_count,
         }))
     }
 

@@ -144,6 +144,10 @@ impl ColdReader {
         let mut aborts = abort_files::read(&self.shared, log, &read.abort_files, &offsets)
             .inspect_err(|error| self.shared.report_read_error(log, truncation_count, error))?;
         let SegmentRead { chunks, file, next, .. } = self.read(log, read, read.allows_sendfile)?;
+        // After an unclean election, these may be other records than the caller's aborts describe.
+        if log.state().truncation_count != read.truncation_count {
+            return Err(ReadError::Busy);
+        }
         aborts.retain(|abort| abort.first_offset < next);
         Ok(SendableBatches { chunks, file, next_offset: next, aborts })
     }

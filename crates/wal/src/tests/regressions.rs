@@ -329,6 +329,7 @@ fn abandoned_reads_and_searches_are_skipped() {
         max_bytes: 100,
         at_least_one: true,
         abort_files: Vec::new(),
+        truncation_count: 0,
     };
     log.read_cold(read, Box::new(AbandonedReply)).unwrap();
     log.find_by_timestamp(0, Offset(0), Offset(1), Box::new(AbandonedReply));
