@@ -40,7 +40,7 @@ impl MetadataImage {
         self.placement(broker_id) == Placement::Open
     }
 
-    /// Returns whether clients are told about a node. A controller counts while it has replicas.
+    /// Returns whether Metadata responses list a node. A controller counts while it has replicas.
     #[must_use]
     pub fn serves_clients(&self, node: &BrokerRegistration) -> bool {
         node.has_role(ProcessRole::Broker) || self.has_replicas(node.broker_id)
