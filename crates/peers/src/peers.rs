@@ -284,8 +284,8 @@ impl Peers {
     /// [`Peers::attach`].
     pub fn reset_identity(&self, raft_id: u64) {
         let is_new_id = self.shared.me().raft_id != raft_id;
-        let stale = self.shared.stale_directory.send_replace(None);
         self.shared.update_me(|me| {
+            let stale = self.shared.stale_directory.send_replace(None);
             me.raft_id = raft_id;
             if let Some(StaleDirectory::Excluded { generation, .. }) = stale {
                 me.generation = me.generation.max(generation);

@@ -406,9 +406,11 @@ impl PeersInner {
     }
 
     /// Records a peer's report that the data directory of `me` is stale. Ignores the report if this
-    /// node has changed its Raft id since.
+    /// node has changed its Raft id or generation since.
     pub(crate) fn mark_stale(&self, me: &NodeInfo, reason: StaleDirectory) {
-        if me.raft_id == self.me().raft_id {
+        // Hold the lock, or the report could outlive a concurrent change of identity.
+        let current = lock(&self.me);
+        if (me.raft_id, me.generation) == (current.raft_id, current.generation) {
             self.stale_directory.send_replace(Some(reason));
         }
     }
