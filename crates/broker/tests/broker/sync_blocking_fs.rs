@@ -146,6 +146,10 @@ impl FileSystem for HeldSyncs {
         self.inner.sync_dir(path)
     }
 
+    fn run_jobs(&self, count: usize, in_flight_max: usize, job: &(dyn Fn(usize) + Sync)) {
+        self.inner.run_jobs(count, in_flight_max, job);
+    }
+
     fn can_sync_all(&self, path: &Path) -> bool {
         self.inner.can_sync_all(path)
     }

@@ -4,6 +4,7 @@
 //! `wal` and `raft` access files only through these traits. That lets a test crash at every call,
 //! and lets the simulator drive every thread by its `step()`.
 
+mod concurrent_jobs;
 pub mod disk_reserve;
 #[cfg(any(test, feature = "test-fs"))]
 pub mod fault_injection;
@@ -24,6 +25,8 @@ use ::std::{
 };
 
 use tidelog_types::FileBytes;
+
+pub use self::concurrent_jobs::{IN_FLIGHT_MAX, concurrently};
 
 /// How a file is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -168,6 +171,11 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
         Err(io::ErrorKind::Unsupported.into())
     }
 
+    /// Calls `job` once with each index below `count`, up to `in_flight_max` at once and in any
+    /// order. Callers use [`concurrently`].
+    fn run_jobs(&self, count: usize, in_flight_max: usize, job: &(dyn Fn(usize) + Sync)) {
+        concurrent_jobs::run_on_threads(count, in_flight_max, job);
+    }
     /// Releases a piece of the disk reserve for a write that allows files to be deleted. Returns
     /// `false` if there is no reserve, or if it is empty.
     fn release_reserve(&self) -> bool {

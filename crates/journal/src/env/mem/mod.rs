@@ -316,6 +316,14 @@ impl FileSystem for MemFileSystem {
         Ok(state.free_bytes())
     }
 
+    fn run_jobs(&self, count: usize, _in_flight_max: usize, job: &(dyn Fn(usize) + Sync)) {
+        let mut rng = Rng::new(self.calls());
+        let mut waiting: Vec<usize> = (0..count).collect();
+        while !waiting.is_empty() {
+            job(waiting.swap_remove(rng.below(waiting.len() as u64) as usize));
+        }
+    }
+
     fn random(&self) -> io::Result<u64> {
         let mut state = self.state();
         state.randoms += 1;
