@@ -119,6 +119,16 @@ impl DiskError {
     }
 }
 
+/// Combines the results of concurrent operations. A fatal error takes precedence: a retry after
+/// another error would not repeat the writes that a failed sync has dropped.
+///
+/// # Errors
+/// The first fatal error, or else the first error.
+pub fn all_succeeded<T>(mut results: Vec<Result<T, DiskError>>) -> Result<Vec<T>, DiskError> {
+    results.sort_by_key(|result| !matches!(result, Err(DiskError::Fatal(_))));
+    results.into_iter().collect()
+}
+
 /// Makes the names in a directory durable.
 ///
 /// # Errors

@@ -112,6 +112,12 @@ impl FilePool {
         self.throttle.on_written(bytes);
     }
 
+    /// Sets whether [`FilePool::fill_throttled`] only allocates a file, because the load needs the
+    /// disk's throughput.
+    pub fn set_skips_zeros(&self, skips_zeros: bool) {
+        self.throttle.set_skips_zeros(skips_zeros);
+    }
+
     /// Lifts the zero-filling throttle, because the writer is waiting for a file.
     pub fn unthrottle(&self) {
         self.throttle.unthrottle();
@@ -501,6 +507,11 @@ fn write_zeros(
     );
     let mut position = 0;
     while position < bytes {
+        // If the allocation fails, the writes continue, and report a full disk.
+        if throttle.as_ref().is_some_and(Zeroing::skips_zeros) && file.allocate(bytes).is_ok() {
+            writes.fetch_add(1, Ordering::Relaxed);
+            break;
+        }
         let piece = zeros.len().min((bytes - position) as usize);
         write_all_at(file, &mut [IoSlice::new(&zeros[..piece])], position)?;
         position += piece as u64;

@@ -1,10 +1,10 @@
 //! Throttles the zero-filling of new files. Unthrottled, a whole file of zeros would delay the
-//! writer's syncs until the disk has written it.
+//! writer's syncs until the disk has written it. Under a heavy load, files get no zeros.
 
 use std::{
     sync::{
         Condvar, Mutex, PoisonError,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::{Duration, Instant},
 };
@@ -24,6 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 #[derive(Debug, Default)]
 pub(super) struct ZeroingThrottle {
     written: AtomicU64,
+    skips_zeros: AtomicBool,
     urgency: Mutex<Urgency>,
     changed: Condvar,
 }
@@ -51,6 +52,11 @@ impl ZeroingThrottle {
     /// Records bytes written by the log writer.
     pub fn on_written(&self, bytes: u64) {
         self.written.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// Sets whether new files are only allocated, where the file system can do that.
+    pub fn set_skips_zeros(&self, skips_zeros: bool) {
+        self.skips_zeros.store(skips_zeros, Ordering::Relaxed);
     }
 
     /// Lifts the throttle until a file is ready, because the writer is waiting for one.
@@ -92,6 +98,11 @@ impl Zeroing<'_> {
             urgency = waited.unwrap_or_else(PoisonError::into_inner).0;
         }
         *urgency != Urgency::Cancelled
+    }
+
+    /// Returns whether the rest of the file should only be allocated.
+    pub fn skips_zeros(&self) -> bool {
+        self.throttle.skips_zeros.load(Ordering::Relaxed)
     }
 
     fn allowance(&self) -> u64 {

@@ -249,6 +249,10 @@ impl File for ReserveFile {
         self.inner.read_at(buffer, position)
     }
 
+    fn allocate(&self, bytes: u64) -> io::Result<()> {
+        self.inner.allocate(bytes)
+    }
+
     fn set_len(&self, bytes: u64) -> io::Result<()> {
         self.inner.set_len(bytes)
     }

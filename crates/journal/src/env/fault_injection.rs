@@ -350,6 +350,10 @@ impl File for FaultFile {
         self.faults.act(Call::Sync, &self.path, || self.file.sync())
     }
 
+    fn allocate(&self, bytes: u64) -> io::Result<()> {
+        self.faults.act(Call::SetLen, &self.path, || self.file.allocate(bytes))
+    }
+
     fn set_len(&self, bytes: u64) -> io::Result<()> {
         self.faults.act(Call::SetLen, &self.path, || self.file.set_len(bytes))
     }

@@ -215,6 +215,14 @@ pub trait File: Send + Sync + fmt::Debug {
     /// # Errors
     /// As [`File::write_at`].
     fn set_len(&self, bytes: u64) -> io::Result<()>;
+    /// Extends the file to `bytes` and reserves their space, without writing. They read as zeros.
+    ///
+    /// # Errors
+    /// As [`File::write_at`]; [`io::ErrorKind::Unsupported`] if the file system cannot do it.
+    fn allocate(&self, bytes: u64) -> io::Result<()> {
+        let _ = bytes;
+        Err(io::ErrorKind::Unsupported.into())
+    }
     /// The file's length in bytes.
     ///
     /// # Errors

@@ -15,8 +15,8 @@ use ::std::{
 };
 use rustix::{
     fs::{
-        Advice, AtFlags, CWD, FlockOperation, SeekFrom, StatxFlags, fadvise, flock, seek, statvfs,
-        statx,
+        Advice, AtFlags, CWD, FallocateFlags, FlockOperation, SeekFrom, StatxFlags, fadvise,
+        fallocate, flock, seek, statvfs, statx,
     },
     io::{pwritev, retry_on_intr},
 };
@@ -209,6 +209,10 @@ impl File for StdFile {
         self.0.sync_data()
     }
 
+    fn allocate(&self, bytes: u64) -> io::Result<()> {
+        Ok(retry_on_intr(|| fallocate(&self.0, FallocateFlags::empty(), 0, bytes))?)
+    }
+
     fn set_len(&self, bytes: u64) -> io::Result<()> {
         self.0.set_len(bytes)
     }
@@ -247,8 +251,6 @@ impl File for StdFile {
 
 #[cfg(test)]
 mod tests {
-    use rustix::fs::{FallocateFlags, fallocate};
-
     use super::*;
 
     const BYTES: u64 = 1 << 20;

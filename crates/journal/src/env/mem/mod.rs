@@ -438,6 +438,10 @@ impl File for MemFile {
         }
     }
 
+    fn allocate(&self, bytes: u64) -> io::Result<()> {
+        self.set_len(bytes)
+    }
+
     fn set_len(&self, bytes: u64) -> io::Result<()> {
         let mut state = self.writable()?;
         let growth = bytes.saturating_sub(state.file(self.node)?.len());

@@ -311,6 +311,10 @@ impl File for HeldFile {
         lock(&self.inode).sync()
     }
 
+    fn allocate(&self, bytes: u64) -> io::Result<()> {
+        self.set_len(bytes)
+    }
+
     fn set_len(&self, bytes: u64) -> io::Result<()> {
         lock(&self.inode).set_len(bytes);
         Ok(())
