@@ -8,7 +8,7 @@ use std::{
         Arc, Mutex, MutexGuard,
         atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering},
     },
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use tidelog_base::lock;
@@ -30,6 +30,7 @@ use crate::{
     thread_waker::ThreadWaker,
     write::{
         direct_io_buffers::TailStaging,
+        disk_cost::DiskCost,
         frame::{FrameHeader, FrameKind},
         memory_reservations::MemoryBudget,
         slow_disk_detector::WriteTimes,
@@ -61,6 +62,7 @@ pub(crate) struct WalShared {
     durable_sequence: AtomicU64,
     /// The durations of the recent group commits.
     pub(crate) write_times: Mutex<WriteTimes>,
+    disk_cost: Mutex<DiskCost>,
     /// Whether the writer should sync, so that a spill can proceed under page-cache durability.
     pub(crate) sync_wanted: AtomicBool,
     /// Whether the writer has found no WAL file ready.
@@ -255,6 +257,7 @@ impl WalShared {
             cold: Mutex::default(),
             durable_sequence: AtomicU64::new(durable_sequence),
             write_times: Mutex::default(),
+            disk_cost: Mutex::default(),
             sync_wanted: AtomicBool::new(false),
             spill_wanted: AtomicBool::new(false),
             spill_due_bytes: AtomicU64::new(0),
@@ -307,6 +310,25 @@ impl WalShared {
     /// Returns the directory of the WAL files and the checkpoint.
     pub(crate) fn wal_dir(&self) -> PathBuf {
         wal_dir(&self.config)
+    }
+
+    pub(crate) fn disk_cost(&self) -> DiskCost {
+        *lock(&self.disk_cost)
+    }
+
+    /// Records the cost of a group commit that ended at `now`, and applies the new estimate.
+    pub(crate) fn record_group(&self, bytes: u64, taken: Duration, now: Instant) {
+        let mut cost = lock(&self.disk_cost);
+        cost.record(bytes, taken, now);
+        self.pool.set_skips_zeros(cost.are_zeros_costly());
+        if let Some(early_files) = &self.early_files {
+            early_files.set_own_sync_bytes_min(cost.own_sync_bytes_min(&self.config));
+        }
+    }
+
+    /// Returns the bytes that one background job may have in flight on the disk.
+    pub(crate) fn background_bytes_max(&self) -> u64 {
+        self.disk_cost().background_bytes_max(Instant::now())
     }
 
     /// Queues a job for the reader thread. Returns the job as the error if the queue is full or

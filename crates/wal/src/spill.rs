@@ -15,20 +15,20 @@ mod swap_compacted;
 mod tail_cache_eviction;
 mod unlink_and_trim_files;
 mod write_producer_snapshots;
+mod write_segments;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
-    ops::Range,
     sync::{Arc, atomic::Ordering},
     time::Instant,
 };
 
 use tidelog_base::lock;
 use tidelog_journal::error::{DiskError, Fatal};
-use tidelog_types::{Entry, Offset, TopicIdPartition};
+use tidelog_types::{Offset, TopicIdPartition};
 
 #[cfg(not(test))]
-use self::plan::{checkpoint_partition, from_checkpoint_on, select};
+use self::plan::{checkpoint_partition, from_checkpoint_on};
 pub(crate) use self::rename_stray_log_dirs::was_renamed_as_stray;
 use self::{
     enforce_retention::RetentionScan,
@@ -37,11 +37,11 @@ use self::{
         CheckpointContext, FollowUpPass, LogDisposition, NewEntry, PartitionOutcome, PassStart,
         SpillEffect, SpilledBatches, up_to_checkpoint,
     },
-    tail_cache_eviction::{Evictable, EvictionPace, MemoryPeaks},
+    tail_cache_eviction::{Evictable, MemoryPeaks},
 };
 // Tests use wrappers of these functions that can plant a bug by disabling one crash rule.
 #[cfg(test)]
-use crate::tests::planted_bugs::{checkpoint_partition, from_checkpoint_on, select};
+use crate::tests::planted_bugs::{checkpoint_partition, from_checkpoint_on};
 use crate::{
     checkpoint::Checkpoint,
     config::Durability,
@@ -49,11 +49,8 @@ use crate::{
     files::file_cache::FileCache,
     log_state::SegmentTruncation,
     partition_log::Snapshot,
-    read::tail_cache::TailEntry,
-    segment::{
-        AdoptOutcome, SegmentError, Segments, SegmentsConfig, UnreadableEnd, dirty_bytes_of,
-    },
-    shared_state::{DiskUser, LogInner, WalShared, partition_dir},
+    segment::Segments,
+    shared_state::{DiskUser, LogInner, WalShared},
     threads::Step,
 };
 
@@ -274,182 +271,6 @@ impl Spill {
         }
     }
 
-    // ---- effects before the checkpoint
-
-    fn write_segments(&mut self, pass: &mut SpillPass) -> Result<(), DiskError> {
-        let mut pace = self.eviction_pace(pass);
-        let (mut unsynced, mut dirty_bytes) = (Vec::new(), 0);
-        for log in pass.logs.values() {
-            let Some(part) = self.write_partition(log, pass.pass_start, &mut pace)? else {
-                continue;
-            };
-            dirty_bytes += dirty_bytes_of(&self.files, part.spilled.batch_bytes - part.early_bytes);
-            pass.parts.insert(log.id, part);
-            unsynced.push(log.id);
-            if dirty_bytes >= self.shared.config.spill_dirty_bytes_max {
-                self.sync_segments(unsynced.drain(..))?;
-                dirty_bytes = 0;
-            }
-        }
-        self.evict(0);
-        self.update_early_share(pass);
-        Ok(())
-    }
-
-    fn write_partition(
-        &mut self,
-        log: &Arc<LogInner>,
-        pass_start: PassStart,
-        pace: &mut EvictionPace,
-    ) -> Result<Option<PartitionSpill>, DiskError> {
-        let selected = {
-            let state = log.state();
-            // A stray log's new directory name encodes its last checkpoint entry, so that entry
-            // must not change any more.
-            let is_final = log.is_stray.load(Ordering::Acquire);
-            let selected = select(&state, pass_start, is_final).filter(|_| !log.is_removed());
-            let Some(selected) = selected else { return Ok(None) };
-            log.is_spill_wanted.store(false, Ordering::Release);
-            selected
-        };
-        let observer = log.observer().filter(|_| selected.wants_snapshot);
-        let snapshot = observer.and_then(|observer| observer.snapshot());
-        let evictable = self.eviction_steps(log, &selected.entries);
-        let batches = selected.entries;
-        let early = batches.iter().filter(|batch| batch.early.is_some());
-        let early_bytes = early.map(|batch| batch.entry.len() as u64).sum();
-        let mut end = selected.spilled_end;
-        for chunk in pace.chunks(&batches) {
-            self.append(log, end, chunk)?;
-            self.shared.spill_writes.fetch_add(1, Ordering::Relaxed);
-            end = chunk[chunk.len() - 1].last.plus(1);
-            self.evict(pace.on_written(chunk));
-        }
-        assert!(
-            end <= selected.end,
-            "a flush to segments reached offset {end}, beyond its planned end, {}",
-            selected.end
-        );
-        if let Some(segments) = self.segments.get_mut(&log.id)
-            && selected.end > segments.end_offset()
-        {
-            segments.close_last()?;
-            self.untrimmed.insert(log.id);
-        }
-        self.seal_if_wanted(log)?;
-        let spilled = SpilledBatches {
-            truncation_count: selected.truncation_count,
-            end: selected.end,
-            batch_bytes: batches.iter().map(|batch| batch.entry.len() as u64).sum(),
-            log_start: selected.log_start,
-            snapshot_end_offset: snapshot.as_ref().map(|snapshot| snapshot.end_offset),
-            snapshot_name: None,
-        };
-        Ok(Some(PartitionSpill { spilled, evictable, early_bytes, snapshot }))
-    }
-
-    /// Seals the log's active segment if the cleaner has requested that. After an error, the
-    /// cleaner's next run repeats the request.
-    fn seal_if_wanted(&mut self, log: &LogInner) -> Result<(), DiskError> {
-        let is_wanted = std::mem::take(&mut log.state().is_seal_wanted);
-        if is_wanted && let Some(segments) = self.segments.get_mut(&log.id) {
-            log.state().end_early_file();
-            segments.seal()?;
-            self.untrimmed.insert(log.id);
-        }
-        Ok(())
-    }
-
-    fn append(
-        &mut self,
-        log: &LogInner,
-        spilled_end: Offset,
-        batches: &[TailEntry],
-    ) -> Result<(), DiskError> {
-        let config = SegmentsConfig::from(log.settings());
-        let (holes_below, damaged) = {
-            let state = log.state();
-            (state.holes_below, state.damaged.clone())
-        };
-        let segments = self.segments_of(log)?;
-        segments.set_config(config);
-        if spilled_end < segments.start_offset() {
-            // The log was truncated below all its segments before its start offset advanced. Only a
-            // recovery that replays both sees them in this order.
-            segments.reset(spilled_end)?;
-        } else if segments.end_offset() > spilled_end {
-            // Remove the batches written by a pass that failed or was overtaken by a truncation.
-            segments.truncate(spilled_end)?;
-        }
-        segments.expect_holes(holes_below); // a reset or truncation may have lowered it
-        let added = add_batches(segments, batches, &damaged);
-        let is_untrimmed = segments.has_untrimmed();
-        if let Some(lost) = segments.take_unreadable_end() {
-            self.report_unreadable_end(log, &lost);
-        }
-        if is_untrimmed {
-            self.untrimmed.insert(log.id);
-        }
-        if added? == AdoptOutcome::NoHardLinks
-            && let Some(early_files) = &self.shared.early_files
-        {
-            early_files.disable(&self.shared.config.names.partition(log.id));
-        }
-        Ok(())
-    }
-
-    fn report_unreadable_end(&self, log: &LogInner, lost: &UnreadableEnd) {
-        let partition = self.shared.config.names.partition(log.id);
-        let file = lost.file.display();
-        match &lost.offsets {
-            Some(offsets) => tracing::error!(
-                partition,
-                first_offset = offsets.start.0,
-                last_offset = offsets.end.0 - 1,
-                %file,
-                "the end of a segment cannot be read: these offsets may be damaged; rolling a new \
-                 segment"
-            ),
-            None => tracing::warn!(
-                partition, %file,
-                "the end of a segment's index cannot be read; rolling a new segment"
-            ),
-        }
-    }
-
-    fn segments_of(&mut self, log: &LogInner) -> Result<&mut Segments, SegmentError> {
-        if !self.segments.contains_key(&log.id) {
-            let (start, end, holes) = {
-                let state = log.state();
-                (state.log_start.min(state.spilled_end), state.spilled_end, state.holes_below)
-            };
-            let dir = partition_dir(&self.shared.config, log.id);
-            let config = log.settings().into();
-            let (segments, _) =
-                Segments::open_compacted(&self.files, &dir, end, start, holes, config)?;
-            log.set_reader(Some(segments.reader()));
-            self.segments.insert(log.id, segments);
-        }
-        Ok(self
-            .segments
-            .get_mut(&log.id)
-            .expect("a partition's newly opened segments are missing from the segment map"))
-    }
-
-    fn sync_segments(
-        &mut self,
-        ids: impl Iterator<Item = TopicIdPartition>,
-    ) -> Result<(), DiskError> {
-        for id in ids {
-            if let Some(segments) = self.segments.get_mut(&id) {
-                segments.sync()?;
-            }
-        }
-        Ok(())
-    }
-
-    // ---- the checkpoint and the effects after it
-
     fn prepare_checkpoint(&mut self, pass: &mut SpillPass) {
         // Read this before the durable sequence: if the writer was done by then, that sequence is
         // final.
@@ -661,58 +482,4 @@ impl Spill {
 fn observe_high_watermark(log: &LogInner) -> Option<(u64, Offset)> {
     let truncation_count = log.state().truncation_count;
     Some((truncation_count, log.observer()?.high_watermark()))
-}
-
-/// Adds batches to the segments, by copying them or by adopting their early files in place.
-fn add_batches(
-    segments: &mut Segments,
-    batches: &[TailEntry],
-    damaged: &[Range<Offset>],
-) -> Result<AdoptOutcome, SegmentError> {
-    let entries = |batches: &[TailEntry]| -> Vec<Entry> {
-        batches.iter().map(|batch| batch.entry.clone()).collect()
-    };
-    if !damaged.is_empty() {
-        return append_around_damage(segments, &entries(batches), damaged)
-            .map(|()| AdoptOutcome::Added);
-    }
-    for run in batches.chunk_by(is_same_run) {
-        let Some(location) = &run[0].early else {
-            segments.append(&entries(run))?;
-            continue;
-        };
-        if segments.adopt(location, &entries(run))? == AdoptOutcome::NoHardLinks {
-            return segments.append(&entries(batches)).map(|()| AdoptOutcome::NoHardLinks);
-        }
-    }
-    Ok(AdoptOutcome::Added)
-}
-
-/// Returns whether `next` directly follows `batch` in the same early file, or neither is in an
-/// early file.
-fn is_same_run(batch: &TailEntry, next: &TailEntry) -> bool {
-    match (&batch.early, &next.early) {
-        (Some(location), Some(next)) => {
-            Arc::ptr_eq(&location.file, &next.file)
-                && location.position + batch.entry.len() as u64 == next.position
-        }
-        (None, None) => true,
-        _ => false,
-    }
-}
-
-/// Appends batches that may have damaged ranges between them.
-fn append_around_damage(
-    segments: &mut Segments,
-    entries: &[Entry],
-    damaged: &[Range<Offset>],
-) -> Result<(), SegmentError> {
-    let (mut rest, mut damaged_below) = (entries, Offset::ZERO);
-    for range in damaged {
-        let before = rest.partition_point(|entry| entry.batch_header().base_offset < range.end);
-        let (before, after) = rest.split_at(before);
-        segments.append_after_damage(before, damaged_below)?;
-        (rest, damaged_below) = (after, range.end);
-    }
-    segments.append_after_damage(rest, damaged_below)
 }

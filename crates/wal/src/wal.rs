@@ -138,7 +138,7 @@ impl Wal {
         shared.recover_truncated();
         let shared = Arc::new(shared);
         let steppers = Steppers {
-            writer: Writer::new(Arc::clone(&shared), chain),
+            writer: Writer::new(Arc::clone(&shared), chain, &files),
             remover: Remover::new(Arc::clone(&shared), Arc::clone(&files)),
             spill: Spill::new(Arc::clone(&shared), Arc::clone(&files), segments, checkpoint_number),
             preallocator: Preallocator::new(Arc::clone(&shared)),
@@ -442,6 +442,7 @@ impl Wal {
     fn start(&self, steppers: Steppers) -> io::Result<()> {
         let Steppers { mut writer, mut spill, mut preallocator, mut reader, mut remover } =
             steppers;
+        writer.measures_disk = true;
         let shared = &self.shared;
         let mut threads = lock(&self.running.threads);
         threads.push(spawn("wal-writer", shared, |w| &w.writer, move || writer.step())?);

@@ -21,8 +21,8 @@ const WAL_MIN: u64 = 16;
 /// The most metadata log files budgeted for, and the extra files being written or recycled.
 const RAFT_TAIL_MAX: u64 = 256;
 const RAFT_EXTRA: u64 = 8;
-/// The maximum number of segment files open for writing. One full sync covers all of them.
-const WRITING_MAX: u64 = 256;
+/// The maximum number of segment files open for writing. A share of them is for early files.
+const WRITING_MAX: u64 = 768;
 /// The maximum number of segment files open for `sendfile`. Data from further files is copied.
 const SENDING_MAX: u64 = 1024;
 
@@ -189,7 +189,7 @@ mod tests {
         for (allowed, clients, admin, files) in [
             (128, 26, 4, segments(4, 8, 4)),
             (1024, 580, 59, segments(59, 118, 60)),
-            (1 << 20, 1_046_060, 64, segments(1024, 256, 1024)),
+            (1 << 20, 1_045_548, 64, segments(1024, 768, 1024)),
         ] {
             let shared = share(allowed);
             assert_eq!((shared.clients, shared.admin, shared.segments), (clients, admin, files));

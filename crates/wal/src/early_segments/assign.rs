@@ -31,24 +31,26 @@ pub(crate) fn assign_location(
         state.end_early_file();
         begin(shared, log, state, file);
     }
+    let (config, own_sync_bytes_min) = (&shared.config, early_files.own_sync_bytes_min());
     if state.early_file().is_some() {
-        let location = state.allocate_early(batch, &shared.config);
+        let location = state.allocate_early(batch, config, own_sync_bytes_min);
         // If the current file was full, the batch may start the next one.
         if location.is_some() || !state.may_begin_early_file(batch) {
             return location;
         }
     }
     let in_flight_bytes = state.unsynced_bytes + batch.batch_bytes() as u64;
-    if in_flight_bytes >= shared.config.early_bytes_min && state.may_begin_early_file(batch) {
-        let is_worth_a_file = log.settings().segment_bytes >= shared.config.reused_bytes_min;
-        if is_worth_a_file && let Some(file) = early_files.take(in_flight_bytes, &shared.config) {
+    let is_busy = in_flight_bytes >= config.early_bytes_min.min(own_sync_bytes_min);
+    if is_busy && state.may_begin_early_file(batch) {
+        let is_worth_a_file = log.settings().segment_bytes >= config.reused_bytes_min;
+        if is_worth_a_file && let Some(file) = early_files.take(in_flight_bytes, config) {
             begin(shared, log, state, file);
         }
         if early_files.needs_refill() {
             shared.wakers.preallocator.wake();
         }
     }
-    state.allocate_early(batch, &shared.config)
+    state.allocate_early(batch, config, own_sync_bytes_min)
 }
 
 /// Takes a recycled file to replace a growing one, which needs its own sync in every group commit.

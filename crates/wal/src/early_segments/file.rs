@@ -132,17 +132,20 @@ impl EarlyFile {
         EarlyLocation { file: Arc::clone(self), position }
     }
 
-    /// Returns the unsynced bytes at which a partition starts using this file. The threshold is
-    /// higher if the file needs its own sync.
-    pub(crate) fn bytes_to_begin(&self, config: &WalConfig) -> u64 {
-        config.early_bytes_min * if self.is_covered() { 1 } else { config.early_sync_factor }
+    /// Returns the unsynced bytes at which a partition starts using this file: `own_sync_bytes_min`
+    /// if the file needs its own sync.
+    pub(crate) fn bytes_to_begin(&self, config: &WalConfig, own_sync_bytes_min: u64) -> u64 {
+        match self.is_covered() {
+            true => config.early_bytes_min.min(own_sync_bytes_min),
+            false => own_sync_bytes_min,
+        }
     }
 
     /// Returns the unsynced bytes at which a partition keeps using this file. The threshold is low
     /// so that a short recycled file can grow; otherwise files, and therefore segments, would keep
     /// getting shorter.
-    pub(crate) fn bytes_to_continue(&self, config: &WalConfig) -> u64 {
-        config.early_bytes_min / if self.is_covered() { 2 } else { 1 }
+    pub(crate) fn bytes_to_continue(&self, config: &WalConfig, own_sync_bytes_min: u64) -> u64 {
+        config.early_bytes_min.min(self.bytes_to_begin(config, own_sync_bytes_min) / 2)
     }
 
     /// Returns whether the next batch in this future segment file needs no separate sync. A direct
@@ -254,6 +257,11 @@ impl EarlyFile {
         }
     }
 
+    /// Returns whether the file has writes that the WAL's sync does not cover.
+    pub(crate) fn needs_sync(&self) -> bool {
+        lock(&self.handles).as_ref().is_some_and(|handles| handles.needs_sync)
+    }
+
     /// Syncs the file, unless the WAL's sync covers everything written to it.
     pub(crate) fn sync(&self) -> Result<(), Fatal> {
         let mut handles = lock(&self.handles);
@@ -295,10 +303,13 @@ mod tests {
         let known = EarlyFile::unopened(Path::new("1.log"), 1);
         let file = Arc::new(EarlyFile { covered_below: 5000, ..known });
         let config = WalConfig::new("data");
-        let limits = || (file.bytes_to_begin(&config), file.bytes_to_continue(&config));
-        assert_eq!(limits(), (256 << 10, 128 << 10));
+        let limits = |own_sync_kib: u64| {
+            let begin = file.bytes_to_begin(&config, own_sync_kib << 10);
+            (begin >> 10, file.bytes_to_continue(&config, own_sync_kib << 10) >> 10)
+        };
+        assert_eq!([2048, 128].map(limits), [(256, 128), (128, 64)]);
         file.allocate(Offset(0), 5000);
-        assert_eq!(limits(), (2 << 20, 256 << 10), "what was there is written over");
+        assert_eq!([2048, 128].map(limits), [(2048, 256), (128, 64)], "the file has to grow");
     }
 
     #[test]

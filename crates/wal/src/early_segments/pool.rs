@@ -10,7 +10,7 @@ use std::{
     path::{Path, PathBuf},
     sync::{
         Arc, Mutex, MutexGuard,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::{Duration, Instant},
 };
@@ -27,6 +27,7 @@ use crate::{
     files::file_deletion::{DeletionQueue, is_scheduled_for_delete},
     segment::remove_if_exists,
     shared_state::wal_dir,
+    write::disk_cost::DiskCost,
 };
 
 /// The number of files kept ready while partitions are requesting them.
@@ -52,6 +53,8 @@ pub(crate) struct EarlyFilePool {
     free_min: u64,
     /// Whether the disk had `free_min` bytes free at the last check.
     has_space: AtomicBool,
+    /// A partition's unsynced bytes at which it starts a file that needs its own sync.
+    own_sync_bytes_min: AtomicU64,
     /// The maximum number of early files open at once.
     open_max: usize,
     /// A token that each open early file clones, so that its reference count counts them.
@@ -81,6 +84,7 @@ impl EarlyFilePool {
             wal_dir: wal_dir(config),
             free_min,
             has_space: AtomicBool::new(true),
+            own_sync_bytes_min: AtomicU64::new(DiskCost::default().own_sync_bytes_min(config)),
             open_max: config.open_files_max.early(),
             open: Arc::default(),
             ready,
@@ -92,7 +96,21 @@ impl EarlyFilePool {
     pub(crate) fn take(&self, in_flight_bytes: u64, config: &WalConfig) -> Option<Arc<EarlyFile>> {
         let mut ready = self.ready();
         ready.last_request = Some(Instant::now());
-        ready.files.pop_front_if(|file| in_flight_bytes >= file.bytes_to_begin(config))
+        let bytes_min = self.own_sync_bytes_min();
+        ready.files.pop_front_if(|file| in_flight_bytes >= file.bytes_to_begin(config, bytes_min))
+    }
+
+    pub(super) fn own_sync_bytes_min(&self) -> u64 {
+        self.own_sync_bytes_min.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_own_sync_bytes_min(&self, bytes: u64) {
+        self.own_sync_bytes_min.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Returns the number of open early files that partitions have taken.
+    pub(crate) fn in_use(&self) -> usize {
+        (Arc::strong_count(&self.open) - 1).saturating_sub(self.ready().files.len())
     }
 
     /// Takes a ready file that needs no sync of its own for at least `bytes_min` bytes, if there is
@@ -128,20 +146,31 @@ impl EarlyFilePool {
         self.has_space.store(has_space, Ordering::Relaxed);
     }
 
-    /// Creates one new file if the pool needs it, and returns whether it did.
+    /// Creates new files if the pool needs some, and returns whether it did. Many partitions may
+    /// start files at once, so a remote disk gets a full pool for one round trip.
     ///
     /// # Errors
     /// If a file system operation fails.
-    pub(crate) fn refill(&self, fs: &dyn FileSystem) -> Result<bool, DiskError> {
+    pub(crate) fn refill(&self, fs: &dyn FileSystem, is_remote: bool) -> Result<bool, DiskError> {
         if !self.needs_refill() {
             return Ok(false);
         }
-        let (number, path) = self.next_name();
-        let created = fs.open(&path, OpenMode::CreateNew, Caching::Buffered);
-        created.map_err(|error| DiskError::of("cannot create", &path, error))?;
-        let file = self.open(fs, &path, number)?;
-        self.ready().files.push_back(file);
-        Ok(true)
+        let missing = FILES_MAX.saturating_sub(self.ready().files.len());
+        let allowed = (self.open_max + 1).saturating_sub(Arc::strong_count(&self.open));
+        let count = if is_remote { missing.min(allowed) } else { 1 };
+        let names: Vec<_> = (0..count).map(|_| self.next_name()).collect();
+        let create = |(_, path): &(u64, PathBuf)| {
+            let created = fs.open(path, OpenMode::CreateNew, Caching::Buffered);
+            created.map(drop).map_err(|error| DiskError::of("cannot create", path, error))
+        };
+        let mut result = names.iter().try_for_each(create).and_then(|()| sync_dir(fs, &self.dir));
+        for (number, path) in names {
+            match result {
+                Ok(()) => result = self.add(fs, &path, number),
+                Err(_) => drop(fs.remove_file(&path)), // else the next startup removes it
+            }
+        }
+        result.map(|()| true)
     }
 
     /// Recycles a deleted segment file as an early file, if it is large enough and has no other
@@ -172,11 +201,8 @@ impl EarlyFilePool {
         if fs.rename(used, &path).is_err() {
             return Ok(false); // it may be on another file system
         }
-        let file = self.open(fs, &path, number)?;
-        let mut ready = self.ready();
-        let index = ready.insertion_index(file.initial_bytes);
-        ready.files.insert(index, file);
-        Ok(true)
+        sync_dir(fs, &self.dir)?;
+        self.add(fs, &path, number).map(|()| true)
     }
 
     /// Returns whether the disk has enough free space for early files. On a nearly full disk it is
@@ -212,18 +238,17 @@ impl EarlyFilePool {
         (ready.next_number - 1, path_in(&self.dir, ready.next_number - 1))
     }
 
-    fn open(
-        &self,
-        fs: &dyn FileSystem,
-        path: &Path,
-        number: u64,
-    ) -> Result<Arc<EarlyFile>, DiskError> {
-        sync_dir(fs, &self.dir)?;
-        let opened = EarlyFile::open(fs, path, number, &self.wal_dir, &self.open);
-        opened.map(Arc::new).map_err(|error| {
-            let _ = fs.remove_file(path); // else the next startup removes it
-            DiskError::of("cannot open", path, error)
-        })
+    /// Adds a file whose directory entry is durable to the ready files.
+    fn add(&self, fs: &dyn FileSystem, path: &Path, number: u64) -> Result<(), DiskError> {
+        let file =
+            EarlyFile::open(fs, path, number, &self.wal_dir, &self.open).map_err(|error| {
+                let _ = fs.remove_file(path); // else the next startup removes it
+                DiskError::of("cannot open", path, error)
+            })?;
+        let mut ready = self.ready();
+        let index = ready.insertion_index(file.initial_bytes);
+        ready.files.insert(index, Arc::new(file));
+        Ok(())
     }
 
     fn ready(&self) -> MutexGuard<'_, ReadyFiles> {

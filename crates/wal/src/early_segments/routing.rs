@@ -24,8 +24,8 @@ pub(crate) struct ActiveEarlyFile {
     roll_tracker: RollTracker,
     /// The number of consecutive appends that found few bytes in flight.
     quiet: u32,
-    /// The bytes that must go through the WAL after this file is abandoned, before the partition
-    /// may start another.
+    /// The bytes that must go to this file and then through the WAL, before the partition may start
+    /// another file after a drop in the load.
     cooldown_bytes: u64,
 }
 
@@ -60,15 +60,21 @@ impl LogState {
         &mut self,
         batch: &BatchHeader,
         config: &WalConfig,
+        own_sync_bytes_min: u64,
     ) -> Option<EarlyLocation> {
         let bytes = batch.batch_bytes() as u64;
         let in_flight_bytes = self.unsynced_bytes + bytes;
         let can_be_early = self.can_be_early(batch);
         let Some(active) = &mut self.active_early_file else {
             self.early_cooldown = self.early_cooldown.saturating_sub(bytes);
+            // Short bursts reach a low threshold, and would each leave a small segment.
+            if own_sync_bytes_min <= config.early_bytes_min && in_flight_bytes < own_sync_bytes_min
+            {
+                self.early_cooldown = self.early_cooldown.max(own_sync_bytes_min);
+            }
             return None;
         };
-        let is_busy = in_flight_bytes >= active.file.bytes_to_continue(config);
+        let is_busy = in_flight_bytes >= active.file.bytes_to_continue(config, own_sync_bytes_min);
         active.quiet = if is_busy { 0 } else { active.quiet + 1 };
         if !can_be_early || active.quiet >= QUIET_MAX {
             self.begin_early_cooldown();
@@ -101,7 +107,7 @@ impl LogState {
     pub(crate) fn end_early_file(&mut self) -> Option<u64> {
         let active = self.active_early_file.take()?;
         active.file.finish();
-        Some(active.cooldown_bytes)
+        Some(active.cooldown_bytes.saturating_sub(active.file.filled()))
     }
 
     pub(super) fn can_be_early(&self, batch: &BatchHeader) -> bool {

@@ -3,22 +3,28 @@
 use std::{ptr, sync::Arc};
 
 use tidelog_journal::{
-    buffer_pool::{DiskBuffer, HUGE_PAGE_BYTES},
+    buffer_pool::{DiskBuffers, HUGE_PAGE_BYTES},
     direct_io_memory::Staged,
-    error::{DiskError, Fatal},
+    env::{FileSystem, concurrently},
+    error::{DiskError, Fatal, all_succeeded},
 };
 use tidelog_types::Entry;
 
 use super::{EarlyFile, EarlyLocation, PartialBlock};
-use crate::shared_state::QueuedFrame;
+use crate::{files::file_cache::FileCache, shared_state::QueuedFrame};
+
+/// The size of the direct I/O buffer of each of several concurrent writes.
+const CONCURRENT_BUFFER_BYTES: usize = 512 << 10;
 
 /// The early-file writes of one group commit.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct EarlyWrites {
+    fs: Arc<dyn FileSystem>,
+    buffers: Arc<DiskBuffers>,
     written: Vec<(Arc<EarlyFile>, PartialBlock, u64)>,
     unsynced: Vec<Arc<EarlyFile>>,
-    /// The direct I/O buffer, allocated on the first write.
-    buffer: Option<DiskBuffer>,
+    /// The number of files that the group writes or syncs at once.
+    in_flight_max: usize,
 }
 
 /// Batches that are contiguous in one early file.
@@ -35,13 +41,19 @@ enum WritePart<'a> {
 }
 
 impl EarlyWrites {
-    /// Writes the batches of a group that go to early files.
+    pub(crate) fn new(files: &FileCache) -> EarlyWrites {
+        let (fs, buffers) = (Arc::clone(files.fs()), Arc::clone(files.buffers()));
+        EarlyWrites { fs, buffers, written: Vec::new(), unsynced: Vec::new(), in_flight_max: 1 }
+    }
+
+    /// Writes the batches of a group that go to early files, to `in_flight_max` files at once.
     ///
     /// # Errors
     /// [`DiskError::DiskFull`]: write the same group again once space is available.
     pub(crate) fn write<'a>(
         &mut self,
         frames: impl Iterator<Item = &'a QueuedFrame>,
+        in_flight_max: usize,
     ) -> Result<(), DiskError> {
         self.written.clear();
         let mut runs: Vec<ContiguousWrite<'_>> = Vec::new();
@@ -55,12 +67,16 @@ impl EarlyWrites {
             });
             runs[index].add(entry, frame.staged.as_ref());
         }
-        for ContiguousWrite { location, parts, bytes } in runs {
+        self.in_flight_max = in_flight_max.min(runs.len());
+        let buffer_bytes =
+            if self.in_flight_max > 1 { CONCURRENT_BUFFER_BYTES } else { HUGE_PAGE_BYTES };
+        let write = |ContiguousWrite { location, parts, bytes }| {
             let parts: Vec<&[u8]> = parts.iter().map(WritePart::bytes).collect();
-            let buffer = self.buffer.get_or_insert_with(|| DiskBuffer::unpooled(HUGE_PAGE_BYTES));
-            let end = location.file.write(buffer, location.position, &parts)?;
-            self.written.push((Arc::clone(&location.file), end, bytes));
-        }
+            let mut buffer = self.buffers.take(buffer_bytes);
+            let end = location.file.write(&mut buffer, location.position, &parts)?;
+            Ok((Arc::clone(&location.file), end, bytes))
+        };
+        self.written = all_succeeded(concurrently(&*self.fs, self.in_flight_max, runs, write))?;
         Ok(())
     }
 
@@ -78,7 +94,8 @@ impl EarlyWrites {
 
     /// Syncs the early files written to. The caller must sync the WAL afterwards.
     pub(crate) fn sync(&mut self) -> Result<(), Fatal> {
-        self.unsynced.drain(..).try_for_each(|file| file.sync())
+        let files = self.unsynced.drain(..).filter(|file| file.needs_sync());
+        concurrently(&*self.fs, self.in_flight_max, files, |file| file.sync()).into_iter().collect()
     }
 }
 

@@ -56,11 +56,13 @@ pub struct SegmentFilesMax {
 /// Early files may take the limit for writing divided by this. Each early file uses two
 /// descriptors.
 const EARLY_FILES_DIVISOR: usize = 8;
+/// The spill needs no more descriptors for writing than this. Early files get the rest.
+const SPILL_WRITING_MAX: usize = 192;
 
 impl SegmentFilesMax {
     /// Returns the maximum number of early files open at once.
     pub(crate) fn early(&self) -> usize {
-        self.writing / EARLY_FILES_DIVISOR
+        (self.writing / EARLY_FILES_DIVISOR).max(self.writing.saturating_sub(SPILL_WRITING_MAX) / 2)
     }
 }
 

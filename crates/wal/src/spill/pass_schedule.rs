@@ -115,7 +115,7 @@ impl Spill {
     }
 
     /// Returns the tail cache's bytes that are not in segments, including those only reserved.
-    fn unspilled_bytes(&self) -> u64 {
+    pub(super) fn unspilled_bytes(&self) -> u64 {
         self.shared.budget.pressure().tail_bytes.saturating_sub(self.evictable_bytes)
     }
 

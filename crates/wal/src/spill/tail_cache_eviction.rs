@@ -38,11 +38,15 @@ pub(super) struct EvictionPace {
 
 impl EvictionPace {
     /// Splits a partition's batches into the chunks after which the spill evicts.
-    pub(super) fn chunks<'a>(&self, batches: &'a [TailEntry]) -> Vec<&'a [TailEntry]> {
+    pub(super) fn chunks<'a>(
+        &self,
+        batches: &'a [TailEntry],
+        bytes_max: u64,
+    ) -> Vec<&'a [TailEntry]> {
         let mut bytes = 0;
         let ends_chunk = |batch: &TailEntry| {
             bytes += if batch.early.is_some() { 0 } else { batch.bytes() };
-            let is_full = bytes >= self.chunk_bytes;
+            let is_full = bytes >= self.chunk_bytes.min(bytes_max);
             bytes = if is_full { 0 } else { bytes };
             is_full
         };
@@ -201,7 +205,7 @@ mod tests {
         let batches: Vec<TailEntry> = (0..10).map(entry).collect();
         let (evictable_bytes, pass_bytes, chunk_bytes) = (500, 10_000, 4000);
         let mut pace = EvictionPace { evictable_bytes, pass_bytes, written_bytes: 0, chunk_bytes };
-        let chunks = pace.chunks(&batches);
+        let chunks = pace.chunks(&batches, u64::MAX);
         let kept: Vec<u64> = chunks.into_iter().map(|chunk| pace.on_written(chunk)).collect();
         assert_eq!(kept, [300, 100, 0]);
     }

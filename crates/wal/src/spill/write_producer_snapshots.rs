@@ -3,7 +3,10 @@
 
 use std::sync::Arc;
 
-use tidelog_journal::error::DiskError;
+use tidelog_journal::{
+    env::concurrently,
+    error::{DiskError, all_succeeded},
+};
 
 use super::{Spill, SpillPass};
 use crate::{producer_snapshot, shared_state::LogInner};
@@ -23,21 +26,35 @@ impl Spill {
         interval(self.shared.config.snapshot_interval_bytes, behind)
     }
 
-    /// Writes and syncs the pass's snapshots, one by one or with a single file-system-wide sync.
+    /// Writes and syncs the pass's snapshots in waves, one by one or with a file-system-wide sync
+    /// for each wave.
     pub(super) fn write_snapshots(&self, pass: &mut SpillPass) -> Result<(), DiskError> {
-        let snapshots = pass.parts.values().filter(|part| part.snapshot.is_some()).count();
         let topics = self.shared.config.dir.join("topics");
-        let at_once = self.files.prefers_sync_all_of(snapshots, &topics);
-        let sequence = pass.pass_start.durable_sequence;
-        for (id, part) in &mut pass.parts {
-            let Some(snapshot) = part.snapshot.take() else { continue };
-            let log = &pass.logs[id];
-            let name = producer_snapshot::save(&self.shared, log, &snapshot, sequence, !at_once)?;
-            part.spilled.snapshot_name = name;
-        }
-        if at_once {
-            // This sync also covers the segments, which were written earlier in the pass.
-            self.files.sync_all(&topics)?;
+        let (logs, sequence) = (&pass.logs, pass.pass_start.durable_sequence);
+        let mut due: Vec<_> = pass
+            .parts
+            .iter_mut()
+            .filter_map(|(id, part)| Some((id, part.snapshot.take()?, part)))
+            .collect();
+        let wave_max = self.wave_bytes_max().checked_div(self.shared.disk_cost().operation_bytes());
+        for wave in due.chunks_mut(wave_max.map_or(usize::MAX, |count| count.max(1) as usize)) {
+            let at_once = self.files.prefers_sync_all_of(wave.len(), &topics);
+            let in_flight_max = if at_once { 1 } else { self.partitions_in_flight_max() };
+            let shared = &*self.shared;
+            all_succeeded(concurrently(
+                &*shared.fs,
+                in_flight_max,
+                wave,
+                |(id, snapshot, part)| {
+                    let saved =
+                        producer_snapshot::save(shared, &logs[id], snapshot, sequence, !at_once);
+                    saved.map(|name| part.spilled.snapshot_name = name)
+                },
+            ))?;
+            if at_once {
+                // This sync also covers the segments, which were written earlier in the pass.
+                self.files.sync_all(&topics)?;
+            }
         }
         Ok(())
     }

@@ -132,7 +132,7 @@ fn early_files_do_not_use_space_that_the_wal_may_need() {
     let mut test = Test::new();
     let free_min = 4 * config().wal_bytes_max;
     let capacity = 1 << 40;
-    for (missing, expected) in [(0, 2 * 961), (1, 0), (0, 961)] {
+    for (missing, expected) in [(0, 2 * 961), (1, 0), (0, 2 * 961)] {
         test.mem.set_capacity(capacity);
         while test.node.steppers.preallocator.step().unwrap() == Step::Worked {}
         let used = capacity - test.mem.free_bytes(Path::new("data")).unwrap();

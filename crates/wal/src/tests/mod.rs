@@ -19,6 +19,7 @@ mod random_crashes;
 mod random_damage;
 mod real_threads_and_disk;
 mod regressions;
+mod remote_disk;
 mod restart_cost;
 mod retention;
 mod segment_recycling;

@@ -21,6 +21,7 @@ use super::{
     model::FaultMode,
     planted_bugs::{Rule, without},
     random_crashes::run,
+    remote_disk::a_failed_sync_is_not_hidden_by_a_retriable_error,
     support::*,
 };
 use crate::{
@@ -97,7 +98,7 @@ type Case = fn(bool) -> bool;
 /// whether the rule is enabled, and returns whether the WAL behaved correctly.
 #[test]
 fn disabling_any_defence_breaks_its_dedicated_case() {
-    let defences: [(&str, Case); 8] = [
+    let defences: [(&str, Case); 9] = [
         ("the epoch of a frame", a_forged_frame_is_rejected),
         ("what the checkpoint proves", lost_checkpointed_offsets_are_reported),
         ("the checkpoint's name synced again", startup_syncs_the_checkpoint_before_using_it),
@@ -107,6 +108,9 @@ fn disabling_any_defence_breaks_its_dedicated_case() {
         }),
         ("recycling after the checkpoint", |is_kept| {
             unless(is_kept, Rule::RecycleAfterCheckpoint, wal_files_outlive_a_failed_checkpoint)
+        }),
+        ("the precedence of a fatal error", |is_kept| {
+            unless(is_kept, Rule::FatalErrorFirst, a_failed_sync_is_not_hidden_by_a_retriable_error)
         }),
         ("the checkpoint that accepts a loss", an_accepted_loss_stays_accepted),
         ("the end above all that was told", no_acknowledged_offset_is_reused),

@@ -14,7 +14,7 @@ use tidelog_journal::{
         fault_injection::{Call, Fault, FaultFileSystem},
         mem::MemFileSystem,
     },
-    error::DiskError,
+    error::{self, DiskError},
     recovery::{self, HeaderCopies, RecoveredFrames, Scan, ScanItem, ScanRange},
 };
 use tidelog_types::{Offset, TopicIdPartition};
@@ -110,6 +110,8 @@ pub(crate) enum Rule {
     EarlyNamed,
     /// Rule 32: an early file is kept until a checkpoint covers the frames that point into it.
     EarlyPinned,
+    /// Rule 40: among concurrent operations, a fatal error takes precedence.
+    FatalErrorFirst,
 }
 
 thread_local! {
@@ -162,6 +164,14 @@ pub(crate) fn leave_out_calls(faults: &FaultFileSystem) {
             left_out(Call::SyncAll, "");
         }
         _ => {}
+    }
+}
+
+/// With rule 40 disabled, returns the first error of any kind.
+pub(crate) fn all_succeeded<T>(results: Vec<Result<T, DiskError>>) -> Result<Vec<T>, DiskError> {
+    match is_off(Rule::FatalErrorFirst) {
+        true => results.into_iter().collect(),
+        false => error::all_succeeded(results),
     }
 }
 

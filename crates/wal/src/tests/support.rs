@@ -1,6 +1,9 @@
 //! Test helpers: a WAL whose threads the test steps by hand, and builders for batches.
 
-use std::sync::{Arc, Mutex};
+use std::{
+    sync::{Arc, Mutex},
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use tidelog_base::lock;
@@ -118,6 +121,14 @@ impl Node {
     pub(crate) fn open(fs: &Arc<dyn FileSystem>, config: WalConfig) -> Result<Node, DiskError> {
         let (wal, recovered, steppers) = Wal::open_stepped(config, Arc::clone(fs), metrics())?;
         Ok(Node { wal, steppers, recovered })
+    }
+
+    /// Makes the WAL treat its disk as a remote one under load, with a low throughput.
+    pub(crate) fn measure_remote_disk(&self) {
+        // The writer counts as active until then.
+        let later = Instant::now() + Duration::from_secs(86_400);
+        self.wal.shared().record_group(0, Duration::from_millis(1), later);
+        self.wal.shared().record_group(4 << 20, Duration::from_secs(1000), later);
     }
 
     pub(crate) fn log(&self, partition: i32) -> (Log, Arc<TestObserver>) {

@@ -99,6 +99,7 @@ fn an_oversized_active_segment_is_overwritten_in_place() {
         test.node.spill().unwrap(); // idle, so the early file is released
     }
     let early = test.early_bytes();
+    test.node.wal.shared().logs()[&test.log.id()].state().early_cooldown = BATCH as u64;
     test.append(1);
     test.node.spill().unwrap();
     assert_eq!(test.early_bytes(), early);

@@ -69,7 +69,7 @@ impl Preallocator {
         if self.shared.is_disk_full() {
             return Ok(Step::Idle); // the remover would delete the file at once
         }
-        match early_files.refill(&*self.shared.fs) {
+        match early_files.refill(&*self.shared.fs, self.shared.disk_cost().is_remote()) {
             Ok(is_created) => Ok(if is_created { Step::Worked } else { Step::Idle }),
             Err(DiskError::Fatal(fatal)) => Err(fatal),
             Err(error) => {

@@ -21,12 +21,20 @@ pub(crate) enum NextGroup {
 /// same sync covers.
 pub(crate) type PayloadBytes = (usize, u64);
 
-/// Selects queued frames in order while they fit the WAL file and `group_bytes_max`. The first
-/// frame may exceed `group_bytes_max`.
+/// The limits on the size of a group.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct GroupLimits {
+    pub(crate) wal_bytes_max: u64,
+    /// The limit on the bytes in the WAL and in early files together.
+    pub(crate) all_bytes_max: u64,
+}
+
+/// Selects queued frames in order while they fit the WAL file and the limits. The first frame may
+/// exceed the limits.
 pub(crate) fn gather(
     payloads: impl Iterator<Item = PayloadBytes>,
     free_bytes: u64,
-    group_bytes_max: u64,
+    GroupLimits { wal_bytes_max, all_bytes_max }: GroupLimits,
 ) -> NextGroup {
     let (mut frames, mut bytes, mut early_bytes) = (0, 0, 0);
     for (payload, early) in payloads {
@@ -42,7 +50,8 @@ pub(crate) fn gather(
             };
         }
         early_bytes += early;
-        if frames > 0 && bytes + frame_len + early_bytes > group_bytes_max {
+        let wal_bytes = bytes + frame_len;
+        if frames > 0 && (wal_bytes > wal_bytes_max || wal_bytes + early_bytes > all_bytes_max) {
             break;
         }
         frames += 1;
@@ -65,18 +74,20 @@ mod tests {
     #[test]
     fn a_group_takes_the_queued_frames_that_fit_the_file_and_the_limit() {
         // A payload of 100 bytes is a frame of 256.
-        let cases: [(&[PayloadBytes], u64, u64, NextGroup); 8] = [
+        let cases: [(&[PayloadBytes], u64, u64, NextGroup); 9] = [
             (&[], 4096, 4096, NextGroup::Nothing),
             (&[(100, 0), (100, 0)], 4096, 4096, NextGroup::Group { frames: 2, bytes: 512 }),
             (&[(100, 0); 3], 4096, 512, NextGroup::Group { frames: 2, bytes: 512 }),
             (&[(100, 0); 3], 512, 4096, NextGroup::Group { frames: 2, bytes: 512 }),
             (&[(100, 1000); 4], 4096, 4096, NextGroup::Group { frames: 3, bytes: 768 }),
+            (&[(100, 1000); 4], 4096, 1000, NextGroup::Group { frames: 3, bytes: 768 }),
             (&[(100, 5000); 2], 4096, 4096, NextGroup::Group { frames: 1, bytes: 256 }),
             (&[(9000, 0)], 16384, 4096, NextGroup::Group { frames: 1, bytes: 9152 }),
             (&[(9000, 0), (1, 0)], 4096, 4096, NextGroup::NeedsFile { bytes: 9152 }),
         ];
         for (payloads, room, bound, expected) in cases {
-            let got = gather(payloads.iter().copied(), room, bound);
+            let limits = GroupLimits { wal_bytes_max: bound, all_bytes_max: 4096 };
+            let got = gather(payloads.iter().copied(), room, limits);
             assert_eq!(got, expected, "{payloads:?} {room} {bound}");
         }
     }

@@ -1,6 +1,7 @@
 //! The write path: memory reservations, frame encoding, group commit and the writer thread.
 
 pub(crate) mod direct_io_buffers;
+pub(crate) mod disk_cost;
 pub(crate) mod file_preallocator;
 pub(crate) mod frame;
 pub(crate) mod group_commit;

@@ -21,12 +21,13 @@ use tidelog_types::{BATCH_HEADER_LEN, Entry, LeaderEpoch, Offset, TopicIdPartiti
 
 use crate::{
     config::Durability,
-    early_segments::EarlyWrites,
+    early_segments::{EarlyFilePool, EarlyWrites},
+    files::file_cache::FileCache,
     shared_state::{DiskUser, LogInner, QueuedFrame, WalShared},
     threads::Step,
     write::{
         frame::{EarlyRecord, FRAME_HEADER_BYTES, FrameHeader, FrameKind},
-        group_commit::{NextGroup, PayloadBytes, gather},
+        group_commit::{GroupLimits, NextGroup, PayloadBytes, gather},
     },
 };
 
@@ -60,6 +61,9 @@ pub(crate) struct Writer {
     /// Whether the last write failed on a full disk.
     has_write_failed: bool,
     early: EarlyWrites,
+    /// Whether the times of group commits adjust the use of the disk. A stepped WAL must not depend
+    /// on the clock.
+    pub(crate) measures_disk: bool,
 }
 
 /// The write buffer of one group: its frame headers and small records, and the places where large
@@ -80,7 +84,7 @@ enum GroupSlice {
 }
 
 impl Writer {
-    pub(crate) fn new(shared: Arc<WalShared>, chain: ChainWriter) -> Writer {
+    pub(crate) fn new(shared: Arc<WalShared>, chain: ChainWriter, files: &FileCache) -> Writer {
         Writer {
             written: shared.durable_sequence(),
             shared,
@@ -94,7 +98,8 @@ impl Writer {
             disk_full_notified_through: 0,
             failed_idle: None,
             has_write_failed: false,
-            early: EarlyWrites::default(),
+            early: EarlyWrites::new(files),
+            measures_disk: false,
         }
     }
 
@@ -105,7 +110,7 @@ impl Writer {
             return self.write_idle();
         }
         let payloads = self.pending.iter().map(QueuedFrame::payload);
-        match gather(payloads, self.chain.remaining_bytes(), self.shared.config.commit_bytes_max) {
+        match gather(payloads, self.chain.remaining_bytes(), self.group_limits()) {
             NextGroup::Group { frames, bytes } => {
                 self.is_quiet = false;
                 lock(&self.shared.write_times).start(Instant::now());
@@ -138,6 +143,15 @@ impl Writer {
         times.complete(Instant::now());
         *lock(&self.shared.write_times) = times;
         Ok(())
+    }
+
+    fn group_limits(&self) -> GroupLimits {
+        let config = &self.shared.config;
+        let early_files = self.shared.early_files.as_ref().map_or(0, EarlyFilePool::in_use);
+        GroupLimits {
+            wal_bytes_max: config.commit_bytes_max,
+            all_bytes_max: self.shared.disk_cost().group_bytes_max(config, early_files),
+        }
     }
 
     fn take_queue(&mut self) -> bool {
@@ -277,13 +291,14 @@ impl Writer {
         let frame =
             idle_frame(self.chain.epoch(), sequence, self.shared.durable_sequence()).encode(None);
         let bytes = frame.len() as u64;
-        let copy = header_to_copy(&frame);
+        let (copy, started) = (header_to_copy(&frame), Instant::now());
         if let Err(error) = self.chain.append(vec![IoSlice::new(&frame)], bytes, copy) {
             self.failed_idle = Some(sequence);
             return self.on_write_error(error, bytes);
         }
         self.on_written();
         self.chain.sync()?;
+        self.record_cost(bytes, started);
         self.written = sequence;
         self.on_synced(sequence);
         self.idle_due = false;
@@ -297,7 +312,8 @@ impl Writer {
         let slices = self.buffer.slices(&self.pending);
         let staged: usize = slices.iter().map(|slice| slice.len()).sum();
         assert!(staged as u64 == bytes, "a WAL write has {staged} bytes, but {bytes} were planned");
-        let written = self.early.write(self.pending.iter().take(frames));
+        let in_flight_max = self.shared.disk_cost().writes_in_flight_max();
+        let written = self.early.write(self.pending.iter().take(frames), in_flight_max);
         let written = written.and_then(|()| self.chain.append(slices, bytes, &self.buffer.headers));
         if let Err(error) = written {
             let early = self.pending.iter().take(frames).map(|queued| queued.payload().1);
@@ -322,12 +338,21 @@ impl Writer {
         let has_truncation = self.pending.iter().take(frames).any(QueuedFrame::is_truncation);
         if sync_wanted || has_truncation || self.shared.config.durability == Durability::Synced {
             self.sync()?;
+            self.record_cost(bytes + early_bytes, started);
             self.publish_durable(frames, last);
         } else {
             self.publish(frames);
         }
         self.idle_due = true;
         Ok(Step::Worked)
+    }
+
+    fn record_cost(&self, bytes: u64, started: Instant) {
+        // Under page-cache durability, a sync also covers earlier groups.
+        if self.measures_disk && self.shared.config.durability == Durability::Synced {
+            let now = Instant::now();
+            self.shared.record_group(bytes, now - started, now);
+        }
     }
 
     /// Encodes the first `frames` pending frames into the group buffer.

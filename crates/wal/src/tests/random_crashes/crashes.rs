@@ -20,6 +20,9 @@ impl World {
             match planted_bugs::open(&self.faults, &self.config) {
                 Ok(node) if !self.mem.is_off() => {
                     self.mem.crash_at(u64::MAX);
+                    if self.is_disk_remote {
+                        node.measure_remote_disk();
+                    }
                     self.node = Some(node);
                     return self.after_recovery(newest_file).map(|()| true);
                 }

@@ -77,6 +77,7 @@ struct World {
     mem: MemFileSystem,
     faults: FaultFileSystem,
     config: WalConfig,
+    is_disk_remote: bool,
     random: Random,
     node: Option<Node>,
     logs: BTreeMap<usize, (Log, Arc<TestObserver>)>,
@@ -134,6 +135,7 @@ impl World {
                 spill_dirty_bytes_max: if seed.is_multiple_of(7) { 1 } else { u64::MAX },
                 ..small_config()
             },
+            is_disk_remote: seed % 11 < 4,
             random: Random::new(seed),
             node: None,
             logs: BTreeMap::new(),

@@ -1,0 +1,163 @@
+//! Tests of how the WAL uses a disk with long round trips.
+
+use std::sync::Arc;
+
+use tidelog_journal::env::{
+    FileSystem,
+    fault_injection::{Call, Fault, FaultFileSystem},
+    mem::MemFileSystem,
+};
+use tidelog_types::Offset;
+
+use super::support::*;
+use crate::{Log, WalConfig, threads::Step};
+
+/// The size of each batch. A partition is busy with four unsynced ones on a remote disk, and with
+/// 64 on a local one.
+const BATCH_BYTES: u64 = 500;
+
+fn config() -> WalConfig {
+    WalConfig {
+        tail_bytes_max: 8 << 20,
+        queue_bytes_max: 1 << 20,
+        wal_bytes_max: 8 << 20,
+        file_bytes: 1 << 20,
+        first_file_bytes: 1 << 20,
+        commit_bytes_max: 1 << 20,
+        reused_bytes_min: 1,
+        early_bytes_min: 8 * BATCH_BYTES,
+        early_sync_factor: 8,
+        early_cooldown_bytes: 100 * BATCH_BYTES,
+        ..small_config()
+    }
+}
+
+struct Test {
+    mem: MemFileSystem,
+    faults: FaultFileSystem,
+    node: Node,
+    logs: Vec<Log>,
+}
+
+impl Test {
+    fn new(partitions: i32, is_remote: bool) -> Test {
+        let mem = MemFileSystem::new();
+        let faults = FaultFileSystem::new(Arc::new(mem.clone()));
+        let fs: Arc<dyn FileSystem> = Arc::new(faults.clone());
+        let node = Node::open(&fs, config()).unwrap();
+        if is_remote {
+            node.measure_remote_disk();
+        }
+        let logs: Vec<Log> = (0..partitions).map(|partition| node.log(partition).0).collect();
+        logs.iter().for_each(|log| node.wal.update_settings(log.id(), Default::default()));
+        Test { mem, faults, node, logs }
+    }
+
+    fn enqueue(&self, batches: u64) {
+        for tag in 0..batches {
+            for log in &self.logs {
+                self.node.append(log, 1, BATCH_BYTES as usize - 61, tag);
+            }
+        }
+    }
+
+    /// Syncs `batches` for each partition together. Returns how many were written only once.
+    fn write(&mut self, batches: u64) -> u64 {
+        let early_bytes = self.node.wal.shared().metrics.wal_early_bytes.clone();
+        let before = early_bytes.get();
+        self.enqueue(batches);
+        self.node.write().unwrap();
+        self.preallocate();
+        (early_bytes.get() - before) / BATCH_BYTES
+    }
+
+    fn preallocate(&mut self) {
+        while self.node.steppers.preallocator.step().unwrap() == Step::Worked {}
+    }
+
+    fn crash_and_check(mut self, seed: u64) {
+        let read = |node: &mut Node, log: &Log| read_all(node, log, Offset::ZERO);
+        let written: Vec<_> = self.logs.iter().map(|log| read(&mut self.node, log)).collect();
+        drop((self.logs, self.node));
+        self.mem.crash(seed);
+        let mut node = Node::open(&(Arc::new(self.mem) as _), config()).unwrap();
+        for (written, partition) in written.iter().zip(0..) {
+            let (log, _) = node.log(partition);
+            assert!(read(&mut node, &log) == *written, "partition {partition}, seed {seed}");
+        }
+    }
+}
+
+#[test]
+fn many_busy_partitions_are_written_once_only_on_a_remote_disk() {
+    for (is_remote, expected) in [(false, 0), (true, 20 * 10)] {
+        let mut test = Test::new(20, is_remote);
+        let written_once = [10; 4].map(|batches| test.write(batches));
+        assert_eq!(written_once[3], expected, "{written_once:?}");
+        test.crash_and_check(1);
+    }
+}
+
+#[test]
+fn short_bursts_start_no_early_file() {
+    let mut test = Test::new(1, true);
+    assert_eq!([6, 6, 6, 6, 10, 10].map(|batches| test.write(batches)), [0, 0, 0, 0, 0, 3]);
+}
+
+#[test]
+fn only_a_short_early_file_delays_the_next() {
+    for (batches, expected) in [(20, 0), (120, 13)] {
+        let mut test = Test::new(1, true);
+        test.write(10);
+        assert_eq!(test.write(batches), batches - 7);
+        let written_once: u64 = (0..66).map(|_| test.write(1)).sum();
+        assert_eq!(written_once, 63, "the file ends when the load has dropped");
+        assert_eq!(test.write(20), expected, "after {batches} batches");
+    }
+}
+
+#[test]
+fn the_wal_grows_without_zeros_under_a_heavy_load() {
+    // Each of the two new files gets a stamp.
+    for (is_loaded, expected_writes) in [(false, 2 * (4 + 1)), (true, 2)] {
+        let mut test = Test::new(1, is_loaded);
+        let before = test.faults.calls(Call::Write);
+        test.preallocate();
+        assert_eq!(test.faults.calls(Call::Write) - before, expected_writes);
+        let first_file = test.node.wal.shared().pool.first_sequence();
+        for tag in 0..3 {
+            test.node.append(&test.logs[0], 1, 400 << 10, tag);
+            test.node.write().unwrap();
+        }
+        let files = test.node.wal.shared().pool.live_files();
+        assert_eq!((files.len(), Some(files[0].header.first_sequence)), (2, first_file));
+        test.crash_and_check(2);
+    }
+}
+
+#[test]
+fn the_spill_leaves_a_remote_disk_few_operations_at_a_time() {
+    for (is_remote, expected_syncs) in [(false, 1), (true, 5)] {
+        let mut test = Test::new(40, is_remote);
+        test.mem.set_can_sync_all(true);
+        test.write(1);
+        let before = test.faults.calls(Call::SyncAll);
+        test.node.spill().unwrap();
+        assert_eq!(test.faults.calls(Call::SyncAll) - before, expected_syncs);
+        test.crash_and_check(3);
+    }
+}
+
+/// One partition's sync can be retried, and that of the next has failed. Returns whether the spill
+/// ends the process.
+pub(super) fn a_failed_sync_is_not_hidden_by_a_retriable_error() -> bool {
+    let mut test = Test::new(2, true);
+    test.mem.set_can_sync_all(false);
+    test.write(1);
+    let topic = id(0).topic_id;
+    test.faults.inject(Fault::emfile(Call::SyncDir).on_path(format!("{topic}/0")).times(1));
+    test.faults.inject(Fault::eio(Call::Sync).on_path(format!("{topic}/1/")).times(1));
+    let spilled = test.node.spill();
+    assert_eq!(test.faults.faults_triggered(), 2);
+    spilled.is_err()
+}

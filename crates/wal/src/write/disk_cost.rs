@@ -1,0 +1,170 @@
+//! Estimates what the disk's operations cost from the WAL's own group commits, and derives how the
+//! writer and the background jobs use the disk.
+//!
+//! Architecture invariant: pure. `docs/adr/0038-the-disks-measured-cost-decides.md` has the reasons.
+
+use std::time::{Duration, Instant};
+
+use tidelog_journal::env::IN_FLIGHT_MAX;
+
+use crate::config::WalConfig;
+
+/// A disk is remote if its fastest group commit took this long. On a local disk, threads and extra
+/// syncs cost more processor time than they save in waiting.
+const REMOTE_ROUND_TRIP: Duration = Duration::from_micros(400);
+/// The time of a smaller group is mostly the round trip, and says little about the throughput.
+const LARGE_GROUP_BYTES: u64 = 256 << 10;
+/// The throughput covers about this many of the latest bytes.
+const WINDOW_BYTES: f64 = (16 << 20) as f64;
+/// The throughput that is assumed until a large group was written, in bytes per second.
+const ASSUMED_THROUGHPUT: f64 = (128 << 20) as f64;
+/// The number of groups that the average size covers.
+const AVERAGED_GROUPS: u64 = 8;
+/// How long a background job may delay a group commit.
+const BACKGROUND_DELAY: Duration = Duration::from_millis(3);
+/// The bytes that a background job may have in flight while the writer is idle.
+pub(crate) const BACKGROUND_BYTES_MAX: u64 = 8 << 20;
+/// The writer counts as idle this long after its last group.
+const IDLE_AFTER: Duration = Duration::from_secs(1);
+/// How long a group may take to write enough to each of many early files.
+const EARLY_GROUP_TIME_MAX: Duration = Duration::from_millis(100);
+/// One operation takes as much of a remote disk's budget as this many bytes.
+const REMOTE_OPERATION_BYTES: u64 = 32 << 10;
+
+/// The measured cost of the disk that holds the WAL. Without measurements, the disk is local.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct DiskCost {
+    /// The time of the fastest group commit.
+    round_trip: Option<Duration>,
+    /// The bytes and the seconds of the latest large groups.
+    large_groups: (f64, f64),
+    average_group_bytes: u64,
+    last_group_at: Option<Instant>,
+}
+
+impl DiskCost {
+    /// Records a group of `bytes` that was written and synced in the time `taken` before `now`.
+    pub(crate) fn record(&mut self, bytes: u64, taken: Duration, now: Instant) {
+        self.round_trip = Some(self.round_trip.map_or(taken, |fastest| fastest.min(taken)));
+        let earlier = if self.is_writer_active(now) { self.average_group_bytes } else { 0 };
+        self.average_group_bytes = (earlier * (AVERAGED_GROUPS - 1) + bytes) / AVERAGED_GROUPS;
+        self.last_group_at = Some(now);
+        if bytes >= LARGE_GROUP_BYTES {
+            let (all_bytes, seconds) = self.large_groups;
+            let kept = WINDOW_BYTES / (WINDOW_BYTES + bytes as f64);
+            self.large_groups =
+                ((all_bytes + bytes as f64) * kept, (seconds + taken.as_secs_f64()) * kept);
+        }
+    }
+
+    /// Returns whether each operation waits for a long round trip, as on a network volume.
+    pub(crate) fn is_remote(&self) -> bool {
+        self.round_trip.is_some_and(|round_trip| round_trip >= REMOTE_ROUND_TRIP)
+    }
+
+    /// Returns the number of writes or syncs that one job keeps in flight.
+    pub(crate) fn writes_in_flight_max(&self) -> usize {
+        if self.is_remote() { IN_FLIGHT_MAX } else { 1 }
+    }
+
+    /// Returns the bytes that one more operation is worth.
+    pub(crate) fn operation_bytes(&self) -> u64 {
+        if self.is_remote() { REMOTE_OPERATION_BYTES } else { 0 }
+    }
+
+    /// Returns a partition's unsynced bytes at which writing them once pays for the sync of an
+    /// early file: what the disk could write during that round trip.
+    pub(crate) fn own_sync_bytes_min(&self, config: &WalConfig) -> u64 {
+        let most = config.early_bytes_min.saturating_mul(config.early_sync_factor);
+        match self.round_trip.filter(|_| self.is_remote()) {
+            Some(round_trip) => self.bytes_in(round_trip).clamp(config.early_bytes_min / 2, most),
+            None => most,
+        }
+    }
+
+    /// Returns the limit on a group's bytes, including those in early files. Each of those files
+    /// needs enough to pay for its write.
+    pub(crate) fn group_bytes_max(&self, config: &WalConfig, early_files: usize) -> u64 {
+        let wanted = match self.is_remote() {
+            true => (config.early_bytes_min / 2).saturating_mul(early_files as u64),
+            false => 0,
+        };
+        wanted.min(self.bytes_in(EARLY_GROUP_TIME_MAX)).max(config.commit_bytes_max)
+    }
+
+    /// Returns the bytes that a background job may have in flight. A group commit waits behind
+    /// them. A load with large groups doesn't starve the job, which gets as much as a group.
+    pub(crate) fn background_bytes_max(&self, now: Instant) -> u64 {
+        if !self.is_remote() || !self.is_writer_active(now) {
+            return BACKGROUND_BYTES_MAX;
+        }
+        let bytes = self.bytes_in(BACKGROUND_DELAY).max(self.average_group_bytes);
+        bytes.clamp(LARGE_GROUP_BYTES, BACKGROUND_BYTES_MAX)
+    }
+
+    /// Returns whether filling a new WAL file with zeros costs more than it saves. Without zeros,
+    /// each group in that file also syncs the file's metadata.
+    pub(crate) fn are_zeros_costly(&self) -> bool {
+        let bytes_min =
+            if self.is_remote() { REMOTE_OPERATION_BYTES / 2 } else { LARGE_GROUP_BYTES };
+        self.average_group_bytes >= bytes_min
+    }
+
+    fn is_writer_active(&self, now: Instant) -> bool {
+        self.last_group_at.is_some_and(|at| now.saturating_duration_since(at) < IDLE_AFTER)
+    }
+
+    /// Returns the bytes that the disk writes in `time`.
+    fn bytes_in(&self, time: Duration) -> u64 {
+        let (bytes, seconds) = self.large_groups;
+        let throughput = if seconds > 0.0 { bytes / seconds } else { ASSUMED_THROUGHPUT };
+        (throughput * time.as_secs_f64()) as u64
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the cost after a small group and then many of `group_kib`.
+    fn measured(round_trip_us: u64, mb_per_second: u64, group_kib: u64, now: Instant) -> DiskCost {
+        let mut cost = DiskCost::default();
+        cost.record(4096, Duration::from_micros(round_trip_us), now);
+        let micros = round_trip_us.max((group_kib << 10) / mb_per_second);
+        (0..200).for_each(|_| cost.record(group_kib << 10, Duration::from_micros(micros), now));
+        cost
+    }
+
+    #[test]
+    fn limits_follow_the_disks_round_trip_and_throughput() {
+        let (config, now) = (WalConfig::new("/data"), Instant::now());
+        // The limits in KiB: for an early file, for a group with 100 of them, and in the background.
+        for (name, (round_trip_us, mb_per_second, group_kib), expected) in [
+            ("local", (100, 1000, 1000), (2048, 4096, 8192)),
+            ("volume, light load", (800, 128, 4), (128, 12_800, 393)),
+            ("volume, full load", (800, 128, 1000), (128, 12_500, 1000)),
+            ("fast volume", (800, 1024, 1000), (800, 12_800, 3000)),
+            ("slow volume", (800, 16, 1000), (128, 4096, 1000)),
+            ("slow flushes", (5000, 512, 4000), (2048, 12_800, 4000)),
+        ] {
+            let cost = measured(round_trip_us, mb_per_second, group_kib, now);
+            let kib = |bytes: u64| (bytes + 512) >> 10;
+            let found = (
+                kib(cost.own_sync_bytes_min(&config)),
+                kib(cost.group_bytes_max(&config, 100)),
+                kib(cost.background_bytes_max(now)),
+            );
+            assert_eq!(found, expected, "{name}");
+            assert_eq!(cost.background_bytes_max(now + IDLE_AFTER), BACKGROUND_BYTES_MAX, "{name}");
+        }
+    }
+
+    #[test]
+    fn zeros_are_costly_only_beside_groups_that_are_large_for_the_disk() {
+        let is_costly = |(round_trip_us, group_kib)| {
+            measured(round_trip_us, 128, group_kib, Instant::now()).are_zeros_costly()
+        };
+        let found = [(100, 32), (100, 512), (800, 8), (800, 32)].map(is_costly);
+        assert_eq!(found, [false, true, false, true]);
+    }
+}
