@@ -16,6 +16,8 @@ use crate::{
 /// The number of consecutive appends with few bytes in flight after which batches go through the
 /// WAL again.
 const QUIET_MAX: u32 = 64;
+/// A burst of up to this multiple of a low threshold starts no early file in a quiet partition.
+const BURST_FACTOR: u64 = 4;
 
 /// The early file that a partition is currently filling.
 #[derive(Debug, Clone)]
@@ -66,12 +68,14 @@ impl LogState {
         let in_flight_bytes = self.unsynced_bytes + bytes;
         let can_be_early = self.can_be_early(batch);
         let Some(active) = &mut self.active_early_file else {
-            self.early_cooldown = self.early_cooldown.saturating_sub(bytes);
-            // Short bursts reach a low threshold, and would each leave a small segment.
-            if own_sync_bytes_min <= config.early_bytes_min && in_flight_bytes < own_sync_bytes_min
-            {
-                self.early_cooldown = self.early_cooldown.max(own_sync_bytes_min);
-            }
+            // Short bursts reach a low threshold, and would each leave a small segment. So quiet
+            // batches extend the cooldown.
+            let is_low = own_sync_bytes_min <= config.early_bytes_min;
+            let cooldown = self.early_cooldown;
+            self.early_cooldown = match is_low && in_flight_bytes < own_sync_bytes_min {
+                true => (cooldown + bytes).min(BURST_FACTOR * own_sync_bytes_min).max(cooldown),
+                false => cooldown.saturating_sub(bytes),
+            };
             return None;
         };
         let is_busy = in_flight_bytes >= active.file.bytes_to_continue(config, own_sync_bytes_min);

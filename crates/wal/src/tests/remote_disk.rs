@@ -101,15 +101,19 @@ fn many_busy_partitions_are_written_once_only_on_a_remote_disk() {
 #[test]
 fn short_bursts_start_no_early_file() {
     let mut test = Test::new(1, true);
-    assert_eq!([6, 6, 6, 6, 10, 10].map(|batches| test.write(batches)), [0, 0, 0, 0, 0, 3]);
+    test.write(10); // the pool creates files from now on
+    for (burst, expected) in [(19, 0), (19, 0), (20, 1)] {
+        assert_eq!([1; 16].map(|batches| test.write(batches)), [0; 16]);
+        assert_eq!(test.write(burst), expected, "{burst} batches");
+    }
 }
 
 #[test]
 fn only_a_short_early_file_delays_the_next() {
-    for (batches, expected) in [(20, 0), (120, 13)] {
+    for (batches, expected) in [(20, 0), (120, 11)] {
         let mut test = Test::new(1, true);
         test.write(10);
-        assert_eq!(test.write(batches), batches - 7);
+        assert_eq!(test.write(batches), batches - 6);
         let written_once: u64 = (0..66).map(|_| test.write(1)).sum();
         assert_eq!(written_once, 63, "the file ends when the load has dropped");
         assert_eq!(test.write(20), expected, "after {batches} batches");
