@@ -5,11 +5,14 @@
     scripts/compare --nodes 3            the same on three nodes, with fewer loads
     scripts/compare --loads p100,32x1 --rounds 5 --duration 20
     scripts/compare --into docs/performance.md        three rounds, then publishes
+    scripts/with-volume --at /mnt/data scripts/compare --dir /mnt/data    a simulated cloud volume
     scripts/compare --broker Other=127.0.0.1:9092     a third one, which runs already
     scripts/compare --show DIRECTORY     prints the tables of an earlier comparison again
     scripts/compare MODE --help          builds, failover, groups, scale, security or transactions
 
     p4, p100                 32 producers at full speed, batches of 16 KB, 4 or 100 partitions
+    p100x20                  the same with 16 KB for each of 20 partitions in a request
+    paced100                 p100 at a fixed rate of 30 MB/s
     p1000, p10000            the same with 1 KB for each of 20 partitions in a request
     1x1, 32x1, 256x1         single records of 100 B from 1, 32 or 256 connections
     steady16, steady100, steady10000    a fixed rate with consumers attached
@@ -25,11 +28,14 @@ acknowledgement means:
     F  both sync before they acknowledge (flush.messages=1 on Kafka's topic)
     P  both acknowledge from the page cache (wal.durability=page-cache)
 
+A sustained rate counts the time until the disk is idle. On a volume of scripts/with-volume, the
+default loads are those that the disk limits, and --into fills the volume's own part of a document.
+
 A run that other processes disturb is repeated once. If that is disturbed too, its round is repeated
 for all brokers, at most four times. Each round is saved at once: a later call with the same --out
 measures only the rounds that are missing or had errors, and may name other --loads. --into
-publishes only the loads with at least three undisturbed rounds without errors, and names the
-others. The goals and pair P are printed, never published.
+publishes only the loads with at least three undisturbed rounds without errors (one on a simulated
+volume), and names the others. The goals and pair P are printed, never published.
 
 Whatever was started is ended, and its data removed. Needs Linux and Rust; scripts/compare installs
 the rest. TIDELOG_BIN=PATH names a release build of Tidelog that is there already.
@@ -53,11 +59,11 @@ from typing import TypeVar
 from compare_brokers import JVM, Broker, Cluster, await_brokers, is_ready, kafka_cluster
 from compare_charts import write_charts
 from compare_clusters import FreshCluster, KeptCluster
-from compare_disk import DATA_BYTES_MAX, Disk
+from compare_disk import DATA_BYTES_MAX, Disk, device_of, simulated_volume
 from compare_documents import PARTS, markers, parts_of, put_into
 from compare_goals import goals
 from compare_loads import all_loads
-from compare_publish import SINGLE, objections, tables, why_incomplete
+from compare_publish import SINGLE, objections, rounds_min, tables, why_incomplete
 from compare_rounds import ROUNDS_MIN, STRANGERS_MAX, TooBusy, repeat_disturbed
 from compare_runs import Host, raft, run, stock_producers, warm_up_cluster
 from compare_setup import add_places, build_name, checksum, file_system, machine, output
@@ -69,10 +75,15 @@ Item = TypeVar("Item")
 ENDING = [signal.SIGINT, signal.SIGTERM, signal.SIGHUP]
 LOADS = [*all_loads()]
 STARTS = ["start", "restart"]
+ON_REQUEST = ["restart", "stock", "p100x20", "paced100"]
 # By the number of nodes.
-DEFAULT_LOADS = {1: [load for load in LOADS if load not in ["restart", "stock"]],
+DEFAULT_LOADS = {1: [load for load in LOADS if load not in ON_REQUEST],
                  3: ["256x1", "p100", "steady100", "p1000", "p10000"]}
 WARM_UP_SECONDS = {1: 60, 3: 180}
+VOLUME_LOADS = ["stock", "p4", "p100", "p100x20", "paced100", "p1000"]
+VOLUME_WARM_UP_SECONDS = 30
+# With less free space for each node, or for the write-ahead log, runs would be too short.
+NODE_BYTES_MIN, WAL_BYTES_MIN = 5 * 10**9, 3 * 10**9
 # None affects a load. With the first two, a deleted topic's files are gone at once, from the start
 # on. With the third, the controller doesn't fence the brokers when they continue after SIGSTOP.
 KEPT_KAFKA = ["log.segment.delete.delay.ms=100", "log.initial.task.delay.ms=1000",
@@ -88,7 +99,9 @@ def main() -> None:
         out = arguments.out or Path(tempfile.mkdtemp(prefix="tidelog-compare-"))
         out.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(prefix="compare-", dir=arguments.dir) as data:
-            check_disk(Path(data), arguments.in_memory)
+            check_disk(Path(data), arguments.in_memory, arguments.nodes * NODE_BYTES_MIN)
+            if arguments.wal_dir:
+                check_disk(arguments.wal_dir, arguments.in_memory, WAL_BYTES_MIN, "--wal-dir")
             compare(arguments, out, Disk(Path(data)))
         say(f"what was measured is in {out}")
     results = Results(out, arguments.loads)
@@ -123,7 +136,9 @@ def publish(results: Results, documents: list[Path]) -> None:
                             "rounds. --loads leaves loads out."]))
     text = tables(results, is_published=True)
     for document in documents:
-        if results.setup["nodes"] == 1:
+        if results.setup.get("volume"):
+            put_into(document, {"volume": text})
+        elif results.setup["nodes"] == 1:
             put_into(document, {"generated": write_charts(results, document.parent) + text})
         else:
             put_into(document, {"cluster": text})
@@ -165,6 +180,9 @@ class Comparison:
         arguments, disk = self.arguments, self.disk
         self.hosts = {"tidelog": FreshCluster(arguments, disk),
                       "tidelog-cached": FreshCluster(arguments, disk, "wal.durability=page-cache")}
+        if arguments.wal_dir:
+            self.hosts["tidelog-wal"] = FreshCluster(arguments, disk,
+                                                     wal_disk=Disk(arguments.wal_dir))
         clusters = {name: Cluster([Broker(address)], arguments.nodes)
                     for name, address in other_brokers(arguments).items()}
         if any(subject["broker"] == "kafka" and (loads & set(subject["loads"])) - set(STARTS)
@@ -181,7 +199,8 @@ class Comparison:
                 stack.callback(host.delete_topics)
             say(f"warming up {name}")
             rates = warm_up_cluster(arguments, host)
-            say(f"the last requests/s of {name}'s warm-up: {rates}")
+            if rates:
+                say(f"the last requests/s of {name}'s warm-up: {rates}")
             if arguments.into and not all(map(has_settled, rates.values())):
                 sys.exit(f"{name} still gets faster, so nothing could be published: run this again")
             write(self.out / f"warm.{name}.1.json", {"warm_up": rates})
@@ -194,7 +213,7 @@ class Comparison:
                                    self.arguments.allow_disturbed)
         for name, report in reports.items():
             write(self.out / f"{load}.{name}.{number}.json", report)
-        if load == "stock":
+        if load == "stock" and not self.arguments.volume:
             write(self.out / f"stock.mock.{number}.json",
                   stock_producers(self.arguments, "mock", "compare"))
         if load == "p4" and not self.arguments.in_memory:
@@ -231,6 +250,10 @@ def chosen_subjects(arguments: argparse.Namespace) -> list[Report]:
          "loads": SINGLE, "pair": "P", "of": ["tidelog-cached", "kafka"]},
     ]
     names = {name for each in known if each.get("pair") in arguments.pairs for name in each["of"]}
+    if arguments.wal_dir:  # its loads are those that are written twice
+        known.append({"name": "tidelog-wal", "title": "Tidelog, `wal.dir`", "broker": "tidelog-wal",
+                      "loads": ["p100", "p1000", "p10000"], "of": ["tidelog-wal", "kafka"]})
+        names.add("tidelog-wal")
     others = [{"name": name, "title": f"{name}, as it is set up", "broker": name,
                "loads": [load for load in LOADS if load not in STARTS], "of": ["tidelog", name]}
               for name in other_brokers(arguments)]
@@ -260,7 +283,7 @@ def summary(found: Report) -> str:
     if found["errors"]:
         return f"errors, {', '.join(found['errors'])[:500]}"
     units = {"restart_ms": "ms", "start_ms": "ms", "rate": "requests/s", "mb": "MB/s",
-             "p99": "ms at the 99th percentile"}
+             "sustained": "MB/s sustained", "p99": "ms at the 99th percentile"}
     return ", ".join(f"{found[key]:,.0f} {unit}" for key, unit in units.items() if key in found)
 
 
@@ -272,11 +295,15 @@ def parse_arguments() -> argparse.Namespace:
                         help="of each broker; every node has a replica of every partition")
     parser.add_argument("--full", action="store_true", help="every load, 5 rounds of 30 s")
     parser.add_argument("--loads", help=f"some of {','.join(LOADS)}")
-    parser.add_argument("--pairs", help="some of X, F and P; X,F on one node, X on three")
+    parser.add_argument("--pairs", help="some of X, F and P; X,F on one node, X on three "
+                                        "or on a simulated volume")
     parser.add_argument("--rounds", type=int, help=f"1 by default, {ROUNDS_MIN} with --into")
     parser.add_argument("--duration", type=int, help="measured seconds of most runs (default: 8)")
     parser.add_argument("--warmup", type=int, metavar="SECONDS",
-                        help="Kafka's shortest warm-up; 60 on one node, 180 on three")
+                        help="Kafka's shortest warm-up; 60 on one node, 180 on three, "
+                             f"{VOLUME_WARM_UP_SECONDS} on a simulated volume")
+    parser.add_argument("--wal-dir", type=Path, metavar="DIRECTORY",
+                        help="also measure Tidelog with its wal.dir here, on a second disk")
     parser.add_argument("--broker", action="append", default=[], metavar="NAME=HOST:PORT",
                         help="compare with this one too; it must be running; may be repeated")
     parser.add_argument("--in-memory", action="store_true",
@@ -289,10 +316,22 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--python", type=Path, help=argparse.SUPPRESS)
     add_places(parser)
     arguments = parser.parse_args()
+    check_directories(parser, arguments)
+    arguments.volume = None if arguments.show else simulated_volume(arguments.dir)
     add_defaults(arguments)
     check_choices(parser, arguments)
     check_documents(parser, arguments)
     return arguments
+
+
+def check_directories(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> None:
+    for flag, directory in [("--dir", arguments.dir), ("--wal-dir", arguments.wal_dir)]:
+        if directory and not directory.is_dir():
+            parser.error(f"{flag} {directory}: there is no such directory")
+    if arguments.wal_dir and arguments.nodes > 1:
+        parser.error("--wal-dir can only be used with one node")
+    if arguments.wal_dir and device_of(arguments.wal_dir) == device_of(arguments.dir):
+        parser.error("--wal-dir must be on another device than --dir")
 
 
 def add_defaults(arguments: argparse.Namespace) -> None:
@@ -300,6 +339,8 @@ def add_defaults(arguments: argparse.Namespace) -> None:
     rounds, duration = (5, 30) if arguments.full else (ROUNDS_MIN if arguments.into else 1, 8)
     defaults = {"rounds": rounds, "duration": duration, "warmup": WARM_UP_SECONDS[nodes],
                 "pairs": "X,F" if nodes == 1 else "X"}
+    if arguments.volume:
+        defaults |= {"warmup": VOLUME_WARM_UP_SECONDS, "pairs": "X"}
     for name, value in defaults.items():
         if getattr(arguments, name) is None:
             setattr(arguments, name, value)
@@ -308,7 +349,8 @@ def add_defaults(arguments: argparse.Namespace) -> None:
     if arguments.loads:
         arguments.loads = arguments.loads.split(",")
     elif not arguments.show:
-        arguments.loads = arguments.possible if arguments.full else DEFAULT_LOADS[nodes]
+        usual = VOLUME_LOADS if arguments.volume else DEFAULT_LOADS[nodes]
+        arguments.loads = arguments.possible if arguments.full else usual
 
 
 def check_choices(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> None:
@@ -335,28 +377,31 @@ def check_choices(parser: argparse.ArgumentParser, arguments: argparse.Namespace
 
 def check_documents(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> None:
     """Refuses, before anything is measured, a run whose figures can't be published."""
-    part = "generated" if arguments.nodes == 1 else "cluster"
+    part = "volume" if arguments.volume else "generated" if arguments.nodes == 1 else "cluster"
     for document in arguments.into:
         if not set(parts_of(document)) & set(PARTS if arguments.show else [part]):
             parser.error(f"--into {document}: expected a document with these lines, once:\n"
                          f"{''.join(markers(part))}around {PARTS[part]}")
     if arguments.into and not arguments.show:
-        if arguments.rounds < ROUNDS_MIN:
+        if arguments.rounds < rounds_min(bool(arguments.volume)):
             parser.error(f"--into needs at least {ROUNDS_MIN} rounds")
+        if arguments.volume and arguments.nodes > 1:
+            parser.error("--into on a simulated volume needs one node")
         if arguments.allow_disturbed or arguments.in_memory or arguments.broker:
             parser.error("--into can't be used with --allow-disturbed, --in-memory or --broker")
         if "X" not in arguments.pairs:
             parser.error("--into needs X among the --pairs")
 
 
-def check_disk(data: Path, may_be_memory: bool) -> None:
+def check_disk(data: Path, may_be_memory: bool, bytes_min: int = DATA_BYTES_MAX,
+               flag: str = "--dir") -> None:
     if file_system(data) in ("tmpfs", "ramfs") and not may_be_memory:
-        sys.exit(f"{data} is memory, where syncing costs nothing: name a disk with --dir, "
+        sys.exit(f"{data} is memory, where syncing costs nothing: name a disk with {flag}, "
                  "or say --in-memory")
     free = shutil.disk_usage(data).free
-    if free < DATA_BYTES_MAX:
-        sys.exit(f"{data} has {free // 10**9} GB free, and this needs {DATA_BYTES_MAX // 10**9}: "
-                 "name another disk with --dir")
+    if free < bytes_min:
+        sys.exit(f"{data} has {free // 10**9} GB free, and this needs {bytes_min // 10**9}: "
+                 f"name another disk with {flag}")
 
 
 def note_setup(file: Path, setup: Report) -> None:
@@ -386,10 +431,14 @@ def setup(arguments: argparse.Namespace, data: Path, subjects: list[Report]) -> 
         "Settings": f"the defaults; for Kafka also `{'`, `'.join(KEPT_KAFKA)}`",
         "Kafka's Java": f"`{' '.join(JVM)}`",
     }
+    for title, directory in [("Volume", data), ("Volume of `wal.dir`", arguments.wal_dir)]:
+        if directory and (volume := simulated_volume(directory)):
+            described[title] = f"simulated by `scripts/with-volume`: {volume}"
     return {"day": time.strftime("%Y-%m-%d"), "nodes": arguments.nodes,
             "seconds": arguments.duration, "warmup": arguments.warmup, "loads": arguments.loads,
             "brokers": arguments.broker, "build": build, "pairs": sorted(arguments.pairs),
             "dir": str(arguments.dir), "in_memory": arguments.in_memory,
+            "volume": arguments.volume, "has_wal_dir": bool(arguments.wal_dir),
             "described": described, "subjects": subjects}
 
 

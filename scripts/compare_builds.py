@@ -31,7 +31,10 @@ from compare_brokers import (
     killed_and_started_again,
     tidelog,
 )
-from compare_loads import Load, short_records
+from compare_clusters import Topics
+from compare_disk import Disk
+from compare_loads import Load, all_loads, short_records
+from compare_runs import FULL_SHARE
 from compare_tables import amount
 
 # Named by connections and records in a request. All have 4 partitions and a short retention.
@@ -39,6 +42,8 @@ LOADS = {f"{connections}x{records}": short_records(connections, records)
          for records in [100, 1] for connections in [1, 8, 32, 128, 256]}
 LOADS["transactions"] = Load("64 transactional producers", [
     "--mode", "transactions", "--concurrency", 64, "--batch-records", 10])
+# The loads of scripts/compare that write batches at full speed.
+LOADS |= {name: load for name, load in all_loads().items() if load.counts_writes and load.flags}
 TURN_SECONDS = 0.5
 # Fresh starts of each build in a round.
 STARTS = 10
@@ -198,9 +203,10 @@ def measure_load(arguments: argparse.Namespace, builds: dict[str, Path], what: s
 
 def measure_turns(arguments: argparse.Namespace, both: dict[str, Contestant], title: str,
                   figures: Figures) -> None:
-    take_turns(both, arguments.warmup)
+    disk = Disk(arguments.dir)
+    take_turns(both, arguments.warmup, disk)
     begun = {name: one.counters() for name, one in both.items()}
-    take_turns(both, arguments.duration)
+    take_turns(both, arguments.duration, disk)
     for name, one in both.items():
         requests, used, seconds = (
             now - then for now, then in zip(one.counters(), begun[name], strict=True))
@@ -210,10 +216,12 @@ def measure_turns(arguments: argparse.Namespace, both: dict[str, Contestant], ti
         figures[f"{title}: processor time, µs a request"][name].append(1e6 * used / requests)
 
 
-def take_turns(contestants: dict[str, Contestant], seconds: int) -> None:
+def take_turns(contestants: dict[str, Contestant], seconds: int, disk: Disk) -> None:
     for _ in range(round(seconds / TURN_SECONDS)):
         for contestant in contestants.values():
             contestant.take_turn()
+        if disk.used_share() > FULL_SHARE:  # retention frees nothing with many partitions
+            raise LoadFailed("the data has reached its limit: lower --warmup or --duration")
 
 
 @contextmanager
@@ -232,18 +240,21 @@ def fresh_node(arguments: argparse.Namespace, program: Path) -> Iterator[Broker]
 def under_load(arguments: argparse.Namespace, program: Path, what: str) -> Iterator[Contestant]:
     """A fresh node and its load, both stopped."""
     api = "EndTxn" if what == "transactions" else "Produce"
+    load = LOADS[what]
     with (fresh_node(arguments, program) as node,
-          loaded(arguments, node, ["-b", node.address, *LOADS[what].flags], api) as contestant):
+          loaded(arguments, node, ["-b", node.address, *load.flags], api,
+                 load.partitions) as contestant):
         yield contestant
 
 
 @contextmanager
 def loaded(arguments: argparse.Namespace, node: Broker, flags: list[object],
-           api: str) -> Iterator[Contestant]:
+           api: str, partitions: int = PARTITIONS) -> Iterator[Contestant]:
     """A node and the load tool with these flags, both stopped. Both are killed afterwards."""
     # Longer than all turns, and no longer than needed if this program is killed.
     seconds = 4 * (arguments.warmup + arguments.duration) + 60
-    command = [arguments.tidelog, "bench", "--partitions", PARTITIONS, *flags,
+    topics = Topics("bench", partitions).flags()
+    command = [arguments.tidelog, "bench", *topics, *flags,
                "--duration", f"{seconds}s", "--quiet"]
     with subprocess.Popen([str(part) for part in command], stdout=subprocess.DEVNULL,
                           start_new_session=True) as load:

@@ -1,7 +1,6 @@
 """Gives each run a cluster and empty topics, and keeps the other clusters from running."""
 
 import argparse
-import os
 import signal
 import tempfile
 import time
@@ -12,6 +11,7 @@ from typing import NamedTuple
 
 from compare_brokers import (
     Cluster,
+    DoesNotStart,
     await_brokers,
     create_topic,
     delete_topic,
@@ -44,23 +44,32 @@ class FreshCluster:
     """Tidelog, which needs no warm-up and gets new nodes for each run. So no run inherits the
     memory, the unfinished spill or the reusable files of another."""
 
-    def __init__(self, arguments: argparse.Namespace, disk: Disk, *settings: str) -> None:
+    def __init__(self, arguments: argparse.Namespace, disk: Disk, *settings: str,
+                 wal_disk: Disk | None = None) -> None:
         self.arguments, self.disk, self.settings = arguments, disk, settings
+        self.disks = [disk, wal_disk] if wal_disk else [disk]
         self.running = ExitStack()
 
     @contextmanager
     def prepared(self, partitions: int,
                  settings: dict[str, str]) -> Iterator[tuple[Cluster, Topics]]:
-        with tempfile.TemporaryDirectory(dir=self.disk.directory) as home, self.running:
+        with ExitStack() as directories, self.running:
+            home, *wal_dirs = [
+                Path(directories.enter_context(tempfile.TemporaryDirectory(dir=disk.directory)))
+                for disk in self.disks]
             cluster = self.running.enter_context(
-                tidelog_cluster(self.arguments, Path(home), self.arguments.nodes, *self.settings))
+                tidelog_cluster(self.arguments, home, self.arguments.nodes, *self.settings,
+                                *(f"wal.dir={path}" for path in wal_dirs)))
             await_brokers(cluster)
+            if not all(any(path.iterdir()) for path in wal_dirs):
+                raise DoesNotStart("this build of Tidelog ignores wal.dir")
             yield cluster, create_topics(cluster, partitions, settings)
 
     def flush(self) -> None:
         """Writes what the nodes have deferred: they spill their tail cache when they stop."""
         self.running.close()
-        os.sync()
+        for disk in self.disks:
+            disk.sync()
 
 
 class KeptCluster:
@@ -68,7 +77,7 @@ class KeptCluster:
     are stopped with SIGSTOP, unless another program has started them."""
 
     def __init__(self, cluster: Cluster, disk: Disk) -> None:
-        self.cluster, self.disk = cluster, disk
+        self.cluster, self.disk, self.disks = cluster, disk, [disk]
         self.topics: Topics | None = None
 
     @contextmanager
@@ -90,7 +99,7 @@ class KeptCluster:
             self.cluster.send(signal.SIGSTOP)
 
     def flush(self) -> None:
-        os.sync()
+        self.disk.sync()
 
     def delete_topics(self) -> None:
         """Also waits until their files are gone, if the data directories are known."""

@@ -4,6 +4,7 @@ from pathlib import Path
 
 # What may stand between `<!-- NAME: begin -->` and `<!-- NAME: end -->`.
 PARTS = {"generated": "the figures of one node",
+         "volume": "the figures of one node on a simulated volume",
          "cluster": "the figures of three nodes",
          "scale": "the figures of large clusters",
          "transactions": "the figures of transactions",

@@ -12,6 +12,8 @@ RECORD_BYTES = 1024
 STEADY_RATE = 3000
 # The same with 10,000 partitions: 10 MB/s in single records.
 SPARSE_RATE = 500
+# What a network volume sustains even if each byte is written twice: 30 MB/s in batches of 16 KB.
+VOLUME_RATE = 1831
 # The batches of 16 KB that precede a backlog on one node, for each second of --duration: 250 MB.
 HISTORY_REQUESTS = 15_000
 HISTORY_SECONDS_MAX = 8
@@ -37,7 +39,7 @@ class Load(NamedTuple):
     duration: float = 1
     # The load that fills the topic first. Its records are then dropped from the page cache.
     history: Flags | None = None
-    # Whether the disk's writes are counted, which means waiting for the deferred ones.
+    # Whether the run lasts until the disk is idle, for a sustained rate and the bytes written.
     counts_writes: bool = False
 
     def timed_flags(self, seconds: float) -> Flags:
@@ -51,10 +53,14 @@ def all_loads(nodes: int = 1, seconds: float = 1) -> dict[str, Load]:
     return {
         "start": Load("start with a new data directory", []),
         "restart": Load("start after `kill -9`", []),
-        "stock": Load("8 stock producers, 100 B a record", []),
+        "stock": Load("8 stock producers, 100 B a record", [], warmup=0, counts_writes=True),
         **{f"{connections}x1": single_records(connections) for connections in [1, 32, 256]},
         "p4": large_batches(4),
         "p100": large_batches(100),
+        "p100x20": Load("100 partitions, 16 KB to each of 20",
+                        [*LARGE, *FLAT_OUT, "--partitions-per-request", 20], 100,
+                        counts_writes=True),
+        "paced100": paced(VOLUME_RATE // nodes),
         "steady16": steady(16, STEADY_RATE // nodes, LARGE, 16),
         "steady100": steady(100, STEADY_RATE // nodes, LARGE, 16),
         "backlog": backlog(nodes, seconds),
@@ -98,6 +104,12 @@ def steady(partitions: int, rate: int, shape: Flags, records: int) -> Load:
     title = f"{partitions:,} partitions, steady {rate * records * RECORD_BYTES / 1e6:.0f} MB/s"
     flags = [*shape, *ATTACHED, "--mode", "round-trip", "--rate", rate]
     return Load(title, flags, partitions, warmup=0.25, duration=0.75)
+
+
+def paced(rate: int) -> Load:
+    """`p100` at a fixed rate. The run is longer, so that it includes a spill of Tidelog."""
+    title = f"100 partitions, steady {rate * 16 * RECORD_BYTES / 1e6:.0f} MB/s, no consumers"
+    return Load(title, [*LARGE, *FLAT_OUT, "--rate", rate], 100, warmup=0.25, duration=2)
 
 
 def backlog(nodes: int, seconds: float) -> Load:

@@ -8,11 +8,13 @@ from compare_rounds import ROUNDS_MIN, STRANGERS_MAX
 from compare_tables import BEHIND, DIRECTIONS, Results, table
 from compare_warmup import has_settled
 
-FLAT_OUT = ["p4", "p100", "p1000", "p10000"]
+FLAT_OUT = ["p4", "p100", "p100x20", "p1000", "p10000"]
 SINGLE = ["1x1", "32x1", "256x1"]
-STEADY = ["steady16", "steady100", "steady10000"]
+STEADY = ["paced100", "steady16", "steady100", "steady10000"]
 # These subjects are only printed.
 UNPUBLISHED = ["tidelog-cached"]
+# The figures that are published for a simulated volume, each with all its printed rows.
+VOLUME_KEYS = ["sustained", "mb", "p99", "written"]
 
 
 class Section(NamedTuple):
@@ -25,7 +27,8 @@ class Section(NamedTuple):
 
 
 SECTIONS = [
-    Section("Write rate, MB/s ↑", "mb", FLAT_OUT, []),
+    Section("Sustained write rate, MB/s ↑", "sustained", [*FLAT_OUT, "stock"], []),
+    Section("Write rate during the load, MB/s ↑", "mb", [*FLAT_OUT, "stock"], []),
     Section("Requests/s ↑", "rate", SINGLE, []),
     Section("Records/s ↑", "rate", ["stock"], []),
     Section("Produce latency, median, ms ↓", "p50", ["1x1", "steady16"],
@@ -37,8 +40,8 @@ SECTIONS = [
     Section("Producers' p99 before a catch-up, ms ↓", "before_p99", [], ["backlog"]),
     Section("Producers' p99 during a catch-up, ms ↓", "meanwhile_p99", [], ["backlog"]),
     Section("Reading 1 GB from the disk, MB/s ↑", "cold", ["restart"], []),
-    Section("Bytes written for each byte of a replica ↓", "written", ["p100", "p10000"], FLAT_OUT),
-    Section("Share written after the load ended, % ↓", "deferred", FLAT_OUT, []),
+    Section("Bytes written for each byte of a replica ↓", "written", ["p100", "p10000"],
+            [*FLAT_OUT, "stock"]),
     Section("Processor time for a request, µs ↓", "cpu", ["p100", "p10000", "1x1", "32x1"],
             FLAT_OUT + SINGLE + STEADY),
     Section("Processor time for a record, µs ↓", "cpu", ["stock"], []),
@@ -50,11 +53,18 @@ SECTIONS = [
 ]
 
 
+def rounds_min(is_volume: bool) -> int:
+    """One round is enough on a simulated volume, whose fixed budgets set the rates."""
+    return 1 if is_volume else ROUNDS_MIN
+
+
 def objections(results: Results) -> list[str]:
     """The reasons not to publish these results, one a line."""
-    found = warnings(results)
+    found, needed = warnings(results), rounds_min(bool(results.setup.get("volume")))
     if results.setup["in_memory"]:
         found.append("* The data was in memory, where a sync costs nothing")
+    if results.setup.get("volume") and results.setup["nodes"] > 1:
+        found.append("* The figures of a simulated volume are published only for one node")
     if results.setup["brokers"]:
         found.append("* Runs against another --broker can't be checked for disturbance")
     subjects = [each for each in results.setup["subjects"] if each["name"] not in UNPUBLISHED]
@@ -64,8 +74,8 @@ def objections(results: Results) -> list[str]:
         name = subject["name"]
         for load in (load for load in results.setup["loads"] if load in subject["loads"]):
             total = len(results.rounds.get((load, name), {}))
-            if total < ROUNDS_MIN:
-                found.append(f"* {load} of {name} has {total} of the {ROUNDS_MIN} rounds needed")
+            if total < needed:
+                found.append(f"* {load} of {name} has {total} of the {needed} rounds needed")
             elif not results.values(load, name, "strangers"):
                 found.append(f"* {load} of {name} was not checked for disturbance in every round")
     return found
@@ -104,6 +114,8 @@ def tables(results: Results, is_published: bool) -> str:
                           for title in [subject["title"], "ratio"][:1 + ("of" in subject)])]
     lines = [head, ["---", *["--:"] * (len(head) - 1)]]
     for title, key, published, printed in SECTIONS:
+        if is_published and results.setup.get("volume"):
+            published = (printed or published) if key in VOLUME_KEYS else []
         loads = [load for load in (published if is_published else printed or published)
                  if any(results.values(load, subject["name"], key) for subject in subjects)]
         if loads:
@@ -121,8 +133,7 @@ def row(results: Results, load: str, key: str, subjects: list[dict[str, str]]) -
     for subject in subjects:
         cells.append(results.cell(load, subject["name"], key))
         if "of" in subject:
-            ratio = results.ratio(load, subject["of"], key)
-            cells.append("–" if key == "deferred" else ratio)  # it is a share itself
+            cells.append(results.ratio(load, subject["of"], key))
     return cells
 
 
@@ -130,6 +141,8 @@ def described(results: Results) -> str:
     """What was measured on what, and what speaks against it."""
     setup = results.setup
     command = ["scripts/compare", *(["--nodes", setup["nodes"]] if setup["nodes"] > 1 else []),
+               *(["--dir", "VOLUME"] if setup.get("volume") else []),
+               *(["--wal-dir", "WAL_VOLUME"] if setup.get("has_wal_dir") else []),
                "--loads", ",".join(setup["loads"]), "--rounds", rounds(results),
                "--duration", setup["seconds"], "--warmup", setup["warmup"],
                "--pairs", ",".join(setup["pairs"]),

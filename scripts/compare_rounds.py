@@ -17,6 +17,8 @@ STRANGERS_MAX = 0.15
 P99_SAMPLES_MIN = 100
 # PF_KTHREAD in the flags of /proc/PID/stat.
 KERNEL_THREAD_FLAG = 0x0020_0000
+# The process that simulates the device of scripts/with-volume.
+VOLUME_SIMULATOR = "tidelog-volume"
 
 Result = TypeVar("Result")
 
@@ -45,7 +47,8 @@ def repeat_disturbed(name: str, measure: Callable[[], tuple[Result, float]],
 class DisturbanceMeter:
     """Measures the processor time that neither this script nor the brokers under test use.
 
-    Kernel threads don't count, because they write the brokers' page cache to disk.
+    Kernel threads don't count, because they write the brokers' page cache to disk. Nor does a
+    simulated volume, which is that disk.
     """
 
     def __init__(self, broker_cpu_seconds: float = 0) -> None:
@@ -70,11 +73,14 @@ def busy_seconds_outside_script() -> float:
 
 
 def kernel_thread_seconds() -> dict[str, float]:
-    """The processor time of each kernel thread, by process id. A container shows none."""
+    """The processor time of each kernel thread and simulated volume, by process id. A container
+    shows no kernel threads."""
     found = {}
     for file in Path("/proc").glob("[0-9]*/stat"):
         with suppress(OSError):  # the process has ended
-            fields = file.read_text(errors="replace").rsplit(")", 1)[1].split()
-            if int(fields[6]) & KERNEL_THREAD_FLAG:
-                found[file.parent.name] = int(fields[12]) / os.sysconf("SC_CLK_TCK")
+            name, rest = file.read_text(errors="replace").rsplit(")", 1)
+            fields = rest.split()
+            if int(fields[6]) & KERNEL_THREAD_FLAG or name.endswith(f"({VOLUME_SIMULATOR}"):
+                ticks = int(fields[11]) + int(fields[12])
+                found[file.parent.name] = ticks / os.sysconf("SC_CLK_TCK")
     return found

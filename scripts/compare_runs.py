@@ -10,7 +10,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
 
@@ -27,7 +27,7 @@ from compare_clusters import TOPIC_PARTITIONS_MAX, FreshCluster, KeptCluster, To
 from compare_disk import Disk, evict, read_rate
 from compare_loads import Flags, Load, warm_up_loads
 from compare_rounds import STRANGERS_MAX, DisturbanceMeter
-from compare_tables import Report, figures
+from compare_tables import Report, figures, sustained
 from compare_warmup import SLICE_SECONDS, has_settled, warm_up
 
 Host = FreshCluster | KeptCluster
@@ -66,7 +66,8 @@ def warm_up_cluster(arguments: argparse.Namespace, host: KeptCluster) -> dict[st
     while time.monotonic() < deadline:
         rates = {name: round(rate(load, LONG_SLICE_SECONDS)) for name, load in loads.items()}
         print(f"warm-up, requests/s: {rates}", file=sys.stderr, flush=True)
-    if not arguments.warmup:
+    # On a slow volume, the rate of a slice depends on the write-back more than on the compiler.
+    if not arguments.warmup or arguments.volume:
         return {}
     return {name: until_settled(partial(rate, load, SLICE_SECONDS)) for name, load in loads.items()}
 
@@ -110,7 +111,7 @@ def run_once(arguments: argparse.Namespace, name: str, load: Load, host: Host,
                 return measure(arguments, subject["name"], Path(home))
         with host.prepared(load.partitions, subject.get("topic", {})) as (cluster, topics):
             if name == "stock":
-                return measure_stock(arguments, host.disk, cluster, topics)
+                return measure_stock(arguments, host, cluster, topics)
             return measure_load(arguments, load, host, cluster, topics)
     except (OSError, DoesNotStart) as error:
         return failure(f"the broker failed: {error}")
@@ -122,23 +123,33 @@ def measure_load(arguments: argparse.Namespace, load: Load, host: Host, cluster:
     disk = host.disk
     put_on = partial(bench, arguments, cluster.nodes[0], topics.name, disk=disk)
     prepare_topics(load, cluster, topics, host, put_on)
-    cpu_before, written_before = cluster.cpu_seconds(), disk.written_bytes()
-    meter = DisturbanceMeter(cpu_before)
-    report = put_on([*topics.flags(), *load.timed_flags(arguments.duration)])
-    if not cluster.home:  # an unknown process can't be told from the others on this machine
-        return report
-    written_by_end, cpu_seconds = disk.written_bytes(), cluster.cpu_seconds()
-    report["strangers"] = meter.share(cpu_seconds)
-    cost = {"cpu_seconds": cpu_seconds - cpu_before, "resident_mib": cluster.resident_mib()}
-    report["cost"] = {**cost, "written_bytes": 0}
-    if load.counts_writes:
-        host.flush()
-        written = disk.written_bytes()
-        report["cost"] |= {"written_bytes": (written - written_before) / cluster.replicas,
-                           "deferred_bytes": (written - written_by_end) / cluster.replicas}
-    elif isinstance(host, FreshCluster):
-        cluster.send(signal.SIGKILL)  # a shutdown would write files that are removed at once
+    cpu_before, written_before = cluster.cpu_seconds(), written_bytes(host)
+    meter, started = DisturbanceMeter(cpu_before), time.monotonic()
+    is_flushed = load.counts_writes and cluster.home
+    with disk.early_write_back(load.partitions) if is_flushed else nullcontext():
+        report = put_on([*topics.flags(), *load.timed_flags(arguments.duration)])
+        if not cluster.home:  # an unknown process can't be told from the others on this machine
+            return report
+        cpu_seconds = cluster.cpu_seconds()
+        report["strangers"] = meter.share(cpu_seconds)
+        report["cost"] = {"cpu_seconds": cpu_seconds - cpu_before,
+                          "resident_mib": cluster.resident_mib()}
+        if load.counts_writes:
+            report["cost"] |= flush(host, cluster, started, written_before)
+        elif isinstance(host, FreshCluster):
+            cluster.send(signal.SIGKILL)  # a shutdown would write files that are removed at once
     return report
+
+
+def flush(host: Host, cluster: Cluster, started: float, written_before: int) -> Report:
+    """Forces all deferred writes. Returns the time and the bytes since the load started."""
+    host.flush()
+    return {"seconds_until_idle": time.monotonic() - started,
+            "written_bytes": (written_bytes(host) - written_before) / cluster.replicas}
+
+
+def written_bytes(host: Host) -> int:
+    return sum(disk.written_bytes() for disk in host.disks)
 
 
 def prepare_topics(load: Load, cluster: Cluster, topics: Topics, host: Host,
@@ -146,13 +157,14 @@ def prepare_topics(load: Load, cluster: Cluster, topics: Topics, host: Host,
     """Writes to every partition, so that all replicas exist, then the load's history if any."""
     is_new = isinstance(host, FreshCluster)
     write_to_all(topics, put_on)
-    if is_new and load.counts_writes and load.partitions > TOPIC_PARTITIONS_MAX:
+    if is_new and load.counts_writes and load.partitions >= TOPIC_PARTITIONS_MAX:
         time.sleep(IDLE_SPILL_SECONDS)
     if load.history:
         report = put_on([*topics.flags(), *load.history])
         if errors := figures(report)["errors"]:
             raise ConnectionError(f"the backlog was not written: {', '.join(errors)}")
-    host.disk.settle()
+    for disk in host.disks:
+        disk.settle()
     await_idle(cluster)
     if load.history and cluster.home:
         evict(cluster.home)
@@ -210,32 +222,37 @@ def failure(why: str) -> Report:
     return {"rate": 0, "errors": [why]}
 
 
-def measure_stock(arguments: argparse.Namespace, disk: Disk, cluster: Cluster,
+def measure_stock(arguments: argparse.Namespace, host: Host, cluster: Cluster,
                   topics: Topics) -> Report:
     """The figures of an ordinary client's producers. A request is a record here."""
-    disk.settle()
-    before = cluster.cpu_seconds()
+    host.disk.settle()
+    before, written_before = cluster.cpu_seconds(), written_bytes(host)
     meter = DisturbanceMeter(before)
-    measured = stock_producers(arguments, cluster.nodes[0].address, topics.name)
-    if cluster.home and measured["rate"]:
-        measured["cpu"] = 1e6 * (cluster.cpu_seconds() - before) / measured["records"]
-        measured["strangers"] = meter.share(cluster.cpu_seconds())
+    with host.disk.early_write_back(topics.partitions) if cluster.home else nullcontext():
+        measured = stock_producers(arguments, cluster.nodes[0].address, topics.name, host.disk)
+        if cluster.home and measured["rate"]:
+            measured["cpu"] = 1e6 * (cluster.cpu_seconds() - before) / measured["records"]
+            measured["strangers"] = meter.share(cluster.cpu_seconds())
+            used = flush(host, cluster, measured["started"], written_before)
+            measured |= sustained(used, measured["bytes"])
     return measured
 
 
-def stock_producers(arguments: argparse.Namespace, address: str, topic: str) -> Report:
+def stock_producers(arguments: argparse.Namespace, address: str, topic: str,
+                    disk: Disk | None = None) -> Report:
     """With the address `mock`, they use their client's test broker, which shows their own limit."""
     program = [arguments.python, Path(__file__).with_name("compare_stock.py")]
     producers = subprocess.Popen([*program, address, topic, str(arguments.duration)],
-                                 stdout=subprocess.PIPE, text=True, start_new_session=True)
+                                 stdout=subprocess.PIPE, start_new_session=True)
     try:
-        printed, _ = producers.communicate()
+        is_shortened = wait_or_interrupt(producers, disk)
     finally:
         with suppress(ProcessLookupError):  # its own processes, if it was ended before them
             os.killpg(producers.pid, signal.SIGKILL)
+        printed, _ = producers.communicate()
     if producers.returncode:
         return failure("the stock producers have failed")
-    return dict(json.loads(printed))
+    return {**json.loads(printed), "is_shortened": is_shortened}
 
 
 def measure_start(arguments: argparse.Namespace, name: str, home: Path) -> Report:

@@ -6,12 +6,13 @@ for its own tests: it does next to nothing, so that is the most that these produ
 """
 
 import json
+import signal
 import sys
 import time
 from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager, nullcontext
-from multiprocessing import Barrier, Pipe, Process
+from multiprocessing import Barrier, Event, Pipe, Process
 
 from confluent_kafka import Producer
 
@@ -19,9 +20,12 @@ PROCESSES = 8
 RECORD = b"x" * 100
 FLUSH_SECONDS_MAX = 60
 READY = Barrier(PROCESSES, timeout=60)
+# SIGINT ends the load early, with figures.
+INTERRUPTED = Event()
 
 
 def main(address, topic, seconds):
+    signal.signal(signal.SIGINT, lambda *_: INTERRUPTED.set())
     with mock() if address == "mock" else nullcontext(address) as broker:
         produce_all(broker, topic, seconds)
 
@@ -53,7 +57,9 @@ def produce_all(address, topic, seconds):
     failed = sum(failures, Counter())
     records, taken = sum(counts) - sum(failed.values()), max(ends) - min(starts)
     errors = [f"{count} × {name}" for name, count in failed.items()]
-    print(json.dumps({"records": records, "rate": records / taken, "errors": errors}))
+    print(json.dumps({"records": records, "rate": records / taken, "errors": errors,
+                      "bytes": records * len(RECORD), "started": min(starts),
+                      "mb": records * len(RECORD) / 1e6 / taken}))
 
 
 def produce(address, topic, seconds):
@@ -69,7 +75,7 @@ def produce(address, topic, seconds):
     producer.list_topics(topic)
     READY.wait()
     count, started = 0, time.monotonic()
-    while time.monotonic() - started < seconds:
+    while time.monotonic() - started < seconds and not INTERRUPTED.is_set():
         try:
             for _ in range(1000):
                 producer.produce(topic, RECORD)

@@ -69,9 +69,16 @@ def cost(used: Report | None, run: Report) -> Report:
     scale = run["acknowledged_records"] / measured["records"]
     found = {"cpu": 1e6 * used["cpu_seconds"] / (scale * measured["requests"]),
              "resident_mib": used["resident_mib"]}
-    if used["written_bytes"]:
-        found |= {"written": used["written_bytes"] / (scale * measured["bytes"]),
-                  "deferred": 100 * used["deferred_bytes"] / used["written_bytes"]}
+    return found | sustained(used, scale * measured["bytes"])
+
+
+def sustained(used: Report, acknowledged_bytes: float) -> Report:
+    """MB/s until the disk was idle, and its bytes for each byte, as far as they were measured."""
+    found = {}
+    if seconds := used.get("seconds_until_idle"):
+        found["sustained"] = acknowledged_bytes / MB / seconds
+    if written := used.get("written_bytes"):
+        found["written"] = written / acknowledged_bytes
     return found
 
 

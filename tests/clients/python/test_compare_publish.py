@@ -23,7 +23,7 @@ from compare_rounds import ATTEMPTS_MAX
 from compare_tables import Results
 
 ARGUMENTS = argparse.Namespace(nodes=1, broker=[], pairs={"X"}, loads=["p100"], rounds=2, duration=1,
-                               warmup=0, raft=False, allow_disturbed=False)
+                               warmup=0, raft=False, allow_disturbed=False, wal_dir=None)
 SETUP = {"day": "2026-01-02", "nodes": 1, "seconds": 5, "warmup": 90, "loads": ["start", "p100"],
          "pairs": ["X"], "brokers": [], "in_memory": False,
          "described": {"Build": "`abc`", "Machine": "a box"},
@@ -40,16 +40,16 @@ class InDirectory(unittest.TestCase):
     def setUp(self) -> None:
         self.out = Path(self.enterContext(tempfile.TemporaryDirectory()))
         self.page = self.out / "page.md"
-        parts = ["generated", "cluster"]
+        parts = ["generated", "cluster", "volume"]
         self.old_page = "".join("old\n".join(markers(part)) for part in parts)
         self.page.write_text(self.old_page)
 
 
 class Publishing(InDirectory):
     def publish(self, rounds: int = 3, nodes: int = 1, flags: tuple[str, ...] = (),
-                **last_run: Any) -> subprocess.CompletedProcess[str]:
+                volume: str | None = None, **last_run: Any) -> subprocess.CompletedProcess[str]:
         """Publishes made-up rounds; `last_run` overrides figures of Tidelog's last run."""
-        compare.write(self.out / "setup.json", {**SETUP, "nodes": nodes})
+        compare.write(self.out / "setup.json", {**SETUP, "nodes": nodes, "volume": volume})
         for number in range(1, rounds + 1):
             for name, scale in [("tidelog", 1), ("kafka", 2)]:
                 quiet = {"errors": [], "strangers": 0.1}
@@ -79,6 +79,15 @@ class Publishing(InDirectory):
         self.assertEqual(self.publish(nodes=3).returncode, 0)
         changed = [part_in(self.page, part) != "old\n" for part in ["generated", "cluster"]]
         self.assertEqual((changed, [*self.out.glob("*.svg")]), ([False, True], []))
+
+    def test_one_round_on_a_simulated_volume_changes_only_the_volumes_part(self) -> None:
+        self.assertEqual(self.publish(1, nodes=3, volume="slow").returncode, 1)
+        self.assertEqual(self.publish(1, volume="slow", strangers=0.2).returncode, 1)
+        self.assertEqual(self.publish(1, volume="slow", sustained=60).returncode, 0)
+        self.assertEqual(part_in(self.page, "volume").splitlines()[2:4], [
+            "| **Sustained write rate, MB/s ↑** |",
+            "| 100 partitions, batches of 16 KB | 60.0 | – | – |"])
+        self.assertEqual(part_in(self.page, "generated"), "old\n")
 
     def test_a_failed_load_can_be_left_out(self) -> None:
         self.assertEqual(self.publish(flags=("--loads", "start"), errors=["gone"]).returncode, 0)

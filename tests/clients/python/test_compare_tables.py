@@ -5,6 +5,7 @@ import json
 import signal
 import sys
 import tempfile
+import threading
 import unittest
 from pathlib import Path
 from typing import Any
@@ -14,6 +15,7 @@ ROOT = Path(__file__).resolve().parents[3]
 sys.path.insert(0, str(ROOT / "scripts"))
 
 import compare_clusters
+import compare_disk
 from compare_brokers import DoesNotStart, tidelog
 from compare_clusters import KeptCluster, Topics
 from compare_goals import goals
@@ -59,11 +61,11 @@ class Figures(unittest.TestCase):
 
     def test_costs_are_divided_by_all_records_including_the_warm_up(self) -> None:
         used = {"cpu_seconds": 0.003, "resident_mib": 90, "written_bytes": 3000,
-                "deferred_bytes": 750}
+                "seconds_until_idle": 0.0005}
         found = figures({**report({"produce": measured(100, 1000)}, acknowledged_records=1500),
                          "cost": used})
-        self.assertEqual([found[key] for key in ["rate", "cpu", "written", "deferred"]],
-                         [50, 20, 2, 25])
+        self.assertEqual([found[key] for key in ["rate", "cpu", "written", "sustained"]],
+                         [50, 20, 2, 3])
 
     def test_a_99th_percentile_needs_a_hundred_samples(self) -> None:
         for samples, expected in [(99, None), (100, 2.0)]:
@@ -142,6 +144,29 @@ class Brokers(unittest.TestCase):
             tool.poll.side_effect, disk.used_share.return_value = [None, None, 0], used_share
             self.assertEqual(wait_or_interrupt(tool, disk), bool(signals))
             self.assertEqual(tool.send_signal.call_args_list, signals)
+
+
+class Disks(unittest.TestCase):
+    def test_the_limit_on_data_leaves_room_for_a_spill_on_a_small_disk(self) -> None:
+        for free, limit in [(6 * 10**9, 5 * 10**9), (100 * 10**9, 20 * 10**9)]:
+            usages = [mock.Mock(free=free), mock.Mock(free=free - limit // 2)]
+            with mock.patch("shutil.disk_usage", side_effect=usages):
+                self.assertEqual(compare_disk.Disk(ROOT).used_share(), 0.5)
+
+    def test_write_back_starts_later_with_more_partitions(self) -> None:
+        sampled = threading.Event()
+
+        def dirty_bytes() -> int:
+            sampled.set()
+            return 100 << 20
+
+        for partitions, is_synced in [(100, True), (1000, False)]:
+            sampled.clear()
+            with (mock.patch.object(compare_disk, "dirty_bytes", dirty_bytes),
+                  mock.patch.object(compare_disk.Disk, "sync") as sync,
+                  compare_disk.Disk(ROOT).early_write_back(partitions)):
+                self.assertTrue(sampled.wait(60))
+            self.assertEqual(sync.called, is_synced)
 
 
 class RaftLog(unittest.TestCase):
