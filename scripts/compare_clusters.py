@@ -11,7 +11,6 @@ from typing import NamedTuple
 
 from compare_brokers import (
     Cluster,
-    DoesNotStart,
     await_brokers,
     create_topic,
     delete_topic,
@@ -61,8 +60,6 @@ class FreshCluster:
                 tidelog_cluster(self.arguments, home, self.arguments.nodes, *self.settings,
                                 *(f"wal.dir={path}" for path in wal_dirs)))
             await_brokers(cluster)
-            if not all(any(path.iterdir()) for path in wal_dirs):
-                raise DoesNotStart("this build of Tidelog ignores wal.dir")
             yield cluster, create_topics(cluster, partitions, settings)
 
     def flush(self) -> None:
