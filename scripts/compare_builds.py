@@ -199,6 +199,7 @@ def measure_load(arguments: argparse.Namespace, builds: dict[str, Path], what: s
             os.sync()  # what the last start wrote is not to slow this one down
             with killed_and_started_again(one.node) as again:
                 figures[f"{title}: start after `kill -9`, ms"][name].append(again.start_ms)
+                os.kill(again.pid, signal.SIGKILL)  # a shutdown would spill files that are removed
 
 
 def measure_turns(arguments: argparse.Namespace, both: dict[str, Contestant], title: str,
