@@ -16,6 +16,7 @@ from pathlib import Path
 
 from compare_brokers import (
     PARTITIONS,
+    STOP_SECONDS_MAX,
     Broker,
     Cluster,
     DoesNotStart,
@@ -143,8 +144,11 @@ def measure_load(arguments: argparse.Namespace, load: Load, host: Host, cluster:
 
 def flush(host: Host, cluster: Cluster, started: float, written_before: int) -> Report:
     """Forces all deferred writes. Returns the time and the bytes since the load started."""
+    deadline = time.monotonic() + STOP_SECONDS_MAX
     host.flush()
-    return {"seconds_until_idle": time.monotonic() - started,
+    # A node that takes longer to stop is killed, and its spill is then incomplete.
+    is_complete = isinstance(host, KeptCluster) or time.monotonic() < deadline
+    return {"seconds_until_idle": time.monotonic() - started if is_complete else None,
             "written_bytes": (written_bytes(host) - written_before) / cluster.replicas}
 
 
