@@ -30,7 +30,7 @@ use crate::{
     thread_waker::ThreadWaker,
     write::{
         direct_io_buffers::TailStaging,
-        disk_cost::DiskCost,
+        disk_cost::{DiskCost, GroupBytes},
         frame::{FrameHeader, FrameKind},
         memory_reservations::MemoryBudget,
         slow_disk_detector::WriteTimes,
@@ -317,7 +317,7 @@ impl WalShared {
     }
 
     /// Records the cost of a group commit that ended at `now`, and applies the new estimate.
-    pub(crate) fn record_group(&self, bytes: u64, taken: Duration, now: Instant) {
+    pub(crate) fn record_group(&self, bytes: GroupBytes, taken: Duration, now: Instant) {
         let mut cost = lock(&self.disk_cost);
         cost.record(bytes, taken, now);
         self.pool.set_skips_zeros(cost.are_zeros_costly());

@@ -72,9 +72,10 @@ impl LogState {
             // batches extend the cooldown.
             let is_low = own_sync_bytes_min <= config.early_bytes_min;
             let cooldown = self.early_cooldown;
+            let shortened = cooldown.saturating_sub(bytes);
             self.early_cooldown = match is_low && in_flight_bytes < own_sync_bytes_min {
-                true => (cooldown + bytes).min(BURST_FACTOR * own_sync_bytes_min).max(cooldown),
-                false => cooldown.saturating_sub(bytes),
+                true => (cooldown + bytes).min(BURST_FACTOR * own_sync_bytes_min).max(shortened),
+                false => shortened,
             };
             return None;
         };

@@ -203,19 +203,28 @@ impl FileCache {
         files >= SYNC_ALL_MIN && self.fs.can_sync_all(path)
     }
 
-    /// Syncs everything on the file system that holds `path`.
+    /// Syncs the file system that holds `path` on behalf of all partitions. No other thread may be
+    /// changing segments, because it may have taken its mark before its change.
+    ///
+    /// # Errors
+    /// As [`FileCache::sync_file_system`].
+    pub(crate) fn sync_all(&self, path: &Path) -> Result<(), SegmentError> {
+        let number = self.syncs_begun.fetch_add(1, Ordering::SeqCst) + 1;
+        self.sync_file_system(path)?;
+        self.last_sync.fetch_max(number, Ordering::SeqCst);
+        Ok(())
+    }
+
+    /// Syncs the file system that holds `path`, for the caller's own changes only.
     ///
     /// # Errors
     /// [`SegmentError::TooManyOpenFiles`] if the sync could not start. The kernel has then dropped
     /// no data, so the call can be retried. Any other error is fatal.
-    pub(crate) fn sync_all(&self, path: &Path) -> Result<(), SegmentError> {
-        let number = self.syncs_begun.fetch_add(1, Ordering::SeqCst) + 1;
+    pub(crate) fn sync_file_system(&self, path: &Path) -> Result<(), SegmentError> {
         let synced = self.with_descriptors(|| self.fs.sync_all(path));
         synced.map_err(|error| {
             sync_error("cannot sync the file system that holds the path", path, error)
-        })?;
-        self.last_sync.fetch_max(number, Ordering::SeqCst);
-        Ok(())
+        })
     }
 
     /// Returns whether the limit on files open for writing is exceeded, so that some must be

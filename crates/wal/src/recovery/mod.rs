@@ -109,7 +109,9 @@ pub(crate) fn recover(
     let RecoveredFrames { kept, truncated: torn_tail, next_sequence, headers } =
         split_torn_tail(scan, checkpoint.proven_durable_through());
     if let Some((_, position)) = torn_tail.first() {
-        let bytes_max = config.commit_bytes_max;
+        // With its early files, a group can be as large as the queue.
+        let bytes_max =
+            [config.commit_bytes_max, config.commit_bytes_max.max(config.queue_bytes_max)];
         save_torn_tail(&*fs, &dir, &chain.files, *position, next_sequence, &early, bytes_max)?;
     }
     let torn_tail = report_torn_tail(&torn_tail, &config.names, &metrics);
@@ -283,7 +285,7 @@ fn save_torn_tail(
     start: FrameLocation,
     sequence: u64,
     early: &EarlyReader<'_>,
-    bytes_max: u64,
+    [bytes_max, early_bytes_max]: [u64; 2],
 ) -> Result<(), DiskError> {
     let Some(file) = files.get(start.file) else { return Ok(()) };
     let mut bytes = vec![0; bytes_max.min(file.bytes.saturating_sub(start.position)) as usize];
@@ -294,7 +296,7 @@ fn save_torn_tail(
         early.save_discarded(
             &dir.join(format!("cut-{sequence:020}-early.bytes")),
             sequence,
-            bytes_max,
+            early_bytes_max,
         )?;
         let names = fs.list(dir).map_err(|error| DiskError::of("cannot list", dir, error))?;
         let is_saved_tail = |name: &&PathBuf| name.extension().is_some_and(|e| e == "bytes");

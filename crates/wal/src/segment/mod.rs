@@ -68,8 +68,16 @@ pub(crate) use self::{
     verified_reader::{ReadRequest, SegmentRead},
     write::dirty_bytes_of,
 };
-use tidelog_journal::{env::OpenMode, error::Fatal};
+#[cfg(not(test))]
+use tidelog_journal::error::all_succeeded;
+use tidelog_journal::{
+    env::{OpenMode, concurrently},
+    error::{DiskError, Fatal},
+};
 
+// Tests use a wrapper that can plant a bug by disabling one crash rule.
+#[cfg(test)]
+use crate::tests::planted_bugs::all_succeeded;
 use crate::{
     config::LogSettings,
     files::file_cache::{FileCache, WriteHandle},
@@ -198,16 +206,11 @@ impl Segments {
     pub fn sync(&mut self) -> Result<(), SegmentError> {
         self.finish_swap()?;
         self.remove_incomplete()?;
-        let is_clean = self.dirty_dirs.is_empty() && self.dirty_files.is_empty();
-        if is_clean && !self.needs_sync_all {
-            return Ok(());
+        let wants_sync_all = self.wants_sync_all();
+        if wants_sync_all {
+            self.files.sync_file_system(&self.dir)?;
         }
-        if !self.files.is_synced_since(self.write_mark)
-            && (self.needs_sync_all || self.files.prefers_sync_all(&self.dir))
-        {
-            self.files.sync_all(&self.dir)?;
-        }
-        if self.files.is_synced_since(self.write_mark) {
+        if wants_sync_all || self.files.is_synced_since(self.write_mark) {
             self.dirty_files.clear();
             self.dirty_dirs.clear();
             self.needs_sync_all = false;
@@ -221,6 +224,28 @@ impl Segments {
             self.dirty_dirs.pop_last();
         }
         Ok(())
+    }
+
+    /// Syncs several partitions: with one sync of the file system if that is cheaper, and otherwise
+    /// `in_flight_max` at once. No other thread may be changing segments.
+    pub(crate) fn sync_together(
+        all: Vec<&mut Segments>,
+        mut in_flight_max: usize,
+    ) -> Result<(), DiskError> {
+        let Some(files) = all.first().map(|first| Arc::clone(&first.files)) else { return Ok(()) };
+        if let Some(dirty) = all.iter().find(|segments| segments.wants_sync_all()) {
+            files.sync_all(&dirty.dir)?;
+            in_flight_max = 1; // little is left to do
+        }
+        let sync = |segments: &mut Segments| Ok(segments.sync()?);
+        all_succeeded(concurrently(&**files.fs(), in_flight_max, all, sync)).map(drop)
+    }
+
+    /// Returns whether there are unsynced changes that a sync of the whole file system should cover.
+    fn wants_sync_all(&self) -> bool {
+        let is_dirty = !self.dirty_dirs.is_empty() || !self.dirty_files.is_empty();
+        !self.files.is_synced_since(self.write_mark)
+            && (self.needs_sync_all || (is_dirty && self.files.prefers_sync_all(&self.dir)))
     }
 
     /// Closes the last segment, so that it can be compacted. The next append rolls a new one. A

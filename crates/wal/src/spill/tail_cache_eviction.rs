@@ -37,17 +37,23 @@ pub(super) struct EvictionPace {
 }
 
 impl EvictionPace {
-    /// Splits a partition's batches into the chunks after which the spill evicts.
+    /// Splits a partition's batches into the chunks after which the spill evicts. A chunk also ends
+    /// once it has `bytes_max` bytes to write.
     pub(super) fn chunks<'a>(
         &self,
         batches: &'a [TailEntry],
         bytes_max: u64,
     ) -> Vec<&'a [TailEntry]> {
-        let mut bytes = 0;
+        let (mut memory_bytes, mut bytes) = (0, 0);
         let ends_chunk = |batch: &TailEntry| {
-            bytes += if batch.early.is_some() { 0 } else { batch.bytes() };
-            let is_full = bytes >= self.chunk_bytes.min(bytes_max);
-            bytes = if is_full { 0 } else { bytes };
+            if batch.early.is_none() {
+                memory_bytes += batch.bytes();
+                bytes += batch.entry.len() as u64;
+            }
+            let is_full = memory_bytes >= self.chunk_bytes || bytes >= bytes_max;
+            if is_full {
+                (memory_bytes, bytes) = (0, 0);
+            }
             is_full
         };
         batches.split_inclusive(ends_chunk).collect()
@@ -153,6 +159,7 @@ impl Spill {
             self.evict_oldest();
         }
         self.evictable.shrink_to_fit();
+        self.files.buffers().clear();
         self.peaks.in_period = 0;
         self.release_memory_if_load_dropped();
     }

@@ -9,9 +9,10 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-#[cfg(not(test))]
-use tidelog_journal::error::all_succeeded;
-use tidelog_journal::{env::concurrently, error::DiskError};
+use tidelog_journal::{
+    env::concurrently,
+    error::{DiskError, all_succeeded},
+};
 use tidelog_types::{Entry, Offset, TopicIdPartition};
 
 #[cfg(not(test))]
@@ -21,9 +22,9 @@ use super::{
     plan::{PassStart, SpillSelection, SpilledBatches},
     tail_cache_eviction::EvictionPace,
 };
-// Tests use wrappers that can plant a bug by disabling one crash rule.
+// Tests use a wrapper that can plant a bug by disabling one crash rule.
 #[cfg(test)]
-use crate::tests::planted_bugs::{all_succeeded, select};
+use crate::tests::planted_bugs::select;
 use crate::{
     files::file_cache::FileCache,
     partition_log::Snapshot,
@@ -93,12 +94,9 @@ impl Spill {
     ) -> Result<(), DiskError> {
         let ids: BTreeSet<_> = ids.collect();
         let (Some(first), Some(last)) = (ids.first(), ids.last()) else { return Ok(()) };
-        // The first sync may cover the whole file system, and leave the others nothing to do.
-        let is_one_sync = self.files.prefers_sync_all_of(2 * ids.len(), &self.shared.config.dir);
-        let in_flight_max = if is_one_sync { 1 } else { self.partitions_in_flight_max() };
+        let in_flight_max = self.partitions_in_flight_max();
         let unsynced = self.segments.range_mut(first..=last).filter(|(id, _)| ids.contains(id));
-        let sync = |(_, segments): (_, &mut Segments)| Ok(segments.sync()?);
-        all_succeeded(concurrently(&*self.shared.fs, in_flight_max, unsynced, sync)).map(drop)
+        Segments::sync_together(unsynced.map(|(_, segments)| segments).collect(), in_flight_max)
     }
 
     /// Returns the bytes that the spill may have in flight or unsynced. On a remote disk, its share

@@ -1,6 +1,9 @@
 //! Tests of how the WAL uses a disk with long round trips.
 
-use std::sync::Arc;
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use tidelog_journal::env::{
     FileSystem,
@@ -41,10 +44,14 @@ struct Test {
 
 impl Test {
     fn new(partitions: i32, is_remote: bool) -> Test {
+        Test::with_config(partitions, is_remote, config())
+    }
+
+    fn with_config(partitions: i32, is_remote: bool, config: WalConfig) -> Test {
         let mem = MemFileSystem::new();
         let faults = FaultFileSystem::new(Arc::new(mem.clone()));
         let fs: Arc<dyn FileSystem> = Arc::new(faults.clone());
-        let node = Node::open(&fs, config()).unwrap();
+        let node = Node::open(&fs, config).unwrap();
         if is_remote {
             node.measure_remote_disk();
         }
@@ -118,6 +125,28 @@ fn only_a_short_early_file_delays_the_next() {
         assert_eq!(written_once, 63, "the file ends when the load has dropped");
         assert_eq!(test.write(20), expected, "after {batches} batches");
     }
+}
+
+#[test]
+fn quiet_batches_shorten_the_delay_after_a_short_early_file() {
+    let mut test = Test::new(1, true);
+    [10, 20].into_iter().chain([1; 200]).for_each(|batches| _ = test.write(batches));
+    assert_eq!(test.write(20), 1);
+}
+
+#[test]
+fn a_group_is_repeated_unchanged_although_its_limit_has_fallen() {
+    let mut test = Test::with_config(20, true, WalConfig { commit_bytes_max: 8 << 10, ..config() });
+    let shared = Arc::clone(test.node.wal.shared());
+    let record_group = |taken| shared.record_group((0, 1 << 40), taken, Instant::now());
+    record_group(Duration::from_secs(1));
+    [10; 4].into_iter().for_each(|batches| _ = test.write(batches));
+    test.enqueue(2);
+    test.faults.inject(Fault::enospc(Call::Write).on_path("wal/0").times(1));
+    assert_eq!(test.node.steppers.writer.step().unwrap(), Step::Idle);
+    record_group(Duration::from_secs(1 << 40));
+    assert_eq!(test.node.steppers.writer.step().unwrap(), Step::Worked);
+    assert!(test.logs.iter().all(|log| log.durable_end_offset() == Offset(42)));
 }
 
 #[test]

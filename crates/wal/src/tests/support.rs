@@ -127,8 +127,8 @@ impl Node {
     pub(crate) fn measure_remote_disk(&self) {
         // The writer counts as active until then.
         let later = Instant::now() + Duration::from_secs(86_400);
-        self.wal.shared().record_group(0, Duration::from_millis(1), later);
-        self.wal.shared().record_group(4 << 20, Duration::from_secs(1000), later);
+        self.wal.shared().record_group((0, 0), Duration::from_millis(1), later);
+        self.wal.shared().record_group((4 << 20, 0), Duration::from_secs(1000), later);
     }
 
     pub(crate) fn log(&self, partition: i32) -> (Log, Arc<TestObserver>) {

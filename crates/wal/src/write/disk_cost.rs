@@ -27,33 +27,45 @@ pub(crate) const BACKGROUND_BYTES_MAX: u64 = 8 << 20;
 /// The writer counts as idle this long after its last group.
 const IDLE_AFTER: Duration = Duration::from_secs(1);
 /// How long a group may take to write enough to each of many early files.
-const EARLY_GROUP_TIME_MAX: Duration = Duration::from_millis(100);
+const EARLY_GROUP_TIME_MAX: Duration = Duration::from_millis(300);
 /// One operation takes as much of a remote disk's budget as this many bytes.
 const REMOTE_OPERATION_BYTES: u64 = 32 << 10;
+
+/// A group's bytes in the WAL, and in early files.
+pub(crate) type GroupBytes = (u64, u64);
 
 /// The measured cost of the disk that holds the WAL. Without measurements, the disk is local.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct DiskCost {
     /// The time of the fastest group commit.
     round_trip: Option<Duration>,
-    /// The bytes and the seconds of the latest large groups.
-    large_groups: (f64, f64),
+    /// The throughput of large groups without early files. With them, a disk that seeks slowly
+    /// would seem to have little throughput, and get more early files for it.
+    sequential: Throughput,
+    /// The throughput of all large groups.
+    overall: Throughput,
     average_group_bytes: u64,
     last_group_at: Option<Instant>,
 }
 
 impl DiskCost {
-    /// Records a group of `bytes` that was written and synced in the time `taken` before `now`.
-    pub(crate) fn record(&mut self, bytes: u64, taken: Duration, now: Instant) {
+    /// Records a group that was written and synced in the time `taken` before `now`.
+    pub(crate) fn record(
+        &mut self,
+        (wal_bytes, early_bytes): GroupBytes,
+        taken: Duration,
+        now: Instant,
+    ) {
+        let bytes = wal_bytes + early_bytes;
         self.round_trip = Some(self.round_trip.map_or(taken, |fastest| fastest.min(taken)));
         let earlier = if self.is_writer_active(now) { self.average_group_bytes } else { 0 };
         self.average_group_bytes = (earlier * (AVERAGED_GROUPS - 1) + bytes) / AVERAGED_GROUPS;
         self.last_group_at = Some(now);
         if bytes >= LARGE_GROUP_BYTES {
-            let (all_bytes, seconds) = self.large_groups;
-            let kept = WINDOW_BYTES / (WINDOW_BYTES + bytes as f64);
-            self.large_groups =
-                ((all_bytes + bytes as f64) * kept, (seconds + taken.as_secs_f64()) * kept);
+            self.overall.record(bytes, taken);
+            if early_bytes == 0 {
+                self.sequential.record(bytes, taken);
+            }
         }
     }
 
@@ -77,7 +89,9 @@ impl DiskCost {
     pub(crate) fn own_sync_bytes_min(&self, config: &WalConfig) -> u64 {
         let most = config.early_bytes_min.saturating_mul(config.early_sync_factor);
         match self.round_trip.filter(|_| self.is_remote()) {
-            Some(round_trip) => self.bytes_in(round_trip).clamp(config.early_bytes_min / 2, most),
+            Some(round_trip) => {
+                self.sequential.bytes_in(round_trip).clamp(config.early_bytes_min / 2, most)
+            }
             None => most,
         }
     }
@@ -86,10 +100,10 @@ impl DiskCost {
     /// needs enough to pay for its write.
     pub(crate) fn group_bytes_max(&self, config: &WalConfig, early_files: usize) -> u64 {
         let wanted = match self.is_remote() {
-            true => (config.early_bytes_min / 2).saturating_mul(early_files as u64),
+            true => self.own_sync_bytes_min(config).saturating_mul(early_files as u64),
             false => 0,
         };
-        wanted.min(self.bytes_in(EARLY_GROUP_TIME_MAX)).max(config.commit_bytes_max)
+        wanted.min(self.overall.bytes_in(EARLY_GROUP_TIME_MAX)).max(config.commit_bytes_max)
     }
 
     /// Returns the bytes that a background job may have in flight. A group commit waits behind
@@ -98,7 +112,7 @@ impl DiskCost {
         if !self.is_remote() || !self.is_writer_active(now) {
             return BACKGROUND_BYTES_MAX;
         }
-        let bytes = self.bytes_in(BACKGROUND_DELAY).max(self.average_group_bytes);
+        let bytes = self.overall.bytes_in(BACKGROUND_DELAY).max(self.average_group_bytes);
         bytes.clamp(LARGE_GROUP_BYTES, BACKGROUND_BYTES_MAX)
     }
 
@@ -113,12 +127,26 @@ impl DiskCost {
     fn is_writer_active(&self, now: Instant) -> bool {
         self.last_group_at.is_some_and(|at| now.saturating_duration_since(at) < IDLE_AFTER)
     }
+}
+
+/// The bytes and the time of the latest writes.
+#[derive(Debug, Clone, Copy, Default)]
+struct Throughput {
+    bytes: f64,
+    seconds: f64,
+}
+
+impl Throughput {
+    fn record(&mut self, bytes: u64, taken: Duration) {
+        let kept = WINDOW_BYTES / (WINDOW_BYTES + bytes as f64);
+        self.bytes = (self.bytes + bytes as f64) * kept;
+        self.seconds = (self.seconds + taken.as_secs_f64()) * kept;
+    }
 
     /// Returns the bytes that the disk writes in `time`.
     fn bytes_in(&self, time: Duration) -> u64 {
-        let (bytes, seconds) = self.large_groups;
-        let throughput = if seconds > 0.0 { bytes / seconds } else { ASSUMED_THROUGHPUT };
-        (throughput * time.as_secs_f64()) as u64
+        let rate = if self.seconds > 0.0 { self.bytes / self.seconds } else { ASSUMED_THROUGHPUT };
+        (rate * time.as_secs_f64()) as u64
     }
 }
 
@@ -129,9 +157,10 @@ mod tests {
     /// Returns the cost after a small group and then many of `group_kib`.
     fn measured(round_trip_us: u64, mb_per_second: u64, group_kib: u64, now: Instant) -> DiskCost {
         let mut cost = DiskCost::default();
-        cost.record(4096, Duration::from_micros(round_trip_us), now);
+        cost.record((4096, 0), Duration::from_micros(round_trip_us), now);
         let micros = round_trip_us.max((group_kib << 10) / mb_per_second);
-        (0..200).for_each(|_| cost.record(group_kib << 10, Duration::from_micros(micros), now));
+        (0..200)
+            .for_each(|_| cost.record((group_kib << 10, 0), Duration::from_micros(micros), now));
         cost
     }
 
@@ -142,10 +171,10 @@ mod tests {
         for (name, (round_trip_us, mb_per_second, group_kib), expected) in [
             ("local", (100, 1000, 1000), (2048, 4096, 8192)),
             ("volume, light load", (800, 128, 4), (128, 12_800, 393)),
-            ("volume, full load", (800, 128, 1000), (128, 12_500, 1000)),
-            ("fast volume", (800, 1024, 1000), (800, 12_800, 3000)),
-            ("slow volume", (800, 16, 1000), (128, 4096, 1000)),
-            ("slow flushes", (5000, 512, 4000), (2048, 12_800, 4000)),
+            ("volume, full load", (800, 128, 1000), (128, 12_800, 1000)),
+            ("fast volume", (800, 1024, 1000), (800, 80_000, 3000)),
+            ("slow volume", (800, 16, 1000), (128, 4687, 1000)),
+            ("slow flushes", (5000, 512, 4000), (2048, 150_000, 4000)),
         ] {
             let cost = measured(round_trip_us, mb_per_second, group_kib, now);
             let kib = |bytes: u64| (bytes + 512) >> 10;
@@ -157,6 +186,15 @@ mod tests {
             assert_eq!(found, expected, "{name}");
             assert_eq!(cost.background_bytes_max(now + IDLE_AFTER), BACKGROUND_BYTES_MAX, "{name}");
         }
+    }
+
+    #[test]
+    fn slow_early_files_shorten_groups_but_do_not_lower_their_own_threshold() {
+        let (config, now) = (WalConfig::new("/data"), Instant::now());
+        let mut cost = measured(8000, 128, 4000, now);
+        (0..50).for_each(|_| cost.record((4096, 4 << 20), Duration::from_millis(600), now));
+        assert_eq!((cost.own_sync_bytes_min(&config) + 512) >> 10, 1000);
+        assert_eq!(cost.group_bytes_max(&config, 100), config.commit_bytes_max);
     }
 
     #[test]

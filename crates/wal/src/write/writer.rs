@@ -26,6 +26,7 @@ use crate::{
     shared_state::{DiskUser, LogInner, QueuedFrame, WalShared},
     threads::Step,
     write::{
+        disk_cost::GroupBytes,
         frame::{EarlyRecord, FRAME_HEADER_BYTES, FrameHeader, FrameKind},
         group_commit::{GroupLimits, NextGroup, PayloadBytes, gather},
     },
@@ -60,6 +61,8 @@ pub(crate) struct Writer {
     failed_idle: Option<u64>,
     /// Whether the last write failed on a full disk.
     has_write_failed: bool,
+    /// The limits of the last group. They stay until a failed write is repeated (crash rule 25).
+    limits: GroupLimits,
     early: EarlyWrites,
     /// Whether the times of group commits adjust the use of the disk. A stepped WAL must not depend
     /// on the clock.
@@ -87,6 +90,7 @@ impl Writer {
     pub(crate) fn new(shared: Arc<WalShared>, chain: ChainWriter, files: &FileCache) -> Writer {
         Writer {
             written: shared.durable_sequence(),
+            limits: group_limits(&shared),
             shared,
             chain,
             pending: VecDeque::new(),
@@ -109,8 +113,11 @@ impl Writer {
         if self.failed_idle.is_some() {
             return self.write_idle();
         }
+        if !self.has_write_failed {
+            self.limits = group_limits(&self.shared);
+        }
         let payloads = self.pending.iter().map(QueuedFrame::payload);
-        match gather(payloads, self.chain.remaining_bytes(), self.group_limits()) {
+        match gather(payloads, self.chain.remaining_bytes(), self.limits) {
             NextGroup::Group { frames, bytes } => {
                 self.is_quiet = false;
                 lock(&self.shared.write_times).start(Instant::now());
@@ -143,15 +150,6 @@ impl Writer {
         times.complete(Instant::now());
         *lock(&self.shared.write_times) = times;
         Ok(())
-    }
-
-    fn group_limits(&self) -> GroupLimits {
-        let config = &self.shared.config;
-        let early_files = self.shared.early_files.as_ref().map_or(0, EarlyFilePool::in_use);
-        GroupLimits {
-            wal_bytes_max: config.commit_bytes_max,
-            all_bytes_max: self.shared.disk_cost().group_bytes_max(config, early_files),
-        }
     }
 
     fn take_queue(&mut self) -> bool {
@@ -298,7 +296,7 @@ impl Writer {
         }
         self.on_written();
         self.chain.sync()?;
-        self.record_cost(bytes, started);
+        self.record_cost((bytes, 0), started);
         self.written = sequence;
         self.on_synced(sequence);
         self.idle_due = false;
@@ -338,7 +336,7 @@ impl Writer {
         let has_truncation = self.pending.iter().take(frames).any(QueuedFrame::is_truncation);
         if sync_wanted || has_truncation || self.shared.config.durability == Durability::Synced {
             self.sync()?;
-            self.record_cost(bytes + early_bytes, started);
+            self.record_cost((bytes, early_bytes), started);
             self.publish_durable(frames, last);
         } else {
             self.publish(frames);
@@ -347,7 +345,7 @@ impl Writer {
         Ok(Step::Worked)
     }
 
-    fn record_cost(&self, bytes: u64, started: Instant) {
+    fn record_cost(&self, bytes: GroupBytes, started: Instant) {
         // Under page-cache durability, a sync also covers earlier groups.
         if self.measures_disk && self.shared.config.durability == Durability::Synced {
             let now = Instant::now();
@@ -549,6 +547,14 @@ impl GroupBuffer {
             });
         }
         slices
+    }
+}
+
+fn group_limits(shared: &WalShared) -> GroupLimits {
+    let early_files = shared.early_files.as_ref().map_or(0, EarlyFilePool::in_use);
+    GroupLimits {
+        wal_bytes_max: shared.config.commit_bytes_max,
+        all_bytes_max: shared.disk_cost().group_bytes_max(&shared.config, early_files),
     }
 }
 

@@ -508,7 +508,7 @@ fn many_partitions_are_synced_with_one_call_and_each_later_write_with_another() 
         let mem_fs = MemFileSystem::new();
         let fs = FaultFileSystem::new(Arc::new(mem_fs.clone()));
         let (files, mut all) = many_partitions(&fs, count);
-        all.iter_mut().for_each(|segments| segments.sync().unwrap());
+        Segments::sync_together(all.iter_mut().collect(), 8).unwrap();
         assert_eq!((fs.calls(Call::SyncAll), fs.calls(Call::Sync)), (1, 0), "{count} partitions");
         all[later as usize].append(&batches(4, 2, 200)).unwrap();
         all[later as usize].sync().unwrap();
