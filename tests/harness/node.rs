@@ -62,6 +62,8 @@ pub struct Options {
     has_real_timeouts: bool,
     /// Whether the broker runs in its own mount namespace.
     has_own_mounts: bool,
+    /// Whether the broker has a `wal.dir` beside its data directory.
+    has_wal_dir: bool,
     /// Command-line arguments that replace the default ones for the directory and ports.
     arguments: Option<Vec<String>>,
 }
@@ -101,6 +103,13 @@ impl Options {
             .set("wal.file.bytes", "4194304")
             .set("wal.first.file.bytes", "1048576")
             .set("log.segment.bytes", "1048576")
+    }
+
+    /// Gives the broker a `wal.dir` beside its data directory. `TIDELOG_TEST_WAL_DIR=1` does that
+    /// for all brokers.
+    pub fn two_directories(mut self) -> Options {
+        self.has_wal_dir = true;
+        self
     }
 
     /// Gives the broker the default budgets of a machine with this much memory.
@@ -234,6 +243,14 @@ impl Node {
     pub fn wipe(&self) {
         assert!(self.process.is_none(), "the broker runs on its directory");
         fs::remove_dir_all(&self.dir).expect("a directory of ours");
+        if let Some(dir) = self.wal_dir() {
+            fs::remove_dir_all(dir).expect("a directory of ours");
+        }
+    }
+
+    fn wal_dir(&self) -> Option<PathBuf> {
+        let is_set = self.options.has_wal_dir || std::env::var_os("TIDELOG_TEST_WAL_DIR").is_some();
+        is_set.then(|| self.dir.with_added_extension("wal"))
     }
 
     /// Starts the broker on its existing directory and ports, and waits until it is ready.
@@ -267,6 +284,7 @@ impl Node {
             command.args(arguments);
         } else {
             command.arg("serve").arg("--data-dir").arg(&self.dir);
+            command.envs(self.wal_dir().map(|dir| ("TIDELOG_FALLBACK_WAL_DIR", dir)));
             command.arg("--listen").arg(self.bootstrap());
             if let Some(listener) = &self.options.listener {
                 command.arg("--listen").arg(listener);

@@ -89,6 +89,14 @@ pub enum DiskError {
         /// A description of the corruption.
         what: &'static str,
     },
+    /// Two directories don't belong together. An operator must intervene.
+    #[error("{}: {what}", path.display())]
+    Mismatch {
+        /// The directory that doesn't match.
+        path: PathBuf,
+        /// A description of the mismatch, with the remedy.
+        what: String,
+    },
     /// The disk has no space left.
     #[error("disk full: {}", path.display())]
     DiskFull {

@@ -104,6 +104,8 @@ pub enum NodeProblemKind {
     ClusterForming = 20,
     /// A follower that stays in sync keeps delaying the producers of this leader.
     SlowFollower = 21,
+    /// The volume of `wal.dir` has no room for `wal.max.bytes`.
+    WalDiskTooSmall = 22,
 }
 
 /// How nodes authenticate each other.
@@ -228,6 +230,7 @@ impl NodeProblemKind {
         (NodeProblemKind::ControllerPortOpen, "controller_port_open"),
         (NodeProblemKind::ClusterForming, "cluster_forming"),
         (NodeProblemKind::SlowFollower, "slow_follower"),
+        (NodeProblemKind::WalDiskTooSmall, "wal_disk_too_small"),
     ];
 
     /// Creates a problem of this kind.

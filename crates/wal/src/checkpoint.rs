@@ -6,9 +6,11 @@
 mod redundant_copies;
 
 use std::{
+    ffi::OsStr,
     io::{self, IoSlice},
     ops::Range,
-    path::Path,
+    os::unix::ffi::OsStrExt as _,
+    path::{Path, PathBuf},
     sync::Arc,
 };
 
@@ -20,18 +22,23 @@ use tidelog_journal::{
 use tidelog_types::{Offset, TopicIdPartition, Uuid};
 
 pub(crate) use self::redundant_copies::{CheckpointCopies, read_and_repair};
-use crate::write::frame::SEQUENCE_END;
+use crate::{wal_directory::Pairing, write::frame::SEQUENCE_END};
 
 const MAGIC: [u8; 8] = *b"TIDECKP1";
 const VERSION: u16 = 3;
 /// The format version that adds [`PartitionEntry::tombstones_removed_below`]. Written only if that
 /// offset differs from `holes_below` for some partition.
 const TOMBSTONES_VERSION: u16 = 4;
+/// The format version that also adds [`Checkpoint::pairing`]. Written only with `wal.dir`, so that
+/// earlier releases refuse such a data directory.
+const PAIRED_VERSION: u16 = 5;
 /// The first release's format version, which has a single copy and no checkpoint number.
 const FIRST_VERSION: u16 = 2;
 
 const FLAG_LOST: u16 = 1;
 const FLAG_CLOSED: u16 = 2;
+/// Only in [`PAIRED_VERSION`], whose number doesn't imply [`Checkpoint::allows_version_4`].
+const FLAG_ALLOWS_VERSION_4: u16 = 4;
 
 const FLAG_REMOVED: u32 = 1;
 const FLAG_SUSPECT: u32 = 2;
@@ -111,6 +118,8 @@ pub(crate) struct Checkpoint {
     /// Whether format version 4 may be written, because the node can no longer be downgraded to a
     /// release that rejects it.
     pub(crate) allows_version_4: bool,
+    /// The location of the WAL files, if they are not beside the checkpoint.
+    pub(crate) pairing: Option<Pairing>,
     /// The partitions' entries, sorted by id.
     pub(crate) partitions: Vec<(TopicIdPartition, PartitionEntry)>,
 }
@@ -122,12 +131,21 @@ impl Checkpoint {
         spilled.fold(self.durable_sequence, u64::max)
     }
 
+    /// Returns whether the segments hold all records, and no frame was appended afterwards.
+    pub(crate) fn needs_no_wal(&self) -> bool {
+        self.is_closed && self.oldest_needed > self.proven_durable_through()
+    }
+
     /// Durably replaces the previous checkpoint with this one.
     ///
     /// # Errors
     /// [`DiskError::DiskFull`] leaves the previous checkpoint usable; a failed sync is fatal.
     pub(crate) fn write(&self, fs: &Arc<dyn FileSystem>, dir: &Path) -> Result<(), DiskError> {
-        redundant_copies::write(&**fs, dir, &self.encode())
+        let write = || redundant_copies::write(&**fs, dir, &self.encode());
+        match &self.pairing {
+            Some(pairing) => pairing.with_marker(&**fs, self.number, write),
+            None => write(),
+        }
     }
 
     /// Reads the newest checkpoint in `dir`, or returns `None` if there is none.
@@ -159,7 +177,9 @@ impl Checkpoint {
         out.extend_from_slice(&version.to_le_bytes());
         let lost = if self.has_lost_frames { FLAG_LOST } else { 0 };
         let closed = if self.is_closed { FLAG_CLOSED } else { 0 };
-        out.extend_from_slice(&(lost | closed).to_le_bytes());
+        let allows = version == PAIRED_VERSION && self.allows_version_4;
+        let allows = if allows { FLAG_ALLOWS_VERSION_4 } else { 0 };
+        out.extend_from_slice(&(lost | closed | allows).to_le_bytes());
         out.extend_from_slice(&(self.partitions.len() as u32).to_le_bytes());
         out.extend_from_slice(&self.number.to_le_bytes());
         out.extend_from_slice(&self.durable_sequence.to_le_bytes());
@@ -167,12 +187,22 @@ impl Checkpoint {
         for (id, entry) in &self.partitions {
             encode_entry(&mut out, *id, entry, version);
         }
+        if let Some(Pairing { id, wal_dir, data_dir }) = &self.pairing {
+            out.extend_from_slice(&id.to_le_bytes());
+            for path in [wal_dir, data_dir].map(|path| path.as_os_str().as_bytes()) {
+                out.extend_from_slice(&(path.len() as u32).to_le_bytes());
+                out.extend_from_slice(path);
+            }
+        }
         let sum = crc32c(&[&out]);
         out.extend_from_slice(&sum.to_le_bytes());
         out
     }
 
     fn version(&self) -> u16 {
+        if self.pairing.is_some() {
+            return PAIRED_VERSION;
+        }
         let mut entries = self.partitions.iter().map(|(_, entry)| entry);
         let is_needed = entries.any(|entry| entry.tombstones_removed_below != entry.holes_below);
         if self.allows_version_4 && is_needed { TOMBSTONES_VERSION } else { VERSION }
@@ -186,7 +216,7 @@ impl Checkpoint {
         let mut input = Decoder(body);
         let is_magic = input.take::<8>()? == MAGIC;
         let version = u16::from_le_bytes(input.take()?);
-        if !is_magic || !(FIRST_VERSION..=TOMBSTONES_VERSION).contains(&version) {
+        if !is_magic || !(FIRST_VERSION..=PAIRED_VERSION).contains(&version) {
             return None;
         }
         let flags = u16::from_le_bytes(input.take()?);
@@ -197,6 +227,12 @@ impl Checkpoint {
         for _ in 0..count {
             partitions.push(decode_entry(&mut input, version)?);
         }
+        let pairing = match version {
+            PAIRED_VERSION => {
+                Some(Pairing { id: input.u64()?, wal_dir: input.path()?, data_dir: input.path()? })
+            }
+            _ => None,
+        };
         let is_fully_read = input.0.is_empty();
         let checkpoint = Checkpoint {
             number,
@@ -204,7 +240,8 @@ impl Checkpoint {
             oldest_needed,
             has_lost_frames: flags & FLAG_LOST != 0,
             is_closed: flags & FLAG_CLOSED != 0,
-            allows_version_4: version >= TOMBSTONES_VERSION,
+            allows_version_4: version == TOMBSTONES_VERSION || flags & FLAG_ALLOWS_VERSION_4 != 0,
+            pairing,
             partitions,
         };
         (is_fully_read && checkpoint.proven_durable_through() < SEQUENCE_END).then_some(checkpoint)
@@ -314,6 +351,13 @@ impl Decoder<'_> {
         Some(u64::from_le_bytes(self.take()?))
     }
 
+    fn path(&mut self) -> Option<PathBuf> {
+        let len = self.u32()? as usize;
+        let (path, rest) = self.0.split_at_checked(len)?;
+        self.0 = rest;
+        Some(OsStr::from_bytes(path).into())
+    }
+
     fn offset(&mut self) -> Option<Offset> {
         Some(Offset(i64::from_le_bytes(self.take()?)))
     }
@@ -346,8 +390,12 @@ mod tests {
             has_lost_frames: true,
             is_closed: true,
             allows_version_4: true,
+            pairing: None,
             partitions: vec![(TopicIdPartition::default(), PartitionEntry::default()), (id, entry)],
         };
+        assert_eq!(Checkpoint::decode(&checkpoint.encode()).as_ref(), Some(&checkpoint));
+        let pairing = Some(Pairing { id: 8, wal_dir: "/fast".into(), data_dir: "/data".into() });
+        let checkpoint = Checkpoint { pairing, ..checkpoint };
         let bytes = checkpoint.encode();
         assert_eq!(Checkpoint::decode(&bytes), Some(checkpoint));
         for bit in 0..bytes.len() * 8 {
@@ -361,7 +409,7 @@ mod tests {
     fn a_first_release_checkpoint_is_read_and_unknown_versions_are_rejected() {
         let lost =
             Checkpoint { durable_sequence: 9, has_lost_frames: true, ..Checkpoint::default() };
-        for (version, is_read) in [(1, false), (2, true), (3, true), (4, true), (5, false)] {
+        for (version, is_read) in [(1, false), (2, true), (3, true), (4, true), (6, false)] {
             let mut bytes = lost.encode();
             bytes[8] = version;
             if version == 2 {

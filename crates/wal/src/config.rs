@@ -18,12 +18,14 @@ pub enum Durability {
     PageCache,
 }
 
-/// The settings for one data directory. WAL files and the checkpoint are in its `wal/` folder,
-/// partitions in `topics/<topic id>/<partition>/`.
+/// The settings for one data directory. The checkpoint is in its `wal/` folder, and
+/// partitions are in `topics/<topic id>/<partition>/`.
 #[derive(Debug, Clone)]
 pub struct WalConfig {
     /// The data directory.
     pub dir: PathBuf,
+    /// The directory of the WAL files, or `None` if they are beside the checkpoint. `wal.dir`
+    pub wal_dir: Option<PathBuf>,
     /// The limit on bytes in memory that are not yet in segments. Appends wait at the limit.
     pub tail_bytes_max: u64,
     /// The part of `tail_bytes_max` that suffices while few partitions are written to. The rest is
@@ -85,6 +87,7 @@ impl WalConfig {
     pub fn new(dir: impl Into<PathBuf>) -> WalConfig {
         WalConfig {
             dir: dir.into(),
+            wal_dir: None,
             tail_bytes_max: 48 << 20,
             tail_bytes_base: 48 << 20,
             unspilled_age_max: Duration::from_secs(30),

@@ -22,7 +22,7 @@ use crate::{
     checkpoint::{Checkpoint, PartitionEntry},
     files::file_cache::FileCache,
     segment::{Segments, SegmentsConfig},
-    shared_state::{partition_dir, wal_dir},
+    shared_state::{checkpoint_dir, partition_dir},
 };
 
 /// The minimum number of offsets that a suspect log skips, which is more than a WAL can hold.
@@ -89,7 +89,7 @@ impl StoppedLog {
         config: WalConfig,
         fs: Arc<dyn FileSystem>,
     ) -> Result<StoppedLog, DiskError> {
-        let dir = wal_dir(&config);
+        let dir = checkpoint_dir(&config.dir);
         let directory = fs.lock(&dir).map_err(|_| DiskError::Locked { path: dir.clone() })?;
         let checkpoint =
             Checkpoint::read(&fs, &dir)?.expect("a cleanly closed WAL must have a checkpoint");
@@ -128,7 +128,7 @@ impl StoppedLog {
             *entry = without_loss(entry, loss, end);
         }
         checkpoint.number += 1;
-        checkpoint.write(&self.fs, &wal_dir(&self.config))?;
+        checkpoint.write(&self.fs, &checkpoint_dir(&self.config.dir))?;
         self.checkpoint = checkpoint;
         Ok(())
     }

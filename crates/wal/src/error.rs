@@ -28,7 +28,7 @@ pub enum StorageError {
         free: u64,
         /// Bytes that must be free before appends are accepted again.
         needed: u64,
-        /// The data directory.
+        /// The data directory, or `wal.dir` if its volume is the full one.
         path: PathBuf,
     },
     /// The partition may have lost records and must be restored from another replica.

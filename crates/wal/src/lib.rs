@@ -39,6 +39,7 @@ mod threads;
 mod topic_names;
 mod truncated_record_backup;
 pub mod wal;
+pub mod wal_directory;
 mod write;
 
 pub use compaction::{

@@ -28,6 +28,7 @@ use crate::{
     read::disk_reader_thread::ColdJob,
     segment::{CompactedSegment, SegmentReader},
     thread_waker::ThreadWaker,
+    wal_directory::Pairing,
     write::{
         direct_io_buffers::TailStaging,
         disk_cost::{DiskCost, GroupBytes},
@@ -84,6 +85,8 @@ pub(crate) struct WalShared {
     pub(crate) removal_ahead: AtomicBool,
     pub(crate) unknown_suspect: AtomicBool,
     pub(crate) allows_checkpoint_version_4: AtomicBool,
+    /// What each checkpoint records about `wal.dir`.
+    pub(crate) pairing: Option<Pairing>,
     /// The logs that were found damaged or suspect. They may since have been repaired or removed.
     pub(crate) damaged: Mutex<BTreeSet<TopicIdPartition>>,
     /// The time of a requested retention check, in milliseconds since 1970.
@@ -272,6 +275,7 @@ impl WalShared {
             retention_wanted: Mutex::default(),
             compaction_wanted: Mutex::default(),
             allows_checkpoint_version_4: AtomicBool::new(false),
+            pairing: None,
             swaps: Mutex::default(),
             disk_full: Mutex::default(),
             log_start_waits: Mutex::default(),
@@ -307,7 +311,7 @@ impl WalShared {
         );
     }
 
-    /// Returns the directory of the WAL files and the checkpoint.
+    /// Returns the directory of the WAL files.
     pub(crate) fn wal_dir(&self) -> PathBuf {
         wal_dir(&self.config)
     }
@@ -329,6 +333,11 @@ impl WalShared {
     /// Returns the bytes that one background job may have in flight on the disk.
     pub(crate) fn background_bytes_max(&self) -> u64 {
         self.disk_cost().background_bytes_max(Instant::now())
+    }
+
+    /// Returns the directory of the checkpoint.
+    pub(crate) fn checkpoint_dir(&self) -> PathBuf {
+        checkpoint_dir(&self.config.dir)
     }
 
     /// Queues a job for the reader thread. Returns the job as the error if the queue is full or
@@ -446,6 +455,14 @@ impl WalShared {
         lock(&self.disk_full).needed().is_some()
     }
 
+    /// Returns whether deleting files in the data directory would unblock a thread.
+    pub(crate) fn is_data_disk_full(&self) -> bool {
+        match self.config.wal_dir {
+            Some(_) => lock(&self.disk_full).spill.is_some(),
+            None => self.is_disk_full(),
+        }
+    }
+
     /// Records the bytes that a thread needs because the disk is full, or `None` once it has space
     /// again. Appends are rejected while any thread needs space.
     pub(crate) fn set_disk_full(&self, user: DiskUser, needed: Option<u64>) {
@@ -458,7 +475,8 @@ impl WalShared {
         if std::mem::replace(slot, needed).is_some() == needed.is_some() {
             return;
         }
-        let path = &self.config.dir;
+        let wal_dir = self.config.wal_dir.as_ref().filter(|_| full.preallocator.is_some());
+        let path = wal_dir.unwrap_or(&self.config.dir);
         let free = self.fs.free_bytes(path).unwrap_or_default();
         let all_needed = full.needed();
         self.metrics.disk_full.set(i64::from(all_needed.is_some()));
@@ -655,9 +673,14 @@ pub(crate) struct SwapMailbox {
     pub(crate) outcome: Option<SwapOutcome>,
 }
 
-/// Returns the directory of the WAL files and the checkpoint.
+/// Returns the directory of the WAL files.
 pub(crate) fn wal_dir(config: &WalConfig) -> PathBuf {
-    config.dir.join("wal")
+    config.wal_dir.clone().unwrap_or_else(|| checkpoint_dir(&config.dir))
+}
+
+/// Returns the directory of the checkpoint.
+pub(crate) fn checkpoint_dir(data_dir: &Path) -> PathBuf {
+    data_dir.join("wal")
 }
 
 /// Returns the directory of a partition's segments.

@@ -301,6 +301,7 @@ impl Spill {
             has_lost_frames,
             is_closed,
             allows_version_4: self.shared.allows_checkpoint_version_4.load(Ordering::Acquire),
+            pairing: self.shared.pairing.clone(),
             ..Checkpoint::default()
         };
         pass.effects.extend(from_checkpoint_on(head, tombstones, &outcomes));
@@ -368,7 +369,7 @@ impl Spill {
         );
         let fs = &self.shared.fs;
         loop {
-            match checkpoint.write(fs, &self.shared.wal_dir()) {
+            match checkpoint.write(fs, &self.shared.checkpoint_dir()) {
                 // Nothing can be deleted before this checkpoint is written.
                 Err(DiskError::DiskFull { .. }) if pass.is_reclaim && fs.release_reserve() => {}
                 written => break written?,

@@ -59,6 +59,12 @@ impl SteppedWal {
         &self.wal
     }
 
+    /// Wraps a WAL that a test has stepped itself so far.
+    #[cfg(test)]
+    pub(crate) fn of(wal: Wal, steppers: Steppers) -> SteppedWal {
+        SteppedWal { wal, steppers }
+    }
+
     /// Runs only the writer, until it has nothing to do.
     ///
     /// # Errors

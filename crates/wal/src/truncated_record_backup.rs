@@ -281,7 +281,7 @@ impl WalShared {
 
     fn is_low_on_space(&self) -> bool {
         let free_min = FREE_WAL_FILES_MIN * self.config.file_bytes;
-        self.is_disk_full()
+        self.is_data_disk_full()
             || self.fs.free_bytes(&self.config.dir).is_ok_and(|free| free < free_min)
     }
 

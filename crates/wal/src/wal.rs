@@ -26,9 +26,10 @@ use crate::{
     partition_log::{Log, LogObserver, RecoveredPartition},
     read::disk_reader_thread::ColdReader,
     recovery::{Recovery, recover},
-    shared_state::{LogInner, WalShared, wal_dir},
+    shared_state::{LogInner, WalShared},
     spill::Spill,
     threads::{spawn, spawn_in_background},
+    wal_directory,
     write::{
         file_preallocator::Preallocator,
         memory_reservations::{Reservation, ReserveTicket},
@@ -126,12 +127,7 @@ impl Wal {
         metrics: WalMetrics,
     ) -> Result<(Wal, Recovered, Steppers), DiskError> {
         let config = config.block_aligned();
-        let dir = wal_dir(&config);
-        fs.create_dir_all(&dir).map_err(|error| DiskError::of("cannot create", &dir, error))?;
-        let directory = fs.lock(&dir).map_err(|error| match error.kind() {
-            io::ErrorKind::WouldBlock => DiskError::Locked { path: dir.clone() },
-            _ => DiskError::of("cannot lock", &dir, error),
-        })?;
+        let directory = wal_directory::lock_both(&*fs, &config)?;
         let Recovery { shared, chain, segments, files, recovered, checkpoint_number } =
             recover(config, fs, metrics)?;
         shared.unknown_suspect.store(recovered.unknown_suspect, Ordering::Release);

@@ -67,15 +67,63 @@ fn small_node(disk: &SmallDisk) -> Options {
 #[cfg_attr(feature = "no-mounts", ignore = "needs the right to mount")]
 fn a_full_disk_rejects_produces_serves_reads_and_recovers_once_space_is_freed() {
     let disk = SmallDisk::mount(DISK_BYTES);
-    let options = small_node(&disk).expect_log("disk full: appends are refused");
-    let mut node = Node::at(disk.path().join("data"), options.expect_torn_tails());
+    fill_and_free(&disk, &disk.path().join("data"), small_node(&disk), 24 * MIB);
+}
+
+#[test]
+#[cfg_attr(feature = "no-mounts", ignore = "needs the right to mount")]
+fn a_full_data_disk_is_handled_alike_if_the_wal_is_on_another() {
+    let (disk, other) = (SmallDisk::mount(DISK_BYTES), tempfile::tempdir().expect("a directory"));
+    let options = small_node(&disk).set("wal.dir", other.path().to_str().expect("text"));
+    fill_and_free(&disk, &disk.path().join("data"), options, 8 * MIB);
+}
+
+#[test]
+#[cfg_attr(feature = "no-mounts", ignore = "needs the right to mount")]
+fn a_full_wal_disk_is_named_and_loses_nothing() {
+    let (disk, other) = (SmallDisk::mount(DISK_BYTES), tempfile::tempdir().expect("a directory"));
+    let wal_dir = disk.path().join("wal").display().to_string();
+    let options = small_node(&disk).set("wal.dir", &wal_dir).expect_log("disk full");
+    let mut node = Node::at(other.path().join("data"), options.expect_torn_tails());
+    let ballast = disk.fill(3 * MIB); // room for the first file only
+    node.spawn();
+    wait_until("the node names the full disk", NODE_TIMEOUT, || {
+        http::get(node.admin_port(), "/readyz")
+            .is_ok_and(|(_, why)| why.starts_with("disk full: ") && why.contains(&wal_dir))
+    });
+    let is_reported = |node: &Node, value: f64| {
+        let reported = node.metric(r#"tidelog_node_problem{kind="wal_disk_too_small"}"#);
+        reported.is_ok_and(|reported| reported == value)
+    };
+    wait_until("the problem is reported", NODE_TIMEOUT, || is_reported(&node, 1.0));
+    fs::remove_file(ballast).expect("the ballast");
+    node.wait_until_ready();
+    wait_until("the problem ends", NODE_TIMEOUT, || is_reported(&node, 0.0));
+    let mut wire = node.wire();
+    assert_eq!(wire.create_topic(TOPIC, &[]).expect("a response"), 0);
+    let mut acknowledged = Acknowledged::default();
+    (0..200).for_each(|_| assert_eq!(acknowledged.produce(&mut wire, TOPIC), 0));
+    // A WAL that has its files needs no free space, not even to start.
+    disk.fill_last_blocks(&disk.fill(MIB));
+    node.kill();
+    node.spawn();
+    wait_until("the node serves", NODE_TIMEOUT, || {
+        node.metric("tidelog_node_serving").is_ok_and(|serving| serving == 1.0)
+    });
+    acknowledged.verify(&mut node.wire(), 0);
+}
+
+/// Twice fills the disk of the data directory `dir` up to `left_bytes`, and frees it again.
+fn fill_and_free(disk: &SmallDisk, dir: &Path, options: Options, left_bytes: u64) {
+    let options = options.expect_log("disk full: appends are refused");
+    let mut node = Node::at(dir.to_owned(), options.expect_torn_tails());
     node.restart();
     let mut wire = node.wire();
     assert_eq!(wire.create_topic(TOPIC, &[]).expect("a response"), 0);
     let mut acknowledged = Acknowledged::default();
     (0..20).for_each(|_| assert_eq!(acknowledged.produce(&mut wire, TOPIC), 0));
     for round in 0..2 {
-        let ballast = disk.fill(24 * MIB);
+        let ballast = disk.fill(left_bytes);
         let refused =
             (0..2000).map(|_| acknowledged.produce(&mut wire, TOPIC)).find(|code| *code != 0);
         assert_eq!(refused, Some(KAFKA_STORAGE_ERROR), "an error that clients try again after");

@@ -40,6 +40,14 @@ fn large_batches_survive_power_losses() {
     );
 }
 
+#[test]
+fn large_batches_survive_power_losses_with_two_directories() {
+    kill_under_load(
+        Options::default().power_loss().two_directories(),
+        Random::new("large_batches_survive_power_losses_with_two_directories"),
+    );
+}
+
 fn kill_under_load(options: Options, mut random: Random) {
     let options = options.set("log.retention.check.interval.ms", "50").expect_torn_tails();
     let mut node = Node::start(options);

@@ -44,3 +44,4 @@ mod secure_listeners;
 mod security_settings;
 mod share_groups;
 mod unsupported_clients;
+mod wal_dir;

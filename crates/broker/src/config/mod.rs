@@ -58,7 +58,7 @@ settings! {
         /// A `broker` holds replicas and serves clients. A `controller` may vote in the quorum.
         process_roles: String = "process.roles",
             Kind::List(&["broker", "controller"]), "broker,controller";
-        /// The directory for all data of this node. Only one is supported.
+        /// The directory for the data of this node. Only one is supported.
         log_dirs: String = "log.dirs", Kind::Text, "./tidelog-data";
         /// The memory from which the default memory budgets are derived, in bytes; -1 means the
         /// machine's memory or the container's limit. Set it if the node shares them with others.
@@ -541,6 +541,9 @@ settings! {
         /// from 90 % on. Existing ids and other users then share a reserve of half this size.
         transaction_memory_max_bytes: i64 = "transaction.memory.max.bytes",
             Kind::Long { min: 1_048_576, max: i64::MAX }, "268435456", dynamic;
+        /// A directory for the write-ahead log, on a volume of its own; empty means in `log.dirs`.
+        /// Change it only after a clean stop.
+        wal_dir: String = "wal.dir", Kind::Text, "";
         /// When a record is acknowledged: `synced` once it is on disk, `page-cache` before. With
         /// `page-cache` a power loss can lose acknowledged records; it is meant for comparisons.
         wal_durability: String = "wal.durability", Kind::Choice(&["synced", "page-cache"]),
@@ -720,6 +723,12 @@ impl BrokerSettings {
             value: self.log_dirs.clone(),
             expected,
         })
+    }
+
+    /// Returns the directory of the WAL files, or `None` if they are in the data directory.
+    #[must_use]
+    pub fn wal_dir(&self) -> Option<PathBuf> {
+        (!self.wal_dir.trim().is_empty()).then(|| PathBuf::from(&self.wal_dir))
     }
 
     /// Returns the address of the metrics and health pages, or `None` if they are disabled.

@@ -17,7 +17,7 @@ use crate::{
     error::{DiskError, Fatal, is_unreadable},
 };
 
-const NAME: &str = "files";
+pub(super) const NAME: &str = "files";
 const MAGIC: [u8; 8] = *b"TIDELIST";
 const VERSION: u16 = 1;
 /// The size of each of the two copies of the list.

@@ -9,7 +9,7 @@ use std::{
 
 use super::{
     BLOCK_BYTES, ChainFile, FileHeader, FreeFile, HeaderError,
-    file_header_backup::{FileList, ListedFile},
+    file_header_backup::{self, FileList, ListedFile},
     file_pool::file_name,
 };
 use crate::{
@@ -276,6 +276,12 @@ impl FileName {
             _ => FileName::Other,
         }
     }
+}
+
+/// Returns whether a path names a file of a chain, finished or not, or the list of those files.
+#[must_use]
+pub fn is_chain_file(path: &Path) -> bool {
+    !matches!(FileName::of(path), FileName::Other) || path.ends_with(file_header_backup::NAME)
 }
 
 /// Returns the slot number in a chain file's name.

@@ -49,7 +49,7 @@ pub use file_header::COUNT_END;
 pub use file_header::{FileHeader, HEADER_BYTES, HeaderError};
 pub use file_pool::FULL_DISK_FILE_BYTES;
 pub use file_pool::FilePool;
-pub use log_file_discovery::FoundFiles;
+pub use log_file_discovery::{FoundFiles, is_chain_file};
 pub use recover_and_reopen::{RecoveredChain, recover};
 pub use write_group_header::{GroupCopy, header_to_copy};
 pub use writer::ChainWriter;

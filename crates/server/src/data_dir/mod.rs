@@ -1,4 +1,4 @@
-//! The data directory: its identity, owner, copy detection, disk reserve and topic names.
+//! The data directory: its identity, owner, copy detection, disk reserve, topic names and `wal.dir`.
 
 pub mod copy_marker;
 pub mod disk_reserve;
@@ -6,3 +6,4 @@ pub mod identity;
 pub mod owner;
 pub mod security_files;
 pub mod topic_names;
+pub mod wal_dir;

@@ -22,6 +22,7 @@ use crate::{
         identity::{self, Identity},
         owner::reject_root,
         security_files::MARKER,
+        wal_dir,
     },
     runtime::{listener_tls::ListenerTls, sockets::Sockets},
 };
@@ -66,6 +67,7 @@ impl ExclusiveResources {
         let mut sockets = Sockets::bind(settings, tls, registry, connection_slots)?;
         let lock = locked.map_or_else(lock, Ok)?;
         let known = Identity::find(fs, dir, BrokerId(settings.broker.node_id))?;
+        wal_dir::check(fs, &settings.broker, dir)?;
         let listening = sockets.nodes.as_ref().map(|nodes| nodes.addresses.listening);
         host_name_check::check(&settings.broker, listening, known.is_none())?;
         let metadata_dir = dir.join(LOCKED);

@@ -1,7 +1,7 @@
 //! Starts a node's WAL, metadata log and broker in that order, and stops them again.
 
 use std::{
-    path::Path,
+    path::{Path, PathBuf},
     sync::{Arc, mpsc::SyncSender},
     thread,
     time::Instant,
@@ -41,7 +41,7 @@ use crate::{
     data_dir::{
         disk_reserve,
         identity::{Identity, JoinMode},
-        topic_names,
+        topic_names, wal_dir,
     },
     monitoring::{
         audit_files::AuditFiles,
@@ -66,6 +66,8 @@ pub struct Node {
     audit: Option<AuditFiles>,
     /// The number of partitions that compaction skips because they are damaged.
     uncleanable: IntGauge,
+    /// `wal.dir`, if it is set, and `wal.max.bytes`.
+    wal_volume: Option<(PathBuf, u64)>,
     /// The disk reserve is refilled until this is dropped.
     _refilling: SyncSender<()>,
 }
@@ -109,6 +111,7 @@ impl NodeParts<'_> {
     ) -> anyhow::Result<Node> {
         let NodeParts { settings, identity, peers, fs, registry, .. } = self;
         let dir = self.wal.dir.clone();
+        let wal_volume = self.wal.wal_dir.clone().map(|dir| (dir, self.wal.wal_bytes_max));
         let (events, raft_events) = metadata_events();
         let config = RaftConfig {
             settings: settings.raft.clone(),
@@ -190,6 +193,7 @@ impl NodeParts<'_> {
                     foreign_cluster,
                     audit,
                     uncleanable,
+                    wal_volume,
                     _refilling: refilling,
                 })
             }
@@ -288,7 +292,10 @@ impl Node {
         let row = |(limit, is_recent)| NodeLimit::unmeasured(limit, "new connections", is_recent);
         let rows = Box::new(move || refusals.by_limit().map(row).into());
         let (foreign, uncleanable) = (self.foreign_cluster.clone(), self.uncleanable.clone());
+        let wal_volume = self.wal_volume.clone();
         let problems = move || {
+            let wal_space =
+                wal_volume.as_ref().and_then(|(dir, bytes)| wal_dir::missing_space(dir, *bytes));
             let foreign_seed = foreign.as_ref().and_then(ForeignClusterCheck::problem);
             let uncleanable = Some(uncleanable.get()).filter(|count| *count > 0);
             let uncleanable =
@@ -306,6 +313,7 @@ impl Node {
                 (NodeProblemKind::ForeignSeed, foreign_seed),
                 (NodeProblemKind::UnreadableRecords, uncleanable),
                 (NodeProblemKind::ConnectionLimit, limit),
+                (NodeProblemKind::WalDiskTooSmall, wal_space),
             ];
             found.into_iter().filter_map(|(kind, detail)| Some(kind.with_detail(detail?))).collect()
         };
@@ -354,13 +362,18 @@ async fn abort_if_not_sole_voter(raft: RaftHandle, lost: oneshot::Sender<()>) {
 
 /// Adds advice to a disk-full error at startup: how much space is needed, and which files must not
 /// be deleted.
-pub fn explain_full_disk(error: anyhow::Error, fs: &dyn FileSystem, dir: &Path) -> anyhow::Error {
-    let is_full = |cause: &(dyn std::error::Error + 'static)| {
-        matches!(cause.downcast_ref(), Some(DiskError::DiskFull { .. }))
-    };
-    if !error.chain().any(is_full) {
-        return error;
-    }
+pub fn explain_full_disk(
+    error: anyhow::Error,
+    fs: &dyn FileSystem,
+    dir: &Path,
+    wal_dir: Option<&Path>,
+) -> anyhow::Error {
+    let full = error.chain().find_map(|cause| match cause.downcast_ref() {
+        Some(DiskError::DiskFull { path }) => Some(path),
+        _ => None,
+    });
+    let Some(path) = full else { return error };
+    let dir = wal_dir.filter(|wal_dir| path.starts_with(wal_dir)).unwrap_or(dir);
     let free = fs.free_bytes(dir).unwrap_or_default();
     error.context(format!(
         "{}: a start needs {START_BYTES} bytes and {free} are free; make room on this file system \
@@ -376,6 +389,7 @@ pub fn wal_config(settings: &BrokerSettings, dir: &Path) -> WalConfig {
     let count =
         |value: i32| usize::try_from(value).expect("a size or count setting must not be negative");
     WalConfig {
+        wal_dir: settings.wal_dir(),
         tail_bytes_max: bytes(settings.wal_tail_max_bytes),
         queue_bytes_max: bytes(settings.wal_queue_max_bytes),
         wal_bytes_max: bytes(settings.wal_max_bytes),
@@ -405,12 +419,12 @@ mod tests {
     fn only_a_disk_full_error_gets_the_needed_bytes_added() {
         let dir = tempfile::tempdir().expect("a directory");
         let full = DiskError::DiskFull { path: dir.path().join("wal") };
-        let told = explain_full_disk(full.into(), &StdFileSystem, dir.path());
+        let told = explain_full_disk(full.into(), &StdFileSystem, dir.path(), None);
         let said = format!("{told:#}");
         let start = format!("{}: a start needs 4194304 bytes and ", dir.path().display());
         assert!(said.starts_with(&start) && said.ends_with("/wal"), "{said}");
         let locked = || DiskError::Locked { path: dir.path().to_owned() };
-        let other = explain_full_disk(locked().into(), &StdFileSystem, dir.path());
+        let other = explain_full_disk(locked().into(), &StdFileSystem, dir.path(), None);
         assert_eq!(format!("{other:#}"), locked().to_string());
     }
 }

@@ -85,8 +85,12 @@ fn start_and_serve(loaded: &LoadedSettings, tls: &ListenerTls, level: Level) -> 
     let reloader = tls.start_reloading(&settings, &registry)?;
     report::log_memory(loaded);
     log_client_limit(&settings, &open_files);
-    if let Some(risk) = StdFileSystem.sync_risk(&dir) {
-        warn!(dir = %dir.display(), "a power failure can lose acknowledged records: {risk}");
+    // A new `wal.dir` doesn't exist yet.
+    let wal_volume = wal.wal_dir.as_ref().and_then(|it| it.ancestors().find(|it| it.exists()));
+    for dir in wal_volume.into_iter().chain([&*dir]) {
+        if let Some(risk) = StdFileSystem.sync_risk(dir) {
+            warn!(dir = %dir.display(), "a power failure can lose acknowledged records: {risk}");
+        }
     }
     let limits = Arc::clone(&sockets.limits);
     let on_settings: ReconfigureCallback = Box::new(move |effective, changed_level| {
@@ -158,7 +162,8 @@ fn start_and_serve(loaded: &LoadedSettings, tls: &ListenerTls, level: Level) -> 
         on_settings,
     };
     let node = parts.start(&start, &runtime, &stage, known.is_some());
-    let node = node.map_err(|error| explain_full_disk(error, &*fs, &dir))?;
+    let wal_dir = settings.broker.wal_dir();
+    let node = node.map_err(|error| explain_full_disk(error, &*fs, &dir, wal_dir.as_deref()))?;
     access.set_broker(&node.broker);
     node.share_process_info(Arc::clone(&sockets.limits), &reloader);
     let signals = start.end(&runtime)?;

@@ -43,11 +43,12 @@ use self::{
 };
 use crate::{
     cli::ServeArgs,
+    data_dir::wal_dir,
     data_dir::{
         identity::{Identity, IdentityError},
         security_files::SecurityFiles,
     },
-    runtime::acquire_dir_and_ports::reject_foreign_dir,
+    runtime::acquire_dir_and_ports::{is_in_use, reject_foreign_dir},
 };
 
 const UNQUOTED_KEY: &str = "unknown setting, which is not shown because it may be part of a \
@@ -269,6 +270,13 @@ impl LoadedSettings {
         {
             let origin = self.origin("log.dirs").clone();
             self.problems.push(Diagnostic { origin, text: error.to_string() });
+        }
+        let broker = &self.settings.broker;
+        if let Some(dir) = broker.data_dir().ok().filter(|it| !is_in_use(&StdFileSystem, it))
+            && let Err(error) = wal_dir::check(&StdFileSystem, broker, &dir)
+        {
+            let origin = self.origin("wal.dir").clone();
+            self.problems.push(Diagnostic { origin, text: format!("{error:#}") });
         }
         self.warn_about_ipv4_wildcards();
         self.warn_about_broker_file();
@@ -525,6 +533,12 @@ impl LoadedSettings {
         let errors = [broker.data_dir().err(), broker.admin().err()];
         let explain = |error: &ConfigError| error.to_string();
         found.extend(errors.iter().flatten().map(|error| (error.key(), explain(error))));
+        let absolute = |dir: Option<PathBuf>| std::path::absolute(dir?).ok();
+        if let Some((wal, data)) = absolute(broker.wal_dir()).zip(absolute(broker.data_dir().ok()))
+            && (wal.starts_with(&data) || data.starts_with(&wal))
+        {
+            found.push(("wal.dir", "wal.dir and log.dirs must not contain each other".to_owned()));
+        }
         if let Err(problems) = Listeners::read(broker) {
             found.extend(problems.into_iter().map(|problem| (problem.key, problem.to_string())));
         }

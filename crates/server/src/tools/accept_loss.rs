@@ -13,13 +13,14 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use rustix::process::geteuid;
 use serde_json::{Value, json};
-use tidelog_journal::env::os_file_system::StdFileSystem;
+use tidelog_journal::env::{FileSystem, os_file_system::StdFileSystem};
 use tidelog_metadata::{MetadataImage, decode_records, snapshot};
 use tidelog_raft::{Inspection, eraftpb::EntryType};
 use tidelog_types::{TopicId, TopicIdPartition};
 use tidelog_wal::{
     WalConfig, WalMetrics,
     data_loss_repair::{Loss, StoppedLog},
+    wal_directory,
 };
 
 use crate::{
@@ -41,6 +42,9 @@ pub struct AcceptLoss {
     /// The data directory and output format.
     #[command(flatten)]
     place: DataDirArgs,
+    /// Only give up the write-ahead log, because the volume of wal.dir is lost
+    #[arg(long, conflicts_with = "partitions")]
+    lost_wal_dir: bool,
     /// Don't ask for confirmation
     #[arg(long, short)]
     yes: bool,
@@ -59,12 +63,16 @@ pub fn run(args: &AcceptLoss) -> anyhow::Result<ExitCode> {
     if !dir.join("wal").is_dir() {
         bail!("{}: no log here; name a node's data directory with --data-dir", dir.display());
     }
+    if args.lost_wal_dir {
+        return abandon_wal(dir, args.yes);
+    }
     // Print the same warnings about the log as a node's startup would.
     logging::start(Format::Plain, "warn").map_err(anyhow::Error::msg)?;
     let known = partitions_of_node(dir)?;
     let metrics = WalMetrics::register(&prometheus::Registry::new())?;
+    let wal_dir = wal_directory::recorded(&StdFileSystem, dir)?;
     let opened = StoppedLog::open(
-        WalConfig { names: topic_names::for_log(dir.clone()), ..WalConfig::new(dir) },
+        WalConfig { names: topic_names::for_log(dir.clone()), wal_dir, ..WalConfig::new(dir) },
         Arc::new(StdFileSystem),
         metrics,
         &known,
@@ -99,6 +107,23 @@ pub fn run(args: &AcceptLoss) -> anyhow::Result<ExitCode> {
             "done: start the node, and it serves all that is left of these partitions"
         ))?;
     }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Gives up a lost `wal.dir`. It accepts no partition's loss, because other replicas may still have
+/// the records.
+fn abandon_wal(dir: &Path, is_confirmed: bool) -> anyhow::Result<ExitCode> {
+    const PROMPT: &str = "Give up the records that were only in the write-ahead log?";
+    if !is_confirmed && let Err(code) = tidelog_cli::confirm(PROMPT, "nothing was changed") {
+        return Ok(code);
+    }
+    let fs: Arc<dyn FileSystem> = Arc::new(StdFileSystem);
+    wal_directory::abandon(&fs, dir)?;
+    ignore_broken_pipe(writeln!(
+        io::stdout(),
+        "done: start the node without wal.dir. If `tidelog status` then reports damaged \
+         partitions that have no other replica, run this command without --lost-wal-dir"
+    ))?;
     Ok(ExitCode::SUCCESS)
 }
 

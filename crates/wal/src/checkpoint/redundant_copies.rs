@@ -124,7 +124,7 @@ pub(crate) fn read_and_repair(
     let are_identical = copies.are_identical();
     let newest = copies.newest()?;
     if let Some(newest) = newest.as_ref().filter(|newest| !are_identical && newest.number > 0) {
-        match newest.write(fs, dir) {
+        match write(&**fs, dir, &newest.encode()) {
             // Recovery frees disk space later, when it writes its own checkpoint.
             Err(DiskError::DiskFull { .. }) => {}
             written => written?,

@@ -232,7 +232,7 @@ impl Remover {
         if self.is_partitions_turn && !self.files.removals().has_no_partitions() {
             return self.remove_partitions();
         }
-        let is_urgent = self.shared.is_disk_full();
+        let is_urgent = self.shared.is_data_disk_full();
         for recycled in self.files.recycled_segments().evict(is_urgent) {
             self.files.removals().add(recycled, Duration::ZERO);
         }

@@ -23,10 +23,11 @@ use crate::{
     checkpoint::{Checkpoint, CheckpointCopies, PartitionEntry},
     early_segments::{self, EarlyReader},
     files::{file_cache::FileCache, file_deletion::is_scheduled_for_delete},
-    recovery::{OWNER, batch_of, replay_needs},
+    recovery::{OWNER, batch_of, list_or_none, replay_needs},
     segment::{DamageLocation, Holes, Segment, base_of},
-    shared_state::partition_dir_in,
+    shared_state::{checkpoint_dir, partition_dir_in},
     spill::was_renamed_as_stray,
+    wal_directory,
     write::frame::{FrameHeader, FrameKind},
 };
 
@@ -145,8 +146,8 @@ impl VerifyReport {
 /// # Errors
 /// [`DiskError::Corrupt`] if the checkpoint is invalid, or any file system error.
 pub fn inspect(fs: &Arc<dyn FileSystem>, data_dir: &Path) -> Result<Inspection, DiskError> {
-    let dir = data_dir.join("wal");
-    let checkpoint = Checkpoint::read(fs, &dir)?.unwrap_or_default();
+    let dir = wal_directory::locate(&**fs, data_dir)?;
+    let checkpoint = Checkpoint::read(fs, &checkpoint_dir(data_dir))?.unwrap_or_default();
     let mut partitions = Vec::new();
     let early_dir = early_segments::dir_in(data_dir);
     let early_bytes = bytes_in(&**fs, &early_dir, |path| !is_scheduled_for_delete(path))?;
@@ -180,11 +181,8 @@ pub fn inspect(fs: &Arc<dyn FileSystem>, data_dir: &Path) -> Result<Inspection, 
 /// [`DiskError::Locked`] while a node is using the directory, [`DiskError::Corrupt`] if the
 /// checkpoint is invalid, or any file system error.
 pub fn verify(fs: &Arc<dyn FileSystem>, data_dir: &Path) -> Result<VerifyReport, DiskError> {
-    let dir = data_dir.join("wal");
-    let _lock = fs.lock(&dir).map_err(|error| match error.kind() {
-        io::ErrorKind::WouldBlock => DiskError::Locked { path: dir.clone() },
-        _ => DiskError::of("cannot lock", &dir, error),
-    })?;
+    let dir = checkpoint_dir(data_dir);
+    let _lock = wal_directory::lock(&**fs, &dir)?;
     let copies = CheckpointCopies::read(&**fs, &dir)?;
     let mut verified = VerifyReport::default();
     for copy in &copies.unusable {
@@ -301,8 +299,11 @@ fn verify_wal(
     checkpoint: &Checkpoint,
     verified: &mut VerifyReport,
 ) -> Result<(), DiskError> {
-    let dir = &*data_dir.join("wal");
+    let dir = &*wal_directory::locate(fs, data_dir)?;
     let chain = FoundFiles::inspect(fs, dir, OWNER, checkpoint.oldest_needed)?.chain;
+    if chain.is_empty() && checkpoint.pairing.is_some() && checkpoint.needs_no_wal() {
+        return Ok(()); // a backup without its `wal.dir`
+    }
     for file in chain.iter().filter(|file| file.is_own_header_lost) {
         let what = "the file's header is damaged; the header's backup copy is intact".to_owned();
         verified.report(&file.path, Some(0), None, what);
@@ -356,11 +357,4 @@ fn open(
 ) -> Result<Arc<dyn tidelog_journal::env::File>, DiskError> {
     let opened = fs.open(path, OpenMode::Read, Caching::Buffered);
     opened.map_err(|error| DiskError::of("cannot open", path, error))
-}
-
-fn list_or_none(fs: &dyn FileSystem, dir: &Path) -> Result<Vec<PathBuf>, DiskError> {
-    match fs.list(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        listed => listed.map_err(|error| DiskError::of("cannot list", dir, error)),
-    }
 }

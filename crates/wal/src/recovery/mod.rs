@@ -48,10 +48,13 @@ use crate::{
     partition_log::{RecoveredPartition, Snapshot},
     producer_snapshot,
     segment::{Segments, SegmentsConfig, remove_dirs},
-    shared_state::{LogInner, RecoveredCounters, WalShared, partition_dir, wal_dir},
+    shared_state::{
+        LogInner, RecoveredCounters, WalShared, checkpoint_dir, partition_dir, wal_dir,
+    },
     spill::was_renamed_as_stray,
     topic_names::TopicNames,
     wal::{Recovered, TornTailReport},
+    wal_directory,
     write::frame::{FrameHeader, FrameKind},
 };
 
@@ -92,7 +95,7 @@ pub(crate) fn recover(
     metrics: WalMetrics,
 ) -> Result<Recovery, DiskError> {
     let started = Instant::now();
-    let dir = wal_dir(&config);
+    let dir = checkpoint_dir(&config.dir);
     let (mut checkpoint, mut chain) = read_directory(&config, &fs, &dir)?;
     let mut replay = Replay::new(&checkpoint);
     let end = match checkpoint.is_closed {
@@ -139,8 +142,10 @@ pub(crate) fn recover(
         // Keep the clean-shutdown flag, because nothing has been appended yet. Otherwise, if this
         // startup died before creating its own WAL file, the next one would treat a missing file as
         // lost frames. Keep it only if the disk has space to clear it again below.
-        is_closed: checkpoint.is_closed && has_space(&fs, &config, config.first_file_bytes),
+        is_closed: checkpoint.is_closed
+            && has_space(&fs, &config.dir, config.file_bytes + config.first_file_bytes),
         allows_version_4: checkpoint.allows_version_4,
+        pairing: checkpoint.pairing.clone(),
         ..Checkpoint::default()
     };
     let written = write_checkpoint(&mut replay, head, &mut chain, &fs, &dir)?;
@@ -165,7 +170,8 @@ pub(crate) fn recover(
     metrics.wal_segments.set(pool.live_files().len() as i64);
     metrics.wal_recovery_seconds.observe(started.elapsed().as_secs_f64());
     let ends = RecoveredCounters { durable_sequence, next_early_file };
-    let shared = WalShared::new(config, fs, metrics, pool, logs, tombstones, ends);
+    let mut shared = WalShared::new(config, fs, metrics, pool, logs, tombstones, ends);
+    shared.pairing = checkpoint.pairing;
     let recovered = Recovered { partitions, replayed_bytes, torn_tail, unknown_suspect };
     shared.allows_checkpoint_version_4.store(written.allows_version_4, Ordering::Release);
     Ok(Recovery { shared, chain, segments, files, recovered, checkpoint_number })
@@ -186,22 +192,18 @@ fn clear_closed_flag(
     Ok(open.number)
 }
 
-/// Returns whether the disk has space for a full-size WAL file plus `extra_bytes`.
-fn has_space(fs: &Arc<dyn FileSystem>, config: &WalConfig, extra_bytes: u64) -> bool {
-    fs.free_bytes(&config.dir).unwrap_or(u64::MAX) >= config.file_bytes + extra_bytes
+fn has_space(fs: &Arc<dyn FileSystem>, dir: &Path, bytes: u64) -> bool {
+    fs.free_bytes(dir).unwrap_or(u64::MAX) >= bytes
 }
 
-fn read_directory(
-    config: &WalConfig,
-    fs: &Arc<dyn FileSystem>,
-    dir: &Path,
-) -> Result<(Checkpoint, RecoveredChain), DiskError> {
-    let newest = checkpoint::read_and_repair(fs, dir)?;
+/// Returns the configuration of the WAL's files at startup.
+pub(crate) fn chain_config(config: &WalConfig, fs: &Arc<dyn FileSystem>) -> ChainConfig {
+    let dir = wal_dir(config);
     // Without space for a full-size file, appends are rejected anyway, so startup needs only a
     // small file.
-    let has_space_for_file = has_space(fs, config, 0);
-    let chain_config = ChainConfig {
-        dir: dir.to_owned(),
+    let has_space_for_file = has_space(fs, &dir, config.file_bytes);
+    ChainConfig {
+        dir,
         owner: OWNER,
         file_bytes: config.file_bytes,
         first_file_bytes: match has_space_for_file {
@@ -217,9 +219,18 @@ fn read_directory(
             // writes.
             Durability::PageCache => Caching::Buffered,
         },
-    };
+    }
+}
+
+fn read_directory(
+    config: &WalConfig,
+    fs: &Arc<dyn FileSystem>,
+    dir: &Path,
+) -> Result<(Checkpoint, RecoveredChain), DiskError> {
+    let mut newest = checkpoint::read_and_repair(fs, dir)?;
+    let pairing = wal_directory::attach(fs, config, newest.as_mut())?;
     let oldest = newest.as_ref().map_or(1, |checkpoint| checkpoint.oldest_needed);
-    let chain = chain::recover(Arc::clone(fs), chain_config, oldest)?;
+    let chain = chain::recover(Arc::clone(fs), chain_config(config, fs), oldest)?;
     let corrupt = |what| DiskError::Corrupt { path: dir.to_owned(), what };
     match &newest {
         // Recovery writes its checkpoint before the first WAL file.
@@ -234,7 +245,7 @@ fn read_directory(
         Some(checkpoint) if chain.files.is_empty() && checkpoint.durable_sequence > 0 => {
             Err(corrupt("the WAL files are missing, although a checkpoint exists"))
         }
-        _ => Ok((newest.unwrap_or_default(), chain)),
+        _ => Ok((Checkpoint { pairing, ..newest.unwrap_or_default() }, chain)),
     }
 }
 
@@ -406,7 +417,7 @@ fn partition_dirs(
     Ok(dirs)
 }
 
-fn list_or_none(fs: &dyn FileSystem, path: &Path) -> Result<Vec<PathBuf>, DiskError> {
+pub(crate) fn list_or_none(fs: &dyn FileSystem, path: &Path) -> Result<Vec<PathBuf>, DiskError> {
     match fs.list(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
         listed => listed.map_err(|error| DiskError::of("cannot list", path, error)),

@@ -32,3 +32,4 @@ mod truncated_records;
 mod unreadable_files;
 mod unsynced_truncation;
 mod wal_damage;
+mod wal_directory;

@@ -23,6 +23,10 @@ use super::{
     random_crashes::run,
     remote_disk::a_failed_sync_is_not_hidden_by_a_retriable_error,
     support::*,
+    wal_directory::{
+        a_crash_in_a_checkpoint_keeps_the_pairing, a_move_survives_crashes,
+        the_previous_checkpoint_is_refused,
+    },
 };
 use crate::{
     WalConfig,
@@ -98,7 +102,7 @@ type Case = fn(bool) -> bool;
 /// whether the rule is enabled, and returns whether the WAL behaved correctly.
 #[test]
 fn disabling_any_defence_breaks_its_dedicated_case() {
-    let defences: [(&str, Case); 9] = [
+    let defences: [(&str, Case); 12] = [
         ("the epoch of a frame", a_forged_frame_is_rejected),
         ("what the checkpoint proves", lost_checkpointed_offsets_are_reported),
         ("the checkpoint's name synced again", startup_syncs_the_checkpoint_before_using_it),
@@ -114,6 +118,9 @@ fn disabling_any_defence_breaks_its_dedicated_case() {
         }),
         ("the checkpoint that accepts a loss", an_accepted_loss_stays_accepted),
         ("the end above all that was told", no_acknowledged_offset_is_reused),
+        ("the marker before the checkpoint", a_crash_in_a_checkpoint_keeps_the_pairing),
+        ("the marker after the checkpoint", the_previous_checkpoint_is_refused),
+        ("the new WAL before the checkpoint that names it", a_move_survives_crashes),
     ];
     for (rule, holds_up) in defences {
         assert!(holds_up(true), "{rule}: does not do what it is for");

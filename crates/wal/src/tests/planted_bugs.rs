@@ -25,7 +25,7 @@ use crate::{
     checkpoint::Checkpoint,
     log_state::LogState,
     recovery::resume_wal_writing,
-    shared_state::{LogInner, wal_dir},
+    shared_state::{LogInner, checkpoint_dir},
     spill::plan::{
         self, CheckpointContext, LogDisposition, PartitionOutcome, PassStart, SpillEffect,
         SpillSelection, SpilledBatches,
@@ -184,7 +184,7 @@ pub(crate) fn open(faults: &FaultFileSystem, config: &WalConfig) -> Result<Node,
     }
     let fs: Arc<dyn FileSystem> = Arc::new(faults.clone());
     let before = match is_off(Rule::TruncateLowersHighWatermark) {
-        true => Checkpoint::read(&fs, &wal_dir(config))?.unwrap_or_default().partitions,
+        true => Checkpoint::read(&fs, &checkpoint_dir(&config.dir))?.unwrap_or_default().partitions,
         false => Vec::new(),
     };
     let mut opened = Node::open(&fs, config.clone());
@@ -204,7 +204,7 @@ pub(crate) fn open(faults: &FaultFileSystem, config: &WalConfig) -> Result<Node,
 pub(crate) fn strip_checkpoint(mem: &MemFileSystem, config: &WalConfig) {
     let rules = [Rule::DamageCheckpointed, Rule::ReplayAboveSpilled, Rule::Tombstone];
     let Some(rule) = OFF.get().filter(|rule| rules.contains(rule)) else { return };
-    let (fs, dir): (Arc<dyn FileSystem>, _) = (Arc::new(mem.clone()), wal_dir(config));
+    let (fs, dir): (Arc<dyn FileSystem>, _) = (Arc::new(mem.clone()), checkpoint_dir(&config.dir));
     let Ok(Some(mut checkpoint)) = Checkpoint::read(&fs, &dir) else { return };
     checkpoint.durable_sequence = checkpoint.proven_durable_through();
     checkpoint.partitions.retain(|(_, entry)| !entry.is_removed || rule != Rule::Tombstone);

@@ -43,6 +43,22 @@ pub(crate) fn small_config() -> WalConfig {
     }
 }
 
+/// The mount point of a second volume, and the `wal.dir` on it.
+pub(crate) const WAL_VOLUME: &str = "/fast";
+pub(crate) const WAL_DIR: &str = "/fast/wal";
+
+/// Returns whether the history with this seed has its WAL on a second volume. The remainders spare
+/// the seeds that are recorded for planted bugs.
+pub(crate) fn has_two_volumes(seed: u64) -> bool {
+    matches!(seed % 13, 5 | 8 | 10 | 12)
+}
+
+/// Returns [`small_config`], with the WAL on the second volume if that is mounted.
+pub(crate) fn config_for(fs: &dyn FileSystem) -> WalConfig {
+    let is_mounted = fs.exists(WAL_VOLUME.as_ref()).expect("the machine is on");
+    WalConfig { wal_dir: is_mounted.then(|| WAL_DIR.into()), ..small_config() }
+}
+
 pub(crate) fn metrics() -> WalMetrics {
     WalMetrics::register(&prometheus::Registry::new()).expect("a fresh registry has no names")
 }

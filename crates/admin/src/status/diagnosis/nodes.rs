@@ -175,6 +175,14 @@ fn reported(
     let data_dir = shell_word(&node.report.as_ref()?.data_dir);
     let problem = |name, remedy: &str| Finding::problem(name, text.clone(), remedy);
     Some(match kind {
+        // Deleting records frees no space in `wal.dir`.
+        Kind::DiskFull if node.problems().any(|it| it.kind == Kind::WalDiskTooSmall) => {
+            problem("disk_full", "grow that disk, or remove files of other programs from it")
+        }
+        Kind::WalDiskTooSmall => problem(
+            "wal_disk_too_small",
+            "grow that disk, remove files of other programs from it, or lower wal.max.bytes",
+        ),
         Kind::DiskFull => make_room(facts, id, "disk_full", text.clone()),
         Kind::DiskHangs => {
             problem("disk_hangs", "check the node's disk (dmesg, iostat), or stop the node")

@@ -41,11 +41,14 @@ pub(super) struct Machine {
     pub(super) syncs: u64,
     pub(super) failing_sync: Option<(u64, u64)>,
     pub(super) can_sync_all: bool,
-    /// Direct overwrites of on-disk bytes, which the next sync of any file makes durable.
+    /// The nodes on the second volume. A sync of one volume does nothing for the other.
+    pub(super) second_volume: BTreeSet<NodeId>,
+    /// Direct overwrites of on-disk bytes, which the next sync of any file on their volume makes
+    /// durable.
     direct_overwrites: Vec<(NodeId, Range<u64>)>,
 }
 
-const ROOT: NodeId = 0;
+pub(super) const ROOT: NodeId = 0;
 
 impl Machine {
     pub(super) fn new() -> Machine {
@@ -63,6 +66,7 @@ impl Machine {
             syncs: 0,
             failing_sync: None,
             can_sync_all: true,
+            second_volume: BTreeSet::new(),
             direct_overwrites: Vec::new(),
         }
     }
@@ -138,6 +142,9 @@ impl Machine {
     ) -> io::Result<NodeId> {
         let id = self.nodes.len();
         self.nodes.push(node);
+        if self.second_volume.contains(&parent) {
+            self.second_volume.insert(id);
+        }
         self.dir_mut(parent)?.change(vec![(name, Some(id))]);
         Ok(id)
     }
@@ -237,18 +244,26 @@ impl Machine {
 
     /// Makes the recorded direct overwrites durable, as any file sync does by flushing the disk's
     /// write cache.
-    pub(super) fn flush_disk_cache(&mut self) {
+    pub(super) fn flush_disk_cache(&mut self, synced: NodeId) {
         for (node, bytes) in std::mem::take(&mut self.direct_overwrites) {
-            if let FileOrDir::File(inode) = &mut self.nodes[node] {
+            if !self.is_same_volume(node, synced) {
+                self.direct_overwrites.push((node, bytes));
+            } else if let FileOrDir::File(inode) = &mut self.nodes[node] {
                 inode.sync_part(bytes);
             }
         }
     }
 
-    pub(super) fn sync_all(&mut self, failing: Option<u64>) -> io::Result<()> {
+    pub(super) fn is_same_volume(&self, node: NodeId, other: NodeId) -> bool {
+        self.second_volume.contains(&node) == self.second_volume.contains(&other)
+    }
+
+    pub(super) fn sync_all(&mut self, synced: NodeId, failing: Option<u64>) -> io::Result<()> {
         let mut rng = failing.map(Rng::new);
         let mut done = Ok(());
-        for node in &mut self.nodes {
+        let is_second = |node: &NodeId| self.second_volume.contains(node);
+        let nodes = self.nodes.iter_mut().enumerate();
+        for (_, node) in nodes.filter(|(id, _)| is_second(id) == is_second(&synced)) {
             match (node, &mut rng) {
                 (FileOrDir::File(inode), None) => inode.sync(),
                 (FileOrDir::File(inode), Some(rng)) => done = inode.fail_sync(rng),

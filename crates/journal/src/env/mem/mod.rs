@@ -23,7 +23,7 @@ use tidelog_base::lock;
 
 use self::{
     directory::NodeId,
-    file_system_state::{FileOrDir, Machine},
+    file_system_state::{FileOrDir, Machine, ROOT},
     inode::Inode,
     rng::Rng,
 };
@@ -183,6 +183,15 @@ impl MemFileSystem {
         self.state().can_sync_all = can_sync_all;
     }
 
+    /// Creates a top-level directory that is a second volume. It shares the first one's capacity,
+    /// but not its syncs.
+    pub fn mount(&self, dir: impl AsRef<Path>) {
+        let mut state = self.state();
+        let node = state.create_dir_all(dir.as_ref()).and_then(|()| state.find(dir.as_ref()));
+        state.second_volume.insert(node.expect("a mount point must be a directory"));
+        state.dir_mut(ROOT).expect("the root must be a directory").sync();
+    }
+
     fn state(&self) -> MutexGuard<'_, Machine> {
         lock(&self.state)
     }
@@ -261,16 +270,18 @@ impl FileSystem for MemFileSystem {
     fn sync_all(&self, path: &Path) -> io::Result<()> {
         let mut state = self.state();
         state.tick()?;
-        state.find(path)?;
+        let node = state.find(path)?;
         if !state.can_sync_all {
             return Err(io::ErrorKind::Unsupported.into());
         }
         let failing = state.next_sync_fails();
-        state.sync_all(failing)
+        state.sync_all(node, failing)
     }
 
-    fn sync_covers(&self, _synced: &Path, _written: &Path) -> bool {
-        true
+    fn sync_covers(&self, synced: &Path, written: &Path) -> bool {
+        let state = self.state();
+        let nodes = state.find(synced).ok().zip(state.find(written).ok());
+        nodes.is_none_or(|(synced, written)| state.is_same_volume(synced, written))
     }
 
     fn exists(&self, path: &Path) -> io::Result<bool> {
@@ -432,7 +443,7 @@ impl File for MemFile {
             Some(seed) => inode.fail_sync(&mut Rng::new(seed)),
             None => {
                 inode.sync();
-                state.flush_disk_cache();
+                state.flush_disk_cache(self.node);
                 Ok(())
             }
         }

@@ -140,10 +140,9 @@ fn frames_on_disk(
     fs: &Arc<dyn FileSystem>,
     config: &WalConfig,
 ) -> Option<(Vec<Arc<ChainFile>>, Vec<FrameOnDisk>, u64)> {
-    let dir = config.dir.join("wal");
-    let checkpoint = Checkpoint::read(fs, &dir).ok()??;
+    let checkpoint = Checkpoint::read(fs, &config.dir.join("wal")).ok()??;
     let chain_config = ChainConfig {
-        dir,
+        dir: wal_dir(config),
         owner: OWNER,
         file_bytes: config.file_bytes,
         first_file_bytes: config.first_file_bytes,

@@ -95,7 +95,7 @@ impl World {
 
     /// Returns the number of the newest WAL file, even if a power loss destroyed its own header.
     fn newest_file(&self) -> u64 {
-        let dir = self.config.dir.join("wal");
+        let dir = wal_dir(&self.config);
         let found = FoundFiles::inspect(&self.mem.fork(), &dir, OWNER, 0).ok();
         let listed = found.and_then(|found| Some(found.chain.last()?.header.number));
         let own = self.wal_files().into_iter().map(|file| file.number);

@@ -45,7 +45,7 @@ use crate::{
     producer_snapshot,
     recovery::OWNER,
     segment::{Segments, SegmentsConfig},
-    shared_state::{LogInner, partition_dir},
+    shared_state::{LogInner, partition_dir, wal_dir},
     write::frame::FrameHeader,
 };
 
@@ -119,6 +119,10 @@ impl World {
         let faults = FaultFileSystem::new(Arc::new(mem.clone()));
         planted_bugs::leave_out_calls(&faults);
         mem.set_can_sync_all(!seed.is_multiple_of(3));
+        if has_two_volumes(seed) {
+            mem.mount(WAL_VOLUME);
+        }
+        let base = config_for(&mem);
         let models = (0..PARTITIONS).map(|_| Model { exists: true, ..Model::default() }).collect();
         World {
             faults,
@@ -133,7 +137,7 @@ impl World {
                 // Frequent passes over some of the partitions, in several chunks and syncs.
                 tail_bytes_base: if seed % 7 < 2 { 4 << 10 } else { u64::MAX },
                 spill_dirty_bytes_max: if seed.is_multiple_of(7) { 1 } else { u64::MAX },
-                ..small_config()
+                ..base
             },
             is_disk_remote: seed % 11 < 4,
             random: Random::new(seed),

@@ -24,7 +24,7 @@ use crate::{
     segment::base_of,
     tests::{
         model::Random,
-        support::{id, metrics, small_config},
+        support::{config_for, id, metrics, small_config},
     },
 };
 
@@ -52,7 +52,7 @@ pub(super) fn open(mem: &MemFileSystem) -> Result<(SteppedWal, Recovered), DiskE
         snapshot_interval_bytes: 4000,
         reused_bytes_min: 1,
         early_bytes_min: 500,
-        ..small_config()
+        ..config_for(mem)
     };
     SteppedWal::open(config, fs, metrics())
 }

@@ -17,7 +17,7 @@ use crate::{
     LogSettings, Snapshot, SteppedWal,
     tests::{
         model::Random,
-        support::{EPOCH, TestObserver, batch, id},
+        support::{EPOCH, TestObserver, WAL_VOLUME, batch, has_two_volumes, id},
     },
     threads::Step,
 };
@@ -47,6 +47,9 @@ pub(super) struct RunningNode {
 impl DataDirImage {
     pub(super) fn make(seed: u64) -> DataDirImage {
         let mem = MemFileSystem::new();
+        if has_two_volumes(seed) {
+            mem.mount(WAL_VOLUME);
+        }
         let mut random = Random::new(seed ^ 0xDA3A6E);
         let mut node = RunningNode::begin(&mem);
         for n in 0..3 {

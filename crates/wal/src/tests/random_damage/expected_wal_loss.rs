@@ -17,8 +17,8 @@ use super::inject::{DamageSite, is_wal};
 use crate::{
     checkpoint::Checkpoint,
     recovery::OWNER,
-    shared_state::wal_dir,
-    tests::support::small_config,
+    shared_state::{checkpoint_dir, wal_dir},
+    tests::support::config_for,
     write::frame::{EarlyRecord, FRAME_HEADER_BYTES, FrameHeader, FrameKind},
 };
 
@@ -56,8 +56,10 @@ pub(super) struct PossibleLoss {
 impl WalFrames {
     pub(super) fn of(mem: &MemFileSystem) -> WalFrames {
         let fs: Arc<dyn FileSystem> = Arc::new(mem.fork());
-        let dir = wal_dir(&small_config());
-        let checkpoint = Checkpoint::read(&fs, &dir).expect("nothing is damaged");
+        let config = config_for(mem);
+        let dir = wal_dir(&config);
+        let checkpoint = Checkpoint::read(&fs, &checkpoint_dir(&config.dir));
+        let checkpoint = checkpoint.expect("nothing is damaged");
         let checkpoint = checkpoint.expect("each start writes one");
         let found = FoundFiles::inspect(&*fs, &dir, OWNER, checkpoint.oldest_needed);
         let files = found.expect("nothing is damaged").chain;

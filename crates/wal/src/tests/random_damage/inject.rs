@@ -58,8 +58,11 @@ pub(super) fn is_wal(path: &Path) -> bool {
 }
 
 /// Returns whether a file may be damaged: no file is damaged twice, nor a segment together with its
-/// index.
+/// index. The marker in `wal.dir` has no contents, and a node without it must refuse to start.
 fn may_change(path: &Path, damage: &Damage) -> bool {
+    if path.to_string_lossy().contains("paired-") {
+        return false;
+    }
     let twins = ["log", "seek"].map(|extension| path.with_extension(extension));
     !damage.sites.iter().any(|site| site.path == path || twins.contains(&site.path))
 }
