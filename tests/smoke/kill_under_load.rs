@@ -20,6 +20,12 @@ fn acknowledged_records_survive_kills_under_load() {
 }
 
 #[test]
+fn acknowledged_records_survive_kills_with_two_directories() {
+    let random = Random::new("acknowledged_records_survive_kills_with_two_directories");
+    kill_under_load(Options::default().small_bounds().two_directories(), by_size(2, 4, 20), random);
+}
+
+#[test]
 fn acknowledged_records_survive_power_losses_under_load() {
     let random = Random::new("acknowledged_records_survive_power_losses_under_load");
     kill_under_load(Options::default().small_bounds().power_loss(), by_size(3, 8, 20), random);

@@ -1,7 +1,7 @@
 //! Tests that a node opens data written by released versions without loss. `tests/formats` holds
 //! their data directories, after a clean stop and after `kill -9`, and the expected contents.
 
-use std::{path::Path, process::Command};
+use std::{fs, path::Path, process::Command};
 
 use tidelog_tests::{
     external_programs::{python, root, run, tidelog, unpack},
@@ -45,6 +45,22 @@ fn what_the_third_release_stored_opens_whole_after_its_stop() {
 #[test]
 fn what_the_third_release_stored_opens_whole_after_its_kill() {
     opens_whole(THIRD, "killed.tar.zst");
+}
+
+#[test]
+fn wal_dir_needs_a_finalized_upgrade() {
+    for (release, is_finalized) in [(SECOND, false), (THIRD, true)] {
+        let unpacked = tempfile::tempdir().expect("a temporary directory");
+        unpack(&root().join(release).join("stopped.tar.zst"), unpacked.path());
+        let settings = "log.dirs=data\nwal.dir=fast\n";
+        fs::write(unpacked.path().join("node.properties"), settings).expect("a file");
+        let mut check = Command::new(tidelog());
+        check.current_dir(unpacked.path()).args(["config", "check", "node.properties"]);
+        let output = check.output().expect("the binary runs");
+        let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        let found = (output.status.success(), said.contains("finalize-upgrade"));
+        assert_eq!(found, (is_finalized, !is_finalized), "{said}");
+    }
 }
 
 fn opens_whole(release: &str, archive: &str) {

@@ -84,7 +84,7 @@ fn a_full_wal_disk_is_named_and_loses_nothing() {
     let (disk, other) = (SmallDisk::mount(DISK_BYTES), tempfile::tempdir().expect("a directory"));
     let wal_dir = disk.path().join("wal").display().to_string();
     let options = small_node(&disk).set("wal.dir", &wal_dir).expect_log("disk full");
-    let mut node = Node::at(other.path().join("data"), options.expect_torn_tails());
+    let mut node = Node::at(other.path().join("data"), options);
     let ballast = disk.fill(3 * MIB); // room for the first file only
     node.spawn();
     wait_until("the node names the full disk", NODE_TIMEOUT, || {
@@ -103,9 +103,9 @@ fn a_full_wal_disk_is_named_and_loses_nothing() {
     assert_eq!(wire.create_topic(TOPIC, &[]).expect("a response"), 0);
     let mut acknowledged = Acknowledged::default();
     (0..200).for_each(|_| assert_eq!(acknowledged.produce(&mut wire, TOPIC), 0));
-    // A WAL that has its files needs no free space, not even to start.
+    // A WAL that has free files needs no free space for its checkpoints and its next start.
     disk.fill_last_blocks(&disk.fill(MIB));
-    node.kill();
+    assert!(node.terminate().success());
     node.spawn();
     wait_until("the node serves", NODE_TIMEOUT, || {
         node.metric("tidelog_node_serving").is_ok_and(|serving| serving == 1.0)

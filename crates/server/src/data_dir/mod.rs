@@ -1,4 +1,4 @@
-//! The data directory: its identity, owner, copy detection, disk reserve, topic names and `wal.dir`.
+//! The data directory: identity, owner, copy detection, disk reserve, topic names and `wal.dir`.
 
 pub mod copy_marker;
 pub mod disk_reserve;

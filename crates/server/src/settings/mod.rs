@@ -43,10 +43,10 @@ use self::{
 };
 use crate::{
     cli::ServeArgs,
-    data_dir::wal_dir,
     data_dir::{
         identity::{Identity, IdentityError},
         security_files::SecurityFiles,
+        wal_dir,
     },
     runtime::acquire_dir_and_ports::{is_in_use, reject_foreign_dir},
 };

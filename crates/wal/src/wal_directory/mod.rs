@@ -152,6 +152,7 @@ pub(crate) fn attach(
     }
     let Some(checkpoint) = checkpoint else { return Ok(pairing) };
     if start == WalStart::Move {
+        assert!(checkpoint.needs_no_wal(), "cannot move a WAL that holds needed frames");
         start_chain(fs, chain_config(config, fs), checkpoint.durable_sequence + 1)?;
     }
     if pairing != old {
@@ -186,6 +187,7 @@ impl Pairing {
         number: u64,
         write: impl FnOnce() -> Result<(), DiskError>,
     ) -> Result<(), DiskError> {
+        assert!(number > 0, "a marker for checkpoint 0 would declare wal.dir unused");
         let old = Marker::find(fs, &self.wal_dir)?;
         // If the marker was deleted, it must still not look like that of an unused directory.
         let both = Marker { id: self.id, first: old.map_or(1, |old| old.first), last: number };
@@ -298,6 +300,7 @@ fn start_chain(
     sequence: u64,
 ) -> Result<(), DiskError> {
     let chain = chain::recover(Arc::clone(fs), config, sequence)?;
+    assert!(chain.files.is_empty(), "a new WAL must not continue the files of an earlier one");
     resume_wal(chain, sequence, sequence, HeaderCopies::default()).map(drop)
 }
 
