@@ -35,8 +35,8 @@ use crate::{
     shared_state::{LogInner, SwapJob, SwapOutcome, WalShared, partition_dir},
 };
 
-/// The number of bytes read in one step.
-const STEP_BYTES: usize = 1 << 20;
+/// The most bytes read in one step.
+const STEP_BYTES: u64 = 1 << 20;
 /// The number of keys hashed before the first lookup; a batch may have millions. Smaller in tests,
 /// so that most batches need several chunks.
 const KEYS_AT_ONCE: usize = if cfg!(test) { 2 } else { 1024 };
@@ -280,7 +280,8 @@ impl CleanerPass {
         upper: Offset,
         context: &PassContext<'_>,
     ) -> Result<(Vec<Entry>, u64), PassError> {
-        let (batches, bytes) = read(&self.reader, from, upper)?;
+        let max_bytes = context.shared.background_bytes_max().min(STEP_BYTES) as usize;
+        let (batches, bytes) = read(&self.reader, from, upper, max_bytes)?;
         let end = batches.last().map_or(from, |last| last.batch_header().next_offset());
         let StableAborts { recent, files, .. } = &self.all_aborts;
         let mut aborts = abort_files::read(context.shared, &self.log, files, &(from..end))?;
@@ -453,6 +454,7 @@ impl CleanerPass {
     ) -> Result<u64, PassError> {
         let end = writing.group.end;
         let (batches, bytes) = self.read_step(writing.next, end, context)?;
+        let in_flight_max = context.shared.background_bytes_max();
         for batch in batches {
             let batch_header = batch.batch_header();
             let ends_segment = batch_header.next_offset() == end;
@@ -468,6 +470,7 @@ impl CleanerPass {
                 writing.writer.add(retained)?;
             }
             writing.next = batch_header.next_offset();
+            writing.writer.pace(in_flight_max)?;
         }
         Ok(bytes)
     }
@@ -700,8 +703,9 @@ fn read(
     reader: &SegmentReader,
     from: Offset,
     upper: Offset,
+    max_bytes: usize,
 ) -> Result<(Vec<Entry>, u64), PassError> {
-    let chunks = reader.read(from, upper, STEP_BYTES, true)?;
+    let chunks = reader.read(from, upper, max_bytes, true)?;
     let mut batches = Vec::new();
     let mut bytes = 0;
     for chunk in &chunks {

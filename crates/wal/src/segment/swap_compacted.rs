@@ -24,14 +24,14 @@ use super::{
     Holes, SegmentError, Segments,
     fs_ops::{remove_if_exists, sync_dir, write_error},
     log_segment::{Segment, SegmentExtent, paths_of},
-    write::write_entries,
+    write::{dirty_bytes_of, write_entries},
 };
 use crate::{
     files::file_cache::{FileCache, WriteHandle},
     index::IndexInterval,
 };
 
-/// The number of bytes buffered for one write.
+/// The most bytes buffered for one write.
 const PENDING_BYTES: usize = 1 << 20;
 /// The extension of compaction output that is still being written. Such files are deleted after a
 /// crash.
@@ -55,6 +55,8 @@ pub(crate) struct CompactedWriter {
     pending: Vec<Entry>,
     pending_bytes: usize,
     written: u64,
+    /// The estimated bytes that the next sync writes.
+    dirty_bytes: u64,
 }
 
 /// A compacted segment that is synced to disk but not yet part of the log.
@@ -122,6 +124,7 @@ impl CompactedWriter {
             pending: Vec::new(),
             pending_bytes: 0,
             written: 0,
+            dirty_bytes: 0,
         })
     }
 
@@ -144,6 +147,23 @@ impl CompactedWriter {
         self.pending_bytes += entry.len();
         self.pending.push(entry);
         if self.pending_bytes >= PENDING_BYTES { self.write() } else { Ok(()) }
+    }
+
+    /// Writes the buffered batches, and syncs what is in the page cache, once either reaches
+    /// `bytes_max`. A larger write or sync would delay the WAL's group commit.
+    ///
+    /// # Errors
+    /// See [`SegmentError`].
+    pub(crate) fn pace(&mut self, bytes_max: u64) -> Result<(), SegmentError> {
+        if self.pending_bytes as u64 >= bytes_max {
+            self.write()?;
+        }
+        if self.dirty_bytes >= bytes_max {
+            let path = self.range.path(&self.dir, LOG, CLEANED);
+            self.log.file.sync().map_err(|error| Fatal::new("cannot sync", &path, error))?;
+            self.dirty_bytes = 0;
+        }
+        Ok(())
     }
 
     /// Returns the size of the batches added so far.
@@ -194,6 +214,7 @@ impl CompactedWriter {
         let written =
             write_entries(&self.files, &path, &*self.log.file, self.written, &self.pending);
         written.map_err(|error| write_error("cannot write", &path, error))?;
+        self.dirty_bytes += dirty_bytes_of(&self.files, self.pending_bytes as u64);
         self.written += std::mem::take(&mut self.pending_bytes) as u64;
         self.pending.clear();
         Ok(())

@@ -55,6 +55,20 @@ fn bases(mem_fs: &MemFileSystem) -> Vec<i64> {
 }
 
 #[test]
+fn paced_compaction_output_is_synced_before_it_is_finished() {
+    let faults = FaultFileSystem::new(Arc::new(MemFileSystem::new()));
+    let files = FileCache::new(Arc::new(faults.clone()), 4);
+    let mut writer =
+        CompactedWriter::create(&files, Path::new(""), Offset(0), Offset(1000), 300).unwrap();
+    for entry in batches(0, 20, 10_000) {
+        writer.add(entry).unwrap();
+        writer.pace(50_000).unwrap();
+    }
+    let syncs = faults.calls(Call::Sync);
+    assert!((writer.bytes() / 100_000..=writer.bytes() / 50_000).contains(&syncs) && syncs > 0);
+}
+
+#[test]
 fn a_read_in_a_hole_returns_the_next_batch() {
     let mem_fs = MemFileSystem::new();
     let entries = batches(0, 60, 100);
