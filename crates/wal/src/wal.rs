@@ -12,7 +12,10 @@ use std::{
 };
 
 use tidelog_base::lock;
-use tidelog_journal::{env::FileSystem, error::DiskError};
+use tidelog_journal::{
+    env::{FileSystem, concurrently},
+    error::DiskError,
+};
 use tidelog_types::{TopicIdPartition, replication_messages::DamagedReplica};
 
 use crate::{
@@ -40,6 +43,11 @@ use crate::{
 /// The number of live WAL files after startup above which a checkpoint is requested. Two are
 /// expected: the previous run's last file and this run's first.
 const FILES_AFTER_START_MAX: usize = 2;
+/// The most partitions whose batches are replayed at once. Each needs a megabyte to read into.
+const REPLAYS_MAX: usize = 8;
+/// The most offsets in a replay that runs beside others. A replay holds all its batch headers in
+/// memory, and a long one uses the disk well on its own.
+const SHORT_REPLAY_OFFSETS_MAX: i64 = 32 << 10;
 
 /// The result of recovering a data directory.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -179,9 +187,29 @@ impl Wal {
         Ok(Log::new(inner, Arc::clone(&self.shared)))
     }
 
+    /// Calls `open` for recovered partitions, several at once, because [`Log::headers_from`] waits
+    /// for the disk. Returns the results in any order.
+    pub fn open_concurrently<T: Send, R: Send>(
+        &self,
+        partitions: Vec<(RecoveredPartition, T)>,
+        open: impl Fn(RecoveredPartition, T) -> R + Sync,
+    ) -> Vec<R> {
+        let (short, long): (Vec<_>, Vec<_>) = partitions.into_iter().partition(|(found, _)| {
+            let snapshot_end = found.snapshot.as_ref().map(|snapshot| snapshot.end_offset);
+            let from = snapshot_end.unwrap_or(found.log_start_offset);
+            found.log_end_offset.0 - from.0 <= SHORT_REPLAY_OFFSETS_MAX
+        });
+        let jobs = self.shared.config.open_files_max.read_jobs().min(REPLAYS_MAX);
+        let open = |(found, item)| open(found, item);
+        let mut opened = concurrently(&*self.shared.fs, jobs, short, open);
+        opened.extend(long.into_iter().map(open));
+        opened
+    }
+
     /// Declares that every partition in the metadata at startup has been opened, so that partitions
     /// opened later are really new and not suspect.
     pub fn all_known_opened(&self) {
+        self.files.buffers().clear(); // those of the replays
         if self.shared.unknown_suspect.swap(false, Ordering::AcqRel) {
             self.shared.request_checkpoint();
         }

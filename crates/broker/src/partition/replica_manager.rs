@@ -6,7 +6,7 @@
 mod topic_map;
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     mem,
     sync::{Arc, Mutex, MutexGuard, OnceLock},
     time::Duration,
@@ -264,10 +264,11 @@ impl ReplicaManager {
                 self.remove_topic(&topic);
             }
         }
+        let mut recovered = self.open_recovered(&specs, recovered);
         let mut with_transactions = Vec::new();
         for spec in specs {
             let before = topics.with_id(spec.id).cloned();
-            let topic = self.apply_topic(spec, before.as_deref(), recovered);
+            let topic = self.apply_topic(spec, before.as_deref(), &mut recovered);
             let elected = topic.newly_led(before.as_deref());
             with_transactions.extend(elected.filter(|it| it.has_transactions()).map(|it| it.id()));
             topics.insert(Arc::new(topic));
@@ -312,11 +313,38 @@ impl ReplicaManager {
         }
     }
 
+    /// Opens the recovered logs that get a role, several at once.
+    fn open_recovered(
+        &self,
+        specs: &[TopicSpec],
+        recovered: &mut dyn FnMut(TopicIdPartition) -> Option<RecoveredPartition>,
+    ) -> BTreeMap<TopicIdPartition, RecoveredReplica> {
+        let (mut replicas, mut to_open) = (BTreeMap::new(), Vec::new());
+        for spec in specs {
+            let settings = log_settings(&spec.settings);
+            let roles = (0..).zip(&spec.partitions).filter(|(_, role)| **role != Role::Unchanged);
+            for (partition, role) in roles {
+                match recovered(TopicIdPartition { topic_id: spec.id, partition }) {
+                    Some(found) if *role == Role::Absent => {
+                        replicas.insert(found.id, RecoveredReplica::Unopened);
+                    }
+                    found => to_open.extend(found.map(|found| (found, settings))),
+                }
+            }
+        }
+        replicas.extend(self.wal.open_concurrently(to_open, |found, settings| {
+            let clock = Arc::clone(&self.clock);
+            let opened = Partition::open(&self.wal, found.id, Some(&found), settings, clock);
+            (found.id, RecoveredReplica::Opened(opened))
+        }));
+        replicas
+    }
+
     fn apply_topic(
         &self,
         spec: TopicSpec,
         before: Option<&Topic>,
-        recovered: &mut dyn FnMut(TopicIdPartition) -> Option<RecoveredPartition>,
+        recovered: &mut BTreeMap<TopicIdPartition, RecoveredReplica>,
     ) -> Topic {
         let TopicSpec { id: topic_id, name, settings, partitions } = spec;
         let log_settings = log_settings(&settings);
@@ -331,7 +359,7 @@ impl ReplicaManager {
                 counters: &counters,
                 before: before.unwrap_or(&HostedPartition::Elsewhere),
             };
-            let applied = self.apply_role(&change, role, recovered);
+            let applied = self.apply_role(&change, role, recovered.remove(&change.id));
             let now = applied.unwrap_or_else(|error| match error {
                 WalError::Removing { .. } => {
                     self.lock_pending_reopen().insert(topic_id);
@@ -358,7 +386,7 @@ impl ReplicaManager {
         &self,
         change: &RoleChange<'_>,
         role: Role,
-        recovered: &mut dyn FnMut(TopicIdPartition) -> Option<RecoveredPartition>,
+        recovered: Option<RecoveredReplica>,
     ) -> Result<HostedPartition, WalError> {
         if let (HostedPartition::Follower(_, current), Role::Follower(following)) =
             (change.before, &role)
@@ -373,7 +401,7 @@ impl ReplicaManager {
         match role {
             Role::Unchanged => Ok(change.before.clone()),
             Role::Leader(leadership) => {
-                let partition = self.open(change, recovered(change.id))?;
+                let partition = self.open(change, recovered)?;
                 let leader_epoch = leadership.leader_epoch;
                 if partition.is_ahead_of_metadata(leader_epoch) {
                     warn!(
@@ -390,7 +418,7 @@ impl ReplicaManager {
                 Ok(HostedPartition::Leader(partition, leadership.leader_epoch))
             }
             Role::Follower(following) => {
-                let partition = self.open(change, recovered(change.id))?;
+                let partition = self.open(change, recovered)?;
                 let assignment = self.assignments.for_leader(following.leader);
                 let reporter = Arc::clone(&assignment);
                 partition.follow(
@@ -400,9 +428,9 @@ impl ReplicaManager {
                 assignment.add(&partition);
                 Ok(HostedPartition::Follower(partition, following))
             }
-            Role::Leaderless => self.make_leaderless(change, recovered(change.id)),
+            Role::Leaderless => self.make_leaderless(change, recovered),
             Role::Absent => {
-                self.remove_replica(change, recovered(change.id).is_some());
+                self.remove_replica(change, recovered.is_some());
                 Ok(HostedPartition::Elsewhere)
             }
         }
@@ -412,14 +440,19 @@ impl ReplicaManager {
     fn open(
         &self,
         change: &RoleChange<'_>,
-        recovered: Option<RecoveredPartition>,
+        recovered: Option<RecoveredReplica>,
     ) -> Result<Arc<Partition>, WalError> {
         if let Some(partition) = change.before.log() {
             self.wal.update_settings(change.id, change.settings);
             return Ok(Arc::clone(partition));
         }
-        let (recovered, clock) = (recovered.as_ref(), Arc::clone(&self.clock));
-        let partition = Partition::open(&self.wal, change.id, recovered, change.settings, clock)?;
+        let partition = match recovered {
+            Some(RecoveredReplica::Opened(opened)) => opened?,
+            Some(RecoveredReplica::Unopened) | None => {
+                let clock = Arc::clone(&self.clock);
+                Partition::open(&self.wal, change.id, None, change.settings, clock)?
+            }
+        };
         partition.limit_open_transactions(self.open_transactions_max);
         partition.join_producer_budget(&self.producer_budget);
         if let Some((topics, deadline)) = self.at_startup.get()
@@ -435,7 +468,7 @@ impl ReplicaManager {
     fn make_leaderless(
         &self,
         change: &RoleChange<'_>,
-        recovered: Option<RecoveredPartition>,
+        recovered: Option<RecoveredReplica>,
     ) -> Result<HostedPartition, WalError> {
         if change.before.log().is_none() && recovered.is_none() {
             return Ok(change.before.clone());
@@ -507,6 +540,13 @@ struct RoleChange<'a> {
     settings: LogSettings,
     counters: &'a Arc<TopicCounters>,
     before: &'a HostedPartition,
+}
+
+/// A log that recovery found, when its partition first gets a role.
+enum RecoveredReplica {
+    Opened(Result<Partition, WalError>),
+    /// The replica is no longer assigned to this broker.
+    Unopened,
 }
 
 #[cfg(test)]

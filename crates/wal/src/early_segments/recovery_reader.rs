@@ -2,14 +2,14 @@
 
 use std::{
     collections::BTreeMap,
-    io,
+    io, mem,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
 use bytes::Bytes;
 use tidelog_journal::{
-    env::{Caching, File, FileSystem, OpenMode, read_exact_at},
+    env::{Caching, File, FileSystem, OpenMode, concurrently, read_exact_at},
     error::{DiskError, Fatal, is_unreadable},
     recovery::{Scan, ScanItem},
 };
@@ -33,14 +33,13 @@ pub(crate) struct EarlyReader<'a> {
     /// Whether this is startup recovery, which syncs each file and drops its cached pages before
     /// trusting its contents.
     is_recovery: bool,
-    /// The files opened so far, keyed by number and segment base offset, because a number can be
-    /// reused.
-    files: BTreeMap<(u64, Offset), Option<OpenEarlyFile>>,
+    /// The frames whose batches are not read yet, keyed by file number and segment base offset,
+    /// because a number can be reused.
+    frames: BTreeMap<(u64, Offset), Vec<(FrameHeader, EarlyRecord)>>,
+    /// The batches that were read, in order of sequence.
     batches: Vec<RecoveredEarlyBatch>,
     /// One above the highest file number in the frames read, whether or not that file exists.
     next_number: u64,
-    /// The first read error that does not indicate damage; the batch may be intact.
-    error: Option<DiskError>,
 }
 
 /// A batch in an early file that recovery needs.
@@ -56,61 +55,55 @@ pub(crate) struct RecoveredEarlyBatch {
     pub(crate) is_intact: bool,
 }
 
-#[derive(Debug)]
-struct OpenEarlyFile {
-    handle: Arc<dyn File>,
-    early: Arc<EarlyFile>,
-}
-
 impl<'a> EarlyReader<'a> {
     pub(crate) fn new(
         fs: &'a dyn FileSystem,
         data_dir: &Path,
         is_recovery: bool,
     ) -> EarlyReader<'a> {
-        let (files, batches) = (BTreeMap::new(), Vec::new());
-        let (dir, next_number, error) = (dir_in(data_dir), 0, None);
-        EarlyReader { fs, dir, is_recovery, files, batches, next_number, error }
+        let (frames, batches) = (BTreeMap::new(), Vec::new());
+        EarlyReader { fs, dir: dir_in(data_dir), is_recovery, frames, batches, next_number: 0 }
     }
 
-    /// Reads the batch that an early frame points to. Returns `None` if it is missing or damaged.
-    pub(crate) fn read(&mut self, header: &FrameHeader, payload: &[u8]) -> Option<Entry> {
-        let record = EarlyRecord::decode(payload)?;
+    /// Records an early frame whose batch is needed.
+    pub(crate) fn add_frame(&mut self, header: &FrameHeader, payload: &[u8]) {
+        let Some(record) = EarlyRecord::decode(payload) else { return };
         self.next_number = self.next_number.max(record.file.saturating_add(1));
-        let batch = self.read_batch(&record).unwrap_or_else(|error| {
-            self.error.get_or_insert(error);
-            None
-        });
-        let early = self.files.get(&record.key())?.as_ref().map(|file| Arc::clone(&file.early))?;
-        let bytes = BatchHeader::decode(&record.header).batch_bytes() as u64;
-        self.batches.push(RecoveredEarlyBatch {
-            id: header.id,
-            sequence: header.sequence,
-            location: EarlyLocation { file: early, position: record.position },
-            end: record.position + bytes,
-            is_intact: batch.is_some(),
-        });
-        batch
+        self.frames.entry(record.key()).or_default().push((*header, record));
     }
 
-    /// Marks early frames as damaged if their batches are needed but could not be read intact.
+    /// Reads the batches of the recorded frames into the scan, from up to `files_max` files at
+    /// once. Marks early frames as damaged if their batches are needed but not intact.
     ///
     /// # Errors
     /// If a batch could not be read for a reason other than damage.
-    pub(crate) fn mark_damaged_frames(
+    pub(crate) fn read_batches(
         &mut self,
         scan: &mut Scan<FrameHeader, Option<Entry>>,
+        files_max: usize,
         is_needed: impl Fn(&FrameHeader) -> bool,
     ) -> Result<(), DiskError> {
+        let files = mem::take(&mut self.frames).into_values();
+        let mut entries = BTreeMap::new();
+        for read in concurrently(self.fs, files_max, files, |frames| self.read_file(&frames)) {
+            for (found, entry) in read? {
+                entries.extend(entry.map(|entry| (found.sequence, entry)));
+                self.batches.push(found);
+            }
+        }
+        self.batches.sort_unstable_by_key(|found| found.sequence);
         for (item, _) in &mut scan.items {
-            if let ScanItem::Intact(header, None) = item
+            if let ScanItem::Intact(header, entry) = item
                 && header.kind == FrameKind::Early
                 && is_needed(header)
             {
-                *item = ScanItem::Damaged(*header);
+                *entry = entries.remove(&header.sequence);
+                if entry.is_none() {
+                    *item = ScanItem::Damaged(*header);
+                }
             }
         }
-        self.error.take().map_or(Ok(()), Err)
+        Ok(())
     }
 
     /// Returns the first file number that no frame refers to. A new file with a lower number could
@@ -142,41 +135,48 @@ impl<'a> EarlyReader<'a> {
     ) -> Result<(), DiskError> {
         let mut kept = Vec::new();
         for found in self.batches.iter().filter(|found| found.sequence >= sequence) {
-            let files = self.files.values().flatten();
-            let file =
-                files.into_iter().find(|file| Arc::ptr_eq(&file.early, &found.location.file));
+            let path = path_in(&self.dir, found.location.file.number);
+            let file = self.fs.open(&path, OpenMode::Read, Caching::Buffered);
             let bytes = (found.end - found.location.position).min(bytes_max - kept.len() as u64);
             let mut batch = vec![0; bytes as usize];
-            if file.is_some_and(|file| {
-                read_exact_at(&*file.handle, &mut batch, found.location.position).is_ok()
-            }) {
+            if file
+                .and_then(|file| read_exact_at(&*file, &mut batch, found.location.position))
+                .is_ok()
+            {
                 kept.append(&mut batch);
             }
         }
         if kept.is_empty() { Ok(()) } else { write_synced(self.fs, path, &kept, true) }
     }
 
-    fn read_batch(&mut self, record: &EarlyRecord) -> Result<Option<Entry>, DiskError> {
-        let batch_header = BatchHeader::decode(&record.header);
-        let path = path_in(&self.dir, record.file);
-        if !self.files.contains_key(&record.key()) {
-            let found = self.open(&path, record)?;
-            self.files.insert(record.key(), found);
-        }
-        let Some(Some(file)) = self.files.get(&record.key()) else { return Ok(None) };
-        let mut batch = vec![0; batch_header.batch_bytes().max(BATCH_HEADER_LEN as i64) as usize];
-        match read_exact_at(&*file.handle, &mut batch, record.position) {
-            Err(error) if is_unreadable(&error) => return Ok(None),
-            read => read.map_err(|error| DiskError::of("cannot read", &path, error))?,
-        }
-        let is_intact = batch.starts_with(&record.header) && has_valid_crc(&batch, &batch_header);
-        let records = || Bytes::from(batch).slice(BATCH_HEADER_LEN..);
-        Ok(is_intact.then(|| Entry { header: record.header, records: records() }))
+    /// Reads the batches of one file's frames, with `None` for a damaged one. Returns nothing if the
+    /// file is missing.
+    fn read_file(
+        &self,
+        frames: &[(FrameHeader, EarlyRecord)],
+    ) -> Result<Vec<(RecoveredEarlyBatch, Option<Entry>)>, DiskError> {
+        let (number, base) = frames[0].1.key();
+        let path = path_in(&self.dir, number);
+        let Some(handle) = self.open(&path)? else { return Ok(Vec::new()) };
+        let file = Arc::new(EarlyFile::recovered(&path, number, base));
+        let read = |(header, record): &(FrameHeader, EarlyRecord)| {
+            let entry = read_batch(&*handle, record)
+                .map_err(|error| DiskError::of("cannot read", &path, error))?;
+            let found = RecoveredEarlyBatch {
+                id: header.id,
+                sequence: header.sequence,
+                location: EarlyLocation { file: Arc::clone(&file), position: record.position },
+                end: record.position + BatchHeader::decode(&record.header).batch_bytes() as u64,
+                is_intact: entry.is_some(),
+            };
+            Ok((found, entry))
+        };
+        frames.iter().map(read).collect()
     }
 
     /// Opens an early file. Recovery syncs it and drops its cached pages, because after a failed
     /// sync pages can be clean in memory but missing on disk.
-    fn open(&self, path: &Path, record: &EarlyRecord) -> Result<Option<OpenEarlyFile>, DiskError> {
+    fn open(&self, path: &Path) -> Result<Option<Arc<dyn File>>, DiskError> {
         let open = if self.is_recovery { OpenMode::Write } else { OpenMode::Read };
         let handle = match self.fs.open(path, open, Caching::Buffered) {
             Err(error) if error.kind() == io::ErrorKind::NotFound || is_unreadable(&error) => {
@@ -188,7 +188,19 @@ impl<'a> EarlyReader<'a> {
             handle.sync().map_err(|error| Fatal::new("cannot sync", path, error))?;
             handle.drop_cache().map_err(|error| DiskError::of("cannot read", path, error))?;
         }
-        let early = Arc::new(EarlyFile::recovered(path, record.file, record.base));
-        Ok(Some(OpenEarlyFile { handle, early }))
+        Ok(Some(handle))
     }
+}
+
+/// Reads the batch that a frame points to. Returns `None` if it is damaged.
+fn read_batch(file: &dyn File, record: &EarlyRecord) -> io::Result<Option<Entry>> {
+    let batch_header = BatchHeader::decode(&record.header);
+    let mut batch = vec![0; batch_header.batch_bytes().max(BATCH_HEADER_LEN as i64) as usize];
+    match read_exact_at(file, &mut batch, record.position) {
+        Err(error) if is_unreadable(&error) => return Ok(None),
+        read => read?,
+    }
+    let is_intact = batch.starts_with(&record.header) && has_valid_crc(&batch, &batch_header);
+    let records = || Bytes::from(batch).slice(BATCH_HEADER_LEN..);
+    Ok(is_intact.then(|| Entry { header: record.header, records: records() }))
 }

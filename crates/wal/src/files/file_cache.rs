@@ -17,7 +17,7 @@ use lru::LruCache;
 use tidelog_base::lock;
 use tidelog_journal::{
     buffer_pool::DiskBuffers,
-    env::{Caching, File, FileSystem, OpenMode},
+    env::{Caching, File, FileSystem, IN_FLIGHT_MAX, OpenMode},
     error::{FsErrorClass, classify},
 };
 use tidelog_types::FileBytes;
@@ -60,6 +60,12 @@ const EARLY_FILES_DIVISOR: usize = 8;
 const SPILL_WRITING_MAX: usize = 192;
 
 impl SegmentFilesMax {
+    /// Returns how many jobs may read files at once. Each uses up to three descriptors, which stay
+    /// within the limit because they are the most recently used.
+    pub(crate) fn read_jobs(&self) -> usize {
+        (self.reading / 3).clamp(1, IN_FLIGHT_MAX)
+    }
+
     /// Returns the maximum number of early files open at once.
     pub(crate) fn early(&self) -> usize {
         (self.writing / EARLY_FILES_DIVISOR).max(self.writing.saturating_sub(SPILL_WRITING_MAX) / 2)

@@ -315,7 +315,7 @@ fn verify_wal(
         let is_early = header.kind == FrameKind::Early && replay_needs(checkpoint, header);
         is_early.then(|| batch_of(header, payload, &mut early)).flatten()
     })?;
-    early.mark_damaged_frames(&mut scan, |header| replay_needs(checkpoint, header))?;
+    early.read_batches(&mut scan, 1, |header| replay_needs(checkpoint, header))?;
     let judged = recovery::split_torn_tail(scan, checkpoint.proven_durable_through());
     for (item, location) in &judged.kept {
         let file = chain.get(location.file).map_or(dir, |file| &file.path);

@@ -20,7 +20,7 @@ use bytes::Bytes;
 use tidelog_journal::recovery::{scan, split_torn_tail};
 use tidelog_journal::{
     chain::{self, ChainConfig, ChainFile, ChainWriter, FULL_DISK_FILE_BYTES, RecoveredChain},
-    env::{Caching, FileSystem},
+    env::{Caching, FileSystem, concurrently},
     error::{DiskError, sync_dir},
     recovery::{self, FileEnd, FrameLocation, RecoveredFrames, ScanRange},
 };
@@ -108,7 +108,8 @@ pub(crate) fn recover(
         let is_needed = replay_needs(&checkpoint, header);
         is_needed.then(|| batch_of(header, payload, &mut early)).flatten()
     })?;
-    early.mark_damaged_frames(&mut scan, |header| replay_needs(&checkpoint, header))?;
+    let read_jobs = config.open_files_max.read_jobs();
+    early.read_batches(&mut scan, read_jobs, |header| replay_needs(&checkpoint, header))?;
     let RecoveredFrames { kept, truncated: torn_tail, next_sequence, headers } =
         split_torn_tail(scan, checkpoint.proven_durable_through());
     if let Some((_, position)) = torn_tail.first() {
@@ -436,13 +437,12 @@ fn open_segments(
     let index_interval_bytes = config.index_interval_bytes;
     let settings = LogSettings { index_interval_bytes, ..LogSettings::default() };
     let segments_config = SegmentsConfig::from(settings);
-    let mut opened = BTreeMap::new();
-    for (id, entry) in checkpoint.partitions.iter().filter(|(_, entry)| !entry.is_removed) {
-        let start = entry.log_start.min(entry.recovery_point);
-        if start == entry.recovery_point && !dirs.contains(id) {
-            continue;
-        }
+    let with_segments = checkpoint.partitions.iter().filter(|(id, entry)| {
+        !entry.is_removed && (entry.log_start < entry.recovery_point || dirs.contains(id))
+    });
+    let opened = for_each_partition(config, &**files.fs(), with_segments, |(id, entry)| {
         let dir = partition_dir(config, *id);
+        let start = entry.log_start.min(entry.recovery_point);
         let ends = (entry.recovery_point, start, entry.holes_below);
         let early = replay.partitions.get(id).map_or(&[][..], |state| &state.early_files);
         let (segments, report) = Segments::open_with_early_files(
@@ -453,17 +453,33 @@ fn open_segments(
             early,
             &entry.damaged,
         )?;
+        Ok((id, entry, segments, report))
+    })?;
+    let mut by_id = BTreeMap::new();
+    for (id, entry, segments, report) in opened {
         if let Some(state) = replay.partitions.get_mut(id) {
             for range in report.damaged {
                 if let Some(new) = record_segment_damage(state, entry, range) {
+                    let dir = partition_dir(config, *id);
                     let location = segments.reader().locate_damage(&dir, new.start);
                     damage_report::log_damage(&config.names.partition(*id), &new, &location);
                 }
             }
         }
-        opened.insert(*id, segments);
+        by_id.insert(*id, segments);
     }
-    Ok(opened)
+    Ok(by_id)
+}
+
+/// Runs a job for each partition, several at once. Returns their results in order, or the first
+/// error.
+fn for_each_partition<T: Send, R: Send>(
+    config: &WalConfig,
+    fs: &dyn FileSystem,
+    partitions: impl IntoIterator<Item = T>,
+    job: impl Fn(T) -> Result<R, DiskError> + Sync,
+) -> Result<Vec<R>, DiskError> {
+    concurrently(fs, config.open_files_max.read_jobs(), partitions, job).into_iter().collect()
 }
 
 /// Records a range that the segments report as missing as of the checkpoint. A replayed truncation
@@ -492,18 +508,17 @@ fn load_snapshots(
     fs: &dyn FileSystem,
     replay: &mut Replay,
 ) -> Result<BTreeMap<TopicIdPartition, Snapshot>, DiskError> {
-    let mut loaded = BTreeMap::new();
-    for (id, state) in &mut replay.partitions {
+    let loaded = for_each_partition(config, fs, &mut replay.partitions, |(id, state)| {
         let dir = partition_dir(config, *id);
         while let Some(name) = state.snapshots.last().copied() {
             if let Some(snapshot) = producer_snapshot::read(fs, &dir, name)? {
-                loaded.insert(*id, snapshot);
-                break;
+                return Ok(Some((*id, snapshot)));
             }
             state.snapshots.pop();
         }
-    }
-    Ok(loaded)
+        Ok(None)
+    })?;
+    Ok(loaded.into_iter().flatten().collect())
 }
 
 /// Syncs the segments and their directories. Their truncation must be durable before a recovery
@@ -525,9 +540,7 @@ fn sync_segments(
     if at_once {
         files.sync_all(&topics_dir)?;
     }
-    for segments in segments.values_mut() {
-        segments.sync()?;
-    }
+    for_each_partition(config, fs, segments.values_mut(), |segments| Ok(segments.sync()?))?;
     match at_once {
         true => Ok(()),
         false => sync_parent_dirs(
@@ -645,14 +658,16 @@ pub(crate) fn replay_needs(checkpoint: &Checkpoint, header: &FrameHeader) -> boo
     }
 }
 
-/// Returns the batch of an intact frame, or `None` if the batch is in an early file and damaged.
+/// Returns the batch of an intact frame, or `None` if it is in an early file, which `early` reads
+/// after the scan.
 pub(crate) fn batch_of(
     header: &FrameHeader,
     payload: &[u8],
     early: &mut EarlyReader<'_>,
 ) -> Option<Entry> {
     if header.kind == FrameKind::Early {
-        return early.read(header, payload);
+        early.add_frame(header, payload);
+        return None;
     }
     let (header, records) = payload.split_first_chunk::<BATCH_HEADER_LEN>()?;
     Some(Entry { header: *header, records: Bytes::copy_from_slice(records) })
