@@ -20,6 +20,7 @@ use crate::{
     error::{ReadError, StorageError},
     log_state::LogState,
     producer_snapshot,
+    read::cold_read::ColdRead,
     read::disk_reader_thread::ColdJob,
     shared_state::{LogInner, QueuedFrame, WalShared, WriteQueue, partition_dir},
     write::{
@@ -35,29 +36,6 @@ pub enum ReadOutcome {
     Entries(Vec<Entry>),
     /// The batches are only on disk; pass this to [`Log::read_cold`].
     Cold(ColdRead),
-}
-
-/// A read that missed the tail cache and must go to the segment files.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ColdRead {
-    pub(crate) from: Offset,
-    pub(crate) upper: Offset,
-    pub(crate) max_bytes: usize,
-    pub(crate) at_least_one: bool,
-    /// The files whose aborted transactions [`Log::send_cold`] returns with the batches.
-    pub(crate) abort_files: Vec<AbortFile>,
-    /// Whether [`Log::send_cold`] may return a file range.
-    pub(crate) allows_sendfile: bool,
-    /// The log's number of truncations when the read was planned.
-    pub(crate) truncation_count: u64,
-}
-
-impl ColdRead {
-    /// Makes [`Log::send_cold`] read all batches into memory, for a caller that encrypts them.
-    #[must_use]
-    pub fn without_sendfile(self) -> ColdRead {
-        ColdRead { allows_sendfile: false, ..self }
-    }
 }
 
 /// The batch headers returned by [`Log::headers_from`].
@@ -123,7 +101,7 @@ pub trait ColdReply<T>: Send {
         false
     }
 
-    /// Delivers the result. Called once on the reader thread, or never if the request was
+    /// Delivers the result. Called once on a reader thread, or never if the request was
     /// abandoned.
     fn done(self: Box<Self>, outcome: Result<T, ReadError>);
 }
@@ -510,16 +488,8 @@ impl Log {
         }
         let state = self.inner.state();
         let cold = |upper: Offset| {
-            let (upper, abort_files) = (upper.min(state.spilled_end), Vec::new());
-            ReadOutcome::Cold(ColdRead {
-                from,
-                upper,
-                max_bytes,
-                at_least_one,
-                abort_files,
-                allows_sendfile: true,
-                truncation_count: state.truncation_count,
-            })
+            let offsets = from..upper;
+            ReadOutcome::Cold(ColdRead::new(&self.inner, &state, offsets, max_bytes, at_least_one))
         };
         let upper = match readable_end(&state, from, upper) {
             // Retry known damage on disk, because the I/O fault may have been transient.
@@ -579,15 +549,10 @@ impl Log {
         // The segments have all batches up to a file's last marker, even if those are still cached.
         let Some(last) = abort_files.last() else { return Ok(outcome) };
         let upper = upper.min(last.last_marker.plus(1));
-        Ok(ReadOutcome::Cold(ColdRead {
-            from,
-            upper,
-            max_bytes,
-            at_least_one,
-            abort_files,
-            allows_sendfile: true,
-            truncation_count,
-        }))
+        let state = self.inner.state();
+        let mut read = ColdRead::new(&self.inner, &state, from..upper, max_bytes, at_least_one);
+        (read.abort_files, read.truncation_count) = (abort_files, truncation_count);
+        Ok(ReadOutcome::Cold(read))
     }
 
     /// Queues a read that [`Log::read`] could not serve from memory for the reader thread.
@@ -614,6 +579,13 @@ impl Log {
     pub fn send_cold(&self, read: ColdRead, done: SendDone) -> Result<(), ReadError> {
         let job = ColdJob::Send { log: Arc::clone(&self.inner), read, done };
         self.shared.queue_cold(job).map_err(|_| ReadError::Busy)
+    }
+
+    /// Returns whether enough reads are queued to keep the disk busy. A caller that has a read in
+    /// flight should then start no other, so that the queue has room for other callers.
+    #[must_use]
+    pub fn is_reader_saturated(&self) -> bool {
+        self.shared.is_reader_saturated()
     }
 
     /// Finds the batches between `from` and `upper` that may hold the first record at or after

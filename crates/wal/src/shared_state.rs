@@ -13,7 +13,10 @@ use std::{
 
 use tidelog_base::lock;
 use tidelog_journal::{
-    chain::FilePool, direct_io_memory::Staged, env::FileSystem, error::DiskError,
+    chain::FilePool,
+    direct_io_memory::Staged,
+    env::{FileSystem, IN_FLIGHT_MAX},
+    error::DiskError,
 };
 use tidelog_types::{Entry, LeaderEpoch, Offset, TopicIdPartition};
 
@@ -353,12 +356,24 @@ impl WalShared {
         Ok(())
     }
 
-    /// Takes the reader thread's next job. Closes the queue once the WAL is closing and no job is
-    /// left.
-    pub(crate) fn next_cold(&self, is_closing: bool) -> Option<ColdJob> {
+    /// Returns whether the reader thread's queue holds enough jobs for its next two steps.
+    pub(crate) fn is_reader_saturated(&self) -> bool {
+        lock(&self.cold).jobs.len() >= 2 * IN_FLIGHT_MAX
+    }
+
+    /// Takes the jobs that the reader thread runs together: the first, and as many as fit into the
+    /// limit on background bytes. Closes the queue once the WAL is closing and no job is left.
+    pub(crate) fn next_cold(&self, is_closing: bool) -> Vec<ColdJob> {
+        let bytes_max = self.background_bytes_max();
         let mut cold = lock(&self.cold);
         cold.is_closed = is_closing && cold.jobs.is_empty();
-        cold.jobs.pop_front()
+        let mut bytes = 0;
+        let fitting = cold.jobs.iter().take(IN_FLIGHT_MAX).take_while(|job| {
+            bytes += job.expected_bytes();
+            bytes <= bytes_max
+        });
+        let count = fitting.count().max(1).min(cold.jobs.len());
+        cold.jobs.drain(..count).collect()
     }
 
     /// Calls `done` once a checkpoint has made the log start offset `to` durable.

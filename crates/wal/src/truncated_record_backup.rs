@@ -22,7 +22,8 @@ use tracing::warn;
 
 use crate::{
     error::ReadError,
-    partition_log::{ColdRead, Log, ReadOutcome},
+    partition_log::{Log, ReadOutcome},
+    read::cold_read::ColdRead,
     segment::ReadRequest,
     shared_state::WalShared,
     wal::Wal,

@@ -4,7 +4,11 @@ mod idle_partitions;
 mod scripted_peers;
 mod silent_followers;
 
-use std::time::Instant;
+use std::{
+    pin::pin,
+    task::{Context, Poll, Waker},
+    time::Instant,
+};
 
 use prometheus::Registry;
 use tidelog_journal::env::mem::MemFileSystem;
@@ -39,6 +43,7 @@ const LONG_WAIT_MS: u32 = 10_000;
 /// A test broker's WAL and partitions.
 struct Node {
     wal: Wal,
+    wal_metrics: tidelog_wal::WalMetrics,
     replicas: Arc<ReplicaManager>,
     metrics: Arc<BrokerMetrics>,
     clock: Arc<dyn Clock>,
@@ -53,11 +58,11 @@ impl Node {
     /// Like `new`, on a disk that may already hold data.
     fn open(disk: &MemFileSystem, me: BrokerId, partitions: usize, role: &Role) -> Node {
         let registry = Registry::new();
-        let metrics = tidelog_wal::WalMetrics::register(&registry).expect("new names");
+        let wal_metrics = tidelog_wal::WalMetrics::register(&registry).expect("new names");
         let mut config = WalConfig::new("/data");
         (config.file_bytes, config.first_file_bytes) = (1 << 20, 1 << 20);
         let (wal, recovered) =
-            Wal::open(config, Arc::new(disk.clone()), metrics).expect("a healthy disk");
+            Wal::open(config, Arc::new(disk.clone()), wal_metrics.clone()).expect("a healthy disk");
         let metrics = Arc::new(BrokerMetrics::register(&registry).expect("new names"));
         let clock: Arc<dyn Clock> = Arc::new(SystemClock::default());
         let replicas =
@@ -67,11 +72,16 @@ impl Node {
             let index = recovered.iter().position(|found| found.id == id)?;
             Some(recovered.swap_remove(index))
         });
-        Node { wal, replicas: Arc::new(replicas), metrics, clock }
+        Node { wal, wal_metrics, replicas: Arc::new(replicas), metrics, clock }
     }
 
     fn leader(partitions: usize) -> Node {
-        Node::new(
+        Node::leader_on(&MemFileSystem::new(), partitions)
+    }
+
+    fn leader_on(disk: &MemFileSystem, partitions: usize) -> Node {
+        Node::open(
+            disk,
             LEADER,
             partitions,
             &Role::Leader(Leadership {
@@ -190,6 +200,30 @@ fn fetched(response: Response) -> Vec<FetchedPartition> {
 fn records(fetched: &[FetchedPartition]) -> Vec<(i32, usize)> {
     let with_records = fetched.iter().filter(|fetched| fetched.bytes() > 0);
     with_records.map(|fetched| (fetched.id.partition, fetched.bytes())).collect()
+}
+
+#[tokio::test]
+async fn small_disk_reads_for_a_follower_start_together_and_fill_the_response_in_order() {
+    let disk = MemFileSystem::new();
+    let leader = Node::leader_on(&disk, 5);
+    (0..5).for_each(|partition| leader.append(partition, 10_000));
+    leader.wal.flush_and_close().expect("a healthy disk");
+    drop(leader);
+    let leader = Node::leader_on(&disk, 5);
+    while (0..5).any(|partition| leader.partition(partition).log().size_bytes() == 0) {
+        std::thread::yield_now();
+    }
+    let followers = leader.followers();
+    let requests = [FetchRecords { bytes_max: 25_000, ..first(5, 0) }, next(1, 0)];
+    for (request, expected) in requests.into_iter().zip([&[0, 1, 2][..], &[3, 4]]) {
+        let before = leader.wal_metrics.tail_misses.get();
+        let mut fetch = pin!(followers.fetch(FOLLOWER, request));
+        let polled = fetch.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+        assert_eq!(leader.wal_metrics.tail_misses.get() - before, expected.len() as u64);
+        let response = if let Poll::Ready(response) = polled { response } else { fetch.await };
+        let found = records(&fetched(response));
+        assert_eq!(found.iter().map(|(partition, _)| *partition).collect::<Vec<_>>(), expected);
+    }
 }
 
 #[tokio::test]

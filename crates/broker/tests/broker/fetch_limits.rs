@@ -10,7 +10,7 @@ use tidelog_protocol::kafka_protocol::messages::{
 };
 
 use crate::{
-    harness::{BrokerTest, REPLY_BYTES_MAX, text},
+    harness::{BrokerTest, REPLY_BYTES_MAX, is_pending, text},
     record_helpers::{batch, batches, produce},
 };
 
@@ -42,19 +42,33 @@ fn setup() -> BrokerTest {
     test
 }
 
-/// Fetches each (topic, offset, partition byte limit), and returns the number of batches for each.
-fn fetch(test: &BrokerTest, max_bytes: i32, wanted: &[(&str, i64, i32)]) -> Vec<usize> {
+/// Returns a broker with these topics' batches on disk.
+fn setup_cold(topics: &[&str]) -> BrokerTest {
+    let test = BrokerTest::new();
+    for topic in topics {
+        test.create_topic(topic, 1, &[]);
+        (0..BATCHES).for_each(|at| assert_eq!(produce(&test, topic, batch(&[&value()])), (0, at)));
+    }
+    test.restart()
+}
+
+/// Builds a request for each (topic, offset, partition byte limit).
+fn request(max_bytes: i32, wanted: &[(&str, i64, i32)]) -> FetchRequest {
     let topics = wanted.iter().map(|(topic, offset, partition_max_bytes)| {
         let partition = FetchPartition::default()
             .with_fetch_offset(*offset)
             .with_partition_max_bytes(*partition_max_bytes);
         FetchTopic::default().with_topic(TopicName(text(topic))).with_partitions(vec![partition])
     });
-    let request = FetchRequest::default()
+    FetchRequest::default()
         .with_min_bytes(1)
         .with_max_bytes(max_bytes)
-        .with_topics(topics.collect());
-    let response = test.call(12, &request);
+        .with_topics(topics.collect())
+}
+
+/// Fetches each (topic, offset, partition byte limit), and returns the number of batches for each.
+fn fetch(test: &BrokerTest, max_bytes: i32, wanted: &[(&str, i64, i32)]) -> Vec<usize> {
+    let response = test.call(12, &request(max_bytes, wanted));
     let found = response.responses.iter().zip(wanted).map(|(topic, (_, offset, _))| {
         let data = &topic.partitions[0];
         assert_eq!(data.error_code, 0);
@@ -99,6 +113,40 @@ fn the_first_partition_with_records_returns_a_batch_and_the_others_what_fits() {
         (one + 1, &[("cold", 3, much), ("hot", 3, much)], &[1, 0]),
     ] {
         assert_eq!(fetch(&test, max_bytes, wanted), expected, "{max_bytes} {wanted:?}");
+    }
+}
+
+#[test]
+fn the_disk_reads_after_the_first_start_together() {
+    let topics = ["a", "b", "c", "d", "e"];
+    let test = setup_cold(&topics);
+    let mut handled = test.send(12, &request(50 << 20, &topics.map(|topic| (topic, 0, 1 << 20))));
+    let planned = || test.metric("tidelog_wal_tail_misses_total") as usize;
+    let before = planned();
+    while is_pending(&mut handled) {
+        assert!([1, topics.len()].contains(&(planned() - before)), "{}", planned() - before);
+    }
+    assert_eq!(planned() - before, topics.len());
+}
+
+#[test]
+fn overlapping_disk_reads_fill_the_response_in_order_and_stop_when_it_is_full() {
+    let topics = ["a", "b", "c", "d", "e"];
+    let test = setup_cold(&topics);
+    let (one, much) = (batch_bytes(), 1 << 20);
+    for (max_bytes, offset, partition_max_bytes, expected, disk_reads) in [
+        (much, 0, much, [4, 4, 4, 4, 4], 5),
+        (10 * one, 0, much, [4, 4, 2, 0, 0], 3),
+        (5 * one + 1, 0, much, [4, 1, 0, 0, 0], 3),
+        (7 * one, 0, 2 * one, [2, 2, 2, 1, 0], 4),
+        // Each read returns less than it has reserved.
+        (5 * one, 3, much, [1, 1, 1, 1, 1], 5),
+    ] {
+        let before = test.metric("tidelog_wal_cold_reads_total");
+        let wanted = topics.map(|topic| (topic, offset, partition_max_bytes));
+        assert_eq!(fetch(&test, max_bytes, &wanted), expected, "{max_bytes}");
+        let reads = test.metric("tidelog_wal_cold_reads_total") - before;
+        assert_eq!(reads as usize, disk_reads, "{max_bytes}");
     }
 }
 

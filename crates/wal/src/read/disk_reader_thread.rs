@@ -1,12 +1,13 @@
-//! The reader thread: serves the reads and timestamp searches that need the disk.
+//! The reader thread: serves the reads and timestamp searches that need the disk, several at once.
 
 use std::{
     ops::Range,
-    sync::{Arc, MutexGuard},
-    time::Instant,
+    sync::{Arc, Mutex, MutexGuard},
+    time::{Duration, Instant},
 };
 
-use tidelog_journal::error::Fatal;
+use tidelog_base::lock;
+use tidelog_journal::{env::concurrently, error::Fatal};
 use tidelog_types::{Entry, Offset};
 
 use crate::{
@@ -15,8 +16,8 @@ use crate::{
     error::ReadError,
     files::file_cache::FileCache,
     log_state::LogState,
-    partition_log::{ColdRead, ReadDone, SearchDone, SendDone, SendableBatches},
-    read::{read_ahead::ReadStreams, tail_cache::TailEntry},
+    partition_log::{ReadDone, SearchDone, SendDone, SendableBatches},
+    read::{cold_read::ColdRead, read_ahead::ReadStreams, tail_cache::TailEntry},
     segment::{
         FileRegion, MaxTimestampCandidates, ReadRequest, SegmentRead, SegmentReader,
         TimestampCandidates, contains_records,
@@ -31,6 +32,11 @@ const AHEAD_BYTES_MAX: u64 = 4 << 20;
 const EMPTY_READS_MAX: u32 = 1000;
 /// The number of idle steps, about a second each, after which the read buffers are freed.
 const IDLE_STEPS_MAX: u32 = 3;
+/// The duration from which a job is worth a thread. A small read from the page cache takes no longer
+/// than starting one.
+const SLOW_JOB_MIN: Duration = Duration::from_micros(150);
+/// The bytes that a timestamp search is expected to read.
+const SEARCH_BYTES: u64 = 64 << 10;
 
 /// A request to the reader thread.
 pub(crate) enum ColdJob {
@@ -67,6 +73,14 @@ impl std::fmt::Debug for ColdJob {
 }
 
 impl ColdJob {
+    /// Estimates the bytes that the job reads from the disk.
+    pub(crate) fn expected_bytes(&self) -> u64 {
+        match self {
+            ColdJob::Read { read, .. } | ColdJob::Send { read, .. } => read.expected_bytes() as u64,
+            ColdJob::FindByTimestamp { .. } | ColdJob::FindMaxTimestamp { .. } => SEARCH_BYTES,
+        }
+    }
+
     fn is_abandoned(&self) -> bool {
         match self {
             ColdJob::Read { done, .. } => done.is_abandoned(),
@@ -94,22 +108,38 @@ impl ColdJob {
 pub(crate) struct ColdReader {
     shared: Arc<WalShared>,
     files: Arc<FileCache>,
-    streams: ReadStreams<FileRegion>,
+    streams: Mutex<ReadStreams<FileRegion>>,
     idle_steps: u32,
+    /// Whether enough of the last step's jobs were slow for the next ones to get threads.
+    is_disk_bound: bool,
 }
 
 impl ColdReader {
     pub(crate) fn new(shared: Arc<WalShared>, files: Arc<FileCache>) -> ColdReader {
-        ColdReader { shared, files, streams: ReadStreams::default(), idle_steps: 0 }
+        ColdReader { shared, files, streams: Mutex::default(), idle_steps: 0, is_disk_bound: true }
     }
 
-    /// Runs one queued job, or reads ahead if the queue is empty.
+    /// Runs the next queued jobs, or reads ahead if the queue is empty.
     pub(crate) fn step(&mut self) -> Result<Step, Fatal> {
         let is_closing = self.shared.queue().is_closing;
-        let Some(job) = self.shared.next_cold(is_closing) else {
+        let jobs = self.shared.next_cold(is_closing);
+        if jobs.is_empty() {
             return Ok(if is_closing { Step::Done } else { self.read_ahead() });
-        };
+        }
         self.idle_steps = 0;
+        let in_flight_max =
+            if self.is_disk_bound { self.shared.config.open_files_max.read_jobs() } else { 1 };
+        let durations = concurrently(&*self.shared.fs, in_flight_max, jobs, |job| {
+            let started = Instant::now();
+            self.run(job);
+            started.elapsed()
+        });
+        let slow_jobs = durations.iter().filter(|duration| **duration >= SLOW_JOB_MIN).count();
+        self.is_disk_bound = 4 * slow_jobs >= durations.len();
+        Ok(Step::Worked)
+    }
+
+    fn run(&self, job: ColdJob) {
         match job {
             job if job.is_abandoned() => {}
             ColdJob::Read { log, read, done } => {
@@ -131,14 +161,9 @@ impl ColdReader {
                 }));
             }
         }
-        Ok(Step::Worked)
     }
 
-    fn read_sendable(
-        &mut self,
-        log: &LogInner,
-        read: &ColdRead,
-    ) -> Result<SendableBatches, ReadError> {
+    fn read_sendable(&self, log: &LogInner, read: &ColdRead) -> Result<SendableBatches, ReadError> {
         let truncation_count = log.state().truncation_count;
         let offsets = read.from..read.upper;
         let mut aborts = abort_files::read(&self.shared, log, &read.abort_files, &offsets)
@@ -153,7 +178,7 @@ impl ColdReader {
     }
 
     fn read(
-        &mut self,
+        &self,
         log: &LogInner,
         read: &ColdRead,
         allows_sendfile: bool,
@@ -187,7 +212,7 @@ impl ColdReader {
     }
 
     fn read_segments(
-        &mut self,
+        &self,
         log: &LogInner,
         read: &ColdRead,
         allows_sendfile: bool,
@@ -201,11 +226,11 @@ impl ColdReader {
         // never move back, so the segments still have them.
         let reader = log.reader().ok_or_else(|| out_of_range(log, read.from))?;
         let ColdRead { from, upper, max_bytes, at_least_one, .. } = *read;
-        let (is_sequential, ahead) = self.streams.begin(log.id, from);
+        let (is_sequential, ahead) = lock(&self.streams).begin(log.id, from);
         let request = ReadRequest { from, upper, max_bytes, at_least_one, allows_sendfile };
         let mut result = reader.read_stream(&request, ahead.as_ref())?;
         read_past_empty(&reader, &request, &mut result);
-        self.streams.end(log.id, result.next, is_sequential, max_bytes as u64);
+        lock(&self.streams).end(log.id, result.next, is_sequential, max_bytes as u64);
         let metrics = &self.shared.metrics;
         metrics.cold_reads_ahead.inc_by(u64::from(result.is_ahead));
         metrics.cold_read_bytes.inc_by(result.bytes() as u64);
@@ -217,19 +242,19 @@ impl ColdReader {
     /// Reads ahead for one sequential reader while its previous response is being sent. Frees the
     /// buffers after a long idle period.
     fn read_ahead(&mut self) -> Step {
-        let Some(due) = self.streams.take_due() else {
+        let Some(due) = lock(&self.streams).take_due() else {
             self.idle_steps += 1;
-            if self.idle_steps > IDLE_STEPS_MAX && self.streams.clear() {
+            if self.idle_steps > IDLE_STEPS_MAX && lock(&self.streams).clear() {
                 self.files.buffers().clear();
             }
             return Step::Idle;
         };
         let log = self.shared.logs().get(&due.id).cloned();
         let reader = log.filter(|log| !log.is_removed()).and_then(|log| log.reader());
-        let max_bytes = due.max_bytes.min(AHEAD_BYTES_MAX);
+        let max_bytes = due.max_bytes.min(AHEAD_BYTES_MAX).min(self.shared.background_bytes_max());
         if let Some(region) = reader.and_then(|reader| reader.read_ahead(due.from, max_bytes)) {
             self.shared.metrics.read_ahead_bytes.inc_by(region.bytes.len() as u64);
-            self.streams.store(&due, region);
+            lock(&self.streams).store(&due, region);
         }
         Step::Worked
     }

@@ -80,9 +80,13 @@ impl<R> ReadStreams<R> {
         }
     }
 
-    /// Takes the read-ahead request that has waited longest.
+    /// Takes the read-ahead request that has waited longest. Drops all requests if there are more
+    /// than buffers, because their data would be evicted before it is used.
     pub(crate) fn take_due(&mut self) -> Option<ReadAheadRequest> {
         let is_due = |stream: &&mut ReadStream<R>| matches!(stream.state, ReadAheadState::Due(_));
+        if self.streams.iter_mut().filter(is_due).count() > BUFFERED_MAX {
+            self.streams.iter_mut().filter(is_due).for_each(|s| s.state = ReadAheadState::None);
+        }
         let stream = self.streams.iter_mut().find(is_due)?;
         match mem::replace(&mut stream.state, ReadAheadState::None) {
             ReadAheadState::Due(max_bytes) => {
@@ -170,11 +174,13 @@ mod tests {
             assert_eq!(read(&mut streams, partition, 10, 20), None);
         }
         assert_eq!(streams.streams.len(), STREAMS_MAX);
+        assert_eq!(streams.take_due(), None, "more streams than buffers");
         for partition in 1..=BUFFERED_MAX as i32 + 1 {
-            assert_eq!(streams.take_due(), Some(due(partition, 20)));
-            streams.store(&due(partition, 20), partition as u8);
+            read(&mut streams, partition, 20, 30);
+            assert_eq!(streams.take_due(), Some(due(partition, 30)));
+            streams.store(&due(partition, 30), partition as u8);
         }
-        assert_eq!(read(&mut streams, 1, 20, 30), None);
-        assert_eq!(read(&mut streams, 2, 20, 30), Some(2));
+        assert_eq!(read(&mut streams, 1, 30, 40), None);
+        assert_eq!(read(&mut streams, 2, 30, 40), Some(2));
     }
 }

@@ -143,6 +143,37 @@ fn sequential_reads_are_read_ahead_and_idle_buffers_are_freed() {
     assert_eq!(node.wal.shared().metrics.cold_reads_ahead.get(), 2);
 }
 
+#[test]
+fn one_step_of_the_reader_runs_the_reads_that_fit_into_the_background_bytes() {
+    let fs: Arc<dyn FileSystem> = Arc::new(MemFileSystem::new());
+    let mut node = Node::open(&fs, small_config()).unwrap();
+    let (log, _) = node.log(0);
+    node.append(&log, 1, 100, 1);
+    node.write().unwrap();
+    node.spill().unwrap();
+    drop((node, log));
+    let mut node = Node::open(&fs, small_config()).unwrap();
+    let (log, _) = node.log(0);
+    let shared = Arc::clone(node.wal.shared());
+    let limit = shared.background_bytes_max() as usize;
+    let reads_per_step = |node: &mut Node, max_bytes| {
+        for _ in 0..3 {
+            let read = log.read(Offset(0), Offset(1), max_bytes, true).unwrap();
+            let ReadOutcome::Cold(read) = read else { panic!("the batch is in memory") };
+            log.read_cold(read, Box::new(|read: Result<_, _>| drop(read.unwrap()))).unwrap();
+        }
+        [(); 3].map(|()| {
+            let before = shared.metrics.cold_reads.get();
+            node.steppers.reader.step().unwrap();
+            shared.metrics.cold_reads.get() - before
+        })
+    };
+    assert_eq!(reads_per_step(&mut node, limit / 2), [2, 1, 0]);
+    assert_eq!(reads_per_step(&mut node, limit + 1), [1, 1, 1]);
+    node.spill().unwrap();
+    assert_eq!(reads_per_step(&mut node, limit + 1), [3, 0, 0], "the log is known to be small");
+}
+
 /// Reads from `from` through the reader thread. Panics if the batches are in the tail cache.
 fn read_cold(node: &mut Node, log: &Log, from: Offset, max_bytes: usize) -> Vec<u8> {
     let wanted = log.read(from, log.log_end_offset(), max_bytes, true).unwrap();

@@ -322,21 +322,12 @@ fn abandoned_reads_and_searches_are_skipped() {
     let (log, _) = node.log(0);
     node.append(&log, 1, 100, 1);
     node.write().unwrap();
-    let read = ColdRead {
-        allows_sendfile: true,
-        from: Offset(0),
-        upper: Offset(1),
-        max_bytes: 100,
-        at_least_one: true,
-        abort_files: Vec::new(),
-        truncation_count: 0,
-    };
+    let inner = Arc::clone(&node.wal.shared().logs()[&log.id()]);
+    let read = ColdRead::new(&inner, &inner.state(), Offset(0)..Offset(1), 100, true);
     log.read_cold(read, Box::new(AbandonedReply)).unwrap();
     log.find_by_timestamp(0, Offset(0), Offset(1), Box::new(AbandonedReply));
     log.find_max_timestamp(Offset(0), Offset(1), Box::new(AbandonedReply));
-    for _ in 0..3 {
-        assert_eq!(node.steppers.reader.step().unwrap(), Step::Worked);
-    }
+    assert_eq!(node.steppers.reader.step().unwrap(), Step::Worked);
     assert_eq!(node.steppers.reader.step().unwrap(), Step::Idle);
 }
 

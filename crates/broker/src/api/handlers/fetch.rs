@@ -1,6 +1,6 @@
 //! Handles Fetch: reads the partitions, waits if there is too little data, and responds.
 //!
-//! One state machine does all of this. A round reads the partitions in order, and may pause at one
+//! One state machine does all of this. A round reads the partitions in order, and may pause for those
 //! whose batches are on disk. Between rounds the request waits for its partitions to change. An
 //! incremental fetch reads only changed partitions, so idle ones cost a long poll nothing.
 //!

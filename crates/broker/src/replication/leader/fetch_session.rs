@@ -26,7 +26,9 @@ use tidelog_types::{
 use tokio::sync::watch;
 
 use super::{
-    catch_up_window::CatchUpWindow, fetch_handler::FollowerThrottle, log_reader::read_next,
+    catch_up_window::CatchUpWindow,
+    fetch_handler::FollowerThrottle,
+    log_reader::{FollowerRead, StartedRead, finish_read, start_read},
 };
 use crate::partition::{
     FetchPriority, Partition, Watch,
@@ -155,6 +157,22 @@ impl Session {
     }
 }
 
+/// One partition's turn in a response, from the start of its read.
+struct Turn {
+    slot: Slot,
+    is_catching_up: bool,
+    read: Result<StartedRead, FollowerRead>,
+}
+
+/// The state of the reads for one response.
+#[derive(Default)]
+struct ResponseReads {
+    /// The turns whose results are not in the response yet.
+    started: VecDeque<Turn>,
+    throttled: Vec<Slot>,
+    catch_up_began: Option<Duration>,
+}
+
 impl SessionGuard {
     /// Returns the wait that the session's partitions notify.
     pub fn wait(&self) -> &Arc<FetchWait> {
@@ -179,33 +197,26 @@ impl SessionGuard {
         bytes_max: usize,
         throttle: &FollowerThrottle<'_>,
     ) -> Vec<FetchedPartition> {
-        let (mut fetched, mut bytes, mut throttled) = (Vec::new(), 0, Vec::new());
+        let (mut fetched, mut bytes, mut reads) = (Vec::new(), 0, ResponseReads::default());
         self.partitions.check_priorities(throttle.now());
-        let mut catch_up_began = None;
         // A partition with more than its share goes to the back of the queue, and is read again if
         // space remains.
-        while bytes < bytes_max
-            && let Some((slot, catch_up_bytes)) = self.next_slot(throttle, &mut catch_up_began)
-        {
-            // removed meanwhile
+        while bytes < bytes_max {
+            if reads.started.is_empty() {
+                self.start_reads(&mut reads, bytes_max - bytes, throttle);
+            }
+            let Some(Turn { slot, is_catching_up, read }) = reads.started.pop_front() else {
+                break;
+            };
             let Some(state) = self.partitions.by_slot.get_mut(&slot) else { continue };
-            state.is_queued = false;
             let id = state.position.id;
-            if throttle.is_throttled(id) {
-                throttled.push(slot);
-                continue;
-            }
-            if !state.watch.as_ref().is_some_and(Watch::is_active) {
-                let waiter = FetchWaiter { wait: Arc::clone(&self.session.wait), slot };
-                state.watch = state.partition.watch_log_end(waiter);
-            }
-            let share = (bytes_max - bytes).min(TURN_BYTES_MAX);
-            let read =
-                read_next(state, throttle.follower, share.min(catch_up_bytes.unwrap_or(share)))
-                    .await;
+            let read = match read {
+                Ok(read) => finish_read(state, throttle.follower, read).await,
+                Err(failed) => failed,
+            };
             throttle.spend(id, read.bytes);
             let FetchPosition { leader_epoch, fetch_offset, .. } = state.position;
-            if catch_up_bytes.is_some() && read.bytes > 0 {
+            if is_catching_up && read.bytes > 0 {
                 self.session.catch_up().on_sent(id, fetch_offset, read.bytes, throttle.now());
             }
             state.was_read = true;
@@ -223,8 +234,44 @@ impl SessionGuard {
                 outcome,
             }));
         }
-        self.partitions.enqueue_all(throttled);
+        // Reads remain if earlier ones were larger than estimated. The next response repeats them.
+        self.partitions.enqueue_all(reads.started.iter().map(|turn| turn.slot));
+        self.partitions.enqueue_all(reads.throttled);
         fetched
+    }
+
+    /// Starts the next partition's read. Small disk reads share one turn's bytes, so that they are
+    /// in flight together.
+    fn start_reads(
+        &mut self,
+        reads: &mut ResponseReads,
+        bytes_max: usize,
+        throttle: &FollowerThrottle<'_>,
+    ) {
+        let mut in_flight = 0;
+        while let Some((slot, catch_up_bytes)) = self.next_slot(throttle, &mut reads.catch_up_began)
+        {
+            // removed meanwhile
+            let Some(state) = self.partitions.by_slot.get_mut(&slot) else { continue };
+            state.is_queued = false;
+            if throttle.is_throttled(state.position.id) {
+                reads.throttled.push(slot);
+                continue;
+            }
+            if !state.watch.as_ref().is_some_and(Watch::is_active) {
+                let waiter = FetchWaiter { wait: Arc::clone(&self.session.wait), slot };
+                state.watch = state.partition.watch_log_end(waiter);
+            }
+            let share = bytes_max.min(TURN_BYTES_MAX).min(catch_up_bytes.unwrap_or(usize::MAX));
+            let read = start_read(state, share.saturating_sub(in_flight));
+            let disk_bytes = read.as_ref().ok().and_then(StartedRead::disk_bytes);
+            reads.started.push_back(Turn { slot, is_catching_up: catch_up_bytes.is_some(), read });
+            let Some(disk_bytes) = disk_bytes else { return };
+            in_flight += disk_bytes;
+            if in_flight >= share || state.partition.log().is_reader_saturated() {
+                return;
+            }
+        }
     }
 
     /// Returns the partition to read next, with a byte limit if the follower is catching up there.

@@ -5,7 +5,7 @@ use tidelog_types::{
     BATCH_HEADER_LEN, BatchHeader, BrokerId, Entry, ErrorCode, Offset,
     replication_messages::{FetchOutcome, FetchPosition},
 };
-use tidelog_wal::{ColdRead, ReadError, ReadOutcome};
+use tidelog_wal::{ReadError, ReadOutcome};
 use tokio::sync::oneshot;
 
 use super::fetch_session::SessionPartition;
@@ -37,28 +37,69 @@ impl FollowerRead {
     }
 }
 
-/// Reads whole batches from the follower's position, at least one however large, and advances that
-/// position.
-pub(crate) async fn read_next(
-    state: &mut SessionPartition,
-    follower: BrokerId,
+/// A read for a follower that may still be in flight. Dropping it leaves the follower's position
+/// unchanged.
+pub(crate) struct StartedRead {
+    /// The high watermark, log start offset and log end offset from before the read.
+    offsets: (Offset, Offset, Offset),
+    batches: Batches,
+}
+
+enum Batches {
+    InMemory(Option<Bytes>),
+    OnDisk { expected_bytes: usize, receiver: oneshot::Receiver<Result<Vec<Bytes>, ReadError>> },
+}
+
+impl StartedRead {
+    /// Returns the estimated size of a disk read, or `None` if the read is complete.
+    pub fn disk_bytes(&self) -> Option<usize> {
+        match self.batches {
+            Batches::InMemory(_) => None,
+            Batches::OnDisk { expected_bytes, .. } => Some(expected_bytes),
+        }
+    }
+}
+
+/// Starts to read whole batches from the follower's position, at least one however large.
+///
+/// # Errors
+/// The result of a read that can't start.
+pub(crate) fn start_read(
+    state: &SessionPartition,
     bytes_max: usize,
-) -> FollowerRead {
+) -> Result<StartedRead, FollowerRead> {
     let FetchPosition { leader_epoch, fetch_offset, .. } = state.position;
-    let (high_watermark, log_start_offset, log_end_offset) =
-        match state.partition.offsets_for_follower(leader_epoch) {
-            Ok(view) => view,
-            Err(code) => return FollowerRead::failed(code),
-        };
+    let offsets =
+        state.partition.offsets_for_follower(leader_epoch).map_err(FollowerRead::failed)?;
+    let (_, log_start_offset, log_end_offset) = offsets;
     if fetch_offset < log_start_offset {
-        return FollowerRead::last(FetchOutcome::OutOfRange { log_start_offset, log_end_offset });
+        let outcome = FetchOutcome::OutOfRange { log_start_offset, log_end_offset };
+        return Err(FollowerRead::last(outcome));
     }
     let batches = match fetch_offset < log_end_offset {
-        false => Vec::new(),
-        true => match read(&state.partition, fetch_offset, bytes_max).await {
-            Ok(batches) => batches,
-            Err(error) => return FollowerRead::failed(error_codes::read(&error)),
-        },
+        false => Batches::InMemory(None),
+        true => read(&state.partition, fetch_offset, bytes_max)
+            .map_err(|error| FollowerRead::failed(error_codes::read(&error)))?,
+    };
+    Ok(StartedRead { offsets, batches })
+}
+
+/// Waits for a read's batches, and advances the follower's position past them.
+pub(crate) async fn finish_read(
+    state: &mut SessionPartition,
+    follower: BrokerId,
+    read: StartedRead,
+) -> FollowerRead {
+    let fetch_offset = state.position.fetch_offset;
+    let (high_watermark, log_start_offset, log_end_offset) = read.offsets;
+    let batches = match read.batches {
+        Batches::InMemory(batches) => batches.into_iter().collect(),
+        Batches::OnDisk { receiver, .. } => {
+            match receiver.await.unwrap_or(Err(ReadError::Closed)) {
+                Ok(batches) => batches,
+                Err(error) => return FollowerRead::failed(error_codes::read(&error)),
+            }
+        }
     };
     let min_replica_offset = match state.partition.check_tombstones(follower, fetch_offset) {
         Ok(offset) => offset,
@@ -82,24 +123,18 @@ pub(crate) async fn read_next(
     FollowerRead { outcome, bytes, is_behind, has_uncommitted, leaves: false }
 }
 
-async fn read(
-    partition: &Partition,
-    from: Offset,
-    bytes_max: usize,
-) -> Result<Vec<Bytes>, ReadError> {
-    match partition.read_for_follower(from, bytes_max)? {
-        ReadOutcome::Entries(entries) => Ok(joined(&entries).into_iter().collect()),
-        ReadOutcome::Cold(read) => read_cold(partition, read).await,
-    }
-}
-
-async fn read_cold(partition: &Partition, read: ColdRead) -> Result<Vec<Bytes>, ReadError> {
+fn read(partition: &Partition, from: Offset, bytes_max: usize) -> Result<Batches, ReadError> {
+    let read = match partition.read_for_follower(from, bytes_max)? {
+        ReadOutcome::Entries(entries) => return Ok(Batches::InMemory(joined(&entries))),
+        ReadOutcome::Cold(read) => read,
+    };
     let (sender, receiver) = oneshot::channel();
     let done = move |outcome| {
         let _ = sender.send(outcome); // the follower may have disconnected meanwhile
     };
+    let expected_bytes = read.expected_bytes();
     partition.log().read_cold(read, Box::new(done))?;
-    receiver.await.unwrap_or(Err(ReadError::Closed))
+    Ok(Batches::OnDisk { expected_bytes, receiver })
 }
 
 /// Concatenates the batches into one buffer.

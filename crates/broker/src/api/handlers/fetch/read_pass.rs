@@ -1,11 +1,15 @@
 //! One read pass of a Fetch request over its partitions, from memory if possible and else from
 //! disk.
+//!
+//! While a disk read is in flight, the pass continues with the partitions whose records are sure to
+//! fit into the response. So disk reads overlap, and the response still fills in partition order.
 
 use std::{
+    collections::VecDeque,
     future::Future as _,
     pin::Pin,
     sync::Arc,
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
 };
 
 use tidelog_net::{ReplyBudget, ReplyReservation, Transport};
@@ -25,10 +29,12 @@ use crate::partition::{OffsetSnapshot, Partition, error_codes};
 const ZSTD_FROM: i16 = 10;
 /// The memory to reserve for a response's first batch, which is sent whole whatever its size.
 const FIRST_BATCH_BYTES: u64 = 1 << 20;
+/// The reply memory for reads in flight at which a fetch starts no further read.
+const QUEUED_BYTES_MAX: usize = 8 << 20;
 
 /// The state of one read pass over the partitions.
 pub(super) struct ReadRound {
-    /// The reply memory reserved for `bytes` and for any disk read in flight.
+    /// The reply memory reserved for `bytes` and `queued_bytes`.
     memory: ReplyReservation,
     pub(super) responses: Vec<FetchPartitionResponse>,
     /// The leader epoch and high watermark of each partition that was read. Used to detect changes
@@ -37,7 +43,13 @@ pub(super) struct ReadRound {
     pub(super) bytes: usize,
     /// Whether the response must be sent now even with too few records: see [`is_urgent`].
     pub(super) is_urgent: bool,
-    cold: Option<PendingDiskRead>,
+    /// The reads of the partitions after `responses`. The first is a disk read in flight.
+    queued: VecDeque<PartitionRead>,
+    /// The most bytes that the queued reads add to the response.
+    queued_bytes: usize,
+    /// Whether a disk read found that its first batch didn't fit into the rest of the response.
+    /// Further disk reads would most likely find the same.
+    is_full: bool,
 }
 
 /// Passes the result of a disk read to the waiting fetch.
@@ -47,6 +59,9 @@ struct ColdReadReply(oneshot::Sender<Result<SendableBatches, ReadError>>);
 struct PendingDiskRead {
     view: OffsetSnapshot,
     range: StableRange,
+    max_bytes: usize,
+    /// Whether the space left in the response is less than the client's limit for the partition.
+    is_limited: bool,
     receiver: oneshot::Receiver<Result<SendableBatches, ReadError>>,
 }
 
@@ -55,7 +70,8 @@ enum PartitionRead {
     /// The partition's response, with the leader epoch of the read if it succeeded.
     Ready(FetchPartitionResponse, Option<LeaderEpoch>),
     Cold(PendingDiskRead),
-    /// The read must wait until this fetch is next on its connection and has reply memory.
+    /// The read must wait for the queued reads, or until this fetch is next on its connection and
+    /// has reply memory.
     Deferred,
 }
 
@@ -63,27 +79,46 @@ impl Fetch {
     /// Continues the round from where it stopped. Returns `Pending` while it waits for the disk or
     /// for reply memory.
     pub(super) fn read(&self, round: &mut ReadRound, context: &mut Context<'_>) -> Poll<()> {
-        loop {
-            if let Some(cold) = &mut round.cold {
-                let Poll::Ready(outcome) = Pin::new(&mut cold.receiver).poll(context) else {
-                    return Poll::Pending;
-                };
-                let cold = round.cold.take().expect("the fetch must have a disk read in flight");
-                self.finish_cold(round, &cold, outcome.unwrap_or(Err(ReadError::Closed)));
-            }
-            let Some(target) = self.targets.get(round.responses.len()) else {
-                return Poll::Ready(());
-            };
-            match self.read_partition(round, target) {
-                PartitionRead::Ready(response, leader_epoch) => {
-                    round.is_urgent |= target.is_gone;
-                    round.add_response(target, response, leader_epoch);
+        ready!(self.finish_queued(round, context));
+        while round.responses.len() < self.targets.len() {
+            let target = self.targets.get(round.responses.len() + round.queued.len());
+            match target.map(|target| (target, self.read_partition(round, target))) {
+                Some((target, PartitionRead::Ready(response, epoch)))
+                    if round.queued.is_empty() =>
+                {
+                    round.add_response(target, response, epoch);
                 }
-                PartitionRead::Cold(cold) => round.cold = Some(cold),
-                PartitionRead::Deferred if self.is_next && !round.memory.wait(context.waker()) => {}
-                PartitionRead::Deferred => return Poll::Pending,
+                Some((_, PartitionRead::Deferred)) if round.queued.is_empty() => {
+                    if !self.is_next || round.memory.wait(context.waker()) {
+                        return Poll::Pending;
+                    }
+                }
+                Some((_, PartitionRead::Deferred)) | None => {
+                    ready!(self.finish_queued(round, context));
+                }
+                Some((_, read)) => round.enqueue(read),
             }
         }
+        Poll::Ready(())
+    }
+
+    /// Adds the results of all queued reads to the response, in order.
+    fn finish_queued(&self, round: &mut ReadRound, context: &mut Context<'_>) -> Poll<()> {
+        while let Some(read) = round.queued.front_mut() {
+            let (target, max_bytes) = (&self.targets[round.responses.len()], read.max_bytes());
+            if let PartitionRead::Cold(cold) = read {
+                let outcome = ready!(Pin::new(&mut cold.receiver).poll(context));
+                let outcome = outcome.unwrap_or(Err(ReadError::Closed));
+                let is_empty = |it: &SendableBatches| it.next_offset == target.request.fetch_offset;
+                round.is_full |= cold.is_limited && outcome.as_ref().is_ok_and(is_empty);
+                *read = self.finish_cold(&target.request, cold, outcome);
+            }
+            round.queued_bytes -= max_bytes;
+            if let Some(PartitionRead::Ready(response, epoch)) = round.queued.pop_front() {
+                round.add_response(target, response, epoch);
+            }
+        }
+        Poll::Ready(())
     }
 
     fn read_partition(&self, round: &mut ReadRound, target: &FetchTarget) -> PartitionRead {
@@ -157,37 +192,62 @@ impl Fetch {
         };
         let upper = range.end_offset;
         let is_first = round.bytes == 0;
-        let budget = self.limits.max_bytes.saturating_sub(round.bytes);
-        let budget = budget.min(usize::try_from(request.partition_max_bytes).unwrap_or(0));
+        let is_overlapping = !round.queued.is_empty();
+        let partition_max_bytes = usize::try_from(request.partition_max_bytes).unwrap_or(0);
+        let budget = self.limits.max_bytes.saturating_sub(round.bytes + round.queued_bytes);
+        let budget = budget.min(partition_max_bytes);
         let nothing = || {
             let response = partition_response(view, request, self.limits, RecordChunks::None);
             PartitionRead::Ready(response, Some(view.leader_epoch))
         };
-        if request.fetch_offset >= upper || (budget == 0 && !is_first) || self.limits.is_throttled {
+        if request.fetch_offset >= upper || self.limits.is_throttled {
+            return nothing();
+        }
+        // The size of the response's first batch is unknown until it has been read.
+        if is_overlapping && (is_first || budget == 0 || round.queued_bytes >= QUEUED_BYTES_MAX) {
+            return PartitionRead::Deferred;
+        }
+        if budget == 0 && !is_first {
             return nothing();
         }
         let Some(budget) = round.reserve(budget) else {
             // A fetch that already holds reply memory must not wait for more, or fetches could
             // deadlock. A fetch past its deadline returns nothing, and the client retries.
             let may_wait = self.deadline.or(self.memory_deadline).is_some();
-            return if is_first && may_wait { PartitionRead::Deferred } else { nothing() };
+            return if is_overlapping || (is_first && may_wait) {
+                PartitionRead::Deferred
+            } else {
+                nothing()
+            };
         };
-        let offsets = request.fetch_offset..upper;
+        let (offsets, is_limited) = (request.fetch_offset..upper, budget < partition_max_bytes);
+        // The queued reads may leave more space than they have reserved.
+        let must_be_complete = is_overlapping && is_limited;
         match partition.log().read_with_aborts(offsets, budget, is_first, &range.abort_files) {
             Ok(ReadOutcome::Entries(entries)) => {
                 let end_offset = entries.last().map(|last| last.batch_header().next_offset());
+                if must_be_complete && end_offset != Some(upper) {
+                    return PartitionRead::Deferred;
+                }
                 let records = RecordChunks::Entries(entries);
                 let mut response = partition_response(view, request, self.limits, records);
                 list_aborts(&mut response, range.aborts.iter(), end_offset.unwrap_or_default());
                 PartitionRead::Ready(response, Some(view.leader_epoch))
             }
             Ok(ReadOutcome::Cold(_)) if !self.is_next => PartitionRead::Deferred,
+            Ok(ReadOutcome::Cold(_)) if round.is_full && !is_first => nothing(),
+            Ok(ReadOutcome::Cold(read))
+                if (must_be_complete && read.max_bytes() == budget)
+                    || (is_overlapping && partition.log().is_reader_saturated()) =>
+            {
+                PartitionRead::Deferred
+            }
             Ok(ReadOutcome::Cold(read)) => {
                 let read = match self.context.connection().info.transport {
                     Transport::Tls { .. } | Transport::Console(_) => read.without_sendfile(),
                     Transport::Plaintext | Transport::Operator => read,
                 };
-                start_disk_read(partition, *view, range, read, request)
+                start_disk_read(partition, *view, range, read, is_limited, request)
             }
             Err(error) => PartitionRead::failed(request, error_codes::read(&error)),
         }
@@ -195,26 +255,21 @@ impl Fetch {
 
     fn finish_cold(
         &self,
-        round: &mut ReadRound,
+        request: &FetchPartition,
         cold: &PendingDiskRead,
         outcome: Result<SendableBatches, ReadError>,
-    ) {
-        let target = &self.targets[round.responses.len()];
+    ) -> PartitionRead {
         let SendableBatches { chunks, file, next_offset, aborts } = match outcome {
             Ok(batches) => batches,
-            Err(error) => {
-                let code = error_codes::read(&error);
-                let failed = FetchPartitionResponse::failed(target.request.partition, code);
-                return round.add_response(target, failed, None);
-            }
+            Err(error) => return PartitionRead::failed(request, error_codes::read(&error)),
         };
         let records = match file {
             Some(file) => RecordChunks::File(chunks, file),
             None => RecordChunks::Bytes(chunks),
         };
-        let mut response = partition_response(&cold.view, &target.request, self.limits, records);
+        let mut response = partition_response(&cold.view, request, self.limits, records);
         list_aborts(&mut response, aborts.iter().chain(&cold.range.aborts), next_offset);
-        round.add_response(target, response, Some(cold.view.leader_epoch));
+        PartitionRead::Ready(response, Some(cold.view.leader_epoch))
     }
 }
 
@@ -230,7 +285,9 @@ impl ReadRound {
             seen: Vec::with_capacity(partitions),
             bytes: 0,
             is_urgent: false,
-            cold: None,
+            queued: VecDeque::new(),
+            queued_bytes: 0,
+            is_full: false,
         }
     }
 
@@ -256,6 +313,15 @@ impl ReadRound {
         Some(bytes.min(taken))
     }
 
+    fn enqueue(&mut self, read: PartitionRead) {
+        self.queued_bytes += read.max_bytes();
+        self.queued.push_back(read);
+        // The first read keeps its whole reservation, because its batch may exceed the limit.
+        if self.bytes > 0 {
+            self.memory.resize((self.bytes + self.queued_bytes) as u64);
+        }
+    }
+
     fn add_response(
         &mut self,
         target: &FetchTarget,
@@ -269,8 +335,9 @@ impl ReadRound {
             partition.report_damage(); // or the leader keeps redirecting the consumer here
         }
         self.bytes += response.records.len();
-        self.memory.resize(self.bytes as u64);
-        self.is_urgent |= is_urgent(response.error_code)
+        self.memory.resize((self.bytes + self.queued_bytes) as u64);
+        self.is_urgent |= target.is_gone
+            || is_urgent(response.error_code)
             || response.diverging_epoch.is_some()
             || response.preferred_read_replica.is_some();
         self.seen.push(leader_epoch.map(|epoch| (epoch, response.high_watermark)));
@@ -298,6 +365,15 @@ fn is_urgent(code: ErrorCode) -> bool {
 }
 
 impl PartitionRead {
+    /// Returns the most bytes that the read adds to a response that has records already.
+    fn max_bytes(&self) -> usize {
+        match self {
+            PartitionRead::Ready(response, _) => response.records.len(),
+            PartitionRead::Cold(cold) => cold.max_bytes,
+            PartitionRead::Deferred => 0,
+        }
+    }
+
     fn failed(request: &FetchPartition, code: ErrorCode) -> PartitionRead {
         let response = FetchPartitionResponse::failed(request.partition, code);
         PartitionRead::Ready(response, None)
@@ -354,11 +430,14 @@ fn start_disk_read(
     view: OffsetSnapshot,
     range: StableRange,
     read: ColdRead,
+    is_limited: bool,
     request: &FetchPartition,
 ) -> PartitionRead {
     let (sender, receiver) = oneshot::channel();
+    let pending =
+        PendingDiskRead { view, range, max_bytes: read.max_bytes(), is_limited, receiver };
     match partition.log().send_cold(read, Box::new(ColdReadReply(sender))) {
-        Ok(()) => PartitionRead::Cold(PendingDiskRead { view, range, receiver }),
+        Ok(()) => PartitionRead::Cold(pending),
         Err(error) => PartitionRead::failed(request, error_codes::read(&error)),
     }
 }
