@@ -34,7 +34,7 @@ use crate::{
     wal_directory::Pairing,
     write::{
         direct_io_buffers::TailStaging,
-        disk_cost::{DiskCost, GroupBytes},
+        disk_cost::{BACKGROUND_BYTES_MAX, DiskCost, GroupBytes},
         frame::{FrameHeader, FrameKind},
         memory_reservations::MemoryBudget,
         slow_disk_detector::WriteTimes,
@@ -335,7 +335,12 @@ impl WalShared {
 
     /// Returns the bytes that one background job may have in flight on the disk.
     pub(crate) fn background_bytes_max(&self) -> u64 {
-        self.disk_cost().background_bytes_max(Instant::now())
+        // With `wal.dir`, only early files bring a group commit to the segments' volume.
+        let has_early_files = self.early_files.as_ref().is_some_and(|pool| pool.in_use() > 0);
+        match self.config.wal_dir.is_none() || has_early_files {
+            true => self.disk_cost().background_bytes_max(Instant::now()),
+            false => BACKGROUND_BYTES_MAX,
+        }
     }
 
     /// Returns the directory of the checkpoint.

@@ -540,7 +540,7 @@ fn sync_segments(
     if at_once {
         files.sync_all(&topics_dir)?;
     }
-    for_each_partition(config, fs, segments.values_mut(), |segments| Ok(segments.sync()?))?;
+    Segments::sync_together(segments.values_mut().collect(), config.open_files_max.read_jobs())?;
     match at_once {
         true => Ok(()),
         false => sync_parent_dirs(
