@@ -14,6 +14,8 @@ use tidelog_base::lock;
 
 /// Buffer capacities are rounded up to a multiple of this, so that a buffer fits later reads too.
 const STEP_BYTES: usize = 512 << 10;
+/// The step for buffers of less than half of [`STEP_BYTES`], and the smallest buffer worth pooling.
+pub const SMALL_STEP_BYTES: usize = 16 << 10;
 /// The maximum total size of the idle buffers in the pool.
 const IDLE_BYTES_MAX: usize = 16 << 20;
 /// The size of a huge page, in bytes.
@@ -33,7 +35,7 @@ impl DiskBuffers {
         let capacity = Mapping::bytes_for(bytes);
         let mut idle = lock(&self.idle);
         // Skip much larger buffers, which would hold more memory than the read is accounted for.
-        let enough = capacity..=capacity + STEP_BYTES;
+        let enough = capacity..=capacity + step_for(bytes);
         let fits = |mapping: &Mapping| enough.contains(&mapping.bytes);
         let found = idle.iter().rposition(fits).map(|at| idle.remove(at));
         drop(idle);
@@ -60,6 +62,10 @@ impl DiskBuffers {
     }
 }
 
+fn step_for(bytes: usize) -> usize {
+    if bytes < STEP_BYTES / 2 { SMALL_STEP_BYTES } else { STEP_BYTES }
+}
+
 /// An anonymous memory mapping that backs one buffer.
 #[derive(Debug)]
 struct Mapping {
@@ -73,7 +79,7 @@ impl Mapping {
     /// Returns the capacity of a buffer for `bytes`. A huge page is fully allocated at first touch,
     /// so the size is rounded up to one only if more than three quarters of it would be used.
     fn bytes_for(bytes: usize) -> usize {
-        let bytes = bytes.next_multiple_of(STEP_BYTES);
+        let bytes = bytes.next_multiple_of(step_for(bytes));
         bytes.max((bytes + HUGE_PAGE_BYTES / 4 - 1) / HUGE_PAGE_BYTES * HUGE_PAGE_BYTES)
     }
 
@@ -150,7 +156,7 @@ mod tests {
     #[test]
     fn a_buffer_returns_to_the_pool_when_its_last_slice_is_dropped() {
         let buffers = Arc::new(DiskBuffers::default());
-        let mut buffer = buffers.take(1000);
+        let mut buffer = buffers.take(STEP_BYTES / 2);
         assert!(buffer.bytes_mut().as_ptr().addr().is_multiple_of(DIRECT_ALIGN));
         buffer.bytes_mut().fill(7);
         let slice = buffer.freeze().slice(10..20);
@@ -167,8 +173,9 @@ mod tests {
     fn a_small_read_does_not_keep_a_large_buffer() {
         let buffers = Arc::new(DiskBuffers::default());
         drop(buffers.take(STEP_BYTES * 4));
+        drop(buffers.take(STEP_BYTES));
         drop(buffers.take(1000));
-        assert_eq!(idle(&buffers), [STEP_BYTES * 4, STEP_BYTES]);
+        assert_eq!(idle(&buffers), [STEP_BYTES * 4, STEP_BYTES, SMALL_STEP_BYTES]);
     }
 
     #[test]

@@ -4,7 +4,10 @@
 use std::{io, ops::Range};
 
 use bytes::Bytes;
-use tidelog_journal::env::{DIRECT_ALIGN, File};
+use tidelog_journal::{
+    buffer_pool::SMALL_STEP_BYTES,
+    env::{DIRECT_ALIGN, File},
+};
 
 use super::log_segment::Segment;
 use crate::{
@@ -12,8 +15,7 @@ use crate::{
     index::IndexInterval,
 };
 
-/// The size at which a read uses a pooled buffer and, if the bytes are read for the first time,
-/// direct I/O.
+/// The size at which a read uses direct I/O, if the bytes are read for the first time.
 pub(super) const LARGE_BYTES_MIN: usize = 256 << 10;
 
 /// A range of a segment file in memory, not yet verified.
@@ -44,6 +46,12 @@ impl FileRegion {
         } as usize;
         let (bytes, is_cached) = match len >= LARGE_BYTES_MIN {
             true => read_large(files, segment, start, len)?,
+            // Each reading thread has a heap of its own, which would keep this memory.
+            false if len >= SMALL_STEP_BYTES => {
+                let mut buffer = files.buffers().take(len);
+                let read = segment.unreadable.read(&*file, buffer.bytes_mut(), start)?;
+                (buffer.freeze().slice(..read), true)
+            }
             false => {
                 let mut bytes = vec![0; len];
                 let read = segment.unreadable.read(&*file, &mut bytes, start)?;
