@@ -335,6 +335,8 @@ impl ReplicaManager {
         replicas.extend(self.wal.open_concurrently(to_open, |found, settings| {
             let clock = Arc::clone(&self.clock);
             let opened = Partition::open(&self.wal, found.id, Some(&found), settings, clock);
+            // The replay has restored evicted producers, which must not pile up in all partitions.
+            let opened = opened.inspect(|it| it.join_producer_budget(&self.producer_budget));
             (found.id, RecoveredReplica::Opened(opened))
         }));
         replicas
@@ -450,11 +452,13 @@ impl ReplicaManager {
             Some(RecoveredReplica::Opened(opened)) => opened?,
             Some(RecoveredReplica::Unopened) | None => {
                 let clock = Arc::clone(&self.clock);
-                Partition::open(&self.wal, change.id, None, change.settings, clock)?
+                let partition =
+                    Partition::open(&self.wal, change.id, None, change.settings, clock)?;
+                partition.join_producer_budget(&self.producer_budget);
+                partition
             }
         };
         partition.limit_open_transactions(self.open_transactions_max);
-        partition.join_producer_budget(&self.producer_budget);
         if let Some((topics, deadline)) = self.at_startup.get()
             && topics.contains(&change.id.topic_id)
         {

@@ -10,7 +10,7 @@ use std::{
 use bytes::Bytes;
 use tidelog_journal::{
     env::{Caching, File, FileSystem, OpenMode, concurrently, read_exact_at},
-    error::{DiskError, Fatal, is_unreadable},
+    error::{DiskError, Fatal, all_succeeded, is_unreadable},
     recovery::{Scan, ScanItem},
 };
 use tidelog_types::{BATCH_HEADER_LEN, BatchHeader, Entry, Offset, TopicIdPartition};
@@ -85,11 +85,10 @@ impl<'a> EarlyReader<'a> {
     ) -> Result<(), DiskError> {
         let files = mem::take(&mut self.frames).into_values();
         let mut entries = BTreeMap::new();
-        for read in concurrently(self.fs, files_max, files, |frames| self.read_file(&frames)) {
-            for (found, entry) in read? {
-                entries.extend(entry.map(|entry| (found.sequence, entry)));
-                self.batches.push(found);
-            }
+        let reads = concurrently(self.fs, files_max, files, |frames| self.read_file(&frames));
+        for (found, entry) in all_succeeded(reads)?.into_iter().flatten() {
+            entries.extend(entry.map(|entry| (found.sequence, entry)));
+            self.batches.push(found);
         }
         self.batches.sort_unstable_by_key(|found| found.sequence);
         for (item, _) in &mut scan.items {

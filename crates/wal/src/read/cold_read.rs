@@ -7,6 +7,9 @@ use tidelog_types::{Offset, transaction_messages::AbortFile};
 
 use crate::{log_state::LogState, shared_state::LogInner};
 
+/// How far [`ColdRead::near_estimate`] lets a read exceed its estimate.
+const ESTIMATE_FACTOR: usize = 2;
+
 /// A read that missed the tail cache and must go to the segment files.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ColdRead {
@@ -59,6 +62,13 @@ impl ColdRead {
     #[must_use]
     pub fn without_sendfile(self) -> ColdRead {
         ColdRead { allows_sendfile: false, ..self }
+    }
+
+    /// Limits the read to a few times its estimate, for a caller that budgets by the estimate. That
+    /// is far too low at the dense end of a compacted log.
+    #[must_use]
+    pub fn near_estimate(self) -> ColdRead {
+        ColdRead { max_bytes: self.max_bytes.min(ESTIMATE_FACTOR * self.expected_bytes), ..self }
     }
 
     /// Returns the most bytes that the read returns, except for an oversized first batch. That is

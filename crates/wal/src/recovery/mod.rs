@@ -21,7 +21,7 @@ use tidelog_journal::recovery::{scan, split_torn_tail};
 use tidelog_journal::{
     chain::{self, ChainConfig, ChainFile, ChainWriter, FULL_DISK_FILE_BYTES, RecoveredChain},
     env::{Caching, FileSystem, concurrently},
-    error::{DiskError, sync_dir},
+    error::{DiskError, all_succeeded, sync_dir},
     recovery::{self, FileEnd, FrameLocation, RecoveredFrames, ScanRange},
 };
 use tidelog_types::{BATCH_HEADER_LEN, Entry, Offset, TopicIdPartition, Uuid};
@@ -471,15 +471,14 @@ fn open_segments(
     Ok(by_id)
 }
 
-/// Runs a job for each partition, several at once. Returns their results in order, or the first
-/// error.
+/// Runs a job for each partition, several at once. Returns their results in order.
 fn for_each_partition<T: Send, R: Send>(
     config: &WalConfig,
     fs: &dyn FileSystem,
     partitions: impl IntoIterator<Item = T>,
     job: impl Fn(T) -> Result<R, DiskError> + Sync,
 ) -> Result<Vec<R>, DiskError> {
-    concurrently(fs, config.open_files_max.read_jobs(), partitions, job).into_iter().collect()
+    all_succeeded(concurrently(fs, config.open_files_max.read_jobs(), partitions, job))
 }
 
 /// Records a range that the segments report as missing as of the checkpoint. A replayed truncation

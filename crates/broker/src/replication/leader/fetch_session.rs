@@ -263,7 +263,7 @@ impl SessionGuard {
                 state.watch = state.partition.watch_log_end(waiter);
             }
             let share = bytes_max.min(TURN_BYTES_MAX).min(catch_up_bytes.unwrap_or(usize::MAX));
-            let read = start_read(state, share.saturating_sub(in_flight));
+            let read = start_read(state, share.saturating_sub(in_flight), in_flight > 0);
             let disk_bytes = read.as_ref().ok().and_then(StartedRead::disk_bytes);
             reads.started.push_back(Turn { slot, is_catching_up: catch_up_bytes.is_some(), read });
             let Some(disk_bytes) = disk_bytes else { return };

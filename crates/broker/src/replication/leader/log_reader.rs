@@ -61,12 +61,14 @@ impl StartedRead {
 }
 
 /// Starts to read whole batches from the follower's position, at least one however large.
+/// `is_overlapping` means that other disk reads for this response are in flight.
 ///
 /// # Errors
 /// The result of a read that can't start.
 pub(crate) fn start_read(
     state: &SessionPartition,
     bytes_max: usize,
+    is_overlapping: bool,
 ) -> Result<StartedRead, FollowerRead> {
     let FetchPosition { leader_epoch, fetch_offset, .. } = state.position;
     let offsets =
@@ -78,7 +80,7 @@ pub(crate) fn start_read(
     }
     let batches = match fetch_offset < log_end_offset {
         false => Batches::InMemory(None),
-        true => read(&state.partition, fetch_offset, bytes_max)
+        true => read(&state.partition, fetch_offset, bytes_max, is_overlapping)
             .map_err(|error| FollowerRead::failed(error_codes::read(&error)))?,
     };
     Ok(StartedRead { offsets, batches })
@@ -123,9 +125,15 @@ pub(crate) async fn finish_read(
     FollowerRead { outcome, bytes, is_behind, has_uncommitted, leaves: false }
 }
 
-fn read(partition: &Partition, from: Offset, bytes_max: usize) -> Result<Batches, ReadError> {
+fn read(
+    partition: &Partition,
+    from: Offset,
+    bytes_max: usize,
+    is_overlapping: bool,
+) -> Result<Batches, ReadError> {
     let read = match partition.read_for_follower(from, bytes_max)? {
         ReadOutcome::Entries(entries) => return Ok(Batches::InMemory(joined(&entries))),
+        ReadOutcome::Cold(read) if is_overlapping => read.near_estimate(),
         ReadOutcome::Cold(read) => read,
     };
     let (sender, receiver) = oneshot::channel();

@@ -235,7 +235,11 @@ impl Fetch {
                 PartitionRead::Ready(response, Some(view.leader_epoch))
             }
             Ok(ReadOutcome::Cold(_)) if !self.is_next => PartitionRead::Deferred,
-            Ok(ReadOutcome::Cold(_)) if round.is_full && !is_first => nothing(),
+            Ok(ReadOutcome::Cold(_))
+                if round.is_full && !is_first && round.bytes >= self.limits.min_bytes =>
+            {
+                nothing()
+            }
             Ok(ReadOutcome::Cold(read))
                 if (must_be_complete && read.max_bytes() == budget)
                     || (is_overlapping && partition.log().is_reader_saturated()) =>
