@@ -65,6 +65,14 @@ fn the_wal_moves_after_a_clean_stop_and_a_missing_directory_stops_the_start() {
         let (is_intact, said) = wal_command(&node, &[command]);
         assert!(is_intact, "{said}");
     }
+    fs::rename(node.dir(), &away).expect("a directory of ours");
+    for (flags, refusal) in [(&[][..], "had another path"), (&["--lost-wal-dir"], "is not lost")] {
+        let mut command = Command::new(tidelog());
+        command.args(["wal", "accept-loss", "--yes", "--data-dir"]).arg(&away).args(flags);
+        let said = command.output().expect("the binary runs").stderr;
+        assert!(String::from_utf8_lossy(&said).contains(refusal), "{flags:?}");
+    }
+    fs::rename(&away, node.dir()).expect("a directory of ours");
     node.restart();
     assert_eq!(produce(&node), (0, 2));
     node.kill();

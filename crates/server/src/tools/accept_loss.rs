@@ -20,7 +20,7 @@ use tidelog_types::{TopicId, TopicIdPartition};
 use tidelog_wal::{
     WalConfig, WalMetrics,
     data_loss_repair::{Loss, StoppedLog},
-    wal_directory,
+    wal_directory::{self, WalStart},
 };
 
 use crate::{
@@ -71,6 +71,13 @@ pub fn run(args: &AcceptLoss) -> anyhow::Result<ExitCode> {
     let known = partitions_of_node(dir)?;
     let metrics = WalMetrics::register(&prometheus::Registry::new())?;
     let wal_dir = wal_directory::recorded(&StdFileSystem, dir)?;
+    if wal_directory::check(&StdFileSystem, dir, wal_dir.as_deref())? == WalStart::Move {
+        bail!(
+            "{}: this data directory had another path when it last used its wal.dir; start and stop \
+             the node with the current paths, and then repeat this command",
+            dir.display()
+        );
+    }
     let opened = StoppedLog::open(
         WalConfig { names: topic_names::for_log(dir.clone()), wal_dir, ..WalConfig::new(dir) },
         Arc::new(StdFileSystem),

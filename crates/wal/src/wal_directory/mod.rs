@@ -87,7 +87,10 @@ pub fn abandon(fs: &Arc<dyn FileSystem>, data_dir: &Path) -> Result<(), DiskErro
     else {
         return Err(refusal(data_dir, "has no wal.dir, so its write-ahead log is not lost"));
     };
-    match found {
+    // The data directory may be at another path than at its last start.
+    let last_dir = checkpoint.pairing.as_ref().map(|pairing| &*pairing.wal_dir);
+    let is_in_last_dir = matches!(check(&**fs, data_dir, last_dir), Ok(WalStart::Continue));
+    match if is_in_last_dir { Ok(WalStart::Continue) } else { found } {
         Ok(WalStart::Continue) => return Err(refusal(data_dir, "its wal.dir is not lost")),
         Ok(WalStart::Move) | Err(DiskError::Mismatch { .. }) => {}
         Err(error) => return Err(error),
@@ -225,7 +228,8 @@ fn decide(
             return refuse(format!("is older than the data directory {data}; {restore_both}"));
         }
         Some(marker) if is_paired(&marker) => return Ok(WalStart::Continue),
-        Some(marker) if marker.first > 0 && checkpoint.is_none() => {
+        // Only an interrupted first start leaves a marker for no checkpoint but the first.
+        Some(marker) if (marker.first > 0 || marker.last > 1) && checkpoint.is_none() => {
             return refuse(format!(
                 "holds a write-ahead log, but the data directory {data} is empty; mount its \
                  volume, or correct log.dirs. For a new node, empty both directories"
