@@ -102,6 +102,7 @@ impl<'a> EarlyReader<'a> {
                 }
             }
         }
+        assert!(entries.is_empty(), "recovery read {} batches that no frame needs", entries.len());
         Ok(())
     }
 
@@ -148,8 +149,8 @@ impl<'a> EarlyReader<'a> {
         if kept.is_empty() { Ok(()) } else { write_synced(self.fs, path, &kept, true) }
     }
 
-    /// Reads the batches of one file's frames, with `None` for a damaged one. Returns nothing if the
-    /// file is missing.
+    /// Reads the batches of one file's frames, with `None` for a damaged one. Returns nothing if
+    /// the file is missing.
     fn read_file(
         &self,
         frames: &[(FrameHeader, EarlyRecord)],

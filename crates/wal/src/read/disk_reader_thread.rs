@@ -32,8 +32,8 @@ const AHEAD_BYTES_MAX: u64 = 4 << 20;
 const EMPTY_READS_MAX: u32 = 1000;
 /// The number of idle steps, about a second each, after which the read buffers are freed.
 const IDLE_STEPS_MAX: u32 = 3;
-/// The duration from which a job is worth a thread. A small read from the page cache takes no longer
-/// than starting one.
+/// The duration from which a job is worth a thread. A small read from the page cache takes no
+/// longer than starting one.
 const SLOW_JOB_MIN: Duration = Duration::from_micros(150);
 /// The bytes that a timestamp search is expected to read.
 const SEARCH_BYTES: u64 = 64 << 10;

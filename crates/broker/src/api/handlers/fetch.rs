@@ -1,8 +1,8 @@
 //! Handles Fetch: reads the partitions, waits if there is too little data, and responds.
 //!
-//! One state machine does all of this. A round reads the partitions in order, and may pause for those
-//! whose batches are on disk. Between rounds the request waits for its partitions to change. An
-//! incremental fetch reads only changed partitions, so idle ones cost a long poll nothing.
+//! One state machine does all of this. A round reads the partitions in order, and may pause for
+//! those whose batches are on disk. Between rounds the request waits for its partitions to change.
+//! An incremental fetch reads only changed partitions, so idle ones cost a long poll nothing.
 //!
 //! Records reserve memory from the reply budget before they are read. A request that is not next on
 //! its connection holds no reservation and never reads from disk.
