@@ -124,6 +124,12 @@ impl WalConfig {
         self.files_max() as u64 * self.file_bytes
     }
 
+    /// Returns the unsynced bytes at which a partition starts an early file that needs its own
+    /// sync, unless the disk's measured cost changes that.
+    pub(crate) fn own_sync_bytes_default(&self) -> u64 {
+        self.early_bytes_min.saturating_mul(self.early_sync_factor)
+    }
+
     /// Returns the tail cache's size while few partitions are written to.
     pub(crate) fn tail_base(&self) -> u64 {
         self.tail_bytes_base.min(self.tail_bytes_max)

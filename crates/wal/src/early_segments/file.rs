@@ -145,7 +145,9 @@ impl EarlyFile {
     /// so that a short recycled file can grow; otherwise files, and therefore segments, would keep
     /// getting shorter.
     pub(crate) fn bytes_to_continue(&self, config: &WalConfig, own_sync_bytes_min: u64) -> u64 {
-        config.early_bytes_min.min(self.bytes_to_begin(config, own_sync_bytes_min) / 2)
+        let half = self.bytes_to_begin(config, own_sync_bytes_min) / 2;
+        let are_syncs_costly = own_sync_bytes_min > config.own_sync_bytes_default();
+        if are_syncs_costly { half } else { half.min(config.early_bytes_min) }
     }
 
     /// Returns whether the next batch in this future segment file needs no separate sync. A direct
@@ -309,7 +311,7 @@ mod tests {
         };
         assert_eq!([2048, 128].map(limits), [(256, 128), (128, 64)]);
         file.allocate(Offset(0), 5000);
-        assert_eq!([2048, 128].map(limits), [(2048, 256), (128, 64)], "the file has to grow");
+        assert_eq!([4096, 2048, 128].map(limits), [(4096, 2048), (2048, 256), (128, 64)]);
     }
 
     #[test]

@@ -27,7 +27,6 @@ use crate::{
     files::file_deletion::{DeletionQueue, is_scheduled_for_delete},
     segment::remove_if_exists,
     shared_state::wal_dir,
-    write::disk_cost::DiskCost,
 };
 
 /// The number of files kept ready while partitions are requesting them.
@@ -84,7 +83,7 @@ impl EarlyFilePool {
             wal_dir: wal_dir(config),
             free_min,
             has_space: AtomicBool::new(true),
-            own_sync_bytes_min: AtomicU64::new(DiskCost::default().own_sync_bytes_min(config)),
+            own_sync_bytes_min: AtomicU64::new(config.own_sync_bytes_default()),
             open_max: config.open_files_max.early(),
             open: Arc::default(),
             ready,

@@ -28,6 +28,11 @@ pub(crate) const BACKGROUND_BYTES_MAX: u64 = 8 << 20;
 const IDLE_AFTER: Duration = Duration::from_secs(1);
 /// How long a group may take to write enough to each of many early files.
 const EARLY_GROUP_TIME_MAX: Duration = Duration::from_millis(300);
+/// Many early files don't pay on a disk if this many groups in a row each took half of that time,
+/// and longer than writing them twice.
+const COSTLY_GROUPS_MAX: u32 = 3;
+/// How long only the busiest partitions use early files after that.
+const EARLY_BACKOFF: Duration = Duration::from_secs(600);
 /// One operation takes as much of a remote disk's budget as this many bytes.
 const REMOTE_OPERATION_BYTES: u64 = 32 << 10;
 
@@ -46,6 +51,9 @@ pub(crate) struct DiskCost {
     overall: Throughput,
     average_group_bytes: u64,
     last_group_at: Option<Instant>,
+    /// The number of consecutive groups whose early files were too costly.
+    costly_groups: u32,
+    backoff_until: Option<Instant>,
 }
 
 impl DiskCost {
@@ -61,6 +69,13 @@ impl DiskCost {
         let earlier = if self.is_writer_active(now) { self.average_group_bytes } else { 0 };
         self.average_group_bytes = (earlier * (AVERAGED_GROUPS - 1) + bytes) / AVERAGED_GROUPS;
         self.last_group_at = Some(now);
+        let is_costly = early_bytes > 0
+            && taken > EARLY_GROUP_TIME_MAX / 2
+            && self.sequential.bytes_in(taken) > bytes + early_bytes;
+        self.costly_groups = if is_costly { self.costly_groups.saturating_add(1) } else { 0 };
+        if self.costly_groups >= COSTLY_GROUPS_MAX {
+            self.backoff_until = Some(now + EARLY_BACKOFF);
+        }
         if bytes >= LARGE_GROUP_BYTES {
             self.overall.record(bytes, taken);
             if early_bytes == 0 {
@@ -87,8 +102,9 @@ impl DiskCost {
     /// Returns a partition's unsynced bytes at which writing them once pays for the sync of an
     /// early file: what the disk could write during that round trip.
     pub(crate) fn own_sync_bytes_min(&self, config: &WalConfig) -> u64 {
-        let most = config.early_bytes_min.saturating_mul(config.early_sync_factor);
+        let most = config.own_sync_bytes_default();
         match self.round_trip.filter(|_| self.is_remote()) {
+            Some(_) if self.backoff_until > self.last_group_at => most.saturating_mul(2),
             Some(round_trip) => {
                 self.sequential.bytes_in(round_trip).clamp(config.early_bytes_min / 2, most)
             }
@@ -189,12 +205,16 @@ mod tests {
     }
 
     #[test]
-    fn slow_early_files_shorten_groups_but_do_not_lower_their_own_threshold() {
+    fn early_files_that_are_slower_than_writing_twice_raise_the_threshold_for_a_while() {
         let (config, now) = (WalConfig::new("/data"), Instant::now());
-        let mut cost = measured(8000, 128, 4000, now);
-        (0..50).for_each(|_| cost.record((4096, 4 << 20), Duration::from_millis(600), now));
-        assert_eq!((cost.own_sync_bytes_min(&config) + 512) >> 10, 1000);
-        assert_eq!(cost.group_bytes_max(&config, 100), config.commit_bytes_max);
+        for (groups, millis, expected_kib) in [(2, 400, 128), (3, 400, 4096), (50, 160, 128)] {
+            let mut cost = measured(800, 128, 4000, now);
+            let taken = Duration::from_millis(millis);
+            (0..groups).for_each(|_| cost.record((4096, 12 << 20), taken, now));
+            assert_eq!(cost.own_sync_bytes_min(&config) >> 10, expected_kib, "{groups} {millis}");
+            cost.record((4096, 0), Duration::from_millis(1), now + EARLY_BACKOFF);
+            assert_eq!(cost.own_sync_bytes_min(&config) >> 10, 128);
+        }
     }
 
     #[test]
