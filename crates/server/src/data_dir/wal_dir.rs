@@ -28,7 +28,9 @@ const LEVEL_MIN: i16 = 3;
 pub fn check(fs: &dyn FileSystem, settings: &BrokerSettings, dir: &Path) -> anyhow::Result<()> {
     let wal_dir = settings.wal_dir();
     match wal_directory::check(fs, dir, wal_dir.as_deref()) {
-        Err(error @ DiskError::Mismatch { .. }) => Err(error).context("wal.dir"),
+        Err(error @ DiskError::Mismatch { .. }) => {
+            Err(error).context("the data directory and wal.dir don't match")
+        }
         Ok(WalStart::Move)
             if wal_dir.is_some() && metadata_level(dir).is_some_and(|it| it < LEVEL_MIN) =>
         {
