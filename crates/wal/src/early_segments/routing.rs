@@ -80,7 +80,10 @@ impl LogState {
             return None;
         };
         let is_busy = in_flight_bytes >= active.file.bytes_to_continue(config, own_sync_bytes_min);
-        active.quiet = if is_busy { 0 } else { active.quiet + 1 };
+        // Where early files are slower than the WAL, each further batch prolongs that.
+        let are_syncs_costly = own_sync_bytes_min > config.own_sync_bytes_default();
+        let step = if are_syncs_costly { QUIET_MAX / 2 } else { 1 };
+        active.quiet = if is_busy { 0 } else { active.quiet + step };
         if !can_be_early || active.quiet >= QUIET_MAX {
             self.begin_early_cooldown();
             return None;

@@ -128,6 +128,15 @@ fn only_a_short_early_file_delays_the_next() {
 }
 
 #[test]
+fn early_files_end_at_once_if_they_are_slower_than_writing_twice() {
+    let mut test = Test::new(1, true);
+    assert_eq!([10; 3].map(|batches| test.write(batches))[2], 10);
+    let (shared, taken) = (test.node.wal.shared(), Duration::from_secs(1000));
+    (0..3).for_each(|_| shared.record_group((0, 1), taken, Instant::now()));
+    assert_eq!(test.write(10), 1);
+}
+
+#[test]
 fn quiet_batches_shorten_the_delay_after_a_short_early_file() {
     let mut test = Test::new(1, true);
     [10, 20].into_iter().chain([1; 200]).for_each(|batches| _ = test.write(batches));
