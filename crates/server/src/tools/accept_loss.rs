@@ -73,8 +73,8 @@ pub fn run(args: &AcceptLoss) -> anyhow::Result<ExitCode> {
     let wal_dir = wal_directory::recorded(&StdFileSystem, dir)?;
     if wal_directory::check(&StdFileSystem, dir, wal_dir.as_deref())? == WalStart::Move {
         bail!(
-            "{}: this data directory had another path when it last used its wal.dir; start and stop \
-             the node with the current paths, and then repeat this command",
+            "{}: this data directory had another path when it last used its wal.dir; start and \
+             stop the node with the current paths, and then repeat this command",
             dir.display()
         );
     }

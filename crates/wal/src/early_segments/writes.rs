@@ -55,6 +55,7 @@ impl EarlyWrites {
         frames: impl Iterator<Item = &'a QueuedFrame>,
         in_flight_max: usize,
     ) -> Result<(), DiskError> {
+        assert!(self.unsynced.is_empty(), "the previous group's early files were not synced");
         self.written.clear();
         let mut runs: Vec<ContiguousWrite<'_>> = Vec::new();
         for frame in frames {

@@ -216,6 +216,7 @@ impl Segments {
             self.needs_sync_all = false;
             return Ok(());
         }
+        assert!(!self.needs_sync_all, "closed segment files need a sync of the file system");
         self.sync_files()?;
         // Sync the deepest directories first. An entry is durable only once all its parent
         // directories are too.
@@ -241,7 +242,7 @@ impl Segments {
         all_succeeded(concurrently(&**files.fs(), in_flight_max, all, sync)).map(drop)
     }
 
-    /// Returns whether there are unsynced changes that a sync of the whole file system should cover.
+    /// Returns whether a sync of the whole file system should cover the unsynced changes.
     fn wants_sync_all(&self) -> bool {
         let is_dirty = !self.dirty_dirs.is_empty() || !self.dirty_files.is_empty();
         !self.files.is_synced_since(self.write_mark)

@@ -257,6 +257,8 @@ impl Append<'_> {
         {
             early_files.disable(&shared.config.names.partition(log.id));
         }
+        let (end, last) = (segments.end_offset(), self.batches[self.batches.len() - 1].last);
+        assert!(last < end, "offset {last} was appended, but the segments end at {end}");
         shared.spill_writes.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }

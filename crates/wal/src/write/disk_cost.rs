@@ -1,7 +1,9 @@
 //! Estimates what the disk's operations cost from the WAL's own group commits, and derives how the
 //! writer and the background jobs use the disk.
 //!
-//! Architecture invariant: pure. `docs/adr/0038-the-disks-measured-cost-decides.md` has the reasons.
+//! Architecture invariant: pure.
+//!
+//! `docs/adr/0038-the-disks-measured-cost-decides.md` has the reasons.
 
 use std::time::{Duration, Instant};
 
@@ -183,7 +185,7 @@ mod tests {
     #[test]
     fn limits_follow_the_disks_round_trip_and_throughput() {
         let (config, now) = (WalConfig::new("/data"), Instant::now());
-        // The limits in KiB: for an early file, for a group with 100 of them, and in the background.
+        // In KiB: for an early file, for a group with 100 of them, and in the background.
         for (name, (round_trip_us, mb_per_second, group_kib), expected) in [
             ("local", (100, 1000, 1000), (2048, 4096, 8192)),
             ("volume, light load", (800, 128, 4), (128, 12_800, 393)),
