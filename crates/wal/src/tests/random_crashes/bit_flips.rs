@@ -99,6 +99,7 @@ impl World {
         let (at, bit) = (self.random.below(bytes), self.random.below(8) as u8);
         if !self.may_look_torn(&path) && self.mem.flip(&path, at, bit).is_ok() {
             trace!(self, "FLIP {} at {at}", path.display());
+            self.has_flipped_index |= path.extension().is_some_and(|extension| extension == "seek");
             self.flipped += 1;
         }
     }

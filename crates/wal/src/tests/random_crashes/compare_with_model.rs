@@ -32,6 +32,13 @@ impl World {
         self.check_contents(index, &log, &expected)
     }
 
+    /// Only the index covers a batch's leader epoch. So damage to both can't be detected.
+    fn is_same_batch(&self, read: &[u8], written: &[u8]) -> bool {
+        let may_differ_in_epoch = self.has_flipped_index && self.flipped > 1;
+        read == written
+            || (may_differ_in_epoch && read[..12] == written[..12] && read[16..] == written[16..])
+    }
+
     /// Checks that every batch from the log start offset on reads back byte for byte, or is
     /// reported as damaged.
     pub(super) fn check_contents(
@@ -50,7 +57,9 @@ impl World {
                 continue;
             }
             match self.read_one(log, next.max(batch_header.base_offset), expected.end) {
-                Ok(Some(read)) if read == batch_bytes(batch) => next = batch_header.next_offset(),
+                Ok(Some(read)) if self.is_same_batch(&read, &batch_bytes(batch)) => {
+                    next = batch_header.next_offset()
+                }
                 Ok(Some(_)) => return violation(format!("p{index} wrong bytes at {next}")),
                 Ok(None) => return violation(format!("p{index} nothing to read at {next}")),
                 Err(ReadError::Damaged { range }) if self.flipped > 0 => {

@@ -87,6 +87,7 @@ struct World {
     next_tag: u64,
     fault_mode: FaultMode,
     flipped: u32,
+    has_flipped_index: bool,
     /// The number of the sync that is set to fail in this process run, if any.
     failing_sync: Option<u64>,
     lost_headers: Vec<LostHeader>,
@@ -148,6 +149,7 @@ impl World {
             next_tag: 1,
             fault_mode,
             flipped: 0,
+            has_flipped_index: false,
             failing_sync: None,
             lost_headers: Vec::new(),
             trace: std::env::var("TIDELOG_TRACE").is_ok(),
