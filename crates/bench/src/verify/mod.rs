@@ -80,9 +80,11 @@ async fn run_rounds(args: &Rc<VerifyArgs>) -> Result<Verdict> {
     let started_ms = now_ms();
     let mut verdict = Verdict::new(args, started_ms);
     let end = Instant::now() + args.duration;
+    // Two runs that start in the same millisecond must not share a topic.
+    let run_id = format!("{started_ms:x}{:08x}", rand::random::<u32>());
     for number in 1.. {
         let duration = args.round.min(end.saturating_duration_since(Instant::now()));
-        let topic = format!("{}-{started_ms:x}-{number}", args.topic);
+        let topic = format!("{}-{run_id}-{number}", args.topic);
         let round = match run_round(args, &brokers, topic, duration).await {
             Ok(round) => round,
             Err(error) if number == 1 => return Err(error),
