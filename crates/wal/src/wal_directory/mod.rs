@@ -2,7 +2,7 @@
 //! that setting changes (crash rules 37 to 39).
 //!
 //! The checkpoint always stays in the data directory, with the segments that it describes. It
-//! records the [`Pairing`], and a [`Marker`] in `wal.dir` records the checkpoint's number.
+//! records the `Pairing`, and a `Marker` in `wal.dir` records the checkpoint's number.
 
 mod marker;
 
