@@ -248,7 +248,13 @@ impl Node {
         }
     }
 
-    fn wal_dir(&self) -> Option<PathBuf> {
+    /// Returns the directory of the WAL files.
+    pub fn wal_files_dir(&self) -> PathBuf {
+        self.wal_dir().unwrap_or_else(|| self.dir.join("wal"))
+    }
+
+    /// Returns the broker's `wal.dir`, if it has one.
+    pub fn wal_dir(&self) -> Option<PathBuf> {
         let is_set = self.options.has_wal_dir || std::env::var_os("TIDELOG_TEST_WAL_DIR").is_some();
         is_set.then(|| self.dir.with_added_extension("wal"))
     }

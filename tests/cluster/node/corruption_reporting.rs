@@ -259,7 +259,7 @@ fn a_partition_that_may_have_lost_records_is_counted_and_named_after_each_start(
     produce("lost", b'm', 100);
     produce("whole", b'w', 100);
     node.kill();
-    let files = files_below(&node.dir().join("wal"));
+    let files = files_below(&node.wal_files_dir());
     let mut found = files.iter().filter_map(|path| Some((path, value_range(path, b'l')?)));
     let (file, (first, last)) = found.next().expect("a WAL file");
     let mut bytes = fs::read(file).expect("a file");

@@ -114,7 +114,7 @@ fn a_partition_with_unknown_losses_continues_above_every_acknowledged_offset() {
     let topic_id = wire.topic_id("lossy").expect("an id");
     node.kill();
     // A frame's header, and each copy of it, names the frame's topic id. Corrupt all of them.
-    for path in files_below(&node.dir().join("wal")) {
+    for path in files_below(&node.wal_files_dir()) {
         let mut bytes = fs::read(&path).expect("a file of ours");
         let is_header = |at: &usize| bytes[*at..].starts_with(topic_id.as_bytes());
         let headers: Vec<usize> = (0..bytes.len()).filter(is_header).collect();
@@ -212,12 +212,22 @@ fn change_files(mut random: Random, stop: Stop) {
     }
     let pristine = tempfile::tempdir().expect("a temporary directory");
     copy(node.dir(), pristine.path());
+    // The files of a `wal.dir` are in `wal/` until one file is damaged.
+    let separate = node.wal_dir().map(|dir| files_below(&dir)).unwrap_or_default();
+    let merged = |dir: &Path, file: &Path| dir.join("wal").join(file.file_name().expect("a name"));
+    for file in &separate {
+        fs::copy(file, merged(pristine.path(), file)).expect("a file of ours");
+    }
     let mut outcomes = [0; 3];
     let changes = sized(20, 60);
     for _ in 0..changes {
-        fs::remove_dir_all(node.dir()).expect("a directory of ours");
+        node.wipe();
         copy(pristine.path(), node.dir());
         let damage = damage_one_file(node.dir(), &mut random);
+        for file in separate.iter().filter(|file| merged(node.dir(), file).exists()) {
+            fs::create_dir_all(node.wal_files_dir()).expect("a directory of ours");
+            fs::rename(merged(node.dir(), file), file).expect("a file of ours");
+        }
         let lines = node.log().len();
         node.spawn();
         let reach = allowed_impact(&damage, stop, &expected_topics);
