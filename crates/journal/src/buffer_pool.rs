@@ -14,7 +14,7 @@ use tidelog_base::lock;
 
 /// Buffer capacities are rounded up to a multiple of this, so that a buffer fits later reads too.
 const STEP_BYTES: usize = 512 << 10;
-/// The step for buffers of less than half of [`STEP_BYTES`], and the smallest buffer worth pooling.
+/// The step for buffers of less than half of `STEP_BYTES`, and the smallest buffer worth pooling.
 pub const SMALL_STEP_BYTES: usize = 16 << 10;
 /// The maximum total size of the idle buffers in the pool.
 const IDLE_BYTES_MAX: usize = 16 << 20;
