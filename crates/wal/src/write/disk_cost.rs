@@ -26,6 +26,8 @@ const AVERAGED_GROUPS: u64 = 8;
 const BACKGROUND_DELAY: Duration = Duration::from_millis(3);
 /// The bytes that a background job may have in flight while the writer is idle.
 pub(crate) const BACKGROUND_BYTES_MAX: u64 = 8 << 20;
+/// The same limit beside an active writer on a local disk.
+const LOCAL_BACKGROUND_BYTES: u64 = 2 << 20;
 /// The writer counts as idle this long after its last group.
 const IDLE_AFTER: Duration = Duration::from_secs(1);
 /// How long a group may take to write enough to each of many early files.
@@ -127,8 +129,11 @@ impl DiskCost {
     /// Returns the bytes that a background job may have in flight. A group commit waits behind
     /// them. A load with large groups doesn't starve the job, which gets as much as a group.
     pub(crate) fn background_bytes_max(&self, now: Instant) -> u64 {
-        if !self.is_remote() || !self.is_writer_active(now) {
+        if !self.is_writer_active(now) {
             return BACKGROUND_BYTES_MAX;
+        }
+        if !self.is_remote() {
+            return LOCAL_BACKGROUND_BYTES;
         }
         let bytes = self.overall.bytes_in(BACKGROUND_DELAY).max(self.average_group_bytes);
         bytes.clamp(LARGE_GROUP_BYTES, BACKGROUND_BYTES_MAX)
@@ -187,7 +192,7 @@ mod tests {
         let (config, now) = (WalConfig::new("/data"), Instant::now());
         // In KiB: for an early file, for a group with 100 of them, and in the background.
         for (name, (round_trip_us, mb_per_second, group_kib), expected) in [
-            ("local", (100, 1000, 1000), (2048, 4096, 8192)),
+            ("local", (100, 1000, 1000), (2048, 4096, 2048)),
             ("volume, light load", (800, 128, 4), (128, 12_800, 393)),
             ("volume, full load", (800, 128, 1000), (128, 12_800, 1000)),
             ("fast volume", (800, 1024, 1000), (800, 80_000, 3000)),
