@@ -48,7 +48,7 @@ pub(crate) struct Pairing {
 pub enum WalStart {
     /// The directory holds this data directory's WAL.
     Continue,
-    /// The WAL starts anew there, because the data directory is new or the setting has changed.
+    /// A new WAL is created there, because the data directory is new or the setting has changed.
     Move,
 }
 
