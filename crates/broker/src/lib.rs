@@ -22,10 +22,12 @@ mod lifecycle;
 mod metadata;
 pub mod metrics;
 pub mod partition;
+pub mod remote_store;
 mod replication;
 mod security;
 mod share;
 mod startup;
+mod tiering;
 mod transactions;
 
 pub use api::{

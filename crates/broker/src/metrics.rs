@@ -5,6 +5,7 @@ pub(crate) mod client_software;
 pub(crate) mod coordinator;
 pub(crate) mod groups;
 pub(crate) mod logins;
+pub mod remote;
 pub(crate) mod series_table;
 pub mod share_groups;
 pub(crate) mod topics;
@@ -34,6 +35,7 @@ use self::{
     client_software::ClientSoftwareMetrics,
     groups::GroupMetrics,
     logins::LoginMetrics,
+    remote::RemoteMetrics,
     series_table::{SeriesTable, gauge_table},
     topics::TopicMetrics,
     transaction_coordinator::TransactionCoordinatorMetrics,
@@ -79,6 +81,8 @@ pub struct BrokerMetrics {
     pub replication: ReplicationMetrics,
     /// The metrics of transactions in partitions.
     pub open_transactions: OpenTransactionMetrics,
+    /// The metrics of tiered storage.
+    pub remote: RemoteMetrics,
     /// The metrics of the authorizer.
     pub authorizer: AuthorizerMetrics,
     /// The node's problems and limits.
@@ -290,6 +294,7 @@ impl BrokerMetrics {
             logs: LogMetrics::register(registry)?,
             replication: ReplicationMetrics::register(registry)?,
             open_transactions: OpenTransactionMetrics::register(registry)?,
+            remote: RemoteMetrics::register(registry)?,
             authorizer: AuthorizerMetrics::register(registry)?,
             health: HealthMetrics::register(registry)?,
             logins: LoginMetrics::register(registry)?,

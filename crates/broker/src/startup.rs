@@ -64,6 +64,7 @@ use crate::{
         producer_budget::ProducerBudget, replica_manager::ReplicaManager,
         retention_scheduler::Retention,
     },
+    remote_store::RemoteParts,
     replication::ReplicationContext,
     security::{
         audit_log::{AuditLog, AuditSink},
@@ -106,6 +107,8 @@ pub struct BrokerParts {
     pub on_reconfigure: ReconfigureCallback,
     /// Stores the audit log. `None` turns it off.
     pub audit_sink: Option<Arc<dyn AuditSink>>,
+    /// The store of tiered topics. `None` on a node of a cluster without `remote.storage.url`.
+    pub remote: Option<RemoteParts>,
 }
 
 /// The reason why a broker failed to start.

@@ -366,6 +366,7 @@ impl Node {
             clock: Arc::new(SystemClock::default()),
             metrics,
             on_reconfigure: Box::new(|_, _| {}),
+            remote: None,
             audit_sink: None,
         });
         let (runtime_handle, handle) = (runtime.handle().clone(), raft.handle().clone());

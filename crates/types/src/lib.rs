@@ -20,6 +20,7 @@ pub mod producer_fence;
 pub mod properties;
 pub mod protobuf_nesting_guard;
 pub mod record_batch;
+pub mod remote_log;
 pub mod replication_messages;
 pub mod scram_credential;
 pub mod secret;

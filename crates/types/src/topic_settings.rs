@@ -313,6 +313,21 @@ impl TopicSettings {
         }
     }
 
+    /// Returns how long a tiered topic's records stay on the local disk; negative means forever.
+    #[must_use]
+    pub fn effective_local_retention_ms(&self) -> i64 {
+        if self.local_retention_ms == -2 { self.retention_ms } else { self.local_retention_ms }
+    }
+
+    /// Returns how many bytes of a tiered partition stay on the local disk; negative means all.
+    #[must_use]
+    pub fn effective_local_retention_bytes(&self) -> i64 {
+        match self.local_retention_bytes {
+            -2 => self.retention_bytes,
+            bytes => bytes,
+        }
+    }
+
     /// Returns whether `cleanup.policy` includes `compact`.
     #[must_use]
     pub fn is_compacted(&self) -> bool {

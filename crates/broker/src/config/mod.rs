@@ -303,6 +303,49 @@ settings! {
         /// sets no limit.
         log_retention_bytes: i64 = "log.retention.bytes",
             Kind::Long { min: -1, max: i64::MAX }, "-1", dynamic;
+        /// How long a tiered topic's records stay on the local disk, in milliseconds; -2 means the
+        /// topic's `retention.ms`.
+        log_local_retention_ms: i64 = "log.local.retention.ms",
+            Kind::Long { min: -2, max: i64::MAX }, "-2", dynamic;
+        /// Bytes of each tiered partition that stay on the local disk; -2 means the topic's
+        /// `retention.bytes`.
+        log_local_retention_bytes: i64 = "log.local.retention.bytes",
+            Kind::Long { min: -2, max: i64::MAX }, "-2", dynamic;
+        /// The store for tiered topics, as `s3://bucket/path` or `file:///path`. Set the same on
+        /// every node. Without it, a single node uses `remote/` in its data directory.
+        remote_storage_url: String = "remote.storage.url", Kind::Text, "";
+        /// The URL of a store that is compatible with S3. Without it, `AWS_ENDPOINT_URL` applies,
+        /// or else Amazon S3.
+        remote_storage_s3_endpoint: String = "remote.storage.s3.endpoint", Kind::Text, "";
+        /// The bucket's region. Without it, `AWS_REGION` applies, or else `us-east-1`.
+        remote_storage_s3_region: String = "remote.storage.s3.region", Kind::Text, "";
+        /// The id of the access key for the bucket. Without it, `AWS_ACCESS_KEY_ID` applies.
+        remote_storage_s3_access_key_id: String = "remote.storage.s3.access.key.id", Kind::Text, "";
+        /// The secret of the access key. Without it, `AWS_SECRET_ACCESS_KEY` applies.
+        remote_storage_s3_secret_access_key: Secret =
+            "remote.storage.s3.secret.access.key", Kind::Secret, "";
+        /// Without an access key, gets credentials from the role of the machine, container or pod.
+        remote_storage_s3_instance_credentials: bool =
+            "remote.storage.s3.instance.credentials", Kind::Boolean, "false";
+        /// Memory for uploads to the remote store and for cached reads from it, in bytes.
+        remote_memory_max_bytes: i64 = "remote.memory.max.bytes",
+            Kind::Long { min: 8 << 20, max: 1 << 40 }, "536870912";
+        /// Interval between checks for remote records that retention deletes, in milliseconds. It
+        /// is also the longest backoff after a failed upload.
+        remote_log_manager_task_interval_ms: i64 = "remote.log.manager.task.interval.ms",
+            Kind::Long { min: 1, max: i64::MAX }, "30000";
+        /// Bytes a second that this node may upload to the remote store.
+        remote_log_manager_copy_max_bytes_per_second: i64 =
+            "remote.log.manager.copy.max.bytes.per.second",
+            Kind::Long { min: 1, max: i64::MAX }, "9223372036854775807", dynamic;
+        /// Bytes a second that this node may read from the remote store for consumers.
+        remote_log_manager_fetch_max_bytes_per_second: i64 =
+            "remote.log.manager.fetch.max.bytes.per.second",
+            Kind::Long { min: 1, max: i64::MAX }, "9223372036854775807", dynamic;
+        /// How long deleted records stay in the remote store, in milliseconds. A copy of a data
+        /// directory can read its tiered records for as long.
+        backup_retention_ms: i64 = "backup.retention.ms",
+            Kind::Long { min: 1000, max: i64::MAX }, "259200000", dynamic;
         /// Interval between checks for records to delete, because of their age or because of their
         /// partition's size, in milliseconds.
         log_retention_check_interval_ms: i64 = "log.retention.check.interval.ms",

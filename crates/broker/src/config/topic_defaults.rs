@@ -39,6 +39,8 @@ const SYNONYMS: &[(&str, &[Synonym])] = &[
     ("flush.messages", &[same("log.flush.interval.messages")]),
     ("flush.ms", &[same("log.flush.interval.ms")]),
     ("index.interval.bytes", &[same("log.index.interval.bytes")]),
+    ("local.retention.bytes", &[same("log.local.retention.bytes")]),
+    ("local.retention.ms", &[same("log.local.retention.ms")]),
     ("max.compaction.lag.ms", &[same("log.cleaner.max.compaction.lag.ms")]),
     ("max.message.bytes", &[same("message.max.bytes")]),
     ("message.timestamp.after.max.ms", &[same("log.message.timestamp.after.max.ms")]),

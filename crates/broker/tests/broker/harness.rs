@@ -174,6 +174,7 @@ impl BrokerTest {
             metrics: BrokerMetrics::register(&registry).expect("new names"),
             on_reconfigure: Box::new(|_, _| {}),
             audit_sink: audit.clone().map(|lines| lines as Arc<dyn AuditSink>),
+            remote: None,
         });
         let broker = broker.expect("a broker");
         let service = BrokerService(Arc::clone(&broker));

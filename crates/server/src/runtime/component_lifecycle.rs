@@ -160,6 +160,7 @@ impl NodeParts<'_> {
             metrics: BrokerMetrics::register(registry)?,
             on_reconfigure: self.on_settings,
             audit_sink: audit.as_ref().map(AuditFiles::sink),
+            remote: None,
         };
         let (ended, ends) = (raft.clone(), peers.clone());
         let end = move || {

@@ -1,0 +1,99 @@
+//! The recent failures of work with the remote store, for the log, the metrics and `status`.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+    time::{Duration, Instant},
+};
+
+use tidelog_base::{LogThrottle, lock};
+use tracing::warn;
+
+use super::RemoteError;
+use crate::metrics::BrokerMetrics;
+
+/// How long a failure is reported, unless the same work succeeds earlier. Nothing retries a read
+/// whose consumer has left, or an upload whose leader has moved.
+const REPORTED_FOR: Duration = Duration::from_secs(120);
+/// The most failures that are remembered for one activity.
+const SUBJECTS_MAX: usize = 16;
+
+/// A kind of work with the remote store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Activity {
+    /// A leader uploads records, or applies retention to them.
+    Upload,
+    /// A client reads records.
+    Read,
+    /// A replica loads the manifest, to delete local records or to start at the remote end.
+    Replicate,
+    /// The controller claims an epoch, sweeps, or copies after a fork.
+    Maintain,
+}
+
+/// Work that has failed and not succeeded since.
+#[derive(Debug, Clone)]
+pub(crate) struct Failure {
+    pub activity: Activity,
+    /// A partition's name, or the name of a task.
+    pub subject: String,
+    pub error: RemoteError,
+    at: Instant,
+}
+
+/// The recent failures of this node.
+pub(crate) struct Health {
+    metrics: Arc<BrokerMetrics>,
+    activities: Mutex<BTreeMap<Activity, (LogThrottle, Vec<Failure>)>>,
+}
+
+impl Activity {
+    /// Returns the label in metrics and reports.
+    pub fn name(self) -> &'static str {
+        match self {
+            Activity::Upload => "upload",
+            Activity::Read => "read",
+            Activity::Replicate => "replicate",
+            Activity::Maintain => "maintain",
+        }
+    }
+}
+
+impl Health {
+    pub fn new(metrics: Arc<BrokerMetrics>) -> Health {
+        Health { metrics, activities: Mutex::default() }
+    }
+
+    /// Records the outcome of work on `subject`. Logs and counts a failure.
+    pub fn record(&self, activity: Activity, subject: &str, error: Option<&RemoteError>) {
+        let mut activities = lock(&self.activities);
+        let (throttle, failures) = activities.entry(activity).or_default();
+        // Other objects of a damaged log stay readable, so a read doesn't refute damage.
+        let stays = |it: &Failure| error.is_none() && activity == Activity::Read && it.is_damage();
+        failures.retain(|it| it.subject != subject || stays(it));
+        let Some(error) = error else { return };
+        let (subject, at) = (subject.to_owned(), Instant::now());
+        if let Some(suppressed) = throttle.should_log(at) {
+            let activity = activity.name();
+            warn!(activity, subject, %error, suppressed, "work with the remote store failed");
+        }
+        let cause = if error.is_damage() { "damage" } else { "unavailable" };
+        self.metrics.remote.failures.with_label_values(&[activity.name(), cause]).inc();
+        failures.insert(0, Failure { activity, subject, error: error.clone(), at });
+        failures.truncate(SUBJECTS_MAX);
+    }
+
+    /// Returns the current failures, by activity and then newest first.
+    pub fn failures(&self) -> Vec<Failure> {
+        let activities = lock(&self.activities);
+        let all = activities.values().flat_map(|(_, failures)| failures);
+        all.filter(|failure| failure.at.elapsed() < REPORTED_FOR).cloned().collect()
+    }
+}
+
+impl Failure {
+    /// Returns whether records or their index are missing or damaged.
+    pub fn is_damage(&self) -> bool {
+        self.error.is_damage()
+    }
+}

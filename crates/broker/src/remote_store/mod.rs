@@ -1,0 +1,123 @@
+//! The remote store: its requests, their failures, and cached reads of remote logs.
+
+mod health;
+mod store_trait;
+
+use std::{ops::Range, sync::Arc};
+
+use bytes::Bytes;
+use tidelog_remote::{FormatError, Sizes};
+
+pub(crate) use self::health::{Activity, Health};
+pub use self::store_trait::{Listing, ObjectStore, StoreError, StoreFuture};
+use crate::metrics::BrokerMetrics;
+
+/// The store that a broker is started with.
+#[derive(Clone)]
+pub struct RemoteParts {
+    /// The store. It must cost nothing until its first request.
+    pub store: Arc<dyn ObjectStore>,
+    /// The sizes of the objects that this broker writes.
+    pub sizes: Sizes,
+}
+
+/// The reason why work with the remote store failed. The text names the object, if there is one.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RemoteError {
+    /// A request failed.
+    #[error("cannot {action} {key} in the remote store: {cause}")]
+    Request {
+        /// A verb, such as `read`.
+        action: &'static str,
+        /// The object or folder.
+        key: String,
+        /// The store's error.
+        cause: StoreError,
+    },
+    /// An object can't be decoded.
+    #[error("the object {key} in the remote store {cause}")]
+    Format {
+        /// The object.
+        key: String,
+        /// What is wrong with it.
+        cause: FormatError,
+    },
+    /// Records are neither in the remote log nor on this broker.
+    #[error(
+        "offsets {} to {} are neither in the remote log nor on this node; delete the records below \
+         offset {} to let consumers continue",
+        .0.start, .0.end - 1, .0.end
+    )]
+    Gap(Range<i64>),
+    /// Any other cause, as a whole sentence.
+    #[error("{0}")]
+    Other(String),
+}
+
+impl RemoteError {
+    /// Returns whether the store responded that the object doesn't exist.
+    pub(crate) fn is_missing(&self) -> bool {
+        matches!(self, RemoteError::Request { cause: StoreError::NotFound, .. })
+    }
+
+    /// Returns whether records or their index are missing or damaged, so that no retry helps.
+    pub(crate) fn is_damage(&self) -> bool {
+        self.is_missing() || matches!(self, RemoteError::Format { .. } | RemoteError::Gap(_))
+    }
+}
+
+/// The broker's client of the store, which counts requests and names the key in each error.
+pub(crate) struct RemoteStore {
+    store: Arc<dyn ObjectStore>,
+    pub metrics: Arc<BrokerMetrics>,
+    pub health: Health,
+}
+
+impl RemoteStore {
+    pub fn new(store: Arc<dyn ObjectStore>, metrics: Arc<BrokerMetrics>) -> RemoteStore {
+        RemoteStore { store, health: Health::new(Arc::clone(&metrics)), metrics }
+    }
+
+    pub async fn put(&self, key: &str, pieces: Vec<Bytes>) -> Result<(), RemoteError> {
+        let bytes: usize = pieces.iter().map(Bytes::len).sum();
+        self.request("write", key, self.store.put(key, pieces)).await?;
+        self.metrics.remote.written_bytes.inc_by(bytes as u64);
+        Ok(())
+    }
+
+    pub async fn create(&self, key: &str, bytes: Bytes) -> Result<(), RemoteError> {
+        self.request("write", key, self.store.create(key, bytes)).await
+    }
+
+    pub async fn get(&self, key: &str, range: Option<Range<u64>>) -> Result<Bytes, RemoteError> {
+        let bytes = self.request("read", key, self.store.get(key, range)).await?;
+        self.metrics.remote.read_bytes.inc_by(bytes.len() as u64);
+        Ok(bytes)
+    }
+
+    pub async fn list(&self, folder: &str) -> Result<Listing, RemoteError> {
+        self.request("list", folder, self.store.list(folder)).await
+    }
+
+    pub async fn copy(&self, from: &str, to: &str) -> Result<(), RemoteError> {
+        self.request("copy", from, self.store.copy(from, to)).await
+    }
+
+    pub async fn delete(&self, keys: Vec<String>) -> Result<(), RemoteError> {
+        let Some(first) = keys.first().cloned() else { return Ok(()) };
+        self.request("delete", &first, self.store.delete(keys)).await
+    }
+
+    async fn request<T>(
+        &self,
+        action: &'static str,
+        key: &str,
+        request: StoreFuture<T>,
+    ) -> Result<T, RemoteError> {
+        let result = request.await;
+        let has_failed = matches!(result, Err(StoreError::Failed(_)));
+        let outcome = if has_failed { "failed" } else { "ok" };
+        self.metrics.remote.requests.with_label_values(&[action, outcome]).inc();
+        result.map_err(|cause| RemoteError::Request { action, key: key.to_owned(), cause })
+    }
+}

@@ -1,0 +1,1 @@
+//! Tiered storage: uploads, retention and new replicas, and the controller's care of the store.

@@ -1,0 +1,36 @@
+//! The formats and rules of tiered storage: what objects contain, how they are named, and which of
+//! them retention and the sweep may delete.
+//!
+//! Architecture invariant: pure. No clock, disk, socket, thread or task; time, ids and bytes are
+//! arguments.
+//! - No object changes after it was written.
+//! - Every byte that is decoded is covered by a checksum, and every index names its own object.
+//! - A remote log's chunks are in offset order, and never overlap.
+
+pub mod chunk;
+mod encoding;
+pub mod keys;
+pub mod manifest;
+pub mod retention;
+
+pub use chunk::{Block, BlockLocation, ChunkBuilder, ChunkIndex};
+pub use encoding::FormatError;
+pub use keys::ObjectKind;
+pub use manifest::{Extent, Manifest};
+
+/// The sizes of a remote log's parts. Readers depend on none of them, so tests use smaller ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Sizes {
+    /// The size of the batches at which a chunk is full.
+    pub chunk_bytes: usize,
+    /// The most bytes of batches in a block, unless it has only one.
+    pub block_bytes: usize,
+    /// The number of chunks in a page.
+    pub page_chunks: usize,
+}
+
+impl Default for Sizes {
+    fn default() -> Sizes {
+        Sizes { chunk_bytes: 16 << 20, block_bytes: 1 << 20, page_chunks: 256 }
+    }
+}

@@ -1,0 +1,57 @@
+//! Decides which of a remote log's oldest records retention deletes.
+
+use tidelog_types::Offset;
+
+use crate::Extent;
+
+/// A topic's retention settings at one instant.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Retention {
+    /// `retention.ms`; negative means forever.
+    pub retention_ms: i64,
+    /// `retention.bytes`; negative means no limit.
+    pub retention_bytes: i64,
+    /// The current time, in milliseconds since 1970.
+    pub now_ms: i64,
+}
+
+/// The leader's local log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LocalLog {
+    /// The first offset on its disk.
+    pub start: Offset,
+    /// Its size. Some of these bytes are in the store too.
+    pub bytes: u64,
+}
+
+impl Retention {
+    /// Returns whether records of this time have expired.
+    #[must_use]
+    pub fn is_expired(&self, newest_ms: i64) -> bool {
+        self.retention_ms >= 0 && self.now_ms.saturating_sub(newest_ms) > self.retention_ms
+    }
+
+    /// Returns whether a partition of this size is above its limit.
+    #[must_use]
+    pub fn is_exceeded_by(&self, bytes: u64) -> bool {
+        u64::try_from(self.retention_bytes).is_ok_and(|limit| bytes > limit)
+    }
+
+    /// Returns the start of the remote log without its deletable extents, or `None` if all stay.
+    ///
+    /// As in Kafka, an extent goes if it has expired, or if the partition still has
+    /// `retention.bytes` without it. An extent that the local log overlaps counts as wholly local,
+    /// so no byte counts twice.
+    #[must_use]
+    pub fn new_start(&self, extents: &[Extent], local: LocalLog) -> Option<Offset> {
+        let size = |it: &Extent| it.bytes;
+        let in_both: u64 = extents.iter().filter(|it| it.end > local.start).map(size).sum();
+        let mut bytes = extents.iter().map(size).sum::<u64>() + local.bytes.saturating_sub(in_both);
+        let deletable = extents.iter().take_while(|extent| {
+            bytes -= extent.bytes;
+            self.is_expired(extent.newest_ms) || self.is_exceeded_by(bytes + 1)
+        });
+        let last = deletable.count().checked_sub(1)?;
+        Some(extents.get(last + 1).map_or(extents[last].end, |next| next.start))
+    }
+}
