@@ -413,7 +413,7 @@ pub(crate) fn assemble(parts: BrokerParts, features: Vec<SupportedFeature>) -> M
         commands: command_queue,
         metrics: Arc::clone(&metrics),
         registration: registration.clone(),
-        controller: controller_config(&settings),
+        controller: controller_config(&settings, parts.remote.as_ref()),
         settings: Arc::clone(&settings),
         initial_users: initial_users(&settings.broker),
         logs_found: recovered.len(),
@@ -536,7 +536,7 @@ fn registration(
     }
 }
 
-fn controller_config(settings: &NodeSettings) -> ControllerConfig {
+fn controller_config(settings: &NodeSettings, remote: Option<&RemoteParts>) -> ControllerConfig {
     let factor = settings.broker.default_replication_factor;
     let setting = |property: &'static Property| {
         let value =
@@ -554,5 +554,7 @@ fn controller_config(settings: &NodeSettings) -> ControllerConfig {
         listener_settings: ListenerKey::properties().chain(no_effect).collect(),
         explicit: keys.filter(|key| settings.is_explicit(key)).collect(),
         limits: settings.cluster_limits(),
+        has_remote_store: remote.is_some(),
+        must_fork: remote.is_some_and(|remote| remote.is_copy && !remote.is_in_data_dir),
     }
 }

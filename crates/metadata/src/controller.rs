@@ -44,6 +44,11 @@ pub struct ControllerConfig {
     pub explicit: BTreeSet<&'static str>,
     /// How large the cluster may grow.
     pub limits: ClusterLimits,
+    /// Whether this node has a remote store. Without one, no topic may become tiered.
+    pub has_remote_store: bool,
+    /// Whether this node's data directory is a copy that shares its remote store with the original.
+    /// The node's registration then requests a fork.
+    pub must_fork: bool,
 }
 
 impl ControllerConfig {
@@ -62,6 +67,8 @@ impl Default for ControllerConfig {
             listener_settings: Vec::new(),
             explicit: BTreeSet::new(),
             limits: ClusterLimits::NONE,
+            has_remote_store: true,
+            must_fork: false,
         }
     }
 }

@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use tidelog_types::{BrokerId, TopicId};
+use tidelog_types::{BrokerId, TopicId, TopicIdPartition};
 
 use crate::{
     image::{MetadataImage, TopicImage},
@@ -36,6 +36,10 @@ pub struct MetadataDelta {
     pub scram_credentials: bool,
     /// Whether a client quota changed.
     pub client_quotas: bool,
+    /// Partitions whose remote log changed or was removed. That alone adds nothing to `topics`.
+    pub remote_logs: BTreeSet<TopicIdPartition>,
+    /// Whether the state of the remote store changed.
+    pub remote_store: bool,
 }
 
 /// The change to one topic.
@@ -67,11 +71,13 @@ impl MetadataDelta {
             acls: old.acls() != new.acls(),
             scram_credentials: old.scram() != new.scram(),
             client_quotas: old.client_quotas() != new.client_quotas(),
+            remote_store: old.remote().store() != new.remote().store(),
             ..MetadataDelta::default()
         };
         delta.add_topics(old, new);
         delta.add_brokers(old, new);
         delta.add_configs(old, new);
+        delta.add_remote_logs(old, new);
         delta
     }
 
@@ -131,6 +137,12 @@ impl MetadataDelta {
             old.cluster().broker(*id) != new.cluster().broker(*id) || rule(old) != rule(new)
         });
         self.brokers.extend(changed);
+    }
+
+    fn add_remote_logs(&mut self, old: &MetadataImage, new: &MetadataImage) {
+        let (old, new) = (old.remote(), new.remote());
+        let all = old.logs().chain(new.logs()).map(|(id, _)| id);
+        self.remote_logs.extend(all.filter(|id| old.log(*id) != new.log(*id)));
     }
 
     fn add_configs(&mut self, old: &MetadataImage, new: &MetadataImage) {

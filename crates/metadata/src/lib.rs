@@ -51,7 +51,7 @@ pub use control::{
 pub use controller::{Controller, ControllerConfig, ControllerResult};
 pub use delta::{MetadataDelta, TopicDelta};
 pub use error::{ControllerError, DecodeError};
-pub use image::{MetadataImage, QuorumMember};
+pub use image::{MetadataImage, QuorumMember, RemoteImage, StoreState};
 pub use record::{
     MetadataRecord, ProcessRole, decode_records, decode_registration, encode_records,
     encode_registration, split_records,

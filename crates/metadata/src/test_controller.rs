@@ -81,6 +81,7 @@ impl ControllerTest {
         assert_eq!(image.configs(), self.controller.image().configs());
         assert_eq!(image.features(), self.controller.image().features());
         assert_eq!(image.producer_ids(), self.controller.image().producer_ids());
+        assert_eq!(image.remote(), self.controller.image().remote());
         self.image = Arc::new(image);
         self.deltas.push(delta);
         result.response
@@ -196,6 +197,8 @@ fn covers(delta: &MetadataDelta, between: &MetadataDelta) -> bool {
     between.topics.iter().all(topic)
         && between.brokers.is_subset(&delta.brokers)
         && between.configs.is_subset(&delta.configs)
+        && between.remote_logs.is_subset(&delta.remote_logs)
+        && (delta.remote_store || !between.remote_store)
         && (delta.features || !between.features)
         && (delta.cluster_id || !between.cluster_id)
         && (delta.producer_ids || !between.producer_ids)

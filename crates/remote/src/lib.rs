@@ -12,6 +12,7 @@ mod encoding;
 pub mod keys;
 pub mod manifest;
 pub mod retention;
+pub mod sweep;
 
 pub use chunk::{Block, BlockLocation, ChunkBuilder, ChunkIndex};
 pub use encoding::FormatError;

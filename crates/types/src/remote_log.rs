@@ -59,6 +59,17 @@ pub struct RemoteLogChange {
     pub next: RemoteLog,
 }
 
+/// A point, as the metadata lists it. Its object has every partition's [`RemoteLog`] at one time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct KeptPoint {
+    /// The object. Its epoch is the one in which the point was taken.
+    pub id: ObjectId,
+    /// The controllers' running time when the point was committed.
+    pub running_ms: u64,
+    /// Whether a sweep with this point as its base has finished.
+    pub is_swept: bool,
+}
+
 impl RemoteLog {
     /// Returns the offset at which uploads continue.
     #[must_use]

@@ -101,12 +101,13 @@ settings! {
         remote_copy_lag_bytes: i64 = "remote.copy.lag.bytes", COUNT_OR_UNLIMITED, "-1";
         /// How long a segment may wait before it is copied to tiered storage, in milliseconds.
         remote_copy_lag_ms: i64 = "remote.copy.lag.ms", COUNT_OR_UNLIMITED, "0";
-        /// Stops copying segments to tiered storage.
+        /// Stops uploads to the remote store. The records that are there stay readable.
         remote_log_copy_disable: bool = "remote.log.copy.disable", Kind::Boolean, "false";
-        /// Deletes segments from tiered storage when it is turned off for the topic.
+        /// Allows turning `remote.storage.enable` off, which deletes the records that are only in
+        /// the remote store.
         remote_log_delete_on_disable: bool =
             "remote.log.delete.on.disable", Kind::Boolean, "false";
-        /// Moves old segments to tiered storage.
+        /// Uploads records to the remote store, so that only the newest stay on the local disk.
         remote_storage_enable: bool = "remote.storage.enable", Kind::Boolean, "false";
         /// Size that each partition may reach before its oldest segments are deleted, in bytes; -1
         /// sets no limit.
@@ -140,12 +141,14 @@ pub enum Support {
     /// The setting is stored and reported but has no effect. The string explains why that is
     /// harmless.
     Accepted(&'static str),
-    /// Only the default value may be set. The string names the missing feature.
-    NotYet(&'static str),
 }
 
 const FLUSH_IGNORED: Support = Support::Accepted("wal.durability decides when records are on disk");
-const TIERING: Support = Support::NotYet("there is no tiered storage");
+const COPY_LAG_IGNORED: Support =
+    Support::Accepted("records are uploaded as soon as a chunk is full");
+
+/// The key of the setting that turns tiered storage on for a topic.
+pub const REMOTE_STORAGE_ENABLE: &str = "remote.storage.enable";
 
 /// The level of support for each topic setting.
 const SUPPORT: &[(&str, Support)] = &[
@@ -162,8 +165,8 @@ const SUPPORT: &[(&str, Support)] = &[
     ("follower.replication.throttled.replicas", Support::Honoured),
     ("index.interval.bytes", Support::Honoured),
     ("leader.replication.throttled.replicas", Support::Honoured),
-    ("local.retention.bytes", TIERING),
-    ("local.retention.ms", TIERING),
+    ("local.retention.bytes", Support::Honoured),
+    ("local.retention.ms", Support::Honoured),
     ("max.compaction.lag.ms", Support::Honoured),
     ("max.message.bytes", Support::Honoured),
     ("message.timestamp.after.max.ms", Support::Honoured),
@@ -173,11 +176,11 @@ const SUPPORT: &[(&str, Support)] = &[
     ("min.compaction.lag.ms", Support::Honoured),
     ("min.insync.replicas", Support::Honoured),
     ("preallocate", Support::Accepted("segment files are written in large pieces")),
-    ("remote.copy.lag.bytes", TIERING),
-    ("remote.copy.lag.ms", TIERING),
-    ("remote.log.copy.disable", TIERING),
-    ("remote.log.delete.on.disable", TIERING),
-    ("remote.storage.enable", TIERING),
+    ("remote.copy.lag.bytes", COPY_LAG_IGNORED),
+    ("remote.copy.lag.ms", COPY_LAG_IGNORED),
+    ("remote.log.copy.disable", Support::Honoured),
+    ("remote.log.delete.on.disable", Support::Honoured),
+    ("remote.storage.enable", Support::Honoured),
     ("retention.bytes", Support::Honoured),
     ("retention.ms", Support::Honoured),
     ("segment.bytes", Support::Honoured),
@@ -193,18 +196,37 @@ pub enum TopicSettingError {
     /// The key is unknown or the value is invalid.
     #[error(transparent)]
     Property(#[from] PropertyError),
-    /// Kafka has the setting, but this release doesn't implement it, so the value is rejected
-    /// instead of silently ignored.
-    #[error("{key} = {value:?} is not supported: {reason}; set the default, {default:?}")]
-    NotHonouredYet {
-        /// The setting's key.
+    /// A tiered topic would be compacted.
+    #[error(
+        "remote.storage.enable = true doesn't work with compaction: set cleanup.policy = delete, or \
+         leave the topic on the local disks"
+    )]
+    TieredAndCompacted,
+    /// A tiered topic would keep more on the local disk than in total.
+    #[error(
+        "local.{key} = {local} keeps more than {key} = {total}: set local.{key} to at most {total}, \
+         or raise {key}"
+    )]
+    LocalRetentionTooLong {
+        /// `retention.ms` or `retention.bytes`.
         key: &'static str,
-        /// The value as the client sent it.
-        value: String,
-        /// The default, which is the only accepted value.
-        default: &'static str,
-        /// The missing feature.
-        reason: &'static str,
+        /// The value of the local setting.
+        local: i64,
+        /// The value of `key`.
+        total: i64,
+    },
+    /// Local retention would wait for uploads that never happen.
+    #[error(
+        "remote.log.copy.disable = true stops uploads, so local.{key} = {local} must equal \
+         {key} = {total}: set local.{key} = -2"
+    )]
+    LocalRetentionWithoutCopy {
+        /// `retention.ms` or `retention.bytes`.
+        key: &'static str,
+        /// The value of the local setting.
+        local: i64,
+        /// The value of `key`.
+        total: i64,
     },
     /// `min.compaction.lag.ms` is greater than `max.compaction.lag.ms`.
     #[error(
@@ -232,11 +254,10 @@ impl TopicSettings {
         TopicSettings::PROPERTIES.iter().find(|property| property.key == key)
     }
 
-    /// Validates a value for a topic setting. A default value is always accepted, because it needs
-    /// no missing feature and tools copy defaults between clusters.
+    /// Validates a value for a topic setting.
     ///
     /// # Errors
-    /// If the key is unknown, the value is invalid, or the setting is not supported yet.
+    /// If the key is unknown or the value is invalid.
     pub fn check(key: &str, value: &str) -> Result<(), TopicSettingError> {
         let Some(property) = TopicSettings::property(key) else {
             let nearest = nearest(key, TopicSettings::PROPERTIES);
@@ -246,17 +267,7 @@ impl TopicSettings {
         if key.ends_with(".throttled.replicas") {
             ThrottledReplicas::check(property, value)?;
         }
-        match TopicSettings::support(key)
-            .expect("every topic setting must be listed as supported, ignored or unsupported")
-        {
-            Support::Honoured | Support::Accepted(_) => Ok(()),
-            Support::NotYet(_) if property.is_default(value) => Ok(()),
-            Support::NotYet(reason) => {
-                let Property { key, default, .. } = *property;
-                let value = value.to_owned();
-                Err(TopicSettingError::NotHonouredYet { key, value, default, reason })
-            }
-        }
+        Ok(())
     }
 
     /// Checks that the settings are consistent with each other.
@@ -265,10 +276,27 @@ impl TopicSettings {
     /// For settings that contradict each other.
     pub fn check_consistency(&self) -> Result<(), TopicSettingError> {
         let (min_ms, max_ms) = (self.min_compaction_lag_ms, self.max_compaction_lag_ms);
-        match min_ms <= max_ms {
-            true => Ok(()),
-            false => Err(TopicSettingError::CompactionLags { min_ms, max_ms }),
+        if min_ms > max_ms {
+            return Err(TopicSettingError::CompactionLags { min_ms, max_ms });
         }
+        if !self.remote_storage_enable {
+            return Ok(());
+        }
+        if self.has_policy("compact") {
+            return Err(TopicSettingError::TieredAndCompacted);
+        }
+        for (key, local, total) in [
+            ("retention.bytes", self.effective_local_retention_bytes(), self.retention_bytes),
+            ("retention.ms", self.effective_local_retention_ms(), self.retention_ms),
+        ] {
+            if total >= 0 && !(0..=total).contains(&local) {
+                return Err(TopicSettingError::LocalRetentionTooLong { key, local, total });
+            }
+            if self.remote_log_copy_disable && local != total {
+                return Err(TopicSettingError::LocalRetentionWithoutCopy { key, local, total });
+            }
+        }
+        Ok(())
     }
 
     /// Returns these settings with a topic's overrides applied.
@@ -328,10 +356,11 @@ impl TopicSettings {
         }
     }
 
-    /// Returns whether `cleanup.policy` includes `compact`.
+    /// Returns whether `cleanup.policy` includes `compact`. A tiered topic is never compacted, even
+    /// if the brokers' default policy changes later.
     #[must_use]
     pub fn is_compacted(&self) -> bool {
-        self.has_policy("compact")
+        self.has_policy("compact") && !self.remote_storage_enable
     }
 
     /// Returns whether `cleanup.policy` includes `delete`.
@@ -373,16 +402,34 @@ mod tests {
     }
 
     #[test]
-    fn every_default_is_accepted_even_if_the_setting_is_unsupported() {
-        for property in TopicSettings::PROPERTIES {
-            assert_eq!(TopicSettings::check(property.key, property.default), Ok(()));
+    fn a_tiered_topic_keeps_no_more_locally_than_in_total_and_is_not_compacted() {
+        use TopicSettingError::{LocalRetentionTooLong, LocalRetentionWithoutCopy};
+        let (ms, bytes) = ("retention.ms", "retention.bytes");
+        let too_long = |key, local, total| Err(LocalRetentionTooLong { key, local, total });
+        let no_copy = |key, local, total| Err(LocalRetentionWithoutCopy { key, local, total });
+        for (overrides, expected) in [
+            ("cleanup.policy=", Ok(())),
+            ("cleanup.policy=delete,compact", Err(TopicSettingError::TieredAndCompacted)),
+            ("retention.ms=5 local.retention.ms=5", Ok(())),
+            ("retention.ms=-1 local.retention.ms=-1 local.retention.bytes=9", Ok(())),
+            ("retention.ms=5 local.retention.ms=6", too_long(ms, 6, 5)),
+            ("retention.bytes=0 local.retention.bytes=-1", too_long(bytes, -1, 0)),
+            ("remote.log.copy.disable=true retention.ms=5 local.retention.ms=5", Ok(())),
+            ("remote.log.copy.disable=true local.retention.bytes=9", no_copy(bytes, 9, -1)),
+            ("remote.storage.enable=false retention.ms=5 local.retention.ms=6", Ok(())),
+        ] {
+            let pairs = overrides.split(' ').filter_map(|pair| pair.split_once('='));
+            let pairs = [(REMOTE_STORAGE_ENABLE, "true")].into_iter().chain(pairs);
+            let settings = TopicSettings::default().with_overrides(pairs).unwrap();
+            assert_eq!(settings.check_consistency(), expected, "{overrides}");
+            assert!(!settings.is_compacted());
         }
     }
 
     #[test]
     fn booleans_are_case_insensitive() {
         for (value, is_accepted) in
-            [("False", true), ("FALSE", true), ("True", false), ("no", false)]
+            [("False", true), ("FALSE", true), ("True", true), ("no", false)]
         {
             let checked = TopicSettings::check("remote.storage.enable", value);
             assert_eq!(checked.is_ok(), is_accepted, "{value}");
@@ -434,14 +481,7 @@ mod tests {
             ("cleanup.policy", "compact", None),
             ("cleanup.policy", "compact,delete", None),
             ("cleanup.policy", "", None),
-            (
-                "remote.storage.enable",
-                "true",
-                Some(
-                    "remote.storage.enable = \"true\" is not supported: there is no tiered \
-                     storage; set the default, \"false\"",
-                ),
-            ),
+            ("remote.storage.enable", "true", None),
             (
                 "cleanup.policy",
                 "compress",

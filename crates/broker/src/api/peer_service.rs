@@ -234,6 +234,9 @@ async fn send_to_metadata_thread(cluster: &Cluster, from: &NodeInfo, request: Re
         Request::ReportLogConflicts { broker_id, broker_epoch, conflicts } => {
             BrokerRequest::ReportLogConflicts { broker_id, broker_epoch, conflicts, reply }
         }
+        Request::CommitRemoteLogs(changes) => {
+            BrokerRequest::CommitRemoteLogs { leader: from.node_id, changes, reply }
+        }
         Request::Fetch(_)
         | Request::DurableOffsets { .. }
         | Request::Forward(_)

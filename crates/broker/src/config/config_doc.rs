@@ -108,7 +108,6 @@ fn table<'a>(properties: impl Iterator<Item = &'a Property>) -> String {
 
 fn topic_row(property: &Property) -> String {
     let description = match TopicSettings::support(property.key) {
-        Some(Support::NotYet(reason)) => format!("Default only: {reason}."),
         Some(Support::Accepted(reason)) => format!("No effect: {reason}."),
         Some(Support::Honoured) | None => property.doc.to_owned(),
     };

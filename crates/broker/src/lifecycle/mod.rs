@@ -25,6 +25,7 @@ use tidelog_peers::{Heartbeat, PeerService, Peers, Response, RpcError};
 use tidelog_raft::{RaftHandle, Role};
 use tidelog_types::{
     BrokerEpoch, BrokerId, ErrorCode,
+    remote_log::RemoteLogChange,
     replication_messages::{IsrRequest, LogConflict},
 };
 use tokio::{
@@ -73,6 +74,12 @@ pub(crate) enum BrokerRequest {
         broker_id: BrokerId,
         broker_epoch: BrokerEpoch,
         conflicts: Vec<LogConflict>,
+        reply: oneshot::Sender<Response>,
+    },
+    /// A partition leader replaces remote logs.
+    CommitRemoteLogs {
+        leader: BrokerId,
+        changes: Vec<RemoteLogChange>,
         reply: oneshot::Sender<Response>,
     },
     /// A replica's response to the DescribeLogs request that this controller sent in `term`.

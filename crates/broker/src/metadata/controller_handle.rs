@@ -7,10 +7,13 @@ use tidelog_metadata::{
     AlterClientQuota, AlterConfigs, AlterScramCredential, Controller, ControllerError,
     ControllerResult, CreatePartitions, CreatePartitionsResult, CreateTopic, CreateTopicResult,
     DeleteTopicResult, Election, FeatureUpdate, MetadataRecord, Reassignment, ScramResults,
-    TopicReference, control::acls::AclResults,
+    StoreState, TopicReference, control::acls::AclResults,
 };
 use tidelog_security::sasl::scram::generate_salt_secret;
-use tidelog_types::{BrokerId, ErrorCode, ProducerId, Uuid, acl::Acl, acl_filter::AclFilter};
+use tidelog_types::{
+    BrokerId, ErrorCode, ProducerId, Uuid, acl::Acl, acl_filter::AclFilter,
+    remote_log::RemoteLogChange,
+};
 use tokio::sync::oneshot;
 
 use crate::{
@@ -319,6 +322,23 @@ impl ControllerHandle {
             true => controller.add_voter(broker_id, directory_id),
             false => controller.remove_voter(broker_id, directory_id),
         })
+    }
+
+    pub fn commit_remote_logs(
+        &self,
+        leader: BrokerId,
+        changes: Vec<RemoteLogChange>,
+    ) -> ResponseReceiver<Vec<Result<(), ErrorCode>>> {
+        self.plan(changes.len(), move |controller| controller.commit_remote_logs(leader, &changes))
+    }
+
+    /// Replaces the state of the remote store. Responds with false if it is no longer `expected`.
+    pub fn replace_store_state(
+        &self,
+        expected: Option<StoreState>,
+        next: StoreState,
+    ) -> ResponseReceiver<bool> {
+        self.plan(1, move |controller| controller.replace_store_state(expected.as_ref(), next))
     }
 
     pub fn next_producer_id(&self) -> ResponseReceiver<ProducerId> {

@@ -19,6 +19,13 @@ pub struct RemoteParts {
     pub store: Arc<dyn ObjectStore>,
     /// The sizes of the objects that this broker writes.
     pub sizes: Sizes,
+    /// Whether this is a single node whose data directory was copied. Its registration then
+    /// requests a fork. The server marks the directory as original only after `Broker::start` has
+    /// returned, so a crash in between loses nothing.
+    pub is_copy: bool,
+    /// Whether this is the default store, inside the data directory. A copy of the directory has
+    /// its own store and needs no fork, but no other node may join.
+    pub is_in_data_dir: bool,
 }
 
 /// The reason why work with the remote store failed. The text names the object, if there is one.

@@ -12,7 +12,7 @@ use tidelog_coordinator::{
 use tidelog_metadata::{
     AlterConfigs, Alteration, ConfigOperation, CreateTopic, CreateTopicResult, MetadataImage,
     Reassignment, TopicReference,
-    control::features::{ROLES_FEATURE, supported_features},
+    control::features::{REMOTE_FEATURE, ROLES_FEATURE, supported_features},
     image::placement::DECOMMISSION,
     record::ConfigResource,
 };
@@ -75,6 +75,7 @@ impl SteppedBroker {
         // Simulated nodes have both roles, and recorded seeds depend on a registration's size.
         let mut features = supported_features();
         features.retain(|feature| feature.name != ROLES_FEATURE);
+        features.retain(|feature| feature.name != REMOTE_FEATURE || parts.remote.is_some());
         let MetadataComponents { shared, metadata_loop, publisher, joining, registered } =
             assemble(parts, features);
         let (lifecycle, context) = joining.expect("a simulated node must be part of a cluster");

@@ -107,6 +107,9 @@ impl Controller {
             true => self.plan_cluster_min_insync(),
             false => Vec::new(),
         };
+        if self.config.must_fork && same_process.is_none() {
+            records.extend(self.image.remote().fork_request());
+        }
         // Apply suspects only at a process's first registration. They may have been replicated
         // again since.
         let suspects = same_process.is_none().then_some(&request.suspects);
@@ -129,6 +132,7 @@ impl Controller {
         self.check_directory_is_not_replaced(request)?;
         self.check_id_is_free(request, own)?;
         self.check_node_limit(request.broker_id)?;
+        self.check_store_is_shared(request.broker_id)?;
         self.check_addresses(request.broker_id, &request.endpoints)?;
 
         let mut records = self.plan_cluster_level(own)?;

@@ -163,8 +163,11 @@ impl Controller {
             }
         }
         match resource {
-            ConfigResource::Topic(_) => {
-                self.check_topic_consistency(&altered(set, &records)).map(|()| records)
+            ConfigResource::Topic(name) => {
+                let overrides = altered(set, &records);
+                records.splice(..0, self.admit_tiering(name, &overrides)?);
+                self.check_tiering_disabled(name, alteration, &overrides)?;
+                self.check_topic_consistency(&overrides).map(|()| records)
             }
             ConfigResource::Broker(_) => Ok(records),
             ConfigResource::Group(_) => {

@@ -61,6 +61,9 @@ pub const SHARE_LEVEL: i16 = 2;
 /// The feature that allows nodes with only one of `process.roles`. The first of them raises it.
 pub const ROLES_FEATURE: &str = "tidelog.roles.version";
 
+/// The feature that allows tiered topics and their remote logs. The first such topic raises it.
+pub const REMOTE_FEATURE: &str = "tidelog.remote.version";
+
 /// All features that this release supports.
 pub const FEATURES: &[Feature] = &[
     Feature {
@@ -89,6 +92,7 @@ pub const FEATURES: &[Feature] = &[
         bootstrap_level: SHARE_LEVEL,
     },
     Feature { name: ROLES_FEATURE, min_level: 0, max_level: 1, bootstrap_level: 0 },
+    Feature { name: REMOTE_FEATURE, min_level: 0, max_level: 1, bootstrap_level: 0 },
 ];
 
 /// A request to change the finalized level of one feature.
@@ -206,8 +210,20 @@ impl Controller {
         what: &str,
         mut records: Vec<MetadataRecord>,
     ) -> Result<Vec<MetadataRecord>, ControllerError> {
-        if records.is_empty() || self.image.features().level(feature) > 0 {
-            return Ok(records);
+        if !records.is_empty() {
+            records.splice(..0, self.enable_feature(feature, what)?);
+        }
+        Ok(records)
+    }
+
+    /// Returns the record that raises `feature` to level 1, unless it is on already.
+    pub(super) fn enable_feature(
+        &self,
+        feature: &str,
+        what: &str,
+    ) -> Result<Option<MetadataRecord>, ControllerError> {
+        if self.image.features().level(feature) > 0 {
+            return Ok(None);
         }
         let (name, level) = (feature.to_owned(), 1);
         let update =
@@ -215,8 +231,7 @@ impl Controller {
         self.check_update(&update).map_err(|reason| {
             ControllerError::UnsupportedFeature(format!("{what} need {feature} {level}. {reason}"))
         })?;
-        records.insert(0, MetadataRecord::FeatureLevel { name, level });
-        Ok(records)
+        Ok(Some(MetadataRecord::FeatureLevel { name, level }))
     }
 
     fn check_update(&self, update: &FeatureUpdate) -> Result<(), String> {

@@ -17,3 +17,4 @@ pub mod quorum_settings;
 pub mod reassignment_throttle;
 pub mod replication;
 pub mod scram_credentials;
+mod tiered_storage;

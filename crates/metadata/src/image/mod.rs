@@ -8,6 +8,7 @@ pub mod configs;
 pub mod features;
 pub mod placement;
 pub mod producer_ids;
+pub mod remote;
 pub mod scram;
 mod sole_voter_recovery;
 pub mod topics;
@@ -18,12 +19,13 @@ pub use cluster::{BrokerRegistration, ClusterImage, QuorumMember};
 pub use configs::ConfigsImage;
 pub use features::FeaturesImage;
 pub use producer_ids::ProducerIdsImage;
+pub use remote::{RemoteImage, StoreState};
 pub use scram::ScramImage;
-use tidelog_types::BrokerId;
+use tidelog_types::{BrokerId, topic_settings::REMOTE_STORAGE_ENABLE};
 pub use topics::{TopicImage, TopicsImage};
 
 use crate::{
-    control::features::{METADATA_FEATURE, SECURITY_FEATURE},
+    control::features::{METADATA_FEATURE, REMOTE_FEATURE, SECURITY_FEATURE},
     delta::MetadataDelta,
     record::{ConfigResource, MetadataRecord, ProcessRole},
 };
@@ -43,6 +45,7 @@ pub struct MetadataImage {
     acls: AclsImage,
     scram: ScramImage,
     client_quotas: ClientQuotasImage,
+    remote: RemoteImage,
 }
 
 impl MetadataImage {
@@ -67,6 +70,7 @@ impl MetadataImage {
     pub(crate) fn replay(&mut self, record: &MetadataRecord, delta: &mut MetadataDelta) {
         let is_readable = match record.is_security_record() {
             true => self.features.level(SECURITY_FEATURE) > 0,
+            false if record.is_remote_record() => self.features.level(REMOTE_FEATURE) > 0,
             false => record.level() == 1 || record.level() <= self.features.level(METADATA_FEATURE),
         };
         assert!(is_readable, "the finalized metadata level doesn't allow this record: {record:?}");
@@ -110,11 +114,19 @@ impl MetadataImage {
                 if self.configs.replay_remove_all(&resource) {
                     delta.configs.insert(resource);
                 }
+                self.remote.replay_remove_logs(*topic_id, delta);
                 delta.removed(topic);
             }
             MetadataRecord::Config { resource, key, value } => {
                 self.configs.replay(resource, key, value.as_deref());
                 delta.configs.insert(resource.clone());
+                if let ConfigResource::Topic(name) = resource
+                    && key == REMOTE_STORAGE_ENABLE
+                    && !self.is_tiered(name)
+                    && let Some(topic) = self.topics.get(name)
+                {
+                    self.remote.replay_remove_logs(topic.topic_id(), delta);
+                }
             }
             MetadataRecord::ClusterDefaults(defaults) => {
                 self.configs.replay_cluster_defaults(*defaults);
@@ -153,6 +165,14 @@ impl MetadataImage {
             MetadataRecord::ClientQuota { entity, kind, value } => {
                 self.client_quotas.replay(entity, *kind, *value);
                 delta.client_quotas = true;
+            }
+            MetadataRecord::RemoteLog { id, log } => {
+                self.remote.replay_log(*id, *log);
+                delta.remote_logs.insert(*id);
+            }
+            MetadataRecord::RemoteStore(state) => {
+                self.remote.replay_store(state);
+                delta.remote_store = true;
             }
         }
     }
@@ -243,6 +263,12 @@ impl MetadataImage {
         &self.client_quotas
     }
 
+    /// Returns the remote logs and the state of the remote store.
+    #[must_use]
+    pub fn remote(&self) -> &RemoteImage {
+        &self.remote
+    }
+
     /// Returns whether every registered broker supports `tidelog.security.version`.
     #[must_use]
     pub fn all_brokers_support_security(&self) -> bool {
@@ -270,6 +296,7 @@ impl MetadataImage {
         self.acls.to_records(&mut records);
         self.scram.to_records(&mut records);
         self.client_quotas.to_records(&mut records);
+        self.remote.to_records(&mut records);
         records
     }
 

@@ -62,7 +62,7 @@ impl MetadataImage {
     /// producer id may be treated as a duplicate. So neither number may ever be reused.
     ///
     /// The brokers' endpoints are removed too, because the original cluster may still be running if
-    /// this node is a clone.
+    /// this node is a clone. For the same reason, the cluster forks in the remote store.
     fn with_counters_advanced(&self, change: impl Fn(&mut MetadataRecord)) -> MetadataImage {
         let mut records = self.to_records();
         for record in &mut records {
@@ -81,7 +81,7 @@ impl MetadataImage {
         let mut image =
             MetadataImage::restore(&records, self.index, features_epoch, next_broker_epoch);
         image.producer_ids.replay(ProducerId(self.producer_ids.next().0 + PRODUCER_ID_JUMP));
-        image
+        image.with_fork_requested()
     }
 }
 

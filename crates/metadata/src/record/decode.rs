@@ -10,7 +10,7 @@ use super::{
     codec::reject_unknown_fields,
     encode::{BROKER_RESOURCE, GROUP_RESOURCE, TOPIC_RESOURCE},
     proto::{self, Record_oneof_kind as Kind},
-    security_codec,
+    remote_codec, security_codec,
 };
 use crate::error::DecodeError;
 
@@ -41,6 +41,8 @@ pub(super) fn record_from_proto(mut record: proto::Record) -> Result<MetadataRec
         Kind::scram_credential(m) => security_codec::credential_from_proto(m),
         Kind::salt_secret(m) => security_codec::salt_secret_from_proto(&m),
         Kind::client_quota(m) => security_codec::quota_from_proto(&m),
+        Kind::remote_log(m) => remote_codec::log_from_proto(&m),
+        Kind::remote_store(m) => remote_codec::store_from_proto(m),
     }
 }
 

@@ -5,7 +5,7 @@ use tidelog_types::{BrokerId, Uuid};
 
 use super::{
     ConfigResource, Endpoint, MetadataRecord, PartitionChange, PartitionRegistration,
-    RegisterBroker, SupportedFeature, proto, security_codec,
+    RegisterBroker, SupportedFeature, proto, remote_codec, security_codec,
 };
 
 pub(super) fn record_to_proto(record: &MetadataRecord) -> proto::Record {
@@ -97,6 +97,12 @@ pub(super) fn record_to_proto(record: &MetadataRecord) -> proto::Record {
         }
         MetadataRecord::ClientQuota { entity, kind, value } => {
             out.set_client_quota(security_codec::quota_to_proto(entity, *kind, *value));
+        }
+        MetadataRecord::RemoteLog { id, log } => {
+            out.set_remote_log(remote_codec::log_to_proto(*id, log))
+        }
+        MetadataRecord::RemoteStore(state) => {
+            out.set_remote_store(remote_codec::store_to_proto(state))
         }
     }
     out

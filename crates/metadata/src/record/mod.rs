@@ -5,6 +5,7 @@ mod decode;
 mod encode;
 mod proto;
 mod registration_request_codec;
+mod remote_codec;
 mod security_codec;
 mod split_into_raft_entries;
 #[cfg(test)]
@@ -13,9 +14,11 @@ mod tests;
 use std::fmt;
 
 use tidelog_types::{
-    BrokerEpoch, BrokerId, LeaderEpoch, OPERATOR_SOCKET, PartitionEpoch, ProducerId, TopicId, Uuid,
+    BrokerEpoch, BrokerId, LeaderEpoch, OPERATOR_SOCKET, PartitionEpoch, ProducerId, TopicId,
+    TopicIdPartition, Uuid,
     acl::Acl,
     client_quota::{QuotaEntity, QuotaKind, QuotaValue},
+    remote_log::RemoteLog,
     scram_credential::{SaltSecret, ScramCredential, ScramMechanism},
 };
 
@@ -23,6 +26,8 @@ pub use codec::{RECORD_VERSION, decode_records, encode_records};
 pub(crate) use codec::{SnapshotBody, decode_snapshot_body, encode_snapshot_body};
 pub use registration_request_codec::{decode_registration, encode_registration};
 pub use split_into_raft_entries::split_records;
+
+use crate::image::StoreState;
 
 /// One change of the cluster's metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -156,6 +161,15 @@ pub enum MetadataRecord {
         /// The new value, or `None` to remove the quota.
         value: Option<QuotaValue>,
     },
+    /// Replaces a tiered partition's remote log.
+    RemoteLog {
+        /// The partition.
+        id: TopicIdPartition,
+        /// The new remote log.
+        log: RemoteLog,
+    },
+    /// Replaces the state of the cluster's part of the remote store.
+    RemoteStore(StoreState),
 }
 
 impl MetadataRecord {
@@ -171,8 +185,14 @@ impl MetadataRecord {
         )
     }
 
-    /// The oldest record version that has this record. Unless it is a security record, that is also
-    /// the least level of `tidelog.metadata.version` at which it may be written.
+    /// Returns whether this record requires `tidelog.remote.version`.
+    #[must_use]
+    pub fn is_remote_record(&self) -> bool {
+        matches!(self, MetadataRecord::RemoteLog { .. } | MetadataRecord::RemoteStore(_))
+    }
+
+    /// The oldest record version that has this record. Unless it has a feature of its own, that is
+    /// also the least level of `tidelog.metadata.version` at which it may be written.
     #[must_use]
     pub fn level(&self) -> i16 {
         match self {
@@ -191,7 +211,9 @@ impl MetadataRecord {
             | MetadataRecord::Acl { .. }
             | MetadataRecord::ScramCredential { .. }
             | MetadataRecord::SaltSecret(_)
-            | MetadataRecord::ClientQuota { .. } => 3,
+            | MetadataRecord::ClientQuota { .. }
+            | MetadataRecord::RemoteLog { .. }
+            | MetadataRecord::RemoteStore(_) => 3,
             MetadataRecord::VoterRule { .. } | MetadataRecord::TickLength { .. } => 2,
             MetadataRecord::FeatureLevel { .. }
             | MetadataRecord::Cluster { .. }

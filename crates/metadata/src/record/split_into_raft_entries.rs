@@ -10,10 +10,10 @@ const FRAME_BYTES: usize = 16;
 
 /// Splits a plan's records into entries of at most `bytes_max` bytes, to be proposed in order.
 ///
-/// The metadata is valid after each entry: splits occur only next to partition changes, and plans
-/// order those so that each can be committed alone. Other records, such as a new topic's, stay
-/// together even if they exceed the limit. If the controller fails before the last entry is
-/// committed, the next controller finishes the work when it registers itself.
+/// The metadata is valid after each entry: splits occur only next to remote logs and partition
+/// changes, and plans order those so that each can be committed alone. Other records, such as a new
+/// topic's, stay together even if they exceed the limit. If the controller fails before the last
+/// entry is committed, the next controller finishes the partition changes when it registers itself.
 #[must_use]
 pub fn split_records(records: Vec<MetadataRecord>, bytes_max: usize) -> Vec<Vec<MetadataRecord>> {
     let mut entries: Vec<Vec<MetadataRecord>> = Vec::new();
@@ -37,7 +37,8 @@ fn atomic_units(records: Vec<MetadataRecord>) -> Vec<(usize, Vec<MetadataRecord>
     let mut was_alone = true;
     for record in records {
         let bytes = record_to_proto(&record).compute_size() as usize + FRAME_BYTES;
-        let is_alone = matches!(record, MetadataRecord::PartitionChange(_));
+        let is_alone =
+            matches!(record, MetadataRecord::PartitionChange(_) | MetadataRecord::RemoteLog { .. });
         match units.last_mut().filter(|_| !is_alone && !was_alone) {
             Some((size, unit)) => {
                 *size += bytes;

@@ -5,6 +5,7 @@ use std::{future::Future, net::SocketAddr, pin::Pin};
 use bytes::Bytes;
 use tidelog_types::{
     BrokerEpoch, BrokerId, ErrorCode, Offset, Principal, ProducerId, TopicIdPartition,
+    remote_log::RemoteLogChange,
     replication_messages::{
         BrokenLinks, DamagedReplica, DurableOffsets, FetchRecords, FetchedPartition, IsrRequest,
         IsrResponse, LogConflict, LogSummary,
@@ -112,6 +113,9 @@ pub enum Request {
         /// One record batch.
         batch: Bytes,
     },
+    /// A partition leader asks the controller to replace remote logs. It is sent only once
+    /// `tidelog.remote.version` is finalized.
+    CommitRemoteLogs(Vec<RemoteLogChange>),
 }
 
 /// A client's request that another node must handle.
@@ -258,6 +262,13 @@ pub enum Response {
     ShareState(Result<Option<ShareSnapshot>, ErrorCode>),
     /// The dead letters are on all in-sync replicas.
     DeadLettersAppended,
+    /// The controller's results for the changes of remote logs.
+    RemoteLogsCommitted {
+        /// One result per change, in request order.
+        results: Vec<Result<(), ErrorCode>>,
+        /// The index of the controller's metadata image.
+        index: u64,
+    },
     /// The request was not executed, because the node is not the active controller.
     NotLeader {
         /// The Raft id of the active controller, if known.

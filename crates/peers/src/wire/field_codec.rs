@@ -185,6 +185,14 @@ structs! {
     TopicIdPartition { topic_id, partition }
 }
 
+impl Field for () {
+    fn write(&self, _: &mut FieldWriter) {}
+
+    fn read(_: &mut FieldReader) -> Option<()> {
+        Some(())
+    }
+}
+
 impl Field for bool {
     fn write(&self, out: &mut FieldWriter) {
         u8::from(*self).write(out);

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use tidelog_types::{
     LeaderEpoch,
+    remote_log::{ObjectId, RemoteLog, RemoteLogChange, RemoteRecords, SweepEpoch},
     replication_messages::{
         BrokenLinks, DamagedReplica, DurableOffsets, FetchOutcome, FetchPosition, FetchRecords,
         FetchedPartition, IsrRequest, IsrResponse, IsrState, LogConflict, LogSummary,
@@ -141,6 +142,7 @@ enums! {
         41 @ 4 => Console { principal, request },
         50 @ 4 => ShareState(request),
         51 @ 4 => AppendDeadLetters { partition, batch },
+        60 @ 4 => CommitRemoteLogs(changes),
     }
     RpcResponse {
         1 => Response(answer),
@@ -166,6 +168,7 @@ enums! {
         32 @ 4 => TransactionsFound(found),
         50 @ 4 => ShareState(result),
         51 @ 4 => DeadLettersAppended,
+        60 @ 4 => RemoteLogsCommitted { results, index },
     }
     FetchOutcome {
         1 => Records { high_watermark, log_start_offset, batches, min_replica_offset @ 4 },
@@ -216,6 +219,13 @@ structs! {
     ShareStateRequest { group_id, partition, operation }
     ShareSnapshot { state_epoch, snapshot_epoch, leader_epoch, start_offset, batches }
     StateBatch { first_offset, last_offset, state, delivery_count }
+    RemoteLogChange { id, leader_epoch, previous_manifest, next }
+    RemoteLog { start, records }
+    RemoteRecords {
+        end, last_epoch, bytes, first_chunk_end, first_chunk_ms, manifest, manifest_bytes
+    }
+    ObjectId { epoch, random }
+    SweepEpoch { 0 }
 }
 
 /// Operations that release 3 lacks are loads with a negative epoch, which it rejects as fenced.

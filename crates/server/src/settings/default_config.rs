@@ -45,9 +45,6 @@ pub fn text() -> String {
         match TopicSettings::support(key)
             .expect("every topic setting must declare whether it is supported")
         {
-            Support::NotYet(reason) => {
-                line(&mut text, format_args!("#     Accepts: only the default; {reason}."));
-            }
             Support::Accepted(reason) => {
                 line(&mut text, format_args!("#     Accepts: {expected}. No effect: {reason}."));
             }

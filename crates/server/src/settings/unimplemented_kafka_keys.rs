@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use tidelog_broker::config::{
     NodeSettings, listener_settings::LISTENER_PREFIX, topic_defaults::broker_synonyms,
 };
-use tidelog_types::topic_settings::{Support, TopicSettings};
+use tidelog_types::topic_settings::TopicSettings;
 
 /// How Tidelog treats a Kafka setting that it doesn't have.
 #[derive(Clone, Copy)]
@@ -255,14 +255,11 @@ fn find(key: &str) -> Option<&'static (&'static str, KeyClass)> {
 /// Returns the explanation for a topic setting that appears among a node's settings; `None` for any
 /// other key.
 pub fn explain_topic_setting(key: &str) -> Option<String> {
-    let why_not = match TopicSettings::support(key)? {
-        Support::Honoured | Support::Accepted(_) => String::new(),
-        Support::NotYet(reason) => format!(", and only its default is accepted: {reason}"),
-    };
+    TopicSettings::property(key)?;
     let default = broker_synonyms(key).first();
     let default = default.map(|synonym| format!("; a node's {:?} is its default", synonym.key));
     let default = default.unwrap_or_default();
-    Some(format!("a topic's setting, given when it is created{why_not}{default}"))
+    Some(format!("a topic's setting, given when it is created{default}"))
 }
 
 /// Returns whether a value is Kafka's way of leaving a key unset.

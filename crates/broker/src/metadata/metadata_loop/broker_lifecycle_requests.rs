@@ -43,6 +43,15 @@ impl RunningLoop {
                 let planned = controller.report_log_conflicts(broker_id, broker_epoch, &conflicts);
                 self.propose_and_respond(planned, reply, |(), _| Response::LogConflictsReported);
             }
+            BrokerRequest::CommitRemoteLogs { leader, changes, reply } => {
+                let active = self.active.as_ref().expect("this node is not the active controller");
+                let ControllerResult { records, response } =
+                    active.controller.commit_remote_logs(leader, &changes);
+                let planned = ControllerResult { records, response: Ok(response) };
+                self.propose_and_respond(planned, reply, |results, index| {
+                    Response::RemoteLogsCommitted { results, index }
+                });
+            }
             BrokerRequest::LogsDescribed { term, replica, response } => {
                 self.on_logs_described(term, replica, response);
             }

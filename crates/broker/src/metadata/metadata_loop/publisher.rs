@@ -7,7 +7,9 @@ use arc_swap::ArcSwap;
 use tidelog_base::lock;
 use tidelog_metadata::{
     MetadataDelta, MetadataImage, MinInsync, RegisterBrokerRequest, TopicDelta,
-    control::features::{GROUP_FEATURE, METADATA_FEATURE, SHARE_FEATURE, TRANSACTION_FEATURE},
+    control::features::{
+        GROUP_FEATURE, METADATA_FEATURE, REMOTE_FEATURE, SHARE_FEATURE, TRANSACTION_FEATURE,
+    },
     image::{BrokerRegistration, TopicImage},
     record::{ConfigResource, PartitionRegistration},
 };
@@ -178,7 +180,7 @@ impl Publisher {
                 "transactions are now enabled: no node can be downgraded to a release without them"
             );
         }
-        for feature in [GROUP_FEATURE, SHARE_FEATURE] {
+        for feature in [GROUP_FEATURE, SHARE_FEATURE, REMOTE_FEATURE] {
             if before.features().level(feature) == 0 && self.image.features().level(feature) > 0 {
                 info!(
                     feature,

@@ -150,6 +150,7 @@ impl Controller {
             // creation.
             self.check_topic_consistency(&configs)?;
         }
+        let feature = self.admit_tiering(&topic.name, &configs)?;
         let replicas = match topic.assignments.as_slice() {
             [] => self.place_partitions(topic, plan)?,
             assignments => {
@@ -167,6 +168,11 @@ impl Controller {
             replication_factor: replicas[0].len() as i16,
             configs,
         };
+        if let Some(feature) =
+            feature.filter(|it| !plan.validate_only && plan.records.first() != Some(it))
+        {
+            plan.records.insert(0, feature);
+        }
         self.add_records(&topic.name, &created, replicas, plan);
         if topic.replication_factor == -1 && topic.assignments.is_empty() && !plan.validate_only {
             plan.records.extend(self.grow_later(created.topic_id));

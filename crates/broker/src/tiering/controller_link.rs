@@ -1,0 +1,78 @@
+//! Commits a leader's changes of remote logs at the active controller, wherever it runs.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use tidelog_metadata::control::features::REMOTE_FEATURE;
+use tidelog_peers::{Request, Response};
+use tidelog_types::{BrokerId, ErrorCode, remote_log::RemoteLogChange};
+use tokio::time::timeout;
+
+use crate::{lifecycle::Cluster, metadata::controller_handle::ControllerHandle};
+
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The most changes in one request, which keeps it near 200 kB.
+const CHANGES_MAX: usize = 2000;
+
+/// The results of changes, in their order.
+type CommitResults = Vec<Result<(), ErrorCode>>;
+
+/// A leader's connection to the active controller.
+#[derive(Clone)]
+pub(crate) struct ControllerLink {
+    me: BrokerId,
+    controller: ControllerHandle,
+    cluster: Option<Arc<Cluster>>,
+}
+
+impl ControllerLink {
+    pub fn new(
+        me: BrokerId,
+        controller: ControllerHandle,
+        cluster: Option<Arc<Cluster>>,
+    ) -> ControllerLink {
+        ControllerLink { me, controller, cluster }
+    }
+
+    /// Commits the changes, and returns once this broker has published an image that has them.
+    /// After an error of the whole call, any of them may still take effect.
+    pub async fn commit(&self, changes: Vec<RemoteLogChange>) -> Result<CommitResults, ErrorCode> {
+        let commit_all = async {
+            let mut results = Vec::with_capacity(changes.len());
+            for changes in changes.chunks(CHANGES_MAX).map(<[_]>::to_vec) {
+                results.extend(match &self.cluster {
+                    Some(cluster) => commit_in_cluster(cluster, changes).await?,
+                    None => {
+                        let response = self.controller.commit_remote_logs(self.me, changes).await;
+                        response.unwrap_or(Err(ErrorCode::NotController))?
+                    }
+                });
+            }
+            Ok(results)
+        };
+        timeout(COMMIT_TIMEOUT, commit_all).await.unwrap_or(Err(ErrorCode::RequestTimedOut))
+    }
+}
+
+async fn commit_in_cluster(
+    cluster: &Cluster,
+    changes: Vec<RemoteLogChange>,
+) -> Result<CommitResults, ErrorCode> {
+    // Until the feature is on, the controller may be of a release that lacks the request.
+    if cluster.next_image.load().features().level(REMOTE_FEATURE) == 0 {
+        return Err(ErrorCode::UnsupportedVersion);
+    }
+    let (count, request) = (changes.len(), Request::CommitRemoteLogs(changes));
+    match cluster.peers.send_to_controller(request, Instant::now() + COMMIT_TIMEOUT).await {
+        Ok(Response::RemoteLogsCommitted { results, index }) if results.len() == count => {
+            let mut published = cluster.published.subscribe();
+            let is_published = published.wait_for(|published| *published >= index).await.is_ok();
+            if is_published { Ok(results) } else { Err(ErrorCode::NotController) }
+        }
+        Ok(Response::Rejected { code, .. }) => Err(code),
+        Ok(_) => Err(ErrorCode::UnknownServerError),
+        Err(_) => Err(ErrorCode::RequestTimedOut),
+    }
+}
