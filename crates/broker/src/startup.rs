@@ -19,6 +19,7 @@ use tidelog_metadata::{
 };
 use tidelog_peers::Peers;
 use tidelog_raft::{RaftEvent, RaftHandle};
+use tidelog_remote::Sizes;
 use tidelog_types::{BrokerId, Clock, TopicIdPartition, setting_definition::Property};
 use tidelog_wal::{RecoveredPartition, Wal};
 use tokio::{runtime::Handle, sync::Semaphore};
@@ -61,10 +62,10 @@ use crate::{
     metrics::BrokerMetrics,
     partition::{
         compaction_scheduler, housekeeping, metrics_sampler::MetricsSampler,
-        producer_budget::ProducerBudget, replica_manager::ReplicaManager,
+        producer_budget::ProducerBudget, remote_log::TieringLink, replica_manager::ReplicaManager,
         retention_scheduler::Retention,
     },
-    remote_store::RemoteParts,
+    remote_store::{RemoteParts, RemoteReader, RemoteStore},
     replication::ReplicationContext,
     security::{
         audit_log::{AuditLog, AuditSink},
@@ -73,6 +74,7 @@ use crate::{
         quotas::Quotas,
     },
     share::{ShareGroups, ShareParts},
+    tiering::{MaintenanceParts, TieringTask},
     transactions::{MarkerQueue, TransactionTasks, Transactions, TransactionsParts},
 };
 
@@ -159,6 +161,7 @@ impl Broker {
             service.as_ref(),
             authorizer.clone(),
         );
+        let (remote, tiering) = shared.start_tiering().unzip();
         let SharedState { image, replicas, metrics, controller, clock, cluster, .. } = shared;
         let (session_clock, session_metrics) = (Arc::clone(&clock), Arc::clone(&metrics));
         let fetch_sessions = FetchSessions::new(&settings.broker, session_clock, session_metrics);
@@ -199,6 +202,8 @@ impl Broker {
             transaction_coordinator,
             transactions,
             transaction_tasks,
+            remote,
+            tiering,
             _timers: timers,
             traffic_sampler: OnceLock::new(),
             console,
@@ -265,6 +270,8 @@ pub(crate) struct SharedState {
     runtime: Handle,
     markers: Arc<MarkerQueue>,
     cluster: Option<Arc<Cluster>>,
+    remote: Option<(Arc<RemoteStore>, Sizes)>,
+    settings: Arc<NodeSettings>,
 }
 
 impl SharedState {
@@ -308,6 +315,21 @@ impl SharedState {
         let shares = Arc::new(ShareGroups::new(parts, settings));
         service.inspect(|service| service.accept_share_requests(&shares));
         shares
+    }
+
+    /// Starts the tiering task, if the node has a store.
+    fn start_tiering(&self) -> Option<(Arc<RemoteStore>, TieringTask)> {
+        let (store, sizes) = self.remote.clone()?;
+        let parts = MaintenanceParts {
+            store: Arc::clone(&store),
+            controller: self.controller.clone(),
+            cluster: self.cluster.clone(),
+            image: Arc::clone(&self.image),
+            settings: Arc::clone(&self.settings),
+            me: self.me,
+            clock: Arc::clone(&self.clock),
+        };
+        Some((store, TieringTask::start(parts, Arc::clone(&self.replicas), sizes, &self.runtime)))
     }
 
     /// Connects the coordinators to the partition leaders.
@@ -379,6 +401,15 @@ pub(crate) fn assemble(parts: BrokerParts, features: Vec<SupportedFeature>) -> M
     let skew = metrics.clock_skew_seconds.clone();
     let cluster_clock = Arc::new(ClusterClock::new(clock, parts.peers.is_none(), skew));
     let clock = Arc::clone(&cluster_clock) as Arc<dyn Clock>;
+    let remote = parts.remote.as_ref().map(|remote| {
+        (Arc::new(RemoteStore::new(Arc::clone(&remote.store), Arc::clone(&metrics))), remote.sizes)
+    });
+    let reader = remote.as_ref().map(|(store, sizes)| {
+        // Uploads have the other half.
+        let bytes =
+            (settings.broker.remote_memory_max_bytes.unsigned_abs() / 2, sizes.block_bytes as u64);
+        Arc::new(RemoteReader::new(Arc::clone(store), Arc::clone(&image), runtime.clone(), bytes))
+    });
     let replica_clock = Arc::clone(&clock);
     let replicas =
         ReplicaManager::new(identity.node_id, wal.clone(), replica_clock, Arc::clone(&metrics))
@@ -386,6 +417,7 @@ pub(crate) fn assemble(parts: BrokerParts, features: Vec<SupportedFeature>) -> M
                 usize::try_from(settings.broker.producer_memory_max_bytes).unwrap_or(usize::MAX),
                 settings.broker.producer_id_expiration_ms.into(),
             ))
+            .with_tiering_link(TieringLink { reader, ..TieringLink::default() })
             .with_open_transactions_max(settings.broker.transaction_partition_max_open as usize);
     let (replicas, groups_mailbox) = (Arc::new(replicas), Arc::new(CoordinatorMailbox::default()));
     let transactions_mailbox = Arc::new(CoordinatorMailbox::default());
@@ -463,6 +495,8 @@ pub(crate) fn assemble(parts: BrokerParts, features: Vec<SupportedFeature>) -> M
         wal,
         runtime,
         markers: Arc::default(),
+        remote,
+        settings,
         cluster,
     };
     MetadataComponents { shared, metadata_loop, publisher, joining, registered }

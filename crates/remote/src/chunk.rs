@@ -153,6 +153,12 @@ impl ChunkIndex {
         Ok(ChunkIndex { blocks })
     }
 
+    /// Returns all blocks.
+    #[must_use]
+    pub fn blocks(&self) -> &[BlockLocation] {
+        &self.blocks
+    }
+
     /// Returns the blocks that end above `offset`.
     #[must_use]
     pub fn blocks_from(&self, offset: Offset) -> &[BlockLocation] {

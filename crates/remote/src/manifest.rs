@@ -49,6 +49,14 @@ pub struct Manifest {
     pub snapshot: Bytes,
 }
 
+impl Extent {
+    /// Returns whether the extent lists chunks instead of having batches.
+    #[must_use]
+    pub fn is_page(&self) -> bool {
+        self.kind == ObjectKind::Page
+    }
+}
+
 impl Manifest {
     /// Returns the offset after the last batch.
     #[must_use]
@@ -71,7 +79,7 @@ impl Manifest {
     /// Moves the oldest `page_chunks` chunks to a page, if there are that many. Returns its object.
     pub fn take_page(&mut self, page_chunks: usize, id: ObjectId) -> Option<Bytes> {
         assert!(page_chunks > 0, "a page would have no chunk");
-        let first = self.extents.partition_point(|extent| extent.kind == ObjectKind::Page);
+        let first = self.extents.partition_point(Extent::is_page);
         let chunks = self.extents.get(first..first + page_chunks)?;
         let object = seal(PAGE_MAGIC, id, |out| put_list(out, chunks, put_extent));
         let page = Extent {
@@ -131,7 +139,7 @@ pub fn extents_from(extents: &[Extent], offset: Offset) -> &[Extent] {
 }
 
 fn put_extent(out: &mut Vec<u8>, extent: &Extent) {
-    out.put_u8(u8::from(extent.kind == ObjectKind::Page));
+    out.put_u8(u8::from(extent.is_page()));
     put_id(out, extent.id);
     out.put_i64(extent.start.0);
     out.put_i64(extent.end.0);

@@ -1,6 +1,8 @@
 //! The leader epoch cache, which maps each leader epoch to its start offset in a log (KIP-101,
 //! KIP-279).
 
+use std::ops::Range;
+
 use tidelog_types::{LeaderEpoch, Offset};
 
 /// The leader epochs that a log's records were written in.
@@ -123,6 +125,31 @@ impl LeaderEpochCache {
             "the leader epoch cache is not sorted by start offset: {:?}",
             self.entries
         );
+    }
+
+    /// Replaces the epochs that start below `end` with those of `older`, which covers that range.
+    pub(crate) fn prepend(&mut self, older: &LeaderEpochCache, end: Offset) {
+        let mut own = std::mem::replace(self, older.clone());
+        self.truncate_from_end(end);
+        own.truncate_from_start(end);
+        for EpochStart { leader_epoch, start_offset } in own.entries {
+            if self.latest().is_none_or(|latest| latest < leader_epoch) {
+                self.assign(leader_epoch, start_offset);
+            }
+        }
+    }
+
+    /// Returns the first of `offsets` at which two logs have different epochs.
+    #[must_use]
+    pub fn diverges_from(
+        &self,
+        other: &LeaderEpochCache,
+        offsets: Range<Offset>,
+    ) -> Option<Offset> {
+        let starts = self.entries.iter().chain(&other.entries).map(|entry| entry.start_offset);
+        let differs =
+            |at: &Offset| self.epoch_of(*at).zip(other.epoch_of(*at)).is_some_and(|(a, b)| a != b);
+        starts.chain([offsets.start]).filter(|at| offsets.contains(at)).filter(differs).min()
     }
 
     /// All epochs, oldest first.

@@ -218,6 +218,16 @@ impl ProducerState {
         *self = ProducerState { expiration_ms: self.expiration_ms, ..other };
     }
 
+    /// Takes from `other` the producers of which it knows later batches or markers.
+    pub(crate) fn merge(&mut self, other: ProducerState) {
+        for (producer_id, theirs) in other.producers {
+            let own = self.producers.get(&producer_id);
+            if own.is_none_or(|own| own.last_offset() < theirs.last_offset()) {
+                self.producers.insert(producer_id, theirs);
+            }
+        }
+    }
+
     /// Removes the batches at or after the new log end offset. Returns the number of producers that
     /// lose all their batches. If it is not zero, their earlier batches are only in the log, and
     /// the state must be rebuilt from a snapshot and the batches after it. The same holds if a
@@ -360,6 +370,11 @@ impl ProducerEntry {
 
     fn next_sequence(&self) -> i32 {
         self.batches().last().map_or(0, |last| next_sequence(last.last_sequence()))
+    }
+
+    fn last_offset(&self) -> Option<Offset> {
+        let batch = self.batches().last().map(BatchMetadata::last_offset);
+        batch.max(self.last_marker.map(|marker| marker.offset))
     }
 
     fn last_timestamp(&self) -> i64 {

@@ -176,6 +176,10 @@ pub trait LogObserver: Send + Sync {
     fn producers_last_offsets(&self) -> BTreeSet<Offset> {
         BTreeSet::new()
     }
+    /// Reports that retention would delete a tiered log's records below this offset.
+    fn on_deletable(&self, below: Offset) {
+        let _ = below;
+    }
     /// Reports that a new log start offset is durable, and that the records below it are being
     /// deleted.
     fn on_log_start(&self, log_start: Offset) {

@@ -42,6 +42,7 @@ use crate::{
     partition::{
         damaged_partition_report::DamagedPartitions, replica_manager::ReplicaManager, scrape,
     },
+    remote_store::RemoteStore,
     replication::Replication,
     security::{
         audit_log::AuditLog,
@@ -50,6 +51,7 @@ use crate::{
         quotas::Quotas,
     },
     share::ShareGroups,
+    tiering::TieringTask,
     transactions::{TransactionTasks, Transactions},
 };
 
@@ -87,6 +89,9 @@ pub struct Broker {
     pub(crate) transaction_coordinator: TransactionCoordinator,
     pub(crate) transactions: Arc<Transactions>,
     pub(crate) transaction_tasks: TransactionTasks,
+    /// `None` on a node without a store, as is `tiering`.
+    pub(crate) remote: Option<Arc<RemoteStore>>,
+    pub(crate) tiering: Option<TieringTask>,
     /// The threads of retention, compaction and sampled metrics.
     pub(crate) _timers: Vec<TimerThread>,
     /// Set by the server once the broker has started.
@@ -245,6 +250,7 @@ impl Broker {
     /// a new coordinator.
     pub fn stop_coordinators(&self) {
         self.transaction_tasks.stop();
+        self.tiering.iter().for_each(TieringTask::stop);
         self.shares.stop();
         self.groups.stop();
         self.transaction_coordinator.stop();

@@ -234,10 +234,11 @@ impl Partition {
         if !state.leads_in(expected_epoch) {
             return Err(AppendError::NotLeader);
         }
-        if state.replica.is_checking_log(|| now) {
+        if state.replica.is_checking_log(|| now) || state.awaits_remote_state(now) {
             return Err(AppendError::CheckingLog);
         }
         let has_room = state.producer_account.has_room();
+        let log_start_offset = state.log_start_offset(&self.log);
         let (log, replica, followers) = (&*self.log, &mut state.replica, Vec::new());
         let mut appender =
             Appender { log, replica, reservation, now_ms, expiry_ms, now, has_room, followers };
@@ -246,7 +247,7 @@ impl Partition {
         let info = written.map(|batch| {
             let end_offset = batch.header.next_offset();
             let done = waiter.and_then(|waiter| replica.wait(acks, end_offset, waiter));
-            (batch.info(log.log_start_offset()), done)
+            (batch.info(log_start_offset), done)
         });
         state.count_producers();
         state.schedule_isr_check();

@@ -1,17 +1,45 @@
 //! Reads whole batches into memory, for the parts of the broker that must look at them.
 
+use std::time::Duration;
+
 use tidelog_protocol::batch_validation;
 use tidelog_replica::StableRange;
 use tidelog_types::{BatchHeader, Entry, Offset, transaction_messages::AbortedTransaction};
 use tidelog_wal::{ColdReply, ReadError, ReadOutcome};
-use tokio::sync::oneshot;
+use tokio::{sync::oneshot, time::timeout};
 
 use super::Partition;
 
+/// How long a read waits for the remote store. The load continues, and serves the retry.
+const REMOTE_READ_TIMEOUT: Duration = Duration::from_secs(2);
+
 impl Partition {
+    /// Like [`Partition::read_local`], in both tiers. A remote read counts as a disk read, and
+    /// replaces the range's aborts with those of its block.
+    pub(crate) async fn read_batches(
+        &self,
+        from: Offset,
+        range: &mut StableRange,
+        bytes_max: usize,
+        disk_reads_left: &mut usize,
+    ) -> Result<Vec<Entry>, ReadError> {
+        let read = self.read_local(from, range, bytes_max, disk_reads_left).await;
+        let is_below = matches!(read, Err(ReadError::OffsetOutOfRange { .. }));
+        if !is_below || !(self.log_start_offset()..self.log.log_start_offset()).contains(&from) {
+            return read;
+        }
+        let Some(left) = disk_reads_left.checked_sub(1) else { return Ok(Vec::new()) };
+        *disk_reads_left = left;
+        let reader = self.remote_reader_for(from).ok_or(ReadError::Busy)?;
+        let read = timeout(REMOTE_READ_TIMEOUT, reader.read(from)).await;
+        let Ok(Ok(block)) = read else { return Err(ReadError::Busy) }; // the load reports its error
+        range.aborts = block.aborts_from(from).collect();
+        Ok(block.read(from..range.end_offset, bytes_max, true))
+    }
+
     /// Reads the first batches of a range, and adds those of their aborts to it that are in files.
     /// Each disk read counts against `disk_reads_left`. If none is left, the result is empty.
-    pub(crate) async fn read_batches(
+    pub(crate) async fn read_local(
         &self,
         from: Offset,
         range: &mut StableRange,

@@ -36,10 +36,9 @@ impl Partition {
     /// Fails if the epochs differ, or if this broker neither leads nor follows.
     pub fn local_offsets(&self, client_epoch: LeaderEpoch) -> Result<OffsetSnapshot, LeaderError> {
         let state = self.shared.lock();
-        let replica = &state.replica;
-        let leader_epoch = replica.serving_epoch().ok_or(LeaderError::NotLeader)?;
+        let leader_epoch = state.replica.serving_epoch().ok_or(LeaderError::NotLeader)?;
         EpochError::check(client_epoch, leader_epoch)?;
-        Ok(self.offset_snapshot(replica))
+        Ok(self.offset_snapshot(&state))
     }
 
     /// Returns how far a `read_committed` fetch from `from` may read, and which transactions the

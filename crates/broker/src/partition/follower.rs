@@ -49,6 +49,7 @@ impl Partition {
     ) {
         let _guard = self.shared.lock_role();
         let mut state = self.shared.lock();
+        state.cancel_restart();
         let failed = state.replica.follow(leader_epoch);
         if state.replica.leader_epoch() == leader_epoch {
             state.on_durable = Some(on_durable);
@@ -296,9 +297,9 @@ impl Partition {
     /// batches that they reflect. The log can't change meanwhile: the apply lock excludes fetch
     /// responses and becoming the leader.
     fn rebuild_state(&self) {
-        let now_ms = self.shared.clock.wall_ms();
+        let (now_ms, is_tiered) = (self.shared.clock.wall_ms(), self.shared.lock().tier.is_some());
         let mut found: Replica<ProduceWaiter, FetchWaiter> = match self.log.describe() {
-            Ok(recovered) => restore(&recovered),
+            Ok(recovered) => restore(&recovered, is_tiered),
             Err(error) => {
                 warn!(
                     partition = self.log.name(), %error,

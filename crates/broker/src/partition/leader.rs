@@ -100,7 +100,10 @@ impl Partition {
         let removed_below = self.log.tombstones_removed_below();
         let state = self.shared.lock();
         let (replica, now) = (&state.replica, self.shared.clock.elapsed());
-        if !replica.has_missed_tombstones(follower, fetch_offset, removed_below, now) {
+        // A tiered topic is not compacted any more, and its new replicas don't copy the whole log.
+        if state.tier.is_some()
+            || !replica.has_missed_tombstones(follower, fetch_offset, removed_below, now)
+        {
             return Ok(replica.min_replica_offset());
         }
         Err(match (replica.leader(), self.log.damage()) {
@@ -112,7 +115,8 @@ impl Partition {
     }
 
     /// Returns the high watermark, log start offset and log end offset for a follower in this
-    /// leader epoch.
+    /// leader epoch. With tiering, that start is the remote one: followers have their own local
+    /// retention.
     ///
     /// # Errors
     /// Returns the error code for the follower if this broker doesn't lead in that epoch.

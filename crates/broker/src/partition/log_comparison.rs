@@ -1,9 +1,9 @@
 //! A partition's part in comparing replica logs: the startup check and best-log elections.
 
-use std::time::Duration;
+use std::{ops::Range, time::Duration};
 
 use tidelog_types::{
-    LeaderEpoch,
+    LeaderEpoch, Offset,
     replication_messages::{FetchedPartition, LogSummary},
 };
 use tidelog_wal::{SaveTruncatedError, StorageError, TruncatedRecords};
@@ -63,7 +63,18 @@ impl Partition {
     pub(super) fn keep_truncated(&self, fetched: &FetchedPartition) -> Result<bool, StorageError> {
         let offsets =
             self.shared.lock().replica.offsets_to_keep(fetched, self.log.log_start_offset());
-        let Some(offsets) = offsets else { return Ok(true) };
+        let is_following = || {
+            self.position().is_some_and(|position| position.leader_epoch == fetched.leader_epoch)
+        };
+        offsets.map_or(Ok(true), |offsets| self.save_truncated(offsets, &is_following))
+    }
+
+    /// Saves a copy of these records, as long as `is_wanted` holds. Returns whether it did hold.
+    pub(super) fn save_truncated(
+        &self,
+        offsets: Range<Offset>,
+        is_wanted: &dyn Fn() -> bool,
+    ) -> Result<bool, StorageError> {
         let (first_offset, last_offset) = (offsets.start.0, offsets.end.0 - 1);
         let records = TruncatedRecords {
             id: self.id(),
@@ -71,10 +82,7 @@ impl Partition {
             offsets,
             truncated_ms: self.shared.clock.wall_ms(),
         };
-        let is_following = || {
-            self.position().is_some_and(|position| position.leader_epoch == fetched.leader_epoch)
-        };
-        match self.log.save_truncated(&records, &is_following) {
+        match self.log.save_truncated(&records, is_wanted) {
             Ok(path) => warn!(
                 partition = self.log.name(), first_offset, last_offset, file = %path.display(),
                 "truncated records after an unclean election; they are kept in a separate file for \

@@ -24,6 +24,7 @@ mod open_and_recover;
 pub(crate) mod producer_budget;
 pub mod purgatory;
 pub mod rejected_batches;
+pub(crate) mod remote_log;
 pub mod replica_manager;
 pub(crate) mod replication_throttle;
 pub(crate) mod retention_scheduler;
@@ -79,6 +80,10 @@ pub struct OffsetSnapshot {
     pub leader_epoch: LeaderEpoch,
     /// The first offset that can still be read.
     pub log_start_offset: Offset,
+    /// The first offset on this broker's disk.
+    pub local_start_offset: Offset,
+    /// The offset at which uploads continue, if the topic is tiered.
+    pub remote_end_offset: Option<Offset>,
     /// First offset not yet on all in-sync replicas.
     pub high_watermark: Offset,
     /// First offset that a read_committed fetch must not see.
@@ -123,6 +128,8 @@ struct LockedReplica {
     producer_account: producer_budget::ProducerAccount,
     /// The lag of the ISR above which producers wait, while `is_throttling` is set.
     throttled_above: Duration,
+    /// Set while the topic is tiered.
+    tier: Option<Box<remote_log::Tier>>,
 }
 
 impl Partition {
@@ -142,9 +149,13 @@ impl Partition {
     pub fn lead(&self, me: BrokerId, leadership: &Leadership) {
         let _guards = (self.shared.lock_apply(), self.shared.lock_role());
         self.rebuild_before_leading(leadership.leader_epoch);
+        if self.defer_leadership(me, leadership) {
+            return;
+        }
         let now = self.shared.clock.elapsed();
         let wakes = self.shared.lock().replica.lead(me, leadership, now);
         wake_all(wakes);
+        self.delete_below_remote_start();
     }
 
     /// Stops leading or following. All waiting requests fail.
@@ -152,6 +163,7 @@ impl Partition {
         let _guard = self.shared.lock_role();
         let mut state = self.shared.lock();
         state.on_durable = None;
+        state.cancel_restart();
         let failed = state.replica.resign();
         drop(state);
         wake_all(failed);
@@ -176,10 +188,9 @@ impl Partition {
     /// Fails if the epochs differ, or if this broker is not the leader.
     pub fn offsets(&self, client_epoch: LeaderEpoch) -> Result<OffsetSnapshot, LeaderError> {
         let state = self.shared.lock();
-        let replica = &state.replica;
-        let leader = replica.leader().ok_or(LeaderError::NotLeader)?;
+        let leader = state.replica.leader().ok_or(LeaderError::NotLeader)?;
         leader.check_leader_epoch(client_epoch)?;
-        Ok(self.offset_snapshot(replica))
+        Ok(self.offset_snapshot(&state))
     }
 
     /// Deletes the records below `before`, or below the high watermark if it is `None` (KIP-107).
@@ -202,9 +213,14 @@ impl Partition {
         if offset < Offset::ZERO || offset > high_watermark {
             return Err(DeleteRecordsError::OffsetOutOfRange { offset, high_watermark });
         }
-        let log_start_offset = offset.max(self.log.log_start_offset());
-        self.log.advance_log_start(log_start_offset, Box::new(|| {}));
-        let wakes = state.replica.on_log_start(log_start_offset);
+        let log_start_offset = offset.max(state.log_start_offset(&self.log));
+        let wakes = if let Some(tier) = &mut state.tier {
+            tier.request_start(log_start_offset); // the log follows once that is committed
+            Wakes::NONE
+        } else {
+            self.log.advance_log_start(log_start_offset, Box::new(|| {}));
+            state.replica.on_log_start(log_start_offset)
+        };
         let done = state.replica.wait_until_deleted(log_start_offset, waiter);
         drop(state);
         wake_all(wakes);
@@ -276,14 +292,19 @@ impl Partition {
         &self.log
     }
 
-    fn offset_snapshot(&self, replica: &Replica<ProduceWaiter, FetchWaiter>) -> OffsetSnapshot {
-        let (log_start_offset, high_watermark) =
+    fn offset_snapshot(&self, state: &LockedReplica) -> OffsetSnapshot {
+        let (replica, remote) = (&state.replica, state.remote_log());
+        let (local_start_offset, high_watermark) =
             (self.log.log_start_offset(), replica.high_watermark());
+        let log_start_offset = remote.map_or(local_start_offset, |remote| remote.start);
         // Retention and DeleteRecords may pass the start of an open transaction.
         let stable_min = log_start_offset.min(high_watermark);
         OffsetSnapshot {
             leader_epoch: replica.leader_epoch(),
             log_start_offset,
+            local_start_offset,
+            remote_end_offset: (state.tier.is_some())
+                .then(|| remote.map_or(local_start_offset, |remote| remote.end())),
             high_watermark,
             last_stable_offset: replica.last_stable_offset().max(stable_min),
             log_end_offset: replica.log_end_offset(),

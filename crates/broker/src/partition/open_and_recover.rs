@@ -23,7 +23,7 @@ impl Partition {
         clock: Arc<dyn Clock>,
     ) -> Result<Partition, WalError> {
         let now_ms = clock.wall_ms();
-        let replica = recovered.map_or_else(Replica::default, restore);
+        let replica = recovered.map_or_else(Replica::default, |it| restore(it, settings.is_tiered));
         let last_fetched_at = clock.elapsed();
         let shared = Arc::new(PartitionInner {
             id,
@@ -47,7 +47,7 @@ impl Partition {
 }
 
 /// Restores the replica state from the newest snapshot. The batches after it are replayed later.
-pub(super) fn restore<P, F>(recovered: &RecoveredPartition) -> Replica<P, F> {
+pub(super) fn restore<P, F>(recovered: &RecoveredPartition, is_tiered: bool) -> Replica<P, F> {
     let snapshot =
         recovered.snapshot.as_ref().and_then(|snapshot| {
             match PartitionSnapshot::decode(&snapshot.bytes) {
@@ -62,7 +62,8 @@ pub(super) fn restore<P, F>(recovered: &RecoveredPartition) -> Replica<P, F> {
             }
         });
     let RecoveredPartition { log_start_offset, log_end_offset, high_watermark, .. } = *recovered;
-    let found = RecoveredLog { log_start_offset, log_end_offset, high_watermark, snapshot };
+    let found =
+        RecoveredLog { log_start_offset, log_end_offset, high_watermark, snapshot, is_tiered };
     Replica::restore(found)
 }
 

@@ -14,7 +14,7 @@ use std::{
 
 use arc_swap::{ArcSwap, Guard};
 use tidelog_base::lock;
-use tidelog_metadata::MetadataImage;
+use tidelog_metadata::{MetadataImage, image::RemoteImage};
 use tidelog_replica::replica::OPEN_TRANSACTIONS_MAX;
 use tidelog_types::{
     BrokerId, Clock, TopicId, TopicIdPartition, replication_messages::LogSummary,
@@ -30,7 +30,7 @@ use crate::{
     partition::{
         Leadership, Partition, damaged_partition_report::DamagedPartitions,
         fetcher_assignments::FetcherAssignments, isr_watch::IsrWatch,
-        log_conflict_queue::LogConflicts, producer_budget::ProducerBudget,
+        log_conflict_queue::LogConflicts, producer_budget::ProducerBudget, remote_log::TieringLink,
         replication_throttle::Throttles, transaction_watch::TransactionWatch,
     },
 };
@@ -80,6 +80,9 @@ fn log_settings(settings: &TopicSettings) -> LogSettings {
     // The active segment can't be compacted, so it must roll within the maximum compaction lag.
     let segment_ms_max = compaction.map_or(i64::MAX, |compaction| compaction.max_lag_ms);
     let (retention_ms, retention_bytes) = match settings.has_delete_policy() {
+        true if settings.remote_storage_enable => {
+            (settings.effective_local_retention_ms(), settings.effective_local_retention_bytes())
+        }
         true => (settings.retention_ms, settings.retention_bytes),
         false => (-1, -1),
     };
@@ -90,6 +93,7 @@ fn log_settings(settings: &TopicSettings) -> LogSettings {
         index_interval_bytes: u32::try_from(settings.index_interval_bytes).unwrap_or(0),
         retention_ms,
         retention_bytes,
+        is_tiered: settings.remote_storage_enable,
         compaction,
         file_delete_delay: milliseconds(settings.file_delete_delay_ms),
     }
@@ -120,6 +124,9 @@ pub struct ReplicaManager {
     started_at: Duration,
     open_transactions_max: usize,
     producer_budget: Arc<ProducerBudget>,
+    tiering_link: Arc<TieringLink>,
+    /// The remote logs according to the metadata that is being applied.
+    remote_logs: ArcSwap<RemoteImage>,
 }
 
 impl ReplicaManager {
@@ -148,6 +155,8 @@ impl ReplicaManager {
             at_startup: OnceLock::new(),
             open_transactions_max: OPEN_TRANSACTIONS_MAX,
             producer_budget: Arc::default(),
+            tiering_link: Arc::default(),
+            remote_logs: ArcSwap::default(),
         }
     }
 
@@ -160,6 +169,31 @@ impl ReplicaManager {
     /// Sets the budget for the producer state of all partitions.
     pub(crate) fn with_producer_budget(self, budget: ProducerBudget) -> ReplicaManager {
         ReplicaManager { producer_budget: Arc::new(budget), ..self }
+    }
+
+    /// Sets what the tiered partitions share.
+    pub(crate) fn with_tiering_link(self, link: TieringLink) -> ReplicaManager {
+        ReplicaManager { tiering_link: Arc::new(link), ..self }
+    }
+
+    /// Returns what the tiered partitions share.
+    pub(crate) fn tiering_link(&self) -> &TieringLink {
+        &self.tiering_link
+    }
+
+    /// Applies changes of remote logs. Only the publisher may call this, before
+    /// [`ReplicaManager::apply`], so that a new leader knows what its predecessor has uploaded.
+    pub(crate) fn apply_remote_logs(
+        &self,
+        image: &RemoteImage,
+        changed: &BTreeSet<TopicIdPartition>,
+    ) {
+        self.remote_logs.store(Arc::new(image.clone()));
+        let topics = self.topics();
+        for id in changed {
+            let partition = topics.with_id(id.topic_id).and_then(|topic| topic.log(id.partition));
+            partition.inspect(|partition| partition.set_remote_log(image.log(*id)));
+        }
     }
 
     /// Returns the budget for the producer state of all partitions.
@@ -390,11 +424,11 @@ impl ReplicaManager {
         role: Role,
         recovered: Option<RecoveredReplica>,
     ) -> Result<HostedPartition, WalError> {
-        if let (HostedPartition::Follower(_, current), Role::Follower(following)) =
+        if let (HostedPartition::Follower(partition, current), Role::Follower(following)) =
             (change.before, &role)
             && current == following
         {
-            self.wal.update_settings(change.id, change.settings);
+            self.apply_settings(partition, change);
             return Ok(change.before.clone());
         }
         if role != Role::Unchanged {
@@ -445,7 +479,7 @@ impl ReplicaManager {
         recovered: Option<RecoveredReplica>,
     ) -> Result<Arc<Partition>, WalError> {
         if let Some(partition) = change.before.log() {
-            self.wal.update_settings(change.id, change.settings);
+            self.apply_settings(partition, change);
             return Ok(Arc::clone(partition));
         }
         let partition = match recovered {
@@ -458,6 +492,7 @@ impl ReplicaManager {
                 partition
             }
         };
+        self.apply_settings(&partition, change);
         partition.limit_open_transactions(self.open_transactions_max);
         if let Some((topics, deadline)) = self.at_startup.get()
             && topics.contains(&change.id.topic_id)
@@ -465,6 +500,12 @@ impl ReplicaManager {
             partition.begin_startup_check(*deadline);
         }
         Ok(Arc::new(Partition { topic_counters: Arc::clone(change.counters), ..partition }))
+    }
+
+    fn apply_settings(&self, partition: &Partition, change: &RoleChange<'_>) {
+        self.wal.update_settings(change.id, change.settings);
+        let link = change.settings.is_tiered.then_some(&self.tiering_link);
+        partition.set_tiering(link, self.remote_logs.load().log(change.id));
     }
 
     /// Makes a partition leaderless. An existing log stays open, so that a later leadership

@@ -94,6 +94,10 @@ impl LogObserver for PartitionInner {
         self.lock().replica.producers().last_offsets().collect()
     }
 
+    fn on_deletable(&self, below: Offset) {
+        self.lock().tier.iter_mut().for_each(|tier| tier.set_deletable_below(below));
+    }
+
     fn on_log_start(&self, on_disk: Offset) {
         let Some(log) = self.log() else { return };
         let mut state = self.lock();

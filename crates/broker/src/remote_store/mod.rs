@@ -1,6 +1,10 @@
 //! The remote store: its requests, their failures, and cached reads of remote logs.
 
+mod block_cache;
 mod health;
+mod log_objects;
+mod pacer;
+mod reader;
 mod store_trait;
 
 use std::{ops::Range, sync::Arc};
@@ -10,6 +14,15 @@ use tidelog_remote::{FormatError, Sizes};
 
 pub(crate) use self::health::{Activity, Health};
 pub use self::store_trait::{Listing, ObjectStore, StoreError, StoreFuture};
+pub use self::{
+    block_cache::{LoadWait, Loaded},
+    reader::RemoteRead,
+};
+pub(crate) use self::{
+    log_objects::LogFolder,
+    pacer::Pacer,
+    reader::{LogReader, RemoteReader},
+};
 use crate::metrics::BrokerMetrics;
 
 /// The store that a broker is started with.

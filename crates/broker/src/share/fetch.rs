@@ -259,6 +259,9 @@ impl<'a> ShareFetch<'a> {
             Err(ErrorCode::OffsetOutOfRange) => Err(UNLOADED),
             read => read,
         }?;
+        if !self.is_read_committed() {
+            range.aborts.clear(); // a remote read lists them in any case
+        }
         if self.bytes > 0 && entries.first().is_some_and(|first| first.len() > bytes_left) {
             entries.clear();
         }

@@ -41,6 +41,7 @@ use crate::{
     replication::ReplicationContext,
     share::ShareGroups,
     startup::{BrokerParts, MetadataComponents, assemble},
+    tiering::TieringTask,
     transactions::{TransactionTasks, Transactions},
 };
 
@@ -57,6 +58,7 @@ pub struct SteppedBroker {
     transaction_coordinator: TransactionHandle,
     transactions: Arc<Transactions>,
     _transaction_tasks: TransactionTasks,
+    _tiering: Option<TieringTask>,
     shares: Arc<ShareGroups>,
     retention: Retention,
     registered: Receiver<Result<(), MetadataLoopError>>,
@@ -101,6 +103,7 @@ impl SteppedBroker {
         runtime.spawn(async move { leased.lease.watch(me, &image, &replicas, || {}).await });
         SteppedBroker {
             me,
+            _tiering: shared.start_tiering().map(|(_, task)| task),
             metadata: SteppedLoop::new(metadata_loop, publisher),
             controller: shared.controller,
             published: shared.image,

@@ -15,7 +15,7 @@ use crate::{
 
 pub const TOPIC: i8 = 2;
 const BROKER: i8 = 4;
-const SET: i8 = 0;
+pub const SET: i8 = 0;
 const DELETE: i8 = 1;
 const APPEND: i8 = 2;
 const SUBTRACT: i8 = 3;
@@ -36,7 +36,7 @@ fn resource(kind: i8, name: &str, changes: &[Change<'_>]) -> AlterConfigsResourc
 }
 
 /// Alters one resource, and returns the error code and message.
-fn alter(test: &BrokerTest, kind: i8, name: &str, changes: &[Change<'_>]) -> (i16, String) {
+pub fn alter(test: &BrokerTest, kind: i8, name: &str, changes: &[Change<'_>]) -> (i16, String) {
     let request = IncrementalAlterConfigsRequest::default()
         .with_resources(vec![resource(kind, name, changes)]);
     let dry = test.call(1, &request.clone().with_validate_only(true)).responses.remove(0);

@@ -17,6 +17,7 @@ use prometheus::Registry;
 use tidelog_broker::{
     AuditSink, AuditStream, Broker, BrokerIdentity, BrokerMetrics, BrokerParts, BrokerService,
     NodeSettings, metadata_events, random_uuid,
+    remote_store::RemoteParts,
     runtime::{Builder, Runtime},
 };
 use tidelog_journal::env::{FileSystem, mem::MemFileSystem};
@@ -133,7 +134,7 @@ impl BrokerTest {
 
     /// Starts as one node of a cluster.
     pub fn start_as(member: Member, fs: MemFileSystem, set: &[(&str, &str)]) -> BrokerTest {
-        let Member { identity, raft_id, begins: bootstrap, peers, transport } = member;
+        let Member { identity, raft_id, begins: bootstrap, peers, transport, remote } = member;
         // A fatal error ends the process, which discards the captured output. Log past the capture.
         let errors = tracing_subscriber::fmt().with_max_level(LevelFilter::ERROR);
         let _ = errors.with_writer(std::io::stderr).try_init();
@@ -174,7 +175,7 @@ impl BrokerTest {
             metrics: BrokerMetrics::register(&registry).expect("new names"),
             on_reconfigure: Box::new(|_, _| {}),
             audit_sink: audit.clone().map(|lines| lines as Arc<dyn AuditSink>),
-            remote: None,
+            remote,
         });
         let broker = broker.expect("a broker");
         let service = BrokerService(Arc::clone(&broker));
@@ -209,12 +210,16 @@ impl BrokerTest {
 
     /// Stops cleanly and starts again.
     pub fn restart(self) -> BrokerTest {
+        BrokerTest::start(self.stop(), &[])
+    }
+
+    /// Stops cleanly, and returns the disk.
+    pub fn stop(self) -> MemFileSystem {
         let fs = self.fs.clone();
         self.raft.shutdown().expect("a clean stop");
         self.broker.join();
         self.wal.flush_and_close().expect("a clean stop");
-        drop(self);
-        BrokerTest::start(fs, &[])
+        fs
     }
 
     /// Returns the value of a metric without labels.
@@ -460,10 +465,11 @@ pub struct Member {
     pub begins: Bootstrap,
     pub peers: Option<Peers>,
     pub transport: Box<dyn Transport>,
+    pub remote: Option<RemoteParts>,
 }
 
 impl Member {
-    fn standalone() -> Member {
+    pub fn standalone() -> Member {
         let identity = BrokerIdentity {
             cluster_id: Uuid([9; 16]),
             node_id: BrokerId(1),
@@ -472,7 +478,14 @@ impl Member {
             endpoints: vec![endpoint("PLAINTEXT", 9092)],
         };
         let transport = Box::new(NoTransport);
-        Member { identity, raft_id: 7, begins: Bootstrap::Founder, peers: None, transport }
+        Member {
+            identity,
+            raft_id: 7,
+            begins: Bootstrap::Founder,
+            peers: None,
+            transport,
+            remote: None,
+        }
     }
 }
 

@@ -29,6 +29,7 @@ mod restart_durability;
 mod scram_credentials;
 mod sync_blocking_fs;
 mod three_broker_cluster;
+mod tiered_storage;
 mod topics;
 mod transaction_coordinator_apis;
 mod transactional_offsets;

@@ -102,6 +102,7 @@ impl FakeCluster {
         };
         let (nowhere, _) = ChannelTransport::new(0, 1);
         let member = Member {
+            remote: None,
             identity,
             raft_id: me.raft_id,
             begins: Bootstrap::Founder,

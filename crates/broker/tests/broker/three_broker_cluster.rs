@@ -8,7 +8,7 @@ use std::{
 };
 
 use prometheus::Registry;
-use tidelog_broker::{BrokerIdentity, random_uuid};
+use tidelog_broker::{BrokerIdentity, random_uuid, remote_store::RemoteParts};
 use tidelog_journal::env::mem::MemFileSystem;
 use tidelog_peers::{Formed, NodeInfo, PeerMetrics, Peers};
 use tidelog_protocol::kafka_protocol::messages::{
@@ -86,19 +86,32 @@ pub fn start_three_nodes() -> Vec<Node> {
 }
 
 pub fn start_three_nodes_with(settings: &[(&'static str, &'static str)]) -> Vec<Node> {
+    start_three_nodes_with_store(settings, None)
+}
+
+pub fn start_three_nodes_with_store(
+    settings: &[(&'static str, &'static str)],
+    remote: Option<RemoteParts>,
+) -> Vec<Node> {
     let bind = |_| TcpListener::bind("127.0.0.1:0").expect("a free port");
     let listeners: Vec<TcpListener> = (0..3).map(bind).collect();
     let address = |listener: &TcpListener| listener.local_addr().expect("bound").to_string();
     let seeds: Vec<String> = listeners.iter().map(address).collect();
     let start = |(listener, node_id): (TcpListener, i32)| {
-        let (seeds, settings) = (seeds.clone(), settings.to_vec());
-        thread::spawn(move || start(listener, node_id, seeds, &settings))
+        let (seeds, settings, remote) = (seeds.clone(), settings.to_vec(), remote.clone());
+        thread::spawn(move || start(listener, node_id, seeds, &settings, remote))
     };
     let starting: Vec<_> = listeners.into_iter().zip(1..).map(start).collect();
     starting.into_iter().map(|node| node.join().expect("a node")).collect()
 }
 
-fn start(listener: TcpListener, node_id: i32, seeds: Vec<String>, set: &[(&str, &str)]) -> Node {
+fn start(
+    listener: TcpListener,
+    node_id: i32,
+    seeds: Vec<String>,
+    set: &[(&str, &str)],
+    remote: Option<RemoteParts>,
+) -> Node {
     let port = listener.local_addr().expect("bound").port();
     let (directory_id, incarnation_id) = (random_uuid(), random_uuid());
     let raft_id = 100 + u64::try_from(node_id).expect("a small number");
@@ -125,7 +138,8 @@ fn start(listener: TcpListener, node_id: i32, seeds: Vec<String>, set: &[(&str, 
     let node_id = BrokerId(node_id);
     let identity = BrokerIdentity { cluster_id, node_id, directory_id, incarnation_id, endpoints };
     let transport = peers.transport();
-    let member = Member { identity, raft_id, begins, peers: Some(peers.clone()), transport };
+    let member =
+        Member { identity, raft_id, begins, peers: Some(peers.clone()), transport, remote };
     let node_setting = ("node.id", node_id.to_string());
     let settings = [SETTINGS, set, &[(node_setting.0, node_setting.1.as_str())]].concat();
     let test = BrokerTest::start_as(member, MemFileSystem::new(), &settings);

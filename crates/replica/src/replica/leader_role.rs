@@ -130,7 +130,7 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
     /// Returns the request if it can complete immediately.
     pub fn wait_until_deleted(&mut self, log_start: Offset, produce: P) -> Option<P> {
         let leader = self.leader().expect("DeleteRecords must run on the leader");
-        if log_start <= leader.low_watermark(self.durable_log_start) {
+        if log_start <= self.lowest_start(leader.low_watermark(self.durable_log_start)) {
             return Some(produce);
         }
         self.purgatory.deleted.add(log_start, NO_DEADLINE, produce);

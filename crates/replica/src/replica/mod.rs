@@ -3,6 +3,7 @@
 mod follower_role;
 mod leader_role;
 mod recovery;
+mod remote_state;
 mod startup_log_comparison;
 mod tombstone_retention;
 mod transaction_rules;
@@ -52,6 +53,8 @@ pub struct Replica<P, F> {
     high_watermark: Offset,
     /// The offset below which all records are durably deleted.
     durable_log_start: Offset,
+    /// The committed start of the remote log, if the partition has one.
+    remote_start: Option<Offset>,
     /// The offset up to which producer state, transactions and leader epochs reflect the log.
     /// Equals the log end offset, except during recovery.
     replayed_end_offset: Offset,
@@ -99,6 +102,7 @@ impl<P, F> Default for Replica<P, F> {
             durable_end_offset: Offset::ZERO,
             high_watermark: Offset::ZERO,
             durable_log_start: Offset::ZERO,
+            remote_start: None,
             replayed_end_offset: Offset::ZERO,
             producers: ProducerState::default(),
             transactions: Transactions::default(),
@@ -194,7 +198,7 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
 
     /// Handles an increase of the log start offset, and wakes the waiting fetches.
     pub fn on_log_start(&mut self, log_start_offset: Offset) -> Wakes<P, F> {
-        self.leader_epochs.truncate_from_start(log_start_offset);
+        self.leader_epochs.truncate_from_start(self.lowest_start(log_start_offset));
         self.damaged_below = self.damaged_below.filter(|below| *below > log_start_offset);
         let watching = self.purgatory.fetches.iter().chain(self.purgatory.follower_fetches.iter());
         let fetches: Vec<F> = watching.cloned().collect();
@@ -228,7 +232,7 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
         let mut produces = match self.purgatory.deleted.is_empty() {
             true => Vec::new(),
             false => {
-                let deleted = leader.low_watermark(self.durable_log_start);
+                let deleted = self.lowest_start(leader.low_watermark(self.durable_log_start));
                 self.purgatory.deleted.complete_up_to(deleted)
             }
         };
@@ -401,6 +405,11 @@ impl<P, F> Replica<P, F> {
             &self.transactions,
         );
         Some((self.replayed_end_offset, bytes))
+    }
+
+    /// Returns the start of a local log, or that of the remote log if it is lower.
+    fn lowest_start(&self, local_start: Offset) -> Offset {
+        self.remote_start.map_or(local_start, |start| start.min(local_start))
     }
 
     /// Advances the log end offset, the producer state and the transactions past an appended batch.

@@ -18,6 +18,8 @@ pub struct RecoveredLog {
     pub high_watermark: Offset,
     /// The newest readable snapshot, with the offset up to which it covers the log.
     pub snapshot: Option<(Offset, PartitionSnapshot)>,
+    /// Whether the topic is tiered, so that leader epochs below the log start offset still matter.
+    pub is_tiered: bool,
 }
 
 /// The batch headers that were read from a log to rebuild its state.
@@ -38,7 +40,8 @@ impl<P, F> Replica<P, F> {
     /// end.
     #[must_use]
     pub fn restore(log: RecoveredLog) -> Replica<P, F> {
-        let RecoveredLog { log_start_offset, log_end_offset, high_watermark, snapshot } = log;
+        let RecoveredLog { log_start_offset, log_end_offset, high_watermark, snapshot, is_tiered } =
+            log;
         let (snapshot_offset, snapshot) =
             snapshot.unwrap_or_else(|| (log_start_offset, PartitionSnapshot::default()));
         assert!(
@@ -51,7 +54,10 @@ impl<P, F> Replica<P, F> {
             producers.pin(&transactions);
         }
         transactions.truncate_from_start(log_start_offset);
-        leader_epochs.truncate_from_start(log_start_offset);
+        // An older snapshot may lack epochs, which the remote log must then supply.
+        if !is_tiered || snapshot_offset < log_start_offset {
+            leader_epochs.truncate_from_start(log_start_offset);
+        }
         // Drop a trailing epoch without records, because the batches after the snapshot may have an
         // older epoch.
         leader_epochs.truncate_from_end(snapshot_offset);

@@ -86,7 +86,7 @@ impl Spill {
         let settings = log.settings();
         let is_leader = log.observer().is_some_and(|observer| observer.is_leader());
         // A follower on a full disk doesn't fetch, so it never learns the leader's log start.
-        let deletes_by_time = is_leader || self.shared.is_disk_full();
+        let deletes_by_time = is_leader || settings.is_tiered || self.shared.is_disk_full();
         let limits = RetentionLimits {
             retention_ms: if deletes_by_time { settings.retention_ms } else { -1 },
             retention_bytes: settings.retention_bytes,
@@ -103,6 +103,9 @@ impl Spill {
             Ok(removable(segments, &log_end, limits, now_ms)?.map(|to| (log_end, to)))
         });
         match found {
+            Ok(Some((_, to))) if settings.is_tiered => {
+                log.observer().iter().for_each(|observer| observer.on_deletable(to));
+            }
             Ok(Some((log_end, to))) => self.raise_log_start(log, &log_end, to),
             Ok(None) => {}
             Err(error) => {

@@ -121,8 +121,7 @@ impl DeleteRecords {
             let results = topic.partitions.iter().zip(slots).map(|(wanted, (slot, partition))| {
                 let code = self.wait.outcome(slot);
                 let deleted = partition.as_ref().filter(|_| code == ErrorCode::None);
-                let low_watermark =
-                    deleted.map_or(NO_LOW_WATERMARK, |p| p.log().log_start_offset().0);
+                let low_watermark = deleted.map_or(NO_LOW_WATERMARK, |p| p.log_start_offset().0);
                 DeleteRecordsPartitionResult::default()
                     .with_partition_index(wanted.partition_index)
                     .with_low_watermark(low_watermark)

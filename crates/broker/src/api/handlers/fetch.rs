@@ -36,6 +36,7 @@ use crate::{
         request_context::RequestContext,
     },
     partition::{Partition, replica_manager::LookupError},
+    remote_store::LoadWait,
 };
 
 /// The cap on `max_wait_ms`. A client that requested more gets an empty response and fetches again.
@@ -131,7 +132,8 @@ enum FetchPhase {
     /// The next round is about to start.
     Idle,
     Reading(ReadRound),
-    Waiting(WaitRegistration),
+    /// Waits for new records, and for any loads from the remote store.
+    Waiting(WaitRegistration, Option<LoadWait>),
     Done,
 }
 
@@ -199,11 +201,13 @@ impl Fetch {
                     }
                     let missing = self.limits.min_bytes.saturating_sub(round.bytes) as u64;
                     let wait = self.scope.wait(&mut self.targets, &round, missing);
-                    self.state = wait.map_or(FetchPhase::Idle, FetchPhase::Waiting);
+                    let waiting = |wait| FetchPhase::Waiting(wait, round.remote_loads.take());
+                    self.state = wait.map_or(FetchPhase::Idle, waiting);
                 }
-                FetchPhase::Waiting(wait) => {
-                    if self.scope.poll(&wait, context).is_pending() {
-                        self.state = FetchPhase::Waiting(wait);
+                FetchPhase::Waiting(wait, loads) => {
+                    let has_loaded = loads.as_ref().is_some_and(|it| it.poll(context).is_ready());
+                    if !has_loaded && self.scope.poll(&wait, context).is_pending() {
+                        self.state = FetchPhase::Waiting(wait, loads);
                         return Poll::Pending;
                     }
                     self.state = FetchPhase::Idle;

@@ -39,7 +39,7 @@ use crate::{
 };
 
 /// The timeout for all searches of one request. The request's own timeout (version 10, KIP-1075) is
-/// meant for remote storage, and kafka-python sends 0.
+/// ignored, because kafka-python sends 0.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An offset with its record's timestamp and leader epoch.
@@ -55,8 +55,12 @@ struct TimestampAndOffset {
 enum OffsetSpec {
     Latest,
     Earliest,
-    /// An offset in tiered storage. There is no tiered storage, so there is no such offset.
-    Tiered,
+    /// The first offset on the leader's disk.
+    EarliestLocal,
+    /// The last offset in the remote store.
+    LatestTiered,
+    /// The first offset that is not in the remote store yet.
+    EarliestPendingUpload,
     Record(SearchTarget),
 }
 
@@ -165,7 +169,8 @@ fn start_lookup(
         _ => replica_selector::leader_offsets(broker, partition, client_epoch),
     };
     let view = view.map_err(|error| error.error_code())?;
-    if isolation == Isolation::ReadCommitted && target != OffsetSpec::Earliest {
+    let depends_on_end = matches!(target, OffsetSpec::Latest | OffsetSpec::Record(_));
+    if isolation == Isolation::ReadCommitted && depends_on_end {
         partition.check_stable(&view).map_err(|error| error.error_code())?;
     }
     let upper = match isolation {
@@ -183,15 +188,24 @@ fn start_lookup(
     let at_offset = |offset: Offset, leader_epoch| {
         Lookup::Done(Ok(TimestampAndOffset { timestamp_ms: -1, offset: offset.0, leader_epoch }))
     };
+    let at_record = |offset: Option<Offset>| match offset {
+        Some(offset) => at_offset(offset, partition.epoch_of(offset)),
+        None => Lookup::Done(Ok(TimestampAndOffset::NONE)),
+    };
     Ok(match target {
         OffsetSpec::Latest => match bound {
             Some(NewLeaderBound { error_code, .. }) => return Err(error_code),
             None => at_offset(upper, view.leader_epoch),
         },
-        OffsetSpec::Earliest => {
-            at_offset(view.log_start_offset, partition.epoch_of(view.log_start_offset))
+        OffsetSpec::Earliest => at_record(Some(view.log_start_offset)),
+        OffsetSpec::EarliestLocal => {
+            at_record(Some(view.local_start_offset.max(view.log_start_offset)))
         }
-        OffsetSpec::Tiered => Lookup::Done(Ok(TimestampAndOffset::NONE)),
+        OffsetSpec::LatestTiered => {
+            let end = view.remote_end_offset.filter(|end| *end > view.log_start_offset);
+            at_record(end.map(|end| end.plus(-1)))
+        }
+        OffsetSpec::EarliestPendingUpload => at_record(view.remote_end_offset),
         OffsetSpec::Record(sought) => Lookup::Queued(Search {
             partition: Arc::clone(partition),
             target: sought,
@@ -201,6 +215,7 @@ fn start_lookup(
             new_leader_bound: bound,
             batch_bytes_max: topic.settings.max_message_bytes as usize,
             before: None,
+            is_remote: false,
         }),
     })
 }
@@ -212,9 +227,9 @@ fn target(timestamp: i64, version: i16) -> Option<OffsetSpec> {
         -1 => Some(OffsetSpec::Latest),
         -2 => Some(OffsetSpec::Earliest),
         -3 if version >= 7 => Some(OffsetSpec::Record(SearchTarget::MaxTimestamp)), // KIP-734
-        -4 if version >= 8 => Some(OffsetSpec::Earliest),                           // KIP-405
-        -5 if version >= 9 => Some(OffsetSpec::Tiered),                             // KIP-1005
-        -6 if version >= 11 => Some(OffsetSpec::Tiered),                            // KIP-1023
+        -4 if version >= 8 => Some(OffsetSpec::EarliestLocal),                      // KIP-405
+        -5 if version >= 9 => Some(OffsetSpec::LatestTiered),                       // KIP-1005
+        -6 if version >= 11 => Some(OffsetSpec::EarliestPendingUpload),             // KIP-1023
         _ => None,
     }
 }
@@ -314,10 +329,10 @@ mod tests {
             (-3, 6, None),
             (-3, 7, Some(OffsetSpec::Record(SearchTarget::MaxTimestamp))),
             (-4, 7, None),
-            (-4, 8, Some(OffsetSpec::Earliest)),
-            (-5, 9, Some(OffsetSpec::Tiered)),
+            (-4, 8, Some(OffsetSpec::EarliestLocal)),
+            (-5, 9, Some(OffsetSpec::LatestTiered)),
             (-6, 10, None),
-            (-6, 11, Some(OffsetSpec::Tiered)),
+            (-6, 11, Some(OffsetSpec::EarliestPendingUpload)),
             (-7, 11, None),
         ];
         for (timestamp, version, expected) in cases {

@@ -130,6 +130,9 @@ impl Publisher {
         if !was_registered {
             self.parts.replicas.begin_startup_checks(specs.iter().map(|spec| spec.id).collect());
         }
+        if !was_registered || !delta.remote_logs.is_empty() {
+            self.parts.replicas.apply_remote_logs(self.image.remote(), &delta.remote_logs);
+        }
         let recovered = &mut self.parts.recovered;
         self.parts.replicas.apply(specs, &removed, &mut |id| recovered.remove(&id));
         self.remove_unopened(&removed);
@@ -140,6 +143,9 @@ impl Publisher {
         // Notify the coordinator before any client can see that a topic was deleted or recreated.
         self.notify_coordinators(!removed.is_empty());
         self.parts.published.store(Arc::clone(&self.image));
+        if !was_registered || delta.features {
+            self.parts.replicas.tiering_link().urgent.notify_one();
+        }
         if let Some(cluster) = &self.parts.cluster {
             cluster.published.send_replace(self.image.index());
         }

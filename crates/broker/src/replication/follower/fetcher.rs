@@ -43,6 +43,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const WINDOW_MIN: usize = 64 << 10;
 /// Backoff for a partition whose leader epoch is ahead of the published metadata.
 const METADATA_BACKOFF: Duration = Duration::from_millis(10);
+/// How often a partition checks whether its log has restarted at the remote end.
+const RESTART_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The longest time until a throttled partition notices a new rate, or that it is in sync.
 const THROTTLE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// A placeholder request number for a position that has not been sent yet.
@@ -270,6 +272,9 @@ impl Fetcher {
                 }
             });
             match position {
+                Some(Some(_)) if partition.defer_fetch() => {
+                    self.delay(id, Instant::now() + RESTART_CHECK_INTERVAL);
+                }
                 Some(Some(current)) => {
                     (state.since, state.sent_in) = (self.number, Some(current.leader_epoch));
                     positions.push(current);

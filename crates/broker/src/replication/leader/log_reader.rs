@@ -73,7 +73,8 @@ pub(crate) fn start_read(
     let FetchPosition { leader_epoch, fetch_offset, .. } = state.position;
     let offsets =
         state.partition.offsets_for_follower(leader_epoch).map_err(FollowerRead::failed)?;
-    let (_, log_start_offset, log_end_offset) = offsets;
+    let (log_start_offset, log_end_offset) = (state.partition.log().log_start_offset(), offsets.2);
+    let log_start_offset = log_start_offset.max(offsets.1);
     if fetch_offset < log_start_offset {
         let outcome = FetchOutcome::OutOfRange { log_start_offset, log_end_offset };
         return Err(FollowerRead::last(outcome));

@@ -230,6 +230,7 @@ impl Node {
             (*snapshot_offset, PartitionSnapshot::decode(bytes).expect("it was encoded here"))
         });
         let found = RecoveredLog {
+            is_tiered: false,
             log_start_offset: *start,
             log_end_offset: *end,
             high_watermark: *start,

@@ -1,5 +1,5 @@
 //! One read pass of a Fetch request over its partitions, from memory if possible and else from
-//! disk.
+//! disk. A pass never waits for the remote store: it starts the loads, and takes what is ready.
 //!
 //! While a disk read is in flight, the pass continues with the partitions whose records are sure to
 //! fit into the response. So disk reads overlap, and the response still fills in partition order.
@@ -18,12 +18,15 @@ use tidelog_protocol::{
     fetch::{AbortedTransaction, EpochEndOffset, FetchPartition, FetchPartitionResponse},
 };
 use tidelog_replica::{EpochEnd, StableRange};
-use tidelog_types::{Compression, ErrorCode, LeaderEpoch, Offset, transaction_messages};
+use tidelog_types::{Compression, Entry, ErrorCode, LeaderEpoch, Offset, transaction_messages};
 use tidelog_wal::{ColdRead, ColdReply, ReadError, ReadOutcome, SendableBatches};
 use tokio::sync::oneshot;
 
 use super::{Fetch, FetchLimits, FetchTarget};
-use crate::partition::{OffsetSnapshot, Partition, error_codes};
+use crate::{
+    partition::{OffsetSnapshot, Partition, error_codes},
+    remote_store::{LoadWait, RemoteRead},
+};
 
 /// The first version whose clients can decompress zstd (KIP-110).
 const ZSTD_FROM: i16 = 10;
@@ -50,6 +53,8 @@ pub(super) struct ReadRound {
     /// Whether a disk read found that its first batch didn't fit into the rest of the response.
     /// Further disk reads would most likely find the same.
     is_full: bool,
+    /// Set if a partition was read from the remote store.
+    pub(super) remote_loads: Option<LoadWait>,
 }
 
 /// Passes the result of a disk read to the waiting fetch.
@@ -223,17 +228,32 @@ impl Fetch {
         let (offsets, is_limited) = (request.fetch_offset..upper, budget < partition_max_bytes);
         // The queued reads may leave more space than they have reserved.
         let must_be_complete = is_overlapping && is_limited;
-        match partition.log().read_with_aborts(offsets, budget, is_first, &range.abort_files) {
-            Ok(ReadOutcome::Entries(entries)) => {
-                let end_offset = entries.last().map(|last| last.batch_header().next_offset());
-                if must_be_complete && end_offset != Some(upper) {
-                    return PartitionRead::Deferred;
-                }
-                let records = RecordChunks::Entries(entries);
-                let mut response = partition_response(view, request, self.limits, records);
-                list_aborts(&mut response, range.aborts.iter(), end_offset.unwrap_or_default());
-                PartitionRead::Ready(response, Some(view.leader_epoch))
+        let respond = |entries: Vec<Entry>, aborts: &[transaction_messages::AbortedTransaction]| {
+            let end_offset = entries.last().map(|last| last.batch_header().next_offset());
+            if must_be_complete && end_offset != Some(upper) {
+                return PartitionRead::Deferred;
             }
+            let records = RecordChunks::Entries(entries);
+            let mut response = partition_response(view, request, self.limits, records);
+            list_aborts(&mut response, aborts.iter(), end_offset.unwrap_or_default());
+            PartitionRead::Ready(response, Some(view.leader_epoch))
+        };
+        if offsets.start < view.local_start_offset {
+            let loads = round.remote_loads.get_or_insert_default();
+            return match partition.try_read_remote(offsets.start, loads) {
+                Some(RemoteRead::Ready(Ok(block))) => {
+                    let aborts: Vec<_> = block.aborts_from(offsets.start).collect();
+                    respond(block.read(offsets, budget, is_first), &aborts)
+                }
+                Some(RemoteRead::Loading) => nothing(),
+                // Never OFFSET_OUT_OF_RANGE, which would reset the consumer.
+                Some(RemoteRead::Ready(Err(_))) | None => {
+                    PartitionRead::failed(request, ErrorCode::KafkaStorageError)
+                }
+            };
+        }
+        match partition.log().read_with_aborts(offsets, budget, is_first, &range.abort_files) {
+            Ok(ReadOutcome::Entries(entries)) => respond(entries, &range.aborts),
             Ok(ReadOutcome::Cold(_)) if !self.is_next => PartitionRead::Deferred,
             Ok(ReadOutcome::Cold(_))
                 if round.is_full && !is_first && round.bytes >= self.limits.min_bytes =>
@@ -253,8 +273,23 @@ impl Fetch {
                 };
                 start_disk_read(partition, *view, range, read, is_limited, request)
             }
-            Err(error) => PartitionRead::failed(request, error_codes::read(&error)),
+            Err(error) => self.unreadable(view, request, &error),
         }
+    }
+
+    /// Returns the result of a failed local read. In a tiered partition, records that were deleted
+    /// meanwhile may be in the remote log, where the next round looks for them.
+    fn unreadable(
+        &self,
+        view: &OffsetSnapshot,
+        request: &FetchPartition,
+        error: &ReadError,
+    ) -> PartitionRead {
+        if view.remote_end_offset.is_some() && matches!(error, ReadError::OffsetOutOfRange { .. }) {
+            let response = partition_response(view, request, self.limits, RecordChunks::None);
+            return PartitionRead::Ready(response, Some(view.leader_epoch));
+        }
+        PartitionRead::failed(request, error_codes::read(error))
     }
 
     fn finish_cold(
@@ -265,7 +300,7 @@ impl Fetch {
     ) -> PartitionRead {
         let SendableBatches { chunks, file, next_offset, aborts } = match outcome {
             Ok(batches) => batches,
-            Err(error) => return PartitionRead::failed(request, error_codes::read(&error)),
+            Err(error) => return self.unreadable(&cold.view, request, &error),
         };
         let records = match file {
             Some(file) => RecordChunks::File(chunks, file),
@@ -292,6 +327,7 @@ impl ReadRound {
             queued: VecDeque::new(),
             queued_bytes: 0,
             is_full: false,
+            remote_loads: None,
         }
     }
 

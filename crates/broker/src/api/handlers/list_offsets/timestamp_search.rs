@@ -1,11 +1,12 @@
 //! Searches one partition by timestamp for ListOffsets.
 //!
-//! The WAL's reader thread finds candidate batches, and the record walker decompresses them. If
-//! none has the record, the search continues after them.
+//! The remote log's indexes or the WAL's reader thread find candidate batches, and the record
+//! walker decompresses them. If none has the record, the search continues after them.
 
 use std::sync::Arc;
 
 use tidelog_protocol::record_iterator::{first_at_or_after, with_max_timestamp};
+use tidelog_remote::Block;
 use tidelog_types::{Entry, ErrorCode, Offset};
 use tidelog_wal::{ColdReply, ReadError};
 use tokio::sync::oneshot;
@@ -15,6 +16,7 @@ use crate::{
     api::timestamp_scan_thread::{RecordWalker, WalkerPermit},
     common::decompression_limits::DECOMPRESSED_BYTES_MAX,
     partition::{Partition, error_codes},
+    remote_store::RemoteError,
 };
 
 /// The total size of the small batches that a search processes at once.
@@ -30,6 +32,7 @@ pub(super) enum SearchTarget {
 }
 
 /// A timestamp search over a range of a partition's records.
+#[derive(Clone)]
 pub(super) struct Search {
     pub(super) partition: Arc<Partition>,
     pub(super) target: SearchTarget,
@@ -40,6 +43,8 @@ pub(super) struct Search {
     pub(super) batch_bytes_max: usize,
     /// The record with the largest timestamp before `from`.
     pub(super) before: Option<TimestampAndOffset>,
+    /// Whether the batches being scanned are one block of the remote log.
+    pub(super) is_remote: bool,
 }
 
 /// The limit on results while a new leader's high watermark is below the start of its epoch
@@ -86,12 +91,18 @@ impl Search {
     ) -> Result<TimestampAndOffset, ErrorCode> {
         let bound = self.new_leader_bound;
         loop {
+            let block = self.next_remote_block().await.or(Err(ErrorCode::KafkaStorageError))?;
+            self.is_remote = block.is_some();
             // Reserve memory for the batches before reading them, so that no read is wasted.
             let permit = walker.reserve(self.batch_bytes_max.max(BATCHES_BYTES)).await;
             let (sender, step) = oneshot::channel();
-            self.find_batches(sender, walker.clone(), permit);
+            self.clone().find_batches(block, sender, walker.clone(), permit);
             // The channel closes if a thread has exited or the log is closing.
-            match step.await.unwrap_or(Err(ErrorCode::RequestTimedOut))? {
+            let step = step.await.unwrap_or(Err(ErrorCode::RequestTimedOut));
+            if !self.is_remote && self.partition.remote_reader_for(self.from).is_some() {
+                continue; // local retention has overtaken the search
+            }
+            match step? {
                 SearchStep::Found(result) => {
                     return bound.map_or(Ok(result), |it| it.check(result));
                 }
@@ -100,8 +111,37 @@ impl Search {
         }
     }
 
+    /// Skips the remote blocks that can't have the record, and returns the first that may. Returns
+    /// `None` once the search has reached the local log.
+    async fn next_remote_block(&mut self) -> Result<Option<Arc<Block>>, RemoteError> {
+        self.from = self.from.max(self.partition.log_start_offset());
+        let Some(reader) = self.partition.remote_reader_for(self.from) else {
+            return match self.from < self.partition.log().log_start_offset() && self.is_tiered() {
+                true => Err(RemoteError::Other("this node has no remote store".to_owned())),
+                false => Ok(None),
+            };
+        };
+        let timestamp_ms = match self.target {
+            SearchTarget::AtOrAfter(timestamp_ms) => timestamp_ms,
+            SearchTarget::MaxTimestamp => {
+                let to_beat = self.before.map_or(i64::MIN, |it| it.timestamp_ms.saturating_add(1));
+                reader.known_max_timestamp(self.from).await?.max(to_beat)
+            }
+        };
+        self.from = reader.find_timestamp(self.from, timestamp_ms).await?;
+        match self.from < reader.local_start {
+            true => reader.read(self.from).await.map(Some),
+            false => Ok(None),
+        }
+    }
+
+    fn is_tiered(&self) -> bool {
+        self.partition.tier_status().is_some()
+    }
+
     fn find_batches(
         self,
+        block: Option<Arc<Block>>,
         sender: oneshot::Sender<Result<SearchStep, ErrorCode>>,
         walker: RecordWalker,
         permit: WalkerPermit,
@@ -109,6 +149,9 @@ impl Search {
         let log = self.partition.log().clone();
         let Search { target, from, upper, .. } = self;
         let done = Box::new(SearchReply { sender, walker, permit, search: self });
+        if let Some(block) = block {
+            return done.done(Ok(block.read(from..upper, usize::MAX, true)));
+        }
         match target {
             SearchTarget::AtOrAfter(timestamp_ms) => {
                 log.find_by_timestamp(timestamp_ms, from, upper, done);
@@ -163,6 +206,7 @@ impl Search {
             header.base_offset < self.from && header.latest_timestamp() > max_ms
         });
         match partial {
+            _ if self.is_remote => self.continue_after(batches.last(), latest),
             Some(_) => self.continue_after(partial, latest),
             None => SearchStep::Found(latest.unwrap_or(TimestampAndOffset::NONE)),
         }

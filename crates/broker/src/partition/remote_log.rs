@@ -1,0 +1,367 @@
+//! A partition's side of tiered storage: where its two tiers meet, and what must change there.
+//!
+//! The log's start offset is the *local start*. Clients see the start of the remote log instead.
+//! The partition only records what is due; the tiering task does the work with the store.
+
+use std::{sync::Arc, time::Duration};
+
+use tidelog_replica::{Leadership, PartitionSnapshot};
+use tidelog_types::{BrokerId, LeaderEpoch, Offset, remote_log::RemoteLog};
+use tidelog_wal::{Log, StorageError};
+use tokio::sync::Notify;
+use tracing::{info, warn};
+
+use super::{LockedReplica, Partition, wake_all};
+use crate::remote_store::{LoadWait, LogReader, RemoteRead, RemoteReader};
+
+/// How long a replica that lacks the producer state of its remote records rejects appends. After
+/// that it accepts them without, so that writes survive an outage of the store.
+const REMOTE_STATE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What the tiered partitions of a broker share.
+#[derive(Default)]
+pub(crate) struct TieringLink {
+    /// `None` on a node without a store.
+    pub reader: Option<Arc<RemoteReader>>,
+    /// Wakes the tiering task for work that a client or a replica waits for.
+    pub urgent: Notify,
+}
+
+/// The state of a partition whose topic is tiered.
+pub(super) struct Tier {
+    link: Arc<TieringLink>,
+    cache_key: u64,
+    log: Option<RemoteLog>,
+    /// The offset below which local retention would delete.
+    deletable_below: Offset,
+    /// The start that DeleteRecords requests wait for.
+    requested_start: Offset,
+    /// Whether this follower's empty log waits to restart at the remote end.
+    awaits_restart: bool,
+    /// The leadership that begins once the log has restarted at the remote end.
+    deferred_leadership: Option<(BrokerId, Leadership)>,
+    /// The log's truncation count when it last got the state of a manifest.
+    merged_at: Option<u64>,
+    /// Until when appends wait for the state of a manifest.
+    merge_deadline: Option<Duration>,
+}
+
+/// The state of a tiered partition at one instant.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct TierStatus {
+    /// The committed remote log, or else an empty one at the local start.
+    pub log: RemoteLog,
+    /// Set if this broker leads.
+    pub leader_epoch: Option<LeaderEpoch>,
+    pub local_start: Offset,
+    pub local_bytes: u64,
+    /// The offset up to which records are decided and may be uploaded.
+    pub stable_end: Offset,
+    pub log_end: Offset,
+    /// The offset below which local retention would delete.
+    pub deletable_below: Offset,
+    /// The start that DeleteRecords requests wait for.
+    pub requested_start: Offset,
+    /// Whether [`Partition::apply_manifest`] has work to do.
+    pub needs_manifest: bool,
+}
+
+impl Partition {
+    /// Applies the topic's settings and the partition's remote log from the metadata. `None` means
+    /// that the topic is not tiered.
+    pub(super) fn set_tiering(&self, link: Option<&Arc<TieringLink>>, log: Option<RemoteLog>) {
+        let mut state = self.shared.lock();
+        match (link, &mut state.tier) {
+            (None, None) => return,
+            (None, tier) => *tier = None,
+            (Some(link), tier @ None) => *tier = Some(Box::new(Tier::new(link))),
+            // The settings may have changed, so retention must report this again.
+            (Some(_), Some(tier)) => tier.deletable_below = Offset::ZERO,
+        }
+        drop(state);
+        self.set_remote_log(log);
+    }
+
+    /// Applies a committed change of the remote log.
+    pub(super) fn set_remote_log(&self, log: Option<RemoteLog>) {
+        let (mut state, now) = (self.shared.lock(), self.shared.clock.elapsed());
+        let log = log.filter(|_| state.tier.is_some());
+        state.tier.iter_mut().for_each(|tier| tier.log = log);
+        let wakes =
+            state.replica.set_remote_start(log.map(|it| it.start), self.log.log_start_offset());
+        if state.lacks_remote_state(&self.log)
+            && let Some(tier) = state.tier.as_mut().filter(|tier| tier.merge_deadline.is_none())
+        {
+            tier.merge_deadline = Some(now + REMOTE_STATE_TIMEOUT);
+            tier.link.urgent.notify_one();
+        }
+        drop(state);
+        wakes.into_iter().for_each(wake_all);
+        self.delete_below_remote_start();
+    }
+
+    /// Deletes a leader's records below the committed start. Its followers do so when they fetch.
+    pub(super) fn delete_below_remote_start(&self) {
+        let state = self.shared.lock();
+        let Some(log) = state.remote_log().filter(|_| state.replica.leader().is_some()) else {
+            return;
+        };
+        if log.start > self.log.log_start_offset() {
+            self.log.advance_log_start(log.start, Box::new(|| {}));
+        }
+    }
+
+    /// Returns whether the log must restart at the remote end before this broker can lead. If so,
+    /// the leadership begins after [`Partition::apply_manifest`].
+    pub(super) fn defer_leadership(&self, me: BrokerId, leadership: &Leadership) -> bool {
+        let mut state = self.shared.lock();
+        let is_new = !state.leads_in(leadership.leader_epoch);
+        let is_deferred = is_new && state.conflicts_with_remote(&self.log);
+        state.cancel_restart();
+        let Some(tier) = state.tier.as_mut().filter(|_| is_deferred) else { return false };
+        tier.deferred_leadership = Some((me, leadership.clone()));
+        tier.link.urgent.notify_one();
+        state.on_durable = None;
+        let failed = state.replica.resign();
+        drop(state);
+        wake_all(failed);
+        true
+    }
+
+    /// Returns whether this follower must not fetch yet, because its log is empty and will restart
+    /// at the remote end.
+    pub(crate) fn defer_fetch(&self) -> bool {
+        let mut state = self.shared.lock();
+        let log_end = state.replica.log_end_offset();
+        let Some(tier) = &mut state.tier else { return false };
+        let is_waiting = tier.awaits_restart;
+        tier.awaits_restart = tier.log.and_then(|it| it.records).is_some_and(|it| it.end > log_end)
+            && self.log.log_start_offset() == log_end
+            && tier.merged_at != Some(self.log.truncation_count());
+        if tier.awaits_restart && !is_waiting {
+            tier.link.urgent.notify_one();
+        }
+        tier.awaits_restart
+    }
+
+    /// Returns the first offset that clients can read.
+    #[must_use]
+    pub fn log_start_offset(&self) -> Offset {
+        self.shared.lock().log_start_offset(&self.log)
+    }
+
+    /// Tries to read the block that contains `from`. Returns `None` unless that offset is only in
+    /// the remote log.
+    #[must_use]
+    pub fn try_read_remote(&self, from: Offset, wait: &LoadWait) -> Option<RemoteRead> {
+        Some(self.remote_reader_for(from)?.try_read(from, wait))
+    }
+
+    /// Returns a reader if `offset` is only in the remote log.
+    pub(crate) fn remote_reader_for(&self, offset: Offset) -> Option<LogReader> {
+        self.remote_reader().filter(|it| (it.log.start..it.local_start).contains(&offset))
+    }
+
+    /// Returns a reader of the committed remote log, if there is one.
+    pub(crate) fn remote_reader(&self) -> Option<LogReader> {
+        let state = self.shared.lock();
+        let Tier { link, cache_key, log, .. } = state.tier.as_deref()?;
+        let (log, reader) = ((*log)?, link.reader.clone()?);
+        let local_start = self.log.log_start_offset();
+        Some(LogReader { reader, id: self.id(), cache_key: *cache_key, log, local_start })
+    }
+
+    /// Returns `None` unless the topic is tiered.
+    pub(crate) fn tier_status(&self) -> Option<TierStatus> {
+        let state = self.shared.lock();
+        let (tier, replica) = (state.tier.as_ref()?, &state.replica);
+        let local_start = self.log.log_start_offset();
+        Some(TierStatus {
+            log: tier.log.unwrap_or(RemoteLog { start: local_start, records: None }),
+            leader_epoch: replica.leader().map(|leader| leader.leader_epoch()),
+            local_start,
+            local_bytes: self.log.size_bytes(),
+            stable_end: replica.last_stable_offset(),
+            log_end: replica.log_end_offset(),
+            deletable_below: tier.deletable_below,
+            requested_start: tier.requested_start,
+            needs_manifest: tier.must_restart()
+                || state.lacks_remote_state(&self.log)
+                || state.deletable_end(&self.log) > local_start,
+        })
+    }
+
+    /// Acts on the manifest of `log`, which the caller has just read from the store: restarts the
+    /// log at the remote end, adds missing state, or deletes local records. Blocks on the disk.
+    ///
+    /// # Errors
+    /// If the log is closed, or records that it must keep can't be saved right now.
+    pub(crate) fn apply_manifest(
+        &self,
+        log: RemoteLog,
+        snapshot: PartitionSnapshot,
+    ) -> Result<(), StorageError> {
+        let must_restart = self.shared.lock().tier.as_ref().is_some_and(|it| it.must_restart());
+        if must_restart {
+            return self.restart_at_remote_end(log, snapshot);
+        }
+        let _apply = self.shared.lock_apply();
+        let mut state = self.shared.lock();
+        if state.lacks_remote_state(&self.log) {
+            state.merge_remote_state(&self.log, log.end(), snapshot);
+        }
+        let end = state.deletable_end(&self.log).min(log.end());
+        if end > self.log.log_start_offset() {
+            self.log.advance_log_start(end, Box::new(|| {}));
+        }
+        Ok(())
+    }
+
+    fn restart_at_remote_end(
+        &self,
+        log: RemoteLog,
+        snapshot: PartitionSnapshot,
+    ) -> Result<(), StorageError> {
+        let (_apply, end) = (self.shared.lock_apply(), log.end());
+        let is_wanted = || self.shared.lock().tier.as_ref().is_some_and(|it| it.must_restart());
+        let (local_start, log_end) = (self.log.log_start_offset(), self.log.log_end_offset());
+        let diverging = self
+            .shared
+            .lock()
+            .replica
+            .leader_epochs()
+            .diverges_from(&snapshot.leader_epochs, local_start..log_end.min(end));
+        if let Some(from) = diverging
+            && !self.save_truncated(from..log_end, &is_wanted)?
+        {
+            return Ok(());
+        }
+        let _role = self.shared.lock_role();
+        let mut state = self.shared.lock();
+        let (own_epoch, conflicts) =
+            (state.replica.leader_epoch(), state.conflicts_with_remote(&self.log));
+        let Some(tier) = state.tier.as_mut().filter(|tier| tier.must_restart()) else {
+            return Ok(());
+        };
+        // A previous leader may have uploaded more before this one was elected.
+        if tier.deferred_leadership.is_some() && tier.log.is_some_and(|it| it.end() != end) {
+            return Ok(());
+        }
+        let leadership = tier.deferred_leadership.take();
+        tier.awaits_restart = false;
+        if conflicts && (leadership.is_some() || log_end < end) {
+            let leader_epoch = leadership.as_ref().map_or(own_epoch, |(_, it)| it.leader_epoch);
+            state.replica.prepare_truncation(end);
+            self.log.reset(leader_epoch, end)?;
+            state.replica.on_reset(end, self.log.durable_end_offset());
+            state.merge_remote_state(&self.log, end, snapshot);
+            let partition = self.log.name();
+            match leadership {
+                Some(_) => warn!(
+                    partition, old_end_offset = %log_end, start_offset = %end,
+                    "the new leader lacks records that are in the remote store; its log continues \
+                     after them"
+                ),
+                None => {
+                    info!(partition, start_offset = %end, "copying the leader's log from the remote end")
+                }
+            }
+        }
+        let now = self.shared.clock.elapsed();
+        let wakes = leadership.map(|(me, leadership)| state.replica.lead(me, &leadership, now));
+        state.schedule_isr_check();
+        drop(state);
+        wakes.into_iter().for_each(wake_all);
+        Ok(())
+    }
+}
+
+impl LockedReplica {
+    pub(super) fn remote_log(&self) -> Option<RemoteLog> {
+        self.tier.as_ref()?.log
+    }
+
+    /// Returns the first offset that clients can read.
+    pub(super) fn log_start_offset(&self, log: &Log) -> Offset {
+        self.remote_log().map_or_else(|| log.log_start_offset(), |remote| remote.start)
+    }
+
+    /// Returns whether appends must wait for the producer state of the remote records.
+    pub(super) fn awaits_remote_state(&self, now: Duration) -> bool {
+        self.tier.as_ref().and_then(|tier| tier.merge_deadline).is_some_and(|until| now < until)
+    }
+
+    /// Forgets a restart that the previous role waited for.
+    pub(super) fn cancel_restart(&mut self) {
+        if let Some(tier) = &mut self.tier {
+            (tier.awaits_restart, tier.deferred_leadership) = (false, None);
+        }
+    }
+
+    fn conflicts_with_remote(&self, log: &Log) -> bool {
+        self.remote_log().is_some_and(|it| self.replica.conflicts_with(&it, log.log_start_offset()))
+    }
+
+    /// Returns whether the log was opened or restarted without a snapshot of the remote records.
+    fn lacks_remote_state(&self, log: &Log) -> bool {
+        let Some((tier, remote)) = self.tier.as_ref().zip(self.remote_log()) else { return false };
+        remote.records.is_some()
+            && remote.start < log.log_start_offset()
+            && self.replica.leader_epochs().epoch_of(remote.start).is_none()
+            && tier.merged_at != Some(log.truncation_count())
+            && !self.conflicts_with_remote(log)
+    }
+
+    fn merge_remote_state(&mut self, log: &Log, end: Offset, snapshot: PartitionSnapshot) {
+        self.replica.merge_remote_state(end, snapshot);
+        self.count_producers();
+        log.request_snapshot();
+        if let Some(tier) = &mut self.tier {
+            (tier.merged_at, tier.merge_deadline) = (Some(log.truncation_count()), None);
+        }
+    }
+
+    /// Returns the offset below which local records are both unwanted and in the remote log.
+    fn deletable_end(&self, log: &Log) -> Offset {
+        let Some((tier, remote)) = self.tier.as_ref().zip(self.remote_log()) else {
+            return Offset::ZERO;
+        };
+        match remote.records.filter(|_| !self.conflicts_with_remote(log)) {
+            Some(records) => {
+                tier.deletable_below.min(records.end).min(self.replica.high_watermark())
+            }
+            None => Offset::ZERO,
+        }
+    }
+}
+
+impl Tier {
+    fn new(link: &Arc<TieringLink>) -> Tier {
+        Tier {
+            link: Arc::clone(link),
+            cache_key: link.reader.as_ref().map_or(0, |reader| reader.new_cache_key()),
+            log: None,
+            deletable_below: Offset::ZERO,
+            requested_start: Offset::ZERO,
+            awaits_restart: false,
+            deferred_leadership: None,
+            merged_at: None,
+            merge_deadline: None,
+        }
+    }
+
+    /// Records the offset below which local retention would delete.
+    pub fn set_deletable_below(&mut self, offset: Offset) {
+        self.deletable_below = offset;
+    }
+
+    /// Makes the tiering task commit a start of at least `offset`.
+    pub fn request_start(&mut self, offset: Offset) {
+        self.requested_start = self.requested_start.max(offset);
+        self.link.urgent.notify_one();
+    }
+
+    fn must_restart(&self) -> bool {
+        self.awaits_restart || self.deferred_leadership.is_some()
+    }
+}

@@ -1,0 +1,51 @@
+//! Commits the changes of remote logs, for many partitions in one request.
+
+use tidelog_types::{ErrorCode, remote_log::RemoteLogChange};
+use tokio::sync::{mpsc, oneshot};
+
+use super::{controller_link::ControllerLink, jobs::JobError};
+use crate::remote_store::RemoteError;
+
+/// The most changes in one request, and in the queue.
+const CHANGES_MAX: usize = 1000;
+
+type QueuedChange = (RemoteLogChange, oneshot::Sender<Result<(), JobError>>);
+
+/// The queue of changes that wait for the request in flight.
+pub(super) struct CommitQueue(mpsc::Sender<QueuedChange>);
+
+impl CommitQueue {
+    /// Returns the queue, and the task that sends its changes.
+    pub fn new(link: ControllerLink) -> (CommitQueue, impl Future<Output = ()>) {
+        let (sender, mut receiver) = mpsc::channel::<QueuedChange>(CHANGES_MAX);
+        let task = async move {
+            let mut queued = Vec::new();
+            while receiver.recv_many(&mut queued, CHANGES_MAX).await > 0 {
+                let results = link.commit(queued.iter().map(|(change, _)| *change).collect()).await;
+                for (index, (_, reply)) in queued.drain(..).enumerate() {
+                    let result = match results.as_ref().map(|results| results.get(index)) {
+                        Ok(Some(Ok(()))) => Ok(()),
+                        Ok(Some(Err(_)) | None) => Err(JobError::Outdated),
+                        Err(code) => Err(unreachable_controller(*code)),
+                    };
+                    let _ = reply.send(result); // the job may have been aborted
+                }
+            }
+        };
+        (CommitQueue(sender), task)
+    }
+
+    /// Commits a change. On success, this broker's partition has it.
+    pub async fn commit(&self, change: RemoteLogChange) -> Result<(), JobError> {
+        let (reply, result) = oneshot::channel();
+        self.0.send((change, reply)).await.map_err(|_| JobError::Outdated)?;
+        result.await.unwrap_or(Err(JobError::Outdated))
+    }
+}
+
+fn unreachable_controller(code: ErrorCode) -> JobError {
+    match code {
+        ErrorCode::NotController => JobError::Outdated,
+        code => RemoteError::Other(format!("cannot commit the remote log: {}", code.text())).into(),
+    }
+}

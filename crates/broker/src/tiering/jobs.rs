@@ -1,0 +1,151 @@
+//! The jobs that the scheduler starts for a partition.
+
+use std::sync::Arc;
+
+use tidelog_remote::{
+    Extent,
+    retention::{LocalLog, Retention},
+};
+use tidelog_replica::PartitionSnapshot;
+use tidelog_types::{
+    LeaderEpoch, Offset,
+    remote_log::{RemoteLog, RemoteLogChange, RemoteRecords},
+};
+
+use super::{Tiering, upload};
+use crate::{
+    common::spawn_blocking::spawn_blocking,
+    partition::{Partition, remote_log::TierStatus},
+    remote_store::RemoteError,
+};
+
+/// Work on one partition, with the store or the controller.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Job {
+    /// The leader commits a new start. That needs no store.
+    RaiseStart(Offset),
+    /// A replica reads the manifest, and acts on it.
+    ApplyManifest,
+    /// The leader applies retention to the remote log, uploads, or both.
+    Extend { retention: Option<Retention>, uploads: bool },
+}
+
+/// The reason why a job must be repeated.
+#[derive(Debug)]
+pub(super) enum JobError {
+    /// The leader, the controller or the remote log has changed meanwhile.
+    Outdated,
+    /// An operator may have to act.
+    Failed(RemoteError),
+}
+
+/// A leader's view of its partition, on which one change of the remote log builds.
+pub(super) struct LedPartition<'a> {
+    pub tiering: &'a Arc<Tiering>,
+    pub partition: &'a Partition,
+    pub status: TierStatus,
+    leader_epoch: LeaderEpoch,
+}
+
+impl From<RemoteError> for JobError {
+    fn from(error: RemoteError) -> JobError {
+        JobError::Failed(error)
+    }
+}
+
+impl Job {
+    pub async fn run(
+        self,
+        tiering: &Arc<Tiering>,
+        partition: &Arc<Partition>,
+    ) -> Result<(), JobError> {
+        let led = || LedPartition::of(tiering, partition);
+        match self {
+            Job::RaiseStart(start) => {
+                let led = led()?;
+                led.commit(led.status.log.starting_at(start)).await
+            }
+            Job::ApplyManifest => apply_manifest(tiering, partition).await,
+            // Neither failure may stop the other part.
+            Job::Extend { retention, uploads } => {
+                let retained = match retention {
+                    Some(retention) => led()?.apply_retention(retention).await,
+                    None => Ok(()),
+                };
+                if uploads {
+                    upload::run(&led()?).await?;
+                }
+                retained
+            }
+        }
+    }
+}
+
+impl<'a> LedPartition<'a> {
+    fn of(tiering: &'a Arc<Tiering>, partition: &'a Partition) -> Result<Self, JobError> {
+        let status = partition.tier_status().ok_or(JobError::Outdated)?;
+        let leader_epoch = status.leader_epoch.ok_or(JobError::Outdated)?;
+        Ok(LedPartition { tiering, partition, status, leader_epoch })
+    }
+
+    /// Replaces the remote log, unless the leader or the manifest has changed since this view.
+    pub async fn commit(&self, next: RemoteLog) -> Result<(), JobError> {
+        let (id, previous_manifest) = (self.partition.id(), self.status.log.manifest());
+        let change =
+            RemoteLogChange { id, leader_epoch: self.leader_epoch, previous_manifest, next };
+        self.tiering.commits.commit(change).await
+    }
+
+    /// Commits the start that retention allows, and the summary of the chunks that remain.
+    async fn apply_retention(&self, retention: Retention) -> Result<(), JobError> {
+        let TierStatus { log, local_start, local_bytes, .. } = self.status;
+        let reader = self.partition.remote_reader().filter(|it| it.log == log);
+        let (reader, mut start) = (reader.ok_or(JobError::Outdated)?, log.start);
+        let mut extents = reader.extents_from(start).await?;
+        let mut local = LocalLog { start: local_start, bytes: local_bytes };
+        while let Some(higher) = retention.new_start(&extents, local) {
+            let deleted = extents.iter().filter(|it| it.end > local_start && it.end <= higher);
+            local.bytes = local.bytes.saturating_sub(deleted.map(|it| it.bytes).sum());
+            (start, extents) = (higher, reader.extents_from(higher).await?);
+        }
+        let records = log.records.and_then(|records| summarize(records, &extents));
+        let next = RemoteLog { start, records };
+        if next == log { Ok(()) } else { self.commit(next).await }
+    }
+}
+
+/// Returns `records` with the size and the first chunk of these extents, if there are any.
+pub(super) fn summarize(records: RemoteRecords, extents: &[Extent]) -> Option<RemoteRecords> {
+    let first = extents.first()?;
+    let bytes = extents.iter().map(|extent| extent.bytes).sum();
+    Some(RemoteRecords {
+        bytes,
+        first_chunk_end: first.end,
+        first_chunk_ms: first.newest_ms,
+        ..records
+    })
+}
+
+/// Decodes a manifest's snapshot.
+pub(super) fn decode_snapshot(bytes: &[u8]) -> Result<PartitionSnapshot, RemoteError> {
+    PartitionSnapshot::decode(bytes).map_err(|error| {
+        RemoteError::Other(format!("cannot decode the manifest's snapshot: {error}"))
+    })
+}
+
+/// Reads the manifest past all caches, because it must prove that this node can reach the records.
+async fn apply_manifest(tiering: &Tiering, partition: &Arc<Partition>) -> Result<(), JobError> {
+    let log = partition.tier_status().ok_or(JobError::Outdated)?.log;
+    let snapshot = match log.manifest() {
+        Some(id) => {
+            let folder = tiering.store.folder(&tiering.image.load(), partition.id());
+            decode_snapshot(&folder.manifest(id).await?.snapshot)?
+        }
+        None => PartitionSnapshot::default(),
+    };
+    let partition = Arc::clone(partition);
+    match spawn_blocking(move || partition.apply_manifest(log, snapshot)).await {
+        Ok(Ok(())) => Ok(()),
+        Ok(Err(_)) | Err(_) => Err(JobError::Outdated), // the log is closing, or busy
+    }
+}

@@ -1,0 +1,227 @@
+//! One round of a leader's uploads: chunks, then pages and a manifest, then the commit.
+//!
+//! The leader reads offsets, not files, because segments differ between replicas. A round that
+//! fails leaves only objects that no manifest reaches, which the sweep deletes.
+
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use tidelog_protocol::record_iterator::with_max_timestamp;
+use tidelog_remote::{ChunkBuilder, Manifest, ObjectKind, keys};
+use tidelog_replica::{PartitionSnapshot, producer_state::EVICTABLE_AFTER_MS};
+use tidelog_types::{
+    Entry, Offset,
+    remote_log::{ObjectId, RemoteLog, RemoteRecords, SweepEpoch},
+    transaction_messages::EndTxnMarker,
+};
+use tidelog_wal::ReadError;
+use tokio::task::JoinSet;
+
+use super::{
+    adoption,
+    jobs::{JobError, LedPartition, decode_snapshot, summarize},
+    maintenance::check_claim,
+};
+use crate::{
+    common::{decompression_limits::DECOMPRESSED_BYTES_MAX, spawn_blocking::spawn_blocking},
+    remote_store::RemoteError,
+};
+
+/// The most chunks of one round. They are written concurrently, as far as memory allows.
+const CHUNKS_MAX: usize = 8;
+
+struct Round<'a> {
+    led: &'a LedPartition<'a>,
+    prefix: String,
+    epoch: SweepEpoch,
+    manifest: Manifest,
+    snapshot: PartitionSnapshot,
+    writes: JoinSet<Result<(), RemoteError>>,
+}
+
+/// Uploads the decided records above the remote end.
+pub(super) async fn run(led: &LedPartition<'_>) -> Result<(), JobError> {
+    let LedPartition { tiering, partition, status, .. } = led;
+    let image = tiering.image.load_full();
+    let state = image.remote().store().ok_or(JobError::Outdated)?;
+    let (prefix, epoch) = (state.prefix.clone(), state.write_epoch().ok_or(JobError::Outdated)?);
+    check_claim(&tiering.store, state).await?;
+    let folder = tiering.store.folder(&image, partition.id());
+    drop(image);
+    let mut log = status.log;
+    let base = match log.manifest() {
+        Some(id) => folder.manifest(id).await,
+        None => Ok(Manifest::default()),
+    };
+    let is_stale =
+        log.end() < status.local_start || base.as_ref().is_err_and(RemoteError::is_missing);
+    let adopted = if is_stale { adoption::find(&folder, led).await? } else { None };
+    let is_adopted = adopted.is_some();
+    let manifest = adopted.map_or(base, Ok)?;
+    let snapshot = match manifest.extents.first() {
+        Some(first) => {
+            log.start = log.start.max(first.start);
+            decode_snapshot(&manifest.snapshot)?
+        }
+        // Retention has deleted these records before the topic became tiered.
+        None if log.start < status.local_start => {
+            return led.commit(log.starting_at(status.local_start)).await;
+        }
+        None => PartitionSnapshot::default(),
+    };
+    let end = manifest.end().max(log.start);
+    let mut round = Round { led, prefix, epoch, manifest, snapshot, writes: JoinSet::new() };
+    round.manifest.truncate_from_start(log.start);
+    if is_adopted {
+        return round.commit(log.start, None).await;
+    }
+    if end < status.local_start {
+        // These producers may have written in the gap, so their sequences are unknown.
+        round.snapshot.producers = Default::default();
+    }
+    match round.write_chunks(end.max(status.local_start)).await? {
+        0 if end < status.local_start => Err(RemoteError::Gap(end.0..status.local_start.0).into()),
+        0 => Err(JobError::Outdated),
+        bytes => {
+            let grown = log.records.map(|it| RemoteRecords { bytes: it.bytes + bytes, ..it });
+            round.commit(log.start, grown).await
+        }
+    }
+}
+
+impl Round<'_> {
+    /// Starts to write chunks from `from` on. Returns the size of their batches.
+    async fn write_chunks(&mut self, mut from: Offset) -> Result<u64, JobError> {
+        let LedPartition { tiering, status, .. } = self.led;
+        let (block_bytes, mut bytes) = (tiering.sizes.block_bytes as u64, 0);
+        let full_bytes =
+            (tiering.sizes.chunk_bytes as u64).min(u64::from(tiering.upload_kib_max) * 768);
+        for _ in 0..CHUNKS_MAX {
+            let limit = (status.pending_bytes(from) + block_bytes).min(full_bytes);
+            // The last block may exceed the limit.
+            let kib = ((limit + block_bytes).div_ceil(1024) as u32).min(tiering.upload_kib_max);
+            let memory = Arc::clone(&tiering.upload_memory).acquire_many_owned(kib).await;
+            let mut chunk = ChunkBuilder::new(from);
+            while chunk.batch_bytes() < limit && self.add_block(&mut chunk).await? {}
+            if chunk.batch_bytes() == 0 {
+                break;
+            }
+            let (extent, pieces) = chunk.finish(self.new_id(), tiering.clock.wall_ms());
+            (from, bytes) = (extent.end, bytes + extent.bytes);
+            tiering.upload_quota.admit(extent.bytes).await;
+            let (store, key) = (Arc::clone(&tiering.store), self.key(extent.kind, extent.id));
+            self.writes.spawn(async move {
+                let _memory = memory;
+                store.put(&key, pieces).await
+            });
+            self.manifest.append(extent);
+            if !status.wants_chunk_at(from, tiering) || from >= status.stable_end {
+                break;
+            }
+        }
+        Ok(bytes)
+    }
+
+    /// Adds the next batches to the chunk and the snapshot. Returns false if there are none.
+    async fn add_block(&mut self, chunk: &mut ChunkBuilder) -> Result<bool, JobError> {
+        let LedPartition { tiering, partition, status, .. } = self.led;
+        let from = chunk.end();
+        let range = partition.stable_range(from, status.stable_end);
+        let mut range = range.map_err(|error| unreadable(from, &error))?;
+        let read = partition.read_local(from, &mut range, tiering.sizes.block_bytes, &mut 2).await;
+        let entries = read.map_err(|error| match error {
+            ReadError::OffsetOutOfRange { .. } | ReadError::Closed | ReadError::Busy => {
+                JobError::Outdated
+            }
+            error => unreadable(from, &error),
+        })?;
+        let Some(last) = entries.last().map(Entry::batch_header) else { return Ok(false) };
+        // A deposed leader's log may be rewritten at any time, so its batches need not line up.
+        partition.offsets(status.leader_epoch.unwrap_or_default()).or(Err(JobError::Outdated))?;
+        let now_ms = tiering.clock.wall_ms();
+        let mut batches = BytesMut::with_capacity(entries.iter().map(Entry::len).sum());
+        for entry in &entries {
+            let header = entry.batch_header();
+            let written_ms = header.max_timestamp.clamp(now_ms - EVICTABLE_AFTER_MS, now_ms);
+            self.snapshot.replay(&header, EndTxnMarker::in_batch(entry), written_ms);
+            batches.extend_from_slice(&entry.header);
+            batches.extend_from_slice(&entry.records);
+        }
+        self.manifest.last_epoch = last.leader_epoch;
+        let max_timestamp_ms =
+            match entries.iter().any(|it| it.batch_header().may_hide_max_timestamp()) {
+                true => spawn_blocking(move || max_timestamp(&entries))
+                    .await
+                    .or(Err(JobError::Outdated))?,
+                false => max_timestamp(&entries),
+            };
+        chunk.add_block(batches.freeze(), last.next_offset(), max_timestamp_ms, &range.aborts);
+        Ok(true)
+    }
+
+    /// Writes the manifest once its chunks are durable, and commits it. `summary` has the size and
+    /// the first chunk, unless the manifest's extents must supply them.
+    async fn commit(
+        mut self,
+        start: Offset,
+        summary: Option<RemoteRecords>,
+    ) -> Result<(), JobError> {
+        let LedPartition { tiering, .. } = self.led;
+        while let Some(written) = self.writes.join_next().await {
+            written.or(Err(JobError::Outdated))??;
+        }
+        let summary = summary.or_else(|| {
+            let summary = summarize(RemoteRecords::default(), &self.manifest.extents)?;
+            // This makes retention look into a page.
+            let is_page = self.manifest.extents[0].is_page();
+            Some(if is_page {
+                RemoteRecords { first_chunk_end: start, ..summary }
+            } else {
+                summary
+            })
+        });
+        let summary = summary.ok_or(JobError::Outdated)?;
+        loop {
+            let id = self.new_id();
+            let Some(page) = self.manifest.take_page(tiering.sizes.page_chunks, id) else { break };
+            self.put(ObjectKind::Page, id, page).await?;
+        }
+        let (end, last_epoch, manifest) =
+            (self.manifest.end(), self.manifest.last_epoch, self.new_id());
+        self.snapshot.trim_for_manifest(start, end, tiering.clock.expiry_ms());
+        self.manifest.snapshot = self.snapshot.encode();
+        self.put(ObjectKind::Manifest, manifest, self.manifest.encode(manifest)).await?;
+        let records = RemoteRecords { end, last_epoch, manifest, ..summary };
+        self.led.commit(RemoteLog { start, records: Some(records) }).await
+    }
+
+    async fn put(&self, kind: ObjectKind, id: ObjectId, bytes: Bytes) -> Result<(), RemoteError> {
+        self.led.tiering.store.put(&self.key(kind, id), vec![bytes]).await
+    }
+
+    fn key(&self, kind: ObjectKind, id: ObjectId) -> String {
+        keys::object(&self.prefix, self.led.partition.id(), kind, id)
+    }
+
+    fn new_id(&self) -> ObjectId {
+        // Each half of a UUID has some fixed bits.
+        let (high, low) = uuid::Uuid::new_v4().as_u64_pair();
+        ObjectId { epoch: self.epoch, random: high ^ low }
+    }
+}
+
+/// Returns the largest timestamp of the records. Some producers leave it out of the batch header.
+fn max_timestamp(entries: &[Entry]) -> i64 {
+    let of_batch = |entry: &Entry| {
+        let header = entry.batch_header();
+        let bytes_max = DECOMPRESSED_BYTES_MAX.max(entry.records.len());
+        let scan = || with_max_timestamp(entry, Offset::ZERO, bytes_max).ok().flatten();
+        let hidden = header.may_hide_max_timestamp().then(scan).flatten();
+        hidden.map_or(header.latest_timestamp(), |record| record.timestamp_ms)
+    };
+    entries.iter().map(of_batch).fold(-1, i64::max)
+}
+
+fn unreadable(offset: Offset, error: &dyn std::error::Error) -> JobError {
+    RemoteError::Other(format!("cannot read offset {offset} of the local log: {error}")).into()
+}

@@ -1,0 +1,131 @@
+//! An object store in memory, which a test can inspect, damage and switch off.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicUsize, Ordering},
+    },
+};
+
+use bytes::Bytes;
+use tidelog_broker::remote_store::{Listing, ObjectStore, StoreError, StoreFuture};
+use tokio::sync::watch;
+
+pub type Objects = BTreeMap<String, Bytes>;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Availability {
+    #[default]
+    Up,
+    /// Every request fails.
+    Down,
+    /// Every request waits until the availability changes.
+    Hanging,
+}
+
+/// Clones share the store.
+#[derive(Clone, Default)]
+pub struct MemoryStore {
+    objects: Arc<Mutex<Objects>>,
+    availability: watch::Sender<Availability>,
+    chunk_reads: Arc<AtomicUsize>,
+}
+
+impl MemoryStore {
+    pub fn objects(&self) -> MutexGuard<'_, Objects> {
+        self.objects.lock().expect("no panic")
+    }
+
+    /// Returns the keys with this ending, such as `.chunk`.
+    pub fn keys(&self, ending: &str) -> Vec<String> {
+        self.objects().keys().filter(|key| key.ends_with(ending)).cloned().collect()
+    }
+
+    pub fn set(&self, availability: Availability) {
+        self.availability.send_replace(availability);
+    }
+
+    /// Counts the requests for blocks and chunk indexes.
+    pub fn chunk_reads(&self) -> usize {
+        self.chunk_reads.load(Ordering::SeqCst)
+    }
+
+    fn request<T: Send + 'static>(
+        &self,
+        execute: impl FnOnce(&mut Objects) -> Result<T, StoreError> + Send + 'static,
+    ) -> StoreFuture<T> {
+        let (store, mut changes) = (self.clone(), self.availability.subscribe());
+        Box::pin(async move {
+            let ready = changes.wait_for(|it| *it != Availability::Hanging).await.map(|it| *it);
+            match ready {
+                Ok(Availability::Up) => execute(&mut store.objects()),
+                _ => Err(StoreError::Failed("the store is down".to_owned())),
+            }
+        })
+    }
+}
+
+impl ObjectStore for MemoryStore {
+    fn put(&self, key: &str, pieces: Vec<Bytes>) -> StoreFuture<()> {
+        let key = key.to_owned();
+        self.request(move |objects| {
+            objects.insert(key, pieces.concat().into());
+            Ok(())
+        })
+    }
+
+    fn create(&self, key: &str, bytes: Bytes) -> StoreFuture<()> {
+        let key = key.to_owned();
+        self.request(move |objects| {
+            if objects.contains_key(&key) {
+                return Err(StoreError::AlreadyExists);
+            }
+            objects.insert(key, bytes);
+            Ok(())
+        })
+    }
+
+    fn get(&self, key: &str, range: Option<Range<u64>>) -> StoreFuture<Bytes> {
+        self.chunk_reads.fetch_add(usize::from(key.ends_with(".chunk")), Ordering::SeqCst);
+        let key = key.to_owned();
+        self.request(move |objects| {
+            let object = objects.get(&key).ok_or(StoreError::NotFound)?;
+            let Range { start, end } = range.unwrap_or(0..u64::MAX);
+            let within = |position: u64| position.min(object.len() as u64) as usize;
+            Ok(object.slice(within(start)..within(end)))
+        })
+    }
+
+    fn list(&self, folder: &str) -> StoreFuture<Listing> {
+        let prefix = if folder.is_empty() { String::new() } else { format!("{folder}/") };
+        self.request(move |objects| {
+            let (mut found, mut folders) = (Vec::new(), BTreeSet::new());
+            for (key, object) in objects.iter() {
+                let Some(name) = key.strip_prefix(&prefix) else { continue };
+                match name.split_once('/') {
+                    Some((folder, _)) => _ = folders.insert(folder.to_owned()),
+                    None => found.push((name.to_owned(), object.len() as u64)),
+                }
+            }
+            Ok(Listing { objects: found, folders: folders.into_iter().collect() })
+        })
+    }
+
+    fn copy(&self, from: &str, to: &str) -> StoreFuture<()> {
+        let (from, to) = (from.to_owned(), to.to_owned());
+        self.request(move |objects| {
+            let object = objects.get(&from).ok_or(StoreError::NotFound)?.clone();
+            objects.insert(to, object);
+            Ok(())
+        })
+    }
+
+    fn delete(&self, keys: Vec<String>) -> StoreFuture<()> {
+        self.request(move |objects| {
+            objects.retain(|key, _| !keys.contains(key));
+            Ok(())
+        })
+    }
+}
