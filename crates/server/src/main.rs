@@ -5,6 +5,7 @@ mod cli;
 mod data_dir;
 mod dev;
 mod monitoring;
+mod remote_store;
 mod runtime;
 mod settings;
 mod tools;

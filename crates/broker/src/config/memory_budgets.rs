@@ -216,7 +216,9 @@ mod tests {
         for memory in [128 * MIB, 256 * MIB, GIB, 4 * GIB, 64 * GIB] {
             // These are parts of the tail cache and of the partitions' state.
             let parts = ["wal.queue.max.bytes", "producer.memory.max.bytes"];
-            let shares = BUDGETS.iter().filter(|(key, _)| !parts.contains(key));
+            // A node with tiered topics needs more than the smallest sizes.
+            let is_unused = |key| key == "remote.memory.max.bytes" && memory < GIB;
+            let shares = BUDGETS.iter().filter(|(key, _)| !parts.contains(key) && !is_unused(*key));
             let shares = shares.map(|(_, share)| *share).chain([TIMESTAMP_SEARCHES]);
             let total: i64 = shares.map(|share| share.of(memory) * share.item_bytes).sum();
             assert!(total <= memory / 5 * 3, "{total} of {memory}");

@@ -38,6 +38,42 @@ pub enum CopyStatus {
     Unmarked,
 }
 
+/// What the markers of a standalone node said at its start. A copy must not write to the objects of
+/// its original in the remote store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StandaloneMarker(CopyStatus);
+
+impl StandaloneMarker {
+    /// Reads the markers. A directory without any is new or from an earlier release, and no copy.
+    ///
+    /// # Errors
+    /// If a file system operation fails.
+    pub fn read(files: &dyn FileSystem, dir: &Path) -> io::Result<StandaloneMarker> {
+        Ok(StandaloneMarker(match check(files, dir)? {
+            // The operator has deleted `original` to declare a restore.
+            CopyStatus::Unmarked if files.exists(&dir.join(RAFT_FILE))? => CopyStatus::Copy,
+            status => status,
+        }))
+    }
+
+    /// Returns whether the directory was copied or restored.
+    pub fn is_copy(self) -> bool {
+        self.0 == CopyStatus::Copy
+    }
+
+    /// Marks the directory as an original, once the broker has recorded that it was a copy. A node
+    /// must start even on a full disk, so a failed write is left to a later start.
+    pub fn renew(self, files: &dyn FileSystem, dir: &Path) {
+        let marked = match self.0 {
+            CopyStatus::Copy => mark(files, dir),
+            status => ensure_marked(files, dir, status),
+        };
+        if let Err(error) = marked {
+            debug!(%error, "cannot write {FILE}");
+        }
+    }
+}
+
 /// Checks the markers to determine whether a directory is a copy.
 ///
 /// # Errors
@@ -194,6 +230,28 @@ mod tests {
         assert_eq!(status(), CopyStatus::Copy);
         unmark(&files, dir).expect("a file");
         assert_eq!(status(), CopyStatus::Unmarked);
+    }
+
+    #[test]
+    fn a_standalone_directory_is_a_copy_until_its_marker_is_renewed() {
+        let above = tempfile::tempdir().expect("a directory");
+        let [dir, copy] = ["dir", "copy"].map(|name| above.path().join(name));
+        fs::create_dir_all(dir.join("raft")).expect("a directory");
+        let start = |dir: &Path| {
+            let marker = StandaloneMarker::read(&StdFileSystem, dir).expect("a directory");
+            marker.renew(&StdFileSystem, dir);
+            marker.is_copy()
+        };
+        assert_eq!([start(&dir), start(&dir)], [false, false], "an earlier release has no marker");
+        if created_ns(&dir.join(FILE)).is_none() {
+            return; // no creation times on this file system
+        }
+        // A copy within the same clock tick would get the same creation time.
+        fs::create_dir(&copy).expect("a directory");
+        fs::write(copy.join(FILE), format!("{FIELD}1\n")).expect("a file");
+        assert_eq!([start(&copy), start(&copy)], [true, false]);
+        fs::remove_file(dir.join(FILE)).expect("a file");
+        assert_eq!([start(&dir), start(&dir)], [true, false]);
     }
 
     #[test]

@@ -80,7 +80,7 @@ pub fn run(args: &DevArgs) -> anyhow::Result<()> {
         None => (env::temp_dir().join(format!("tidelog-dev-{}", random_uuid())), true),
     };
     // Mode 0700 keeps other users from reading the records.
-    let made = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
+    let made = DirBuilder::new().recursive(true).mode(0o700).create(node_layout::store_dir(&dir));
     made.with_context(|| format!("cannot create {}", dir.display()))?;
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let ended = runtime.block_on(serve(args, &dir, &ports));

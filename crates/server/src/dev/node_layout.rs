@@ -5,7 +5,7 @@ use std::{
     borrow::Cow,
     io::ErrorKind,
     net::{Ipv4Addr, TcpListener},
-    path::Path,
+    path::{self, Path, PathBuf},
     process,
     sync::atomic::{AtomicU32, Ordering},
 };
@@ -16,6 +16,7 @@ use tidelog_types::{Secret, secret::redact};
 
 use crate::{
     data_dir::security_files::SecurityFiles,
+    remote_store::{DEFAULT_FOLDER, location::URL},
     runtime::banner::secure_examples,
     settings::{key_prefix, may_be_secret},
 };
@@ -120,7 +121,8 @@ pub fn arguments(dir: &Path, node: usize, ports: &[Ports], set: &[String]) -> Ve
     }
     // Replicate by default, so that killing a node loses no records.
     let replicas = format!("default.replication.factor={}", ports.len().min(3));
-    let defaults = [replicas, "console.write=true".to_owned()];
+    let store = format!("{URL}=file://{}", store_dir(dir).display());
+    let defaults = [replicas, store, "console.write=true".to_owned()];
     let ours =
         [format!("cluster.seeds={seeds}"), "controller.listener.names=CONTROLLER".to_owned()];
     for setting in defaults.into_iter().chain(set.iter().cloned()).chain(ours) {
@@ -156,6 +158,12 @@ pub fn quoted(word: &str) -> Cow<'_, str> {
 /// Returns the name of a node's data directory, which is also the stem of its log file.
 pub fn name(node: usize) -> String {
     format!("node-{}", node + 1)
+}
+
+/// Returns the absolute path of the remote store that the nodes share.
+pub fn store_dir(dir: &Path) -> PathBuf {
+    let store = dir.join(DEFAULT_FOLDER);
+    path::absolute(&store).unwrap_or(store)
 }
 
 /// Returns a node's certificates and credentials, which exist only in a secure cluster.
@@ -272,6 +280,7 @@ mod tests {
                 assert_eq!((broker.node_id, broker.num_partitions), (node as i32 + 1, 4));
                 assert_eq!(broker.log_dirs, format!("/data/node-{}", node + 1));
                 assert_eq!(broker.is_standalone(), is_alone);
+                assert_eq!(broker.remote_storage_url, "file:///data/remote");
                 assert_eq!(broker.default_replication_factor, count as i32);
             }
         }

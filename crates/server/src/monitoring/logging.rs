@@ -118,7 +118,8 @@ fn filter(text: &str) -> Result<EnvFilter, &'static str> {
     if !parts.iter().all(|part| !part.is_empty() && is_valid(part)) {
         return Err(EXPECTED);
     }
-    EnvFilter::try_new(parts.join(",")).map_err(|_| EXPECTED)
+    // The S3 client logs each retry at `info`. The broker reports failures itself.
+    EnvFilter::try_new(format!("object_store=off,{}", parts.join(","))).map_err(|_| EXPECTED)
 }
 
 #[cfg(test)]

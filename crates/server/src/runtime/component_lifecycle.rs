@@ -39,6 +39,7 @@ use crate::{
         foreign_cluster::ForeignClusterCheck,
     },
     data_dir::{
+        copy_marker::StandaloneMarker,
         disk_reserve,
         identity::{Identity, JoinMode},
         topic_names, wal_dir,
@@ -47,6 +48,7 @@ use crate::{
         audit_files::AuditFiles,
         readiness::{Health, LifecycleState, NodeStatus},
     },
+    remote_store::{self, location::StoreLocation},
     runtime::{clock::machine_clock, signals::StartupSignals},
 };
 
@@ -90,6 +92,8 @@ pub struct NodeParts<'a> {
     pub reserve: ReserveFileSystem,
     /// The configuration of the WAL.
     pub wal: WalConfig,
+    /// The store that `remote.storage.url` names, if it is set.
+    pub remote_store: Option<StoreLocation>,
     /// The registry for the node's metrics.
     pub registry: &'a Registry,
     /// The callback that applies dynamic settings outside the broker.
@@ -141,6 +145,7 @@ impl NodeParts<'_> {
             stage.set_state(joining(settings, was_member, &wal, &raft));
         }
         let audit = AuditFiles::start(settings, &dir, registry)?;
+        let marker = peers.is_none().then(|| StandaloneMarker::read(&**fs, &dir)).transpose()?;
         let parts = BrokerParts {
             settings: settings.clone(),
             identity: BrokerIdentity {
@@ -160,7 +165,7 @@ impl NodeParts<'_> {
             metrics: BrokerMetrics::register(registry)?,
             on_reconfigure: self.on_settings,
             audit_sink: audit.as_ref().map(AuditFiles::sink),
-            remote: None,
+            remote: remote_store::parts(self.remote_store, &dir, marker),
         };
         let (ended, ends) = (raft.clone(), peers.clone());
         let end = move || {
@@ -179,6 +184,7 @@ impl NodeParts<'_> {
             }
             Ok(broker) => {
                 let broker = broker?;
+                marker.iter().for_each(|marker| marker.renew(&**fs, &dir));
                 broker.start_traffic_sampler(sampled)?;
                 let foreign_cluster = peers
                     .clone()

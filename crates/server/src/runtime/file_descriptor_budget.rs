@@ -7,6 +7,8 @@ use tidelog_broker::NodeSettings;
 use tidelog_net::{OperatorSocket, limits::DescriptorLimits};
 use tidelog_wal::{SegmentFilesMax, WalConfig};
 
+use crate::remote_store::S3_REQUESTS_MAX;
+
 /// Descriptors that are always open: standard streams, event queues, signals, locks, disks.
 const ALWAYS: u64 = 28;
 /// Descriptors for short-lived files of all threads: directories, checkpoints, snapshots, system
@@ -48,6 +50,8 @@ pub struct DescriptorNeeds {
     pub nodes: u64,
     /// The operator socket and its connections; 0 on a node without security settings.
     pub operator: u64,
+    /// Connections to S3; 0 on a node without a bucket.
+    pub remote_store: u64,
     /// WAL files: `wal.max.bytes` divided by `wal.file.bytes`.
     pub wal_files: u64,
     /// Metadata log files: `raft.log.tail.bytes` divided by `raft.segment.bytes`.
@@ -62,10 +66,12 @@ impl DescriptorNeeds {
     pub fn of(settings: &NodeSettings, wal: &WalConfig) -> DescriptorNeeds {
         let listeners = settings.broker.listeners.split(',').count() as u64;
         let raft = &settings.raft;
+        let has_bucket = settings.broker.remote_storage_url.trim().starts_with("s3:");
         DescriptorNeeds {
             listeners: listeners + u64::from(!settings.broker.admin_listener.is_empty()),
             nodes: if settings.broker.is_standalone() { 0 } else { NODES },
             operator: if settings.has_security() { OPERATOR } else { 0 },
+            remote_store: if has_bucket { S3_REQUESTS_MAX as u64 } else { 0 },
             wal_files: wal.files_max() as u64,
             // A ratio above the cap means small files that are seldom full.
             raft_files: (raft.tail_bytes / raft.segment_bytes).min(RAFT_TAIL_MAX) + RAFT_EXTRA,
@@ -119,8 +125,8 @@ impl OpenFiles {
     /// # Errors
     /// If `allowed` is too low for the node itself and a few clients.
     pub fn share(allowed: u64, needs: DescriptorNeeds) -> Result<OpenFiles, TooFewFiles> {
-        let always =
-            ALWAYS + TRANSIENT + 2 * needs.listeners + needs.nodes + needs.operator + WAL_EXTRA;
+        let sockets = 2 * needs.listeners + needs.nodes + needs.operator + needs.remote_store;
+        let always = ALWAYS + TRANSIENT + sockets + WAL_EXTRA;
         // If the WAL has no descriptor for a new file, producers wait until one is free.
         let wal = Share { divisor: 4, min: needs.wal_files.min(WAL_MIN), max: needs.wal_files };
         let admin = Share { divisor: 16, min: 4, max: 64 };
@@ -174,6 +180,7 @@ mod tests {
         listeners: 2,
         nodes: 0,
         operator: 0,
+        remote_store: 0,
         wal_files: 16,
         raft_files: 72,
         reading: 1024,

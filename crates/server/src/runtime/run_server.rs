@@ -159,6 +159,7 @@ fn start_and_serve(loaded: &LoadedSettings, tls: &ListenerTls, level: Level) -> 
         reserve,
         wal,
         registry: &registry,
+        remote_store: loaded.remote_store.clone(),
         on_settings,
     };
     let node = parts.start(&start, &runtime, &stage, known.is_some());

@@ -11,6 +11,7 @@ mod file;
 mod listener_keys;
 pub mod memory_detection;
 mod process_roles;
+mod remote_store;
 pub mod report;
 mod secret_values;
 mod secure_mode;
@@ -48,6 +49,7 @@ use crate::{
         security_files::SecurityFiles,
         wal_dir,
     },
+    remote_store::location::StoreLocation,
     runtime::acquire_dir_and_ports::{is_in_use, reject_foreign_dir},
 };
 
@@ -135,6 +137,8 @@ pub struct LoadedSettings {
     pub settings: NodeSettings,
     /// The node's certificates and credentials, if `--secure` or its directory makes it secure.
     pub security_files: Option<SecurityFiles>,
+    /// The store that `remote.storage.url` names, if it is set.
+    pub remote_store: Option<StoreLocation>,
     /// The memory of the machine or the container; `None` if the budgets were not fitted to it.
     detected_memory: Option<DetectedMemory>,
     /// The source of each explicit setting, by key.
@@ -205,7 +209,7 @@ impl LoadedSettings {
         layers.extend(file);
         layers.push(Layer { given: environment.kafka_vars, is_kafka_source: true });
         layers.extend([ours(environment.tidelog_vars), ours(flags)]);
-        loaded.resolve_references(&mut layers, variables);
+        loaded.resolve_references(&mut layers, variables.clone());
         let default_dir = &loaded.settings.broker.log_dirs;
         let files = SecurityFiles::of(last_value(&layers, "log.dirs").unwrap_or(default_dir));
         let files = (args.secure || files.is_secure()).then_some(files);
@@ -220,6 +224,7 @@ impl LoadedSettings {
         loaded.merge_layers(layers);
         loaded.advertise_controller_host();
         loaded.check_dir_and_addresses();
+        loaded.check_remote_store(&variables);
         let other_problems = loaded.problems.len();
         loaded.check_security(environment.jaas_file.as_deref());
         loaded.has_valid_listeners = loaded.problems.len() == other_problems
@@ -280,6 +285,7 @@ impl LoadedSettings {
         }
         self.warn_about_ipv4_wildcards();
         self.warn_about_broker_file();
+        self.warn_about_missing_store_directory();
         self.check_token_key_files();
         self.load_tls();
     }

@@ -37,8 +37,8 @@ const PER_TOPIC: &str = "throttled replicas are configured per topic";
 const NO_PLUGINS: &str = "Java classes cannot be loaded, so this plugin would never run; remove it";
 const FIXED_WINDOW: &str = "Tidelog measures replication throttles over a fixed time window";
 const NO_SHARE_COORDINATOR: &str = "the group coordinator stores the state of share groups";
-const NO_TIERS: &str = "there is no tiered storage";
-const NO_TIERS_TO_ENABLE: &str = "there is no tiered storage; set false";
+const REMOTE_STORAGE: &str =
+    "tiered storage is built in and sizes itself; remote.storage.url names the store";
 const NO_TOKENS: &str = "delegation tokens are not supported; remove it, and create SCRAM users";
 const NO_BUILDER: &str =
     "Java classes cannot be loaded; remove it, and name users with ssl.principal.mapping.rules";
@@ -169,15 +169,22 @@ const KEYS: &[(&str, KeyClass)] = &[
     ("log.flush.*", Satisfied),
     ("log.index.size.max.bytes", NoEffect("Tidelog doesn't limit the size of a segment's index")),
     ("log.initial.task.delay.ms", NoEffect("background tasks begin at startup, without a delay")),
-    ("log.local.retention.*", NoEffect(NO_TIERS)),
     ("log.message.downconversion.enable", NoEffect(OLD_FORMATS)),
     ("log.message.format.version", NoEffect(OLD_FORMATS)),
     ("log.message.timestamp.difference.max.ms", Replaced(TIMESTAMPS)),
     ("log.preallocate", NoEffect("Tidelog decides itself when to preallocate segment files")),
     ("inter.broker.protocol.version", NoEffect(OLD_FORMATS)),
-    ("remote.log.storage.system.enable", Unsupported(is_true, NO_TIERS_TO_ENABLE)),
-    ("follower.fetch.last.tiered.offset.enable", NoEffect(NO_TIERS)),
-    ("remote.*", NoEffect(NO_TIERS)),
+    ("remote.log.storage.system.enable", Satisfied),
+    (
+        "follower.fetch.last.tiered.offset.enable",
+        NoEffect("a new replica of a tiered topic always starts at the end of the remote log"),
+    ),
+    // Not `remote.*`, which would hide a misspelling of the store's own settings.
+    ("remote.copy.*", NoEffect(REMOTE_STORAGE)),
+    ("remote.fetch.*", NoEffect(REMOTE_STORAGE)),
+    ("remote.list.*", NoEffect(REMOTE_STORAGE)),
+    ("remote.log.*", NoEffect(REMOTE_STORAGE)),
+    ("remote.storage.enable", NoEffect("set it on the topics that should be tiered")),
     // Producers and transactions.
     ("transaction.two.phase.commit.enable", Unsupported(is_true, NO_TWO_PHASES)),
     ("transaction.partition.verification.enable", Satisfied),
@@ -372,7 +379,7 @@ mod tests {
     fn whether_a_key_is_unsupported_depends_on_its_value() {
         for (key, fine, missing) in [
             ("log.cleaner.enable", &["true", "TRUE"][..], &["false", "False"][..]),
-            ("remote.log.storage.system.enable", &["false"], &["true"]),
+            ("transaction.two.phase.commit.enable", &["false"], &["true"]),
         ] {
             let Some(Unsupported(is_requested, _)) = class(key) else { panic!("{key}") };
             assert!(!fine.iter().any(|value| is_requested(value)), "{key}");

@@ -26,6 +26,13 @@ podAnnotations: {}
 # Tidelog's settings, such as `num.partitions: 6`. They override the chart's.
 settings: {}
 
+# Credentials for the bucket in the setting remote.storage.url.
+remoteStorage:
+  # A Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+  secretName: ""
+  # Or an existing service account whose role may use the bucket.
+  serviceAccountName: ""
+
 # Spreads the pods over zones, and makes each pod's zone its broker.rack. Needs Kubernetes 1.35.
 zonesAsRacks: false
 

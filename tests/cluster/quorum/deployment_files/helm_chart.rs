@@ -85,6 +85,17 @@ fn only_the_bootstrap_services_leave_out_unready_pods() {
 }
 
 #[test]
+fn the_pods_get_the_remote_stores_credentials_from_a_secret_or_a_service_account() {
+    let manifests = render("remoteStorage.secretName=keys,remoteStorage.serviceAccountName=role");
+    let pod = &find(&manifests, "StatefulSet")["spec"]["template"]["spec"];
+    let container = &pod["containers"][0];
+    assert_eq!(pod["serviceAccountName"], "role");
+    assert_eq!(container["envFrom"], json!([{"secretRef": {"name": "keys"}}]));
+    let name = "TIDELOG_REMOTE_STORAGE_S3_INSTANCE_CREDENTIALS";
+    assert!(list(&container["env"]).contains(&json!({"name": name, "value": "true"})));
+}
+
+#[test]
 fn the_alerts_select_the_job_of_the_pod_monitor() {
     let manifests = render(ALL_FEATURES);
     let endpoint = &find(&manifests, "PodMonitor")["spec"]["podMetricsEndpoints"][0];

@@ -1,6 +1,9 @@
 {{- $labels := include "tidelog.labels" . }}
 {{- $settings := include "tidelog.settings" . | fromYaml }}
 {{- with $settings.Error }}{{ fail . }}{{ end }}
+{{- if .Values.remoteStorage.serviceAccountName }}
+  {{- $_ := set $settings "remote.storage.s3.instance.credentials" "true" }}
+{{- end }}
 {{- range $key, $value := .Values.settings }}
   {{- /* Only JSON prints a large number without an exponent. Kubernetes reads $$ as $. */}}
   {{- $text := kindIs "string" $value | ternary $value (toJson $value) }}
@@ -25,6 +28,9 @@ spec:
       annotations: {{ toJson . }}
       {{- end }}
     spec:
+      {{- with .Values.remoteStorage.serviceAccountName }}
+      serviceAccountName: {{ quote . }}
+      {{- end }}
       automountServiceAccountToken: false
       enableServiceLinks: false
       # The wait of the preStop hook, and five minutes for the shutdown.
@@ -76,6 +82,10 @@ spec:
               : "${TIDELOG_BROKER_RACK:?the pod has no zone label; zonesAsRacks needs Kubernetes 1.35}"
               {{- end }}
               exec tidelog serve --node-id "${POD_NAME##*-}"
+          {{- with .Values.remoteStorage.secretName }}
+          envFrom:
+            - secretRef: {name: {{ quote . }}}
+          {{- end }}
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}

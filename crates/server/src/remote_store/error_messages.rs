@@ -1,0 +1,142 @@
+//! Turns the errors of `object_store` into short messages that name the setting to check.
+//!
+//! Architecture invariant: of a response, a message quotes only the status and the error code. The
+//! rest may repeat the request's credentials.
+
+use std::{error::Error as _, iter};
+
+use object_store::Error;
+use tidelog_broker::remote_store::StoreError;
+
+use super::location::{
+    Bucket, ENDPOINT, INSTANCE_CREDENTIALS, KEY_ID, REGION, SECRET_KEY, StoreLocation, URL,
+};
+
+/// The most characters of an error code, and of another error's text.
+const CODE_CHARS_MAX: usize = 64;
+const CAUSE_CHARS_MAX: usize = 200;
+
+/// What a server responded to a failed request.
+struct Response {
+    status: u16,
+    /// S3's error code, or an empty text.
+    code: String,
+}
+
+/// Returns what a failed request means to the broker.
+pub fn explain(location: &StoreLocation, error: &Error) -> StoreError {
+    match (location, error) {
+        (_, Error::InvalidPath { .. }) => StoreError::Failed("that is not a valid key".to_owned()),
+        (StoreLocation::S3(bucket), _) => bucket.explain(error),
+        (_, Error::NotFound { .. }) => StoreError::NotFound,
+        (_, Error::AlreadyExists { .. }) => StoreError::AlreadyExists,
+        (StoreLocation::Directory { path, .. }, _) => StoreError::Failed(format!(
+            "{}; check the directory {} ({URL})",
+            root_cause(error),
+            path.display()
+        )),
+    }
+}
+
+/// Explains a failure to get instance credentials. `None` stands for a timeout.
+pub fn explain_credentials(error: Option<&Error>) -> StoreError {
+    let cause = error.map_or("no response".to_owned(), root_cause);
+    StoreError::Failed(format!(
+        "cannot get the credentials of a role ({INSTANCE_CREDENTIALS}): {cause}; give the machine \
+         or pod a role, or set {KEY_ID} and {SECRET_KEY}"
+    ))
+}
+
+/// Returns whether a read failed because its range starts at or after the object's end.
+pub fn is_past_the_end(error: &Error) -> bool {
+    match Response::of(error) {
+        Some(response) => response.status == 416,
+        None => innermost_text(error).starts_with("Wanted range starting at"),
+    }
+}
+
+/// Returns the innermost cause of an error, in a form that may be shown.
+pub fn root_cause(error: &Error) -> String {
+    match Response::of(error) {
+        Some(Response { status, code }) => format!("{status} {code}").trim_end().to_owned(),
+        None => {
+            let text = innermost_text(error);
+            text.chars().take_while(|c| !c.is_control()).take(CAUSE_CHARS_MAX).collect()
+        }
+    }
+}
+
+fn innermost_text(error: &Error) -> String {
+    let innermost = iter::successors(error.source(), |&cause| cause.source()).last();
+    innermost.map_or_else(|| error.to_string(), ToString::to_string)
+}
+
+impl Bucket {
+    /// Returns the server's name in messages.
+    pub(super) fn server(&self) -> &str {
+        self.endpoint.as_deref().unwrap_or("Amazon S3")
+    }
+
+    fn explain(&self, error: &Error) -> StoreError {
+        let (server, bucket, cause) = (self.server(), &self.name, root_cause(error));
+        let Some(Response { status, code }) = Response::of(error) else {
+            return StoreError::Failed(match &cause {
+                _ if cause.contains("redirect") => {
+                    format!("the bucket {bucket} is in another region; set {REGION}")
+                }
+                _ if cause.contains("certificate") => format!(
+                    "cannot verify {server}: {cause}; check {ENDPOINT}, or name the file of its CA \
+                     in SSL_CERT_FILE"
+                ),
+                _ => format!("no response from {server}: {cause}; check the store and {ENDPOINT}"),
+            });
+        };
+        let keys = match self.has_access_key {
+            true => format!("{KEY_ID} and {SECRET_KEY}"),
+            false => format!("the role ({INSTANCE_CREDENTIALS})"),
+        };
+        let advice = match (status, code.as_str()) {
+            (404, "NoSuchKey") => return StoreError::NotFound,
+            // A 409 says that concurrent writes conflicted, not that one has succeeded.
+            (304 | 412, _) if matches!(error, Error::AlreadyExists { .. }) => {
+                return StoreError::AlreadyExists;
+            }
+            (_, "NoSuchBucket" | "InvalidBucketName") => {
+                format!("the bucket {bucket} doesn't exist; create it, or change {URL}")
+            }
+            (_, "InvalidAccessKeyId") => format!("the access key is unknown; check {keys}"),
+            (_, "SignatureDoesNotMatch") => format!("the secret key is wrong; check {keys}"),
+            (_, "ExpiredToken" | "InvalidToken") => "renew AWS_SESSION_TOKEN".to_owned(),
+            (_, "RequestTimeTooSkewed") => "set this node's clock".to_owned(),
+            (_, "AuthorizationHeaderMalformed" | "InvalidRegion") => format!("check {REGION}"),
+            (401 | 403, _) => format!(
+                "access is denied; {keys} must allow reading, writing, deleting and listing in the \
+                 bucket {bucket}"
+            ),
+            (429, _) | (_, "SlowDown") => "it throttles requests; lower \
+                remote.log.manager.copy.max.bytes.per.second or \
+                remote.log.manager.fetch.max.bytes.per.second"
+                .to_owned(),
+            (501, _) => "the store must support conditional writes and batch deletes".to_owned(),
+            (500.., _) | (200 | 409, _) => "check the store's health".to_owned(),
+            (_, "") => format!("that is not a response of S3; check {ENDPOINT}"),
+            _ => format!("check {URL} and {ENDPOINT}"),
+        };
+        StoreError::Failed(format!("{server} responded {cause}: {advice}"))
+    }
+}
+
+impl Response {
+    /// Parses the error's text, because the library exports no type with the status or the body.
+    fn of(error: &Error) -> Option<Response> {
+        let text = innermost_text(error);
+        let status = match text.strip_prefix("Server returned non-2xx status code: ") {
+            Some(rest) => rest.get(..3)?.parse().ok()?,
+            None if text.starts_with("Server returned error response") => 200,
+            None => return None,
+        };
+        let code = text.split_once("<Code>").map_or("", |(_, rest)| rest).chars();
+        let code = code.take_while(char::is_ascii_alphanumeric).take(CODE_CHARS_MAX).collect();
+        Some(Response { status, code })
+    }
+}
