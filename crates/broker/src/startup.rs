@@ -19,7 +19,6 @@ use tidelog_metadata::{
 };
 use tidelog_peers::Peers;
 use tidelog_raft::{RaftEvent, RaftHandle};
-use tidelog_remote::Sizes;
 use tidelog_types::{BrokerId, Clock, TopicIdPartition, setting_definition::Property};
 use tidelog_wal::{RecoveredPartition, Wal};
 use tokio::{runtime::Handle, sync::Semaphore};
@@ -270,7 +269,7 @@ pub(crate) struct SharedState {
     runtime: Handle,
     markers: Arc<MarkerQueue>,
     cluster: Option<Arc<Cluster>>,
-    remote: Option<(Arc<RemoteStore>, Sizes)>,
+    remote: Option<(Arc<RemoteStore>, RemoteParts)>,
     settings: Arc<NodeSettings>,
 }
 
@@ -319,7 +318,7 @@ impl SharedState {
 
     /// Starts the tiering task, if the node has a store.
     fn start_tiering(&self) -> Option<(Arc<RemoteStore>, TieringTask)> {
-        let (store, sizes) = self.remote.clone()?;
+        let (store, RemoteParts { sizes, is_in_data_dir, .. }) = self.remote.clone()?;
         let parts = MaintenanceParts {
             store: Arc::clone(&store),
             controller: self.controller.clone(),
@@ -328,6 +327,7 @@ impl SharedState {
             settings: Arc::clone(&self.settings),
             me: self.me,
             clock: Arc::clone(&self.clock),
+            is_in_data_dir,
         };
         Some((store, TieringTask::start(parts, Arc::clone(&self.replicas), sizes, &self.runtime)))
     }
@@ -402,9 +402,12 @@ pub(crate) fn assemble(parts: BrokerParts, features: Vec<SupportedFeature>) -> M
     let cluster_clock = Arc::new(ClusterClock::new(clock, parts.peers.is_none(), skew));
     let clock = Arc::clone(&cluster_clock) as Arc<dyn Clock>;
     let remote = parts.remote.as_ref().map(|remote| {
-        (Arc::new(RemoteStore::new(Arc::clone(&remote.store), Arc::clone(&metrics))), remote.sizes)
+        (
+            Arc::new(RemoteStore::new(Arc::clone(&remote.store), Arc::clone(&metrics))),
+            remote.clone(),
+        )
     });
-    let reader = remote.as_ref().map(|(store, sizes)| {
+    let reader = remote.as_ref().map(|(store, RemoteParts { sizes, .. })| {
         // Uploads have the other half.
         let bytes =
             (settings.broker.remote_memory_max_bytes.unsigned_abs() / 2, sizes.block_bytes as u64);

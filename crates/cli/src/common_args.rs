@@ -6,9 +6,9 @@ use clap::{Args, Subcommand, ValueEnum};
 use tidelog_base::parse_timeout;
 
 use crate::{
-    acl::AclCommand, cluster::ClusterCommand, consume::ConsumeArgs, group::GroupCommand,
-    lazy_args::LazyArgs, produce::ProduceArgs, quota::QuotaCommand, status::StatusArgs,
-    topic::TopicCommand, transaction::TransactionCommand, user::UserCommand,
+    acl::AclCommand, backup::BackupCommand, cluster::ClusterCommand, consume::ConsumeArgs,
+    group::GroupCommand, lazy_args::LazyArgs, produce::ProduceArgs, quota::QuotaCommand,
+    status::StatusArgs, topic::TopicCommand, transaction::TransactionCommand, user::UserCommand,
 };
 
 /// The subcommands that act as a Kafka client.
@@ -41,6 +41,9 @@ pub enum ClientCommand {
     /// Grows, balances, shrinks, restarts and upgrades a cluster.
     #[command(subcommand)]
     Cluster(LazyArgs<ClusterCommand>),
+    /// Lists the prefixes, points and holds in the remote store, and releases holds.
+    #[command(subcommand)]
+    Backup(LazyArgs<BackupCommand>),
 }
 
 /// Connection arguments: the bootstrap servers, the credentials and the request timeout.

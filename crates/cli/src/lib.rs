@@ -4,8 +4,8 @@
 //! Architecture invariant: the crate speaks only Kafka's protocol, so every command also works
 //! against Apache Kafka. Only `status` can also query Tidelog's admin port, but needs none.
 //! Only `cluster finalize-upgrade` names a Tidelog feature.
-//! `acl why` and `acl preview` use tagged fields that only Tidelog knows. `status`, `cluster
-//! can-stop` and `cluster recover` use such fields where a broker has them.
+//! `acl why`, `acl preview` and `backup` use tagged fields that only Tidelog knows. `status`,
+//! `cluster can-stop` and `cluster recover` use such fields where a broker has them.
 //!
 //! Architecture invariant: results go to standard output; notes and errors for the user go to
 //! standard error. Nothing is printed in colour.
@@ -19,6 +19,7 @@
 //! Never in this crate: code that a broker needs, a data directory, a thread per connection.
 
 mod acl;
+mod backup;
 mod cluster;
 mod cluster_connection;
 mod common_args;
@@ -109,6 +110,7 @@ async fn run_command(command: ClientCommand) -> Result<(), Failure> {
         ClientCommand::Acl(command) => interruptible(acl::run(&command.0)).await,
         ClientCommand::Quota(command) => interruptible(quota::run(&command.0)).await,
         ClientCommand::Cluster(command) => interruptible(cluster::run(&command.0)).await,
+        ClientCommand::Backup(command) => interruptible(backup::run(&command.0)).await,
         ClientCommand::Status(args) => interruptible(status::run(&args.0)).await,
     }
 }

@@ -14,6 +14,7 @@ pub mod acl_messages;
 pub mod activity_tagged_field;
 pub mod api_versions;
 pub mod authorizer_tagged_fields;
+pub mod backup_tagged_field;
 pub mod batch_builder;
 pub mod batch_validation;
 pub mod compaction_batch_rewrite;

@@ -1,7 +1,7 @@
 //! The keys of the objects in the store. All keys of a cluster start with its prefix.
 
 use tidelog_types::{
-    TopicIdPartition,
+    TopicIdPartition, Uuid,
     remote_log::{ObjectId, SweepEpoch},
 };
 
@@ -26,6 +26,18 @@ impl ObjectKind {
     }
 }
 
+/// Returns a prefix. Its random part tells the copies of a cluster apart.
+#[must_use]
+pub fn prefix(cluster_id: Uuid, random: Uuid) -> String {
+    format!("{cluster_id}-{random}")
+}
+
+/// Returns whether a name has the form of a [`prefix`].
+#[must_use]
+pub fn is_prefix(name: &str) -> bool {
+    after_uuid(name).is_some_and(|(_, random)| Uuid::parse(random).is_some())
+}
+
 /// Returns the folder that has one folder for each remote log.
 #[must_use]
 pub fn logs_folder(prefix: &str) -> String {
@@ -36,6 +48,14 @@ pub fn logs_folder(prefix: &str) -> String {
 #[must_use]
 pub fn log_folder(prefix: &str, partition: TopicIdPartition) -> String {
     format!("{}/{partition}", logs_folder(prefix))
+}
+
+/// Parses the last part of a [`log_folder`]. Returns `None` for any other name.
+#[must_use]
+pub fn parse_log_folder(name: &str) -> Option<TopicIdPartition> {
+    let (topic_id, partition) = after_uuid(name)?;
+    let id = TopicIdPartition { topic_id, partition: partition.parse().ok()? };
+    (id.to_string() == name).then_some(id)
 }
 
 /// Returns the key of an object of a remote log.
@@ -55,5 +75,47 @@ pub fn parse_name(name: &str) -> Option<(ObjectKind, ObjectId)> {
 /// Returns the key of the claim with which one cluster owns a prefix for an epoch.
 #[must_use]
 pub fn claim(prefix: &str, epoch: SweepEpoch) -> String {
-    format!("{prefix}/epochs/{epoch}")
+    format!("{}/{epoch}", claims_folder(prefix))
+}
+
+/// Returns the folder of a prefix's claims.
+#[must_use]
+pub fn claims_folder(prefix: &str) -> String {
+    format!("{prefix}/epochs")
+}
+
+/// Returns the key of a point.
+#[must_use]
+pub fn point(prefix: &str, id: ObjectId) -> String {
+    format!("{}/{id}.point", points_folder(prefix))
+}
+
+/// Returns the folder of a prefix's points.
+#[must_use]
+pub fn points_folder(prefix: &str) -> String {
+    format!("{prefix}/points")
+}
+
+/// Parses the last part of a key from [`point`]. Returns `None` for any other name.
+#[must_use]
+pub fn parse_point(name: &str) -> Option<ObjectId> {
+    ObjectId::parse(name.strip_suffix(".point")?)
+}
+
+/// Returns the key with which the cluster that has the prefix `holder` stops the sweeps of `prefix`.
+#[must_use]
+pub fn hold(prefix: &str, holder: &str) -> String {
+    format!("{}/{holder}", holds_folder(prefix))
+}
+
+/// Returns the folder of the holds on a prefix.
+#[must_use]
+pub fn holds_folder(prefix: &str) -> String {
+    format!("{prefix}/holds")
+}
+
+/// Splits a name after its leading UUID and a dash. The UUID may contain dashes itself.
+fn after_uuid(name: &str) -> Option<(Uuid, &str)> {
+    let (id, rest) = name.split_at_checked(22)?;
+    Uuid::parse(id).zip(rest.strip_prefix('-'))
 }

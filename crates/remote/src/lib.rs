@@ -11,6 +11,7 @@ pub mod chunk;
 mod encoding;
 pub mod keys;
 pub mod manifest;
+pub mod point;
 pub mod retention;
 pub mod sweep;
 

@@ -3,6 +3,7 @@
 mod access_checks;
 mod activity_report;
 mod authorization;
+mod backup_requests;
 pub(crate) mod broker;
 mod change_audit;
 mod cluster_refusals;

@@ -23,7 +23,7 @@ use tokio::{
     task::{AbortHandle, JoinSet},
 };
 
-pub(crate) use self::maintenance::MaintenanceParts;
+pub(crate) use self::maintenance::{MaintenanceParts, read_point};
 use self::{commit_queue::CommitQueue, controller_link::ControllerLink};
 use crate::{
     partition::replica_manager::ReplicaManager,

@@ -141,11 +141,12 @@ impl Controller {
         let remote = self.image.remote();
         let is_private = remote.store().is_some_and(|state| state.is_in_data_dir)
             && self.image.cluster().broker(joining).is_none()
-            && remote.logs().any(|(_, log)| log.records.is_some());
+            && remote.has_records();
         if !is_private {
             return Ok(());
         }
-        Err(ControllerError::InvalidRequest(format!(
+        // The node retries this error for a while, in which the controller may find the moved store.
+        Err(ControllerError::PolicyViolation(format!(
             "Node {joining} can't join: the cluster's tiered records are in remote/ in its first \
              node's data directory, which other nodes can't read. Stop that node, copy the \
              contents of remote/ to a bucket or a shared directory, set remote.storage.url to it \
@@ -153,3 +154,6 @@ impl Controller {
         )))
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -57,6 +57,26 @@ impl StoreState {
         (self.is_claimed && !self.is_fork_requested).then_some(self.epoch)
     }
 
+    /// Returns the state in which the cluster has left this prefix for a new one. Its first epoch
+    /// is a new one, so that no upload to the old prefix can be committed.
+    #[must_use]
+    pub fn forked(&self, prefix: String, token: Uuid) -> StoreState {
+        let epoch = SweepEpoch(self.epoch.0 + 1);
+        StoreState {
+            prefix,
+            first_epoch: epoch,
+            epoch,
+            token,
+            is_claimed: false,
+            next_token: None,
+            epoch_start_ms: self.running_ms,
+            points: Vec::new(),
+            is_fork_requested: false,
+            sources: [&self.prefix].into_iter().chain(&self.sources).cloned().collect(),
+            ..self.clone()
+        }
+    }
+
     /// Returns whether a manifest of this epoch may still be committed. The sweep relies on it.
     #[must_use]
     pub fn accepts(&self, epoch: SweepEpoch) -> bool {
@@ -75,6 +95,12 @@ impl RemoteImage {
     /// Returns all remote logs, in order.
     pub fn logs(&self) -> impl Iterator<Item = (TopicIdPartition, RemoteLog)> {
         self.logs.iter().map(|(id, log)| (*id, *log))
+    }
+
+    /// Returns whether any remote log has records.
+    #[must_use]
+    pub fn has_records(&self) -> bool {
+        self.logs.values().any(|log| log.records.is_some())
     }
 
     /// Returns the state of the store, or `None` if no controller has chosen a prefix yet.

@@ -4,8 +4,9 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use protobuf::{CodedOutputStream, Message};
 use tidelog_types::{
-    BrokerEpoch, BrokerId, LeaderEpoch, PartitionEpoch, Principal, ProducerId, Uuid,
+    BrokerEpoch, BrokerId, LeaderEpoch, Offset, PartitionEpoch, Principal, ProducerId, Uuid,
     acl::{AclOperation, AclPermission, PatternType, ResourceType},
+    remote_log::{KeptPoint, ObjectId, RemoteRecords, SweepEpoch},
 };
 
 use super::*;
@@ -215,10 +216,63 @@ fn security() -> impl Strategy<Value = MetadataRecord> {
     prop_oneof![acl, credential, quota, secret]
 }
 
+fn remote() -> impl Strategy<Value = MetadataRecord> {
+    use prop::{collection::vec, option};
+    let object = || {
+        any::<(u32, u64)>()
+            .prop_map(|(epoch, random)| ObjectId { epoch: SweepEpoch(epoch), random })
+    };
+    let records = (any::<([i64; 3], i32, u64, u32)>(), object()).prop_map(|(fields, manifest)| {
+        let ([end, first_end, first_chunk_ms], epoch, bytes, manifest_bytes) = fields;
+        let (end, first_chunk_end, last_epoch) =
+            (Offset(end), Offset(first_end), LeaderEpoch(epoch));
+        RemoteRecords {
+            end,
+            last_epoch,
+            bytes,
+            first_chunk_end,
+            first_chunk_ms,
+            manifest,
+            manifest_bytes,
+        }
+    });
+    let log = (uuid(), any::<i32>(), any::<i64>(), option::of(records)).prop_map(
+        |(topic_id, partition, start, records)| MetadataRecord::RemoteLog {
+            id: TopicIdPartition { topic_id, partition },
+            log: RemoteLog { start: Offset(start), records },
+        },
+    );
+    let point = (object(), any::<u64>(), any::<bool>())
+        .prop_map(|(id, running_ms, is_swept)| KeptPoint { id, running_ms, is_swept });
+    let lists = (vec(point, 0..3), vec(".*", 0..3), vec(".*", 0..3));
+    let fields = any::<(String, [u32; 2], [u64; 2], [bool; 3])>();
+    let store = (fields, uuid(), option::of(uuid()), lists).prop_map(
+        |((prefix, epochs, times, flags), token, next_token, (points, sources, finished_holds))| {
+            MetadataRecord::RemoteStore(StoreState {
+                prefix,
+                first_epoch: SweepEpoch(epochs[0]),
+                epoch: SweepEpoch(epochs[1]),
+                token,
+                is_claimed: flags[0],
+                next_token,
+                running_ms: times[0],
+                epoch_start_ms: times[1],
+                points,
+                is_fork_requested: flags[1],
+                sources,
+                finished_holds,
+                is_in_data_dir: flags[2],
+            })
+        },
+    );
+    prop_oneof![log, store]
+}
+
 fn record() -> impl Strategy<Value = MetadataRecord> {
     prop_oneof![
         small(),
         security(),
+        remote(),
         defaults(),
         register(),
         partition(),

@@ -7,6 +7,7 @@ use tidelog_testkit::SeedGuard;
 use tidelog_types::{
     BATCH_HEADER_LEN, BrokerEpoch, BrokerId, ErrorCode, LeaderEpoch, Offset, PartitionEpoch,
     Principal, ProducerEpoch, ProducerId, TopicIdPartition, Uuid,
+    remote_log::{ObjectId, RemoteLog, RemoteLogChange, RemoteRecords, SweepEpoch},
     replication_messages::{
         BrokenLinks, DamagedReplica, DurableOffsets, FetchOutcome, FetchPosition, FetchRecords,
         FetchedPartition, IsrRequest, IsrResponse, IsrState,
@@ -157,9 +158,31 @@ impl MessageGenerator {
         }
     }
 
+    fn remote_log_change(&mut self) -> RemoteLogChange {
+        let manifest = ObjectId { epoch: SweepEpoch(self.0.random()), random: self.0.random() };
+        let records = RemoteRecords {
+            end: self.offset(),
+            last_epoch: self.epoch(),
+            bytes: self.0.random(),
+            first_chunk_end: self.offset(),
+            first_chunk_ms: self.0.random(),
+            manifest,
+            manifest_bytes: self.0.random(),
+        };
+        RemoteLogChange {
+            id: self.id(),
+            leader_epoch: self.epoch(),
+            previous_manifest: self.0.random::<bool>().then_some(manifest),
+            next: RemoteLog {
+                start: self.offset(),
+                records: self.0.random::<bool>().then_some(records),
+            },
+        }
+    }
+
     fn request(&mut self, kind: u64) -> Request {
         let (broker_id, broker_epoch) = (self.broker_id(), self.broker_epoch());
-        match kind % 12 {
+        match kind % 13 {
             0 => Request::Register(self.bytes()),
             1 => Request::Heartbeat(Heartbeat {
                 broker_id,
@@ -235,6 +258,7 @@ impl MessageGenerator {
                 },
             }),
             10 => Request::AppendDeadLetters { partition: self.id(), batch: self.bytes() },
+            11 => Request::CommitRemoteLogs(self.many(MessageGenerator::remote_log_change)),
             _ => Request::AlterIsr {
                 broker_id,
                 broker_epoch,
@@ -266,7 +290,7 @@ impl MessageGenerator {
 
     fn rpc_response(&mut self, kind: u64) -> RpcResponse {
         let index = self.0.random();
-        RpcResponse::Response(match kind % 15 {
+        RpcResponse::Response(match kind % 16 {
             0 => return RpcResponse::SnapshotReceived(index),
             1 => Response::Registered { broker_epoch: self.broker_epoch(), index },
             2 => Response::Heartbeat {
@@ -292,6 +316,7 @@ impl MessageGenerator {
             11 => Response::TransactionsFound(self.many(|generator| generator.0.random())),
             12 => Response::ShareState(Ok(Some(self.share_snapshot()))),
             13 => Response::DeadLettersAppended,
+            14 => Response::RemoteLogsCommitted { results: vec![Ok(()), Err(self.code())], index },
             _ => Response::IsrAltered { results: self.many(MessageGenerator::isr_response), index },
         })
     }

@@ -13,12 +13,13 @@ use kafka_protocol::{
 use tidelog_metadata::MetadataImage;
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{
-    RequestError, activity_tagged_field as activity, node_report_tagged_field::NodeReport, request,
+    RequestError, activity_tagged_field as activity, backup_tagged_field,
+    node_report_tagged_field::NodeReport, request,
 };
 use tidelog_types::{ErrorCode, acl::Resource};
 
 use crate::api::{
-    broker::Broker, controller_reports, reachable_brokers::ReachableBrokers,
+    backup_requests, broker::Broker, controller_reports, reachable_brokers::ReachableBrokers,
     request_context::RequestContext,
 };
 
@@ -35,6 +36,9 @@ pub(crate) fn handle(
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: DescribeClusterRequest = request::decode(context.version(), body)?;
+    if let Some(backup) = backup_tagged_field::from_tagged_fields(&request.unknown_tagged_fields) {
+        return Ok(backup_requests::respond(Arc::clone(broker), context, backup));
+    }
     let wants_report = NodeReport::is_requested(&request.unknown_tagged_fields)
         && broker.may_list(&context, Resource::CLUSTER);
     if wants_report && request.endpoint_type == CONTROLLERS && context.version() >= FENCED_FROM {

@@ -1,5 +1,6 @@
 //! Tests of tiered storage, on a store in memory and with small blocks, chunks and pages.
 
+mod maintenance;
 mod memory_store;
 mod reads;
 mod replicas;

@@ -195,12 +195,6 @@ fn settings_are_checked_stored_and_gone_with_their_topic() {
             "segment.bytes = \"1\": expected a whole number of bytes from 1024 to 2147483647",
         ),
         ("segment.bytes", None, "Null value not supported for topic configs: segment.bytes"),
-        (
-            "remote.storage.enable",
-            Some("true"),
-            "remote.storage.enable = \"true\" is not supported: there is no tiered storage; set \
-             the default, \"false\"",
-        ),
     ] {
         assert_rejected(&mut test, &with_configs(&[(key, value)]), ErrorCode::InvalidConfig, text);
     }
