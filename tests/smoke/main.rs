@@ -3,6 +3,7 @@
 //! They need only the Python clients, and pass with an unoptimised build on a busy machine.
 
 mod a_new_transaction_coordinator_takes_over;
+mod backup_commands;
 mod first_commands;
 mod groups;
 mod kill_under_load;

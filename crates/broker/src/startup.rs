@@ -592,6 +592,7 @@ fn controller_config(settings: &NodeSettings, remote: Option<&RemoteParts>) -> C
         explicit: keys.filter(|key| settings.is_explicit(key)).collect(),
         limits: settings.cluster_limits(),
         has_remote_store: remote.is_some(),
+        is_store_in_data_dir: remote.is_some_and(|remote| remote.is_in_data_dir),
         must_fork: remote.is_some_and(|remote| remote.is_copy && !remote.is_in_data_dir),
     }
 }

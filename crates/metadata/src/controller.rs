@@ -46,6 +46,8 @@ pub struct ControllerConfig {
     pub limits: ClusterLimits,
     /// Whether this node has a remote store. Without one, no topic may become tiered.
     pub has_remote_store: bool,
+    /// Whether that store is inside this node's data directory, where no other node can read it.
+    pub is_store_in_data_dir: bool,
     /// Whether this node's data directory is a copy that shares its remote store with the original.
     /// The node's registration then requests a fork.
     pub must_fork: bool,
@@ -68,6 +70,7 @@ impl Default for ControllerConfig {
             explicit: BTreeSet::new(),
             limits: ClusterLimits::NONE,
             has_remote_store: true,
+            is_store_in_data_dir: false,
             must_fork: false,
         }
     }

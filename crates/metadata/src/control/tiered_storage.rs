@@ -98,7 +98,8 @@ impl Controller {
                 "{topic} is an internal topic, which can't have remote.storage.enable = true"
             )));
         }
-        if !self.config.has_remote_store {
+        let has_peers = self.image.cluster().brokers().count() > 1;
+        if !self.config.has_remote_store || self.config.is_store_in_data_dir && has_peers {
             return Err(ControllerError::InvalidConfig(
                 "remote.storage.enable = true needs a store that all nodes share: set \
                  remote.storage.url on every node, and restart them"
@@ -135,13 +136,13 @@ impl Controller {
         Err(ControllerError::InvalidConfig(text.to_owned()))
     }
 
-    /// Rejects a second node while remote records are in the first one's data directory. Its
-    /// replicas would rely on objects that only one disk has.
+    /// Rejects a second node while tiered topics use the first one's data directory as their store.
+    /// Its replicas would rely on objects that only one disk has.
     pub(super) fn check_store_is_shared(&self, joining: BrokerId) -> Result<(), ControllerError> {
-        let remote = self.image.remote();
-        let is_private = remote.store().is_some_and(|state| state.is_in_data_dir)
+        let has_not_moved = self.image.remote().store().is_some_and(|state| state.is_in_data_dir);
+        let is_private = (self.config.is_store_in_data_dir || has_not_moved)
             && self.image.cluster().broker(joining).is_none()
-            && remote.has_records();
+            && self.image.topics().iter().any(|topic| self.image.is_tiered(topic.name()));
         if !is_private {
             return Ok(());
         }

@@ -189,7 +189,8 @@ impl Maintenance {
             let Some(manifest) = log.manifest() else { continue };
             match self.parts.store.folder(&image, id).manifest(manifest).await {
                 Err(error) if error.is_missing() => return Ok(false),
-                read => _ = read?,
+                Err(error) if !error.is_damage() => return Err(error),
+                Ok(_) | Err(_) => {}
             }
         }
         Ok(true)

@@ -88,6 +88,10 @@ impl Maintenance {
             return Ok(0);
         }
         let image = self.parts.image.load_full();
+        // The next leader may have to adopt a manifest that the metadata has forgotten.
+        if image.topics().partition(id).is_some_and(|partition| partition.leader.is_none()) {
+            return Ok(0);
+        }
         let (folder, current_log) = (store.folder(&image, id), image.remote().log(id));
         let mut reached = reached_by(&folder, base_log).await?;
         if current_log != base_log {

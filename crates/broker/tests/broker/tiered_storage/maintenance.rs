@@ -1,6 +1,6 @@
 //! Tests of claims, sweeps, holds and forks.
 
-use std::{collections::BTreeSet, io::IoSlice};
+use std::{collections::BTreeSet, io::IoSlice, sync::atomic::Ordering};
 
 use tidelog_journal::env::{Caching, FileSystem, OpenMode, write_all_at};
 use tidelog_protocol::{
@@ -237,6 +237,41 @@ fn nothing_is_written_to_a_store_that_lacks_the_records_until_they_are_moved_the
         await_remote_only(&test, 60);
         assert_eq!(read_to_end(&test, 0), Vec::from_iter(0..60));
     }
+}
+
+#[test]
+fn a_copy_with_its_own_default_store_keeps_its_prefix() {
+    let (test, store, prefix) = with_remote_records();
+    let remote = RemoteParts { is_copy: true, is_in_data_dir: true, ..remote_parts(&store) };
+    let test = start(remote, test.stop(), &[]);
+    fill(&test, 40..60);
+    await_remote_only(&test, 60);
+    assert_eq!(settled_prefix(&test), prefix);
+}
+
+#[test]
+fn a_store_without_conditional_writes_gets_no_records() {
+    let store = MemoryStore::default();
+    store.ignores_conditions.store(true, Ordering::SeqCst);
+    let test = start(remote_parts(&store), MemFileSystem::new(), &[]);
+    test.create_topic("topic", 1, REMOTE_ONLY);
+    fill(&test, 0..20);
+    wait_until("the controller reports it", || failures(&test, "maintain", "unavailable") > 0.0);
+    assert_eq!(store.keys(".chunk"), Vec::<String>::new());
+}
+
+#[test]
+fn turning_tiering_off_and_on_revives_no_record_and_frees_the_old_objects() {
+    let (test, store, prefix) = with_remote_records();
+    let (old, enable) = (log_objects(&store, &prefix), "remote.storage.enable");
+    set_topic_config(&test, &[(enable, "false"), ("remote.log.delete.on.disable", "true")]);
+    set_topic_config(&test, &[(enable, "true")]);
+    fill(&test, 40..60);
+    await_remote_only(&test, 60);
+    shorten_retention(&test);
+    wait_until("the old objects go", || log_objects(&store, &prefix).is_disjoint(&old));
+    let test = restart(test, &store);
+    assert_eq!((offset(&test, EARLIEST), read_to_end(&test, 40)), (40, Vec::from_iter(40..60)));
 }
 
 #[test]

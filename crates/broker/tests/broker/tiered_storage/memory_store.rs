@@ -5,7 +5,7 @@ use std::{
     ops::Range,
     sync::{
         Arc, Mutex, MutexGuard,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
 };
 
@@ -31,6 +31,8 @@ pub struct MemoryStore {
     objects: Arc<Mutex<Objects>>,
     availability: watch::Sender<Availability>,
     chunk_reads: Arc<AtomicUsize>,
+    /// Makes `create` overwrite, like a store without conditional writes.
+    pub ignores_conditions: Arc<AtomicBool>,
 }
 
 impl MemoryStore {
@@ -77,9 +79,9 @@ impl ObjectStore for MemoryStore {
     }
 
     fn create(&self, key: &str, bytes: Bytes) -> StoreFuture<()> {
-        let key = key.to_owned();
+        let (key, overwrites) = (key.to_owned(), self.ignores_conditions.load(Ordering::SeqCst));
         self.request(move |objects| {
-            if objects.contains_key(&key) {
+            if objects.contains_key(&key) && !overwrites {
                 return Err(StoreError::AlreadyExists);
             }
             objects.insert(key, bytes);

@@ -202,14 +202,16 @@ fn a_recovery_or_a_copy_requests_a_fork_after_which_no_earlier_upload_counts() {
 }
 
 #[test]
-fn no_node_joins_while_records_are_in_the_default_store() {
-    let (mut test, id) = with_tiered_topic();
-    let moved = store(&test);
-    set_store(&mut test, StoreState { is_in_data_dir: true, ..moved.clone() });
-    assert!(test.plan_join(2, 1, 0).response.is_ok(), "the store has no records");
-    assert_eq!(upload(&mut test, id, (0, 10), 5), Ok(()));
-    let rejected = test.join(2, 1, 0).expect_err("only one disk has the records");
-    assert!(rejected.to_string().contains("set remote.storage.url"), "{rejected}");
-    set_store(&mut test, moved);
+fn tiered_topics_use_the_default_store_only_on_a_single_node() {
+    let (mut test, _) = with_tiered_topic();
+    for (is_configured, has_not_moved) in [(true, false), (false, true), (true, true)] {
+        test.controller.config.is_store_in_data_dir = is_configured;
+        let state = StoreState { is_in_data_dir: has_not_moved, ..store(&test) };
+        set_store(&mut test, state);
+        let rejected = test.join(2, 1, 0).expect_err("only one disk has the records");
+        assert!(rejected.to_string().contains("set remote.storage.url"), "{rejected}");
+    }
+    test.delete(&[TopicReference::Name("t".into())]);
     assert!(test.join(2, 1, 0).is_ok());
+    assert!(test.create(&[tiered("t")])[0].result.is_err());
 }
