@@ -15,15 +15,6 @@ pub struct Retention {
     pub now_ms: i64,
 }
 
-/// The leader's local log.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LocalLog {
-    /// The first offset on its disk.
-    pub start: Offset,
-    /// Its size. Some of these bytes are in the store too.
-    pub bytes: u64,
-}
-
 impl Retention {
     /// Returns whether records of this time have expired.
     #[must_use]
@@ -40,13 +31,11 @@ impl Retention {
     /// Returns the start of the remote log without its deletable extents, or `None` if all stay.
     ///
     /// As in Kafka, an extent goes if it has expired, or if the partition still has
-    /// `retention.bytes` without it. An extent that the local log overlaps counts as wholly local,
-    /// so no byte counts twice.
+    /// `retention.bytes` without it. `pending_bytes` are those above the remote end, so no byte
+    /// counts twice.
     #[must_use]
-    pub fn new_start(&self, extents: &[Extent], local: LocalLog) -> Option<Offset> {
-        let size = |it: &Extent| it.bytes;
-        let in_both: u64 = extents.iter().filter(|it| it.end > local.start).map(size).sum();
-        let mut bytes = extents.iter().map(size).sum::<u64>() + local.bytes.saturating_sub(in_both);
+    pub fn new_start(&self, extents: &[Extent], pending_bytes: u64) -> Option<Offset> {
+        let mut bytes = extents.iter().map(|extent| extent.bytes).sum::<u64>() + pending_bytes;
         let deletable = extents.iter().take_while(|extent| {
             bytes -= extent.bytes;
             self.is_expired(extent.newest_ms) || self.is_exceeded_by(bytes + 1)

@@ -663,6 +663,21 @@ impl Log {
         self.inner.segment_bytes.load(Ordering::Acquire) + self.inner.state().tail.unspilled_bytes()
     }
 
+    /// Returns a lower bound on the size of the batches from `offset` on: a segment that starts
+    /// below it doesn't count. May block on the disk.
+    #[must_use]
+    pub fn min_bytes_from(&self, offset: Offset) -> u64 {
+        let (spilled_end, unspilled) = {
+            let state = self.inner.state();
+            let entries = state.tail.unspilled().filter(|entry| entry.base >= offset);
+            (state.spilled_end, entries.map(|entry| entry.entry.len() as u64).sum())
+        };
+        let Some(reader) = self.inner.reader() else { return unspilled };
+        let spilled = reader.bytes_from(offset);
+        // A spill may have written the same batches meanwhile.
+        if reader.end_offset() > spilled_end { spilled } else { spilled + unspilled }
+    }
+
     /// Queues a truncate or reset frame and applies `change` under the same locks. `change` returns
     /// the bytes that it freed from the tail cache.
     fn enqueue_truncation(

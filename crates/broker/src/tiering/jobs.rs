@@ -2,10 +2,7 @@
 
 use std::sync::Arc;
 
-use tidelog_remote::{
-    Extent,
-    retention::{LocalLog, Retention},
-};
+use tidelog_remote::{Extent, retention::Retention};
 use tidelog_replica::PartitionSnapshot;
 use tidelog_types::{
     LeaderEpoch, Offset,
@@ -98,14 +95,14 @@ impl<'a> LedPartition<'a> {
 
     /// Commits the start that retention allows, and the summary of the chunks that remain.
     async fn apply_retention(&self, retention: Retention) -> Result<(), JobError> {
-        let TierStatus { log, local_start, local_bytes, .. } = self.status;
+        let log = self.status.log;
         let reader = self.partition.remote_reader().filter(|it| it.log == log);
         let (reader, mut start) = (reader.ok_or(JobError::Outdated)?, log.start);
         let mut extents = reader.extents_from(start).await?;
-        let mut local = LocalLog { start: local_start, bytes: local_bytes };
-        while let Some(higher) = retention.new_start(&extents, local) {
-            let deleted = extents.iter().filter(|it| it.end > local_start && it.end <= higher);
-            local.bytes = local.bytes.saturating_sub(deleted.map(|it| it.bytes).sum());
+        let local = self.partition.log().clone();
+        let pending_bytes = spawn_blocking(move || local.min_bytes_from(log.end())).await;
+        let pending_bytes = pending_bytes.or(Err(JobError::Outdated))?;
+        while let Some(higher) = retention.new_start(&extents, pending_bytes) {
             (start, extents) = (higher, reader.extents_from(higher).await?);
         }
         let records = log.records.and_then(|records| summarize(records, &extents));

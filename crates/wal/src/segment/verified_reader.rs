@@ -174,10 +174,15 @@ impl SegmentReader {
     /// Returns the total size of all segments.
     #[must_use]
     pub fn bytes(&self) -> u64 {
+        self.bytes_from(Offset::ZERO)
+    }
+
+    /// Returns the size of the segments that start at or above `offset`.
+    pub(crate) fn bytes_from(&self, offset: Offset) -> u64 {
         let view = self.view();
         // A file whose size cannot be read counts as 0. Reading it reports the error.
         let bytes = |segment: &Arc<Segment>| segment.bytes(&self.files).unwrap_or(0);
-        view.segments.iter().map(bytes).sum()
+        view.segments.iter().filter(|segment| segment.base >= offset).map(bytes).sum()
     }
 
     pub(crate) fn set_end(&self, end: Offset) {

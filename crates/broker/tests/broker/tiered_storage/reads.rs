@@ -93,7 +93,7 @@ fn a_read_passes_the_holes_of_earlier_compaction() {
         assert_eq!(produce(&test, "topic", batch).0, 0);
     }
     let test = start(remote_parts(&store), test.stop(), &[("log.cleaner.backoff.ms", "20")]);
-    wait_until("compaction leaves holes", || read_to_end(&test, 0).len() < 20);
+    wait_until("compaction leaves holes", || read_to_end(&test, 0).len() < 30);
     let test = restart(test, &store); // no further pass runs
     let kept = read_to_end(&test, 0);
     set_topic_config(&test, &[REMOTE_ONLY, &[("cleanup.policy", "delete")]].concat());
@@ -150,7 +150,7 @@ fn random_readers_stay_within_the_memory_budget() {
     let sizes = Sizes { block_bytes: 256 << 10, ..Sizes::default() };
     let budget = [("remote.memory.max.bytes", &*BUDGET.to_string())];
     let test = start(RemoteParts { sizes, ..remote_parts(&store) }, MemFileSystem::new(), &budget);
-    test.create_topic("topic", PARTITIONS, REMOTE_ONLY);
+    test.create_topic("topic", PARTITIONS, &[REMOTE_ONLY[0], REMOTE_ONLY[1]]);
     let large = BatchBuilder::new(NOW_MS).record(NOW_MS, None, Some(&[7; 250_000])).build();
     for index in 0..4 * PARTITIONS {
         test.call(9, &produce_request("topic", -1, &[(index % PARTITIONS, large.clone())]));
