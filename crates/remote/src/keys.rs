@@ -102,7 +102,7 @@ pub fn parse_point(name: &str) -> Option<ObjectId> {
     ObjectId::parse(name.strip_suffix(".point")?)
 }
 
-/// Returns the key with which the cluster that has the prefix `holder` stops the sweeps of `prefix`.
+/// Returns the key with which the cluster with the prefix `holder` stops the sweeps of `prefix`.
 #[must_use]
 pub fn hold(prefix: &str, holder: &str) -> String {
     format!("{}/{holder}", holds_folder(prefix))

@@ -1,6 +1,6 @@
 //! Points, which record every remote log at one time, and the schedule by which they age.
 //!
-//! All ages are in the controllers' running time, so neither a wrong clock nor downtime expires one.
+//! All ages are in the controllers' running time, so no wrong clock or downtime expires a point.
 
 use std::collections::BTreeMap;
 

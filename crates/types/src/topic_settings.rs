@@ -198,14 +198,14 @@ pub enum TopicSettingError {
     Property(#[from] PropertyError),
     /// A tiered topic would be compacted.
     #[error(
-        "remote.storage.enable = true doesn't work with compaction: set cleanup.policy = delete, or \
-         leave the topic on the local disks"
+        "remote.storage.enable = true doesn't work with compaction: set cleanup.policy = delete, \
+         or leave the topic on the local disks"
     )]
     TieredAndCompacted,
     /// A tiered topic would keep more on the local disk than in total.
     #[error(
-        "local.{key} = {local} keeps more than {key} = {total}: set local.{key} to at most {total}, \
-         or raise {key}"
+        "local.{key} = {local} keeps more than {key} = {total}: set local.{key} to at most \
+         {total}, or raise {key}"
     )]
     LocalRetentionTooLong {
         /// `retention.ms` or `retention.bytes`.

@@ -146,7 +146,7 @@ impl Controller {
         if !is_private {
             return Ok(());
         }
-        // The node retries this error for a while, in which the controller may find the moved store.
+        // The node retries after this error, so the controller has time to find a moved store.
         Err(ControllerError::PolicyViolation(format!(
             "Node {joining} can't join: the cluster's tiered records are in remote/ in its first \
              node's data directory, which other nodes can't read. Stop that node, copy the \

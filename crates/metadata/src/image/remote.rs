@@ -109,7 +109,7 @@ impl RemoteImage {
         self.store.as_deref()
     }
 
-    /// Returns the record that makes the cluster fork, unless it has no prefix or must fork already.
+    /// Returns the record that makes the cluster fork, unless it has no prefix or forks already.
     pub(crate) fn fork_request(&self) -> Option<MetadataRecord> {
         let state = self.store().filter(|state| !state.is_fork_requested)?;
         Some(MetadataRecord::RemoteStore(StoreState { is_fork_requested: true, ..state.clone() }))

@@ -106,7 +106,7 @@ fn after_retention_and_deletion_the_sweep_leaves_none_of_their_objects() {
     wait_until("the orphan and deleted chunks go", || {
         store.keys(".chunk").len() < chunks.len() && !store.objects().contains_key(&strays[0])
     });
-    assert_eq!(store.keys(".manifest").len(), 1);
+    wait_until("one manifest remains", || store.keys(".manifest").len() == 1);
     let test = restart(test, &store);
     assert_eq!(read_to_end(&test, 25), Vec::from_iter(25..40));
 
@@ -145,9 +145,8 @@ fn an_unreadable_manifest_protects_its_folder() {
     }
     let before = log_objects(&store, &prefix);
     shorten_retention(&test);
-    await_sweep(&store, &prefix);
+    wait_until("two sweeps report it", || failures(&test, "maintain", "damage") > 1.0);
     assert_eq!(log_objects(&store, &prefix), before);
-    assert!(failures(&test, "maintain", "damage") > 0.0);
 }
 
 #[test]
