@@ -36,6 +36,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
     ("Replication", &["replica.", "leader.", "follower.", "reassignment.", "auto.leader."]),
     ("Metadata quorum", &["raft.", "controller.", "process."]),
     ("Deletion and compaction", &["log.", "delete."]),
+    ("Tiered storage", &["remote.", "backup."]),
     ("Write-ahead log", &["wal."]),
     ("Fetch requests", &["fetch.", "max.incremental.", "min.incremental.", "replica.selector."]),
     ("Consumer groups", &["group.", "offset"]),

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 
 use tidelog_metadata::record::SecurityProtocol;
 
-use super::{BrokerSettings, Endpoint, host_and_port};
+use super::{BrokerSettings, Endpoint, locations::host_and_port};
 
 const LISTENERS: &str = "listeners";
 const ADVERTISED: &str = "advertised.listeners";

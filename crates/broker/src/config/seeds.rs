@@ -5,8 +5,9 @@ use std::{fmt, net::IpAddr};
 use tidelog_types::BrokerId;
 
 use super::{
-    BrokerSettings, Endpoint, host_and_port,
+    BrokerSettings, Endpoint,
     listeners::{ListenerProblem, Listeners, is_wildcard, parts},
+    locations::host_and_port,
 };
 
 const SEEDS: &str = "cluster.seeds";

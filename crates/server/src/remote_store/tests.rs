@@ -228,9 +228,10 @@ async fn a_refused_connection_names_the_endpoint() {
 async fn a_dropped_request_closes_its_connection() {
     let (url, requests) = server(None);
     let store = s3_client(&url, &KEYS);
+    let received = spawn_blocking(move || requests.recv_timeout(TIMEOUT).unwrap());
     let (mut connection, _) = tokio::select! {
         result = store.get("a", None) => panic!("the server never responds: {result:?}"),
-        request = spawn_blocking(move || requests.recv_timeout(TIMEOUT)) => request.unwrap().unwrap(),
+        request = received => request.unwrap(),
     };
     // This ends before the request's own timeout would close the connection.
     connection.set_read_timeout(Some(Duration::from_secs(25))).unwrap();
