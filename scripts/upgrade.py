@@ -27,7 +27,8 @@ TIMEOUT_SECONDS = 300
 REQUEST_TIMEOUT = "--timeout=60s"
 SETTINGS = ["min.insync.replicas=2", "offsets.topic.num.partitions=3",
             "transaction.state.log.num.partitions=3", "broker.session.timeout.ms=20000",
-            "replica.lag.time.max.ms=20000", "raft.sync.timeout.ms=20000"]
+            "replica.lag.time.max.ms=20000", "raft.sync.timeout.ms=20000",
+            "log.retention.check.interval.ms=1000"]
 LOAD = ["bench", "verify", "--concurrency=6", "--partitions=3", "--replication-factor=3",
         "--consumers=2", "--rate=200", "--duration=8s", "--patience=2m", REQUEST_TIMEOUT]
 TRANSACTIONS = ["bench", "verify", "--transactions", "--concurrency=2", "--partitions=3",
@@ -36,6 +37,9 @@ GROUP_SETTING = ["group", "config", "queue", "share.auto.offset.reset=earliest"]
 SHARE_CONSUMER = ["consume", "kept", "--share-group=queue", "--max=5", "--follow"]
 # Releases from this metadata level on have transactions, group settings and share groups.
 FEATURES_LEVEL = 3
+TIERED_TOPIC = ["topic", "create", "tiered", "--partitions=1", "--replication-factor=3",
+                "--config=remote.storage.enable=true", "--config=local.retention.ms=1",
+                "--config=segment.bytes=65536"]
 KEPT_TOPICS = {"kept": "delete", "compacted": "compact"}
 RECORDS_PER_STEP = 300
 
@@ -44,7 +48,9 @@ class Cluster(soak_cluster.Cluster):
     """Three nodes that start with the old release. The new release is their client."""
 
     def __init__(self, home: Path, old: Path, new: Path) -> None:
-        super().__init__(str(old), home, SETTINGS)
+        (home / "store").mkdir()
+        store = f"remote.storage.url=file://{home}/store"
+        super().__init__(str(old), home, [*SETTINGS, store])  # earlier releases ignore it
         self.home, self.client = home, new
         self.written = 0
 
@@ -93,6 +99,7 @@ def upgrade(cluster: Cluster, old: Path, new: Path) -> None:
     check_kept_records(cluster)
     before = cluster.level()["finalized"]
     old_has_features = before >= FEATURES_LEVEL
+    old_has_tiering = "remote.storage.url" in subprocess.check_output([old, "settings"], text=True)
     if old_has_features:
         use_features(cluster)
     for name, binary in [("new", new), ("old", old), ("new", new)]:
@@ -107,12 +114,15 @@ def upgrade(cluster: Cluster, old: Path, new: Path) -> None:
                 cluster.run("cluster", "finalize-upgrade", "--yes", succeeds=False)
             if is_mixed and name == "old":  # the next downgrade must read all that this stores
                 use_features(cluster, succeeds=old_has_features)
+            if is_mixed and not old_has_tiering:
+                cluster.run(*TIERED_TOPIC, succeeds=False)
     use_features(cluster)  # the first use switches each feature on
     with under_load(cluster, "finalize"):  # also succeeds if both releases have the same level
         cluster.run("cluster", "finalize-upgrade", "--yes")
     level = cluster.level()
     if level["finalized"] != level["supported"]:
         raise Failed(f"the upgrade is not finalized: {level}")
+    use_tiering(cluster)
     with under_load(cluster, f"node {KILLED} restarts at level {level['finalized']}"):
         restart(cluster, cluster.nodes[KILLED - 1], new)
     for node in cluster.nodes:
@@ -122,6 +132,21 @@ def upgrade(cluster: Cluster, old: Path, new: Path) -> None:
 def use_features(cluster: Cluster, succeeds: bool = True) -> None:
     for use in (TRANSACTIONS, GROUP_SETTING, SHARE_CONSUMER):
         cluster.run(*use, succeeds=succeeds)
+
+
+def use_tiering(cluster: Cluster) -> None:
+    """Writes a tiered topic, and reads it until its records come from the store."""
+    def is_read_remotely() -> bool:
+        if cluster.run("consume", "tiered") != lines:
+            raise Failed("the tiered topic doesn't have the records that were written")
+        return any(re.search(r"^tidelog_remote_read_bytes_total \d{6}", node.page("/metrics") or "",
+                             re.MULTILINE) for node in cluster.nodes)
+
+    lines = "".join(f"{number:01000}\n" for number in range(2000))
+    cluster.run(*TIERED_TOPIC)
+    cluster.run("produce", "tiered", given=lines)
+    wait_until("a consumer reads from the remote store", is_read_remotely)
+    print("tiered storage works after the upgrade", flush=True)
 
 
 def restart(cluster: Cluster, node: Node, binary: Path) -> None:

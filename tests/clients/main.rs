@@ -23,6 +23,7 @@ mod python;
 mod recompression;
 mod rust;
 mod security;
+mod tiered_storage;
 mod transactions;
 
 use std::process::Command;

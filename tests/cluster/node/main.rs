@@ -43,5 +43,6 @@ mod request_pipelining;
 mod secure_listeners;
 mod security_settings;
 mod share_groups;
+mod tiered_storage;
 mod unsupported_clients;
 mod wal_dir;

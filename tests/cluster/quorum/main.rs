@@ -28,4 +28,5 @@ mod size_limits;
 mod sole_voter;
 mod stuck_threads;
 mod systemd_notify;
+mod tiered_storage_forks;
 mod voter_changes;

@@ -19,6 +19,7 @@ mod a_full_disk_stops_no_partition;
 mod a_hanging_disk_stops_no_partition;
 mod a_java_service_survives_any_node_failure;
 mod a_leader_unreachable_by_followers_is_replaced;
+mod a_moved_tiered_replica_copies_only_the_tail;
 mod a_node_is_replaced_under_load;
 mod a_node_on_a_full_disk_still_votes;
 mod a_reassignment_is_not_under_replication;
