@@ -46,17 +46,10 @@ impl Transactions {
     /// time gets `REQUEST_TIMED_OUT`.
     pub(super) async fn append_markers(&self, markers: &[Marker]) -> Vec<ErrorCode> {
         let wait = ProduceWait::new(markers.len());
-        let hanging: Vec<_> = markers.iter().map(|it| self.hanging_transaction(it)).collect();
-        let codes = match timeout(SERVE_TIMEOUT, self.append_and_wait(markers, &wait)).await {
+        match timeout(SERVE_TIMEOUT, self.append_and_wait(markers, &wait)).await {
             Ok(Err(code)) => vec![code; markers.len()],
             Ok(Ok(())) | Err(_) => (0..markers.len()).map(|slot| wait.outcome(slot)).collect(),
-        };
-        for ((marker, hanging), code) in markers.iter().zip(hanging).zip(&codes) {
-            if let (Some(open), ErrorCode::None) = (hanging, code) {
-                self.report_abort(marker.partition(), open);
-            }
         }
-        codes
     }
 
     /// Returns the transaction that a marker aborts although no coordinator has requested that.
@@ -67,7 +60,8 @@ impl Transactions {
         }
     }
 
-    fn report_abort(&self, id: TopicIdPartition, open: OpenTransaction) {
+    fn report_abort(&self, id: TopicIdPartition, hanging: Option<OpenTransaction>) {
+        let Some(open) = hanging else { return };
         self.parts.metrics.open_transactions.hanging_aborted.inc();
         let name = name_of(&self.parts.replicas.topics(), id);
         warn!(
@@ -104,11 +98,16 @@ impl Transactions {
                 Marker::Requested(request) => GroupRequest::WriteMarker(request),
                 Marker::Hanging(hanging) => GroupRequest::AbortHanging(hanging.open),
             };
-            let groups = &self.parts.groups;
-            responses.push((slot, self.send_to_shard(groups, marker.partition(), request).await));
+            let (groups, hanging) = (&self.parts.groups, self.hanging_transaction(marker));
+            let response = self.send_to_shard(groups, marker.partition(), request).await;
+            responses.push((slot, hanging, response));
         }
-        for (slot, response) in responses {
+        for (slot, hanging, response) in responses {
             match response.await {
+                Ok(GroupResponse::Marker(ErrorCode::None)) => {
+                    self.report_abort(markers[slot].partition(), hanging);
+                    waiter(slot).complete(ErrorCode::None);
+                }
                 Ok(GroupResponse::Marker(code)) | Err(code) => waiter(slot).complete(code),
                 Ok(other) => unreachable!("unexpected response to a transaction marker: {other:?}"),
             }
@@ -136,13 +135,17 @@ impl Transactions {
         let (id, topics) = (marker.partition(), self.parts.replicas.topics());
         let topic = topics.with_id(id.topic_id).ok_or(ErrorCode::UnknownTopicId)?;
         let partition = topic.partition(id.partition).map_err(|error| error.error_code())?;
+        let hanging = self.hanging_transaction(marker);
         let appended = match *marker {
             Marker::Requested(request) => partition.append_marker(&request, waiter, reservation),
             Marker::Hanging(LedTransaction { open, leader_epoch, .. }) => {
                 partition.abort_hanging(open, leader_epoch, waiter, reservation)
             }
         };
-        appended.map_err(|error| error.error_code())
+        appended.map_err(|error| error.error_code())?;
+        // Not after the wait: if that fails, the retry finds no open transaction to report.
+        self.report_abort(id, hanging);
+        Ok(())
     }
 
     pub(super) fn is_offsets_partition(&self, id: TopicIdPartition) -> bool {
