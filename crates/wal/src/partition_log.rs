@@ -14,7 +14,7 @@ use tidelog_types::{
 };
 
 use crate::{
-    WalConfig,
+    LogSettings, WalConfig,
     compaction::ReplicaProgress,
     early_segments,
     error::{ReadError, StorageError},
@@ -176,9 +176,10 @@ pub trait LogObserver: Send + Sync {
     fn producers_last_offsets(&self) -> BTreeSet<Offset> {
         BTreeSet::new()
     }
-    /// Reports that retention would delete a tiered log's records below this offset.
-    fn on_deletable(&self, below: Offset) {
-        let _ = below;
+    /// Reports that retention would delete a tiered log's records below this offset, according to
+    /// `settings`. Those may have changed since.
+    fn on_deletable(&self, below: Offset, settings: &LogSettings) {
+        let _ = (below, settings);
     }
     /// Reports that a new log start offset is durable, and that the records below it are being
     /// deleted.

@@ -163,7 +163,7 @@ impl Partition {
         let _guard = self.shared.lock_role();
         let mut state = self.shared.lock();
         state.on_durable = None;
-        state.cancel_restart();
+        state.end_tier_role();
         let failed = state.replica.resign();
         drop(state);
         wake_all(failed);

@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 
 use tidelog_replica::{Leadership, PartitionSnapshot};
 use tidelog_types::{BrokerId, LeaderEpoch, Offset, remote_log::RemoteLog};
-use tidelog_wal::{Log, StorageError};
+use tidelog_wal::{Log, LogSettings, StorageError};
 use tokio::sync::Notify;
 use tracing::{info, warn};
 
@@ -32,7 +32,8 @@ pub(super) struct Tier {
     link: Arc<TieringLink>,
     cache_key: u64,
     log: Option<RemoteLog>,
-    /// The offset below which local retention would delete.
+    settings: LogSettings,
+    /// The offset below which local retention would delete, according to `settings`.
     deletable_below: Offset,
     /// The start that DeleteRecords requests wait for.
     requested_start: Offset,
@@ -67,16 +68,20 @@ pub(crate) struct TierStatus {
 }
 
 impl Partition {
-    /// Applies the topic's settings and the partition's remote log from the metadata. `None` means
-    /// that the topic is not tiered.
-    pub(super) fn set_tiering(&self, link: Option<&Arc<TieringLink>>, log: Option<RemoteLog>) {
+    /// Applies the topic's settings and the partition's remote log from the metadata.
+    pub(super) fn set_tiering(
+        &self,
+        link: &Arc<TieringLink>,
+        settings: &LogSettings,
+        log: Option<RemoteLog>,
+    ) {
         let mut state = self.shared.lock();
-        match (link, &mut state.tier) {
-            (None, None) => return,
-            (None, tier) => *tier = None,
-            (Some(link), tier @ None) => *tier = Some(Box::new(Tier::new(link))),
-            // The settings may have changed, so retention must report this again.
-            (Some(_), Some(tier)) => tier.deletable_below = Offset::ZERO,
+        match &mut state.tier {
+            None if !settings.is_tiered => return,
+            tier if !settings.is_tiered => *tier = None,
+            tier @ None => *tier = Some(Box::new(Tier::new(link, *settings))),
+            Some(tier) if tier.settings == *settings => {}
+            Some(tier) => (tier.settings, tier.deletable_below) = (*settings, Offset::ZERO),
         }
         drop(state);
         self.set_remote_log(log);
@@ -115,9 +120,11 @@ impl Partition {
     /// the leadership begins after [`Partition::apply_manifest`].
     pub(super) fn defer_leadership(&self, me: BrokerId, leadership: &Leadership) -> bool {
         let mut state = self.shared.lock();
-        let is_new = !state.leads_in(leadership.leader_epoch);
-        let is_deferred = is_new && state.conflicts_with_remote(&self.log);
-        state.cancel_restart();
+        if state.leads_in(leadership.leader_epoch) {
+            return false;
+        }
+        state.end_tier_role();
+        let is_deferred = state.conflicts_with_remote(&self.log);
         let Some(tier) = state.tier.as_mut().filter(|_| is_deferred) else { return false };
         tier.deferred_leadership = Some((me, leadership.clone()));
         tier.link.urgent.notify_one();
@@ -207,7 +214,7 @@ impl Partition {
         }
         let _apply = self.shared.lock_apply();
         let mut state = self.shared.lock();
-        if state.lacks_remote_state(&self.log) {
+        if state.lacks_remote_state(&self.log) && state.continues(&self.log, log.end()) {
             state.merge_remote_state(&self.log, log.end(), snapshot);
         }
         let end = state.deletable_end(&self.log).min(log.end());
@@ -291,10 +298,12 @@ impl LockedReplica {
         self.tier.as_ref().and_then(|tier| tier.merge_deadline).is_some_and(|until| now < until)
     }
 
-    /// Forgets a restart that the previous role waited for.
-    pub(super) fn cancel_restart(&mut self) {
+    /// Forgets the work that the previous role left. After a truncation, its offsets may belong to
+    /// other records.
+    pub(super) fn end_tier_role(&mut self) {
         if let Some(tier) = &mut self.tier {
             (tier.awaits_restart, tier.deferred_leadership) = (false, None);
+            (tier.deletable_below, tier.requested_start) = (Offset::ZERO, Offset::ZERO);
         }
     }
 
@@ -307,9 +316,16 @@ impl LockedReplica {
         let Some((tier, remote)) = self.tier.as_ref().zip(self.remote_log()) else { return false };
         remote.records.is_some()
             && remote.start < log.log_start_offset()
+            && self.continues(log, remote.end())
             && self.replica.leader_epochs().epoch_of(remote.start).is_none()
             && tier.merged_at != Some(log.truncation_count())
             && !self.conflicts_with_remote(log)
+    }
+
+    /// Returns whether the local log has all records from `end` on, so that a snapshot at that
+    /// offset completes its state.
+    fn continues(&self, log: &Log, end: Offset) -> bool {
+        (log.log_start_offset()..=self.replica.log_end_offset()).contains(&end)
     }
 
     fn merge_remote_state(&mut self, log: &Log, end: Offset, snapshot: PartitionSnapshot) {
@@ -326,21 +342,21 @@ impl LockedReplica {
         let Some((tier, remote)) = self.tier.as_ref().zip(self.remote_log()) else {
             return Offset::ZERO;
         };
-        match remote.records.filter(|_| !self.conflicts_with_remote(log)) {
-            Some(records) => {
-                tier.deletable_below.min(records.end).min(self.replica.high_watermark())
-            }
-            None => Offset::ZERO,
+        // A shorter log may delete too, or a follower on a full disk could never catch up.
+        match self.replica.diverges_from(&remote, log.log_start_offset()) {
+            true => Offset::ZERO,
+            false => tier.deletable_below.min(remote.end()).min(self.replica.high_watermark()),
         }
     }
 }
 
 impl Tier {
-    fn new(link: &Arc<TieringLink>) -> Tier {
+    fn new(link: &Arc<TieringLink>, settings: LogSettings) -> Tier {
         Tier {
             link: Arc::clone(link),
             cache_key: link.reader.as_ref().map_or(0, |reader| reader.new_cache_key()),
             log: None,
+            settings,
             deletable_below: Offset::ZERO,
             requested_start: Offset::ZERO,
             awaits_restart: false,
@@ -351,8 +367,10 @@ impl Tier {
     }
 
     /// Records the offset below which local retention would delete.
-    pub fn set_deletable_below(&mut self, offset: Offset) {
-        self.deletable_below = offset;
+    pub fn set_deletable_below(&mut self, offset: Offset, settings: &LogSettings) {
+        if self.settings == *settings {
+            self.deletable_below = offset;
+        }
     }
 
     /// Makes the tiering task commit a start of at least `offset`.

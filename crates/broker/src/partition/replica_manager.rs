@@ -80,7 +80,8 @@ fn log_settings(settings: &TopicSettings) -> LogSettings {
     // The active segment can't be compacted, so it must roll within the maximum compaction lag.
     let segment_ms_max = compaction.map_or(i64::MAX, |compaction| compaction.max_lag_ms);
     let (retention_ms, retention_bytes) = match settings.has_delete_policy() {
-        true if settings.remote_storage_enable => {
+        // Without uploads, the local log has the only copy of the newer records.
+        true if settings.remote_storage_enable && !settings.remote_log_copy_disable => {
             (settings.effective_local_retention_ms(), settings.effective_local_retention_bytes())
         }
         true => (settings.retention_ms, settings.retention_bytes),
@@ -504,8 +505,8 @@ impl ReplicaManager {
 
     fn apply_settings(&self, partition: &Partition, change: &RoleChange<'_>) {
         self.wal.update_settings(change.id, change.settings);
-        let link = change.settings.is_tiered.then_some(&self.tiering_link);
-        partition.set_tiering(link, self.remote_logs.load().log(change.id));
+        let log = self.remote_logs.load().log(change.id);
+        partition.set_tiering(&self.tiering_link, &change.settings, log);
     }
 
     /// Makes a partition leaderless. An existing log stays open, so that a later leadership

@@ -6,7 +6,7 @@ use tidelog_types::{
     ErrorCode, Offset,
     transaction_messages::{AbortFile, AbortedTransaction},
 };
-use tidelog_wal::{LogObserver, ReplicaProgress, Snapshot, StableAborts};
+use tidelog_wal::{LogObserver, LogSettings, ReplicaProgress, Snapshot, StableAborts};
 
 use super::{PartitionInner, wake_all};
 use crate::partition::purgatory::FetchWaiter;
@@ -94,8 +94,8 @@ impl LogObserver for PartitionInner {
         self.lock().replica.producers().last_offsets().collect()
     }
 
-    fn on_deletable(&self, below: Offset) {
-        self.lock().tier.iter_mut().for_each(|tier| tier.set_deletable_below(below));
+    fn on_deletable(&self, below: Offset, settings: &LogSettings) {
+        self.lock().tier.iter_mut().for_each(|tier| tier.set_deletable_below(below, settings));
     }
 
     fn on_log_start(&self, on_disk: Offset) {

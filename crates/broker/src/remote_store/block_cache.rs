@@ -58,6 +58,7 @@ pub(super) type SlotKey = (u64, Offset);
 /// A range of a log's offsets. Until a load has found its block, that is one offset.
 struct Slot {
     start: Offset,
+    is_block: bool,
     bytes: u64,
     state: SlotState,
 }
@@ -144,9 +145,10 @@ impl BlockCache {
         wait: &LoadWait,
     ) -> (Lookup, Waiters) {
         let own_key = (log, offset.plus(1));
-        let next = self.slots.range_mut(own_key..).next();
-        if let Some((&key, slot)) = next.filter(|(key, slot)| key.0 == log && slot.start <= offset)
-        {
+        // The slots of single offsets may lie within the block.
+        let mut slots = self.slots.range_mut(own_key..=(log, Offset(i64::MAX)));
+        let next = slots.find(|(key, slot)| slot.is_block || **key == own_key);
+        if let Some((&key, slot)) = next.filter(|(_, slot)| slot.start <= offset) {
             let (block, loaded_at) = match &mut slot.state {
                 SlotState::Loading(waiters) => {
                     waiters.add(wait);
@@ -169,7 +171,7 @@ impl BlockCache {
         if self.has_room(block_bytes, limit) {
             let mut waiters = Waiters::default();
             waiters.add(wait);
-            self.insert(own_key, offset, block_bytes, waiters);
+            self.insert(own_key, None, block_bytes, waiters);
             return (Lookup::StartLoad, Waiters::default());
         }
         let waiter = Arc::downgrade(&wait.0);
@@ -196,7 +198,7 @@ impl BlockCache {
                 Err(self.next_starved())
             }
             None if self.held_bytes <= self.bytes_max => {
-                self.insert(block_key, offsets.start, bytes, waiters);
+                self.insert(block_key, Some(offsets.start), bytes, waiters);
                 Ok(())
             }
             // The slot may be a failure of the block's last offset alone.
@@ -217,7 +219,7 @@ impl BlockCache {
             return Some(false);
         }
         self.has_room(bytes, self.bytes_max / 2).then(|| {
-            self.insert(key, offsets.start, bytes, Waiters::default());
+            self.insert(key, Some(offsets.start), bytes, Waiters::default());
             true
         })
     }
@@ -244,10 +246,10 @@ impl BlockCache {
         self.held_bytes == 0 || self.held_bytes + bytes + SLOT_BYTES <= limit
     }
 
-    fn insert(&mut self, key: SlotKey, start: Offset, bytes: u64, waiters: Waiters) {
-        let bytes = bytes + SLOT_BYTES;
-        let other =
-            self.slots.insert(key, Slot { start, bytes, state: SlotState::Loading(waiters) });
+    fn insert(&mut self, key: SlotKey, block_start: Option<Offset>, bytes: u64, waiters: Waiters) {
+        let (start, is_block) = (block_start.unwrap_or(key.1.plus(-1)), block_start.is_some());
+        let (bytes, state) = (bytes + SLOT_BYTES, SlotState::Loading(waiters));
+        let other = self.slots.insert(key, Slot { start, is_block, bytes, state });
         assert!(other.is_none(), "two loads share the slot at offset {}", key.1);
         self.bytes += bytes;
         self.held_bytes += bytes;

@@ -11,6 +11,7 @@ use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use tidelog_remote::{FormatError, Sizes};
+use tidelog_types::Offset;
 
 pub(crate) use self::health::{Activity, Health};
 pub use self::store_trait::{Listing, ObjectStore, StoreError, StoreFuture};
@@ -62,6 +63,14 @@ pub enum RemoteError {
         /// What is wrong with it.
         cause: FormatError,
     },
+    /// The object with these offsets, or with their index, is missing or damaged.
+    #[error("offsets {} to {} are unreadable: {cause}", .offsets.start, .offsets.end - 1)]
+    Unreadable {
+        /// The offsets.
+        offsets: Range<i64>,
+        /// The error that names the object.
+        cause: Box<RemoteError>,
+    },
     /// Records are neither in the remote log nor on this broker.
     #[error(
         "offsets {} to {} are neither in the remote log nor on this node; delete the records below \
@@ -82,7 +91,18 @@ impl RemoteError {
 
     /// Returns whether records or their index are missing or damaged, so that no retry helps.
     pub(crate) fn is_damage(&self) -> bool {
-        self.is_missing() || matches!(self, RemoteError::Format { .. } | RemoteError::Gap(_))
+        use RemoteError::{Format, Gap, Unreadable};
+        self.is_missing() || matches!(self, Format { .. } | Unreadable { .. } | Gap(_))
+    }
+
+    /// Adds the affected offsets to damage, so that an operator can delete past them.
+    pub(crate) fn affecting(self, offsets: Range<Offset>) -> RemoteError {
+        let offsets = offsets.start.0..offsets.end.0;
+        if self.is_damage() {
+            RemoteError::Unreadable { offsets, cause: Box::new(self) }
+        } else {
+            self
+        }
     }
 }
 

@@ -10,7 +10,11 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A quota that all transfers of one kind share. There is none at first.
 #[derive(Debug, Default)]
-pub(crate) struct Pacer(Mutex<Option<Quota>>);
+pub(crate) struct Pacer {
+    quota: Mutex<Option<Quota>>,
+    /// Admits transfers in their order, so that no prefetch overtakes the block before it.
+    turn: tokio::sync::Mutex<()>,
+}
 
 #[derive(Debug)]
 struct Quota {
@@ -22,7 +26,7 @@ struct Quota {
 impl Pacer {
     /// Sets the quota. `i64::MAX` means none.
     pub fn set_rate(&self, bytes_per_second: i64) {
-        let mut quota = lock(&self.0);
+        let mut quota = lock(&self.quota);
         if quota.as_ref().map_or(i64::MAX, |it| it.bytes_per_second) != bytes_per_second {
             let new = Quota { bytes_per_second, free_at: Instant::now() };
             *quota = (bytes_per_second < i64::MAX).then_some(new);
@@ -31,13 +35,14 @@ impl Pacer {
 
     /// Waits until the earlier transfers are paid for, and charges this one.
     pub async fn admit(&self, bytes: u64) {
+        let _turn = self.turn.lock().await;
         while let Some(retry_at) = self.try_admit(bytes) {
             sleep_until(retry_at).await;
         }
     }
 
     fn try_admit(&self, bytes: u64) -> Option<Instant> {
-        let (mut quota, now) = (lock(&self.0), Instant::now());
+        let (mut quota, now) = (lock(&self.quota), Instant::now());
         let quota = quota.as_mut()?;
         if quota.free_at > now {
             return Some(quota.free_at.min(now + CHECK_INTERVAL));

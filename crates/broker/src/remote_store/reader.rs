@@ -231,11 +231,12 @@ impl LogReader {
 
     async fn load_block(self, found: Located) {
         self.reader.quota.admit(found.bytes()).await;
-        let Located { chunk, block: location, .. } = found;
+        let Located { chunk, start, block: location } = found;
         let (position, folder) = (Some(location.position.clone()), self.folder());
         let read =
             folder.read(ObjectKind::Chunk, chunk, position, |it| Block::decode(&location, it));
-        self.finish((self.cache_key, location.end), read.await.map(Arc::new));
+        let block = read.await.map_err(|error| error.affecting(start..location.end));
+        self.finish((self.cache_key, location.end), block.map(Arc::new));
     }
 
     fn finish(&self, key: SlotKey, block: Loaded) {
@@ -290,7 +291,9 @@ impl LogReader {
         if let Some(Index::Extents(extents)) = self.cached(id) {
             return Ok(extents);
         }
-        Ok(self.cache_extents(id, self.folder().manifest(id).await?.extents))
+        let manifest = self.folder().manifest(id).await;
+        let manifest = manifest.map_err(|error| error.affecting(self.log.start..self.log.end()))?;
+        Ok(self.cache_extents(id, manifest.extents))
     }
 
     async fn chunks_of(&self, page: &Extent) -> Result<Arc<[Extent]>, RemoteError> {
@@ -298,8 +301,8 @@ impl LogReader {
             return Ok(chunks);
         }
         let folder = self.folder();
-        let chunks =
-            folder.read(page.kind, page.id, None, |bytes| decode_page(page, &bytes)).await?;
+        let read = folder.read(page.kind, page.id, None, |bytes| decode_page(page, &bytes));
+        let chunks = read.await.map_err(|error| error.affecting(page.start..page.end))?;
         Ok(self.cache_extents(page.id, chunks))
     }
 
@@ -309,7 +312,7 @@ impl LogReader {
         }
         let (folder, position) = (self.folder(), Some(chunk.index.clone()));
         let read = folder.read(chunk.kind, chunk.id, position, |it| ChunkIndex::decode(chunk, &it));
-        let index = Arc::new(read.await?);
+        let index = Arc::new(read.await.map_err(|error| error.affecting(chunk.start..chunk.end))?);
         let bytes = size_of_val(index.blocks());
         lock(&self.reader.indexes).put(chunk.id, Index::Blocks(Arc::clone(&index)), bytes);
         Ok(index)

@@ -13,8 +13,6 @@ use tokio::time::timeout;
 use crate::{lifecycle::Cluster, metadata::controller_handle::ControllerHandle};
 
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The most changes in one request, which keeps it near 200 kB.
-const CHANGES_MAX: usize = 2000;
 
 /// The results of changes, in their order.
 type CommitResults = Vec<Result<(), ErrorCode>>;
@@ -40,17 +38,13 @@ impl ControllerLink {
     /// After an error of the whole call, any of them may still take effect.
     pub async fn commit(&self, changes: Vec<RemoteLogChange>) -> Result<CommitResults, ErrorCode> {
         let commit_all = async {
-            let mut results = Vec::with_capacity(changes.len());
-            for changes in changes.chunks(CHANGES_MAX).map(<[_]>::to_vec) {
-                results.extend(match &self.cluster {
-                    Some(cluster) => commit_in_cluster(cluster, changes).await?,
-                    None => {
-                        let response = self.controller.commit_remote_logs(self.me, changes).await;
-                        response.unwrap_or(Err(ErrorCode::NotController))?
-                    }
-                });
+            match &self.cluster {
+                Some(cluster) => commit_in_cluster(cluster, changes).await,
+                None => {
+                    let response = self.controller.commit_remote_logs(self.me, changes).await;
+                    response.unwrap_or(Err(ErrorCode::NotController))
+                }
             }
-            Ok(results)
         };
         timeout(COMMIT_TIMEOUT, commit_all).await.unwrap_or(Err(ErrorCode::RequestTimedOut))
     }

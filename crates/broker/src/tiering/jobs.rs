@@ -2,29 +2,30 @@
 
 use std::sync::Arc;
 
-use tidelog_remote::{Extent, retention::Retention};
+use tidelog_remote::Extent;
 use tidelog_replica::PartitionSnapshot;
 use tidelog_types::{
-    LeaderEpoch, Offset,
+    LeaderEpoch,
     remote_log::{RemoteLog, RemoteLogChange, RemoteRecords},
 };
 
 use super::{Tiering, upload};
 use crate::{
     common::spawn_blocking::spawn_blocking,
-    partition::{Partition, remote_log::TierStatus},
+    partition::{Partition, remote_log::TierStatus, replica_manager::Topic},
     remote_store::RemoteError,
 };
 
-/// Work on one partition, with the store or the controller.
+/// Work on one partition, with the store or the controller. A job may wait long for its turn, so
+/// it reads the partition and its settings when it starts.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Job {
     /// The leader commits a new start. That needs no store.
-    RaiseStart(Offset),
+    RaiseStart,
     /// A replica reads the manifest, and acts on it.
     ApplyManifest,
     /// The leader applies retention to the remote log, uploads, or both.
-    Extend { retention: Option<Retention>, uploads: bool },
+    Extend { applies_retention: bool, uploads: bool },
 }
 
 /// The reason why a job must be repeated.
@@ -41,6 +42,7 @@ pub(super) struct LedPartition<'a> {
     pub tiering: &'a Arc<Tiering>,
     pub partition: &'a Partition,
     pub status: TierStatus,
+    topic: Arc<Topic>,
     leader_epoch: LeaderEpoch,
 }
 
@@ -58,17 +60,16 @@ impl Job {
     ) -> Result<(), JobError> {
         let led = || LedPartition::of(tiering, partition);
         match self {
-            Job::RaiseStart(start) => {
+            Job::RaiseStart => {
                 let led = led()?;
-                led.commit(led.status.log.starting_at(start)).await
+                let start = led.status.start_to_commit(&led.topic.settings);
+                led.commit(led.status.log.starting_at(start.ok_or(JobError::Outdated)?)).await
             }
             Job::ApplyManifest => apply_manifest(tiering, partition).await,
             // Neither failure may stop the other part.
-            Job::Extend { retention, uploads } => {
-                let retained = match retention {
-                    Some(retention) => led()?.apply_retention(retention).await,
-                    None => Ok(()),
-                };
+            Job::Extend { applies_retention, uploads } => {
+                let retained =
+                    if applies_retention { led()?.apply_retention().await } else { Ok(()) };
                 if uploads {
                     upload::run(&led()?).await?;
                 }
@@ -82,7 +83,9 @@ impl<'a> LedPartition<'a> {
     fn of(tiering: &'a Arc<Tiering>, partition: &'a Partition) -> Result<Self, JobError> {
         let status = partition.tier_status().ok_or(JobError::Outdated)?;
         let leader_epoch = status.leader_epoch.ok_or(JobError::Outdated)?;
-        Ok(LedPartition { tiering, partition, status, leader_epoch })
+        let topic = tiering.replicas.topics().with_id(partition.id().topic_id).cloned();
+        let topic = topic.ok_or(JobError::Outdated)?;
+        Ok(LedPartition { tiering, partition, status, topic, leader_epoch })
     }
 
     /// Replaces the remote log, unless the leader or the manifest has changed since this view.
@@ -94,8 +97,8 @@ impl<'a> LedPartition<'a> {
     }
 
     /// Commits the start that retention allows, and the summary of the chunks that remain.
-    async fn apply_retention(&self, retention: Retention) -> Result<(), JobError> {
-        let log = self.status.log;
+    async fn apply_retention(&self) -> Result<(), JobError> {
+        let (log, retention) = (self.status.log, self.tiering.retention(&self.topic.settings));
         let reader = self.partition.remote_reader().filter(|it| it.log == log);
         let (reader, mut start) = (reader.ok_or(JobError::Outdated)?, log.start);
         let mut extents = reader.extents_from(start).await?;

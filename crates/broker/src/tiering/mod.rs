@@ -15,8 +15,8 @@ use std::{sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
 use tidelog_metadata::{MetadataImage, control::features::REMOTE_FEATURE};
-use tidelog_remote::Sizes;
-use tidelog_types::Clock;
+use tidelog_remote::{Sizes, retention::Retention};
+use tidelog_types::{Clock, TopicSettings};
 use tokio::{
     runtime::Handle,
     sync::Semaphore,
@@ -48,6 +48,17 @@ struct Tiering {
     upload_kib_max: u32,
     /// `remote.log.manager.copy.max.bytes.per.second`
     upload_quota: Pacer,
+}
+
+impl Tiering {
+    /// Returns a topic's retention at this time.
+    fn retention(&self, settings: &TopicSettings) -> Retention {
+        let (retention_ms, retention_bytes) = match settings.has_delete_policy() {
+            true => (settings.retention_ms, settings.retention_bytes),
+            false => (-1, -1),
+        };
+        Retention { retention_ms, retention_bytes, now_ms: self.clock.expiry_ms() }
+    }
 }
 
 impl TieringTask {

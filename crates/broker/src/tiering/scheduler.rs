@@ -3,7 +3,6 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tidelog_base::Backoff;
-use tidelog_remote::retention::Retention;
 use tidelog_types::{BrokerId, Offset, TopicIdPartition, TopicSettings, remote_log::RemoteLog};
 use tokio::{
     sync::Semaphore,
@@ -53,8 +52,8 @@ struct Schedule {
     lanes: [LaneState; LANES.len()],
     /// The remote end, and since when records above it wait.
     pending_since: Option<(Offset, Instant)>,
-    /// Since when an upload is due without progress.
-    due_since: Option<Instant>,
+    /// Since when an upload is due, and the stable end at that time.
+    due_since: Option<(Instant, Offset)>,
     next_retention_check: Instant,
     /// What retention by size last saw, so that a quiet partition causes no request.
     size_checked: Option<(RemoteLog, u64, i64)>,
@@ -124,7 +123,7 @@ impl Scheduler {
         metrics.lag_bytes.set(lag_bytes.cast_signed());
         metrics
             .lag_seconds
-            .set(due_since.map_or(0, |since| since.elapsed().as_secs().cast_signed()));
+            .set(due_since.map_or(0, |(since, _)| since.elapsed().as_secs().cast_signed()));
         metrics.memory_bytes.set((upload_kib * 1024 + cached_bytes).cast_signed());
     }
 
@@ -143,12 +142,13 @@ impl Scheduler {
             let LaneState { is_running, retry_at, .. } = schedule.lanes[lane as usize];
             let job = match lane {
                 _ if is_running || now < retry_at => None,
-                Lane::Start => status.start_to_commit(settings).map(Job::RaiseStart),
+                Lane::Start => status.start_to_commit(settings).map(|_| Job::RaiseStart),
                 Lane::Replica => status.needs_manifest.then_some(Job::ApplyManifest),
                 Lane::Upload => {
-                    let retention = schedule.due_retention(tiering, &status, settings, now);
-                    let job = Job::Extend { retention, uploads: is_upload_due };
-                    (retention.is_some() || is_upload_due).then_some(job)
+                    let applies_retention =
+                        schedule.is_retention_due(tiering, &status, settings, now);
+                    let job = Job::Extend { applies_retention, uploads: is_upload_due };
+                    (applies_retention || is_upload_due).then_some(job)
                 }
             };
             let Some(job) = job else { continue };
@@ -221,42 +221,37 @@ impl Schedule {
         let is_pending = end < status.stable_end && !settings.remote_log_copy_disable;
         let may_upload = status.leader_epoch.is_some() && (is_pending || has_gap);
         if !may_upload || self.pending_since.is_some_and(|(before, _)| before != end) {
-            (self.pending_since, self.due_since) = (None, None);
+            self.pending_since = None;
         }
         let is_due = may_upload && {
             let (_, since) = *self.pending_since.get_or_insert((end, now));
             has_gap || status.wants_chunk_at(end, tiering) || now - since >= UPLOAD_AFTER
         };
-        self.due_since = is_due.then(|| self.due_since.unwrap_or(now));
+        let unfinished = self.due_since.filter(|(_, stable_end)| end < *stable_end);
+        self.due_since = is_due.then(|| unfinished.unwrap_or((now, status.stable_end)));
         is_due
     }
 
-    /// Returns the topic's retention if it may delete remote records, or DeleteRecords has.
-    fn due_retention(
+    /// Returns whether retention may delete remote records, or DeleteRecords has.
+    fn is_retention_due(
         &mut self,
         tiering: &Tiering,
         status: &TierStatus,
         settings: &TopicSettings,
         now: Instant,
-    ) -> Option<Retention> {
-        let records = status.leader_epoch.and(status.log.records)?;
-        if now < self.next_retention_check {
-            return None;
-        }
-        self.next_retention_check = now + tiering.task_interval;
-        let (retention_ms, retention_bytes) = match settings.has_delete_policy() {
-            true => (settings.retention_ms, settings.retention_bytes),
-            false => (-1, -1),
+    ) -> bool {
+        let records = status.leader_epoch.and(status.log.records);
+        let Some(records) = records.filter(|_| now >= self.next_retention_check) else {
+            return false;
         };
-        let retention =
-            Retention { retention_ms, retention_bytes, now_ms: tiering.clock.expiry_ms() };
-        let sizes = (status.log, status.local_bytes, retention_bytes);
+        self.next_retention_check = now + tiering.task_interval;
+        let retention = tiering.retention(settings);
+        let sizes = (status.log, status.local_bytes, retention.retention_bytes);
         let may_be_too_large = retention.is_exceeded_by(records.bytes + status.local_bytes)
             && self.size_checked.replace(sizes) != Some(sizes);
-        let is_due = may_be_too_large
+        may_be_too_large
             || retention.is_expired(records.first_chunk_ms)
-            || records.first_chunk_end <= status.log.start;
-        is_due.then_some(retention)
+            || records.first_chunk_end <= status.log.start
     }
 }
 
@@ -277,7 +272,7 @@ impl TierStatus {
 
     /// Returns the start that DeleteRecords waits for. Without uploads, local retention is the
     /// topic's retention, and applies once the remote records have gone.
-    fn start_to_commit(&self, settings: &TopicSettings) -> Option<Offset> {
+    pub(super) fn start_to_commit(&self, settings: &TopicSettings) -> Option<Offset> {
         let expires_locally = settings.remote_log_copy_disable && self.log.records.is_none();
         let expired_below = if expires_locally { self.deletable_below } else { Offset::ZERO };
         let start = self.requested_start.max(expired_below);

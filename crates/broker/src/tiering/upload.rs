@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use tidelog_metadata::StoreState;
 use tidelog_protocol::record_iterator::with_max_timestamp;
 use tidelog_remote::{ChunkBuilder, Manifest, ObjectKind, keys};
 use tidelog_replica::{PartitionSnapshot, producer_state::EVICTABLE_AFTER_MS};
@@ -57,7 +58,8 @@ pub(super) async fn run(led: &LedPartition<'_>) -> Result<(), JobError> {
         log.end() < status.local_start || base.as_ref().is_err_and(RemoteError::is_missing);
     let adopted = if is_stale { adoption::find(&folder, led).await? } else { None };
     let is_adopted = adopted.is_some();
-    let manifest = adopted.map_or(base, Ok)?;
+    let manifest =
+        adopted.map_or(base, Ok).map_err(|error| error.affecting(log.start..log.end()))?;
     let snapshot = match manifest.extents.first() {
         Some(first) => {
             log.start = log.start.max(first.start);
@@ -115,7 +117,8 @@ impl Round<'_> {
                 store.put(&key, pieces).await
             });
             self.manifest.append(extent);
-            if !status.wants_chunk_at(from, tiering) || from >= status.stable_end {
+            let is_current = self.check_store(|state| state.epoch == self.epoch);
+            if !status.wants_chunk_at(from, tiering) || from >= status.stable_end || !is_current {
                 break;
             }
         }
@@ -138,6 +141,14 @@ impl Round<'_> {
         let Some(last) = entries.last().map(Entry::batch_header) else { return Ok(false) };
         // A deposed leader's log may be rewritten at any time, so its batches need not line up.
         partition.offsets(status.leader_epoch.unwrap_or_default()).or(Err(JobError::Outdated))?;
+        if entries[0].batch_header().base_offset < self.manifest.end() {
+            let text = format!(
+                "the local log differs from the remote log at offset {from}; move the partition's \
+                 leader, or delete the records below offset {}",
+                last.next_offset()
+            );
+            return Err(RemoteError::Other(text).into());
+        }
         let now_ms = tiering.clock.wall_ms();
         let mut batches = BytesMut::with_capacity(entries.iter().map(Entry::len).sum());
         for entry in &entries {
@@ -191,8 +202,20 @@ impl Round<'_> {
         self.snapshot.trim_for_manifest(start, end, tiering.clock.expiry_ms());
         self.manifest.snapshot = self.snapshot.encode();
         self.put(ObjectKind::Manifest, manifest, self.manifest.encode(manifest)).await?;
+        if self.check_store(|state| state.prefix == self.prefix && state.epoch.0 > self.epoch.0 + 1)
+        {
+            let advice =
+                "raise backup.retention.ms or remote.log.manager.copy.max.bytes.per.second";
+            let text =
+                format!("an upload took longer than a sweep epoch, and is repeated; {advice}");
+            return Err(RemoteError::Other(text).into());
+        }
         let records = RemoteRecords { end, last_epoch, manifest, ..summary };
         self.led.commit(RemoteLog { start, records: Some(records) }).await
+    }
+
+    fn check_store(&self, holds: impl FnOnce(&StoreState) -> bool) -> bool {
+        self.led.tiering.image.load().remote().store().is_some_and(holds)
     }
 
     async fn put(&self, kind: ObjectKind, id: ObjectId, bytes: Bytes) -> Result<(), RemoteError> {

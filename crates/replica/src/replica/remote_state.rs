@@ -32,17 +32,24 @@ impl<P, F> Replica<P, F> {
     /// Returns whether the log lacks records of the remote log, or has others in their place. That
     /// takes an election with loss, or a replica that is out of sync.
     ///
-    /// A suspect log may be longer than it seems, and a damaged one may have lost leader epochs.
-    /// Neither counts, because a restart could discard the last copy of acknowledged records.
+    /// A suspect log doesn't count: it may be longer than it seems, and a restart could discard the
+    /// last copy of acknowledged records.
     #[must_use]
     pub fn conflicts_with(&self, remote: &RemoteLog, local_start: Offset) -> bool {
-        let has_other_epoch = remote.records.is_some_and(|records| {
-            let own = self.leader_epochs.epoch_of(records.end.plus(-1));
-            records.end > local_start && own.is_some_and(|own| own != records.last_epoch)
-        });
-        let are_epochs_known = self.damaged_below.is_none() && !self.needs_state_rebuild;
         !self.is_suspect()
-            && (self.log_end_offset < remote.end() || has_other_epoch && are_epochs_known)
+            && (self.log_end_offset < remote.end() || self.diverges_from(remote, local_start))
+    }
+
+    /// Returns whether the log has another leader epoch at the remote end. A damaged log may have
+    /// lost leader epochs, so it never does.
+    #[must_use]
+    pub fn diverges_from(&self, remote: &RemoteLog, local_start: Offset) -> bool {
+        let are_epochs_known = self.damaged_below.is_none() && !self.needs_state_rebuild;
+        remote.records.is_some_and(|records| {
+            let own = self.leader_epochs.epoch_of(records.end.plus(-1));
+            let is_local = local_start < records.end && records.end <= self.log_end_offset;
+            are_epochs_known && is_local && own.is_some_and(|own| own != records.last_epoch)
+        })
     }
 
     /// Adds the producers and leader epochs that only the remote log's snapshot at `end` has.

@@ -89,7 +89,7 @@ impl<P, F> Replica<P, F> {
         let entries = &entries[..entries.partition_point(|e| e.start_offset < log_end_offset)];
         let newest = &entries[entries.len().saturating_sub(SUMMARY_EPOCHS_MAX)..];
         LogSummary {
-            log_start_offset: self.durable_log_start,
+            log_start_offset: self.lowest_start(self.durable_log_start),
             log_end_offset,
             epochs: newest.iter().map(|entry| (entry.leader_epoch, entry.start_offset)).collect(),
             highest_epoch: self.leader_epochs.latest().unwrap_or(LeaderEpoch::NONE),

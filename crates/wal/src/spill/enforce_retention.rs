@@ -104,7 +104,7 @@ impl Spill {
         });
         match found {
             Ok(Some((_, to))) if settings.is_tiered => {
-                log.observer().iter().for_each(|observer| observer.on_deletable(to));
+                log.observer().iter().for_each(|observer| observer.on_deletable(to, &settings));
             }
             Ok(Some((log_end, to))) => self.raise_log_start(log, &log_end, to),
             Ok(None) => {}

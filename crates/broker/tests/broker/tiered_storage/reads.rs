@@ -10,7 +10,7 @@ use super::{memory_store::Availability, *};
 use crate::{
     admin_apis::delete_records,
     harness::{is_pending, text},
-    record_helpers::{fetched, partition_of, produce_request, with_max_timestamp},
+    record_helpers::{batch, fetched, partition_of, produce_request, with_max_timestamp},
     transactional_producer::{Producer, V2, retry},
 };
 
@@ -257,6 +257,19 @@ fn an_outage_fails_only_remote_reads_and_deletes_nothing_local() {
     await_remote_only(&test, 31);
     wait_until("the error ends", || !batches(&Fetch::default().call(&test)).is_empty());
     assert_eq!(read_to_end(&test, 0), Vec::from_iter(0..31));
+}
+
+#[test]
+fn a_failed_load_of_one_offset_does_not_hide_its_block() {
+    let (test, store) = with_topic(&[("local.retention.bytes", "-2")]);
+    (0..3).for_each(|offset| assert_eq!(produce(&test, "topic", batch(&["a"])), (0, offset)));
+    set_topic_config(&test, &[("local.retention.bytes", "0")]);
+    await_remote_only(&test, 3);
+    store.set(Availability::Down);
+    Fetch { offset: 1, ..Fetch::default() }.call(&test);
+    wait_until("the load fails", || failures(&test, "read", "unavailable") > 0.0);
+    store.set(Availability::Up);
+    assert_eq!(batches(&fetch_at(0).call(&test)), [(0, 1), (1, 1), (2, 1)]);
 }
 
 #[test]

@@ -125,3 +125,17 @@ fn disabling_starts_the_log_at_the_local_start_and_enabling_revives_nothing() {
     await_remote_only(&test, 20);
     assert_eq!((offset(&test, EARLIEST), read_to_end(&test, 10)), (10, Vec::from_iter(10..20)));
 }
+
+#[test]
+fn without_copying_a_brokers_local_retention_deletes_nothing() {
+    let settings = [("remote.log.copy.disable", "true"), ("local.retention.bytes", "-2")];
+    let (test, _store) = with_topic(&settings);
+    fill(&test, 0..10);
+    assert_eq!(alter(&test, 4, "", &[("log.local.retention.ms", SET, Some("1"))]).0, 0);
+    for seconds in 1..=3 {
+        test.advance_ms(1000);
+        let checked_at = || test.metric("tidelog_log_retention_last_run_timestamp_seconds") as i64;
+        wait_until("retention runs", || checked_at() == NOW_MS / 1000 + seconds);
+    }
+    assert_eq!(delete_records(&test, "topic", 1), (0, 1));
+}
