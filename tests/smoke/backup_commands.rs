@@ -15,7 +15,7 @@ fn a_hold_is_listed_and_released_only_after_a_confirmation() {
     let run = |line: &str| run_line(&format!("tidelog {line} -b {}", node.bootstrap()));
     let own = || {
         let (_, output) = run("backup list -o json");
-        serde_json::from_str::<Value>(&output).expect(&output)[0].take()
+        serde_json::from_str::<Value>(&output).expect(&output)[0].clone()
     };
     assert_eq!(own(), Value::Null);
     assert_eq!(run("topic create t --config remote.storage.enable=true").0, 0);
