@@ -1,0 +1,8 @@
+//! Tests the formats of the remote store's objects, their keys, and remote retention.
+
+mod chunks;
+mod examples;
+mod fuzz_corpus;
+mod keys;
+mod manifests;
+mod retention;
