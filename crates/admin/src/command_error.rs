@@ -130,7 +130,7 @@ impl Failure {
 
 /// The explanation shown when a broker keeps returning storage errors.
 pub(crate) const STORAGE_ERROR_TEXT: &str =
-    "the records are corrupt, or the broker's disk is full or failing";
+    "the records are corrupt, the broker's disk is full or failing, or its remote store fails";
 
 /// Describes an error code with the broker's message, or else with the protocol's standard text.
 pub(crate) fn explain(code: i16, broker_message: Option<&str>) -> String {

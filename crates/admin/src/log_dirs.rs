@@ -10,6 +10,7 @@ use kafka_protocol::messages::{
     metadata_response::MetadataResponsePartition,
 };
 use tidelog_client::{Cluster, is_authorization_code, request_builders::topic_name};
+use tidelog_protocol::remote_log_tagged_field::RemoteLogReport;
 use tokio::time::timeout;
 
 use crate::offset_lookup::Partition;
@@ -31,8 +32,10 @@ pub struct LogDirs {
 /// The sum of one broker's online log directories.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct BrokerLogDirs {
-    /// The size of each replica, in bytes.
+    /// The size of each replica on the broker's disk, in bytes.
     pub replicas: BTreeMap<Partition, u64>,
+    /// The remote logs of the tiered replicas. Only Tidelog reports them.
+    pub remote_logs: BTreeMap<Partition, RemoteLogReport>,
     /// `None` if the broker doesn't report it.
     pub disk: Option<DiskSpace>,
     /// The response's tagged fields, in which Tidelog reports lost records.
@@ -96,6 +99,28 @@ impl LogDirs {
         self.replica_bytes(partition.leader_id.0, &key).or_else(|| self.partition_bytes(&key))
     }
 
+    /// Returns what the leader reports of a tiered partition, or else what another replica does.
+    pub fn remote_log(
+        &self,
+        topic: &str,
+        partition: &MetadataResponsePartition,
+    ) -> Option<RemoteLogReport> {
+        let key = (topic.to_owned(), partition.partition_index);
+        let mut ids = [&partition.leader_id].into_iter().chain(&partition.replica_nodes);
+        ids.find_map(|id| self.brokers.get(&id.0)?.remote_logs.get(&key).copied())
+    }
+
+    /// Returns a topic's size in the remote store, if that of every partition is known.
+    pub fn remote_bytes<'a>(
+        &self,
+        topic: &str,
+        partitions: impl IntoIterator<Item = &'a MetadataResponsePartition>,
+    ) -> Option<u64> {
+        let mut logs = partitions.into_iter().map(|partition| self.remote_log(topic, partition));
+        let first = logs.next()??.remote_bytes;
+        logs.try_fold(first, |sum, log| Some(sum.saturating_add(log?.remote_bytes)))
+    }
+
     /// Returns the size of a partition's largest replica.
     pub fn partition_bytes(&self, partition: &Partition) -> Option<u64> {
         self.brokers.keys().filter_map(|id| self.replica_bytes(*id, partition)).max()
@@ -119,6 +144,8 @@ impl From<DescribeLogDirsResponse> for BrokerLogDirs {
                 for replica in topic.partitions.iter().filter(|replica| !replica.is_future_key) {
                     let bytes = u64::try_from(replica.partition_size).unwrap_or(0);
                     let partition = (topic.name.to_string(), replica.partition_index);
+                    let log = RemoteLogReport::from_tagged_fields(&replica.unknown_tagged_fields);
+                    broker.remote_logs.extend(log.map(|log| (partition.clone(), log)));
                     broker.replicas.insert(partition, bytes);
                 }
             }
@@ -152,6 +179,7 @@ mod tests {
         let dirs = vec![dir(0, 0, 7, false), dir(0, 0, 3, true), dir(56, 1, 9, false)];
         let expected = BrokerLogDirs {
             replicas: [(("t".to_owned(), 0), 7)].into(),
+            remote_logs: BTreeMap::new(),
             disk: Some(DiskSpace { total_bytes: 200, usable_bytes: 80 }),
             tagged_fields: BTreeMap::new(),
         };

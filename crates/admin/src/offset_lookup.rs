@@ -18,6 +18,8 @@ use crate::{
 
 /// The first ListOffsets version with an isolation level.
 const LIST_OFFSETS_VERSION: i16 = 2;
+/// The timestamp that requests the first offset on the leader's disk, and its first version.
+const EARLIEST_LOCAL: (i64, i16) = (-4, 8);
 /// Why a leader doesn't report its end offset after an election.
 const NEW_LEADER_TEXT: &str = "the new leader waits until min.insync.replicas replicas are in \
     sync; start the missing nodes, or lower min.insync.replicas";
@@ -247,6 +249,17 @@ pub(crate) async fn list_once(
     }
     lookup.match_request(partitions);
     lookup
+}
+
+/// Returns the first offset on the leader's disk (KIP-405), if the leader responds with one.
+pub(crate) async fn local_start(cluster: &mut Cluster, topic: &str, partition: i32) -> Option<i64> {
+    let (timestamp, version) = EARLIEST_LOCAL;
+    cluster.version::<ListOffsetsRequest>(version..=version)?;
+    let request = list_offsets(topic_name(topic), [partition], OffsetSpec::Time(timestamp));
+    let client = cluster.broker(cluster.leader(topic, partition)?).await.ok()?;
+    let response = client.call(&request, version).await.ok()?;
+    let found = response.topics.first()?.partitions.first()?;
+    (found.error_code == 0).then_some(found.offset)
 }
 
 /// Returns the partitions whose last stable offset is below the high watermark.

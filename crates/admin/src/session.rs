@@ -100,7 +100,7 @@ impl Session {
         Ok(found)
     }
 
-    /// `tidelog topic list --internal`, with each topic's `bytes` and the `state` of its replicas.
+    /// `tidelog topic list --internal`, with each topic's sizes and the `state` of its replicas.
     pub async fn topics(&mut self) -> Result<Vec<Value>, Failure> {
         self.cluster.refresh(None).await?;
         let log_dirs = log_dirs::describe(&mut self.cluster, None).await;
@@ -108,6 +108,7 @@ impl Session {
             let sizes = topic.partitions.iter().map(|it| log_dirs.leader_bytes(topic.name, it));
             let mut row = topic.to_json();
             row["bytes"] = sizes.sum::<Option<u64>>().into();
+            row["remote_bytes"] = log_dirs.remote_bytes(topic.name, topic.partitions).into();
             let partitions = || topic.partitions.iter();
             row["state"] = if partitions().any(|it| it.leader_id.0 < 0) {
                 "offline".into()

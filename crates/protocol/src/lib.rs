@@ -33,6 +33,7 @@ mod primitive_types;
 pub mod produce;
 pub mod recompression;
 pub mod record_iterator;
+pub mod remote_log_tagged_field;
 pub mod request;
 pub mod request_schema_check;
 mod request_topic_arrays;

@@ -46,6 +46,9 @@ pub struct NodeReport {
     pub offline_logs: Vec<OfflineLog>,
     /// Whether it checks ACLs. `None` if its release does not report that.
     pub has_authorizer: Option<bool>,
+    /// Whether tiered topics have their store in its data directory. This is no [`NodeProblem`],
+    /// because earlier releases take every unknown kind for a sign of bad health.
+    pub is_store_on_data_disk: bool,
 }
 
 /// One problem of a node.
@@ -106,6 +109,16 @@ pub enum NodeProblemKind {
     SlowFollower = 21,
     /// The volume of `wal.dir` has no room for `wal.max.bytes`.
     WalDiskTooSmall = 22,
+    /// A topic is tiered, and the node has no remote store.
+    NoRemoteStore = 23,
+    /// Uploads, remote reads or new replicas fail, and a retry may succeed.
+    RemoteStoreFailing = 24,
+    /// An object in the remote store is missing or damaged.
+    RemoteLogDamaged = 25,
+    /// The active controller can't claim an epoch, sweep, or copy objects after a fork.
+    RemoteSweepFailing = 26,
+    /// An upload has been due for a long time.
+    RemoteUploadLagging = 27,
 }
 
 /// How nodes authenticate each other.
@@ -194,7 +207,9 @@ impl NodeReport {
         put_list(&mut out, &self.stalled_groups, put_stalled_group);
         put_list(&mut out, self.reassignment_idle.as_slice(), put_seconds);
         put_list(&mut out, &self.offline_logs, put_offline_log);
-        out.extend(self.has_authorizer.map(u8::from));
+        if let Some(has_authorizer) = self.has_authorizer {
+            out.extend([has_authorizer, self.is_store_on_data_disk].map(u8::from));
+        }
         BTreeMap::from([(TAG, out.into())])
     }
 
@@ -231,6 +246,11 @@ impl NodeProblemKind {
         (NodeProblemKind::ClusterForming, "cluster_forming"),
         (NodeProblemKind::SlowFollower, "slow_follower"),
         (NodeProblemKind::WalDiskTooSmall, "wal_disk_too_small"),
+        (NodeProblemKind::NoRemoteStore, "no_remote_store"),
+        (NodeProblemKind::RemoteStoreFailing, "remote_store_failing"),
+        (NodeProblemKind::RemoteLogDamaged, "remote_log_damaged"),
+        (NodeProblemKind::RemoteSweepFailing, "remote_sweep_failing"),
+        (NodeProblemKind::RemoteUploadLagging, "remote_upload_lagging"),
     ];
 
     /// Creates a problem of this kind.
@@ -299,6 +319,7 @@ fn report(reader: &mut Reader<'_>) -> Result<NodeReport> {
         reassignment_idle: reader.list(Reader::seconds)?.pop(),
         offline_logs: reader.list(offline_log)?,
         has_authorizer: reader.int8().ok().map(|flag| flag != 0),
+        is_store_on_data_disk: reader.int8().is_ok_and(|flag| flag != 0),
     })
 }
 
@@ -355,6 +376,7 @@ mod tests {
             data_dir: "/data".to_owned(),
             wall_ms: 1 << 40,
             has_authorizer: Some(true),
+            is_store_on_data_disk: true,
             has_metadata_leader: true,
             voters: vec![BrokerId(1), BrokerId(3)],
             problems: NodeProblemKind::ALL.iter().map(|(kind, _)| kind.with_detail("é")).collect(),
@@ -381,9 +403,11 @@ mod tests {
         };
         let field = report.to_tagged_fields()[&TAG].clone();
         let decode = |field: Bytes| NodeReport::from_tagged_fields(&[(TAG, field)].into());
-        let of_release_3 = NodeReport { has_authorizer: None, ..report.clone() };
-        assert_eq!(decode(field.slice(..field.len() - 1)), Some(of_release_3));
-        for length in 0..field.len() - 1 {
+        let without_tiering = NodeReport { is_store_on_data_disk: false, ..report.clone() };
+        let of_release_3 = NodeReport { has_authorizer: None, ..without_tiering.clone() };
+        assert_eq!(decode(field.slice(..field.len() - 1)), Some(without_tiering));
+        assert_eq!(decode(field.slice(..field.len() - 2)), Some(of_release_3));
+        for length in 0..field.len() - 2 {
             assert_eq!(decode(field.slice(..length)), None, "{length}");
         }
         assert_eq!(decode([&field[..], b"of a later release"].concat().into()), Some(report));

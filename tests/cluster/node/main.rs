@@ -44,5 +44,6 @@ mod secure_listeners;
 mod security_settings;
 mod share_groups;
 mod tiered_storage;
+mod tiered_storage_reports;
 mod unsupported_clients;
 mod wal_dir;

@@ -281,7 +281,7 @@ mod tests {
             [(true, &[1, 2, 3][..], 2), (true, &[1, 2], 1), (false, &[1, 2, 3], 1)]
         {
             let config =
-                TopicConfig { min_insync_replicas: 1, has_default_minimum, has_retention: true };
+                TopicConfig { min_insync_replicas: 1, has_default_minimum, size_limit: None };
             let configs = [("t".to_owned(), config)].into();
             assert_eq!(examples::partition("t", replicas, &[]).min_isr(&configs), expected);
         }

@@ -16,6 +16,8 @@ use crate::{command_error::Failure, config::settings::Origin};
 
 const MIN_INSYNC: &str = "min.insync.replicas";
 const CLEANUP_POLICY: &str = "cleanup.policy";
+const IS_TIERED: &str = "remote.storage.enable";
+const IS_COPY_DISABLED: &str = "remote.log.copy.disable";
 /// The maximum number of topics in one request.
 const TOPICS_AT_ONCE: usize = 1000;
 
@@ -26,8 +28,17 @@ pub struct TopicConfig {
     /// Whether Tidelog's default minimum applies. It depends on each partition's replica count, and
     /// DescribeConfigs reports that of the smallest partition.
     pub has_default_minimum: bool,
-    /// Whether retention applies to the topic.
-    pub has_retention: bool,
+    /// The setting that limits the topic's size on the brokers' disks, if one does.
+    pub size_limit: Option<SizeLimit>,
+}
+
+/// A setting that limits the size of a replica.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SizeLimit {
+    /// `retention.bytes`, which deletes records.
+    Retention,
+    /// `local.retention.bytes` of a tiered topic, whose records stay in the remote store.
+    LocalRetention,
 }
 
 /// Describes these topics, except for those that were deleted meanwhile.
@@ -39,8 +50,8 @@ pub async fn describe_topic_configs(
     facts: &ClusterFacts,
     topics: BTreeSet<&str>,
 ) -> Result<BTreeMap<String, TopicConfig>, Failure> {
-    let resource =
-        |name: &&str| config_resource(TOPIC_RESOURCE, name, Some(&[MIN_INSYNC, CLEANUP_POLICY]));
+    let keys = [MIN_INSYNC, CLEANUP_POLICY, IS_TIERED, IS_COPY_DISABLED];
+    let resource = |name: &&str| config_resource(TOPIC_RESOURCE, name, Some(&keys));
     let mut configs = BTreeMap::new();
     for names in Vec::from_iter(topics).chunks(TOPICS_AT_ONCE) {
         let resources = names.iter().map(resource).collect();
@@ -63,9 +74,15 @@ fn config_of(topic: &DescribeConfigsResult, is_tidelog: bool) -> TopicConfig {
     let config = |key| topic.configs.iter().find(|it| it.name.as_str() == key);
     let value = |key| config(key)?.value.as_deref();
     let origin = config(MIN_INSYNC).map(|it| Origin::from_wire(it.config_source));
+    let is_on = |key| value(key).is_some_and(|text| text.trim().eq_ignore_ascii_case("true"));
+    let has_retention = value(CLEANUP_POLICY).is_some_and(|policy| policy.contains("delete"));
+    let size_limit = match is_on(IS_TIERED) {
+        true => (!is_on(IS_COPY_DISABLED)).then_some(SizeLimit::LocalRetention),
+        false => has_retention.then_some(SizeLimit::Retention),
+    };
     TopicConfig {
         has_default_minimum: is_tidelog && origin == Some(Origin::Default),
         min_insync_replicas: value(MIN_INSYNC).and_then(|text| text.parse().ok()).unwrap_or(1),
-        has_retention: value(CLEANUP_POLICY).is_some_and(|policy| policy.contains("delete")),
+        size_limit,
     }
 }

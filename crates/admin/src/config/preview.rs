@@ -13,6 +13,7 @@ const RETENTION_TIME: [&str; 4] =
 const RETENTION_BYTES: [&str; 2] = ["retention.bytes", "log.retention.bytes"];
 const CLEANUP_POLICY: [&str; 2] = ["cleanup.policy", "log.cleanup.policy"];
 const UNCLEAN_ELECTION: &str = "unclean.leader.election.enable";
+const IS_TIERED: &str = "remote.storage.enable";
 const UNLIMITED: i64 = i64::MAX;
 
 /// A preview for several topics or nodes. Those with the same row or warning share it.
@@ -93,6 +94,9 @@ fn warnings(before: &Values<'_>, after: &Values<'_>) -> Vec<String> {
     }
     if is_new(&|values| has_word(values, UNCLEAN_ELECTION, "true")) {
         warnings.push("an unclean election can lose acknowledged records".to_owned());
+    }
+    if is_new(&|values| !has_word(values, IS_TIERED, "true")) {
+        warnings.push("the records that are only in the remote store will be deleted".to_owned());
     }
     // Only `delete` applies retention. An unreported policy may be that one.
     if has_policy(after, "delete") || !has_policy(after, "compact") {
@@ -187,6 +191,20 @@ mod tests {
                 ("retention.ms", &[(Topic, "7200000"), (Default, "60000")]),
                 ("retention.bytes", &[(Default, "-1")]),
             ];
+            assert_warns(&preview(&settings, change, Topic), expected);
+        }
+    }
+
+    #[test]
+    fn only_disabling_tiering_deletes_remote_records() {
+        use Origin::{Default, Topic};
+        for (old, change, expected) in [
+            ("true", Change::set(IS_TIERED, "false"), Some("only in the remote store")),
+            ("true", Change::unset(IS_TIERED), Some("only in the remote store")),
+            ("true", Change::set("local.retention.ms", "1"), None),
+            ("false", Change::set(IS_TIERED, "true"), None),
+        ] {
+            let settings = [(IS_TIERED, &[(Topic, old), (Default, "false")][..])];
             assert_warns(&preview(&settings, change, Topic), expected);
         }
     }

@@ -111,6 +111,11 @@ impl PartitionBuffer {
         self.is_at_end = now.duration_since(since) >= EMPTY_FETCH_TIMEOUT;
     }
 
+    /// Returns how long fetches below the log end have returned no records.
+    pub(super) fn empty_for(&self, now: Instant) -> Duration {
+        self.empty_since.map_or(Duration::ZERO, |since| now.duration_since(since))
+    }
+
     /// Records a fetch whose response may have had no room for this partition's new records.
     pub(super) fn on_left_out(&mut self) {
         self.is_at_end &= self.empty_since.is_some();

@@ -346,7 +346,7 @@ impl Reader {
                 // A throttled fetch is empty even if there are records.
                 0 if response.throttle_time_ms > 0
                     && partition.records.iter().all(Bytes::is_empty) => {}
-                0 => self.buffer_records(partition, last_served.is_some()),
+                0 => self.buffer_records(partition, last_served.is_some()).await,
                 code if code == ErrorCode::OffsetOutOfRange.code() => {
                     self.skip_to_log_start(partition.partition_index).await?;
                 }
@@ -382,7 +382,7 @@ impl Reader {
             && log.is_some_and(|log| log.on_storage_error(Instant::now()) >= timeout)
     }
 
-    fn buffer_records(&mut self, partition: &mut PartitionData, may_be_full: bool) {
+    async fn buffer_records(&mut self, partition: &mut PartitionData, may_be_full: bool) {
         let Some(log) = self.logs.get_mut(&partition.partition_index) else { return };
         let records = partition.records.take().unwrap_or_default();
         let log_end = match self.isolation {
@@ -398,11 +398,7 @@ impl Reader {
                 log.on_empty_fetch(Instant::now())
             }
             if log.is_at_end && !was_at_end {
-                self.notes.push(format!(
-                    "partition {} returns nothing from offset {} on: the records are compacted \
-                     away, or its leader is overloaded",
-                    log.partition, log.position
-                ));
+                self.on_empty_fetch_timeout(partition.partition_index).await;
             }
             return;
         }
@@ -412,6 +408,26 @@ impl Reader {
         match log.apply_fetch(records, &aborted, log_end) {
             Ok(()) => log.position = log.position.max(log_end.saturating_sub(self.limits.lag_max)),
             Err(error) => self.fail_partition(partition.partition_index, error.to_string()),
+        }
+    }
+
+    /// Handles a partition whose fetches stay empty below its end. Records below the leader's local
+    /// start exist, and take as long as the remote store does.
+    async fn on_empty_fetch_timeout(&mut self, partition: i32) {
+        let local_start =
+            offset_lookup::local_start(&mut self.cluster, &self.topic, partition).await;
+        let Some(log) = self.logs.get_mut(&partition) else { return };
+        if local_start.is_none_or(|start| start <= log.position) {
+            return self.notes.push(format!(
+                "partition {partition} returns nothing from offset {} on: the records are \
+                 compacted away, or its leader is overloaded",
+                log.position
+            ));
+        }
+        log.is_at_end = false;
+        if log.empty_for(Instant::now()) >= self.cluster.retry.timeout {
+            let why = "the broker's remote store is too slow, or reads from it are throttled";
+            self.fail_partition(partition, why.to_owned());
         }
     }
 

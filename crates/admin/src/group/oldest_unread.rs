@@ -25,6 +25,8 @@ const PARTITIONS_AT_ONCE: usize = 16;
 const RELAYED_LIMITS: (usize, Duration) = (2, Duration::from_secs(1));
 /// The size of one fetch. A broker exceeds it only to return one whole batch.
 const FETCH_BYTES: i32 = 4 << 10;
+/// How long a first fetch waits for a record that the broker must load from its remote store.
+const REMOTE_WAIT_MS: i32 = 500;
 /// The most fetches for one partition. A fetch may return only transaction markers.
 const FETCHES_MAX: usize = 3;
 
@@ -92,9 +94,11 @@ async fn read(client: &Client, (topic, index): &Partition, offset: i64) -> Optio
     let mut first = FirstRecord::default();
     let mut buffer = PartitionBuffer::new(*index, offset, None, i64::MAX);
     buffer.decompressed_bytes_max = BYTES_MAX;
+    let mut wait_ms = REMOTE_WAIT_MS;
     for _ in 0..FETCHES_MAX {
         let request = fetch(topic_name(topic), [(*index, buffer.position)], FETCH_BYTES);
-        let response = client.call(&request.with_max_wait_ms(0), FETCH_VERSION).await.ok()?;
+        let request = request.with_max_wait_ms(std::mem::take(&mut wait_ms));
+        let response = client.call(&request, FETCH_VERSION).await.ok()?;
         let mut partitions = response.responses.into_iter().flat_map(|topic| topic.partitions);
         let PartitionData { error_code, records, .. } = partitions.next()?;
         let records = records.unwrap_or_default();

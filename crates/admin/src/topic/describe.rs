@@ -7,6 +7,7 @@ use kafka_protocol::messages::{
 };
 use serde_json::{Value, json};
 use tidelog_client::{Cluster, request_builders::DESCRIBE_CONFIGS_VERSION};
+use tidelog_protocol::remote_log_tagged_field::RemoteLogReport;
 
 use crate::{
     command_error::Failure,
@@ -88,7 +89,16 @@ impl TopicDescription<'_> {
         self.logs.dirs.leader_bytes(self.name, partition)
     }
 
-    /// Returns the size of one copy of the topic, if that of every partition is known.
+    /// Returns `None` unless the partition is tiered and a Tidelog broker has described it.
+    pub fn remote_log(&self, partition: &MetadataResponsePartition) -> Option<RemoteLogReport> {
+        self.logs.dirs.remote_log(self.name, partition)
+    }
+
+    pub fn total_remote_bytes(&self) -> Option<u64> {
+        self.logs.dirs.remote_bytes(self.name, self.partitions.iter().copied())
+    }
+
+    /// Returns the size of one copy of the topic on disk, if that of every partition is known.
     pub fn total_bytes(&self) -> Option<u64> {
         self.partitions.iter().map(|partition| self.bytes(partition)).sum()
     }
@@ -96,6 +106,7 @@ impl TopicDescription<'_> {
     pub fn to_json(&self) -> Value {
         let partition = |partition: &&MetadataResponsePartition| {
             let (start, end) = self.offset_range(partition);
+            let remote = self.remote_log(partition);
             json!({
                 "partition": partition.partition_index,
                 "leader": leader(partition),
@@ -104,12 +115,16 @@ impl TopicDescription<'_> {
                 "start": start,
                 "end": end,
                 "bytes": self.bytes(partition),
+                "remote_bytes": remote.map(|log| log.remote_bytes),
+                "remote_end": remote.map(|log| log.remote_end.0),
+                "local_start": remote.map(|log| log.local_start.0),
             })
         };
         let partitions: Vec<Value> = self.partitions.iter().map(partition).collect();
         json!({
             "topic": self.name,
             "bytes": self.total_bytes(),
+            "remote_bytes": self.total_remote_bytes(),
             "config": self.configs,
             "partitions": partitions,
         })

@@ -29,6 +29,7 @@ pub(crate) mod peer_service;
 mod pending_reply;
 mod reachable_brokers;
 pub(crate) mod recompressor;
+mod remote_store_report;
 mod replica_selector;
 mod request_context;
 mod shard_routing;

@@ -61,6 +61,8 @@ impl Broker {
         let mut offline_logs = self.offline_logs(&image);
         offline_logs.retain(|log| self.may_list(context, Resource::topic(&log.topic)));
         let mut problems = self.problems(&self.limits());
+        let is_visible = |topic: &str| self.may_list(context, Resource::topic(topic));
+        problems.extend(self.remote_store_problems(&is_visible));
         let damage = self.replicas.damaged_partitions();
         problems.extend(damage.sentences().map(|it| Kind::DamagedPartitions.with_detail(it)));
         NodeReport {
@@ -75,6 +77,7 @@ impl Broker {
             reassignment_idle: self.reassignment_idle(&image),
             offline_logs,
             has_authorizer: Some(self.has_authorizer()),
+            is_store_on_data_disk: self.is_store_on_data_disk(),
             wall_ms: self.clock.wall_ms(),
         }
     }
@@ -82,7 +85,8 @@ impl Broker {
     /// Updates the metrics of problems and limits.
     pub(super) fn export_health(&self) {
         let (limits, logs) = (self.limits(), &self.metrics.logs);
-        let mut kinds = Vec::from_iter(self.problems(&limits).iter().map(|problem| problem.kind));
+        let problems = [self.problems(&limits), self.remote_store_problems(&|_| false)];
+        let mut kinds = Vec::from_iter(problems.iter().flatten().map(|problem| problem.kind));
         if logs.unavailable.get() + logs.damaged.get() > 0 {
             kinds.push(Kind::DamagedPartitions);
         }
@@ -101,7 +105,7 @@ impl Broker {
         self.metrics.authorizer.enabled.set(self.has_authorizer().into());
     }
 
-    /// Returns all problems except damaged partitions. A scrape calls this, so it takes no
+    /// Returns the problems that name no partition. A scrape calls this, so it takes no
     /// partition's lock once the node has caught up, and waits for no other thread.
     fn problems(&self, limits: &[NodeLimit]) -> Vec<NodeProblem> {
         let is_stopping = self.cluster.as_ref().is_some_and(|it| *it.shutting_down.borrow());

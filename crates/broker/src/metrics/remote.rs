@@ -1,20 +1,30 @@
 //! The metrics of tiered storage.
 
-use prometheus::{IntCounter, IntCounterVec, IntGauge};
+use prometheus::{IntCounter, IntCounterVec, IntGauge, Registry};
 use tidelog_base::{
     metrics::{counter, counters, gauge},
     metrics_table,
 };
+
+/// The name and the values of two labels.
+type Labels = [(&'static str, &'static [&'static str]); 2];
+
+const REQUEST_LABELS: Labels =
+    [("action", &["copy", "delete", "list", "read", "write"]), ("outcome", &["failed", "ok"])];
+const FAILURE_LABELS: Labels = [
+    ("activity", &["maintain", "read", "replicate", "upload"]),
+    ("cause", &["damage", "unavailable"]),
+];
 
 metrics_table! {
     /// The metrics of tiered storage.
     pub struct RemoteMetrics {
         /// Requests to the remote store, by action and outcome. Retries within one don't count.
         pub requests: IntCounterVec =
-            counters("tidelog_remote_requests_total", &["action", "outcome"]);
+            zeroed_counters("tidelog_remote_requests_total", REQUEST_LABELS);
         /// Failed work with the remote store, by activity and cause: unavailable, or damage.
         pub failures: IntCounterVec =
-            counters("tidelog_remote_failures_total", &["activity", "cause"]);
+            zeroed_counters("tidelog_remote_failures_total", FAILURE_LABELS);
         /// Bytes written to the remote store.
         pub written_bytes: IntCounter = counter("tidelog_remote_written_bytes_total");
         /// Bytes read from the remote store.
@@ -28,4 +38,21 @@ metrics_table! {
         /// Memory for uploads and cached remote reads. Its limit is remote.memory.max.bytes.
         pub memory_bytes: IntGauge = gauge("tidelog_remote_memory_bytes");
     }
+}
+
+/// Registers counters whose series all exist from the start. Prometheus' `increase` misses the
+/// first increment of a series that appears with it.
+fn zeroed_counters(
+    registry: &Registry,
+    name: &str,
+    help: &str,
+    [(first, first_values), (second, second_values)]: Labels,
+) -> prometheus::Result<IntCounterVec> {
+    let counters = counters(registry, name, help, &[first, second])?;
+    for a in first_values {
+        for b in second_values {
+            counters.get_metric_with_label_values(&[a, b])?;
+        }
+    }
+    Ok(counters)
 }

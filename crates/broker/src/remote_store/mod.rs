@@ -13,7 +13,7 @@ use bytes::Bytes;
 use tidelog_remote::{FormatError, Sizes};
 use tidelog_types::Offset;
 
-pub(crate) use self::health::{Activity, Health};
+pub(crate) use self::health::{Activity, Failure, Health};
 pub use self::store_trait::{Listing, ObjectStore, StoreError, StoreFuture};
 pub use self::{
     block_cache::{LoadWait, Loaded},

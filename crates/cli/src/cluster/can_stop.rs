@@ -305,7 +305,7 @@ mod tests {
 
     fn verdict(change: fn(&mut StopFacts)) -> Vec<Objection> {
         let config =
-            TopicConfig { min_insync_replicas: 2, has_default_minimum: false, has_retention: true };
+            TopicConfig { min_insync_replicas: 2, has_default_minimum: false, size_limit: None };
         let configs = [("t".to_owned(), config)].into();
         let mut facts = StopFacts { cluster: three_nodes(), configs, hidden_replicas: 0 };
         change(&mut facts);

@@ -327,7 +327,7 @@ fn unreadable(
         }
     };
     failure.tip(format!(
-        "`{resume_command}` skips the corrupt offsets, which the broker's log lists; `tidelog \
-         status` says what else is wrong"
+        "`tidelog status` says what is wrong. If offsets are corrupt, the broker's log lists them, \
+         and `{resume_command}` skips them"
     ))
 }

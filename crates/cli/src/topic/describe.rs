@@ -38,31 +38,42 @@ fn list(nodes: &[kafka_protocol::messages::BrokerId]) -> String {
 }
 
 fn to_text(topic: &TopicDescription<'_>) -> String {
-    let columns = [
+    let is_tiered = topic.partitions.iter().any(|partition| topic.remote_log(partition).is_some());
+    let mut columns = vec![
         ("partition", Align::Right),
         ("leader", Align::Right),
         ("replicas", Align::Left),
         ("in sync", Align::Left),
         ("start", Align::Right),
         ("end", Align::Right),
-        ("size", Align::Right),
     ];
+    let sizes: &[&str] =
+        if is_tiered { &["local start", "local size", "remote size"] } else { &["size"] };
+    columns.extend(sizes.iter().map(|label| (*label, Align::Right)));
     let row = |partition: &&MetadataResponsePartition| {
         let (start, end) = topic.offset_range(partition);
         let shown = |number: Option<i64>| number.map_or(NONE.to_owned(), |n| n.to_string());
-        vec![
+        let size = |bytes: Option<u64>| bytes.map_or(NONE.to_owned(), text::bytes);
+        let remote = topic.remote_log(partition);
+        let mut cells = vec![
             partition.partition_index.to_string(),
             leader(partition).map_or(NONE.to_owned(), |leader| leader.to_string()),
             list(&partition.replica_nodes),
             list(&partition.isr_nodes),
             shown(start),
             shown(end),
-            topic.bytes(partition).map_or(NONE.to_owned(), text::bytes),
-        ]
+        ];
+        cells.extend(is_tiered.then(|| shown(remote.map(|log| log.local_start.0))));
+        cells.push(size(topic.bytes(partition)));
+        cells.extend(is_tiered.then(|| size(remote.map(|log| log.remote_bytes))));
+        cells
     };
     let mut text = format!("{}: {}", topic.name, count(topic.partitions.len() as u64, "partition"));
     if let Some(bytes) = topic.total_bytes() {
-        text += &format!(", {}", text::bytes(bytes));
+        text += &format!(", {}{}", text::bytes(bytes), if is_tiered { " local" } else { "" });
+    }
+    if let Some(bytes) = topic.total_remote_bytes() {
+        text += &format!(", {} remote", text::bytes(bytes));
     }
     for (key, value) in &topic.configs {
         text += &format!(", {key}={value}");

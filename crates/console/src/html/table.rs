@@ -45,11 +45,11 @@ pub(crate) enum Cell {
 }
 
 /// The definition of a table.
-pub(crate) struct Table {
+pub(crate) struct Table<'c> {
     /// The section's anchor, and the prefix of its fields in the query.
     pub id: &'static str,
     pub title: &'static str,
-    pub columns: &'static [Column],
+    pub columns: &'c [Column],
     /// The key to sort by at first, after `-` for descending order.
     pub sort: &'static str,
     pub rows_per_page: usize,
@@ -57,7 +57,7 @@ pub(crate) struct Table {
     pub empty: &'static str,
 }
 
-impl Table {
+impl Table<'_> {
     /// Renders an array of rows, or the `error` that stands in its place.
     pub fn render(&self, visit: &Visit, data: &Value) -> Markup {
         let filter = visit.query.get(&self.field("filter"));

@@ -112,10 +112,11 @@ pub(crate) async fn list(visit: &Visit) -> PageResult {
     show(visit, "Topics", Refresh::Live, &data, |visit, data| {
         let (verb, switch) =
             if visit.query.is_on("internal") { ("Hide", "") } else { ("Show", "1") };
+        let columns = &with_tiers(TOPICS.columns, &data["topics"]);
         html! {
             (layout::heading(visit, "Topics", &[("Create a topic", urls::page("new-topic"))]))
             (layout::warnings(&data["gaps"]))
-            (TOPICS.render(visit, &data["topics"]))
+            ((Table { columns, ..TOPICS }).render(visit, &data["topics"]))
             p { a href=(visit.url_with(&[("internal", switch)])) { (verb) " internal topics" } }
         }
     })
@@ -134,11 +135,13 @@ pub(crate) async fn partitions(visit: &Visit, topic: &str) -> PageResult {
     data["groups"] = groups.collect();
     data["gaps"] = gaps(&activity).into();
     show(visit, topic, Refresh::Live, &data, |visit, data| {
+        let partitions = &data["partitions"];
+        let columns = &with_tiers(PARTITIONS.columns, partitions);
         html! {
             (header(visit, data))
             (layout::warnings(&data["gaps"]))
-            (layout::figures(data, &FIGURES))
-            (PARTITIONS.render(visit, &data["partitions"]))
+            (layout::figures(data, &with_tiers(&FIGURES, partitions)))
+            ((Table { columns, ..PARTITIONS }).render(visit, partitions))
             (GROUPS.render(visit, &data["groups"]))
         }
     })
@@ -160,6 +163,19 @@ pub(super) fn header(visit: &Visit, data: &Value) -> Markup {
     let changes = changes.map(|(label, path)| (label, format!("{base}/{path}")));
     let tabs = [("Partitions", ""), ("Records", "/records"), ("Settings", "/settings")];
     html! { (layout::heading(visit, topic, &changes)) (layout::tabs(visit, &base, &tabs)) }
+}
+
+/// Splits the size into a local and a remote one, and adds the local start, if a row is tiered.
+fn with_tiers(columns: &[Column], rows: &Value) -> Vec<Column> {
+    let is_tiered = items(rows).iter().any(|row| !row["remote_bytes"].is_null());
+    let expand = |column: &Column| match column.0 {
+        "start" if is_tiered => vec![*column, ("local_start", "Local start", Cell::Id)],
+        "bytes" if is_tiered => {
+            vec![("bytes", "Local size", Cell::Bytes), ("remote_bytes", "Remote size", Cell::Bytes)]
+        }
+        _ => vec![*column],
+    };
+    columns.iter().flat_map(expand).collect()
 }
 
 fn leader(partition: &Value) -> Markup {

@@ -6,7 +6,9 @@ use tidelog_protocol::node_report_tagged_field::{NodeProblem, NodeProblemKind as
 
 use super::{Finding, StatusFacts, alter_command};
 use crate::{
-    cluster_facts::{ClusterFacts, Contact, NodeFacts, NodeState, QuorumFacts},
+    cluster_facts::{
+        ClusterFacts, Contact, NodeFacts, NodeState, QuorumFacts, topic_configs::SizeLimit,
+    },
     log_dirs::DiskSpace,
     text::{bytes, count, shell_word},
     transaction::show_age,
@@ -39,6 +41,7 @@ pub(super) fn findings(facts: &StatusFacts) -> Vec<Finding> {
     findings.extend(voters_in_one_rack(cluster));
     findings.extend(missing_authorizer(cluster));
     findings.extend(acls_not_enforced(cluster));
+    findings.extend(stores_on_data_disks(cluster));
     findings
 }
 
@@ -160,6 +163,17 @@ const SLOW_FOLLOWER_REMEDY: &str = "check the follower's disk and network. If on
      slow, stop it. Otherwise reduce the load";
 const OPEN_CONTROLLER_PORT_REMEDY: &str = "make the nodes authenticate each other on the \
      controller listener (docs/operations/security.md)";
+const NO_REMOTE_STORE_REMEDY: &str = "set remote.storage.url there as on the other nodes, and \
+     restart the node";
+const REMOTE_STORE_REMEDY: &str = "check the store, and this node's remote.storage.* settings. The \
+     node keeps trying, and deletes no record that the store lacks, so watch its disk";
+const REMOTE_DAMAGE_REMEDY: &str = "restore the object from a copy or an earlier version in the \
+     bucket. Otherwise delete the records up to the end of the damage with `tidelog topic trim` \
+     (docs/operations/tiered-storage.md)";
+const REMOTE_SWEEP_REMEDY: &str = "check the store, and that this node may list, read, write and \
+     delete its objects. Deleted records stay in the store meanwhile";
+const UPLOAD_LAG_REMEDY: &str = "solve any problem with the store, or raise \
+     remote.log.manager.copy.max.bytes.per.second. Records stay on disk until they are uploaded";
 
 /// Diagnoses a problem in a node's own report.
 fn reported(
@@ -242,6 +256,14 @@ fn reported(
         Kind::ControllerPortOpen => problem("controller_port_open", OPEN_CONTROLLER_PORT_REMEDY),
         Kind::ClusterForming => problem("cluster_forming", "wait, or read the other seeds' logs"),
         Kind::SlowFollower => problem("slow_follower", SLOW_FOLLOWER_REMEDY),
+        Kind::NoRemoteStore => problem("no_remote_store", NO_REMOTE_STORE_REMEDY),
+        Kind::RemoteStoreFailing => problem("remote_store_failing", REMOTE_STORE_REMEDY),
+        Kind::RemoteLogDamaged => problem("remote_log_damaged", REMOTE_DAMAGE_REMEDY),
+        Kind::RemoteSweepFailing => problem("remote_sweep_failing", REMOTE_SWEEP_REMEDY),
+        // A quota may be the cause, or a topic that was large when it became tiered.
+        Kind::RemoteUploadLagging => {
+            problem("remote_upload_lagging", UPLOAD_LAG_REMEDY).warning_if(true)
+        }
         Kind::AclsNotEnforced => return None, // one finding covers all nodes
         Kind::Unknown => problem("node_problem", "the node's log has the details"),
     })
@@ -266,19 +288,33 @@ fn make_room(facts: &StatusFacts, id: i32, kind: &'static str, text: String) -> 
     let remedy = "grow the disk, or remove files of other programs from it";
     let largest = facts.storage.get(&id).and_then(|storage| {
         let bytes_min = storage.disk?.total_bytes / 100 * FREE_PERCENT_MIN;
-        let topics = storage.topics.iter().filter(|(name, size)| {
-            size.bytes / 2 >= bytes_min
-                && facts.configs.get(*name).is_some_and(|it| it.has_retention)
+        let topics = storage.topics.iter().filter_map(|(name, size)| {
+            let limit = facts.configs.get(name)?.size_limit?;
+            let frees_space = limit == SizeLimit::Retention || can_offload(&facts.cluster, id);
+            (size.bytes / 2 >= bytes_min && frees_space).then_some((name, size, limit))
         });
-        topics.max_by_key(|(_, size)| size.bytes)
+        topics.max_by_key(|(_, size, _)| size.bytes)
     });
-    let Some((topic, size)) = largest else { return Finding::problem(kind, text, remedy) };
+    let Some((topic, size, limit)) = largest else { return Finding::problem(kind, text, remedy) };
+    let (action, key) = match limit {
+        SizeLimit::Retention => ("delete", "retention.bytes"),
+        SizeLimit::LocalRetention => ("keep only in the remote store", "local.retention.bytes"),
+    };
     let remedy = format!(
-        "{remedy}. Or delete the older half of topic {topic}, which takes {} on that disk",
+        "{remedy}. Or {action} the older half of topic {topic}, which takes {} on that disk",
         bytes(size.bytes)
     );
-    let flags = format!("-c retention.bytes={}", size.largest_replica_bytes / 2);
+    let flags = format!("-c {key}={}", size.largest_replica_bytes / 2);
     Finding::problem(kind, text, remedy).with_command(alter_command(&[topic], &flags))
+}
+
+/// Returns whether a lower local retention would free space on this node's disk.
+fn can_offload(cluster: &ClusterFacts, id: i32) -> bool {
+    let report = cluster.nodes.get(&id).and_then(|node| node.report.as_ref());
+    report.is_none_or(|report| {
+        let fails = |kind| matches!(kind, Kind::NoRemoteStore | Kind::RemoteStoreFailing);
+        !report.is_store_on_data_disk && !report.problems.iter().any(|it| fails(it.kind))
+    })
 }
 
 /// Compares each clock with the median of all, this machine's included.
@@ -345,4 +381,19 @@ fn acls_not_enforced(cluster: &ClusterFacts) -> Option<Finding> {
     let remedy = "see what would be refused with `tidelog acl preview`, then enforce the ACLs";
     let command = "tidelog config set authorizer.mode=enforce".to_owned();
     Some(Finding::problem("acls_not_enforced", text, remedy).with_command(command).warning_if(true))
+}
+
+fn stores_on_data_disks(cluster: &ClusterFacts) -> Option<Finding> {
+    let has_one =
+        |node: &NodeFacts| node.report.as_ref().is_some_and(|it| it.is_store_on_data_disk);
+    let ids = Vec::from_iter(cluster.nodes.iter().filter(|it| has_one(it.1)).map(|it| *it.0));
+    ids.first()?;
+    let text = format!(
+        "the remote store is in the data directory of {}: tiering frees no space there, and the \
+         store is lost with that disk",
+        cluster.names(ids)
+    );
+    let remedy = "move the store to a bucket or another volume, and set remote.storage.url \
+                  (docs/operations/tiered-storage.md)";
+    Some(Finding::problem("remote_store_on_data_disk", text, remedy).warning_if(true))
 }

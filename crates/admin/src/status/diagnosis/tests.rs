@@ -7,6 +7,7 @@ use super::*;
 use crate::cluster_facts::{
     Contact, PartitionFacts, QuorumFacts,
     examples::{partition, three_nodes},
+    topic_configs::SizeLimit,
 };
 
 const MINUTE: Duration = Duration::from_mins(1);
@@ -18,8 +19,8 @@ type Case = (fn(&mut StatusFacts), &'static str, &'static [&'static str]);
 
 fn check(cases: &[Case]) {
     for (number, (change, expected_kinds, pieces)) in cases.iter().enumerate() {
-        let config =
-            TopicConfig { min_insync_replicas: 2, has_default_minimum: false, has_retention: true };
+        let size_limit = Some(SizeLimit::Retention);
+        let config = TopicConfig { min_insync_replicas: 2, has_default_minimum: false, size_limit };
         let (cluster, configs) = (three_nodes(), [("t".to_owned(), config)].into());
         let mut facts =
             StatusFacts { cluster, configs, stalled_after: MINUTE, ..Default::default() };
@@ -141,12 +142,57 @@ fn retention_is_suggested_only_where_it_frees_the_disk() {
             |it| {
                 fill_disk(it, 0, 800);
                 it.cluster.add_problem(2, Kind::DiskFull);
-                it.configs.values_mut().for_each(|config| config.has_retention = false);
+                it.configs.values_mut().for_each(|config| config.size_limit = None);
             },
             "disk_full",
             &["broker 2 is not ready: DETAIL", "$ none"],
         ),
     ]);
+}
+
+fn fill_disk_with_tiered_topic(facts: &mut StatusFacts) {
+    fill_disk(facts, 49, 800);
+    facts.configs.values_mut().for_each(|it| it.size_limit = Some(SizeLimit::LocalRetention));
+}
+
+#[test]
+fn a_full_disk_never_suggests_deleting_the_history_of_a_tiered_topic() {
+    check(&[
+        (
+            fill_disk_with_tiered_topic,
+            "disk_almost_full",
+            &["$ tidelog topic alter t -c local.retention.bytes=200\n"],
+        ),
+        (
+            |it| {
+                fill_disk_with_tiered_topic(it);
+                it.cluster.add_problem(2, Kind::RemoteStoreFailing);
+            },
+            "disk_almost_full remote_store_failing",
+            &["programs from it\n$ none"],
+        ),
+        (
+            |it| {
+                fill_disk_with_tiered_topic(it);
+                it.cluster.report_mut(2).is_store_on_data_disk = true;
+            },
+            "disk_almost_full (remote_store_on_data_disk)",
+            &["programs from it\n$ none", "in the data directory of broker 2"],
+        ),
+    ]);
+}
+
+#[test]
+fn failures_with_the_remote_store_are_problems_and_lag_is_a_warning() {
+    check(&[(
+        |it| {
+            let kinds = Kind::ALL.iter().filter(|(_, label)| label.contains("remote"));
+            kinds.rev().for_each(|(kind, _)| it.cluster.add_problem(2, *kind));
+        },
+        "remote_sweep_failing remote_log_damaged remote_store_failing no_remote_store \
+         (remote_upload_lagging)",
+        &["broker 2: DETAIL", "`tidelog topic trim`", "set remote.storage.url"],
+    )]);
 }
 
 #[test]

@@ -14,8 +14,12 @@ use kafka_protocol::{
     },
     protocol::StrBytes,
 };
+use tidelog_metadata::MetadataImage;
 use tidelog_net::request_handler_trait::Handled;
-use tidelog_protocol::{RequestError, lost_records_tagged_field::LossReport, request};
+use tidelog_protocol::{
+    RequestError, lost_records_tagged_field::LossReport, remote_log_tagged_field::RemoteLogReport,
+    request,
+};
 
 use crate::{
     api::{broker::Broker, request_context::RequestContext},
@@ -41,9 +45,11 @@ pub(crate) fn handle(
     let wanted = request.topics.iter().flatten();
     context.check_items(wanted.map(|topic| 1 + topic.partitions.len()).sum())?;
     let topics = broker.replicas.topics();
+    let image = broker.image.load();
+    let image = (context.version() >= TAGGED_FIELDS_FROM).then_some(&**image);
     let described = match &request.topics {
-        None => topics.iter().map(|topic| described(topic, topic.local_partitions())).collect(),
-        Some(wanted) => named(&topics, wanted),
+        None => topics.iter().map(|it| described(image, it, it.local_partitions())).collect(),
+        Some(wanted) => named(image, &topics, wanted),
     };
     let mut result = DescribeLogDirsResult::default()
         .with_log_dir(StrBytes::from_string(log_dir(broker)))
@@ -69,7 +75,11 @@ pub(crate) fn handle(
 
 /// Describes the requested partitions, each once. Partitions that this broker doesn't host are
 /// omitted, as in Kafka.
-fn named(topics: &Topics, wanted: &[DescribableLogDirTopic]) -> Vec<DescribeLogDirsTopic> {
+fn named(
+    image: Option<&MetadataImage>,
+    topics: &Topics,
+    wanted: &[DescribableLogDirTopic],
+) -> Vec<DescribeLogDirsTopic> {
     let mut partitions: BTreeMap<&str, Vec<i32>> = BTreeMap::new();
     for topic in wanted {
         partitions.entry(&topic.topic).or_default().extend(&topic.partitions);
@@ -78,25 +88,40 @@ fn named(topics: &Topics, wanted: &[DescribableLogDirTopic]) -> Vec<DescribeLogD
         indexes.sort_unstable();
         indexes.dedup();
         let topic = topics.named(name).ok()?;
-        Some(described(topic, indexes.iter().filter_map(|index| topic.log(*index))))
+        Some(described(image, topic, indexes.iter().filter_map(|index| topic.log(*index))))
     });
     described.collect()
 }
 
+/// Describes these replicas. With an `image`, tiered ones get a tagged field for their remote log.
 fn described<'a>(
+    image: Option<&MetadataImage>,
     topic: &Topic,
     partitions: impl Iterator<Item = &'a Arc<Partition>>,
 ) -> DescribeLogDirsTopic {
     let partitions = partitions.map(|partition| {
         let bytes = i64::try_from(partition.readable_bytes()).unwrap_or(i64::MAX);
+        let image = image.filter(|_| topic.settings.remote_storage_enable);
+        let remote = image.map(|image| remote_log(image, partition).to_tagged_fields());
         DescribeLogDirsPartition::default()
             .with_partition_index(partition.id().partition)
             .with_partition_size(bytes)
             .with_offset_lag(partition.lag())
+            .with_unknown_tagged_fields(remote.unwrap_or_default())
     });
     let partitions = partitions.collect();
     let name = TopicName(StrBytes::from_string(topic.name.to_string()));
     DescribeLogDirsTopic::default().with_name(name).with_partitions(partitions)
+}
+
+fn remote_log(image: &MetadataImage, partition: &Partition) -> RemoteLogReport {
+    let local_start = partition.log().log_start_offset();
+    let log = image.remote().log(partition.id());
+    RemoteLogReport {
+        remote_bytes: log.map_or(0, |log| log.bytes()),
+        remote_end: log.map_or(local_start, |log| log.end()),
+        local_start: log.map_or(local_start, |log| log.start.max(local_start)),
+    }
 }
 
 /// Returns `log.dirs` as an absolute path, because tools display it and compare it between brokers.

@@ -1,0 +1,163 @@
+//! The part of a node's report that is about tiered storage.
+
+use std::time::Duration;
+
+use tidelog_protocol::node_report_tagged_field::{NodeProblem, NodeProblemKind as Kind};
+
+use super::broker::Broker;
+use crate::remote_store::{Activity, Failure};
+
+/// How long an upload may be due before it is reported, as in `operations/alerts.yml`.
+const UPLOAD_LAG_MAX: Duration = Duration::from_mins(10);
+/// The most partitions that the report names for one activity.
+const NAMED_MAX: usize = 3;
+/// The length at which the text of an error is truncated. A store may respond with a whole page.
+const ERROR_BYTES_MAX: usize = 1000;
+
+impl Broker {
+    /// Returns the problems with the remote store. They name only the topics that `is_visible`.
+    pub(super) fn remote_store_problems(
+        &self,
+        is_visible: &dyn Fn(&str) -> bool,
+    ) -> Vec<NodeProblem> {
+        let Some(store) = &self.remote else {
+            let detail = "it has no remote.storage.url, but the cluster has tiered topics";
+            let missing = self.has_tiered_topic().then(|| Kind::NoRemoteStore.with_detail(detail));
+            return Vec::from_iter(missing);
+        };
+        let mut problems = failure_problems(&store.health.failures(), is_visible);
+        let lag_seconds = u64::try_from(self.metrics.remote.lag_seconds.get()).unwrap_or(0);
+        if lag_seconds > UPLOAD_LAG_MAX.as_secs() {
+            let minutes = lag_seconds / 60;
+            let detail =
+                format!("an upload to the remote store has been due for {minutes} minutes");
+            problems.push(Kind::RemoteUploadLagging.with_detail(detail));
+        }
+        problems
+    }
+
+    /// Returns whether a tiered topic has its store in this node's data directory.
+    pub(super) fn is_store_on_data_disk(&self) -> bool {
+        let is_in_data_dir = self.image.load().remote().store().is_some_and(|it| it.is_in_data_dir);
+        is_in_data_dir && self.has_tiered_topic()
+    }
+
+    fn has_tiered_topic(&self) -> bool {
+        self.replicas.topics().iter().any(|topic| topic.settings.remote_storage_enable)
+    }
+}
+
+/// Describes the failures of each activity. An outage has one cause for all partitions, while each
+/// damaged partition has its own.
+fn failure_problems(failures: &[Failure], is_visible: &dyn Fn(&str) -> bool) -> Vec<NodeProblem> {
+    let mut problems = Vec::new();
+    for failures in failures.chunk_by(|a, b| a.activity == b.activity) {
+        let (damage, outage): (Vec<_>, Vec<_>) = failures.iter().partition(|it| it.is_damage());
+        let kind = match failures[0].activity {
+            Activity::Maintain => Kind::RemoteSweepFailing,
+            Activity::Upload | Activity::Read | Activity::Replicate => Kind::RemoteStoreFailing,
+        };
+        problems.extend(describe(&outage, is_visible).map(|it| kind.with_detail(it)));
+        let (named, rest) = damage.split_at(damage.len().min(NAMED_MAX));
+        let details = named.chunks(1).chain([rest]).filter_map(|it| describe(it, is_visible));
+        problems.extend(details.map(|it| Kind::RemoteLogDamaged.with_detail(it)));
+    }
+    problems.dedup();
+    problems
+}
+
+/// Describes failures of one activity with the newest error. An error names its object, so one
+/// about a topic that is not visible is left out.
+fn describe(failures: &[&Failure], is_visible: &dyn Fn(&str) -> bool) -> Option<String> {
+    let work = match failures.first()?.activity {
+        Activity::Upload => "uploads fail",
+        Activity::Read => "remote reads fail",
+        Activity::Replicate => "loading the manifest fails",
+        Activity::Maintain => "maintenance of the remote store fails",
+    };
+    let visible = failures.iter().filter(|it| topic_of(&it.subject).is_none_or(is_visible));
+    let named = Vec::from_iter(visible.take(NAMED_MAX));
+    let Some(newest) = named.first() else {
+        return Some(format!("{work} for a topic that this user may not describe"));
+    };
+    let subjects = named.iter().map(|it| it.subject.as_str());
+    let partitions = Vec::from_iter(subjects.filter(|it| topic_of(it).is_some())).join(", ");
+    let more = if failures.len() > named.len() { " and others" } else { "" };
+    let scope = if partitions.is_empty() { partitions } else { format!(" for {partitions}{more}") };
+    let error = newest.error.to_string();
+    let error = &error[..error.floor_char_boundary(ERROR_BYTES_MAX)];
+    Some(format!("{work}{scope}: {error}"))
+}
+
+/// Returns the topic in a partition's name, or `None` for the name of a task.
+fn topic_of(subject: &str) -> Option<&str> {
+    let (topic, partition) = subject.rsplit_once('-')?;
+    partition.parse::<u32>().is_ok().then_some(topic)
+}
+
+#[cfg(test)]
+mod tests {
+    use prometheus::Registry;
+
+    use super::*;
+    use crate::{
+        metrics::BrokerMetrics,
+        remote_store::{Health, RemoteError, StoreError},
+    };
+
+    /// Records failures whose object has the subject's name, and hides the topic `secret`.
+    fn problems(failures: &[(Activity, &str, &StoreError)]) -> Vec<(Kind, String)> {
+        let health = Health::new(BrokerMetrics::register(&Registry::new()).unwrap().into());
+        for &(activity, subject, cause) in failures {
+            let (key, cause) = (subject.to_uppercase(), cause.clone());
+            let error = RemoteError::Request { action: "read", key, cause };
+            health.record(activity, subject, Some(&error));
+        }
+        let problems = failure_problems(&health.failures(), &|topic| topic != "secret");
+        problems.into_iter().map(|problem| (problem.kind, problem.detail)).collect()
+    }
+
+    #[test]
+    fn an_outage_is_one_problem_for_each_activity_and_damage_one_for_each_partition() {
+        let (down, missing) = (&StoreError::Failed("down".to_owned()), &StoreError::NotFound);
+        let mut failures =
+            ["a-0", "a-1", "a-2", "a-3"].map(|it| (Activity::Upload, it, down)).to_vec();
+        failures.extend([
+            (Activity::Read, "b-0", missing),
+            (Activity::Read, "b-1", missing),
+            (Activity::Maintain, "sweep", down),
+        ]);
+        let expected = [
+            (Kind::RemoteStoreFailing, "uploads fail for a-3, a-2, a-1 and others", "A-3", down),
+            (Kind::RemoteLogDamaged, "remote reads fail for b-1", "B-1", missing),
+            (Kind::RemoteLogDamaged, "remote reads fail for b-0", "B-0", missing),
+            (Kind::RemoteSweepFailing, "maintenance of the remote store fails", "SWEEP", down),
+        ];
+        let expected = expected.map(|(kind, work, key, cause)| {
+            (kind, format!("{work}: cannot read {key} in the remote store: {cause}"))
+        });
+        assert_eq!(problems(&failures), expected);
+    }
+
+    #[test]
+    fn a_hidden_topic_is_a_problem_without_a_name_or_an_object() {
+        let (down, missing) = (&StoreError::Failed("down".to_owned()), &StoreError::NotFound);
+        let found = problems(&[
+            (Activity::Upload, "a-0", down),
+            (Activity::Upload, "secret-0", down),
+            (Activity::Read, "secret-0", missing),
+            (Activity::Read, "secret-1", missing),
+        ]);
+        let upload = "uploads fail for a-0 and others: cannot read A-0 in the remote store: down";
+        let read = "remote reads fail for a topic that this user may not describe";
+        let expected = [(Kind::RemoteStoreFailing, upload), (Kind::RemoteLogDamaged, read)];
+        assert_eq!(found, expected.map(|(kind, text)| (kind, text.to_owned())));
+    }
+
+    #[test]
+    fn a_long_error_is_truncated() {
+        let page = StoreError::Failed("é".repeat(40_000));
+        let length = problems(&[(Activity::Read, "a-0", &page)])[0].1.len();
+        assert!((ERROR_BYTES_MAX..ERROR_BYTES_MAX + 50).contains(&length), "{length}");
+    }
+}

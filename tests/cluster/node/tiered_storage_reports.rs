@@ -1,0 +1,125 @@
+//! Tests what the commands, the console and the metrics show of a tiered topic.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use serde_json::{Value, json};
+use tidelog_tests::{
+    console::Console,
+    external_programs::wait_until,
+    node::{NODE_TIMEOUT, Node, Options},
+    status::{run_line, wait_for_finding, wait_for_findings},
+};
+
+/// The records of each `tidelog produce` that the test runs.
+const RECORDS: i64 = 100;
+
+fn shell(node: &Node, script: &str) -> (i32, String) {
+    run_line(&format!("set -e; export TIDELOG_BOOTSTRAP_SERVERS={}; {script}", node.bootstrap()))
+}
+
+fn run(node: &Node, script: &str) -> String {
+    let (exit, output) = shell(node, script);
+    assert_eq!(exit, 0, "{script}: {output}");
+    output
+}
+
+fn describe(node: &Node, topic: &str) -> Value {
+    let output = run(node, &format!("tidelog topic describe {topic} -o json"));
+    serde_json::from_str::<Value>(&output).expect("JSON")[0].take()
+}
+
+fn options() -> Options {
+    let options = Options::default().set("log.retention.check.interval.ms", "100");
+    options.expect_log("work with the remote store failed")
+}
+
+/// Creates the topic `t`, whose records leave the disk as soon as they can.
+fn create_tiered_topic(node: &Node) {
+    let settings = "-c remote.storage.enable=true -c local.retention.ms=1 -c segment.ms=1";
+    run(node, &format!("tidelog topic create t -p 1 {settings}"));
+}
+
+/// Produces records, and waits until all up to `end` are only in the store.
+fn produce_and_offload(node: &Node, end: i64) {
+    run(node, &format!("seq {} {} | tidelog produce t", end - RECORDS, end - 1));
+    wait_until("the records are only in the store", NODE_TIMEOUT, || {
+        describe(node, "t")["partitions"][0]["local_start"] == end
+    });
+}
+
+fn chunks_in(folder: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+    let found = paths.flat_map(|path| if path.is_dir() { chunks_in(&path) } else { vec![path] });
+    found.filter(|path| path.extension().is_some_and(|it| it == "chunk")).collect()
+}
+
+#[test]
+fn both_tiers_are_shown_and_a_missing_object_is_named_until_it_is_trimmed() {
+    let store = tempfile::tempdir().unwrap();
+    let url = format!("file://{}", store.path().display());
+    let node = Node::start(options().set("remote.storage.url", &url));
+    create_tiered_topic(&node);
+    produce_and_offload(&node, RECORDS);
+    let oldest_chunks = chunks_in(store.path());
+    produce_and_offload(&node, 2 * RECORDS);
+    run(&node, "echo local | tidelog produce plain --create");
+
+    let (tiered, plain) = (describe(&node, "t"), describe(&node, "plain"));
+    let offsets = ["start", "local_start", "remote_end", "end"];
+    let offsets = |topic: &Value| json!(offsets.map(|key| &topic["partitions"][0][key]));
+    assert_eq!(
+        (offsets(&tiered), offsets(&plain)),
+        (json!([0, 200, 200, 200]), json!([0, null, null, 1]))
+    );
+    assert!(tiered["remote_bytes"].as_u64() > Some(1000), "{tiered}");
+    assert_eq!(plain["remote_bytes"], Value::Null);
+    let console = Console::of(&node, &[]);
+    assert_eq!(console.json("topics/t")["remote_bytes"], tiered["remote_bytes"]);
+    for (topic, is_tiered) in [("t", true), ("plain", false)] {
+        let text = run(&node, &format!("tidelog topic describe {topic}"));
+        assert_eq!(text.contains("LOCAL START  LOCAL SIZE  REMOTE SIZE"), is_tiered, "{text}");
+        let (_, page) = console.get(&format!("topics/{topic}"));
+        assert_eq!(page.contains("Remote size"), is_tiered, "{page}");
+    }
+    assert!(console.get("topics").1.contains("Remote size"));
+    assert!(!run(&node, "tidelog status").contains("remote store"));
+
+    oldest_chunks.iter().for_each(|chunk| fs::remove_file(chunk).unwrap());
+    let (exit, output) = shell(&node, "tidelog consume t");
+    assert!(exit == 1 && output.contains("cannot read partition 0 of t at offset 0"), "{output}");
+    let damage = wait_for_finding(&format!("-b {}", node.bootstrap()), "remote_log_damaged");
+    let names =
+        |chunk: &PathBuf| damage.text.contains(chunk.file_name().unwrap().to_str().unwrap());
+    assert!(damage.text.contains("for t-0: ") && oldest_chunks.iter().any(names), "{damage:?}");
+    assert_eq!(shell(&node, "tidelog status").0, 5);
+    assert!(console.get("").1.contains("remote reads fail for t-0"));
+    let problem = |kind| node.metric(&format!("tidelog_node_problem{{kind=\"{kind}\"}}")).unwrap();
+    assert_eq!([problem("remote_log_damaged"), problem("remote_store_failing")], [1.0, 0.0]);
+
+    run(&node, &format!("tidelog topic trim t -p 0 --before {RECORDS} --yes"));
+    let expected = String::from_iter((RECORDS..2 * RECORDS).map(|number| format!("{number}\n")));
+    assert_eq!(run(&node, "tidelog consume t 2>/dev/null"), expected);
+}
+
+#[test]
+fn the_default_store_gets_a_warning_once_a_topic_is_tiered() {
+    let node = Node::start(options());
+    let flags = format!("-b {}", node.bootstrap());
+    assert!(wait_for_findings(&flags, |_| true).is_empty());
+    create_tiered_topic(&node);
+    wait_for_finding(&flags, "remote_store_on_data_disk");
+    assert!(run(&node, "tidelog status").contains(" is healthy"));
+}
+
+#[test]
+fn consume_fails_instead_of_ending_early_if_remote_records_take_too_long() {
+    let node = Node::start(options().set("remote.log.manager.fetch.max.bytes.per.second", "1"));
+    create_tiered_topic(&node);
+    produce_and_offload(&node, RECORDS);
+    produce_and_offload(&node, 2 * RECORDS);
+    let (exit, output) = shell(&node, "tidelog consume t --timeout 8");
+    assert!(exit == 1 && output.contains("remote store is too slow"), "{output}");
+}
