@@ -40,7 +40,7 @@ groups:
           runbook_url: "docs/operations/runbooks.md#nodenotserving"
       # Other alerts cover the excluded kinds.
       - alert: NodeProblem
-        expr: tidelog_node_problem{job="tidelog", kind!~"acls_not_enforced|catching_up|certificate_expired|certificate_reload|controller_port_open|damaged_partitions|disk_full|disk_hangs|group_memory|limit_reached|stopping|transaction_memory"} == 1
+        expr: tidelog_node_problem{job="tidelog", kind!~"acls_not_enforced|catching_up|certificate_expired|certificate_reload|controller_port_open|damaged_partitions|disk_full|disk_hangs|group_memory|limit_reached|remote_log_damaged|remote_store_failing|remote_sweep_failing|remote_upload_lagging|stopping|transaction_memory"} == 1
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -280,6 +280,40 @@ groups:
           summary: "{{ $labels.instance }} has damaged data on its disk"
           description: "The node refuses requests for damaged or lost records. /readyz names the partitions, and the node's log names the files."
           runbook_url: "docs/operations/runbooks.md#logdamaged"
+
+  - name: tidelog-tiered-storage
+    rules:
+      - alert: RemoteStoreFailing
+        expr: tidelog_node_problem{job="tidelog", kind="remote_store_failing"} == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} can't use the remote store"
+          description: "Uploads, remote reads or new replicas fail, and the disk fills meanwhile. `tidelog status` has the cause."
+          runbook_url: "docs/operations/runbooks.md#remotestorefailing"
+      - alert: RemoteLogDamaged
+        expr: sum by (job, instance) (increase(tidelog_remote_failures_total{job="tidelog", cause="damage"}[10m])) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has found a missing or damaged object in the remote store"
+          description: "Its records can't be read. `tidelog status` and the node's log name the object and the partition."
+          runbook_url: "docs/operations/runbooks.md#remotelogdamaged"
+      - alert: RemoteUploadLagging
+        expr: tidelog_remote_upload_lag_seconds{job="tidelog"} > 600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Uploads from {{ $labels.instance }} are behind"
+          description: "An upload has been due for {{ $value | humanizeDuration }}. Records stay on the disk until they are uploaded."
+          runbook_url: "docs/operations/runbooks.md#remoteuploadlagging"
+      - alert: RemoteSweepFailing
+        expr: tidelog_node_problem{job="tidelog", kind="remote_sweep_failing"} == 1
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} can't maintain the remote store"
+          description: "Deleted records stay in the store, or a fork is not copied yet. `tidelog status` has the cause."
+          runbook_url: "docs/operations/runbooks.md#remotesweepfailing"
 
   - name: tidelog-metadata
     rules:

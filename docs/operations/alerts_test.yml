@@ -933,3 +933,77 @@ tests:
               summary: The disk of a hangs
               description: A sync has not returned for a minute. The node acknowledges no writes until it does.
               runbook_url: docs/operations/runbooks.md#diskhangs
+
+  - name: RemoteStoreFailing ignores a short outage
+    interval: 1m
+    input_series:
+      - {series: 'tidelog_node_problem{job="tidelog",instance="a",kind="remote_store_failing"}', values: '0 1x9 0x5'}
+      - {series: 'tidelog_node_problem{job="tidelog",instance="b",kind="remote_store_failing"}', values: '0x4 1x2 0x9'}
+    alert_rule_test:
+      - {alertname: RemoteStoreFailing, eval_time: 5m, exp_alerts: []}
+      - alertname: RemoteStoreFailing
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: tidelog, instance: a, kind: remote_store_failing}
+            exp_annotations:
+              summary: "a can't use the remote store"
+              description: "Uploads, remote reads or new replicas fail, and the disk fills meanwhile. `tidelog status` has the cause."
+              runbook_url: docs/operations/runbooks.md#remotestorefailing
+      - {alertname: NodeProblem, eval_time: 7m, exp_alerts: []}
+      - {alertname: RemoteStoreFailing, eval_time: 12m, exp_alerts: []}
+
+  - name: RemoteLogDamaged fires for one damaged object, and not for an outage
+    interval: 1m
+    input_series:
+      - {series: 'tidelog_remote_failures_total{job="tidelog",instance="a",activity="read",cause="damage"}', values: '0x5 1x30'}
+      - {series: 'tidelog_node_problem{job="tidelog",instance="a",kind="remote_log_damaged"}', values: '0x5 1x3 0x25'}
+      - {series: 'tidelog_remote_failures_total{job="tidelog",instance="b",activity="read",cause="damage"}', values: '0x35'}
+      - {series: 'tidelog_remote_failures_total{job="tidelog",instance="b",activity="read",cause="unavailable"}', values: '0+9x35'}
+    alert_rule_test:
+      - {alertname: RemoteLogDamaged, eval_time: 5m, exp_alerts: []}
+      - alertname: RemoteLogDamaged
+        eval_time: 9m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: tidelog, instance: a}
+            exp_annotations:
+              summary: "a has found a missing or damaged object in the remote store"
+              description: "Its records can't be read. `tidelog status` and the node's log name the object and the partition."
+              runbook_url: docs/operations/runbooks.md#remotelogdamaged
+      - {alertname: NodeProblem, eval_time: 9m, exp_alerts: []}
+      - {alertname: RemoteLogDamaged, eval_time: 20m, exp_alerts: []}
+
+  - name: RemoteUploadLagging fires once an upload has waited for a quarter of an hour
+    interval: 1m
+    input_series:
+      - {series: 'tidelog_remote_upload_lag_seconds{job="tidelog",instance="a"}', values: '0+60x20 0x5'}
+      - {series: 'tidelog_node_problem{job="tidelog",instance="a",kind="remote_upload_lagging"}', values: '0x10 1x9 0x5'}
+    alert_rule_test:
+      - {alertname: RemoteUploadLagging, eval_time: 15m, exp_alerts: []}
+      - alertname: RemoteUploadLagging
+        eval_time: 17m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: tidelog, instance: a}
+            exp_annotations:
+              summary: "Uploads from a are behind"
+              description: "An upload has been due for 17m 0s. Records stay on the disk until they are uploaded."
+              runbook_url: docs/operations/runbooks.md#remoteuploadlagging
+      - {alertname: NodeProblem, eval_time: 17m, exp_alerts: []}
+      - {alertname: RemoteUploadLagging, eval_time: 22m, exp_alerts: []}
+
+  - name: RemoteSweepFailing fires after half an hour
+    interval: 1m
+    input_series:
+      - {series: 'tidelog_node_problem{job="tidelog",instance="a",kind="remote_sweep_failing"}', values: '1x40 0x20'}
+      - {series: 'tidelog_node_problem{job="tidelog",instance="b",kind="remote_sweep_failing"}', values: '1x2 0x50'}
+    alert_rule_test:
+      - {alertname: RemoteSweepFailing, eval_time: 29m, exp_alerts: []}
+      - alertname: RemoteSweepFailing
+        eval_time: 35m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: tidelog, instance: a, kind: remote_sweep_failing}
+            exp_annotations:
+              summary: "a can't maintain the remote store"
+              description: "Deleted records stay in the store, or a fork is not copied yet. `tidelog status` has the cause."
+              runbook_url: docs/operations/runbooks.md#remotesweepfailing
+      - {alertname: NodeProblem, eval_time: 35m, exp_alerts: []}
+      - {alertname: RemoteSweepFailing, eval_time: 50m, exp_alerts: []}
