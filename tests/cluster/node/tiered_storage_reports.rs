@@ -93,7 +93,10 @@ fn both_tiers_are_shown_and_a_missing_object_is_named_until_it_is_trimmed() {
     let damage = wait_for_finding(&format!("-b {}", node.bootstrap()), "remote_log_damaged");
     let names =
         |chunk: &PathBuf| damage.text.contains(chunk.file_name().unwrap().to_str().unwrap());
-    assert!(damage.text.contains("for t-0: ") && oldest_chunks.iter().any(names), "{damage:?}");
+    assert!(
+        damage.text.contains("for t-0: offsets 0 to ") && oldest_chunks.iter().any(names),
+        "{damage:?}"
+    );
     assert_eq!(shell(&node, "tidelog status").0, 5);
     assert!(console.get("").1.contains("remote reads fail for t-0"));
     let problem = |kind| node.metric(&format!("tidelog_node_problem{{kind=\"{kind}\"}}")).unwrap();
