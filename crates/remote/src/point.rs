@@ -108,7 +108,6 @@ fn put_log(out: &mut Vec<u8>, id: TopicIdPartition, log: &RemoteLog) {
         out.put_i64(records.first_chunk_end.0);
         out.put_i64(records.first_chunk_ms);
         put_id(out, records.manifest);
-        out.put_u32(records.manifest_bytes);
     }
 }
 
@@ -125,7 +124,6 @@ fn get_log(input: &mut &[u8]) -> Result<(TopicIdPartition, RemoteLog), FormatErr
             first_chunk_end: get_offset(input)?,
             first_chunk_ms: input.try_get_i64()?,
             manifest: get_id(input)?,
-            manifest_bytes: input.try_get_u32()?,
         }),
     };
     Ok((id, RemoteLog { start, records }))
@@ -147,7 +145,6 @@ mod tests {
             first_chunk_end: Offset(8),
             first_chunk_ms: 60,
             manifest: ObjectId { epoch: SweepEpoch(1), random: 11 },
-            manifest_bytes: 120,
         };
         let logs = [(0, None), (1, Some(records))].map(|(partition, records)| {
             let id = TopicIdPartition { topic_id: Uuid([7; 16]), partition };

@@ -41,8 +41,6 @@ pub struct RemoteRecords {
     pub first_chunk_ms: i64,
     /// The manifest.
     pub manifest: ObjectId,
-    /// The manifest's size.
-    pub manifest_bytes: u32,
 }
 
 /// A leader's request to replace a partition's remote log.

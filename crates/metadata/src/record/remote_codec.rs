@@ -21,7 +21,6 @@ pub(super) fn log_to_proto(id: TopicIdPartition, log: &RemoteLog) -> proto::Remo
         out.set_first_chunk_end(records.first_chunk_end.0);
         out.set_first_chunk_ms(records.first_chunk_ms);
         out.set_manifest(id_to_proto(records.manifest));
-        out.set_manifest_bytes(records.manifest_bytes);
     }
     m
 }
@@ -45,7 +44,6 @@ fn records_from_proto(m: &proto::RemoteRecords) -> Result<RemoteRecords, DecodeE
         first_chunk_end: Offset(m.get_first_chunk_end()),
         first_chunk_ms: m.get_first_chunk_ms(),
         manifest: id_from_proto(m.get_manifest())?,
-        manifest_bytes: m.get_manifest_bytes(),
     })
 }
 

@@ -222,19 +222,11 @@ fn remote() -> impl Strategy<Value = MetadataRecord> {
         any::<(u32, u64)>()
             .prop_map(|(epoch, random)| ObjectId { epoch: SweepEpoch(epoch), random })
     };
-    let records = (any::<([i64; 3], i32, u64, u32)>(), object()).prop_map(|(fields, manifest)| {
-        let ([end, first_end, first_chunk_ms], epoch, bytes, manifest_bytes) = fields;
+    let records = (any::<([i64; 3], i32, u64)>(), object()).prop_map(|(fields, manifest)| {
+        let ([end, first_end, first_chunk_ms], epoch, bytes) = fields;
         let (end, first_chunk_end, last_epoch) =
             (Offset(end), Offset(first_end), LeaderEpoch(epoch));
-        RemoteRecords {
-            end,
-            last_epoch,
-            bytes,
-            first_chunk_end,
-            first_chunk_ms,
-            manifest,
-            manifest_bytes,
-        }
+        RemoteRecords { end, last_epoch, bytes, first_chunk_end, first_chunk_ms, manifest }
     });
     let log = (uuid(), any::<i32>(), any::<i64>(), option::of(records)).prop_map(
         |(topic_id, partition, start, records)| MetadataRecord::RemoteLog {

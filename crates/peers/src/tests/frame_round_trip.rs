@@ -167,7 +167,6 @@ impl MessageGenerator {
             first_chunk_end: self.offset(),
             first_chunk_ms: self.0.random(),
             manifest,
-            manifest_bytes: self.0.random(),
         };
         RemoteLogChange {
             id: self.id(),

@@ -222,7 +222,7 @@ structs! {
     RemoteLogChange { id, leader_epoch, previous_manifest, next }
     RemoteLog { start, records }
     RemoteRecords {
-        end, last_epoch, bytes, first_chunk_end, first_chunk_ms, manifest, manifest_bytes
+        end, last_epoch, bytes, first_chunk_end, first_chunk_ms, manifest
     }
     ObjectId { epoch, random }
     SweepEpoch { 0 }
