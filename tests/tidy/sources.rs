@@ -31,6 +31,8 @@ const BANNED: &[(&str, &str)] = &[
 const ALLOWED: &[(&str, &str)] = &[
     // The cache gets its bound right after creation, which avoids preallocating for it.
     ("crates/wal/src/files/file_cache.rs", "LruCache::unbounded()"),
+    // These caches have a bound in bytes, not in entries.
+    ("crates/broker/src/remote_store/", "LruCache::unbounded()"),
     ("crates/base/src/duration.rs", "humantime::parse_duration"),
     // The load tool sleeps to pace its requests.
     ("crates/bench/", "thread::sleep("),

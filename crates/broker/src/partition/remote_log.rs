@@ -269,9 +269,10 @@ impl Partition {
                     "the new leader lacks records that are in the remote store; its log continues \
                      after them"
                 ),
-                None => {
-                    info!(partition, start_offset = %end, "copying the leader's log from the remote end")
-                }
+                None => info!(
+                    partition, start_offset = %end,
+                    "copying the leader's log from the remote end"
+                ),
             }
         }
         let now = self.shared.clock.elapsed();
