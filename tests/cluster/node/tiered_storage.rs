@@ -167,13 +167,13 @@ fn random_readers_of_many_remote_partitions_stay_within_the_memory_limit() {
             let metric = node.metric("tidelog_remote_memory_bytes").expect("a metric");
             peak_metric = peak_metric.max(metric as u64);
             peak_resident = peak_resident.max(node.anonymous_bytes().saturating_sub(idle));
-            readers.iter().all(|reader| reader.is_finished())
+            peak_metric > 0 && readers.iter().all(|reader| reader.is_finished())
         });
     });
     let read = node.metric("tidelog_remote_read_bytes_total").expect("a metric") as u64;
     eprintln!("read {read} bytes; the metric's peak is {peak_metric}, the growth {peak_resident}");
     assert!(read > LIMIT_BYTES + OTHER_BYTES, "only {read} bytes were read");
-    assert!((1..=LIMIT_BYTES).contains(&peak_metric), "the metric reached {peak_metric}");
+    assert!(peak_metric <= LIMIT_BYTES, "the metric reached {peak_metric}");
     assert!(peak_resident < LIMIT_BYTES + OTHER_BYTES, "the node grew by {peak_resident}");
 }
 
