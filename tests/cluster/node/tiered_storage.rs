@@ -104,7 +104,8 @@ fn wrong_settings_are_named_without_the_secret_and_no_local_record_is_deleted() 
     for (key, value, cause) in [
         (ENDPOINT, closed_port.as_str(), "Connection refused"),
         (ENDPOINT, &server.https_endpoint(), "certificate"),
-        ("remote.storage.url", "s3://misspelled", "the bucket misspelled doesn't exist"),
+        // SeaweedFS would create a missing bucket with a valid name.
+        ("remote.storage.url", "s3://Misspelled", "the bucket Misspelled doesn't exist"),
         ("remote.storage.url", &unmounted, "create or mount it"),
         ("remote.storage.s3.access.key.id", "unknown", "the access key is unknown"),
         ("remote.storage.s3.secret.access.key", &format!("{SECRET_KEY}2"), "secret key is wrong"),
