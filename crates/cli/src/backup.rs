@@ -74,7 +74,7 @@ async fn list(args: &ListArgs) -> Result<(), Failure> {
         ("ROLE", Align::Left),
         ("POINTS", Align::Right),
         ("NEWEST-POINT", Align::Left),
-        ("SIZE", Align::Right),
+        ("SIZE AT POINT", Align::Right),
         ("HELD-BY", Align::Left),
     ];
     output::table(&columns, report.prefixes.iter().map(row))
@@ -126,7 +126,7 @@ async fn release(args: &ReleaseArgs) -> Result<(), Failure> {
 
 async fn call(cluster: &Cluster, request: &BackupRequest) -> Result<BackupReport, Failure> {
     let context = match request {
-        BackupRequest::List => "cannot list the remote store",
+        BackupRequest::List => "cannot show the prefixes",
         BackupRequest::Release { .. } => "cannot release the hold",
     };
     let fields = to_tagged_fields(request);

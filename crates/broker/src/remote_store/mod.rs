@@ -136,7 +136,8 @@ impl RemoteStore {
     }
 
     pub async fn list(&self, folder: &str) -> Result<Listing, RemoteError> {
-        self.request("list", folder, self.store.list(folder)).await
+        self.request("list", if folder.is_empty() { "/" } else { folder }, self.store.list(folder))
+            .await
     }
 
     pub async fn copy(&self, from: &str, to: &str) -> Result<(), RemoteError> {

@@ -171,7 +171,7 @@ const REMOTE_DAMAGE_REMEDY: &str = "restore the object from a copy or an earlier
      bucket. Otherwise delete the records up to the end of the damage with `tidelog topic trim` \
      (docs/operations/tiered-storage.md)";
 const REMOTE_SWEEP_REMEDY: &str = "check the store, and that this node may list, read, write and \
-     delete its objects. Deleted records stay in the store meanwhile";
+     delete its objects. Meanwhile deleted records stay in the store, and uploads may wait";
 const UPLOAD_LAG_REMEDY: &str = "solve any problem with the store, or raise \
      remote.log.manager.copy.max.bytes.per.second. Records stay on disk until they are uploaded";
 
