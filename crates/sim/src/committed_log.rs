@@ -1,6 +1,11 @@
 //! The committed log of one partition, and which of its records a replica may have removed.
 
-use std::{collections::BTreeMap, fmt, ops::Range, time::Duration};
+use std::{
+    collections::BTreeMap,
+    fmt::{self, Arguments},
+    ops::Range,
+    time::Duration,
+};
 
 use tidelog_protocol::{batch_validation, compaction_batch_rewrite};
 use tidelog_types::{
@@ -36,8 +41,10 @@ pub struct CommittedLog {
     pub committed_end: Offset,
     /// The highest high watermark that any replica has reported.
     pub high_watermark: Offset,
-    /// The highest log start offset of any replica.
+    /// The highest log start offset of any replica, or of the remote log if there is one.
     pub log_start_offset: Offset,
+    /// The highest offset of any DeleteRecords request.
+    pub deletable_below: Offset,
     acknowledged: BTreeMap<Offset, BatchId>,
     pub acknowledged_end: Offset,
     /// Each producer's next record number.
@@ -80,6 +87,7 @@ impl CommittedLog {
             committed_end: Offset::ZERO,
             high_watermark: Offset::ZERO,
             log_start_offset: Offset::ZERO,
+            deletable_below: Offset::ZERO,
             acknowledged: BTreeMap::new(),
             acknowledged_end: Offset::ZERO,
             next_records: BTreeMap::new(),
@@ -176,13 +184,27 @@ impl CommittedLog {
         }
     }
 
-    /// Checks that retention was allowed to delete everything below a replica's log start offset.
-    pub fn check_log_start(&mut self, node: BrokerId, start: Offset, time: TrueTime) {
+    /// Checks that DeleteRecords or retention allowed to delete everything below a log's start.
+    pub fn check_log_start(&mut self, deleter: Arguments<'_>, start: Offset, time: TrueTime) {
         if start <= self.log_start_offset {
             return;
         }
-        let deleted = || self.committed.range(self.log_start_offset..start).map(|(_, batch)| batch);
-        let newest_ms = deleted().map(|batch| batch.header.max_timestamp).max().unwrap_or(0);
+        if start > self.deletable_below {
+            self.check_retention(deleter, start, time);
+        }
+        let deleted = self.committed.range(self.log_start_offset..start);
+        let ends = deleted.filter_map(|(_, batch)| match batch.content {
+            Content::Records(id) => Some((id.producer, id.record + id.count)),
+            Content::Marker(_) => None,
+        });
+        self.first_retained.extend(ends);
+        self.log_start_offset = start;
+    }
+
+    fn check_retention(&self, deleter: Arguments<'_>, start: Offset, time: TrueTime) {
+        let from = self.log_start_offset.max(self.deletable_below);
+        let deleted = self.committed.range(from..start).map(|(_, batch)| batch);
+        let newest_ms = deleted.map(|batch| batch.header.max_timestamp).max().unwrap_or(0);
         let age_ms = libc_overrides::date_ms(time.now + time.drift_max) - newest_ms;
         let kept = self.committed.range(start..).map(|(_, batch)| batch.header.batch_bytes());
         let marker_bytes = i64::from(!self.transactions.is_empty()) * UNCOMMITTED_MARKER_BYTES_MAX;
@@ -195,7 +217,7 @@ impl CommittedLog {
         ensure!(
             Check::Retention,
             is_allowed && start <= self.high_watermark,
-            "{self} ({:?}): node {node} deleted the records below {start}. The newest is {age_ms} \
+            "{self} ({:?}): {deleter} deleted the records below {start}. The newest is {age_ms} \
              ms old, {kept_bytes} bytes remain, and the high watermark is {}",
             self.cleanup,
             self.high_watermark
@@ -204,12 +226,18 @@ impl CommittedLog {
             Cleanup::Age => Situation::RetentionByAge,
             _ => Situation::RetentionBySize,
         });
-        let ends = deleted().filter_map(|batch| match batch.content {
-            Content::Records(id) => Some((id.producer, id.record + id.count)),
-            Content::Marker(_) => None,
-        });
-        self.first_retained.extend(ends.collect::<Vec<_>>());
-        self.log_start_offset = start;
+    }
+
+    /// Checks that a batch of the remote log is intact, and is the committed one.
+    pub fn check_uploaded(&self, entry: &Entry) {
+        let found = entry.batch_header();
+        let expected = self.committed.get(&found.base_offset).map(|batch| batch.header);
+        let crc = batch_validation::crc(&entry.header, &entry.records);
+        ensure!(
+            Check::RemoteRecords,
+            expected == Some(found) && found.crc == crc,
+            "{self}: the remote log has {found:?} with checksum {crc}, not {expected:?}"
+        );
     }
 
     /// Checks that a replica's batch is the committed one, apart from compacted records.

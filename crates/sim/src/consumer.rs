@@ -15,6 +15,7 @@ use crate::{
     invariants::ClusterModel,
     node::Node,
     planted_bugs::{self, PlantedBug},
+    tiering::reads::{self, Tier},
 };
 
 /// The maximum number of bytes in one consumer fetch.
@@ -36,7 +37,7 @@ impl Consumer {
         Consumer { id, next: Offset::ZERO, reading: None }
     }
 
-    /// Fetches from a random replica, leader or follower, and occasionally restarts from offset 0.
+    /// Fetches from a random replica, leader or follower, and occasionally seeks back.
     pub fn step(
         &mut self,
         nodes: &[Node],
@@ -49,6 +50,9 @@ impl Consumer {
             return;
         }
         match random.random_range(0..500) {
+            0 if model.tiering.is_some() => {
+                self.next = Offset(random.random_range(0..=self.next.0))
+            }
             0 => self.next = Offset::ZERO,
             1..150 => {}
             _ => return, // the consumer is busy processing records
@@ -62,11 +66,20 @@ impl Consumer {
         let Ok(view) = partition.local_offsets(LeaderEpoch::NONE) else { return };
         self.next = self.next.max(view.log_start_offset);
         let end = planted_bugs::readable_end(&view);
-        if self.next < end {
-            let running =
-                node.running.as_ref().expect("a node that serves a replica must be running");
-            self.reading = Some((running.incarnation_id, read(&partition, self.next, end)));
-            self.receive(nodes, model);
+        if self.next >= end {
+            return;
+        }
+        match reads::read(node, &partition, self.next, model) {
+            Tier::Local => {
+                let running =
+                    node.running.as_ref().expect("a node that serves a replica must be running");
+                self.reading = Some((running.incarnation_id, read(&partition, self.next, end)));
+                self.receive(nodes, model);
+            }
+            Tier::Remote(Some(block)) => {
+                self.check(node, &block.read(self.next..end, READ_BYTES, true), model);
+            }
+            Tier::Remote(None) => {}
         }
     }
 
@@ -76,14 +89,16 @@ impl Consumer {
         match reading.try_recv() {
             Err(mpsc::TryRecvError::Empty) => self.reading = Some((process_id, reading)),
             Err(mpsc::TryRecvError::Disconnected) => {} // the log was removed
-            Ok(Ok(entries)) => {
-                for entry in entries {
-                    model.partitions[&self.id].check_read(node.id, self.next, &entry, model.time);
-                    self.next = self.next.max(entry.batch_header().next_offset());
-                }
-            }
+            Ok(Ok(entries)) => self.check(node, &entries, model),
             Ok(Err(error)) if self.is_outdated(node, &error) => {}
             Ok(Err(error)) => model.damage.check_error(node, self.id, &error),
+        }
+    }
+
+    fn check(&mut self, node: &Node, entries: &[Entry], model: &ClusterModel) {
+        for entry in entries {
+            model.partitions[&self.id].check_read(node.id, self.next, entry, model.time);
+            self.next = self.next.max(entry.batch_header().next_offset());
         }
     }
 

@@ -35,7 +35,9 @@ pub struct DamageSigns;
 /// Checks what a node has logged in its turn. After a power cut, all its reads fail.
 pub fn check(node: &Node, damage: &Damage) {
     let Some(sign) = lock(&LOGGED).take() else { return };
-    let has_cause = damage.has_flipped() || node.disk.is_off() || planted_bugs::may_log_damage();
+    let has_flipped =
+        damage.has_flipped() || node.store.as_ref().is_some_and(|it| it.has_flipped());
+    let has_cause = has_flipped || node.disk.is_off() || planted_bugs::may_log_damage();
     ensure!(Check::DamageSigns, has_cause, "no bit was flipped, and the node logs: {sign}");
 }
 

@@ -4,11 +4,16 @@
 use std::{fmt, ops::Range, time::Duration};
 
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
+use tidelog_types::BrokerId;
 
 use crate::{
     network::NetworkConditions,
     scenario_config::{Mode, RACKS, Scenario, TEMPORARY_TOPIC},
     situation_coverage::Situation,
+    tiering::{
+        TieringPlan,
+        store::{StoreFault, StoreFaultKind},
+    },
 };
 
 /// The length of the period in which short faults start.
@@ -91,6 +96,14 @@ pub enum FaultKind {
     DeleteTopic,
     /// An operator decommissions a node. Its machine is switched off once it is unregistered.
     Decommission { node: usize },
+    /// Requests to the store fail or misbehave.
+    Store { fault: StoreFault, lasts: Duration },
+    /// A copy of the cluster claims the next epoch of its prefix in the store.
+    ForeignClaim,
+    /// A copy of the cluster forks, and holds the prefix while it copies.
+    ForeignHold { lasts: Duration },
+    /// An operator deletes records; `choice` decides the partition and the offset.
+    DeleteRecords { choice: u64 },
 }
 
 /// Returns the faults of a scenario, sorted by time.
@@ -103,6 +116,7 @@ pub fn plan(scenario: &Scenario) -> Vec<Fault> {
         Mode::Liveness => planner.lasting_faults(),
     };
     faults.extend(planner.causes_of_moves());
+    faults.extend(scenario.tiering.iter().flat_map(|plan| planner.tiering_faults(plan)));
     faults.sort_by_key(|fault| fault.at);
     faults
 }
@@ -122,6 +136,7 @@ impl FaultKind {
             FaultKind::HangingDisk { lasts, .. } => (lasts, Situation::WriteWithHangingDisk),
             FaultKind::SlowDisk { lasts, .. } => (lasts, Situation::WriteWithSlowDisk),
             FaultKind::FullDisk { lasts, .. } => (lasts, Situation::WriteWithFullDisk),
+            FaultKind::Store { lasts, .. } => (lasts, Situation::WriteWithStoreOutage),
             _ => return None,
         };
         (lasts == FOR_EVER).then_some(situation)
@@ -219,6 +234,52 @@ impl Planner<'_> {
             faults.push(Fault { at: self.time(1000..4000), what });
         }
         faults
+    }
+
+    /// Plans faults of the store, and more of the events in which tiered storage has a part.
+    fn tiering_faults(&mut self, plan: &TieringPlan) -> Vec<Fault> {
+        let Scenario { mode, loses_records, .. } = *self.scenario;
+        let count = self.random.random_range(0..=4);
+        let mut faults: Vec<FaultKind> = (0..count).map(|_| self.store_fault()).collect();
+        if self.random.random_ratio(1, 4) {
+            faults.push(FaultKind::ForeignClaim);
+        }
+        if self.random.random_ratio(1, 4) {
+            faults.push(FaultKind::ForeignHold { lasts: self.time(1500..5000) });
+        }
+        if plan.deletes_records {
+            for _ in 0..self.random.random_range(1..=4) {
+                faults.push(FaultKind::DeleteRecords { choice: self.random.random() });
+            }
+        }
+        if mode == Mode::Safety && !loses_records {
+            for _ in 0..self.random.random_range(0..=2) {
+                let (node, down) = (self.two_nodes().0, self.time(10..1500));
+                faults.push(match self.random.random_range(0..3) {
+                    0 => FaultKind::Wipe { node, down },
+                    1 => FaultKind::Isolate { node, except: None, lasts: down * 2 },
+                    _ => FaultKind::Reassign { choice: self.random.random() },
+                });
+            }
+        }
+        // A leader that has lost uploaded records needs the store before it can serve.
+        if mode == Mode::Liveness && !loses_records && self.random.random() {
+            let kind =
+                if self.random.random() { StoreFaultKind::Fails } else { StoreFaultKind::Hangs };
+            let fault = StoreFault { kind, percent: 100, node: None };
+            faults.push(FaultKind::Store { fault, lasts: FOR_EVER });
+        }
+        let end = if mode == Mode::Safety { FAULT_PERIOD } else { FAULT_PERIOD / 2 };
+        let times = 0..end.as_millis() as u64;
+        faults.into_iter().map(|what| Fault { at: self.time(times.clone()), what }).collect()
+    }
+
+    fn store_fault(&mut self) -> FaultKind {
+        let kind = StoreFaultKind::ALL[self.random.random_range(0..StoreFaultKind::ALL.len())];
+        let percent = [3, 10, 30, 100][self.random.random_range(0..4)];
+        let node = BrokerId(self.two_nodes().0 as i32 + 1);
+        let node = self.random.random_ratio(1, 4).then_some(node);
+        FaultKind::Store { fault: StoreFault { kind, percent, node }, lasts: self.time(200..4000) }
     }
 
     /// Plans up to three permanent faults, and sometimes a restart as well.

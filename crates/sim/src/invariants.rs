@@ -22,6 +22,7 @@ use crate::{
     node::{Node, Running},
     scenario_config::Scenario,
     situation_coverage::{Situation, reach},
+    tiering::TieringModel,
     transactions::model::{TransactionModel, check_no_hanging_aborts, replica_checks},
     unclean_elections::UncleanElections,
     violation::{Check, ensure},
@@ -38,6 +39,8 @@ pub struct ClusterModel {
     pub damage: Damage,
     /// Set if the scenario loses records. The committed logs then stay empty.
     pub unclean_elections: Option<UncleanElections>,
+    /// Set if the scenario has tiered storage.
+    pub tiering: Option<TieringModel>,
     /// Topics whose deletion was requested.
     pub deletions: BTreeSet<TopicId>,
     /// The partitions whose reassignment an operator has requested, by topic name and index.
@@ -73,6 +76,7 @@ impl ClusterModel {
     pub fn new(scenario: Scenario) -> ClusterModel {
         ClusterModel {
             unclean_elections: scenario.loses_records.then(UncleanElections::default),
+            tiering: scenario.tiering.map(|plan| TieringModel::new(scenario.seed, plan)),
             scenario,
             time: TrueTime::default(),
             partitions: BTreeMap::new(),
@@ -116,9 +120,14 @@ impl ClusterModel {
     /// Checks all invariants that have no time limit.
     pub fn check(&mut self, nodes: &mut [Node]) {
         self.observe(nodes);
+        if let Some(tiering) = &mut self.tiering {
+            tiering.check(&self.newest, &mut self.partitions, self.time);
+            self.for_each_replica(nodes, ClusterModel::check_tiers);
+        }
         if self.scenario.loses_records {
             return;
         }
+        self.tiering.iter_mut().for_each(|tiering| tiering.compare_records(&self.partitions));
         self.transactions.check_completed(&self.newest);
         self.for_each_replica(nodes, |model, replica| {
             let view = replica.partition.offsets(LeaderEpoch::NONE).ok();
@@ -316,6 +325,14 @@ impl ClusterModel {
         }
     }
 
+    fn check_tiers(&mut self, Replica { node, process, partition, state }: Replica<'_>) {
+        let log =
+            self.partitions.get_mut(&partition.id()).expect("a partition to check must exist");
+        if let Some(tiering) = &mut self.tiering {
+            tiering.check_replica((node, process), partition, state, log, self.time);
+        }
+    }
+
     fn check_last_stable_offset(&mut self, replica: Replica<'_>, is_leader: bool) {
         let (id, node) = (replica.partition.id(), replica.node.id);
         let log = &self.partitions[&id];
@@ -390,7 +407,10 @@ impl ClusterModel {
             self.damage.check_report(node.id, id, &format!("{damage:?}"));
         }
         let committed_log = self.partitions.get_mut(&id).expect("a partition to check must exist");
-        committed_log.check_log_start(node.id, log.log_start_offset(), self.time);
+        if self.tiering.as_ref().is_none_or(|tiering| !tiering.logs.contains_key(&id)) {
+            let start = log.log_start_offset();
+            committed_log.check_log_start(format_args!("node {}", node.id), start, self.time);
+        }
         let is_complete = state.isr.contains(&node.id) || state.elr.contains(&node.id);
         let durable_end = log.durable_end_offset();
         ensure!(

@@ -10,7 +10,7 @@
 //! event, `liveness.rs` runs the checks with a time limit, and `final_checks.rs` reads every
 //! replica at the end. `balancing.rs` checks the controller's own moves, and `transactions/` has
 //! the clients and checks of transactions. `unclean_elections.rs` checks the runs that lose
-//! records.
+//! records, and `tiering/` has the store and the checks of tiered storage.
 
 mod balancing;
 mod committed_log;
@@ -35,6 +35,7 @@ mod scenario_config;
 mod seed_runner;
 mod simulation;
 mod situation_coverage;
+mod tiering;
 mod transactions;
 mod unclean_elections;
 mod violation;
@@ -69,6 +70,9 @@ struct Arguments {
     /// Selects the kinds of faults to inject.
     #[arg(long, default_value = "safety", conflicts_with = "every_planted_bug")]
     mode: Mode,
+    /// Adds tiered storage to every seed.
+    #[arg(long, conflicts_with_all = ["every_planted_bug", "idle"])]
+    tiering: bool,
     /// Skips the seeds whose scenario has no transactions.
     #[arg(long, requires = "seeds")]
     only_transactions: bool,
@@ -113,8 +117,8 @@ struct Arguments {
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    let Arguments { seed, mode, planted_bug, .. } = arguments;
-    let history = RunSpec { seed, mode, planted_bug, without: arguments.without.clone() };
+    let Arguments { seed, mode, tiering, planted_bug, .. } = arguments;
+    let history = RunSpec { seed, mode, tiering, planted_bug, without: arguments.without.clone() };
     match &arguments.seeds {
         Some(range) => {
             let is_wanted = |seed: &u64| {
@@ -129,14 +133,14 @@ fn main() -> ExitCode {
         None if arguments.every_planted_bug => seed_runner::detect_all_planted_bugs(&arguments.but),
         None if arguments.minimize => seed_runner::minimize(history),
         None => {
-            run_one(&arguments);
+            run_one(&arguments, history);
             ExitCode::SUCCESS
         }
     }
 }
 
 /// Runs one simulation in this process.
-fn run_one(arguments: &Arguments) {
+fn run_one(arguments: &Arguments, history: RunSpec) {
     let detail = match (arguments.trace, arguments.history) {
         (true, _) => Detail::All,
         (false, true) => Detail::Short,
@@ -147,16 +151,16 @@ fn run_one(arguments: &Arguments) {
     arguments.planted_bug.into_iter().for_each(planted_bugs::enable);
     libc_overrides::begin(seed);
     thread::spawn(resource_limits::watch_for_endless_loop);
-    let (mode, without, idle) = (arguments.mode, arguments.without.clone(), arguments.idle);
+    let idle = arguments.idle;
     // Use a new thread, whose thread-local random state has not been seeded yet.
     let playing = thread::Builder::new().stack_size(STACK_BYTES).spawn(move || {
         if let Some(nodes) = idle {
             let simulation = Simulation::new(Scenario::idle(seed, nodes.into()));
             return eprint!("{}", simulation.count_idle_cost());
         }
-        let scenario = Scenario::new(seed, mode);
+        let scenario = history.scenario();
         let faults = fault_plan::plan(&scenario).into_iter().enumerate();
-        let faults = faults.filter(|(number, _)| !without.contains(number));
+        let faults = faults.filter(|(number, _)| !history.without.contains(number));
         Simulation::new(scenario).run(faults.map(|(_, fault)| fault).collect());
     });
     playing

@@ -364,7 +364,8 @@ impl Network {
             state.last_arrival.insert(link, state.now + RETRANSMIT_DELAY);
             return state.post(RETRANSMIT_DELAY, Packet::Request(sent));
         }
-        let RequestPacket { request_id, from, to, incarnation_id, request } = *sent;
+        let RequestPacket { request_id, mut from, to, incarnation_id, mut request } = *sent;
+        planted_bugs::tiering::remove_fence(&mut from, &mut request);
         let is_same = |endpoint: &&NodeEndpoint| endpoint.me.incarnation_id == incarnation_id;
         let Some(endpoint) = state.endpoints.get(&to).filter(is_same) else { return };
         if !is_awaited && is_replication_request(&request) {

@@ -9,11 +9,11 @@ use std::{
 
 use anyhow::Context as _;
 use crossbeam::channel::{Receiver, Sender};
-use prometheus::{IntCounter, Registry};
+use prometheus::{IntCounter, IntGauge, Registry};
 use rand::{Rng as _, rngs::StdRng};
 use tidelog_broker::{
     BrokerIdentity, BrokerMetrics, BrokerParts, NodeSettings, SteppedBroker, SystemClock,
-    metadata_events, random_uuid,
+    metadata_events, random_uuid, remote_store::RemoteParts,
 };
 use tidelog_journal::env::{FileSystem, mem::MemFileSystem};
 use tidelog_metadata::record::{Endpoint, SecurityProtocol};
@@ -38,6 +38,10 @@ use crate::{
     planted_bugs::{self, PlantedBug},
     scenario_config::{Scenario, Timings},
     situation_coverage::{Situation, reach},
+    tiering::{
+        self,
+        store::{Store, StoreClient},
+    },
     transactions::exhausted_epochs,
 };
 
@@ -67,6 +71,8 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(50);
 const REPLICA_WAIT_MS: i64 = 500;
 /// Time between two rounds of retention and compaction.
 const CLEANUP_INTERVAL: Duration = Duration::from_millis(200);
+/// `remote.log.manager.task.interval.ms`
+const TIERING_INTERVAL_MS: i64 = 50;
 /// Time between two pings on an idle connection, as in `tidelog_peers`.
 const PING_INTERVAL: Duration = Duration::from_millis(500);
 /// The Raft tick that the server chooses without real-time scheduling.
@@ -123,6 +129,8 @@ pub struct Node {
     /// Whether the node was decommissioned. It never starts again.
     pub is_removed: bool,
     pub scenario: Scenario,
+    /// The store that all nodes share, if the scenario has tiered storage.
+    pub store: Option<Arc<Store>>,
     begins: Bootstrap,
     pub directory_id: Uuid,
     starts: u32,
@@ -168,6 +176,8 @@ pub struct Running {
     pub wal_metrics: WalMetrics,
     /// The number of transactions that the broker has aborted as hanging.
     pub hanging_aborts: IntCounter,
+    /// The memory for uploads and for cached reads from the store.
+    pub remote_memory_bytes: IntGauge,
     raft: SteppedNode,
     /// How often the Raft thread would have woken because its deadline had come.
     pub raft_timer_wakeups: u64,
@@ -200,7 +210,7 @@ struct DiskTiming {
 
 impl Node {
     /// Creates the node with this index in the scenario. The first node founds the cluster.
-    pub fn new(index: usize, scenario: &Scenario) -> Node {
+    pub fn new(index: usize, scenario: &Scenario, store: Option<Arc<Store>>) -> Node {
         let number = index as i32 + 1;
         let id = BrokerId(number);
         Node {
@@ -217,6 +227,7 @@ impl Node {
             is_disk_full: false,
             is_removed: false,
             scenario: scenario.clone(),
+            store,
             begins: if index == 0 { Bootstrap::Founder } else { Bootstrap::Joiner },
             directory_id: Uuid([number as u8; 16]),
             starts: 0,
@@ -348,6 +359,7 @@ impl Node {
         peers.set_members(others);
         let metrics = BrokerMetrics::register(&registry)?;
         let hanging_aborts = metrics.open_transactions.hanging_aborted.clone();
+        let remote_memory_bytes = metrics.remote.memory_bytes.clone();
         let broker = SteppedBroker::open(BrokerParts {
             identity: BrokerIdentity {
                 cluster_id: CLUSTER,
@@ -366,7 +378,7 @@ impl Node {
             clock: Arc::new(SystemClock::default()),
             metrics,
             on_reconfigure: Box::new(|_, _| {}),
-            remote: None,
+            remote: self.remote_parts(),
             audit_sink: None,
         });
         let (runtime_handle, handle) = (runtime.handle().clone(), raft.handle().clone());
@@ -381,6 +393,7 @@ impl Node {
             wal,
             wal_metrics,
             hanging_aborts,
+            remote_memory_bytes,
             raft,
             raft_timer_wakeups: 0,
             events: (from_raft, to_broker),
@@ -417,6 +430,7 @@ impl Node {
             .and_then(|()| running.run_metadata(self.id, &self.scenario, disk))
             .and_then(|()| running.run_writer(disk));
         planted_bugs::note_received(self.raft_id, running);
+        planted_bugs::tiering::delete_uploaded(self.id, running);
         running.outbox.try_iter().for_each(|envelope| network.send(envelope));
         if running.ping.is_due(now, PING_INTERVAL) {
             network.ping(self.raft_id);
@@ -435,6 +449,15 @@ impl Node {
             drop(running);
             self.disk.kill();
         }
+    }
+
+    fn remote_parts(&self) -> Option<RemoteParts> {
+        Some(RemoteParts {
+            store: Arc::new(StoreClient { store: self.store.clone()?, node: self.id }),
+            sizes: self.scenario.tiering?.sizes,
+            is_copy: false,
+            is_in_data_dir: false,
+        })
     }
 
     fn introduction(&self, incarnation_id: Uuid) -> NodeInfo {
@@ -605,6 +628,12 @@ fn settings(id: BrokerId, scenario: &Scenario) -> NodeSettings {
         {
             settings.set(key, &scenario.replicas.to_string()).expect("the factor must be valid");
         }
+    }
+    if let Some(plan) = scenario.tiering {
+        settings.broker.backup_retention_ms = plan.backup_retention.as_millis() as i64;
+        settings.broker.remote_log_manager_task_interval_ms = TIERING_INTERVAL_MS;
+        // This is below the setting's minimum, which a short history would never reach.
+        settings.broker.remote_memory_max_bytes = tiering::MEMORY_BYTES_MAX as i64;
     }
     for (key, value) in
         fixed.chain(own).chain(rack).chain(retention).chain(leaders).chain(planted_bug)

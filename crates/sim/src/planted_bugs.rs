@@ -2,8 +2,10 @@
 //! check.
 //!
 //! Production code has no switch for them. A bug is injected between components: in a node's file
-//! system, in its recovered state, in the responses to clients, or in the messages between nodes.
+//! system, in its recovered state, in the store, in the responses to clients, or in the messages
+//! between nodes.
 
+pub mod tiering;
 pub mod transactions;
 
 use std::{
@@ -41,8 +43,8 @@ use crate::{
     violation::Check,
 };
 
-/// A planted bug that disables one rule of the broker. Those of transactions come last, and
-/// among them those of unclean elections.
+/// A planted bug that disables one rule of the broker. The last ones are those of tiered storage,
+/// of transactions, and of transactions with unclean elections, in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum PlantedBug {
     /// Records are not synced.
@@ -119,6 +121,14 @@ pub enum PlantedBug {
     RevocationNotAwaited,
     /// A coordinator confirms a share group's snapshot, but stores only its start offset.
     AcknowledgementsNotStored,
+    /// A leader deletes uploaded records before the controller has committed their manifest.
+    DeletedBeforeCommit,
+    /// The controller commits a remote log from any leader epoch, and over any manifest.
+    CommitNotFenced,
+    /// The sweep deletes objects that no manifest reaches, however new they are.
+    SweepIgnoresEpochs,
+    /// The sweep doesn't look for holds.
+    SweepIgnoresHolds,
     /// A coordinator confirms every transactional write.
     VerificationAlwaysAgrees,
     /// EndTxn succeeds before the Prepare record is committed.
@@ -152,6 +162,8 @@ pub struct Expected {
     pub has_transactions: bool,
     /// The same for unclean elections.
     pub loses_records: bool,
+    /// The same for tiered storage.
+    pub has_tiering: bool,
     /// The check that must fail for at least one seed.
     pub check: Check,
     /// Other checks that the planted bug may fail. A run that ends with one of them proves nothing.
@@ -199,6 +211,10 @@ impl PlantedBug {
             PlantedBug::FreeSpaceHidden => (Balance, &[]),
             PlantedBug::RevocationNotAwaited => (OneOwner, &[]),
             PlantedBug::AcknowledgementsNotStored => (FinalAcknowledgement, &[]),
+            PlantedBug::DeletedBeforeCommit => (LocalDeletion, &[Retention]),
+            PlantedBug::CommitNotFenced => (RemoteRecords, &[]),
+            PlantedBug::SweepIgnoresEpochs => (RemoteObjects, &[]),
+            PlantedBug::SweepIgnoresHolds => (Holds, &[Forks]),
             PlantedBug::VerificationAlwaysAgrees => {
                 (Verification, &[TransactionTimeout, Convergence])
             }
@@ -221,7 +237,8 @@ impl PlantedBug {
         };
         let has_transactions = self >= PlantedBug::VerificationAlwaysAgrees;
         let loses_records = self >= PlantedBug::CommittedAfterLoss;
-        Expected { mode, has_transactions, loses_records, check, side_effects }
+        let has_tiering = self >= PlantedBug::DeletedBeforeCommit && !has_transactions;
+        Expected { mode, has_transactions, loses_records, has_tiering, check, side_effects }
     }
 }
 
@@ -416,7 +433,8 @@ pub fn skips(id: BrokerId, event: &RaftEvent) -> bool {
 
 /// Records a node's metadata and log end offsets for the planted bugs that need them.
 pub fn note_received(raft_id: u64, running: &Running) {
-    if is_enabled(PlantedBug::IsrJoinedTooEarly) || is_enabled(PlantedBug::AbsentReplicaIgnored) {
+    use PlantedBug::{AbsentReplicaIgnored, CommitNotFenced, IsrJoinedTooEarly};
+    if matches!(ENABLED.get(), Some(IsrJoinedTooEarly | AbsentReplicaIgnored | CommitNotFenced)) {
         let (image, known) = (running.broker.image(), &mut memory().metadata);
         if known.as_ref().is_none_or(|known| known.index() < image.index()) {
             *known = Some(Arc::clone(image));

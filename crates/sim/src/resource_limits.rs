@@ -6,6 +6,7 @@ use crate::{
     libc_overrides, logging,
     network::Network,
     node::{Node, QUEUE_BYTES_MAX, RAFT_MEMORY_BYTES, Running, WAL_BYTES_MAX},
+    tiering,
     violation::{Check, ensure},
 };
 
@@ -16,6 +17,8 @@ const OPEN_FILES_MAX: usize = 100;
 const OVERDRAFT_MAX: u64 = 64 << 10;
 /// The maximum number of tokio tasks on a node.
 const TASKS_MAX: usize = 60;
+/// The additional tasks with tiered storage. Each load or upload is one, and reserves 1 KiB or more.
+const TIERING_TASKS_MAX: usize = tiering::MEMORY_BYTES_MAX as usize >> 10;
 /// The maximum number of in-flight requests from a node to its peers.
 const REQUESTS_MAX: usize = 20;
 /// Processor time that one step may use. Unlike real time, it doesn't depend on the machine's load.
@@ -54,13 +57,14 @@ pub fn check(nodes: &[Node], network: &Network) {
     }
 }
 
-fn usage(node: &Node, running: &Running, network: &Network) -> [(&'static str, u64, u64); 6] {
+fn usage(node: &Node, running: &Running, network: &Network) -> [(&'static str, u64, u64); 7] {
     let gauge = |gauge: &prometheus::IntGauge| gauge.get() as u64;
     let metrics = &running.wal_metrics;
     // After a restart the tail cache also holds the unspilled records recovered from the WAL.
     let tail_max = node.scenario.tail_bytes_max + WAL_BYTES_MAX;
     // Unapplied Raft entries stay in memory, so allow twice what a node accepts from its leader.
     let raft_max = 4 * RAFT_MEMORY_BYTES;
+    let tasks_max = TASKS_MAX + node.scenario.tiering.map_or(0, |_| TIERING_TASKS_MAX);
     [
         ("open files", node.disk.open_files() as u64, OPEN_FILES_MAX as u64),
         (
@@ -70,7 +74,12 @@ fn usage(node: &Node, running: &Running, network: &Network) -> [(&'static str, u
         ),
         ("bytes not yet copied to segments", gauge(&metrics.wal_tail_bytes), tail_max),
         ("bytes of metadata entries in memory", running.raft_status().memory_bytes, raft_max),
-        ("tasks", running.tasks() as u64, TASKS_MAX as u64),
+        (
+            "bytes for the remote store",
+            gauge(&running.remote_memory_bytes),
+            tiering::MEMORY_BYTES_MAX,
+        ),
+        ("tasks", running.tasks() as u64, tasks_max as u64),
         ("unanswered requests", network.in_flight_count(node.raft_id) as u64, REQUESTS_MAX as u64),
     ]
 }

@@ -10,6 +10,7 @@ use tidelog_types::BrokerId;
 use crate::{
     consumer_group::OFFSETS_TOPIC,
     planted_bugs::{self, PlantedBug},
+    tiering::TieringPlan,
     transactions::{COPIERS, STATE_TOPIC},
 };
 
@@ -62,6 +63,8 @@ pub struct Scenario {
     pub has_modern_groups: bool,
     /// Whether unclean elections lose records. See `unclean_elections.rs`.
     pub loses_records: bool,
+    /// Set if the nodes share a store, and the topics use it.
+    pub tiering: Option<TieringPlan>,
 }
 
 /// The parameters of a scenario with transactions.
@@ -109,6 +112,7 @@ pub enum Cleanup {
 }
 
 impl Scenario {
+    /// Returns the scenario of a seed, without tiered storage.
     pub fn new(seed: u64, mode: Mode) -> Scenario {
         let random = &mut StdRng::seed_from_u64(seed ^ 0x5ce9);
         let is_liveness = mode == Mode::Liveness;
@@ -133,6 +137,7 @@ impl Scenario {
             decommissions: false,
             has_modern_groups: StdRng::seed_from_u64(seed ^ 0x932).random_ratio(1, 4),
             loses_records: false,
+            tiering: None,
         };
         let random = &mut StdRng::seed_from_u64(seed ^ 0x7a25);
         if seed % 12 == 8 {
@@ -166,6 +171,11 @@ impl Scenario {
     /// Whether the controller may move replicas by itself.
     pub fn has_automatic_moves(&self) -> bool {
         self.auto_balances || self.decommissions
+    }
+
+    /// Whether this topic is tiered, at once or later.
+    pub fn tiers(&self, topic: &TopicPlan) -> bool {
+        self.tiering.is_some() && topic.cleanup != Cleanup::Compact
     }
 
     /// With two replicas and a minimum ISR of one, records can be lost while a quorum runs.
@@ -249,6 +259,8 @@ impl Scenario {
                 ("delete.retention.ms", DELETE_RETENTION.as_millis().to_string()),
             ]),
         }
+        let tiering = self.tiering.iter().filter(|_| self.tiers(topic));
+        configs.extend(tiering.flat_map(TieringPlan::topic_settings));
         CreateTopic {
             name: topic.name.to_owned(),
             num_partitions: topic.partitions,

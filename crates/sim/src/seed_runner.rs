@@ -15,6 +15,7 @@ use crate::{
     planted_bugs::PlantedBug,
     scenario_config::{Mode, Scenario},
     situation_coverage::{self, Situation},
+    tiering::{TieringPlan, is_tiered_seed},
     violation::{Check, name},
 };
 
@@ -32,6 +33,8 @@ const PLANTED_BUG_SEEDS: &str = include_str!("../planted_bug_seeds.txt");
 pub struct RunSpec {
     pub seed: u64,
     pub mode: Mode,
+    /// Whether the run has tiered storage even if its seed has none.
+    pub tiering: bool,
     pub planted_bug: Option<PlantedBug>,
     /// The omitted faults, by their indexes in the fault plan.
     pub without: Vec<usize>,
@@ -112,8 +115,8 @@ pub fn detect_all_planted_bugs(but: &[PlantedBug]) -> ExitCode {
 /// with that violation.
 fn detect_planted_bug(planted_bug: PlantedBug) -> Result<(u64, String), String> {
     let expected = planted_bug.expected();
-    let template =
-        RunSpec { seed: 0, mode: expected.mode, planted_bug: Some(planted_bug), without: vec![] };
+    let (mode, planted) = (expected.mode, Some(planted_bug));
+    let template = RunSpec { seed: 0, mode, tiering: false, planted_bug: planted, without: vec![] };
     let fits = move |seed: &u64| {
         let scenario = Scenario::new(*seed, expected.mode);
         if scenario.loses_records || expected.loses_records {
@@ -151,7 +154,7 @@ pub fn minimize(mut history: RunSpec) -> ExitCode {
         return ExitCode::FAILURE;
     };
     let broken_at = failure_location(&shortest);
-    let faults = fault_plan::plan(&Scenario::new(history.seed, history.mode));
+    let faults = fault_plan::plan(&history.scenario());
     for number in (0..faults.len()).rev() {
         history.without.push(number);
         match play(&history).filter(|output| failure_location(output) == broken_at) {
@@ -188,6 +191,14 @@ fn first_line(output: &Output) -> String {
 }
 
 impl RunSpec {
+    /// Returns the run's scenario. A planted bug decides by itself whether it needs tiered storage.
+    pub fn scenario(&self) -> Scenario {
+        let by_bug = self.planted_bug.map(|bug| bug.expected().has_tiering);
+        let has_tiering = self.tiering || by_bug.unwrap_or_else(|| is_tiered_seed(self.seed));
+        let scenario = Scenario::new(self.seed, self.mode);
+        Scenario { tiering: has_tiering.then(|| TieringPlan::new(&scenario)), ..scenario }
+    }
+
     /// Prints the violation and the last log lines before it.
     fn report(&self, failed_run: &Output) {
         let log = self.program().arg("--history").output().map(|output| output.stdout);
@@ -233,6 +244,7 @@ impl RunSpec {
             .into_iter()
             .filter_map(|(flag, value)| Some([flag.into(), value?]))
             .flatten()
+            .chain(self.tiering.then(|| "--tiering".to_owned()))
             .collect()
     }
 }

@@ -3,6 +3,7 @@
 
 mod fault_injection;
 mod idle_cost;
+mod tiered_storage;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -12,7 +13,7 @@ use tidelog_metadata::{BEST_LOG_TIMEOUT, MetadataImage, record::ConfigResource};
 use tidelog_types::{ProducerId, TopicIdPartition};
 use tracing::{info, warn};
 
-use self::fault_injection::Repair;
+use self::{fault_injection::Repair, tiered_storage::PendingDeletion};
 use crate::{
     balancing,
     committed_log::{CommittedLog, TrueTime},
@@ -79,6 +80,7 @@ pub struct Simulation {
     drift_ppm_max: u32,
     /// When each fault ends.
     repairs: Vec<(Duration, Repair)>,
+    deletions: Vec<PendingDeletion>,
     steps: u64,
 }
 
@@ -91,7 +93,10 @@ impl Simulation {
     /// Creates the scenario's nodes, which know each other's addresses but have no data yet.
     pub fn new(scenario: Scenario) -> Simulation {
         let mut random = StdRng::seed_from_u64(scenario.seed);
-        let mut nodes: Vec<Node> = (0..scenario.nodes).map(|at| Node::new(at, &scenario)).collect();
+        let model = ClusterModel::new(scenario.clone());
+        let store = model.tiering.as_ref().map(|tiering| tiering.store());
+        let new_node = |index| Node::new(index, &scenario, store.cloned());
+        let mut nodes: Vec<Node> = (0..scenario.nodes).map(new_node).collect();
         if scenario.mode == Mode::Safety {
             // The remaining nodes join while faults are being injected.
             for node in &mut nodes[FIRST_NODES..] {
@@ -109,13 +114,14 @@ impl Simulation {
             group: Group::new(),
             transaction_clients: None,
             modern_groups: None,
-            model: ClusterModel::new(scenario.clone()),
+            model,
             availability: None,
             stale_leaders: StaleLeaders::default(),
             stable_leaders: None,
             next_timed_checks_at: Duration::ZERO,
             drift_ppm_max: 0,
             repairs: Vec::new(),
+            deletions: Vec::new(),
             steps: 0,
             random,
             scenario,
@@ -212,6 +218,7 @@ impl Simulation {
         self.run_until(Check::Deletion, "the files of removed replicas are deleted", |world| {
             final_checks::are_removed_logs_gone(&world.model, &world.nodes)
         });
+        self.finish_tiering();
     }
 
     /// Makes the share group skip no record even if its own state is lost.
@@ -248,6 +255,7 @@ impl Simulation {
         self.run_until(Check::ShareDelivery, "the share group has all new records", |world| {
             world.modern_groups.iter().try_for_each(|groups| groups.have_received(&records))
         });
+        self.finish_tiering();
     }
 
     fn finish_transactions(&mut self) {
@@ -290,12 +298,14 @@ impl Simulation {
         let drift_max = self.now / 1_000_000 * self.drift_ppm_max;
         self.model.time = TrueTime { now: self.now, drift_max };
         self.network.deliver(self.now);
+        self.model.tiering.iter().for_each(|tiering| tiering.store().deliver(self.now));
         self.repair_due();
         let mut order: Vec<usize> = (0..self.nodes.len()).collect();
         order.shuffle(&mut self.random);
         order.iter().for_each(|at| self.step_node(*at));
         logging::set_context(self.now, None);
         self.model.check(&mut self.nodes);
+        self.check_deletions();
         self.run_clients();
         resource_limits::check(&self.nodes, &self.network);
         if let Some(before) = &self.stable_leaders {
@@ -305,6 +315,7 @@ impl Simulation {
             self.next_timed_checks_at += CHECK_INTERVAL;
             self.run_timed_checks();
             self.create_missing_topics();
+            self.enable_tiering();
         }
         let next = self.network.next_at().unwrap_or(Duration::MAX);
         self.now = next.clamp(self.now + STEP_MIN, self.now + STEP_MAX);
@@ -333,7 +344,7 @@ impl Simulation {
         damage_signs::check(node, &self.model.damage);
         if let Err(why) = ended.and_then(|()| logging::ended_process()) {
             info!(why = format!("{why:#}"), "the process ends");
-            if self.scenario.transactions.is_some() {
+            if self.scenario.transactions.is_some() || self.scenario.tiering.is_some() {
                 // Other nodes may act on what it has committed in this step.
                 self.model.observe(&mut self.nodes);
             }

@@ -1,7 +1,7 @@
 //! Records which situations a simulation reached. A check proves nothing about a situation that
 //! never occurs.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use clap::ValueEnum;
 
@@ -119,19 +119,49 @@ pub enum Situation {
     HangingTransactionAborted,
     /// A share consumer got a new record at the offset of a lost one that the group had finished.
     FinishedOffsetReused,
+    /// An operator enabled tiering for an existing topic.
+    TieringEnabledLater,
+    /// A manifest listed a page.
+    PageWritten,
+    /// A consumer got records from the store.
+    RemoteRead,
+    /// A `read_committed` consumer got aborts from the store.
+    AbortsReadFromStore,
+    /// A consumer got an error because the store failed.
+    RemoteReadFailed,
+    /// The store flipped a bit in a response.
+    StoreResponseFlipped,
+    /// A new client wrote long after the store had failed for good.
+    WriteWithStoreOutage,
+    /// Retention raised the start of a remote log.
+    RemoteRetention,
+    /// A DeleteRecords request succeeded.
+    RecordsDeleted,
+    /// A follower skipped records that are only in the store.
+    StartedAtRemoteEnd,
+    /// A leader that lacked uploaded records restarted its log after them.
+    StoreWon,
+    /// The sweep deleted a chunk that a remote log once had.
+    ChunkSwept,
+    /// The sweep deleted a chunk that was never committed.
+    OrphanSwept,
+    /// Only another cluster's hold kept an object.
+    ObjectHeld,
+    /// The cluster forked, copied its objects, and deleted its hold.
+    ForkFinished,
 }
 
-/// One bit for each situation that this process has reached.
-static REACHED: AtomicU64 = AtomicU64::new(0);
+/// Whether this process has reached each situation.
+static REACHED: [AtomicBool; 128] = [const { AtomicBool::new(false) }; 128];
 
 /// Records that this run reached a situation.
 pub fn reach(situation: Situation) {
-    REACHED.fetch_or(1 << situation as u64, Ordering::Relaxed);
+    REACHED[situation as usize].store(true, Ordering::Relaxed);
 }
 
 /// Returns whether this run has reached a situation.
 pub fn has_reached(situation: Situation) -> bool {
-    REACHED.load(Ordering::Relaxed) & 1 << situation as u64 != 0
+    REACHED[situation as usize].load(Ordering::Relaxed)
 }
 
 /// Returns the output line that lists the situations that this run reached.

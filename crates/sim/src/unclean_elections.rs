@@ -19,6 +19,7 @@ use crate::{
     invariants::ClusterModel,
     node::Node,
     situation_coverage::{Situation, reach},
+    tiering::RemoteLogModel,
     transactions::{
         STATE_TOPIC, TransactionNumber,
         model::{client_history::ClientHistory, log_tail::records},
@@ -125,7 +126,8 @@ pub fn check_final_logs(model: &ClusterModel, nodes: &mut [Node]) -> BTreeSet<Re
         let mut contents = Vec::new();
         for node in nodes.iter_mut().filter(|node| model.state(id).replicas.contains(&node.id)) {
             node.clock.install(model.time.now);
-            let batches = read_replica(node, id);
+            let batches =
+                read_replica(node, id, model.tiering.as_ref().and_then(|it| it.logs.get(&id)));
             let committed = committed_batches(&batches);
             for batch in &committed {
                 model.transactions.check_read_as_committed(id, &batch.batch_header());
@@ -156,10 +158,18 @@ pub fn record_ids(id: TopicIdPartition, batch: &Entry) -> impl Iterator<Item = R
     records(batch).map(move |record| (id, record.info.offset, leader_epoch))
 }
 
-fn read_replica(node: &mut Node, id: TopicIdPartition) -> Vec<Entry> {
+/// Returns the remote batches below the local log, and then the local ones.
+fn read_replica(
+    node: &mut Node,
+    id: TopicIdPartition,
+    remote: Option<&RemoteLogModel>,
+) -> Vec<Entry> {
     let partition = local_partition(node, id).expect("a converged replica must exist");
     let running = node.running.as_mut().expect("a converged replica's node must run");
-    let (mut next, end, mut batches) = (Offset::ZERO, partition.log().log_end_offset(), Vec::new());
+    let mut next = remote.map_or(Offset::ZERO, |_| partition.log().log_start_offset());
+    let mut batches: Vec<Entry> =
+        remote.iter().flat_map(|it| it.batches_below(next)).cloned().collect();
+    let end = partition.log().log_end_offset();
     while next < end {
         let pending = read(&partition, next, end);
         running.wal.run_reader().expect("disk reads must succeed after the last fault");
@@ -167,6 +177,13 @@ fn read_replica(node: &mut Node, id: TopicIdPartition) -> Vec<Entry> {
         let has_batches = result.as_ref().is_ok_and(|batches| !batches.is_empty());
         ensure!(Check::Readable, has_batches, "{id}: node {} has {result:?} at {next}", node.id);
         for batch in result.into_iter().flatten() {
+            let differs = remote.is_some_and(|remote| remote.contradicts(&batch));
+            ensure!(
+                Check::RemoteRecords,
+                !differs,
+                "{id}: node {} has another batch at {next}",
+                node.id
+            );
             next = batch.batch_header().next_offset();
             batches.push(batch);
         }

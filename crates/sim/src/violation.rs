@@ -92,6 +92,20 @@ pub enum Check {
     FinalAcknowledgement,
     /// A share group gets every record that is written after an unclean election.
     ShareDelivery,
+    /// A remote log has the committed batches, grows only at its end, and its leader continues it.
+    RemoteRecords,
+    /// A replica of a tiered partition deletes only what the committed remote log covers.
+    LocalDeletion,
+    /// Every replica serves all records from the start on, and fails only if the store does.
+    RemoteReads,
+    /// Every object that the metadata or a kept point reaches exists, and none ever changes.
+    RemoteObjects,
+    /// Without faults, all other objects are deleted.
+    Sweep,
+    /// No object that another cluster needs is deleted while that cluster has a hold.
+    Holds,
+    /// The cluster forks only if another one has claimed its prefix, and leaves it its objects.
+    Forks,
 }
 
 /// Fails the simulation with a violation of `$check` unless `$holds` is true.

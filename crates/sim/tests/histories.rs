@@ -11,9 +11,15 @@ use tidelog_testkit::is_full;
 const RARE_BUGS: &str =
     "failed-sync-ignored,received-is-held,entries-acknowledged-too-early,elected-outside-isr";
 
-/// Situations that few histories with transactions reach, so the default sample may miss them.
-const RARE_SITUATIONS: [&str; 3] =
-    ["retention-passed-transaction", "late-end-txn-rejected", "marker-removed"];
+/// Situations that few histories with transactions or tiered storage reach, so the default sample
+/// may miss them.
+const RARE_SITUATIONS: [&str; 5] = [
+    "retention-passed-transaction",
+    "late-end-txn-rejected",
+    "marker-removed",
+    "store-won",
+    "object-held",
+];
 
 /// Runs the simulator with these arguments.
 fn simulate(arguments: &[&str]) -> Output {
@@ -37,8 +43,11 @@ fn unreached(mode: &str, seeds: &str, options: &[&str]) -> BTreeSet<String> {
 #[test]
 fn a_sample_of_both_modes_passes_and_reaches_every_situation() {
     let mut never = &unreached("safety", "0..100", &[]) & &unreached("liveness", "0..80", &[]);
+    never = &never & &unreached("safety", "0..26", &["--tiering"]);
+    never = &never & &unreached("liveness", "0..8", &["--tiering"]);
     if is_full() {
         never = &never & &unreached("safety", "100..900", &["--only-transactions"]);
+        never = &never & &unreached("safety", "26..200", &["--tiering"]);
     } else {
         never.retain(|situation| !RARE_SITUATIONS.contains(&situation.as_str()));
     }
@@ -54,10 +63,9 @@ fn every_planted_bug_is_detected_by_its_expected_check() {
 
 #[test]
 fn the_same_seed_gives_the_same_history() {
-    // Seed 5 has transactions, and seed 8 has unclean elections.
-    for (mode, seed) in
-        [("safety", "0"), ("safety", "1"), ("safety", "5"), ("safety", "8"), ("liveness", "0")]
-    {
+    // Seed 5 has transactions, seed 8 unclean elections, and seed 201 tiered storage.
+    let safety = ["0", "1", "5", "8", "201"].map(|seed| ("safety", seed));
+    for (mode, seed) in safety.into_iter().chain([("liveness", "0")]) {
         let arguments = ["--trace", "--mode", mode, "--seed", seed];
         let [one, other] = [(); 2].map(|()| text(&simulate(&arguments).stdout));
         assert!(one.contains("a fault") && one.contains("the history ends"), "seed {seed}:\n{one}");

@@ -40,7 +40,9 @@ impl ModernGroups {
             share_consumers: [0, 1]
                 .map(|it| (Member::new(GroupKind::Share, it), Default::default())),
             deliveries: Deliveries::new(scenario.loses_records),
-            is_log_dense: is_kept && scenario.transactions.is_none(),
+            is_log_dense: is_kept
+                && scenario.transactions.is_none()
+                && scenario.tiering.is_none_or(|plan| !plan.deletes_records),
         }
     }
 

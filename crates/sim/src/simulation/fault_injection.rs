@@ -21,6 +21,7 @@ use crate::{
     producer::Producer,
     scenario_config::{Mode, TEMPORARY_TOPIC},
     situation_coverage::{Situation, reach},
+    tiering::{StoreModel, store::StoreFault},
 };
 
 /// The time that a node in controlled shutdown gets to hand over its leaderships.
@@ -38,6 +39,8 @@ pub(super) enum Repair {
     DiskSpace {
         node: usize,
     },
+    Store(StoreFault),
+    ForeignHold,
     /// Stops a node's process.
     Stop {
         node: usize,
@@ -116,6 +119,20 @@ impl Simulation {
             FaultKind::Decommission { node } => {
                 self.controllers().for_each(|it| it.broker.decommission(self.nodes[node].id));
             }
+            FaultKind::Store { fault, lasts } => {
+                self.store_model().store.begin_fault(fault);
+                self.repair_after(lasts, Repair::Store(fault));
+            }
+            FaultKind::ForeignClaim => {
+                let metadata = Arc::clone(self.model.metadata());
+                self.store_model().write_foreign_claim(&metadata);
+            }
+            FaultKind::ForeignHold { lasts } => {
+                let metadata = Arc::clone(self.model.metadata());
+                self.store_model().write_foreign_hold(&metadata);
+                self.repair_after(lasts, Repair::ForeignHold);
+            }
+            FaultKind::DeleteRecords { choice } => self.delete_records(choice),
         }
     }
 
@@ -148,6 +165,8 @@ impl Simulation {
             Repair::NetworkConditions => self.network.set_conditions(HEALTHY),
             Repair::SyncTime { node } => self.nodes[node].sync_takes = QUICK_SYNCS,
             Repair::DiskSpace { node } => self.nodes[node].repair_disk(),
+            Repair::Store(fault) => self.store_model().store.end_fault(fault),
+            Repair::ForeignHold => self.store_model().release_foreign_hold(),
             Repair::Stop { node, down } => {
                 self.stop(node, down);
                 if self.scenario.loses_records && self.random.random_bool(0.7) {
@@ -161,6 +180,10 @@ impl Simulation {
 
     fn repair_after(&mut self, lasts: Duration, repair: Repair) {
         self.repairs.push((self.now + lasts, repair));
+    }
+
+    fn store_model(&mut self) -> &mut StoreModel {
+        &mut self.model.tiering.as_mut().expect("a fault of the store needs a store").objects
     }
 
     fn block(&mut self, block: Block, lasts: Duration) {

@@ -1,9 +1,13 @@
 //! A `read_committed` consumer that checks what any replica serves from any offset.
 
-use std::sync::mpsc::{self, TryRecvError};
+use std::{
+    ops::Range,
+    sync::mpsc::{self, TryRecvError},
+};
 
 use rand::{Rng as _, rngs::StdRng, seq::IndexedRandom as _};
 use tidelog_protocol::batch_validation;
+use tidelog_remote::Block;
 use tidelog_types::{
     Entry, LeaderEpoch, Offset, TopicIdPartition, Uuid,
     transaction_messages::{AbortedTransaction, TransactionResult},
@@ -16,6 +20,7 @@ use crate::{
     node::Node,
     planted_bugs,
     situation_coverage::{Situation, reach},
+    tiering::reads::{self, Tier},
     transactions::model::replica_checks::{check_aborts, check_delivered, results_for_consumer},
 };
 
@@ -58,12 +63,17 @@ impl ReadCommittedConsumer {
         }
     }
 
-    /// Starts a read as a Fetch request does.
+    /// Starts a read as a Fetch request does. A remote block is checked at once.
     fn fetch(&mut self, node: &Node, model: &ClusterModel) -> Option<(Uuid, PendingFetch)> {
         let partition = local_partition(node, self.id)?;
         node.clock.install(model.time.now);
         let view = partition.local_offsets(LeaderEpoch::NONE).ok()?;
         self.next = self.next.max(view.log_start_offset);
+        if let Tier::Remote(block) = reads::read(node, &partition, self.next, model) {
+            let fetched = Fetched::from_store(&*block?, self.next..view.last_stable_offset);
+            self.check(node, fetched, model);
+            return None;
+        }
         let range = partition.stable_range(self.next, view.last_stable_offset).ok()?;
         let offsets = self.next..planted_bugs::transactions::stable_end(&view, &range);
         if offsets.is_empty() {
@@ -111,6 +121,14 @@ impl ReadCommittedConsumer {
 }
 
 impl Fetched {
+    fn from_store(block: &Block, offsets: Range<Offset>) -> Fetched {
+        let aborts: Vec<_> = block.aborts_from(offsets.start).collect();
+        if !aborts.is_empty() {
+            reach(Situation::AbortsReadFromStore);
+        }
+        Fetched { batches: block.read(offsets, READ_BYTES, true), aborts }
+    }
+
     fn from_disk(read: SendableBatches, recent_aborts: Vec<AbortedTransaction>) -> Fetched {
         assert!(read.file.is_none(), "a read from a simulated disk returned a file descriptor");
         if !read.aborts.is_empty() {

@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Checks that the last stable offset passes no transaction without a marker below `known_end`. A
-/// replica need not know of batches below its log start offset.
+/// replica need not know of batches below its local log: a remote block lists its own aborts.
 pub fn check_stable_records(
     replica: Arguments<'_>,
     index: &TransactionIndex,
@@ -25,7 +25,8 @@ pub fn check_stable_records(
     let OffsetSnapshot { log_start_offset, high_watermark, last_stable_offset, .. } = *view;
     let batches =
         index.unfinished_at(known_end).flat_map(|transaction| &transaction.batches).copied();
-    let first_open = batches.filter(|offset| *offset >= log_start_offset).min();
+    let known_start = log_start_offset.max(view.local_start_offset);
+    let first_open = batches.filter(|offset| *offset >= known_start).min();
     ensure!(
         Check::LastStableOffset,
         last_stable_offset <= high_watermark.max(log_start_offset)

@@ -1,0 +1,93 @@
+//! The planted bugs of tiered storage.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Mutex,
+};
+
+use tidelog_base::lock;
+use tidelog_broker::remote_store::Listing;
+use tidelog_peers::{NodeInfo, Request};
+use tidelog_remote::{Manifest, ObjectKind, keys};
+use tidelog_types::{
+    BrokerId, Offset,
+    remote_log::{ObjectId, SweepEpoch},
+};
+
+use super::{PlantedBug, is_enabled, memory};
+use crate::node::Running;
+
+/// The keys and end offsets of the manifests that a node has just begun to write.
+static UPLOADS: Mutex<Vec<(BrokerId, String, Offset)>> = Mutex::new(Vec::new());
+/// The objects that the metadata has reached at some time.
+static COMMITTED: Mutex<BTreeSet<ObjectId>> = Mutex::new(BTreeSet::new());
+/// The true key for each key that a listing has made up.
+static TRUE_KEYS: Mutex<BTreeMap<String, String>> = Mutex::new(BTreeMap::new());
+
+/// Records a node's upload, for [`PlantedBug::DeletedBeforeCommit`].
+pub fn note_upload(node: BrokerId, key: &str, bytes: &[u8]) {
+    if is_enabled(PlantedBug::DeletedBeforeCommit)
+        && let Some((ObjectKind::Manifest, id)) = key.rsplit('/').next().and_then(keys::parse_name)
+    {
+        let manifest = Manifest::decode(id, bytes).expect("an uploaded manifest must decode");
+        lock(&UPLOADS).push((node, key.to_owned(), manifest.end()));
+    }
+}
+
+/// Deletes the local records that the node has uploaded, whether or not they are committed.
+pub fn delete_uploaded(node: BrokerId, running: &Running) {
+    for (_, key, end) in lock(&UPLOADS).extract_if(.., |upload| upload.0 == node) {
+        let topics = running.broker.replicas().topics();
+        let partitions = topics.iter().flat_map(|topic| topic.local_partitions());
+        for partition in partitions.filter(|it| key.contains(&format!("/{}/", it.id()))) {
+            partition.log().advance_log_start(end, Box::new(|| {}));
+        }
+    }
+}
+
+/// Makes a commit seem to come from the current leader and to build on the current manifest, under
+/// [`PlantedBug::CommitNotFenced`].
+pub fn remove_fence(from: &mut NodeInfo, request: &mut Request) {
+    let Request::CommitRemoteLogs(changes) = request else { return };
+    if !is_enabled(PlantedBug::CommitNotFenced) {
+        return;
+    }
+    let metadata = memory().metadata.clone().unwrap_or_default();
+    for change in changes {
+        let Some(state) = metadata.topics().partition(change.id) else { continue };
+        from.node_id = state.leader.unwrap_or(from.node_id);
+        change.leader_epoch = state.leader_epoch;
+        change.previous_manifest = metadata.remote().log(change.id).and_then(|log| log.manifest());
+    }
+}
+
+/// Records objects that the metadata reaches, for [`PlantedBug::SweepIgnoresEpochs`].
+pub fn note_committed(ids: impl Iterator<Item = ObjectId>) {
+    if is_enabled(PlantedBug::SweepIgnoresEpochs) {
+        lock(&COMMITTED).extend(ids);
+    }
+}
+
+/// Hides the holds, or lists the objects that are not committed yet as if they were of epoch 0.
+pub fn tamper_listing(folder: &str, mut listing: Listing) -> Listing {
+    if is_enabled(PlantedBug::SweepIgnoresHolds) && folder.ends_with(&keys::holds_folder("")) {
+        return Listing::default();
+    }
+    for (name, _) in
+        listing.objects.iter_mut().filter(|_| is_enabled(PlantedBug::SweepIgnoresEpochs))
+    {
+        let Some((_, id)) = keys::parse_name(name) else { continue };
+        if folder.contains(&keys::logs_folder("")) && !lock(&COMMITTED).contains(&id) {
+            let old = ObjectId { epoch: SweepEpoch(0), ..id };
+            let false_name = name.replace(&id.to_string(), &old.to_string());
+            lock(&TRUE_KEYS).insert(format!("{folder}/{false_name}"), format!("{folder}/{name}"));
+            *name = false_name;
+        }
+    }
+    listing
+}
+
+/// Undoes the renaming of [`tamper_listing`].
+pub fn true_key(key: String) -> String {
+    lock(&TRUE_KEYS).get(&key).cloned().unwrap_or(key)
+}

@@ -1,0 +1,108 @@
+//! The operator's requests for tiered topics, and the last checks of a run that has them.
+
+use std::sync::Arc;
+
+use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::IteratorRandom as _};
+use tidelog_broker::partition::purgatory::{ProduceWait, ProduceWaiter};
+use tidelog_metadata::record::ConfigResource;
+use tidelog_types::{ErrorCode, LeaderEpoch, Offset, TopicIdPartition};
+use tracing::info;
+
+use super::Simulation;
+use crate::{
+    consumer::leader_partition,
+    situation_coverage::{Situation, reach},
+    tiering::reads::{self, FinalReads},
+    violation::{Check, ensure},
+};
+
+/// A DeleteRecords request without a response.
+pub(super) struct PendingDeletion {
+    id: TopicIdPartition,
+    below: Offset,
+    wait: Arc<ProduceWait>,
+}
+
+impl Simulation {
+    /// Enables tiering for the topics that lack it, once it is time.
+    pub(super) fn enable_tiering(&self) {
+        let enabled_at = self.scenario.tiering.and_then(|plan| plan.enabled_at);
+        if enabled_at.is_none_or(|at| self.now < at) {
+            return;
+        }
+        let topics = self.scenario.topics.iter().filter(|topic| self.scenario.tiers(topic));
+        for topic in topics.filter(|topic| !self.model.metadata().is_tiered(topic.name)) {
+            reach(Situation::TieringEnabledLater);
+            let resource = ConfigResource::Topic(topic.name.to_owned());
+            for controller in self.controllers() {
+                controller.broker.set_config(resource.clone(), "remote.storage.enable", "true");
+            }
+        }
+    }
+
+    /// Sends DeleteRecords to a node that serves a partition as its leader. The offset may be in
+    /// either tier, and inside a batch.
+    pub(super) fn delete_records(&mut self, choice: u64) {
+        let random = &mut StdRng::seed_from_u64(choice);
+        let ids = self.model.partitions.iter().filter(|(_, log)| !log.is_compacted());
+        let Some((&id, _)) = ids.choose(random) else { return };
+        let nodes = self.nodes.iter().filter(|node| !node.is_paused(self.now));
+        let leaders = nodes.filter_map(|node| {
+            node.clock.install(self.now);
+            Some((node, leader_partition(node, id)?))
+        });
+        let Some((node, partition)) = leaders.choose(random) else { return };
+        node.clock.install(self.now);
+        let Ok(view) = partition.offsets(LeaderEpoch::NONE) else { return };
+        let end = view.high_watermark.0;
+        let first =
+            [view.log_start_offset.0, view.local_start_offset.0, end][random.random_range(0..3)];
+        let below = Offset(random.random_range(first.min(end)..=end));
+        info!(%id, %below, "an operator deletes records");
+        let log = self.model.committed_log(id);
+        log.deletable_below = log.deletable_below.max(below);
+        let wait = ProduceWait::new(1);
+        let waiter = ProduceWaiter { wait: Arc::clone(&wait), slot: 0 };
+        if partition.delete_records(Some(below), waiter).is_ok() {
+            self.deletions.push(PendingDeletion { id, below, wait });
+        }
+    }
+
+    /// Checks that DeleteRecords succeeds only once the start has passed its offset.
+    pub(super) fn check_deletions(&mut self) {
+        let answered = self.deletions.extract_if(.., |it| it.wait.is_complete());
+        for PendingDeletion { id, below, .. } in
+            answered.filter(|it| it.wait.outcome(0) == ErrorCode::None)
+        {
+            let Some(log) = self.model.partitions.get(&id) else { continue };
+            let start = log.log_start_offset;
+            ensure!(
+                Check::Retention,
+                start >= below,
+                "{log}: DeleteRecords below {below} has succeeded, and the log starts at {start}"
+            );
+            reach(Situation::RecordsDeleted);
+        }
+    }
+
+    /// Waits until every replica has served both tiers, and the store has no garbage.
+    pub(super) fn finish_tiering(&mut self) {
+        if self.model.tiering.is_none() {
+            return;
+        }
+        // A wrong clock may delay retention by age.
+        if self.drift_ppm_max == 0 {
+            self.run_until(Check::Convergence, "the local records have expired", |world| {
+                reads::are_local_logs_empty(&world.nodes, &world.model)
+            });
+        }
+        let mut final_reads = FinalReads::default();
+        self.run_until(Check::RemoteReads, "every replica has served the remote log", |world| {
+            final_reads.step(&world.nodes, &world.model)
+        });
+        self.run_until(Check::Sweep, "the store has only what the cluster needs", |world| {
+            let metadata = Arc::clone(world.model.metadata());
+            world.model.tiering.iter_mut().try_for_each(|it| it.objects.is_tidy(&metadata))
+        });
+    }
+}
