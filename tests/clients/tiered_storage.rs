@@ -111,7 +111,7 @@ fn write_during(
     let writer = thread::spawn(|| run(writer, ""));
     wait_until("the writer has begun", CLUSTER_TIMEOUT, || offset(cluster, 0, -1) > before);
     fault(cluster);
-    writer.join().unwrap();
+    writer.join().expect("the writer must not panic");
 }
 
 fn offset(cluster: &Cluster, partition: usize, timestamp: i64) -> i64 {
@@ -146,8 +146,8 @@ fn assert_committed(client: &str, output: &str, transactions: usize) {
     for line in output.lines().map(str::trim_end).filter(|line| !line.is_empty()) {
         let numbers = line.strip_prefix("committed ").and_then(|it| it.split_once('.'));
         let (transaction, record) = numbers.unwrap_or_else(|| panic!("{client} read {line:?}"));
-        let number =
-            transaction.parse::<usize>().unwrap() * RECORDS + record.parse::<usize>().unwrap();
+        let number = transaction.parse::<usize>().expect("a number") * RECORDS
+            + record.parse::<usize>().expect("a number");
         read[number % PARTITIONS].push(number);
     }
     for (partition, read) in read.iter().enumerate() {

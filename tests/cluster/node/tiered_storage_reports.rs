@@ -51,7 +51,8 @@ fn produce_and_offload(node: &Node, end: i64) {
 }
 
 fn chunks_in(folder: &Path) -> Vec<PathBuf> {
-    let paths = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+    let paths =
+        fs::read_dir(folder).expect("a folder").map(|entry| entry.expect("an entry").path());
     let found = paths.flat_map(|path| if path.is_dir() { chunks_in(&path) } else { vec![path] });
     found.filter(|path| path.extension().is_some_and(|it| it == "chunk")).collect()
 }

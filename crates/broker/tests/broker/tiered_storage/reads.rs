@@ -293,7 +293,8 @@ fn a_load_ends_the_wait_of_a_fetch_session_and_serves_all_readers() {
 
 #[test]
 fn a_missing_short_or_damaged_chunk_fails_only_its_own_offsets() {
-    let damages: [fn(&[u8]) -> Option<Vec<u8>>; 3] = [
+    type Damage = fn(&[u8]) -> Option<Vec<u8>>;
+    let damages: [Damage; 3] = [
         |_| None,
         |chunk| Some(chunk[..chunk.len() - 1].to_vec()),
         |chunk| Some([&chunk[..100], &[!chunk[100]], &chunk[101..]].concat()),
