@@ -17,7 +17,7 @@ const OPEN_FILES_MAX: usize = 100;
 const OVERDRAFT_MAX: u64 = 64 << 10;
 /// The maximum number of tokio tasks on a node.
 const TASKS_MAX: usize = 60;
-/// The additional tasks with tiered storage. Each load or upload is one, and reserves 1 KiB or more.
+/// The additional tasks with tiered storage. Each load or upload reserves at least 1 KiB.
 const TIERING_TASKS_MAX: usize = tiering::MEMORY_BYTES_MAX as usize >> 10;
 /// The maximum number of in-flight requests from a node to its peers.
 const REQUESTS_MAX: usize = 20;

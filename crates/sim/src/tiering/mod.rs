@@ -168,11 +168,16 @@ impl TieringModel {
     ) {
         let (id, local_start) = (partition.id(), partition.log().log_start_offset());
         let Some(remote) = self.logs.get(&id).map(|model| model.log) else { return };
-        let client_start = partition.local_offsets(LeaderEpoch::NONE).map(|it| it.log_start_offset);
+        // The offset below which a fetch gets OFFSET_OUT_OF_RANGE, once the replica is tiered.
+        let view = partition.local_offsets(LeaderEpoch::NONE).ok();
+        let client_start = view
+            .filter(|view| view.remote_end_offset.is_some())
+            .map(|view| view.log_start_offset)
+            .filter(|start| !partition.defers_to_leader(start.plus(-1)));
         if self.plan.enabled_at.is_some() {
             // A replica applies the topic's retention until it learns that the topic is tiered.
             let deleted = Some(local_start).filter(|start| *start > remote.end());
-            let start = deleted.max(client_start.as_ref().ok().copied()).unwrap_or_default();
+            let start = deleted.max(client_start).unwrap_or_default();
             committed_log.check_log_start(format_args!("node {}", node.id), start, time);
         } else {
             ensure!(
@@ -184,7 +189,7 @@ impl TieringModel {
             );
             ensure!(
                 Check::RemoteReads,
-                client_start.as_ref().ok().is_none_or(|start| *start <= remote.start),
+                client_start.is_none_or(|start| start <= remote.start),
                 "{committed_log}: node {} resets consumers to {client_start:?}, and the metadata \
                  has {remote:?}",
                 node.id

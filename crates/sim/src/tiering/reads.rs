@@ -22,7 +22,7 @@ use crate::{
 /// The tier that serves an offset.
 pub enum Tier {
     Local,
-    /// The block, or `None` if it is being loaded or the store has failed.
+    /// The block, or `None` if it is being loaded or the client must retry.
     Remote(Option<Arc<Block>>),
 }
 
@@ -33,6 +33,9 @@ pub struct FinalReads(BTreeMap<(TopicIdPartition, BrokerId), Offset>);
 /// Reads from the remote log if `from` is only there. The node's clock must be installed.
 pub fn read(node: &Node, partition: &Partition, from: Offset, model: &ClusterModel) -> Tier {
     let Some(tiering) = &model.tiering else { return Tier::Local };
+    if partition.defers_to_leader(from) {
+        return Tier::Remote(None);
+    }
     let error = match partition.try_read_remote(from, &LoadWait::default()) {
         None => return Tier::Local,
         Some(RemoteRead::Loading) => return Tier::Remote(None),

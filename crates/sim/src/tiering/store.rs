@@ -261,7 +261,7 @@ impl StoreClient {
                         drop(execute(state, fault));
                     }
                     let result = execute(state, fault);
-                    state.post(delays[1], |_| drop(reply.send(result))); // the node may have stopped
+                    state.post(delays[1], |_| drop(reply.send(result)));
                 });
             }
         }

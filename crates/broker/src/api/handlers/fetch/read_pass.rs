@@ -144,6 +144,11 @@ impl Fetch {
             Ok(view) => view,
             Err(error) => return failed(error.error_code()),
         };
+        if request.fetch_offset < view.local_start_offset
+            && partition.defers_to_leader(request.fetch_offset)
+        {
+            return failed(ErrorCode::NotLeaderOrFollower);
+        }
         if request.fetch_offset < view.log_start_offset {
             return failed(ErrorCode::OffsetOutOfRange);
         }
