@@ -104,7 +104,10 @@ impl Round<'_> {
             let kib = ((limit + block_bytes).div_ceil(1024) as u32).min(tiering.upload_kib_max);
             let memory = Arc::clone(&tiering.upload_memory).acquire_many_owned(kib).await;
             let mut chunk = ChunkBuilder::new(from);
-            while chunk.batch_bytes() < limit && self.add_block(&mut chunk).await? {}
+            while self.add_block(&mut chunk).await?
+                && chunk.batch_bytes() < limit
+                && self.is_current()
+            {}
             if chunk.batch_bytes() == 0 {
                 break;
             }
@@ -117,8 +120,10 @@ impl Round<'_> {
                 store.put(&key, pieces).await
             });
             self.manifest.append(extent);
-            let is_current = self.check_store(|state| state.epoch == self.epoch);
-            if !status.wants_chunk_at(from, tiering) || from >= status.stable_end || !is_current {
+            if !status.wants_chunk_at(from, tiering)
+                || from >= status.stable_end
+                || !self.is_current()
+            {
                 break;
             }
         }
@@ -212,6 +217,11 @@ impl Round<'_> {
         }
         let records = RemoteRecords { end, last_epoch, manifest, ..summary };
         self.led.commit(RemoteLog { start, records: Some(records) }).await
+    }
+
+    /// Returns whether the round's epoch still lasts. After it, the round must commit what it has.
+    fn is_current(&self) -> bool {
+        self.check_store(|state| state.epoch == self.epoch)
     }
 
     fn check_store(&self, holds: impl FnOnce(&StoreState) -> bool) -> bool {
