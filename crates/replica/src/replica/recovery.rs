@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, ops::Range};
 use tidelog_types::{BatchHeader, Offset, transaction_messages::EndTxnMarker};
 
 use super::Replica;
-use crate::producer_epoch_snapshot::PartitionSnapshot;
+use crate::{producer_epoch_snapshot::PartitionSnapshot, producer_state::ProducerState};
 
 /// The offsets and snapshot of a log that has just been opened.
 #[derive(Debug, Default)]
@@ -50,6 +50,10 @@ impl<P, F> Replica<P, F> {
         );
         let PartitionSnapshot { mut producers, mut leader_epochs, mut transactions } = snapshot;
         if snapshot_offset < log_start_offset {
+            if is_tiered {
+                // Their sequences may be outdated. The manifest has those that still matter.
+                producers = ProducerState::default();
+            }
             transactions.clear_open();
             producers.pin(&transactions);
         }
@@ -209,6 +213,22 @@ mod tests {
         assert_eq!(replica.replay_all(scanned(&[header], 0, None), Offset(10), 0), None);
         assert_eq!(replica.leader_epochs.epoch_of(Offset(10)), Some(LeaderEpoch(1)));
         assert_eq!(replica.leader_epochs.epoch_of(Offset(9)), None);
+    }
+
+    #[test]
+    fn a_tiered_log_forgets_the_producers_of_a_snapshot_below_its_start() {
+        for (log_start_offset, expected) in [(5, 1), (6, 0)] {
+            let mut snapshot = PartitionSnapshot::default();
+            snapshot.replay(&batch(0, 5), None, 0);
+            let replica: Replica<(), ()> = Replica::restore(RecoveredLog {
+                log_start_offset: Offset(log_start_offset),
+                log_end_offset: Offset(10),
+                snapshot: Some((Offset(5), snapshot)),
+                is_tiered: true,
+                ..RecoveredLog::default()
+            });
+            assert_eq!(replica.producers().len(), expected, "from offset {log_start_offset}");
+        }
     }
 
     #[test]
