@@ -62,6 +62,7 @@ impl LeaderEpochCache {
                 self.entries.pop();
             }
         }
+        self.entries.reserve_exact(1); // most partitions have one epoch, and few get another
         self.entries.push(EpochStart { leader_epoch, start_offset });
     }
 
