@@ -87,6 +87,7 @@ enum Index {
 /// A block that the indexes have located.
 struct Located {
     chunk: ObjectId,
+    chunk_end: Offset,
     /// Where the previous block ends.
     start: Offset,
     block: BlockLocation,
@@ -219,19 +220,28 @@ impl LogReader {
             from = offsets.end;
             let is_new = lock(&self.reader.blocks).prefetch(self.cache_key, offsets, bytes);
             match is_new {
-                Some(true) => _ = self.reader.runtime.spawn(self.clone().load_block(found)),
+                Some(true) => {
+                    if found.block.position.start == 0 {
+                        self.reader.runtime.spawn(self.clone().prefetch_index(found.chunk_end));
+                    }
+                    self.reader.runtime.spawn(self.clone().load_block(found));
+                }
                 Some(false) => {}
                 None => return,
             }
         }
-        if from < self.local_start {
-            let _ = self.locate(from, i64::MIN).await; // loads the next chunk's index in time
+    }
+
+    /// Loads the index of the chunk at `offset`, so that prefetching needn't pause there.
+    async fn prefetch_index(self, offset: Offset) {
+        if offset < self.local_start {
+            let _ = self.locate(offset, i64::MIN).await;
         }
     }
 
     async fn load_block(self, found: Located) {
         self.reader.quota.admit(found.bytes()).await;
-        let Located { chunk, start, block: location } = found;
+        let Located { chunk, start, block: location, .. } = found;
         let (position, folder) = (Some(location.position.clone()), self.folder());
         let read =
             folder.read(ObjectKind::Chunk, chunk, position, |it| Block::decode(&location, it));
@@ -278,7 +288,12 @@ impl LogReader {
             let mut start = extent.start;
             for block in index.blocks() {
                 if block.end > from && block.max_timestamp_ms >= timestamp_ms {
-                    return Ok(Some(Located { chunk: extent.id, start, block: block.clone() }));
+                    return Ok(Some(Located {
+                        chunk: extent.id,
+                        chunk_end: extent.end,
+                        start,
+                        block: block.clone(),
+                    }));
                 }
                 start = block.end;
             }

@@ -16,7 +16,7 @@ use tidelog_types::{
     transaction_messages::EndTxnMarker,
 };
 use tidelog_wal::ReadError;
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, yield_now};
 
 use super::{
     adoption,
@@ -107,7 +107,10 @@ impl Round<'_> {
             while self.add_block(&mut chunk).await?
                 && chunk.batch_bytes() < limit
                 && self.is_current()
-            {}
+            {
+                // Reads from memory never wait, and producers share this thread.
+                yield_now().await;
+            }
             if chunk.batch_bytes() == 0 {
                 break;
             }
