@@ -106,3 +106,19 @@ pub(crate) fn get_bytes(input: &mut &[u8]) -> Result<Bytes, FormatError> {
     check(len <= input.len(), "it ends within a field")?;
     Ok(input.copy_to_bytes(len))
 }
+
+pub(crate) fn put_option<T>(out: &mut Vec<u8>, value: Option<&T>, put: impl Fn(&mut Vec<u8>, &T)) {
+    out.put_u8(value.is_some().into());
+    value.into_iter().for_each(|value| put(out, value));
+}
+
+pub(crate) fn get_option<T>(
+    input: &mut &[u8],
+    get: impl Fn(&mut &[u8]) -> Result<T, FormatError>,
+) -> Result<Option<T>, FormatError> {
+    (input.try_get_u8()? != 0).then(|| get(input)).transpose()
+}
+
+pub(crate) fn get_text(input: &mut &[u8]) -> Result<String, FormatError> {
+    String::from_utf8(get_bytes(input)?.into()).or(Err(FormatError::Damaged("a name isn't UTF-8")))
+}

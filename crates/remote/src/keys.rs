@@ -2,6 +2,7 @@
 
 use tidelog_types::{
     TopicIdPartition, Uuid,
+    backup::PointName,
     remote_log::{ObjectId, SweepEpoch},
 };
 
@@ -84,13 +85,13 @@ pub fn claims_folder(prefix: &str) -> String {
     format!("{prefix}/epochs")
 }
 
-/// Returns the key of a point.
+/// Returns the key of a sweep point.
 #[must_use]
 pub fn point(prefix: &str, id: ObjectId) -> String {
     format!("{}/{id}.point", points_folder(prefix))
 }
 
-/// Returns the folder of a prefix's points.
+/// Returns the folder of a prefix's sweep points.
 #[must_use]
 pub fn points_folder(prefix: &str) -> String {
     format!("{prefix}/points")
@@ -100,6 +101,42 @@ pub fn points_folder(prefix: &str) -> String {
 #[must_use]
 pub fn parse_point(name: &str) -> Option<ObjectId> {
     ObjectId::parse(name.strip_suffix(".point")?)
+}
+
+/// Returns the key of a restore point.
+#[must_use]
+pub fn restore_point(prefix: &str, name: PointName) -> String {
+    format!("{}/{name}", restore_points_folder(prefix))
+}
+
+/// Returns the folder of a prefix's restore points.
+#[must_use]
+pub fn restore_points_folder(prefix: &str) -> String {
+    format!("{prefix}/backups")
+}
+
+/// Returns the key of a pack.
+#[must_use]
+pub fn pack(prefix: &str, id: ObjectId) -> String {
+    format!("{}/{id}.pack", packs_folder(prefix))
+}
+
+/// Returns the folder of a prefix's packs.
+#[must_use]
+pub fn packs_folder(prefix: &str) -> String {
+    format!("{prefix}/packs")
+}
+
+/// Parses the last part of a key from [`pack`]. Returns `None` for any other name.
+#[must_use]
+pub fn parse_pack(name: &str) -> Option<ObjectId> {
+    ObjectId::parse(name.strip_suffix(".pack")?)
+}
+
+/// Returns the key with which a cluster stops the sweeps of `prefix` while it restores from it.
+#[must_use]
+pub fn restore_hold(prefix: &str, cluster_id: Uuid) -> String {
+    hold(prefix, &format!("restore-{cluster_id}"))
 }
 
 /// Returns the key with which the cluster with the prefix `holder` stops the sweeps of `prefix`.

@@ -1,5 +1,5 @@
-//! The formats and rules of tiered storage: what objects contain, how they are named, and which of
-//! them retention and the sweep may delete.
+//! The formats and rules of tiered storage and backups: what objects contain, how they are named,
+//! and which of them retention and the sweep may delete.
 //!
 //! Architecture invariant: pure. No clock, disk, socket, thread or task; time, ids and bytes are
 //! arguments.
@@ -10,8 +10,11 @@
 pub mod chunk;
 mod encoding;
 pub mod keys;
+pub mod log_copy;
 pub mod manifest;
+pub mod pack;
 pub mod point;
+pub mod restore_point;
 pub mod retention;
 pub mod sweep;
 

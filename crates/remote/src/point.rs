@@ -1,4 +1,4 @@
-//! Points, which record every remote log at one time, and the schedule by which they age.
+//! Sweep points, which record every remote log at one time, and the schedule by which they age.
 //!
 //! All ages are in the controllers' running time, so no wrong clock or downtime expires a point.
 
@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use bytes::{Buf, BufMut, Bytes};
 use tidelog_types::{
     LeaderEpoch, TopicIdPartition, Uuid,
-    remote_log::{KeptPoint, ObjectId, RemoteLog, RemoteRecords},
+    remote_log::{KeptPoint, ObjectId, RemoteLog, RemoteRecords, SweepEpoch},
 };
 
 use crate::{
@@ -65,6 +65,13 @@ impl Schedule {
         (self.retention_ms / 4).min(EPOCH_MS_MAX)
     }
 
+    /// Returns the epoch below which a shared pack has been needed for a quarter of the retention.
+    #[must_use]
+    pub fn oldest_shared_epoch(self, current: SweepEpoch) -> SweepEpoch {
+        let epochs = self.retention_ms / 4 / self.epoch_ms().max(1);
+        SweepEpoch(current.0.saturating_sub(u32::try_from(epochs).unwrap_or(u32::MAX)))
+    }
+
     /// Returns how often the controller commits its running time. A restart forgets at most that.
     #[must_use]
     pub fn tick_ms(self) -> u64 {
@@ -99,6 +106,10 @@ fn age_ms(point: &KeptPoint, running_ms: u64) -> u64 {
 fn put_log(out: &mut Vec<u8>, id: TopicIdPartition, log: &RemoteLog) {
     out.put_slice(&id.topic_id.0);
     out.put_i32(id.partition);
+    put_remote_log(out, log);
+}
+
+pub(crate) fn put_remote_log(out: &mut Vec<u8>, log: &RemoteLog) {
     out.put_i64(log.start.0);
     out.put_u8(log.records.is_some().into());
     if let Some(records) = log.records {
@@ -112,8 +123,15 @@ fn put_log(out: &mut Vec<u8>, id: TopicIdPartition, log: &RemoteLog) {
 }
 
 fn get_log(input: &mut &[u8]) -> Result<(TopicIdPartition, RemoteLog), FormatError> {
+    Ok((get_partition(input)?, get_remote_log(input)?))
+}
+
+pub(crate) fn get_partition(input: &mut &[u8]) -> Result<TopicIdPartition, FormatError> {
     let topic_id = Uuid(input.try_get_u128()?.to_be_bytes());
-    let id = TopicIdPartition { topic_id, partition: input.try_get_i32()? };
+    Ok(TopicIdPartition { topic_id, partition: input.try_get_i32()? })
+}
+
+pub(crate) fn get_remote_log(input: &mut &[u8]) -> Result<RemoteLog, FormatError> {
     let start = get_offset(input)?;
     let records = match input.try_get_u8()? {
         0 => None,
@@ -126,12 +144,12 @@ fn get_log(input: &mut &[u8]) -> Result<(TopicIdPartition, RemoteLog), FormatErr
             manifest: get_id(input)?,
         }),
     };
-    Ok((id, RemoteLog { start, records }))
+    Ok(RemoteLog { start, records })
 }
 
 #[cfg(test)]
 mod tests {
-    use tidelog_types::{Offset, remote_log::SweepEpoch};
+    use tidelog_types::Offset;
 
     use super::*;
 
@@ -180,7 +198,7 @@ mod tests {
         let (schedule, mut points) = (Schedule { retention_ms: 1600 }, Vec::new());
         for running_ms in (0..10_000).step_by(100) {
             if schedule.is_point_due(&points, running_ms) {
-                points.push(KeptPoint { id: ObjectId::default(), running_ms, is_swept: false });
+                points.push(KeptPoint { running_ms, ..KeptPoint::default() });
             }
             let base = schedule.base(&points, running_ms);
             let expected = running_ms.checked_sub(1600).map(|newest| newest / 400 * 400);

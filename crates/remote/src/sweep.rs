@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use bytes::{Buf, BufMut, Bytes};
 use tidelog_types::{
     Uuid,
+    backup::{BackupChain, PointName},
     remote_log::{ObjectId, SweepEpoch},
 };
 
@@ -46,6 +47,16 @@ pub fn is_expired(point: ObjectId, base: SweepEpoch) -> bool {
     point.epoch < base
 }
 
+/// Returns whether a restore point has expired, given the chain at the time of the sweep's base.
+/// Every later point has inherited its old packs from the one that stays.
+#[must_use]
+pub fn is_restore_point_expired(point: PointName, at_base: &BackupChain) -> bool {
+    match at_base.oldest_needed() {
+        Some(needed) => point.sequence <= needed.sequence && point != needed,
+        None => point.sequence <= at_base.sequence,
+    }
+}
+
 /// Encodes the claim with which the cluster that knows `token` owns a prefix in `epoch`.
 #[must_use]
 pub fn encode_claim(epoch: SweepEpoch, token: Uuid) -> Bytes {
@@ -83,6 +94,22 @@ mod tests {
         ] {
             let is_deleted = may_delete(object(kind, epoch), SweepEpoch(base), &reached);
             assert_eq!(is_deleted, expected, "{kind:?} of epoch {epoch} with base {base}");
+        }
+    }
+
+    #[test]
+    fn the_last_complete_point_before_the_base_stays_while_backups_are_on() {
+        let name =
+            |sequence, is_complete| PointName { sequence, is_complete, ..Default::default() };
+        let uncommitted = PointName { time_ms: 1, ..name(2, true) };
+        let points = [name(1, true), name(2, true), uncommitted, name(3, false), name(4, true)];
+        let chain = BackupChain::default().with_point(points[1]).with_point(points[3]);
+        for (chain, expected) in [
+            (BackupChain::default(), [false; 5]),
+            (chain, [true, false, true, false, false]),
+            (chain.ended(), [true; 5]),
+        ] {
+            assert_eq!(points.map(|it| is_restore_point_expired(it, &chain)), expected);
         }
     }
 

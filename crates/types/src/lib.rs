@@ -7,6 +7,7 @@
 pub mod acks;
 pub mod acl;
 pub mod acl_filter;
+pub mod backup;
 pub mod batch_header;
 pub mod client_quota;
 pub mod clock;

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::{LeaderEpoch, Offset, TopicIdPartition};
+use crate::{LeaderEpoch, Offset, TopicIdPartition, backup::BackupChain};
 
 /// A period of the controllers' running time. The sweep judges an object's age by it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -57,8 +57,8 @@ pub struct RemoteLogChange {
     pub next: RemoteLog,
 }
 
-/// A point, as the metadata lists it. Its object has every partition's [`RemoteLog`] at one time.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// A sweep point, as the metadata lists it. Its object has every [`RemoteLog`] at one time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct KeptPoint {
     /// The object. Its epoch is the one in which the point was taken.
     pub id: ObjectId,
@@ -66,6 +66,8 @@ pub struct KeptPoint {
     pub running_ms: u64,
     /// Whether a sweep with this point as its base has finished.
     pub is_swept: bool,
+    /// The restore points at that time. The earlier ones expire once this point is the base.
+    pub backups: BackupChain,
 }
 
 impl RemoteLog {

@@ -5,6 +5,7 @@ use std::{future::Future, net::SocketAddr, pin::Pin};
 use bytes::Bytes;
 use tidelog_types::{
     BrokerEpoch, BrokerId, ErrorCode, Offset, Principal, ProducerId, TopicIdPartition,
+    backup::{PeerBackupRequest, PeerBackupResponse},
     remote_log::RemoteLogChange,
     replication_messages::{
         BrokenLinks, DamagedReplica, DurableOffsets, FetchRecords, FetchedPartition, IsrRequest,
@@ -116,6 +117,8 @@ pub enum Request {
     /// A partition leader asks the controller to replace remote logs. It is sent only once
     /// `tidelog.remote.version` is finalized.
     CommitRemoteLogs(Vec<RemoteLogChange>),
+    /// A step in taking or restoring a restore point.
+    Backup(PeerBackupRequest),
 }
 
 /// A client's request that another node must handle.
@@ -269,6 +272,8 @@ pub enum Response {
         /// The index of the controller's metadata image.
         index: u64,
     },
+    /// The result of a step in taking or restoring a restore point.
+    Backup(PeerBackupResponse),
     /// The request was not executed, because the node is not the active controller.
     NotLeader {
         /// The Raft id of the active controller, if known.

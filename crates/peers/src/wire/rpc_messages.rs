@@ -3,6 +3,10 @@
 use bytes::Bytes;
 use tidelog_types::{
     LeaderEpoch,
+    backup::{
+        CopyRequest, PackRange, PeerBackupRequest, PeerBackupResponse, PointName, RestoreSource,
+        RestoredOffset, RestoredOffsets,
+    },
     remote_log::{ObjectId, RemoteLog, RemoteLogChange, RemoteRecords, SweepEpoch},
     replication_messages::{
         BrokenLinks, DamagedReplica, DurableOffsets, FetchOutcome, FetchPosition, FetchRecords,
@@ -143,6 +147,7 @@ enums! {
         50 @ 4 => ShareState(request),
         51 @ 4 => AppendDeadLetters { partition, batch },
         60 @ 4 => CommitRemoteLogs(changes),
+        61 @ 4 => Backup(request),
     }
     RpcResponse {
         1 => Response(answer),
@@ -169,6 +174,22 @@ enums! {
         50 @ 4 => ShareState(result),
         51 @ 4 => DeadLettersAppended,
         60 @ 4 => RemoteLogsCommitted { results, index },
+        61 @ 4 => Backup(response),
+    }
+    PeerBackupRequest {
+        1 => Pause { attempt, timeout_ms },
+        2 => Resume { attempt },
+        3 => Copy(request),
+        4 => RestoreOffsets(offsets),
+        5 => DescribeLoads,
+        6 => CreatePoint { after },
+        7 => BeginRestore(source),
+    }
+    PeerBackupResponse {
+        1 => Done,
+        2 => Copied { cuts, changes },
+        3 => Loads { ready, remaining_bytes, error },
+        4 => PointCreated { after, point },
     }
     FetchOutcome {
         1 => Records { high_watermark, log_start_offset, batches, min_replica_offset @ 4 },
@@ -226,6 +247,12 @@ structs! {
     }
     ObjectId { epoch, random }
     SweepEpoch { 0 }
+    PointName { sequence, time_ms, id, is_complete }
+    PackRange { pack, position, bytes, crc }
+    CopyRequest { attempt, metadata_index, prefix, epoch, previous, time_limit_ms }
+    RestoreSource { prefix, point, topic }
+    RestoredOffsets { group_id, is_share_group, offsets }
+    RestoredOffset { id, offset, metadata }
 }
 
 /// Operations that release 3 lacks are loads with a negative epoch, which it rejects as fenced.

@@ -1,0 +1,346 @@
+//! A restore point: the whole cluster at one instant, as its metadata and a copy of each log.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
+
+use bytes::{Buf, BufMut, Bytes};
+use tidelog_types::{
+    LeaderEpoch, TopicId, TopicIdPartition, Uuid,
+    backup::{PackRange, PointName},
+    remote_log::ObjectId,
+};
+
+use crate::{
+    FormatError,
+    encoding::{
+        check, get_bytes, get_id, get_list, get_offset, get_option, get_text, open, put_bytes,
+        put_id, put_list, put_option, seal,
+    },
+    log_copy::{LogCopy, Piece},
+    point::{get_partition, get_remote_log, put_remote_log},
+};
+
+const MAGIC: &[u8; 4] = b"TLrp";
+const CHANGES_MAGIC: &[u8; 4] = b"TLrc";
+/// A size that no pack reaches. It keeps sums of sizes from overflowing.
+const PACK_BYTES_MAX: u64 = 1 << 36;
+/// The most deleted topics that a point lists. Others are found by the time of a point.
+const DELETED_MAX: usize = 10_000;
+
+/// The contents of a restore point's object.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct RestorePoint {
+    /// Encoded metadata records: settings, users, ACLs, quotas and the next producer id.
+    pub metadata: Bytes,
+    /// All topics, the internal ones too.
+    pub topics: BTreeMap<TopicId, TopicBackup>,
+    /// The name of each deleted topic and the last point that has it, oldest first.
+    pub deleted: Vec<(String, PointName)>,
+}
+
+/// One topic of a restore point.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct TopicBackup {
+    /// The topic's name.
+    pub name: String,
+    /// The number of replicas of its first partition.
+    pub replication_factor: u16,
+    /// The highest leader epoch of its partitions.
+    pub leader_epoch: LeaderEpoch,
+    /// The partitions, by index.
+    pub partitions: Vec<PartitionBackup>,
+}
+
+/// One partition of a restore point.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct PartitionBackup {
+    /// The log up to its cut. After a failure, that is the cut of an earlier point.
+    pub copy: LogCopy,
+    /// Why the partition is not in this point's state.
+    pub failure: Option<CopyFailure>,
+    /// A copy that has not reached a cut yet. The next point continues it, and no restore reads it.
+    pub unfinished: Option<Box<LogCopy>>,
+}
+
+/// The reason why a partition was not copied up to its cut, with its number in the format.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum CopyFailure {
+    /// The partition has no leader.
+    Offline = 1,
+    /// The leader or its log changed while the point was taken.
+    Changed = 2,
+    /// The leader is being restored, or compares its log with its followers'.
+    Loading = 3,
+    /// The upload took too long. The next point continues it.
+    Behind = 4,
+    /// The high watermark didn't reach the cut.
+    Uncommitted = 5,
+    /// The leader can't read its log.
+    Unreadable = 6,
+    /// The leader didn't respond in time, or can't reach the store.
+    LeaderFailed = 7,
+}
+
+impl RestorePoint {
+    /// Returns a partition's backup.
+    #[must_use]
+    pub fn partition(&self, id: TopicIdPartition) -> Option<&PartitionBackup> {
+        self.topics.get(&id.topic_id)?.partitions.get(usize::try_from(id.partition).ok()?)
+    }
+
+    /// Returns all partitions, in order.
+    pub fn partitions(&self) -> impl Iterator<Item = (TopicIdPartition, &PartitionBackup)> {
+        self.topics.iter().flat_map(|(&topic_id, topic)| {
+            let ids = (0..).map(move |partition| TopicIdPartition { topic_id, partition });
+            ids.zip(&topic.partitions)
+        })
+    }
+
+    /// Returns the topic with this name.
+    #[must_use]
+    pub fn topic_named(&self, name: &str) -> Option<(TopicId, &TopicBackup)> {
+        self.topics.iter().map(|(id, topic)| (*id, topic)).find(|(_, topic)| topic.name == name)
+    }
+
+    /// Returns the packs that this point, or the next one, may need.
+    #[must_use]
+    pub fn packs(&self) -> BTreeSet<ObjectId> {
+        let copies =
+            self.partitions().flat_map(|(_, it)| [Some(&it.copy), it.unfinished.as_deref()]);
+        copies.flatten().flat_map(|copy| &copy.pieces).map(|piece| piece.range.pack).collect()
+    }
+
+    /// Lists the topics that were deleted since `previous`, and those that it lists. The points
+    /// below the sequence number `expired_below` are gone.
+    pub fn note_deleted(&mut self, previous: &RestorePoint, name: PointName, expired_below: u64) {
+        let kept = previous.deleted.iter().filter(|(_, point)| point.sequence >= expired_below);
+        let gone = previous.topics.iter().filter(|(id, _)| !self.topics.contains_key(id));
+        self.deleted = kept.cloned().chain(gone.map(|(_, it)| (it.name.clone(), name))).collect();
+        self.deleted.drain(..self.deleted.len().saturating_sub(DELETED_MAX));
+    }
+
+    /// Encodes the point as the object `id`.
+    #[must_use]
+    pub fn encode(&self, id: ObjectId) -> Bytes {
+        seal(MAGIC, id, |out| {
+            put_bytes(out, &self.metadata);
+            put_list(out, &Vec::from_iter(&self.topics), |out, (id, topic)| {
+                out.put_slice(&id.0);
+                put_bytes(out, topic.name.as_bytes());
+                out.put_u16(topic.replication_factor);
+                out.put_i32(topic.leader_epoch.0);
+                put_list(out, &topic.partitions, put_partition);
+            });
+            put_list(out, &self.deleted, |out, (name, point)| {
+                put_bytes(out, name.as_bytes());
+                put_bytes(out, point.to_string().as_bytes());
+            });
+        })
+    }
+
+    /// Decodes the object `id`.
+    ///
+    /// # Errors
+    /// If it is damaged, or from a later release.
+    pub fn decode(id: ObjectId, bytes: &[u8]) -> Result<RestorePoint, FormatError> {
+        open(MAGIC, id, bytes, |input| {
+            let (metadata, topics) = (get_bytes(input)?, get_list(input, get_topic)?);
+            check(topics.is_sorted_by(|a, b| a.0 < b.0), "its topics are out of order")?;
+            let deleted = get_list(input, |input| {
+                let (name, point) = (get_text(input)?, PointName::parse(&get_text(input)?));
+                Ok((name, point.ok_or(FormatError::Damaged("it names an impossible point"))?))
+            })?;
+            Ok(RestorePoint { metadata, topics: topics.into_iter().collect(), deleted })
+        })
+    }
+}
+
+impl PartitionBackup {
+    /// Returns this backup for a point in which the partition has failed.
+    #[must_use]
+    pub fn failed(&self, failure: CopyFailure) -> PartitionBackup {
+        PartitionBackup { failure: Some(failure), ..self.clone() }
+    }
+}
+
+impl CopyFailure {
+    const ALL: [CopyFailure; 7] = [
+        CopyFailure::Offline,
+        CopyFailure::Changed,
+        CopyFailure::Loading,
+        CopyFailure::Behind,
+        CopyFailure::Uncommitted,
+        CopyFailure::Unreadable,
+        CopyFailure::LeaderFailed,
+    ];
+
+    /// Returns whether a point that is taken at once is likely to do better.
+    #[must_use]
+    pub fn is_transient(self) -> bool {
+        matches!(self, CopyFailure::Changed | CopyFailure::Behind)
+    }
+}
+
+impl fmt::Display for CopyFailure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            CopyFailure::Offline => "it had no leader",
+            CopyFailure::Changed => "its leader or its log was changing",
+            CopyFailure::Loading => "its leader was still loading it",
+            CopyFailure::Behind => "its upload was still catching up",
+            CopyFailure::Uncommitted => "its last records were not on all in-sync replicas",
+            CopyFailure::Unreadable => "its leader could not read its log",
+            CopyFailure::LeaderFailed => "its leader did not respond, or could not upload",
+        })
+    }
+}
+
+/// Encodes the results that a node passes to the controller.
+#[must_use]
+pub fn encode_changes(changes: &[(TopicIdPartition, PartitionBackup)]) -> Bytes {
+    seal(CHANGES_MAGIC, ObjectId::default(), |out| {
+        put_list(out, changes, |out, (id, partition)| {
+            out.put_slice(&id.topic_id.0);
+            out.put_i32(id.partition);
+            put_partition(out, partition);
+        });
+    })
+}
+
+/// Decodes the output of [`encode_changes`].
+///
+/// # Errors
+/// If it is damaged, or from a later release.
+pub fn decode_changes(
+    bytes: &[u8],
+) -> Result<Vec<(TopicIdPartition, PartitionBackup)>, FormatError> {
+    open(CHANGES_MAGIC, ObjectId::default(), bytes, |input| {
+        get_list(input, |input| Ok((get_partition(input)?, get_backup(input)?)))
+    })
+}
+
+fn get_topic(input: &mut &[u8]) -> Result<(TopicId, TopicBackup), FormatError> {
+    let id = Uuid(input.try_get_u128()?.to_be_bytes());
+    let topic = TopicBackup {
+        name: get_text(input)?,
+        replication_factor: input.try_get_u16()?,
+        leader_epoch: LeaderEpoch(input.try_get_i32()?),
+        partitions: get_list(input, get_backup)?,
+    };
+    let is_possible =
+        topic.replication_factor > 0 && topic.leader_epoch.0 >= 0 && !topic.partitions.is_empty();
+    check(is_possible, "it lists an impossible topic")?;
+    Ok((id, topic))
+}
+
+fn put_partition(out: &mut Vec<u8>, partition: &PartitionBackup) {
+    out.put_u8(partition.failure.map_or(0, |failure| failure as u8));
+    put_copy(out, &partition.copy);
+    put_option(out, partition.unfinished.as_deref(), put_copy);
+}
+
+fn get_backup(input: &mut &[u8]) -> Result<PartitionBackup, FormatError> {
+    let code = input.try_get_u8()?;
+    let failure = CopyFailure::ALL.into_iter().find(|failure| *failure as u8 == code);
+    check(failure.is_some() || code == 0, "it lists an unknown failure")?;
+    let (copy, unfinished) = (get_copy(input)?, get_option(input, get_copy)?.map(Box::new));
+    Ok(PartitionBackup { copy, failure, unfinished })
+}
+
+fn put_copy(out: &mut Vec<u8>, copy: &LogCopy) {
+    put_option(out, copy.remote.as_ref(), put_remote_log);
+    out.put_i64(copy.start.0);
+    out.put_i64(copy.end.0);
+    out.put_i32(copy.last_epoch.0);
+    out.put_i64(copy.tombstones_removed_below.0);
+    out.put_i64(copy.began_ms);
+    put_list(out, &copy.pieces, |out, Piece { end, range, is_shared }| {
+        out.put_i64(end.0);
+        put_id(out, range.pack);
+        out.put_u64(range.position);
+        out.put_u64(range.bytes);
+        out.put_u32(range.crc);
+        out.put_u8((*is_shared).into());
+    });
+}
+
+fn get_copy(input: &mut &[u8]) -> Result<LogCopy, FormatError> {
+    let copy = LogCopy {
+        remote: get_option(input, get_remote_log)?,
+        start: get_offset(input)?,
+        end: get_offset(input)?,
+        last_epoch: LeaderEpoch(input.try_get_i32()?),
+        tombstones_removed_below: get_offset(input)?,
+        began_ms: input.try_get_i64()?,
+        pieces: get_list(input, get_piece)?,
+    };
+    let ends = copy.pieces.iter().map(|piece| piece.end);
+    let is_ordered = [copy.start].into_iter().chain(ends).is_sorted_by(|a, b| a < b)
+        && copy.pieces.last().map_or(copy.start, |last| last.end) <= copy.end;
+    check(is_ordered, "its pieces are out of order")?;
+    Ok(copy)
+}
+
+fn get_piece(input: &mut &[u8]) -> Result<Piece, FormatError> {
+    let (end, pack) = (get_offset(input)?, get_id(input)?);
+    let (position, bytes) = (input.try_get_u64()?, input.try_get_u64()?);
+    check(bytes > 0 && position.max(bytes) < PACK_BYTES_MAX, "it lists an impossible size")?;
+    let range = PackRange { pack, position, bytes, crc: input.try_get_u32()? };
+    Ok(Piece { end, range, is_shared: input.try_get_u8()? != 0 })
+}
+
+#[cfg(test)]
+mod tests {
+    use tidelog_types::{Offset, remote_log::RemoteLog};
+
+    use super::*;
+
+    fn point(topics: &[(u8, &str)]) -> RestorePoint {
+        let range = PackRange { bytes: 70, position: 3, crc: 9, ..PackRange::default() };
+        let copy = LogCopy {
+            remote: Some(RemoteLog { start: Offset(2), records: None }),
+            start: Offset(2),
+            end: Offset(9),
+            last_epoch: LeaderEpoch(4),
+            tombstones_removed_below: Offset(1),
+            began_ms: 77,
+            pieces: vec![Piece { end: Offset(9), range, is_shared: true }],
+        };
+        let unfinished = Some(Box::new(copy.clone()));
+        let failed = PartitionBackup { copy, failure: Some(CopyFailure::Behind), unfinished };
+        let topic = |&(id, name): &(u8, &str)| {
+            let (name, partitions) = (name.to_owned(), vec![Default::default(), failed.clone()]);
+            let leader_epoch = LeaderEpoch(5);
+            (Uuid([id; 16]), TopicBackup { name, replication_factor: 3, leader_epoch, partitions })
+        };
+        let (metadata, topics) = (Bytes::from("records"), topics.iter().map(topic).collect());
+        RestorePoint { metadata, topics, deleted: vec![("gone".into(), PointName::default())] }
+    }
+
+    #[test]
+    fn a_point_round_trips_and_no_damage_goes_unnoticed() {
+        let (point, id) =
+            (point(&[(1, "a"), (2, "b")]), ObjectId { random: 4, ..Default::default() });
+        let bytes = point.encode(id);
+        assert_eq!(RestorePoint::decode(id, &bytes), Ok(point));
+        assert!(RestorePoint::decode(ObjectId::default(), &bytes).is_err());
+        for position in 0..bytes.len() {
+            let mut damaged = bytes.to_vec();
+            damaged[position] ^= 1;
+            assert!(RestorePoint::decode(id, &damaged).is_err(), "a flip at {position}");
+            assert!(RestorePoint::decode(id, &bytes[..position]).is_err(), "an end at {position}");
+        }
+    }
+
+    #[test]
+    fn a_recreated_topic_counts_as_deleted_until_its_last_point_expires() {
+        let (previous, mut next) = (point(&[(1, "a"), (2, "b")]), point(&[(2, "b"), (3, "a")]));
+        let name = PointName { sequence: 6, ..PointName::default() };
+        next.note_deleted(&previous, name, 0);
+        assert_eq!(next.deleted, [previous.deleted[0].clone(), ("a".into(), name)]);
+        next.note_deleted(&previous, name, 1);
+        assert_eq!(next.deleted, [("a".into(), name)]);
+    }
+}
