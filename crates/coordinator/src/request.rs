@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use tidelog_types::backup::RestoredOffsets;
 use tidelog_types::share_messages::{ShareSnapshot, ShareStateRequest};
 use tidelog_types::transaction_messages::{
     CoordinatorPosition, MarkerRequest, OpenTransaction, ProducerIdAndEpoch, TransactionVersion,
@@ -86,6 +87,9 @@ pub enum GroupRequest {
     ShareState(ShareStateRequest),
     /// An administrator's request for the offsets of the share group with this id.
     ShareOffsets(String, ShareOffsetsRequest),
+    /// Stores a group's offsets in restored topics, whatever members it has. Gets
+    /// [`GroupResponse::OffsetsRestored`].
+    RestoreOffsets(RestoredOffsets),
 }
 
 /// The response to a [`GroupRequest`].
@@ -106,6 +110,9 @@ pub enum GroupResponse {
     VerificationRequired(VerificationGuard),
     /// NONE if the marker is in the log, or the reason why it was rejected.
     Marker(ErrorCode),
+    /// Whether the restored offsets were stored. They aren't if a group of the other kind, share
+    /// group or not, has the id.
+    OffsetsRestored(bool),
     /// The OffsetFetch response.
     FetchOffsets(Result<Vec<FetchedOffset>, ErrorCode>),
     /// The OffsetDelete response: an error code per partition, in request order.

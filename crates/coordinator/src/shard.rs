@@ -2,6 +2,7 @@
 
 mod group_entry;
 mod modern_groups;
+mod restored_offsets;
 pub(crate) mod transactional_producers;
 mod transactions;
 
@@ -31,6 +32,7 @@ use crate::request::{
 use crate::settings::GroupSettings;
 use crate::state_change_events::{Event, ShardChange, Volatile};
 use group_entry::GroupEntry;
+pub use restored_offsets::StoredOffset;
 use transactional_producers::TransactionalProducers;
 
 /// The maximum number of groups whose timers one call of [`GroupShard::plan_due`] processes.
@@ -302,6 +304,7 @@ impl GroupShard {
             GroupRequest::ShareOffsets(group_id, request) => {
                 self.plan_share_offsets(id, group_id, request, now)
             }
+            GroupRequest::RestoreOffsets(request) => self.plan_restored_offsets(id, request, now),
         }
     }
 

@@ -40,6 +40,10 @@ pub struct MetadataDelta {
     pub remote_logs: BTreeSet<TopicIdPartition>,
     /// Whether the state of the remote store changed.
     pub remote_store: bool,
+    /// Whether a restore began, advanced or ended.
+    pub restore: bool,
+    /// Topics whose state as restored topics changed. That alone adds nothing to `topics`.
+    pub restored_topics: BTreeSet<TopicId>,
 }
 
 /// The change to one topic.
@@ -72,12 +76,14 @@ impl MetadataDelta {
             scram_credentials: old.scram() != new.scram(),
             client_quotas: old.client_quotas() != new.client_quotas(),
             remote_store: old.remote().store() != new.remote().store(),
+            restore: old.backup().last_restore() != new.backup().last_restore(),
             ..MetadataDelta::default()
         };
         delta.add_topics(old, new);
         delta.add_brokers(old, new);
         delta.add_configs(old, new);
         delta.add_remote_logs(old, new);
+        delta.add_restored_topics(old, new);
         delta
     }
 
@@ -143,6 +149,12 @@ impl MetadataDelta {
         let (old, new) = (old.remote(), new.remote());
         let all = old.logs().chain(new.logs()).map(|(id, _)| id);
         self.remote_logs.extend(all.filter(|id| old.log(*id) != new.log(*id)));
+    }
+
+    fn add_restored_topics(&mut self, old: &MetadataImage, new: &MetadataImage) {
+        let (old, new) = (old.backup(), new.backup());
+        let all = old.topics().chain(new.topics()).map(|(id, _)| id);
+        self.restored_topics.extend(all.filter(|id| old.topic(*id) != new.topic(*id)));
     }
 
     fn add_configs(&mut self, old: &MetadataImage, new: &MetadataImage) {

@@ -44,14 +44,18 @@ pub use control::{
         BEST_LOG_TIMEOUT, BestLogElected, BestLogElections, CreatePartitions,
         CreatePartitionsResult, CreateTopic, CreateTopicResult, CreatedTopic, DamagedReplicas,
         DeleteTopicResult, DeletedTopic, Election, ElectionReason, LeaderChange, LeaderIsolation,
-        MIN_INSYNC, MinInsync, Reassignment, ReplicaAssignment, TopicReference, is_internal_topic,
+        MIN_INSYNC, MinInsync, Reassignment, ReplicaAssignment, TopicReference, TopicToRestore,
+        is_internal_topic,
     },
     scram_credentials::{AlterScramCredential, ScramChange, ScramResults},
 };
 pub use controller::{Controller, ControllerConfig, ControllerResult};
 pub use delta::{MetadataDelta, TopicDelta};
 pub use error::{ControllerError, DecodeError};
-pub use image::{MetadataImage, QuorumMember, RemoteImage, StoreState};
+pub use image::{
+    MetadataImage, QuorumMember, RemoteImage, StoreState,
+    sole_voter_recovery::{EPOCH_JUMP, PRODUCER_ID_JUMP},
+};
 pub use record::{
     MetadataRecord, ProcessRole, decode_records, decode_registration, encode_records,
     encode_registration, split_records,

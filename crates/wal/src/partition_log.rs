@@ -181,6 +181,12 @@ pub trait LogObserver: Send + Sync {
     fn on_deletable(&self, below: Offset, settings: &LogSettings) {
         let _ = (below, settings);
     }
+    /// Returns whether retention must not raise the log start offset to `to` now. The observer then
+    /// does that later.
+    fn defers_log_start(&self, to: Offset) -> bool {
+        let _ = to;
+        false
+    }
     /// Reports that a new log start offset is durable, and that the records below it are being
     /// deleted.
     fn on_log_start(&self, log_start: Offset) {

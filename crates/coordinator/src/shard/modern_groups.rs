@@ -164,7 +164,11 @@ impl GroupShard {
 
     /// As [`GroupShard::existing`], but a free id gets a new group. So does the id of a classic
     /// group that may become a consumer group.
-    fn existing_or_new(&self, kind: GroupKind, id: &str) -> Result<ModernGroup, GroupError> {
+    pub(super) fn existing_or_new(
+        &self,
+        kind: GroupKind,
+        id: &str,
+    ) -> Result<ModernGroup, GroupError> {
         check_group_id(id)?;
         match self.groups.get(id) {
             Some(entry) if entry.modern().is_some() || kind == GroupKind::Share => {

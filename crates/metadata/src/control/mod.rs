@@ -2,6 +2,7 @@
 //! state of their own; all state is in the image.
 
 pub mod acls;
+mod backups;
 pub mod broker_registration;
 pub mod client_quotas;
 pub mod configs;

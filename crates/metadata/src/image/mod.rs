@@ -2,6 +2,7 @@
 //! without a lock.
 
 pub mod acls;
+pub mod backup;
 pub mod client_quotas;
 pub mod cluster;
 pub mod configs;
@@ -10,10 +11,11 @@ pub mod placement;
 pub mod producer_ids;
 pub mod remote;
 pub mod scram;
-mod sole_voter_recovery;
+pub(crate) mod sole_voter_recovery;
 pub mod topics;
 
 pub use acls::AclsImage;
+pub use backup::BackupImage;
 pub use client_quotas::ClientQuotasImage;
 pub use cluster::{BrokerRegistration, ClusterImage, QuorumMember};
 pub use configs::ConfigsImage;
@@ -46,6 +48,7 @@ pub struct MetadataImage {
     scram: ScramImage,
     client_quotas: ClientQuotasImage,
     remote: RemoteImage,
+    backup: BackupImage,
 }
 
 impl MetadataImage {
@@ -115,6 +118,7 @@ impl MetadataImage {
                     delta.configs.insert(resource);
                 }
                 self.remote.replay_remove_logs(*topic_id, delta);
+                self.backup.replay_topic(*topic_id, None, delta);
                 delta.removed(topic);
             }
             MetadataRecord::Config { resource, key, value } => {
@@ -171,8 +175,16 @@ impl MetadataImage {
                 delta.remote_logs.insert(*id);
             }
             MetadataRecord::RemoteStore(state) => {
+                if self.remote.store().is_some_and(|before| before.prefix != state.prefix) {
+                    self.backup.replay_fork();
+                }
                 self.remote.replay_store(state);
                 delta.remote_store = true;
+            }
+            MetadataRecord::BackupChain(chain) => self.backup.replay_chain(*chain),
+            MetadataRecord::Restore(restore) => self.backup.replay_restore(restore, delta),
+            MetadataRecord::RestoredTopic { topic_id, state } => {
+                self.backup.replay_topic(*topic_id, state.as_ref(), delta);
             }
         }
     }
@@ -269,6 +281,12 @@ impl MetadataImage {
         &self.remote
     }
 
+    /// Returns the state of backups and restores.
+    #[must_use]
+    pub fn backup(&self) -> &BackupImage {
+        &self.backup
+    }
+
     /// Returns whether every registered broker supports `tidelog.security.version`.
     #[must_use]
     pub fn all_brokers_support_security(&self) -> bool {
@@ -297,6 +315,7 @@ impl MetadataImage {
         self.scram.to_records(&mut records);
         self.client_quotas.to_records(&mut records);
         self.remote.to_records(&mut records);
+        self.backup.to_records(&mut records);
         records
     }
 

@@ -10,8 +10,9 @@ use crate::{Controller, record::MetadataRecord};
 
 /// The jump in epochs after a forced recovery. It exceeds what a cluster can use up while one node
 /// is offline. It also exceeds `LeaderEpoch::UNCLEAN_GAP`, since any log may have lost records.
-const EPOCH_JUMP: i32 = 1_000_000;
-const PRODUCER_ID_JUMP: i64 = 1_000_000_000;
+pub const EPOCH_JUMP: i32 = 1_000_000;
+/// The jump in producer ids after a forced recovery or a restore.
+pub const PRODUCER_ID_JUMP: i64 = 1_000_000_000;
 
 impl MetadataImage {
     /// The metadata with which the broker `me` continues alone. The other brokers are fenced at

@@ -6,7 +6,7 @@ use tidelog_types::{BrokerEpoch, BrokerId, LeaderEpoch, PartitionEpoch, Producer
 use super::{
     ClusterDefaults, ConfigResource, Endpoint, LeaderRecoveryState, MetadataRecord,
     PartitionChange, PartitionRegistration, ProcessRole, RegisterBroker, SecurityProtocol,
-    SupportedFeature,
+    SupportedFeature, backup_codec,
     codec::reject_unknown_fields,
     encode::{BROKER_RESOURCE, GROUP_RESOURCE, TOPIC_RESOURCE},
     proto::{self, Record_oneof_kind as Kind},
@@ -43,6 +43,11 @@ pub(super) fn record_from_proto(mut record: proto::Record) -> Result<MetadataRec
         Kind::client_quota(m) => security_codec::quota_from_proto(&m),
         Kind::remote_log(m) => remote_codec::log_from_proto(&m),
         Kind::remote_store(m) => remote_codec::store_from_proto(m),
+        Kind::backup_chain(m) => {
+            backup_codec::chain_from_proto(&m).map(MetadataRecord::BackupChain)
+        }
+        Kind::restore(m) => backup_codec::restore_from_proto(m),
+        Kind::restored_topic(m) => backup_codec::topic_from_proto(&m),
     }
 }
 

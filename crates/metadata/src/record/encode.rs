@@ -5,7 +5,7 @@ use tidelog_types::{BrokerId, Uuid};
 
 use super::{
     ConfigResource, Endpoint, MetadataRecord, PartitionChange, PartitionRegistration,
-    RegisterBroker, SupportedFeature, proto, remote_codec, security_codec,
+    RegisterBroker, SupportedFeature, backup_codec, proto, remote_codec, security_codec,
 };
 
 pub(super) fn record_to_proto(record: &MetadataRecord) -> proto::Record {
@@ -103,6 +103,15 @@ pub(super) fn record_to_proto(record: &MetadataRecord) -> proto::Record {
         }
         MetadataRecord::RemoteStore(state) => {
             out.set_remote_store(remote_codec::store_to_proto(state))
+        }
+        MetadataRecord::BackupChain(chain) => {
+            out.set_backup_chain(backup_codec::chain_to_proto(chain))
+        }
+        MetadataRecord::Restore(restore) => {
+            out.set_restore(backup_codec::restore_to_proto(restore))
+        }
+        MetadataRecord::RestoredTopic { topic_id, state } => {
+            out.set_restored_topic(backup_codec::topic_to_proto(topic_id, state.as_ref()))
         }
     }
     out

@@ -1,5 +1,6 @@
 //! The types of metadata records, which are the entries of the cluster's metadata log.
 
+mod backup_codec;
 mod codec;
 mod decode;
 mod encode;
@@ -17,6 +18,7 @@ use tidelog_types::{
     BrokerEpoch, BrokerId, LeaderEpoch, OPERATOR_SOCKET, PartitionEpoch, ProducerId, TopicId,
     TopicIdPartition, Uuid,
     acl::Acl,
+    backup::BackupChain,
     client_quota::{QuotaEntity, QuotaKind, QuotaValue},
     remote_log::RemoteLog,
     scram_credential::{SaltSecret, ScramCredential, ScramMechanism},
@@ -27,7 +29,10 @@ pub(crate) use codec::{SnapshotBody, decode_snapshot_body, encode_snapshot_body}
 pub use registration_request_codec::{decode_registration, encode_registration};
 pub use split_into_raft_entries::split_records;
 
-use crate::image::StoreState;
+use crate::image::{
+    StoreState,
+    backup::{Restore, RestoredTopic},
+};
 
 /// One change of the cluster's metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -170,6 +175,17 @@ pub enum MetadataRecord {
     },
     /// Replaces the state of the cluster's part of the remote store.
     RemoteStore(StoreState),
+    /// Replaces the restore points that the next one builds on.
+    BackupChain(BackupChain),
+    /// Begins, advances or ends a restore.
+    Restore(Restore),
+    /// Sets or removes the state of a restored topic.
+    RestoredTopic {
+        /// The topic.
+        topic_id: TopicId,
+        /// The state, or `None` once the topic is like any other.
+        state: Option<RestoredTopic>,
+    },
 }
 
 impl MetadataRecord {
@@ -188,7 +204,14 @@ impl MetadataRecord {
     /// Returns whether this record requires `tidelog.remote.version`.
     #[must_use]
     pub fn is_remote_record(&self) -> bool {
-        matches!(self, MetadataRecord::RemoteLog { .. } | MetadataRecord::RemoteStore(_))
+        matches!(
+            self,
+            MetadataRecord::RemoteLog { .. }
+                | MetadataRecord::RemoteStore(_)
+                | MetadataRecord::BackupChain(_)
+                | MetadataRecord::Restore(_)
+                | MetadataRecord::RestoredTopic { .. }
+        )
     }
 
     /// The oldest record version that has this record. Unless it has a feature of its own, that is
@@ -213,7 +236,10 @@ impl MetadataRecord {
             | MetadataRecord::SaltSecret(_)
             | MetadataRecord::ClientQuota { .. }
             | MetadataRecord::RemoteLog { .. }
-            | MetadataRecord::RemoteStore(_) => 3,
+            | MetadataRecord::RemoteStore(_)
+            | MetadataRecord::BackupChain(_)
+            | MetadataRecord::Restore(_)
+            | MetadataRecord::RestoredTopic { .. } => 3,
             MetadataRecord::VoterRule { .. } | MetadataRecord::TickLength { .. } => 2,
             MetadataRecord::FeatureLevel { .. }
             | MetadataRecord::Cluster { .. }

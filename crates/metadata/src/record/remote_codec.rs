@@ -2,10 +2,11 @@
 
 use tidelog_types::{
     LeaderEpoch, Offset, TopicIdPartition,
+    backup::BackupChain,
     remote_log::{KeptPoint, ObjectId, RemoteLog, RemoteRecords, SweepEpoch},
 };
 
-use super::{MetadataRecord, codec::reject_unknown_fields, decode, encode, proto};
+use super::{MetadataRecord, backup_codec, codec::reject_unknown_fields, decode, encode, proto};
 use crate::{error::DecodeError, image::StoreState};
 
 pub(super) fn log_to_proto(id: TopicIdPartition, log: &RemoteLog) -> proto::RemoteLog {
@@ -92,13 +93,17 @@ fn point_to_proto(point: &KeptPoint) -> proto::KeptPoint {
     m.set_id(id_to_proto(point.id));
     m.set_running_ms(point.running_ms);
     m.set_is_swept(point.is_swept);
+    if point.backups != BackupChain::default() {
+        m.set_backups(backup_codec::chain_to_proto(&point.backups));
+    }
     m
 }
 
 fn point_from_proto(m: &proto::KeptPoint) -> Result<KeptPoint, DecodeError> {
     reject_unknown_fields("KeptPoint", m)?;
     let id = id_from_proto(m.get_id())?;
-    Ok(KeptPoint { id, running_ms: m.get_running_ms(), is_swept: m.get_is_swept() })
+    let backups = backup_codec::chain_from_proto(m.get_backups())?;
+    Ok(KeptPoint { id, running_ms: m.get_running_ms(), is_swept: m.get_is_swept(), backups })
 }
 
 fn id_to_proto(id: ObjectId) -> proto::ObjectId {

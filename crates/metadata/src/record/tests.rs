@@ -4,13 +4,17 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use protobuf::{CodedOutputStream, Message};
 use tidelog_types::{
-    BrokerEpoch, BrokerId, LeaderEpoch, Offset, PartitionEpoch, Principal, ProducerId, Uuid,
+    BrokerEpoch, BrokerId, LeaderEpoch, Offset, PartitionEpoch, Principal, ProducerEpoch,
+    ProducerId, Uuid,
     acl::{AclOperation, AclPermission, PatternType, ResourceType},
+    backup::{PointName, RestoreSource},
     remote_log::{KeptPoint, ObjectId, RemoteRecords, SweepEpoch},
+    transaction_messages::{ProducerIdAndEpoch, TransactionVersion},
 };
 
 use super::*;
 use crate::error::DecodeError;
+use crate::image::backup::{PreparedCommit, RestorePhase};
 
 fn uuid() -> impl Strategy<Value = Uuid> {
     any::<[u8; 16]>().prop_map(Uuid)
@@ -234,8 +238,45 @@ fn remote() -> impl Strategy<Value = MetadataRecord> {
             log: RemoteLog { start: Offset(start), records },
         },
     );
-    let point = (object(), any::<u64>(), any::<bool>())
-        .prop_map(|(id, running_ms, is_swept)| KeptPoint { id, running_ms, is_swept });
+    let name = || {
+        (any::<(u64, i64, bool)>(), object()).prop_map(|((sequence, time_ms, is_complete), id)| {
+            PointName { sequence, time_ms, id, is_complete }
+        })
+    };
+    let chain = || {
+        (any::<(u64, Option<i64>)>(), option::of(name()), option::of(name())).prop_map(
+            |((sequence, current_ms), latest, complete)| BackupChain {
+                sequence,
+                latest,
+                complete,
+                current_ms,
+            },
+        )
+    };
+    let restore =
+        (any::<(String, Option<String>)>(), name(), option::of((uuid(), ".*")), 0..5_usize)
+            .prop_map(|((prefix, error), point, topic, phase)| {
+                let (source, phase) =
+                    (RestoreSource { prefix, point, topic }, RestorePhase::ALL[phase]);
+                MetadataRecord::Restore(Restore { source, phase, error })
+            });
+    let commit = any::<(i32, i64, i16, bool)>().prop_map(|(partition, id, epoch, is_v2)| {
+        let producer = ProducerIdAndEpoch { id: ProducerId(id), epoch: ProducerEpoch(epoch) };
+        let version = if is_v2 { TransactionVersion::V2 } else { TransactionVersion::V1 };
+        PreparedCommit { partition, producer, version }
+    });
+    let state = (uuid(), vec(commit, 0..3), any::<Option<i64>>()).prop_map(
+        |(source_id, commits, retained_until_ms)| RestoredTopic {
+            source_id,
+            commits,
+            retained_until_ms,
+        },
+    );
+    let restored = (uuid(), option::of(state))
+        .prop_map(|(topic_id, state)| MetadataRecord::RestoredTopic { topic_id, state });
+    let point = (object(), any::<u64>(), any::<bool>(), chain()).prop_map(
+        |(id, running_ms, is_swept, backups)| KeptPoint { id, running_ms, is_swept, backups },
+    );
     let lists = (vec(point, 0..3), vec(".*", 0..3), vec(".*", 0..3));
     let fields = any::<(String, [u32; 2], [u64; 2], [bool; 3])>();
     let store = (fields, uuid(), option::of(uuid()), lists).prop_map(
@@ -257,7 +298,7 @@ fn remote() -> impl Strategy<Value = MetadataRecord> {
             })
         },
     );
-    prop_oneof![log, store]
+    prop_oneof![log, store, chain().prop_map(MetadataRecord::BackupChain), restore, restored]
 }
 
 fn record() -> impl Strategy<Value = MetadataRecord> {

@@ -322,7 +322,7 @@ pub struct FollowerAppendPlan {
 }
 
 /// Returns whether a batch's offsets are non-negative and don't overflow.
-fn has_valid_offsets(batch: &BatchHeader) -> bool {
+pub(super) fn has_valid_offsets(batch: &BatchHeader) -> bool {
     let BatchHeader { base_offset, last_offset_delta, .. } = *batch;
     let next_offset = base_offset.0.checked_add(i64::from(last_offset_delta) + 1);
     base_offset.0 >= 0 && last_offset_delta >= 0 && next_offset.is_some()

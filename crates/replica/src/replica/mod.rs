@@ -4,6 +4,7 @@ mod follower_role;
 mod leader_role;
 mod recovery;
 mod remote_state;
+mod restored_log;
 mod startup_log_comparison;
 mod tombstone_retention;
 mod transaction_rules;

@@ -106,6 +106,7 @@ impl Spill {
             Ok(Some((_, to))) if settings.is_tiered => {
                 log.observer().iter().for_each(|observer| observer.on_deletable(to, &settings));
             }
+            Ok(Some((_, to))) if log.observer().is_some_and(|it| it.defers_log_start(to)) => {}
             Ok(Some((log_end, to))) => self.raise_log_start(log, &log_end, to),
             Ok(None) => {}
             Err(error) => {

@@ -73,23 +73,30 @@ impl ModernPlanner<'_> {
                 let message = "The group has members. Stop them before you change its offsets.";
                 return Err(GroupError::new(ErrorCode::NonEmptyGroup, message));
             }
-            ShareOffsetsRequest::Alter(offsets) => {
-                self.after_removals(RebalanceCause::TopicsChanged);
-                for (id, start_offset, leader_epoch) in offsets {
-                    let name = self.metadata.topic_name(id.topic_id);
-                    let topic = name.and_then(|name| self.metadata.topic(name));
-                    let (_, count) = topic.ok_or(ErrorCode::UnknownTopicOrPartition)?;
-                    self.create_share_states(id.topic_id, count);
-                    let state = initial_state(Some(*start_offset));
-                    self.store(*id, ShareSnapshot { leader_epoch: *leader_epoch, ..state });
-                }
-            }
+            ShareOffsetsRequest::Alter(offsets) => self.set_share_offsets(offsets)?,
             ShareOffsetsRequest::Delete(topics) => {
                 let deleted = self.group.share_tombstones(|topic_id| topics.contains(&topic_id));
                 deleted.into_iter().for_each(|tombstone| self.record(tombstone));
             }
         }
         Ok(before)
+    }
+
+    /// Plans new start offsets, each with the leader epoch of the log that it refers to.
+    pub(crate) fn set_share_offsets(
+        &mut self,
+        offsets: &[(TopicIdPartition, Offset, LeaderEpoch)],
+    ) -> Result<(), GroupError> {
+        self.after_removals(RebalanceCause::TopicsChanged);
+        for (id, start_offset, leader_epoch) in offsets {
+            let name = self.metadata.topic_name(id.topic_id);
+            let topic = name.and_then(|name| self.metadata.topic(name));
+            let (_, count) = topic.ok_or(ErrorCode::UnknownTopicOrPartition)?;
+            self.create_share_states(id.topic_id, count);
+            let state = initial_state(Some(*start_offset));
+            self.store(*id, ShareSnapshot { leader_epoch: *leader_epoch, ..state });
+        }
+        Ok(())
     }
 
     /// Creates the missing states of a topic. Partitions that were added to a topic that the group

@@ -18,6 +18,7 @@ mod leader_change_logging;
 mod partition_change;
 mod reassign;
 mod replication_defaults;
+mod restore;
 mod slow_leader;
 #[cfg(test)]
 mod test_cluster;
@@ -38,5 +39,7 @@ pub use isolated_leader::LeaderIsolation;
 pub use leader_change_logging::{ElectionReason, LeaderChange};
 pub use reassign::Reassignment;
 pub use replication_defaults::MinInsync;
+pub(crate) use restore::INHERITED_SETTINGS;
+pub use restore::TopicToRestore;
 pub(crate) use topic_name::INTERNAL_TOPICS;
 pub use topic_name::{TOPIC_NAME_BYTES_MAX, check_topic_name, is_internal_topic};

@@ -1,0 +1,100 @@
+//! Reads the offsets of a shard from a restore point, and stores them for the restored topics.
+
+use std::sync::Arc;
+
+use tidelog_types::backup::{RestoredOffset, RestoredOffsets};
+use tidelog_types::{LeaderEpoch, Offset, TopicIdPartition};
+
+use super::{GroupShard, Planned};
+use crate::group::offsets;
+use crate::modern_request::GroupKind;
+use crate::record::{GroupRecord, OffsetCommitValue};
+use crate::request::{GroupResponse, Now, RequestId};
+
+/// A committed offset, or the start offset of a share group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StoredOffset<'a> {
+    /// The group id.
+    pub group_id: &'a str,
+    /// Whether the group is a share group.
+    pub is_share_group: bool,
+    /// The partition. An offset of an earlier release has no topic id.
+    pub id: TopicIdPartition,
+    /// The topic's name, which a share group doesn't store.
+    pub topic: &'a str,
+    /// The offset of the next record to consume.
+    pub offset: Offset,
+    /// The string that the client committed with it.
+    pub metadata: &'a str,
+}
+
+impl GroupShard {
+    /// Returns the offsets of all groups, ordered by group id.
+    pub fn stored_offsets(&self) -> impl Iterator<Item = StoredOffset<'_>> {
+        self.groups.iter().flat_map(|(group_id, entry)| {
+            let committed = entry.offsets.iter().map(|(topic, partition, value)| StoredOffset {
+                group_id,
+                is_share_group: false,
+                id: TopicIdPartition { topic_id: value.topic_id, partition },
+                topic,
+                offset: value.offset,
+                metadata: &value.metadata,
+            });
+            let shared = entry.modern.iter().flat_map(|group| group.share_offsets());
+            committed.chain(shared.filter_map(|(id, state)| {
+                let (offset, is_share_group) = (state.start_offset?, true);
+                Some(StoredOffset { group_id, is_share_group, id, topic: "", offset, metadata: "" })
+            }))
+        })
+    }
+
+    pub(super) fn plan_restored_offsets(
+        &self,
+        id: RequestId,
+        request: &RestoredOffsets,
+        now: Now,
+    ) -> Planned {
+        let RestoredOffsets { group_id, is_share_group, offsets } = request;
+        let named =
+            offsets.iter().filter_map(|it| Some((self.metadata.topic_name(it.id.topic_id)?, it)));
+        if *is_share_group {
+            let starts = named.filter_map(|(topic, it)| {
+                Some((it.id, it.offset, self.metadata.leader_epoch(topic, it.id.partition)?))
+            });
+            let (starts, group) =
+                (Vec::from_iter(starts), self.existing_or_new(GroupKind::Share, group_id));
+            let (planned, result) =
+                self.try_plan(group_id, group, now, |planner| planner.set_share_offsets(&starts));
+            return planned.with_reply(id, GroupResponse::OffsetsRestored(result.is_ok()));
+        }
+        if self.existing(GroupKind::Share, group_id).is_ok() {
+            return self.respond(id, GroupResponse::OffsetsRestored(false));
+        }
+        let interned = self.intern_group_id(group_id);
+        let records = Vec::from_iter(named.map(|(topic, it)| to_record(&interned, topic, it, now)));
+        let present = self.groups.get(group_id.as_str()).map(|entry| &entry.offsets);
+        let bytes = offsets::growth_of(present, &records);
+        let mut planned =
+            self.respond(id, GroupResponse::OffsetsRestored(true)).with_records(records);
+        planned.growth.bytes = bytes;
+        self.with_new_group(planned, group_id)
+    }
+}
+
+/// The commit time is the present, so that the offset doesn't expire right after the restore.
+fn to_record(group_id: &Arc<str>, topic: &str, restored: &RestoredOffset, now: Now) -> GroupRecord {
+    let value = OffsetCommitValue {
+        offset: restored.offset,
+        leader_epoch: LeaderEpoch::NONE,
+        metadata: restored.metadata.clone(),
+        commit_timestamp_ms: now.wall_ms,
+        expire_timestamp_ms: None,
+        topic_id: restored.id.topic_id,
+    };
+    GroupRecord::OffsetCommit {
+        group_id: Arc::clone(group_id),
+        topic: topic.into(),
+        partition: restored.id.partition,
+        value: Some(value),
+    }
+}

@@ -1,0 +1,276 @@
+//! Planning of a restore, of a whole cluster or of one topic.
+//!
+//! A new controller repeats the phase in progress, so each plan skips what exists already.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tidelog_types::{
+    BrokerEpoch, BrokerId, LeaderEpoch, ProducerId, TopicId, TopicIdPartition, Uuid,
+    backup::RestoreSource,
+    remote_log::{RemoteLog, SweepEpoch},
+};
+
+use super::topic_name::{check_topic_name, is_internal_topic};
+use crate::{
+    Controller, ControllerError, ControllerResult, EPOCH_JUMP, MetadataImage, MetadataRecord,
+    PRODUCER_ID_JUMP, StoreState,
+    control::{
+        configs::topic_config_records,
+        features::{GROUP_FEATURE, REMOTE_FEATURE, SECURITY_FEATURE},
+        limits::Usage,
+    },
+    image::{
+        backup::{PreparedCommit, Restore, RestorePhase, RestoredTopic},
+        remote::enables_tiering,
+    },
+    record::{ConfigResource, PartitionRegistration},
+    replica_placement::place_replicas,
+};
+
+/// The settings that decide which records a topic keeps. If the source's default of one differs
+/// from this cluster's, restored topics get it as their own setting.
+pub(crate) const INHERITED_SETTINGS: [&str; 3] =
+    ["cleanup.policy", "retention.bytes", "retention.ms"];
+
+/// The plan of a step, or the reason why the restore can't continue.
+type StepResult = ControllerResult<Result<(), ControllerError>>;
+
+/// One topic of a restore point.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TopicToRestore {
+    /// Its id in the point.
+    pub source_id: TopicId,
+    /// The id that it gets if this cluster has ever used `source_id`, or must not keep it.
+    pub new_id: TopicId,
+    /// Whether it should keep `source_id`.
+    pub keeps_id: bool,
+    /// Its name in this cluster.
+    pub name: String,
+    /// Its settings.
+    pub configs: BTreeMap<String, String>,
+    /// The source's defaults of topic settings.
+    pub defaults: BTreeMap<String, String>,
+    /// Its number of replicas, which is lowered if there are too few brokers.
+    pub replication_factor: usize,
+    /// The highest leader epoch of its partitions.
+    pub leader_epoch: LeaderEpoch,
+    /// One entry for each partition: its remote log, if it has one.
+    pub remote_logs: Vec<Option<RemoteLog>>,
+    /// The transactions that commit.
+    pub commits: Vec<PreparedCommit>,
+}
+
+impl MetadataImage {
+    /// Checks that a restore may begin: of a topic under this name, or else of a whole cluster.
+    ///
+    /// # Errors
+    /// If another restore runs, or this one would replace a topic or mix two clusters.
+    pub fn check_restore(&self, topic: Option<&str>) -> Result<(), ControllerError> {
+        let refuse = |text: String| Err(ControllerError::InvalidRequest(text));
+        if let Some(Restore { source, .. }) = self.backup().restore() {
+            let what = source.topic.as_ref().map_or("a cluster", |(_, name)| name);
+            return refuse(format!("the restore of {what} is still in progress; wait for its end"));
+        }
+        if let Some(name) = topic {
+            return self.check_restored_name(name);
+        }
+        match self.topics().iter().find(|topic| !is_internal_topic(topic.name())) {
+            None => Ok(()),
+            Some(topic) => refuse(format!(
+                "this cluster has topics, such as {}, and a backup is restored only into a new \
+                 cluster; start one with empty data directories",
+                topic.name()
+            )),
+        }
+    }
+
+    fn check_restored_name(&self, name: &str) -> Result<(), ControllerError> {
+        check_topic_name(name)?;
+        let topics = self.topics();
+        let text = match topics.get(name).map(|it| it.name()).or(topics.colliding_name(name)) {
+            _ if is_internal_topic(name) || name == "__cluster_metadata" => {
+                format!("{name} is an internal topic, which can't be restored")
+            }
+            Some(other) => format!(
+                "the topic {other} exists, and a restore never overwrites records; choose another \
+                 name with --as, or delete it first"
+            ),
+            None => return Ok(()),
+        };
+        Err(ControllerError::InvalidRequest(text))
+    }
+}
+
+impl Controller {
+    /// Plans the beginning of a restore. A repeated request changes nothing.
+    pub fn begin_restore(&self, source: RestoreSource) -> StepResult {
+        if self.image.backup().restore().is_some_and(|running| running.source == source) {
+            return ControllerResult::unchanged(Ok(()));
+        }
+        let plan = || {
+            self.image.check_restore(source.topic.as_ref().map(|(_, name)| name.as_str()))?;
+            let restore = Restore { source, phase: RestorePhase::Hold, error: None };
+            self.behind_feature(REMOTE_FEATURE, "Restores", vec![MetadataRecord::Restore(restore)])
+        };
+        to_result(plan())
+    }
+
+    /// Plans the next phase of the restore in progress.
+    pub fn advance_restore(&self, phase: RestorePhase) -> StepResult {
+        let restore = self.image.backup().restore().filter(|restore| restore.phase < phase);
+        let next = restore.map(|it| MetadataRecord::Restore(Restore { phase, ..it.clone() }));
+        to_result(Ok(Vec::from_iter(next)))
+    }
+
+    /// Plans to give up a restore whose topics have served no client yet, and removes those.
+    pub fn fail_restore(&self, error: String) -> StepResult {
+        let backup = self.image.backup();
+        let Some(restore) = backup.restore().filter(|it| it.phase < RestorePhase::Records) else {
+            return ControllerResult::unchanged(Ok(()));
+        };
+        let ended = Restore { phase: RestorePhase::Ended, error: Some(error), ..restore.clone() };
+        let removed =
+            backup.loading_topics().map(|(topic_id, _)| MetadataRecord::RemoveTopic { topic_id });
+        to_result(Ok(removed.chain([MetadataRecord::Restore(ended)]).collect()))
+    }
+
+    /// Plans those of a point's records that belong to no topic. A user who exists stays as it is.
+    /// All credentials of one user must be among the same `records`.
+    pub fn restore_cluster_records(&self, records: Vec<MetadataRecord>) -> StepResult {
+        let scram = self.image.scram();
+        let users = BTreeSet::from_iter(scram.iter().map(|(user, ..)| user));
+        let (mut security, mut groups, mut others) = (Vec::new(), Vec::new(), Vec::new());
+        for record in records {
+            match &record {
+                MetadataRecord::SaltSecret(_) if scram.salt_secret().is_some() => {}
+                MetadataRecord::ScramCredential { user, .. } if users.contains(user.as_str()) => {}
+                MetadataRecord::Acl { acl, .. } if self.image.acls().contains(acl) => {}
+                _ if record.is_security_record() => security.push(record),
+                MetadataRecord::Config { resource: ConfigResource::Group(_), .. } => {
+                    groups.push(record);
+                }
+                // The source may have allocated more ids after the point.
+                MetadataRecord::ProducerIds { next_producer_id, .. } => {
+                    let used = self.image.producer_ids().next().max(*next_producer_id);
+                    others.push(MetadataRecord::ProducerIds {
+                        broker_id: BrokerId(-1),
+                        broker_epoch: BrokerEpoch(-1),
+                        next_producer_id: ProducerId(used.0.saturating_add(PRODUCER_ID_JUMP)),
+                    });
+                }
+                _ => {}
+            }
+        }
+        let plan = || {
+            let security = self.behind_feature(SECURITY_FEATURE, "Users and ACLs", security)?;
+            let groups = self.behind_feature(GROUP_FEATURE, "The settings of groups", groups)?;
+            Ok([security, groups, others].concat())
+        };
+        to_result(plan())
+    }
+
+    /// Plans to skip past the source's sweep `epoch`. The sweep judges an object by the epoch in
+    /// its name, so it would keep those that are copied from the source for too long.
+    pub fn skip_sweep_epochs(&self, epoch: SweepEpoch, token: Uuid) -> StepResult {
+        let behind = self.image.remote().store().filter(|state| state.epoch < epoch);
+        let next = behind.map(|state| StoreState {
+            epoch,
+            token,
+            is_claimed: false,
+            next_token: None,
+            epoch_start_ms: state.running_ms,
+            ..state.clone()
+        });
+        to_result(Ok(Vec::from_iter(next.map(MetadataRecord::RemoteStore))))
+    }
+
+    /// Plans the creation of topics whose leaders must load them before they serve.
+    pub fn restore_topics(&self, topics: &[TopicToRestore]) -> StepResult {
+        let loading = self.image.backup().loading_topics();
+        let created = BTreeMap::from_iter(loading.map(|(id, state)| (state.source_id, id)));
+        let (mut records, mut usage) = (Vec::new(), self.usage(self.config.limits));
+        let mut first = self.image.topics().partition_count() as usize;
+        for topic in topics {
+            let topic_id = created.get(&topic.source_id).copied();
+            let topic_id = match topic_id {
+                Some(topic_id) => topic_id,
+                None => match self.create_restored(topic, first, &mut usage, &mut records) {
+                    Ok(topic_id) => topic_id,
+                    Err(error) => return ControllerResult::unchanged(Err(error)),
+                },
+            };
+            first += topic.remote_logs.len();
+            // These may go to a later Raft entry than their topic.
+            let ids = (0..).map(|partition| TopicIdPartition { topic_id, partition });
+            let logs = ids.zip(&topic.remote_logs).filter_map(|(id, log)| Some((id, (*log)?)));
+            let missing = logs.filter(|(id, _)| self.image.remote().log(*id).is_none());
+            if enables_tiering(&topic.configs) {
+                records.extend(missing.map(|(id, log)| MetadataRecord::RemoteLog { id, log }));
+            }
+        }
+        to_result(Ok(records))
+    }
+
+    /// Plans the end of these topics' loading, and the suspension of their retention until a time.
+    /// With `None`, it plans the end of that suspension.
+    pub fn retain_restored(&self, ids: &[TopicId], until_ms: Option<i64>) -> StepResult {
+        let records = ids.iter().filter_map(|&topic_id| {
+            let source_id = self.image.backup().topic(topic_id)?.source_id;
+            let state =
+                RestoredTopic { source_id, commits: Vec::new(), retained_until_ms: until_ms };
+            Some(MetadataRecord::RestoredTopic { topic_id, state: until_ms.map(|_| state) })
+        });
+        to_result(Ok(records.collect()))
+    }
+
+    fn create_restored(
+        &self,
+        topic: &TopicToRestore,
+        first: usize,
+        usage: &mut Usage,
+        records: &mut Vec<MetadataRecord>,
+    ) -> Result<TopicId, ControllerError> {
+        let TopicToRestore { source_id, name, .. } = topic;
+        self.image.check_restored_name(name)?;
+        let (topics, candidates) = (self.image.topics(), self.candidates());
+        let is_used = topics.get_by_id(*source_id).is_some()
+            || topics.deleted().any(|(deleted, _)| deleted == *source_id);
+        let topic_id = if topic.keeps_id && !is_used { *source_id } else { topic.new_id };
+        let factor = topic.replication_factor.min(candidates.len()).max(1);
+        let placed = place_replicas(&candidates, topic.remote_logs.len(), factor, first);
+        let placed = placed.map_err(|error| self.unable_to_place(factor, error))?;
+        usage.add_partitions(&placed)?;
+
+        let mut configs = topic.configs.clone();
+        // They name the source's brokers.
+        configs.retain(|key, _| !key.ends_with(".replication.throttled.replicas"));
+        for (key, value) in &topic.defaults {
+            if self.config.topic_defaults.get(key).is_some_and(|own| own != *value) {
+                configs.entry(key.clone()).or_insert_with(|| value.clone());
+            }
+        }
+        records.push(MetadataRecord::Topic { name: name.clone(), topic_id });
+        records.extend(topic_config_records(name, &configs));
+        // Clients may know later epochs of the source, and must notice that the log is shorter.
+        let leader_epoch = LeaderEpoch(topic.leader_epoch.0.saturating_add(EPOCH_JUMP));
+        for (partition, replicas) in (0..).zip(placed) {
+            let registration =
+                PartitionRegistration { leader_epoch, ..self.new_partition(replicas) };
+            records.push(MetadataRecord::Partition { topic_id, partition, registration });
+        }
+        if factor < topic.replication_factor {
+            records.extend(self.grow_later(topic_id));
+        }
+        let (source_id, commits) = (*source_id, topic.commits.clone());
+        let state = Some(RestoredTopic { source_id, commits, retained_until_ms: None });
+        records.push(MetadataRecord::RestoredTopic { topic_id, state });
+        Ok(topic_id)
+    }
+}
+
+fn to_result(planned: Result<Vec<MetadataRecord>, ControllerError>) -> StepResult {
+    match planned {
+        Ok(records) => ControllerResult { records, response: Ok(()) },
+        Err(error) => ControllerResult::unchanged(Err(error)),
+    }
+}
