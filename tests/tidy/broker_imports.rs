@@ -21,6 +21,7 @@ const FOLDERS: &[&str] = &[
     "coordinator",
     "transactions",
     "share",
+    "backup",
     "security",
     "api",
     "startup",

@@ -15,6 +15,7 @@
 //! too. Only `api` and `startup` name [`Broker`]. The `tidy` test checks both rules.
 
 mod api;
+mod backup;
 mod common;
 pub mod config;
 mod coordinator;

@@ -33,6 +33,7 @@ use crate::{
         timestamp_scan_thread::RecordWalker,
         unsupported_feature_logging::UnsupportedFeatureLog,
     },
+    backup::{BackupParts, BackupTasks, Backups},
     common::{clock::ClusterClock, timer_thread::TimerThread},
     config::{
         BrokerSettings, NodeSettings, listener_settings::ListenerKey, listeners::Listeners,
@@ -161,6 +162,7 @@ impl Broker {
             authorizer.clone(),
         );
         let (remote, tiering) = shared.start_tiering().unzip();
+        let backups = shared.start_backups(groups.handle.clone(), service.as_ref());
         let SharedState { image, replicas, metrics, controller, clock, cluster, .. } = shared;
         let (session_clock, session_metrics) = (Arc::clone(&clock), Arc::clone(&metrics));
         let fetch_sessions = FetchSessions::new(&settings.broker, session_clock, session_metrics);
@@ -203,6 +205,7 @@ impl Broker {
             transaction_tasks,
             remote,
             tiering,
+            backups,
             _timers: timers,
             traffic_sampler: OnceLock::new(),
             console,
@@ -318,7 +321,7 @@ impl SharedState {
 
     /// Starts the tiering task, if the node has a store.
     fn start_tiering(&self) -> Option<(Arc<RemoteStore>, TieringTask)> {
-        let (store, RemoteParts { sizes, is_in_data_dir, .. }) = self.remote.clone()?;
+        let (store, RemoteParts { is_in_data_dir, .. }) = self.remote.clone()?;
         let parts = MaintenanceParts {
             store: Arc::clone(&store),
             controller: self.controller.clone(),
@@ -329,7 +332,31 @@ impl SharedState {
             clock: Arc::clone(&self.clock),
             is_in_data_dir,
         };
-        Some((store, TieringTask::start(parts, Arc::clone(&self.replicas), sizes, &self.runtime)))
+        Some((store, TieringTask::start(parts, Arc::clone(&self.replicas), &self.runtime)))
+    }
+
+    /// Starts the tasks of backups and restores, if the node has a store.
+    fn start_backups(
+        &self,
+        groups: CoordinatorHandle<GroupRequest, GroupResponse>,
+        service: Option<&ClusterService>,
+    ) -> Option<(Arc<Backups>, BackupTasks)> {
+        let (replicas, wal, clock) = self.hosted();
+        let parts = BackupParts {
+            me: self.me,
+            store: Arc::clone(&self.remote.as_ref()?.0),
+            image: Arc::clone(&self.image),
+            replicas,
+            wal,
+            clock,
+            settings: Arc::clone(&self.settings),
+            controller: self.controller.clone(),
+            cluster: self.cluster.clone(),
+            groups,
+        };
+        let (backups, tasks) = Backups::start(parts, &self.runtime);
+        service.inspect(|service| service.accept_backup_requests(&backups));
+        Some((backups, tasks))
     }
 
     /// Connects the coordinators to the partition leaders.
@@ -401,16 +428,13 @@ pub(crate) fn assemble(parts: BrokerParts, features: Vec<SupportedFeature>) -> M
     let skew = metrics.clock_skew_seconds.clone();
     let cluster_clock = Arc::new(ClusterClock::new(clock, parts.peers.is_none(), skew));
     let clock = Arc::clone(&cluster_clock) as Arc<dyn Clock>;
-    let remote = parts.remote.as_ref().map(|remote| {
-        (
-            Arc::new(RemoteStore::new(Arc::clone(&remote.store), Arc::clone(&metrics))),
-            remote.clone(),
-        )
-    });
-    let reader = remote.as_ref().map(|(store, RemoteParts { sizes, .. })| {
-        // Uploads have the other half.
-        let bytes =
-            (settings.broker.remote_memory_max_bytes.unsigned_abs() / 2, sizes.block_bytes as u64);
+    // Transfers of whole objects have one half, and the cache of remote reads the other.
+    let half = settings.broker.remote_memory_max_bytes.unsigned_abs() / 2;
+    let new_store =
+        |remote: &RemoteParts| Arc::new(RemoteStore::new(remote, half, Arc::clone(&metrics)));
+    let remote = parts.remote.as_ref().map(|remote| (new_store(remote), remote.clone()));
+    let reader = remote.as_ref().map(|(store, _)| {
+        let bytes = (half, store.sizes.block_bytes as u64);
         Arc::new(RemoteReader::new(Arc::clone(store), Arc::clone(&image), runtime.clone(), bytes))
     });
     let replica_clock = Arc::clone(&clock);

@@ -15,17 +15,136 @@ pub enum BackupRequest {
     List,
     /// Deletes a hold on this cluster's prefix. The report is empty.
     Release {
-        /// The prefix of the cluster that wrote the hold.
+        /// The name of the hold.
         holder: String,
     },
+    /// Takes a restore point. If that lasts long, the report has no point, but a value for `after`.
+    Create {
+        /// [`BackupReport::after`], if the request is repeated.
+        after: Option<u64>,
+    },
+    /// Chooses a point, and describes what a restore of it would do.
+    Preview(PointQuery),
+    /// Reads a point's records for a few seconds.
+    Verify {
+        /// The point.
+        point: PointReference,
+        /// Where the previous request has stopped.
+        cursor: VerifyCursor,
+    },
+    /// Begins a restore, unless it is in progress. The report is empty.
+    Restore(PointReference),
+    /// Reports on the last restore.
+    Progress,
 }
 
-/// The contents of a remote store.
+/// The response to a [`BackupRequest`]. Each request fills only its own fields.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BackupReport {
     /// The prefixes of all clusters, in order.
     pub prefixes: Vec<PrefixReport>,
+    /// The point that was created or chosen.
+    pub point: Option<PointSummary>,
+    /// Identifies the point that is being created.
+    pub after: Option<u64>,
+    /// What was verified.
+    pub verified: Option<Verified>,
+    /// The last restore.
+    pub progress: Option<RestoreProgress>,
+}
+
+/// An operator's choice of a point.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct PointQuery {
+    /// The prefix, or `None` for the cluster's own.
+    pub prefix: Option<String>,
+    /// The point of exactly this time, or else the last complete one before it.
+    pub at_ms: Option<i64>,
+    /// One topic's name in the point, and its new name. Without a time, a deleted topic is
+    /// preferred.
+    pub topic: Option<(String, String)>,
+}
+
+/// A point, or one of its topics.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct PointReference {
+    /// The prefix.
+    pub prefix: String,
+    /// The name of the point's object.
+    pub name: String,
+    /// The topic's id in the point, and its new name.
+    pub topic: Option<(String, String)>,
+}
+
+/// What a point has, or one of its topics.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PointSummary {
+    /// The point.
+    pub reference: PointReference,
+    /// When it was taken, in milliseconds since 1970.
+    pub time_ms: i64,
+    /// The number of topics, without the internal ones.
+    pub topics: u64,
+    /// The number of their partitions.
+    pub partitions: u64,
+    /// The size of the records that a restore loads onto the disks of the leaders.
+    pub bytes: u64,
+    /// The size of the records that stay in the store.
+    pub tiered_bytes: u64,
+    /// The number of users.
+    pub users: u64,
+    /// The number of ACLs.
+    pub acls: u64,
+    /// The number of quotas.
+    pub quotas: u64,
+    /// The number of partitions that are in an earlier state. The point is partial if there is one.
+    pub failed_count: u64,
+    /// Some of those partitions, each with the reason.
+    pub failed: Vec<String>,
+    /// Whether the next point is likely to lack fewer of them.
+    pub is_catching_up: bool,
+    /// The time of the last complete point before this one.
+    pub previous_complete_ms: Option<i64>,
+    /// What else an operator should know before the restore.
+    pub notes: Vec<String>,
+    /// The reason why the cluster would refuse the restore.
+    pub obstacle: Option<String>,
+}
+
+/// The partitions that a verification has yet to read, by their positions in the point.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct VerifyCursor {
+    /// The partitions that it has begun, each with the offset to continue at.
+    pub begun: Vec<(usize, i64)>,
+    /// The first partition that it has not begun.
+    pub next: usize,
+}
+
+/// The result of one request to verify.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Verified {
+    /// The size of the records that were read.
+    pub bytes: u64,
+    /// The first damage of each damaged partition.
+    pub damage: Vec<String>,
+    /// `None` once all is read.
+    pub cursor: Option<VerifyCursor>,
+}
+
+/// The state of a restore.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RestoreProgress {
+    /// What it restores.
+    pub source: PointReference,
+    /// What it does now, or `None` once it has ended.
+    pub step: Option<String>,
+    /// The bytes that the leaders have yet to load, if all of them know.
+    pub remaining_bytes: Option<u64>,
+    /// The reason why it has failed, or why a step is being retried.
+    pub error: Option<String>,
 }
 
 /// The folder of one cluster.
@@ -35,9 +154,9 @@ pub struct PrefixReport {
     pub prefix: String,
     /// What the prefix is to the responding cluster.
     pub role: PrefixRole,
-    /// Its points, oldest first.
+    /// Its restore points, oldest first.
     pub points: Vec<PointReport>,
-    /// The prefixes of the clusters that have stopped its sweeps.
+    /// The names of the holds that stop its sweeps.
     pub holds: Vec<String>,
 }
 
@@ -54,17 +173,15 @@ pub enum PrefixRole {
     Other,
 }
 
-/// One point. Only its id is known if it is unreadable.
+/// One restore point.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct PointReport {
-    /// The point's object.
-    pub id: String,
+    /// The name of the point's object.
+    pub name: String,
     /// When it was taken, in milliseconds since 1970.
-    pub time_ms: Option<i64>,
-    /// The number of its remote logs.
-    pub partitions: Option<u64>,
-    /// The size of their records.
-    pub bytes: Option<u64>,
+    pub time_ms: i64,
+    /// Whether it has all partitions in their state at that time.
+    pub complete: bool,
 }
 
 /// Encodes a request or a report.

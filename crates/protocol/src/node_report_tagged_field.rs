@@ -46,9 +46,20 @@ pub struct NodeReport {
     pub offline_logs: Vec<OfflineLog>,
     /// Whether it checks ACLs. `None` if its release does not report that.
     pub has_authorizer: Option<bool>,
-    /// Whether tiered topics have their store in its data directory. This is no [`NodeProblem`],
+    /// Whether the cluster uses a store in this node's data directory. This is no [`NodeProblem`],
     /// because earlier releases take every unknown kind for a sign of bad health.
     pub is_store_on_data_disk: bool,
+    /// `None` while backups are off.
+    pub backups: Option<BackupStatus>,
+}
+
+/// The state of a cluster's backups.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BackupStatus {
+    /// How much the last complete restore point lacks, in whole seconds. `None` before the first.
+    pub age: Option<Duration>,
+    /// `backup.retention.ms`, in whole seconds.
+    pub retention: Duration,
 }
 
 /// One problem of a node.
@@ -109,7 +120,7 @@ pub enum NodeProblemKind {
     SlowFollower = 21,
     /// The volume of `wal.dir` has no room for `wal.max.bytes`.
     WalDiskTooSmall = 22,
-    /// A topic is tiered, and the node has no remote store.
+    /// A topic is tiered or backups are on, and the node has no remote store.
     NoRemoteStore = 23,
     /// Uploads, remote reads or new replicas fail, and a retry may succeed.
     RemoteStoreFailing = 24,
@@ -119,6 +130,10 @@ pub enum NodeProblemKind {
     RemoteSweepFailing = 26,
     /// An upload has been due for a long time.
     RemoteUploadLagging = 27,
+    /// The last complete restore point is too old.
+    BackupsLagging = 28,
+    /// A step of a restore fails.
+    RestoreFailing = 29,
 }
 
 /// How nodes authenticate each other.
@@ -209,6 +224,10 @@ impl NodeReport {
         put_list(&mut out, &self.offline_logs, put_offline_log);
         if let Some(has_authorizer) = self.has_authorizer {
             out.extend([has_authorizer, self.is_store_on_data_disk].map(u8::from));
+            put_list(&mut out, self.backups.as_slice(), |out, backups| {
+                put_list(out, backups.age.as_slice(), put_seconds);
+                put_seconds(out, &backups.retention);
+            });
         }
         BTreeMap::from([(TAG, out.into())])
     }
@@ -251,6 +270,8 @@ impl NodeProblemKind {
         (NodeProblemKind::RemoteLogDamaged, "remote_log_damaged"),
         (NodeProblemKind::RemoteSweepFailing, "remote_sweep_failing"),
         (NodeProblemKind::RemoteUploadLagging, "remote_upload_lagging"),
+        (NodeProblemKind::BackupsLagging, "backups_lagging"),
+        (NodeProblemKind::RestoreFailing, "restore_failing"),
     ];
 
     /// Creates a problem of this kind.
@@ -320,7 +341,12 @@ fn report(reader: &mut Reader<'_>) -> Result<NodeReport> {
         offline_logs: reader.list(offline_log)?,
         has_authorizer: reader.int8().ok().map(|flag| flag != 0),
         is_store_on_data_disk: reader.int8().is_ok_and(|flag| flag != 0),
+        backups: reader.list(backup_status).unwrap_or_default().pop(),
     })
+}
+
+fn backup_status(reader: &mut Reader<'_>) -> Result<BackupStatus> {
+    Ok(BackupStatus { age: reader.list(Reader::seconds)?.pop(), retention: reader.seconds()? })
 }
 
 fn broker_id(reader: &mut Reader<'_>) -> Result<BrokerId> {
@@ -377,6 +403,10 @@ mod tests {
             wall_ms: 1 << 40,
             has_authorizer: Some(true),
             is_store_on_data_disk: true,
+            backups: Some(BackupStatus {
+                age: Some(Duration::from_secs(4)),
+                retention: Duration::from_secs(9),
+            }),
             has_metadata_leader: true,
             voters: vec![BrokerId(1), BrokerId(3)],
             problems: NodeProblemKind::ALL.iter().map(|(kind, _)| kind.with_detail("é")).collect(),
@@ -403,11 +433,12 @@ mod tests {
         };
         let field = report.to_tagged_fields()[&TAG].clone();
         let decode = |field: Bytes| NodeReport::from_tagged_fields(&[(TAG, field)].into());
-        let without_tiering = NodeReport { is_store_on_data_disk: false, ..report.clone() };
+        let without_tiering =
+            NodeReport { is_store_on_data_disk: false, backups: None, ..report.clone() };
         let of_release_3 = NodeReport { has_authorizer: None, ..without_tiering.clone() };
-        assert_eq!(decode(field.slice(..field.len() - 1)), Some(without_tiering));
-        assert_eq!(decode(field.slice(..field.len() - 2)), Some(of_release_3));
-        for length in 0..field.len() - 2 {
+        assert_eq!(decode(field.slice(..field.len() - 5)), Some(without_tiering));
+        assert_eq!(decode(field.slice(..field.len() - 6)), Some(of_release_3));
+        for length in 0..field.len() - 6 {
             assert_eq!(decode(field.slice(..length)), None, "{length}");
         }
         assert_eq!(decode([&field[..], b"of a later release"].concat().into()), Some(report));

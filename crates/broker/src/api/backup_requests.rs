@@ -1,10 +1,10 @@
-//! Serves `tidelog backup`: lists the contents of the remote store, and releases holds.
+//! Serves `tidelog backup` and `tidelog topic restore`.
 
 use std::sync::Arc;
 
 use futures_util::future::try_join_all;
 use kafka_protocol::messages::DescribeClusterResponse;
-use tidelog_metadata::StoreState;
+use tidelog_metadata::{StoreState, control::features::REMOTE_FEATURE};
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::backup_tagged_field::{
     BackupReport, BackupRequest, PointReport, PrefixReport, PrefixRole, to_tagged_fields,
@@ -13,7 +13,7 @@ use tidelog_remote::keys;
 use tidelog_types::{
     ErrorCode,
     acl::{AclOperation, Resource},
-    remote_log::RemoteLog,
+    backup::{PeerBackupRequest, PeerBackupResponse, PointName, RestoreSource},
 };
 use tracing::info;
 
@@ -23,15 +23,12 @@ use super::{
     request_context::{RequestContext, message},
 };
 use crate::{
+    backup::{Backups, Rejection, to_source, unavailable},
     remote_store::{RemoteError, RemoteStore},
-    tiering::read_point,
 };
 
-/// How many prefixes are read at once. Each has one point in memory.
+/// How many prefixes are listed at once.
 const PREFIXES_IN_FLIGHT: usize = 4;
-
-/// The error code and message of a failed request.
-type Rejection = (ErrorCode, String);
 
 /// Responds to a DescribeCluster request that carries a [`BackupRequest`].
 pub(super) fn respond(
@@ -41,7 +38,7 @@ pub(super) fn respond(
 ) -> Handled {
     respond_with(async move {
         let mut response = DescribeClusterResponse::default();
-        match execute(&broker, &context, request).await {
+        match Box::pin(execute(&broker, &context, request)).await {
             Ok(report) => response.unknown_tagged_fields = to_tagged_fields(&report),
             Err((code, text)) => {
                 response.error_code = context.error(&broker.metrics, code);
@@ -61,50 +58,125 @@ async fn execute(
         let code = ErrorCode::ClusterAuthorizationFailed;
         return Err((code, code.text().to_owned()));
     }
-    let Some(store) = &broker.remote else {
+    let Some((store, (backups, _))) = broker.remote.as_ref().zip(broker.backups.as_ref()) else {
         let text = "this node has no remote store; set remote.storage.url on every node";
         return Err((ErrorCode::InvalidRequest, text.to_owned()));
     };
-    let state = broker.image.load().remote().store().cloned();
-    match request {
-        BackupRequest::List => list(store, state.as_ref()).await.map_err(unavailable),
-        BackupRequest::Release { holder } => {
-            let key = find_hold(store, state.as_ref(), &holder).await?;
-            // A task of its own, so that the audit log has the deletion even if the client leaves.
-            let (store, audit) = (Arc::clone(store), Arc::clone(&broker.audit));
-            let (principal, address) = (context.principal.clone(), context.client_address().ip());
-            let release = tokio::spawn(async move {
-                let deleted = store.delete(vec![key]).await;
-                let (change, result) = (format!("release the hold of {holder}"), deleted.is_ok());
-                let result = result.then_some(ErrorCode::None);
-                audit.change(&principal, address, "DescribeCluster", &change, result);
-                deleted.inspect(|()| info!(holder, "released a hold in the remote store"))
-            });
-            let stopped = |_| Err(RemoteError::Other("the node is stopping".to_owned()));
-            release.await.unwrap_or_else(stopped).map_err(unavailable)?;
-            Ok(BackupReport::default())
-        }
+    // The controller may be of a release that lacks the requests.
+    if let Some(node) = broker.image.load().broker_without(REMOTE_FEATURE) {
+        return Err((ErrorCode::InvalidRequest, format!("node {node} must be upgraded first")));
     }
+    let (state, mut report) =
+        (broker.image.load().remote().store().cloned(), BackupReport::default());
+    match request {
+        BackupRequest::List => {
+            report.prefixes = list(store, state.as_ref()).await.map_err(|it| unavailable(&it))?;
+        }
+        BackupRequest::Release { holder } => {
+            let (key, store) = (find_hold(broker, store, &holder).await?, Arc::clone(store));
+            audited(broker, context, format!("release the hold of {holder}"), async move {
+                store.delete(vec![key]).await.map_err(|error| unavailable(&error))?;
+                info!(holder, "released a hold in the remote store");
+                Ok(())
+            })
+            .await?;
+        }
+        BackupRequest::Create { after } => return create(broker, backups, after).await,
+        BackupRequest::Preview(query) => report.point = Some(backups.preview(query).await?),
+        BackupRequest::Verify { point, cursor } => {
+            report.verified = Some(backups.verify(&to_source(point)?, cursor).await?);
+        }
+        BackupRequest::Restore(point) => {
+            restore(broker, context, backups, to_source(point)?).await?
+        }
+        BackupRequest::Progress => report.progress = backups.progress().await,
+    }
+    Ok(report)
+}
+
+async fn create(
+    broker: &Broker,
+    backups: &Arc<Backups>,
+    after: Option<u64>,
+) -> Result<BackupReport, Rejection> {
+    let response = backups.send_to_controller(PeerBackupRequest::CreatePoint { after }).await?;
+    let PeerBackupResponse::PointCreated { after, point } = response else {
+        return Err((
+            ErrorCode::UnknownServerError,
+            "the controller has taken no point".to_owned(),
+        ));
+    };
+    let mut report = BackupReport { after: Some(after), ..BackupReport::default() };
+    let prefix = broker.image.load().remote().store().map(|state| state.prefix.clone());
+    if let Some((prefix, point)) = prefix.zip(point) {
+        report.point = Some(backups.describe(&RestoreSource { prefix, point, topic: None }).await?);
+    }
+    Ok(report)
+}
+
+async fn restore(
+    broker: &Broker,
+    context: &RequestContext,
+    backups: &Arc<Backups>,
+    source: RestoreSource,
+) -> Result<(), Rejection> {
+    if let Some(obstacle) = backups.describe(&source).await?.obstacle {
+        return Err((ErrorCode::InvalidRequest, obstacle));
+    }
+    let what =
+        source.topic.as_ref().map_or("the cluster".to_owned(), |it| format!("topic {}", it.1));
+    let change =
+        format!("restore {what} from {}", keys::restore_point(&source.prefix, source.point));
+    let backups = Arc::clone(backups);
+    audited(broker, context, change, async move { backups.begin_restore(source).await }).await
+}
+
+/// Makes a change in a task of its own, so that the audit log has it even if the client leaves.
+async fn audited(
+    broker: &Broker,
+    context: &RequestContext,
+    description: String,
+    change: impl Future<Output = Result<(), Rejection>> + Send + 'static,
+) -> Result<(), Rejection> {
+    let audit = Arc::clone(&broker.audit);
+    let (principal, address) = (context.principal.clone(), context.client_address().ip());
+    let task = tokio::spawn(async move {
+        let result = change.await;
+        let code = match &result {
+            Ok(()) => Some(ErrorCode::None),
+            Err((ErrorCode::KafkaStorageError, _)) => None, // it may still take effect
+            Err((code, _)) => Some(*code),
+        };
+        audit.change(&principal, address, "DescribeCluster", &description, code);
+        result
+    });
+    task.await.unwrap_or_else(|_| Err(unavailable(&RemoteError::stopping())))
 }
 
 /// Returns the key of a hold on this cluster's prefix. Only a listed name becomes part of a key.
 async fn find_hold(
+    broker: &Broker,
     store: &RemoteStore,
-    state: Option<&StoreState>,
     holder: &str,
 ) -> Result<String, Rejection> {
-    if let Some(StoreState { prefix, .. }) = state
-        && holders(store, prefix).await.map_err(unavailable)?.iter().any(|it| it == holder)
-    {
-        return Ok(keys::hold(prefix, holder));
+    let image = broker.image.load_full();
+    let missing =
+        || (ErrorCode::ResourceNotFound, "this cluster's prefix has no such hold".to_owned());
+    let prefix = &image.remote().store().ok_or_else(missing)?.prefix;
+    let listed = holders(store, prefix).await.map_err(|error| unavailable(&error))?;
+    let key = keys::hold(prefix, listed.iter().find(|it| *it == holder).ok_or_else(missing)?);
+    let own = image.backup().restore().zip(image.cluster().cluster_id());
+    if own.is_some_and(|(restore, id)| keys::restore_hold(&restore.source.prefix, id) == key) {
+        let text = "this cluster's own restore needs the hold; delete its topic to cancel it";
+        return Err((ErrorCode::InvalidRequest, text.to_owned()));
     }
-    Err((ErrorCode::ResourceNotFound, "this cluster's prefix has no such hold".to_owned()))
+    Ok(key)
 }
 
 async fn list(
     store: &RemoteStore,
     state: Option<&StoreState>,
-) -> Result<BackupReport, RemoteError> {
+) -> Result<Vec<PrefixReport>, RemoteError> {
     let mut names = store.list("").await?.folders;
     names.retain(|name| keys::is_prefix(name));
     names.sort_unstable();
@@ -112,7 +184,7 @@ async fn list(
     for group in names.chunks(PREFIXES_IN_FLIGHT) {
         prefixes.extend(try_join_all(group.iter().map(|it| describe(store, state, it))).await?);
     }
-    Ok(BackupReport { prefixes })
+    Ok(prefixes)
 }
 
 async fn describe(
@@ -125,25 +197,12 @@ async fn describe(
         Some(state) if state.sources.contains(prefix) => PrefixRole::Source,
         _ => PrefixRole::Other,
     };
-    let objects = store.list(&keys::points_folder(prefix)).await?.objects;
-    let mut ids = Vec::from_iter(objects.iter().filter_map(|(name, _)| keys::parse_point(name)));
-    ids.sort_unstable();
-    let mut points = Vec::new();
-    for id in ids {
-        let point = match read_point(store, prefix, id).await {
-            Err(error) if error.is_missing() => continue, // a sweep has just deleted it
-            Err(error) if error.is_damage() => None,
-            read => Some(read?),
-        };
-        let logs = point.as_ref().map(|point| &point.logs);
-        points.push(PointReport {
-            id: id.to_string(),
-            time_ms: point.as_ref().map(|point| point.time_ms),
-            partitions: logs.map(|logs| logs.len() as u64),
-            bytes: logs
-                .map(|logs| logs.values().map(RemoteLog::bytes).fold(0, u64::saturating_add)),
-        });
-    }
+    let report = |name: PointName| PointReport {
+        name: name.to_string(),
+        time_ms: name.time_ms,
+        complete: name.is_complete,
+    };
+    let points = store.restore_points(prefix).await?.into_iter().map(report).collect();
     Ok(PrefixReport { prefix: prefix.clone(), role, points, holds: holders(store, prefix).await? })
 }
 
@@ -152,8 +211,4 @@ async fn holders(store: &RemoteStore, prefix: &str) -> Result<Vec<String>, Remot
     let mut names = Vec::from_iter(holds.into_iter().map(|(name, _)| name));
     names.sort_unstable();
     Ok(names)
-}
-
-fn unavailable(error: RemoteError) -> Rejection {
-    (ErrorCode::KafkaStorageError, error.to_string())
 }

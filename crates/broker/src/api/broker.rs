@@ -33,6 +33,7 @@ use super::{
     unsupported_feature_logging::UnsupportedFeatureLog,
 };
 use crate::{
+    backup::{BackupTasks, Backups},
     common::timer_thread::TimerThread,
     config::{NodeSettings, dynamic_config},
     coordinator::{group::GroupCoordinator, transaction::TransactionCoordinator},
@@ -89,9 +90,10 @@ pub struct Broker {
     pub(crate) transaction_coordinator: TransactionCoordinator,
     pub(crate) transactions: Arc<Transactions>,
     pub(crate) transaction_tasks: TransactionTasks,
-    /// `None` on a node without a store, as is `tiering`.
+    /// `None` on a node without a store, as are `tiering` and `backups`.
     pub(crate) remote: Option<Arc<RemoteStore>>,
     pub(crate) tiering: Option<TieringTask>,
+    pub(crate) backups: Option<(Arc<Backups>, BackupTasks)>,
     /// The threads of retention, compaction and sampled metrics.
     pub(crate) _timers: Vec<TimerThread>,
     /// Set by the server once the broker has started.
@@ -251,6 +253,7 @@ impl Broker {
     pub fn stop_coordinators(&self) {
         self.transaction_tasks.stop();
         self.tiering.iter().for_each(TieringTask::stop);
+        self.backups.iter().for_each(|(_, tasks)| tasks.stop());
         self.shares.stop();
         self.groups.stop();
         self.transaction_coordinator.stop();

@@ -78,12 +78,14 @@ impl Broker {
             offline_logs,
             has_authorizer: Some(self.has_authorizer()),
             is_store_on_data_disk: self.is_store_on_data_disk(),
+            backups: self.backup_status(),
             wall_ms: self.clock.wall_ms(),
         }
     }
 
     /// Updates the metrics of problems and limits.
     pub(super) fn export_health(&self) {
+        self.export_backup_age();
         let (limits, logs) = (self.limits(), &self.metrics.logs);
         let problems = [self.problems(&limits), self.remote_store_problems(&|_| false)];
         let mut kinds = Vec::from_iter(problems.iter().flatten().map(|problem| problem.kind));

@@ -13,11 +13,12 @@ use tidelog_metadata::{RegisterBrokerRequest, decode_registration};
 use tidelog_net::request_handler_trait::{CloseReason, Handled, PendingReply, Reply};
 use tidelog_peers::{ClientRequest, NodeInfo, OffsetsQuery, PeerService, Request, Response};
 use tidelog_protocol::Outgoing;
-use tidelog_types::{ErrorCode, Principal};
+use tidelog_types::{ErrorCode, Principal, backup::PeerBackupRequest};
 use tokio::{sync::oneshot, time::timeout_at};
 
 use super::{broker::Broker, console_relay, dispatch, forwarding::is_for_next_controller};
 use crate::{
+    backup::Backups,
     common::spawn_blocking::spawn_blocking,
     coordinator::group::lag_offset_lookup::look_up,
     lifecycle::{BrokerRequest, Cluster, LifecycleManager},
@@ -36,6 +37,8 @@ pub(crate) struct ClusterService {
     /// Set once the coordinators run.
     transactions: Arc<OnceLock<Weak<Transactions>>>,
     shares: Arc<OnceLock<Weak<ShareGroups>>>,
+    /// Set once the broker has started, if it has a remote store.
+    backups: Arc<OnceLock<Weak<Backups>>>,
     /// Set once the broker serves requests.
     broker: Arc<OnceLock<Weak<Broker>>>,
 }
@@ -48,6 +51,7 @@ impl ClusterService {
             replication: Arc::default(),
             transactions: Arc::default(),
             shares: Arc::default(),
+            backups: Arc::default(),
             broker: Arc::default(),
         };
         cluster.join(registering, Arc::new(service.clone()));
@@ -69,6 +73,11 @@ impl ClusterService {
     /// Starts accepting share state and dead letters.
     pub fn accept_share_requests(&self, shares: &Arc<ShareGroups>) {
         assert!(self.shares.set(Arc::downgrade(shares)).is_ok(), "the broker was started twice");
+    }
+
+    /// Starts accepting requests about backups and restores.
+    pub fn accept_backup_requests(&self, backups: &Arc<Backups>) {
+        assert!(self.backups.set(Arc::downgrade(backups)).is_ok(), "the broker was started twice");
     }
 
     /// Starts accepting client requests that other brokers forward.
@@ -138,6 +147,7 @@ async fn handle_peer_request(
         (Request::Console { principal, request }, _) => {
             serve_console(service, principal, request).await
         }
+        (Request::Backup(request), _) => serve_backups(service, request).await,
         _ if !cluster.is_active_controller() => cluster.not_leader(),
         (Request::Forward(request), _) => {
             serve_forwarded(service, Principal::anonymous(), request).await
@@ -188,6 +198,27 @@ async fn serve_shares(service: &ClusterService, request: Request) -> Result<Resp
     let shares = service.shares.get().and_then(Weak::upgrade).ok_or(unavailable)?;
     let response = service.cluster.runtime.spawn(async move { shares.serve_broker(request).await });
     response.await.unwrap_or(Err(unavailable))
+}
+
+/// Serves a request about backups, also on the client runtime.
+async fn serve_backups(service: &ClusterService, request: PeerBackupRequest) -> Response {
+    let cluster = &service.cluster;
+    let is_for_controller = matches!(
+        request,
+        PeerBackupRequest::CreatePoint { .. } | PeerBackupRequest::BeginRestore(_)
+    );
+    if is_for_controller && !cluster.is_active_controller() {
+        return cluster.not_leader();
+    }
+    let Some(backups) = service.backups.get().and_then(Weak::upgrade) else {
+        let text = "a node is starting, or has no remote.storage.url".to_owned();
+        return rejection(ErrorCode::KafkaStorageError, text);
+    };
+    match cluster.runtime.spawn(async move { backups.serve(request).await }).await {
+        Ok(Ok(response)) => Response::Backup(response),
+        Ok(Err((ErrorCode::NotController, _))) | Err(_) => cluster.not_leader(),
+        Ok(Err((code, message))) => rejection(code, message),
+    }
 }
 
 /// Serves a request of another node's console, also on the client runtime.
@@ -249,6 +280,7 @@ async fn send_to_metadata_thread(cluster: &Cluster, from: &NodeInfo, request: Re
         | Request::ShareState(_)
         | Request::AppendDeadLetters { .. }
         | Request::WriteMarkers(_)
+        | Request::Backup(_)
         | Request::Verify(_)
         | Request::FindTransactions { .. } => {
             unreachable!("a non-controller request was routed to the controller")

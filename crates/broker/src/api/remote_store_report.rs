@@ -1,14 +1,21 @@
-//! The part of a node's report that is about tiered storage.
+//! The part of a node's report that is about tiered storage and backups.
 
 use std::time::Duration;
 
-use tidelog_protocol::node_report_tagged_field::{NodeProblem, NodeProblemKind as Kind};
+use tidelog_protocol::node_report_tagged_field::{
+    BackupStatus, NodeProblem, NodeProblemKind as Kind,
+};
 
 use super::broker::Broker;
-use crate::remote_store::{Activity, Failure};
+use crate::{
+    backup::BackupSettings,
+    remote_store::{Activity, Failure},
+};
 
 /// How long an upload may be due before it is reported, as in `operations/alerts.yml`.
 const UPLOAD_LAG_MAX: Duration = Duration::from_mins(10);
+/// How much older than three intervals the last complete restore point may be, as in that file.
+const BACKUP_LAG_MAX: Duration = Duration::from_mins(5);
 /// The most partitions that the report names for one activity.
 const NAMED_MAX: usize = 3;
 /// The length at which the text of an error is truncated. A store may respond with a whole page.
@@ -21,8 +28,9 @@ impl Broker {
         is_visible: &dyn Fn(&str) -> bool,
     ) -> Vec<NodeProblem> {
         let Some(store) = &self.remote else {
-            let detail = "it has no remote.storage.url, but the cluster has tiered topics";
-            let missing = self.has_tiered_topic().then(|| Kind::NoRemoteStore.with_detail(detail));
+            let detail =
+                "it has no remote.storage.url, but the cluster has tiered topics or backups";
+            let missing = self.needs_store().then(|| Kind::NoRemoteStore.with_detail(detail));
             return Vec::from_iter(missing);
         };
         let mut problems = failure_problems(&store.health.failures(), is_visible);
@@ -33,17 +41,55 @@ impl Broker {
                 format!("an upload to the remote store has been due for {minutes} minutes");
             problems.push(Kind::RemoteUploadLagging.with_detail(detail));
         }
+        // One node is enough to report what all of them know.
+        let is_controller = self.cluster.as_ref().is_none_or(|it| it.is_active_controller());
+        if let Some((settings, age)) = self.backup_age()
+            && is_controller
+            && age > 3 * settings.interval + BACKUP_LAG_MAX
+        {
+            let minutes = age.as_secs() / 60;
+            let detail =
+                format!("the cluster has taken no complete restore point for {minutes} minutes");
+            problems.push(Kind::BackupsLagging.with_detail(detail));
+        }
         problems
     }
 
-    /// Returns whether a tiered topic has its store in this node's data directory.
-    pub(super) fn is_store_on_data_disk(&self) -> bool {
-        let is_in_data_dir = self.image.load().remote().store().is_some_and(|it| it.is_in_data_dir);
-        is_in_data_dir && self.has_tiered_topic()
+    /// Returns the state of backups, unless they are off.
+    pub(super) fn backup_status(&self) -> Option<BackupStatus> {
+        let (settings, age) = self.backup_age()?;
+        let has_point = self.image.load().backup().chain().complete.is_some();
+        let retention = Duration::from_millis(settings.schedule.retention_ms);
+        Some(BackupStatus { age: has_point.then_some(age), retention })
     }
 
-    fn has_tiered_topic(&self) -> bool {
-        self.replicas.topics().iter().any(|topic| topic.settings.remote_storage_enable)
+    /// Updates the metrics of backups that follow from the metadata.
+    pub(super) fn export_backup_age(&self) {
+        let (interval, age) =
+            self.backup_age().map(|(it, age)| (it.interval, age)).unwrap_or_default();
+        self.metrics.remote.backup_interval_seconds.set(interval.as_secs().cast_signed());
+        self.metrics.remote.backup_age_seconds.set(age.as_secs().cast_signed());
+    }
+
+    /// Returns the settings and the time since the last complete point, unless backups are off.
+    fn backup_age(&self) -> Option<(BackupSettings, Duration)> {
+        let image = self.image.load();
+        let settings = BackupSettings::of(&self.settings, &image, self.identity.node_id);
+        let current_ms = image.backup().chain().current_ms;
+        let age_ms = current_ms.map_or(0, |ms| self.clock.wall_ms().saturating_sub(ms).max(0));
+        let age = Duration::from_millis(age_ms.unsigned_abs());
+        (settings.is_enabled || current_ms.is_some()).then_some((settings, age))
+    }
+
+    /// Returns whether tiered topics or backups have their store in this node's data directory.
+    pub(super) fn is_store_on_data_disk(&self) -> bool {
+        let is_in_data_dir = self.image.load().remote().store().is_some_and(|it| it.is_in_data_dir);
+        is_in_data_dir && self.needs_store()
+    }
+
+    fn needs_store(&self) -> bool {
+        self.backup_age().is_some()
+            || self.replicas.topics().iter().any(|topic| topic.settings.remote_storage_enable)
     }
 }
 
@@ -55,12 +101,16 @@ fn failure_problems(failures: &[Failure], is_visible: &dyn Fn(&str) -> bool) -> 
         let (damage, outage): (Vec<_>, Vec<_>) = failures.iter().partition(|it| it.is_damage());
         let kind = match failures[0].activity {
             Activity::Maintain => Kind::RemoteSweepFailing,
-            Activity::Upload | Activity::Read | Activity::Replicate => Kind::RemoteStoreFailing,
+            Activity::Restore => Kind::RestoreFailing,
+            Activity::Upload | Activity::Read | Activity::Replicate | Activity::Backup => {
+                Kind::RemoteStoreFailing
+            }
         };
+        let damage_kind = if kind == Kind::RestoreFailing { kind } else { Kind::RemoteLogDamaged };
         problems.extend(describe(&outage, is_visible).map(|it| kind.with_detail(it)));
         let (named, rest) = damage.split_at(damage.len().min(NAMED_MAX));
         let details = named.chunks(1).chain([rest]).filter_map(|it| describe(it, is_visible));
-        problems.extend(details.map(|it| Kind::RemoteLogDamaged.with_detail(it)));
+        problems.extend(details.map(|it| damage_kind.with_detail(it)));
     }
     problems.dedup();
     problems
@@ -74,6 +124,8 @@ fn describe(failures: &[&Failure], is_visible: &dyn Fn(&str) -> bool) -> Option<
         Activity::Read => "remote reads fail",
         Activity::Replicate => "loading the manifest fails",
         Activity::Maintain => "maintenance of the remote store fails",
+        Activity::Backup => "backups fail",
+        Activity::Restore => "the restore fails",
     };
     let visible = failures.iter().filter(|it| topic_of(&it.subject).is_none_or(is_visible));
     let named = Vec::from_iter(visible.take(NAMED_MAX));

@@ -1,6 +1,7 @@
 //! Helpers that all other folders may use: clocks, blocking work, random ids and shared limits.
 
 pub(crate) mod clock;
+pub(crate) mod concurrently;
 pub(crate) mod decompression_limits;
 mod safe_deletion_time;
 pub(crate) mod spawn_blocking;
@@ -26,4 +27,11 @@ pub fn random_uuid() -> Uuid {
             return id;
         }
     }
+}
+
+/// Returns 64 random bits.
+pub(crate) fn random_u64() -> u64 {
+    // Each half of a UUID has some fixed bits.
+    let (high, low) = uuid::Uuid::new_v4().as_u64_pair();
+    high ^ low
 }

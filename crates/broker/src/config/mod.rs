@@ -341,8 +341,13 @@ settings! {
         remote_log_manager_fetch_max_bytes_per_second: i64 =
             "remote.log.manager.fetch.max.bytes.per.second",
             Kind::Long { min: 1, max: i64::MAX }, "9223372036854775807", dynamic;
-        /// How long deleted records stay in the remote store, in milliseconds. A copy of a data
-        /// directory can read its tiered records for as long.
+        /// Whether the cluster writes restore points of all its data to the remote store.
+        backup_enable: bool = "backup.enable", Kind::Boolean, "false", dynamic;
+        /// The time between two restore points, in milliseconds.
+        backup_interval_ms: i64 = "backup.interval.ms",
+            Kind::Long { min: 1000, max: i32::MAX as i64 }, "60000", dynamic;
+        /// How long restore points and deleted records stay in the remote store, in milliseconds.
+        /// A copy of a data directory can read its tiered records for as long.
         backup_retention_ms: i64 = "backup.retention.ms",
             Kind::Long { min: 1000, max: i64::MAX }, "259200000", dynamic;
         /// Interval between checks for records to delete, because of their age or because of their

@@ -9,5 +9,8 @@
 //!   sockets are not read. A full shard rejects requests, and doesn't delay the other shards.
 
 pub(crate) mod group;
+mod internal_topics;
 pub(crate) mod runtime;
 pub(crate) mod transaction;
+
+pub(crate) use self::internal_topics::CoordinatorKind;

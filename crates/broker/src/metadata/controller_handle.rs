@@ -348,7 +348,7 @@ impl ControllerHandle {
     }
 
     /// Queues a request to be planned. `items` is its size for the queue limit.
-    fn plan<T: Send + 'static>(
+    pub fn plan<T: Send + 'static>(
         &self,
         items: usize,
         planning: impl FnOnce(&Controller) -> ControllerResult<T> + Send + 'static,

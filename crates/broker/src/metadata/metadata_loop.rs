@@ -434,7 +434,7 @@ impl RunningLoop {
     }
 
     fn next_producer_id(&mut self, reply: ReplyTo<ProducerId>) {
-        if !self.producer_ids.allocate(reply) {
+        if !self.producer_ids.allocate(reply, self.image.producer_ids().next()) {
             return;
         }
         let me = self.inputs.registration.broker_id;

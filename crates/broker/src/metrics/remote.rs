@@ -1,8 +1,8 @@
-//! The metrics of tiered storage.
+//! The metrics of tiered storage and backups.
 
-use prometheus::{IntCounter, IntCounterVec, IntGauge, Registry};
+use prometheus::{Histogram, IntCounter, IntCounterVec, IntGauge, Registry};
 use tidelog_base::{
-    metrics::{counter, counters, gauge},
+    metrics::{counter, counters, gauge, histogram},
     metrics_table,
 };
 
@@ -12,12 +12,13 @@ type Labels = [(&'static str, &'static [&'static str]); 2];
 const REQUEST_LABELS: Labels =
     [("action", &["copy", "delete", "list", "read", "write"]), ("outcome", &["failed", "ok"])];
 const FAILURE_LABELS: Labels = [
-    ("activity", &["maintain", "read", "replicate", "upload"]),
+    ("activity", &["backup", "maintain", "read", "replicate", "restore", "upload"]),
     ("cause", &["damage", "unavailable"]),
 ];
+const PAUSE_SECONDS: &[f64] = &[0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.4];
 
 metrics_table! {
-    /// The metrics of tiered storage.
+    /// The metrics of tiered storage and backups.
     pub struct RemoteMetrics {
         /// Requests to the remote store, by action and outcome. Retries within one don't count.
         pub requests: IntCounterVec =
@@ -37,6 +38,13 @@ metrics_table! {
         pub lag_seconds: IntGauge = gauge("tidelog_remote_upload_lag_seconds");
         /// Memory for uploads and cached remote reads. Its limit is remote.memory.max.bytes.
         pub memory_bytes: IntGauge = gauge("tidelog_remote_memory_bytes");
+        /// Seconds since the last complete restore point, or since backups began; 0 if off.
+        pub backup_age_seconds: IntGauge = gauge("tidelog_backup_age_seconds");
+        /// backup.interval.ms in seconds, or 0 while backups are off.
+        pub backup_interval_seconds: IntGauge = gauge("tidelog_backup_interval_seconds");
+        /// How long this node's leaders have delayed acknowledgements for a restore point.
+        pub backup_pause_seconds: Histogram =
+            histogram("tidelog_backup_pause_seconds", PAUSE_SECONDS);
     }
 }
 

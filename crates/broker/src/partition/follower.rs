@@ -49,7 +49,7 @@ impl Partition {
     ) {
         let _guard = self.shared.lock_role();
         let mut state = self.shared.lock();
-        state.end_tier_role();
+        state.end_role();
         let failed = state.replica.follow(leader_epoch);
         if state.replica.leader_epoch() == leader_epoch {
             state.on_durable = Some(on_durable);

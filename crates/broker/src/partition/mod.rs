@@ -5,6 +5,7 @@
 //! fetch's set of changed partitions or the ISR watch.
 
 mod append;
+pub(crate) mod backup_cut;
 pub(crate) mod batch_reads;
 pub mod compaction_scheduler;
 mod consumer_reads;
@@ -27,6 +28,7 @@ pub mod rejected_batches;
 pub(crate) mod remote_log;
 pub mod replica_manager;
 pub(crate) mod replication_throttle;
+mod restored_log;
 pub(crate) mod retention_scheduler;
 pub(crate) mod scrape;
 #[cfg(test)]
@@ -48,6 +50,7 @@ use tidelog_types::{
 };
 use tidelog_wal::{Log, ReadError, ReadOutcome};
 
+pub(crate) use self::restored_log::LoadError;
 pub use self::{
     append::AppendInfo,
     error::{AppendError, ApplyError, DeleteRecordsError, LeaderError},
@@ -130,6 +133,8 @@ struct LockedReplica {
     throttled_above: Duration,
     /// Set while the topic is tiered.
     tier: Option<Box<remote_log::Tier>>,
+    /// Set while a backup or a restore needs something of this leader.
+    backup: Option<Box<backup_cut::BackupState>>,
 }
 
 impl Partition {
@@ -148,6 +153,11 @@ impl Partition {
     /// Requests that waited in an earlier epoch fail.
     pub fn lead(&self, me: BrokerId, leadership: &Leadership) {
         let _guards = (self.shared.lock_apply(), self.shared.lock_role());
+        self.lead_locked(me, leadership);
+    }
+
+    /// As [`Partition::lead`], for a caller that holds the apply lock and the role lock.
+    fn lead_locked(&self, me: BrokerId, leadership: &Leadership) {
         self.rebuild_before_leading(leadership.leader_epoch);
         if self.defer_leadership(me, leadership) {
             return;
@@ -163,7 +173,7 @@ impl Partition {
         let _guard = self.shared.lock_role();
         let mut state = self.shared.lock();
         state.on_durable = None;
-        state.end_tier_role();
+        state.end_role();
         let failed = state.replica.resign();
         drop(state);
         wake_all(failed);
@@ -216,6 +226,8 @@ impl Partition {
         let log_start_offset = offset.max(state.log_start_offset(&self.log));
         let wakes = if let Some(tier) = &mut state.tier {
             tier.request_start(log_start_offset); // the log follows once that is committed
+            Wakes::NONE
+        } else if state.defers_log_start(log_start_offset) {
             Wakes::NONE
         } else {
             self.log.advance_log_start(log_start_offset, Box::new(|| {}));
@@ -314,6 +326,13 @@ impl Partition {
 }
 
 impl LockedReplica {
+    /// Forgets the work that the previous role left. After a truncation, its offsets may belong to
+    /// other records.
+    fn end_role(&mut self) {
+        self.tier.iter_mut().for_each(|tier| tier.end_role());
+        self.backup = None;
+    }
+
     fn leads_in(&self, expected_epoch: LeaderEpoch) -> bool {
         let leader = self.replica.leader();
         leader.is_some_and(|leader| leader.check_leader_epoch(expected_epoch).is_ok())

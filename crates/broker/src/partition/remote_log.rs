@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 use tidelog_replica::{Leadership, PartitionSnapshot};
 use tidelog_types::{BrokerId, LeaderEpoch, Offset, remote_log::RemoteLog};
 use tidelog_wal::{Log, LogSettings, StorageError};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tracing::{info, warn};
 
 use super::{LockedReplica, Partition, wake_all};
@@ -25,6 +25,8 @@ pub(crate) struct TieringLink {
     pub reader: Option<Arc<RemoteReader>>,
     /// Wakes the tiering task for work that a client or a replica waits for.
     pub urgent: Notify,
+    /// Wakes the tasks of backups after a change of their settings or of a restore.
+    pub backups_changed: watch::Sender<()>,
 }
 
 /// The state of a partition whose topic is tiered.
@@ -107,11 +109,11 @@ impl Partition {
 
     /// Deletes a leader's records below the committed start. Its followers do so when they fetch.
     pub(super) fn delete_below_remote_start(&self) {
-        let state = self.shared.lock();
+        let mut state = self.shared.lock();
         let Some(log) = state.remote_log().filter(|_| state.replica.leader().is_some()) else {
             return;
         };
-        if log.start > self.log.log_start_offset() {
+        if log.start > self.log.log_start_offset() && !state.defers_log_start(log.start) {
             self.log.advance_log_start(log.start, Box::new(|| {}));
         }
     }
@@ -123,7 +125,7 @@ impl Partition {
         if state.leads_in(leadership.leader_epoch) {
             return false;
         }
-        state.end_tier_role();
+        state.end_role();
         let is_deferred = state.conflicts_with_remote(&self.log);
         let Some(tier) = state.tier.as_mut().filter(|_| is_deferred) else { return false };
         tier.deferred_leadership = Some((me, leadership.clone()));
@@ -310,15 +312,6 @@ impl LockedReplica {
         self.tier.as_ref().and_then(|tier| tier.merge_deadline).is_some_and(|until| now < until)
     }
 
-    /// Forgets the work that the previous role left. After a truncation, its offsets may belong to
-    /// other records.
-    pub(super) fn end_tier_role(&mut self) {
-        if let Some(tier) = &mut self.tier {
-            (tier.awaits_restart, tier.deferred_leadership) = (false, None);
-            (tier.deletable_below, tier.requested_start) = (Offset::ZERO, Offset::ZERO);
-        }
-    }
-
     fn conflicts_with_remote(&self, log: &Log) -> bool {
         self.remote_log().is_some_and(|it| self.replica.conflicts_with(&it, log.log_start_offset()))
     }
@@ -355,10 +348,11 @@ impl LockedReplica {
             return Offset::ZERO;
         };
         // A shorter log may delete too, or a follower on a full disk could never catch up.
-        match self.replica.diverges_from(&remote, log.log_start_offset()) {
-            true => Offset::ZERO,
-            false => tier.deletable_below.min(remote.end()).min(self.replica.high_watermark()),
+        if self.replica.diverges_from(&remote, log.log_start_offset()) {
+            return Offset::ZERO;
         }
+        let end = tier.deletable_below.min(remote.end()).min(self.replica.high_watermark());
+        self.pinned_log().map_or(end, |pinned| end.min(pinned.start))
     }
 }
 
@@ -389,6 +383,12 @@ impl Tier {
     pub fn request_start(&mut self, offset: Offset) {
         self.requested_start = self.requested_start.max(offset);
         self.link.urgent.notify_one();
+    }
+
+    /// Forgets what the previous role was waiting for.
+    pub fn end_role(&mut self) {
+        (self.awaits_restart, self.deferred_leadership) = (false, None);
+        (self.deletable_below, self.requested_start) = (Offset::ZERO, Offset::ZERO);
     }
 
     fn must_restart(&self) -> bool {

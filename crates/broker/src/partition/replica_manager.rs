@@ -14,7 +14,10 @@ use std::{
 
 use arc_swap::{ArcSwap, Guard};
 use tidelog_base::lock;
-use tidelog_metadata::{MetadataImage, image::RemoteImage};
+use tidelog_metadata::{
+    MetadataImage,
+    image::{BackupImage, RemoteImage},
+};
 use tidelog_replica::replica::OPEN_TRANSACTIONS_MAX;
 use tidelog_types::{
     BrokerId, Clock, TopicId, TopicIdPartition, replication_messages::LogSummary,
@@ -128,6 +131,8 @@ pub struct ReplicaManager {
     tiering_link: Arc<TieringLink>,
     /// The remote logs according to the metadata that is being applied.
     remote_logs: ArcSwap<RemoteImage>,
+    /// The restored topics according to the metadata that is being applied.
+    restores: ArcSwap<BackupImage>,
 }
 
 impl ReplicaManager {
@@ -158,6 +163,7 @@ impl ReplicaManager {
             producer_budget: Arc::default(),
             tiering_link: Arc::default(),
             remote_logs: ArcSwap::default(),
+            restores: ArcSwap::default(),
         }
     }
 
@@ -195,6 +201,12 @@ impl ReplicaManager {
             let partition = topics.with_id(id.topic_id).and_then(|topic| topic.log(id.partition));
             partition.inspect(|partition| partition.set_remote_log(image.log(*id)));
         }
+    }
+
+    /// Sets which topics their leaders must load first. Only the publisher may call this, before
+    /// [`ReplicaManager::apply`].
+    pub(crate) fn apply_restores(&self, image: &BackupImage) {
+        self.restores.store(Arc::new(image.clone()));
     }
 
     /// Returns the budget for the producer state of all partitions.
@@ -450,7 +462,10 @@ impl ReplicaManager {
                     partition.resign();
                     return Ok(HostedPartition::Leaderless(partition));
                 }
-                partition.lead(self.me, &leadership);
+                match self.restores.load().loading_topic(change.id.topic_id) {
+                    Some(_) => partition.lead_after_load(self.me, &leadership),
+                    None => partition.lead(self.me, &leadership),
+                }
                 self.isr_watch.register(&partition);
                 Ok(HostedPartition::Leader(partition, leadership.leader_epoch))
             }

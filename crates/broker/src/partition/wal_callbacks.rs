@@ -17,6 +17,9 @@ impl LogObserver for PartitionInner {
     fn on_durable(&self, _: Offset) {
         let Some(log) = self.log() else { return };
         let mut state = self.lock();
+        if state.defers_durable_end() {
+            return;
+        }
         let wakes = state.replica.on_durable(log.durable_end_offset());
         let offsets = state.on_durable.clone().zip(state.replica.durable_offsets(self.id));
         let readers = state.replica.wake_consumer_fetches();
@@ -52,14 +55,14 @@ impl LogObserver for PartitionInner {
     }
 
     fn stable_offset(&self) -> Offset {
-        self.lock().replica.compactable_end_offset()
+        self.lock().compactable_end_offset()
     }
 
     fn stable_aborts(&self) -> StableAborts {
         let state = self.lock();
         let transactions = state.replica.transactions();
         StableAborts {
-            stable_offset: state.replica.compactable_end_offset(),
+            stable_offset: state.compactable_end_offset(),
             recent: transactions.aborts().collect(),
             files: transactions.abort_files().collect(),
         }
@@ -83,10 +86,13 @@ impl LogObserver for PartitionInner {
     fn replica_progress(&self) -> ReplicaProgress {
         let state = self.lock();
         // Read under the lock, so that a full copy that counts as stalled here stays stalled.
-        let full_copy = state.replica.min_full_copy_offset(self.clock.elapsed());
+        let now = self.clock.elapsed();
+        let unlimited = ReplicaProgress::NO_OTHER_REPLICAS.copied_below;
+        let full_copy = state.replica.min_full_copy_offset(now).unwrap_or(unlimited);
+        let backup = state.backed_up_below(now).unwrap_or(unlimited);
         ReplicaProgress {
-            replicated_below: state.replica.min_replica_offset(),
-            copied_below: full_copy.unwrap_or(ReplicaProgress::NO_OTHER_REPLICAS.copied_below),
+            replicated_below: state.replica.min_replica_offset().min(backup),
+            copied_below: full_copy.min(backup),
         }
     }
 
@@ -96,6 +102,10 @@ impl LogObserver for PartitionInner {
 
     fn on_deletable(&self, below: Offset, settings: &LogSettings) {
         self.lock().tier.iter_mut().for_each(|tier| tier.set_deletable_below(below, settings));
+    }
+
+    fn defers_log_start(&self, to: Offset) -> bool {
+        self.lock().defers_log_start(to)
     }
 
     fn on_log_start(&self, on_disk: Offset) {

@@ -29,6 +29,10 @@ pub(crate) enum Activity {
     Replicate,
     /// The controller claims an epoch, sweeps, or copies after a fork.
     Maintain,
+    /// A node copies its logs for a restore point, or the controller stores the point.
+    Backup,
+    /// A leader loads a partition, or the controller takes a step of a restore.
+    Restore,
 }
 
 /// Work that has failed and not succeeded since.
@@ -55,6 +59,8 @@ impl Activity {
             Activity::Read => "read",
             Activity::Replicate => "replicate",
             Activity::Maintain => "maintain",
+            Activity::Backup => "backup",
+            Activity::Restore => "restore",
         }
     }
 }

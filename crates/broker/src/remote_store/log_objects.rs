@@ -4,17 +4,26 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use tidelog_metadata::MetadataImage;
-use tidelog_remote::{FormatError, Manifest, ObjectKind, keys};
-use tidelog_types::{TopicIdPartition, remote_log::ObjectId};
+use tidelog_remote::{
+    Extent, FormatError, Manifest, ObjectKind, keys,
+    manifest::{decode_page, extents_from},
+    sweep::Reached,
+};
+use tidelog_types::{
+    TopicIdPartition,
+    remote_log::{ObjectId, RemoteLog},
+};
 
 use super::{RemoteError, RemoteStore};
 
-/// The folder of one remote log. During a fork, its objects may be under several prefixes.
+/// The folder of one remote log. During a fork or a restore, its objects may be elsewhere too.
 pub(crate) struct LogFolder<'a> {
     store: &'a RemoteStore,
     partition: TopicIdPartition,
     /// The cluster's prefix, then those that it has forked from.
     prefixes: Vec<String>,
+    /// The folder that a restore has yet to copy.
+    restored_from: Option<(String, TopicIdPartition)>,
 }
 
 impl RemoteStore {
@@ -22,7 +31,18 @@ impl RemoteStore {
     pub fn folder(&self, image: &MetadataImage, partition: TopicIdPartition) -> LogFolder<'_> {
         let state = image.remote().store().into_iter();
         let prefixes = state.flat_map(|it| [&it.prefix].into_iter().chain(&it.sources));
-        LogFolder { store: self, partition, prefixes: prefixes.cloned().collect() }
+        let restored =
+            image.backup().restore().zip(image.backup().loading_topic(partition.topic_id));
+        let restored_from = restored.map(|(restore, topic)| {
+            let source = TopicIdPartition { topic_id: topic.source_id, ..partition };
+            (restore.source.prefix.clone(), source)
+        });
+        LogFolder { store: self, partition, prefixes: prefixes.cloned().collect(), restored_from }
+    }
+
+    /// Returns the folder of a partition's remote log under one prefix.
+    pub fn folder_under(&self, prefix: &str, partition: TopicIdPartition) -> LogFolder<'_> {
+        LogFolder { store: self, partition, prefixes: vec![prefix.to_owned()], restored_from: None }
     }
 }
 
@@ -41,8 +61,9 @@ impl LogFolder<'_> {
         decode: impl FnOnce(Bytes) -> Result<T, FormatError>,
     ) -> Result<T, RemoteError> {
         let mut missing = None;
-        for prefix in &self.prefixes {
-            let key = keys::object(prefix, self.partition, kind, id);
+        let own = self.prefixes.iter().map(|prefix| keys::object(prefix, self.partition, kind, id));
+        let source = self.restored_from.iter().map(|it| keys::object(&it.0, it.1, kind, id));
+        for key in Vec::from_iter(own.chain(source)) {
             match self.store.get(&key, range.clone()).await {
                 Ok(bytes) => {
                     return decode(bytes).map_err(|cause| RemoteError::Format { key, cause });
@@ -53,6 +74,27 @@ impl LogFolder<'_> {
         }
         let no_prefix = || RemoteError::Other("the cluster has no prefix in the store yet".into());
         Err(missing.unwrap_or_else(no_prefix))
+    }
+
+    /// Returns the pages and chunks of a remote log that end above its start.
+    pub async fn extents(&self, log: RemoteLog) -> Result<Vec<Extent>, RemoteError> {
+        let Some(manifest) = log.manifest() else { return Ok(Vec::new()) };
+        let (listed, mut extents) = (self.manifest(manifest).await?.extents, Vec::new());
+        for extent in extents_from(&listed, log.start) {
+            if extent.is_page() {
+                let page = self.read(extent.kind, extent.id, None, |it| decode_page(extent, &it));
+                extents.extend_from_slice(extents_from(&page.await?, log.start));
+            }
+            extents.push(extent.clone());
+        }
+        Ok(extents)
+    }
+
+    /// Returns the objects that a remote log needs.
+    pub async fn reached_by(&self, log: Option<RemoteLog>) -> Result<Reached, RemoteError> {
+        let log = log.unwrap_or_default();
+        let extents = self.extents(log).await?.into_iter().map(|it| (it.kind, it.id));
+        Ok(extents.chain(log.manifest().map(|id| (ObjectKind::Manifest, id))).collect())
     }
 
     /// Lists all manifests, oldest epoch first.

@@ -1,11 +1,13 @@
 //! The remote store: its requests, their failures, and cached reads of remote logs.
 
+mod backup_objects;
 mod block_cache;
 mod health;
 mod log_objects;
 mod pacer;
 mod reader;
 mod store_trait;
+mod transfer_budget;
 
 use std::{ops::Range, sync::Arc};
 
@@ -23,6 +25,7 @@ pub(crate) use self::{
     log_objects::LogFolder,
     pacer::Pacer,
     reader::{LogReader, RemoteReader},
+    transfer_budget::TransferBudget,
 };
 use crate::metrics::BrokerMetrics;
 
@@ -84,6 +87,11 @@ pub enum RemoteError {
 }
 
 impl RemoteError {
+    /// Returns the error for work that a shutdown has cancelled.
+    pub(crate) fn stopping() -> RemoteError {
+        RemoteError::Other("the node is stopping".to_owned())
+    }
+
     /// Returns whether the store responded that the object doesn't exist.
     pub(crate) fn is_missing(&self) -> bool {
         matches!(self, RemoteError::Request { cause: StoreError::NotFound, .. })
@@ -111,11 +119,25 @@ pub(crate) struct RemoteStore {
     store: Arc<dyn ObjectStore>,
     pub metrics: Arc<BrokerMetrics>,
     pub health: Health,
+    pub sizes: Sizes,
+    pub transfers: TransferBudget,
 }
 
 impl RemoteStore {
-    pub fn new(store: Arc<dyn ObjectStore>, metrics: Arc<BrokerMetrics>) -> RemoteStore {
-        RemoteStore { store, health: Health::new(Arc::clone(&metrics)), metrics }
+    /// `transfer_bytes` is the memory for uploads and restores.
+    pub fn new(
+        parts: &RemoteParts,
+        transfer_bytes: u64,
+        metrics: Arc<BrokerMetrics>,
+    ) -> RemoteStore {
+        let (store, health) = (Arc::clone(&parts.store), Health::new(Arc::clone(&metrics)));
+        let transfers = TransferBudget::new(transfer_bytes);
+        RemoteStore { store, metrics, health, sizes: parts.sizes, transfers }
+    }
+
+    /// Returns the size of the batches at which a chunk or a pack is full.
+    pub fn object_bytes(&self) -> u64 {
+        (self.sizes.chunk_bytes as u64).min(self.transfers.bytes_max() / 4 * 3)
     }
 
     pub async fn put(&self, key: &str, pieces: Vec<Bytes>) -> Result<(), RemoteError> {

@@ -16,7 +16,7 @@ use tidelog_metadata::{
     image::placement::DECOMMISSION,
     record::ConfigResource,
 };
-use tidelog_types::{BrokerId, ErrorCode, TopicIdPartition};
+use tidelog_types::{BrokerId, ErrorCode, TopicIdPartition, backup::RestoreSource};
 use tokio::sync::oneshot;
 
 use crate::{
@@ -24,6 +24,7 @@ use crate::{
         offsets_topic::{self, partition_of},
         peer_service::ClusterService,
     },
+    backup::{BackupTasks, Backups},
     common::spawn_blocking,
     coordinator::{
         group::coordinator,
@@ -59,6 +60,7 @@ pub struct SteppedBroker {
     transactions: Arc<Transactions>,
     _transaction_tasks: TransactionTasks,
     _tiering: Option<TieringTask>,
+    _backups: Option<(Arc<Backups>, BackupTasks)>,
     shares: Arc<ShareGroups>,
     retention: Retention,
     registered: Receiver<Result<(), MetadataLoopError>>,
@@ -104,6 +106,7 @@ impl SteppedBroker {
         SteppedBroker {
             me,
             _tiering: shared.start_tiering().map(|(_, task)| task),
+            _backups: shared.start_backups(groups.clone(), Some(&service)),
             metadata: SteppedLoop::new(metadata_loop, publisher),
             controller: shared.controller,
             published: shared.image,
@@ -214,6 +217,11 @@ impl SteppedBroker {
     /// the result.
     pub fn reassign(&self, reassignment: Reassignment) {
         drop(self.controller.alter_reassignments(vec![reassignment], true));
+    }
+
+    /// Begins a restore if this broker is the controller. Only the metadata shows the result.
+    pub fn begin_restore(&self, source: RestoreSource) {
+        drop(self.controller.plan(1, move |controller| controller.begin_restore(source)));
     }
 
     /// Starts a broker's decommission if this broker is the controller. Only the metadata shows the

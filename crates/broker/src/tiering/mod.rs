@@ -15,20 +15,16 @@ use std::{sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
 use tidelog_metadata::{MetadataImage, control::features::REMOTE_FEATURE};
-use tidelog_remote::{Sizes, retention::Retention};
+use tidelog_remote::retention::Retention;
 use tidelog_types::{Clock, TopicSettings};
 use tokio::{
     runtime::Handle,
-    sync::Semaphore,
     task::{AbortHandle, JoinSet},
 };
 
-pub(crate) use self::maintenance::{MaintenanceParts, read_point};
+pub(crate) use self::maintenance::{MaintenanceParts, check_claim};
 use self::{commit_queue::CommitQueue, controller_link::ControllerLink};
-use crate::{
-    partition::replica_manager::ReplicaManager,
-    remote_store::{Pacer, RemoteStore},
-};
+use crate::{partition::replica_manager::ReplicaManager, remote_store::RemoteStore};
 
 /// The tiering task and all that it has started. They end when this is dropped.
 pub(crate) struct TieringTask(AbortHandle);
@@ -40,14 +36,8 @@ struct Tiering {
     replicas: Arc<ReplicaManager>,
     clock: Arc<dyn Clock>,
     commits: CommitQueue,
-    sizes: Sizes,
     /// `remote.log.manager.task.interval.ms`
     task_interval: Duration,
-    /// One permit for each KiB that chunks may take until they are uploaded.
-    upload_memory: Arc<Semaphore>,
-    upload_kib_max: u32,
-    /// `remote.log.manager.copy.max.bytes.per.second`
-    upload_quota: Pacer,
 }
 
 impl Tiering {
@@ -66,10 +56,9 @@ impl TieringTask {
     pub fn start(
         parts: MaintenanceParts,
         replicas: Arc<ReplicaManager>,
-        sizes: Sizes,
         runtime: &Handle,
     ) -> TieringTask {
-        TieringTask(runtime.spawn(run(parts, replicas, sizes)).abort_handle())
+        TieringTask(runtime.spawn(run(parts, replicas)).abort_handle())
     }
 
     /// Ends the task, because the log is about to close.
@@ -84,16 +73,13 @@ impl Drop for TieringTask {
     }
 }
 
-async fn run(parts: MaintenanceParts, replicas: Arc<ReplicaManager>, sizes: Sizes) {
+async fn run(parts: MaintenanceParts, replicas: Arc<ReplicaManager>) {
     while parts.image.load().features().level(REMOTE_FEATURE) == 0 {
         replicas.tiering_link().urgent.notified().await;
     }
     let link = ControllerLink::new(parts.me, parts.controller.clone(), parts.cluster.clone());
     let (commits, committer) = CommitQueue::new(link);
     let (settings, me) = (Arc::clone(&parts.settings), parts.me);
-    // Readers have the other half.
-    let upload_kib_max = u32::try_from(settings.broker.remote_memory_max_bytes / 2 / 1024);
-    let upload_kib_max = upload_kib_max.expect("the range of the setting must fit");
     let interval_ms = settings.broker.remote_log_manager_task_interval_ms.unsigned_abs();
     let tiering = Arc::new(Tiering {
         store: Arc::clone(&parts.store),
@@ -101,11 +87,7 @@ async fn run(parts: MaintenanceParts, replicas: Arc<ReplicaManager>, sizes: Size
         replicas,
         clock: Arc::clone(&parts.clock),
         commits,
-        sizes,
         task_interval: Duration::from_millis(interval_ms.min(u32::MAX.into())),
-        upload_memory: Arc::new(Semaphore::new(upload_kib_max as usize)),
-        upload_kib_max,
-        upload_quota: Pacer::default(),
     });
     let mut tasks = JoinSet::new();
     tasks.spawn(committer);

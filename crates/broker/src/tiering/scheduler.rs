@@ -74,9 +74,8 @@ pub(super) async fn run(tiering: Arc<Tiering>, settings: &NodeSettings, me: Brok
     let link = tiering.replicas.tiering_link();
     loop {
         let effective = dynamic_config::effective(settings, &tiering.image.load(), me);
-        tiering
-            .upload_quota
-            .set_rate(effective.broker.remote_log_manager_copy_max_bytes_per_second);
+        let copy_rate = effective.broker.remote_log_manager_copy_max_bytes_per_second;
+        tiering.store.transfers.upload_quota.set_rate(copy_rate);
         let fetch_rate = effective.broker.remote_log_manager_fetch_max_bytes_per_second;
         link.reader.iter().for_each(|reader| reader.quota.set_rate(fetch_rate));
         drop(effective);
@@ -113,9 +112,8 @@ impl Scheduler {
             }
         }
         self.partitions.retain(|_, it| it.is_tiered || it.lanes.iter().any(|lane| lane.is_running));
-        let Tiering { store, replicas, upload_memory, upload_kib_max, .. } = &*self.tiering;
+        let Tiering { store, replicas, .. } = &*self.tiering;
         let due_since = self.partitions.values().filter_map(|it| it.due_since).min();
-        let upload_kib = u64::from(*upload_kib_max) - upload_memory.available_permits() as u64;
         let cached_bytes =
             replicas.tiering_link().reader.as_ref().map_or(0, |it| it.memory_bytes());
         let metrics = &store.metrics.remote;
@@ -124,7 +122,7 @@ impl Scheduler {
         metrics
             .lag_seconds
             .set(due_since.map_or(0, |(since, _)| since.elapsed().as_secs().cast_signed()));
-        metrics.memory_bytes.set((upload_kib * 1024 + cached_bytes).cast_signed());
+        metrics.memory_bytes.set((store.transfers.reserved_bytes() + cached_bytes).cast_signed());
     }
 
     /// Starts the partition's jobs that are due.
@@ -267,7 +265,8 @@ impl TierStatus {
 
     /// Returns whether the records from `from` on fill a chunk, or local retention waits for them.
     pub(super) fn wants_chunk_at(&self, from: Offset, tiering: &Tiering) -> bool {
-        from < self.deletable_below || self.pending_bytes(from) >= tiering.sizes.chunk_bytes as u64
+        from < self.deletable_below
+            || self.pending_bytes(from) >= tiering.store.sizes.chunk_bytes as u64
     }
 
     /// Returns the start that DeleteRecords waits for. Without uploads, local retention is the

@@ -24,7 +24,9 @@ use super::{
     maintenance::check_claim,
 };
 use crate::{
-    common::{decompression_limits::DECOMPRESSED_BYTES_MAX, spawn_blocking::spawn_blocking},
+    common::{
+        decompression_limits::DECOMPRESSED_BYTES_MAX, random_u64, spawn_blocking::spawn_blocking,
+    },
     remote_store::RemoteError,
 };
 
@@ -95,14 +97,12 @@ impl Round<'_> {
     /// Starts to write chunks from `from` on. Returns the size of their batches.
     async fn write_chunks(&mut self, mut from: Offset) -> Result<u64, JobError> {
         let LedPartition { tiering, status, .. } = self.led;
-        let (block_bytes, mut bytes) = (tiering.sizes.block_bytes as u64, 0);
-        let full_bytes =
-            (tiering.sizes.chunk_bytes as u64).min(u64::from(tiering.upload_kib_max) * 768);
+        let (block_bytes, mut bytes) = (tiering.store.sizes.block_bytes as u64, 0);
+        let full_bytes = tiering.store.object_bytes();
         for _ in 0..CHUNKS_MAX {
             let limit = (status.pending_bytes(from) + block_bytes).min(full_bytes);
             // The last block may exceed the limit.
-            let kib = ((limit + block_bytes).div_ceil(1024) as u32).min(tiering.upload_kib_max);
-            let memory = Arc::clone(&tiering.upload_memory).acquire_many_owned(kib).await;
+            let memory = tiering.store.transfers.reserve(limit + block_bytes).await;
             let mut chunk = ChunkBuilder::new(from);
             while self.add_block(&mut chunk).await?
                 && chunk.batch_bytes() < limit
@@ -116,7 +116,7 @@ impl Round<'_> {
             }
             let (extent, pieces) = chunk.finish(self.new_id(), tiering.clock.wall_ms());
             (from, bytes) = (extent.end, bytes + extent.bytes);
-            tiering.upload_quota.admit(extent.bytes).await;
+            tiering.store.transfers.upload_quota.admit(extent.bytes).await;
             let (store, key) = (Arc::clone(&tiering.store), self.key(extent.kind, extent.id));
             self.writes.spawn(async move {
                 let _memory = memory;
@@ -139,7 +139,8 @@ impl Round<'_> {
         let from = chunk.end();
         let range = partition.stable_range(from, status.stable_end);
         let mut range = range.map_err(|error| unreadable(from, &error))?;
-        let read = partition.read_local(from, &mut range, tiering.sizes.block_bytes, &mut 2).await;
+        let read =
+            partition.read_local(from, &mut range, tiering.store.sizes.block_bytes, &mut 2).await;
         let entries = read.map_err(|error| match error {
             ReadError::OffsetOutOfRange { .. } | ReadError::Closed | ReadError::Busy => {
                 JobError::Outdated
@@ -202,7 +203,9 @@ impl Round<'_> {
         let summary = summary.ok_or(JobError::Outdated)?;
         loop {
             let id = self.new_id();
-            let Some(page) = self.manifest.take_page(tiering.sizes.page_chunks, id) else { break };
+            let Some(page) = self.manifest.take_page(tiering.store.sizes.page_chunks, id) else {
+                break;
+            };
             self.put(ObjectKind::Page, id, page).await?;
         }
         let (end, last_epoch, manifest) =
@@ -240,9 +243,7 @@ impl Round<'_> {
     }
 
     fn new_id(&self) -> ObjectId {
-        // Each half of a UUID has some fixed bits.
-        let (high, low) = uuid::Uuid::new_v4().as_u64_pair();
-        ObjectId { epoch: self.epoch, random: high ^ low }
+        ObjectId { epoch: self.epoch, random: random_u64() }
     }
 }
 

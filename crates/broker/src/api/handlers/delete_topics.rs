@@ -1,6 +1,6 @@
 //! Handles DeleteTopics, by name or, since version 6, also by topic id.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use kafka_protocol::{
@@ -54,9 +54,36 @@ pub(crate) fn handle(
             take_refused(&mut references, Clone::clone, |it| authorize(broker, &context, it));
         responses.extend(refused.iter().map(|(it, code)| refusal(broker, &context, it, *code)));
     }
+    let (broker, timeout) = (Arc::clone(broker), timeout(request.timeout_ms));
+    let backups = broker.backups.as_ref().map(|(backups, _)| Arc::clone(backups));
+    // The last restore point of a topic should have all its records.
+    Ok(match backups.filter(|it| it.takes_points() && has_any(&broker, &references)) {
+        None => delete(broker, context, references, responses, timeout),
+        Some(backups) => Handled::Wait(Box::pin(async move {
+            backups.await_point(timeout / 2).await;
+            delete(broker, context, references, responses, timeout / 2)
+        })),
+    })
+}
+
+fn has_any(broker: &Broker, references: &[TopicReference]) -> bool {
+    let image = broker.image.load();
+    references.iter().any(|reference| match reference {
+        TopicReference::Name(name) => image.topics().get(name).is_some(),
+        TopicReference::Id(id) => image.topics().get_by_id(*id).is_some(),
+    })
+}
+
+/// Has the controller delete the topics, and adds their results to `responses`.
+fn delete(
+    broker: Arc<Broker>,
+    context: RequestContext,
+    references: Vec<TopicReference>,
+    mut responses: Vec<DeletableTopicResult>,
+    timeout: Duration,
+) -> Handled {
     let receiver = broker.controller_for(&context).delete_topics(references.clone());
-    let broker = Arc::clone(broker);
-    Ok(park(receiver, Some(timeout(request.timeout_ms)), move |deleted| {
+    park(receiver, Some(timeout), move |deleted| {
         responses.extend(match deleted.into_result() {
             Ok(deleted) => {
                 deleted.into_iter().map(|deleted| result(&broker, &context, deleted)).collect()
@@ -65,7 +92,7 @@ pub(crate) fn handle(
         });
         let response = DeleteTopicsResponse::default().with_responses(responses);
         context.encode(&broker.metrics, &response)
-    }))
+    })
 }
 
 /// Splits a request's topics into valid references and invalid entries, which have both a name and

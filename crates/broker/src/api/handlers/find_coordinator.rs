@@ -22,14 +22,10 @@ use tokio::time::timeout;
 
 use crate::{
     api::{
-        broker::Broker,
-        forwarding::forward,
-        internal_topic_creation::{self, CoordinatorKind},
-        pending_reply::park,
-        reachable_brokers::ReachableBrokers,
-        request_context::RequestContext,
+        broker::Broker, forwarding::forward, internal_topic_creation, pending_reply::park,
+        reachable_brokers::ReachableBrokers, request_context::RequestContext,
     },
-    coordinator::transaction::outdated_broker,
+    coordinator::{CoordinatorKind, transaction::outdated_broker},
 };
 
 /// The wire values of the coordinator key type.

@@ -47,7 +47,7 @@ const TOPIC_IDS_FROM: i16 = 10;
 /// One group in a request, with its topic names resolved.
 struct RequestedGroup {
     group: OffsetFetchRequestGroup,
-    /// Whether the client may describe the group.
+    /// Whether the client may describe the group, and its offsets are known.
     allowed: Result<(), ErrorCode>,
     /// The name of each requested topic, in order, or its error. Empty if all of the group's
     /// offsets are requested.
@@ -131,7 +131,15 @@ fn authorize(
         broker.require(context, AclOperation::Describe, Resource::topic(name))?;
         Ok(name.to_owned())
     };
-    let names = group.topics.iter().flatten().map(name).collect();
+    let names: Vec<_> = group.topics.iter().flatten().map(name).collect();
+    // Without its restored offsets, a consumer would apply `auto.offset.reset`.
+    let awaits_offsets = |name: &String| {
+        image.topics().get(name).is_some_and(|it| image.backup().awaits_offsets(it.topic_id()))
+    };
+    if image.backup().restore().is_some() && names.iter().flatten().any(awaits_offsets) {
+        let code = ErrorCode::CoordinatorLoadInProgress;
+        return RequestedGroup { group, allowed: Err(code), names };
+    }
     RequestedGroup { group, allowed, names }
 }
 

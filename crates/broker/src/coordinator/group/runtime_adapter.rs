@@ -106,6 +106,7 @@ impl Shard for GroupShard {
             GroupRequest::CommitTxnOffsets(request) => Some(&request.commit.group_id),
             GroupRequest::MemberHeartbeat(_, heartbeat) => Some(&heartbeat.group_id),
             GroupRequest::ShareState(request) => Some(&request.group_id),
+            GroupRequest::RestoreOffsets(request) => Some(&request.group_id),
             GroupRequest::UpdatePattern { group_id, .. }
             | GroupRequest::ShareOffsets(group_id, _) => Some(group_id),
             _ => None,
@@ -152,6 +153,7 @@ impl Shard for GroupShard {
             | GroupRequest::DescribeModern(..)
             | GroupRequest::ShareState(_)
             | GroupRequest::ShareOffsets(..)
+            | GroupRequest::RestoreOffsets(_)
             | GroupRequest::Sync(_)
             | GroupRequest::Heartbeat(_)
             | GroupRequest::Leave(_)

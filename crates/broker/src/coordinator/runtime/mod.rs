@@ -12,6 +12,6 @@ pub(crate) mod event_loop;
 pub(crate) mod memory_limit;
 mod owned_shard;
 mod shard_context;
-mod shard_loader;
+pub(crate) mod shard_loader;
 pub(crate) mod shard_trait;
 mod standby_shards;

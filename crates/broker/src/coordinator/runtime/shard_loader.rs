@@ -202,40 +202,12 @@ impl<S: Shard> ShardLoader<S> {
     }
 
     fn load_batch(&mut self, entry: &Entry) {
-        let header = entry.batch_header();
-        self.next = header.next_offset();
-        let producer = ProducerIdAndEpoch { id: header.producer_id, epoch: header.producer_epoch };
-        if header.is_control() {
-            return match EndTxnMarker::in_batch(entry) {
-                Some(marker) => self.load(Logged::Marker { producer, marker }, header.base_offset),
-                None => {
-                    self.skip(header.base_offset, "the control record is not a transaction marker")
-                }
-            };
-        }
-        let producer = header.is_transactional().then_some(producer);
-        let loaded = Records::open(entry, DECOMPRESSED_BYTES_MAX).map(|records| {
-            records.keyed().for_each(|record| match record {
-                Ok(record) => {
-                    let offset = record.info.offset;
-                    let Some(key) = record.key else {
-                        return self.skip(offset, "the record has no key");
-                    };
-                    let record = LoggedRecord { key, value: record.value, producer };
-                    self.load(Logged::Record(record), offset);
-                }
-                Err(error) => self.skip(header.base_offset, &error.to_string()),
-            });
+        self.next = entry.batch_header().next_offset();
+        read_logged(entry, |offset, logged| {
+            if let Err(why) = logged.and_then(|logged| self.shard.load(logged, offset)) {
+                self.skip(offset, &why);
+            }
         });
-        loaded.unwrap_or_else(|error: RecordsError| {
-            self.skip(header.base_offset, &error.to_string());
-        });
-    }
-
-    fn load(&mut self, logged: Logged, offset: Offset) {
-        if let Err(why) = self.shard.load(logged, offset) {
-            self.skip(offset, &why);
-        }
     }
 
     /// Skips an unreadable record, as Kafka does, so that the rest of the log can still be loaded.
@@ -244,6 +216,30 @@ impl<S: Shard> ShardLoader<S> {
         let (topic, partition) = (S::TOPIC, self.partition.id().partition);
         warn!(topic, partition, %offset, why, "skipped a record that cannot be read");
     }
+}
+
+/// Passes each record or marker of a coordinator's batch on, or the reason why it is unreadable.
+pub(crate) fn read_logged(entry: &Entry, mut visit: impl FnMut(Offset, Result<Logged, String>)) {
+    let header = entry.batch_header();
+    let producer = ProducerIdAndEpoch { id: header.producer_id, epoch: header.producer_epoch };
+    if header.is_control() {
+        let marker =
+            EndTxnMarker::in_batch(entry).map(|marker| Logged::Marker { producer, marker });
+        let unknown = || "the control record is not a transaction marker".to_owned();
+        return visit(header.base_offset, marker.ok_or_else(unknown));
+    }
+    let producer = header.is_transactional().then_some(producer);
+    let read = Records::open(entry, DECOMPRESSED_BYTES_MAX).map(|records| {
+        records.keyed().for_each(|record| match record {
+            Ok(record) => {
+                let key = record.key.ok_or_else(|| "the record has no key".to_owned());
+                let logged = key.map(|key| LoggedRecord { key, value: record.value, producer });
+                visit(record.info.offset, logged.map(Logged::Record));
+            }
+            Err(error) => visit(header.base_offset, Err(error.to_string())),
+        });
+    });
+    read.unwrap_or_else(|error: RecordsError| visit(header.base_offset, Err(error.to_string())));
 }
 
 impl LogRemovals {

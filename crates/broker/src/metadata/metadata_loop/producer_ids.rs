@@ -3,7 +3,7 @@
 
 use std::{collections::VecDeque, mem};
 
-use tidelog_metadata::ProducerIdBlock;
+use tidelog_metadata::{PRODUCER_ID_JUMP, ProducerIdBlock};
 use tidelog_types::{ErrorCode, ProducerId};
 
 use crate::metadata::controller_handle::{ReplyTo, send_reply};
@@ -18,9 +18,10 @@ pub(super) struct ProducerIds {
 
 impl ProducerIds {
     /// Responds with an id, now or from the next block. Returns true if the caller must request
-    /// that block.
-    pub fn allocate(&mut self, reply: ReplyTo<ProducerId>) -> bool {
-        if self.next < self.end {
+    /// that block. If the cluster's `unallocated` ids have jumped, restored logs may have those of
+    /// this block.
+    pub fn allocate(&mut self, reply: ReplyTo<ProducerId>, unallocated: ProducerId) -> bool {
+        if self.next < self.end && unallocated.0 - self.end < PRODUCER_ID_JUMP {
             self.send_next(reply);
             return false;
         }

@@ -133,6 +133,9 @@ impl Publisher {
         if !was_registered || !delta.remote_logs.is_empty() {
             self.parts.replicas.apply_remote_logs(self.image.remote(), &delta.remote_logs);
         }
+        if !was_registered || !delta.restored_topics.is_empty() {
+            self.parts.replicas.apply_restores(self.image.backup());
+        }
         let recovered = &mut self.parts.recovered;
         self.parts.replicas.apply(specs, &removed, &mut |id| recovered.remove(&id));
         self.remove_unopened(&removed);
@@ -145,6 +148,9 @@ impl Publisher {
         self.parts.published.store(Arc::clone(&self.image));
         if !was_registered || delta.features {
             self.parts.replicas.tiering_link().urgent.notify_one();
+        }
+        if !was_registered || delta.restore || has_broker_settings(delta) {
+            self.parts.replicas.tiering_link().backups_changed.send_replace(());
         }
         if let Some(cluster) = &self.parts.cluster {
             cluster.published.send_replace(self.image.index());
@@ -334,6 +340,9 @@ impl Publisher {
             let Some(topic) = self.image.topics().get(name) else { continue };
             specs.insert(topic.topic_id(), self.spec(topic));
         }
+        let restored =
+            delta.restored_topics.iter().filter_map(|id| self.image.topics().get_by_id(*id));
+        specs.extend(restored.map(|topic| (topic.topic_id(), self.spec(topic))));
         (specs.into_values().collect(), removed)
     }
 
@@ -344,10 +353,15 @@ impl Publisher {
     fn partial_spec(&self, topic: &TopicImage, is_changed: impl Fn(i32) -> bool) -> TopicSpec {
         let overrides = self.image.configs().topic(topic.name());
         let settings = self.topic_defaults.with_overrides(overrides);
-        let settings = settings.unwrap_or_else(|error| {
+        let mut settings = settings.unwrap_or_else(|error| {
             error!(topic = topic.name(), %error, "a stored setting is unknown to this release");
             self.topic_defaults.clone()
         });
+        // Old records would otherwise expire before anyone could read them or raise the limit.
+        if self.image.backup().topic(topic.topic_id()).is_some() {
+            settings.local_retention_ms = settings.effective_local_retention_ms();
+            settings.retention_ms = -1;
+        }
         let min_insync =
             self.image.configs().min_insync(topic.name(), settings.min_insync_replicas);
         let role = |index, state: &PartitionRegistration| match self.is_own_id {

@@ -11,10 +11,7 @@ use tidelog_remote::{ObjectKind, keys};
 use tidelog_types::{TopicIdPartition, remote_log::ObjectId};
 use tracing::info;
 
-use super::{
-    FOLDERS_IN_FLIGHT, Maintenance, TickError, check_claim, claims,
-    sweep::{list_logs, reached_by},
-};
+use super::{FOLDERS_IN_FLIGHT, Maintenance, TickError, check_claim, claims, sweep::list_logs};
 use crate::remote_store::{RemoteError, RemoteStore, StoreError};
 
 /// How many objects of one folder are copied at once.
@@ -121,7 +118,7 @@ impl Maintenance {
                 "the copy {key} in the remote store is incomplete"
             )));
         }
-        let damage = match reached_by(&store.folder(&image, id), image.remote().log(id)).await {
+        let damage = match store.folder(&image, id).reached_by(image.remote().log(id)).await {
             Ok(reached) => reached.into_iter().find(|it| !found.contains_key(it)).map(|it| {
                 RemoteError::Request { action: "copy", key: key(it), cause: StoreError::NotFound }
             }),

@@ -23,7 +23,7 @@ use tidelog_types::{
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-pub(crate) use self::{claims::check_claim, sweep::read_point};
+pub(crate) use self::claims::check_claim;
 use crate::{
     common::random_uuid,
     config::{NodeSettings, dynamic_config},
@@ -76,7 +76,7 @@ pub(crate) async fn run(parts: MaintenanceParts) {
         let mut delay = tick.min(POLL_INTERVAL);
         if !maintenance.is_active() {
             maintenance.last_tick = None;
-        } else if has_failed || maintenance.since_last_tick().is_none_or(|since| since >= tick) {
+        } else if has_failed || maintenance.is_due(tick) {
             let result = Box::pin(maintenance.tick(schedule)).await;
             has_failed = result.is_err();
             let health = &maintenance.parts.store.health;
@@ -127,7 +127,7 @@ impl Maintenance {
             self.commit(state, |state| state.points.push(point)).await?;
         }
         if base.is_some() && !state.points[0].is_swept {
-            self.sweep(state, state.points[0].id).await?;
+            self.sweep(state, state.points[0]).await?;
             self.commit(state, |state| state.points[0].is_swept = true).await?;
         }
         Ok(())
@@ -222,14 +222,15 @@ impl Maintenance {
         TickError::Outdated
     }
 
-    /// Stores a point of the published image, which is at least as new as `state`.
+    /// Stores a sweep point of the published image, which is at least as new as `state`.
     async fn write_point(&self, state: &StoreState) -> Result<KeptPoint, RemoteError> {
-        let logs = self.parts.image.load().remote().logs().collect();
+        let image = self.parts.image.load_full();
+        let (logs, backups) = (image.remote().logs().collect(), image.backup().chain());
         let random = u128::from_be_bytes(random_uuid().0) as u64;
         let id = ObjectId { epoch: state.epoch, random };
         let bytes = Point { time_ms: self.parts.clock.wall_ms(), logs }.encode(id);
         self.parts.store.put(&keys::point(&state.prefix, id), vec![bytes]).await?;
-        Ok(KeptPoint { id, running_ms: state.running_ms, is_swept: false })
+        Ok(KeptPoint { id, running_ms: state.running_ms, is_swept: false, backups })
     }
 
     /// Commits a change of `state`, and applies it once it is published.
@@ -276,8 +277,10 @@ impl Maintenance {
         self.parts.cluster.as_ref().is_none_or(|cluster| cluster.is_active_controller())
     }
 
-    fn since_last_tick(&self) -> Option<Duration> {
-        self.last_tick.map(|(_, at)| self.parts.clock.elapsed().saturating_sub(at))
+    /// A restore may have begun an epoch, whose claim the leaders wait for.
+    fn is_due(&self, tick: Duration) -> bool {
+        self.last_tick.is_none_or(|(_, at)| self.parts.clock.elapsed().saturating_sub(at) >= tick)
+            || self.parts.image.load().remote().store().is_some_and(|state| !state.is_claimed)
     }
 
     fn schedule(&self) -> Schedule {

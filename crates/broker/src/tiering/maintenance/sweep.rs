@@ -1,65 +1,83 @@
-//! The sweep, which alone deletes objects of remote logs.
+//! The sweep, which alone deletes restore points, packs and the objects of remote logs.
 
 use futures_util::future::join_all;
 use tidelog_metadata::StoreState;
 use tidelog_remote::{
-    ObjectKind, keys,
-    manifest::{decode_page, extents_from},
+    keys,
     point::Point,
-    sweep::{Reached, is_expired, is_held, is_old, may_delete},
+    restore_point::RestorePoint,
+    sweep::{is_expired, is_held, is_old, is_restore_point_expired, may_delete},
 };
 use tidelog_types::{
     TopicIdPartition,
-    remote_log::{ObjectId, RemoteLog},
+    backup::{BackupChain, PointName},
+    remote_log::{KeptPoint, ObjectId, SweepEpoch},
 };
 use tracing::{info, warn};
 
 use super::{FOLDERS_IN_FLIGHT, Maintenance, TickError, check_claim};
-use crate::remote_store::{Activity, LogFolder, RemoteError, RemoteStore};
+use crate::remote_store::{Activity, RemoteError, RemoteStore};
 
 /// The most keys in one request to delete, as in S3.
 const DELETIONS_MAX: usize = 1000;
 
+/// The oldest states that are kept. An old object that they don't reach is in no later state.
+struct Base {
+    /// Objects are old if they are from two epochs before this one.
+    epoch: SweepEpoch,
+    point: Point,
+    restore_point: Option<RestorePoint>,
+}
+
 impl Maintenance {
-    /// Deletes the expired points, and the objects that neither `base` nor a later image needs.
+    /// Deletes the expired points, and the objects that neither `kept` nor a later state needs.
     pub(super) async fn sweep(
         &mut self,
         state: &StoreState,
-        base: ObjectId,
+        kept: KeptPoint,
     ) -> Result<(), TickError> {
         let (store, prefix) = (&self.parts.store, &state.prefix);
         let listing = store.list(&keys::points_folder(prefix)).await?;
         let points = listing.objects.iter().filter_map(|(name, _)| keys::parse_point(name));
-        let expired = points.filter(|id| is_expired(*id, base.epoch));
+        let expired = points.filter(|id| is_expired(*id, kept.id.epoch));
         let expired: Vec<_> = expired.map(|id| keys::point(prefix, id)).collect();
         store.delete(expired).await?;
-        if has_hold(store, prefix).await? {
+        let has_backups = self.parts.image.load().backup().chain() != BackupChain::default();
+        // A restore writes its hold and then looks for its point. So once the expired points are
+        // gone, either that fails or the hold is visible.
+        let names = if has_backups { store.restore_points(prefix).await? } else { Vec::new() };
+        let (expired, unexpired): (Vec<_>, Vec<_>) =
+            names.into_iter().partition(|name| is_restore_point_expired(*name, &kept.backups));
+        let expired = Vec::from_iter(expired.iter().map(|it| keys::restore_point(prefix, *it)));
+        let deleted = self.delete_unless_held(state, &expired).await?;
+        if deleted < expired.len() || has_hold(store, prefix).await? {
             warn!(
                 prefix,
-                "a copy of this cluster holds its prefix, so nothing is deleted from the remote \
-                 store; see `tidelog backup list`"
+                "a restore or a copy of this cluster holds its prefix, so nothing is deleted from \
+                 the remote store; see `tidelog backup list`"
             );
             return Ok(());
         }
-        let point = read_point(store, prefix, base).await;
-        let damage = point.as_ref().err().filter(|error| error.is_damage());
+        let oldest = kept.backups.oldest_needed().or(unexpired.first().copied());
+        let base = read_base(store, prefix, kept.id, oldest).await;
+        let damage = base.as_ref().err().filter(|error| error.is_damage());
         store.health.record(Activity::Maintain, "sweep", damage);
         if damage.is_some() {
             return Ok(()); // the next base catches up
         }
-        let point = point?;
+        let base = base?;
 
+        let mut objects = if has_backups { self.sweep_packs(state, &base).await? } else { 0 };
         let mut folders = list_logs(store, prefix).await?;
-        if let Some((_, last)) = self.sweep_progress.filter(|progress| progress.0 == base) {
+        if let Some((_, last)) = self.sweep_progress.filter(|progress| progress.0 == kept.id) {
             folders.retain(|id| *id > last);
         }
-        let mut objects = 0;
         for group in folders.chunks(FOLDERS_IN_FLIGHT) {
             self.check_current(state)?;
-            let sweep = |id: &_| self.sweep_folder(state, base, *id, point.logs.get(id).copied());
-            let results = join_all(group.iter().map(sweep)).await;
+            let results =
+                join_all(group.iter().map(|id| self.sweep_folder(state, &base, *id))).await;
             // A folder that fails waits for the next base, so that it can't block those after it.
-            self.sweep_progress = group.last().map(|last| (base, *last));
+            self.sweep_progress = group.last().map(|last| (kept.id, *last));
             for (id, result) in group.iter().zip(results) {
                 self.report(*id, result.as_ref().err().filter(|error| error.is_damage()));
                 objects += result.or_else(|it| if it.is_damage() { Ok(0) } else { Err(it) })?;
@@ -71,58 +89,89 @@ impl Maintenance {
         Ok(())
     }
 
+    /// Deletes the packs that no kept restore point needs, and returns how many.
+    async fn sweep_packs(&self, state: &StoreState, base: &Base) -> Result<usize, RemoteError> {
+        let listing = self.parts.store.list(&keys::packs_folder(&state.prefix)).await?;
+        let needed = base.restore_point.as_ref().map(RestorePoint::packs).unwrap_or_default();
+        let packs = listing.objects.iter().filter_map(|(name, _)| keys::parse_pack(name));
+        let unused = packs.filter(|id| is_old(*id, base.epoch) && !needed.contains(id));
+        let unused = Vec::from_iter(unused.map(|id| keys::pack(&state.prefix, id)));
+        self.delete_unless_held(state, &unused).await
+    }
+
     /// Sweeps one log's folder, and returns how many objects it has deleted. It deletes none unless
     /// it can read the manifests and pages of both the base and the current image.
     async fn sweep_folder(
         &self,
         state: &StoreState,
-        base: ObjectId,
+        base: &Base,
         id: TopicIdPartition,
-        base_log: Option<RemoteLog>,
     ) -> Result<usize, RemoteError> {
         let (store, prefix) = (&self.parts.store, &state.prefix);
         let listing = store.list(&keys::log_folder(prefix, id)).await?;
         let names = listing.objects.into_iter();
-        let mut objects: Vec<_> = names.filter_map(|(name, _)| keys::parse_name(&name)).collect();
-        if !objects.iter().any(|(_, object)| is_old(*object, base.epoch)) {
-            return Ok(0);
-        }
+        let objects: Vec<_> = names.filter_map(|(name, _)| keys::parse_name(&name)).collect();
+        let old = objects.iter().filter(|(_, object)| is_old(*object, base.epoch)).count();
         let image = self.parts.image.load_full();
+        let backup = base.restore_point.as_ref().map(|point| point.partition(id));
+        let (base_log, backup_log) =
+            (base.point.logs.get(&id).copied(), backup.flatten().and_then(|it| it.copy.remote));
+        // A restore adds objects with old names, which the base can't know. It adds a new one too.
+        let may_be_restored = image.backup().last_restore().is_some()
+            && old < objects.len()
+            && (base_log.is_none() || backup.is_some() && backup_log.is_none());
         // The next leader may have to adopt a manifest that the metadata has forgotten.
-        if image.topics().partition(id).is_some_and(|partition| partition.leader.is_none()) {
+        let is_offline = image.topics().partition(id).is_some_and(|it| it.leader.is_none());
+        let is_outdated = backup.flatten().is_some_and(|it| it.failure.is_some());
+        if old == 0 || may_be_restored || is_offline || is_outdated {
             return Ok(0);
         }
         let (folder, current_log) = (store.folder(&image, id), image.remote().log(id));
-        let mut reached = reached_by(&folder, base_log).await?;
-        if current_log != base_log {
-            reached.append(&mut reached_by(&folder, current_log).await?);
+        let mut reached = folder.reached_by(base_log).await?;
+        for log in [current_log, backup_log] {
+            if log != base_log {
+                reached.append(&mut folder.reached_by(log).await?);
+            }
         }
-        objects.retain(|object| may_delete(*object, base.epoch, &reached));
-        let mut deleted = 0;
-        for batch in objects.chunks(DELETIONS_MAX) {
+        let unused = objects.into_iter().filter(|it| may_delete(*it, base.epoch, &reached));
+        let unused = Vec::from_iter(unused.map(|(kind, it)| keys::object(prefix, id, kind, it)));
+        self.delete_unless_held(state, &unused).await
+    }
+
+    /// Returns how many of the objects it has deleted.
+    async fn delete_unless_held(
+        &self,
+        state: &StoreState,
+        keys: &[String],
+    ) -> Result<usize, RemoteError> {
+        let (store, mut deleted) = (&self.parts.store, 0);
+        for batch in keys.chunks(DELETIONS_MAX) {
             // A sweep can take hours, during which a copy of the cluster may start.
             check_claim(store, state).await?;
-            if has_hold(store, prefix).await? {
+            if has_hold(store, &state.prefix).await? {
                 break;
             }
-            let batch = batch.iter().map(|(kind, object)| keys::object(prefix, id, *kind, *object));
-            let batch = Vec::from_iter(batch);
+            store.delete(batch.to_vec()).await?;
             deleted += batch.len();
-            store.delete(batch).await?;
         }
         Ok(deleted)
     }
 }
 
-/// Reads and verifies a point.
-pub(crate) async fn read_point(
+async fn read_base(
     store: &RemoteStore,
     prefix: &str,
     id: ObjectId,
-) -> Result<Point, RemoteError> {
+    oldest: Option<PointName>,
+) -> Result<Base, RemoteError> {
     let key = keys::point(prefix, id);
     let bytes = store.get(&key, None).await?;
-    Point::decode(id, &bytes).map_err(|cause| RemoteError::Format { key, cause })
+    let point = Point::decode(id, &bytes).map_err(|cause| RemoteError::Format { key, cause })?;
+    let Some(name) = oldest else {
+        return Ok(Base { epoch: id.epoch, point, restore_point: None });
+    };
+    let restore_point = Some(store.restore_point(prefix, name).await?);
+    Ok(Base { epoch: id.epoch.min(name.id.epoch), point, restore_point })
 }
 
 /// Lists the partitions that have a folder under a prefix, in order.
@@ -134,26 +183,6 @@ pub(super) async fn list_logs(
     let mut ids = Vec::from_iter(folders.iter().filter_map(|name| keys::parse_log_folder(name)));
     ids.sort_unstable();
     Ok(ids)
-}
-
-/// Returns the objects that a remote log needs.
-pub(super) async fn reached_by(
-    folder: &LogFolder<'_>,
-    log: Option<RemoteLog>,
-) -> Result<Reached, RemoteError> {
-    let log = log.unwrap_or_default();
-    let Some(manifest) = log.manifest() else { return Ok(Reached::new()) };
-    let mut reached = Reached::from([(ObjectKind::Manifest, manifest)]);
-    let extents = folder.manifest(manifest).await?.extents;
-    for extent in extents_from(&extents, log.start) {
-        reached.insert((extent.kind, extent.id));
-        if extent.kind == ObjectKind::Page {
-            let page = folder.read(extent.kind, extent.id, None, |it| decode_page(extent, &it));
-            let chunks = page.await?;
-            reached.extend(extents_from(&chunks, log.start).iter().map(|it| (it.kind, it.id)));
-        }
-    }
-    Ok(reached)
 }
 
 async fn has_hold(store: &RemoteStore, prefix: &str) -> Result<bool, RemoteError> {

@@ -1,0 +1,126 @@
+//! Replays a restore point's internal topics, which are never restored as logs.
+//!
+//! `__transaction_state` decides the transactions that are open in the point, and
+//! `__consumer_offsets` has the groups' offsets. Members and transactional ids don't return.
+
+use std::collections::BTreeMap;
+
+use tidelog_coordinator::{
+    GroupSettings, GroupShard,
+    transaction::{TransactionRecord, request::TransactionState},
+};
+use tidelog_metadata::image::backup::PreparedCommit;
+use tidelog_remote::log_copy::LogCopy;
+use tidelog_types::{
+    LeaderEpoch, Offset,
+    transaction_messages::{EndTxnMarker, OpenTransaction},
+};
+use tokio::task::yield_now;
+use tracing::warn;
+
+use super::{Backups, restore::HeldPoint};
+use crate::{
+    coordinator::{
+        runtime::{
+            shard_loader::read_logged,
+            shard_trait::{Logged, LoggedRecord, Shard},
+        },
+        transaction::TRANSACTION_STATE_TOPIC,
+    },
+    remote_store::RemoteError,
+};
+
+/// How many batches are replayed before the thread serves clients again.
+const BATCHES_PER_TURN: usize = 64;
+
+/// The transactions that commit, by the name of the topic in the point.
+pub(super) type PreparedCommits = BTreeMap<String, Vec<PreparedCommit>>;
+
+impl Backups {
+    /// Returns the transactions that were decided to commit, and may lack markers.
+    pub(super) async fn prepared_commits(
+        &self,
+        held: &HeldPoint,
+    ) -> Result<PreparedCommits, RemoteError> {
+        let (mut prepared, mut commits) = (BTreeMap::new(), PreparedCommits::new());
+        let Some((_, topic)) = held.point.topic_named(TRANSACTION_STATE_TOPIC) else {
+            return Ok(commits);
+        };
+        for partition in &topic.partitions {
+            let load = |logged, _| {
+                let Logged::Record(LoggedRecord { key, value, .. }) = logged else { return Ok(()) };
+                let record = TransactionRecord::decode(&key, value.as_ref());
+                let TransactionRecord { transactional_id, value } =
+                    record.map_err(|error| error.to_string())?;
+                match value.filter(|it| it.state == TransactionState::PrepareCommit) {
+                    Some(metadata) => prepared.insert(transactional_id, metadata),
+                    None => prepared.remove(&transactional_id),
+                };
+                Ok(())
+            };
+            self.replay(held, &partition.copy, load).await?;
+        }
+        for metadata in prepared.values() {
+            let (producer, version) = (metadata.producer, metadata.version);
+            for added in metadata.partitions.iter() {
+                let commit = PreparedCommit { partition: added.partition, producer, version };
+                commits.entry(added.topic.to_string()).or_default().push(commit);
+            }
+        }
+        Ok(commits)
+    }
+
+    /// Returns the groups of one partition of the offsets topic, with all transactions ended.
+    pub(super) async fn group_shard(
+        &self,
+        held: &HeldPoint,
+        (partition, copy): (i32, &LogCopy),
+        commits: &PreparedCommits,
+    ) -> Result<GroupShard, RemoteError> {
+        let (mut shard, mut open) = (GroupShard::new(GroupSettings::default()), BTreeMap::new());
+        let load = |logged: Logged, first_offset| {
+            match logged {
+                Logged::Record(LoggedRecord { producer: Some(producer), .. }) => {
+                    open.entry(producer.id).or_insert(OpenTransaction { producer, first_offset });
+                }
+                Logged::Record(_) => {}
+                Logged::Marker { producer, .. } => drop(open.remove(&producer.id)),
+            }
+            Shard::load(&mut shard, logged, first_offset)
+        };
+        self.replay(held, copy, load).await?;
+        let commits = commits.get(GroupShard::TOPIC).map_or(&[][..], Vec::as_slice);
+        for (open, offset) in open.into_values().zip(copy.end.0..) {
+            let result = PreparedCommit::outcome(commits, partition, open);
+            let marker = EndTxnMarker { result, coordinator_epoch: LeaderEpoch::NONE };
+            let logged = Logged::Marker { producer: open.producer, marker };
+            Shard::load(&mut shard, logged, Offset(offset)).map_err(RemoteError::Other)?;
+        }
+        Ok(shard)
+    }
+
+    /// Passes each record on. An unreadable one is skipped, as its coordinator has done.
+    async fn replay(
+        &self,
+        held: &HeldPoint,
+        copy: &LogCopy,
+        mut load: impl FnMut(Logged, Offset) -> Result<(), String>,
+    ) -> Result<(), RemoteError> {
+        for piece in &copy.pieces {
+            let batches = self.parts.store.read_piece(&held.source.prefix, piece.range).await?;
+            for entries in batches.entries.chunks(BATCHES_PER_TURN) {
+                for entry in
+                    entries.iter().filter(|it| it.batch_header().next_offset() > copy.start)
+                {
+                    read_logged(entry, |offset, logged| {
+                        if let Err(why) = logged.and_then(|logged| load(logged, offset)) {
+                            warn!(%offset, why, "skipped a coordinator's record in a restore point");
+                        }
+                    });
+                }
+                yield_now().await;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,272 @@
+//! Continuous backups: restore points of the whole cluster, and restores from them.
+//!
+//! The active controller takes a point in three steps. All leaders pause at their cuts (`cuts`),
+//! copy their logs up to there (`copy_job`), and the controller stores the results (`points`). It
+//! also leads a restore through its phases (`restore`), in which leaders load logs (`loader`).
+//!
+//! Architecture invariants:
+//! * While backups are off and nothing is restored, no task of this folder runs a timer.
+//! * A node remembers nothing between two points. All that the next one needs is in the last one.
+//! * A restore only reads its source, apart from its hold, and writes only to topics that it has
+//!   created.
+
+mod copy_job;
+mod cuts;
+mod internal_topics;
+mod loader;
+mod pack_writer;
+mod points;
+mod preview;
+mod restore;
+mod restored_offsets;
+mod verify;
+
+use std::{
+    sync::{Arc, Mutex},
+    time::{Duration, Instant},
+};
+
+use arc_swap::ArcSwap;
+use tidelog_coordinator::{GroupRequest, GroupResponse};
+use tidelog_metadata::{Controller, ControllerError, ControllerResult, MetadataImage};
+use tidelog_peers::{Request, Response};
+use tidelog_remote::point::Schedule;
+use tidelog_types::{
+    BrokerId, Clock, ErrorCode,
+    backup::{PeerBackupRequest, PeerBackupResponse, RestoreSource},
+};
+use tidelog_wal::Wal;
+use tokio::{runtime::Handle, task::AbortHandle, time::timeout};
+
+pub(crate) use self::preview::{to_reference, to_source};
+use crate::{
+    config::{NodeSettings, dynamic_config},
+    coordinator::runtime::command_queue::CoordinatorHandle,
+    lifecycle::Cluster,
+    metadata::controller_handle::ControllerHandle,
+    partition::replica_manager::ReplicaManager,
+    remote_store::{RemoteError, RemoteStore},
+};
+
+/// How long another node may take to respond, unless the request has a limit of its own.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The longest time until a node notices that it has become the active controller.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The error code and the message of a failed request.
+pub(crate) type Rejection = (ErrorCode, String);
+
+/// One node's part in backups and restores.
+pub(crate) struct Backups {
+    parts: BackupParts,
+    /// The cuts of the newest attempt to take a point, until they are copied.
+    attempt: Mutex<Option<cuts::Attempt>>,
+    requests: points::PointRequests,
+    /// The point that this node's leaders load from.
+    loaded: Mutex<Option<Arc<restore::HeldPoint>>>,
+}
+
+/// The broker components that backups use.
+pub(crate) struct BackupParts {
+    pub me: BrokerId,
+    pub store: Arc<RemoteStore>,
+    pub image: Arc<ArcSwap<MetadataImage>>,
+    pub replicas: Arc<ReplicaManager>,
+    pub wal: Wal,
+    pub clock: Arc<dyn Clock>,
+    pub settings: Arc<NodeSettings>,
+    pub controller: ControllerHandle,
+    /// `None` on a standalone node.
+    pub cluster: Option<Arc<Cluster>>,
+    pub groups: CoordinatorHandle<GroupRequest, GroupResponse>,
+}
+
+/// The tasks of backups and restores. They end when this is dropped.
+pub(crate) struct BackupTasks([AbortHandle; 3]);
+
+/// A node's effective `backup.*` settings.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct BackupSettings {
+    pub is_enabled: bool,
+    pub interval: Duration,
+    pub schedule: Schedule,
+}
+
+/// The reason why a step of the active controller has ended early.
+#[derive(Debug)]
+enum StepError {
+    /// This node is no longer the controller, or the metadata has changed. A retry will do.
+    Outdated,
+    /// The cluster doesn't allow the step.
+    Refused(ControllerError),
+    Failed(RemoteError),
+}
+
+impl Backups {
+    /// Spawns the tasks on the runtime that serves clients.
+    pub fn start(parts: BackupParts, runtime: &Handle) -> (Arc<Backups>, BackupTasks) {
+        let (attempt, requests, loaded) = Default::default();
+        let backups = Arc::new(Backups { parts, attempt, requests, loaded });
+        let tasks = [
+            runtime.spawn(points::run(Arc::clone(&backups))),
+            runtime.spawn(restore::run(Arc::clone(&backups))),
+            runtime.spawn(loader::run(Arc::clone(&backups))),
+        ];
+        (backups, BackupTasks(tasks.map(|task| task.abort_handle())))
+    }
+
+    /// Serves the request of another node, or of this one.
+    pub async fn serve(
+        self: &Arc<Backups>,
+        request: PeerBackupRequest,
+    ) -> Result<PeerBackupResponse, Rejection> {
+        let done = |()| PeerBackupResponse::Done;
+        match request {
+            PeerBackupRequest::Pause { attempt, timeout_ms } => {
+                self.pause(attempt, Duration::from_millis(timeout_ms)).await;
+                Ok(PeerBackupResponse::Done)
+            }
+            PeerBackupRequest::Resume { attempt } => self.resume(attempt).map(done),
+            PeerBackupRequest::Copy(request) => Box::pin(self.copy(request)).await,
+            PeerBackupRequest::RestoreOffsets(offsets) => {
+                self.store_offsets(offsets).await.map(done)
+            }
+            PeerBackupRequest::DescribeLoads => Ok(self.describe_loads()),
+            PeerBackupRequest::CreatePoint { after } => self.create_point(after).await,
+            PeerBackupRequest::BeginRestore(source) => {
+                match self.commit(move |controller| controller.begin_restore(source)).await {
+                    Ok(()) => Ok(PeerBackupResponse::Done),
+                    Err(StepError::Refused(error)) => Err((error.error_code(), error.to_string())),
+                    Err(StepError::Failed(error)) => Err(unavailable(&error)),
+                    Err(StepError::Outdated) => Err(rejection(ErrorCode::NotController)),
+                }
+            }
+        }
+    }
+
+    /// Has the active controller begin a restore. This node's image then shows it, unless the node
+    /// lags far behind.
+    pub async fn begin_restore(
+        self: &Arc<Backups>,
+        source: RestoreSource,
+    ) -> Result<(), Rejection> {
+        let mut changes = self.parts.replicas.tiering_link().backups_changed.subscribe();
+        self.send_to_controller(PeerBackupRequest::BeginRestore(source)).await?;
+        if self.parts.image.load().backup().restore().is_none() {
+            let _ = timeout(RESPONSE_TIMEOUT / 2, changes.changed()).await;
+        }
+        Ok(())
+    }
+
+    /// Sends a request that may be repeated to the active controller.
+    pub async fn send_to_controller(
+        self: &Arc<Backups>,
+        request: PeerBackupRequest,
+    ) -> Result<PeerBackupResponse, Rejection> {
+        let Some(cluster) = &self.parts.cluster else { return self.serve(request).await };
+        let deadline = Instant::now() + 2 * RESPONSE_TIMEOUT;
+        to_result(cluster.peers.send_to_controller(Request::Backup(request), deadline).await)
+    }
+
+    async fn send(
+        self: &Arc<Backups>,
+        node: BrokerId,
+        request: PeerBackupRequest,
+        limit: Duration,
+    ) -> Result<PeerBackupResponse, Rejection> {
+        match self.parts.cluster.as_ref().filter(|_| node != self.parts.me) {
+            Some(cluster) => {
+                let deadline = Instant::now() + limit;
+                to_result(cluster.peers.send(node, Request::Backup(request), deadline).await)
+            }
+            None => {
+                let served = timeout(limit, Box::pin(self.serve(request))).await;
+                served.unwrap_or_else(|_| Err(rejection(ErrorCode::RequestTimedOut)))
+            }
+        }
+    }
+
+    /// Commits a plan, if this node is the active controller. The published image then has it.
+    async fn commit<T: Send + 'static>(
+        &self,
+        plan: impl FnOnce(&Controller) -> ControllerResult<Result<T, ControllerError>> + Send + 'static,
+    ) -> Result<T, StepError> {
+        match self.parts.controller.plan(1, plan).await {
+            Ok(Ok(response)) => response.map_err(StepError::Refused),
+            Ok(Err(ErrorCode::NotController)) | Err(_) => Err(StepError::Outdated),
+            Ok(Err(code)) => {
+                Err(RemoteError::Other(format!("cannot change the metadata: {}", code.text()))
+                    .into())
+            }
+        }
+    }
+
+    fn settings(&self) -> BackupSettings {
+        BackupSettings::of(&self.parts.settings, &self.parts.image.load(), self.parts.me)
+    }
+
+    fn is_active_controller(&self) -> bool {
+        self.parts.cluster.as_ref().is_none_or(|cluster| cluster.is_active_controller())
+    }
+}
+
+impl BackupSettings {
+    pub fn of(started_with: &NodeSettings, image: &MetadataImage, me: BrokerId) -> BackupSettings {
+        let settings = &dynamic_config::effective(started_with, image, me).broker;
+        BackupSettings {
+            is_enabled: settings.backup_enable,
+            interval: Duration::from_millis(settings.backup_interval_ms.unsigned_abs()),
+            schedule: Schedule { retention_ms: settings.backup_retention_ms.unsigned_abs() },
+        }
+    }
+}
+
+impl BackupTasks {
+    /// Ends the tasks, because the log is about to close.
+    pub fn stop(&self) {
+        self.0.iter().for_each(AbortHandle::abort);
+    }
+}
+
+impl Drop for BackupTasks {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+impl StepError {
+    /// Returns what an operator may have to act on.
+    fn to_failure(&self) -> Option<RemoteError> {
+        match self {
+            StepError::Outdated => None,
+            StepError::Refused(error) => Some(RemoteError::Other(error.to_string())),
+            StepError::Failed(error) => Some(error.clone()),
+        }
+    }
+}
+
+impl From<RemoteError> for StepError {
+    fn from(error: RemoteError) -> StepError {
+        StepError::Failed(error)
+    }
+}
+
+/// Returns the rejection for a failure of the store.
+pub(crate) fn unavailable(error: &RemoteError) -> Rejection {
+    (ErrorCode::KafkaStorageError, error.to_string())
+}
+
+fn rejection(code: ErrorCode) -> Rejection {
+    (code, code.text().to_owned())
+}
+
+fn to_result(
+    response: Result<Response, tidelog_peers::RpcError>,
+) -> Result<PeerBackupResponse, Rejection> {
+    match response {
+        Ok(Response::Backup(response)) => Ok(response),
+        Ok(Response::Rejected { code, message }) => Err((code, message)),
+        Ok(_) => Err(rejection(ErrorCode::UnknownServerError)),
+        Err(error) => Err((ErrorCode::RequestTimedOut, error.to_string())),
+    }
+}

@@ -1,0 +1,230 @@
+//! Chooses a restore point for an operator, and describes what a restore of it would do.
+
+use std::collections::BTreeSet;
+
+use tidelog_metadata::{MetadataImage, MetadataRecord, decode_records, is_internal_topic};
+use tidelog_protocol::backup_tagged_field::{PointQuery, PointReference, PointSummary};
+use tidelog_remote::{
+    keys,
+    restore_point::{CopyFailure, RestorePoint},
+};
+use tidelog_types::{
+    ErrorCode, TopicId, Uuid,
+    backup::{PointName, RestoreSource},
+};
+
+use super::{Backups, Rejection, restore::restored_topics, unavailable};
+
+/// The most partitions that a summary names.
+const NAMED_MAX: usize = 20;
+
+impl Backups {
+    /// Describes the point that a query means.
+    pub async fn preview(&self, query: PointQuery) -> Result<PointSummary, Rejection> {
+        let image = self.parts.image.load_full();
+        let own = image.remote().store().map(|state| state.prefix.clone());
+        let no_backups = "this cluster has no restore points: backups were never on";
+        let prefix = query.prefix.or(own).ok_or_else(|| not_found(no_backups.to_owned()))?;
+        check_prefix(&prefix)?;
+        let names =
+            self.parts.store.restore_points(&prefix).await.map_err(|it| unavailable(&it))?;
+        let mut name = choose(&names, query.at_ms).ok_or_else(|| {
+            let which = if names.is_empty() { "restore point" } else { "complete point that old" };
+            not_found(format!("{prefix} has no {which}; see `tidelog backup list --points`"))
+        })?;
+        let (mut point, mut topic, mut notes) = (self.read(&prefix, name).await?, None, Vec::new());
+        if let Some((wanted, new_name)) = query.topic {
+            if query.at_ms.is_none() {
+                let mut deleted = last_points(&wanted, (name, &point), &image);
+                deleted.retain(|it| names.contains(it));
+                if let Some(last) = deleted.pop().filter(|last| *last != name) {
+                    (name, point) = (last, self.read(&prefix, last).await?);
+                }
+                let times = deleted.iter().rev().take(NAMED_MAX).map(|it| it.time_ms);
+                notes.extend(
+                    times.map(|ms| format!("--at @{ms} restores an earlier topic of that name")),
+                );
+            }
+            let found = point.topic_named(&wanted).filter(|_| !is_internal_topic(&wanted));
+            let (id, _) = found.ok_or_else(|| {
+                let days = "a deleted topic stays for backup.retention.ms";
+                not_found(format!("the restore point has no topic {wanted}; {days}"))
+            })?;
+            topic = Some((id, new_name));
+        }
+        let source = RestoreSource { prefix, point: name, topic };
+        let earlier = names.iter().rfind(|it| it.is_complete && **it < name);
+        let mut summary = self.summarize(&source, &point);
+        summary.notes.append(&mut notes);
+        Ok(PointSummary { previous_complete_ms: earlier.map(|it| it.time_ms), ..summary })
+    }
+
+    /// Describes a point, and checks that it could be restored here.
+    pub async fn describe(&self, source: &RestoreSource) -> Result<PointSummary, Rejection> {
+        Ok(self.summarize(source, &self.read(&source.prefix, source.point).await?))
+    }
+
+    pub(super) async fn read(
+        &self,
+        prefix: &str,
+        name: PointName,
+    ) -> Result<RestorePoint, Rejection> {
+        self.parts.store.restore_point(prefix, name).await.map_err(|error| {
+            match error.is_damage() {
+                true => {
+                    (ErrorCode::CorruptMessage, format!("{error}; choose another point with --at"))
+                }
+                false => unavailable(&error),
+            }
+        })
+    }
+
+    fn summarize(&self, source: &RestoreSource, point: &RestorePoint) -> PointSummary {
+        let image = self.parts.image.load();
+        let (reference, time_ms) = (to_reference(source), source.point.time_ms);
+        let mut summary = PointSummary { reference, time_ms, ..PointSummary::default() };
+        let (mut ids, mut replicas) = (BTreeSet::new(), 0);
+        for (id, _, topic) in restored_topics(source, point) {
+            ids.insert(id);
+            replicas = replicas.max(usize::from(topic.replication_factor));
+            summary.topics += 1;
+            for copy in topic.partitions.iter().map(|partition| &partition.copy) {
+                summary.partitions += 1;
+                summary.bytes += copy.bytes();
+                let tiered = copy.remote.map_or(0, |remote| remote.bytes());
+                summary.tiered_bytes = summary.tiered_bytes.saturating_add(tiered);
+            }
+        }
+        for (text, failure) in failures(point, &|id| ids.contains(&id)) {
+            summary.failed_count += 1;
+            summary.is_catching_up |= failure.is_transient();
+            summary.failed.extend((summary.failed.len() < NAMED_MAX).then_some(text));
+        }
+        let brokers = image.cluster().brokers().filter(|it| image.is_open(it.broker_id)).count();
+        if brokers < replicas {
+            let text =
+                format!("topics with up to {replicas} replicas get {brokers}, one on each broker");
+            summary.notes.push(text);
+        }
+        let new_name = source.topic.as_ref().map(|(_, name)| name.as_str());
+        let is_running = image.backup().restore().is_some_and(|it| it.source == *source);
+        let obstacle = image.check_restore(new_name).err().filter(|_| !is_running);
+        summary.obstacle = obstacle.map(|error| error.to_string());
+        if source.topic.is_none() {
+            self.summarize_cluster(&mut summary, point, &image);
+        }
+        summary
+    }
+
+    fn summarize_cluster(
+        &self,
+        summary: &mut PointSummary,
+        point: &RestorePoint,
+        image: &MetadataImage,
+    ) {
+        let mut users = BTreeSet::new();
+        for record in decode_records(&point.metadata).unwrap_or_default() {
+            match record {
+                MetadataRecord::ScramCredential { user, .. } => drop(users.insert(user)),
+                MetadataRecord::Acl { .. } => summary.acls += 1,
+                MetadataRecord::ClientQuota { .. } => summary.quotas += 1,
+                _ => {}
+            }
+        }
+        summary.users = users.len() as u64;
+        if image.scram().iter().any(|(user, ..)| users.contains(user)) {
+            summary.notes.push("users who exist in this cluster keep their passwords".to_owned());
+        }
+        if image.producer_ids().next().0 > 0 && image.backup().restore().is_none() {
+            let text = "producers have connected to this cluster; stop them first, because the \
+                        restored logs may have their producer ids";
+            summary.notes.push(text.to_owned());
+        }
+        if summary.acls > 0 && !self.parts.settings.broker.authorizer_class_name.is_set() {
+            let text = "the point has ACLs, and this cluster would allow every request; set \
+                        authorizer.class.name, or create the cluster with --secure";
+            summary.obstacle.get_or_insert_with(|| text.to_owned());
+        }
+    }
+}
+
+/// Returns the failed partitions of the selected topics and of the internal ones, each described.
+pub(super) fn failures<'a>(
+    point: &'a RestorePoint,
+    selects: &'a dyn Fn(TopicId) -> bool,
+) -> impl Iterator<Item = (String, CopyFailure)> + 'a {
+    point.partitions().filter_map(move |(id, partition)| {
+        let (failure, name) = (partition.failure?, &point.topics[&id.topic_id].name);
+        let is_needed = selects(id.topic_id) || is_internal_topic(name);
+        let text =
+            format!("{name}-{} ends at offset {}: {failure}", id.partition, partition.copy.end);
+        is_needed.then_some((text, failure))
+    })
+}
+
+/// Converts a source for a client.
+pub(crate) fn to_reference(source: &RestoreSource) -> PointReference {
+    let topic = source.topic.as_ref().map(|(id, name)| (id.to_string(), name.clone()));
+    PointReference { prefix: source.prefix.clone(), name: source.point.to_string(), topic }
+}
+
+/// Parses a client's reference. Only names that a cluster writes become part of a key.
+pub(crate) fn to_source(reference: PointReference) -> Result<RestoreSource, Rejection> {
+    let PointReference { prefix, name, topic } = reference;
+    check_prefix(&prefix)?;
+    let invalid =
+        |what: &str| (ErrorCode::InvalidRequest, format!("the request has an invalid {what}"));
+    let topic = topic.map(|(id, name)| Some((Uuid::parse(&id)?, name)));
+    let topic = topic.map(|topic| topic.ok_or_else(|| invalid("topic id"))).transpose()?;
+    let point = PointName::parse(&name).ok_or_else(|| invalid("name of a point"))?;
+    Ok(RestoreSource { prefix, point, topic })
+}
+
+/// Returns the newest point, or the one of exactly this time, or the last complete one before it.
+fn choose(names: &[PointName], at_ms: Option<i64>) -> Option<PointName> {
+    let Some(at_ms) = at_ms else { return names.last().copied() };
+    let exact = names.iter().rfind(|name| name.time_ms == at_ms);
+    exact.or(names.iter().rfind(|name| name.is_complete && name.time_ms < at_ms)).copied()
+}
+
+/// Returns the last point of each deleted topic with this name, oldest first.
+fn last_points(
+    topic: &str,
+    (name, newest): (PointName, &RestorePoint),
+    image: &MetadataImage,
+) -> Vec<PointName> {
+    let earlier = newest.deleted.iter().filter(|(deleted, _)| deleted == topic).map(|it| it.1);
+    let is_gone =
+        newest.topic_named(topic).is_some_and(|it| image.topics().get_by_id(it.0).is_none());
+    earlier.chain(is_gone.then_some(name)).collect()
+}
+
+fn check_prefix(prefix: &str) -> Result<(), Rejection> {
+    let text = "that is not the name of a prefix; `tidelog backup list` shows them";
+    if keys::is_prefix(prefix) { Ok(()) } else { Err(not_found(text.to_owned())) }
+}
+
+fn not_found(text: String) -> Rejection {
+    (ErrorCode::ResourceNotFound, text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_chooses_a_partial_point_only_if_it_is_exactly_that_of_the_point() {
+        let names = [(10, true), (20, false), (30, true), (40, false)]
+            .map(|(time_ms, is_complete)| PointName { time_ms, is_complete, ..Default::default() });
+        for (at_ms, expected) in [
+            (None, Some(40)),
+            (Some(9), None),
+            (Some(10), Some(10)),
+            (Some(20), Some(20)),
+            (Some(29), Some(10)),
+            (Some(99), Some(30)),
+        ] {
+            assert_eq!(choose(&names, at_ms).map(|name| name.time_ms), expected, "{at_ms:?}");
+        }
+    }
+}

@@ -1,0 +1,423 @@
+//! The active controller leads a restore through its phases. A new one repeats the current phase.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use tidelog_metadata::{
+    MetadataRecord, TopicToRestore, decode_records,
+    image::backup::{Restore, RestorePhase},
+    is_internal_topic,
+    record::ConfigResource,
+};
+use tidelog_protocol::backup_tagged_field::RestoreProgress;
+use tidelog_remote::{
+    FormatError, ObjectKind, keys,
+    restore_point::{RestorePoint, TopicBackup},
+};
+use tidelog_types::{
+    TopicId, TopicIdPartition,
+    backup::{PeerBackupRequest, PeerBackupResponse, RestoreSource},
+    remote_log::{ObjectId, RemoteLog},
+};
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{error, info};
+
+use super::{Backups, POLL_INTERVAL, RESPONSE_TIMEOUT, StepError, to_reference};
+use crate::{
+    common::{RETRY_BACKOFF, concurrently::concurrently, random_u64, random_uuid},
+    remote_store::{Activity, RemoteError},
+    tiering::check_claim,
+};
+
+/// How long restored records are spared from retention by time.
+const RETAINED_FOR_MS: i64 = 24 * 60 * 60 * 1000;
+/// The interval of the check whether that time has passed.
+const RETENTION_CHECK_INTERVAL: Duration = Duration::from_mins(1);
+/// The number of records or partitions at which a plan is full.
+const PLAN_ITEMS_MAX: usize = 1000;
+/// How many remote logs are copied at once, and how many objects of each.
+const COPIES_IN_FLIGHT: usize = 4;
+
+/// The point of the restore in progress. Its hold is a copy of it, which no sweep deletes.
+pub(super) struct HeldPoint {
+    pub source: RestoreSource,
+    pub point: RestorePoint,
+}
+
+/// What all nodes have reported about their loads.
+struct Loads {
+    ready: BTreeSet<TopicIdPartition>,
+    remaining_bytes: Option<u64>,
+    error: Option<String>,
+}
+
+/// What the controller remembers of the restore in progress. It can all be read again.
+#[derive(Default)]
+struct Memory {
+    held: Option<Arc<HeldPoint>>,
+    /// The restored topics whose remote logs are copied.
+    copied: BTreeSet<TopicId>,
+}
+
+/// Runs restores whenever this node is the active controller. Never returns.
+pub(super) async fn run(backups: Arc<Backups>) {
+    let mut changes = backups.parts.replicas.tiering_link().backups_changed.subscribe();
+    let (mut memory, mut backoff) = (Memory::default(), RETRY_BACKOFF);
+    loop {
+        let state = backups.parts.image.load().backup().clone();
+        let Some(restore) = state.restore() else {
+            memory = Memory::default();
+            if state.topics().next().is_none() {
+                let _ = changes.changed().await; // the replica manager has the sender
+            } else if timeout(RETENTION_CHECK_INTERVAL, changes.changed()).await.is_err() {
+                backups.resume_retention().await;
+            }
+            continue;
+        };
+        if !backups.is_active_controller() {
+            memory = Memory::default();
+            sleep(POLL_INTERVAL).await;
+            continue;
+        }
+        let mut result = Box::pin(backups.take_step(restore, &mut memory)).await;
+        let is_hopeless = match &result {
+            Err(StepError::Refused(_)) => true,
+            Err(StepError::Failed(error)) => error.is_damage(),
+            Ok(()) | Err(StepError::Outdated) => false,
+        };
+        if let Some(cause) = result.as_ref().err().and_then(StepError::to_failure)
+            && is_hopeless
+            && restore.phase < RestorePhase::Records
+        {
+            result = backups.give_up(&restore.source, cause.to_string()).await;
+        }
+        let failure = result.as_ref().err().and_then(StepError::to_failure);
+        backups.parts.store.health.record(Activity::Restore, "restore", failure.as_ref());
+        match result {
+            Ok(()) => backoff.reset(),
+            Err(_) => sleep(backoff.delay()).await,
+        }
+    }
+}
+
+impl Backups {
+    /// Describes the last restore.
+    pub async fn progress(self: &Arc<Backups>) -> Option<RestoreProgress> {
+        let restore = self.parts.image.load().backup().last_restore().cloned()?;
+        let source = to_reference(&restore.source);
+        let step = match restore.phase {
+            RestorePhase::Hold => "reading the restore point",
+            RestorePhase::Metadata => "creating the topics",
+            RestorePhase::Offsets => "restoring the groups' offsets",
+            RestorePhase::Records => "loading the records",
+            RestorePhase::Ended => {
+                return Some(RestoreProgress {
+                    source,
+                    error: restore.error,
+                    ..Default::default()
+                });
+            }
+        };
+        let Loads { remaining_bytes, error, .. } = self.loads().await;
+        let step = match remaining_bytes {
+            Some(0) => "waiting for the followers, and copying tiered records",
+            _ => step,
+        };
+        Some(RestoreProgress { source, step: Some(step.to_owned()), remaining_bytes, error })
+    }
+
+    /// Reads the copy of the point that is the restore's hold.
+    pub(super) async fn read_held(&self, source: &RestoreSource) -> Result<HeldPoint, RemoteError> {
+        let point = self.parts.store.restore_point_at(self.hold_key(source), source.point).await?;
+        Ok(HeldPoint { source: source.clone(), point })
+    }
+
+    async fn take_step(
+        self: &Arc<Backups>,
+        Restore { source, phase, .. }: &Restore,
+        memory: &mut Memory,
+    ) -> Result<(), StepError> {
+        if *phase == RestorePhase::Hold {
+            *memory = Memory::default();
+            self.write_hold(source).await?;
+            info!(prefix = source.prefix, point = %source.point, "a restore has begun");
+            return self.advance(RestorePhase::Metadata).await;
+        }
+        let loading = self.loading_topics();
+        if *phase == RestorePhase::Records && loading.is_empty() {
+            self.parts.store.delete(vec![self.hold_key(source)]).await?;
+            self.advance(RestorePhase::Ended).await?;
+            info!(prefix = source.prefix, point = %source.point, "a restore has finished");
+            return Ok(());
+        }
+        let held = match memory.held.clone().filter(|held| held.source == *source) {
+            Some(held) => held,
+            None => Arc::clone(memory.held.insert(Arc::new(self.read_held(source).await?))),
+        };
+        match phase {
+            RestorePhase::Metadata => {
+                self.restore_metadata(&held).await?;
+                self.advance(RestorePhase::Offsets).await
+            }
+            RestorePhase::Offsets => {
+                self.restore_offsets(&held).await?;
+                self.advance(RestorePhase::Records).await
+            }
+            _ => self.finish_topics(&held, loading, &mut memory.copied).await,
+        }
+    }
+
+    /// A sweep deletes the expired points before it looks for holds. So if the point still exists
+    /// after the hold, all its objects stay.
+    async fn write_hold(&self, source: &RestoreSource) -> Result<(), RemoteError> {
+        let (store, RestoreSource { prefix, point: name, .. }) = (&self.parts.store, source);
+        let point = store.restore_point(prefix, *name).await?;
+        store.put(&self.hold_key(source), vec![point.encode(name.id)]).await?;
+        store.get(&keys::restore_point(prefix, *name), Some(0..1)).await.map(drop)
+    }
+
+    async fn restore_metadata(&self, held: &HeldPoint) -> Result<(), StepError> {
+        let HeldPoint { source, point } = held;
+        let commits = self.prepared_commits(held).await?;
+        let damaged = |why| RemoteError::Format {
+            key: keys::restore_point(&source.prefix, source.point),
+            cause: FormatError::Damaged(why),
+        };
+        let records = decode_records(&point.metadata);
+        let records = records.or(Err(damaged("this release can't decode its metadata")))?;
+        let mut configs = settings_by_resource(&records);
+        let defaults = configs.remove(&ConfigResource::Broker(None)).unwrap_or_default();
+        let image = self.parts.image.load_full();
+        let own_id = image.cluster().cluster_id().unwrap_or_default().to_string();
+        let keeps_id = source.topic.is_none() && !source.prefix.starts_with(&own_id);
+        let mut to_restore =
+            |(source_id, name, topic): (TopicId, &str, &TopicBackup)| TopicToRestore {
+                source_id,
+                new_id: random_uuid(),
+                keeps_id,
+                name: name.to_owned(),
+                configs: configs
+                    .remove(&ConfigResource::Topic(topic.name.clone()))
+                    .unwrap_or_default(),
+                defaults: defaults.clone(),
+                replication_factor: topic.replication_factor.into(),
+                leader_epoch: topic.leader_epoch,
+                remote_logs: topic.partitions.iter().map(|it| it.copy.remote).collect(),
+                commits: commits.get(&topic.name).cloned().unwrap_or_default(),
+            };
+        let topics = Vec::from_iter(restored_topics(source, point).map(&mut to_restore));
+        if source.topic.is_some() && topics.is_empty() {
+            return Err(damaged("it lacks the topic").into());
+        }
+        if topics.iter().flat_map(|it| &it.remote_logs).any(Option::is_some) {
+            image.remote().store().ok_or(StepError::Outdated)?;
+            let (epoch, token) = (source.point.id.epoch, random_uuid());
+            self.commit(move |controller| controller.skip_sweep_epochs(epoch, token)).await?;
+        }
+        if source.topic.is_none() {
+            for records in into_plans(records, |_| 1, is_of_same_user) {
+                self.commit(move |controller| controller.restore_cluster_records(records)).await?;
+            }
+        }
+        for topics in into_plans(topics, |it| it.remote_logs.len(), |_, _| false) {
+            self.commit(move |controller| controller.restore_topics(&topics)).await?;
+        }
+        Ok(())
+    }
+
+    /// Ends the loading of the topics that no longer need the source, and copies remote logs.
+    async fn finish_topics(
+        self: &Arc<Backups>,
+        held: &HeldPoint,
+        loading: Vec<(TopicId, TopicId)>,
+        copied: &mut BTreeSet<TopicId>,
+    ) -> Result<(), StepError> {
+        let (began_at, image) = (Instant::now(), self.parts.image.load_full());
+        let ready = self.loads().await.ready;
+        let took = began_at.elapsed();
+        let (mut finished, mut to_copy) = (Vec::new(), Vec::new());
+        for (topic_id, source_id) in loading {
+            let partitions = held.point.topics.get(&source_id).map_or(&[][..], |it| &it.partitions);
+            let ids = (0..).map(|partition| TopicIdPartition { topic_id, partition });
+            // Records that the new cluster has deleted since need no copy.
+            let logs = ids.clone().zip(partitions).filter_map(|(id, it)| {
+                Some((id, source_id, it.copy.remote?.starting_at(image.remote().log(id)?.start)))
+            });
+            let logs = Vec::from_iter(logs.filter(|_| !copied.contains(&topic_id)));
+            if logs.is_empty() && ids.take(partitions.len()).all(|id| ready.contains(&id)) {
+                finished.push(topic_id);
+            }
+            to_copy.extend(logs);
+        }
+        let until_ms = Some(self.parts.clock.expiry_ms() + RETAINED_FOR_MS);
+        for ids in into_plans(finished, |_| 1, |_, _| false) {
+            self.commit(move |controller| controller.retain_restored(&ids, until_ms)).await?;
+        }
+        let mut topic_ids = BTreeSet::from_iter(to_copy.iter().map(|(id, ..)| id.topic_id));
+        let copy = |(id, source_id, log): (TopicIdPartition, _, _)| async move {
+            (id.topic_id, self.copy_remote_log(&held.source.prefix, source_id, id, log).await)
+        };
+        let mut result = Ok(());
+        for (topic_id, copied) in concurrently(to_copy, COPIES_IN_FLIGHT, copy).await {
+            if copied.is_err() {
+                topic_ids.remove(&topic_id);
+                result = copied;
+            }
+        }
+        copied.append(&mut topic_ids);
+        sleep((took * 4).max(POLL_INTERVAL / 5)).await;
+        result
+    }
+
+    /// Copies the objects of a remote log within the store. Until then, reads use the source's.
+    async fn copy_remote_log(
+        &self,
+        prefix: &str,
+        source_id: TopicId,
+        id: TopicIdPartition,
+        log: RemoteLog,
+    ) -> Result<(), StepError> {
+        let Some(manifest) = log.manifest() else { return Ok(()) };
+        let (store, image) = (&self.parts.store, self.parts.image.load_full());
+        let state = image.remote().store().filter(|_| self.is_active_controller());
+        let (state, epoch) =
+            state.and_then(|it| Some((it, it.write_epoch()?))).ok_or(StepError::Outdated)?;
+        check_claim(store, state).await?;
+        let source = TopicIdPartition { topic_id: source_id, ..id };
+        let folder = store.folder_under(prefix, source);
+        // An object with a new name tells the sweep that those with old names are new here too.
+        let marker = ObjectId { epoch, random: random_u64() };
+        let key = keys::object(&state.prefix, id, ObjectKind::Manifest, marker);
+        store.put(&key, vec![folder.manifest(manifest).await?.encode(marker)]).await?;
+        let mut lacking = folder.reached_by(Some(log)).await?;
+        for (name, _) in store.list(&keys::log_folder(&state.prefix, id)).await?.objects {
+            keys::parse_name(&name).map(|object| lacking.remove(&object));
+        }
+        let copy = |(kind, object)| async move {
+            let to = keys::object(&state.prefix, id, kind, object);
+            store.copy(&keys::object(prefix, source, kind, object), &to).await
+        };
+        Ok(concurrently(lacking, COPIES_IN_FLIGHT, copy)
+            .await
+            .into_iter()
+            .collect::<Result<(), _>>()?)
+    }
+
+    async fn give_up(&self, source: &RestoreSource, cause: String) -> Result<(), StepError> {
+        self.parts.store.delete(vec![self.hold_key(source)]).await?;
+        error!(prefix = source.prefix, point = %source.point, cause, "a restore has failed");
+        self.commit(move |controller| controller.fail_restore(cause)).await
+    }
+
+    async fn resume_retention(&self) {
+        let (image, now_ms) = (self.parts.image.load_full(), self.parts.clock.expiry_ms());
+        let due = image
+            .backup()
+            .topics()
+            .filter(|(_, it)| it.retained_until_ms.is_some_and(|ms| ms <= now_ms));
+        let due = Vec::from_iter(due.map(|(id, _)| id).filter(|_| self.is_active_controller()));
+        for ids in into_plans(due, |_| 1, |_, _| false) {
+            let topics = ids.len();
+            if self.commit(move |controller| controller.retain_restored(&ids, None)).await.is_ok() {
+                info!(topics, "retention applies to the restored topics again");
+            }
+        }
+    }
+
+    async fn loads(self: &Arc<Backups>) -> Loads {
+        let nodes =
+            Vec::from_iter(self.parts.image.load().cluster().alive().map(|it| it.broker_id));
+        let ask = |node| self.send(node, PeerBackupRequest::DescribeLoads, RESPONSE_TIMEOUT / 2);
+        let responses = join_all(Vec::from_iter(nodes.iter().copied().map(ask))).await;
+        let mut all = Loads { ready: BTreeSet::new(), remaining_bytes: Some(0), error: None };
+        for (node, response) in nodes.iter().zip(responses) {
+            let (bytes, error) = match response {
+                Ok(PeerBackupResponse::Loads { ready, remaining_bytes, error }) => {
+                    all.ready.extend(ready);
+                    (remaining_bytes, error)
+                }
+                other => (None, other.err().map(|(_, text)| text)),
+            };
+            all.remaining_bytes = all.remaining_bytes.zip(bytes).map(|(a, b)| a.saturating_add(b));
+            all.error = all.error.or(error.map(|text| format!("node {node}: {text}")));
+        }
+        all
+    }
+
+    async fn advance(&self, phase: RestorePhase) -> Result<(), StepError> {
+        self.commit(move |controller| controller.advance_restore(phase)).await
+    }
+
+    /// Returns the ids of the topics that are loading, here and in the point.
+    fn loading_topics(&self) -> Vec<(TopicId, TopicId)> {
+        self.parts
+            .image
+            .load()
+            .backup()
+            .loading_topics()
+            .map(|(id, it)| (id, it.source_id))
+            .collect()
+    }
+
+    fn hold_key(&self, source: &RestoreSource) -> String {
+        let cluster_id = self.parts.image.load().cluster().cluster_id();
+        keys::restore_hold(&source.prefix, cluster_id.unwrap_or_default())
+    }
+}
+
+/// Returns the topics that a restore creates, with their ids in the point and their new names.
+pub(super) fn restored_topics<'a>(
+    source: &'a RestoreSource,
+    point: &'a RestorePoint,
+) -> impl Iterator<Item = (TopicId, &'a str, &'a TopicBackup)> {
+    let topics = point.topics.iter().filter(|(_, topic)| !is_internal_topic(&topic.name));
+    topics.filter_map(|(id, topic)| match &source.topic {
+        Some((wanted, name)) => (wanted == id).then_some((*id, name.as_str(), topic)),
+        None => Some((*id, topic.name.as_str(), topic)),
+    })
+}
+
+fn settings_by_resource(
+    records: &[MetadataRecord],
+) -> BTreeMap<ConfigResource, BTreeMap<String, String>> {
+    let mut settings: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
+    for record in records {
+        if let MetadataRecord::Config { resource, key, value: Some(value) } = record {
+            settings.entry(resource.clone()).or_default().insert(key.clone(), value.clone());
+        }
+    }
+    settings
+}
+
+fn is_of_same_user(a: &MetadataRecord, b: &MetadataRecord) -> bool {
+    use MetadataRecord::ScramCredential;
+    matches!((a, b), (ScramCredential { user: a, .. }, ScramCredential { user: b, .. }) if a == b)
+}
+
+/// Splits items into plans of about [`PLAN_ITEMS_MAX`]. Those that `belong_together` stay in one.
+fn into_plans<T>(
+    items: Vec<T>,
+    size: fn(&T) -> usize,
+    belong_together: fn(&T, &T) -> bool,
+) -> Vec<Vec<T>> {
+    let (mut plans, mut total): (Vec<Vec<T>>, _) = (Vec::new(), 0);
+    for item in items {
+        total += size(&item);
+        match plans.last_mut() {
+            Some(plan)
+                if total <= PLAN_ITEMS_MAX || belong_together(&plan[plan.len() - 1], &item) =>
+            {
+                plan.push(item);
+            }
+            _ => {
+                total = size(&item);
+                plans.push(vec![item]);
+            }
+        }
+    }
+    plans
+}

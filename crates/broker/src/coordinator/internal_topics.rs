@@ -1,0 +1,104 @@
+//! The coordinators' topics, and the requests that create them.
+
+use tidelog_coordinator::GroupShard;
+use tidelog_metadata::{CreateTopic, MetadataImage};
+use tracing::{info, warn};
+
+use super::{runtime::shard_trait::Shard as _, transaction::TRANSACTION_STATE_TOPIC};
+use crate::config::NodeSettings;
+
+/// The kinds of coordinator that clients can look for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CoordinatorKind {
+    Group,
+    Transaction,
+}
+
+impl CoordinatorKind {
+    /// Returns the topic whose partition leaders are the coordinators of this kind.
+    pub fn topic(self) -> &'static str {
+        match self {
+            CoordinatorKind::Group => GroupShard::TOPIC,
+            CoordinatorKind::Transaction => TRANSACTION_STATE_TOPIC,
+        }
+    }
+
+    /// Returns the kinds whose topics a client of this kind needs and the cluster lacks. A producer
+    /// adds a group's partition to its transaction before it looks for that group's coordinator.
+    pub fn missing(self, image: &MetadataImage) -> impl Iterator<Item = CoordinatorKind> {
+        let needed: &[_] = match self {
+            CoordinatorKind::Group => &[CoordinatorKind::Group],
+            CoordinatorKind::Transaction => &[CoordinatorKind::Group, CoordinatorKind::Transaction],
+        };
+        needed.iter().copied().filter(|kind| image.topics().get(kind.topic()).is_none())
+    }
+
+    /// Returns the request that creates this kind's topic.
+    pub fn topic_to_create(self, node: &NodeSettings, image: &MetadataImage) -> CreateTopic {
+        let alive = image.cluster().alive().filter(|it| image.is_open(it.broker_id)).count();
+        let settings = &node.broker;
+        let config = |key: &str, value: &dyn ToString| (key.to_owned(), Some(value.to_string()));
+        let mut configs =
+            vec![config("cleanup.policy", &"compact"), config("compression.type", &"producer")];
+        let (num_partitions, wanted, factor_key) = match self {
+            CoordinatorKind::Group => {
+                configs.push(config("segment.bytes", &settings.offsets_topic_segment_bytes));
+                let wanted = settings.offsets_topic_replication_factor;
+                (settings.offsets_topic_num_partitions, wanted, "offsets.topic.replication.factor")
+            }
+            CoordinatorKind::Transaction => {
+                configs
+                    .push(config("segment.bytes", &settings.transaction_state_log_segment_bytes));
+                configs
+                    .push(config("min.insync.replicas", &settings.transaction_state_log_min_isr));
+                let wanted = settings.transaction_state_log_replication_factor;
+                let key = "transaction.state.log.replication.factor";
+                (settings.transaction_state_log_num_partitions, wanted, key)
+            }
+        };
+        let (topic, replication_factor) = (self.topic(), replication_factor(wanted, alive));
+        match (replication_factor < wanted, node.is_explicit(factor_key)) {
+            (true, true) => {
+                warn!(
+                    topic,
+                    replication_factor,
+                    "too few brokers for {factor_key}={wanted}: using a lower replication factor"
+                );
+            }
+            (true, false) => {
+                info!(
+                    topic,
+                    replication_factor,
+                    "there are too few brokers for {wanted} replicas: using a lower replication factor"
+                );
+            }
+            (false, _) => {}
+        }
+        info!(topic, partitions = num_partitions, "a client needs an internal topic: creating it");
+        CreateTopic {
+            name: topic.to_owned(),
+            num_partitions,
+            replication_factor: i16::try_from(replication_factor).unwrap_or(i16::MAX),
+            assignments: Vec::new(),
+            configs,
+            is_internal: true,
+        }
+    }
+}
+
+/// Caps the configured replication factor at the number of live brokers that take new replicas.
+fn replication_factor(wanted: i32, alive: usize) -> i32 {
+    wanted.min(i32::try_from(alive).unwrap_or(i32::MAX)).max(1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn there_are_no_more_replicas_than_brokers() {
+        for (wanted, alive, expected) in [(3, 1, 1), (3, 5, 3), (1, 3, 1), (3, 0, 1)] {
+            assert_eq!(replication_factor(wanted, alive), expected, "{wanted} of {alive}");
+        }
+    }
+}
