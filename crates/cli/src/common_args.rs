@@ -14,7 +14,7 @@ use crate::{
 /// The subcommands that act as a Kafka client.
 #[derive(Debug, Subcommand)]
 pub enum ClientCommand {
-    /// Lists, creates, describes, alters, trims and deletes topics.
+    /// Lists, creates, describes, alters, trims, deletes and restores topics.
     #[command(subcommand)]
     Topic(LazyArgs<TopicCommand>),
     /// Writes lines to a topic, from a file or standard input.
@@ -41,7 +41,7 @@ pub enum ClientCommand {
     /// Grows, balances, shrinks, restarts and upgrades a cluster.
     #[command(subcommand)]
     Cluster(LazyArgs<ClusterCommand>),
-    /// Lists the prefixes, points and holds in the remote store, and releases holds.
+    /// Creates, lists, verifies and restores backups of the whole cluster.
     #[command(subcommand)]
     Backup(LazyArgs<BackupCommand>),
 }

@@ -30,6 +30,7 @@ mod group;
 mod lazy_args;
 mod output;
 mod produce;
+mod progress_display;
 mod prompt;
 mod quota;
 mod raft_status;

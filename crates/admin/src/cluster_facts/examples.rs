@@ -25,6 +25,7 @@ pub fn node(id: i32) -> NodeFacts {
         wall_ms: 0,
         has_authorizer: None,
         is_store_on_data_disk: false,
+        backups: None,
         has_metadata_leader: true,
         voters: (1..=3).map(BrokerId).collect(),
         problems: Vec::new(),

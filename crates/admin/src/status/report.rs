@@ -1,9 +1,9 @@
 //! Summarizes a status by node, and converts it to JSON.
 
-use std::{collections::BTreeSet, path::Path};
+use std::{collections::BTreeSet, path::Path, time::Duration};
 
 use serde_json::{Value, json};
-use tidelog_protocol::node_report_tagged_field::{PeerAuthentication, PeerTlsState};
+use tidelog_protocol::node_report_tagged_field::{BackupStatus, PeerAuthentication, PeerTlsState};
 
 use super::{
     Status,
@@ -70,6 +70,10 @@ impl Status {
             "without_leader": self.offline_json(),
             "single_copy": single_copy_topics(&self.facts.cluster),
             "admin": self.admin_json(),
+            "backups": self.backups().map(|backups| json!({
+                "age_seconds": backups.age.map(|age| age.as_secs()),
+                "retention_seconds": backups.retention.as_secs(),
+            })),
             "blocking_transactions": Vec::from_iter(transactions),
             "groups": Vec::from_iter(self.groups.iter().map(group)),
         })
@@ -135,6 +139,14 @@ impl Status {
             "total_bytes": admin.total_bytes,
             "peers": self.peer_tls().map(peer_tls_json),
         }))
+    }
+
+    /// Returns the state of backups, unless they are off. A node whose metadata lags reports a
+    /// higher age, so the lowest one counts.
+    pub fn backups(&self) -> Option<BackupStatus> {
+        let reported =
+            self.facts.cluster.nodes.values().filter_map(|it| it.report.as_ref()?.backups);
+        reported.min_by_key(|backups| backups.age.unwrap_or(Duration::MAX))
     }
 
     /// Returns the state of TLS between the bootstrap node and the others.

@@ -2,12 +2,10 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io::{self, IsTerminal as _},
     ops::Range,
     time::{Duration, Instant},
 };
 
-use indicatif::{ProgressBar, ProgressStyle};
 use tidelog_admin::{
     command_error::{Exit, Failure},
     offset_lookup::Partition as PartitionKey,
@@ -21,15 +19,13 @@ use tidelog_types::BrokerId;
 use tokio::time::sleep;
 
 use super::proposal::partition_names;
-use crate::output::note;
+use crate::progress_display::ProgressDisplay;
 
 /// The delay between two polls. It grows with the time that a poll takes, to spare large clusters.
 const POLL_DELAY: Range<Duration> = Duration::from_millis(250)..Duration::from_secs(5);
 /// How long a broker's metadata may lag. Only after this time does a missing move count as
 /// cancelled.
 const METADATA_LAG_MAX: Duration = Duration::from_secs(10);
-/// The time between two lines of progress without a terminal.
-const LINE_INTERVAL: Duration = Duration::from_secs(30);
 const STANDS_STILL: &str = "the new replicas are not catching up: is the throttle below the \
                             write rate? `tidelog status` checks the nodes";
 
@@ -61,7 +57,8 @@ pub(crate) async fn follow(
     mut awaited: Awaited,
     has_decommission: bool,
 ) -> Result<Snapshot, Failure> {
-    let (start, mut progress, mut display) = (Instant::now(), Progress::default(), Display::new());
+    let (start, mut progress) = (Instant::now(), Progress::default());
+    let mut display = ProgressDisplay::new(Some("the reassignments continue"));
     let (mut last_running, mut last_failover) = (start, start);
     loop {
         let poll_start = Instant::now();
@@ -77,7 +74,8 @@ pub(crate) async fn follow(
         }
         progress.update(start.elapsed(), &snapshot, &pending);
         let stall = progress.stands_still().then(|| STANDS_STILL.to_owned());
-        display.show(&progress, first_obstacle(&snapshot, &pending).or(stall));
+        let bytes = (progress.copied().done_bytes, progress.copied().total_bytes);
+        display.show(&progress.to_text(), bytes, first_obstacle(&snapshot, &pending).or(stall));
         if progress.stands_still() && last_failover.elapsed() > METADATA_LAG_MAX {
             // A broker that is cut off from the controller reports the same state forever.
             cluster.fail_over().await;
@@ -140,53 +138,6 @@ fn check_replicas(
 pub(crate) fn all_pending(snapshot: &Snapshot) -> BTreeSet<PartitionKey> {
     let leaving = snapshot.draining().into_iter().flat_map(|node| snapshot.partitions_on(node));
     leaving.chain(snapshot.running.keys().cloned()).collect()
-}
-
-/// Shows progress on standard error.
-enum Display {
-    Bar(ProgressBar),
-    /// Without a terminal: the time and the obstacle of the last line.
-    Lines(Option<(Instant, Option<String>)>),
-}
-
-impl Display {
-    fn new() -> Display {
-        if !io::stderr().is_terminal() {
-            return Display::Lines(None);
-        }
-        note("the reassignments continue if you press Ctrl-C or close the terminal");
-        let style = ProgressStyle::with_template("{bar:20} {msg}")
-            .expect("the progress bar's template must be valid");
-        Display::Bar(ProgressBar::new(1).with_style(style))
-    }
-
-    fn show(&mut self, progress: &Progress, obstacle: Option<String>) {
-        let text = |separator: &str| match &obstacle {
-            Some(obstacle) => format!("{}{separator}{obstacle}", progress.to_text()),
-            None => progress.to_text(),
-        };
-        match self {
-            Display::Bar(bar) => {
-                bar.set_message(text("\n"));
-                bar.set_length(progress.copied().total_bytes.max(1));
-                bar.set_position(progress.copied().done_bytes);
-            }
-            Display::Lines(Some((time, shown)))
-                if time.elapsed() < LINE_INTERVAL && *shown == obstacle => {}
-            Display::Lines(last) => {
-                note(&text("; "));
-                *last = Some((Instant::now(), obstacle));
-            }
-        }
-    }
-}
-
-impl Drop for Display {
-    fn drop(&mut self) {
-        if let Display::Bar(bar) = self {
-            bar.finish_and_clear();
-        }
-    }
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use tidelog_admin::{
     cluster_facts::QuorumFacts,
     group::queries::ListedGroupInfo,
     log_dirs::DiskSpace,
+    reassignment::progress::format_duration,
     status::{
         Status,
         diagnosis::Finding,
@@ -90,6 +91,10 @@ fn summary(status: &Status) -> String {
         let moving = count(moving as u64, "partition");
         text += &format!("moves    {moving}; `tidelog cluster moves` shows the progress\n");
     }
+    text.extend(status.backups().map(|backups| match backups.age {
+        Some(age) => format!("backups  the last complete point is {} old\n", format_duration(age)),
+        None => "backups  no complete point yet\n".to_owned(),
+    }));
     text.extend(status.peer_tls().map(|tls| labelled("peers", &peer_tls_text(tls))));
     let lags = Vec::from_iter(status.groups.iter().map(|(_, lag)| *lag));
     text += &match status.facts.cluster.quorum {

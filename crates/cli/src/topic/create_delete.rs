@@ -8,7 +8,9 @@ use tidelog_admin::{
 use tidelog_client::request_builders::NewTopic;
 
 use super::{CreateArgs, DeleteArgs};
-use crate::{cluster_connection::connect, output, prompt::confirm};
+use crate::{
+    backup::restore::restorable_note, cluster_connection::connect, output, prompt::confirm,
+};
 
 pub(super) async fn create(args: &CreateArgs) -> Result<(), Failure> {
     let mut cluster = connect(&args.brokers).await?;
@@ -51,6 +53,9 @@ pub(super) async fn delete(args: &DeleteArgs) -> Result<(), Failure> {
     for name in &args.topics {
         delete_one(&mut cluster, name).await?;
         output::text(&format!("deleted topic {name}\n"))?;
+        if let Some(note) = restorable_note(&cluster, name).await {
+            output::text(&format!("{note}\n"))?;
+        }
     }
     Ok(())
 }

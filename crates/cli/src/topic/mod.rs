@@ -1,4 +1,4 @@
-//! `tidelog topic`: lists, creates, describes, alters, trims and deletes topics.
+//! `tidelog topic`: lists, creates, describes, alters, trims, deletes and restores topics.
 
 mod alter;
 mod create_delete;
@@ -14,6 +14,7 @@ use tidelog_admin::{
 };
 
 use crate::{
+    backup::restore,
     cluster_connection::connect,
     common_args::{BrokerArgs, Output},
     output::{self, Align},
@@ -35,12 +36,20 @@ Examples:
   tidelog topic alter --all --replicas 3";
 
 const TRIM_EXAMPLES: &str = "\
-The command shows how many records it will delete, and asks. They can't be restored.
+The command shows how many records it will delete, and asks. Only a backup can restore them.
 
 Examples:
   tidelog topic trim orders --before -7d
   tidelog topic trim orders --partition 3 --before 1200
   tidelog topic trim orders --before end      deletes all records";
+
+const RESTORE_EXAMPLES: &str = "\
+It needs backups. The command shows what it will restore, asks, and waits. It never overwrites.
+
+Examples:
+  tidelog topic restore orders
+  tidelog topic restore orders --as orders-old      if producers have created the name again
+  tidelog topic restore orders --as orders-noon --at noon";
 
 /// The subcommands of `tidelog topic`.
 #[derive(Debug, Subcommand)]
@@ -62,6 +71,9 @@ pub enum TopicCommand {
     Trim(TrimArgs),
     /// Deletes topics with all their records
     Delete(DeleteArgs),
+    /// Brings a deleted topic back from the backups, with its offsets and those of its groups
+    #[command(after_help = RESTORE_EXAMPLES)]
+    Restore(RestoreArgs),
 }
 
 /// Arguments of `tidelog topic list`.
@@ -194,6 +206,19 @@ pub struct DeleteArgs {
     pub brokers: BrokerArgs,
 }
 
+/// Arguments of `tidelog topic restore`.
+#[derive(Debug, Args)]
+pub struct RestoreArgs {
+    /// The topic's name in the backups
+    pub topic: String,
+    /// The name that it gets [default: the same]
+    #[arg(long = "as", value_name = "NAME")]
+    pub new_name: Option<String>,
+    /// What both kinds of restore take.
+    #[command(flatten)]
+    pub common: restore::CommonArgs,
+}
+
 pub(crate) async fn run(command: &TopicCommand) -> Result<(), Failure> {
     match command {
         TopicCommand::List(args) => list(args).await,
@@ -202,6 +227,9 @@ pub(crate) async fn run(command: &TopicCommand) -> Result<(), Failure> {
         TopicCommand::Alter(args) => alter::run(args).await,
         TopicCommand::Trim(args) => trim::run(args).await,
         TopicCommand::Delete(args) => create_delete::delete(args).await,
+        TopicCommand::Restore(RestoreArgs { topic, new_name, common }) => {
+            restore::run(None, Some((topic, new_name.as_ref().unwrap_or(topic))), common).await
+        }
     }
 }
 

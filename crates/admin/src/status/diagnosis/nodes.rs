@@ -172,6 +172,10 @@ const REMOTE_DAMAGE_REMEDY: &str = "restore the object from a copy or an earlier
      (docs/operations/tiered-storage.md)";
 const REMOTE_SWEEP_REMEDY: &str = "check the store, and that this node may list, read, write and \
      delete its objects. Meanwhile deleted records stay in the store, and uploads may wait";
+const BACKUP_LAG_REMEDY: &str = "`tidelog backup create` names the partitions that fail, or the \
+     error of the store. Until then, a disaster loses all that was written since";
+const RESTORE_REMEDY: &str = "check the store and the node's disk; the restore keeps trying. If an \
+     object is lost, delete the topic and restore it from another point (docs/operations/backup.md)";
 const UPLOAD_LAG_REMEDY: &str = "solve any problem with the store, or raise \
      remote.log.manager.copy.max.bytes.per.second. Records stay on disk until they are uploaded";
 
@@ -264,6 +268,8 @@ fn reported(
         Kind::RemoteUploadLagging => {
             problem("remote_upload_lagging", UPLOAD_LAG_REMEDY).warning_if(true)
         }
+        Kind::BackupsLagging => problem("backups_lagging", BACKUP_LAG_REMEDY),
+        Kind::RestoreFailing => problem("restore_failing", RESTORE_REMEDY),
         Kind::AclsNotEnforced => return None, // one finding covers all nodes
         Kind::Unknown => problem("node_problem", "the node's log has the details"),
     })
@@ -390,7 +396,7 @@ fn stores_on_data_disks(cluster: &ClusterFacts) -> Option<Finding> {
     ids.first()?;
     let text = format!(
         "the remote store is in the data directory of {}: tiering frees no space there, and the \
-         store is lost with that disk",
+         store and its backups are lost with that disk",
         cluster.names(ids)
     );
     let remedy = "move the store to a bucket or another volume, and set remote.storage.url \

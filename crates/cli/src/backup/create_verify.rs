@@ -1,0 +1,107 @@
+//! `tidelog backup create` and `tidelog backup verify`.
+
+use serde_json::json;
+use tidelog_admin::{
+    command_error::{Exit, Failure},
+    text::{bytes, count},
+};
+use tidelog_protocol::backup_tagged_field::{
+    BackupRequest, PointQuery, PointSummary, VerifyCursor,
+};
+
+use super::{CreateArgs, VerifyArgs, call, choose, contents, exact_time, partial};
+use crate::{
+    cluster_connection::connect, common_args::Output, output, progress_display::ProgressDisplay,
+};
+
+/// The most damaged partitions that the message names.
+const NAMED_MAX: usize = 20;
+
+pub(super) async fn create(args: &CreateArgs) -> Result<(), Failure> {
+    let (cluster, mut after) = (connect(&args.brokers).await?, None);
+    let mut display = ProgressDisplay::new(None);
+    let point = loop {
+        let report = call(&cluster, &BackupRequest::Create { after }).await?;
+        after = report.after;
+        match report.point {
+            Some(point) if !point.is_catching_up => break point,
+            Some(point) => {
+                let left = count(point.failed_count, "partition");
+                let text = format!("{} uploaded; {left} to go", bytes(point.bytes));
+                let done = point.partitions.saturating_sub(point.failed_count);
+                display.show(&text, (done, point.partitions), None);
+            }
+            None => display.show("uploading", (0, 1), None),
+        }
+    };
+    drop(display);
+    match args.output {
+        Output::Json => output::json(&to_json(&point))?,
+        Output::Table if point.failed_count > 0 => {}
+        Output::Table => {
+            let time = exact_time(point.time_ms);
+            output::text(&format!("took the restore point of {time}: {}\n", contents(&point)))?;
+        }
+    }
+    match point.failed_count {
+        0 => Ok(()),
+        _ => Err(partial(&point).tip("`tidelog status` names the cause; the cluster keeps trying")),
+    }
+}
+
+pub(super) async fn verify(args: &VerifyArgs) -> Result<(), Failure> {
+    let cluster = connect(&args.brokers).await?;
+    let query = PointQuery { prefix: args.from.clone(), at_ms: args.time.at, topic: None };
+    let (point, mut display) = (choose(&cluster, query).await?, ProgressDisplay::new(None));
+    let (mut next, mut read, mut damage) = (Some(VerifyCursor::default()), 0, Vec::new());
+    while let Some(cursor) = next {
+        let request = BackupRequest::Verify { point: point.reference.clone(), cursor };
+        let verified = call(&cluster, &request).await?.verified;
+        let verified =
+            verified.ok_or_else(|| Failure::new(Exit::Failed, "the broker read nothing"))?;
+        (next, read) = (verified.cursor, read + verified.bytes);
+        damage.extend(verified.damage);
+        if next.is_some() {
+            let total = point.bytes.saturating_add(point.tiered_bytes).max(read);
+            display.show(&format!("read {} of {}", bytes(read), bytes(total)), (read, total), None);
+        }
+    }
+    drop(display);
+    damage.sort_unstable();
+    let time = exact_time(point.time_ms);
+    if args.output == Output::Json {
+        let mut json = to_json(&point);
+        (json["read_bytes"], json["damage"]) = (json!(read), json!(damage));
+        output::json(&json)?;
+    } else if damage.is_empty() && point.failed_count == 0 {
+        let contents = contents(&point);
+        output::text(&format!("the restore point of {time} is complete and intact: {contents}\n"))?;
+    }
+    if damage.is_empty() {
+        return if point.failed_count == 0 { Ok(()) } else { Err(partial(&point)) };
+    }
+    let partitions = count(damage.len() as u64, "partition");
+    let text = format!("the restore point of {time} is damaged in {partitions}");
+    let named = damage.iter().take(NAMED_MAX);
+    let failure = named.fold(Failure::new(Exit::Failed, text), |it, line| it.detail(line));
+    Err(failure.tip(
+        "later points use the same objects. Bring them back from the bucket's earlier versions, or \
+         turn backup.enable off and on for a full backup",
+    ))
+}
+
+/// Returns what scripts need to know of a point.
+pub(super) fn to_json(point: &PointSummary) -> serde_json::Value {
+    json!({
+        "prefix": point.reference.prefix,
+        "time": exact_time(point.time_ms),
+        "time_ms": point.time_ms,
+        "complete": point.failed_count == 0,
+        "topics": point.topics,
+        "partitions": point.partitions,
+        "bytes": point.bytes,
+        "tiered_bytes": point.tiered_bytes,
+        "failed_partitions": point.failed_count,
+        "failed": point.failed,
+    })
+}
