@@ -32,6 +32,9 @@ struct Pin {
     /// Taken when the partition first misses a sync.
     unlisted: Option<Weak<PartitionInner>>,
     log: LogAtCut,
+    /// The last stable offset at the cut. A transaction above it may commit later, and yet be
+    /// aborted in the point, so its records must not replace any others.
+    compactable_end: Offset,
     /// The log start offset that retention or DeleteRecords waits for.
     deferred_start: Offset,
 }
@@ -84,7 +87,8 @@ impl Partition {
         let start = remote.map_or_else(|| self.log.log_start_offset(), |it| it.end());
         let log = LogAtCut { remote, start, cut: state.replica.durable_end_offset().max(start) };
         let (unlisted, deferred_start) = (Some(Arc::downgrade(&self.shared)), Offset::ZERO);
-        let pin = Pin { pause: Arc::clone(pause), unlisted, log, deferred_start };
+        let compactable_end = state.replica.compactable_end_offset();
+        let pin = Pin { pause: Arc::clone(pause), unlisted, log, compactable_end, deferred_start };
         state.backup.get_or_insert_default().pin = Some(pin);
         Ok(Cut { partition: Arc::clone(self), log, pause: Arc::clone(pause) })
     }
@@ -148,7 +152,8 @@ impl LockedReplica {
     /// Returns the offset below which records may be compacted.
     pub(super) fn compactable_end_offset(&self) -> Offset {
         let end = self.replica.compactable_end_offset();
-        self.pinned_log().map_or(end, |pinned| end.min(pinned.cut))
+        let pin = self.backup.as_ref().and_then(|backup| backup.pin.as_ref());
+        pin.map_or(end, |pin| end.min(pin.compactable_end))
     }
 
     /// Returns the offset from which tombstones must wait for the backup, if they must.
