@@ -257,7 +257,8 @@ impl Backups {
             self.replace_chain(chain, BackupChain { current_ms, ..chain }, None).await?;
             info!("backups are on");
         }
-        let state = image.remote().store();
+        // A restore reads only one prefix, which lacks tiered records until a fork has copied them.
+        let state = image.remote().store().filter(|state| state.sources.is_empty());
         let Some((state, epoch)) = state.and_then(|it| Some((it, it.write_epoch()?))) else {
             let mut failures = self.parts.store.health.failures().into_iter();
             let cause = failures.find(|failure| failure.activity == Activity::Maintain);
