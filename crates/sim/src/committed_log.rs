@@ -10,7 +10,7 @@ use std::{
 use tidelog_protocol::{batch_validation, compaction_batch_rewrite};
 use tidelog_types::{
     BatchHeader, BrokerId, Entry, Offset, ProducerEpoch, ProducerId,
-    transaction_messages::{EndTxnMarker, TransactionResult},
+    transaction_messages::{EndTxnMarker, OpenTransaction, TransactionResult},
 };
 
 use crate::{
@@ -242,13 +242,42 @@ impl CommittedLog {
 
     /// Checks that a replica's batch is the committed one, apart from compacted records.
     pub fn check_header(&self, node: BrokerId, found: &BatchHeader) {
+        ensure!(
+            Check::SameRecords,
+            self.has(found),
+            "{self}: node {node} has {found:?}, not {:?}",
+            self.committed.get(&found.base_offset).map(|batch| &batch.header)
+        );
+    }
+
+    /// Returns whether this batch is a committed one, apart from compacted records.
+    pub fn has(&self, found: &BatchHeader) -> bool {
         let expected = self.committed.get(&found.base_offset).map(|batch| &batch.header);
         let identity = |it: &BatchHeader| (it.last_offset_delta, it.leader_epoch, sequence_of(it));
-        let is_same = match self.cleanup {
+        match self.cleanup {
             Cleanup::Compact => expected.map(identity) == Some(identity(found)),
             _ => expected == Some(found),
-        };
-        ensure!(Check::SameRecords, is_same, "{self}: node {node} has {found:?}, not {expected:?}");
+        }
+    }
+
+    /// Returns the batches that a `read_committed` consumer gets if the log ends at `end`, and
+    /// `outcome` decides the transactions that are open there.
+    pub fn committed_below(
+        &self,
+        end: Offset,
+        outcome: impl Fn(OpenTransaction) -> TransactionResult,
+    ) -> impl DoubleEndedIterator<Item = (Offset, BatchId)> {
+        self.committed.range(..end).filter_map(move |(base, batch)| {
+            let Content::Records(batch_id) = batch.content else { return None };
+            let result = self.transactions.at(*base).map(|it| match it.end {
+                Some((marker_offset, result)) if marker_offset < end => result,
+                _ => outcome(OpenTransaction {
+                    producer: it.producer,
+                    first_offset: it.first_offset(),
+                }),
+            });
+            (result != Some(TransactionResult::Abort)).then_some((*base, batch_id))
+        })
     }
 
     /// Checks a batch that a read from offset `from` returned, and the records that the read

@@ -27,7 +27,8 @@ use crate::{
 
 /// The internal topic that stores group metadata and committed offsets.
 pub const OFFSETS_TOPIC: &str = "__consumer_offsets";
-const GROUP: &str = "readers";
+/// The id of the group.
+pub const GROUP: &str = "readers";
 const MEMBERS: usize = 2;
 /// The session timeout of a group member.
 const SESSION_TIMEOUT: Duration = Duration::from_millis(800);
@@ -87,6 +88,11 @@ impl Group {
     pub fn new() -> Group {
         let members = (0..MEMBERS).map(|_| Member::default()).collect();
         Group { members, generation: 0, committed: 0, sent: 0, read_at: None }
+    }
+
+    /// Returns the highest offset whose commit was acknowledged.
+    pub fn committed(&self) -> Offset {
+        Offset(self.committed)
     }
 
     /// Returns when the committed offset was last fetched successfully.

@@ -104,6 +104,10 @@ pub enum FaultKind {
     ForeignHold { lasts: Duration },
     /// An operator deletes records; `choice` decides the partition and the offset.
     DeleteRecords { choice: u64 },
+    /// An operator restores a topic under a new name, as soon as there is a complete point.
+    RestoreTopic,
+    /// The controller loses power.
+    PowerLossOfController { down: Duration },
 }
 
 /// Returns the faults of a scenario, sorted by time.
@@ -117,6 +121,16 @@ pub fn plan(scenario: &Scenario) -> Vec<Fault> {
     };
     faults.extend(planner.causes_of_moves());
     faults.extend(scenario.tiering.iter().flat_map(|plan| planner.tiering_faults(plan)));
+    faults.extend(scenario.backup_interval.iter().flat_map(|_| planner.backup_faults()));
+    faults.sort_by_key(|fault| fault.at);
+    faults
+}
+
+/// Returns the faults of a cluster that begins a restore, sorted by time.
+pub fn plan_for_restore_target(scenario: &Scenario) -> Vec<Fault> {
+    let mut planner =
+        Planner { scenario, random: StdRng::seed_from_u64(scenario.seed ^ 0x2e5702e) };
+    let mut faults = planner.restore_faults(Duration::ZERO);
     faults.sort_by_key(|fault| fault.at);
     faults
 }
@@ -274,6 +288,46 @@ impl Planner<'_> {
         faults.into_iter().map(|what| Fault { at: self.time(times.clone()), what }).collect()
     }
 
+    /// Plans a slow store, which keeps a node's cuts waiting, and the restore of a topic.
+    fn backup_faults(&mut self) -> Vec<Fault> {
+        let (Scenario { mode, is_mild, loses_records, .. }, mut faults) =
+            (self.scenario, Vec::new());
+        if self.random.random() {
+            let node = Some(BrokerId(self.two_nodes().0 as i32 + 1));
+            let fault = StoreFault { kind: StoreFaultKind::IsSlow, percent: 30, node };
+            let what = FaultKind::Store { fault, lasts: self.time(2000..5000) };
+            faults.push(Fault { at: self.time(0..2000), what });
+        }
+        // An unclean election may lose restored records too.
+        if !is_mild && !loses_records && self.random.random() {
+            let at = self.time(1500..if *mode == Mode::Safety { 5500 } else { 3000 });
+            faults.push(Fault { at, what: FaultKind::RestoreTopic });
+            if *mode == Mode::Safety {
+                faults.extend(self.restore_faults(at));
+            }
+        }
+        faults
+    }
+
+    /// Plans faults during a restore, whose first phases are short.
+    fn restore_faults(&mut self, begins_at: Duration) -> Vec<Fault> {
+        let mut faults = Vec::new();
+        for _ in 0..self.random.random_range(0..=4) {
+            let node = self.random.random_range(0..self.scenario.nodes);
+            let down = self.time(10..800);
+            let what = match self.random.random_range(0..7) {
+                0 | 1 => FaultKind::PowerLossOfController { down },
+                2 => FaultKind::PowerLoss { node, down },
+                3 => FaultKind::Kill { node, down },
+                4 => FaultKind::Pause { node, lasts: down * 2 },
+                _ => self.store_fault(),
+            };
+            let within_ms = [30, 150, 500, 1200][self.random.random_range(0..4)];
+            faults.push(Fault { at: begins_at + self.time(0..within_ms), what });
+        }
+        faults
+    }
+
     fn store_fault(&mut self) -> FaultKind {
         let kind = StoreFaultKind::ALL[self.random.random_range(0..StoreFaultKind::ALL.len())];
         let percent = [3, 10, 30, 100][self.random.random_range(0..4)];
@@ -376,7 +430,7 @@ impl Planner<'_> {
     fn two_nodes(&mut self) -> (usize, usize) {
         let nodes = self.scenario.nodes;
         let node = self.random.random_range(0..nodes);
-        (node, (node + self.random.random_range(1..nodes)) % nodes)
+        (node, (node + self.random.random_range(1..nodes.max(2))) % nodes)
     }
 
     fn time(&mut self, milliseconds: Range<u64>) -> Duration {

@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// The minimum replication factor at which a damaged replica is replicated again from the leader.
-const REPLICAS_FOR_REPAIR: usize = 3;
+pub const REPLICAS_FOR_REPAIR: usize = 3;
 
 /// Whether all replicas are in sync and end at the high watermark.
 ///

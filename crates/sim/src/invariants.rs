@@ -225,6 +225,9 @@ impl ClusterModel {
         for topic in before.topics().iter() {
             let Some(now) = self.newest.topics().get_by_id(topic.topic_id()) else {
                 let is_requested = self.deletions.contains(&topic.topic_id());
+                if before.backup().loading_topic(topic.topic_id()).is_some() {
+                    continue; // a restore has given up, which `restores.rs` checks
+                }
                 ensure!(Check::Deletion, is_requested, "topic {} disappeared", topic.name());
                 reach(Situation::TopicDeleted);
                 continue;

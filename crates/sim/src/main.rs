@@ -10,8 +10,10 @@
 //! event, `liveness.rs` runs the checks with a time limit, and `final_checks.rs` reads every
 //! replica at the end. `balancing.rs` checks the controller's own moves, and `transactions/` has
 //! the clients and checks of transactions. `unclean_elections.rs` checks the runs that lose
-//! records, and `tiering/` has the store and the checks of tiered storage.
+//! records, `tiering/` has the store and the checks of tiered storage, and `backups/` checks
+//! restore points and restores.
 
+mod backups;
 mod balancing;
 mod committed_log;
 mod consumer;
@@ -73,6 +75,9 @@ struct Arguments {
     /// Adds tiered storage to every seed.
     #[arg(long, conflicts_with_all = ["every_planted_bug", "idle"])]
     tiering: bool,
+    /// Adds backups and restores to every seed.
+    #[arg(long, conflicts_with_all = ["every_planted_bug", "idle"])]
+    backups: bool,
     /// Skips the seeds whose scenario has no transactions.
     #[arg(long, requires = "seeds")]
     only_transactions: bool,
@@ -117,18 +122,23 @@ struct Arguments {
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    let Arguments { seed, mode, tiering, planted_bug, .. } = arguments;
-    let history = RunSpec { seed, mode, tiering, planted_bug, without: arguments.without.clone() };
+    let Arguments { seed, mode, tiering, backups, planted_bug, .. } = arguments;
+    let without = arguments.without.clone();
+    let history = RunSpec { seed, mode, tiering, backups, planted_bug, without };
     match &arguments.seeds {
         Some(range) => {
             let is_wanted = |seed: &u64| {
-                let scenario = Scenario::new(*seed, mode);
+                let scenario = RunSpec { seed: *seed, ..history.clone() }.scenario();
                 (!arguments.only_transactions || scenario.transactions.is_some())
                     && (!arguments.only_balancing || scenario.has_automatic_moves())
                     && (!arguments.only_groups || scenario.has_modern_groups)
                     && (!arguments.only_unclean || scenario.loses_records)
             };
-            seed_runner::run_all(history, range.clone().filter(is_wanted), arguments.keep_going)
+            seed_runner::run_all(
+                history.clone(),
+                range.clone().filter(is_wanted),
+                arguments.keep_going,
+            )
         }
         None if arguments.every_planted_bug => seed_runner::detect_all_planted_bugs(&arguments.but),
         None if arguments.minimize => seed_runner::minimize(history),

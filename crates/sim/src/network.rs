@@ -19,8 +19,8 @@ use tidelog_raft::{
     Envelope, RaftHandle, TransportReport,
     eraftpb::{Message, MessageType},
 };
-use tidelog_types::{ErrorCode, Uuid};
-use tokio::{runtime::Handle, sync::oneshot, task::AbortHandle};
+use tidelog_types::{ErrorCode, Uuid, backup::PeerBackupRequest};
+use tokio::{runtime::Handle, sync::oneshot, task::AbortHandle, time::sleep};
 
 use crate::{
     planted_bugs,
@@ -42,6 +42,10 @@ const REFUSED_AFTER: Duration = Duration::from_millis(2);
 const LATE_COPIES: u32 = 50;
 /// The maximum delay of such a copy.
 const LATE_COPY_DELAY_MAX: Duration = Duration::from_millis(200);
+/// The number of requests per thousand to pause for a restore point that a busy node serves late.
+const LATE_PAUSES: u32 = 400;
+/// The maximum delay of such a request. It exceeds the first timeout of a pause.
+const LATE_PAUSE_DELAY_MAX: Duration = Duration::from_millis(45);
 /// The id of a request for whose response no node waits.
 const NOT_AWAITED: u64 = u64::MAX;
 
@@ -372,8 +376,8 @@ impl Network {
             return;
         }
         let early_response = planted_bugs::transactions::early_marker_response(&request);
-        let (answer, network) = (endpoint.peers.handle_request(from, request), Arc::clone(self));
-        let runtime = endpoint.runtime.clone();
+        let (peers, runtime) = (endpoint.peers.clone(), endpoint.runtime.clone());
+        let (answer, network) = (state.handle(peers, from, request), Arc::clone(self));
         if let Some(response) = early_response {
             state.post(Duration::ZERO, Packet::Response { request_id, response });
         }
@@ -473,6 +477,31 @@ impl NetworkState {
         let number = self.next_number;
         self.next_number += 1;
         self.packets.insert((self.now + after, number), packet);
+    }
+
+    /// Passes a request to its handler. Without a delay, all cuts would be almost simultaneous.
+    fn handle(
+        &mut self,
+        peers: Peers,
+        from: NodeInfo,
+        request: Request,
+    ) -> Pin<Box<dyn Future<Output = Response> + Send>> {
+        if !matches!(request, Request::Backup(PeerBackupRequest::Pause { .. })) {
+            return Box::pin(peers.handle_request(from, request));
+        }
+        let is_late = self.chance(LATE_PAUSES);
+        let delay = is_late.then(|| self.random.random_range(Duration::ZERO..LATE_PAUSE_DELAY_MAX));
+        Box::pin(async move {
+            if let Some(delay) = delay {
+                sleep(delay).await;
+            }
+            let resume = planted_bugs::backups::early_resume(&request);
+            let response = peers.handle_request(from.clone(), request).await;
+            if let Some(resume) = resume {
+                peers.handle_request(from, resume).await;
+            }
+            response
+        })
     }
 
     fn maybe_post_late_copy(&mut self, sent: &RequestPacket) {

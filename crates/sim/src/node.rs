@@ -45,8 +45,6 @@ use crate::{
     transactions::exhausted_epochs,
 };
 
-/// The cluster that all nodes belong to.
-const CLUSTER: Uuid = Uuid([7; 16]);
 /// The limit on bytes queued for the WAL writer.
 pub const QUEUE_BYTES_MAX: u64 = 1 << 20;
 /// The size limit of the WAL files, which hold records until they are spilled to segments.
@@ -129,7 +127,7 @@ pub struct Node {
     /// Whether the node was decommissioned. It never starts again.
     pub is_removed: bool,
     pub scenario: Scenario,
-    /// The store that all nodes share, if the scenario has tiered storage.
+    /// The store that all nodes share, if the scenario has one.
     pub store: Option<Arc<Store>>,
     begins: Bootstrap,
     pub directory_id: Uuid,
@@ -158,6 +156,11 @@ impl Clock {
     /// Makes this node's clock the one that all code reads.
     pub fn install(self, now: Duration) {
         libc_overrides::set_clock(self.reading(now), self.date_off_ms);
+    }
+
+    /// Returns the date that the clock shows, in milliseconds since the Unix epoch.
+    pub fn date_ms(self, now: Duration) -> i64 {
+        libc_overrides::date_ms(self.reading(now)) + self.date_off_ms
     }
 
     fn reading(self, now: Duration) -> Duration {
@@ -362,7 +365,7 @@ impl Node {
         let remote_memory_bytes = metrics.remote.memory_bytes.clone();
         let broker = SteppedBroker::open(BrokerParts {
             identity: BrokerIdentity {
-                cluster_id: CLUSTER,
+                cluster_id: self.scenario.cluster_id(),
                 node_id: self.id,
                 directory_id: self.directory_id,
                 incarnation_id: planted_bugs::incarnation(self.id, incarnation_id),
@@ -423,6 +426,7 @@ impl Node {
         let running = self.running.as_mut().expect("the simulated node must be running");
         let sync_takes = random.random_range(self.sync_takes.clone());
         let disk = DiskTiming { now, sync_takes, hangs: now < self.hangs_until };
+        planted_bugs::backups::release_compaction(running);
         // Retention and compaction run first. So they only remove records that were below a high
         // watermark when the checks last ran.
         let ended = running
@@ -462,7 +466,7 @@ impl Node {
 
     fn introduction(&self, incarnation_id: Uuid) -> NodeInfo {
         NodeInfo {
-            cluster_id: Some(CLUSTER),
+            cluster_id: Some(self.scenario.cluster_id()),
             node_id: self.id,
             raft_id: self.raft_id,
             directory_id: self.directory_id,
@@ -634,6 +638,17 @@ fn settings(id: BrokerId, scenario: &Scenario) -> NodeSettings {
         settings.broker.remote_log_manager_task_interval_ms = TIERING_INTERVAL_MS;
         // This is below the setting's minimum, which a short history would never reach.
         settings.broker.remote_memory_max_bytes = tiering::MEMORY_BYTES_MAX as i64;
+    }
+    if let Some(interval) = scenario.backup_interval {
+        // This is below the setting's minimum too.
+        settings.broker.backup_interval_ms = interval.as_millis() as i64;
+        settings.broker.backup_enable = true;
+    }
+    if scenario.is_restore_target {
+        // The restore creates the offsets topic.
+        settings.broker.offsets_topic_num_partitions = 2;
+        let min_insync = scenario.min_insync.to_string();
+        settings.set("min.insync.replicas", &min_insync).expect("the minimum must be valid");
     }
     for (key, value) in
         fixed.chain(own).chain(rack).chain(retention).chain(leaders).chain(planted_bug)

@@ -3,8 +3,9 @@
 //!
 //! Production code has no switch for them. A bug is injected between components: in a node's file
 //! system, in its recovered state, in the store, in the responses to clients, or in the messages
-//! between nodes.
+//! between nodes. The exception is compaction beyond a cut, which `SteppedBroker` has a method for.
 
+pub mod backups;
 pub mod tiering;
 pub mod transactions;
 
@@ -44,7 +45,7 @@ use crate::{
 };
 
 /// A planted bug that disables one rule of the broker. The last ones are those of tiered storage,
-/// of transactions, and of transactions with unclean elections, in this order.
+/// of backups, of transactions, and of transactions with unclean elections, in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum PlantedBug {
     /// Records are not synced.
@@ -129,6 +130,10 @@ pub enum PlantedBug {
     SweepIgnoresEpochs,
     /// The sweep doesn't look for holds.
     SweepIgnoresHolds,
+    /// Leaders resume as soon as they have taken their cuts.
+    CutsWithoutPause,
+    /// Compaction passes a cut that is not copied yet.
+    CompactedBeyondCut,
     /// A coordinator confirms every transactional write.
     VerificationAlwaysAgrees,
     /// EndTxn succeeds before the Prepare record is committed.
@@ -164,6 +169,8 @@ pub struct Expected {
     pub loses_records: bool,
     /// The same for tiered storage.
     pub has_tiering: bool,
+    /// The same for backups.
+    pub has_backups: bool,
     /// The check that must fail for at least one seed.
     pub check: Check,
     /// Other checks that the planted bug may fail. A run that ends with one of them proves nothing.
@@ -215,6 +222,8 @@ impl PlantedBug {
             PlantedBug::CommitNotFenced => (RemoteRecords, &[]),
             PlantedBug::SweepIgnoresEpochs => (RemoteObjects, &[]),
             PlantedBug::SweepIgnoresHolds => (Holds, &[Forks]),
+            PlantedBug::CutsWithoutPause => (PointTransactions, &[]),
+            PlantedBug::CompactedBeyondCut => (PointKeys, &[PointRecords]),
             PlantedBug::VerificationAlwaysAgrees => {
                 (Verification, &[TransactionTimeout, Convergence])
             }
@@ -237,8 +246,19 @@ impl PlantedBug {
         };
         let has_transactions = self >= PlantedBug::VerificationAlwaysAgrees;
         let loses_records = self >= PlantedBug::CommittedAfterLoss;
-        let has_tiering = self >= PlantedBug::DeletedBeforeCommit && !has_transactions;
-        Expected { mode, has_transactions, loses_records, has_tiering, check, side_effects }
+        let has_backups = self >= PlantedBug::CutsWithoutPause && !has_transactions;
+        let has_tiering =
+            self >= PlantedBug::DeletedBeforeCommit && !has_transactions && !has_backups;
+        let has_transactions = has_transactions || check == PointTransactions;
+        Expected {
+            mode,
+            has_transactions,
+            loses_records,
+            has_tiering,
+            has_backups,
+            check,
+            side_effects,
+        }
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::ValueEnum;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 use tidelog_metadata::{CreateTopic, ReplicaAssignment};
-use tidelog_types::BrokerId;
+use tidelog_types::{BrokerId, Uuid};
 
 use crate::{
     consumer_group::OFFSETS_TOPIC,
@@ -18,6 +18,8 @@ use crate::{
 pub const TOPIC: &str = "orders";
 /// The topic that is deleted and created again.
 pub const TEMPORARY_TOPIC: &str = "scratch";
+/// The name under which an operator restores a topic.
+pub const RESTORED_TOPIC: &str = "restored";
 /// The compacted topic of clients.
 pub const COMPACTED: TopicPlan =
     TopicPlan { name: "prices", partitions: 1, cleanup: Cleanup::Compact };
@@ -63,8 +65,12 @@ pub struct Scenario {
     pub has_modern_groups: bool,
     /// Whether unclean elections lose records. See `unclean_elections.rs`.
     pub loses_records: bool,
-    /// Set if the nodes share a store, and the topics use it.
+    /// Set if the nodes share a store.
     pub tiering: Option<TieringPlan>,
+    /// `backup.interval.ms`, if backups are on.
+    pub backup_interval: Option<Duration>,
+    /// Whether this is the new cluster into which a run restores its own. It has no clients.
+    pub is_restore_target: bool,
 }
 
 /// The parameters of a scenario with transactions.
@@ -138,6 +144,8 @@ impl Scenario {
             has_modern_groups: StdRng::seed_from_u64(seed ^ 0x932).random_ratio(1, 4),
             loses_records: false,
             tiering: None,
+            backup_interval: None,
+            is_restore_target: false,
         };
         let random = &mut StdRng::seed_from_u64(seed ^ 0x7a25);
         if seed % 12 == 8 {
@@ -168,6 +176,45 @@ impl Scenario {
         }
     }
 
+    /// Adds a store and backups. Half of these scenarios have tiered topics, or else all of them.
+    pub fn with_backups(mut self, is_tiered: bool) -> Scenario {
+        let random = &mut StdRng::seed_from_u64(self.seed ^ 0xbac2);
+        // Only transactions show whether the cuts are consistent.
+        if self.transactions.is_none() && random.random_ratio(1, 4) {
+            self.add_transactions(random);
+        }
+        // A restore drops the copiers' offsets for inputs that are no partitions of this topic.
+        for topic in self.topics.iter_mut().filter(|topic| topic.name == TOPIC) {
+            topic.partitions = topic.partitions.max(1 + i32::from(self.transactions.is_some()));
+        }
+        let tiering = TieringPlan::new(&self).for_backups(is_tiered, random);
+        let interval = Duration::from_millis(random.random_range(200..900));
+        Scenario { tiering: Some(tiering), backup_interval: Some(interval), ..self }
+    }
+
+    /// Returns an empty cluster of another size, with the same kind of store.
+    pub fn restore_target(&self) -> Scenario {
+        let random = &mut StdRng::seed_from_u64(self.seed ^ 0x7a26e7);
+        let sizes = Vec::from_iter([1, 2, 3, 4, 5].into_iter().filter(|it| *it != self.nodes));
+        Scenario {
+            mode: Mode::Safety,
+            nodes: *sizes.choose(random).expect("the list of random choices must not be empty"),
+            timings: Timings::Short,
+            topics: Vec::new(),
+            transactions: None,
+            auto_balances: false,
+            decommissions: false,
+            loses_records: false,
+            backup_interval: self.backup_interval.filter(|_| random.random_ratio(1, 3)),
+            is_restore_target: true,
+            ..self.clone()
+        }
+    }
+
+    pub fn cluster_id(&self) -> Uuid {
+        Uuid([7 + u8::from(self.is_restore_target); 16])
+    }
+
     /// Whether the controller may move replicas by itself.
     pub fn has_automatic_moves(&self) -> bool {
         self.auto_balances || self.decommissions
@@ -175,7 +222,7 @@ impl Scenario {
 
     /// Whether this topic is tiered, at once or later.
     pub fn tiers(&self, topic: &TopicPlan) -> bool {
-        self.tiering.is_some() && topic.cleanup != Cleanup::Compact
+        self.tiering.is_some_and(|plan| plan.tiers_topics) && topic.cleanup != Cleanup::Compact
     }
 
     /// With two replicas and a minimum ISR of one, records can be lost while a quorum runs.

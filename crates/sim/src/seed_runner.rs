@@ -11,6 +11,7 @@ use std::{
 use clap::ValueEnum as _;
 
 use crate::{
+    backups::is_backup_seed,
     fault_plan,
     planted_bugs::PlantedBug,
     scenario_config::{Mode, Scenario},
@@ -35,6 +36,8 @@ pub struct RunSpec {
     pub mode: Mode,
     /// Whether the run has tiered storage even if its seed has none.
     pub tiering: bool,
+    /// The same for backups.
+    pub backups: bool,
     pub planted_bug: Option<PlantedBug>,
     /// The omitted faults, by their indexes in the fault plan.
     pub without: Vec<usize>,
@@ -115,10 +118,16 @@ pub fn detect_all_planted_bugs(but: &[PlantedBug]) -> ExitCode {
 /// with that violation.
 fn detect_planted_bug(planted_bug: PlantedBug) -> Result<(u64, String), String> {
     let expected = planted_bug.expected();
-    let (mode, planted) = (expected.mode, Some(planted_bug));
-    let template = RunSpec { seed: 0, mode, tiering: false, planted_bug: planted, without: vec![] };
+    let spec = move |seed| RunSpec {
+        seed,
+        mode: expected.mode,
+        tiering: false,
+        backups: false,
+        planted_bug: Some(planted_bug),
+        without: Vec::new(),
+    };
     let fits = move |seed: &u64| {
-        let scenario = Scenario::new(*seed, expected.mode);
+        let scenario = spec(*seed).scenario();
         if scenario.loses_records || expected.loses_records {
             return scenario.loses_records == expected.loses_records;
         }
@@ -130,7 +139,7 @@ fn detect_planted_bug(planted_bug: PlantedBug) -> Result<(u64, String), String> 
     let prefix = format!("{} ", name(&planted_bug));
     let known = PLANTED_BUG_SEEDS.lines().find_map(|line| line.strip_prefix(&prefix)?.parse().ok());
     let runs =
-        Runs::new(template, known.into_iter().chain(0..).filter(fits).take(SEEDS_PER_PLANTED_BUG));
+        Runs::new(spec(0), known.into_iter().chain(0..).filter(fits).take(SEEDS_PER_PLANTED_BUG));
     for (history, output) in runs.filter(|(_, output)| !output.status.success()) {
         let line = first_line(&output);
         match Check::named_in(&line) {
@@ -191,11 +200,17 @@ fn first_line(output: &Output) -> String {
 }
 
 impl RunSpec {
-    /// Returns the run's scenario. A planted bug decides by itself whether it needs tiered storage.
+    /// Returns the run's scenario. A planted bug decides by itself whether it needs a store.
     pub fn scenario(&self) -> Scenario {
-        let by_bug = self.planted_bug.map(|bug| bug.expected().has_tiering);
-        let has_tiering = self.tiering || by_bug.unwrap_or_else(|| is_tiered_seed(self.seed));
-        let scenario = Scenario::new(self.seed, self.mode);
+        let (has_tiering, has_backups) = match self.planted_bug.map(PlantedBug::expected) {
+            Some(expected) => (expected.has_tiering, expected.has_backups),
+            None => (is_tiered_seed(self.seed), is_backup_seed(self.seed)),
+        };
+        let (has_tiering, scenario) =
+            (has_tiering || self.tiering, Scenario::new(self.seed, self.mode));
+        if has_backups || self.backups {
+            return scenario.with_backups(has_tiering);
+        }
         Scenario { tiering: has_tiering.then(|| TieringPlan::new(&scenario)), ..scenario }
     }
 
@@ -245,6 +260,7 @@ impl RunSpec {
             .filter_map(|(flag, value)| Some([flag.into(), value?]))
             .flatten()
             .chain(self.tiering.then(|| "--tiering".to_owned()))
+            .chain(self.backups.then(|| "--backups".to_owned()))
             .collect()
     }
 }

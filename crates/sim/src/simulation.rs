@@ -3,6 +3,7 @@
 
 mod fault_injection;
 mod idle_cost;
+mod restores;
 mod tiered_storage;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -15,6 +16,7 @@ use tracing::{info, warn};
 
 use self::{fault_injection::Repair, tiered_storage::PendingDeletion};
 use crate::{
+    backups::{BackupModel, PlannedRestore},
     balancing,
     committed_log::{CommittedLog, TrueTime},
     consumer::Consumer,
@@ -31,7 +33,7 @@ use crate::{
     planted_bugs::{self, PlantedBug},
     producer::Producer,
     resource_limits,
-    scenario_config::{Mode, Scenario, Timings},
+    scenario_config::{Mode, RESTORED_TOPIC, Scenario, Timings},
     situation_coverage::{Situation, has_reached, reach},
     transactions::clients::TransactionClients,
     unclean_elections,
@@ -81,6 +83,10 @@ pub struct Simulation {
     /// When each fault ends.
     repairs: Vec<(Duration, Repair)>,
     deletions: Vec<PendingDeletion>,
+    /// Set if the scenario has backups.
+    backups: Option<BackupModel>,
+    /// Set once an operator wants a restore. It lists each point that the operator has tried.
+    restores: Option<Vec<PlannedRestore>>,
     steps: u64,
 }
 
@@ -99,7 +105,7 @@ impl Simulation {
         let mut nodes: Vec<Node> = (0..scenario.nodes).map(new_node).collect();
         if scenario.mode == Mode::Safety {
             // The remaining nodes join while faults are being injected.
-            for node in &mut nodes[FIRST_NODES..] {
+            for node in nodes.iter_mut().skip(FIRST_NODES) {
                 node.starts_at = Duration::from_millis(random.random_range(0..5000));
             }
         }
@@ -114,6 +120,8 @@ impl Simulation {
             group: Group::new(),
             transaction_clients: None,
             modern_groups: None,
+            backups: BackupModel::new(&scenario, &model),
+            restores: None,
             model,
             availability: None,
             stale_leaders: StaleLeaders::default(),
@@ -189,6 +197,7 @@ impl Simulation {
 
     /// Waits until the cluster has recovered, and checks what it has stored.
     fn finish(&mut self) {
+        let old_backups = self.stored_backups();
         self.run_until(Check::Convergence, "all producers have their responses", |world| {
             world.producers().try_for_each(|producer| producer.is_done())
         });
@@ -203,6 +212,7 @@ impl Simulation {
             groups.try_for_each(|groups| groups.have_settled(world.model.metadata(), world.now))
         });
         self.modern_groups = None;
+        self.finish_restore();
         if self.scenario.has_automatic_moves() {
             self.run_until(Check::Balance, "the controller has ended its moves", |world| {
                 world.has_topics()?;
@@ -218,7 +228,7 @@ impl Simulation {
         self.run_until(Check::Deletion, "the files of removed replicas are deleted", |world| {
             final_checks::are_removed_logs_gone(&world.model, &world.nodes)
         });
-        self.finish_tiering();
+        self.finish_store(&old_backups);
     }
 
     /// Makes the share group skip no record even if its own state is lost.
@@ -247,6 +257,7 @@ impl Simulation {
         }
         self.is_producing = false;
         self.repair_all();
+        let old_backups = self.stored_backups();
         self.finish_transactions();
         self.run_until(Check::Convergence, "all replicas are in sync and stable", |world| {
             unclean_elections::has_converged(&world.model, &world.nodes)
@@ -255,7 +266,18 @@ impl Simulation {
         self.run_until(Check::ShareDelivery, "the share group has all new records", |world| {
             world.modern_groups.iter().try_for_each(|groups| groups.have_received(&records))
         });
-        self.finish_tiering();
+        self.finish_store(&old_backups);
+    }
+
+    fn stored_backups(&self) -> Vec<String> {
+        self.backups.iter().flat_map(BackupModel::stored_keys).collect()
+    }
+
+    fn finish_store(&mut self, old_backups: &[String]) {
+        match self.backups {
+            Some(_) => self.finish_backups(old_backups),
+            None => self.finish_tiering(),
+        }
     }
 
     fn finish_transactions(&mut self) {
@@ -306,6 +328,12 @@ impl Simulation {
         logging::set_context(self.now, None);
         self.model.check(&mut self.nodes);
         self.check_deletions();
+        if let Some(backups) = &mut self.backups {
+            if !self.scenario.loses_records {
+                backups.acknowledgements.observe(&self.nodes, &self.model, self.group.committed());
+            }
+            backups.check(&mut self.model, self.transaction_clients.as_ref());
+        }
         self.run_clients();
         resource_limits::check(&self.nodes, &self.network);
         if let Some(before) = &self.stable_leaders {
@@ -316,6 +344,7 @@ impl Simulation {
             self.run_timed_checks();
             self.create_missing_topics();
             self.enable_tiering();
+            self.request_restore();
         }
         let next = self.network.next_at().unwrap_or(Duration::MAX);
         self.now = next.clamp(self.now + STEP_MIN, self.now + STEP_MAX);
@@ -353,7 +382,7 @@ impl Simulation {
     }
 
     fn run_clients(&mut self) {
-        if !self.scenario.loses_records {
+        if !self.scenario.loses_records && !self.scenario.is_restore_target {
             self.run_plain_clients();
         }
         let Simulation { nodes, model, .. } = self;
@@ -418,6 +447,7 @@ impl Simulation {
     fn stop(&mut self, index: usize, down: Duration) {
         let node = &mut self.nodes[index];
         let (is_off, was_down) = (node.disk.is_off(), node.running.is_none());
+        restores::note_stop(node, self.model.metadata());
         node.stop(&self.network);
         if is_off {
             node.lose_power(self.random.random());
@@ -448,7 +478,8 @@ impl Simulation {
 
     fn has_topics(&self) -> Result<(), String> {
         let (topics, alive) = (self.model.metadata().topics(), self.alive());
-        match topics.len() == self.scenario.all_topics().count() {
+        let restored = usize::from(topics.get(RESTORED_TOPIC).is_some());
+        match topics.len() - restored == self.scenario.all_topics().count() {
             true => Ok(()),
             false => Err(format!("{} topics exist, and {alive} nodes are alive", topics.len())),
         }

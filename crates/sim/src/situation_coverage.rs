@@ -149,6 +149,26 @@ pub enum Situation {
     ObjectHeld,
     /// The cluster forked, copied its objects, and deleted its hold.
     ForkFinished,
+    /// The controller committed a partial restore point.
+    PartialPoint,
+    /// A leader merged pieces of its log's backup, or moved them to another pack.
+    PiecesRewritten,
+    /// A leader replaced the backup of a compacted log.
+    CompactedLogCopiedAgain,
+    /// A point had a transaction that was decided to commit, and lacked a marker.
+    PreparedCommitInPoint,
+    /// A restore committed such a transaction.
+    PreparedCommitRestored,
+    /// A restore brought back a remote log.
+    RemoteLogRestored,
+    /// A topic was restored beside its original.
+    TopicRestored,
+    /// A deleted topic was restored.
+    DeletedTopicRestored,
+    /// The controller stopped during a restore.
+    RestoreResumed,
+    /// A node stopped while it loaded a restored log.
+    LoadResumed,
 }
 
 /// Whether this process has reached each situation.

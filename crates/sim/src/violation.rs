@@ -106,6 +106,16 @@ pub enum Check {
     Holds,
     /// The cluster forks only if another one has claimed its prefix, and leaves it its objects.
     Forks,
+    /// A restore point has the committed batches, and all that were acknowledged before it.
+    PointRecords,
+    /// A compacted log in a point has each key's value at the cut, and no deleted key.
+    PointKeys,
+    /// The transactions of a complete point are atomic, together with their offsets.
+    PointTransactions,
+    /// The last complete point and the recent ones stay, and each point's objects outlive it.
+    PointObjects,
+    /// A restore ends, with the point's records on every replica and its groups' offsets.
+    Restores,
 }
 
 /// Fails the simulation with a violation of `$check` unless `$holds` is true.

@@ -11,14 +11,16 @@ use tidelog_testkit::is_full;
 const RARE_BUGS: &str =
     "failed-sync-ignored,received-is-held,entries-acknowledged-too-early,elected-outside-isr";
 
-/// Situations that few histories with transactions or tiered storage reach, so the default sample
-/// may miss them.
-const RARE_SITUATIONS: [&str; 5] = [
+/// Situations that few histories with transactions, tiered storage or backups reach, so the default
+/// sample may miss them.
+const RARE_SITUATIONS: [&str; 7] = [
     "retention-passed-transaction",
     "late-end-txn-rejected",
     "marker-removed",
     "store-won",
     "object-held",
+    "deleted-topic-restored",
+    "load-resumed",
 ];
 
 /// Runs the simulator with these arguments.
@@ -45,9 +47,12 @@ fn a_sample_of_both_modes_passes_and_reaches_every_situation() {
     let mut never = &unreached("safety", "0..100", &[]) & &unreached("liveness", "0..80", &[]);
     never = &never & &unreached("safety", "0..26", &["--tiering"]);
     never = &never & &unreached("liveness", "0..8", &["--tiering"]);
+    never = &never & &unreached("safety", "0..14", &["--backups"]);
+    never = &never & &unreached("liveness", "0..4", &["--backups"]);
     if is_full() {
         never = &never & &unreached("safety", "100..900", &["--only-transactions"]);
         never = &never & &unreached("safety", "26..200", &["--tiering"]);
+        never = &never & &unreached("safety", "14..150", &["--backups"]);
     } else {
         never.retain(|situation| !RARE_SITUATIONS.contains(&situation.as_str()));
     }
@@ -63,8 +68,8 @@ fn every_planted_bug_is_detected_by_its_expected_check() {
 
 #[test]
 fn the_same_seed_gives_the_same_history() {
-    // Seed 5 has transactions, seed 8 unclean elections, and seed 201 tiered storage.
-    let safety = ["0", "1", "5", "8", "201"].map(|seed| ("safety", seed));
+    // Seed 5 has transactions, seed 8 unclean elections, 201 tiered storage and 904 backups.
+    let safety = ["0", "1", "5", "8", "201", "904"].map(|seed| ("safety", seed));
     for (mode, seed) in safety.into_iter().chain([("liveness", "0")]) {
         let arguments = ["--trace", "--mode", mode, "--seed", seed];
         let [one, other] = [(); 2].map(|()| text(&simulate(&arguments).stdout));

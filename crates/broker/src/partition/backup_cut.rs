@@ -92,6 +92,13 @@ impl Partition {
         state.backup.get_or_insert_default().pin = Some(pin);
         Ok(Cut { partition: Arc::clone(self), log, pause: Arc::clone(pause) })
     }
+
+    /// Lets compaction pass the current cut. Only the simulator calls this, to plant a bug.
+    pub(crate) fn compact_beyond_cut(&self) {
+        if let Some(pin) = self.shared.lock().pin_mut() {
+            pin.compactable_end = Offset(i64::MAX);
+        }
+    }
 }
 
 impl Cut {

@@ -163,6 +163,15 @@ impl SteppedBroker {
         compaction_scheduler::search(&self.retention.wal, &*self.retention.clock);
     }
 
+    /// Lets compaction pass the cuts that leaders have now. This is a planted bug.
+    pub fn compact_beyond_cuts(&self) {
+        let topics = self.replicas.topics();
+        topics
+            .iter()
+            .flat_map(|topic| topic.local_partitions())
+            .for_each(|it| it.compact_beyond_cut());
+    }
+
     /// Returns the metadata loop's newest image.
     #[must_use]
     pub fn image(&self) -> &Arc<MetadataImage> {

@@ -133,6 +133,14 @@ impl Simulation {
                 self.repair_after(lasts, Repair::ForeignHold);
             }
             FaultKind::DeleteRecords { choice } => self.delete_records(choice),
+            FaultKind::RestoreTopic => {
+                self.restores = Some(Vec::new());
+                self.request_restore();
+            }
+            FaultKind::PowerLossOfController { down } => {
+                let controller = self.nodes.iter().position(|node| node.as_controller().is_some());
+                controller.into_iter().for_each(|node| self.lose_power(node, down));
+            }
         }
     }
 

@@ -30,10 +30,12 @@ pub const MEMORY_BYTES_MAX: u64 = 256 << 10;
 /// The first seed that may have tiered storage by default. The tests depend on lower ones.
 const FIRST_SEED: u64 = 200;
 
-/// The parameters of a scenario with tiered storage. It applies to all topics of clients that are
-/// not compacted.
+/// The parameters of a scenario with a store.
 #[derive(Debug, Clone, Copy)]
 pub struct TieringPlan {
+    /// Whether the topics of clients that are not compacted are tiered. Otherwise only backups use
+    /// the store.
+    pub tiers_topics: bool,
     pub sizes: Sizes,
     /// The topic setting that limits the local log.
     pub local_retention: LocalRetention,
@@ -91,6 +93,7 @@ impl TieringPlan {
         let has_one_log = scenario.mode == Mode::Safety && !scenario.loses_records;
         let enabled_at = Duration::from_millis(random.random_range(1000..5000));
         TieringPlan {
+            tiers_topics: true,
             sizes,
             local_retention,
             latency_max: Duration::from_millis(if is_distant { 15 } else { 2 }),
@@ -101,6 +104,21 @@ impl TieringPlan {
                 true => 8,
                 false => 1 + u64::from(is_distant),
             }),
+        }
+    }
+
+    /// Adapts the plan to backups. Their uploads must end within a sweep epoch, and each block that
+    /// they read from a disk waits for the node's reader.
+    pub fn for_backups(self, is_tiered: bool, random: &mut StdRng) -> TieringPlan {
+        let (tiers_topics, factor) = (random.random() || is_tiered, random.random_range(1..=4));
+        let Sizes { block_bytes, chunk_bytes, page_chunks } = self.sizes;
+        let (block_bytes, chunk_bytes) = (block_bytes * factor, chunk_bytes * factor);
+        TieringPlan {
+            tiers_topics,
+            sizes: Sizes { block_bytes, chunk_bytes, page_chunks },
+            backup_retention: (self.backup_retention * 3 / 2).min(Duration::from_secs(5)),
+            enabled_at: self.enabled_at.filter(|_| tiers_topics),
+            ..self
         }
     }
 

@@ -3,27 +3,31 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     iter,
+    ops::Range,
     sync::Arc,
 };
 
 use bytes::Bytes;
 use tidelog_metadata::{MetadataImage, image::StoreState};
 use tidelog_remote::{
-    Extent, Manifest, ObjectKind, keys,
+    Block, ChunkIndex, Extent, Manifest, ObjectKind, keys,
     manifest::{decode_page, extents_from},
     point::Point,
     sweep::encode_claim,
 };
 use tidelog_types::{
-    TopicIdPartition, Uuid,
+    Offset, TopicId, TopicIdPartition, Uuid,
     remote_log::{ObjectId, RemoteLog, SweepEpoch},
+    transaction_messages::TransactionResult,
 };
 use tracing::info;
 
 use super::store::Store;
 use crate::{
+    backups::{contents::DecidedBatch, is_backup_key},
     planted_bugs,
     situation_coverage::{Situation, reach},
+    transactions::model::replica_checks::results_for_consumer,
     violation::{Check, ensure},
 };
 
@@ -42,6 +46,10 @@ pub struct StoreModel {
     extents: BTreeMap<ObjectId, Vec<Extent>>,
     /// The chunks that were committed.
     chunks: BTreeSet<ObjectId>,
+    /// The batches of the chunks that a restore point has reached.
+    batches: BTreeMap<ObjectId, Vec<DecidedBatch>>,
+    /// The topics that a restore has created.
+    restored: BTreeSet<TopicId>,
     /// The objects that each kept point reaches.
     points: BTreeMap<ObjectId, BTreeSet<LogObject>>,
     /// The cluster's prefix in the newest metadata.
@@ -58,6 +66,8 @@ impl StoreModel {
             store,
             extents: BTreeMap::new(),
             chunks: BTreeSet::new(),
+            batches: BTreeMap::new(),
+            restored: BTreeSet::new(),
             points: BTreeMap::new(),
             prefix: None,
             foreign_hold: None,
@@ -74,13 +84,16 @@ impl StoreModel {
             let is_claimed = self.foreign_claims.contains_key(&before);
             ensure!(Check::Forks, is_claimed, "the cluster has left {before}, which only it uses");
         }
+        self.restored.extend(metadata.backup().topics().map(|(id, _)| id));
         self.points.retain(|id, _| state.points.iter().any(|point| point.id == *id));
         for id in state.points.iter().map(|point| point.id) {
             if self.points.contains_key(&id) {
                 continue;
             }
             let point = Point::decode(id, &self.read_any(state, |prefix| keys::point(prefix, id)));
-            let logs = point.expect("a committed point must decode").logs;
+            let mut logs = point.expect("a committed point must decode").logs;
+            // A restore commits a remote log first, and never copies what is deleted meanwhile.
+            logs.retain(|id, _| !self.restored.contains(&id.topic_id));
             let reached = self.reached_by(metadata, logs);
             self.points.insert(id, reached);
             self.check_existence(metadata);
@@ -101,17 +114,23 @@ impl StoreModel {
         }
         self.check_existence(metadata);
         let is_released = |prefix: &String, _: &mut Vec<String>| {
-            let holds = keys::holds_folder(prefix);
+            let (holds, restore_holds) =
+                (keys::holds_folder(prefix), keys::hold(prefix, "restore-"));
+            // The end of a restore says nothing about a fork that has yet to write its hold.
+            let is_copied =
+                metadata.remote().store().is_some_and(|it| !it.sources.contains(prefix));
+            let counts = |key: &String| is_copied || !key.starts_with(&restore_holds);
             Some(prefix) != self.prefix.as_ref()
-                && deleted.iter().any(|key| key.starts_with(&holds))
+                && deleted.iter().any(|key| key.starts_with(&holds) && counts(key))
                 && self.store.keys(&holds).is_empty()
         };
         let released: Vec<_> = self.foreign_claims.extract_if(.., is_released).collect();
         for (prefix, _) in released {
             info!(prefix, "the other cluster deletes its records");
             reach(Situation::ForkFinished);
-            let objects = self.store.keys(&keys::logs_folder(&prefix));
-            objects.iter().for_each(|key| self.store.delete(key));
+            for folder in [keys::restore_points_folder(&prefix), keys::logs_folder(&prefix)] {
+                self.store.keys(&folder).iter().for_each(|key| self.store.delete(key));
+            }
             self.check_existence(metadata);
         }
     }
@@ -150,7 +169,8 @@ impl StoreModel {
         }
     }
 
-    /// Checks that the cluster has finished its forks, and has only the objects that it needs.
+    /// Checks that the cluster has finished its forks, and has only the objects that it needs, apart
+    /// from restore points and packs.
     ///
     /// # Errors
     /// Names what it has yet to do.
@@ -166,8 +186,39 @@ impl StoreModel {
         let holds = self.foreign_claims.keys().map(|prefix| keys::holds_folder(prefix));
         let folders = holds.chain([state.prefix.clone()]);
         let mut found = folders.flat_map(|folder| self.store.keys(&folder));
-        let garbage = found.find(|key| !needed.contains(key));
+        let garbage = found.find(|key| !needed.contains(key) && !is_backup_key(key));
         garbage.map_or(Ok(()), |key| Err(format!("{key} still exists in epoch {}", state.epoch)))
+    }
+
+    /// Returns the keys that a committed remote log has under a prefix.
+    pub fn keys_of(
+        &mut self,
+        metadata: &MetadataImage,
+        prefix: &str,
+        id: TopicIdPartition,
+        log: RemoteLog,
+    ) -> Vec<String> {
+        self.reached_by(metadata, [(id, log)]).into_iter().map(|it| key(prefix, it)).collect()
+    }
+
+    /// Returns the batches of a committed remote log that end above its start.
+    pub fn batches_of(
+        &mut self,
+        metadata: &MetadataImage,
+        id: TopicIdPartition,
+        log: RemoteLog,
+    ) -> Vec<DecidedBatch> {
+        let mut batches = Vec::new();
+        for chunk in self.chunks(metadata, id, log) {
+            if !self.batches.contains_key(&chunk.id) {
+                let object = self.read(metadata, (id, chunk.kind, chunk.id));
+                let blocks = blocks_of(&chunk, &object);
+                self.batches.insert(chunk.id, blocks.iter().flat_map(decided_batches).collect());
+            }
+            batches.extend_from_slice(&self.batches[&chunk.id]);
+        }
+        batches.retain(|(batch, _)| batch.batch_header().next_offset() > log.start);
+        batches
     }
 
     /// Returns the chunks of a committed remote log that end above its start.
@@ -182,10 +233,16 @@ impl StoreModel {
         chunks
     }
 
-    /// Reads an object that the metadata reaches.
+    /// Reads an object that the metadata reaches. A restore may have yet to copy it.
     pub(super) fn read(&self, metadata: &MetadataImage, object: LogObject) -> Bytes {
         let state = metadata.remote().store().expect("a cluster with objects must have a prefix");
-        self.read_any(state, |prefix| key(prefix, object))
+        let (backup, (id, kind, object_id)) = (metadata.backup(), object);
+        let source =
+            backup.restore().zip(backup.loading_topic(id.topic_id)).and_then(|(it, topic)| {
+                let id = TopicIdPartition { topic_id: topic.source_id, ..id };
+                self.store.object(&keys::object(&it.source.prefix, id, kind, object_id))
+            });
+        source.unwrap_or_else(|| self.read_any(state, |prefix| key(prefix, object)))
     }
 
     fn read_any(&self, state: &StoreState, key: impl Fn(&str) -> String) -> Bytes {
@@ -218,7 +275,9 @@ impl StoreModel {
     ) -> Option<(&'a StoreState, Vec<String>)> {
         let state =
             metadata.remote().store().filter(|it| it.is_claimed && it.sources.is_empty())?;
-        let reached = self.reached_by(metadata, metadata.remote().logs());
+        let is_copied = |id: TopicId| metadata.backup().loading_topic(id).is_none();
+        let logs = metadata.remote().logs().filter(|(id, _)| is_copied(id.topic_id));
+        let reached = self.reached_by(metadata, logs);
         Some((state, reached.into_iter().map(|object| key(&state.prefix, object)).collect()))
     }
 
@@ -271,6 +330,24 @@ impl StoreModel {
         planted_bugs::tiering::note_committed(extents.iter().map(|it| it.id).chain([id]));
         self.extents.insert(id, extents);
     }
+}
+
+/// Decodes the blocks of a committed chunk.
+pub(super) fn blocks_of(chunk: &Extent, object: &Bytes) -> Vec<Block> {
+    let part = |at: &Range<u64>| object.slice(at.start as usize..at.end as usize);
+    let index = ChunkIndex::decode(chunk, &part(&chunk.index));
+    let index = index.expect("a committed chunk must decode");
+    let blocks = index.blocks().iter().map(|it| Block::decode(it, part(&it.position)));
+    blocks.map(|block| block.expect("a committed block must decode")).collect()
+}
+
+/// A block lists its own aborts, because an unclean election may lose the markers that follow it.
+fn decided_batches(block: &Block) -> Vec<DecidedBatch> {
+    let batches = block.read(Offset::ZERO..block.end(), usize::MAX, true);
+    let results = results_for_consumer(&batches, block.aborts_from(Offset::ZERO).collect());
+    let results = BTreeMap::from_iter(results.map(|(header, result)| (header.base_offset, result)));
+    let result_of = |offset| results.get(&offset).copied().unwrap_or(TransactionResult::Commit);
+    batches.iter().map(|it| (it.clone(), result_of(it.batch_header().base_offset))).collect()
 }
 
 fn key(prefix: &str, (partition, kind, id): LogObject) -> String {

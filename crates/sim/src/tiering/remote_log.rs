@@ -1,16 +1,16 @@
 //! The model of one partition's remote log, decoded from the store as each change is committed.
 
-use std::{collections::BTreeMap, ops::Range};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use tidelog_metadata::MetadataImage;
-use tidelog_remote::{Block, ChunkIndex, Extent, ObjectKind, manifest::extents_from};
+use tidelog_remote::{Extent, ObjectKind, manifest::extents_from};
 use tidelog_types::{
     Entry, Offset, TopicIdPartition, remote_log::RemoteLog,
     transaction_messages::AbortedTransaction,
 };
 
-use super::StoreModel;
+use super::{StoreModel, objects::blocks_of};
 use crate::{
     committed_log::{CommittedLog, TrueTime},
     situation_coverage::{Situation, reach},
@@ -104,12 +104,8 @@ impl RemoteLogModel {
     }
 
     fn read_chunk(&mut self, chunk: &Extent, object: &Bytes) {
-        let part = |at: &Range<u64>| object.slice(at.start as usize..at.end as usize);
-        let index = ChunkIndex::decode(chunk, &part(&chunk.index));
         let mut next = chunk.start;
-        for location in index.expect("a committed chunk must decode").blocks_from(next) {
-            let block = Block::decode(location, part(&location.position));
-            let block = block.expect("a committed block must decode");
+        for block in blocks_of(chunk, object) {
             let batches = block.read(Offset::ZERO..block.end(), usize::MAX, true);
             let aborts = block.aborts_from(next).collect();
             for batch in &batches {

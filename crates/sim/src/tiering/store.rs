@@ -1,7 +1,7 @@
 //! The simulated object store, which delays, fails and repeats requests.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     ops::Range,
     sync::{Arc, Mutex, MutexGuard},
     time::Duration,
@@ -10,6 +10,7 @@ use std::{
 use bytes::Bytes;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use tidelog_broker::remote_store::{Listing, ObjectStore, StoreError, StoreFuture};
+use tidelog_remote::keys::holds_folder;
 use tidelog_types::BrokerId;
 use tokio::sync::oneshot;
 use tracing::debug;
@@ -77,6 +78,9 @@ struct StoreState {
     has_flipped: bool,
     /// The keys that nodes have deleted since the last [`Store::take_deleted`].
     deleted: Vec<String>,
+    deletion_count: u64,
+    /// The holds that a node has deleted at some time, whether or not they existed.
+    released: BTreeSet<String>,
 }
 
 type Event = Box<dyn FnOnce(&mut StoreState) + Send>;
@@ -106,6 +110,8 @@ impl Store {
             has_failed: false,
             has_flipped: false,
             deleted: Vec::new(),
+            deletion_count: 0,
+            released: BTreeSet::new(),
         })))
     }
 
@@ -141,6 +147,21 @@ impl Store {
     /// Returns the keys that nodes have deleted since the last call.
     pub fn take_deleted(&self) -> Vec<String> {
         std::mem::take(&mut self.state().deleted)
+    }
+
+    /// Returns how many objects nodes have deleted in this run.
+    pub fn deletion_count(&self) -> u64 {
+        self.state().deletion_count
+    }
+
+    /// Returns whether the store has executed a node's request to delete this hold.
+    pub fn has_released(&self, hold: &str) -> bool {
+        self.state().released.contains(hold)
+    }
+
+    /// Returns all objects.
+    pub fn snapshot(&self) -> BTreeMap<String, Bytes> {
+        self.state().objects.clone()
     }
 
     /// Reads an object at once, and without faults.
@@ -218,6 +239,10 @@ impl ObjectStore for StoreClient {
                 if state.objects.remove(key).is_some() {
                     debug!(key, "the store deletes an object");
                     state.deleted.push(key.clone());
+                    state.deletion_count += 1;
+                }
+                if key.contains(&holds_folder("")) {
+                    state.released.insert(key.clone());
                 }
             }
             Ok(())

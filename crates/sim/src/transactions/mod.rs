@@ -11,7 +11,7 @@ use tidelog_types::ProducerId;
 /// The internal topic that stores the state of transactional ids.
 pub const STATE_TOPIC: &str = "__transaction_state";
 /// The group that stores how far the copiers have read. It has no members.
-const GROUP: &str = "copiers";
+pub const GROUP: &str = "copiers";
 /// The number of transactional ids.
 pub const COPIERS: usize = 3;
 
@@ -34,7 +34,7 @@ impl CopierId {
 
     /// The id that decides the keys and values of this copier's records. Unlike the id in its
     /// batches, it never changes. No other producer has it.
-    fn author(self) -> ProducerId {
+    pub fn author(self) -> ProducerId {
         ProducerId(900 + self.0 as i64)
     }
 

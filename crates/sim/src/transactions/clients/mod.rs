@@ -5,7 +5,7 @@ mod copier;
 mod late_requests;
 mod offsets;
 mod producer;
-mod read_committed;
+pub mod read_committed;
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -105,6 +105,11 @@ impl TransactionClients {
         self.copiers.iter().try_for_each(Copier::is_done)?;
         let is_quiet = self.shared.late_requests.is_empty();
         is_quiet.then_some(()).ok_or_else(|| "a late request has no response".to_owned())
+    }
+
+    /// Returns the input from which each copier fills each output.
+    pub fn inputs(&self) -> &BTreeMap<(CopierId, TopicIdPartition), i32> {
+        &self.shared.inputs
     }
 
     /// Checks that each output has as many records as its input's committed offset says. All

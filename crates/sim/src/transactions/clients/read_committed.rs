@@ -6,8 +6,10 @@ use std::{
 };
 
 use rand::{Rng as _, rngs::StdRng, seq::IndexedRandom as _};
+use tidelog_broker::partition::Partition;
 use tidelog_protocol::batch_validation;
 use tidelog_remote::Block;
+use tidelog_replica::StableRange;
 use tidelog_types::{
     Entry, LeaderEpoch, Offset, TopicIdPartition, Uuid,
     transaction_messages::{AbortedTransaction, TransactionResult},
@@ -35,9 +37,9 @@ pub struct ReadCommittedConsumer {
 type PendingFetch = mpsc::Receiver<Result<Fetched, ReadError>>;
 
 /// The batches of a fetch response, and the aborts that it lists.
-struct Fetched {
-    batches: Vec<Entry>,
-    aborts: Vec<AbortedTransaction>,
+pub struct Fetched {
+    pub batches: Vec<Entry>,
+    pub aborts: Vec<AbortedTransaction>,
 }
 
 impl ReadCommittedConsumer {
@@ -82,18 +84,7 @@ impl ReadCommittedConsumer {
         if !partition.is_leader() {
             reach(Situation::CommittedReadFromFollower);
         }
-        let (log, aborts) = (partition.log(), range.aborts);
-        let (sender, receiver) = mpsc::sync_channel(1);
-        let respond = move |result| drop(sender.send(result)); // the topic may have been deleted
-        match log.read_with_aborts(offsets, READ_BYTES, true, &range.abort_files).ok()? {
-            ReadOutcome::Entries(batches) => respond(Ok(Fetched { batches, aborts })),
-            ReadOutcome::Cold(read) => {
-                let done = move |result: Result<_, _>| {
-                    respond(result.map(|read| Fetched::from_disk(read, aborts)));
-                };
-                log.send_cold(read, Box::new(done)).ok()?;
-            }
-        }
+        let receiver = fetch_local(&partition, offsets, range).ok()?;
         Some((node.running.as_ref()?.incarnation_id, receiver))
     }
 
@@ -121,7 +112,7 @@ impl ReadCommittedConsumer {
 }
 
 impl Fetched {
-    fn from_store(block: &Block, offsets: Range<Offset>) -> Fetched {
+    pub fn from_store(block: &Block, offsets: Range<Offset>) -> Fetched {
         let aborts: Vec<_> = block.aborts_from(offsets.start).collect();
         if !aborts.is_empty() {
             reach(Situation::AbortsReadFromStore);
@@ -137,4 +128,28 @@ impl Fetched {
         let batches = read.chunks.into_iter().flat_map(batch_validation::split).collect();
         Fetched { batches, aborts: [read.aborts, recent_aborts].concat() }
     }
+}
+
+/// Starts to read these offsets of a stable range from the local log.
+///
+/// # Errors
+/// If the log rejects the read.
+pub fn fetch_local(
+    partition: &Partition,
+    offsets: Range<Offset>,
+    range: StableRange,
+) -> Result<PendingFetch, ReadError> {
+    let (log, aborts) = (partition.log(), range.aborts);
+    let (sender, receiver) = mpsc::sync_channel(1);
+    let respond = move |result| drop(sender.send(result)); // the topic may have been deleted
+    match log.read_with_aborts(offsets, READ_BYTES, true, &range.abort_files)? {
+        ReadOutcome::Entries(batches) => respond(Ok(Fetched { batches, aborts })),
+        ReadOutcome::Cold(read) => {
+            let done = move |result: Result<_, _>| {
+                respond(result.map(|read| Fetched::from_disk(read, aborts)));
+            };
+            log.send_cold(read, Box::new(done))?;
+        }
+    }
+    Ok(receiver)
 }

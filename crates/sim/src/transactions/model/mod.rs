@@ -41,6 +41,7 @@ use crate::{
     disk_damage::Damage,
     node::Node,
     records::BatchId,
+    scenario_config::TOPIC,
     situation_coverage::{Situation, reach},
     violation::{Check, ensure},
 };
@@ -255,10 +256,11 @@ impl TransactionModel {
             let key = key.expect("a coordinator's record must have a key");
             let record = GroupRecord::decode(&key, record.value.as_ref());
             let record = record.expect("a coordinator's record must decode");
-            let GroupRecord::OffsetCommit { group_id, partition: input, value, .. } = record else {
+            let GroupRecord::OffsetCommit { group_id, topic, partition: input, value } = record
+            else {
                 continue;
             };
-            if *group_id != *GROUP {
+            if *group_id != *GROUP || *topic != *TOPIC {
                 continue;
             }
             ensure!(Check::Retention, value.is_some(), "the offset of input {input} has expired");
