@@ -108,6 +108,8 @@ pub enum FaultKind {
     RestoreTopic,
     /// The controller loses power.
     PowerLossOfController { down: Duration },
+    /// A node loses power soon after it has begun to load a restored log, whenever that is.
+    PowerLossOfLoader { down: Duration },
 }
 
 /// Returns the faults of a scenario, sorted by time.
@@ -315,11 +317,12 @@ impl Planner<'_> {
         for _ in 0..self.random.random_range(0..=4) {
             let node = self.random.random_range(0..self.scenario.nodes);
             let down = self.time(10..800);
-            let what = match self.random.random_range(0..7) {
+            let what = match self.random.random_range(0..9) {
                 0 | 1 => FaultKind::PowerLossOfController { down },
                 2 => FaultKind::PowerLoss { node, down },
                 3 => FaultKind::Kill { node, down },
                 4 => FaultKind::Pause { node, lasts: down * 2 },
+                5 | 6 => FaultKind::PowerLossOfLoader { down },
                 _ => self.store_fault(),
             };
             let within_ms = [30, 150, 500, 1200][self.random.random_range(0..4)];

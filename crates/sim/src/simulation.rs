@@ -87,6 +87,8 @@ pub struct Simulation {
     backups: Option<BackupModel>,
     /// Set once an operator wants a restore. It lists each point that the operator has tried.
     restores: Option<Vec<PlannedRestore>>,
+    /// The lengths of the power losses that wait for a node to load a restored log.
+    loader_outages: Vec<Duration>,
     steps: u64,
 }
 
@@ -122,6 +124,7 @@ impl Simulation {
             modern_groups: None,
             backups: BackupModel::new(&scenario, &model),
             restores: None,
+            loader_outages: Vec::new(),
             model,
             availability: None,
             stale_leaders: StaleLeaders::default(),
@@ -322,6 +325,7 @@ impl Simulation {
         self.network.deliver(self.now);
         self.model.tiering.iter().for_each(|tiering| tiering.store().deliver(self.now));
         self.repair_due();
+        self.interrupt_load();
         let mut order: Vec<usize> = (0..self.nodes.len()).collect();
         order.shuffle(&mut self.random);
         order.iter().for_each(|at| self.step_node(*at));
@@ -447,7 +451,9 @@ impl Simulation {
     fn stop(&mut self, index: usize, down: Duration) {
         let node = &mut self.nodes[index];
         let (is_off, was_down) = (node.disk.is_off(), node.running.is_none());
-        restores::note_stop(node, self.model.metadata());
+        if node.as_controller().is_some() && self.model.metadata().backup().restore().is_some() {
+            reach(Situation::RestoreResumed);
+        }
         node.stop(&self.network);
         if is_off {
             node.lose_power(self.random.random());

@@ -169,6 +169,8 @@ pub enum Situation {
     RestoreResumed,
     /// A node stopped while it loaded a restored log.
     LoadResumed,
+    /// A restore gave up, and the operator began it again.
+    RestoreBegunAgain,
 }
 
 /// Whether this process has reached each situation.

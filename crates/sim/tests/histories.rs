@@ -20,7 +20,7 @@ const RARE_SITUATIONS: [&str; 7] = [
     "store-won",
     "object-held",
     "deleted-topic-restored",
-    "load-resumed",
+    "restore-begun-again",
 ];
 
 /// Runs the simulator with these arguments.

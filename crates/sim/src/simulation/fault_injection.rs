@@ -137,6 +137,7 @@ impl Simulation {
                 self.restores = Some(Vec::new());
                 self.request_restore();
             }
+            FaultKind::PowerLossOfLoader { down } => self.loader_outages.push(down),
             FaultKind::PowerLossOfController { down } => {
                 let controller = self.nodes.iter().position(|node| node.as_controller().is_some());
                 controller.into_iter().for_each(|node| self.lose_power(node, down));
@@ -156,6 +157,7 @@ impl Simulation {
         logging::set_context(self.now, None);
         info!("no more faults");
         self.availability = None;
+        self.loader_outages.clear();
         std::mem::take(&mut self.repairs).into_iter().for_each(|(_, repair)| self.repair(repair));
         for node in &mut self.nodes {
             (node.paused_until, node.hangs_until) = (self.now, self.now);
@@ -222,7 +224,7 @@ impl Simulation {
         }
     }
 
-    fn lose_power(&mut self, index: usize, down: Duration) {
+    pub(super) fn lose_power(&mut self, index: usize, down: Duration) {
         self.stop(index, down);
         self.nodes[index].lose_power(self.random.random());
     }

@@ -1,9 +1,10 @@
 //! The operator's restores, and the last checks of a run with backups.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use rand::Rng as _;
 use tidelog_coordinator::{GroupRequest, GroupResponse, partition_for, request::FetchOffsets};
-use tidelog_metadata::{MetadataImage, image::backup::RestorePhase, is_internal_topic};
+use tidelog_metadata::{image::backup::RestorePhase, is_internal_topic};
 use tidelog_remote::keys;
 use tidelog_types::{ErrorCode, TopicIdPartition, transaction_messages::TransactionResult};
 use tokio::sync::oneshot::Receiver;
@@ -19,11 +20,13 @@ use crate::{
     consumer::local_partition,
     consumer_group::OFFSETS_TOPIC,
     fault_plan::{self, Fault},
-    node::Node,
     situation_coverage::{Situation, reach},
     tiering::store::Store,
     violation::{Check, ensure},
 };
+
+/// The longest time for which a new cluster has faults.
+const TARGET_FAULT_PERIOD: Duration = Duration::from_secs(4);
 
 impl Simulation {
     /// Requests the restore that the operator wants, until one has begun that doesn't give up.
@@ -45,6 +48,7 @@ impl Simulation {
             }
             let has_cause = store.has_flipped() || !exists(&last.source.prefix, last.source.point);
             ensure!(Check::Restores, has_cause, "{last:?} has given up");
+            reach(Situation::RestoreBegunAgain);
         }
         let backups = self.backups.as_mut().filter(|_| !has_point);
         let next = backups.and_then(|backups| backups.plan_topic_restore(&metadata));
@@ -55,6 +59,29 @@ impl Simulation {
         }
     }
 
+    /// Cuts the power of a leader that has restored records, which its followers may still lack.
+    pub(super) fn interrupt_load(&mut self) {
+        if self.loader_outages.is_empty() || !self.random.random_ratio(1, 10) {
+            return;
+        }
+        let metadata = Arc::clone(self.model.metadata());
+        let loader = metadata.backup().loading_topics().find_map(|(topic_id, _)| {
+            let id = TopicIdPartition { topic_id, partition: 0 };
+            let leader = metadata.topics().partition(id)?.leader?;
+            let index = self.nodes.iter().position(|node| node.id == leader)?;
+            let partition = local_partition(&self.nodes[index], id)?;
+            let has_records = partition.log().log_end_offset() > partition.log().log_start_offset();
+            has_records.then(|| (index, partition.is_leader()))
+        });
+        let Some((index, is_loaded)) = loader else { return };
+        info!(index, is_loaded, "the leader of a restored log loses power");
+        if !is_loaded {
+            reach(Situation::LoadResumed);
+        }
+        let down = self.loader_outages.remove(0);
+        self.lose_power(index, down);
+    }
+
     /// Waits for the end of the restore, if there is one, and checks what it has brought back.
     pub(super) fn finish_restore(&mut self) {
         if self.restores.is_none() {
@@ -62,9 +89,7 @@ impl Simulation {
         }
         self.run_until(Check::Restores, "the restore has ended", |world| {
             let last = world.model.metadata().backup().last_restore();
-            let is_done =
-                last.is_some_and(|it| it.phase == RestorePhase::Ended && it.error.is_none());
-            is_done.then_some(()).ok_or_else(|| format!("the metadata has {last:?}"))
+            world.is_restored().then_some(()).ok_or_else(|| format!("the metadata has {last:?}"))
         });
         self.request_restore();
         let metadata = Arc::clone(self.model.metadata());
@@ -134,8 +159,7 @@ impl Simulation {
             target.run_to(began + at);
             target.inject(what);
         }
-        let last_repair = target.repairs.iter().map(|(at, _)| *at).max().unwrap_or_default();
-        while target.now < last_repair && target.model.metadata().backup().restore().is_some() {
+        while target.now < began + TARGET_FAULT_PERIOD && !target.is_restored() {
             target.step();
         }
         target.repair_all();
@@ -242,27 +266,16 @@ impl Simulation {
         node.running.as_ref()?.broker.send_group_request(group, GroupRequest::FetchOffsets(request))
     }
 
+    fn is_restored(&self) -> bool {
+        let last = self.model.metadata().backup().last_restore();
+        last.is_some_and(|it| it.phase == RestorePhase::Ended && it.error.is_none())
+    }
+
     fn backup_model(&mut self) -> &mut BackupModel {
         self.backups.as_mut().expect("the scenario must have backups")
     }
 
     fn store(&self) -> &Arc<Store> {
         self.model.tiering.as_ref().expect("a restore needs a store").store()
-    }
-}
-
-/// Records whether a node that stops has interrupted a restore.
-pub(super) fn note_stop(node: &Node, metadata: &MetadataImage) {
-    if metadata.backup().restore().is_some() && node.as_controller().is_some() {
-        reach(Situation::RestoreResumed);
-    }
-    for (topic_id, _) in metadata.backup().loading_topics() {
-        let id = TopicIdPartition { topic_id, partition: 0 };
-        let is_leader =
-            metadata.topics().partition(id).is_some_and(|it| it.leader == Some(node.id));
-        let unfinished = local_partition(node, id).filter(|it| is_leader && !it.is_leader());
-        if unfinished.is_some_and(|it| it.log().log_end_offset() > it.log().log_start_offset()) {
-            reach(Situation::LoadResumed);
-        }
     }
 }
