@@ -1,13 +1,24 @@
-//! Tests `tidelog backup` on a node with the default store.
+//! Tests `tidelog backup` and `tidelog topic restore` on single nodes.
 
 use std::fs;
 
 use serde_json::{Value, json};
 use tidelog_tests::{
-    external_programs::wait_until,
+    external_programs::{files_below, wait_until},
     node::{NODE_TIMEOUT, Node, Options},
     status::run_line,
+    tiered_log::{STORE_FAILED, prefixes},
 };
+
+/// Runs each line with the node as its broker, and checks its exit code and a part of its output.
+fn check(node: &Node, steps: &[(&str, i32, &str)]) {
+    for (line, expected_exit, text) in steps {
+        let bootstrap = node.bootstrap();
+        let (exit, output) =
+            run_line(&format!("export TIDELOG_BOOTSTRAP_SERVERS={bootstrap}; {line}"));
+        assert!(exit == *expected_exit && output.contains(text), "{line}: {exit}: {output}");
+    }
+}
 
 #[test]
 fn a_hold_is_listed_and_released_only_after_a_confirmation() {
@@ -19,7 +30,7 @@ fn a_hold_is_listed_and_released_only_after_a_confirmation() {
     };
     assert_eq!(own(), Value::Null);
     assert_eq!(run("topic create t --config remote.storage.enable=true").0, 0);
-    wait_until("the first point", NODE_TIMEOUT, || own()["points"][0]["time_ms"].is_i64());
+    wait_until("the cluster has a prefix", NODE_TIMEOUT, || own()["prefix"].is_string());
     let holds = node.dir().join("remote").join(own()["prefix"].as_str().unwrap()).join("holds");
     fs::create_dir_all(&holds).unwrap();
     fs::write(holds.join("copy"), "").unwrap();
@@ -35,4 +46,68 @@ fn a_hold_is_listed_and_released_only_after_a_confirmation() {
         assert!(exit == expected_exit && output.contains(text), "{line}: {exit}: {output}");
         assert_eq!(own()["holds"], left, "{line}");
     }
+}
+
+#[test]
+fn a_deleted_topic_is_restored_beside_a_new_one_of_its_name() {
+    let node = Node::start(Options::default());
+    check(
+        &node,
+        &[
+            ("tidelog backup create", 1, "backup.enable"),
+            ("tidelog config set backup.enable=true --yes", 0, ""),
+            ("tidelog topic create t && seq 5 | tidelog produce t", 0, ""),
+            ("tidelog topic trim t --before 2 --yes", 0, ""),
+            ("tidelog backup create", 0, "1 topic, 1 partition"),
+            ("tidelog status", 0, "backups  the last complete point is"),
+            ("echo 6 | tidelog produce t", 0, ""),
+            ("tidelog topic delete t --yes", 0, "`tidelog topic restore t` brings it back until"),
+            ("echo new | tidelog produce t --create", 0, ""),
+            ("tidelog topic restore t --yes", 1, "--as"),
+            ("tidelog topic restore other --yes", 3, "has no topic other"),
+            ("tidelog topic restore t --as old", 2, "--yes"),
+            ("tidelog topic restore t --as old --yes", 0, "restored topic old"),
+            ("echo [$(tidelog consume old)] [$(tidelog consume t)]", 0, "[3 4 5 6] [new]"),
+            ("tidelog consume old -o json | head -1", 0, r#""offset":2,"#),
+        ],
+    );
+}
+
+#[test]
+fn a_cluster_is_restored_only_into_an_empty_one_and_damage_is_named() {
+    let store = tempfile::tempdir().unwrap();
+    let options = Options::default().store_directory(store.path()).expect_log(STORE_FAILED);
+    let mut source = Node::start(options.clone().set("backup.enable", "true"));
+    check(
+        &source,
+        &[
+            ("seq 3 | tidelog produce t --create", 0, ""),
+            ("tidelog backup create", 0, "took the restore point of"),
+            ("tidelog backup verify", 0, "is complete and intact"),
+        ],
+    );
+    source.kill();
+    let folder = prefixes(store.path()).remove(0);
+    let from = format!("--from {}", folder.file_name().unwrap().display());
+    let restore = format!("tidelog backup restore {from}");
+
+    let target = Node::start(options);
+    check(
+        &target,
+        &[
+            ("tidelog backup list --points", 0, " complete"),
+            ("tidelog backup restore --from ../other --yes", 3, "not the name of a prefix"),
+            (&format!("{restore} --at 2001-01-01 --yes"), 3, "no complete point that old"),
+            (&format!("tidelog topic create own && {restore} --yes"), 1, "cannot restore"),
+            (&format!("tidelog topic delete own --yes && {restore} --dry-run"), 0, "1 topic"),
+            (&format!("{restore} --yes"), 0, "restored the cluster"),
+            ("echo 4 | tidelog produce t && echo [$(tidelog consume t)]", 0, "[1 2 3 4]"),
+        ],
+    );
+
+    for pack in files_below(&folder.join("packs")) {
+        let flipped: Vec<u8> = fs::read(&pack).unwrap().iter().map(|byte| !byte).collect();
+        fs::write(pack, flipped).unwrap();
+    }
+    check(&target, &[(&format!("tidelog backup verify {from}"), 1, "is damaged in 1 partition")]);
 }

@@ -1,9 +1,8 @@
 //! A closed cluster of Tidelog or of Apache Kafka, from the same security settings.
 
-use tidelog_tests::{apache_kafka::ApacheKafka, cluster::Cluster, ports};
+use tidelog_tests::{apache_kafka::ApacheKafka, cluster::Cluster, node::Options, ports};
 
 use super::keys::{AUDIENCE, ISSUER, Keys, STORE_PASSWORD};
-use crate::quick_groups;
 
 /// The bootstrap servers of each listener, separated by commas.
 #[derive(Debug)]
@@ -45,6 +44,20 @@ pub fn password(user: &str) -> String {
     format!("{user}-secret")
 }
 
+/// Writes the client settings of the super user, and returns the file's path.
+pub fn admin_config(keys: &Keys) -> String {
+    let settings = format!(
+        "security.protocol=SSL
+        ssl.keystore.location={}
+        ssl.keystore.password={STORE_PASSWORD}
+        ssl.truststore.location={}
+        ssl.truststore.password={STORE_PASSWORD}",
+        keys.path("node.jks"),
+        keys.path("ca.jks"),
+    );
+    keys.write("admin.properties", &settings)
+}
+
 /// Returns the settings of a `server.properties` that was written for Kafka.
 fn security_settings(keys: &Keys, users: &[&str]) -> String {
     let plain_users = users.iter().map(|user| format!(" user_{user}=\"{}\"", password(user)));
@@ -84,13 +97,18 @@ fn security_settings(keys: &Keys, users: &[&str]) -> String {
     )
 }
 
-/// Starts three nodes. The harness's plaintext listener stays, but its clients have no rights.
-pub fn start_tidelog(keys: &Keys, users: &[&str]) -> (Cluster, Listeners) {
-    let mut options = quick_groups().expect_node_failures();
+/// Starts a cluster. The harness's plaintext listener stays, but its clients have no rights.
+pub fn start_tidelog(
+    keys: &Keys,
+    users: &[&str],
+    nodes: usize,
+    options: Options,
+) -> (Cluster, Listeners) {
+    let mut options = options.expect_node_failures();
     for (key, value) in pairs(&security_settings(keys, users)) {
         options = options.set(key, value);
     }
-    let mut cluster = Cluster::new(3, options);
+    let mut cluster = Cluster::new(nodes, options);
     let nodes: Vec<Ports> = cluster.numbers().map(|_| Ports::free()).collect();
     for (number, ports) in (1..).zip(&nodes) {
         let added = format!("{},CONTROLLER://{}", ports.listeners(), cluster.address(number));

@@ -6,6 +6,7 @@
 mod deployment;
 mod keys;
 mod program;
+mod restore;
 
 use std::{
     process::Command,
@@ -14,7 +15,7 @@ use std::{
 };
 
 use deployment::{Listeners, password};
-use keys::{Keys, STORE_PASSWORD};
+use keys::Keys;
 use program::{CERTIFICATE, Program, Task};
 use tidelog_testkit::sized;
 use tidelog_tests::{
@@ -22,7 +23,7 @@ use tidelog_tests::{
     external_programs::{finish, java, python, run, tidelog, tool, wait_until},
 };
 
-use crate::{java::run_tools, kafkajs::kafkajs};
+use crate::{java::run_tools, kafkajs::kafkajs, quick_groups};
 
 /// The quota of the client id `throttled`, for each user.
 const QUOTA_BYTES_PER_SECOND: u64 = 10_000;
@@ -122,7 +123,7 @@ const LIBRARIES: [Library; 7] = [
 #[test]
 fn seven_libraries_log_in_and_meet_a_wrong_password_a_missing_right_and_a_quota() {
     let keys = Keys::generate(&users());
-    let (_cluster, listeners) = deployment::start_tidelog(&keys, &users());
+    let (_cluster, listeners) = deployment::start_tidelog(&keys, &users(), 3, quick_groups());
     check_all(&keys, &listeners);
 }
 
@@ -145,16 +146,7 @@ fn python_library(name: &str) -> Command {
 }
 
 fn check_all(keys: &Keys, listeners: &Listeners) {
-    let admin = format!(
-        "security.protocol=SSL
-        ssl.keystore.location={}
-        ssl.keystore.password={STORE_PASSWORD}
-        ssl.truststore.location={}
-        ssl.truststore.password={STORE_PASSWORD}",
-        keys.path("node.jks"),
-        keys.path("ca.jks"),
-    );
-    let admin = keys.write("admin.properties", &admin);
+    let admin = deployment::admin_config(keys);
     administer(&admin, &listeners.ssl);
     create_topics(&admin, &listeners.ssl);
     thread::scope(|scope| {

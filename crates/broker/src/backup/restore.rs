@@ -73,7 +73,8 @@ pub(super) async fn run(backups: Arc<Backups>) {
             memory = Memory::default();
             if state.topics().next().is_none() {
                 let _ = changes.changed().await; // the replica manager has the sender
-            } else if timeout(RETENTION_CHECK_INTERVAL, changes.changed()).await.is_err() {
+            } else {
+                let _ = timeout(RETENTION_CHECK_INTERVAL, changes.changed()).await;
                 backups.resume_retention().await;
             }
             continue;

@@ -37,9 +37,9 @@ use crate::{
 const AUTHORIZER: (&str, &str) = ("authorizer.class.name", STANDARD_AUTHORIZER);
 const AUDIT: (&str, &str) = ("audit.log.enable", "true");
 /// The settings with which the test's connection may do everything.
-const AS_SUPER_USER: &[(&str, &str)] = &[AUTHORIZER, AUDIT, ("super.users", "User:ANONYMOUS")];
+pub const AS_SUPER_USER: &[(&str, &str)] = &[AUTHORIZER, AUDIT, ("super.users", "User:ANONYMOUS")];
 
-fn allow(user: &str, operation: AclOperation, topic: &str) -> Acl {
+pub fn allow(user: &str, operation: AclOperation, topic: &str) -> Acl {
     Acl {
         resource_type: ResourceType::Topic,
         pattern_type: PatternType::Literal,
@@ -57,11 +57,11 @@ fn create_request(acls: &[Acl]) -> CreateAclsRequest {
 }
 
 impl BrokerTest {
-    fn create_acls(&self, acls: &[Acl]) -> Vec<i16> {
+    pub fn create_acls(&self, acls: &[Acl]) -> Vec<i16> {
         self.call(3, &create_request(acls)).results.iter().map(|it| it.error_code).collect()
     }
 
-    fn acls(&self, version: i16, filter: &AclFilter) -> Vec<Acl> {
+    pub fn acls(&self, version: i16, filter: &AclFilter) -> Vec<Acl> {
         let response = self.call(version, &acl_messages::to_describe_request(filter));
         assert_eq!(response.error_code, 0);
         acl_messages::from_resources(&response.resources).expect("valid ACLs")

@@ -55,7 +55,7 @@ pub const NOW_MS: i64 = 1_800_000_000_000;
 
 /// Runs the tasks of standalone brokers, and the timers of handlers.
 pub static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
-    Builder::new_multi_thread().worker_threads(1).enable_time().build().expect("a runtime")
+    Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime")
 });
 
 /// One broker under test, with its disk and clock.

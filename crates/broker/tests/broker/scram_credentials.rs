@@ -12,7 +12,7 @@ use crate::harness::{BrokerTest, RUNTIME, text};
 const ALICE: (&str, &str) = ("sasl.scram.initial.users", "SCRAM-SHA-512=[name=alice,password=a]");
 
 /// Returns each user with its error code and its mechanisms' iteration counts.
-fn describe(test: &BrokerTest, names: &[&str]) -> Vec<String> {
+pub fn describe(test: &BrokerTest, names: &[&str]) -> Vec<String> {
     let users = names.iter().map(|name| UserName::default().with_name(text(name)));
     let request = DescribeUserScramCredentialsRequest::default().with_users(Some(users.collect()));
     let results = test.call(0, &request).results.into_iter().map(|result| {

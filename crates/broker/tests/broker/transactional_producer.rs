@@ -112,12 +112,16 @@ impl<'a> Producer<'a> {
         self.end(false);
     }
 
-    fn end(&mut self, committed: bool) {
-        let request = EndTxnRequest::default()
+    pub fn end_request(&self, committed: bool) -> EndTxnRequest {
+        EndTxnRequest::default()
             .with_transactional_id(transactional_id())
             .with_producer_id(self.id.into())
             .with_producer_epoch(self.epoch)
-            .with_committed(committed);
+            .with_committed(committed)
+    }
+
+    fn end(&mut self, committed: bool) {
+        let request = self.end_request(committed);
         let response = retry(|| {
             let response = self.coordinator.call(if self.version < V2 { 4 } else { 5 }, &request);
             (response.error_code, response)

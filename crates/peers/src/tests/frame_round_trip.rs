@@ -7,6 +7,10 @@ use tidelog_testkit::SeedGuard;
 use tidelog_types::{
     BATCH_HEADER_LEN, BrokerEpoch, BrokerId, ErrorCode, LeaderEpoch, Offset, PartitionEpoch,
     Principal, ProducerEpoch, ProducerId, TopicIdPartition, Uuid,
+    backup::{
+        CopyRequest, PackRange, PeerBackupRequest, PeerBackupResponse, PointName, RestoreSource,
+        RestoredOffset, RestoredOffsets,
+    },
     remote_log::{ObjectId, RemoteLog, RemoteLogChange, RemoteRecords, SweepEpoch},
     replication_messages::{
         BrokenLinks, DamagedReplica, DurableOffsets, FetchOutcome, FetchPosition, FetchRecords,
@@ -158,8 +162,69 @@ impl MessageGenerator {
         }
     }
 
+    fn object(&mut self) -> ObjectId {
+        ObjectId { epoch: SweepEpoch(self.0.random()), random: self.0.random() }
+    }
+
+    fn point(&mut self) -> PointName {
+        let (sequence, is_complete) = self.0.random();
+        PointName { sequence, time_ms: self.number(), id: self.object(), is_complete }
+    }
+
+    fn backup_request(&mut self) -> PeerBackupRequest {
+        let (attempt, number, prefix) = (self.0.random(), self.0.random(), "a-b".to_owned());
+        match self.0.random_range(0..7) {
+            0 => PeerBackupRequest::Pause { attempt, timeout_ms: number },
+            1 => PeerBackupRequest::Resume { attempt },
+            2 => PeerBackupRequest::Copy(CopyRequest {
+                attempt,
+                metadata_index: number,
+                prefix,
+                epoch: self.object().epoch,
+                previous: self.0.random::<bool>().then(|| self.point()),
+                time_limit_ms: self.0.random(),
+            }),
+            3 => PeerBackupRequest::RestoreOffsets(RestoredOffsets {
+                group_id: "billing".to_owned(),
+                is_share_group: self.0.random(),
+                offsets: self.many(|it| RestoredOffset {
+                    id: it.id(),
+                    offset: it.offset(),
+                    metadata: "ü".to_owned(),
+                }),
+            }),
+            4 => PeerBackupRequest::DescribeLoads,
+            5 => PeerBackupRequest::CreatePoint { after: Some(number) },
+            _ => {
+                let topic = self.0.random::<bool>().then(|| (self.id().topic_id, "t".to_owned()));
+                PeerBackupRequest::BeginRestore(RestoreSource {
+                    prefix,
+                    point: self.point(),
+                    topic,
+                })
+            }
+        }
+    }
+
+    fn backup_response(&mut self) -> PeerBackupResponse {
+        let (position, bytes, crc) = self.0.random();
+        match self.0.random_range(0..4) {
+            0 => PeerBackupResponse::Done,
+            1 => PeerBackupResponse::Copied {
+                cuts: self.many(|it| (it.id(), it.epoch())),
+                changes: Some(PackRange { pack: self.object(), position, bytes, crc }),
+            },
+            2 => PeerBackupResponse::Loads {
+                ready: self.many(Self::id),
+                remaining_bytes: Some(bytes),
+                error: self.0.random::<bool>().then(|| "it is missing".to_owned()),
+            },
+            _ => PeerBackupResponse::PointCreated { after: position, point: Some(self.point()) },
+        }
+    }
+
     fn remote_log_change(&mut self) -> RemoteLogChange {
-        let manifest = ObjectId { epoch: SweepEpoch(self.0.random()), random: self.0.random() };
+        let manifest = self.object();
         let records = RemoteRecords {
             end: self.offset(),
             last_epoch: self.epoch(),
@@ -181,7 +246,7 @@ impl MessageGenerator {
 
     fn request(&mut self, kind: u64) -> Request {
         let (broker_id, broker_epoch) = (self.broker_id(), self.broker_epoch());
-        match kind % 13 {
+        match kind % 14 {
             0 => Request::Register(self.bytes()),
             1 => Request::Heartbeat(Heartbeat {
                 broker_id,
@@ -258,6 +323,7 @@ impl MessageGenerator {
             }),
             10 => Request::AppendDeadLetters { partition: self.id(), batch: self.bytes() },
             11 => Request::CommitRemoteLogs(self.many(MessageGenerator::remote_log_change)),
+            12 => Request::Backup(self.backup_request()),
             _ => Request::AlterIsr {
                 broker_id,
                 broker_epoch,
@@ -289,7 +355,7 @@ impl MessageGenerator {
 
     fn rpc_response(&mut self, kind: u64) -> RpcResponse {
         let index = self.0.random();
-        RpcResponse::Response(match kind % 16 {
+        RpcResponse::Response(match kind % 17 {
             0 => return RpcResponse::SnapshotReceived(index),
             1 => Response::Registered { broker_epoch: self.broker_epoch(), index },
             2 => Response::Heartbeat {
@@ -316,6 +382,7 @@ impl MessageGenerator {
             12 => Response::ShareState(Ok(Some(self.share_snapshot()))),
             13 => Response::DeadLettersAppended,
             14 => Response::RemoteLogsCommitted { results: vec![Ok(()), Err(self.code())], index },
+            15 => Response::Backup(self.backup_response()),
             _ => Response::IsrAltered { results: self.many(MessageGenerator::isr_response), index },
         })
     }

@@ -1,3 +1,5 @@
+import java.io.FileReader;
+import java.io.IOException;
 import java.util.Properties;
 import org.apache.kafka.common.serialization.Serdes;
 import org.apache.kafka.streams.KafkaStreams;
@@ -8,11 +10,14 @@ import org.apache.kafka.streams.kstream.Produced;
 /**
  * Counts the records of each key of {@code input} with Kafka Streams and {@code exactly_once_v2},
  * and writes every new count to {@code copy.input}. After a kill, Streams restores its store from
- * the compacted changelog.
+ * the compacted changelog. The optional third argument is a file with more settings.
  */
 public final class StreamsCounter {
-    public static void main(String[] arguments) {
+    public static void main(String[] arguments) throws IOException {
         Properties settings = new Properties();
+        if (arguments.length > 2) {
+            settings.load(new FileReader(arguments[2]));
+        }
         settings.put("bootstrap.servers", arguments[0]);
         settings.put("state.dir", arguments[1]);
         settings.put("application.id", "counter");

@@ -3,16 +3,11 @@
 use std::{collections::BTreeSet, io::IoSlice, sync::atomic::Ordering};
 
 use tidelog_journal::env::{Caching, FileSystem, OpenMode, write_all_at};
-use tidelog_protocol::{
-    backup_tagged_field::{
-        BackupReport, BackupRequest, PrefixRole, from_tagged_fields, to_tagged_fields,
-    },
-    kafka_protocol::messages::DescribeClusterRequest,
-};
+use tidelog_protocol::backup_tagged_field::{BackupReport, BackupRequest, PrefixRole};
 use tidelog_remote::keys;
 use tidelog_types::ErrorCode;
 
-use super::{memory_store::Availability, *};
+use super::{backups::call, memory_store::Availability, *};
 use crate::{
     admin_apis::delete_records,
     three_broker_cluster::{Node, start_three_nodes_with_store, voters},
@@ -22,28 +17,27 @@ use crate::{
 const SHORT_RETENTION: (&str, &str) = ("backup.retention.ms", "1000");
 
 fn backup(test: &BrokerTest, request: &BackupRequest) -> Result<BackupReport, i16> {
-    let request =
-        DescribeClusterRequest::default().with_unknown_tagged_fields(to_tagged_fields(request));
-    let response = test.call(0, &request);
-    from_tagged_fields(&response.unknown_tagged_fields).ok_or(response.error_code)
+    call(test, request).map_err(|(code, _)| code.code())
 }
 
-/// Waits until the broker's prefix has a point, no source and no hold anywhere, and returns it.
-fn settled_prefix(test: &BrokerTest) -> String {
+/// Waits until the broker's prefix has a sweep point, no source and no hold anywhere, and returns it.
+fn settled_prefix(test: &BrokerTest, store: &MemoryStore) -> String {
     let mut found = None;
     wait_until("the prefix is settled", || {
         let prefixes = backup(test, &BackupRequest::List).expect("a report").prefixes;
         let is_forking =
             prefixes.iter().any(|it| it.role == PrefixRole::Source || !it.holds.is_empty());
-        found = prefixes.into_iter().find(|it| it.role == PrefixRole::Own && !it.points.is_empty());
+        let has_point = |prefix| !keys_in(store, &keys::points_folder(prefix)).is_empty();
+        found =
+            prefixes.iter().find(|it| it.role == PrefixRole::Own && has_point(&it.prefix)).cloned();
         found.is_some() && !is_forking
     });
     found.expect("a prefix").prefix
 }
 
-fn await_fork(test: &BrokerTest, from: &str) -> String {
-    wait_until("the cluster has forked", || settled_prefix(test) != from);
-    settled_prefix(test)
+fn await_fork(test: &BrokerTest, store: &MemoryStore, from: &str) -> String {
+    wait_until("the cluster has forked", || settled_prefix(test, store) != from);
+    settled_prefix(test, store)
 }
 
 fn keys_in(store: &MemoryStore, folder: &str) -> BTreeSet<String> {
@@ -54,13 +48,13 @@ fn log_objects(store: &MemoryStore, prefix: &str) -> BTreeSet<String> {
     keys_in(store, &keys::logs_folder(prefix))
 }
 
-fn shorten_retention(test: &BrokerTest) {
+pub(super) fn shorten_retention(test: &BrokerTest) {
     let (key, value) = SHORT_RETENTION;
     assert_eq!(alter(test, 4, "", &[(key, SET, Some(value))]), (0, String::new()));
 }
 
 /// Waits until a whole sweep has run for which all present objects are old.
-fn await_sweep(store: &MemoryStore, prefix: &str) {
+pub(super) fn await_sweep(store: &MemoryStore, prefix: &str) {
     let claims = || keys_in(store, &keys::claims_folder(prefix)).len();
     let before = claims();
     wait_until("the epochs advance", || claims() >= before + 3);
@@ -79,7 +73,7 @@ fn with_remote_records() -> (BrokerTest, MemoryStore, String) {
     let (test, store) = with_topic(&[]);
     fill(&test, 0..40);
     await_remote_only(&test, 40);
-    let prefix = settled_prefix(&test);
+    let prefix = settled_prefix(&test, &store);
     (test, store, prefix)
 }
 
@@ -158,13 +152,13 @@ fn a_copy_forks_even_twice_and_keeps_the_records_that_the_original_deletes() {
     wait_until("the first fork has begun", || failures(&copy, "maintain", "unavailable") > 0.0);
     let copy = start_copy(&store, copy.stop());
     store.set(Availability::Up);
-    await_fork(&copy, &prefix);
+    await_fork(&copy, &store, &prefix);
     for (test, end) in [(&copy, 50), (&original, 60)] {
         fill(test, 40..end);
         await_remote_only(test, end);
         assert_eq!(read_to_end(test, 0), Vec::from_iter(0..end));
     }
-    assert_eq!(settled_prefix(&original), prefix);
+    assert_eq!(settled_prefix(&original, &store), prefix);
 
     assert_eq!(delete(&original, "topic"), 0);
     shorten_retention(&original);
@@ -184,9 +178,9 @@ fn a_copy_forks_when_it_finds_the_claim_of_the_original_and_despite_a_lost_objec
     let chunks = store.keys(".chunk");
     store.objects().remove(&chunks[0]);
     let copy = start(remote_parts(&store), fs, &[]);
-    let forked = await_fork(&copy, &prefix);
+    let forked = await_fork(&copy, &store, &prefix);
     assert_eq!(log_objects(&store, &forked).len(), log_objects(&store, &prefix).len());
-    assert_eq!(settled_prefix(&original), prefix);
+    assert_eq!(settled_prefix(&original, &store), prefix);
 }
 
 #[test]
@@ -201,7 +195,7 @@ fn a_log_that_is_newer_than_the_metadata_stays_readable_after_its_manifest_was_s
     replace_metadata(&fs, &old);
 
     let test = start_copy(&store, fs);
-    let forked = await_fork(&test, &prefix);
+    let forked = await_fork(&test, &store, &prefix);
     store.objects().retain(|key, _| key.starts_with(&forked));
     wait_until("the leader adopts a manifest", || offset(&test, LATEST_TIERED) == 79);
     shorten_retention(&test);
@@ -245,7 +239,7 @@ fn a_copy_with_its_own_default_store_keeps_its_prefix() {
     let test = start(remote, test.stop(), &[]);
     fill(&test, 40..60);
     await_remote_only(&test, 60);
-    assert_eq!(settled_prefix(&test), prefix);
+    assert_eq!(settled_prefix(&test, &store), prefix);
 }
 
 #[test]
@@ -280,7 +274,7 @@ fn a_new_epoch_replaces_a_lost_claim() {
     let test = restart(test, &store);
     fill(&test, 40..60);
     await_remote_only(&test, 60);
-    assert_eq!(settled_prefix(&test), prefix);
+    assert_eq!(settled_prefix(&test, &store), prefix);
 }
 
 #[test]
@@ -290,7 +284,7 @@ fn the_next_controller_keeps_the_prefix_and_sweeps() {
     let nodes = start_three_nodes_with_store(&settings, Some(remote_parts(&store)));
     wait_until("all vote", || nodes.iter().all(|it| voters(it) == 3));
     nodes[0].test.create_topic("topic", 1, REMOTE_ONLY);
-    let prefix = settled_prefix(&nodes[0].test);
+    let prefix = settled_prefix(&nodes[0].test, &store);
     let leads = |node: &&Node| node.test.metric("tidelog_controller_active") == 1.0;
     wait_until("the controller is killed", || {
         nodes.iter().find(leads).inspect(|it| it.kill()).is_some()

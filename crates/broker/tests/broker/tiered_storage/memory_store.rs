@@ -30,6 +30,9 @@ pub enum Availability {
 pub struct MemoryStore {
     objects: Arc<Mutex<Objects>>,
     availability: watch::Sender<Availability>,
+    /// Requests for the keys that contain this wait.
+    held: watch::Sender<Option<String>>,
+    waiting: Arc<AtomicUsize>,
     chunk_reads: Arc<AtomicUsize>,
     /// Makes `create` overwrite, like a store without conditional writes.
     pub ignores_conditions: Arc<AtomicBool>,
@@ -49,9 +52,35 @@ impl MemoryStore {
         self.availability.send_replace(availability);
     }
 
+    /// Makes the reads, writes and copies of the keys that contain `part` wait, and no others. A
+    /// copy counts as `copy to KEY`.
+    pub fn hold(&self, part: Option<&str>) {
+        self.waiting.store(0, Ordering::SeqCst);
+        self.held.send_replace(part.map(str::to_owned));
+    }
+
+    /// Returns whether a request has had to wait since [`MemoryStore::hold`].
+    pub fn has_held(&self) -> bool {
+        self.waiting.load(Ordering::SeqCst) > 0
+    }
+
     /// Counts the requests for blocks and chunk indexes.
     pub fn chunk_reads(&self) -> usize {
         self.chunk_reads.load(Ordering::SeqCst)
+    }
+
+    fn unless_held<T: 'static>(&self, key: &str, request: StoreFuture<T>) -> StoreFuture<T> {
+        let (key, mut held, waiting) =
+            (key.to_owned(), self.held.subscribe(), self.waiting.clone());
+        Box::pin(async move {
+            let is_free = |part: &Option<String>| {
+                let is_held = part.as_ref().is_some_and(|part| key.contains(part));
+                waiting.fetch_add(is_held.into(), Ordering::SeqCst);
+                !is_held
+            };
+            drop(held.wait_for(is_free).await);
+            request.await
+        })
     }
 
     fn request<T: Send + 'static>(
@@ -71,11 +100,12 @@ impl MemoryStore {
 
 impl ObjectStore for MemoryStore {
     fn put(&self, key: &str, pieces: Vec<Bytes>) -> StoreFuture<()> {
-        let key = key.to_owned();
-        self.request(move |objects| {
-            objects.insert(key, pieces.concat().into());
+        let owned = key.to_owned();
+        let request = self.request(move |objects| {
+            objects.insert(owned, pieces.concat().into());
             Ok(())
-        })
+        });
+        self.unless_held(key, request)
     }
 
     fn create(&self, key: &str, bytes: Bytes) -> StoreFuture<()> {
@@ -91,13 +121,14 @@ impl ObjectStore for MemoryStore {
 
     fn get(&self, key: &str, range: Option<Range<u64>>) -> StoreFuture<Bytes> {
         self.chunk_reads.fetch_add(usize::from(key.ends_with(".chunk")), Ordering::SeqCst);
-        let key = key.to_owned();
-        self.request(move |objects| {
-            let object = objects.get(&key).ok_or(StoreError::NotFound)?;
+        let owned = key.to_owned();
+        let request = self.request(move |objects| {
+            let object = objects.get(&owned).ok_or(StoreError::NotFound)?;
             let Range { start, end } = range.unwrap_or(0..u64::MAX);
             let within = |position: u64| position.min(object.len() as u64) as usize;
             Ok(object.slice(within(start)..within(end)))
-        })
+        });
+        self.unless_held(key, request)
     }
 
     fn list(&self, folder: &str) -> StoreFuture<Listing> {
@@ -116,12 +147,13 @@ impl ObjectStore for MemoryStore {
     }
 
     fn copy(&self, from: &str, to: &str) -> StoreFuture<()> {
-        let (from, to) = (from.to_owned(), to.to_owned());
-        self.request(move |objects| {
+        let (from, owned) = (from.to_owned(), to.to_owned());
+        let request = self.request(move |objects| {
             let object = objects.get(&from).ok_or(StoreError::NotFound)?.clone();
-            objects.insert(to, object);
+            objects.insert(owned, object);
             Ok(())
-        })
+        });
+        self.unless_held(&format!("copy to {to}"), request)
     }
 
     fn delete(&self, keys: Vec<String>) -> StoreFuture<()> {

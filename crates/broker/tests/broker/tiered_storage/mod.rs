@@ -1,5 +1,6 @@
-//! Tests of tiered storage, on a store in memory and with small blocks, chunks and pages.
+//! Tests of tiered storage and backups, on a store in memory and with small objects.
 
+mod backups;
 mod maintenance;
 mod memory_store;
 mod reads;

@@ -1,0 +1,76 @@
+//! Tests of what the sweep keeps of backups.
+
+use super::*;
+
+/// Returns whether an object has this text in a record.
+fn is_stored(store: &MemoryStore, text: &str) -> bool {
+    store.objects().values().any(|bytes| bytes.windows(text.len()).any(|it| it == text.as_bytes()))
+}
+
+fn take_points_often(test: &BrokerTest) {
+    shorten_retention(test);
+    assert_eq!(test.set_on_all_brokers("backup.interval.ms", "1000"), 0);
+}
+
+#[test]
+fn a_deleted_topic_leaves_the_store_although_a_quiet_one_shared_its_pack() {
+    let (test, store) = with_backups(&[]);
+    take_point(&test);
+    for topic in ["deleted", "quiet"] {
+        test.create_topic(topic, 1, &[]);
+        put(&test, topic, "key", Some(&format!("{topic} value")));
+    }
+    delete_topic(&test, "deleted");
+    assert_eq!(store.keys(".pack").len(), 1);
+    take_points_often(&test);
+    wait_until("its records go", || !is_stored(&store, "deleted value"));
+    let refused = preview(&test, topic_query("deleted", "deleted"));
+    assert_eq!(refused.map_err(|it| it.0), Err(ErrorCode::ResourceNotFound));
+    assert_eq!(test.set_on_all_brokers("backup.retention.ms", "3600000"), 0);
+    take_point(&test);
+    restore(&test, topic_query("quiet", "restored"));
+    assert_eq!(read(&test, "restored"), read(&test, "quiet"));
+}
+
+#[test]
+fn the_last_complete_point_stays_for_as_long_as_no_other_follows() {
+    let (test, store) = with_backups(&[]);
+    test.create_topic("topic", 1, REMOTE_ONLY);
+    test.create_topic("plain", 1, &[]);
+    fill(&test, 0..30);
+    await_remote_only(&test, 30);
+    write(&test, "plain", 0..30);
+    let (earlier, point) = (take_point(&test), take_point(&test));
+    for topic in ["topic", "plain"] {
+        assert_eq!(crate::admin_apis::delete_records(&test, topic, 30), (0, 30));
+    }
+    shorten_retention(&test);
+    await_sweep(&store, &point.reference.prefix);
+    assert_eq!((store.keys(&earlier.reference.name), verify(&test, &point)), (vec![], vec![]));
+    assert_eq!(store.keys(".complete").len(), 1);
+    take_points_often(&test);
+    wait_until("the deleted records go", || {
+        store.keys(".chunk").is_empty() && store.keys(".pack").is_empty()
+    });
+}
+
+#[test]
+fn a_restore_holds_its_point_past_the_retention() {
+    let (test, store) = with_backups(&[]);
+    test.create_topic("topic", 1, &[]);
+    write(&test, "topic", 0..30);
+    let (point, expected) = (take_point(&test), read(&test, "topic"));
+    let pack = store.keys(".pack").into_iter().max_by_key(|key| store.objects()[key].len());
+    store.hold(pack.as_deref());
+    let drill = new_cluster(&store, MemFileSystem::new(), &[]);
+    begin_restore(&drill, cluster_query(&point));
+    wait_until("the drill loads", || store.has_held());
+    delete_topic(&test, "topic");
+    take_points_often(&test);
+    for _ in 0..2 {
+        await_sweep(&store, &point.reference.prefix);
+    }
+    store.hold(None);
+    assert_eq!((await_restore(&drill), read(&drill, "topic")), (None, expected));
+    wait_until("the sweep continues", || store.keys(".pack").is_empty());
+}
