@@ -7,7 +7,7 @@ use tidelog_tests::{
     external_programs::{on_path, python, run, wait_until},
     status::run_line,
     tiered_log::STORE_FAILED,
-    topics::{NewTopic, leader_of, partitions, wait_until_in_sync},
+    topics::{NewTopic, leader_of, wait_until_in_sync},
 };
 
 use crate::quick_groups;
@@ -95,7 +95,7 @@ fn read(cluster: &Cluster, arguments: &[&str]) -> Vec<String> {
 }
 
 fn exists(cluster: &Cluster, topic: &str) -> bool {
-    partitions(&cluster[1], topic).is_ok_and(|partitions| !partitions.is_empty())
+    tidelog(&cluster.bootstrap(), "topic list").contains(topic)
 }
 
 fn tidelog(bootstrap: &str, arguments: &str) -> String {

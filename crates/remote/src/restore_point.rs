@@ -81,6 +81,8 @@ pub enum CopyFailure {
     Unreadable = 6,
     /// The leader didn't respond in time, or can't reach the store.
     LeaderFailed = 7,
+    /// A pack of the partition has vanished from the store. The next point copies the log again.
+    PackLost = 8,
 }
 
 impl RestorePoint {
@@ -107,16 +109,30 @@ impl RestorePoint {
     /// Returns the packs that this point, or the next one, may need.
     #[must_use]
     pub fn packs(&self) -> BTreeSet<ObjectId> {
-        let copies =
-            self.partitions().flat_map(|(_, it)| [Some(&it.copy), it.unfinished.as_deref()]);
-        copies.flatten().flat_map(|copy| &copy.pieces).map(|piece| piece.range.pack).collect()
+        self.partitions().flat_map(|(_, partition)| partition.packs()).collect()
+    }
+
+    /// Drops the copies that need a pack which isn't `stored`. Returns one such pack.
+    pub fn drop_lost_copies(&mut self, stored: &BTreeSet<ObjectId>) -> Option<ObjectId> {
+        let mut example = None;
+        for partition in self.topics.values_mut().flat_map(|topic| &mut topic.partitions) {
+            let Some(lost) = partition.packs().find(|pack| !stored.contains(pack)) else {
+                continue;
+            };
+            (*partition, example) =
+                (PartitionBackup::default().failed(CopyFailure::PackLost), Some(lost));
+        }
+        example
     }
 
     /// Lists the topics that were deleted since `previous`, and those that it lists. The points
     /// below the sequence number `expired_below` are gone.
     pub fn note_deleted(&mut self, previous: &RestorePoint, name: PointName, expired_below: u64) {
         let kept = previous.deleted.iter().filter(|(_, point)| point.sequence >= expired_below);
-        let gone = previous.topics.iter().filter(|(id, _)| !self.topics.contains_key(id));
+        let gone = previous
+            .topics
+            .iter()
+            .filter(|(id, it)| it.has_copy() && !self.topics.contains_key(id));
         self.deleted = kept.cloned().chain(gone.map(|(_, it)| (it.name.clone(), name))).collect();
         self.deleted.drain(..self.deleted.len().saturating_sub(DELETED_MAX));
     }
@@ -157,7 +173,20 @@ impl RestorePoint {
     }
 }
 
+impl TopicBackup {
+    /// Returns whether any partition was ever copied. Of a cancelled restore, none was.
+    #[must_use]
+    pub fn has_copy(&self) -> bool {
+        self.partitions.iter().any(|it| it.failure.is_none() || it.copy != LogCopy::default())
+    }
+}
+
 impl PartitionBackup {
+    fn packs(&self) -> impl Iterator<Item = ObjectId> {
+        let copies = [Some(&self.copy), self.unfinished.as_deref()].into_iter().flatten();
+        copies.flat_map(|copy| &copy.pieces).map(|piece| piece.range.pack)
+    }
+
     /// Returns this backup for a point in which the partition has failed.
     #[must_use]
     pub fn failed(&self, failure: CopyFailure) -> PartitionBackup {
@@ -166,7 +195,7 @@ impl PartitionBackup {
 }
 
 impl CopyFailure {
-    const ALL: [CopyFailure; 7] = [
+    const ALL: [CopyFailure; 8] = [
         CopyFailure::Offline,
         CopyFailure::Changed,
         CopyFailure::Loading,
@@ -174,12 +203,13 @@ impl CopyFailure {
         CopyFailure::Uncommitted,
         CopyFailure::Unreadable,
         CopyFailure::LeaderFailed,
+        CopyFailure::PackLost,
     ];
 
     /// Returns whether a point that is taken at once is likely to do better.
     #[must_use]
     pub fn is_transient(self) -> bool {
-        matches!(self, CopyFailure::Changed | CopyFailure::Behind)
+        matches!(self, CopyFailure::Changed | CopyFailure::Behind | CopyFailure::PackLost)
     }
 }
 
@@ -193,6 +223,7 @@ impl fmt::Display for CopyFailure {
             CopyFailure::Uncommitted => "its last records were not on all in-sync replicas",
             CopyFailure::Unreadable => "its leader could not read its log",
             CopyFailure::LeaderFailed => "its leader did not respond, or could not upload",
+            CopyFailure::PackLost => "its earlier copy was missing from the store",
         })
     }
 }

@@ -48,13 +48,11 @@ pub fn is_expired(point: ObjectId, base: SweepEpoch) -> bool {
 }
 
 /// Returns whether a restore point has expired, given the chain at the time of the sweep's base.
-/// Every later point has inherited its old packs from the one that stays.
+/// Its newest point stays, from which every later one has inherited its old packs. So does its
+/// newest complete one.
 #[must_use]
 pub fn is_restore_point_expired(point: PointName, at_base: &BackupChain) -> bool {
-    match at_base.oldest_needed() {
-        Some(needed) => point.sequence <= needed.sequence && point != needed,
-        None => point.sequence <= at_base.sequence,
-    }
+    point.sequence <= at_base.sequence && ![at_base.latest, at_base.complete].contains(&Some(point))
 }
 
 /// Encodes the claim with which the cluster that knows `token` owns a prefix in `epoch`.
@@ -107,6 +105,7 @@ mod tests {
         for (chain, expected) in [
             (BackupChain::default(), [false; 5]),
             (chain, [true, false, true, false, false]),
+            (chain.with_point(name(5, false)), [true, false, true, true, true]),
             (chain.ended(), [true; 5]),
         ] {
             assert_eq!(points.map(|it| is_restore_point_expired(it, &chain)), expected);

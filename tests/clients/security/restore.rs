@@ -99,6 +99,7 @@ impl<'a> Site<'a> {
             .set("backup.interval.ms", "1000")
             .set("transaction.state.log.num.partitions", "3")
             .set("log.cleaner.backoff.ms", "500")
+            .expect_log("without effect here: listener.name.controller") // on a single node
             .expect_log(STORE_FAILED);
         let (cluster, listeners) = start_tidelog(keys, &[], nodes, options);
         let admin_flags = format!("-b {} --command-config {}", listeners.ssl, admin_config(keys));

@@ -84,7 +84,10 @@ impl Backups {
         }
         let mut failures = self.parts.store.health.failures().into_iter();
         let failure = failures.find(|failure| failure.activity == Activity::Restore);
-        let error = failure.map(|it| format!("{}: {}", it.subject, it.error));
+        let error = failure.map(|it| {
+            let remedy = "; put the object back, or delete the topic to end its restore";
+            format!("{}: {}{}", it.subject, it.error, if it.is_damage() { remedy } else { "" })
+        });
         PeerBackupResponse::Loads { ready, remaining_bytes: held.map(|_| remaining_bytes), error }
     }
 

@@ -12,9 +12,9 @@ use tidelog_types::{
 };
 use tidelog_wal::ReadError;
 use tokio::{
-    sync::Mutex,
+    sync::{Mutex, Semaphore},
     task::{JoinSet, yield_now},
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout_at},
 };
 
 use crate::{
@@ -25,6 +25,8 @@ use crate::{
 
 /// The backoff while the log's disk reads are all taken.
 const BUSY_BACKOFF: Duration = Duration::from_millis(10);
+/// While packs are written in less time, more are written at once.
+const QUICK_WRITE: Duration = Duration::from_secs(5);
 
 /// Writes one node's packs for one restore point.
 pub(super) struct PackWriter {
@@ -33,11 +35,15 @@ pub(super) struct PackWriter {
     epoch: SweepEpoch,
     /// The pack that small pieces share, or the error of an earlier one.
     shared: Mutex<Result<PackBuilder, RemoteError>>,
+    /// One permit for each other pack in flight. On a slow link there are few, so that the last
+    /// ones arrive before the controller stops waiting for this node's results.
+    window: Arc<Semaphore>,
 }
 
 impl PackWriter {
     pub fn new(store: Arc<RemoteStore>, prefix: String, epoch: SweepEpoch) -> PackWriter {
-        PackWriter { store, prefix, epoch, shared: Mutex::new(Ok(new_pack(epoch))) }
+        let (shared, window) = (Mutex::new(Ok(new_pack(epoch))), Arc::new(Semaphore::new(1)));
+        PackWriter { store, prefix, epoch, shared, window }
     }
 
     /// Writes the batches of these offsets, as far as there is time. Returns their pieces, and the
@@ -53,7 +59,7 @@ impl PackWriter {
         let (mut from, mut pieces, mut writes) = (offsets.start, Vec::new(), JoinSet::new());
         let is_open = |from: Offset| from < offsets.end && Instant::now() < deadline;
         while is_open(from) {
-            let (mut blocks, mut bytes, mut memory) = (Vec::new(), 0, None);
+            let (start, mut blocks, mut bytes, mut memory) = (from, Vec::new(), 0, None);
             while is_open(from) && bytes < full_bytes {
                 // Most partitions have less than a block, and so wait for no other.
                 if bytes > 0 && memory.is_none() {
@@ -69,15 +75,29 @@ impl PackWriter {
             if bytes == 0 {
                 continue;
             }
-            store.transfers.upload_quota.admit(bytes).await;
             may_share &= bytes < full_bytes / 4;
-            let range = if may_share {
-                self.add_shared(blocks).await.or(Err(CopyFailure::LeaderFailed))?
-            } else {
+            let admitted = async {
+                let window = Arc::clone(&self.window);
+                let slot = if may_share { None } else { window.acquire_owned().await.ok() };
+                store.transfers.upload_quota.admit(bytes).await;
+                slot
+            };
+            let Ok(slot) = timeout_at(deadline, admitted).await else {
+                from = start;
+                break;
+            };
+            let range = if let Some(slot) = slot {
                 let mut pack = new_pack(self.epoch);
-                let (range, put) = (pack.add(blocks), self.put(pack));
-                writes.spawn(async move { put.await.inspect(|()| drop(memory)) });
+                let (range, put, began_at) = (pack.add(blocks), self.put(pack), Instant::now());
+                writes.spawn(async move {
+                    put.await?;
+                    slot.semaphore().add_permits((began_at.elapsed() < QUICK_WRITE).into());
+                    drop(memory);
+                    Ok(())
+                });
                 range
+            } else {
+                self.add_shared(blocks).await.or(Err(CopyFailure::LeaderFailed))?
             };
             pieces.push(Piece { end: from, range, is_shared: may_share });
         }

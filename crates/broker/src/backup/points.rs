@@ -36,7 +36,7 @@ use super::{
 };
 use crate::{
     common::{random_u64, spawn_blocking::spawn_blocking},
-    remote_store::{Activity, RemoteError},
+    remote_store::{Activity, RemoteError, StoreError},
     tiering::check_claim,
 };
 
@@ -208,6 +208,11 @@ impl Backups {
         let mut results = Results::from_iter(leaders.iter().map(|node| (*node, None)));
         results.extend(pause.nodes.iter().copied().zip(join_all(copies).await));
 
+        // Later points inherit packs without reading them, so a loss would go unnoticed.
+        let stored = match previous_name.is_some_and(|it| it.id.epoch != epoch) {
+            true => Some(self.parts.store.packs(&state.prefix).await?),
+            false => None,
+        };
         let newest = self.parts.image.load_full();
         let expired_below = state.points.first().filter(|base| base.is_swept);
         let expired_below = expired_below.and_then(|base| base.backups.oldest_needed());
@@ -217,9 +222,15 @@ impl Backups {
             point.metadata = encode_records(&[image.backup_records(), metadata].concat());
             let expired_below = expired_below.map_or(0, |name| name.sequence);
             point.note_deleted(&previous, previous_name.unwrap_or_default(), expired_below);
-            (point.encode(id), point == previous, point)
+            let lost = stored.and_then(|stored| point.drop_lost_copies(&stored));
+            (point.encode(id), point == previous, point, lost)
         });
-        let (bytes, is_unchanged, point) = assembled.await.or(Err(StepError::Outdated))?;
+        let (bytes, is_unchanged, point, lost) = assembled.await.or(Err(StepError::Outdated))?;
+        if let Some(pack) = lost {
+            let (key, cause) = (keys::pack(&state.prefix, pack), StoreError::NotFound);
+            let error = RemoteError::Request { action: "find", key, cause };
+            self.parts.store.health.record(Activity::Backup, "earlier points", Some(&error));
+        }
         let failed = BTreeSet::from_iter(point.partitions().filter_map(|(_, it)| it.failure));
         let (sequence, is_complete) = (chain.sequence + 1, failed.is_empty());
         let mut name = PointName { sequence, time_ms: pause.time_ms, id, is_complete };

@@ -135,11 +135,6 @@ impl Backups {
         if image.scram().iter().any(|(user, ..)| users.contains(user)) {
             summary.notes.push("users who exist in this cluster keep their passwords".to_owned());
         }
-        if image.producer_ids().next().0 > 0 && image.backup().restore().is_none() {
-            let text = "producers have connected to this cluster; stop them first, because the \
-                        restored logs may have their producer ids";
-            summary.notes.push(text.to_owned());
-        }
         if summary.acls > 0 && !self.parts.settings.broker.authorizer_class_name.is_set() {
             let text = "the point has ACLs, and this cluster would allow every request; set \
                         authorizer.class.name, or create the cluster with --secure";
@@ -194,8 +189,8 @@ fn last_points(
     image: &MetadataImage,
 ) -> Vec<PointName> {
     let earlier = newest.deleted.iter().filter(|(deleted, _)| deleted == topic).map(|it| it.1);
-    let is_gone =
-        newest.topic_named(topic).is_some_and(|it| image.topics().get_by_id(it.0).is_none());
+    let copied = newest.topic_named(topic).filter(|(_, backup)| backup.has_copy());
+    let is_gone = copied.is_some_and(|(id, _)| image.topics().get_by_id(id).is_none());
     earlier.chain(is_gone.then_some(name)).collect()
 }
 

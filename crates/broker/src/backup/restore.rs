@@ -131,9 +131,14 @@ impl Backups {
         Some(RestoreProgress { source, step: Some(step.to_owned()), remaining_bytes, error })
     }
 
-    /// Reads the copy of the point that is the restore's hold.
+    /// Reads the copy of the point that is the restore's hold. A deposed controller's late deletion
+    /// of the previous hold may have removed that, and the point itself serves then.
     pub(super) async fn read_held(&self, source: &RestoreSource) -> Result<HeldPoint, RemoteError> {
-        let point = self.parts.store.restore_point_at(self.hold_key(source), source.point).await?;
+        let (store, name) = (&self.parts.store, source.point);
+        let point = match store.restore_point_at(self.hold_key(source), name).await {
+            Err(error) if error.is_missing() => store.restore_point(&source.prefix, name).await?,
+            result => result?,
+        };
         Ok(HeldPoint { source: source.clone(), point })
     }
 

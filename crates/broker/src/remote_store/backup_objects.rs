@@ -1,6 +1,6 @@
 //! Reads and verifies restore points and the pieces of their packs.
 
-use std::ops::Range;
+use std::{collections::BTreeSet, ops::Range};
 
 use bytes::Bytes;
 use tidelog_protocol::batch_validation;
@@ -8,6 +8,7 @@ use tidelog_remote::{FormatError, keys, pack, restore_point::RestorePoint};
 use tidelog_types::{
     Entry,
     backup::{PackRange, PointName},
+    remote_log::ObjectId,
 };
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -27,6 +28,12 @@ impl RemoteStore {
         let mut names = Vec::from_iter(objects.iter().filter_map(|it| PointName::parse(&it.0)));
         names.sort_unstable();
         Ok(names)
+    }
+
+    /// Lists a prefix's packs.
+    pub async fn packs(&self, prefix: &str) -> Result<BTreeSet<ObjectId>, RemoteError> {
+        let objects = self.list(&keys::packs_folder(prefix)).await?.objects;
+        Ok(objects.iter().filter_map(|(name, _)| keys::parse_pack(name)).collect())
     }
 
     /// Reads a restore point.

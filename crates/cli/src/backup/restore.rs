@@ -50,7 +50,7 @@ pub struct CommonArgs {
     pub brokers: BrokerArgs,
 }
 
-/// Restores the cluster of a prefix, or else a topic of this cluster under a new name.
+/// Restores a topic under a new name, or else a cluster. The default prefix is this cluster's.
 pub(crate) async fn run(
     prefix: Option<&String>,
     topic: Option<(&String, &String)>,

@@ -214,6 +214,9 @@ pub struct RestoreArgs {
     /// The name that it gets [default: the same]
     #[arg(long = "as", value_name = "NAME")]
     pub new_name: Option<String>,
+    /// The prefix with the backups, as `backup list` shows it [default: this cluster's]
+    #[arg(long, value_name = "PREFIX")]
+    pub from: Option<String>,
     /// What both kinds of restore take.
     #[command(flatten)]
     pub common: restore::CommonArgs,
@@ -227,8 +230,9 @@ pub(crate) async fn run(command: &TopicCommand) -> Result<(), Failure> {
         TopicCommand::Alter(args) => alter::run(args).await,
         TopicCommand::Trim(args) => trim::run(args).await,
         TopicCommand::Delete(args) => create_delete::delete(args).await,
-        TopicCommand::Restore(RestoreArgs { topic, new_name, common }) => {
-            restore::run(None, Some((topic, new_name.as_ref().unwrap_or(topic))), common).await
+        TopicCommand::Restore(RestoreArgs { topic, new_name, from, common }) => {
+            restore::run(from.as_ref(), Some((topic, new_name.as_ref().unwrap_or(topic))), common)
+                .await
         }
     }
 }

@@ -136,22 +136,23 @@ impl Controller {
         Err(ControllerError::InvalidConfig(text.to_owned()))
     }
 
-    /// Rejects a second node while tiered topics use the first one's data directory as their store.
-    /// Its replicas would rely on objects that only one disk has.
+    /// Rejects a second node while tiered topics or backups use the first one's data directory as
+    /// their store. Its replicas would rely on objects that only one disk has.
     pub(super) fn check_store_is_shared(&self, joining: BrokerId) -> Result<(), ControllerError> {
         let has_not_moved = self.image.remote().store().is_some_and(|state| state.is_in_data_dir);
         let is_private = (self.config.is_store_in_data_dir || has_not_moved)
             && self.image.cluster().broker(joining).is_none()
-            && self.image.topics().iter().any(|topic| self.image.is_tiered(topic.name()));
+            && (self.image.backup().chain().current_ms.is_some()
+                || self.image.topics().iter().any(|topic| self.image.is_tiered(topic.name())));
         if !is_private {
             return Ok(());
         }
         // The node retries after this error, so the controller has time to find a moved store.
         Err(ControllerError::PolicyViolation(format!(
-            "Node {joining} can't join: the cluster's tiered records are in remote/ in its first \
-             node's data directory, which other nodes can't read. Stop that node, copy the \
-             contents of remote/ to a bucket or a shared directory, set remote.storage.url to it \
-             on every node, and start them."
+            "Node {joining} can't join: the cluster's tiered records or backups are in remote/ in \
+             its first node's data directory, which other nodes can't read. Stop that node, copy \
+             the contents of remote/ to a bucket or a shared directory, set remote.storage.url to \
+             it on every node, and start them."
         )))
     }
 }

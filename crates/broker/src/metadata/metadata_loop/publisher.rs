@@ -359,7 +359,9 @@ impl Publisher {
         });
         // Old records would otherwise expire before anyone could read them or raise the limit.
         if self.image.backup().topic(topic.topic_id()).is_some() {
-            settings.local_retention_ms = settings.effective_local_retention_ms();
+            let is_uploaded = !settings.remote_log_copy_disable;
+            settings.local_retention_ms =
+                if is_uploaded { settings.effective_local_retention_ms() } else { -1 };
             settings.retention_ms = -1;
         }
         let min_insync =

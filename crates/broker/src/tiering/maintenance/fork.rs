@@ -59,7 +59,7 @@ impl Maintenance {
                 prefix = state.prefix,
                 sources,
                 "copied the remote logs to the new prefix; delete the earlier prefixes from the \
-                 store unless another cluster uses them"
+                 store once no cluster uses them and you need none of their restore points"
             );
         }
         if !state.finished_holds.is_empty() {

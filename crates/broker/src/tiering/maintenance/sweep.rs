@@ -11,7 +11,7 @@ use tidelog_remote::{
 use tidelog_types::{
     TopicIdPartition,
     backup::{BackupChain, PointName},
-    remote_log::{KeptPoint, ObjectId, SweepEpoch},
+    remote_log::{KeptPoint, SweepEpoch},
 };
 use tracing::{info, warn};
 
@@ -27,6 +27,8 @@ struct Base {
     epoch: SweepEpoch,
     point: Point,
     restore_point: Option<RestorePoint>,
+    /// The last complete point before `restore_point`, if that is partial.
+    complete: RestorePoint,
 }
 
 impl Maintenance {
@@ -58,8 +60,8 @@ impl Maintenance {
             );
             return Ok(());
         }
-        let oldest = kept.backups.oldest_needed().or(unexpired.first().copied());
-        let base = read_base(store, prefix, kept.id, oldest).await;
+        let oldest = kept.backups.latest.or(unexpired.first().copied());
+        let base = read_base(store, prefix, kept, oldest).await;
         let damage = base.as_ref().err().filter(|error| error.is_damage());
         store.health.record(Activity::Maintain, "sweep", damage);
         if damage.is_some() {
@@ -91,9 +93,9 @@ impl Maintenance {
 
     /// Deletes the packs that no kept restore point needs, and returns how many.
     async fn sweep_packs(&self, state: &StoreState, base: &Base) -> Result<usize, RemoteError> {
-        let listing = self.parts.store.list(&keys::packs_folder(&state.prefix)).await?;
-        let needed = base.restore_point.as_ref().map(RestorePoint::packs).unwrap_or_default();
-        let packs = listing.objects.iter().filter_map(|(name, _)| keys::parse_pack(name));
+        let packs = self.parts.store.packs(&state.prefix).await?.into_iter();
+        let mut needed = base.complete.packs();
+        needed.extend(base.restore_point.iter().flat_map(RestorePoint::packs));
         let unused = packs.filter(|id| is_old(*id, base.epoch) && !needed.contains(id));
         let unused = Vec::from_iter(unused.map(|id| keys::pack(&state.prefix, id)));
         self.delete_unless_held(state, &unused).await
@@ -128,7 +130,8 @@ impl Maintenance {
         }
         let (folder, current_log) = (store.folder(&image, id), image.remote().log(id));
         let mut reached = folder.reached_by(base_log).await?;
-        for log in [current_log, backup_log] {
+        let complete_log = base.complete.partition(id).and_then(|it| it.copy.remote);
+        for log in [current_log, backup_log, complete_log] {
             if log != base_log {
                 reached.append(&mut folder.reached_by(log).await?);
             }
@@ -161,17 +164,21 @@ impl Maintenance {
 async fn read_base(
     store: &RemoteStore,
     prefix: &str,
-    id: ObjectId,
+    KeptPoint { id, backups, .. }: KeptPoint,
     oldest: Option<PointName>,
 ) -> Result<Base, RemoteError> {
     let key = keys::point(prefix, id);
     let bytes = store.get(&key, None).await?;
     let point = Point::decode(id, &bytes).map_err(|cause| RemoteError::Format { key, cause })?;
+    let complete = match backups.complete.filter(|name| Some(*name) != oldest) {
+        Some(name) => store.restore_point(prefix, name).await?,
+        None => RestorePoint::default(),
+    };
     let Some(name) = oldest else {
-        return Ok(Base { epoch: id.epoch, point, restore_point: None });
+        return Ok(Base { epoch: id.epoch, point, restore_point: None, complete });
     };
     let restore_point = Some(store.restore_point(prefix, name).await?);
-    Ok(Base { epoch: id.epoch.min(name.id.epoch), point, restore_point })
+    Ok(Base { epoch: id.epoch.min(name.id.epoch), point, restore_point, complete })
 }
 
 /// Lists the partitions that have a folder under a prefix, in order.

@@ -74,14 +74,18 @@ impl MetadataImage {
         if let Some(name) = topic {
             return self.check_restored_name(name);
         }
-        match self.topics().iter().find(|topic| !is_internal_topic(topic.name())) {
-            None => Ok(()),
-            Some(topic) => refuse(format!(
-                "this cluster has topics, such as {}, and a backup is restored only into a new \
-                 cluster; start one with empty data directories",
-                topic.name()
-            )),
-        }
+        let used = match self.topics().iter().find(|topic| !is_internal_topic(topic.name())) {
+            Some(topic) => format!("has topics, such as {}", topic.name()),
+            // The restored logs have the same ids, and would fence these producers.
+            None if (1..PRODUCER_ID_JUMP).contains(&self.producer_ids().next().0) => {
+                "has had producers".to_owned()
+            }
+            None => return Ok(()),
+        };
+        refuse(format!(
+            "this cluster {used}, and a backup is restored only into a new cluster; stop the \
+             clients, and start one with empty data directories"
+        ))
     }
 
     fn check_restored_name(&self, name: &str) -> Result<(), ControllerError> {

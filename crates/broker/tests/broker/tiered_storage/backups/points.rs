@@ -267,3 +267,22 @@ fn a_cluster_without_backups_says_how_to_turn_them_on_and_leaves_the_store_alone
     assert_eq!(test.set_on_all_brokers("backup.enable", "true"), 0);
     wait_until("the first point", || !store.keys(".complete").is_empty());
 }
+
+#[test]
+fn a_point_that_waits_for_the_copy_quota_ends_in_time_and_the_next_one_continues_it() {
+    const QUOTA: &str = "remote.log.manager.copy.max.bytes.per.second";
+    // A node may upload for three quarters of an epoch, which then lasts two seconds.
+    let (test, _store) = with_backups(&[("backup.retention.ms", "8000")]);
+    assert_eq!(test.set_on_all_brokers(QUOTA, "1"), 0);
+    test.create_topic("topic", 1, &[]);
+    write(&test, "topic", 0..100);
+    wait_until("a point is catching up", || {
+        let report = call(&test, &BackupRequest::Create { after: None }).expect("a report");
+        report.point.is_some_and(|point| point.is_catching_up)
+    });
+    assert_eq!(test.set_on_all_brokers(QUOTA, "1000000000"), 0);
+    assert_eq!(test.set_on_all_brokers("backup.retention.ms", "3600000"), 0);
+    take_point(&test);
+    restore(&test, topic_query("topic", "restored"));
+    assert_eq!(read(&test, "restored"), read(&test, "topic"));
+}

@@ -398,3 +398,30 @@ fn a_request_names_only_prefixes_and_points_that_a_cluster_writes() {
         assert_eq!(refused.map_err(|it| it.0), Err(ErrorCode::ResourceNotFound), "{name}");
     }
 }
+
+#[test]
+fn a_cancelled_restore_does_not_hide_the_deleted_topic() {
+    let (test, store) = with_backups(&[]);
+    test.create_topic("topic", 1, &[]);
+    write(&test, "topic", 0..30);
+    take_point(&test);
+    let pack = store.keys(".pack").into_iter().max_by_key(|key| store.objects()[key].len());
+    delete_topic(&test, "topic");
+    store.hold(pack.as_deref());
+    begin_restore(&test, topic_query("topic", "topic"));
+    wait_until("the leader loads", || store.has_held());
+    delete_topic(&test, "topic");
+    store.hold(None);
+    await_restore(&test);
+    restore(&test, topic_query("topic", "topic"));
+    assert_eq!(offsets(&test, "topic"), Vec::from_iter(0..30));
+}
+
+#[test]
+fn a_cluster_that_has_given_out_producer_ids_is_no_target() {
+    let (test, store) = with_backups(&[]);
+    let (point, target) = (take_point(&test), new_cluster(&store, MemFileSystem::new(), &[]));
+    new_producer_id(&target);
+    let refused = call(&target, &BackupRequest::Restore(point.reference));
+    assert!(refused.is_err_and(|(_, text)| text.contains("has had producers")));
+}

@@ -74,3 +74,17 @@ fn a_restore_holds_its_point_past_the_retention() {
     assert_eq!((await_restore(&drill), read(&drill, "topic")), (None, expected));
     wait_until("the sweep continues", || store.keys(".pack").is_empty());
 }
+
+#[test]
+fn a_log_whose_pack_has_vanished_is_copied_again() {
+    let (test, store) = with_backups(&[]);
+    test.create_topic("topic", 1, &[]);
+    put(&test, "topic", "key", Some("the value"));
+    take_point(&test);
+    store.objects().retain(|key, _| !key.ends_with(".pack"));
+    shorten_retention(&test);
+    wait_until("a new epoch finds the loss", || {
+        take_any_point(&test);
+        is_stored(&store, "the value")
+    });
+}
