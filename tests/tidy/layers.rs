@@ -69,7 +69,7 @@ const LAYERS: &[Layer] = &[
         name: "server",
         ours: &[
             "base", "types", "protocol", "metadata", "journal", "wal", "raft", "peers", "net",
-            "broker", "bench", "admin", "cli", "console", "security",
+            "broker", "bench", "admin", "cli", "console", "security", "records",
         ],
         effects: &["tokio", "axum", "hyper", "clap", "rustix", "crossbeam"],
     },
@@ -80,7 +80,7 @@ const LAYERS: &[Layer] = &[
     },
     Layer {
         name: "cli",
-        ours: &["base", "types", "protocol", "balancer", "client", "security", "admin"],
+        ours: &["base", "types", "protocol", "balancer", "client", "security", "admin", "records"],
         effects: &["tokio", "clap", "dialoguer", "indicatif", "rustix"],
     },
     Layer {
@@ -88,10 +88,15 @@ const LAYERS: &[Layer] = &[
         ours: &["base", "types", "protocol", "balancer", "client", "security"],
         effects: &["tokio"],
     },
+    Layer {
+        name: "records",
+        ours: &["base", "types", "protocol", "security"],
+        effects: &["tokio", "rustix"],
+    },
     Layer { name: "chart", ours: &[], effects: &[] },
     Layer {
         name: "console",
-        ours: &["base", "protocol", "client", "admin", "chart"],
+        ours: &["base", "protocol", "client", "admin", "chart", "records"],
         effects: &["tokio", "axum"],
     },
     Layer {

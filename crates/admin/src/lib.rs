@@ -11,6 +11,7 @@
 #![allow(missing_docs, reason = "the command line reads many fields whose names describe them")]
 
 pub mod acl;
+pub mod activity;
 pub mod cluster_facts;
 pub mod command_error;
 pub mod config;

@@ -4,19 +4,13 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use futures_util::future::join_all;
-use kafka_protocol::messages::DescribeClusterRequest;
 use serde_json::{Value, json};
 use tidelog_client::{ClientConfig, Cluster, Relay, RetryPolicy, request_builders::NewTopic};
-use tidelog_protocol::{
-    activity_tagged_field as activity,
-    activity_tagged_field::{ActivityQuery, ActivityReport},
-};
-use tokio::time::timeout;
+use tidelog_protocol::activity_tagged_field::ActivityQuery;
 
 use crate::{
     acl,
-    config::requests::describe_topics,
+    config::requests::{Resource, explain},
     connection_errors::RETRY_BACKOFF,
     group::{self, queries::list as list_groups},
     log_dirs,
@@ -26,11 +20,12 @@ use crate::{
     user,
 };
 pub use crate::{
+    activity::ClusterActivity,
     command_error::{Exit, Failure},
-    config::{requests::Mode, settings::Change},
+    config::{requests::Mode, settings::Change, units::parse_setting},
     consume::{
-        partition_buffer::PartitionBuffer,
-        topic_reader::{FailedPartition, ReadLimits, Reader},
+        partition_buffer::{PartitionBuffer, TransactionMark},
+        topic_reader::{Chunk, FailedPartition, ReadLimits, Reader},
     },
     offset_argument::{Position, local_time, parse as parse_position},
     offset_lookup::{Isolation, OffsetRange},
@@ -46,15 +41,6 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(3);
 /// One user's access to a cluster, for the time of one page.
 pub struct Session {
     cluster: Cluster,
-}
-
-/// The activity reports of a cluster's nodes.
-#[derive(Debug, Default)]
-pub struct ClusterActivity {
-    /// The reports by node id. Only one of them has the events.
-    pub reports: BTreeMap<i32, ActivityReport>,
-    /// The unfenced nodes that have sent none.
-    pub missing: Vec<i32>,
 }
 
 impl Session {
@@ -78,26 +64,7 @@ impl Session {
 
     /// Queries the activity of all nodes concurrently.
     pub async fn activity(&mut self, query: &ActivityQuery) -> Result<ClusterActivity, Failure> {
-        self.cluster.refresh(Some(&[])).await?;
-        let mut calls = Vec::new();
-        for id in Vec::from_iter(self.cluster.metadata.brokers.iter().map(|it| it.node_id)) {
-            let events = query.events && id == self.cluster.metadata.controller_id;
-            let fields = activity::to_tagged_fields(&ActivityQuery { events, ..query.clone() });
-            let request = DescribeClusterRequest::default().with_unknown_tagged_fields(fields);
-            let client = self.cluster.broker(id).await?;
-            calls.push(
-                async move { (id.0, timeout(RETRY_TIMEOUT, client.call(&request, 0)).await) },
-            );
-        }
-        let mut found = ClusterActivity::default();
-        for (id, response) in join_all(calls).await {
-            let fields = response.ok().and_then(Result::ok).map(|it| it.unknown_tagged_fields);
-            match fields.as_ref().and_then(activity::from_tagged_fields) {
-                Some(report) => drop(found.reports.insert(id, report)),
-                None => found.missing.push(id),
-            }
-        }
-        Ok(found)
+        ClusterActivity::collect(&mut self.cluster, query, RETRY_TIMEOUT).await
     }
 
     /// `tidelog topic list --internal`, with each topic's sizes and the `state` of its replicas.
@@ -105,10 +72,7 @@ impl Session {
         self.cluster.refresh(None).await?;
         let log_dirs = log_dirs::describe(&mut self.cluster, None).await;
         let listed = topic::listed(&self.cluster, true).into_iter().map(|topic| {
-            let sizes = topic.partitions.iter().map(|it| log_dirs.leader_bytes(topic.name, it));
-            let mut row = topic.to_json();
-            row["bytes"] = sizes.sum::<Option<u64>>().into();
-            row["remote_bytes"] = log_dirs.remote_bytes(topic.name, topic.partitions).into();
+            let mut row = topic.to_json(&log_dirs);
             let partitions = || topic.partitions.iter();
             row["state"] = if partitions().any(|it| it.leader_id.0 < 0) {
                 "offline".into()
@@ -127,14 +91,35 @@ impl Session {
         topic::describe::one(&mut self.cluster, name).await
     }
 
-    /// Returns every setting of a topic, with its value and its origin.
+    /// Returns every setting of a topic, with its value, its origin and its description.
     pub async fn topic_settings(&mut self, name: &str) -> Result<Value, Failure> {
-        let described = describe_topics(&self.cluster, &[name.to_owned()]).await?;
-        let settings = described.into_values().flatten().map(|(key, setting)| {
-            let (value, origin) = (setting.current.value, setting.current.origin.name());
-            json!({ "key": key, "value": value, "origin": origin })
-        });
-        Ok(settings.collect())
+        explain(&mut self.cluster, &Resource::Topic(name.to_owned())).await
+    }
+
+    /// Returns the same for a node.
+    pub async fn node_settings(&mut self, id: i32) -> Result<Value, Failure> {
+        self.cluster.refresh(Some(&[])).await?;
+        explain(&mut self.cluster, &Resource::Node(id)).await
+    }
+
+    /// Returns the partitions that have a replica on a node, with its `state` and its size.
+    pub async fn node_replicas(&mut self, id: i32) -> Result<Value, Failure> {
+        self.cluster.refresh(None).await?;
+        let log_dirs = log_dirs::describe(&mut self.cluster, None).await;
+        let mut rows = Vec::new();
+        for topic in topic::listed(&self.cluster, true) {
+            for it in topic.partitions.iter().filter(|it| it.replica_nodes.contains(&id.into())) {
+                let key = (topic.name.to_owned(), it.partition_index);
+                rows.push(json!({
+                    "topic": topic.name,
+                    "partition": it.partition_index,
+                    "role": if it.leader_id.0 == id { "leader" } else { "follower" },
+                    "state": if it.isr_nodes.contains(&id.into()) { "in sync" } else { "not in sync" },
+                    "bytes": log_dirs.replica_bytes(id, &key),
+                }));
+            }
+        }
+        Ok(rows.into())
     }
 
     /// Creates a topic, and waits until it has leaders.
@@ -204,7 +189,8 @@ impl Session {
         blocked.first().map(|_| transaction::show_partitions(&blocked))
     }
 
-    /// Starts to read partitions that [`Session::locate`] has found.
+    /// Starts to read partitions that [`Session::locate`] has found. With `read_uncommitted`, the
+    /// reader marks the records that `read_committed` would hide.
     pub fn into_reader(
         self,
         topic: &str,
@@ -212,7 +198,7 @@ impl Session {
         partitions: Vec<PartitionBuffer>,
         limits: ReadLimits,
     ) -> Reader {
-        Reader::new(self.cluster, topic.to_owned(), isolation, partitions, limits)
+        Reader::new(self.cluster, topic.to_owned(), isolation, partitions, limits).with_marks()
     }
 
     /// `tidelog group list` without lags, and the reasons why groups may be missing.

@@ -7,8 +7,9 @@ use tidelog_base::parse_timeout;
 
 use crate::{
     acl::AclCommand, backup::BackupCommand, cluster::ClusterCommand, consume::ConsumeArgs,
-    group::GroupCommand, lazy_args::LazyArgs, produce::ProduceArgs, quota::QuotaCommand,
-    status::StatusArgs, topic::TopicCommand, transaction::TransactionCommand, user::UserCommand,
+    group::GroupCommand, lazy_args::LazyArgs, produce::ProduceArgs, profile::ProfileCommand,
+    quota::QuotaCommand, status::StatusArgs, top::TopArgs, topic::TopicCommand,
+    transaction::TransactionCommand, user::UserCommand,
 };
 
 /// The subcommands that act as a Kafka client.
@@ -19,7 +20,7 @@ pub enum ClientCommand {
     Topic(LazyArgs<TopicCommand>),
     /// Writes lines to a topic, from a file or standard input.
     Produce(LazyArgs<ProduceArgs>),
-    /// Prints a topic's records, one per line.
+    /// Prints, decodes and searches the records of topics.
     Consume(LazyArgs<ConsumeArgs>),
     /// Lists, describes, resets and deletes consumer groups.
     #[command(subcommand)]
@@ -38,6 +39,11 @@ pub enum ClientCommand {
     Quota(LazyArgs<QuotaCommand>),
     /// Checks every node, and names each problem with its remedy.
     Status(LazyArgs<StatusArgs>),
+    /// Shows which users and client ids cause the load, and which are throttled.
+    Top(LazyArgs<TopArgs>),
+    /// Stores the connection flags of clusters under names.
+    #[command(subcommand)]
+    Profile(LazyArgs<ProfileCommand>),
     /// Grows, balances, shrinks, restarts and upgrades a cluster.
     #[command(subcommand)]
     Cluster(LazyArgs<ClusterCommand>),

@@ -4,8 +4,8 @@
 //! Architecture invariant: the crate speaks only Kafka's protocol, so every command also works
 //! against Apache Kafka. Only `status` can also query Tidelog's admin port, but needs none.
 //! Only `cluster finalize-upgrade` names a Tidelog feature.
-//! `acl why`, `acl preview` and `backup` use tagged fields that only Tidelog knows. `status`,
-//! `cluster can-stop` and `cluster recover` use such fields where a broker has them.
+//! `acl why`, `acl preview`, `backup` and `top` use tagged fields that only Tidelog knows.
+//! `status`, `cluster can-stop` and `cluster recover` use such fields where a broker has them.
 //!
 //! Architecture invariant: results go to standard output; notes and errors for the user go to
 //! standard error. Nothing is printed in colour.
@@ -27,15 +27,18 @@ mod config;
 mod connection_flags;
 mod consume;
 mod group;
+mod json_preview;
 mod lazy_args;
 mod output;
 mod produce;
+mod profile;
 mod progress_display;
 mod prompt;
 mod quota;
 mod raft_status;
 mod reassignment;
 mod status;
+mod top;
 mod topic;
 mod transaction;
 mod user;
@@ -55,6 +58,7 @@ pub use self::{
     config::BrokerConfigCommand,
     consume::write_batch_json,
     lazy_args::LazyArgs,
+    profile::profile_flags,
 };
 
 /// Runs a client command, prints any error, and returns the exit code.
@@ -112,6 +116,8 @@ async fn run_command(command: ClientCommand) -> Result<(), Failure> {
         ClientCommand::Quota(command) => interruptible(quota::run(&command.0)).await,
         ClientCommand::Cluster(command) => interruptible(cluster::run(&command.0)).await,
         ClientCommand::Backup(command) => interruptible(backup::run(&command.0)).await,
+        ClientCommand::Top(args) => interruptible(top::run(&args.0)).await,
+        ClientCommand::Profile(command) => profile::run(&command.0),
         ClientCommand::Status(args) => interruptible(status::run(&args.0)).await,
     }
 }

@@ -37,6 +37,10 @@ pub(crate) fn json(value: &Value) -> Result<(), Failure> {
 /// Prints lines of text. A caller must still pass a name through [`printable`], which also escapes
 /// line breaks.
 pub(crate) fn text(text: &str) -> Result<(), Failure> {
+    if crate::json_preview::is_collecting() {
+        text.lines().for_each(note);
+        return Ok(());
+    }
     let mut out = io::stdout().lock();
     out.write_all(printable_lines(text).as_bytes())?;
     Ok(out.flush()?)

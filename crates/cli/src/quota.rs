@@ -14,6 +14,7 @@ use kafka_protocol::{
 use serde_json::{Map, Value, json};
 use tidelog_admin::{
     command_error::{Exit, Failure},
+    config::units::{SIZE_UNITS, parse_bytes},
     text::{NONE, printable},
 };
 use tidelog_client::Cluster;
@@ -29,15 +30,6 @@ use crate::{
 const VERSION: i16 = 1;
 /// The text that stands for a default entity, as in `kafka-configs`.
 const DEFAULT: &str = "<default>";
-/// The units of byte rates.
-const UNITS: [(&str, u64); 6] = [
-    ("GiB", 1 << 30),
-    ("MiB", 1 << 20),
-    ("KiB", 1 << 10),
-    ("GB", 1_000_000_000),
-    ("MB", 1_000_000),
-    ("kB", 1000),
-];
 
 const SET_EXAMPLES: &str = "\
 Each broker applies a quota on its own. Quotas that are not named stay as they are.
@@ -276,22 +268,9 @@ fn to_json(entry: &DescribedEntry) -> Value {
     json!({ "entity": entity.collect::<Map<_, _>>(), "quotas": quotas.collect::<Map<_, _>>() })
 }
 
-/// Parses a positive number of bytes, with an optional unit.
-pub(crate) fn parse_bytes(text: &str) -> Result<f64, String> {
-    let text = text.trim_end_matches("/s");
-    let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
-    let mut units = UNITS.into_iter().chain([("B", 1), ("", 1)]);
-    let size = units.find(|(name, _)| name.eq_ignore_ascii_case(unit)).map(|(_, size)| size);
-    let bytes =
-        number.trim().parse::<f64>().ok().zip(size).map(|(n, size)| (n * size as f64).round());
-    bytes
-        .filter(|bytes| *bytes >= 1.0)
-        .ok_or("expected bytes, such as 500000, 1.5MB or 10MiB".into())
-}
-
 /// Formats bytes exactly, in the unit that gives the smallest whole number.
 fn format_bytes(bytes: f64) -> String {
-    let exact = UNITS.into_iter().filter(|(_, size)| bytes % *size as f64 == 0.0);
+    let exact = SIZE_UNITS.into_iter().filter(|(_, size)| bytes % *size as f64 == 0.0);
     let (unit, size) = exact.max_by_key(|(_, size)| *size).unwrap_or(("B", 1));
     format!("{}{unit}", bytes / size as f64)
 }

@@ -5,6 +5,7 @@ const REFRESH_MAX_MS = 10000;
 // A page that is expensive to build is refreshed less often.
 const PAUSE_PER_LOAD_TIME = 100;
 const LOAD_TIMEOUT_MS = 30000;
+const COPIED_MS = 2000;
 
 const main = document.querySelector("main");
 const offline = document.getElementById("offline");
@@ -15,7 +16,7 @@ function parse(html) {
   return new DOMParser().parseFromString(html, "text/html");
 }
 
-// Changes only what differs, so that focus, scroll positions and typed text stay.
+// Changes only what differs, so that focus, scroll positions, typed text and open records stay.
 function merge(current, next) {
   if (current.isEqualNode(next)) return;
   if (current.nodeType !== Node.ELEMENT_NODE) {
@@ -23,7 +24,7 @@ function merge(current, next) {
     return;
   }
   for (const name of current.getAttributeNames()) {
-    if (!next.hasAttribute(name)) current.removeAttribute(name);
+    if (!next.hasAttribute(name) && name !== "open") current.removeAttribute(name);
   }
   for (const { name, value } of next.attributes) current.setAttribute(name, value);
   mergeChildren(current, next);
@@ -94,6 +95,21 @@ function followScan(scan) {
   });
 }
 
+// Without HTTPS or localhost, a browser has no clipboard API and copies only a selection.
+async function copy(button) {
+  const field = button.parentElement.previousElementSibling.querySelector("samp");
+  try {
+    await navigator.clipboard.writeText(field.textContent);
+    button.textContent = "Copied";
+  } catch {
+    getSelection().selectAllChildren(field);
+    button.textContent = document.execCommand("copy") ? "Copied" : "Selected";
+  }
+  setTimeout(() => (button.textContent = "Copy"), COPIED_MS);
+}
+
+document.body.classList.add("scripted");
+main.addEventListener("click", ({ target }) => target.matches(".copy") && copy(target));
 pause?.addEventListener("click", () => {
   isPaused = !isPaused;
   pause.textContent = isPaused ? "Resume" : "Pause";

@@ -19,10 +19,6 @@ pub(crate) fn window(visit: &Visit) -> Result<Window, PageError> {
     Ok(Window::before(Utc::now().timestamp(), step_s))
 }
 
-pub(crate) fn may_describe_cluster(activity: &ClusterActivity) -> bool {
-    activity.reports.values().all(|report| report.may_describe_cluster)
-}
-
 /// Returns the reasons why a page may be incomplete or stale.
 pub(crate) fn gaps(activity: &ClusterActivity) -> Vec<String> {
     let missing = activity.missing.iter().map(|id| format!("the metrics of node {id} are missing"));

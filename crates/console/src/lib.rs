@@ -6,6 +6,7 @@
 //! * A page is a function of its JSON, so both have the same data.
 //! * No user's text reaches a page unescaped: `maud::PreEscaped` is never used.
 //! * Pages are built on a thread of their own, so they delay neither Kafka clients nor probes.
+//! * Schemas are compiled and applied only in the child process of `tidelog_records`.
 
 mod assets;
 mod browser_checks;

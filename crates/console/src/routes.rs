@@ -4,7 +4,9 @@ use axum::{http::StatusCode, response::Response};
 
 use crate::{
     page::{PageError, PageResult, redirect},
-    pages::{cluster, group_reset, groups, overview, produce, records, topic_changes, topics},
+    pages::{
+        cluster, group_reset, groups, node, overview, produce, records, topic_changes, topics,
+    },
     urls,
     visit::Visit,
 };
@@ -36,6 +38,10 @@ async fn view(visit: &Visit, path: &[&str]) -> PageResult {
         ["cluster", "clients"] => cluster::clients(visit).await,
         ["cluster", "transactions"] => cluster::transactions(visit).await,
         ["cluster", "access"] => cluster::users_and_acls(visit).await,
+        ["cluster", "load"] => cluster::load(visit).await,
+        ["cluster", "nodes", id] => {
+            node::page(visit, id.parse().map_err(|_| no_such_page())?).await
+        }
         ["login"] if visit.user.can_log_in && visit.user.name.is_none() => {
             let tip = "reload the page, and enter the name and the password of a Kafka user";
             Err(PageError::new(StatusCode::UNAUTHORIZED, "you have not logged in", tip))
@@ -47,13 +53,21 @@ async fn view(visit: &Visit, path: &[&str]) -> PageResult {
 
 async fn read_records(visit: &Visit, topic: &str, rest: &[&str]) -> PageResult {
     if !visit.may_read_records {
-        let message = "records are hidden, because other machines can reach this port and you are \
-             not logged in";
-        let tip = "log in, or start the node with `console.records.anonymous=true`";
+        let message = "records are hidden: other machines may reach this port, and \
+             `console.records.anonymous` is off";
+        let tip = match visit.user.can_log_in {
+            true => "log in, or start the node with `console.records.anonymous=true`",
+            false => {
+                "start the node with `console.records.anonymous=true`, or with \
+                 `TIDELOG_CONSOLE_RECORDS_ANONYMOUS=true` in its environment. `tidelog consume` \
+                 prints records too"
+            }
+        };
         return Err(PageError::new(StatusCode::FORBIDDEN, message, tip));
     }
     match rest {
         [] => records::list(visit, topic).await,
+        ["download"] => records::download(visit, topic).await,
         [partition, offset] => match (partition.parse(), offset.parse()) {
             (Ok(partition), Ok(offset)) => records::one(visit, topic, partition, offset).await,
             _ => Err(no_such_page()),

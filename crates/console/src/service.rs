@@ -15,6 +15,7 @@ use axum::{
 };
 use percent_encoding::percent_decode;
 use tidelog_client::Relay;
+use tidelog_records::{RegistrySettings, SchemaDecoder};
 use tokio::{
     runtime::Builder,
     sync::{OnceCell, Semaphore, mpsc, oneshot},
@@ -48,6 +49,8 @@ pub struct ConsoleConfig {
     pub hosts: Vec<String>,
     /// How many connections of the admin port the console may occupy.
     pub connections_max: usize,
+    /// The registry with which records are decoded. No request can name another.
+    pub schema_registry: Option<RegistrySettings>,
 }
 
 /// The user of one HTTP request.
@@ -101,6 +104,7 @@ pub struct Console {
     config: ConsoleConfig,
     connections: UserSlots,
     limits: Arc<WorkLimits>,
+    schemas: Option<Arc<SchemaDecoder>>,
     /// The queue of the thread, which starts with the first page.
     jobs: OnceCell<mpsc::Sender<PageJob>>,
 }
@@ -112,7 +116,8 @@ impl Console {
         let scans = UserSlots::new((config.connections_max / 2).clamp(1, SCANS_MAX));
         let limits = Arc::new(WorkLimits { pages: Semaphore::new(PAGES_MAX), scans });
         let connections = UserSlots::new(config.connections_max);
-        Console { config, connections, limits, jobs: OnceCell::new() }
+        let schemas = config.schema_registry.clone().map(SchemaDecoder::new).map(Arc::new);
+        Console { config, connections, limits, schemas, jobs: OnceCell::new() }
     }
 
     /// Responds to a request below [`crate::HOME`]. `login` runs only if the request needs a user.
@@ -170,8 +175,10 @@ impl Console {
             may_read_records: user.name.is_some() || self.config.shows_records_anonymously,
             user,
             limits: Arc::clone(&self.limits),
+            schemas: self.schemas.clone(),
         };
-        let jobs = self.jobs.get_or_try_init(|| async { start_thread() }).await;
+        let jobs =
+            self.jobs.get_or_try_init(|| async { start_thread(self.schemas.is_some()) }).await;
         let jobs =
             jobs.map_err(|error| PageError::busy(format!("cannot start a thread: {error}")))?;
         let (reply, response) = oneshot::channel();
@@ -188,9 +195,11 @@ impl Console {
     }
 }
 
-fn start_thread() -> io::Result<mpsc::Sender<PageJob>> {
+/// Only the socket to the decoder needs I/O, which takes further file descriptors.
+fn start_thread(has_decoder: bool) -> io::Result<mpsc::Sender<PageJob>> {
     let (jobs, mut queue) = mpsc::channel(PAGES_MAX);
-    let runtime = Builder::new_current_thread().enable_time().build()?;
+    let mut builder = Builder::new_current_thread();
+    let runtime = if has_decoder { builder.enable_all() } else { builder.enable_time() }.build()?;
     let run = move || {
         LocalSet::new().block_on(&runtime, async {
             while let Some(job) = queue.recv().await {

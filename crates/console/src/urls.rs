@@ -1,7 +1,5 @@
 //! How names and offsets are written in the console's URLs.
 
-use std::collections::BTreeMap;
-
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 /// The overview's path. All other pages are below it, so a browser sends them the same password.
@@ -22,8 +20,24 @@ pub(crate) fn record(topic_name: &str, partition: impl ToString, offset: impl To
     [topic(topic_name), "records".to_owned(), partition.to_string(), offset.to_string()].join("/")
 }
 
+pub(crate) fn node(id: impl ToString) -> String {
+    format!("{HOME}cluster/nodes/{}", id.to_string())
+}
+
 pub(crate) fn group(name: &str) -> String {
     format!("{HOME}groups/{}", encode_name(name))
+}
+
+/// Appends the fields that are not empty.
+pub(crate) fn with_query<'a>(
+    path: &str,
+    fields: impl IntoIterator<Item = (&'a str, &'a str)>,
+) -> String {
+    let fields = fields.into_iter().filter(|(_, value)| !value.is_empty());
+    match form_urlencoded::Serializer::new(String::new()).extend_pairs(fields).finish() {
+        query if query.is_empty() => path.to_owned(),
+        query => format!("{path}?{query}"),
+    }
 }
 
 fn encode_name(name: &str) -> String {
@@ -48,7 +62,7 @@ pub(crate) fn encode_offsets(
     Vec::from_iter(pairs).join("_")
 }
 
-pub(crate) fn parse_offsets(text: &str) -> Result<BTreeMap<i32, i64>, String> {
+pub(crate) fn parse_offsets<C: FromIterator<(i32, i64)>>(text: &str) -> Result<C, String> {
     let pair = |pair: &str| {
         let (partition, offset) = pair.split_once('.')?;
         Some((partition.parse().ok()?, offset.parse().ok().filter(|offset| *offset >= 0)?))

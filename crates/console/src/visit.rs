@@ -4,9 +4,10 @@ use std::{collections::BTreeMap, fmt::Display, str::FromStr, sync::Arc};
 
 use axum::http::Uri;
 use tidelog_admin::session::Session;
+use tidelog_records::SchemaDecoder;
 use tokio::sync::Semaphore;
 
-use crate::{User, page::PageError, user_slots::UserSlots};
+use crate::{User, page::PageError, urls, user_slots::UserSlots};
 
 /// The maximum number of fields that are read from a query or a form.
 const FIELDS_MAX: usize = 64;
@@ -27,6 +28,8 @@ pub(crate) struct Visit {
     /// Whether the settings allow this user to see records. The user's ACLs apply too.
     pub may_read_records: bool,
     pub limits: Arc<WorkLimits>,
+    /// The decoder that all requests share, if the node has a schema registry.
+    pub schemas: Option<Arc<SchemaDecoder>>,
 }
 
 /// The permits that all requests share.
@@ -57,11 +60,7 @@ impl Visit {
     pub fn url_with(&self, changes: &[(&str, &str)]) -> String {
         let mut fields = BTreeMap::from_iter(self.query.lasting());
         fields.extend(changes.iter().copied());
-        fields.retain(|_, value| !value.is_empty());
-        match form_urlencoded::Serializer::new(String::new()).extend_pairs(fields).finish() {
-            query if query.is_empty() => self.path.clone(),
-            query => format!("{}?{query}", self.path),
-        }
+        urls::with_query(&self.path, fields)
     }
 }
 

@@ -1,9 +1,9 @@
-//! A node's recent activity, sent to the web console as a tagged field of DescribeCluster.
+//! A node's recent activity, sent to the console and `top` as a tagged field of DescribeCluster.
 //!
 //! The query and the report are JSON with optional fields, so nodes of different releases
-//! understand each other. A node responds to the query only for a console.
+//! understand each other. Only a console gets more than the rates of clients.
 
-use std::collections::BTreeMap;
+use std::{cmp::Ordering, collections::BTreeMap};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -16,6 +16,8 @@ const TAG: i32 = 10_001;
 pub struct ActivityQuery {
     /// The node's traffic in this window.
     pub traffic: Option<Window>,
+    /// One topic's traffic in a window, in place of the node's.
+    pub topic_traffic: Option<(String, Window)>,
     /// The current rates of its topics.
     pub topic_rates: bool,
     /// The current lags of its groups.
@@ -24,6 +26,8 @@ pub struct ActivityQuery {
     pub lag_history: Option<(String, Window)>,
     /// Its connected clients.
     pub clients: bool,
+    /// The current rates of its clients.
+    pub client_rates: bool,
     /// The recent changes of the cluster's metadata.
     pub events: bool,
 }
@@ -77,6 +81,8 @@ pub struct ActivityReport {
     pub clients: Vec<(ClientIdentity, u64)>,
     /// The number of further clients.
     pub clients_omitted: usize,
+    /// The rates of the clients with the most load. `None` from a release that lacks them.
+    pub client_rates: Option<Vec<ClientRate>>,
     /// The events, newest first.
     pub events: Vec<Event>,
 }
@@ -116,6 +122,39 @@ pub struct TopicRate {
     pub produce_records: f64,
     /// Bytes sent to consumers.
     pub fetch_bytes: f64,
+}
+
+/// The requests per second of one user with one client id.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ClientRate {
+    /// The principal and the client id. `None` stands for all clients beyond a node's limit.
+    pub client: Option<(String, String)>,
+    /// Bytes of Produce requests.
+    pub produce_bytes: f64,
+    /// Bytes of fetched records.
+    pub fetch_bytes: f64,
+    /// Requests of any kind.
+    pub requests: f64,
+    /// The share of the time for which a quota has paused the client, from 0 to 1.
+    pub throttled: f64,
+}
+
+impl ClientRate {
+    /// Adds the rates of further connections. The throttling is that of the most throttled ones.
+    pub fn add(&mut self, other: &ClientRate) {
+        self.produce_bytes += other.produce_bytes;
+        self.fetch_bytes += other.fetch_bytes;
+        self.requests += other.requests;
+        self.throttled = self.throttled.max(other.throttled);
+    }
+
+    /// Orders clients by their load, highest first: by bytes, and then by requests.
+    #[must_use]
+    pub fn by_load(a: &ClientRate, b: &ClientRate) -> Ordering {
+        let bytes = |it: &ClientRate| it.produce_bytes + it.fetch_bytes;
+        bytes(b).total_cmp(&bytes(a)).then(b.requests.total_cmp(&a.requests))
+    }
 }
 
 /// A group's lag in some partitions.

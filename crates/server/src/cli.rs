@@ -1,16 +1,24 @@
 //! The command-line definition of `tidelog`, including its `--help` text.
 
-use std::path::{Path, PathBuf};
+use std::{
+    env,
+    ffi::{OsStr, OsString},
+    io::{self, Write as _},
+    path::{Path, PathBuf},
+    process,
+};
 
 use clap::{
-    Args, Parser, Subcommand,
+    Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand,
     error::{ContextKind, ContextValue, ErrorKind},
 };
+use tidelog_admin::config::units::parse_setting;
 use tidelog_bench::BenchArgs;
-use tidelog_cli::{BrokerConfigCommand, ClientCommand, LazyArgs};
+use tidelog_cli::{BrokerConfigCommand, ClientCommand, LazyArgs, profile_flags};
 
 use crate::{
     dev::DevArgs,
+    rpk_habits,
     settings::{Diagnostic, Origin, RawSetting, key_prefix},
     tools::{
         accept_loss::AcceptLoss,
@@ -37,6 +45,9 @@ pub struct Cli {
     /// The options for starting a node, used if no subcommand is given.
     #[command(flatten)]
     pub serve: ServeArgs,
+    /// For a command that connects: take its cluster from this profile [env: TIDELOG_PROFILE]
+    #[arg(long, value_name = "NAME", global = true, display_order = 1000)]
+    profile: Option<String>,
 }
 
 /// The subcommands of `tidelog`.
@@ -163,15 +174,43 @@ pub struct ServeArgs {
 }
 
 impl Cli {
-    /// Parses the command line. On failure, prints the error and exits.
+    /// Parses the command line, with the flags of its profile. On failure, prints the error and
+    /// exits.
     pub fn read() -> Cli {
-        Cli::try_parse().unwrap_or_else(|error| add_tip(error).exit())
+        let (mut arguments, mut root) = (Vec::from_iter(env::args_os()), Cli::command());
+        let parsed = root.try_get_matches_from_mut(&arguments);
+        let parsed = parsed.and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, matches)));
+        let (cli, matches) = parsed.unwrap_or_else(|error| add_tip(error, &arguments).exit());
+        let (mut command, mut matches) = (&root, &matches);
+        while let Some((name, inner)) = matches.subcommand()
+            && let Some(subcommand) = command.find_subcommand(name)
+        {
+            (command, matches) = (subcommand, inner);
+        }
+        let flags =
+            profile_flags(command, matches, cli.profile.as_deref()).unwrap_or_else(|failure| {
+                let _ = write!(io::stderr(), "{failure}");
+                process::exit(failure.exit_code().into())
+            });
+        if flags.is_empty() {
+            return cli;
+        }
+        let operands = arguments.iter().position(|it| it == "--").unwrap_or(arguments.len());
+        arguments.splice(operands..operands, flags.into_iter().map(OsString::from));
+        Cli::parse_from(arguments)
     }
 }
 
-/// Adds a tip to two common usage errors: an option before its subcommand, and a directory without
-/// `--data-dir`.
-fn add_tip(mut error: clap::Error) -> clap::Error {
+/// Adds a tip to common usage errors: a habit from `rpk`, an option before its subcommand, and a
+/// directory without `--data-dir`.
+fn add_tip(mut error: clap::Error, arguments: &[impl AsRef<OsStr>]) -> clap::Error {
+    let words = arguments.iter().skip(1).map(|it| it.as_ref().to_string_lossy().into_owned());
+    let unknown = error.get(ContextKind::InvalidArg).map(ToString::to_string);
+    let habit = rpk_habits::tip(&Vec::from_iter(words), unknown.as_deref());
+    if habit.is_some() {
+        error.remove(ContextKind::SuggestedSubcommand);
+        error.remove(ContextKind::SuggestedArg);
+    }
     let tip = match (error.kind(), error.get(ContextKind::InvalidArg)) {
         (ErrorKind::ArgumentConflict, _) if error.get(ContextKind::InvalidSubcommand).is_some() => {
             Some(
@@ -186,7 +225,7 @@ fn add_tip(mut error: clap::Error) -> clap::Error {
         }
         _ => None,
     };
-    if let Some(tip) = tip {
+    if let Some(tip) = habit.or(tip) {
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     }
     error
@@ -221,7 +260,11 @@ impl ServeArgs {
             named.map(|(flag, key, value)| given(flag, key, &value)).collect();
         for text in &self.set {
             match text.split_once('=') {
-                Some((key, value)) => settings.push(given("--set", key, value)),
+                Some((key, value)) => match parse_setting(text) {
+                    Ok((key, value)) => settings.push(given("--set", &key, &value)),
+                    // The setting's own check says what is wrong.
+                    Err(_) => settings.push(given("--set", key, value)),
+                },
                 None => refuse("--set", format!("{:?}: expected KEY=VALUE", key_prefix(text))),
             }
         }
@@ -244,7 +287,6 @@ fn listeners(addresses: &[String], unnamed: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use clap::CommandFactory as _;
 
     #[test]
     fn the_command_line_is_well_formed() {
@@ -252,8 +294,9 @@ mod tests {
     }
 
     /// The commands that connect to no broker, with their subcommands.
-    const OFFLINE: [&str; 11] = [
+    const OFFLINE: [&str; 12] = [
         "serve",
+        "profile",
         "settings",
         "config check",
         "cert",
@@ -307,13 +350,32 @@ mod tests {
         }
     }
 
+    fn usage_error<'a>(line: impl IntoIterator<Item = &'a str>) -> String {
+        let line = Vec::from_iter(line);
+        add_tip(Cli::try_parse_from(&line).expect_err("an invalid line"), &line).to_string()
+    }
+
+    #[test]
+    fn a_habit_from_rpk_gets_a_tip_with_our_command() {
+        for (line, ours) in [
+            ("tidelog topic consume orders", "use `tidelog consume TOPIC`"),
+            ("tidelog cluster health", "use `tidelog status`"),
+            ("tidelog group seek g --to start", "use `tidelog group reset GROUP --to POSITION`"),
+            ("tidelog topic list --brokers a:1", "use -b HOST:PORT"),
+            ("tidelog topic list --brokers=a:1", "use -b HOST:PORT"),
+        ] {
+            let said = usage_error(line.split(' '));
+            assert!(said.contains(ours) && said.matches("tip:").count() == 1, "{said}");
+        }
+    }
+
     #[test]
     fn an_option_before_its_command_gets_a_tip() {
         let line = ["tidelog", "--data-dir", "d", "raft", "status"];
-        let said = add_tip(Cli::try_parse_from(line).expect_err("no order")).to_string();
+        let said = usage_error(line);
         assert!(said.contains("tip: a command's options go after it: tidelog raft"), "{said}");
         let line = ["tidelog", "status", "-w", "-o", "json"];
-        let said = add_tip(Cli::try_parse_from(line).expect_err("a conflict")).to_string();
+        let said = usage_error(line);
         assert!(!said.contains("tip:"), "{said}");
     }
 
@@ -331,7 +393,7 @@ mod tests {
     fn a_directory_without_its_flag_gets_a_tip() {
         for command in [["wal", "inspect"], ["raft", "status"]] {
             let line = ["tidelog"].into_iter().chain(command).chain(["/"]);
-            let said = add_tip(Cli::try_parse_from(line).expect_err("no flag")).to_string();
+            let said = usage_error(line);
             assert!(
                 said.contains("tip: to use this path as the data directory, pass --data-dir /"),
                 "{said}"
@@ -354,6 +416,7 @@ mod tests {
         };
         for (line, expected) in [
             (&["--set", "num.partitions = 3"][..], "--set: num.partitions=3"),
+            (&["--set", "log.retention.ms=1s"], "--set: log.retention.ms=1000"),
             (&["--listen", "127.0.0.1:0"], "--listen: listeners=PLAINTEXT://127.0.0.1:0"),
             (
                 &["--listen", ":1, OUT://:2", "--listen", "IN://:3"],

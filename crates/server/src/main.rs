@@ -6,6 +6,7 @@ mod data_dir;
 mod dev;
 mod monitoring;
 mod remote_store;
+mod rpk_habits;
 mod runtime;
 mod settings;
 mod tools;
@@ -45,7 +46,10 @@ const DAMAGED: u8 = 1;
 
 fn main() -> ExitCode {
     abort_on_panic();
-    let Cli { command, serve } = Cli::read();
+    if let Some(code) = tidelog_records::run_if_decoder() {
+        return code;
+    }
+    let Cli { command, serve, .. } = Cli::read();
     match command {
         None => run(&serve),
         Some(Command::Serve(serve)) => run(&serve),

@@ -14,6 +14,7 @@ x-settings: &settings
   TIDELOG_CLUSTER_SEEDS: tidelog-1:9093,tidelog-2:9093,tidelog-3:9093
   TIDELOG_LISTENERS: PLAINTEXT://:9092,HOST://:19092
   TIDELOG_LISTENER_SECURITY_PROTOCOL_MAP: HOST:PLAINTEXT
+  TIDELOG_CONSOLE_RECORDS_ANONYMOUS: "true" # any Kafka client can read them too
 
 services:
   tidelog-1:

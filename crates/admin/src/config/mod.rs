@@ -3,3 +3,4 @@
 pub mod preview;
 pub mod requests;
 pub mod settings;
+pub mod units;

@@ -71,10 +71,11 @@ impl Preview {
         self.warnings.entry(warning).or_default().push(name.to_owned());
     }
 
-    /// Returns the rows and the warnings of a preview for one topic or node.
+    /// Returns the rows, each with its `topics` or `nodes`, and the warnings.
     pub fn to_json(&self) -> Value {
-        let changes =
-            self.rows.keys().map(|[key, old, new]| json!({ "key": key, "old": old, "new": new }));
+        let changes = self.rows.iter().map(|([key, old, new], names)| {
+            json!({ "key": key, "old": old, "new": new, format!("{}s", self.kind): names })
+        });
         let warnings = Vec::from_iter(self.warnings.keys());
         json!({ "changes": Value::from_iter(changes), "warnings": warnings })
     }

@@ -8,6 +8,7 @@ use kafka_protocol::messages::{
     describe_configs_response::{DescribeConfigsResult, DescribeConfigsSynonym},
     incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig},
 };
+use serde_json::{Value, json};
 use tidelog_client::{
     Client, Cluster,
     request_builders::{
@@ -15,7 +16,10 @@ use tidelog_client::{
     },
 };
 
-use super::settings::{Change, HIDDEN, Level, Origin, Setting, Settings, unit_ms};
+use super::{
+    settings::{Change, HIDDEN, Level, Origin, Setting, Settings, unit_ms},
+    units,
+};
 use crate::{
     command_error::{Exit, Failure},
     topic::create_delete::{rejection, request_failure},
@@ -23,6 +27,8 @@ use crate::{
 
 /// Every broker since Kafka 2.3 supports this version.
 const INCREMENTAL_ALTER_CONFIGS_VERSION: i16 = 0;
+/// The first version of DescribeConfigs with documentation.
+const DOCUMENTATION_VERSION: i16 = 3;
 /// The maximum number of resources in one request.
 const RESOURCES_MAX: usize = 200;
 /// The wire values of the config operations.
@@ -81,6 +87,35 @@ pub async fn describe_node(cluster: &mut Cluster, id: i32) -> Result<Settings, F
         Failure::new(Exit::Failed, format!("node {id} returned an empty DescribeConfigs response"))
     };
     settings_of(&Resource::Node(id), response.results.into_iter().next().ok_or_else(is_empty)?)
+}
+
+/// Describes every setting of a topic or a node for people: its `key`, `value`, `readable` value,
+/// `origin` and `description`.
+pub(crate) async fn explain(cluster: &mut Cluster, resource: &Resource) -> Result<Value, Failure> {
+    let request = describe_request(resource.kind(), &[resource.name()]);
+    let request = request.with_include_documentation(true);
+    let mut response = match resource {
+        Resource::Node(id) => {
+            let client = cluster.broker(BrokerId(*id)).await?;
+            let response = client.call(&request, DOCUMENTATION_VERSION).await;
+            response.map_err(|error| cluster.request_failure(BrokerId(*id), &error))?
+        }
+        _ => cluster.send(&request, DOCUMENTATION_VERSION).await?,
+    };
+    let result = response.results.pop().unwrap_or_default();
+    let texts = result.configs.iter().map(|it| (it.name.to_string(), it.documentation.clone()));
+    let texts = BTreeMap::from_iter(texts);
+    let rows = settings_of(resource, result)?.into_iter().map(|(key, setting)| {
+        let Level { origin, value } = setting.current;
+        json!({
+            "readable": value.as_deref().and_then(|value| units::readable(&key, value)),
+            "description": texts.get(&key).and_then(Option::as_deref),
+            "key": key,
+            "value": value,
+            "origin": origin.name(),
+        })
+    });
+    Ok(rows.collect())
 }
 
 fn describe_request(kind: i8, names: &[String]) -> DescribeConfigsRequest {

@@ -32,7 +32,11 @@ pub struct PartitionBuffer {
     /// The next offset to return. A fetched batch may begin with earlier records, which are
     /// skipped.
     next: i64,
-    batches: VecDeque<Entry>,
+    batches: VecDeque<(Entry, Option<TransactionMark>)>,
+    /// The mark of the batch that was opened last.
+    pub(super) mark: Option<TransactionMark>,
+    /// Whether the next fetch must be `read_committed`, to learn which transactions were aborted.
+    pub(super) needs_aborted_list: bool,
     /// The base offset and the remaining records of the batch that is being decoded.
     open_batch: Option<(i64, UndecodedRecords)>,
     records: VecDeque<KeyedRecord>,
@@ -45,6 +49,23 @@ pub struct PartitionBuffer {
     storage_error_since: Option<Instant>,
     /// Whether the next batch is unreadable, so that fetching has stopped.
     pub(crate) is_failed: bool,
+}
+
+/// Why a `read_committed` consumer doesn't get a transaction's record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TransactionMark {
+    /// Its transaction was aborted.
+    Aborted,
+    /// It is above the last stable offset: its transaction, or an earlier one, is still open.
+    Uncommitted,
+}
+
+/// What a fetch response says about transactions, for a reader that marks their records.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Marking {
+    pub last_stable_offset: i64,
+    /// Whether the fetch was `read_committed`.
+    pub lists_aborted: bool,
 }
 
 type UndecodedRecords = Box<dyn Iterator<Item = Result<KeyedRecord, RecordsError>>>;
@@ -72,6 +93,8 @@ impl PartitionBuffer {
             end,
             next: start,
             batches: VecDeque::new(),
+            mark: None,
+            needs_aborted_list: false,
             open_batch: None,
             records: VecDeque::new(),
             decompressed_bytes_max: DECOMPRESSED_BYTES_MAX,
@@ -130,9 +153,21 @@ impl PartitionBuffer {
     /// reported. Drops control batches and batches of aborted transactions.
     pub fn apply_fetch(
         &mut self,
+        bytes: Bytes,
+        aborted: &[Aborted],
+        log_end: i64,
+    ) -> Result<(), DecodeError> {
+        self.apply_and_mark(bytes, aborted, log_end, None)
+    }
+
+    /// With `marking`, it keeps the batches of aborted transactions. It then stops at a finished
+    /// transaction whose outcome the response doesn't reveal.
+    pub(super) fn apply_and_mark(
+        &mut self,
         mut bytes: Bytes,
         aborted: &[Aborted],
         log_end: i64,
+        marking: Option<Marking>,
     ) -> Result<(), DecodeError> {
         let mut upcoming_aborts: BTreeSet<(i64, i64)> =
             aborted.iter().map(|(producer, first)| (*first, *producer)).collect();
@@ -148,11 +183,24 @@ impl PartitionBuffer {
                 if marks_abort(&header, &entry)? {
                     aborting.remove(&producer);
                 }
-            } else if !(header.is_transactional() && aborting.contains(&producer)) {
-                self.batches.push_back(entry);
+            } else if !header.is_transactional() {
+                self.batches.push_back((entry, None));
+            } else {
+                let mark = match marking {
+                    Some(it) if header.base_offset.0 >= it.last_stable_offset => {
+                        Some(TransactionMark::Uncommitted)
+                    }
+                    Some(Marking { lists_aborted: false, .. }) => {
+                        self.needs_aborted_list = true;
+                        break;
+                    }
+                    _ => aborting.contains(&producer).then_some(TransactionMark::Aborted),
+                };
+                self.batches.extend((marking.is_some() || mark.is_none()).then_some((entry, mark)));
             }
             self.position = self.position.max(header.next_offset().0);
         }
+        self.needs_aborted_list &= marking.is_some_and(|it| self.position < it.last_stable_offset);
         self.is_at_end = self.position >= self.end.unwrap_or(log_end);
         Ok(())
     }
@@ -171,8 +219,9 @@ impl PartitionBuffer {
             return Ok(());
         }
         if self.open_batch.is_none()
-            && let Some(batch) = self.batches.pop_front()
+            && let Some((batch, mark)) = self.batches.pop_front()
         {
+            self.mark = mark;
             let offset = batch.batch_header().base_offset.0;
             let opened = Records::open(&batch, self.decompressed_bytes_max);
             let records = opened.map_err(|source| self.stop_at(offset, source))?;
@@ -322,6 +371,32 @@ mod tests {
         let seen = [(1, "committed"), (2, "plain"), (5, "committed later")];
         assert_eq!(values(&mut log), seen.map(|(offset, value)| (offset, value.to_owned())));
         assert!(log.is_done(), "markers count as read");
+    }
+
+    #[test]
+    fn a_marking_reader_fetches_finished_transactions_again_for_their_outcome() {
+        let batches = [
+            plain(0, &["plain"]),
+            transactional(1, 7, "aborted"),
+            transactional(2, 8, "committed"),
+            marker(3, 7, false),
+            marker(4, 8, true),
+            transactional(5, 7, "open"),
+            plain(6, &["plain"]),
+        ];
+        let (mut log, mut marks) = (PartitionBuffer::new(0, 0, Some(7), 7), Vec::new());
+        for (range, lists_aborted) in [(0..7, false), (1..5, true), (5..7, false)] {
+            assert_eq!((log.position, log.needs_aborted_list), (range.start as i64, lists_aborted));
+            let marking = Some(Marking { last_stable_offset: 5, lists_aborted });
+            let aborted = Vec::from_iter(lists_aborted.then_some((7, 1)));
+            log.apply_and_mark(batches[range].concat().into(), &aborted, 7, marking).unwrap();
+            while log.peek().unwrap().is_some() {
+                marks.push((log.pop().unwrap().info.offset.0, log.mark));
+            }
+        }
+        let (aborted, open) = (Some(TransactionMark::Aborted), Some(TransactionMark::Uncommitted));
+        assert_eq!(marks, [(0, None), (1, aborted), (2, None), (5, open), (6, None)]);
+        assert!(log.is_done());
     }
 
     #[test]

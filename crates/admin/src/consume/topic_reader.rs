@@ -15,7 +15,7 @@ use tidelog_protocol::record_iterator::KeyedRecord;
 use tidelog_types::ErrorCode;
 use tokio::task::JoinSet;
 
-use super::partition_buffer::{DECOMPRESSED_BYTES_MAX, PartitionBuffer};
+use super::partition_buffer::{DECOMPRESSED_BYTES_MAX, Marking, PartitionBuffer, TransactionMark};
 use crate::{
     command_error::{Exit, Failure, STORAGE_ERROR_TEXT, explain},
     connection_errors::{STORAGE_ERROR_TIMEOUT, no_leader},
@@ -54,6 +54,8 @@ pub struct Reader {
     cluster: Cluster,
     topic: String,
     isolation: Isolation,
+    /// Whether records get a [`TransactionMark`].
+    marks: bool,
     limits: ReadLimits,
     logs: BTreeMap<i32, PartitionBuffer>,
     /// The last partition for which each leader returned records. Its next fetch begins after that
@@ -84,8 +86,16 @@ pub struct FailedPartition {
     pub why: String,
 }
 
+/// Some records of one batch.
+pub struct Chunk {
+    pub partition: i32,
+    pub records: Vec<KeyedRecord>,
+    pub mark: Option<TransactionMark>,
+}
+
 struct CompletedFetch {
     leader: BrokerId,
+    isolation: Isolation,
     response: Result<FetchResponse, ClientError>,
 }
 
@@ -103,6 +113,7 @@ impl Reader {
             cluster,
             topic,
             isolation,
+            marks: false,
             limits,
             logs,
             last_served: BTreeMap::new(),
@@ -114,6 +125,11 @@ impl Reader {
             notes: Vec::new(),
             fetched_bytes: 0,
         }
+    }
+
+    /// Makes a `read_uncommitted` reader mark its chunks.
+    pub(crate) fn with_marks(self) -> Reader {
+        Reader { marks: self.isolation == Isolation::ReadUncommitted, ..self }
     }
 
     /// Returns the next record in timestamp order, once every partition with more data has a record
@@ -133,14 +149,14 @@ impl Reader {
 
     /// Returns some fetched records of one partition, or `None` if a fetch is needed. It doesn't
     /// merge the partitions, so the reader's memory doesn't grow with their number.
-    pub fn next_chunk(&mut self) -> Option<(i32, Vec<KeyedRecord>)> {
+    pub fn next_chunk(&mut self) -> Option<Chunk> {
         let (&partition, log) = self.logs.iter_mut().find(|(_, log)| !log.is_empty())?;
         let decoded = log.decode_some();
-        let records = std::iter::from_fn(|| log.pop()).collect();
+        let (records, mark) = (std::iter::from_fn(|| log.pop()).collect(), log.mark);
         if let Err(error) = decoded {
             self.fail_partition(partition, error.to_string());
         }
-        Some((partition, records))
+        Some(Chunk { partition, records, mark })
     }
 
     /// Starts to read a further partition, or a finished one again.
@@ -245,11 +261,11 @@ impl Reader {
     pub async fn fetch(&mut self) -> Result<(), Failure> {
         self.send_fetches().await?;
         if let Some(joined) = self.fetches.join_next().await {
-            let CompletedFetch { leader, response } =
+            let CompletedFetch { leader, isolation, response } =
                 joined.expect("the fetch task must not panic");
             self.busy.remove(&leader);
             match response {
-                Ok(response) => self.handle_response(leader, response).await?,
+                Ok(response) => self.handle_response(leader, isolation, response).await?,
                 Err(error @ (ClientError::Disconnected(_) | ClientError::TimedOut(_))) => {
                     self.cluster.disconnect(leader);
                     self.backoff_and_refresh(self.cluster.request_failure(leader, &error).into())
@@ -301,6 +317,12 @@ impl Reader {
                 // The broker was reachable before, and may come back.
                 Err(failure) => return self.backoff_and_refresh(failure.into()).await,
             };
+            let needs_list = |(partition, _): &(i32, i64)| self.logs[partition].needs_aborted_list;
+            let mut isolation = self.isolation;
+            if positions.iter().any(needs_list) {
+                positions.retain(needs_list);
+                isolation = Isolation::ReadCommitted;
+            }
             let last_served = self.last_served.get(&leader).copied();
             let served =
                 positions.partition_point(|(partition, _)| Some(*partition) <= last_served);
@@ -311,13 +333,13 @@ impl Reader {
             let request = fetch(topic_name(&self.topic), positions, share)
                 .with_max_bytes(bytes_max)
                 .with_max_wait_ms(WAIT_MS)
-                .with_isolation_level(self.isolation as i8);
+                .with_isolation_level(isolation as i8);
             self.busy.insert(leader);
             self.fetches.spawn(async move {
                 let response = client.call(&request, FETCH_VERSION).await;
                 let throttle =
                     |response: &FetchResponse| client.throttle(response.throttle_time_ms);
-                CompletedFetch { leader, response: response.inspect(throttle) }
+                CompletedFetch { leader, isolation, response: response.inspect(throttle) }
             });
         }
         Ok(())
@@ -326,6 +348,7 @@ impl Reader {
     async fn handle_response(
         &mut self,
         leader: BrokerId,
+        isolation: Isolation,
         response: FetchResponse,
     ) -> Result<(), Failure> {
         self.run = None;
@@ -346,7 +369,7 @@ impl Reader {
                 // A throttled fetch is empty even if there are records.
                 0 if response.throttle_time_ms > 0
                     && partition.records.iter().all(Bytes::is_empty) => {}
-                0 => self.buffer_records(partition, last_served.is_some()).await,
+                0 => self.buffer_records(partition, isolation, last_served.is_some()).await,
                 code if code == ErrorCode::OffsetOutOfRange.code() => {
                     self.skip_to_log_start(partition.partition_index).await?;
                 }
@@ -382,14 +405,23 @@ impl Reader {
             && log.is_some_and(|log| log.on_storage_error(Instant::now()) >= timeout)
     }
 
-    async fn buffer_records(&mut self, partition: &mut PartitionData, may_be_full: bool) {
+    async fn buffer_records(
+        &mut self,
+        partition: &mut PartitionData,
+        isolation: Isolation,
+        may_be_full: bool,
+    ) {
         let Some(log) = self.logs.get_mut(&partition.partition_index) else { return };
         let records = partition.records.take().unwrap_or_default();
         let log_end = match self.isolation {
             Isolation::ReadCommitted => partition.last_stable_offset,
             Isolation::ReadUncommitted => partition.high_watermark,
         };
+        let (last_stable_offset, lists_aborted) =
+            (partition.last_stable_offset, isolation == Isolation::ReadCommitted);
+        let marking = self.marks.then_some(Marking { last_stable_offset, lists_aborted });
         if records.is_empty() && log.position < log_end {
+            log.needs_aborted_list &= log.position < last_stable_offset;
             // Either the broker had no space in this response, or the records were compacted away.
             let was_at_end = log.is_at_end;
             if may_be_full {
@@ -405,7 +437,7 @@ impl Reader {
         self.fetched_bytes += records.len() as u64;
         let aborted = partition.aborted_transactions.iter().flatten();
         let aborted: Vec<_> = aborted.map(|of| (of.producer_id.0, of.first_offset)).collect();
-        match log.apply_fetch(records, &aborted, log_end) {
+        match log.apply_and_mark(records, &aborted, log_end, marking) {
             Ok(()) => log.position = log.position.max(log_end.saturating_sub(self.limits.lag_max)),
             Err(error) => self.fail_partition(partition.partition_index, error.to_string()),
         }

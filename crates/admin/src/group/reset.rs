@@ -69,7 +69,8 @@ impl<'a> EmptyGroup<'a> {
         Ok(EmptyGroup { name, kind })
     }
 
-    /// Resolves `to` in the `requested` partitions of each topic, or in all of them.
+    /// Resolves `to` in the `requested` partitions of each topic, or in all of them. Without
+    /// `topics`, it takes those in which the group has offsets.
     pub async fn plan(
         &self,
         cluster: &mut Cluster,
@@ -78,9 +79,18 @@ impl<'a> EmptyGroup<'a> {
         to: Position,
     ) -> Result<Vec<OffsetChange>, Failure> {
         let (committed, _) = queries::progress(cluster, self.name, self.kind).await?;
-        cluster.find_topics(topics).await?;
+        let mut topics = topics.to_vec();
+        if topics.is_empty() {
+            topics.extend(committed.keys().map(|(topic, _)| topic.clone()));
+            topics.dedup();
+        }
+        if topics.is_empty() {
+            let why = format!("group {} has no offset in a topic that you may see", self.name);
+            return Err(Failure::new(Exit::Usage, why).tip("name the topics with --topic"));
+        }
+        cluster.find_topics(&topics).await?;
         let mut partitions = Vec::new();
-        for topic in topics {
+        for topic in &topics {
             partitions.extend(select_partitions(cluster, topic, requested)?);
         }
         let ranges =

@@ -26,6 +26,8 @@ pub struct NewRecord {
     pub headers: Vec<(String, Option<Vec<u8>>)>,
     /// The original timestamp, if the record is copied from another topic.
     pub timestamp_ms: Option<i64>,
+    /// The partition that a copied record keeps.
+    pub partition: Option<i32>,
 }
 
 /// Writes one record to an existing topic, and returns the report as JSON.

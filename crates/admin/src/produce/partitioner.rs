@@ -64,6 +64,14 @@ impl Partitioner {
         self.reachable.len() < self.partitions.len()
     }
 
+    /// Returns whether a record with this key is sure to go to this partition.
+    pub fn chooses(&self, key: Option<&[u8]>, partition: i32) -> bool {
+        match key {
+            Some(key) => self.partitions[partition_of_key(key, self.partitions.len())] == partition,
+            None => self.partitions == [partition],
+        }
+    }
+
     /// Replaces the partitions that take keyless records; `reachable` must be sorted. Keeps the
     /// current sticky partition if it is among them.
     pub fn set_reachable(&mut self, reachable: Vec<i32>) {
@@ -87,7 +95,7 @@ impl Partitioner {
         for mut record in records {
             record.timestamp_ms.get_or_insert(now_ms);
             let bytes = bytes_max(&record);
-            let partition = match (self.fixed, &record.key) {
+            let partition = match (self.fixed.or(record.partition), &record.key) {
                 (Some(fixed), _) => fixed,
                 (None, Some(key)) => self.partitions[partition_of_key(key, self.partitions.len())],
                 (None, None) => {

@@ -8,6 +8,8 @@ use kafka_protocol::messages::metadata_response::MetadataResponsePartition;
 use serde_json::{Value, json};
 use tidelog_client::Cluster;
 
+use crate::log_dirs::LogDirs;
+
 /// A topic in the cached metadata.
 pub struct ListedTopic<'a> {
     pub name: &'a str,
@@ -31,12 +33,19 @@ impl ListedTopic<'_> {
         self.partitions.iter().map(|partition| partition.replica_nodes.len()).max().unwrap_or(0)
     }
 
-    pub fn to_json(&self) -> Value {
+    /// Returns the size of one copy of the topic on disk, if that of every partition is known.
+    pub fn bytes(&self, log_dirs: &LogDirs) -> Option<u64> {
+        self.partitions.iter().map(|it| log_dirs.leader_bytes(self.name, it)).sum()
+    }
+
+    pub fn to_json(&self, log_dirs: &LogDirs) -> Value {
         json!({
             "topic": self.name,
             "partitions": self.partitions.len(),
             "replicas": self.replicas(),
             "internal": self.is_internal,
+            "bytes": self.bytes(log_dirs),
+            "remote_bytes": log_dirs.remote_bytes(self.name, self.partitions),
         })
     }
 }

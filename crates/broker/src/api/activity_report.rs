@@ -1,4 +1,4 @@
-//! Samples this node's traffic, and reports its recent activity to a console's user.
+//! Samples this node's traffic, and reports its recent activity to a console's user or to `top`.
 
 use std::{
     collections::BTreeMap,
@@ -34,9 +34,11 @@ impl Broker {
             let topics = Arc::clone(&replicas.topics());
             let used = topics.iter().filter(|topic| !topic.counters.is_unused());
             let totals = used.map(|it| (Arc::clone(&it.name), it.counters.totals())).collect();
-            let mut history = lock(&metrics.traffic_history);
-            history.sample_node(number * Window::FINE_STEP_S, &metrics, &storage);
-            history.sample_topics(Instant::now(), totals);
+            metrics.clients.sample(Instant::now());
+            let (mut history, now_s) =
+                (lock(&metrics.traffic_history), number * Window::FINE_STEP_S);
+            history.sample_node(now_s, &metrics, &storage);
+            history.sample_topics(Instant::now(), now_s, totals);
             let delay_ms = (number + 1) * SAMPLE_INTERVAL_MS - now_ms();
             Duration::from_millis(delay_ms.clamp(1, 2 * SAMPLE_INTERVAL_MS).unsigned_abs())
         })?;
@@ -44,16 +46,30 @@ impl Broker {
         Ok(())
     }
 
-    /// Builds the report. It names only topics and groups that the user may describe.
+    /// Builds the report. It names only topics and groups that the user may describe, and
+    /// other users' clients only with Describe on the cluster.
     pub(crate) fn activity_report(
         &self,
         context: &RequestContext,
-        query: &ActivityQuery,
+        mut query: ActivityQuery,
     ) -> ActivityReport {
+        if !context.is_from_console() {
+            // The other parts are large, and their windows are not validated.
+            query = ActivityQuery { client_rates: query.client_rates, ..ActivityQuery::default() };
+        }
         let mut report = match self.may_list(context, Resource::CLUSTER) {
-            true => self.cluster_activity(context, query),
+            true => self.cluster_activity(context, &query),
             false => ActivityReport::default(),
         };
+        if query.client_rates {
+            let is_own =
+                |(principal, _): &(String, String)| principal == context.principal.as_str();
+            let rates = self.metrics.clients.rates();
+            let visible = rates
+                .iter()
+                .filter(|it| report.may_describe_cluster || it.client.as_ref().is_some_and(is_own));
+            report.client_rates = Some(visible.cloned().collect());
+        }
         if query.lags {
             let current = Arc::clone(&lock(&self.metrics.coordinator.lag_history).current);
             let dormant = Arc::clone(&lock(&self.metrics.coordinator.lag_history).dormant);
@@ -76,6 +92,9 @@ impl Broker {
         report.lacks_controller = self.raft.status().leader.is_none();
         if let Some(window) = query.traffic {
             report.traffic = lock(&self.metrics.traffic_history).intervals(window);
+        }
+        if let Some((topic, window)) = query.topic_traffic.as_ref().filter(|it| is_visible(&it.0)) {
+            report.traffic = lock(&self.metrics.traffic_history).topic_intervals(topic, *window);
         }
         if query.topic_rates {
             let rates = Arc::clone(&lock(&self.metrics.traffic_history).topic_rates);

@@ -119,7 +119,7 @@ fn dispatch(
     let mut context = RequestContext::new(header, bytes, origin, principal, now);
     context.quotas = quotas;
     broker.record_if_anonymous(&context);
-    context.list_connection(&broker.metrics);
+    context.count_for_client(&broker.metrics);
     if throttling::is_console_write_over_quota(&context) {
         return super::handlers::produce::reject_over_quota(broker, context, body);
     }

@@ -20,7 +20,8 @@ use super::forwarding::RawRequest;
 use crate::{
     metadata::controller_handle::FailureSlot,
     metrics::{
-        BrokerMetrics, activity::connected_clients::ListedConnection,
+        BrokerMetrics,
+        activity::{client_load::LoadCounters, connected_clients::ListedConnection},
         client_software::CountedConnection,
     },
     partition::rejected_batches::Rejections,
@@ -164,13 +165,22 @@ impl RequestContext {
         matches!(self.header.api_key, ApiVersions | SaslHandshake | SaslAuthenticate)
     }
 
-    /// Adds the request's connection to the list of connected clients, unless it is there.
-    pub fn list_connection(&self, metrics: &BrokerMetrics) {
+    /// Counts the request for its client, which the connection's first request adds to the list.
+    pub fn count_for_client(&self, metrics: &BrokerMetrics) {
         if !self.precedes_login() && !self.is_from_console() {
             let ClientConnection { info, state } = self.connection();
             let client_id = || self.header.client_id.as_deref().unwrap_or_default();
-            state.listed.get_or_init(|| metrics.clients.add(info, &self.principal, client_id()));
+            let add = || metrics.clients.add(info, &self.principal, client_id());
+            let produce_bytes =
+                (self.header.api_key == ApiKey::Produce).then_some(self.frame_bytes);
+            state.listed.get_or_init(add).load.requested(produce_bytes);
         }
+    }
+
+    /// Returns the counters of the request's client, if that is listed on this node.
+    pub fn client_load(&self) -> Option<&LoadCounters> {
+        let Origin::Connection(connection) = &self.origin else { return None };
+        connection.state.listed.get().map(|listed| &*listed.load)
     }
 
     /// As [`Rejections::on_stale_request`]. A forwarded request has no connection to close.

@@ -100,6 +100,7 @@ impl RequestContext {
     /// Counts the records of a Fetch response, returns its `throttle_time_ms`, and mutes the
     /// connection.
     pub fn throttle_fetch(&self, record_bytes: u64) -> i32 {
+        self.client_load().inspect(|load| load.fetched(record_bytes));
         let Some(quotas) = &self.quotas else { return 0 };
         quotas.record(QuotaKind::Fetch, record_bytes as f64);
         self.mute(quotas.throttle(QuotaKind::Fetch).min(PAUSE_MAX).max(request_pause(quotas)))
@@ -124,7 +125,9 @@ impl RequestContext {
     /// Stops handling the connection's requests for `pause`, and returns it in milliseconds.
     fn mute(&self, pause: Duration) -> i32 {
         if let (Origin::Connection(connection), false) = (&self.origin, pause.is_zero()) {
-            connection.info.mute_until(Instant::now() + pause);
+            let now = Instant::now();
+            connection.info.mute_until(now + pause);
+            self.client_load().inspect(|load| load.paused(now, pause));
         }
         milliseconds(pause)
     }

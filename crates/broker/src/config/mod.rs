@@ -201,6 +201,12 @@ settings! {
         /// Further host names under which browsers may open the console, such as that of a proxy.
         /// IP addresses, localhost and this node's advertised hosts always work.
         console_hosts: String = "console.hosts", Kind::List(&[]), "";
+        /// The URL of a Confluent-compatible schema registry, with which the console decodes Avro,
+        /// Protobuf and JSON Schema records.
+        console_schema_registry_url: String = "console.schema.registry.url", Kind::Text, "";
+        /// A properties file with the registry's login and TLS settings: `basic.auth.user.info`
+        /// and `schema.registry.ssl.*`, as for Confluent's clients.
+        console_schema_registry_config: String = "console.schema.registry.config", Kind::Text, "";
         /// The format of log lines: text for people, or one JSON object per line for programs. What
         /// a node prints on standard output is always text.
         logging_format: String = "logging.format", Kind::Choice(&["plain", "json"]), "plain";

@@ -10,6 +10,8 @@ mod remove;
 use clap::Subcommand;
 use tidelog_admin::command_error::Failure;
 
+use crate::{json_preview, reassignment::MOVE_LISTS};
+
 const LIFE_CYCLE: &str = "\
 Turn one node into three. Stop it, and start it again with these flags. Then start two new nodes in
 the same way, each with its own id and host name, and an empty directory:
@@ -57,11 +59,17 @@ pub enum ClusterCommand {
 
 pub(crate) async fn run(command: &ClusterCommand) -> Result<(), Failure> {
     match command {
-        ClusterCommand::Rebalance(args) => rebalance::run(args).await,
-        ClusterCommand::Remove(args) => remove::run(args).await,
+        ClusterCommand::Rebalance(args) => {
+            json_preview::run((args.output, args.change), MOVE_LISTS, rebalance::run(args)).await
+        }
+        ClusterCommand::Remove(args) => {
+            json_preview::run((args.output, args.change), MOVE_LISTS, remove::run(args)).await
+        }
         ClusterCommand::Moves(args) => moves::run(args).await,
         ClusterCommand::CanStop(args) => can_stop::run(args).await,
-        ClusterCommand::Recover(args) => recover::run(args).await,
+        ClusterCommand::Recover(args) => {
+            json_preview::run((args.output, args.change), &["partitions"], recover::run(args)).await
+        }
         ClusterCommand::FinalizeUpgrade(args) => finalize_upgrade::run(args).await,
     }
 }

@@ -9,7 +9,7 @@ use tidelog_balancer::Goal;
 
 use crate::{
     cluster_connection::connect,
-    common_args::BrokerArgs,
+    common_args::{BrokerArgs, Output},
     prompt::ChangeArgs,
     reassignment::{ReassignArgs, execute, proposal::Proposal},
 };
@@ -34,6 +34,9 @@ pub struct RebalanceArgs {
     /// Whether to ask.
     #[command(flatten)]
     pub change: ChangeArgs,
+    /// The format of the preview
+    #[arg(long, short, value_enum, default_value_t)]
+    pub output: Output,
     /// The brokers.
     #[command(flatten)]
     pub brokers: BrokerArgs,

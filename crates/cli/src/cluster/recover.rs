@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
 use kafka_protocol::messages::{ElectLeadersRequest, elect_leaders_request::TopicPartitions};
+use serde_json::{Value, json};
 use tidelog_admin::{
     cluster_facts::{PartitionFacts, QuorumFacts, broker_list, partition_list},
     command_error::{Exit, Failure},
@@ -17,7 +18,8 @@ use tidelog_types::ErrorCode;
 use self::replica_logs::{OfflinePartition, ReplicaLog};
 use crate::{
     cluster_connection::collect,
-    common_args::BrokerArgs,
+    common_args::{BrokerArgs, Output},
+    json_preview,
     output::{self, Align, format_table},
     prompt::ChangeArgs,
 };
@@ -34,6 +36,9 @@ pub struct RecoverArgs {
     /// Whether to ask.
     #[command(flatten)]
     pub change: ChangeArgs,
+    /// The format of the preview
+    #[arg(long, short, value_enum, default_value_t)]
+    pub output: Output,
     /// The brokers.
     #[command(flatten)]
     pub brokers: BrokerArgs,
@@ -45,6 +50,7 @@ pub(crate) async fn run(args: &RecoverArgs) -> Result<(), Failure> {
         return output::text("no partition is offline\n");
     }
     output::text(&preview(&offline))?;
+    json_preview::add(|| json!({ "partitions": Value::from_iter(offline.iter().map(to_json)) }));
     let (electable, stranded): (Vec<_>, Vec<_>) =
         offline.iter().partition(|partition| partition.expected_leader().is_some());
     if !electable.is_empty() {
@@ -135,18 +141,41 @@ fn preview(offline: &[OfflinePartition]) -> String {
     text
 }
 
-fn replica_row(partition: &OfflinePartition, replica: &ReplicaLog) -> Vec<String> {
-    let state = match replica {
+fn to_json(partition: &OfflinePartition) -> Value {
+    let replicas = partition.replicas.iter().map(|replica| {
+        json!({
+            "broker": replica.broker,
+            "state": state_of(replica),
+            "complete": replica.is_complete,
+            "end_offset": replica.end_offset,
+            "last_epoch": replica.last_epoch,
+            "bytes": replica.bytes,
+        })
+    });
+    json!({
+        "topic": partition.state.topic,
+        "partition": partition.state.index,
+        "replicas": Value::from_iter(replicas),
+        "new_leader": partition.expected_leader().map(|leader| leader.broker),
+        "consequence": consequence(partition),
+    })
+}
+
+fn state_of(replica: &ReplicaLog) -> &'static str {
+    match replica {
         ReplicaLog { is_running: false, .. } => "down",
         ReplicaLog { is_suspect: true, .. } => "suspect",
         ReplicaLog { is_damaged: true, .. } => "damaged",
         _ => "up",
-    };
+    }
+}
+
+fn replica_row(partition: &OfflinePartition, replica: &ReplicaLog) -> Vec<String> {
     let known = |text: Option<String>| text.unwrap_or_else(|| NONE.to_owned());
     vec![
         partition.name(),
         replica.broker.to_string(),
-        state.to_owned(),
+        state_of(replica).to_owned(),
         if replica.is_complete { "yes" } else { "no" }.to_owned(),
         known(replica.end_offset.map(|offset| offset.to_string())),
         known(replica.last_epoch.map(|epoch| epoch.to_string())),

@@ -24,7 +24,7 @@ use tidelog_types::{BrokerId, ErrorCode};
 
 use crate::{
     cluster_connection::{collect, connect},
-    common_args::BrokerArgs,
+    common_args::{BrokerArgs, Output},
     output,
     prompt::ChangeArgs,
     reassignment::{
@@ -70,6 +70,9 @@ pub struct RemoveArgs {
     /// Whether to ask.
     #[command(flatten)]
     pub change: ChangeArgs,
+    /// The format of the preview
+    #[arg(long, short, value_enum, default_value_t)]
+    pub output: Output,
     /// The brokers.
     #[command(flatten)]
     pub brokers: BrokerArgs,

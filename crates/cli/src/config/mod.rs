@@ -12,6 +12,7 @@ use tidelog_admin::{
     config::{
         requests,
         settings::{Change, Settings},
+        units::parse_setting,
     },
     name_suggestions,
     text::parse_pair,
@@ -21,6 +22,7 @@ use tidelog_types::topic_settings::TopicSettings;
 
 use crate::{
     common_args::{BrokerArgs, Output},
+    json_preview,
     output::note,
     prompt::ChangeArgs,
 };
@@ -42,6 +44,7 @@ The value is stored in the cluster. It survives restarts, and overrides files an
 
 Examples:
   tidelog config set auto.create.topics.enable=false
+  tidelog config set log.retention.ms=7d log.retention.bytes=10GiB
   tidelog config set logging.level=debug --node 2 --yes";
 
 /// The subcommands of `tidelog config` that connect to a cluster.
@@ -108,6 +111,9 @@ pub struct TargetArgs {
     /// Whether to ask.
     #[command(flatten)]
     pub change: ChangeArgs,
+    /// The format of the preview
+    #[arg(long, short, value_enum, default_value_t)]
+    pub output: Output,
     /// The brokers.
     #[command(flatten)]
     pub brokers: BrokerArgs,
@@ -116,20 +122,24 @@ pub struct TargetArgs {
 pub(crate) async fn run(command: &BrokerConfigCommand) -> Result<(), Failure> {
     match command {
         BrokerConfigCommand::Get(args) => get::run(args).await,
-        BrokerConfigCommand::Set(args) => {
-            set_unset::run(&args.target, parse_pairs(&args.pairs)?).await
-        }
+        BrokerConfigCommand::Set(args) => change(&args.target, parse_pairs(&args.pairs)?).await,
         BrokerConfigCommand::Unset(args) => {
             let changes = args.keys.iter().map(|key| Change::unset(key));
-            set_unset::run(&args.target, changes.collect()).await
+            change(&args.target, changes.collect()).await
         }
     }
 }
 
+async fn change(args: &TargetArgs, changes: Vec<Change>) -> Result<(), Failure> {
+    let flags = (args.output, args.change);
+    json_preview::run(flags, preview::SETTING_LISTS, set_unset::run(args, changes)).await
+}
+
 /// Parses the pairs here, because clap's error would quote a malformed one, which may be a secret.
 fn parse_pairs(pairs: &[String]) -> Result<Vec<Change>, Failure> {
-    let parse = |(number, text): (usize, &String)| match parse_pair(text) {
+    let parse = |(number, text): (usize, &String)| match parse_setting(text) {
         Ok((key, value)) => Ok(Change::set(&key, &value)),
+        Err(why) if parse_pair(text).is_ok() => Err(Failure::new(Exit::Usage, why)),
         Err(why) => Err(Failure::new(Exit::Usage, format!("argument {number}: {why}"))
             .tip("join each key and its value with =, as in auto.create.topics.enable=false")),
     };

@@ -6,7 +6,13 @@ use tidelog_admin::{
     text::{abbreviated_list, printable},
 };
 
-use crate::output::{self, Align, format_table};
+use crate::{
+    json_preview,
+    output::{self, Align, format_table},
+};
+
+/// The lists in the JSON preview of settings.
+pub(crate) const SETTING_LISTS: &[&str] = &["changes", "warnings"];
 
 fn show_names(names: &[String]) -> String {
     match abbreviated_list(names) {
@@ -17,6 +23,7 @@ fn show_names(names: &[String]) -> String {
 
 /// Prints the table to standard output, and the warnings to standard error.
 pub(crate) fn print_preview(preview: &Preview) -> Result<(), Failure> {
+    json_preview::add(|| preview.to_json());
     if !preview.rows.is_empty() {
         let columns = ["setting", "old", "new", preview.kind].map(|name| (name, Align::Left));
         let row = |(row, names): (&[String; 3], &Vec<String>)| {

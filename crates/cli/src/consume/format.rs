@@ -2,11 +2,10 @@
 
 use std::io::{self, Write};
 
-use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
-use serde_json::{Map, Value, json};
 use tidelog_admin::offset_argument::local_time;
 use tidelog_protocol::record_iterator::KeyedRecord;
+use tidelog_records::{DecodedRecord, Field, json_line};
 
 use crate::common_args::unescape;
 
@@ -105,14 +104,16 @@ impl Format {
         &self,
         out: &mut impl Write,
         source: RecordSource<'_>,
-        record: &KeyedRecord,
+        (record, decoded): (&KeyedRecord, Option<&DecodedRecord<'_>>),
         null: &str,
     ) -> io::Result<()> {
         match self {
-            Format::Json => writeln!(out, "{}", to_json(source, record)),
-            Format::Text(tokens) => {
-                tokens.iter().try_for_each(|token| token.write(out, source, record, null))
+            Format::Json => {
+                writeln!(out, "{}", json_line((source.topic, source.partition), record, decoded))
             }
+            Format::Text(tokens) => tokens
+                .iter()
+                .try_for_each(|token| token.write(out, source, (record, decoded), null)),
         }
     }
 }
@@ -122,16 +123,20 @@ impl Token {
         &self,
         out: &mut impl Write,
         source: RecordSource<'_>,
-        record: &KeyedRecord,
+        (record, decoded): (&KeyedRecord, Option<&DecodedRecord<'_>>),
         null: &str,
     ) -> io::Result<()> {
-        let or_null =
-            |bytes: &Option<Bytes>| bytes.clone().unwrap_or_else(|| null.to_owned().into());
+        let mut write_field = |bytes: &Option<Bytes>, field: Option<&Field<'_>>| match field
+            .and_then(Field::converted_text)
+        {
+            Some(text) => out.write_all(text.as_bytes()),
+            None => out.write_all(bytes.as_deref().unwrap_or(null.as_bytes())),
+        };
         let length = |bytes: &Option<Bytes>| bytes.as_ref().map_or(-1, |bytes| bytes.len() as i64);
         match self {
             Token::Text(text) => out.write_all(text.as_bytes()),
-            Token::Value => out.write_all(&or_null(&record.value)),
-            Token::Key => out.write_all(&or_null(&record.key)),
+            Token::Value => write_field(&record.value, decoded.and_then(|it| it.value.as_ref())),
+            Token::Key => write_field(&record.key, decoded.and_then(|it| it.key.as_ref())),
             Token::Headers => write_headers(out, record, null),
             Token::Topic => out.write_all(source.topic.as_bytes()),
             Token::Partition => write!(out, "{}", source.partition),
@@ -157,37 +162,9 @@ fn write_headers(out: &mut impl Write, record: &KeyedRecord, null: &str) -> io::
     Ok(())
 }
 
-/// Converts a record to the JSON that `produce --input json` reads. Bytes that are not UTF-8 go in
-/// a `_base64` field.
-fn to_json(source: RecordSource<'_>, record: &KeyedRecord) -> Value {
-    let mut fields = Map::new();
-    fields.insert("topic".to_owned(), json!(source.topic));
-    fields.insert("partition".to_owned(), json!(source.partition));
-    fields.insert("offset".to_owned(), json!(record.info.offset.0));
-    fields.insert("timestamp".to_owned(), json!(record.info.timestamp_ms));
-    put_bytes(&mut fields, "key", record.key.as_ref());
-    put_bytes(&mut fields, "value", record.value.as_ref());
-    let header = |(name, value): (Bytes, Option<Bytes>)| {
-        let mut header = Map::new();
-        header.insert("name".to_owned(), json!(String::from_utf8_lossy(&name)));
-        put_bytes(&mut header, "value", value.as_ref());
-        Value::Object(header)
-    };
-    fields.insert("headers".to_owned(), record.headers.iter().map(header).collect());
-    Value::Object(fields)
-}
-
-fn put_bytes(fields: &mut Map<String, Value>, name: &str, bytes: Option<&Bytes>) {
-    let (name, value) = match bytes.map(|bytes| (bytes, str::from_utf8(bytes))) {
-        None => (name.to_owned(), Value::Null),
-        Some((_, Ok(text))) => (name.to_owned(), json!(text)),
-        Some((bytes, Err(_))) => (format!("{name}_base64"), json!(BASE64_STANDARD.encode(bytes))),
-    };
-    fields.insert(name, value);
-}
-
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
     use tidelog_protocol::{batch_builder::BatchBuilder, record_iterator::Records};
 
     use super::*;
@@ -200,7 +177,7 @@ mod tests {
         let record = records.keyed().next().expect("one").expect("a good record");
         let mut out = Vec::new();
         let source = RecordSource { topic: "t", partition: 3 };
-        format.write(&mut out, source, &record, "NULL").expect("memory");
+        format.write(&mut out, source, (&record, None), "NULL").expect("memory");
         String::from_utf8(out).expect("text")
     }
 

@@ -1,12 +1,14 @@
-//! `tidelog consume`: prints a topic's records from a start position, up to an end or indefinitely.
+//! `tidelog consume`: prints the records of topics from a start position, up to an end or indefinitely.
 
 mod format;
+mod printer;
 mod share_member;
 mod stable_offsets;
 
-use std::io::{self, BufWriter, Write as _};
+use std::{collections::BTreeSet, io, slice};
 
 use clap::{Args, ValueEnum};
+use futures_util::future::join_all;
 use tidelog_admin::{
     command_error::{Exit, Failure},
     consume::{
@@ -20,9 +22,13 @@ use tidelog_admin::{
     transaction::show_partitions,
 };
 use tidelog_client::{Cluster, shutdown_signal};
-use tokio::select;
+use tidelog_protocol::record_iterator::KeyedRecord;
+use tokio::{select, sync::Mutex};
 
-use self::format::{Format, PLACEHOLDERS, RecordSource, Token};
+use self::{
+    format::{Format, PLACEHOLDERS, RecordSource, Token},
+    printer::Printer,
+};
 use crate::{
     cluster_connection::connect,
     common_args::{BrokerArgs, parse_separator},
@@ -31,6 +37,9 @@ use crate::{
 
 /// The maximum number of unreadable partitions listed in an error, after the first.
 const UNREADABLE_LISTED_MAX: usize = 9;
+/// The number and the size of the records that are decoded together.
+const BATCH_RECORDS_MAX: u64 = 1024;
+const BATCH_BYTES_MAX: usize = 1 << 20;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -40,15 +49,17 @@ Examples:
   tidelog consume orders --format '%d %k %s\\n'   with times and keys
   tidelog consume orders --group billing -n 100  the next hundred for this group
   tidelog consume jobs --share-group workers -f  as one of several workers on a queue
-  tidelog consume orders -o json                 for programs";
+  tidelog consume orders -o json                 for programs
+  tidelog consume orders refunds --format '%t %s\\n'
+  tidelog consume orders --schema-registry http://localhost:8081 --filter value.status=paid";
 
 /// Arguments of `tidelog consume`.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct ConsumeArgs {
-    /// The topic
-    #[arg(value_name = "TOPIC")]
-    pub topic: String,
+    /// The topics
+    #[arg(value_name = "TOPIC", required = true)]
+    pub topics: Vec<String>,
     /// Where to begin: start, end, an offset, -N for N records before the end, or a time
     #[arg(long, value_name = "POSITION", default_value = "start",
         value_parser = offset_argument::parse,
@@ -78,6 +89,20 @@ pub struct ConsumeArgs {
     #[arg(long, short = 'F', value_name = "TEXT", conflicts_with_all = ["key_separator", "output"],
           help = format!("Print each record in this format: {PLACEHOLDERS}"))]
     pub format: Option<String>,
+    /// Print only records that contain this text, or that meet a condition such as
+    /// value.status=paid, key=7 or header.source=shop; if repeated, all must match
+    #[arg(long, value_name = "TEXT", conflicts_with = "share_group", allow_hyphen_values = true)]
+    pub filter: Vec<String>,
+    /// Decode Avro, Protobuf and JSON Schema records with this Confluent-compatible registry.
+    /// --command-config has its login and TLS settings
+    #[arg(long, value_name = "URL", env = "TIDELOG_SCHEMA_REGISTRY", hide_env_values = true)]
+    pub schema_registry: Option<String>,
+    /// How keys are read: auto, text, json, hex or integer
+    #[arg(long, value_name = "FORMAT", default_value = "auto")]
+    pub key_format: tidelog_records::Format,
+    /// How values are read: auto, text, json, hex or integer
+    #[arg(long, value_name = "FORMAT", default_value = "auto")]
+    pub value_format: tidelog_records::Format,
     /// What to print for a key or value that is null
     #[arg(long, value_name = "TEXT", default_value = "")]
     pub null: String,
@@ -109,13 +134,28 @@ pub enum ConsumeOutput {
 }
 
 pub(crate) async fn run(args: &ConsumeArgs) -> Result<(), Failure> {
-    let format = args.format()?;
-    if let Some(group) = &args.share_group {
-        return share_member::run(args, group, &format).await;
+    let printer = Printer::new(args)?;
+    let topics = Vec::from_iter(BTreeSet::from_iter(&args.topics));
+    match (&args.share_group, &topics[..]) {
+        (Some(group), [topic]) => return share_member::run(args, (group, topic), printer).await,
+        (Some(_), _) => return Err(Failure::new(Exit::Usage, "--share-group reads one topic")),
+        (None, _) => {}
     }
-    let (reader, committed) = open(args).await?;
+    let mut opened = Vec::new();
+    for topic in topics {
+        opened.push((topic, open(args, topic).await?));
+    }
     shutdown_signal::listen(|| ())?;
-    print(args, &format, reader, committed).await
+    let printer = &Mutex::new(printer);
+    let readers = opened.into_iter().map(|(topic, (reader, committed))| async move {
+        let result = print(args, topic, printer, reader, committed).await;
+        // With `--follow`, the error would never be shown otherwise.
+        if result.is_err() && args.follow {
+            printer.lock().await.remaining = 0;
+        }
+        result
+    });
+    join_all(readers).await.into_iter().collect()
 }
 
 /// Writes the records of a stored batch, from offset `start` on, as `consume -o json` does.
@@ -133,7 +173,7 @@ pub fn write_batch_json(
     log.apply_fetch(batch.into(), &[], i64::MAX).map_err(invalid)?;
     while log.peek().map_err(invalid)?.is_some() {
         let record = log.pop().expect("a peeked record must still be buffered");
-        Format::Json.write(out, RecordSource { topic, partition }, &record, "")?;
+        Format::Json.write(out, RecordSource { topic, partition }, (&record, None), "")?;
     }
     Ok(())
 }
@@ -154,10 +194,10 @@ impl ConsumeArgs {
 }
 
 /// Resolves the start and end offset of each partition, and fetches the group's committed offsets.
-async fn open(args: &ConsumeArgs) -> Result<(Reader, Offsets), Failure> {
+async fn open(args: &ConsumeArgs, topic: &String) -> Result<(Reader, Offsets), Failure> {
     let mut cluster = connect(&args.brokers).await?;
-    cluster.find_topics(std::slice::from_ref(&args.topic)).await?;
-    let partitions: Vec<Partition> = select_partitions(&cluster, &args.topic, &args.partition)?;
+    cluster.find_topics(slice::from_ref(topic)).await?;
+    let partitions: Vec<Partition> = select_partitions(&cluster, topic, &args.partition)?;
     let isolation = match args.read_uncommitted {
         true => Isolation::ReadUncommitted,
         false => Isolation::ReadCommitted,
@@ -182,7 +222,7 @@ async fn open(args: &ConsumeArgs) -> Result<(Reader, Offsets), Failure> {
         PartitionBuffer::new(partition.1, *start, (!args.follow).then_some(end), log_end)
     };
     let logs: Vec<PartitionBuffer> = starts.iter().map(log).collect();
-    Ok((Reader::new(cluster, args.topic.clone(), isolation, logs, ReadLimits::COMMAND), committed))
+    Ok((Reader::new(cluster, topic.clone(), isolation, logs, ReadLimits::COMMAND), committed))
 }
 
 /// Explains why the command will stop before the newest records of some partitions.
@@ -223,25 +263,29 @@ fn ignore_unavailable(result: Result<(), Failure>) -> Result<(), Failure> {
 
 async fn print(
     args: &ConsumeArgs,
-    format: &Format,
+    topic: &str,
+    printer: &Mutex<Printer>,
     mut reader: Reader,
     mut committed: Offsets,
 ) -> Result<(), Failure> {
-    let mut out = BufWriter::new(io::stdout().lock());
-    let mut remaining = args.max.unwrap_or(u64::MAX);
+    let prefix = if args.topics.len() > 1 { format!("{topic}: ") } else { String::new() };
     let mut refresh_timer = tokio::time::interval(REFRESH_INTERVAL);
     refresh_timer.reset();
     let mut read = Ok(());
-    while remaining > 0 && read.is_ok() && !reader.is_done() && !shutdown_signal::is_requested() {
-        reader.notes.drain(..).for_each(|text| note(&text));
-        if let Some((partition, record)) = reader.next_record() {
-            let source = RecordSource { topic: &args.topic, partition };
-            format.write(&mut out, source, &record, &args.null)?;
-            remaining -= 1;
+    while read.is_ok() && !reader.is_done() && !shutdown_signal::is_requested() {
+        reader.notes.drain(..).for_each(|text| note(&format!("{prefix}{text}")));
+        let mut printer = printer.lock().await;
+        if printer.remaining == 0 {
+            break;
+        }
+        let (partitions, records) = take_records(&mut reader, printer.remaining);
+        if !records.is_empty() {
+            printer.print(topic, &partitions, &records).await?;
             continue;
         }
         // Flush before blocking, so that records already fetched appear at once.
-        out.flush()?;
+        printer.flush()?;
+        drop(printer);
         read = select! {
             biased;
             () = shutdown_signal::requested() => Ok(()),
@@ -251,8 +295,9 @@ async fn print(
             }
         };
     }
-    out.flush()?;
-    reader.notes.drain(..).for_each(|text| note(&text));
+    printer.lock().await.flush()?;
+    let remaining = printer.lock().await.remaining;
+    reader.notes.drain(..).for_each(|text| note(&format!("{prefix}{text}")));
     if let Some(group) = &args.group {
         // Commit even after a read error: printed records count as consumed.
         read = read.and(reader.commit(group, &mut committed).await);
@@ -264,10 +309,25 @@ async fn print(
     match std::mem::take(&mut reader.failed).as_slice() {
         [first, others @ ..] if remaining > 0 => {
             let is_offline = reader.is_offline(first.partition).await;
-            Err(unreadable(args, first, others, is_offline))
+            Err(unreadable(args, topic, first, others, is_offline))
         }
         _ => Ok(()),
     }
+}
+
+/// Takes fetched records, and their partitions. A group commits what was taken, so that is no more
+/// than can still be printed.
+fn take_records(reader: &mut Reader, remaining: u64) -> (Vec<i32>, Vec<KeyedRecord>) {
+    let (mut partitions, mut records, mut bytes) = (Vec::new(), Vec::new(), 0);
+    while (records.len() as u64) < remaining.min(BATCH_RECORDS_MAX)
+        && bytes < BATCH_BYTES_MAX
+        && let Some((partition, record)) = reader.next_record()
+    {
+        bytes += record.key.iter().chain(&record.value).map(|it| it.len()).sum::<usize>();
+        partitions.push(partition);
+        records.push(record);
+    }
+    (partitions, records)
 }
 
 /// Runs the periodic tasks of `--follow`: discovers new partitions and commits offsets.
@@ -289,11 +349,11 @@ async fn run_periodic_tasks(
 /// them.
 fn unreadable(
     args: &ConsumeArgs,
+    topic: &str,
     first: &FailedPartition,
     others: &[FailedPartition],
     is_offline: bool,
 ) -> Failure {
-    let topic = &args.topic;
     let describe = |FailedPartition { partition, offset, why }: &FailedPartition| {
         format!("cannot read partition {partition} of {topic} at offset {offset}: {why}")
     };

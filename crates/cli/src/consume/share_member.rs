@@ -4,7 +4,7 @@
 use std::{
     collections::BTreeMap,
     hash::{BuildHasher as _, RandomState},
-    io::{self, BufWriter, Write},
+    io,
     time::{Duration, Instant},
 };
 
@@ -29,10 +29,7 @@ use tidelog_client::{
 };
 use tidelog_types::{ErrorCode, Uuid, share_messages::AcknowledgeType};
 
-use super::{
-    ConsumeArgs,
-    format::{Format, RecordSource},
-};
+use super::{ConsumeArgs, printer::Printer};
 use crate::{cluster_connection::connect, output::note};
 
 const RECORDS_MAX: u64 = 500;
@@ -46,6 +43,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 struct ShareMember<'a> {
     args: &'a ConsumeArgs,
     group: &'a str,
+    topic: &'a String,
+    printer: Printer,
     cluster: Cluster,
     id: StrBytes,
     epoch: i32,
@@ -62,9 +61,13 @@ enum RoundError {
     Fatal(Failure),
 }
 
-pub(super) async fn run(args: &ConsumeArgs, group: &str, format: &Format) -> Result<(), Failure> {
+pub(super) async fn run(
+    args: &ConsumeArgs,
+    (group, topic): (&str, &String),
+    printer: Printer,
+) -> Result<(), Failure> {
     let mut cluster = connect(&args.brokers).await?;
-    cluster.find_topics(std::slice::from_ref(&args.topic)).await?;
+    cluster.find_topics(std::slice::from_ref(topic)).await?;
     if cluster.version::<ShareFetchRequest>(1..=1).is_none() {
         return Err(Failure::new(Exit::Failed, "the broker's release has no share groups"));
     }
@@ -74,6 +77,8 @@ pub(super) async fn run(args: &ConsumeArgs, group: &str, format: &Format) -> Res
     let mut member = ShareMember {
         args,
         group,
+        topic,
+        printer,
         cluster,
         id,
         epoch: 0,
@@ -81,7 +86,7 @@ pub(super) async fn run(args: &ConsumeArgs, group: &str, format: &Format) -> Res
         sessions: BTreeMap::new(),
         printed: 0,
     };
-    let outcome = member.consume(format).await;
+    let outcome = member.consume().await;
     member.epoch = -1;
     // If this fails, the coordinator removes the member when its session ends.
     let _ = tokio::time::timeout(IDLE_TIMEOUT, member.heartbeat()).await;
@@ -92,12 +97,11 @@ pub(super) async fn run(args: &ConsumeArgs, group: &str, format: &Format) -> Res
 }
 
 impl ShareMember<'_> {
-    async fn consume(&mut self, format: &Format) -> Result<(), Failure> {
-        let mut out = BufWriter::new(io::stdout().lock());
+    async fn consume(&mut self) -> Result<(), Failure> {
         let (mut idle_since, mut retries) = (Instant::now(), None);
         while self.remaining() > 0 && !shutdown_signal::is_requested() {
             let printed = self.printed;
-            match self.round(format, &mut out).await {
+            match self.round().await {
                 Ok(()) if self.printed > printed || retries.is_some() => {
                     (idle_since, retries) = (Instant::now(), None);
                 }
@@ -106,7 +110,7 @@ impl ShareMember<'_> {
                 // At the limit, only the last acknowledgement can have failed.
                 Err(RoundError::Retriable(failure)) if self.remaining() > 0 => {
                     retries.get_or_insert(self.cluster.retry.start()).backoff(failure).await?;
-                    self.cluster.refresh(Some(std::slice::from_ref(&self.args.topic))).await?;
+                    self.cluster.refresh(Some(std::slice::from_ref(self.topic))).await?;
                 }
                 Err(RoundError::Retriable(failure) | RoundError::Fatal(failure)) => {
                     return Err(failure);
@@ -117,7 +121,7 @@ impl ShareMember<'_> {
     }
 
     /// Heartbeats, and fetches once from each leader of the assigned partitions.
-    async fn round(&mut self, format: &Format, out: &mut impl Write) -> Result<(), RoundError> {
+    async fn round(&mut self) -> Result<(), RoundError> {
         self.heartbeat().await?;
         if self.assignment.partitions.is_empty() {
             return self.check(ErrorCode::UnknownTopicOrPartition.code(), None);
@@ -125,15 +129,12 @@ impl ShareMember<'_> {
         let mut by_leader: BTreeMap<Option<BrokerId>, Vec<FetchPartition>> = BTreeMap::new();
         for index in &self.assignment.partitions {
             let partition = FetchPartition::default().with_partition_index(*index);
-            by_leader
-                .entry(self.cluster.leader(&self.args.topic, *index))
-                .or_default()
-                .push(partition);
+            by_leader.entry(self.cluster.leader(self.topic, *index)).or_default().push(partition);
         }
         for (leader, partitions) in by_leader.into_iter().rev() {
             match leader {
                 _ if self.remaining() == 0 => break,
-                Some(leader) => self.fetch(leader, partitions, format, out).await?,
+                Some(leader) => self.fetch(leader, partitions).await?,
                 None => self.check(ErrorCode::LeaderNotAvailable.code(), None)?,
             }
         }
@@ -145,7 +146,7 @@ impl ShareMember<'_> {
             .with_group_id(group_id(self.group))
             .with_member_id(self.id.clone())
             .with_member_epoch(self.epoch)
-            .with_subscribed_topic_names(Some(vec![topic_name(&self.args.topic)]));
+            .with_subscribed_topic_names(Some(vec![topic_name(self.topic)]));
         let client = self.cluster.coordinator(CoordinatorType::Group, self.group).await;
         let response = client.map_err(|it| RoundError::Fatal(it.into()))?.call(&request, 1).await;
         // After an error the epoch is 0, with which the member rejoins.
@@ -161,8 +162,6 @@ impl ShareMember<'_> {
         &mut self,
         leader: BrokerId,
         partitions: Vec<FetchPartition>,
-        format: &Format,
-        out: &mut impl Write,
     ) -> Result<(), RoundError> {
         let (topic_id, records) =
             (self.assignment.topic_id, self.remaining().min(RECORDS_MAX) as i32);
@@ -188,9 +187,10 @@ impl ShareMember<'_> {
             self.sessions.insert(leader, (request.topics, epoch.checked_add(1).unwrap_or(1)));
             return Ok(());
         }
-        let printed =
-            fetched().map(|data| self.print(data, format, out)).collect::<io::Result<_>>();
-        let printed = printed.map_err(|error| RoundError::Fatal(error.into()))?;
+        let mut printed = Vec::new();
+        for data in fetched() {
+            printed.push(self.print(data).await.map_err(|error| RoundError::Fatal(error.into()))?);
+        }
         let topic = AcknowledgeTopic::default().with_topic_id(topic_id).with_partitions(printed);
         let request = ShareAcknowledgeRequest::default()
             .with_group_id(request.group_id)
@@ -207,12 +207,7 @@ impl ShareMember<'_> {
     }
 
     /// Prints a partition's acquired records, and returns their acceptance.
-    fn print(
-        &mut self,
-        data: &PartitionData,
-        format: &Format,
-        out: &mut impl Write,
-    ) -> io::Result<AcknowledgePartition> {
+    async fn print(&mut self, data: &PartitionData) -> io::Result<AcknowledgePartition> {
         let (partition, acquired) = (data.partition_index, &data.acquired_records);
         let invalid = |error| io::Error::new(io::ErrorKind::InvalidData, error);
         let mut buffer = PartitionBuffer::new(partition, 0, None, i64::MAX);
@@ -225,12 +220,11 @@ impl ShareMember<'_> {
                 .iter()
                 .any(|it| (it.first_offset..=it.last_offset).contains(&record.info.offset.0))
             {
-                let source = RecordSource { topic: &self.args.topic, partition };
-                format.write(out, source, &record, &self.args.null)?;
+                self.printer.print(self.topic, &[partition], &[record]).await?;
                 self.printed += 1;
             }
         }
-        out.flush()?;
+        self.printer.flush()?;
         let batches = acquired.iter().map(|range| {
             AcknowledgementBatch::default()
                 .with_first_offset(range.first_offset)

@@ -7,9 +7,9 @@ use tidelog_admin::{
     config::{
         requests::{self, Mode, Resource},
         settings::{Change, Origin, check_distinct},
+        units::parse_setting,
     },
     name_suggestions,
-    text::parse_pair,
 };
 
 use crate::{
@@ -33,7 +33,7 @@ pub struct ConfigArgs {
     #[arg(value_name = "GROUP")]
     pub group: String,
     /// The settings to change, and their new values
-    #[arg(value_name = "KEY=VALUE", value_parser = parse_pair)]
+    #[arg(value_name = "KEY=VALUE", value_parser = parse_setting)]
     pub pairs: Vec<(String, String)>,
     /// Remove the group's own value of a setting; can be repeated
     #[arg(long, value_name = "KEY")]

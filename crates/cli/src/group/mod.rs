@@ -33,7 +33,7 @@ const RESET_EXAMPLES: &str = "\
 Stop the group's members first. Without --yes, the command shows what would change and asks.
 
 Examples:
-  tidelog group reset billing --topic orders --to start
+  tidelog group reset billing --to start
   tidelog group reset billing --topic orders --to \"yesterday 12:00\"
   tidelog group reset billing --topic orders --partition 3 --to 1200 --yes";
 
@@ -51,7 +51,7 @@ pub enum GroupCommand {
     /// Shows or changes the settings of a consumer group or share group
     #[command(after_help = config::EXAMPLES)]
     Config(config::ConfigArgs),
-    /// Resets a group's committed offsets in a topic, to an offset or a time
+    /// Resets a group's committed offsets, to an offset or a time
     #[command(after_help = RESET_EXAMPLES)]
     Reset(ResetArgs),
     /// Deletes groups and their offsets
@@ -92,8 +92,8 @@ pub struct ResetArgs {
     /// The group
     #[arg(value_name = "GROUP")]
     pub group: String,
-    /// The topic; can be repeated
-    #[arg(long, short, value_name = "TOPIC", required = true)]
+    /// The topic; can be repeated. By default, every topic in which the group has offsets
+    #[arg(long, short, value_name = "TOPIC")]
     pub topic: Vec<String>,
     /// Limit the command to this partition; can be repeated
     #[arg(long, short, value_name = "NUMBER")]

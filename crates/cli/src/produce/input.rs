@@ -35,6 +35,8 @@ pub(super) struct ParseOptions {
     pub key_separator: Option<String>,
     /// The text that stands for a null key or value.
     pub null: Option<String>,
+    /// The topic's number of partitions, if each record must name one of them.
+    pub kept_partitions: Option<usize>,
 }
 
 /// A chunk of parsed records, or the error that ended the input.
@@ -156,7 +158,15 @@ impl<R: Read> Lines<R> {
 impl ParseOptions {
     fn record(&self, line: Vec<u8>) -> Result<NewRecord, String> {
         if self.input == Input::Json {
-            return read_json(&line);
+            let record = read_json(&line)?;
+            return match (self.kept_partitions, record.partition) {
+                (Some(_), None) => Err("--keep-partitions needs a partition number".to_owned()),
+                (Some(count), Some(partition)) if partition as usize >= count => Err(format!(
+                    "the topic has no partition {partition}, only {count} from 0 on. Give it as \
+                     many as the source has"
+                )),
+                _ => Ok(record),
+            };
         }
         let or_null = |bytes: Vec<u8>| {
             let is_null = self.null.as_ref().is_some_and(|null| null.as_bytes() == bytes);
@@ -174,15 +184,16 @@ impl ParseOptions {
     }
 }
 
-/// Parses a line printed by `consume -o json`. Ignores its topic, partition and offset, which
-/// describe the source.
+/// Parses a line printed by `consume -o json`. Ignores its topic and offset, which describe the
+/// source, and what was decoded from its bytes.
 fn read_json(line: &[u8]) -> Result<NewRecord, String> {
     let fields: Map<String, Value> =
         serde_json::from_slice(line).map_err(|error| format!("expected a JSON object: {error}"))?;
     let mut record = NewRecord::default();
     for (name, value) in fields {
         match name.as_str() {
-            "topic" | "partition" | "offset" => {}
+            "topic" | "offset" | "key_decoded" | "value_decoded" | "key_error" | "value_error" => {}
+            "partition" => record.partition = value.as_u64().and_then(|it| it.try_into().ok()),
             "key" | "key_base64" => record.key = read_bytes(&name, &value)?,
             "value" | "value_base64" => record.value = read_bytes(&name, &value)?,
             "timestamp" => {
@@ -233,7 +244,12 @@ mod tests {
 
     fn options(input: Input, key_separator: Option<&str>, null: Option<&str>) -> ParseOptions {
         let owned = |text: Option<&str>| text.map(str::to_owned);
-        ParseOptions { input, key_separator: owned(key_separator), null: owned(null) }
+        ParseOptions {
+            input,
+            key_separator: owned(key_separator),
+            null: owned(null),
+            kept_partitions: None,
+        }
     }
 
     /// Reads all records as `line key=value`, and returns them with the error that ended the input,

@@ -35,7 +35,7 @@ Examples:
   tidelog produce orders orders.txt               one record for each line of a file
   echo hello | tidelog produce greetings --create
   tidelog produce orders -K : orders.txt          lines such as customer-7:two apples
-  tidelog consume a -o json | tidelog produce b --input json";
+  tidelog consume a -o json | tidelog produce b --input json --keep-partitions";
 
 /// The maximum number of input chunks combined into one write.
 const CHUNKS_MAX: usize = 4;
@@ -68,6 +68,9 @@ pub struct ProduceArgs {
     /// Partition for every record; chosen by their keys if not given
     #[arg(long, short, value_name = "NUMBER")]
     pub partition: Option<i32>,
+    /// With --input json, write each record to the partition that it came from
+    #[arg(long, conflicts_with = "partition")]
+    pub keep_partitions: bool,
     /// Text that stands for null. In a compacted topic, a null value deletes its key
     #[arg(long, value_name = "TEXT")]
     pub null: Option<String>,
@@ -125,11 +128,15 @@ pub(crate) async fn run(args: &ProduceArgs) -> Result<(), Failure> {
     if args.key_separator.is_some() && args.input != Input::Lines {
         return Err(Failure::new(Exit::Usage, "--key-separator requires --input lines"));
     }
+    if args.keep_partitions && args.input != Input::Json {
+        return Err(Failure::new(Exit::Usage, "--keep-partitions requires --input json"));
+    }
     let (writer, partitioner) = open(args).await?;
     let rules = ParseOptions {
         input: args.input,
         key_separator: args.key_separator.clone(),
         null: args.null.clone(),
+        kept_partitions: args.keep_partitions.then_some(partitioner.partitions.len()),
     };
     let chunks = input::read(args.file.as_deref(), rules)?;
     let is_typed = args.file.is_none() && io::stdin().is_terminal();
@@ -183,12 +190,14 @@ struct Producer<'a> {
     last_line: u64,
     /// The time at which to recheck unreachable partitions.
     recheck_at: Instant,
+    /// Whether the user was told that copied records change their partitions.
+    has_noted_moves: bool,
 }
 
 impl<'a> Producer<'a> {
     fn new(args: &'a ProduceArgs, writer: Writer, partitioner: Partitioner) -> Producer<'a> {
         let recheck_at = Instant::now() + RECHECK_INTERVAL;
-        Producer { args, writer, partitioner, last_line: 0, recheck_at }
+        Producer { args, writer, partitioner, last_line: 0, recheck_at, has_noted_moves: false }
     }
 
     /// Writes input chunks as they arrive, until the input ends.
@@ -225,6 +234,9 @@ impl<'a> Producer<'a> {
             if let Some(key) = &self.args.key {
                 record.key = Some(key.clone().into_bytes());
             }
+            if let Some(source) = record.partition.take_if(|_| !self.args.keep_partitions) {
+                self.note_if_moved(record, source);
+            }
             self.last_line = record.line;
         }
         if self.args.partition.is_none() && records.iter().any(|record| record.key.is_none()) {
@@ -236,6 +248,19 @@ impl<'a> Producer<'a> {
         let file = file.map(|file| file.display().to_string());
         let written = self.writer.write(queues).await;
         written.map_err(|incomplete| incomplete.explain(self.last_line, file.as_deref()))
+    }
+
+    /// Notes the first copied record that may not return to its partition. Producers choose
+    /// partitions differently, so a key's old and new records could end up in two.
+    fn note_if_moved(&mut self, record: &NewRecord, source: i32) {
+        let is_expected = self.has_noted_moves || self.args.partition.is_some();
+        if !is_expected && !self.partitioner.chooses(record.key.as_deref(), source) {
+            self.has_noted_moves = true;
+            note(&format!(
+                "records don't keep their partitions, from line {} on; --keep-partitions keeps them",
+                record.line
+            ));
+        }
     }
 
     /// Refreshes the set of reachable partitions when needed, so that records without a key avoid

@@ -26,6 +26,7 @@ use super::{
     throttle,
 };
 use crate::{
+    json_preview,
     output::{self, note},
     prompt::ChangeArgs,
 };
@@ -87,6 +88,7 @@ pub(crate) async fn show(
     if args.throttle.is_some() {
         throttle_settings::check_available(cluster, &proposal.snapshot).await?;
     }
+    json_preview::add(|| preview::to_json(proposal));
     output::text(&preview::format(proposal, args.throttle))
 }
 

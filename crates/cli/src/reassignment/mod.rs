@@ -23,6 +23,9 @@ use tidelog_client::Cluster;
 use self::proposal::{Proposal, partition_names};
 use crate::prompt::ChangeArgs;
 
+/// The lists in the JSON preview of moves.
+pub(crate) const MOVE_LISTS: &[&str] = &["nodes", "moves", "skipped", "notes"];
+
 /// The flags of a command that moves replicas.
 #[derive(Debug, Clone, Copy, Args)]
 pub struct ReassignArgs {

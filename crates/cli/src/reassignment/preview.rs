@@ -2,6 +2,7 @@
 
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
+use serde_json::{Value, json};
 use tidelog_admin::{
     reassignment::{progress::format_duration, snapshot::partition_name},
     text::{NONE, abbreviated_list, bytes, count},
@@ -60,6 +61,41 @@ pub(crate) fn format(proposal: &Proposal, throttle: Option<u64>) -> String {
     let received_max = changes.values().map(|change| change.received_bytes).max().unwrap_or(0);
     let lines = remarks(proposal).into_iter().chain([summary(proposal, throttle, received_max)]);
     lines.fold(text, |text, line| text + &line + "\n")
+}
+
+/// Returns the fields that [`super::MOVE_LISTS`] names, with every move.
+pub(crate) fn to_json(proposal: &Proposal) -> Value {
+    let ids = |ids: &[BrokerId]| Vec::from_iter(ids.iter().map(|id| id.0));
+    let load = |it: NodeLoad| json!({ "replicas": it.replicas, "leaders": it.leaders, "bytes": it.size_bytes });
+    let changes = node_changes(proposal);
+    let nodes = proposal.snapshot.layout.brokers.iter().map(|broker| {
+        let NodeChange { before, after, received_bytes } =
+            changes.get(&broker.id).copied().unwrap_or_default();
+        json!({
+            "node": broker.id.0,
+            "before": load(before),
+            "after": load(after),
+            "received_bytes": received_bytes,
+        })
+    });
+    let moves = proposal.plan.moves.iter().map(|it| {
+        json!({
+            "topic": it.topic,
+            "partition": it.partition,
+            "from": ids(&it.from),
+            "to": ids(&it.to),
+            "bytes_to_copy": it.copied_bytes,
+        })
+    });
+    let skipped = proposal.plan.skipped.iter().map(|it| {
+        json!({ "topic": it.topic, "partition": it.partition, "reason": it.reason.to_string() })
+    });
+    json!({
+        "nodes": Value::from_iter(nodes),
+        "moves": Value::from_iter(moves),
+        "skipped": Value::from_iter(skipped),
+        "notes": remarks(proposal),
+    })
 }
 
 fn node_changes(proposal: &Proposal) -> BTreeMap<BrokerId, NodeChange> {

@@ -2,6 +2,7 @@
 
 use tidelog_admin::{
     command_error::Failure,
+    config::units::parse_bytes,
     reassignment::{
         requests::{self, with_failover},
         throttle_settings::{remove, set},
@@ -10,13 +11,13 @@ use tidelog_admin::{
 use tidelog_client::Cluster;
 
 use super::proposal::Proposal;
-use crate::{output, quota};
+use crate::output;
 
 /// Parses bytes per second, such as `50MB`.
 pub(crate) fn parse_rate(text: &str) -> Result<u64, String> {
     let expected = |_| "expected bytes per second, such as 500000, 50MB or 1GiB".to_owned();
     // The settings are signed 64-bit numbers.
-    quota::parse_bytes(text).map(|rate| (rate as i64).unsigned_abs()).map_err(expected)
+    parse_bytes(text).map(|rate| (rate as i64).unsigned_abs()).map_err(expected)
 }
 
 /// Calls `start` to start the moves of a proposal, under a throttle if there is a `rate`.

@@ -3,13 +3,16 @@
 mod alter;
 mod create_delete;
 mod describe;
+mod move_partition;
 mod trim;
 
 use clap::{ArgGroup, Args, Subcommand};
 use tidelog_admin::{
     command_error::Failure,
+    config::units::parse_setting,
+    log_dirs,
     offset_argument::Position,
-    text::parse_pair,
+    text::{NONE, bytes},
     topic::{ListedTopic, listed},
 };
 
@@ -17,20 +20,22 @@ use crate::{
     backup::restore,
     cluster_connection::connect,
     common_args::{BrokerArgs, Output},
+    config::preview::SETTING_LISTS,
+    json_preview,
     output::{self, Align},
     prompt::ChangeArgs,
-    reassignment::ReassignArgs,
+    reassignment::{MOVE_LISTS, ReassignArgs},
 };
 
 const CREATE_EXAMPLE: &str = "\
 Example:
-  tidelog topic create orders --partitions 4 -c retention.ms=86400000";
+  tidelog topic create orders --partitions 4 -c retention.ms=7d";
 
 const ALTER_EXAMPLES: &str = "\
 The command shows the old and new values, and asks before it changes them.
 
 Examples:
-  tidelog topic alter orders -c retention.ms=86400000
+  tidelog topic alter orders -c retention.ms=7d
   tidelog topic alter orders --unset retention.ms
   tidelog topic alter orders --partitions 12
   tidelog topic alter --all --replicas 3";
@@ -54,7 +59,7 @@ Examples:
 /// The subcommands of `tidelog topic`.
 #[derive(Debug, Subcommand)]
 pub enum TopicCommand {
-    /// Lists the topics
+    /// Lists the topics, with the size of one copy of each
     List(ListArgs),
     /// Creates topics
     #[command(
@@ -66,6 +71,9 @@ pub enum TopicCommand {
     /// Changes the settings of topics, adds partitions, or sets the number of replicas
     #[command(after_help = ALTER_EXAMPLES)]
     Alter(AlterArgs),
+    /// Moves one partition's replicas or its leadership to other nodes
+    #[command(after_help = move_partition::EXAMPLES)]
+    Move(move_partition::MoveArgs),
     /// Deletes a topic's records before an offset or a time
     #[command(after_help = TRIM_EXAMPLES)]
     Trim(TrimArgs),
@@ -104,7 +112,7 @@ pub struct CreateArgs {
     #[arg(alias = "replicas")]
     pub replication_factor: Option<i16>,
     /// A setting of the topics, such as cleanup.policy=compact; can be repeated
-    #[arg(long, short, value_name = "KEY=VALUE", value_parser = parse_pair)]
+    #[arg(long, short, value_name = "KEY=VALUE", value_parser = parse_setting)]
     pub config: Vec<(String, String)>,
     /// Succeed if a topic exists already, and leave it as it is
     #[arg(long)]
@@ -141,8 +149,8 @@ pub struct AlterArgs {
     /// Alter all topics. Only --replicas applies to internal topics, such as __consumer_offsets
     #[arg(long, conflicts_with = "topics")]
     pub all: bool,
-    /// A new value of a setting, such as retention.ms=86400000; can be repeated
-    #[arg(long, short, value_name = "KEY=VALUE", value_parser = parse_pair)]
+    /// A new value of a setting, such as retention.ms=7d; can be repeated
+    #[arg(long, short, value_name = "KEY=VALUE", value_parser = parse_setting)]
     #[arg(group = "changes", conflicts_with = "no_wait")]
     pub config: Vec<(String, String)>,
     /// Reset this setting to the brokers' default; can be repeated
@@ -162,6 +170,9 @@ pub struct AlterArgs {
     /// Whether to ask.
     #[command(flatten)]
     pub change: ChangeArgs,
+    /// The format of the preview
+    #[arg(long, short, value_enum, default_value_t)]
+    pub output: Output,
     /// The brokers.
     #[command(flatten)]
     pub brokers: BrokerArgs,
@@ -227,7 +238,14 @@ pub(crate) async fn run(command: &TopicCommand) -> Result<(), Failure> {
         TopicCommand::List(args) => list(args).await,
         TopicCommand::Create(args) => create_delete::create(args).await,
         TopicCommand::Describe(args) => describe::run(args).await,
-        TopicCommand::Alter(args) => alter::run(args).await,
+        TopicCommand::Alter(args) => {
+            let lists = [SETTING_LISTS, MOVE_LISTS].concat();
+            json_preview::run((args.output, args.change), &lists, alter::run(args)).await
+        }
+        TopicCommand::Move(args) => {
+            json_preview::run((args.output, args.change), MOVE_LISTS, move_partition::run(args))
+                .await
+        }
         TopicCommand::Trim(args) => trim::run(args).await,
         TopicCommand::Delete(args) => create_delete::delete(args).await,
         TopicCommand::Restore(RestoreArgs { topic, new_name, from, common }) => {
@@ -240,9 +258,10 @@ pub(crate) async fn run(command: &TopicCommand) -> Result<(), Failure> {
 async fn list(args: &ListArgs) -> Result<(), Failure> {
     let mut cluster = connect(&args.brokers).await?;
     cluster.refresh(None).await?;
+    let log_dirs = log_dirs::describe(&mut cluster, None).await;
     let topics = listed(&cluster, args.internal);
     if args.output == Output::Json {
-        return output::json(&topics.iter().map(ListedTopic::to_json).collect());
+        return output::json(&topics.iter().map(|topic| topic.to_json(&log_dirs)).collect());
     }
     if topics.is_empty() {
         output::note(
@@ -250,10 +269,17 @@ async fn list(args: &ListArgs) -> Result<(), Failure> {
         );
         return Ok(());
     }
-    let columns =
-        [("topic", Align::Left), ("partitions", Align::Right), ("replicas", Align::Right)];
+    let remote_bytes = |it: &ListedTopic<'_>| log_dirs.remote_bytes(it.name, it.partitions);
+    let is_tiered = topics.iter().any(|it| remote_bytes(it).is_some());
+    let mut columns = vec![("topic", Align::Left)];
+    let sizes: &[&str] = if is_tiered { &["local size", "remote size"] } else { &["size"] };
+    columns.extend(["partitions", "replicas"].iter().chain(sizes).map(|it| (*it, Align::Right)));
     let row = |it: ListedTopic<'_>| {
-        vec![it.name.to_owned(), it.partitions.len().to_string(), it.replicas().to_string()]
+        let names =
+            [it.name.to_owned(), it.partitions.len().to_string(), it.replicas().to_string()];
+        let sizes = [it.bytes(&log_dirs), remote_bytes(&it)];
+        let sizes = sizes.map(|size| size.map_or(NONE.to_owned(), bytes));
+        names.into_iter().chain(sizes).take(columns.len()).collect()
     };
     output::table(&columns, topics.into_iter().map(row))
 }

@@ -2,7 +2,6 @@
 
 use maud::{Markup, html};
 use serde_json::Value;
-use tidelog_admin::session::parse_pair;
 
 use crate::{
     page::{PageError, PageResult, Refresh, View, error_box, redirect, show},
@@ -57,10 +56,14 @@ pub(crate) async fn serve(
 }
 
 /// Parses a field that has one `KEY=VALUE` on each line.
-pub(crate) fn pairs(form: &Fields, name: &str) -> Result<Vec<(String, String)>, PageError> {
+pub(crate) fn pairs(
+    form: &Fields,
+    name: &str,
+    parse: impl Fn(&str) -> Result<(String, String), String>,
+) -> Result<Vec<(String, String)>, PageError> {
     let lines = (1..).zip(form.get(name).lines()).filter(|(_, line)| !line.trim().is_empty());
     let invalid = |number, why| PageError::invalid(&format!("{name}, line {number}"), why);
-    lines.map(|(number, line)| parse_pair(line).map_err(|why| invalid(number, why))).collect()
+    lines.map(|(number, line)| parse(line).map_err(|why| invalid(number, why))).collect()
 }
 
 /// Renders a form that posts to its own page, with the `error` in the page's data.
@@ -92,6 +95,17 @@ pub(crate) fn input(fields: &Fields, name: &str, label: &str, hint: &str) -> Mar
     let value = fields.get(name);
     html! {
         label { (label) input name=(name) value=(value) placeholder=(hint) spellcheck="false"; }
+    }
+}
+
+pub(crate) fn select(fields: &Fields, name: &str, label: &str, options: &[&str]) -> Markup {
+    html! {
+        label {
+            (label)
+            select name=(name) {
+                @for option in options { option selected[fields.get(name) == *option] { (option) } }
+            }
+        }
     }
 }
 

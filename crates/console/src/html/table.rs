@@ -33,6 +33,8 @@ pub(crate) enum Cell {
     Bytes,
     ByteRate,
     Rate,
+    /// A share from 0 to 1, which is a warning unless it is 0.
+    Throttling,
     Seconds,
     Milliseconds,
     /// Milliseconds since 1970.
@@ -40,6 +42,7 @@ pub(crate) enum Cell {
     State,
     Topic,
     Group,
+    Node,
     /// A function of the whole row.
     Custom(fn(&Value) -> Markup),
 }
@@ -219,13 +222,16 @@ impl Cell {
                 Cell::State => span class={ "badge " (tone(text)) } { (name(text)) },
                 Cell::Topic => a href=(urls::topic(text)) { (name(text)) },
                 Cell::Group => a href=(urls::group(text)) { (name(text)) },
+                Cell::Node => a href=(urls::node(number as i64)) { (value) },
+                Cell::Throttling if number > 0.0 => span.badge.warning { ((100.0 * number).ceil()) "%" },
+                Cell::Throttling => "0%",
             }
         }
     }
 
     fn is_number(self) -> bool {
-        use Cell::{ByteRate, Bytes, Count, Id, Milliseconds, Rate, Seconds};
-        matches!(self, Id | Count | Bytes | ByteRate | Rate | Seconds | Milliseconds)
+        use Cell::{ByteRate, Bytes, Count, Id, Milliseconds, Rate, Seconds, Throttling};
+        matches!(self, Id | Count | Bytes | ByteRate | Rate | Seconds | Milliseconds | Throttling)
     }
 }
 

@@ -3,6 +3,7 @@
 use maud::{Markup, html};
 use serde_json::Value;
 use tidelog_admin::session::is_control;
+use tidelog_records::json::tokens;
 
 use super::string;
 
@@ -21,16 +22,54 @@ pub(crate) fn name(name: &str) -> Markup {
 
 /// Renders text whose line breaks and tabs are kept, and marks each occurrence of `search`.
 pub(crate) fn block(text: &str, search: &str) -> Markup {
+    marked([("", text)], text, search)
+}
+
+/// Renders JSON as [`block`] does, with a colour for each kind of token.
+pub(crate) fn coloured_json(json: &str, search: &str) -> Markup {
+    let mut tokens = tokens(json).peekable();
+    let parts = std::iter::from_fn(|| {
+        let token = tokens.next()?;
+        let class = match token.as_bytes()[0] {
+            b'"' if tokens.peek() == Some(&":") => "json-key",
+            b'"' => "json-string",
+            first if first == b'-' || first.is_ascii_alphanumeric() => "json-scalar",
+            _ => "",
+        };
+        Some((class, token))
+    });
+    marked(parts, json, search)
+}
+
+/// Renders the parts of `text`, each with its class. An occurrence of `search` may span several.
+fn marked<'a>(
+    parts: impl IntoIterator<Item = (&'a str, &'a str)>,
+    text: &str,
+    search: &str,
+) -> Markup {
     let is_hidden = |letter| is_control(letter) && !matches!(letter, '\n' | '\t');
-    if search.is_empty() {
-        return escape(text, is_hidden);
-    }
-    html! {
-        @for (index, part) in text.split(search).enumerate() {
-            @if index > 0 { mark { (escape(search, is_hidden)) } }
-            (escape(part, is_hidden))
+    let found = text.match_indices(search).take_while(|_| !search.is_empty());
+    let mut edges = found.flat_map(|(start, _)| [start, start + search.len()]).peekable();
+    let (mut position, mut is_marked) = (0, false);
+    let mut next_piece = |rest: &mut &'a str| {
+        while edges.next_if_eq(&position).is_some() {
+            is_marked = !is_marked;
         }
-    }
+        let piece;
+        (piece, *rest) =
+            rest.split_at(edges.peek().map_or(rest.len(), |edge| rest.len().min(edge - position)));
+        position += piece.len();
+        (!piece.is_empty()).then_some((piece, is_marked))
+    };
+    let parts = parts.into_iter().map(|(class, mut rest)| {
+        let pieces = html! {
+            @while let Some((piece, is_marked)) = next_piece(&mut rest) {
+                @if is_marked { mark { (escape(piece, is_hidden)) } } @else { (escape(piece, is_hidden)) }
+            }
+        };
+        html! { @if class.is_empty() { (pieces) } @else { span class=(class) { (pieces) } } }
+    });
+    html! { @for part in parts { (part) } }
 }
 
 /// Renders a command's message, which may have any name in it, as a sentence.
@@ -45,8 +84,8 @@ pub(crate) fn headline(message: &Value) -> Markup {
     html! { strong { (block(lead, "")) } (block(details, "")) }
 }
 
-/// Renders the console's own text as a sentence. Text between backticks is code.
-pub(crate) fn hint(text: &'static str) -> Markup {
+/// Renders Tidelog's own text as a sentence. Text between backticks is code.
+pub(crate) fn hint(text: &str) -> Markup {
     html! {
         @for (index, part) in punctuate(text).split('`').enumerate() {
             @if index % 2 == 1 { code { (part) } } @else { (part) }
@@ -88,5 +127,13 @@ mod tests {
         assert_eq!(bracketed(block("a\r\n<b", "<")), "a[\\r]\n<mark>&lt;</mark>b");
         assert_eq!(bracketed(sentence(&"run `<a>`".into())), "Run `&lt;a&gt;`.");
         assert_eq!(bracketed(sentence(&"über".into())), "über.");
+    }
+
+    #[test]
+    fn json_is_coloured_and_a_match_may_span_its_tokens() {
+        let html = coloured_json(r#"{"<a>": 12}"#, r#">": 1"#).into_string();
+        let expected = "{<span class=\"json-key\">&quot;&lt;a<mark>&gt;&quot;</mark></span>\
+            <mark>:</mark><mark> </mark><span class=\"json-scalar\"><mark>1</mark>2</span>}";
+        assert_eq!(html, expected);
     }
 }

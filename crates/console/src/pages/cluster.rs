@@ -1,4 +1,4 @@
-//! The pages about the cluster: moves, the Raft quorum, clients, transactions, users and ACLs.
+//! The pages about the cluster: moves, the quorum, load, clients, transactions, users and ACLs.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use tidelog_protocol::activity_tagged_field::{ActivityQuery, ClientIdentity};
 
 use super::{NEEDS_DESCRIBE, NO_SAMPLES, ROWS};
 use crate::{
-    cluster_activity::{self, gaps, may_describe_cluster},
+    cluster_activity::{self, gaps},
     html::{
         charts::{self, TimeChart},
         items, layout,
@@ -20,8 +20,9 @@ use crate::{
     visit::Visit,
 };
 
-const TABS: [(&str, &str); 4] = [
+const TABS: [(&str, &str); 5] = [
     ("Replication", ""),
+    ("Load", "/load"),
     ("Clients", "/clients"),
     ("Transactions", "/transactions"),
     ("Access", "/access"),
@@ -35,7 +36,7 @@ const QUORUM: Table = Table {
     id: "quorum",
     title: "Raft quorum",
     columns: &[
-        ("node", "Node", Cell::Name),
+        ("node", "Node", Cell::Node),
         ("role", "Role", Cell::Name),
         ("lag", "Lag in entries", Cell::Count),
         ("log_end", "Log end", Cell::Id),
@@ -78,12 +79,35 @@ const CLIENTS: Table = Table {
         ("host", "Host", Cell::Name),
         ("software", "Software", Cell::Name),
         ("listener", "Listener", Cell::Name),
-        ("nodes", "Nodes", Cell::Name),
+        ("nodes", "Nodes", Cell::Node),
         ("connections", "Connections", Cell::Count),
     ],
     sort: "client_id",
     rows_per_page: ROWS,
     empty: "no client is connected. The overview has the addresses for `bootstrap.servers`",
+};
+const LOAD_COLUMNS: [Column; 6] = [
+    ("client_id", "Client id", Cell::Name),
+    ("principal", "User", Cell::Custom(user)),
+    ("produce_bytes", "Produced", Cell::ByteRate),
+    ("fetch_bytes", "Consumed", Cell::ByteRate),
+    ("requests", "Requests/s", Cell::Rate),
+    ("throttled", "Time throttled", Cell::Throttling),
+];
+pub(super) const CLIENT_LOAD: Table = Table {
+    id: "load",
+    title: "Load by client",
+    columns: &LOAD_COLUMNS,
+    sort: "",
+    rows_per_page: ROWS,
+    empty: "no client that you may see has sent a request in the last few seconds",
+};
+const USER_LOAD: Table = Table {
+    id: "users",
+    title: "Load by user",
+    columns: LOAD_COLUMNS.split_at(1).1,
+    rows_per_page: 10,
+    ..CLIENT_LOAD
 };
 const TRANSACTIONS: Table = Table {
     id: "transactions",
@@ -135,7 +159,7 @@ pub(crate) async fn quorum_and_moves(visit: &Visit) -> PageResult {
     let (mut session, mut other) = (visit.session().await?, visit.session().await?);
     let query = ActivityQuery { traffic: Some(window), ..ActivityQuery::default() };
     let activity = session.activity(&query).await?;
-    if !may_describe_cluster(&activity) {
+    if !activity.may_describe_cluster() {
         return refusal(visit);
     }
     // Without a controller, each of them waits for its timeout.
@@ -169,10 +193,28 @@ pub(crate) async fn quorum_and_moves(visit: &Visit) -> PageResult {
     })
 }
 
+pub(crate) async fn load(visit: &Visit) -> PageResult {
+    let query = ActivityQuery { client_rates: true, ..ActivityQuery::default() };
+    let activity = visit.session().await?.activity(&query).await?;
+    let mut gaps = gaps(&activity);
+    if !activity.may_describe_cluster() {
+        gaps.push("only your own clients are shown: you may not describe the cluster".to_owned());
+    }
+    let [users, clients] = [true, false].map(|by_user| activity.client_rates(by_user));
+    let data = json!({ "users": users, "clients": clients, "gaps": gaps });
+    show(visit, "Load", Refresh::Live, &data, |visit, data| {
+        html! {
+            (header(visit, data))
+            (USER_LOAD.render(visit, &data["users"]))
+            (CLIENT_LOAD.render(visit, &data["clients"]))
+        }
+    })
+}
+
 pub(crate) async fn clients(visit: &Visit) -> PageResult {
     let query = ActivityQuery { clients: true, ..ActivityQuery::default() };
     let activity = visit.session().await?.activity(&query).await?;
-    if !may_describe_cluster(&activity) {
+    if !activity.may_describe_cluster() {
         return refusal(visit);
     }
     let mut clients: BTreeMap<&ClientIdentity, BTreeMap<i32, u64>> = BTreeMap::new();
@@ -209,7 +251,7 @@ pub(crate) async fn transactions(visit: &Visit) -> PageResult {
 pub(crate) async fn users_and_acls(visit: &Visit) -> PageResult {
     let mut session = visit.session().await?;
     let activity = session.activity(&ActivityQuery::default()).await?;
-    if !may_describe_cluster(&activity) {
+    if !activity.may_describe_cluster() {
         return refusal(visit);
     }
     let data =
@@ -240,6 +282,13 @@ fn header(visit: &Visit, data: &Value) -> Markup {
         (layout::heading(visit, "Cluster", &[]))
         (layout::tabs(visit, &urls::page("cluster"), &TABS))
         (layout::warnings(&data["gaps"]))
+    }
+}
+
+fn user(row: &Value) -> Markup {
+    match &row["principal"] {
+        Value::Null => html! { span.soft { "all other clients" } },
+        principal => Cell::Name.show(principal),
     }
 }
 

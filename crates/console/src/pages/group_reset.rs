@@ -1,6 +1,6 @@
 //! The form that resets a group's offsets in one topic, after a preview.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use maud::{Markup, html};
 use serde_json::{Value, json};
@@ -37,7 +37,8 @@ pub(crate) async fn page(visit: &Visit, group: &str) -> PageResult {
         let topic = form.read("topic", |name| Ok(name.to_owned()))?.ok_or(missing("topic"))?;
         // The previewed offsets apply, even if `end` or `-1h` means other ones by now.
         if form.is_on(CONFIRM) {
-            let offsets = form.read("offsets", urls::parse_offsets)?.ok_or(missing("offsets"))?;
+            let offsets: BTreeMap<i32, i64> =
+                form.read("offsets", urls::parse_offsets)?.ok_or(missing("offsets"))?;
             let ends = session
                 .locate(
                     &topic,

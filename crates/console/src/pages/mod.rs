@@ -3,11 +3,15 @@
 pub(crate) mod cluster;
 pub(crate) mod group_reset;
 pub(crate) mod groups;
+pub(crate) mod node;
 pub(crate) mod overview;
 pub(crate) mod produce;
+mod record_rows;
 pub(crate) mod records;
 pub(crate) mod topic_changes;
 pub(crate) mod topics;
+
+use crate::html::charts::TimeChart;
 
 /// The number of rows on a page of a page's main table.
 const ROWS: usize = 50;
@@ -15,3 +19,8 @@ const NO_SAMPLES: &str = "no samples yet. The chart's first point appears within
      or within 4 minutes in the 6-hour view";
 const NEEDS_DESCRIBE: &str = "this needs the right to describe the cluster. An administrator can \
                               grant it with `tidelog acl add`";
+const THROUGHPUT: TimeChart = TimeChart {
+    title: "Throughput",
+    units: &[("B/s", 1.0), ("KiB/s", 1024.0), ("MiB/s", 1024.0 * 1024.0)],
+    lines: &[("produce_bytes", "produced"), ("fetch_bytes", "consumed")],
+};

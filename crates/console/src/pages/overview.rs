@@ -7,9 +7,9 @@ use serde_json::{Value, json};
 use tidelog_admin::session::{ClusterActivity, count};
 use tidelog_protocol::activity_tagged_field::ActivityQuery;
 
-use super::{NEEDS_DESCRIBE, NO_SAMPLES};
+use super::{NEEDS_DESCRIBE, NO_SAMPLES, THROUGHPUT};
 use crate::{
-    cluster_activity::{self, add_group_lags, may_describe_cluster, set_rate, topic_rates},
+    cluster_activity::{self, add_group_lags, set_rate, topic_rates},
     html::{
         charts::{self, TimeChart},
         items, string,
@@ -23,12 +23,8 @@ use crate::{
 /// The number of topics and of groups that are named.
 const TOP: usize = 5;
 
-const CHARTS: [TimeChart; 3] = [
-    TimeChart {
-        title: "Throughput",
-        units: &[("B/s", 1.0), ("KiB/s", 1024.0), ("MiB/s", 1024.0 * 1024.0)],
-        lines: &[("produce_bytes", "produced"), ("fetch_bytes", "consumed")],
-    },
+pub(super) const CHARTS: [TimeChart; 3] = [
+    THROUGHPUT,
     TimeChart {
         title: "Produce latency",
         units: &[("ms", 1.0)],
@@ -44,7 +40,7 @@ const NODES: Table = Table {
     id: "nodes",
     title: "Nodes",
     columns: &[
-        ("id", "Node", Cell::Name),
+        ("id", "Node", Cell::Node),
         ("state", "State", Cell::State),
         ("address", "Address", Cell::Name),
         ("role", "Role", Cell::Name),
@@ -116,7 +112,7 @@ pub(crate) async fn page(visit: &Visit) -> PageResult {
     let nodes = items(&status["brokers"]).iter().filter_map(|node| node["id"].as_i64());
     let missing = nodes.filter(|id| !activity.reports.contains_key(&(*id as i32)));
     let mut data = json!({
-        "may_describe_cluster": may_describe_cluster(&activity),
+        "may_describe_cluster": activity.may_describe_cluster(),
         "traffic": cluster_activity::traffic(&activity, window),
         "nodes_without_figures": Value::from_iter(missing),
         "busiest_topics": busiest_topics(&activity),

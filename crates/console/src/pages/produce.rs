@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 use serde_json::{Value, json};
-use tidelog_admin::session::NewRecord;
+use tidelog_admin::session::{NewRecord, parse_pair};
 
 use super::topics::header;
 use crate::{
@@ -40,7 +40,7 @@ fn record_of(form: &Fields) -> Result<NewRecord, PageError> {
         }
     };
     let key = Some(form.get("key")).filter(|key| !key.is_empty()).map(Vec::from);
-    let headers = forms::pairs(form, "headers")?.into_iter();
+    let headers = forms::pairs(form, "headers", parse_pair)?.into_iter();
     let headers = headers.map(|(name, value)| (name, Some(value.into_bytes()))).collect();
     Ok(NewRecord { key, value, headers, ..NewRecord::default() })
 }

@@ -3,25 +3,28 @@
 use std::{convert::Infallible, time::Duration};
 
 use axum::{
-    http::StatusCode,
+    http::{StatusCode, header},
     response::{IntoResponse as _, Response, Sse, sse::Event},
 };
 use futures_util::stream;
 use maud::{Markup, html};
 use serde_json::{Value, json};
-use tidelog_admin::session::{Isolation, Position, count, local_time, parse_position};
+use tidelog_admin::session::{Isolation, Position, count, parse_position};
+use tidelog_records::{Filter, Format as RecordFormat, Formats};
 use tokio::{sync::mpsc, task::spawn_local};
 
-use super::topics::header;
+use super::{record_rows, topics::header};
 use crate::{
     html::{
-        forms::{checkbox, input},
+        forms::{checkbox, input, select},
         items, layout, string,
         table::Cell,
-        text::{block, hint},
     },
     page::{PageError, PageResult, Refresh, error_box, show},
-    records::scan::{Scan, ScanKind, ScanRequest},
+    records::{
+        download,
+        scan::{Scan, ScanKind, ScanRequest},
+    },
     urls,
     visit::{Format, Visit},
 };
@@ -29,7 +32,7 @@ use crate::{
 /// How long a scan runs before its page is sent, and between two updates of that page.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(400);
 /// Below a longer list, the link to the next page is repeated.
-const RECORDS_ON_SCREEN: u64 = 5;
+const RECORDS_ON_SCREEN: u64 = 15;
 
 pub(crate) async fn list(visit: &Visit, topic: &str) -> PageResult {
     let opened = async { Scan::open(visit, request_of(visit, topic)?).await }.await;
@@ -59,6 +62,7 @@ pub(crate) async fn one(visit: &Visit, topic: &str, partition: i32, offset: i64)
         partition: Some(partition),
         kind: ScanKind::Single(offset),
         search: "",
+        formats: formats_of(visit)?,
         isolation: Isolation::ReadUncommitted,
         cursor: None,
     };
@@ -78,9 +82,27 @@ pub(crate) async fn one(visit: &Visit, topic: &str, partition: i32, offset: i64)
         html! {
             (header(visit, data))
             (layout::warnings(&data["notes"]))
-            div.card { (record_list(data, "", "`tidelog consume` prints the whole record")) }
+            section.card {
+                div.heading { h2 { "1 record" } (download_link(visit, data)) }
+                (record_rows::single(visit, data))
+            }
         }
     })
+}
+
+pub(crate) async fn download(visit: &Visit, topic: &str) -> PageResult {
+    let wanted = visit.query.read("records", urls::parse_offsets)?.unwrap_or_default();
+    let body = download::start(visit, topic, wanted, formats_of(visit)?).await?;
+    // The topic exists, so its name needs no escaping.
+    let attachment = format!("attachment; filename=\"{topic}.jsonl\"");
+    let media_type = "application/jsonl".to_owned();
+    Ok(([(header::CONTENT_TYPE, media_type), (header::CONTENT_DISPOSITION, attachment)], body)
+        .into_response())
+}
+
+fn formats_of(visit: &Visit) -> Result<Formats, PageError> {
+    let read = |name| visit.query.read(name, str::parse).map(Option::unwrap_or_default);
+    Ok(Formats { key: read("key_format")?, value: read("value_format")? })
 }
 
 fn request_of<'a>(visit: &'a Visit, topic: &'a str) -> Result<ScanRequest<'a>, PageError> {
@@ -100,6 +122,7 @@ fn request_of<'a>(visit: &'a Visit, topic: &'a str) -> Result<ScanRequest<'a>, P
         partition: query.number("partition", 0)?,
         kind,
         search,
+        formats: formats_of(visit)?,
         isolation,
         cursor,
     })
@@ -148,12 +171,15 @@ fn list_view(visit: &Visit, data: &Value) -> Markup {
     // A tail begins where this page has found the end, so that it misses nothing.
     let cursor = if query.is_on("tail") { string(&data["cursor"]) } else { query.get("cursor") };
     let events = visit.url_with(&[("format", "events"), ("cursor", cursor)]);
+    let formats = RecordFormat::ALL.map(|(name, _)| name);
     html! {
         (header(visit, data))
         form.query action=(visit.path) role="search" {
-            (input(query, "search", "Search", "exact text in a key, value or header"))
+            (input(query, "search", "Search", "any text, or value.status=paid"))
             (input(query, "from", "From", "start, an offset, -1h, 2026-12-22T12:00"))
             (input(query, "partition", "Partition", "all"))
+            (select(query, "key_format", "Keys", &formats))
+            (select(query, "value_format", "Values", &formats))
             div.actions { button.primary { "Show" } button name="tail" value="1" { "Live tail" } }
             (checkbox(query, "uncommitted", "Include open and aborted transactions"))
         }
@@ -176,7 +202,7 @@ fn results(visit: &Visit, data: &Value) -> Markup {
     let nothing = match (state, search) {
         _ if is_tail => "no new record yet. The latest 50 appear here as they arrive",
         ("finished", "") => "no record here. Enter `start` in the From field, or produce a record",
-        ("finished", _) => "no record has this text. The search is case-sensitive",
+        ("finished", _) => "no record matches. The search is case-sensitive",
         _ => "nothing found so far",
     };
     let next = data["cursor"].as_str().map(|cursor| visit.url_with(&[("cursor", cursor)]));
@@ -202,13 +228,14 @@ fn results(visit: &Visit, data: &Value) -> Markup {
                         (Cell::Bytes.show(&data["read_bytes"]))
                     }
                     button.streaming #stop type="button" { "Stop" }
+                    (download_link(visit, data))
                     (next)
                 }
             }
             (error_box(&data["error"]))
             (layout::warnings(&data["notes"]))
             @if found == 0 && data["error"].is_null() { (layout::empty(nothing)) }
-            (record_list(data, search, "open the record to see more of its content"))
+            (record_rows::list(visit, data, Filter::new(search).highlighted()))
             @if found > RECORDS_ON_SCREEN && data["cursor"].is_string() {
                 div.pager.idle { (next) }
             }
@@ -216,51 +243,11 @@ fn results(visit: &Visit, data: &Value) -> Markup {
     }
 }
 
-/// Renders the data's `records`. `more` says where to find the rest of a truncated one.
-fn record_list(data: &Value, search: &str, more: &'static str) -> Markup {
-    let show = |excerpt| field(excerpt, search, more);
-    html! {
-        @for record in items(&data["records"]) {
-            @let (partition, offset) = (&record["partition"], &record["offset"]);
-            article.record id={ "record-" (partition) "-" (offset) } {
-                p {
-                    a href=(urls::record(string(&data["topic"]), partition, offset)) {
-                        "Partition " (partition) ", offset " (offset)
-                    }
-                    @if let Some(time_ms @ 0..) = record["timestamp"].as_i64() {
-                        time.soft { (local_time(time_ms)) }
-                    }
-                }
-                dl {
-                    @if !record["key"].is_null() { dt { "Key" } dd.key { (show(&record["key"])) } }
-                    dt { "Value" } dd.value { (show(&record["value"])) }
-                    @for header in items(&record["headers"]) {
-                        dt { "Header" }
-                        dd.header { (show(&header["name"])) "=" (show(&header["value"])) }
-                    }
-                    @if record["headers_omitted"] != 0 {
-                        dt { "Headers" } dd.soft { (record["headers_omitted"]) " more" }
-                    }
-                }
-            }
-        }
-    }
-}
-
-fn field(excerpt: &Value, search: &str, more: &'static str) -> Markup {
-    let is_hex = excerpt["format"] == "hex";
-    html! {
-        @if excerpt.is_null() { span.badge { "null" } }
-        @else if excerpt["bytes"] == 0 { span.badge { "empty" } }
-        @else {
-            @if is_hex { span.badge { "hex" } }
-            samp { (block(string(&excerpt["text"]), if is_hex { "" } else { search })) }
-        }
-        @if excerpt["truncated"] == true {
-            small.soft {
-                "Shown in part; the full size is " (Cell::Bytes.show(&excerpt["bytes"])) ". "
-                (hint(more))
-            }
-        }
-    }
+/// Renders the link that downloads exactly the data's `records`, if it has any.
+fn download_link(visit: &Visit, data: &Value) -> Markup {
+    let shown = items(&data["records"]).iter().map(|it| (&it["partition"], &it["offset"]));
+    let shown = urls::encode_offsets(shown);
+    let path = urls::topic(string(&data["topic"])) + "/records/download";
+    let url = record_rows::with_formats(visit, &path, &shown);
+    html! { @if !shown.is_empty() { a.button href=(url) title="As JSON lines" { "Download" } } }
 }

@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 use serde_json::{Value, json};
-use tidelog_admin::session::{Change, Mode};
+use tidelog_admin::session::{Change, Mode, parse_setting};
 use tidelog_client::request_builders::NewTopic;
 
 use super::topics::header;
@@ -19,13 +19,13 @@ use crate::{
 };
 
 const SETTINGS_LABEL: &str = "Settings, one KEY=VALUE on each line";
-const SETTINGS_HINT: &str = "such as retention.ms=86400000";
+const SETTINGS_HINT: &str = "such as retention.ms=7d or retention.bytes=10GiB";
 const CHANGES: [Column; 3] =
     [("key", "Setting", Cell::Name), ("old", "Old", Cell::Name), ("new", "New", Cell::Name)];
 
 pub(crate) async fn create(visit: &Visit) -> PageResult {
     let submit = async |form: &Fields| {
-        let settings = forms::pairs(form, "settings")?;
+        let settings = forms::pairs(form, "settings", parse_setting)?;
         let new = NewTopic {
             name: form.get("name").trim(),
             partitions: form.number("partitions", 1)?.unwrap_or(-1),
@@ -53,7 +53,7 @@ fn create_view(visit: &Visit, data: &Value) -> Markup {
 
 pub(crate) async fn alter(visit: &Visit, topic: &str) -> PageResult {
     let submit = async |form: &Fields| {
-        let set = forms::pairs(form, "settings")?.into_iter();
+        let set = forms::pairs(form, "settings", parse_setting)?.into_iter();
         let mut changes = Vec::from_iter(set.map(|(key, value)| Change::set(&key, value.trim())));
         changes.extend(
             form.get("unset").split([' ', ',']).filter(|key| !key.is_empty()).map(Change::unset),

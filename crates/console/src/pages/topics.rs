@@ -6,12 +6,14 @@ use maud::{Markup, html};
 use serde_json::{Value, json};
 use tidelog_protocol::activity_tagged_field::{ActivityQuery, Lag};
 
-use super::ROWS;
+use super::{NEEDS_DESCRIBE, NO_SAMPLES, ROWS, THROUGHPUT};
 use crate::{
-    cluster_activity::{gaps, lags, may_describe_cluster, set_lag, set_rate, topic_rates},
+    cluster_activity::{self, gaps, lags, set_lag, set_rate, topic_rates},
     html::{
+        charts::{self, TimeChart},
         items, layout, string,
         table::{self, Cell, Column, Table},
+        text::{hint, name},
     },
     page::{PageResult, Refresh, show},
     urls,
@@ -38,7 +40,17 @@ const TOPICS: Table = Table {
     rows_per_page: ROWS,
     empty: "no topic yet that you may see. `tidelog topic create NAME` creates one",
 };
-const FIGURES: [Column; 4] = [
+const CHARTS: [TimeChart; 2] = [
+    THROUGHPUT,
+    TimeChart {
+        title: "Records",
+        units: &[("records/s", 1.0)],
+        lines: &[("produce_records", "produced")],
+    },
+];
+const FIGURES: [Column; 6] = [
+    ("records", "Records", Cell::Count),
+    ("retention", "Retention", Cell::Name),
     ("bytes", "Size of one replica", Cell::Bytes),
     ("produce_bytes", "Produced", Cell::ByteRate),
     ("produce_records", "Records/s", Cell::Rate),
@@ -71,13 +83,14 @@ const GROUPS: Table = Table {
     rows_per_page: 10,
     empty: "no group that you may see has committed an offset in this topic",
 };
-const SETTINGS: Table = Table {
+pub(super) const SETTINGS: Table = Table {
     id: "settings",
     title: "Settings",
     columns: &[
         ("key", "Setting", Cell::Name),
-        ("value", "Value", Cell::Name),
+        ("value", "Value", Cell::Custom(setting_value)),
         ("origin", "Set by", Cell::Name),
+        ("description", "Meaning", Cell::Custom(meaning)),
     ],
     sort: "-origin",
     rows_per_page: ROWS,
@@ -93,7 +106,7 @@ pub(crate) async fn list(visit: &Visit) -> PageResult {
     let mut topics = session.topics().await?;
     topics.retain(|topic| topic["internal"] == false || visit.query.is_on("internal"));
     let activity = session.activity(&rates_and_lags()).await?;
-    let (rates, has_rates) = (topic_rates(&activity), may_describe_cluster(&activity));
+    let (rates, has_rates) = (topic_rates(&activity), activity.may_describe_cluster());
     let mut by_topic: BTreeMap<&str, Vec<Lag>> = BTreeMap::new();
     for (topic, lag) in lags(&activity).into_values().flatten() {
         by_topic.entry(topic).or_default().push(*lag);
@@ -125,9 +138,16 @@ pub(crate) async fn list(visit: &Visit) -> PageResult {
 pub(crate) async fn partitions(visit: &Visit, topic: &str) -> PageResult {
     let mut session = visit.session().await?;
     let mut data = session.topic(topic).await?;
-    let activity = session.activity(&rates_and_lags()).await?;
+    let window = cluster_activity::window(visit)?;
+    let topic_traffic = Some((topic.to_owned(), window));
+    let activity = session.activity(&ActivityQuery { topic_traffic, ..rates_and_lags() }).await?;
+    data["traffic"] = cluster_activity::traffic(&activity, window);
+    let offsets = |it: &Value| Some((it["end"].as_i64()? - it["start"].as_i64()?).max(0));
+    data["records"] = items(&data["partitions"]).iter().map(offsets).sum::<Option<i64>>().into();
+    // The page is complete without the right to read the settings.
+    data["retention"] = session.topic_settings(topic).await.ok().as_ref().map(retention).into();
     let rate = topic_rates(&activity).remove(topic).unwrap_or_default();
-    set_rate(&mut data, may_describe_cluster(&activity).then_some(rate));
+    set_rate(&mut data, activity.may_describe_cluster().then_some(rate));
     let groups = lags(&activity).into_iter().filter_map(|(group, topics)| {
         let Lag { records, seconds } = topics.get(topic)?;
         Some(json!({ "group": group, "lag": records, "lag_seconds": seconds }))
@@ -137,14 +157,34 @@ pub(crate) async fn partitions(visit: &Visit, topic: &str) -> PageResult {
     show(visit, topic, Refresh::Live, &data, |visit, data| {
         let partitions = &data["partitions"];
         let columns = &with_tiers(PARTITIONS.columns, partitions);
+        let no_chart = if data["produce_bytes"].is_null() { NEEDS_DESCRIBE } else { NO_SAMPLES };
         html! {
             (header(visit, data))
             (layout::warnings(&data["gaps"]))
             (layout::figures(data, &with_tiers(&FIGURES, partitions)))
+            (charts::section(visit, "Traffic", &CHARTS, &data["traffic"], no_chart))
             ((Table { columns, ..PARTITIONS }).render(visit, partitions))
             (GROUPS.render(visit, &data["groups"]))
         }
     })
+}
+
+/// Says how long a topic with these settings keeps its records.
+fn retention(settings: &Value) -> String {
+    let find =
+        |key: &str| items(settings).iter().find(|it| it["key"] == key).unwrap_or(&Value::Null);
+    let shown = |key| find(key)["readable"].as_str().unwrap_or(string(&find(key)["value"]));
+    let policy = shown("cleanup.policy");
+    let limits = [("retention.ms", ""), ("retention.bytes", " per partition")].into_iter();
+    let limits = limits.filter(|(key, _)| policy.contains("delete") && shown(key) != "unlimited");
+    let limits =
+        Vec::from_iter(limits.map(|(key, scope)| format!("{}{scope}", shown(key)))).join(" or ");
+    match (policy.contains("compact"), limits.as_str()) {
+        (true, "") => "compacted".to_owned(),
+        (true, _) => format!("compacted, {limits}"),
+        (false, "") => "unlimited".to_owned(),
+        (false, _) => limits,
+    }
 }
 
 pub(crate) async fn settings(visit: &Visit, topic: &str) -> PageResult {
@@ -178,17 +218,52 @@ fn with_tiers(columns: &[Column], rows: &Value) -> Vec<Column> {
     columns.iter().flat_map(expand).collect()
 }
 
+/// Renders a value in words, and the stored number below.
+fn setting_value(setting: &Value) -> Markup {
+    match (setting["readable"].as_str(), &setting["value"]) {
+        (Some(readable), value) => html! { (name(readable)) small.stored { (string(value)) } },
+        (None, value) => Cell::Name.show(value),
+    }
+}
+
+fn meaning(setting: &Value) -> Markup {
+    html! { span.prose.soft { @if let Some(text) = setting["description"].as_str() { (hint(text)) } } }
+}
+
 fn leader(partition: &Value) -> Markup {
     match &partition["leader"] {
         Value::Null => html! { span.badge.problem { "none" } },
-        node => html! { (node) },
+        node => Cell::Node.show(node),
     }
 }
 
 fn replicas(partition: &Value) -> Markup {
     let isr = items(&partition["in_sync"]);
     table::list(items(&partition["replicas"]).iter().map(|node| match isr.contains(node) {
-        true => html! { (node) },
+        true => Cell::Node.show(node),
         false => html! { span.badge.warning { (node) " not in sync" } },
     }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_retention_names_only_the_limits_that_apply() {
+        for (policy, time, size, expected) in [
+            ("delete", "7 days", "unlimited", "7 days"),
+            ("delete", "7 days", "1 GiB", "7 days or 1 GiB per partition"),
+            ("delete", "unlimited", "unlimited", "unlimited"),
+            ("compact", "7 days", "1 GiB", "compacted"),
+            ("compact,delete", "1 hour", "unlimited", "compacted, 1 hour"),
+        ] {
+            let settings = json!([
+                { "key": "cleanup.policy", "value": policy },
+                { "key": "retention.ms", "readable": time },
+                { "key": "retention.bytes", "readable": size },
+            ]);
+            assert_eq!(retention(&settings), expected);
+        }
+    }
 }

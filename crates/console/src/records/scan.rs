@@ -3,12 +3,12 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use axum::http::StatusCode;
-use memchr::memmem::Finder;
 use serde_json::{Value, json};
 use tidelog_admin::session::{
-    FailedPartition, Isolation, OffsetRange, PartitionBuffer, Position, ReadLimits, Reader,
+    Chunk, FailedPartition, Isolation, OffsetRange, PartitionBuffer, Position, ReadLimits, Reader,
 };
 use tidelog_protocol::record_iterator::KeyedRecord;
+use tidelog_records::{Filter, Formats, SchemaDecoder, decode_each};
 use tokio::{
     task::yield_now,
     time::{Instant, sleep, timeout_at},
@@ -26,14 +26,20 @@ pub(crate) const TAIL_TIME_MAX: Duration = Duration::from_mins(10);
 const SEARCH_TIME_MAX: Duration = Duration::from_secs(30);
 /// How much a scan may read, both before and after decompression.
 const BYTES_MAX: u64 = 1 << 30;
-/// The size of one fetch. It is small, because heartbeats between nodes may wait behind it.
-const FETCH_BYTES_MAX: i32 = 512 << 10;
-const DECOMPRESSED_BYTES_MAX: usize = 16 << 20;
+pub(super) const LIMITS: ReadLimits = ReadLimits {
+    // It is small, because heartbeats between nodes may wait behind a fetch.
+    fetch_bytes_max: 512 << 10,
+    decompressed_bytes_max: 16 << 20,
+    lag_max: i64::MAX,
+};
+/// The number and the size of the records from which no further batch is decoded with them.
+const DECODED_RECORDS_MAX: usize = 1024;
+const DECODED_BYTES_MAX: u64 = 512 << 10;
 /// The delay between a tail's fetches, so that it doesn't wake up for every record.
 const TAIL_DELAY: Duration = Duration::from_millis(200);
 /// How often a tail checks for new partitions.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(5);
-const RECORDS_PER_PAGE: i64 = 50;
+pub(super) const RECORDS_PER_PAGE: i64 = 50;
 /// How much of a key or a value is shown in a list, and on the record's own page.
 const LISTED_BYTES_MAX: usize = 2 << 10;
 const SINGLE_BYTES_MAX: usize = 256 << 10;
@@ -55,8 +61,9 @@ pub(crate) struct ScanRequest<'a> {
     pub topic: &'a str,
     pub partition: Option<i32>,
     pub kind: ScanKind,
-    /// The text that a key, a value or a header must contain.
+    /// What the records must match, as for [`Filter::new`].
     pub search: &'a str,
+    pub formats: Formats,
     pub isolation: Isolation,
     /// The unfinished partitions of the previous page, with the offsets at which it stopped.
     pub cursor: Option<BTreeMap<i32, i64>>,
@@ -98,7 +105,11 @@ impl Span {
 pub(crate) struct Scan {
     kind: ScanKind,
     reader: Reader,
-    finder: Finder<'static>,
+    filter: Filter,
+    formats: Formats,
+    schemas: Option<Arc<SchemaDecoder>>,
+    /// Whether a record has had a schema id, and the node has no registry.
+    lacks_registry: bool,
     selection: Selection<RecordExcerpt>,
     spans: BTreeMap<i32, Span>,
     /// The partitions that end at an open transaction.
@@ -113,11 +124,22 @@ pub(crate) struct Scan {
     _slot: Arc<Slot>,
 }
 
+/// Counts a read of records against the node's limit.
+pub(super) fn take_slot(visit: &Visit) -> Result<Arc<Slot>, PageError> {
+    let busy = || PageError::busy("too many live record views and searches are running");
+    visit.limits.scans.take(&visit.user).ok_or_else(busy)
+}
+
+fn size_of_record(record: &KeyedRecord) -> u64 {
+    let headers = record.headers.iter().flat_map(|(name, value)| value.into_iter().chain([name]));
+    let own = record.key.iter().chain(&record.value).map(|field| field.len());
+    own.chain(headers.map(|field| field.len().max(1))).sum::<usize>() as u64
+}
+
 impl Scan {
     pub async fn open(visit: &Visit, request: ScanRequest<'_>) -> Result<Scan, PageError> {
-        let ScanRequest { topic, partition, kind, search, isolation, cursor } = request;
-        let busy = || PageError::busy("too many live record views and searches are running");
-        let slot = visit.limits.scans.take(&visit.user).ok_or_else(busy)?;
+        let ScanRequest { topic, partition, kind, search, formats, isolation, cursor } = request;
+        let slot = take_slot(visit)?;
         let (position, keep, time_max) = match kind {
             ScanKind::Newest => (Position::End, Keep::Latest, SEARCH_TIME_MAX),
             ScanKind::From(position) => (position, Keep::Earliest, SEARCH_TIME_MAX),
@@ -140,15 +162,15 @@ impl Scan {
         };
         // A plain tail shows only the latest records, so it needn't read the others.
         let may_skip = kind == ScanKind::Tail && search.is_empty();
-        let limits = ReadLimits {
-            fetch_bytes_max: FETCH_BYTES_MAX,
-            decompressed_bytes_max: DECOMPRESSED_BYTES_MAX,
-            lag_max: if may_skip { RECORDS_PER_PAGE } else { i64::MAX },
-        };
+        let limits =
+            if may_skip { ReadLimits { lag_max: RECORDS_PER_PAGE, ..LIMITS } } else { LIMITS };
         Ok(Scan {
             kind,
             reader: session.into_reader(topic, isolation, buffers, limits),
-            finder: Finder::new(search).into_owned(),
+            filter: Filter::new(search),
+            formats,
+            schemas: visit.schemas.clone(),
+            lacks_registry: false,
             selection: Selection::new(keep, RECORDS_PER_PAGE as usize),
             spans,
             blocked,
@@ -202,9 +224,7 @@ impl Scan {
 
     /// Waits for one fetch response, and goes through its records.
     async fn step(&mut self) {
-        if self.kind == ScanKind::Tail
-            && (self.finder.needle().is_empty() || self.reader.is_at_end())
-        {
+        if self.kind == ScanKind::Tail && (self.filter.is_empty() || self.reader.is_at_end()) {
             sleep(TAIL_DELAY).await;
         }
         if let Some(due) = self.next_discovery.as_mut().filter(|due| **due <= Instant::now()) {
@@ -221,9 +241,10 @@ impl Scan {
         }
         self.reader.notes.truncate(NOTES_MAX);
         while self.is_running()
-            && let Some((partition, records)) = self.reader.next_chunk()
+            && let chunks = self.next_chunks()
+            && !chunks.is_empty()
         {
-            records.iter().for_each(|record| self.offer(partition, record));
+            self.offer(chunks).await;
             // A small response may decompress to gigabytes, and other pages share this thread.
             yield_now().await;
         }
@@ -244,29 +265,47 @@ impl Scan {
         }
     }
 
-    fn offer(&mut self, partition: i32, record: &KeyedRecord) {
-        let (time, bytes_max) = match self.kind {
-            // A new record belongs at the top, whatever its timestamp.
-            ScanKind::Tail => (self.read_records, LISTED_BYTES_MAX),
-            ScanKind::Single(_) => (0, SINGLE_BYTES_MAX),
-            ScanKind::Newest | ScanKind::From(_) => (record.info.timestamp_ms, LISTED_BYTES_MAX),
-        };
-        let matched = || {
-            let mut is_match = self.finder.needle().is_empty();
-            let mut search = |field: &[u8]| {
-                self.read_bytes += field.len() as u64;
-                is_match = is_match || self.finder.find(field).is_some();
-            };
-            record.key.iter().chain(&record.value).for_each(|field| search(field));
-            for (name, value) in record.headers.iter() {
-                value.iter().chain([&name]).for_each(|field| search(field));
-            }
-            self.read_records += 1;
-            is_match.then(|| RecordExcerpt::new(record, bytes_max))
-        };
-        if let Some(done) = self.selection.offer((time, partition, record.info.offset.0), matched) {
-            self.reader.remove(done);
+    /// Takes several batches of a partition, because each exchange with the decoder has a cost.
+    fn next_chunks(&mut self) -> Vec<Chunk> {
+        let (mut chunks, mut records, bytes_before) = (Vec::<Chunk>::new(), 0, self.read_bytes);
+        while records < DECODED_RECORDS_MAX
+            && self.read_bytes - bytes_before < DECODED_BYTES_MAX
+            && chunks.first().map(|it| it.partition) == chunks.last().map(|it| it.partition)
+            && let Some(chunk) = self.reader.next_chunk()
+        {
+            self.read_bytes += chunk.records.iter().map(size_of_record).sum::<u64>();
+            // A batch without a wanted record has taken time too.
+            records +=
+                if chunk.records.is_empty() { DECODED_RECORDS_MAX } else { chunk.records.len() };
+            chunks.push(chunk);
         }
+        chunks
+    }
+
+    async fn offer(&mut self, chunks: Vec<Chunk>) {
+        let (mut sources, mut records) = (Vec::new(), Vec::new());
+        for chunk in chunks {
+            records.extend(chunk.records);
+            sources.resize(records.len(), (chunk.partition, chunk.mark));
+        }
+        decode_each(self.schemas.as_deref(), self.formats, &records, |index, record| {
+            let ((partition, mark), info) = (sources[index], &record.raw.info);
+            let (time, bytes_max) = match self.kind {
+                // A new record belongs at the top, whatever its timestamp.
+                ScanKind::Tail => (self.read_records, LISTED_BYTES_MAX),
+                ScanKind::Single(_) => (0, SINGLE_BYTES_MAX),
+                ScanKind::Newest | ScanKind::From(_) => (info.timestamp_ms, LISTED_BYTES_MAX),
+            };
+            let matched = || {
+                self.read_records += 1;
+                self.lacks_registry |= record.lacks_registry;
+                self.filter.matches(record).then(|| RecordExcerpt::new(record, mark, bytes_max))
+            };
+            if let Some(done) = self.selection.offer((time, partition, info.offset.0), matched) {
+                self.reader.remove(done);
+            }
+        })
+        .await;
     }
 
     /// Returns the records and the progress so far, with the `cursor` at which to continue.
@@ -285,6 +324,10 @@ impl Scan {
             !next.is_empty() && (self.kind != ScanKind::Newest || self.reader.is_done());
         let mut cursor = can_continue.then(|| urls::encode_offsets(next));
         let mut notes = self.reader.notes.clone();
+        notes.extend(self.lacks_registry.then(|| {
+            "some records have a schema id: set `console.schema.registry.url` to decode them"
+                .to_owned()
+        }));
         notes.extend(self.blocked.iter().map(|partitions| {
             format!("an open transaction hides the newest records of {partitions}")
         }));

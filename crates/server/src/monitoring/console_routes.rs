@@ -21,14 +21,19 @@ use tidelog_console::{
 use tidelog_types::Principal;
 
 use crate::{
-    monitoring::admin_access::{AdminAccess, Denial, Reader},
+    monitoring::{
+        admin_access::{AdminAccess, Denial, Reader},
+        readiness::NodeStatus,
+    },
     runtime::sockets::ListenerAddresses,
+    settings::schema_registry,
 };
 
 /// What the console's requests share.
 struct ConsoleState {
     console: Console,
     access: Arc<AdminAccess>,
+    stage: Arc<NodeStatus>,
     /// Whether a listener has users with passwords or tokens.
     has_logins: bool,
 }
@@ -47,6 +52,7 @@ pub fn routes(
     listeners: &[ListenerAddresses],
     (ip, connections_max): (IpAddr, usize),
     access: Arc<AdminAccess>,
+    stage: Arc<NodeStatus>,
 ) -> Option<Router> {
     let settings =
         Some(&settings.broker).filter(|it| it.console_enable && !it.is_only_controller())?;
@@ -58,7 +64,7 @@ pub fn routes(
         .route("/console", any(Redirect::temporary(HOME)))
         .route(HOME, any(serve))
         .route("/console/{*page}", any(serve));
-    Some(routes.with_state(Arc::new(ConsoleState { console, access, has_logins })))
+    Some(routes.with_state(Arc::new(ConsoleState { console, access, stage, has_logins })))
 }
 
 fn console_config(settings: &BrokerSettings, ip: IpAddr, connections_max: usize) -> ConsoleConfig {
@@ -71,6 +77,7 @@ fn console_config(settings: &BrokerSettings, ip: IpAddr, connections_max: usize)
         allows_writes: settings.console_write,
         shows_records_anonymously: is_local || settings.console_records_anonymous,
         hosts,
+        schema_registry: schema_registry::of(settings),
         // The others stay free for probes and scrapes.
         connections_max: connections_max / 2,
     }
@@ -87,6 +94,10 @@ async fn serve(
     let authorization = authorization.filter(|_| state.has_logins);
     let login = async {
         let identified = state.access.identify(&reader, authorization.as_ref()).await;
+        if matches!(identified, Err(Denial::Unavailable(_))) && state.stage.is_waiting_for_cluster()
+        {
+            return Err(waits_for_cluster(&state, &reader).await);
+        }
         let (broker, principal, login) = identified.map_err(login_failure)?;
         let client = SocketAddr::new(reader.address.ip().to_canonical(), reader.address.port());
         Ok(User {
@@ -97,6 +108,20 @@ async fn serve(
         })
     };
     state.console.respond(request, &slot, login).await
+}
+
+/// The details name other nodes, so they need the same right as those of `/readyz`.
+async fn waits_for_cluster(state: &ConsoleState, reader: &Reader) -> LoginFailure {
+    let mut message = "this node waits for its cluster".to_owned();
+    let stage = Arc::clone(&state.stage);
+    if state.access.check(reader, None).await.is_ok()
+        && let Ok((_, details)) = tokio::task::spawn_blocking(move || stage.readiness()).await
+    {
+        message += &format!(": {}", details.trim_end());
+    }
+    let tip = "start the other nodes in `cluster.seeds`. The console appears here once this node has \
+               joined them";
+    LoginFailure { status: StatusCode::SERVICE_UNAVAILABLE, message, tip }
 }
 
 fn login_failure(denial: Denial) -> LoginFailure {

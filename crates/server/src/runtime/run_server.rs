@@ -119,6 +119,7 @@ fn start_and_serve(loaded: &LoadedSettings, tls: &ListenerTls, level: Level) -> 
                 &sockets.addresses,
                 port,
                 Arc::clone(&access),
+                Arc::clone(&stage),
             ),
         };
         metrics_health_http::start(admin, open_files.admin, state)?;

@@ -13,6 +13,7 @@ pub mod memory_detection;
 mod process_roles;
 mod remote_store;
 pub mod report;
+pub mod schema_registry;
 mod secret_values;
 mod secure_mode;
 mod security;
@@ -223,6 +224,7 @@ impl LoadedSettings {
         listener_keys::normalize(&mut layers);
         loaded.merge_layers(layers);
         loaded.advertise_controller_host();
+        loaded.check_schema_registry();
         loaded.check_dir_and_addresses();
         loaded.check_remote_store(&variables);
         let other_problems = loaded.problems.len();

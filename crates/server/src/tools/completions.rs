@@ -45,7 +45,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(&file, script(Shell::Bash)).unwrap();
         for (line, expected) in [
-            ("tidelog top", "topic"),
+            ("tidelog top", "topic top"),
             ("tidelog topic cr", "create"),
             ("tidelog topic create orders --part", "--partitions"),
             ("tidelog group describe billing --output ", "table json"),

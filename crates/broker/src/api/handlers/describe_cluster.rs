@@ -67,10 +67,8 @@ pub(crate) fn handle(
     if wants_report {
         response.unknown_tagged_fields = broker.node_report(&context).to_tagged_fields();
     }
-    if context.is_from_console()
-        && let Some(query) = activity::from_tagged_fields(&request.unknown_tagged_fields)
-    {
-        let report = broker.activity_report(&context, &query);
+    if let Some(query) = activity::from_tagged_fields(&request.unknown_tagged_fields) {
+        let report = broker.activity_report(&context, query);
         response.unknown_tagged_fields.extend(activity::to_tagged_fields(&report));
     }
     Ok(context.respond(&broker.metrics, &response))

@@ -1,7 +1,8 @@
-//! What a node remembers about its recent activity, for the web console.
+//! What a node remembers about its recent activity, for the web console and `tidelog top`.
 //!
 //! All of it is in memory, bounded, and lost at a restart.
 
+pub(crate) mod client_load;
 pub(crate) mod connected_clients;
 pub(crate) mod event_log;
 pub(crate) mod lag_history;

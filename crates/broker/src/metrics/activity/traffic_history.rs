@@ -12,6 +12,9 @@ use tidelog_raft::RaftMetrics;
 use super::timeline::Timeline;
 use crate::metrics::BrokerMetrics;
 
+/// The maximum number of topics with a history. Each takes up to 16 KiB.
+const TOPIC_TIMELINES_MAX: usize = 1_000;
+
 /// The sampled metrics that the broker doesn't own.
 pub struct StorageMetrics {
     /// The durations of WAL syncs.
@@ -29,6 +32,8 @@ pub(crate) struct TrafficHistory {
     /// The counts since the start.
     totals: Timeline<Traffic>,
     last_topic_sample: Option<(Instant, TopicTotals)>,
+    /// The totals of the topics that have had traffic within the longest window.
+    topics: BTreeMap<Arc<str>, Timeline<[u64; 3]>>,
     /// The rates between the last two samples, without idle topics.
     pub topic_rates: Arc<Vec<(Arc<str>, TopicRate)>>,
 }
@@ -49,9 +54,24 @@ impl TrafficHistory {
         self.totals.record(now_s, totals);
     }
 
-    /// Computes the topics' rates since the previous call.
-    pub fn sample_topics(&mut self, now: Instant, totals: TopicTotals) {
+    /// Computes the topics' rates since the previous call, and extends their histories.
+    pub fn sample_topics(&mut self, now: Instant, now_s: i64, totals: TopicTotals) {
         if let Some((then, earlier)) = &self.last_topic_sample {
+            let oldest_s = now_s - (Window::STEPS + 2) * Window::COARSE_STEP_S;
+            self.topics.retain(|topic, timeline| {
+                let old = timeline.at(oldest_s).map(|(_, old)| old);
+                totals.get(topic).is_some_and(|new| old != Some(new))
+            });
+            for (topic, new) in &totals {
+                let old = earlier.get(topic).copied().unwrap_or_default();
+                if let Some(timeline) = self.topics.get_mut(topic) {
+                    timeline.record(now_s, *new);
+                } else if *new != old && self.topics.len() < TOPIC_TIMELINES_MAX {
+                    let timeline = self.topics.entry(Arc::clone(topic)).or_default();
+                    timeline.record(0, old);
+                    timeline.record(now_s, *new);
+                }
+            }
             let seconds = now.duration_since(*then).as_secs_f64();
             let rates = totals.iter().filter_map(|(topic, new)| {
                 let old = earlier.get(topic).copied().unwrap_or_default();
@@ -73,6 +93,23 @@ impl TrafficHistory {
             Some((end_s, increase(old, new)))
         };
         window.ends().filter_map(interval).collect()
+    }
+
+    /// Returns a topic's counts in the same intervals, or none if it found no room for a history.
+    pub fn topic_intervals(&self, topic: &str, window: Window) -> BTreeMap<i64, Traffic> {
+        let timeline = self.topics.get(topic);
+        if timeline.is_none() && self.topics.len() >= TOPIC_TIMELINES_MAX {
+            return BTreeMap::new();
+        }
+        let at = |time_s| timeline.and_then(|it| it.at(time_s)).map_or([0; 3], |change| change.1);
+        let interval = |end_s| {
+            let (old, new) = (at(end_s - window.step_s), at(end_s));
+            let [produce_bytes, produce_records, fetch_bytes] =
+                std::array::from_fn(|index| new[index].saturating_sub(old[index]));
+            (end_s, Traffic { produce_bytes, produce_records, fetch_bytes, ..Traffic::default() })
+        };
+        let has_run = |end_s: &i64| self.totals.at(end_s - window.step_s).is_some();
+        window.ends().filter(has_run).map(interval).collect()
     }
 }
 
@@ -132,5 +169,23 @@ mod tests {
         let busy = Traffic { produce_bytes: 50, sync_times, ..Traffic::default() };
         let expected = BTreeMap::from([(105, busy), (110, Traffic::default())]);
         assert_eq!(history.intervals(Window::before(112, 5)), expected);
+    }
+
+    #[test]
+    fn a_limited_number_of_topics_has_a_history_until_they_are_idle() {
+        let mut history = TrafficHistory::default();
+        history.totals.record(100, Traffic::default());
+        let topics =
+            |bytes| (0..=TOPIC_TIMELINES_MAX).map(move |id| (id.to_string().into(), [bytes, 0, 0]));
+        for (now_s, bytes) in [(100, 1), (105, 1), (110, 8)] {
+            history.sample_topics(Instant::now(), now_s, topics(bytes).collect());
+        }
+        let produced = |topic| {
+            let intervals = history.topic_intervals(topic, Window::before(116, 5));
+            Vec::from_iter(intervals.values().map(|it| it.produce_bytes))
+        };
+        assert_eq!([produced("0"), produced("999")], [vec![0, 7, 0], vec![]]);
+        history.sample_topics(Instant::now(), 30_000, topics(8).collect());
+        assert!(history.topics.is_empty());
     }
 }

@@ -1,0 +1,115 @@
+//! Decodes, filters and prints the records of all topics of one `consume`.
+
+use std::{
+    collections::BTreeSet,
+    io::{self, BufWriter, StdoutLock, Write as _},
+};
+
+use tidelog_admin::{
+    command_error::{Exit, Failure},
+    text::printable,
+};
+use tidelog_protocol::record_iterator::KeyedRecord;
+use tidelog_records::{
+    DecodedRecord, Filter, Formats, RegistrySettings, SchemaDecoder, decode_each,
+};
+use tidelog_types::Secret;
+
+use super::{
+    ConsumeArgs,
+    format::{Format, RecordSource},
+};
+use crate::output::note;
+
+/// The number of different reasons for hex that are noted.
+const NOTES_MAX: usize = 10;
+const LACKS_REGISTRY: &str = "some records have a schema id; --schema-registry URL decodes them";
+
+pub(super) struct Printer {
+    out: BufWriter<StdoutLock<'static>>,
+    format: Format,
+    null: String,
+    schemas: Option<SchemaDecoder>,
+    formats: Formats,
+    filters: Vec<Filter>,
+    noted: BTreeSet<String>,
+    /// How many more records may be printed.
+    pub remaining: u64,
+}
+
+impl Printer {
+    pub fn new(args: &ConsumeArgs) -> Result<Printer, Failure> {
+        let url = args.schema_registry.as_ref().filter(|url| !url.is_empty());
+        let schemas = url.map(|url| {
+            let file = args.brokers.command_config.clone();
+            let registry = RegistrySettings { url: Secret::new(url), file };
+            let invalid = |why| Failure::new(Exit::Usage, format!("--schema-registry: {why}"));
+            registry.check().map_err(invalid).map(|()| SchemaDecoder::new(registry))
+        });
+        Ok(Printer {
+            out: BufWriter::new(io::stdout().lock()),
+            format: args.format()?,
+            null: args.null.clone(),
+            schemas: schemas.transpose()?,
+            formats: Formats { key: args.key_format, value: args.value_format },
+            filters: args.filter.iter().map(|text| Filter::new(text)).collect(),
+            noted: BTreeSet::new(),
+            remaining: args.max.unwrap_or(u64::MAX),
+        })
+    }
+
+    /// Prints the records that match. `partitions` has the partition of each.
+    pub async fn print(
+        &mut self,
+        topic: &str,
+        partitions: &[i32],
+        records: &[KeyedRecord],
+    ) -> io::Result<()> {
+        let Printer { out, format, null, schemas, formats, filters, noted, remaining } = self;
+        let mut write = |index: usize, decoded: Option<&DecodedRecord<'_>>| {
+            *remaining = remaining.saturating_sub(1);
+            let source = RecordSource { topic, partition: partitions[index] };
+            format.write(out, source, (&records[index], decoded), null)
+        };
+        if schemas.is_none() && filters.is_empty() && *formats == Formats::default() {
+            return (0..records.len()).try_for_each(|index| write(index, None));
+        }
+        let mut written = Ok(());
+        decode_each(schemas.as_ref(), *formats, records, |index, record| {
+            // A record that can't be decoded may be the one that a filter is meant to find.
+            note_problems(noted, RecordSource { topic, partition: partitions[index] }, record);
+            if written.is_ok() && filters.iter().all(|filter| filter.matches(record)) {
+                written = write(index, Some(record));
+            }
+        })
+        .await;
+        written
+    }
+
+    pub fn flush(&mut self) -> io::Result<()> {
+        self.out.flush()
+    }
+}
+
+/// Notes each reason for hex with the first record that has it.
+fn note_problems(
+    noted: &mut BTreeSet<String>,
+    source: RecordSource<'_>,
+    record: &DecodedRecord<'_>,
+) {
+    let mut is_new = |text: &str| {
+        noted.len() < NOTES_MAX && !noted.contains(text) && noted.insert(text.to_owned())
+    };
+    if record.lacks_registry && is_new(LACKS_REGISTRY) {
+        note(LACKS_REGISTRY);
+    }
+    for (name, field) in [("key", &record.key), ("value", &record.value)] {
+        let problem = field.as_ref().and_then(|field| field.problem.as_deref());
+        if let Some(problem) = problem.filter(|problem| is_new(problem)) {
+            let (RecordSource { topic, partition }, offset) = (source, record.raw.info.offset.0);
+            note(&printable(&format!(
+                "the {name} at offset {offset} of {topic}-{partition} is hex: {problem}"
+            )));
+        }
+    }
+}

@@ -1,0 +1,255 @@
+//! `tidelog profile`: stores the connection flags of clusters under names, and applies them.
+
+use std::{
+    collections::BTreeMap,
+    env,
+    fs::{self, OpenOptions},
+    io::{self, Write as _},
+    os::unix::fs::OpenOptionsExt as _,
+    path::{self, PathBuf},
+    process,
+};
+
+use clap::{ArgMatches, Args, Command, Subcommand, parser::ValueSource};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use tidelog_admin::{
+    command_error::{Exit, Failure},
+    name_suggestions,
+    text::{NONE, printable},
+};
+use tidelog_client::ClientSecurity;
+use tidelog_records::RegistrySettings;
+use tidelog_types::{Secret, secret::redact};
+
+use crate::{
+    common_args::Output,
+    output::{self, Align},
+};
+
+const EXAMPLES: &str = "\
+A command uses the profile that --profile or TIDELOG_PROFILE names. Without those, and without -b
+and TIDELOG_BOOTSTRAP_SERVERS, it uses the current profile. A flag overrides a profile's value.
+
+Examples:
+  tidelog profile set prod -b kafka-1:9092 --command-config prod.properties
+  tidelog topic list --profile prod
+  tidelog profile use prod";
+
+/// The subcommands of `tidelog profile`.
+#[derive(Debug, Subcommand)]
+#[command(after_help = EXAMPLES)]
+pub enum ProfileCommand {
+    /// Lists the profiles, and marks the current one
+    List {
+        /// The output format
+        #[arg(long, short, value_enum, default_value_t)]
+        output: Output,
+    },
+    /// Creates or replaces a profile
+    Set {
+        /// The profile's name
+        name: String,
+        /// Its values.
+        #[command(flatten)]
+        values: Profile,
+    },
+    /// Makes a profile the current one
+    Use {
+        /// The profile's name
+        #[arg(required_unless_present = "none")]
+        name: Option<String>,
+        /// Have no current profile
+        #[arg(long, conflicts_with = "name")]
+        none: bool,
+    },
+    /// Deletes a profile
+    Delete {
+        /// The profile's name
+        name: String,
+    },
+}
+
+/// The flags that a profile stands for.
+#[derive(Debug, Clone, Args, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Profile {
+    /// Bootstrap brokers, separated by commas
+    #[arg(long, short, alias = "bootstrap-server", value_name = "HOST:PORT")]
+    bootstrap_servers: String,
+    /// A client.properties file with the settings for TLS and SASL. Only its path is stored
+    #[arg(long, value_name = "FILE")]
+    command_config: Option<PathBuf>,
+    /// The schema registry with which `consume` decodes records
+    #[arg(long, value_name = "URL")]
+    schema_registry: Option<String>,
+}
+
+/// The content of the user's file.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct Profiles {
+    current: Option<String>,
+    profiles: BTreeMap<String, Profile>,
+}
+
+pub(crate) fn run(command: &ProfileCommand) -> Result<(), Failure> {
+    let mut all = Profiles::read()?;
+    let done = match command {
+        ProfileCommand::List { output } => return list(&all, *output),
+        ProfileCommand::Set { name, values } => {
+            all.profiles.insert(name.clone(), values.checked(name)?);
+            format!("stored profile {name}")
+        }
+        ProfileCommand::Use { name, .. } => {
+            name.iter().try_for_each(|name| all.get(name).map(drop))?;
+            all.current.clone_from(name);
+            format!("the current profile is {}", name.as_deref().unwrap_or("none"))
+        }
+        ProfileCommand::Delete { name } => {
+            all.get(name)?;
+            all.profiles.remove(name);
+            all.current.take_if(|current| current == name);
+            format!("deleted profile {name}")
+        }
+    };
+    all.write()?;
+    output::text(&format!("{}\n", printable(&done)))
+}
+
+/// Returns the flags that the selected profile adds to a parsed command line. `command` is the
+/// innermost subcommand, and `named` the value of `--profile`.
+///
+/// # Errors
+/// If the profile doesn't exist, its file is unusable, or the command connects to no cluster.
+pub fn profile_flags(
+    command: &Command,
+    matches: &ArgMatches,
+    named: Option<&str>,
+) -> Result<Vec<String>, Failure> {
+    // For each flag that the command has, whether the user has typed it.
+    let is_typed = |long: &str| {
+        let flag = command.get_arguments().find(|it| it.get_long() == Some(long))?;
+        Some(matches.value_source(flag.get_id().as_str()) == Some(ValueSource::CommandLine))
+    };
+    // `profile set` has these flags too, but reads no variable.
+    let connects =
+        command.get_arguments().any(|it| it.get_env() == Some("TIDELOG_COMMAND_CONFIG".as_ref()));
+    if !connects || is_typed("data-dir") == Some(true) {
+        let unused = "--profile has no effect, because this command connects to no cluster";
+        return named.map_or(Ok(Vec::new()), |_| Err(Failure::new(Exit::Usage, unused)));
+    }
+    let variable = |name| env::var(name).ok().filter(|value| !value.is_empty());
+    let named = named.map(str::to_owned).or_else(|| variable("TIDELOG_PROFILE"));
+    let has_brokers = is_typed("bootstrap-servers") == Some(true)
+        || variable("TIDELOG_BOOTSTRAP_SERVERS").is_some();
+    // The current profile's login must not go to another cluster.
+    if named.is_none() && has_brokers {
+        return Ok(Vec::new());
+    }
+    let all = Profiles::read()?;
+    let Some(name) = named.as_ref().or(all.current.as_ref()) else { return Ok(Vec::new()) };
+    let profile = all.get(name)?.clone();
+    let values = [
+        ("bootstrap-servers", Some(profile.bootstrap_servers)),
+        ("command-config", profile.command_config.map(|path| path.display().to_string())),
+        ("schema-registry", profile.schema_registry),
+    ];
+    let missing = values.into_iter().filter(|(long, _)| is_typed(long) == Some(false));
+    Ok(missing.filter_map(|(long, value)| Some(format!("--{long}={}", value?))).collect())
+}
+
+fn list(all: &Profiles, format: Output) -> Result<(), Failure> {
+    let rows = all.profiles.iter().map(|(name, profile)| {
+        json!({
+            "profile": name,
+            "current": all.current.as_ref() == Some(name),
+            "bootstrap_servers": profile.bootstrap_servers,
+            "command_config": profile.command_config,
+            "schema_registry": profile.schema_registry.as_deref().map(redact),
+        })
+    });
+    if format == Output::Json {
+        return output::json(&rows.collect());
+    }
+    if all.profiles.is_empty() {
+        output::note("no profile yet; `tidelog profile set NAME -b HOST:PORT` creates one");
+        return Ok(());
+    }
+    let columns = ["profile", "current", "brokers", "command config", "schema registry"];
+    let keys = ["profile", "current", "bootstrap_servers", "command_config", "schema_registry"];
+    let rows = rows.map(|row| {
+        let cell = |key| row[key].as_str().unwrap_or(if row[key] == true { "yes" } else { NONE });
+        keys.map(|key| cell(key).to_owned()).to_vec()
+    });
+    output::table(&columns.map(|name| (name, Align::Left)), rows)
+}
+
+impl Profile {
+    /// Checks the values, and makes the path independent of the working directory.
+    fn checked(&self, name: &str) -> Result<Profile, Failure> {
+        let invalid = |what: &str, why: String| Failure::new(Exit::Usage, format!("{what}: {why}"));
+        for (what, text) in [("NAME", name), ("--bootstrap-servers", &self.bootstrap_servers)] {
+            if text.trim().is_empty() {
+                return Err(invalid(what, "expected at least one character".to_owned()));
+            }
+        }
+        let file = self.command_config.as_ref().map(|path| {
+            ClientSecurity::load(path).map_err(|error| error.to_string())?;
+            let path = path::absolute(path).map_err(|error| error.to_string())?;
+            path.to_str().map(PathBuf::from).ok_or_else(|| "the path is not UTF-8".to_owned())
+        });
+        let file = file.transpose().map_err(|why| invalid("--command-config", why))?;
+        if let Some(url) = &self.schema_registry {
+            let registry = RegistrySettings { url: Secret::new(url), file: file.clone() };
+            registry.check().map_err(|why| invalid("--schema-registry", why))?;
+        }
+        Ok(Profile { command_config: file, ..self.clone() })
+    }
+}
+
+impl Profiles {
+    fn path() -> Option<PathBuf> {
+        let directory = |name| env::var_os(name).map(PathBuf::from).filter(|it| it.is_absolute());
+        let base =
+            directory("XDG_CONFIG_HOME").or_else(|| Some(directory("HOME")?.join(".config")));
+        Some(base?.join("tidelog/profiles.json"))
+    }
+
+    fn read() -> Result<Profiles, Failure> {
+        // After `sudo -u`, the home directory may be another user's.
+        let Some(path) = Profiles::path().filter(|it| it.exists()) else {
+            return Ok(Profiles::default());
+        };
+        let read = fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
+        read.map_err(|error| {
+            let message = format!("cannot read the profiles in {}: {error}", path.display());
+            Failure::new(Exit::Usage, message).tip("correct the file, or delete it")
+        })
+    }
+
+    /// Replaces the file atomically. Only its owner may read it, because a URL may have a password.
+    fn write(&self) -> Result<(), Failure> {
+        let no_home =
+            || Failure::new(Exit::Failed, "set HOME or XDG_CONFIG_HOME to store profiles");
+        let path = Profiles::path().ok_or_else(no_home)?;
+        let temporary = path.with_extension(format!("{}.tmp", process::id()));
+        let write = || -> io::Result<()> {
+            path.parent().map_or(Ok(()), fs::create_dir_all)?;
+            let mut options = OpenOptions::new();
+            let mut file =
+                options.write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
+            writeln!(file, "{}", serde_json::to_string_pretty(self)?)?;
+            file.sync_all()?;
+            fs::rename(&temporary, &path)
+        };
+        write().map_err(|error| {
+            Failure::new(Exit::Failed, format!("cannot write {}: {error}", path.display()))
+        })
+    }
+
+    fn get(&self, name: &str) -> Result<&Profile, Failure> {
+        let names = self.profiles.keys().map(String::as_str);
+        self.profiles.get(name).ok_or_else(|| name_suggestions::unknown("profile", name, names))
+    }
+}

@@ -1,0 +1,248 @@
+//! The search that the console and `consume --filter` share.
+
+use std::collections::BTreeSet;
+
+use memchr::memmem::Finder;
+
+use crate::{Content, DecodedRecord, Field, Format, json};
+
+/// Text that a record must contain, or a condition on one of its fields.
+#[derive(Debug, Clone)]
+pub struct Filter {
+    /// The spellings of the text in plain text, in canonical JSON, and in bytes that are hex.
+    in_text: Spellings,
+    in_json: Spellings,
+    in_hex: Spellings,
+    condition: Option<Condition>,
+    text: String,
+}
+
+#[derive(Debug, Clone)]
+struct Spellings(Vec<Finder<'static>>);
+
+/// `key=..`, `key.PATH=..`, `value=..`, `value.PATH=..` or `header.NAME=..`.
+#[derive(Debug, Clone)]
+struct Condition {
+    part: Part,
+    wanted: String,
+    /// `wanted` as it appears in a canonical JSON string.
+    escaped: String,
+}
+
+#[derive(Debug, Clone)]
+enum Part {
+    /// Holds the path as it appears in canonical JSON; empty for the whole key.
+    Key(String),
+    Value(String),
+    Header(String),
+}
+
+impl Filter {
+    /// Prepares a search. Any text is valid, and the empty one matches every record.
+    #[must_use]
+    pub fn new(text: &str) -> Filter {
+        let plain = [text.to_owned(), unescape(text)];
+        // The text may begin outside a string or inside one, or be a string's unescaped content.
+        let in_json = plain.iter().flat_map(|text| {
+            let inside = json::canonical_part(&format!("\"{text}"))[1..].to_owned();
+            [text.clone(), json::canonical_part(text), inside, json::escape(text)]
+        });
+        Filter {
+            in_json: Spellings::new(in_json.map(String::into_bytes)),
+            in_hex: Spellings::new([text.as_bytes().to_vec()].into_iter().chain(parse_hex(text))),
+            in_text: Spellings::new(plain.into_iter().map(String::into_bytes)),
+            condition: Condition::parse(text),
+            text: text.to_owned(),
+        }
+    }
+
+    /// Returns whether every record matches.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.text.is_empty()
+    }
+
+    /// Returns the text that a page should highlight.
+    #[must_use]
+    pub fn highlighted(&self) -> &str {
+        self.condition.as_ref().map_or(&self.text, |condition| &condition.wanted)
+    }
+
+    /// Returns whether the record meets the condition or contains the text. A line of a log may
+    /// contain `key=a` too.
+    #[must_use]
+    pub fn matches(&self, record: &DecodedRecord<'_>) -> bool {
+        let is_in = |bytes: &[u8]| self.is_in(&Field::new(bytes, Format::Auto));
+        self.is_empty()
+            || self.condition.as_ref().is_some_and(|condition| condition.holds(record))
+            || record.key.iter().chain(&record.value).any(|field| self.is_in(field))
+            || record
+                .raw
+                .headers
+                .iter()
+                .any(|(name, value)| is_in(&name) || value.is_some_and(|value| is_in(&value)))
+    }
+
+    fn is_in(&self, field: &Field<'_>) -> bool {
+        match &field.content {
+            Content::Text(text) => self.in_text.occur_in(text.as_bytes()),
+            Content::Json(json) => self.in_json.occur_in(json.as_bytes()),
+            Content::Integer(number) => self.in_text.occur_in(number.to_string().as_bytes()),
+            Content::Hex => self.in_hex.occur_in(field.bytes),
+        }
+    }
+}
+
+impl Spellings {
+    fn new(all: impl Iterator<Item = Vec<u8>>) -> Spellings {
+        let distinct = BTreeSet::from_iter(all.filter(|bytes| !bytes.is_empty()));
+        Spellings(distinct.iter().map(|bytes| Finder::new(bytes).into_owned()).collect())
+    }
+
+    fn occur_in(&self, bytes: &[u8]) -> bool {
+        self.0.iter().any(|finder| finder.find(bytes).is_some())
+    }
+}
+
+impl Condition {
+    fn parse(text: &str) -> Option<Condition> {
+        let (name, wanted) = text.split_once('=')?;
+        let (part, path) = name.trim().split_once('.').unwrap_or((name.trim(), ""));
+        let part = match part {
+            "key" => Part::Key(json::escape(path)),
+            "value" => Part::Value(json::escape(path)),
+            "header" | "headers" => Part::Header(path.to_owned()),
+            _ => return None,
+        };
+        let wanted = wanted.trim();
+        let wanted = serde_json::from_str(wanted).unwrap_or_else(|_| wanted.to_owned());
+        Some(Condition { part, escaped: json::escape(&wanted), wanted })
+    }
+
+    fn holds(&self, record: &DecodedRecord<'_>) -> bool {
+        let (field, path) = match &self.part {
+            Part::Key(path) => (&record.key, path),
+            Part::Value(path) => (&record.value, path),
+            Part::Header(wanted) => {
+                let mut named = record.raw.headers.iter().filter(|it| it.0 == wanted.as_bytes());
+                return named
+                    .any(|(_, value)| value.is_some_and(|it| it == self.wanted.as_bytes()));
+            }
+        };
+        match field.as_ref().map(|field| &field.content) {
+            Some(Content::Json(json)) => json::has_field(json, path, &|it| self.is_token(it)),
+            _ if !path.is_empty() => false,
+            Some(Content::Text(text)) => *text == self.wanted,
+            Some(Content::Integer(number)) => self.wanted.parse() == Ok(*number),
+            Some(Content::Hex) => {
+                parse_hex(&self.wanted).as_deref() == field.as_ref().map(|it| it.bytes)
+            }
+            None => self.wanted == "null",
+        }
+    }
+
+    fn is_token(&self, token: &str) -> bool {
+        match token.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
+            Some(string) => string == self.escaped,
+            None => without_trailing_zeros(token) == without_trailing_zeros(&self.wanted),
+        }
+    }
+}
+
+/// Makes `2.50` equal `2.5`, and `2.0` equal `2`.
+fn without_trailing_zeros(number: &str) -> &str {
+    match number.contains('.') && !number.contains(['e', 'E']) {
+        true => number.trim_end_matches('0').trim_end_matches('.'),
+        false => number,
+    }
+}
+
+/// Reverts the escapes with which pages show control characters, such as `\r` and `\u{1b}`.
+fn unescape(text: &str) -> String {
+    let mut parts = text.split('\\');
+    let mut plain = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let by_code = || {
+            let (code, rest) = part.strip_prefix("u{")?.split_once('}')?;
+            Some((char::from_u32(u32::from_str_radix(code, 16).ok()?)?, rest))
+        };
+        let carriage_return = part.strip_prefix('r').map(|rest| ('\r', rest));
+        let (letter, rest) = carriage_return.or_else(by_code).unwrap_or(('\\', part));
+        plain.push(letter);
+        plain += rest;
+    }
+    plain
+}
+
+fn parse_hex(text: &str) -> Option<Vec<u8>> {
+    let digits = text.chars().filter(|letter| !letter.is_whitespace()).map(|it| it.to_digit(16));
+    let digits: Vec<u32> = digits.collect::<Option<_>>()?;
+    let (pairs, odd) = digits.as_chunks();
+    odd.is_empty().then(|| pairs.iter().map(|[high, low]| (16 * high + low) as u8).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use tidelog_protocol::{batch_builder::BatchBuilder, record_iterator::Records};
+
+    use super::*;
+    use crate::{Formats, decode_each};
+
+    const ORDER: &str = r#"{"status" : "paid", "name":"M\u00fcller", "note":"say \"hi\", a b",
+        "total":2.50, "id":9007199254740993, "a.b":null, "items":[{"sku":"x"},{"sku":"y"}]}"#;
+
+    async fn is_found(value: &[u8], text: &str) -> bool {
+        let mut batch = BatchBuilder::new(0);
+        batch.push_with_headers(0, Some(b"customer-7"), Some(value), &[("trace", Some(b"4bf9"))]);
+        let records = Records::open(&batch.entry(), 1 << 20).expect("a valid batch").keyed();
+        let (records, mut is_found) = (Vec::from_iter(records.flatten()), false);
+        let visit = |_, it: &DecodedRecord<'_>| is_found = Filter::new(text).matches(it);
+        decode_each(None, Formats::default(), &records, visit).await;
+        is_found
+    }
+
+    #[tokio::test]
+    async fn every_part_of_the_shown_json_is_found() {
+        let shown = json::indent(&json::canonical(ORDER.as_bytes()).unwrap());
+        for line in shown.lines().chain([&*shown, &shown.replace('\n', "")]) {
+            assert!(is_found(ORDER.as_bytes(), line).await, "{line}");
+        }
+    }
+
+    #[tokio::test]
+    async fn text_and_fields_match_whatever_the_spacing_and_the_escapes() {
+        let order = ORDER.as_bytes();
+        for (value, text, expected) in [
+            (order, "Müller", true),
+            (order, r"M\u00FCller", true),
+            (order, r#"status": "paid"#, true),
+            (order, r#"say "hi""#, true),
+            (order, "pa id", false),
+            (order, "PAID", false),
+            (order, " \n", false),
+            (order, "value.status=paid", true),
+            (order, r#" value.name = "M\u00fcller" "#, true),
+            (order, "value.status=pai", false),
+            (order, "value.name=paid", false),
+            (order, "value.sku=x", false),
+            (order, "value.total=2.5", true),
+            (order, "value.id=9007199254740992", false),
+            (order, "value.a.b=null", true),
+            (order, "value.items.sku=y", true),
+            (order, "value.items.1.sku=y", true),
+            (order, "value.items.0.sku=y", false),
+            (order, "key=customer-7", true),
+            (order, "key=customer", false),
+            (order, "header.trace=4bf9", true),
+            (order, "header.other=4bf9", false),
+            (order, "4bf", true),
+            (b"level=info key=a", "key=a", true),
+            (b"some text \x1b[0m\r", r"\u{1b}[0m\r", true),
+            (b"\xff\x00text", "ff 00", true),
+            (b"\xff\x00text", "text", true),
+            (b"\xff\x00text", "00 ff", false),
+        ] {
+            assert_eq!(is_found(value, text).await, expected, "{text}");
+        }
+    }
+}

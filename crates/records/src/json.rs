@@ -1,0 +1,192 @@
+//! Reformats and searches JSON as text. A parser would reorder keys and round large numbers.
+
+use std::{borrow::Cow, iter};
+
+use memchr::memchr2;
+use serde::de::IgnoredAny;
+
+/// JSON is indented no deeper than this, or its size could grow quadratically.
+const INDENT_MAX: usize = 12;
+/// How deep a field may be nested.
+pub(crate) const DEPTH_MAX: usize = 128;
+
+/// Splits JSON, or a part of it, into strings, punctuation, runs of whitespace and other words.
+pub fn tokens(mut json: &str) -> impl Iterator<Item = &str> {
+    iter::from_fn(move || {
+        let bytes = json.as_bytes();
+        let length = match *bytes.first()? {
+            b'"' => string_length(bytes),
+            first if is_punctuation(first) => 1,
+            first => {
+                let is_space = first.is_ascii_whitespace();
+                let ends = |byte: &u8| {
+                    byte.is_ascii_whitespace() != is_space || is_punctuation(*byte) || *byte == b'"'
+                };
+                bytes.iter().position(ends).unwrap_or(bytes.len())
+            }
+        };
+        let token;
+        (token, json) = json.split_at(length);
+        Some(token)
+    })
+}
+
+fn is_punctuation(byte: u8) -> bool {
+    matches!(byte, b'{' | b'}' | b'[' | b']' | b':' | b',')
+}
+
+fn is_space(token: &str) -> bool {
+    token.as_bytes().first().is_some_and(u8::is_ascii_whitespace)
+}
+
+fn string_length(bytes: &[u8]) -> usize {
+    let mut position = 1;
+    while let Some(found) = bytes.get(position..).and_then(|rest| memchr2(b'"', b'\\', rest)) {
+        if bytes[position + found] == b'"' {
+            return position + found + 1;
+        }
+        position += found + 2;
+    }
+    bytes.len()
+}
+
+/// Indents compact JSON, or its beginning.
+#[must_use]
+pub fn indent(json: &str) -> String {
+    let (mut indented, mut depth, mut previous) = (String::new(), 0_usize, "");
+    for token in tokens(json) {
+        let (has_opened, closes) = (matches!(previous, "{" | "["), matches!(token, "}" | "]"));
+        depth = (depth + usize::from(has_opened)).saturating_sub(closes.into());
+        if has_opened != closes || previous == "," {
+            indented.push('\n');
+            indented.extend(iter::repeat_n("  ", depth.min(INDENT_MAX)));
+        } else if previous == ":" {
+            indented.push(' ');
+        }
+        indented += token;
+        previous = token;
+    }
+    indented
+}
+
+/// Checks JSON, and returns it without whitespace and with only the escapes that JSON requires.
+pub(crate) fn canonical(bytes: &[u8]) -> Result<Cow<'_, str>, String> {
+    let text = str::from_utf8(bytes).map_err(|error| format!("invalid JSON: {error}"))?;
+    serde_json::from_str::<IgnoredAny>(text).map_err(|error| format!("invalid JSON: {error}"))?;
+    if !bytes.iter().any(|byte| byte.is_ascii_whitespace() || *byte == b'\\') {
+        return Ok(text.into());
+    }
+    let mut compact = String::with_capacity(text.len());
+    compact.extend(tokens(text).filter(|token| !is_space(token)).map(canonical_token));
+    Ok(compact.into())
+}
+
+/// Rewrites a part of a document as [`canonical`] would. Spaces between two words stay.
+pub(crate) fn canonical_part(part: &str) -> String {
+    let all = Vec::from_iter(tokens(part));
+    let is_word = |index: usize| all.get(index).is_some_and(|it| !is_punctuation(it.as_bytes()[0]));
+    let kept = all.iter().enumerate().filter(|(index, token)| {
+        !is_space(token) || (*index > 0 && is_word(index - 1) && is_word(index + 1))
+    });
+    kept.map(|(_, token)| canonical_token(token)).collect()
+}
+
+fn canonical_token(token: &str) -> Cow<'_, str> {
+    if !token.starts_with('"') || !token.contains('\\') {
+        return token.into();
+    }
+    let parse = |text: &str| serde_json::from_str::<String>(text).ok();
+    let closed = parse(token).map(|text| format!("\"{}\"", escape(&text)));
+    let open = || parse(&format!("{token}\"")).map(|text| format!("\"{}", escape(&text)));
+    closed.or_else(open).map_or(token.into(), Cow::Owned)
+}
+
+/// Returns text as it appears between the quotes of a canonical string.
+pub(crate) fn escape(text: &str) -> String {
+    let quoted = serde_json::Value::from(text).to_string();
+    quoted[1..quoted.len() - 1].to_owned()
+}
+
+/// Returns whether canonical JSON has a scalar at the dotted `path` whose token `is_wanted`. An
+/// array's index may be left out, which selects every item.
+pub(crate) fn has_field(json: &str, path: &str, is_wanted: &dyn Fn(&str) -> bool) -> bool {
+    let mut rest = tokens(json).filter(|token| !matches!(*token, "," | ":"));
+    rest.next().is_some_and(|first| find(first, &mut rest, (path, 0), is_wanted))
+}
+
+/// Goes through the value that begins with `first`, and stops early at a match.
+fn find<'a>(
+    first: &str,
+    rest: &mut impl Iterator<Item = &'a str>,
+    (path, depth): (&str, usize),
+    is_wanted: &dyn Fn(&str) -> bool,
+) -> bool {
+    if !matches!(first, "{" | "[") {
+        return path.is_empty() && is_wanted(first);
+    }
+    let mut index = 0_usize;
+    while let Some(token) = rest.next().filter(|token| !matches!(*token, "}" | "]")) {
+        let (value, inner) = if first == "{" {
+            let key = token.get(1..token.len() - 1).unwrap_or_default();
+            (rest.next().unwrap_or_default(), below(path, key))
+        } else {
+            let (segment, after) = path.split_once('.').unwrap_or((path, ""));
+            (token, Some(if segment.parse() == Ok(index) { after } else { path }))
+        };
+        match inner.filter(|_| depth < DEPTH_MAX) {
+            Some(inner) if find(value, rest, (inner, depth + 1), is_wanted) => return true,
+            Some(_) => {}
+            None => skip(value, rest),
+        }
+        index += 1;
+    }
+    false
+}
+
+/// Returns the rest of a path that begins with this key, which may contain dots itself.
+fn below<'a>(path: &'a str, key: &str) -> Option<&'a str> {
+    let rest = path.strip_prefix(key).filter(|_| !path.is_empty())?;
+    if rest.is_empty() { Some(rest) } else { rest.strip_prefix('.') }
+}
+
+fn skip<'a>(first: &str, rest: &mut impl Iterator<Item = &'a str>) {
+    let mut depth = usize::from(matches!(first, "{" | "["));
+    while depth > 0 {
+        match rest.next() {
+            Some("{" | "[") => depth += 1,
+            Some("}" | "]") => depth -= 1,
+            Some(_) => {}
+            None => return,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn canonical_json_keeps_the_order_and_the_digits() {
+        let written = br#" {"b" : [1.00000000000000001, "a b"], "\u00fc\/": "\"\u000a\ud800" } "#;
+        let expected = r#"{"b":[1.00000000000000001,"a b"],"ü/":"\"\u000a\ud800"}"#;
+        assert_eq!(canonical(written).unwrap(), expected);
+        assert!(canonical(b"{\"a\":").is_err_and(|why| why.starts_with("invalid JSON: EOF")));
+    }
+
+    #[test]
+    fn json_is_indented_wherever_it_ends() {
+        let json = r#"{"b":[],"a":"\",{ ü\\"}"#;
+        let expected = "{\n  \"b\": [],\n  \"a\": \"\\\",{ ü\\\\\"\n}";
+        assert_eq!(indent(json), expected);
+        for (end, _) in json.char_indices() {
+            assert!(expected.starts_with(&indent(&json[..end])), "{end}");
+        }
+    }
+
+    #[test]
+    fn deep_nesting_neither_overflows_the_stack_nor_grows_quadratically() {
+        let json = format!("{}1{}", "[".repeat(100_000), "]".repeat(100_000));
+        assert!(!has_field(&canonical(json.as_bytes()).unwrap(), "", &|_| true));
+        assert!(indent(&json).len() < 30 * json.len());
+    }
+}

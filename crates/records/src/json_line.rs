@@ -1,0 +1,56 @@
+//! Formats a record as the line of JSON that `produce --input json` reads.
+
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use bytes::Bytes;
+use serde_json::{Map, Value, json};
+use tidelog_protocol::record_iterator::KeyedRecord;
+
+use crate::{Content, DecodedRecord};
+
+/// Formats a record, without a line break. It keeps the exact bytes, in a `_base64` field if they
+/// aren't UTF-8. What was decoded is added as `_decoded`, and the reason for a failure as `_error`.
+#[must_use]
+pub fn json_line(
+    (topic, partition): (&str, i32),
+    record: &KeyedRecord,
+    decoded: Option<&DecodedRecord<'_>>,
+) -> String {
+    let mut fields = Map::new();
+    fields.insert("topic".to_owned(), json!(topic));
+    fields.insert("partition".to_owned(), json!(partition));
+    fields.insert("offset".to_owned(), json!(record.info.offset.0));
+    fields.insert("timestamp".to_owned(), json!(record.info.timestamp_ms));
+    put_bytes(&mut fields, "key", record.key.as_ref());
+    put_bytes(&mut fields, "value", record.value.as_ref());
+    let header = |(name, value): (Bytes, Option<Bytes>)| {
+        let mut header = Map::new();
+        header.insert("name".to_owned(), json!(String::from_utf8_lossy(&name)));
+        put_bytes(&mut header, "value", value.as_ref());
+        Value::Object(header)
+    };
+    // One at a time, because a record may have millions.
+    let headers = String::from_iter(record.headers.iter().map(|it| format!("{},", header(it))));
+    let others = Value::Object(fields).to_string();
+    let (headers, others) = (headers.trim_end_matches(','), &others[1..others.len() - 1]);
+    let mut line = format!("{{\"headers\":[{headers}],{others}");
+    let parts = decoded.into_iter().flat_map(|it| [("key", &it.key), ("value", &it.value)]);
+    for (name, field) in parts {
+        let Some(field) = field else { continue };
+        let Some(text) = field.converted_text() else { continue };
+        line += &match (&field.problem, &field.content) {
+            (Some(problem), _) => format!(",\"{name}_error\":{}", json!(problem)),
+            (None, Content::Json(_) | Content::Integer(_)) => format!(",\"{name}_decoded\":{text}"),
+            (None, _) => format!(",\"{name}_decoded\":{}", json!(text)),
+        };
+    }
+    line + "}"
+}
+
+fn put_bytes(fields: &mut Map<String, Value>, name: &str, bytes: Option<&Bytes>) {
+    let (name, value) = match bytes.map(|bytes| (bytes, str::from_utf8(bytes))) {
+        None => (name.to_owned(), Value::Null),
+        Some((_, Ok(text))) => (name.to_owned(), json!(text)),
+        Some((bytes, Err(_))) => (format!("{name}_base64"), json!(BASE64_STANDARD.encode(bytes))),
+    };
+    fields.insert(name, value);
+}

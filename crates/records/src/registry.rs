@@ -1,0 +1,237 @@
+//! The client of a Confluent-compatible schema registry, with its login and its TLS settings.
+
+use std::{
+    env,
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use serde::Deserialize;
+use tidelog_security::{
+    config_providers::ConfigProviders,
+    text_file,
+    tls::{self, TlsSettings},
+};
+use tidelog_types::{Secret, properties};
+use ureq::{Agent, http::Uri};
+
+use crate::schema_id::SchemaId;
+
+/// The time for fetching a schema with all its references.
+const FETCH_TIME_MAX: Duration = Duration::from_secs(5);
+/// The size of the responses for a schema and all its references.
+const FETCHED_BYTES_MAX: u64 = 2 << 20;
+/// The number of references of a schema, direct and indirect.
+const REFERENCES_MAX: usize = 200;
+/// The optional prefix of the login's key, and the prefix of the `ssl.*` keys.
+const PREFIX: &str = "schema.registry.";
+const LOGIN_KEY: &str = "basic.auth.user.info";
+const EXPECTED_URL: &str = "expected one URL, such as http://HOST:8081 or https://HOST/PATH";
+
+/// Where a registry is, and how to connect to it.
+#[derive(Debug, Clone)]
+pub struct RegistrySettings {
+    /// The URL. It may have a user and a password.
+    pub url: Secret,
+    /// A properties file with `basic.auth.user.info` and `schema.registry.ssl.*`.
+    pub file: Option<PathBuf>,
+}
+
+/// A blocking client of one registry.
+pub(crate) struct Registry {
+    agent: Agent,
+    /// The URL without the login.
+    url: String,
+    authorization: Option<Secret>,
+}
+
+/// A schema as the registry returns it.
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct RegisteredSchema {
+    pub schema: String,
+    /// Absent for Avro.
+    pub schema_type: Option<String>,
+    references: Option<Vec<Reference>>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Reference {
+    name: String,
+    subject: String,
+    version: i32,
+}
+
+/// The name and the text of referenced schemas. Each comes after those that it refers to.
+pub(crate) type References = Vec<(String, String)>;
+
+/// Why a schema could not be fetched.
+#[derive(Debug)]
+pub(crate) enum FetchError {
+    /// Other schemas would fail too.
+    Unavailable(String),
+    /// The cause concerns this schema.
+    Rejected(String),
+}
+
+/// What is left of the limits for one schema.
+struct FetchBudget {
+    deadline: Instant,
+    bytes: u64,
+    /// The subjects and versions that were requested.
+    requested: Vec<(String, i32)>,
+}
+
+impl RegistrySettings {
+    /// Checks the URL, and reads the file and the stores that it names. Sends no request.
+    ///
+    /// # Errors
+    /// Says what is wrong, without quoting a secret.
+    pub fn check(&self) -> Result<(), String> {
+        Registry::new(self).map(drop)
+    }
+}
+
+impl Registry {
+    pub fn new(settings: &RegistrySettings) -> Result<Registry, String> {
+        let uri: Uri = settings.url.expose().trim().parse().map_err(|_| EXPECTED_URL)?;
+        let (Some(scheme @ ("http" | "https")), Some(authority), None) =
+            (uri.scheme_str(), uri.authority().map(|it| it.as_str()), uri.query())
+        else {
+            return Err(EXPECTED_URL.to_owned());
+        };
+        let (in_url, address) = authority.rsplit_once('@').unwrap_or(("", authority));
+        let url = format!("{scheme}://{address}{}", uri.path().trim_end_matches('/'));
+        if address.is_empty() || url.contains(',') {
+            return Err(EXPECTED_URL.to_owned());
+        }
+        let (in_file, tls_settings) = match &settings.file {
+            Some(path) => read_file(path).map_err(|why| format!("{}: {why}", path.display()))?,
+            None => Default::default(),
+        };
+        let login = match in_url {
+            "" => in_file.expose().as_bytes().to_vec(),
+            _ => percent_decode_str(in_url).collect(),
+        };
+        let basic = || Secret::new(format!("Basic {}", BASE64_STANDARD.encode(&login)));
+        let tls = (scheme == "https").then(|| tls::client_config(&tls_settings)).transpose();
+        let tls = tls.map_err(|error| format!("the settings below {PREFIX}ssl: {error}"))?;
+        let agent = tls::http_agent(tls, FETCH_TIME_MAX);
+        Ok(Registry { agent, url, authorization: (!login.is_empty()).then(basic) })
+    }
+
+    /// Fetches a schema, and those that decoding needs with it.
+    pub fn fetch(&self, id: SchemaId) -> Result<(RegisteredSchema, References), FetchError> {
+        let deadline = Instant::now() + FETCH_TIME_MAX;
+        let mut budget = FetchBudget { deadline, bytes: FETCHED_BYTES_MAX, requested: Vec::new() };
+        let (root, mut references) = (self.get(&id.path(), &mut budget)?, References::new());
+        if root.schema_type.as_deref() != Some("JSON") {
+            self.add_references(&root, &mut references, &mut budget)?;
+        }
+        Ok((root, references))
+    }
+
+    fn add_references(
+        &self,
+        schema: &RegisteredSchema,
+        found: &mut References,
+        budget: &mut FetchBudget,
+    ) -> Result<(), FetchError> {
+        for Reference { name, subject, version } in schema.references.iter().flatten() {
+            let key = (subject.clone(), *version);
+            if budget.requested.contains(&key) || found.iter().any(|it| it.0 == *name) {
+                continue;
+            }
+            if budget.requested.len() == REFERENCES_MAX {
+                return Err(FetchError::Rejected(format!(
+                    "it has over {REFERENCES_MAX} references"
+                )));
+            }
+            budget.requested.push(key);
+            let subject = utf8_percent_encode(subject, NON_ALPHANUMERIC);
+            // Records outlive the soft deletion of their schemas.
+            let path = format!("/subjects/{subject}/versions/{version}?deleted=true");
+            let referenced = self.get(&path, budget)?;
+            self.add_references(&referenced, found, budget)?;
+            found.push((name.clone(), referenced.schema));
+        }
+        Ok(())
+    }
+
+    fn get(&self, path: &str, budget: &mut FetchBudget) -> Result<RegisteredSchema, FetchError> {
+        let url = &self.url;
+        let failed = |error| match error {
+            ureq::Error::BodyExceedsLimit(_) => FetchError::Rejected(format!(
+                "it is larger than {} MiB with its references",
+                FETCHED_BYTES_MAX >> 20
+            )),
+            _ => FetchError::Unavailable(format!("cannot reach the registry at {url}: {error}")),
+        };
+        let time_left = budget.deadline.saturating_duration_since(Instant::now());
+        let request = self.agent.get(format!("{url}{path}")).config();
+        let mut request = request.timeout_global(Some(time_left)).build();
+        if let Some(authorization) = &self.authorization {
+            request = request.header("authorization", authorization.expose());
+        }
+        let mut response = request.call().map_err(failed)?;
+        let status = response.status().as_u16();
+        let refusal = |advice| format!("the registry at {url} responds with {status}: {advice}");
+        match status {
+            200 => {}
+            401 => return Err(FetchError::Unavailable(refusal(format!("check {LOGIN_KEY}")))),
+            403 => return Err(FetchError::Rejected(refusal(format!("permit reading {path}")))),
+            404 => return Err(FetchError::Rejected(refusal(format!("it has no {path}")))),
+            _ => return Err(FetchError::Rejected(refusal("check its URL and its log".to_owned()))),
+        }
+        let body = response.body_mut().with_config().limit(budget.bytes).read_to_vec();
+        let body = body.map_err(failed)?;
+        budget.bytes = budget.bytes.saturating_sub(body.len() as u64);
+        serde_json::from_slice(&body).map_err(|_| {
+            FetchError::Rejected(refusal("the body is not a schema; check the URL".to_owned()))
+        })
+    }
+}
+
+/// Reads the login and the TLS settings, by the keys of Confluent's clients. Ignores other keys.
+fn read_file(path: &Path) -> Result<(Secret, TlsSettings), String> {
+    let text = text_file::read(path).map_err(|error| format!("cannot read it: {error}"))?;
+    let (entries, errors) = properties::read(&text);
+    if let Some(error) = errors.first() {
+        return Err(format!("line {}: {}", error.line, error.what));
+    }
+    let pairs = || entries.iter().map(|entry| (entry.key.as_str(), entry.value.as_str()));
+    let providers = ConfigProviders::new(pairs(), env::vars_os());
+    let (mut login, mut tls_settings) = (Secret::default(), TlsSettings::default());
+    for (key, value) in pairs() {
+        let resolved = || match providers.resolve(value) {
+            Ok(resolved) => Ok(resolved.unwrap_or_else(|| value.to_owned())),
+            Err(error) => Err(format!("{key}: {error}")),
+        };
+        let short = key.strip_prefix(PREFIX);
+        if short.unwrap_or(key) == LOGIN_KEY {
+            login = Secret::new(resolved()?);
+        } else if let Some(short) = short.filter(|it| it.starts_with("ssl.")) {
+            tls_settings.set(short, &resolved()?).map_err(|error| format!("{key}: {error}"))?;
+        }
+    }
+    Ok((login, tls_settings))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_login_in_the_url_is_sent_but_never_shown() {
+        let new =
+            |url: &str| Registry::new(&RegistrySettings { url: Secret::new(url), file: None });
+        let registry = new("http://a:b%40@localhost:1/path/").unwrap();
+        assert_eq!(registry.url, "http://localhost:1/path");
+        assert_eq!(registry.authorization, Some(Secret::new("Basic YTpiQA==")));
+        for url in ["", "localhost:1", "ftp://a:b@c", "http://a?b", "http://a,http://b"] {
+            assert_eq!(new(url).err().as_deref(), Some(EXPECTED_URL), "{url}");
+        }
+    }
+}
