@@ -34,6 +34,15 @@ class Cluster:
     brokers: str
     console: str
 
+    @staticmethod
+    def of_banner(tidelog: str, banner: Iterator[str]) -> "Cluster":
+        """Reads the addresses that `tidelog dev` prints."""
+        console, brokers = (
+            next(line.split()[1] for line in banner if line.startswith(f"  {label} "))
+            for label in ["console", "brokers"]
+        )
+        return Cluster(tidelog, brokers, console)
+
     def command(self, line: str) -> list[str]:
         return [self.tidelog, *line.split(), "-b", self.brokers]
 
@@ -120,11 +129,7 @@ def main() -> None:
     if min(args.topics, args.rounds) < 2 or min(args.partitions, args.groups) < 1:
         parser.error("expected at least 2 topics, 2 rounds, 1 partition and 1 group")
     with running([args.tidelog, "dev", "--port-base", "0"]) as banner:
-        console, brokers = (
-            next(line.split()[1] for line in banner if line.startswith(f"  {label} "))
-            for label in ["console", "brokers"]
-        )
-        cluster = Cluster(args.tidelog, brokers, console)
+        cluster = Cluster.of_banner(args.tidelog, banner)
         fill(cluster, args.topics, args.partitions, args.groups)
         print("milliseconds for a page: median (range)")
         for page in PAGES:

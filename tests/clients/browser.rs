@@ -2,14 +2,27 @@
 
 use tidelog_tests::{
     cluster::Cluster, interactive_process::InteractiveProcess, producer_load::Load,
-    status::run_line, topics::wait_until_in_sync,
+    schema_registry::SchemaRegistry, status::run_line, topics::wait_until_in_sync,
 };
 
 use crate::{kafkajs::kafkajs, quick_groups};
 
+/// The schemas with the ids 1 and 2, by which `console.js` encodes records.
+const SCHEMAS: [(&str, &str); 2] = [
+    (
+        "AVRO",
+        r#"{"type":"record","name":"Payment","fields":[
+            {"name":"id","type":"long"}, {"name":"status","type":"string"},
+            {"name":"at","type":{"type":"long","logicalType":"timestamp-millis"}},
+            {"name":"labels","type":{"type":"map","values":"string"}}]}"#,
+    ),
+    ("JSON", "{}"),
+];
+
 #[test]
 fn a_user_runs_a_cluster_under_load_from_the_console() {
     let options = quick_groups().expect_node_failures().expect_torn_tails();
+    let options = options.set("console.schema.registry.url", &SchemaRegistry::start(&SCHEMAS).url);
     let mut cluster = Cluster::start(3, options.set("console.write", "true"));
     let bootstrap = cluster.bootstrap();
     let mut program = kafkajs("console.js");
@@ -25,7 +38,7 @@ fn a_user_runs_a_cluster_under_load_from_the_console() {
     let consume = || run_line(&format!("tidelog consume orders --group billing -b {bootstrap}"));
     let (exit, records) = consume();
     assert_eq!((exit, records.lines().count()), (0, 6), "{records}");
-    run(&["resetGroup", "hostileText", "tables", "tour full", "watchOverview"]);
+    run(&["resetGroup", "decode", "hostileText", "tables", "tour full", "watchOverview"]);
 
     wait_until_in_sync(&cluster, "orders", 3);
     cluster[3].kill();

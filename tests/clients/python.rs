@@ -43,6 +43,13 @@ fn settings_records_and_partitions_of_a_topic_are_changed() {
 }
 
 #[test]
+fn the_records_of_confluents_serializers_decode_to_the_values_that_went_in() {
+    let mut program = Command::new(tool("serializers/bin/python"));
+    program.arg(root().join("tests/clients/python/serializers.py")).arg(tidelog());
+    assert_passes(program, &Node::start(Options::default()));
+}
+
+#[test]
 fn members_share_leave_die_and_come_back() {
     confluent(&grouping_node(), "groups.py", &[]);
 }

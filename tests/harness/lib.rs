@@ -26,6 +26,7 @@ mod process_log;
 pub mod producer_load;
 pub mod replica_comparison;
 pub mod s3_server;
+pub mod schema_registry;
 pub mod seeded_random;
 pub mod short_loads;
 pub mod small_disk;

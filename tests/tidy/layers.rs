@@ -90,7 +90,7 @@ const LAYERS: &[Layer] = &[
     },
     Layer {
         name: "records",
-        ours: &["base", "types", "protocol", "security"],
+        ours: &["types", "protocol", "security"],
         effects: &["tokio", "rustix"],
     },
     Layer { name: "chart", ours: &[], effects: &[] },

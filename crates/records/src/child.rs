@@ -58,7 +58,6 @@ fn limit_this_process() -> io::Result<()> {
     let _ = set_dumpable_behavior(DumpableBehavior::NotDumpable);
     let _ = set_parent_process_death_signal(Some(Signal::KILL));
     let _ = rustix::thread::set_name(c"tidelog-decoder");
-    tidelog_base::thread_priority::lower_priority();
     Ok(())
 }
 

@@ -6,6 +6,7 @@
 
 const assert = require("node:assert/strict");
 const { execSync } = require("node:child_process");
+const { readFileSync } = require("node:fs");
 const readline = require("node:readline");
 const { Kafka, logLevel } = require("kafkajs");
 const { chromium } = require("playwright-core");
@@ -73,9 +74,19 @@ async function produce(tab, fields) {
   await see(".box", "The record was written", tab);
 }
 
+// Avro's encodings of a long and of a string.
+function long(number) {
+  const bytes = [];
+  let rest = BigInt(number) * 2n;
+  for (; rest > 127n; rest >>= 7n) bytes.push(Number(rest & 127n) | 128);
+  return Buffer.from([...bytes, Number(rest)]);
+}
+const string = (text) => Buffer.concat([long(Buffer.byteLength(text)), Buffer.from(text)]);
+const framed = (id, ...parts) => Buffer.concat([Buffer.from([0, 0, 0, 0, id]), ...parts]);
+
 const steps = {
   async tour(state) {
-    const cluster = ["", "/clients", "/transactions", "/access"].map((tab) => `cluster${tab}`);
+    const cluster = ["", "/load", "/nodes/1", "/clients", "/transactions", "/access"].map((tab) => `cluster${tab}`);
     for (const path of ["", "?range=6h", "topics", "groups", ...cluster]) {
       await open(path);
       await inspect(`${state}-${path.replace(/\W/g, "_") || "overview"}`);
@@ -91,8 +102,9 @@ const steps = {
     await expectStatus(400, () => submit("Create the topic", fields));
     await see("[role=alert]", "retention.ms");
     await inspect("create-rejected");
-    await submit("Create the topic", { settings: "retention.ms=86400000" });
+    await submit("Create the topic", { settings: "retention.ms=1d" });
     assert.equal(await page.locator("#partitions tbody tr").count(), 3);
+    await see(".figures div", "Retention1 day");
     await inspect("empty-topic");
     await follow("link", "Records");
     await see(".empty", "No record here");
@@ -111,7 +123,7 @@ const steps = {
     for (const search of ["customer-7", "trace", "4bf9", "anchor"]) {
       await submit("Show", { search });
       await see("h2 .idle", "1 matching record");
-      assert.deepEqual([await texts(".key"), await texts("mark")], [["customer-7"], [search]]);
+      assert.deepEqual([await texts(".key"), await texts("dl mark")], [["customer-7"], [search]]);
     }
     await inspect("search");
   },
@@ -122,8 +134,11 @@ const steps = {
     const other = await context.newPage();
     for (const partition of ["0", "1", "2"]) {
       await produce(other, { value: `live ${partition}`, partition });
-      await see(".value", `live ${partition}`);
+      await see("summary", `live ${partition}`);
+      if (partition === "0") await page.locator("summary").click();
     }
+    // The updates have left the record open.
+    await see(".value", "live 0");
     assert.deepEqual(await texts(".value"), ["live 2", "live 1", "live 0"]);
     await inspect("tail");
     await page.getByRole("button", { name: "Stop" }).press("Enter");
@@ -131,7 +146,7 @@ const steps = {
     await produce(other, { value: "while stopped", partition: "0" });
     await other.close();
     await follow("link", "Continue");
-    await see(".value", "while stopped");
+    await see("summary", "while stopped");
     await open("topics/load/records?tail=1");
     await page.locator(".record").nth(49).waitFor();
   },
@@ -150,6 +165,59 @@ const steps = {
     await see(".figures div", /^Lag6$/);
   },
 
+  async decode() {
+    const [at, labels] = ["2026-12-22T12:00:00Z", { [MARKUP]: MARKUP, name: "Müller" }];
+    const status = (id) => (id === 7 ? "paid" : "unpaid");
+    const entries = [long(2), ...Object.entries(labels).flat().map(string), long(0)];
+    const avro = (id) => framed(1, long(id), string(status(id)), long(Date.parse(at)), ...entries);
+    const messages = [...Array(20).keys()].map((id) => ({ key: `payment-${id}`, value: avro(id) }));
+    messages.push({ value: framed(9, string("unknown schema")) });
+    const producer = kafka("payments").producer({ transactionalId: "t", transactionTimeout: 900000 });
+    const topic = "payments";
+    await open("new-topic");
+    await submit("Create the topic", { name: topic, partitions: "1" });
+    await producer.connect();
+    const transact = async (sent) => {
+      const transaction = await producer.transaction();
+      await transaction.send({ topic, messages: sent });
+      return transaction;
+    };
+    await (await transact(messages)).commit();
+    await (await transact([{ value: framed(2, Buffer.from('{"end":"abort"}')) }])).abort();
+    const unfinished = await transact([{ value: framed(2, Buffer.from('{"end":"none"}')) }]);
+
+    await page.setViewportSize({ width: 1280, height: 720 });
+    await open("topics/payments/records?uncommitted=1");
+    await see("h2 .idle", "23 records");
+    assert.deepEqual(await texts("summary .badge"), ["uncommitted", "aborted", "not decoded"]);
+    const row = await page.locator("summary").nth(14).boundingBox();
+    assert(row.y + row.height <= 720, `15 rows end at ${row.y + row.height} pixels`);
+    await inspect("records");
+    await page.getByText("not decoded").first().click();
+    await see(".reason", "it has no /schemas/ids/9");
+    await inspect("not-decoded");
+    await unfinished.commit();
+    await producer.disconnect();
+
+    await submit("Show", { search: "value.status=paid" });
+    await see("h2 .idle", /^1 matching record/);
+    await page.locator("summary").press("Enter");
+    await see(".value .json-key", "onerror");
+    const expected = { id: 7, status: "paid", at, labels };
+    assert.deepEqual(JSON.parse(await page.locator(".value").innerText()), expected);
+    await context.grantPermissions(["clipboard-read", "clipboard-write"]);
+    await page.bringToFront();
+    await page.getByRole("button", { name: "Copy the value" }).click();
+    await see("button", "Copied");
+    assert.deepEqual(JSON.parse(await page.evaluate(() => navigator.clipboard.readText())), expected);
+    await inspect("decoded");
+    const download = page.waitForEvent("download");
+    await page.getByRole("link", { name: "Download" }).click();
+    const line = JSON.parse(readFileSync(await (await download).path(), "utf8"));
+    assert.deepEqual([line.key, line.value_decoded], ["payment-7", expected]);
+    assert.deepEqual(Buffer.from(line.value_base64, "base64"), avro(7));
+  },
+
   // The clients stay connected, so that the later pages show them too.
   async hostileText() {
     const client = kafka(HOSTILE);
@@ -159,7 +227,7 @@ const steps = {
     await open("topics/orders/records?tail=1");
     await producer.send({ topic: "orders", messages: [INVALID_UTF8, HOSTILE].map(record) });
     for (const name of ["hostile-tail", "hostile-records"]) {
-      await see(".value", SHOWN);
+      await see("summary", SHOWN);
       const hex = "3c ff c3 28";
       const expected = [SHOWN, SHOWN, SHOWN, SHOWN, hex, hex, SHOWN, hex];
       assert.deepEqual((await texts("samp")).slice(0, 8), expected);
@@ -192,18 +260,21 @@ const steps = {
 
   async tables() {
     await open("topics/orders/alter");
-    await submit("Preview", { settings: "retention.ms=3600000", partitions: "52" });
+    await submit("Preview", { settings: "retention.ms=1h", partitions: "52" });
     await see(".warning", "Records older than 1h will be deleted");
     await inspect("alter");
     await follow("button", "Apply the changes");
     await inspect("settings");
     await submit("Filter", { "settings.filter": "3600000" });
-    assert.deepEqual((await texts("td")).slice(0, 3), ["retention.ms", "3600000", "topic"]);
+    assert.deepEqual((await texts("td")).slice(0, 3), ["retention.ms", "1 hour3600000", "topic"]);
     await follow("link", "Partitions");
     await follow("link", "Partition ↑");
     await follow("link", "Next");
     assert.deepEqual(await texts("#partitions td:first-child"), ["1", "0"]);
     await inspect("topic");
+    await open("topics/load");
+    await see("#charts figure", /produced [1-9]/);
+    await inspect("busy-topic");
   },
 
   async watchOverview() {

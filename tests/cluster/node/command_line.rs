@@ -293,7 +293,8 @@ fn topics_are_created_described_and_deleted() {
     let listed = succeeds(&node, &["topic", "list"], "");
     assert_eq!(
         listed,
-        "TOPIC  PARTITIONS  REPLICAS\na               2         1\nb               2         1\n"
+        "TOPIC  PARTITIONS  REPLICAS  SIZE\na               2         1   0 B\n\
+         b               2         1   0 B\n"
     );
     succeeds(&node, &["produce", "a", "-p", "1"], "x\ny\n");
     let described = succeeds(&node, &["topic", "describe", "a"], "");

@@ -16,11 +16,7 @@ use tidelog_tests::{
     wire::encode,
 };
 
-fn run(node: &Node, script: &str) {
-    let prelude = format!("set -e; export TIDELOG_BOOTSTRAP_SERVERS={}", node.bootstrap());
-    let (exit, output) = run_line(&format!("{prelude}; {script}"));
-    assert_eq!(exit, 0, "{output}");
-}
+use crate::everyday_commands::run;
 
 /// Starts a tail of the topic `t`, and returns its further lines unless the node has refused it.
 fn open_tail(node: &Node) -> Option<impl Iterator<Item = String>> {
@@ -59,6 +55,8 @@ fn changes_and_records_are_served_only_as_the_settings_allow() {
     assert_eq!((readable(), named.get("").0), ([true; 3], 403));
     restart_with("console.hosts", "other.example, proxy.example");
     assert_eq!((readable(), named.get("").0), ([false; 3], 200));
+    let tip = &console.json("topics/t/records")["error"]["tip"].to_string();
+    assert!(tip.contains("console.records.anonymous=true") && !tip.contains("log in"), "{tip}");
     restart_with("console.records.anonymous", "true");
     assert_eq!(readable(), [true; 3]);
     restart_with("console.write", "true");

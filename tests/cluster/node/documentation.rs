@@ -103,6 +103,7 @@ fn run_block(node: &Node, programs: &Path, commands: &[&String]) -> Option<Strin
     shell.args(["-euo", "pipefail", "-c", &script]).current_dir(here.path());
     shell.env("PATH", format!("{}:{path}", programs.display()));
     shell.env("TIDELOG_BOOTSTRAP_SERVERS", node.bootstrap());
+    shell.env("XDG_CONFIG_HOME", here.path());
     let output = finish(shell, "");
     (!output.status.success()).then(|| {
         let logged = [&output.stdout, &output.stderr].map(|logged| String::from_utf8_lossy(logged));

@@ -7,6 +7,7 @@ use tidelog_tests::{
     cluster::{CLUSTER_TIMEOUT, Cluster},
     console::{Console, column},
     external_programs::wait_until,
+    http,
     node::{Node, Options},
     status::run_line,
 };
@@ -23,7 +24,7 @@ const FIXTURE: &str = "
     done
     tidelog group reset shared --create -t open -t payroll --to start --yes
     tidelog group reset other --create -t open --to start --yes";
-const PAGES: [&str; 16] = [
+const PAGES: [&str; 18] = [
     "",
     "topics?internal=1",
     "topics/open",
@@ -38,6 +39,8 @@ const PAGES: [&str; 16] = [
     "groups/othe",
     "cluster",
     "cluster/clients",
+    "cluster/load",
+    "cluster/nodes/2",
     "cluster/transactions",
     "cluster/access",
 ];
@@ -68,17 +71,24 @@ fn start_cluster() -> Cluster {
             console(&cluster[number], "root").get("").0 == 200
         });
     }
-    let config = cluster.scratch_path("root.properties");
-    let login = "security.protocol=SASL_PLAINTEXT\nsasl.mechanism=SCRAM-SHA-256\n\
-                 sasl.username=root\nsasl.password=secret";
-    fs::write(&config, login).expect("a writable directory");
     let (exit, output) = run_line(&format!(
         "set -e; export TIDELOG_COMMAND_CONFIG={} TIDELOG_BOOTSTRAP_SERVERS={} {FIXTURE}",
-        config.display(),
+        command_config(&cluster, "root"),
         cluster.bootstrap()
     ));
     assert_eq!(exit, 0, "{output}");
     cluster
+}
+
+/// Writes the file with a user's login, and returns its path.
+fn command_config(cluster: &Cluster, user: &str) -> String {
+    let config = cluster.scratch_path(&format!("{user}.properties"));
+    let login = format!(
+        "security.protocol=SASL_PLAINTEXT\nsasl.mechanism=SCRAM-SHA-256\n\
+         sasl.username={user}\nsasl.password=secret"
+    );
+    fs::write(&config, login).expect("a writable directory");
+    config.display().to_string()
 }
 
 fn console(node: &Node, user: &str) -> Console {
@@ -124,6 +134,16 @@ fn a_user_sees_and_changes_only_what_kafkas_protocol_allows() {
         is_busy
     });
     assert_eq!(seen_by(&root).len(), 8, "each text is somewhere");
+    wait_until("only Describe on the cluster shows other users' load", CLUSTER_TIMEOUT, || {
+        let [by_root, by_ops, by_alice] = ["root", "ops", "alice"].map(|user| {
+            let (config, servers) = (command_config(&cluster, user), cluster.bootstrap());
+            let (_, table) =
+                run_line(&format!("tidelog top -b {servers} --command-config {config}"));
+            ["User:root ", "User:alice "].map(|name| table.contains(name))
+        });
+        assert!(!by_alice[0] && !alice.get("cluster/load").1.contains("User:root"));
+        [by_root, by_ops, by_alice] == [[true; 2], [true; 2], [false, true]]
+    });
 
     for node in cluster.numbers().map(|number| &cluster[number]) {
         let [alice, ops, nobody] = ["alice", "ops", "nobody"].map(|user| console(node, user));
@@ -132,7 +152,18 @@ fn a_user_sees_and_changes_only_what_kafkas_protocol_allows() {
         assert_eq!(seen_by(&alice), ["open-value"]);
         assert_eq!(seen_by(&ops), ["\"other\"", "\"nobody\"", "\"produce_p99_ms\""]);
         assert_eq!(column(&alice.json("topics/open/records")["records"], "/offset"), [0; 3]);
-        for page in ["topics/payroll", "topics/payroll/records", "topics/absent", "groups/other"] {
+        let download = "topics/open/records/download?records=0.0_2.0";
+        assert_eq!(
+            (alice.get(download).1.matches("open-value").count(), ops.get(download).0),
+            (2, 403)
+        );
+        for page in [
+            "topics/payroll",
+            "topics/payroll/records",
+            "topics/payroll/records/download?records=0.0",
+            "topics/absent",
+            "groups/other",
+        ] {
             assert_eq!(alice.get(page).0, 403, "{page}");
         }
         for (page, form) in [
@@ -148,4 +179,17 @@ fn a_user_sees_and_changes_only_what_kafkas_protocol_allows() {
             assert_eq!(stranger.get("").0, 401);
         }
     }
+}
+
+#[test]
+fn the_console_of_a_node_without_its_cluster_says_what_it_waits_for() {
+    let mut cluster = Cluster::new(3, Options::default().expect_node_failures());
+    cluster[1].spawn();
+    wait_until("the admin port is open", CLUSTER_TIMEOUT, || {
+        http::get(cluster[1].admin_port(), "/readyz").is_ok_and(|it| it.1.contains("waiting for"))
+    });
+    let (status, page) = Console::of(&cluster[1], &[]).get("");
+    assert!(status == 503 && page.contains("This node waits for its cluster"), "{page}");
+    assert!(page.contains(&cluster.address(2)), "{page}");
+    cluster[1].kill();
 }

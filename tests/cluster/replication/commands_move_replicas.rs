@@ -1,4 +1,4 @@
-//! Tests `cluster rebalance`, `remove` and `moves`, and the commands of the page on clusters.
+//! Tests `cluster rebalance`, `remove`, `moves` and `topic move`, and the page on clusters.
 
 mod on_apache_kafka;
 mod page;
@@ -43,6 +43,27 @@ fn moves_outlast_their_command_and_the_death_of_nodes() {
     cancel_a_removal(&cluster, &cli);
     remove_a_dead_node(&mut cluster, &cli);
     assert_eq!(cli.ok(r"consume orders --format %o\n").lines().count(), 4 * RECORDS);
+}
+
+#[test]
+fn one_partition_and_one_leader_are_moved() {
+    let cluster = Cluster::start(3, options());
+    NewTopic::on("orders", &[&[1, 2][..]; 2]).create(&cluster[1]);
+    wait_until_in_sync(&cluster, "orders", 2);
+    let cli = Cli(cluster.bootstrap());
+    cli.fill("orders", 2, 1);
+    let preview = |line: &str| -> Value {
+        serde_json::from_str(&cli.ok(&format!("{line} -o json"))).expect("one JSON object")
+    };
+    assert_eq!(preview("cluster remove 1 --dry-run")["moves"].as_array().map(Vec::len), Some(2));
+    let moves = &preview("topic move orders -p 1 --to 3,2 --yes")["moves"];
+    assert_eq!((&moves[0]["from"], &moves[0]["to"]), (&json!([1, 2]), &json!([3, 2])));
+    cli.ok("topic move orders -p 0 --leader 2 --yes");
+    wait_until("node 1 knows both moves", CLUSTER_TIMEOUT, || {
+        let placed = orders(&cluster).into_iter().map(|it| (it.leader, it.replicas));
+        placed.eq([(Some(2), vec![2, 1]), (Some(3), vec![3, 2])])
+    });
+    assert_eq!(cli.ok(r"consume orders --format %o\n"), "0\n0\n");
 }
 
 fn interrupt_and_cancel_a_rebalance(cluster: &Cluster, cli: &Cli) {

@@ -169,6 +169,8 @@ fn recover_shows_the_loss_and_elects_only_what_it_was_asked_to() {
         2,
         "there is no terminal for the confirmation prompt"
     );
+    let (_, json) = tidelog(&cluster, "cluster recover orders --dry-run -o json");
+    assert!(json.starts_with('{') && json.contains("\"new_leader\": 3"), "{json}");
     assert_eq!(tidelog(&cluster, "cluster recover ordres --yes").0, 3);
     let (code, text) = tidelog(&cluster, "cluster recover orders --yes");
     assert!(code == 0 && text.contains("orders-0 has a new leader"), "{text}");

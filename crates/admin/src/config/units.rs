@@ -86,14 +86,14 @@ pub fn parse_bytes(text: &str) -> Result<f64, String> {
 
 /// Returns a time or a size in words, such as `7 days` or `1 GiB`.
 pub fn readable(key: &str, value: &str) -> Option<String> {
-    let (quantity, number) = (quantity_of(key)?, value.trim().parse::<i64>().ok()?);
+    let number = value.trim().parse::<i64>().ok()?;
     match (number, key.split_once("retention.")) {
         (i64::MAX, _) | (-1, Some(_)) => return Some("unlimited".to_owned()),
         (-2, Some((_, unit))) => return Some(format!("as retention.{unit}")),
         _ => {}
     }
     let number = u64::try_from(number).ok().filter(|number| *number > 0)?;
-    match quantity {
+    match quantity_of(key)? {
         Quantity::Time((_, milliseconds)) => {
             let time = number.checked_mul(milliseconds)?;
             let (unit, size) = TIME_UNITS.into_iter().find(|it| time.is_multiple_of(it.1))?;

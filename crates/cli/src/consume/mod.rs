@@ -278,7 +278,9 @@ async fn print(
         if printer.remaining == 0 {
             break;
         }
-        let (partitions, records) = take_records(&mut reader, printer.remaining);
+        // A group commits what was taken, so that must not be more than can be printed.
+        let records_max = if args.group.is_some() { printer.remaining } else { u64::MAX };
+        let (partitions, records) = take_records(&mut reader, records_max);
         if !records.is_empty() {
             printer.print(topic, &partitions, &records).await?;
             continue;
@@ -315,11 +317,10 @@ async fn print(
     }
 }
 
-/// Takes fetched records, and their partitions. A group commits what was taken, so that is no more
-/// than can still be printed.
-fn take_records(reader: &mut Reader, remaining: u64) -> (Vec<i32>, Vec<KeyedRecord>) {
+/// Takes a batch of fetched records, and their partitions.
+fn take_records(reader: &mut Reader, records_max: u64) -> (Vec<i32>, Vec<KeyedRecord>) {
     let (mut partitions, mut records, mut bytes) = (Vec::new(), Vec::new(), 0);
-    while (records.len() as u64) < remaining.min(BATCH_RECORDS_MAX)
+    while (records.len() as u64) < records_max.min(BATCH_RECORDS_MAX)
         && bytes < BATCH_BYTES_MAX
         && let Some((partition, record)) = reader.next_record()
     {

@@ -66,20 +66,23 @@ impl Printer {
         records: &[KeyedRecord],
     ) -> io::Result<()> {
         let Printer { out, format, null, schemas, formats, filters, noted, remaining } = self;
-        let mut write = |index: usize, decoded: Option<&DecodedRecord<'_>>| {
-            *remaining = remaining.saturating_sub(1);
-            let source = RecordSource { topic, partition: partitions[index] };
-            format.write(out, source, (&records[index], decoded), null)
-        };
+        let source = |index: usize| RecordSource { topic, partition: partitions[index] };
         if schemas.is_none() && filters.is_empty() && *formats == Formats::default() {
-            return (0..records.len()).try_for_each(|index| write(index, None));
+            let count = records.len().min(usize::try_from(*remaining).unwrap_or(usize::MAX));
+            *remaining -= count as u64;
+            let write = |index| format.write(out, source(index), (&records[index], None), null);
+            return (0..count).try_for_each(write);
         }
         let mut written = Ok(());
         decode_each(schemas.as_ref(), *formats, records, |index, record| {
+            if written.is_err() || *remaining == 0 {
+                return;
+            }
             // A record that can't be decoded may be the one that a filter is meant to find.
-            note_problems(noted, RecordSource { topic, partition: partitions[index] }, record);
-            if written.is_ok() && filters.iter().all(|filter| filter.matches(record)) {
-                written = write(index, Some(record));
+            note_problems(noted, source(index), record);
+            if filters.iter().all(|filter| filter.matches(record)) {
+                *remaining -= 1;
+                written = format.write(out, source(index), (record.raw, Some(record)), null);
             }
         })
         .await;

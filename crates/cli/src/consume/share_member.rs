@@ -64,8 +64,10 @@ enum RoundError {
 pub(super) async fn run(
     args: &ConsumeArgs,
     (group, topic): (&str, &String),
-    printer: Printer,
+    mut printer: Printer,
 ) -> Result<(), Failure> {
+    // Every acquired record is accepted, so it must be printed even beyond `--max`.
+    printer.remaining = u64::MAX;
     let mut cluster = connect(&args.brokers).await?;
     cluster.find_topics(std::slice::from_ref(topic)).await?;
     if cluster.version::<ShareFetchRequest>(1..=1).is_none() {

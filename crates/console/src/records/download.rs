@@ -27,7 +27,9 @@ pub(crate) async fn start(
     let mut session = visit.session().await?;
     let only = Some(wanted[0].0).filter(|first| wanted.iter().all(|it| it.0 == *first));
     let logs = session.locate(topic, only, Position::End, isolation).await?;
-    wanted.retain(|(partition, offset)| logs.get(partition).is_some_and(|log| *offset < log.1));
+    wanted.retain(|(partition, offset)| {
+        logs.get(partition).is_some_and(|(log, _)| (log.start..log.end).contains(offset))
+    });
     let mut reader = session.into_reader(topic, isolation, Vec::new(), LIMITS);
     let (topic, schemas) = (topic.to_owned(), visit.schemas.clone());
     let (lines, mut queue) = mpsc::channel::<Result<String, PageError>>(1);
