@@ -110,11 +110,12 @@ impl Session {
         for topic in topic::listed(&self.cluster, true) {
             for it in topic.partitions.iter().filter(|it| it.replica_nodes.contains(&id.into())) {
                 let key = (topic.name.to_owned(), it.partition_index);
+                let is_in_sync = it.isr_nodes.contains(&id.into());
                 rows.push(json!({
                     "topic": topic.name,
                     "partition": it.partition_index,
                     "role": if it.leader_id.0 == id { "leader" } else { "follower" },
-                    "state": if it.isr_nodes.contains(&id.into()) { "in sync" } else { "not in sync" },
+                    "state": if is_in_sync { "in sync" } else { "not in sync" },
                     "bytes": log_dirs.replica_bytes(id, &key),
                 }));
             }

@@ -29,7 +29,8 @@ fn a_profile_supplies_the_flags_that_a_command_lacks() {
     let in_home = |script: &str| {
         let home = home.path().display();
         run_line(&format!(
-            "set -e; unset TIDELOG_BOOTSTRAP_SERVERS; export XDG_CONFIG_HOME={home}; cd {home}; {script}"
+            "set -e; unset TIDELOG_BOOTSTRAP_SERVERS; export XDG_CONFIG_HOME={home}
+             cd {home}; {script}"
         ))
     };
     let (exit, output) = in_home(&format!(
@@ -76,7 +77,8 @@ fn settings_take_units_and_previews_are_one_json_object() {
     let node = Node::start(Options::default().set("console.write", "true"));
     run(&node, "tidelog topic create t -p 1 -c retention.ms=2d; seq 3 | tidelog produce t");
     let change = json!({
-        "key": "retention.bytes", "old": "-1 (default)", "new": "10737418240 (topic)", "topics": ["t"],
+        "key": "retention.bytes", "old": "-1 (default)", "new": "10737418240 (topic)",
+        "topics": ["t"],
     });
     for (flags, changes) in
         [("--dry-run", json!([change])), ("-y", json!([change])), ("-y", json!([]))]
@@ -160,7 +162,8 @@ fn top_and_the_console_show_who_causes_the_load_and_who_is_throttled() {
     wait_until("the load is shown", NODE_TIMEOUT, || {
         run(
             &node,
-            "head -c 50K /dev/zero | tidelog produce t --input whole; tidelog consume t --from -1 -F ''",
+            "head -c 50K /dev/zero | tidelog produce t --input whole
+             tidelog consume t --from -1 -F ''",
         );
         let produced = column(&console.json("topics/t")["traffic"], "/produce_bytes");
         is_busy(&json_of(&node, "top")["clients"])

@@ -1,4 +1,4 @@
-//! `tidelog consume`: prints the records of topics from a start position, up to an end or indefinitely.
+//! `tidelog consume`: prints records from a start position, up to an end or indefinitely.
 
 mod format;
 mod printer;

@@ -257,7 +257,8 @@ impl<'a> Producer<'a> {
         if !is_expected && !self.partitioner.chooses(record.key.as_deref(), source) {
             self.has_noted_moves = true;
             note(&format!(
-                "records don't keep their partitions, from line {} on; --keep-partitions keeps them",
+                "records don't keep their partitions, from line {} on; --keep-partitions \
+                 keeps them",
                 record.line
             ));
         }

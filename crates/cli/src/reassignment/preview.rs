@@ -66,7 +66,10 @@ pub(crate) fn format(proposal: &Proposal, throttle: Option<u64>) -> String {
 /// Returns the fields that [`super::MOVE_LISTS`] names, with every move.
 pub(crate) fn to_json(proposal: &Proposal) -> Value {
     let ids = |ids: &[BrokerId]| Vec::from_iter(ids.iter().map(|id| id.0));
-    let load = |it: NodeLoad| json!({ "replicas": it.replicas, "leaders": it.leaders, "bytes": it.size_bytes });
+    let load = |it: NodeLoad| {
+        let NodeLoad { replicas, leaders, size_bytes } = it;
+        json!({ "replicas": replicas, "leaders": leaders, "bytes": size_bytes })
+    };
     let changes = node_changes(proposal);
     let nodes = proposal.snapshot.layout.brokers.iter().map(|broker| {
         let NodeChange { before, after, received_bytes } =

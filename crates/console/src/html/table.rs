@@ -223,7 +223,9 @@ impl Cell {
                 Cell::Topic => a href=(urls::topic(text)) { (name(text)) },
                 Cell::Group => a href=(urls::group(text)) { (name(text)) },
                 Cell::Node => a href=(urls::node(number as i64)) { (value) },
-                Cell::Throttling if number > 0.0 => span.badge.warning { ((100.0 * number).ceil()) "%" },
+                Cell::Throttling if number > 0.0 => {
+                    span.badge.warning { ((100.0 * number).ceil()) "%" }
+                },
                 Cell::Throttling => "0%",
             }
         }

@@ -64,7 +64,8 @@ fn marked<'a>(
     let parts = parts.into_iter().map(|(class, mut rest)| {
         let pieces = html! {
             @while let Some((piece, is_marked)) = next_piece(&mut rest) {
-                @if is_marked { mark { (escape(piece, is_hidden)) } } @else { (escape(piece, is_hidden)) }
+                @let piece = escape(piece, is_hidden);
+                @if is_marked { mark { (piece) } } @else { (piece) }
             }
         };
         html! { @if class.is_empty() { (pieces) } @else { span class=(class) { (pieces) } } }

@@ -65,6 +65,7 @@ impl RowStyle<'_> {
     }
 
     fn summary(&self, record: &Value) -> Markup {
+        const OPEN: &str = "Its transaction or an earlier one is open";
         let time_ms = record["timestamp"].as_i64().filter(|time_ms| *time_ms >= 0);
         html! {
             summary {
@@ -75,7 +76,7 @@ impl RowStyle<'_> {
                     @match string(&record["transaction"]) {
                         "" => {},
                         "aborted" => span.badge.problem { "aborted" },
-                        other => span.badge.warning title="Its transaction or an earlier one is open" { (other) },
+                        other => span.badge.warning title=(OPEN) { (other) },
                     }
                     (self.preview(&record["value"]))
                 }
@@ -103,7 +104,9 @@ impl RowStyle<'_> {
             dl {
                 dt { "Record" }
                 dd {
-                    a href=(url) { "Partition " (record["partition"]) ", offset " (record["offset"]) }
+                    a href=(url) {
+                        "Partition " (record["partition"]) ", offset " (record["offset"])
+                    }
                     @if let Some(time_ms @ 0..) = record["timestamp"].as_i64() {
                         time.soft { (local_time(time_ms)) }
                     }
@@ -115,7 +118,9 @@ impl RowStyle<'_> {
                         dd class=(name) { (field(excerpt)) }
                         dd.tools {
                             @if excerpt["text"] != "" && excerpt["truncated"] == false {
-                                button.copy type="button" aria-label={ "Copy the " (name) } { "Copy" }
+                                button.copy type="button" aria-label={ "Copy the " (name) } {
+                                    "Copy"
+                                }
                             }
                         }
                     }

@@ -227,7 +227,8 @@ fn setting_value(setting: &Value) -> Markup {
 }
 
 fn meaning(setting: &Value) -> Markup {
-    html! { span.prose.soft { @if let Some(text) = setting["description"].as_str() { (hint(text)) } } }
+    let description = setting["description"].as_str();
+    html! { span.prose.soft { @if let Some(text) = description { (hint(text)) } } }
 }
 
 fn leader(partition: &Value) -> Markup {

@@ -38,7 +38,6 @@ fn avro_is_readable_or_has_a_reason() {
         (r#""bytes""#, b"abc", r#""YWJj""#),
         (lax, b"\x02x", r#"{"id":"x"}"#),
         (list, b"\x02\x00", r#"{"next":{"next":null}}"#),
-        (list, &[2; 10_000], "recursion"),
         // 60 MiB, which the library's default would allocate.
         (r#""string""#, b"\x80\x80\x80\x3c", "33554432"),
         (r#""int""#, b"\x02\x02", "1 bytes follow its end"),
@@ -48,6 +47,10 @@ fn avro_is_readable_or_has_a_reason() {
         let text = decode("AVRO", schema, bytes);
         assert!(text.contains(expected), "{expected}: {text}");
     }
+    // Without optimization, the library's frames are too large for the stack of a test's thread.
+    let thread = std::thread::Builder::new().stack_size(32 << 20);
+    let text = thread.spawn(|| decode("AVRO", list, &[2; 100_000])).unwrap().join().unwrap();
+    assert!(text.contains("recursion"), "{text}");
 }
 
 #[test]

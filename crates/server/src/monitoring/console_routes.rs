@@ -119,8 +119,8 @@ async fn waits_for_cluster(state: &ConsoleState, reader: &Reader) -> LoginFailur
     {
         message += &format!(": {}", details.trim_end());
     }
-    let tip = "start the other nodes in `cluster.seeds`. The console appears here once this node has \
-               joined them";
+    let tip = "start the other nodes in `cluster.seeds`. The console appears here once this node \
+               has joined them";
     LoginFailure { status: StatusCode::SERVICE_UNAVAILABLE, message, tip }
 }
 
