@@ -191,5 +191,11 @@ fn the_console_of_a_node_without_its_cluster_says_what_it_waits_for() {
     let (status, page) = Console::of(&cluster[1], &[]).get("");
     assert!(status == 503 && page.contains("This node waits for its cluster"), "{page}");
     assert!(page.contains(&cluster.address(2)), "{page}");
-    cluster[1].kill();
+    for number in [2, 3] {
+        cluster[number].spawn();
+    }
+    cluster.wait_until_ready();
+    wait_until("the console appears", CLUSTER_TIMEOUT, || {
+        Console::of(&cluster[1], &[]).get("").0 == 200
+    });
 }
