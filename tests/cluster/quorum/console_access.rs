@@ -189,7 +189,7 @@ fn the_console_of_a_node_without_its_cluster_says_what_it_waits_for() {
         http::get(cluster[1].admin_port(), "/readyz").is_ok_and(|it| it.1.contains("waiting for"))
     });
     let (status, page) = Console::of(&cluster[1], &[]).get("");
-    assert!(status == 503 && page.contains("This node waits for its cluster"), "{page}");
+    assert!(status == 503 && page.contains("waiting for the cluster of"), "{page}");
     assert!(page.contains(&cluster.address(2)), "{page}");
     for number in [2, 3] {
         cluster[number].spawn();

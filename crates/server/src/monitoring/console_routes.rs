@@ -112,13 +112,14 @@ async fn serve(
 
 /// The details name other nodes, so they need the same right as those of `/readyz`.
 async fn waits_for_cluster(state: &ConsoleState, reader: &Reader) -> LoginFailure {
-    let mut message = "this node waits for its cluster".to_owned();
+    let mut reason = "waiting for its cluster".to_owned();
     let stage = Arc::clone(&state.stage);
     if state.access.check(reader, None).await.is_ok()
         && let Ok((_, details)) = tokio::task::spawn_blocking(move || stage.readiness()).await
     {
-        message += &format!(": {}", details.trim_end());
+        reason = details;
     }
+    let message = format!("this node is not ready: {}", reason.trim_end());
     let tip = "start the other nodes in `cluster.seeds`. The console appears here once this node \
                has joined them";
     LoginFailure { status: StatusCode::SERVICE_UNAVAILABLE, message, tip }
