@@ -113,6 +113,8 @@ def tidelog_cluster(arguments, home, count, *more):
                    *(f"--set={setting}" for setting in settings)]
         nodes[client] = (command, home / f"{client}.log")
     with running_together("Tidelog", nodes) as brokers:
+        for broker, admin in zip(brokers, ports[2 * count:], strict=True):
+            broker.metrics = f"http://127.0.0.1:{admin}/metrics"
         yield Cluster(brokers, count, home)
 
 

@@ -13,6 +13,8 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 BUCKET = "bucket"
 PIECE_BYTES = 1 << 20
+# The controller reads the end of a node's last pack, which is no larger than this.
+READ_PACK_BYTES_MAX = 9 << 20
 
 
 class Store(ThreadingHTTPServer):
@@ -52,7 +54,7 @@ class Handler(BaseHTTPRequestHandler):
 
     def do_PUT(self) -> None:
         store, key, size = self.server, self.key(), int(self.headers["Content-Length"])
-        is_kept = store.keeps_chunks or not key.endswith(".chunk")
+        is_kept = store.keeps_chunks or not (key.endswith(".chunk") or size > READ_PACK_BYTES_MAX)
         path = store.directory / uuid.uuid4().hex if is_kept else Path(os.devnull)
         with path.open("wb") as file:
             for start in range(0, size, PIECE_BYTES):

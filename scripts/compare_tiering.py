@@ -52,14 +52,14 @@ def main() -> None:
 
 
 @contextmanager
-def fresh_cluster(arguments: argparse.Namespace, nodes: int,
-                  keeps_chunks: bool) -> Iterator[tuple[Cluster, Store, Disk]]:
+def fresh_cluster(arguments: argparse.Namespace, nodes: int, keeps_chunks: bool,
+                  *settings: str) -> Iterator[tuple[Cluster, Store, Disk]]:
     with tempfile.TemporaryDirectory(prefix="compare-", dir=arguments.dir) as name:
         home = Path(name)
         disk = Disk(home)
         disk.settle()
         with (running_store(home, arguments.get_ms / 1000, keeps_chunks) as store,
-              tidelog_cluster(arguments, home, nodes, *store.settings(),
+              tidelog_cluster(arguments, home, nodes, *store.settings(), *settings,
                               "log.retention.check.interval.ms=1000") as cluster):
             await_brokers(cluster)
             yield cluster, store, disk

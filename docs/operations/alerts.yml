@@ -40,7 +40,7 @@ groups:
           runbook_url: "docs/operations/runbooks.md#nodenotserving"
       # Other alerts cover the excluded kinds.
       - alert: NodeProblem
-        expr: tidelog_node_problem{job="tidelog", kind!~"acls_not_enforced|catching_up|certificate_expired|certificate_reload|controller_port_open|damaged_partitions|disk_full|disk_hangs|group_memory|limit_reached|remote_log_damaged|remote_store_failing|remote_sweep_failing|remote_upload_lagging|stopping|transaction_memory"} == 1
+        expr: tidelog_node_problem{job="tidelog", kind!~"acls_not_enforced|backups_lagging|catching_up|certificate_expired|certificate_reload|controller_port_open|damaged_partitions|disk_full|disk_hangs|group_memory|limit_reached|remote_log_damaged|remote_store_failing|remote_sweep_failing|remote_upload_lagging|restore_failing|stopping|transaction_memory"} == 1
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -314,6 +314,23 @@ groups:
           summary: "{{ $labels.instance }} can't maintain the remote store"
           description: "Deleted records stay in the store, or a fork is not copied yet. `tidelog status` has the cause."
           runbook_url: "docs/operations/runbooks.md#remotesweepfailing"
+      # A node whose metadata lags reports a higher age.
+      - alert: BackupsLagging
+        expr: min by (job) (tidelog_backup_age_seconds{job="tidelog"}) > 3 * max by (job) (tidelog_backup_interval_seconds{job="tidelog"}) + 300
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The cluster takes no complete restore point"
+          description: "A disaster would lose the last {{ $value | humanizeDuration }}. `tidelog backup create` names the cause."
+          runbook_url: "docs/operations/runbooks.md#backupslagging"
+      - alert: RestoreFailing
+        expr: tidelog_node_problem{job="tidelog", kind="restore_failing"} == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "A restore fails on {{ $labels.instance }}"
+          description: "Some restored partitions don't serve yet. `tidelog status` has the cause."
+          runbook_url: "docs/operations/runbooks.md#restorefailing"
 
   - name: tidelog-metadata
     rules:

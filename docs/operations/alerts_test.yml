@@ -1007,3 +1007,40 @@ tests:
               runbook_url: docs/operations/runbooks.md#remotesweepfailing
       - {alertname: NodeProblem, eval_time: 35m, exp_alerts: []}
       - {alertname: RemoteSweepFailing, eval_time: 50m, exp_alerts: []}
+
+  - name: BackupsLagging fires after three intervals and five minutes, and not for one stale node
+    interval: 1m
+    input_series:
+      - {series: 'tidelog_backup_age_seconds{job="tidelog",instance="a"}', values: '0+60x15 30x10'}
+      - {series: 'tidelog_backup_age_seconds{job="tidelog",instance="b"}', values: '0+60x26'}
+      - {series: 'tidelog_backup_interval_seconds{job="tidelog",instance="a"}', values: '60x26'}
+      - {series: 'tidelog_node_problem{job="tidelog",instance="a",kind="backups_lagging"}', values: '0x8 1x6 0x10'}
+    alert_rule_test:
+      - {alertname: BackupsLagging, eval_time: 9m, exp_alerts: []}
+      - alertname: BackupsLagging
+        eval_time: 14m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: tidelog}
+            exp_annotations:
+              summary: "The cluster takes no complete restore point"
+              description: "A disaster would lose the last 14m 0s. `tidelog backup create` names the cause."
+              runbook_url: docs/operations/runbooks.md#backupslagging
+      - {alertname: NodeProblem, eval_time: 14m, exp_alerts: []}
+      - {alertname: BackupsLagging, eval_time: 20m, exp_alerts: []}
+
+  - name: RestoreFailing fires after two minutes
+    interval: 1m
+    input_series:
+      - {series: 'tidelog_node_problem{job="tidelog",instance="a",kind="restore_failing"}', values: '1x5 0x5'}
+    alert_rule_test:
+      - {alertname: RestoreFailing, eval_time: 1m, exp_alerts: []}
+      - alertname: RestoreFailing
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: tidelog, instance: a, kind: restore_failing}
+            exp_annotations:
+              summary: "A restore fails on a"
+              description: "Some restored partitions don't serve yet. `tidelog status` has the cause."
+              runbook_url: docs/operations/runbooks.md#restorefailing
+      - {alertname: NodeProblem, eval_time: 4m, exp_alerts: []}
+      - {alertname: RestoreFailing, eval_time: 8m, exp_alerts: []}

@@ -244,3 +244,14 @@ fn the_lag_in_some_partitions_is_not_shown_as_the_total() {
     assert_eq!(json!([measured(), printed]), json!([[null, 7], [[null, 7], [null, 7]]]));
     assert!(console.get("groups/partial").1.contains("lag is at least 3."));
 }
+
+#[test]
+fn the_overview_shows_the_age_of_the_last_restore_point_while_backups_are_on() {
+    let node = Node::start(Options::default());
+    let console = Console::of(&node, &[]);
+    assert!(!console.get("").1.contains("restore point"));
+    run(&node, "tidelog config set backup.enable=true --yes; tidelog backup create");
+    wait_until("the page has the age", NODE_TIMEOUT, || {
+        console.get("").1.contains("last complete restore point")
+    });
+}

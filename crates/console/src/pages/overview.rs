@@ -172,6 +172,11 @@ fn health(visit: &Visit, status: &Value, sees_all: bool) -> Markup {
                 @if let groups @ 1.. = items(&status["groups"]).len() {
                     " · " (count(groups as u64, "group"))
                 }
+                @match &status["backups"]["age_seconds"] {
+                    _ if status["backups"].is_null() => {}
+                    Value::Null => " · no complete restore point yet",
+                    age => { " · last complete restore point " (Cell::Seconds.show(age)) " ago" }
+                }
                 @if visit.user.name.is_some() { " · counting only what you may describe" }
             }
             @for finding in items(&status["findings"]) {

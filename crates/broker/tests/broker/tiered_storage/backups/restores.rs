@@ -218,8 +218,11 @@ fn a_cluster_returns_with_its_topics_users_and_rights_and_its_source_is_unharmed
     let before = of_source();
     let settings = [AS_SUPER_USER, &[users("SCRAM-SHA-256=[name=bob,password=new]")]].concat();
     let restored = new_cluster(&store, MemFileSystem::new(), &settings);
+    store.hold(Some("/holds/"));
+    begin_restore(&restored, cluster_query(&point));
     assert_eq!(new_producer_id(&restored), used_id, "it has a block of colliding ids");
-    restore(&restored, cluster_query(&point));
+    store.hold(None);
+    assert_eq!(await_restore(&restored), None);
     assert_eq!(id_and_partitions(&restored, "topic"), (id, 2));
     assert_eq!(read(&restored, "topic"), read(&test, "topic"));
     assert_eq!(committed(&restored, "topic"), (11, "note".into()));
