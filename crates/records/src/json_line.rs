@@ -7,6 +7,11 @@ use tidelog_protocol::record_iterator::KeyedRecord;
 
 use crate::{Content, DecodedRecord};
 
+/// The length of the longest escape of one byte, such as `\u0001`.
+const ESCAPED_BYTES_MAX: usize = 6;
+/// What a header takes in a line apart from its name and its value.
+const HEADER_OVERHEAD_BYTES: usize = 25;
+
 /// Formats a record, without a line break. It keeps the exact bytes, in a `_base64` field if they
 /// aren't UTF-8. What was decoded is added as `_decoded`, and the reason for a failure as `_error`.
 #[must_use]
@@ -44,6 +49,18 @@ pub fn json_line(
         };
     }
     line + "}"
+}
+
+/// Returns whether a record's bytes and headers fit into a line of `bytes_max`, even if every byte
+/// needs an escape. It builds nothing, and doesn't count what decoding adds.
+#[must_use]
+pub fn fits_json_line(record: &KeyedRecord, bytes_max: usize) -> bool {
+    let escaped = |bytes: Option<&Bytes>| ESCAPED_BYTES_MAX * bytes.map_or(0, Bytes::len);
+    let headers = record.headers.iter().map(|(name, value)| {
+        HEADER_OVERHEAD_BYTES + escaped(Some(&name)) + escaped(value.as_ref())
+    });
+    let own = [escaped(record.key.as_ref()), escaped(record.value.as_ref())];
+    own.into_iter().chain(headers).try_fold(bytes_max, usize::checked_sub).is_some()
 }
 
 fn put_bytes(fields: &mut Map<String, Value>, name: &str, bytes: Option<&Bytes>) {

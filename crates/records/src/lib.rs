@@ -21,6 +21,6 @@ mod schemas;
 pub use child::run_if_decoder;
 pub use decoded_record::{Content, DecodedRecord, Field, Format, Formats, decode_each, hex};
 pub use filter::Filter;
-pub use json_line::json_line;
+pub use json_line::{fits_json_line, json_line};
 pub use registry::RegistrySettings;
 pub use schema_decoder::SchemaDecoder;

@@ -134,3 +134,19 @@ fn the_console_and_consume_share_their_search_and_their_formats() {
     let twice = "tidelog consume t -g g --filter paid -n 1 -F '%o '; tidelog consume t -g g -F %o";
     assert_eq!(run(&node, twice), "1 2", "the group continues after the last printed record");
 }
+
+#[test]
+fn a_download_refuses_a_large_record_and_repeats_none() {
+    let node = Node::start(Options::default());
+    run(
+        &node,
+        "tidelog topic create t -p 1 -c max.message.bytes=4MiB; echo a | tidelog produce t
+         head -c 3M /dev/zero | tidelog produce t --input whole",
+    );
+    let console = Console::of(&node, &[]);
+    let (status, page) = console.get("topics/t/records/download?records=0.1");
+    assert!(status == 400 && page.contains("too large for a download"), "{status}");
+    let lines = json_lines(&console.get("topics/t/records/download?records=0.0_0.1_0.0").1);
+    assert_eq!(column(&lines, "/offset"), [0, 1]);
+    assert!(lines[1]["error"].as_str().is_some_and(|it| it.contains("tidelog consume")));
+}

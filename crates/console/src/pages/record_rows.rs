@@ -33,8 +33,8 @@ pub(super) fn list(visit: &Visit, data: &Value, highlighted: &str) -> Markup {
 
 /// Renders the record on its own page.
 pub(super) fn single(visit: &Visit, data: &Value) -> Markup {
-    RowStyle { is_open: true, highlighted: "", more: "the download has all of it" }
-        .rows(visit, data)
+    let more = "the download has all of it, up to about 2.6 MiB. `tidelog consume` reads more";
+    RowStyle { is_open: true, highlighted: "", more }.rows(visit, data)
 }
 
 /// Returns a URL that keeps the page's formats, and names these `records` if there are any.

@@ -1,18 +1,24 @@
 //! Streams some records in full, as the JSON lines that `tidelog consume -o json` prints.
 
-use std::io;
+use std::{collections::BTreeSet, io};
 
 use axum::body::Body;
 use futures_util::stream;
+use serde_json::json;
 use tidelog_admin::session::{Isolation, PartitionBuffer, Position};
-use tidelog_records::{Formats, decode_each, json_line};
+use tidelog_records::{Formats, decode_each, fits_json_line, json_line};
 use tokio::{sync::mpsc, task::spawn_local};
 
 use super::scan::{LIMITS, RECORDS_PER_PAGE, take_slot};
 use crate::{page::PageError, visit::Visit};
 
-/// Returns the body for these partitions and offsets, in their order. It leaves out the records
-/// that no longer exist. A later error breaks the connection, so no partial file looks complete.
+/// The limit of a record's estimated line. A line is built on the thread that all pages share.
+const LINE_BYTES_MAX: usize = 16 << 20;
+
+/// Returns the body for these partitions and offsets, in their order and each once. It leaves out
+/// the records that no longer exist. A record that is too large becomes a line with an `error`, or
+/// an error page if it is the only one. A later error breaks the connection, so no partial file
+/// looks complete.
 pub(crate) async fn start(
     visit: &Visit,
     topic: &str,
@@ -27,9 +33,12 @@ pub(crate) async fn start(
     let mut session = visit.session().await?;
     let only = Some(wanted[0].0).filter(|first| wanted.iter().all(|it| it.0 == *first));
     let logs = session.locate(topic, only, Position::End, isolation).await?;
+    let mut seen = BTreeSet::new();
     wanted.retain(|(partition, offset)| {
         logs.get(partition).is_some_and(|(log, _)| (log.start..log.end).contains(offset))
+            && seen.insert((*partition, *offset))
     });
+    let is_single = wanted.len() == 1;
     let mut reader = session.into_reader(topic, isolation, Vec::new(), LIMITS);
     let (topic, schemas) = (topic.to_owned(), visit.schemas.clone());
     let (lines, mut queue) = mpsc::channel::<Result<String, PageError>>(1);
@@ -43,6 +52,13 @@ pub(crate) async fn start(
                     fetched = reader.fetch().await.map_err(PageError::from);
                     continue;
                 };
+                if !chunk.records.iter().all(|it| fits_json_line(it, LINE_BYTES_MAX)) {
+                    match refuse(&topic, (partition, offset), is_single) {
+                        Ok(refusal) => line = refusal,
+                        Err(error) => fetched = Err(error),
+                    }
+                    continue;
+                }
                 decode_each(schemas.as_deref(), formats, &chunk.records, |_, record| {
                     line = json_line((&topic, partition), record.raw, Some(record)) + "\n";
                 })
@@ -63,4 +79,21 @@ pub(crate) async fn start(
             first.take().map_or_else(|| queue.poll_recv(context), |line| Some(Ok(line)).into());
         next.map_err(|_| io::Error::other("a record could not be read"))
     })))
+}
+
+/// Returns the line that replaces a record that is too large, or the error if it is the only one.
+fn refuse(
+    topic: &str,
+    (partition, offset): (i32, i64),
+    is_single: bool,
+) -> Result<String, PageError> {
+    let why = format!(
+        "the record is too large for a download; `tidelog consume -p {partition} --from {offset} \
+         -n 1 --read-uncommitted -o json -- {topic}` prints it"
+    );
+    if is_single {
+        return Err(PageError::invalid("records", why));
+    }
+    let line = json!({ "topic": topic, "partition": partition, "offset": offset, "error": why });
+    Ok(format!("{line}\n"))
 }
