@@ -29,6 +29,8 @@ const REFERENCES_MAX: usize = 200;
 const PREFIX: &str = "schema.registry.";
 const LOGIN_KEY: &str = "basic.auth.user.info";
 const EXPECTED_URL: &str = "expected one URL, such as http://HOST:8081 or https://HOST/PATH";
+const MISPLACED_LOGIN: &str = "the URL has an @ after its host, or a port that is not a number; \
+    percent-encode the password, such as %2F for /, %3F for ? and %23 for #";
 
 /// Where a registry is, and how to connect to it.
 #[derive(Debug, Clone)]
@@ -96,7 +98,11 @@ impl RegistrySettings {
 
 impl Registry {
     pub fn new(settings: &RegistrySettings) -> Result<Registry, String> {
-        let uri: Uri = settings.url.expose().trim().parse().map_err(|_| EXPECTED_URL)?;
+        let text = settings.url.expose().trim();
+        if has_misplaced_login(text) {
+            return Err(MISPLACED_LOGIN.to_owned());
+        }
+        let uri: Uri = text.parse().map_err(|_| EXPECTED_URL)?;
         let (Some(scheme @ ("http" | "https")), Some(authority), None) =
             (uri.scheme_str(), uri.authority().map(|it| it.as_str()), uri.query())
         else {
@@ -194,6 +200,16 @@ impl Registry {
     }
 }
 
+/// Detects a password that would pass for the port or the path, which error messages show.
+fn has_misplaced_login(url: &str) -> bool {
+    let Some((_, rest)) = url.split_once("://") else { return false };
+    let (authority, after) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
+    // The colons of a login and of an IPv6 address begin no port.
+    let end = authority.rsplit(['@', ']']).next().unwrap_or_default();
+    let port = end.rsplit_once(':').map_or("", |(_, port)| port);
+    after.contains('@') || !port.bytes().all(|byte| byte.is_ascii_digit())
+}
+
 /// Reads the login and the TLS settings, by the keys of Confluent's clients. Ignores other keys.
 fn read_file(path: &Path) -> Result<(Secret, TlsSettings), String> {
     let text = text_file::read(path).map_err(|error| format!("cannot read it: {error}"))?;
@@ -233,5 +249,9 @@ mod tests {
         for url in ["", "localhost:1", "ftp://a:b@c", "http://a?b", "http://a,http://b"] {
             assert_eq!(new(url).err().as_deref(), Some(EXPECTED_URL), "{url}");
         }
+        for url in ["http://a:b/c@d", "http://a:1/c@d", "http://a:1#c@d", "http://a:b"] {
+            assert_eq!(new(url).err().as_deref(), Some(MISPLACED_LOGIN), "{url}");
+        }
+        assert!(new("http://a:b@[::1]").is_ok());
     }
 }
