@@ -132,6 +132,13 @@ async fn field<'a>(
     })
 }
 
+impl DecodedRecord<'_> {
+    /// Returns the reasons why the key or the value could not be decoded.
+    pub fn problems(&self) -> impl Iterator<Item = &str> {
+        self.key.iter().chain(&self.value).filter_map(|field| field.problem.as_deref())
+    }
+}
+
 impl<'a> Field<'a> {
     /// Reads bytes without a schema.
     #[must_use]

@@ -97,6 +97,11 @@ fn a_registry_that_is_down_or_not_set_leaves_hex_and_says_so() {
     for text in [printed, console.get("topics/t/records").1] {
         assert!(text.contains("cannot reach the registry") && !text.contains("hunter2"), "{text}");
     }
+    let search = "topics/t/records?search=value.status%3Dpaid";
+    for text in [console.json(search)["notes"].to_string(), console.get(search).1] {
+        let parts = ["1 record could not be decoded", "cannot reach the registry"];
+        assert!(parts.iter().all(|part| text.contains(part)), "{text}");
+    }
     assert!(!console.json("cluster/nodes/1").to_string().contains("hunter2"));
     let (exit, refusal) = run_line(&format!(
         "tidelog config set console.schema.registry.url=http://127.0.0.1:1 -y -b {}",

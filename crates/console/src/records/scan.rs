@@ -6,6 +6,7 @@ use axum::http::StatusCode;
 use serde_json::{Value, json};
 use tidelog_admin::session::{
     Chunk, FailedPartition, Isolation, OffsetRange, PartitionBuffer, Position, ReadLimits, Reader,
+    count,
 };
 use tidelog_protocol::record_iterator::KeyedRecord;
 use tidelog_records::{Filter, Formats, SchemaDecoder, decode_each};
@@ -110,6 +111,8 @@ pub(crate) struct Scan {
     schemas: Option<Arc<SchemaDecoder>>,
     /// Whether a record has had a schema id, and the node has no registry.
     lacks_registry: bool,
+    /// The number of records that didn't match and could not be decoded, and the first reason.
+    undecoded: Option<(u64, String)>,
     selection: Selection<RecordExcerpt>,
     spans: BTreeMap<i32, Span>,
     /// The partitions that end at an open transaction.
@@ -171,6 +174,7 @@ impl Scan {
             formats,
             schemas: visit.schemas.clone(),
             lacks_registry: false,
+            undecoded: None,
             selection: Selection::new(keep, RECORDS_PER_PAGE as usize),
             spans,
             blocked,
@@ -299,7 +303,11 @@ impl Scan {
             let matched = || {
                 self.read_records += 1;
                 self.lacks_registry |= record.lacks_registry;
-                self.filter.matches(record).then(|| RecordExcerpt::new(record, mark, bytes_max))
+                let is_match = self.filter.matches(record);
+                if !is_match && let Some(problem) = record.problems().next() {
+                    self.undecoded.get_or_insert_with(|| (0, problem.to_owned())).0 += 1;
+                }
+                is_match.then(|| RecordExcerpt::new(record, mark, bytes_max))
             };
             if let Some(done) = self.selection.offer((time, partition, info.offset.0), matched) {
                 self.reader.remove(done);
@@ -327,6 +335,10 @@ impl Scan {
         notes.extend(self.lacks_registry.then(|| {
             "some records have a schema id: set `console.schema.registry.url` to decode them"
                 .to_owned()
+        }));
+        notes.extend(self.undecoded.iter().map(|(number, why)| {
+            let records = count(*number, "record");
+            format!("{records} could not be decoded, so matches may be missing. The first: {why}")
         }));
         notes.extend(self.blocked.iter().map(|partitions| {
             format!("an open transaction hides the newest records of {partitions}")
