@@ -29,12 +29,23 @@ pub(crate) const URL_VARIABLE: &str = "TIDELOG_SCHEMA_REGISTRY";
 /// The names of the schema types. A response's tag is an index here, or else stands for a failure.
 pub(crate) const SCHEMA_TYPES: [&str; 3] = ["Avro", "Protobuf", "JSON Schema"];
 const FAILED: u8 = u8::MAX;
+/// The tag of a [`DecodeError::Temporary`].
+pub(crate) const FAILED_TEMPORARILY: u8 = u8::MAX - 1;
 pub(crate) const MEMORY_BYTES_MAX: u64 = 256 << 20;
 /// The size limit of a field, both before and after decoding.
 pub(crate) const FIELD_BYTES_MAX: usize = 16 << 20;
 pub(crate) const BUFFER_BYTES: usize = 64 << 10;
 /// The length at which a reason is truncated. It may quote a schema or a record.
 const REASON_BYTES_MAX: usize = 400;
+
+/// Why a field was not decoded.
+#[derive(Debug, Clone)]
+pub(crate) enum DecodeError {
+    /// The cause is the field or its schema.
+    Permanent(String),
+    /// The cause is the registry or the decoder, so a later attempt may succeed.
+    Temporary(String),
+}
 
 /// Runs the decoder if this process was started as one, and returns its exit code. A binary that
 /// uses a [`crate::SchemaDecoder`] must call this first.
@@ -72,12 +83,13 @@ fn serve(settings: &RegistrySettings) -> io::Result<()> {
         let fields = (0..read_number(&mut input)?).map(|_| read_field(&mut input));
         for field in fields.collect::<io::Result<Vec<_>>>()? {
             json.clear();
-            let decoded = registry.as_ref().map_err(String::clone);
+            let decoded = registry.as_ref().map_err(|why| DecodeError::Temporary(why.clone()));
             let decoded =
                 decoded.and_then(|it| cache.decode(it, &field, Instant::now(), &mut json));
             let (tag, text) = match &decoded {
                 Ok(schema_type) => (*schema_type as u8, &json[..]),
-                Err(why) => (FAILED, &why.as_bytes()[..why.floor_char_boundary(REASON_BYTES_MAX)]),
+                Err(DecodeError::Permanent(why)) => (FAILED, truncated(why)),
+                Err(DecodeError::Temporary(why)) => (FAILED_TEMPORARILY, truncated(why)),
             };
             output.write_all(&[tag])?;
             output.write_all(&(text.len() as u32).to_be_bytes())?;
@@ -89,6 +101,10 @@ fn serve(settings: &RegistrySettings) -> io::Result<()> {
         }
         output.flush()?;
     }
+}
+
+fn truncated(reason: &str) -> &[u8] {
+    &reason.as_bytes()[..reason.floor_char_boundary(REASON_BYTES_MAX)]
 }
 
 fn read_number(input: &mut impl Read) -> io::Result<u32> {

@@ -5,6 +5,7 @@ use std::{borrow::Cow, fmt::Write as _, str::FromStr};
 use tidelog_protocol::record_iterator::KeyedRecord;
 
 use crate::{
+    child::DecodeError,
     json,
     schema_decoder::{Conversation, SchemaDecoder},
     schema_id::{Framed, SchemaId},
@@ -64,6 +65,8 @@ pub struct Field<'a> {
     pub schema_type: Option<&'static str>,
     /// Why they are hex although they have a schema id or another format was chosen.
     pub problem: Option<String>,
+    /// Whether the problem's cause is the registry or the decoder, so that it may pass.
+    is_problem_temporary: bool,
     /// Whether a schema or the user has decided the content, so that it replaces the bytes.
     is_converted: bool,
 }
@@ -121,7 +124,10 @@ async fn field<'a>(
                 schema_type: Some(schema_type),
                 ..Field::converted(bytes, Ok(Content::Json(json.into())))
             },
-            Err(problem) => Field::converted(bytes, Err(problem)),
+            Err(DecodeError::Permanent(problem)) => Field::converted(bytes, Err(problem)),
+            Err(DecodeError::Temporary(problem)) => {
+                Field { is_problem_temporary: true, ..Field::converted(bytes, Err(problem)) }
+            }
         },
         // Binary encodings often happen to be valid UTF-8.
         None if has_schema => match Field::new(bytes, format) {
@@ -136,6 +142,13 @@ impl DecodedRecord<'_> {
     /// Returns the reasons why the key or the value could not be decoded.
     pub fn problems(&self) -> impl Iterator<Item = &str> {
         self.key.iter().chain(&self.value).filter_map(|field| field.problem.as_deref())
+    }
+
+    /// Returns why the key or the value could not be decoded, if a later attempt may succeed.
+    #[must_use]
+    pub fn temporary_problem(&self) -> Option<&str> {
+        let field = self.key.iter().chain(&self.value).find(|field| field.is_problem_temporary)?;
+        field.problem.as_deref()
     }
 }
 
@@ -160,7 +173,14 @@ impl<'a> Field<'a> {
     fn converted(bytes: &'a [u8], content: Result<Content<'a>, String>) -> Field<'a> {
         let (content, problem) =
             content.map_or_else(|why| (Content::Hex, Some(why)), |it| (it, None));
-        Field { bytes, content, schema_type: None, problem, is_converted: true }
+        Field {
+            bytes,
+            content,
+            schema_type: None,
+            problem,
+            is_problem_temporary: false,
+            is_converted: true,
+        }
     }
 
     /// Returns what a command prints in place of the bytes, if it doesn't print those.

@@ -74,7 +74,9 @@ pub(crate) type References = Vec<(String, String)>;
 pub(crate) enum FetchError {
     /// Other schemas would fail too.
     Unavailable(String),
-    /// The cause concerns this schema.
+    /// The registry has failed or denied this request. The schema may exist.
+    Refused(String),
+    /// The cause is the schema itself, or that it doesn't exist.
     Rejected(String),
 }
 
@@ -187,15 +189,15 @@ impl Registry {
         match status {
             200 => {}
             401 => return Err(FetchError::Unavailable(refusal(format!("check {LOGIN_KEY}")))),
-            403 => return Err(FetchError::Rejected(refusal(format!("permit reading {path}")))),
+            403 => return Err(FetchError::Refused(refusal(format!("permit reading {path}")))),
             404 => return Err(FetchError::Rejected(refusal(format!("it has no {path}")))),
-            _ => return Err(FetchError::Rejected(refusal("check its URL and its log".to_owned()))),
+            _ => return Err(FetchError::Refused(refusal("check its URL and its log".to_owned()))),
         }
         let body = response.body_mut().with_config().limit(budget.bytes).read_to_vec();
         let body = body.map_err(failed)?;
         budget.bytes = budget.bytes.saturating_sub(body.len() as u64);
         serde_json::from_slice(&body).map_err(|_| {
-            FetchError::Rejected(refusal("the body is not a schema; check the URL".to_owned()))
+            FetchError::Refused(refusal("the body is not a schema; check the URL".to_owned()))
         })
     }
 }

@@ -22,7 +22,8 @@ use tokio::{
 use crate::{
     RegistrySettings,
     child::{
-        ARGUMENT, BUFFER_BYTES, FIELD_BYTES_MAX, MEMORY_BYTES_MAX, SCHEMA_TYPES, URL_VARIABLE,
+        ARGUMENT, BUFFER_BYTES, DecodeError, FAILED_TEMPORARILY, FIELD_BYTES_MAX, MEMORY_BYTES_MAX,
+        SCHEMA_TYPES, URL_VARIABLE,
     },
     schema_id::{Framed, SchemaId},
 };
@@ -38,7 +39,7 @@ const FATAL_SCHEMA_TIME: Duration = Duration::from_mins(5);
 const FATAL_SCHEMAS_MAX: NonZeroUsize = NonZeroUsize::new(256).expect("not zero");
 
 /// A field's schema type and JSON, or the reason why it has none.
-type Outcome = Result<(&'static str, String), String>;
+type Outcome = Result<(&'static str, String), DecodeError>;
 
 /// Decodes by the schemas of one registry. Its child starts with the first record that has a
 /// schema id, and needs a runtime with I/O and timers.
@@ -105,18 +106,23 @@ impl Conversation<'_> {
         let field = queue.first().expect("the caller must take only the fields that it has queued");
         let outcome = self.decode_first(field).await;
         (self.queue, self.waited) = (&queue[1..], self.waited + began.elapsed());
-        outcome.map_err(|why| format!("{}: {why}", field.id))
+        outcome.map_err(|mut error| {
+            let (DecodeError::Permanent(why) | DecodeError::Temporary(why)) = &mut error;
+            *why = format!("{}: {why}", field.id);
+            error
+        })
     }
 
     async fn decode_first(&mut self, field: &Framed) -> Outcome {
         if self.waited >= CONVERSATION_TIME_MAX {
             self.busy = None;
-            return Err("the records before this one have used up the decoder's time".to_owned());
+            let why = "the records before this one have used up the decoder's time";
+            return Err(DecodeError::Temporary(why.to_owned()));
         }
         if self.busy.is_none()
             && let Some(refusal) = self.refusal(field)
         {
-            return Err(refusal);
+            return Err(DecodeError::Permanent(refusal));
         }
         if !self.has_failed {
             let queue = self.queue;
@@ -126,12 +132,16 @@ impl Conversation<'_> {
                 Err(_) => self.has_failed = true,
             }
         }
-        if let Err(why) = self.exchange(&[&field.without_content()]).await {
-            let why = format!("{why} while it loaded the schema");
-            self.shared.fatal.put(field.id, (Instant::now(), why.clone()));
-            return Err(why);
+        match self.exchange(&[&field.without_content()]).await {
+            Ok(_) => self.exchange(&[field]).await?,
+            Err(DecodeError::Permanent(why)) => {
+                let why = format!("{why} while it loaded the schema");
+                self.shared.fatal.put(field.id, (Instant::now(), why.clone()));
+                Err(DecodeError::Permanent(why))
+            }
+            // A child that didn't start says nothing about the schema.
+            Err(error @ DecodeError::Temporary(_)) => Err(error),
         }
-        self.exchange(&[field]).await?
     }
 
     /// Returns the reason why a field is not sent to the child, if there is one.
@@ -154,11 +164,12 @@ impl Conversation<'_> {
     }
 
     /// Sends these fields, if any, and receives one response. Fails if the child does.
-    async fn exchange(&mut self, fields: &[&Framed]) -> Result<Outcome, String> {
+    async fn exchange(&mut self, fields: &[&Framed]) -> Result<Outcome, DecodeError> {
         let mut process = match self.busy.take().or_else(|| self.shared.idle.take()) {
             Some(process) => process,
-            None => DecoderProcess::start(self.registry)
-                .map_err(|error| format!("the decoder could not start ({error})"))?,
+            None => DecoderProcess::start(self.registry).map_err(|error| {
+                DecodeError::Temporary(format!("the decoder could not start ({error})"))
+            })?,
         };
         match timeout(FIELD_TIME_MAX, process.exchange(fields)).await {
             Ok(Ok(outcome)) => {
@@ -166,11 +177,14 @@ impl Conversation<'_> {
                 *place = Some(process);
                 Ok(outcome)
             }
-            Ok(Err(_)) => Err(format!(
+            Ok(Err(_)) => Err(DecodeError::Permanent(format!(
                 "the decoder crashed or exceeded {} MiB of memory",
                 MEMORY_BYTES_MAX >> 20
-            )),
-            Err(_) => Err(format!("the decoder took over {} s", FIELD_TIME_MAX.as_secs())),
+            ))),
+            Err(_) => Err(DecodeError::Permanent(format!(
+                "the decoder took over {} s",
+                FIELD_TIME_MAX.as_secs()
+            ))),
         }
     }
 }
@@ -211,7 +225,8 @@ impl DecoderProcess {
         self.owed -= 1;
         Ok(match SCHEMA_TYPES.get(usize::from(tag)) {
             Some(schema_type) => Ok((schema_type, text)),
-            None => Err(text),
+            None if tag == FAILED_TEMPORARILY => Err(DecodeError::Temporary(text)),
+            None => Err(DecodeError::Permanent(text)),
         })
     }
 }

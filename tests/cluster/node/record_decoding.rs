@@ -155,3 +155,14 @@ fn a_download_refuses_a_large_record_and_repeats_none() {
     assert_eq!(column(&lines, "/offset"), [0, 1]);
     assert!(lines[1]["error"].as_str().is_some_and(|it| it.contains("tidelog consume")));
 }
+
+#[test]
+fn a_group_does_not_commit_past_a_record_that_its_filter_could_not_read() {
+    let registry = SchemaRegistry::start(&[("AVRO", STATUS)]);
+    let node = node_with("", vec![framed(9, PAID), framed(1, PAID)]);
+    let consume = "tidelog consume t -g g --filter value.status=paid -F %o --schema-registry";
+    let refusal = run(&node, &format!("! {consume} http://127.0.0.1:{}", ports::free()));
+    assert!(refusal.contains("cannot apply --filter at offset 0 of t-0"), "{refusal}");
+    // A schema that doesn't exist must not block the group.
+    assert_eq!(run(&node, &format!("{consume} {} 2>/dev/null", registry.url)), "1");
+}

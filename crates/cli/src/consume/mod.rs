@@ -282,7 +282,11 @@ async fn print(
         let records_max = if args.group.is_some() { printer.remaining } else { u64::MAX };
         let (partitions, records) = take_records(&mut reader, records_max);
         if !records.is_empty() {
-            printer.print(topic, &partitions, &records).await?;
+            if let Some(failure) = printer.print(topic, &partitions, &records).await? {
+                // The reader is already past the record, so its offsets must not be committed.
+                printer.flush()?;
+                return Err(failure);
+            }
             continue;
         }
         // Flush before blocking, so that records already fetched appear at once.

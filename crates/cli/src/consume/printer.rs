@@ -32,6 +32,8 @@ pub(super) struct Printer {
     schemas: Option<SchemaDecoder>,
     formats: Formats,
     filters: Vec<Filter>,
+    /// Whether a group commits the records that the filters skip.
+    commits: bool,
     noted: BTreeSet<String>,
     /// How many more records may be printed.
     pub remaining: u64,
@@ -53,29 +55,34 @@ impl Printer {
             schemas: schemas.transpose()?,
             formats: Formats { key: args.key_format, value: args.value_format },
             filters: args.filter.iter().map(|text| Filter::new(text)).collect(),
+            commits: args.group.is_some(),
             noted: BTreeSet::new(),
             remaining: args.max.unwrap_or(u64::MAX),
         })
     }
 
     /// Prints the records that match. `partitions` has the partition of each.
+    ///
+    /// Stops and returns a failure where a group would skip a record that may match once it can be
+    /// decoded. The caller must not commit then.
     pub async fn print(
         &mut self,
         topic: &str,
         partitions: &[i32],
         records: &[KeyedRecord],
-    ) -> io::Result<()> {
-        let Printer { out, format, null, schemas, formats, filters, noted, remaining } = self;
+    ) -> io::Result<Option<Failure>> {
+        let Printer { out, format, null, schemas, formats, filters, commits, noted, remaining } =
+            self;
         let source = |index: usize| RecordSource { topic, partition: partitions[index] };
         if schemas.is_none() && filters.is_empty() && *formats == Formats::default() {
             let count = records.len().min(usize::try_from(*remaining).unwrap_or(usize::MAX));
             *remaining -= count as u64;
             let write = |index| format.write(out, source(index), (&records[index], None), null);
-            return (0..count).try_for_each(write);
+            return (0..count).try_for_each(write).map(|()| None);
         }
-        let mut written = Ok(());
+        let (mut written, mut failure) = (Ok(()), None);
         decode_each(schemas.as_ref(), *formats, records, |index, record| {
-            if written.is_err() || *remaining == 0 {
+            if written.is_err() || failure.is_some() || *remaining == 0 {
                 return;
             }
             // A record that can't be decoded may be the one that a filter is meant to find.
@@ -83,15 +90,26 @@ impl Printer {
             if filters.iter().all(|filter| filter.matches(record)) {
                 *remaining -= 1;
                 written = format.write(out, source(index), (record.raw, Some(record)), null);
+            } else if *commits && let Some(why) = record.temporary_problem() {
+                failure = Some(unfiltered(source(index), record.raw.info.offset.0, why));
             }
         })
         .await;
-        written
+        written.map(|()| failure)
     }
 
     pub fn flush(&mut self) -> io::Result<()> {
         self.out.flush()
     }
+}
+
+fn unfiltered(source: RecordSource<'_>, offset: i64, why: &str) -> Failure {
+    let RecordSource { topic, partition } = source;
+    let message = format!("cannot apply --filter at offset {offset} of {topic}-{partition}: {why}");
+    Failure::new(Exit::Failed, printable(&message)).tip(
+        "the group has not committed past this record. Run the command again when the registry \
+         works; it may repeat some records",
+    )
 }
 
 /// Notes each reason for hex with the first record that has it.

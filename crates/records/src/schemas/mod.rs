@@ -14,6 +14,7 @@ use lru::LruCache;
 
 use self::{avro::AvroSchema, json_writer::JsonWriter, protobuf::ProtobufSchema};
 use crate::{
+    child::DecodeError,
     json,
     registry::{FetchError, References, RegisteredSchema, Registry},
     schema_id::SchemaId,
@@ -38,7 +39,7 @@ pub(crate) struct SchemaCache {
 }
 
 struct CacheEntry {
-    schema: Result<Schema, String>,
+    schema: Result<Schema, DecodeError>,
     fetched: Instant,
     bytes: usize,
 }
@@ -62,9 +63,11 @@ impl SchemaCache {
         field: &[u8],
         now: Instant,
         json: &mut Vec<u8>,
-    ) -> Result<usize, String> {
-        let (id, bytes) = SchemaId::split(field).ok_or("the schema id is malformed")?;
-        self.get(id, now, || registry.fetch(id))?.decode(bytes, &mut JsonWriter::new(json))
+    ) -> Result<usize, DecodeError> {
+        let malformed = || DecodeError::Permanent("the schema id is malformed".to_owned());
+        let (id, bytes) = SchemaId::split(field).ok_or_else(malformed)?;
+        let schema = self.get(id, now, || registry.fetch(id))?;
+        schema.decode(bytes, &mut JsonWriter::new(json)).map_err(DecodeError::Permanent)
     }
 
     fn get(
@@ -72,22 +75,23 @@ impl SchemaCache {
         id: SchemaId,
         now: Instant,
         fetch: impl FnOnce() -> Result<(RegisteredSchema, References), FetchError>,
-    ) -> Result<&Schema, String> {
+    ) -> Result<&Schema, DecodeError> {
         let is_valid = |it: &CacheEntry| it.schema.is_ok() || now < it.fetched + MISS_TIME;
         if !self.entries.get(&id).is_some_and(is_valid) {
             if let Some((_, why)) = self.outage.as_ref().filter(|it| now < it.0 + OUTAGE_TIME) {
-                return Err(why.clone());
+                return Err(DecodeError::Temporary(why.clone()));
             }
             let (schema, bytes) = match fetch() {
                 Ok((root, references)) => {
                     let texts = references.iter().map(|it| it.1.len()).sum::<usize>();
                     let bytes = SCHEMA_OVERHEAD_BYTES + root.schema.len() + texts;
-                    (Schema::compile(root, references), bytes)
+                    (Schema::compile(root, references).map_err(DecodeError::Permanent), bytes)
                 }
-                Err(FetchError::Rejected(why)) => (Err(why), 0),
+                Err(FetchError::Rejected(why)) => (Err(DecodeError::Permanent(why)), 0),
+                Err(FetchError::Refused(why)) => (Err(DecodeError::Temporary(why)), 0),
                 Err(FetchError::Unavailable(why)) => {
                     self.outage = Some((now.max(Instant::now()), why.clone()));
-                    return Err(why);
+                    return Err(DecodeError::Temporary(why));
                 }
             };
             self.entries.put(id, CacheEntry { schema, fetched: now, bytes });
@@ -96,7 +100,7 @@ impl SchemaCache {
             }
         }
         let entry = self.entries.peek(&id).expect("the newest schema must fit into the cache");
-        entry.schema.as_ref().map_err(String::clone)
+        entry.schema.as_ref().map_err(DecodeError::clone)
     }
 }
 
