@@ -83,6 +83,7 @@ fn serve(settings: &RegistrySettings) -> io::Result<()> {
         let fields = (0..read_number(&mut input)?).map(|_| read_field(&mut input));
         for field in fields.collect::<io::Result<Vec<_>>>()? {
             json.clear();
+            let fetches_before = cache.fetches;
             let decoded = registry.as_ref().map_err(|why| DecodeError::Temporary(why.clone()));
             let decoded =
                 decoded.and_then(|it| cache.decode(it, &field, Instant::now(), &mut json));
@@ -94,8 +95,8 @@ fn serve(settings: &RegistrySettings) -> io::Result<()> {
             output.write_all(&[tag])?;
             output.write_all(&(text.len() as u32).to_be_bytes())?;
             output.write_all(text)?;
-            // A failure is short but may have taken long, and the parent's timeout is running.
-            if decoded.is_err() {
+            // A failure or a fetch may have taken long, and the parent's timeout is running.
+            if decoded.is_err() || cache.fetches > fetches_before {
                 output.flush()?;
             }
         }

@@ -36,6 +36,8 @@ pub(crate) struct SchemaCache {
     entries: LruCache<SchemaId, CacheEntry>,
     /// When the registry was last unavailable, and why.
     outage: Option<(Instant, String)>,
+    /// The number of fetches so far.
+    pub fetches: u64,
 }
 
 struct CacheEntry {
@@ -52,7 +54,7 @@ enum Schema {
 
 impl SchemaCache {
     pub fn new() -> SchemaCache {
-        SchemaCache { entries: LruCache::new(ENTRIES_MAX), outage: None }
+        SchemaCache { entries: LruCache::new(ENTRIES_MAX), outage: None, fetches: 0 }
     }
 
     /// Decodes a field that begins with its schema id. Returns the index of the schema's type in
@@ -81,6 +83,7 @@ impl SchemaCache {
             if let Some((_, why)) = self.outage.as_ref().filter(|it| now < it.0 + OUTAGE_TIME) {
                 return Err(DecodeError::Temporary(why.clone()));
             }
+            self.fetches += 1;
             let (schema, bytes) = match fetch() {
                 Ok((root, references)) => {
                     let texts = references.iter().map(|it| it.1.len()).sum::<usize>();
