@@ -58,7 +58,7 @@ pub use self::{
     config::BrokerConfigCommand,
     consume::write_batch_json,
     lazy_args::LazyArgs,
-    profile::profile_flags,
+    profile::{ProfileFlags, profile_flags},
 };
 
 /// Runs a client command, prints any error, and returns the exit code.

@@ -28,8 +28,9 @@ use crate::{
 };
 
 const EXAMPLES: &str = "\
-A command uses the profile that --profile or TIDELOG_PROFILE names. Without those, and without -b
-and TIDELOG_BOOTSTRAP_SERVERS, it uses the current profile. A flag overrides a profile's value.
+A command uses the profile that --profile names, or without -b the one in TIDELOG_PROFILE. Without
+those, and without -b and TIDELOG_BOOTSTRAP_SERVERS, it uses the current profile. A flag overrides a
+profile's value. With a profile's brokers, the variables for the other flags are ignored.
 
 Examples:
   tidelog profile set prod -b kafka-1:9092 --command-config prod.properties
@@ -85,6 +86,15 @@ pub struct Profile {
     schema_registry: Option<String>,
 }
 
+/// How the selected profile changes a command line.
+#[derive(Debug, Default)]
+pub struct ProfileFlags {
+    /// The flags to add.
+    pub added: Vec<String>,
+    /// The long names of the flags whose environment variables must be ignored.
+    pub without_variable: Vec<&'static str>,
+}
+
 /// The content of the user's file.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -126,7 +136,7 @@ pub fn profile_flags(
     command: &Command,
     matches: &ArgMatches,
     named: Option<&str>,
-) -> Result<Vec<String>, Failure> {
+) -> Result<ProfileFlags, Failure> {
     // For each flag that the command has, whether the user has typed it.
     let is_typed = |long: &str| {
         let flag = command.get_arguments().find(|it| it.get_long() == Some(long))?;
@@ -137,26 +147,37 @@ pub fn profile_flags(
         command.get_arguments().any(|it| it.get_env() == Some("TIDELOG_COMMAND_CONFIG".as_ref()));
     if !connects || is_typed("data-dir") == Some(true) {
         let unused = "--profile has no effect, because this command connects to no cluster";
-        return named.map_or(Ok(Vec::new()), |_| Err(Failure::new(Exit::Usage, unused)));
+        return named
+            .map_or(Ok(ProfileFlags::default()), |_| Err(Failure::new(Exit::Usage, unused)));
     }
     let variable = |name| env::var(name).ok().filter(|value| !value.is_empty());
-    let named = named.map(str::to_owned).or_else(|| variable("TIDELOG_PROFILE"));
-    let has_brokers = is_typed("bootstrap-servers") == Some(true)
-        || variable("TIDELOG_BOOTSTRAP_SERVERS").is_some();
-    // The current profile's login must not go to another cluster.
-    if named.is_none() && has_brokers {
-        return Ok(Vec::new());
+    let has_typed_brokers = is_typed("bootstrap-servers") == Some(true);
+    // The login of an exported or current profile must not go to another cluster.
+    let exported = variable("TIDELOG_PROFILE").filter(|_| !has_typed_brokers);
+    let named = named.map(str::to_owned).or(exported);
+    if named.is_none() && (has_typed_brokers || variable("TIDELOG_BOOTSTRAP_SERVERS").is_some()) {
+        return Ok(ProfileFlags::default());
     }
     let all = Profiles::read()?;
-    let Some(name) = named.as_ref().or(all.current.as_ref()) else { return Ok(Vec::new()) };
+    let Some(name) = named.as_ref().or(all.current.as_ref()) else {
+        return Ok(ProfileFlags::default());
+    };
     let profile = all.get(name)?.clone();
     let values = [
         ("bootstrap-servers", Some(profile.bootstrap_servers)),
         ("command-config", profile.command_config.map(|path| path.display().to_string())),
         ("schema-registry", profile.schema_registry),
     ];
-    let missing = values.into_iter().filter(|(long, _)| is_typed(long) == Some(false));
-    Ok(missing.filter_map(|(long, value)| Some(format!("--{long}={}", value?))).collect())
+    let mut flags = ProfileFlags::default();
+    for (long, value) in values.into_iter().filter(|(long, _)| is_typed(long) == Some(false)) {
+        match value {
+            Some(value) => flags.added.push(format!("--{long}={value}")),
+            // An exported login or registry belongs to another cluster than the profile's.
+            None if !has_typed_brokers => flags.without_variable.push(long),
+            None => {}
+        }
+    }
+    Ok(flags)
 }
 
 fn list(all: &Profiles, format: Output) -> Result<(), Failure> {

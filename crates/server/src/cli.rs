@@ -181,23 +181,26 @@ impl Cli {
         let parsed = root.try_get_matches_from_mut(&arguments);
         let parsed = parsed.and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, matches)));
         let (cli, matches) = parsed.unwrap_or_else(|error| add_tip(error, &arguments).exit());
-        let (mut command, mut matches) = (&root, &matches);
-        while let Some((name, inner)) = matches.subcommand()
-            && let Some(subcommand) = command.find_subcommand(name)
-        {
-            (command, matches) = (subcommand, inner);
+        let (mut command, mut matches) = (&mut root, &matches);
+        while let Some((name, inner)) = matches.subcommand() {
+            command = command.find_subcommand_mut(name).expect("a parsed subcommand must exist");
+            matches = inner;
         }
         let flags =
             profile_flags(command, matches, cli.profile.as_deref()).unwrap_or_else(|failure| {
                 let _ = write!(io::stderr(), "{failure}");
                 process::exit(failure.exit_code().into())
             });
-        if flags.is_empty() {
+        if flags.added.is_empty() {
             return cli;
         }
+        *command = std::mem::take(command).mut_args(|flag| match flag.get_long() {
+            Some(long) if flags.without_variable.contains(&long) => flag.env(None),
+            _ => flag,
+        });
         let operands = arguments.iter().position(|it| it == "--").unwrap_or(arguments.len());
-        arguments.splice(operands..operands, flags.into_iter().map(OsString::from));
-        Cli::parse_from(arguments)
+        arguments.splice(operands..operands, flags.added.into_iter().map(OsString::from));
+        Cli::from_arg_matches(&root.get_matches_from(arguments)).unwrap_or_else(|it| it.exit())
     }
 }
 

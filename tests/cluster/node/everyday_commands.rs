@@ -60,6 +60,14 @@ fn a_profile_supplies_the_flags_that_a_command_lacks() {
         ("tidelog settings --profile first".to_owned(), 2, "connects to no cluster"),
         ("rm first.properties; tidelog topic list".to_owned(), 2, "first.properties"),
         (format!("tidelog topic list -b {second}"), 0, "on-second"),
+        // The file is gone, so these would fail if they used its login.
+        (format!("TIDELOG_PROFILE=first tidelog topic list -b {second}"), 0, "on-second"),
+        (
+            "TIDELOG_COMMAND_CONFIG=first.properties tidelog topic list --profile second"
+                .to_owned(),
+            0,
+            "on-second",
+        ),
         (
             "tidelog profile delete first; cat tidelog/profiles.json".to_owned(),
             0,
