@@ -61,6 +61,12 @@ impl ClusterActivity {
         self.reports.values().all(|report| report.may_describe_cluster)
     }
 
+    /// Returns the nodes whose report lacks the requested rates of clients. Their release has
+    /// neither those nor the traffic history of topics.
+    pub fn nodes_without_client_rates(&self) -> impl Iterator<Item = i32> {
+        self.reports.iter().filter(|(_, report)| report.client_rates.is_none()).map(|(id, _)| *id)
+    }
+
     /// Returns each client's rates on all nodes together, highest load first. With `by_user`, the
     /// client ids of a user are added up too.
     pub fn client_rates(&self, by_user: bool) -> Vec<Value> {

@@ -79,7 +79,11 @@ pub(crate) async fn run(args: &TopArgs) -> Result<(), Failure> {
 
 async fn collect(cluster: &mut Cluster) -> Result<ClusterActivity, Failure> {
     let query = ActivityQuery { client_rates: true, ..ActivityQuery::default() };
-    let activity = ClusterActivity::collect(cluster, &query, RESPONSE_TIMEOUT).await?;
+    let mut activity = ClusterActivity::collect(cluster, &query, RESPONSE_TIMEOUT).await?;
+    for id in Vec::from_iter(activity.nodes_without_client_rates()) {
+        activity.reports.remove(&id);
+        activity.missing.push(id);
+    }
     if activity.reports.is_empty() {
         let tip =
             "Apache Kafka and older releases of Tidelog don't. `tidelog status` checks the nodes";
