@@ -1,6 +1,7 @@
 //! Streams records from a file or standard input: as lines, as JSON lines, or as one record.
 
 use std::{
+    fmt,
     fs::File,
     io::{self, BufRead, BufReader, Read},
     path::{Path, PathBuf},
@@ -8,6 +9,7 @@ use std::{
 };
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
+use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde_json::{Map, Value};
 use tidelog_admin::{
     command_error::{Exit, Failure},
@@ -187,12 +189,12 @@ impl ParseOptions {
 /// Parses a line printed by `consume -o json`. Ignores its topic and offset, which describe the
 /// source, and what was decoded from its bytes.
 fn read_json(line: &[u8]) -> Result<NewRecord, String> {
-    let fields: Map<String, Value> =
+    let JsonFields(fields) =
         serde_json::from_slice(line).map_err(|error| format!("expected a JSON object: {error}"))?;
     let mut record = NewRecord::default();
     for (name, value) in fields {
         match name.as_str() {
-            "topic" | "offset" | "key_decoded" | "value_decoded" | "key_error" | "value_error" => {}
+            "topic" | "offset" | "key_error" | "value_error" => {}
             "partition" => record.partition = value.as_u64().and_then(|it| it.try_into().ok()),
             "key" | "key_base64" => record.key = read_bytes(&name, &value)?,
             "value" | "value_base64" => record.value = read_bytes(&name, &value)?,
@@ -211,6 +213,36 @@ fn read_json(line: &[u8]) -> Result<NewRecord, String> {
         }
     }
     Ok(record)
+}
+
+/// The fields of a line, without the decoded key and value. Those may be JSON that a [`Value`]
+/// can't hold, such as a lone surrogate or deep nesting.
+#[derive(Default)]
+struct JsonFields(Map<String, Value>);
+
+impl<'de> Deserialize<'de> for JsonFields {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<JsonFields, D::Error> {
+        deserializer.deserialize_map(JsonFields::default())
+    }
+}
+
+impl<'de> Visitor<'de> for JsonFields {
+    type Value = JsonFields;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a map")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<JsonFields, A::Error> {
+        while let Some(name) = map.next_key::<String>()? {
+            if matches!(name.as_str(), "key_decoded" | "value_decoded") {
+                map.next_value::<IgnoredAny>()?;
+            } else {
+                self.0.insert(name, map.next_value()?);
+            }
+        }
+        Ok(self)
+    }
 }
 
 fn read_header(header: &Value) -> Result<(String, Option<Vec<u8>>), String> {
@@ -304,6 +336,14 @@ mod tests {
         let whole = options(Input::Whole, None, None);
         assert_eq!(all(b"a\r\nb\n", whole.clone()).0, ["1 null=a\r\nb\n"]);
         assert_eq!(all(b"", whole).0, ["1 null="]);
+    }
+
+    #[test]
+    fn decoded_fields_may_be_any_json() {
+        let deep = "[".repeat(1000) + &"]".repeat(1000);
+        let line = format!(r#"{{"key_decoded":{deep},"value_decoded":"\ud800","value":"a"}}"#);
+        let expected = NewRecord { value: Some(b"a".to_vec()), ..NewRecord::default() };
+        assert_eq!(read_json(line.as_bytes()), Ok(expected));
     }
 
     #[test]
