@@ -3,11 +3,15 @@
 use std::collections::BTreeMap;
 
 use apache_avro::{
-    Schema,
+    AvroResult, Schema,
     reader::datum::GenericDatumReader,
     schema::{NamesRef, ResolvedSchema},
     types::Value,
     util::{max_allocation_bytes, max_decode_recursion_depth},
+    validator::{
+        self, EnumSymbolNameValidator, RecordFieldNameValidator, SchemaNameValidator,
+        SchemaNamespaceValidator,
+    },
 };
 use ouroboros::self_referencing;
 
@@ -40,6 +44,7 @@ impl AvroSchema {
     pub fn compile(text: &str, references: &References) -> Result<AvroSchema, String> {
         max_allocation_bytes(ALLOCATED_BYTES_MAX);
         max_decode_recursion_depth(DEPTH_MAX);
+        AnyName::install();
         let references = references.iter().map(|(_, text)| for_decoding(text));
         let references = references.collect::<Result<Vec<_>, _>>()?;
         let parsed = Schema::parse_str_with_list(&for_decoding(text)?, references);
@@ -67,6 +72,44 @@ impl AvroSchema {
             }
             avro.write(&value, avro.root, out)
         })
+    }
+}
+
+/// Accepts every name. The library's own validators allow only ASCII, and Java's allow any letter.
+struct AnyName;
+
+impl AnyName {
+    fn install() {
+        // These fail after the first call, which has set them for the whole process.
+        let _ = validator::set_schema_name_validator(Box::new(AnyName));
+        let _ = validator::set_schema_namespace_validator(Box::new(AnyName));
+        let _ = validator::set_enum_symbol_name_validator(Box::new(AnyName));
+        let _ = validator::set_record_field_name_validator(Box::new(AnyName));
+    }
+}
+
+impl SchemaNameValidator for AnyName {
+    /// Returns where the name begins, after its namespace.
+    fn validate(&self, full_name: &str) -> AvroResult<usize> {
+        Ok(full_name.rfind('.').map_or(0, |dot| dot + 1))
+    }
+}
+
+impl SchemaNamespaceValidator for AnyName {
+    fn validate(&self, _: &str) -> AvroResult<()> {
+        Ok(())
+    }
+}
+
+impl EnumSymbolNameValidator for AnyName {
+    fn validate(&self, _: &str) -> AvroResult<()> {
+        Ok(())
+    }
+}
+
+impl RecordFieldNameValidator for AnyName {
+    fn validate(&self, _: &str) -> AvroResult<()> {
+        Ok(())
     }
 }
 

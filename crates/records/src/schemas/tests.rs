@@ -25,6 +25,9 @@ fn avro_is_readable_or_has_a_reason() {
     let list = r#"{"type":"record","name":"L","fields":[{"name":"next","type":["null","L"]}]}"#;
     let lax = r#"{"type":"record","name":"R","fields":[{"name":"id","default":null,
         "type":{"type":"string","logicalType":"uuid"}}]}"#;
+    let german = r#"{"type":"record","name":"Maß","namespace":"bücher","fields":[
+        {"name":"größe","type":{"type":"enum","name":"Größe","symbols":["groß"]}},
+        {"name":"höhe","type":"bücher.Größe"}]}"#;
     let long_max = b"\xfe\xff\xff\xff\xff\xff\xff\xff\xff\x01";
     for (schema, bytes, expected) in [
         (decimal, &b"\x02\xfb"[..], r#""-0.005""#),
@@ -37,6 +40,7 @@ fn avro_is_readable_or_has_a_reason() {
         (r#""float""#, &0.1_f32.to_le_bytes(), "0.1"),
         (r#""bytes""#, b"abc", r#""YWJj""#),
         (lax, b"\x02x", r#"{"id":"x"}"#),
+        (german, b"\0\0", r#"{"größe":"groß","höhe":"groß"}"#),
         (list, b"\x02\x00", r#"{"next":{"next":null}}"#),
         // 60 MiB, which the library's default would allocate.
         (r#""string""#, b"\x80\x80\x80\x3c", "33554432"),
