@@ -95,15 +95,31 @@ function followScan(scan) {
   });
 }
 
+// Returns a field's text, with the characters that its visible escapes stand for.
+function originalText(field) {
+  const clone = field.cloneNode(true);
+  for (const escape of clone.querySelectorAll(".escape")) {
+    escape.replaceWith(String.fromCodePoint(Number(escape.dataset.code)));
+  }
+  return clone.textContent;
+}
+
 // Without HTTPS or localhost, a browser has no clipboard API and copies only a selection.
 async function copy(button) {
   const field = button.parentElement.previousElementSibling.querySelector("samp");
+  const text = originalText(field);
   try {
-    await navigator.clipboard.writeText(field.textContent);
+    await navigator.clipboard.writeText(text);
     button.textContent = "Copied";
   } catch {
+    const replaceSelection = (event) => {
+      event.clipboardData.setData("text/plain", text);
+      event.preventDefault();
+    };
     getSelection().selectAllChildren(field);
+    addEventListener("copy", replaceSelection);
     button.textContent = document.execCommand("copy") ? "Copied" : "Selected";
+    removeEventListener("copy", replaceSelection);
   }
   setTimeout(() => (button.textContent = "Copy"), COPIED_MS);
 }

@@ -109,7 +109,7 @@ fn escape(text: &str, is_hidden: fn(char) -> bool) -> Markup {
         @for part in text.split_inclusive(is_hidden) {
             (part.trim_end_matches(is_hidden))
             @if let Some(hidden) = part.chars().next_back().filter(|last| is_hidden(*last)) {
-                span.escape { (hidden.escape_default()) }
+                span.escape data-code=(u32::from(hidden)) { (hidden.escape_default()) }
             }
         }
     }
@@ -122,10 +122,14 @@ mod tests {
     #[test]
     fn markup_and_control_characters_become_visible_text() {
         let bracketed = |it: Markup| {
-            it.into_string().replace("<span class=\"escape\">", "[").replace("</span>", "]")
+            let html = it.into_string().replace("<span class=\"escape\" data-code=\"", "[");
+            html.replace("\">", " ").replace("</span>", "]")
         };
-        assert_eq!(bracketed(name("<b>\n\u{202e}x")), r"<bdi>&lt;b&gt;[\n][\u{202e}]x</bdi>");
-        assert_eq!(bracketed(block("a\r\n<b", "<")), "a[\\r]\n<mark>&lt;</mark>b");
+        assert_eq!(
+            bracketed(name("<b>\n\u{202e}x")),
+            r"<bdi>&lt;b&gt;[10 \n][8238 \u{202e}]x</bdi>"
+        );
+        assert_eq!(bracketed(block("a\r\n<b", "<")), "a[13 \\r]\n<mark>&lt;</mark>b");
         assert_eq!(bracketed(sentence(&"run `<a>`".into())), "Run `&lt;a&gt;`.");
         assert_eq!(bracketed(sentence(&"über".into())), "über.");
     }
