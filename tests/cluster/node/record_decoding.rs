@@ -60,7 +60,9 @@ fn what_cannot_be_decoded_is_hex_with_a_reason_and_the_other_records_are_decoded
         (framed(9, PAID), "it has no /schemas/ids/9"),
         (framed(1, PAID), ""),
     ];
-    let node = node_with(&registry.url, cases.iter().map(|it| it.0.clone()).collect());
+    let repeated_misses = vec![framed(9, PAID); 30];
+    let values = cases.iter().map(|it| it.0.clone()).chain(repeated_misses.clone());
+    let node = node_with(&registry.url, values.collect());
     let console = Console::of(&node, &[]);
     let page = console.json("topics/t/records?from=start");
     let printed =
@@ -80,7 +82,8 @@ fn what_cannot_be_decoded_is_hex_with_a_reason_and_the_other_records_are_decoded
     let requests = registry.requests();
     let found = console.json("topics/t/records?search=value.status%3Dpaid");
     assert_eq!(column(&found["records"], "/offset"), [0, 9]);
-    assert!(registry.requests() <= requests + 4, "only the misses may have expired");
+    // Each of the four misses may expire and be fetched again, but not once for every record.
+    assert!(registry.requests() - requests < repeated_misses.len(), "misses are not cached");
 
     let (status, lines) = console.get("topics/t/records/download?records=0.9_0.1_0.99_7.0");
     assert_eq!((status, json_lines(&lines)), (200, json!([printed[9], printed[1]])));
