@@ -91,7 +91,13 @@ impl PreparedCommit {
     #[must_use]
     pub fn outcome(commits: &[Self], partition: i32, open: OpenTransaction) -> TransactionResult {
         let is_of = |it: &&Self| (it.partition, it.producer.id) == (partition, open.producer.id);
-        commits.iter().find(is_of).map_or(TransactionResult::Abort, |commit| {
+        // After an unclean election, the coordinator's log may end with an earlier transaction. A
+        // leader would reject its markers.
+        let is_current = |it: &&Self| match it.version {
+            TransactionVersion::V1 => open.producer.epoch <= it.producer.epoch,
+            TransactionVersion::V2 => open.producer.epoch < it.producer.epoch,
+        };
+        commits.iter().find(is_of).filter(is_current).map_or(TransactionResult::Abort, |commit| {
             let marker = MarkerRequest {
                 partition: TopicIdPartition::default(),
                 leader_epoch: LeaderEpoch::NONE,
@@ -208,5 +214,26 @@ impl MetadataImage {
         self.acls.to_records(&mut records);
         self.client_quotas.to_records(&mut records);
         records
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidelog_types::{ProducerEpoch, ProducerId};
+
+    use super::*;
+
+    #[test]
+    fn a_prepared_commit_ends_neither_an_earlier_nor_a_later_transaction() {
+        let producer =
+            |epoch| ProducerIdAndEpoch { id: ProducerId(7), epoch: ProducerEpoch(epoch) };
+        for (version, expected) in [(TransactionVersion::V1, 5), (TransactionVersion::V2, 4)] {
+            let commits = [PreparedCommit { partition: 0, producer: producer(5), version }];
+            let committed = (0..9).filter(|epoch| {
+                let open = OpenTransaction { producer: producer(*epoch), first_offset: Offset(3) };
+                PreparedCommit::outcome(&commits, 0, open) == TransactionResult::Commit
+            });
+            assert_eq!(Vec::from_iter(committed), [expected], "{version:?}");
+        }
     }
 }
