@@ -55,9 +55,9 @@ pub struct ClusterModel {
     terms: BTreeMap<u64, u64>,
     /// The process that leads each partition in each leader epoch.
     leaders: BTreeMap<(TopicIdPartition, LeaderEpoch), Uuid>,
-    /// For each process and partition: the leader epoch and the offset up to which its log was
-    /// compared with the committed log.
-    compared: BTreeMap<(Uuid, TopicIdPartition), (LeaderEpoch, Offset)>,
+    /// For each process and partition: the leader epoch and truncation count of its log, and the
+    /// offset up to which that was compared with the committed log.
+    compared: BTreeMap<(Uuid, TopicIdPartition), ((LeaderEpoch, u64), Offset)>,
     /// The newest last stable offset of each partition's leader in each leader epoch.
     last_stable_offsets: BTreeMap<(TopicIdPartition, LeaderEpoch), Offset>,
 }
@@ -439,10 +439,11 @@ impl ClusterModel {
         }
         let (committed_log, log) = (&self.partitions[&partition.id()], partition.log());
         let (compared_in, end) = self.compared.entry((process, partition.id())).or_default();
-        let from = if *compared_in == state.leader_epoch { *end } else { Offset::ZERO };
+        let current = (state.leader_epoch, log.truncation_count());
+        let from = if *compared_in == current { *end } else { Offset::ZERO };
         let from = from.max(log.log_start_offset());
         let to = log.durable_end_offset().min(committed_log.committed_end);
-        (*compared_in, *end) = (state.leader_epoch, to.max(from));
+        (*compared_in, *end) = (current, to.max(from));
         if from >= to {
             return;
         }

@@ -26,7 +26,8 @@ use crate::{
 /// When each record and each offset commit was acknowledged.
 ///
 /// A point's time comes from its controller's clock, which may be wrong. So the times here are the
-/// latest date that any clock may have shown. What is below a point's time happened before its pause.
+/// latest date that any clock may have shown. What is below a point's time happened before its
+/// pause.
 #[derive(Default)]
 pub struct Acknowledgements {
     date_ms: i64,

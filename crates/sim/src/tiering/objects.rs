@@ -169,8 +169,8 @@ impl StoreModel {
         }
     }
 
-    /// Checks that the cluster has finished its forks, and has only the objects that it needs, apart
-    /// from restore points and packs.
+    /// Checks that the cluster has finished its forks, and has only the objects that it needs,
+    /// apart from restore points and packs.
     ///
     /// # Errors
     /// Names what it has yet to do.
