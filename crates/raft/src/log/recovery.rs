@@ -41,7 +41,7 @@ pub(crate) struct RecoveredLog {
     pub(crate) pool: Arc<FilePool>,
     pub(crate) chain: ChainWriter,
     pub(crate) next_sequence: u64,
-    /// Whether there was no log at all.
+    /// Whether there was no log at all, or only a part of its first write.
     pub(crate) is_fresh: bool,
 }
 
@@ -72,7 +72,8 @@ pub(crate) fn recover(
     let (next_sequence, headers) = read_files(&chain.files, config.group, &mut replay, torn)?;
     free_files(&mut chain, &mut replay);
     let (pool, chain) = chain.resume(next_sequence, headers)?;
-    Ok(RecoveredLog { replay, pool, chain, next_sequence, is_fresh: next_sequence == 1 })
+    let is_fresh = replay.snapshot.is_none();
+    Ok(RecoveredLog { replay, pool, chain, next_sequence, is_fresh })
 }
 
 /// Frees the files that an earlier run had released but not reused, which are still linked into the

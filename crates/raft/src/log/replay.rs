@@ -120,7 +120,8 @@ impl Replay {
                 snapshot.index
             )),
             Some(_) => Ok(()),
-            None if self.is_anchored => {
+            // The first write of a new log may be torn after its first record.
+            None if self.terms.last() > 0 || self.hard_state != HardState::default() => {
                 Err("the log has no snapshot record, so the quorum's members are unknown"
                     .to_owned())
             }
@@ -273,6 +274,16 @@ mod tests {
                 (Err(reason), Err(part)) => assert!(reason.contains(part), "{reason}"),
                 (got, expected) => assert_eq!(got, expected.map_err(str::to_owned), "{told}"),
             }
+        }
+    }
+
+    #[test]
+    fn only_an_empty_log_may_lack_its_snapshot_record() {
+        let begin = || Record::LogEnd { index: 0, term: 0 };
+        assert_eq!(play(vec![begin()]), Ok((0, 0)));
+        let vote = Record::HardState(HardState { term: 1, vote: 2, ..HardState::default() });
+        for record in [entries(1..=5, 1), vote] {
+            assert!(play(vec![begin(), record]).is_err_and(|it| it.contains("no snapshot record")));
         }
     }
 
