@@ -259,7 +259,7 @@ impl Backups {
             }
             to_copy.extend(logs);
         }
-        let until_ms = Some(self.parts.clock.expiry_ms() + RETAINED_FOR_MS);
+        let until_ms = Some(self.parts.clock.wall_ms() + RETAINED_FOR_MS);
         for ids in into_plans(finished, |_| 1, |_, _| false) {
             self.commit(move |controller| controller.retain_restored(&ids, until_ms)).await?;
         }
