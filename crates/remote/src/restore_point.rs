@@ -206,6 +206,12 @@ impl CopyFailure {
         CopyFailure::PackLost,
     ];
 
+    /// Returns whether the next few seconds are unlikely to change anything.
+    #[must_use]
+    pub fn needs_repair(self) -> bool {
+        matches!(self, CopyFailure::Offline | CopyFailure::Unreadable)
+    }
+
     /// Returns whether a point that is taken at once is likely to do better.
     #[must_use]
     pub fn is_transient(self) -> bool {

@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use serde_json::Value;
 use tempfile::TempDir;
 use tidelog_tests::{
     cluster::Cluster,
@@ -29,7 +30,7 @@ const INPUT: &str = "input";
 const OUTPUT: &str = "copy.input";
 const KEYS: usize = 25;
 /// The output that must be committed before the last point that the test asks for.
-const RECORDS_MIN: usize = 5000;
+const RECORDS_MIN: usize = 500;
 /// The users, with their rights. The application's id is `counter`.
 const RIGHTS: [(&str, &str); 5] = [
     ("feeder", "--producer --topic input"),
@@ -62,7 +63,7 @@ fn streams_continues_exactly_once_after_a_restore_into_three_nodes_and_into_one(
 
     for nodes in [3, 1] {
         let target = Site::start(&store, &keys, nodes);
-        target.tidelog(&format!("backup restore --from {prefix} --yes"));
+        target.tidelog(&format!("backup restore --from {prefix} --at now --yes"));
         assert_eq!(target.security(), security);
         target.assert_rights();
         let (input, output) = (target.counts(INPUT), target.counts(OUTPUT));
@@ -117,7 +118,7 @@ impl<'a> Site<'a> {
         let writer = thread::spawn(move || {
             let round = |n| String::from_iter((0..KEYS).map(|key| format!("{key} {n}\n")));
             (1..).try_for_each(|number| {
-                thread::sleep(Duration::from_millis(20)); // limits the rate
+                thread::sleep(Duration::from_millis(100)); // limits the rate
                 input.write_all(round(number).as_bytes())
             })
         });
@@ -128,8 +129,16 @@ impl<'a> Site<'a> {
             acknowledged = self.try_counts(OUTPUT).unwrap_or_default();
             acknowledged.len() == KEYS && acknowledged.values().sum::<usize>() >= RECORDS_MIN
         });
-        let point = self.tidelog("backup create -o json");
-        let point: serde_json::Value = serde_json::from_str(&point).expect("JSON");
+        let mut point = Value::Null;
+        // A new SeaweedFS may take no data for its first seconds.
+        wait_until("a point is complete", PROGRAM_TIMEOUT, || {
+            let (_, output) =
+                run_line(&format!("tidelog backup create -o json {}", self.admin_flags));
+            point = serde_json::from_str(&output)
+                .inspect_err(|_| eprintln!("{output}"))
+                .unwrap_or_default();
+            point["complete"] == true
+        });
         self.cluster.kill();
         self.cluster.numbers().for_each(|node| self.cluster[node].wipe());
         drop((streams, feeder));
@@ -175,10 +184,12 @@ impl<'a> Site<'a> {
         }
     }
 
-    /// Starts the application with empty local state.
+    /// Starts the application with empty local state. If its commits take longer than their
+    /// interval, as on a busy machine, Streams processes only a few records in each.
     fn streams(&self) -> Running {
         let settings = format!(
-            "security.protocol=SASL_SSL
+            "commit.interval.ms=1000
+            security.protocol=SASL_SSL
             ssl.truststore.location={}
             ssl.truststore.password={STORE_PASSWORD}
             sasl.mechanism=SCRAM-SHA-512

@@ -154,7 +154,7 @@ impl Backups {
             requests.wake.notify_one();
         }
         let mut ended = requests.ended.subscribe();
-        let is_final = |it: &TakenPoint| !it.failures.iter().any(|failure| failure.is_transient());
+        let is_final = |it: &TakenPoint| it.failures.iter().all(|failure| failure.needs_repair());
         let settled = ended.wait_for(|ended| {
             ended.as_ref().is_some_and(|it| it.0 > after && it.1.as_ref().is_ok_and(is_final))
         });
