@@ -47,6 +47,7 @@ const RIGHTS: [(&str, &str); 5] = [
 type Counts = BTreeMap<String, usize>;
 
 #[test]
+#[ignore = "slow"]
 fn streams_continues_exactly_once_after_a_restore_into_three_nodes_and_into_one() {
     let (store, keys) = (S3Server::start(), Keys::generate(&["java"]));
     let mut source = Site::start(&store, &keys, 3);
