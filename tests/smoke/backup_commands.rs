@@ -101,6 +101,7 @@ fn a_cluster_is_restored_only_into_an_empty_one_and_damage_is_named() {
             (&format!("tidelog topic create own && {restore} --yes"), 1, "cannot restore"),
             (&format!("tidelog topic delete own --yes && {restore} --dry-run"), 0, "1 topic"),
             (&format!("{restore} --yes"), 0, "restored the cluster"),
+            (&format!("{restore}/ --yes"), 1, "has finished"),
             ("echo 4 | tidelog produce t && echo [$(tidelog consume t)]", 0, "[1 2 3 4]"),
         ],
     );

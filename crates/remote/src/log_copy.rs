@@ -222,7 +222,7 @@ mod tests {
     /// Adds a small piece each minute for a year, with an epoch an hour.
     #[test]
     fn rewrites_keep_the_pieces_few_the_shared_ones_young_and_the_uploads_small() {
-        for minutes_between_writes in [1, 7, 3000] {
+        for minutes_between_writes in [1_u32, 7, 3000] {
             let (mut copy, mut uploaded, mut own_packs) = (LogCopy::default(), 0, 0);
             let writes = 365 * 24 * 60 / minutes_between_writes;
             for write in 1..=writes {

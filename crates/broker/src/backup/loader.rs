@@ -85,7 +85,7 @@ impl Backups {
         let mut failures = self.parts.store.health.failures().into_iter();
         let failure = failures.find(|failure| failure.activity == Activity::Restore);
         let error = failure.map(|it| {
-            let remedy = "; put the object back, or delete the topic to end its restore";
+            let remedy = "; restore that object, or delete the topic to cancel its restore";
             format!("{}: {}{}", it.subject, it.error, if it.is_damage() { remedy } else { "" })
         });
         PeerBackupResponse::Loads { ready, remaining_bytes: held.map(|_| remaining_bytes), error }
@@ -126,7 +126,9 @@ impl Backups {
             }
             sleep_until(scan_at).await;
         }
+        loads.shutdown().await;
         *lock(&self.loaded) = None;
+        self.parts.store.health.clear(Activity::Restore);
     }
 
     /// Loads one partition. Returns its id, and when it may be loaded again.

@@ -22,7 +22,7 @@ mod restored_offsets;
 mod verify;
 
 use std::{
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, atomic::Ordering},
     time::{Duration, Instant},
 };
 
@@ -132,7 +132,10 @@ impl Backups {
                 self.store_offsets(offsets).await.map(done)
             }
             PeerBackupRequest::DescribeLoads => Ok(self.describe_loads()),
-            PeerBackupRequest::CreatePoint { after } => self.create_point(after).await,
+            PeerBackupRequest::CreatePoint { after } => {
+                self.requests.must_check_packs.fetch_or(after.is_none(), Ordering::SeqCst);
+                self.create_point(after).await
+            }
             PeerBackupRequest::BeginRestore(source) => {
                 match self.commit(move |controller| controller.begin_restore(source)).await {
                     Ok(()) => Ok(PeerBackupResponse::Done),

@@ -53,6 +53,8 @@ const FIRST_BACKOFF: Duration = Duration::from_millis(100);
 #[derive(Default)]
 pub(super) struct PointRequests {
     is_requested: AtomicBool,
+    /// Whether an operator has asked, who may have removed a damaged pack.
+    pub must_check_packs: AtomicBool,
     wake: Notify,
     /// The number of attempts that have begun.
     begun: AtomicU64,
@@ -172,8 +174,9 @@ impl Backups {
     ) -> Option<BTreeSet<CopyFailure>> {
         let requests = &self.requests;
         let is_requested = requests.is_requested.swap(false, Ordering::SeqCst);
+        let must_check = requests.must_check_packs.swap(false, Ordering::SeqCst);
         let number = requests.begun.fetch_add(1, Ordering::SeqCst) + 1;
-        let taken = match self.take_point(pause_timeout, is_requested).await {
+        let taken = match self.take_point(pause_timeout, is_requested, must_check).await {
             Ok(taken) => Ok(taken),
             Err(error) => Err(error.to_failure()?),
         };
@@ -186,6 +189,7 @@ impl Backups {
         self: &Arc<Backups>,
         pause_timeout: &mut Duration,
         is_requested: bool,
+        must_check: bool,
     ) -> Result<TakenPoint, StepError> {
         let (state, epoch) = self.prepare_store().await?;
         let chain = self.parts.image.load().backup().chain();
@@ -209,7 +213,7 @@ impl Backups {
         results.extend(pause.nodes.iter().copied().zip(join_all(copies).await));
 
         // Later points inherit packs without reading them, so a loss would go unnoticed.
-        let stored = match previous_name.is_some_and(|it| it.id.epoch != epoch) {
+        let stored = match previous_name.is_some_and(|it| must_check || it.id.epoch != epoch) {
             true => Some(self.parts.store.packs(&state.prefix).await?),
             false => None,
         };

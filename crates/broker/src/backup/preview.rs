@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use tidelog_metadata::{MetadataImage, MetadataRecord, decode_records, is_internal_topic};
+use tidelog_metadata::{
+    MetadataImage, MetadataRecord, decode_records, image::backup::Restore, is_internal_topic,
+};
 use tidelog_protocol::backup_tagged_field::{PointQuery, PointReference, PointSummary};
 use tidelog_remote::{
     keys,
@@ -23,9 +25,18 @@ impl Backups {
     pub async fn preview(&self, query: PointQuery) -> Result<PointSummary, Rejection> {
         let image = self.parts.image.load_full();
         let own = image.remote().store().map(|state| state.prefix.clone());
-        let no_backups = "this cluster has no restore points: backups were never on";
+        let no_backups = "this cluster has never had backups; --from names another one's prefix";
         let prefix = query.prefix.or(own).ok_or_else(|| not_found(no_backups.to_owned()))?;
+        let prefix = prefix.trim_end_matches('/').to_owned();
         check_prefix(&prefix)?;
+        // A command that is run again follows its restore, although there may be newer points.
+        let new_name = query.topic.as_ref().map(|(_, new_name)| new_name);
+        if let Some(Restore { source, .. }) = image.backup().restore()
+            && (query.at_ms, &prefix) == (None, &source.prefix)
+            && source.topic.as_ref().map(|(_, name)| name) == new_name
+        {
+            return self.describe(source).await;
+        }
         let names =
             self.parts.store.restore_points(&prefix).await.map_err(|it| unavailable(&it))?;
         let mut name = choose(&names, query.at_ms).ok_or_else(|| {
@@ -47,8 +58,13 @@ impl Backups {
             }
             let found = point.topic_named(&wanted).filter(|_| !is_internal_topic(&wanted));
             let (id, _) = found.ok_or_else(|| {
-                let days = "a deleted topic stays for backup.retention.ms";
-                not_found(format!("the restore point has no topic {wanted}; {days}"))
+                not_found(match query.at_ms {
+                    Some(_) => format!("the last complete point until then has no topic {wanted}"),
+                    None => format!(
+                        "the backup has no topic {wanted}; a deleted one stays for \
+                         backup.retention.ms"
+                    ),
+                })
             })?;
             topic = Some((id, new_name));
         }
@@ -102,14 +118,22 @@ impl Backups {
         }
         let brokers = image.cluster().brokers().filter(|it| image.is_open(it.broker_id)).count();
         if brokers < replicas {
-            let text =
-                format!("topics with up to {replicas} replicas get {brokers}, one on each broker");
+            let text = format!("the replication factor drops from {replicas} to {brokers}");
             summary.notes.push(text);
         }
         let new_name = source.topic.as_ref().map(|(_, name)| name.as_str());
         let is_running = image.backup().restore().is_some_and(|it| it.source == *source);
         let obstacle = image.check_restore(new_name).err().filter(|_| !is_running);
-        summary.obstacle = obstacle.map(|error| error.to_string());
+        let has_finished = image.backup().restore().is_none()
+            && image.backup().last_restore().is_some_and(
+                |Restore { source: last, error, .. }| {
+                    (&last.prefix, &last.topic, error) == (&source.prefix, &source.topic, &None)
+                },
+            );
+        summary.obstacle = obstacle.map(|error| match has_finished {
+            true => "an earlier restore of it into this cluster has finished".to_owned(),
+            false => error.to_string(),
+        });
         if source.topic.is_none() {
             self.summarize_cluster(&mut summary, point, &image);
         }

@@ -89,6 +89,11 @@ impl Health {
         failures.truncate(SUBJECTS_MAX);
     }
 
+    /// Forgets the failures of work that has ended.
+    pub fn clear(&self, activity: Activity) {
+        lock(&self.activities).remove(&activity);
+    }
+
     /// Returns the current failures, by activity and then newest first.
     pub fn failures(&self) -> Vec<Failure> {
         let activities = lock(&self.activities);

@@ -85,8 +85,8 @@ pub(super) async fn verify(args: &VerifyArgs) -> Result<(), Failure> {
     let named = damage.iter().take(NAMED_MAX);
     let failure = named.fold(Failure::new(Exit::Failed, text), |it, line| it.detail(line));
     Err(failure.tip(
-        "later points use the same objects. Bring them back from the bucket's earlier versions, or \
-         turn backup.enable off and on for a full backup",
+        "later points use the same objects. Restore them from the bucket's earlier versions. Or \
+         delete the damaged packs, and `tidelog backup create` copies their partitions again",
     ))
 }
 

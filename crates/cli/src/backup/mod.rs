@@ -181,7 +181,8 @@ async fn call(cluster: &Cluster, request: &BackupRequest) -> Result<BackupReport
         BackupRequest::List => "cannot list the backups",
         BackupRequest::Release { .. } => "cannot release the hold",
         BackupRequest::Create { .. } => "cannot take a restore point",
-        BackupRequest::Preview(_) | BackupRequest::Verify { .. } => "cannot read the restore point",
+        BackupRequest::Preview(_) => "cannot choose a restore point",
+        BackupRequest::Verify { .. } => "cannot read the restore point",
         BackupRequest::Restore(_) => "cannot begin the restore",
         BackupRequest::Progress => "cannot follow the restore",
     };

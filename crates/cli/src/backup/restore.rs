@@ -116,7 +116,7 @@ pub(crate) async fn restorable_note(cluster: &Cluster, topic: &str) -> Option<St
         Utc::now().timestamp_millis() / 1000 * 1000 + retention.as_millis().min(1 << 50) as i64,
     );
     let state = match age > Duration::from_secs(10) {
-        true => format!(", perhaps without its last {}", format_duration(age)),
+        true => format!("; records of the last {} may be missing", format_duration(age)),
         false => String::new(),
     };
     Some(format!(

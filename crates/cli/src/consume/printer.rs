@@ -129,7 +129,7 @@ fn note_problems(
         if let Some(problem) = problem.filter(|problem| is_new(problem)) {
             let (RecordSource { topic, partition }, offset) = (source, record.raw.info.offset.0);
             note(&printable(&format!(
-                "the {name} at offset {offset} of {topic}-{partition} is hex: {problem}"
+                "cannot decode the {name} at offset {offset} of {topic}-{partition}: {problem}"
             )));
         }
     }

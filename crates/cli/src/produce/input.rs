@@ -164,8 +164,8 @@ impl ParseOptions {
             return match (self.kept_partitions, record.partition) {
                 (Some(_), None) => Err("--keep-partitions needs a partition number".to_owned()),
                 (Some(count), Some(partition)) if partition as usize >= count => Err(format!(
-                    "the topic has no partition {partition}, only {count} from 0 on. Give it as \
-                     many as the source has"
+                    "the topic has no partition {partition}: its partition count is {count}. \
+                     `tidelog topic alter --partitions` adds more"
                 )),
                 _ => Ok(record),
             };

@@ -47,7 +47,7 @@ struct CacheEntry {
 }
 
 enum Schema {
-    Avro(AvroSchema),
+    Avro(Box<AvroSchema>),
     Protobuf(ProtobufSchema),
     Json,
 }
@@ -110,7 +110,9 @@ impl SchemaCache {
 impl Schema {
     fn compile(root: RegisteredSchema, references: References) -> Result<Schema, String> {
         let compiled = match root.schema_type.as_deref().unwrap_or("AVRO") {
-            "AVRO" => AvroSchema::compile(&root.schema, &references).map(Schema::Avro),
+            "AVRO" => {
+                AvroSchema::compile(&root.schema, &references).map(Box::new).map(Schema::Avro)
+            }
             "PROTOBUF" => ProtobufSchema::compile(root.schema, references).map(Schema::Protobuf),
             "JSON" => Ok(Schema::Json),
             other => Err(format!("its type {other} is not AVRO, PROTOBUF or JSON")),

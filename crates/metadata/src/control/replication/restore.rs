@@ -69,7 +69,7 @@ impl MetadataImage {
         let refuse = |text: String| Err(ControllerError::InvalidRequest(text));
         if let Some(Restore { source, .. }) = self.backup().restore() {
             let what = source.topic.as_ref().map_or("a cluster", |(_, name)| name);
-            return refuse(format!("the restore of {what} is still in progress; wait for its end"));
+            return refuse(format!("the restore of {what} is in progress; wait until it finishes"));
         }
         if let Some(name) = topic {
             return self.check_restored_name(name);
@@ -97,7 +97,7 @@ impl MetadataImage {
             }
             Some(other) => format!(
                 "the topic {other} exists, and a restore never overwrites records; choose another \
-                 name with --as, or delete it first"
+                 name with --as"
             ),
             None => return Ok(()),
         };

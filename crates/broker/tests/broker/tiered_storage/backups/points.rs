@@ -192,7 +192,7 @@ fn the_requests_for_a_point_do_not_grow_with_quiet_partitions() {
         let point = take_point(&test);
         let [writes, reads] = [0, 1].map(|action| counts()[action] - before[action]);
         let attempts = (store.keys("").len() - points) as f64 / 2.0;
-        println!("round {round}: {writes} writes and {reads} reads for {} bytes", point.bytes);
+        eprintln!("round {round}: {writes} writes and {reads} reads for {} bytes", point.bytes);
         assert_eq!(point.bytes, (round + 1) * partitions as u64 * batch(&["record"]).len() as u64);
         assert!(
             writes < 10.0 && reads < 10.0 * attempts.max(1.0),

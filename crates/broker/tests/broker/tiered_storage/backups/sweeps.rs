@@ -82,9 +82,8 @@ fn a_log_whose_pack_has_vanished_is_copied_again() {
     put(&test, "topic", "key", Some("the value"));
     take_point(&test);
     store.objects().retain(|key, _| !key.ends_with(".pack"));
-    shorten_retention(&test);
-    wait_until("a new epoch finds the loss", || {
-        take_any_point(&test);
-        is_stored(&store, "the value")
-    });
+    assert_eq!(verify(&test, &take_point(&test)), [""; 0]);
+    store.objects().retain(|key, _| !key.ends_with(".pack"));
+    take_points_often(&test);
+    wait_until("a new epoch finds the loss", || is_stored(&store, "the value"));
 }
