@@ -51,6 +51,8 @@ pub struct TopicBackup {
     pub leader_epoch: LeaderEpoch,
     /// The partitions, by index.
     pub partitions: Vec<PartitionBackup>,
+    /// The partitions that have had an unclean election since their last batch.
+    pub outdated: Vec<i32>,
 }
 
 /// One partition of a restore point.
@@ -148,6 +150,7 @@ impl RestorePoint {
                 out.put_u16(topic.replication_factor);
                 out.put_i32(topic.leader_epoch.0);
                 put_list(out, &topic.partitions, put_partition);
+                put_list(out, &topic.outdated, |out, partition| out.put_i32(*partition));
             });
             put_list(out, &self.deleted, |out, (name, point)| {
                 put_bytes(out, name.as_bytes());
@@ -265,6 +268,7 @@ fn get_topic(input: &mut &[u8]) -> Result<(TopicId, TopicBackup), FormatError> {
         replication_factor: input.try_get_u16()?,
         leader_epoch: LeaderEpoch(input.try_get_i32()?),
         partitions: get_list(input, get_backup)?,
+        outdated: get_list(input, |input| Ok(input.try_get_i32()?))?,
     };
     let is_possible =
         topic.replication_factor > 0 && topic.leader_epoch.0 >= 0 && !topic.partitions.is_empty();
@@ -349,8 +353,11 @@ mod tests {
         let failed = PartitionBackup { copy, failure: Some(CopyFailure::Behind), unfinished };
         let topic = |&(id, name): &(u8, &str)| {
             let (name, partitions) = (name.to_owned(), vec![Default::default(), failed.clone()]);
-            let leader_epoch = LeaderEpoch(5);
-            (Uuid([id; 16]), TopicBackup { name, replication_factor: 3, leader_epoch, partitions })
+            let (leader_epoch, outdated) = (LeaderEpoch(5), vec![1]);
+            (
+                Uuid([id; 16]),
+                TopicBackup { name, replication_factor: 3, leader_epoch, partitions, outdated },
+            )
         };
         let (metadata, topics) = (Bytes::from("records"), topics.iter().map(topic).collect());
         RestorePoint { metadata, topics, deleted: vec![("gone".into(), PointName::default())] }

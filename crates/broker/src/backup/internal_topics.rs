@@ -7,13 +7,13 @@ use std::collections::BTreeMap;
 
 use tidelog_coordinator::{
     GroupSettings, GroupShard,
-    transaction::{TransactionRecord, request::TransactionState},
+    transaction::{TransactionMetadata, TransactionRecord, request::TransactionState},
 };
 use tidelog_metadata::image::backup::PreparedCommit;
 use tidelog_remote::log_copy::LogCopy;
 use tidelog_types::{
     LeaderEpoch, Offset,
-    transaction_messages::{EndTxnMarker, OpenTransaction},
+    transaction_messages::{EndTxnMarker, OpenTransaction, TransactionVersion},
 };
 use tokio::task::yield_now;
 use tracing::warn;
@@ -46,13 +46,19 @@ impl Backups {
         let Some((_, topic)) = held.point.topic_named(TRANSACTION_STATE_TOPIC) else {
             return Ok(commits);
         };
-        for partition in &topic.partitions {
+        for (index, partition) in (0..).zip(&topic.partitions) {
+            // The coordinator has yet to remove the ids from before an unclean election. In version
+            // 1, their markers could commit a later transaction.
+            let is_decided = |it: &TransactionMetadata| {
+                it.state == TransactionState::PrepareCommit
+                    && (it.version == TransactionVersion::V2 || !topic.outdated.contains(&index))
+            };
             let load = |logged, _| {
                 let Logged::Record(LoggedRecord { key, value, .. }) = logged else { return Ok(()) };
                 let record = TransactionRecord::decode(&key, value.as_ref());
                 let TransactionRecord { transactional_id, value } =
                     record.map_err(|error| error.to_string())?;
-                match value.filter(|it| it.state == TransactionState::PrepareCommit) {
+                match value.filter(is_decided) {
                     Some(metadata) => prepared.insert(transactional_id, metadata),
                     None => prepared.remove(&transactional_id),
                 };

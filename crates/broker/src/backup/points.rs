@@ -375,6 +375,11 @@ fn topic_backup(topic: &TopicImage, previous: &RestorePoint, results: &mut Resul
             Some(Some(_)) | None => before.failed(CopyFailure::Changed),
         }
     });
+    let partitions = Vec::from_iter(partitions);
+    let outdated =
+        topic.partitions().zip(&partitions).filter(|((_, state), PartitionBackup { copy, .. })| {
+            !copy.pieces.is_empty() && state.leader_epoch.is_unclean_since(copy.last_epoch)
+        });
     let replicas = topic.partition(0).map_or(1, |it| it.replicas.len() - it.adding_replicas.len());
     TopicBackup {
         name: topic.name().to_owned(),
@@ -383,7 +388,8 @@ fn topic_backup(topic: &TopicImage, previous: &RestorePoint, results: &mut Resul
             .partitions()
             .map(|(_, it)| it.leader_epoch)
             .fold(LeaderEpoch(0), Ord::max),
-        partitions: partitions.collect(),
+        outdated: outdated.map(|((partition, _), _)| partition).collect(),
+        partitions,
     }
 }
 

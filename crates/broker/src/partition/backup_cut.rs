@@ -82,6 +82,11 @@ impl Partition {
         if state.replica.is_checking_log(|| self.shared.clock.elapsed()) {
             return Err(CopyFailure::Loading);
         }
+        // Such a transaction may have lost its marker, and a restore would give it the next one's.
+        let elected_at = state.replica.leader_epochs().unclean_election_offset();
+        if state.replica.transactions().open().any(|open| open.first_offset < elected_at) {
+            return Err(CopyFailure::Changed);
+        }
         state.unpin(&self.log);
         let remote = state.remote_log();
         let start = remote.map_or_else(|| self.log.log_start_offset(), |it| it.end());

@@ -14,7 +14,7 @@ use tidelog_types::{
     Entry, Offset, TopicIdPartition,
     backup::{PackRange, PointName},
     remote_log::ObjectId,
-    transaction_messages::{EndTxnMarker, OpenTransaction, TransactionResult},
+    transaction_messages::{EndTxnMarker, OpenTransaction, TransactionResult, TransactionVersion},
 };
 
 use crate::{
@@ -86,7 +86,14 @@ impl PointReader {
                 Rc::new(LogContents::new(id, copy, entries, is_compacted(metadata, topic), own))
             });
             match topic {
-                STATE_TOPIC if name.is_complete => commits.extend(prepared_commits(&log)),
+                STATE_TOPIC if name.is_complete => {
+                    let is_outdated = point.topics[&id.topic_id].outdated.contains(&id.partition);
+                    let prepared = prepared_commits(&log).into_iter();
+                    commits.extend(
+                        prepared
+                            .filter(|it| !is_outdated || it.1.version == TransactionVersion::V2),
+                    );
+                }
                 OFFSETS_TOPIC if name.is_complete => offsets.extend(committed_offsets(&log)),
                 _ => {}
             }
