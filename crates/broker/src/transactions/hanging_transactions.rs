@@ -124,7 +124,11 @@ impl Transactions {
             };
             let mut found = found.into_iter();
             // Most transactions that no coordinator has were ended after the scan.
-            suspects.retain(|(_, led)| found.next() == Some(false) && self.is_still_open(led));
+            suspects.retain(|(_, led)| {
+                found.next() == Some(false)
+                    && self.is_still_open(led)
+                    && self.has_lease(led.partition)
+            });
             if suspects.is_empty() {
                 return codes;
             }
@@ -135,6 +139,12 @@ impl Transactions {
             codes[index] = code;
         }
         codes
+    }
+
+    /// Without its lease, this broker may have a successor, which has received the marker.
+    fn has_lease(&self, id: TopicIdPartition) -> bool {
+        let topics = self.parts.replicas.topics();
+        topics.with_id(id.topic_id).is_some_and(|it| it.partition_for_client(id.partition).is_ok())
     }
 
     /// Returns for each query whether any shard has it, or `None` unless all shards respond.
