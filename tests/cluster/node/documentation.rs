@@ -19,8 +19,8 @@ use tidelog_tests::{
 /// Programs whose examples are executed. For other programs only the path and flags are checked.
 const RUN: &[&str] = &["tidelog", "kcat", "printf", "echo", "seq", "curl"];
 /// Commands that aren't executed: they are slow, run until stopped, have varying results, or need a
-/// stopped node, an unclean election, an open transaction, a hold, a new cluster, a secure node or a
-/// password.
+/// stopped node, an unclean election, an open transaction, a hold, a new cluster, a secure node or
+/// a password.
 const LONG: &[&str] = &[
     "bench sweep",
     "bench verify",

@@ -120,7 +120,7 @@ impl Backups {
                 {
                     read_logged(entry, |offset, logged| {
                         if let Err(why) = logged.and_then(|logged| load(logged, offset)) {
-                            warn!(%offset, why, "skipped a coordinator's record in a restore point");
+                            warn!(%offset, why, "skipped an internal record of a restore point");
                         }
                     });
                 }

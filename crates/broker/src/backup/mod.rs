@@ -56,6 +56,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The error code and the message of a failed request.
 pub(crate) type Rejection = (ErrorCode, String);
 
+/// A change of the metadata, or the reason why the cluster doesn't allow it.
+type Plan<T> = ControllerResult<Result<T, ControllerError>>;
+
 /// One node's part in backups and restores.
 pub(crate) struct Backups {
     parts: BackupParts,
@@ -192,7 +195,7 @@ impl Backups {
     /// Commits a plan, if this node is the active controller. The published image then has it.
     async fn commit<T: Send + 'static>(
         &self,
-        plan: impl FnOnce(&Controller) -> ControllerResult<Result<T, ControllerError>> + Send + 'static,
+        plan: impl FnOnce(&Controller) -> Plan<T> + Send + 'static,
     ) -> Result<T, StepError> {
         match self.parts.controller.plan(1, plan).await {
             Ok(Ok(response)) => response.map_err(StepError::Refused),

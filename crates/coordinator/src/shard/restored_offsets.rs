@@ -65,6 +65,7 @@ impl GroupShard {
                 (Vec::from_iter(starts), self.existing_or_new(GroupKind::Share, group_id));
             let (planned, result) =
                 self.try_plan(group_id, group, now, |planner| planner.set_share_offsets(&starts));
+            assert!(result.is_ok() || planned.events.is_empty(), "a refusal must store nothing");
             return planned.with_reply(id, GroupResponse::OffsetsRestored(result.is_ok()));
         }
         if self.existing(GroupKind::Share, group_id).is_ok() {

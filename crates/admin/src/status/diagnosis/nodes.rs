@@ -175,7 +175,8 @@ const REMOTE_SWEEP_REMEDY: &str = "check the store, and that this node may list,
 const BACKUP_LAG_REMEDY: &str = "`tidelog backup create` names the partitions that fail, or the \
      error of the store. Until then, a disaster loses all that was written since";
 const RESTORE_REMEDY: &str = "check the store and the node's disk; the restore keeps trying. If an \
-     object is lost, delete the topic and restore it from another point (docs/operations/backup.md)";
+     object is lost, delete the topic and restore it from another point \
+     (docs/operations/backup.md)";
 const UPLOAD_LAG_REMEDY: &str = "solve any problem with the store, or raise \
      remote.log.manager.copy.max.bytes.per.second. Records stay on disk until they are uploaded";
 

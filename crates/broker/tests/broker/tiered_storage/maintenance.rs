@@ -20,7 +20,7 @@ fn backup(test: &BrokerTest, request: &BackupRequest) -> Result<BackupReport, i1
     call(test, request).map_err(|(code, _)| code.code())
 }
 
-/// Waits until the broker's prefix has a sweep point, no source and no hold anywhere, and returns it.
+/// Returns the broker's prefix, once it has a sweep point, no source and no hold anywhere.
 fn settled_prefix(test: &BrokerTest, store: &MemoryStore) -> String {
     let mut found = None;
     wait_until("the prefix is settled", || {
