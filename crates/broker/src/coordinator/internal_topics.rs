@@ -69,7 +69,8 @@ impl CoordinatorKind {
                 info!(
                     topic,
                     replication_factor,
-                    "there are too few brokers for {wanted} replicas: using a lower replication factor"
+                    "there are too few brokers for {wanted} replicas: using a lower replication \
+                     factor"
                 );
             }
             (false, _) => {}
