@@ -295,7 +295,7 @@ fn add_labels(families: &mut BTreeMap<String, MetricFamily>, line: &str) {
 }
 
 /// The sections of `docs/metrics.md`, with the prefixes of their metrics' names after `tidelog_`.
-const SECTIONS: [(&str, &[&str]); 15] = [
+const SECTIONS: [(&str, &[&str]); 16] = [
     ("Health", &["limit_", "logging_", "node"]),
     ("Partitions and replication", &["partition", "replication_", "topics", "unclean_"]),
     ("Produce and fetch", &["fetch_", "produce_", "topic_"]),
@@ -307,6 +307,7 @@ const SECTIONS: [(&str, &[&str]); 15] = [
     ("Disk use and retention", &["log_", "partition_size_", "storage_", "stray_", "topic_size_"]),
     ("Compaction", &["log_cleaner_"]),
     ("Tiered storage", &["remote_"]),
+    ("Backups", &["backup_"]),
     ("Write-ahead log and segments", &["wal_"]),
     ("Metadata", &["controller_", "raft_"]),
     ("Other nodes", &["clock_", "peer_"]),
