@@ -167,7 +167,7 @@ fn put(test: &BrokerTest, topic: &str, key: &str, value: Option<&str>) -> i64 {
 #[track_caller]
 fn read(test: &BrokerTest, topic: &str) -> (i64, Vec<Record>) {
     let fetch = |offset, max_wait_ms| Fetch { topic, offset, max_wait_ms, ..Fetch::default() };
-    let [start, end] = [EARLIEST, LATEST].map(|timestamp| {
+    let list_offset = |timestamp| {
         let partition = ListOffsetsPartition::default().with_timestamp(timestamp);
         let topic = ListOffsetsTopic::default().with_name(TopicName(text(topic)));
         let request = ListOffsetsRequest::default().with_replica_id((-1).into());
@@ -176,10 +176,14 @@ fn read(test: &BrokerTest, topic: &str) -> (i64, Vec<Record>) {
             let found = test.call(7, &request).topics.remove(0).partitions.remove(0);
             (found.error_code, found.offset)
         })
-    });
+    };
+    let [start, end] = [EARLIEST, LATEST].map(list_offset);
     let (mut from, mut records) = (start, Vec::new());
     while from < end {
         let data = fetch(from, 30_000).call(test);
+        if data.error_code == ErrorCode::OffsetOutOfRange.code() && list_offset(EARLIEST) > from {
+            return read(test, topic); // retention has deleted records meanwhile
+        }
         assert_eq!(data.error_code, 0, "the fetch at offset {from}");
         for entry in batch_validation::split(data.records.expect("records")) {
             from = entry.batch_header().next_offset().0;
