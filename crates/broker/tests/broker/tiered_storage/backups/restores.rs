@@ -159,15 +159,21 @@ fn a_share_group_returns_with_its_start_offset() {
 #[test]
 fn an_open_transaction_aborts_and_a_prepared_one_commits_in_all_its_partitions() {
     for version in [V1, V2] {
-        let (test, store) = with_backups(&[]);
+        let (test, store) = with_backups(&[("transaction.state.log.num.partitions", "1")]);
         let _ = ["a", "b"].map(|topic| test.create_topic(topic, 1, &[]));
         let producer = Producer::init(&test, version);
         let _ = ["a", "b"].map(|topic| producer.write(&test, topic, 0));
         let open = take_point(&test);
+        let synced_bytes = || crate::admin_apis::size_bytes(&test, "__transaction_state");
+        let before = synced_bytes();
         test.syncs.hold();
         let ending = test.send(if version == V2 { 5 } else { 4 }, &producer.end_request(true));
         test.syncs.until_held();
-        test.syncs.release_one();
+        // The WAL may sync other frames before the decision. The markers' sync stays held.
+        while synced_bytes() == before {
+            test.syncs.release_one();
+            test.syncs.until_held();
+        }
         resolve(ending).expect("the commit is decided");
         let prepared = take_point(&test);
         assert_eq!(watermarks(&test, "a"), (0, 1), "the point has no marker");
