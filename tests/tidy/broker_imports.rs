@@ -22,6 +22,7 @@ const FOLDERS: &[&str] = &[
     "transactions",
     "share",
     "backup",
+    "mirror",
     "security",
     "api",
     "startup",

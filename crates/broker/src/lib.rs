@@ -22,6 +22,7 @@ mod coordinator;
 mod lifecycle;
 mod metadata;
 pub mod metrics;
+pub mod mirror;
 pub mod partition;
 pub mod remote_store;
 mod replication;

@@ -5,6 +5,7 @@ pub(crate) mod client_software;
 pub(crate) mod coordinator;
 pub(crate) mod groups;
 pub(crate) mod logins;
+pub mod mirrors;
 pub mod remote;
 pub(crate) mod series_table;
 pub mod share_groups;
@@ -35,6 +36,7 @@ use self::{
     client_software::ClientSoftwareMetrics,
     groups::GroupMetrics,
     logins::LoginMetrics,
+    mirrors::MirrorMetrics,
     remote::RemoteMetrics,
     series_table::{SeriesTable, gauge_table},
     topics::TopicMetrics,
@@ -83,6 +85,8 @@ pub struct BrokerMetrics {
     pub open_transactions: OpenTransactionMetrics,
     /// The metrics of tiered storage.
     pub remote: RemoteMetrics,
+    /// The metrics of mirrors.
+    pub mirrors: MirrorMetrics,
     /// The metrics of the authorizer.
     pub authorizer: AuthorizerMetrics,
     /// The node's problems and limits.
@@ -295,6 +299,7 @@ impl BrokerMetrics {
             replication: ReplicationMetrics::register(registry)?,
             open_transactions: OpenTransactionMetrics::register(registry)?,
             remote: RemoteMetrics::register(registry)?,
+            mirrors: MirrorMetrics::register(registry)?,
             authorizer: AuthorizerMetrics::register(registry)?,
             health: HealthMetrics::register(registry)?,
             logins: LoginMetrics::register(registry)?,

@@ -60,6 +60,7 @@ use crate::{
         },
     },
     metrics::BrokerMetrics,
+    mirror::{MirrorParts, MirrorTasks, Mirrors, Sources},
     partition::{
         compaction_scheduler, housekeeping, metrics_sampler::MetricsSampler,
         producer_budget::ProducerBudget, remote_log::TieringLink, replica_manager::ReplicaManager,
@@ -111,6 +112,8 @@ pub struct BrokerParts {
     pub audit_sink: Option<Arc<dyn AuditSink>>,
     /// The store of tiered topics. `None` on a node of a cluster without `remote.storage.url`.
     pub remote: Option<RemoteParts>,
+    /// The sources of mirrors.
+    pub sources: Arc<dyn Sources>,
 }
 
 /// The reason why a broker failed to start.
@@ -163,6 +166,7 @@ impl Broker {
         );
         let (remote, tiering) = shared.start_tiering().unzip();
         let backups = shared.start_backups(groups.handle.clone(), service.as_ref());
+        let (mirrors, mirror_tasks) = shared.start_mirrors(groups.handle.clone(), service.as_ref());
         let SharedState { image, replicas, metrics, controller, clock, cluster, .. } = shared;
         let (session_clock, session_metrics) = (Arc::clone(&clock), Arc::clone(&metrics));
         let fetch_sessions = FetchSessions::new(&settings.broker, session_clock, session_metrics);
@@ -206,6 +210,8 @@ impl Broker {
             remote,
             tiering,
             backups,
+            mirrors,
+            mirror_tasks,
             _timers: timers,
             traffic_sampler: OnceLock::new(),
             console,
@@ -273,6 +279,7 @@ pub(crate) struct SharedState {
     markers: Arc<MarkerQueue>,
     cluster: Option<Arc<Cluster>>,
     remote: Option<(Arc<RemoteStore>, RemoteParts)>,
+    sources: Arc<dyn Sources>,
     settings: Arc<NodeSettings>,
 }
 
@@ -357,6 +364,31 @@ impl SharedState {
         let (backups, tasks) = Backups::start(parts, &self.runtime);
         service.inspect(|service| service.accept_backup_requests(&backups));
         Some((backups, tasks))
+    }
+
+    /// Starts the tasks of mirrors.
+    fn start_mirrors(
+        &self,
+        groups: CoordinatorHandle<GroupRequest, GroupResponse>,
+        service: Option<&ClusterService>,
+    ) -> (Arc<Mirrors>, MirrorTasks) {
+        let (replicas, wal, clock) = self.hosted();
+        let parts = MirrorParts {
+            me: self.me,
+            sources: Arc::clone(&self.sources),
+            image: Arc::clone(&self.image),
+            replicas,
+            wal,
+            clock,
+            metrics: Arc::clone(&self.metrics),
+            settings: Arc::clone(&self.settings),
+            controller: self.controller.clone(),
+            cluster: self.cluster.clone(),
+            groups,
+        };
+        let (mirrors, tasks) = Mirrors::start(parts, &self.runtime);
+        service.inspect(|service| service.accept_mirror_requests(&mirrors));
+        (mirrors, tasks)
     }
 
     /// Connects the coordinators to the partition leaders.
@@ -522,6 +554,7 @@ pub(crate) fn assemble(parts: BrokerParts, features: Vec<SupportedFeature>) -> M
         wal,
         runtime,
         markers: Arc::default(),
+        sources: parts.sources,
         remote,
         settings,
         cluster,

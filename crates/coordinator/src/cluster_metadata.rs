@@ -2,7 +2,7 @@
 
 use std::{fmt, ops::Deref, sync::Arc};
 
-use tidelog_types::{LeaderEpoch, TopicId, group_config::GroupConfig};
+use tidelog_types::{LeaderEpoch, TopicId, group_config::GroupConfig, mirror::PartitionMirror};
 
 /// An immutable snapshot of the cluster's metadata.
 pub trait ClusterMetadata: Send + Sync {
@@ -20,8 +20,23 @@ pub trait ClusterMetadata: Send + Sync {
         None
     }
 
+    /// Returns the state of a partition that is or was mirrored.
+    fn mirrored(&self, _topic: &str, _partition: i32) -> Option<MirroredPartition> {
+        None
+    }
     /// Returns a group's effective settings. The group need not exist.
     fn group_config(&self, group_id: &str) -> GroupConfig;
+}
+
+/// What a shard knows about a partition that is or was mirrored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MirroredPartition {
+    /// Its first leader epoch, and its phase.
+    pub state: PartitionMirror,
+    /// The number of rounds that its mirror has completed.
+    pub rounds: u64,
+    /// When its promotion began, in milliseconds since 1970.
+    pub promoted_ms: Option<i64>,
 }
 
 /// A shard's current snapshot. Snapshots of the same version are equal.

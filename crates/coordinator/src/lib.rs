@@ -29,7 +29,7 @@ mod memory_estimate;
 #[cfg(test)]
 mod tests;
 
-pub use cluster_metadata::ClusterMetadata;
+pub use cluster_metadata::{ClusterMetadata, MirroredPartition};
 pub use memory_estimate::MemoryGrowth;
 pub use partitioner::partition_for;
 pub use record::{GroupRecord, RecordError};

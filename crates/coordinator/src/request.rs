@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use tidelog_types::backup::RestoredOffsets;
+use tidelog_types::mirror::MirroredOffsets;
 use tidelog_types::share_messages::{ShareSnapshot, ShareStateRequest};
 use tidelog_types::transaction_messages::{
     CoordinatorPosition, MarkerRequest, OpenTransaction, ProducerIdAndEpoch, TransactionVersion,
@@ -90,6 +91,9 @@ pub enum GroupRequest {
     /// Stores a group's offsets in restored topics, whatever members it has. Gets
     /// [`GroupResponse::OffsetsRestored`].
     RestoreOffsets(RestoredOffsets),
+    /// Stores a group's offsets at a mirror's source, except where it has moved here. Gets
+    /// [`GroupResponse::OffsetsMirrored`].
+    MirrorOffsets(MirroredOffsets),
 }
 
 /// The response to a [`GroupRequest`].
@@ -113,6 +117,8 @@ pub enum GroupResponse {
     /// Whether the restored offsets were stored. They aren't if a group of the other kind, share
     /// group or not, has the id.
     OffsetsRestored(bool),
+    /// Whether the group has moved here, and keeps offsets of its own.
+    OffsetsMirrored(Result<bool, ErrorCode>),
     /// The OffsetFetch response.
     FetchOffsets(Result<Vec<FetchedOffset>, ErrorCode>),
     /// The OffsetDelete response: an error code per partition, in request order.

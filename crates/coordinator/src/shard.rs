@@ -1,6 +1,7 @@
 //! The groups of one partition of the offsets topic.
 
 mod group_entry;
+mod mirrored_offsets;
 mod modern_groups;
 mod restored_offsets;
 pub(crate) mod transactional_producers;
@@ -270,6 +271,7 @@ impl GroupShard {
                 let checked = modern.map_or(Ok(()), |group| group.check_fetch(request));
                 let fetched =
                     checked.map(|()| offsets::fetch(entry.map(|it| &it.offsets), request));
+                let fetched = fetched.map(|offsets| self.capped_at_cut_over(offsets));
                 self.respond(id, GroupResponse::FetchOffsets(fetched))
             }
             GroupRequest::DeleteOffsets(request) => self.plan_delete_offsets(id, request),
@@ -305,6 +307,7 @@ impl GroupShard {
                 self.plan_share_offsets(id, group_id, request, now)
             }
             GroupRequest::RestoreOffsets(request) => self.plan_restored_offsets(id, request, now),
+            GroupRequest::MirrorOffsets(request) => self.plan_mirrored_offsets(id, request, now),
         }
     }
 
@@ -535,7 +538,7 @@ impl GroupShard {
         let (mut records, mut offsets_seen, mut last) = (Vec::new(), 0, None);
         let mut rest = self.groups.range((from, Bound::Unbounded));
         for (group_id, entry) in rest.by_ref().take(SWEPT_GROUPS_MAX) {
-            records.extend(entry.expire(&self.settings, group_id, now));
+            records.extend(entry.expire(&self.settings, &*self.metadata, group_id, now));
             offsets_seen += entry.offsets.len();
             last = Some(group_id.clone());
             if offsets_seen >= SWEPT_OFFSETS_MAX {

@@ -44,6 +44,8 @@ pub struct MetadataDelta {
     pub restore: bool,
     /// Topics whose state as restored topics changed. That alone adds nothing to `topics`.
     pub restored_topics: BTreeSet<TopicId>,
+    /// Mirrored topics in which a partition's phase may have changed.
+    pub mirrored_topics: BTreeSet<TopicId>,
 }
 
 /// The change to one topic.
@@ -84,6 +86,7 @@ impl MetadataDelta {
         delta.add_configs(old, new);
         delta.add_remote_logs(old, new);
         delta.add_restored_topics(old, new);
+        delta.add_mirrored_topics(old, new);
         delta
     }
 
@@ -155,6 +158,14 @@ impl MetadataDelta {
         let (old, new) = (old.backup(), new.backup());
         let all = old.topics().chain(new.topics()).map(|(id, _)| id);
         self.restored_topics.extend(all.filter(|id| old.topic(*id) != new.topic(*id)));
+    }
+
+    fn add_mirrored_topics(&mut self, old: &MetadataImage, new: &MetadataImage) {
+        let (old, new) = (old.mirrors(), new.mirrors());
+        let changed = new.topics().filter(|(id, topic)| {
+            topic.partition_ids(*id).any(|id| old.phase(id) != new.phase(id))
+        });
+        self.mirrored_topics.extend(changed.map(|(id, _)| id));
     }
 
     fn add_configs(&mut self, old: &MetadataImage, new: &MetadataImage) {

@@ -9,6 +9,9 @@ use tidelog_types::{
 };
 
 use crate::{batch_validation::crc, compression::compress, primitive_types::Writer};
+use tidelog_types::batch_header::NO_TIMESTAMP;
+
+use crate::compaction_batch_rewrite::emptied;
 
 /// Builds the control batch that ends a producer's transaction in one partition.
 #[must_use]
@@ -16,6 +19,15 @@ pub fn marker_batch(producer: ProducerIdAndEpoch, marker: EndTxnMarker, now_ms: 
     let mut batch = BatchBuilder::new(now_ms).producer(producer.id, producer.epoch, -1);
     batch.header.attributes |= TRANSACTIONAL_BIT | CONTROL_BIT;
     batch.record(now_ms, Some(&marker.key()), Some(&marker.value())).entry()
+}
+
+/// Builds a batch without records that covers this many offsets, like one that compaction has
+/// emptied.
+#[must_use]
+pub fn empty_batch(offsets: i32) -> Entry {
+    assert!(offsets > 0, "an empty batch must cover an offset");
+    let header = BatchBuilder::new(NO_TIMESTAMP).header;
+    emptied(&BatchHeader { last_offset_delta: offsets - 1, ..header })
 }
 
 /// A batch under construction.

@@ -27,6 +27,7 @@ pub mod frame;
 pub mod header;
 pub mod leader_hint;
 pub mod lost_records_tagged_field;
+pub mod mirror_tagged_field;
 pub mod node_report_tagged_field;
 mod offset_requests_v10;
 mod primitive_types;

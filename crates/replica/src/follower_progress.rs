@@ -164,6 +164,10 @@ impl FollowerProgress {
         self.full_copy = Some(FullCopy { end_offset: log_end_offset, advanced_at: now });
     }
 
+    pub(crate) fn extend_full_copy(&mut self, end_offset: Offset) {
+        self.full_copy.iter_mut().for_each(|copy| copy.end_offset = end_offset);
+    }
+
     /// Updates the full copy before a newly reported durable end offset is stored. A stalled full
     /// copy is dropped for good, because tombstones ahead of it may have been removed.
     pub(crate) fn advance_full_copy(&mut self, durable_end: Offset, now: Duration) {

@@ -148,6 +148,11 @@ impl Leader {
         progress.begin_full_copy(log_end, now);
     }
 
+    /// Moves the end of a follower's full copy, if it has one.
+    pub(crate) fn extend_full_copy(&mut self, follower: BrokerId, end_offset: Offset) {
+        self.progress_mut(follower).into_iter().for_each(|it| it.extend_full_copy(end_offset));
+    }
+
     /// Returns the followers that are replicating the whole log, each with its durable end offset.
     pub(crate) fn full_copies(&self, now: Duration) -> impl Iterator<Item = (BrokerId, Offset)> {
         let copying = self.followers.iter().filter(move |(_, it)| it.is_in_full_copy(now));

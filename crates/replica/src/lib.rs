@@ -19,6 +19,7 @@ pub mod follower_fetch_state;
 pub mod isr;
 pub mod leader_epoch_cache;
 pub mod leader_isr_tracking;
+pub mod mirror_fetch;
 pub mod producer_epoch_snapshot;
 pub mod producer_state;
 pub mod purgatory;

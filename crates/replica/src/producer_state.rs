@@ -243,6 +243,18 @@ impl ProducerState {
         before - self.producers.len()
     }
 
+    /// Forgets the batches and markers below this offset, and the producers that have no others.
+    pub(crate) fn forget_below(&mut self, offset: Offset) {
+        self.producers.retain(|_, producer| {
+            let before = *producer;
+            producer.truncate_from_end(Offset::ZERO);
+            let kept = before.batches().iter().filter(|batch| batch.base_offset >= offset);
+            kept.for_each(|batch| producer.push(*batch));
+            producer.last_marker.take_if(|marker| marker.offset < offset);
+            producer.last_offset().is_some() || producer.is_pinned
+        });
+    }
+
     /// The producers that have not expired, by id, without their open transactions.
     pub(crate) fn active(&self, now_ms: i64) -> impl Iterator<Item = ActiveProducer> {
         let active = self

@@ -15,6 +15,7 @@ pub mod error_code;
 pub mod file_region;
 pub mod group_config;
 pub mod ids;
+pub mod mirror;
 pub mod offsets_and_epochs;
 pub mod principal;
 pub mod producer_fence;

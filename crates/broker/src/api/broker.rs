@@ -40,6 +40,7 @@ use crate::{
     lifecycle::Cluster,
     metadata::controller_handle::ControllerHandle,
     metrics::BrokerMetrics,
+    mirror::{MirrorTasks, Mirrors},
     partition::{
         damaged_partition_report::DamagedPartitions, replica_manager::ReplicaManager, scrape,
     },
@@ -94,6 +95,8 @@ pub struct Broker {
     pub(crate) remote: Option<Arc<RemoteStore>>,
     pub(crate) tiering: Option<TieringTask>,
     pub(crate) backups: Option<(Arc<Backups>, BackupTasks)>,
+    pub(crate) mirrors: Arc<Mirrors>,
+    pub(crate) mirror_tasks: MirrorTasks,
     /// The threads of retention, compaction and sampled metrics.
     pub(crate) _timers: Vec<TimerThread>,
     /// Set by the server once the broker has started.
@@ -254,6 +257,7 @@ impl Broker {
         self.transaction_tasks.stop();
         self.tiering.iter().for_each(TieringTask::stop);
         self.backups.iter().for_each(|(_, tasks)| tasks.stop());
+        self.mirror_tasks.stop();
         self.shares.stop();
         self.groups.stop();
         self.transaction_coordinator.stop();

@@ -21,6 +21,7 @@ pub(crate) mod heartbeat_pacer;
 mod internal_topic_creation;
 mod leader_hints;
 mod metadata_during_failover;
+mod mirror_requests;
 pub(crate) mod node_limits;
 pub(crate) mod node_report;
 pub(crate) mod offsets_topic;

@@ -13,7 +13,7 @@ use tidelog_metadata::{RegisterBrokerRequest, decode_registration};
 use tidelog_net::request_handler_trait::{CloseReason, Handled, PendingReply, Reply};
 use tidelog_peers::{ClientRequest, NodeInfo, OffsetsQuery, PeerService, Request, Response};
 use tidelog_protocol::Outgoing;
-use tidelog_types::{ErrorCode, Principal, backup::PeerBackupRequest};
+use tidelog_types::{ErrorCode, Principal, backup::PeerBackupRequest, mirror::PeerMirrorRequest};
 use tokio::{sync::oneshot, time::timeout_at};
 
 use super::{broker::Broker, console_relay, dispatch, forwarding::is_for_next_controller};
@@ -23,6 +23,7 @@ use crate::{
     coordinator::group::lag_offset_lookup::look_up,
     lifecycle::{BrokerRequest, Cluster, LifecycleManager},
     metadata::controller_handle::FailureSlot,
+    mirror::Mirrors,
     replication::{Replication, ReplicationContext},
     share::ShareGroups,
     transactions::Transactions,
@@ -39,6 +40,7 @@ pub(crate) struct ClusterService {
     shares: Arc<OnceLock<Weak<ShareGroups>>>,
     /// Set once the broker has started, if it has a remote store.
     backups: Arc<OnceLock<Weak<Backups>>>,
+    mirrors: Arc<OnceLock<Weak<Mirrors>>>,
     /// Set once the broker serves requests.
     broker: Arc<OnceLock<Weak<Broker>>>,
 }
@@ -52,6 +54,7 @@ impl ClusterService {
             transactions: Arc::default(),
             shares: Arc::default(),
             backups: Arc::default(),
+            mirrors: Arc::default(),
             broker: Arc::default(),
         };
         cluster.join(registering, Arc::new(service.clone()));
@@ -78,6 +81,11 @@ impl ClusterService {
     /// Starts accepting requests about backups and restores.
     pub fn accept_backup_requests(&self, backups: &Arc<Backups>) {
         assert!(self.backups.set(Arc::downgrade(backups)).is_ok(), "the broker was started twice");
+    }
+
+    /// Starts accepting requests about mirrors.
+    pub fn accept_mirror_requests(&self, mirrors: &Arc<Mirrors>) {
+        assert!(self.mirrors.set(Arc::downgrade(mirrors)).is_ok(), "the broker was started twice");
     }
 
     /// Starts accepting client requests that other brokers forward.
@@ -148,6 +156,7 @@ async fn handle_peer_request(
             serve_console(service, principal, request).await
         }
         (Request::Backup(request), _) => serve_backups(service, request).await,
+        (Request::Mirror(request), _) => serve_mirrors(service, request).await,
         _ if !cluster.is_active_controller() => cluster.not_leader(),
         (Request::Forward(request), _) => {
             serve_forwarded(service, Principal::anonymous(), request).await
@@ -221,6 +230,24 @@ async fn serve_backups(service: &ClusterService, request: PeerBackupRequest) -> 
     }
 }
 
+/// Serves a request about mirrors, also on the client runtime.
+async fn serve_mirrors(service: &ClusterService, request: PeerMirrorRequest) -> Response {
+    let cluster = &service.cluster;
+    let is_for_controller =
+        matches!(request, PeerMirrorRequest::Operator(_) | PeerMirrorRequest::Report(_));
+    if is_for_controller && !cluster.is_active_controller() {
+        return cluster.not_leader();
+    }
+    let Some(mirrors) = service.mirrors.get().and_then(Weak::upgrade) else {
+        return rejection(ErrorCode::RequestTimedOut, "a node is still starting".to_owned());
+    };
+    match cluster.runtime.spawn(async move { mirrors.serve(request).await }).await {
+        Ok(Ok(response)) => Response::Mirror(response),
+        Ok(Err((ErrorCode::NotController, _))) | Err(_) => cluster.not_leader(),
+        Ok(Err((code, message))) => rejection(code, message),
+    }
+}
+
 /// Serves a request of another node's console, also on the client runtime.
 async fn serve_console(
     service: &ClusterService,
@@ -281,6 +308,7 @@ async fn send_to_metadata_thread(cluster: &Cluster, from: &NodeInfo, request: Re
         | Request::AppendDeadLetters { .. }
         | Request::WriteMarkers(_)
         | Request::Backup(_)
+        | Request::Mirror(_)
         | Request::Verify(_)
         | Request::FindTransactions { .. } => {
             unreachable!("a non-controller request was routed to the controller")

@@ -262,7 +262,8 @@ pub(crate) fn unavailable(error: &RemoteError) -> Rejection {
     (ErrorCode::KafkaStorageError, error.to_string())
 }
 
-fn rejection(code: ErrorCode) -> Rejection {
+/// Returns the rejection with the standard message of its code.
+pub(crate) fn rejection(code: ErrorCode) -> Rejection {
     (code, code.text().to_owned())
 }
 

@@ -9,7 +9,10 @@ use std::{
 use futures_util::future::join_all;
 use tidelog_metadata::{
     MetadataRecord, TopicToRestore, decode_records,
-    image::backup::{Restore, RestorePhase},
+    image::{
+        backup::{Restore, RestorePhase},
+        mirrors::MirroredTopic,
+    },
     is_internal_topic,
     record::ConfigResource,
 };
@@ -21,6 +24,7 @@ use tidelog_remote::{
 use tidelog_types::{
     TopicId, TopicIdPartition,
     backup::{PeerBackupRequest, PeerBackupResponse, RestoreSource},
+    mirror::CutOver,
     remote_log::{ObjectId, RemoteLog},
 };
 use tokio::time::{Instant, sleep, timeout};
@@ -200,6 +204,7 @@ impl Backups {
         let image = self.parts.image.load_full();
         let own_id = image.cluster().cluster_id().unwrap_or_default().to_string();
         let keeps_id = source.topic.is_none() && !source.prefix.starts_with(&own_id);
+        let mut mirrored = mirrored_topics(&records, point, source.point.time_ms);
         let mut to_restore =
             |(source_id, name, topic): (TopicId, &str, &TopicBackup)| TopicToRestore {
                 source_id,
@@ -214,6 +219,7 @@ impl Backups {
                 leader_epoch: topic.leader_epoch,
                 remote_logs: topic.partitions.iter().map(|it| it.copy.remote).collect(),
                 commits: commits.get(&topic.name).cloned().unwrap_or_default(),
+                mirrored: mirrored.remove(&source_id),
             };
         let topics = Vec::from_iter(restored_topics(source, point).map(&mut to_restore));
         if source.topic.is_some() && topics.is_empty() {
@@ -385,6 +391,33 @@ pub(super) fn restored_topics<'a>(
         Some((wanted, name)) => (wanted == id).then_some((*id, name.as_str(), topic)),
         None => Some((*id, topic.name.as_str(), topic)),
     })
+}
+
+/// Returns the topics of a point that are or were mirrored, with the cut-overs that the point has
+/// reached. The other partitions are promoted by force where the point ends.
+fn mirrored_topics(
+    records: &[MetadataRecord],
+    point: &RestorePoint,
+    point_ms: i64,
+) -> BTreeMap<TopicId, (MirroredTopic, Vec<Option<CutOver>>)> {
+    let mut topics = BTreeMap::new();
+    for record in records {
+        if let MetadataRecord::MirroredTopic { topic_id, topic } = record
+            && let Some(backup) = point.topics.get(topic_id)
+        {
+            let partitions = topic.partitions.min(backup.partitions.len() as i32);
+            let promoted_ms = topic.promoted_ms.or(Some(point_ms));
+            let topic = MirroredTopic { mirror: None, partitions, promoted_ms, ..topic.clone() };
+            topics.insert(*topic_id, (topic, vec![None; backup.partitions.len()]));
+        } else if let MetadataRecord::MirroredPartition { id, state } = record
+            && let Some(((_, cut_overs), backup)) =
+                topics.get_mut(&id.topic_id).zip(point.partition(*id))
+        {
+            cut_overs[id.partition as usize] =
+                state.cut_over.filter(|cut_over| cut_over.offset <= backup.copy.end);
+        }
+    }
+    topics
 }
 
 fn settings_by_resource(

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use tidelog_coordinator::{GroupRequest, GroupResponse, GroupShard, partition_for};
+use tidelog_coordinator::{GroupRequest, GroupResponse, GroupShard};
 use tidelog_metadata::{ControllerResult, MetadataImage};
 use tidelog_types::{
     ErrorCode, TopicId, TopicIdPartition,
@@ -13,8 +13,11 @@ use tracing::warn;
 
 use super::{Backups, RESPONSE_TIMEOUT, Rejection, StepError, rejection, restore::HeldPoint};
 use crate::{
-    common::{RETRY_BACKOFF, concurrently::concurrently, random_uuid},
-    coordinator::{CoordinatorKind, runtime::shard_trait::Shard as _},
+    common::{RETRY_BACKOFF, concurrently::concurrently},
+    coordinator::{
+        internal_topics::{group_shard_of, plan_offsets_topic},
+        runtime::shard_trait::Shard as _,
+    },
     remote_store::RemoteError,
 };
 
@@ -48,7 +51,7 @@ impl Backups {
         let image = self.parts.image.load_full();
         let are_awaited =
             offsets.offsets.iter().all(|it| image.backup().awaits_offsets(it.id.topic_id));
-        let shard = shard_of(&image, &offsets.group_id).filter(|_| are_awaited);
+        let shard = group_shard_of(&image, &offsets.group_id).filter(|_| are_awaited);
         let shard = shard.ok_or_else(|| rejection(ErrorCode::CoordinatorNotAvailable))?;
         let group_id = offsets.group_id.clone();
         let stored = self.parts.groups.call(shard.partition, GroupRequest::RestoreOffsets(offsets));
@@ -59,17 +62,11 @@ impl Backups {
     }
 
     async fn create_offsets_topic(&self) -> Result<(), StepError> {
-        let image = self.parts.image.load_full();
-        if image.topics().get(GroupShard::TOPIC).is_some() {
+        let Some(plan) = plan_offsets_topic(&self.parts.settings, &self.parts.image.load()) else {
             return Ok(());
-        }
-        let topics = [CoordinatorKind::Group.topic_to_create(&self.parts.settings, &image)];
-        self.commit(move |controller| {
-            let created = controller.create_topics(&topics, false, &mut random_uuid);
-            // A client may have been faster. Any other failure shows when the offsets are sent.
-            ControllerResult { records: created.records, response: Ok(()) }
-        })
-        .await
+        };
+        self.commit(|controller| ControllerResult { records: plan(controller), response: Ok(()) })
+            .await
     }
 
     async fn send_offsets(self: &Arc<Backups>, offsets: RestoredOffsets) -> Result<(), StepError> {
@@ -80,7 +77,7 @@ impl Backups {
             if !offsets.offsets.iter().all(|it| image.backup().awaits_offsets(it.id.topic_id)) {
                 return Err(StepError::Outdated);
             }
-            let shard = shard_of(&image, &offsets.group_id);
+            let shard = group_shard_of(&image, &offsets.group_id);
             let request = PeerBackupRequest::RestoreOffsets(offsets.clone());
             let sent = match shard.and_then(|shard| image.topics().partition(shard)?.leader) {
                 Some(coordinator) => self.send(coordinator, request, RESPONSE_TIMEOUT).await,
@@ -138,10 +135,4 @@ fn to_requests(
         }
     }
     requests
-}
-
-fn shard_of(image: &MetadataImage, group_id: &str) -> Option<TopicIdPartition> {
-    let topic = image.topics().get(GroupShard::TOPIC)?;
-    let partition = partition_for(group_id, topic.partition_count());
-    Some(TopicIdPartition { topic_id: topic.topic_id(), partition })
 }

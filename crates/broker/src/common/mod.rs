@@ -7,6 +7,7 @@ mod safe_deletion_time;
 pub(crate) mod spawn_blocking;
 pub(crate) mod thread_pulse;
 pub(crate) mod timer_thread;
+pub(crate) mod topic_pattern;
 
 use std::time::Duration;
 

@@ -37,6 +37,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
     ("Metadata quorum", &["raft.", "controller.", "process."]),
     ("Deletion and compaction", &["log.", "delete."]),
     ("Tiered storage", &["remote.", "backup."]),
+    ("Mirrors", &["mirror."]),
     ("Write-ahead log", &["wal."]),
     ("Fetch requests", &["fetch.", "max.incremental.", "min.incremental.", "replica.selector."]),
     ("Consumer groups", &["group.", "offset"]),

@@ -18,7 +18,7 @@ const WAL_BYTES_MIN: i64 = GIB;
 
 /// The budgets that are a share of the memory. Together they are about half of it. The rest is for
 /// the partitions' state, the allocator's overhead, socket buffers and the page cache.
-const BUDGETS: [(&str, Share); 12] = [
+const BUDGETS: [(&str, Share); 13] = [
     // A start after a crash replays what the tail cache held, so a larger one would slow it down.
     ("wal.tail.max.bytes", Share::bytes(8, 24 * MIB, GIB)),
     // Queued records are part of the tail cache. A longer queue would only add latency.
@@ -33,6 +33,8 @@ const BUDGETS: [(&str, Share); 12] = [
     ("log.cleaner.dedupe.buffer.size", Share::bytes(16, 4 * MIB, 128 * MIB)),
     // Only a node with tiered topics uses it.
     ("remote.memory.max.bytes", Share::bytes(16, 48 * MIB, 512 * MIB)),
+    // Only a node with mirrors uses it.
+    ("mirror.memory.max.bytes", Share::bytes(32, 4 * MIB, 256 * MIB)),
     ("raft.cold.cache.bytes", Share::bytes(64, 2 * MIB, 16 * MIB)),
     (
         "max.incremental.fetch.session.cache.partitions",

@@ -356,6 +356,14 @@ settings! {
         /// A copy of a data directory can read its tiered records for as long.
         backup_retention_ms: i64 = "backup.retention.ms",
             Kind::Long { min: 1000, max: i64::MAX }, "259200000", dynamic;
+        /// The directory in which each mirror's `NAME.properties` says how to reach its source.
+        mirror_sources_dir: String = "mirror.sources.dir", Kind::Text, "/etc/tidelog/mirrors";
+        /// Maximum bytes per second that this node fetches from the sources of all mirrors.
+        mirror_max_bytes_per_second: i64 = "mirror.max.bytes.per.second",
+            Kind::Long { min: 1, max: i64::MAX }, "9223372036854775807", dynamic;
+        /// Memory for the responses of mirrors' sources and for `mirror verify`, in bytes.
+        mirror_memory_max_bytes: i64 = "mirror.memory.max.bytes",
+            Kind::Long { min: 1 << 20, max: 1 << 40 }, "268435456";
         /// Interval between checks for records to delete, because of their age or because of their
         /// partition's size, in milliseconds.
         log_retention_check_interval_ms: i64 = "log.retention.check.interval.ms",

@@ -1,11 +1,12 @@
 //! The coordinators' topics, and the requests that create them.
 
-use tidelog_coordinator::GroupShard;
-use tidelog_metadata::{CreateTopic, MetadataImage};
+use tidelog_coordinator::{GroupShard, partition_for};
+use tidelog_metadata::{Controller, CreateTopic, MetadataImage, MetadataRecord};
+use tidelog_types::TopicIdPartition;
 use tracing::{info, warn};
 
 use super::{runtime::shard_trait::Shard as _, transaction::TRANSACTION_STATE_TOPIC};
-use crate::config::NodeSettings;
+use crate::{common::random_uuid, config::NodeSettings};
 
 /// The kinds of coordinator that clients can look for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -102,4 +103,23 @@ mod tests {
             assert_eq!(replication_factor(wanted, alive), expected, "{wanted} of {alive}");
         }
     }
+}
+
+/// Returns the plan that creates the offsets topic, unless it exists. A client may be faster, and
+/// any other failure shows when offsets are sent to a coordinator.
+pub(crate) fn plan_offsets_topic(
+    node: &NodeSettings,
+    image: &MetadataImage,
+) -> Option<impl FnOnce(&Controller) -> Vec<MetadataRecord> + use<>> {
+    let topics = [CoordinatorKind::Group.missing(image).next()?.topic_to_create(node, image)];
+    Some(move |controller: &Controller| {
+        controller.create_topics(&topics, false, &mut random_uuid).records
+    })
+}
+
+/// Returns the partition of the offsets topic that stores a group.
+pub(crate) fn group_shard_of(image: &MetadataImage, group_id: &str) -> Option<TopicIdPartition> {
+    let topic = image.topics().get(GroupShard::TOPIC)?;
+    let partition = partition_for(group_id, topic.partition_count());
+    Some(TopicIdPartition { topic_id: topic.topic_id(), partition })
 }

@@ -9,7 +9,7 @@
 //!   sockets are not read. A full shard rejects requests, and doesn't delay the other shards.
 
 pub(crate) mod group;
-mod internal_topics;
+pub(crate) mod internal_topics;
 pub(crate) mod runtime;
 pub(crate) mod transaction;
 

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use tidelog_coordinator::ClusterMetadata;
+use tidelog_coordinator::{ClusterMetadata, MirroredPartition};
 use tidelog_metadata::MetadataImage;
-use tidelog_types::{LeaderEpoch, TopicId, group_config::GroupConfig};
+use tidelog_types::{LeaderEpoch, TopicId, TopicIdPartition, group_config::GroupConfig};
 
 use crate::config::group_config::group_config;
 
@@ -30,6 +30,18 @@ impl ClusterMetadata for CoordinatorMetadata {
 
     fn leader_epoch(&self, topic: &str, partition: i32) -> Option<LeaderEpoch> {
         Some(self.image.topics().get(topic)?.partition(partition)?.leader_epoch)
+    }
+
+    fn mirrored(&self, topic: &str, partition: i32) -> Option<MirroredPartition> {
+        let (mirrors, topic_id) =
+            (self.image.mirrors(), self.image.topics().get(topic)?.topic_id());
+        let topic = mirrors.topic(topic_id)?;
+        let mirror = topic.mirror.as_deref().and_then(|name| mirrors.get(name));
+        Some(MirroredPartition {
+            state: mirrors.phase(TopicIdPartition { topic_id, partition })?,
+            rounds: mirror.map_or(0, |mirror| mirror.rounds),
+            promoted_ms: topic.promoted_ms,
+        })
     }
 
     fn group_config(&self, group_id: &str) -> GroupConfig {

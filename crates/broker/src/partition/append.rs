@@ -196,7 +196,12 @@ impl Partition {
         version: TransactionVersion,
     ) -> Result<Option<VerificationGuard>, AppendError> {
         let expiry_ms = self.shared.clock.expiry_ms();
-        let begun = self.shared.lock().replica.begin_verification(producer, version, expiry_ms);
+        let mut state = self.shared.lock();
+        if state.replica.is_mirrored() && state.replica.leader().is_some() {
+            return Err(AppendError::Mirrored);
+        }
+        let begun = state.replica.begin_verification(producer, version, expiry_ms);
+        drop(state);
         begun.map_err(AppendError::from).inspect_err(|error| self.warn_of_limit(error))
     }
 
@@ -233,6 +238,9 @@ impl Partition {
         let mut state = self.shared.lock();
         if !state.leads_in(expected_epoch) {
             return Err(AppendError::NotLeader);
+        }
+        if state.replica.is_mirrored() {
+            return Err(AppendError::Mirrored);
         }
         if state.replica.is_checking_log(|| now) || state.awaits_remote_state(now) {
             return Err(AppendError::CheckingLog);

@@ -18,6 +18,9 @@ pub enum AppendError {
     /// The leader has restarted and has not compared its log with the followers' logs yet.
     #[error("the leader has restarted and is comparing its log with the other replicas")]
     CheckingLog,
+    /// Only the mirror appends to the partition.
+    #[error("the topic is mirrored from another cluster; run `tidelog mirror promote` first")]
+    Mirrored,
     /// The batch's sequence or epoch doesn't follow the producer's previous batch.
     #[error(transparent)]
     Producer(#[from] ProducerError),
@@ -104,6 +107,9 @@ pub enum DeleteRecordsError {
     /// This broker does not lead the partition.
     #[error("this broker does not lead the partition")]
     NotLeader,
+    /// The log start follows that of a mirror's source.
+    #[error("the topic is mirrored from another cluster")]
+    Mirrored,
     /// The offset is negative or above the high watermark.
     #[error("offset {offset} is not between 0 and the high watermark {high_watermark}")]
     OffsetOutOfRange {

@@ -11,7 +11,7 @@ impl AppendError {
     pub fn error_code(&self) -> ErrorCode {
         match self {
             AppendError::NotLeader => ErrorCode::NotLeaderOrFollower,
-            AppendError::NotEnoughReplicas | AppendError::CheckingLog => {
+            AppendError::NotEnoughReplicas | AppendError::CheckingLog | AppendError::Mirrored => {
                 ErrorCode::NotEnoughReplicas
             }
             AppendError::Producer(error) => error.error_code(),
@@ -27,6 +27,7 @@ impl DeleteRecordsError {
     pub fn error_code(&self) -> ErrorCode {
         match self {
             DeleteRecordsError::NotLeader => ErrorCode::NotLeaderOrFollower,
+            DeleteRecordsError::Mirrored => ErrorCode::PolicyViolation,
             DeleteRecordsError::OffsetOutOfRange { .. } => ErrorCode::OffsetOutOfRange,
         }
     }
@@ -68,6 +69,7 @@ pub(crate) fn coordinator(error: &AppendError) -> ErrorCode {
         }
         AppendError::NotEnoughReplicas
         | AppendError::CheckingLog
+        | AppendError::Mirrored
         | AppendError::Storage(
             StorageError::DiskFull { .. }
             | StorageError::Suspect

@@ -21,6 +21,7 @@ mod leader;
 mod log_comparison;
 pub(crate) mod log_conflict_queue;
 pub(crate) mod metrics_sampler;
+mod mirrored_log;
 mod open_and_recover;
 pub(crate) mod producer_budget;
 pub mod purgatory;
@@ -218,21 +219,16 @@ impl Partition {
         if state.replica.leader().is_none() {
             return Err(DeleteRecordsError::NotLeader);
         }
+        if state.replica.is_mirrored() {
+            return Err(DeleteRecordsError::Mirrored);
+        }
         let high_watermark = state.replica.high_watermark();
         let offset = before.unwrap_or(high_watermark);
         if offset < Offset::ZERO || offset > high_watermark {
             return Err(DeleteRecordsError::OffsetOutOfRange { offset, high_watermark });
         }
         let log_start_offset = offset.max(state.log_start_offset(&self.log));
-        let wakes = if let Some(tier) = &mut state.tier {
-            tier.request_start(log_start_offset); // the log follows once that is committed
-            Wakes::NONE
-        } else if state.defers_log_start(log_start_offset) {
-            Wakes::NONE
-        } else {
-            self.log.advance_log_start(log_start_offset, Box::new(|| {}));
-            state.replica.on_log_start(log_start_offset)
-        };
+        let wakes = state.advance_log_start(&self.log, log_start_offset);
         let done = state.replica.wait_until_deleted(log_start_offset, waiter);
         drop(state);
         wake_all(wakes);
@@ -261,12 +257,10 @@ impl Partition {
         state.replica.leader().is_none() || state.replica.producers().has_no_sequence_gap(batch)
     }
 
-    /// Returns the end offset of a leader epoch in this log.
+    /// Returns the end offset of a leader epoch in this log, for a consumer.
     #[must_use]
     pub fn epoch_end(&self, requested: LeaderEpoch) -> EpochEnd {
-        let state = self.shared.lock();
-        let log_end_offset = state.replica.log_end_offset();
-        state.replica.leader_epochs().end_offset_for(requested, log_end_offset)
+        self.shared.lock().replica.epoch_end_for_consumer(requested)
     }
 
     /// Returns the leader epoch in which the record at `offset` was written.
@@ -331,6 +325,19 @@ impl LockedReplica {
     fn end_role(&mut self) {
         self.tier.iter_mut().for_each(|tier| tier.end_role());
         self.backup = None;
+    }
+
+    /// Raises a leader's log start offset, now or once a tier or a backup allows it.
+    fn advance_log_start(&mut self, log: &Log, to: Offset) -> Wakes<ProduceWaiter, FetchWaiter> {
+        if let Some(tier) = &mut self.tier {
+            tier.request_start(to); // the log follows once that is committed
+            Wakes::NONE
+        } else if self.defers_log_start(to) {
+            Wakes::NONE
+        } else {
+            log.advance_log_start(to, Box::new(|| {}));
+            self.replica.on_log_start(to)
+        }
     }
 
     fn leads_in(&self, expected_epoch: LeaderEpoch) -> bool {

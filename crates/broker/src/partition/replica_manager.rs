@@ -16,7 +16,7 @@ use arc_swap::{ArcSwap, Guard};
 use tidelog_base::lock;
 use tidelog_metadata::{
     MetadataImage,
-    image::{BackupImage, RemoteImage},
+    image::{BackupImage, MirrorsImage, RemoteImage},
 };
 use tidelog_replica::replica::OPEN_TRANSACTIONS_MAX;
 use tidelog_types::{
@@ -24,6 +24,7 @@ use tidelog_types::{
     topic_settings::TopicSettings,
 };
 use tidelog_wal::{CompactionConfig, LogSettings, RecoveredPartition, Wal, WalError};
+use tokio::sync::watch;
 use tracing::{error, info, warn};
 
 use self::topic_map::HostedPartition;
@@ -133,6 +134,10 @@ pub struct ReplicaManager {
     remote_logs: ArcSwap<RemoteImage>,
     /// The restored topics according to the metadata that is being applied.
     restores: ArcSwap<BackupImage>,
+    /// The mirrors according to the metadata that is being applied.
+    mirrors: ArcSwap<MirrorsImage>,
+    /// Wakes the tasks of mirrors after each published image, while they have work.
+    mirrors_changed: watch::Sender<()>,
 }
 
 impl ReplicaManager {
@@ -164,6 +169,8 @@ impl ReplicaManager {
             tiering_link: Arc::default(),
             remote_logs: ArcSwap::default(),
             restores: ArcSwap::default(),
+            mirrors: ArcSwap::default(),
+            mirrors_changed: watch::Sender::default(),
         }
     }
 
@@ -207,6 +214,23 @@ impl ReplicaManager {
     /// [`ReplicaManager::apply`].
     pub(crate) fn apply_restores(&self, image: &BackupImage) {
         self.restores.store(Arc::new(image.clone()));
+    }
+
+    /// Sets the phases of mirrored partitions. Only the publisher may call this, before
+    /// [`ReplicaManager::apply`].
+    pub(crate) fn apply_mirrors(&self, image: &MirrorsImage) {
+        self.mirrors.store(Arc::new(image.clone()));
+    }
+
+    /// Returns whether a partition is mirrored and not promoted yet. Unlike the published image,
+    /// this is never behind the partitions' roles.
+    pub(crate) fn is_mirrored(&self, id: TopicIdPartition) -> bool {
+        self.mirrors.load().is_read_only(id)
+    }
+
+    /// Returns the channel that wakes the tasks of mirrors.
+    pub(crate) fn mirrors_changed(&self) -> &watch::Sender<()> {
+        &self.mirrors_changed
     }
 
     /// Returns the budget for the producer state of all partitions.
@@ -522,6 +546,9 @@ impl ReplicaManager {
         self.wal.update_settings(change.id, change.settings);
         let log = self.remote_logs.load().log(change.id);
         partition.set_tiering(&self.tiering_link, &change.settings, log);
+        if let Some(mirror) = self.mirrors.load().phase(change.id) {
+            partition.set_mirror(mirror);
+        }
     }
 
     /// Makes a partition leaderless. An existing log stays open, so that a later leadership

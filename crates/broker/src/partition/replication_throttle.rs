@@ -26,6 +26,8 @@ pub(crate) struct Throttles {
     pub reassignment_out: Throttle,
     /// Limits what this broker's adding replicas fetch. `reassignment.throttled.rate`
     pub reassignment_in: Throttle,
+    /// Limits what this broker fetches from the sources of mirrors. `mirror.max.bytes.per.second`
+    pub mirror: Throttle,
 }
 
 impl Throttles {
@@ -35,6 +37,7 @@ impl Throttles {
         self.follower.set(settings.follower_replication_throttled_rate);
         self.reassignment_out.set(settings.reassignment_throttled_rate);
         self.reassignment_in.set(settings.reassignment_throttled_rate);
+        self.mirror.set(settings.mirror_max_bytes_per_second);
     }
 }
 
@@ -79,6 +82,11 @@ impl Throttle {
         let takes = Duration::from_secs_f64(bytes as f64 / rate as f64);
         let mut free_at = lock(&self.free_at);
         *free_at = (*free_at).max(now.saturating_sub(BURST_MAX)) + takes;
+    }
+
+    /// Returns the rate in bytes per second, or `u64::MAX` without a limit.
+    pub fn rate(&self) -> u64 {
+        self.rate.load(Ordering::Relaxed)
     }
 
     /// Returns whether a rate limit is set.

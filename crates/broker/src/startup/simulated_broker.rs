@@ -36,6 +36,7 @@ use crate::{
     },
     lifecycle::{Cluster, startup_signal::MetadataLoopError},
     metadata::{controller_handle::ControllerHandle, metadata_loop::SteppedLoop},
+    mirror::{MirrorTasks, Mirrors},
     partition::{
         compaction_scheduler, replica_manager::ReplicaManager, retention_scheduler::Retention,
     },
@@ -61,6 +62,7 @@ pub struct SteppedBroker {
     _transaction_tasks: TransactionTasks,
     _tiering: Option<TieringTask>,
     _backups: Option<(Arc<Backups>, BackupTasks)>,
+    _mirrors: (Arc<Mirrors>, MirrorTasks),
     shares: Arc<ShareGroups>,
     retention: Retention,
     registered: Receiver<Result<(), MetadataLoopError>>,
@@ -107,6 +109,7 @@ impl SteppedBroker {
             me,
             _tiering: shared.start_tiering().map(|(_, task)| task),
             _backups: shared.start_backups(groups.clone(), Some(&service)),
+            _mirrors: shared.start_mirrors(groups.clone(), Some(&service)),
             metadata: SteppedLoop::new(metadata_loop, publisher),
             controller: shared.controller,
             published: shared.image,

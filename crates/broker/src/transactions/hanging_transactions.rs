@@ -214,8 +214,12 @@ impl Transactions {
     }
 }
 
-/// Returns a partition's open transactions, or none if this broker doesn't lead it.
+/// Returns a partition's open transactions, or none if this broker doesn't lead it. Those of a
+/// mirrored partition belong to the source's coordinators.
 fn led_transactions(partition: &Partition) -> Vec<LedTransaction> {
+    if partition.is_mirrored() {
+        return Vec::new();
+    }
     let Ok(offsets) = partition.offsets(LeaderEpoch::NONE) else { return Vec::new() };
     let (id, leader_epoch) = (partition.id(), offsets.leader_epoch);
     let open = partition.open_transactions().into_iter();

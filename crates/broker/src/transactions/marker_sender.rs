@@ -252,7 +252,9 @@ impl Prepared {
     /// that made it the coordinator is newer than any with which earlier ones added partitions.
     fn id_of(&self, name: &TopicPartition) -> Option<TopicIdPartition> {
         let topic_id = self.transactions.parts.replicas.topics().named(&name.topic).ok()?.id;
-        Some(TopicIdPartition { topic_id, partition: name.partition })
+        let id = TopicIdPartition { topic_id, partition: name.partition };
+        // No transaction adds a mirrored partition, so it has replaced one of the same name.
+        (!self.transactions.parts.replicas.is_mirrored(id)).then_some(id)
     }
 }
 

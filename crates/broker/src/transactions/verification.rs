@@ -99,7 +99,11 @@ impl Transactions {
         let shard = shard_of(&self.image(), &transactional_id).ok_or(ErrorCode::NotCoordinator)?;
         let partitions: Option<Vec<_>> = {
             let topics = self.parts.replicas.topics();
-            partitions.iter().map(|id| Some((name_of(&topics, *id)?, id.topic_id))).collect()
+            let named = |id: &TopicIdPartition| {
+                let name = name_of(&topics, *id).filter(|_| !self.parts.replicas.is_mirrored(*id));
+                Some((name?, id.topic_id))
+            };
+            partitions.iter().map(named).collect()
         };
         // The leader's metadata or this broker's is behind. One of them will catch up.
         let partitions = partitions.ok_or(ErrorCode::CoordinatorNotAvailable)?;

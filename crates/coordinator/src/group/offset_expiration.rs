@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::offsets::{Offsets, tombstone};
 use super::subscription::Subscription;
 use super::{Group, GroupState};
+use crate::ClusterMetadata;
 use crate::record::{GroupRecord, OffsetCommitValue};
 use crate::request::Now;
 use crate::settings::GroupSettings;
@@ -24,6 +25,7 @@ pub(crate) enum RetentionStart {
 /// so such a partition doesn't expire.
 pub(crate) fn expire(
     settings: &GroupSettings,
+    metadata: &dyn ClusterMetadata,
     group_id: &Arc<str>,
     start: RetentionStart,
     subscription: &Subscription,
@@ -39,6 +41,10 @@ pub(crate) fn expire(
             }
             RetentionStart::Never => break,
         };
+        // The group may still be running at a mirror's source until the promotion.
+        let mirrored = metadata.mirrored(topic, partition);
+        let copied = mirrored.filter(|it| it.state.is_source_epoch(value.leader_epoch));
+        let since = copied.map_or(since, |it| since.max(it.promoted_ms.unwrap_or(i64::MAX)));
         let is_in_use = subscription.has(topic) || offsets.pending.contains(topic, partition);
         if !is_in_use && has_expired(settings, value, since, now) {
             records.push(tombstone(group_id, topic, partition));

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tidelog_types::ErrorCode;
 
+use crate::ClusterMetadata;
 use crate::group::modern::ModernGroup;
 use crate::group::offset_expiration::{self, RetentionStart};
 use crate::group::offsets::{self, Offsets, tombstone};
@@ -142,6 +143,7 @@ impl GroupEntry {
     pub(super) fn expire(
         &self,
         settings: &GroupSettings,
+        metadata: &dyn ClusterMetadata,
         group_id: &Arc<str>,
         now: Now,
     ) -> Vec<GroupRecord> {
@@ -158,8 +160,15 @@ impl GroupEntry {
             }
         };
         let offsets = &self.offsets;
-        let mut records =
-            offset_expiration::expire(settings, group_id, start, &subscription, offsets, now);
+        let mut records = offset_expiration::expire(
+            settings,
+            metadata,
+            group_id,
+            start,
+            &subscription,
+            offsets,
+            now,
+        );
         let has_no_offsets = records.len() == offsets.len() && offsets.pending.is_empty();
         if may_end && self.is_empty() && has_no_offsets {
             records.extend(self.group_tombstones(group_id));

@@ -54,11 +54,24 @@ impl GroupShard {
         request: &RestoredOffsets,
         now: Now,
     ) -> Planned {
-        let RestoredOffsets { group_id, is_share_group, offsets } = request;
-        let named =
-            offsets.iter().filter_map(|it| Some((self.metadata.topic_name(it.id.topic_id)?, it)));
+        let named = request.offsets.iter().filter_map(|it| {
+            Some((self.metadata.topic_name(it.id.topic_id)?, it, LeaderEpoch::NONE))
+        });
+        let (planned, is_stored) = self.plan_foreign_offsets(request, named.collect(), now);
+        planned.with_reply(id, GroupResponse::OffsetsRestored(is_stored))
+    }
+
+    /// Plans to store some of a request's offsets, each with its topic's name and a leader epoch.
+    /// Returns false if a group of the other kind has the id.
+    pub(super) fn plan_foreign_offsets(
+        &self,
+        RestoredOffsets { group_id, is_share_group, .. }: &RestoredOffsets,
+        offsets: Vec<(&str, &RestoredOffset, LeaderEpoch)>,
+        now: Now,
+    ) -> (Planned, bool) {
+        let named = offsets.into_iter();
         if *is_share_group {
-            let starts = named.filter_map(|(topic, it)| {
+            let starts = named.filter_map(|(topic, it, _)| {
                 Some((it.id, it.offset, self.metadata.leader_epoch(topic, it.id.partition)?))
             });
             let (starts, group) =
@@ -66,27 +79,30 @@ impl GroupShard {
             let (planned, result) =
                 self.try_plan(group_id, group, now, |planner| planner.set_share_offsets(&starts));
             assert!(result.is_ok() || planned.events.is_empty(), "a refusal must store nothing");
-            return planned.with_reply(id, GroupResponse::OffsetsRestored(result.is_ok()));
+            return (planned, result.is_ok());
         }
         if self.existing(GroupKind::Share, group_id).is_ok() {
-            return self.respond(id, GroupResponse::OffsetsRestored(false));
+            return (Planned::default(), false);
         }
         let interned = self.intern_group_id(group_id);
-        let records = Vec::from_iter(named.map(|(topic, it)| to_record(&interned, topic, it, now)));
+        let records = Vec::from_iter(named.map(|it| to_record(&interned, it, now)));
         let present = self.groups.get(group_id.as_str()).map(|entry| &entry.offsets);
         let bytes = offsets::growth_of(present, &records);
-        let mut planned =
-            self.respond(id, GroupResponse::OffsetsRestored(true)).with_records(records);
+        let mut planned = Planned::default().with_records(records);
         planned.growth.bytes = bytes;
-        self.with_new_group(planned, group_id)
+        (self.with_new_group(planned, group_id), true)
     }
 }
 
 /// The commit time is the present, so that the offset doesn't expire right after the restore.
-fn to_record(group_id: &Arc<str>, topic: &str, restored: &RestoredOffset, now: Now) -> GroupRecord {
+fn to_record(
+    group_id: &Arc<str>,
+    (topic, restored, leader_epoch): (&str, &RestoredOffset, LeaderEpoch),
+    now: Now,
+) -> GroupRecord {
     let value = OffsetCommitValue {
         offset: restored.offset,
-        leader_epoch: LeaderEpoch::NONE,
+        leader_epoch,
         metadata: restored.metadata.clone(),
         commit_timestamp_ms: now.wall_ms,
         expire_timestamp_ms: None,

@@ -57,7 +57,7 @@ impl Controller {
     }
 
     /// Returns the records for one entity. `room` is the number of entities that may be added.
-    fn alter_entity(
+    pub(super) fn alter_entity(
         &self,
         entity: &QuotaEntity,
         changes: &[(String, Option<f64>)],

@@ -64,6 +64,9 @@ pub const ROLES_FEATURE: &str = "tidelog.roles.version";
 /// The feature that allows tiered topics and their remote logs. The first such topic raises it.
 pub const REMOTE_FEATURE: &str = "tidelog.remote.version";
 
+/// The feature that allows mirrors. The first of them raises it.
+pub const MIRROR_FEATURE: &str = "tidelog.mirror.version";
+
 /// All features that this release supports.
 pub const FEATURES: &[Feature] = &[
     Feature {
@@ -93,6 +96,7 @@ pub const FEATURES: &[Feature] = &[
     },
     Feature { name: ROLES_FEATURE, min_level: 0, max_level: 1, bootstrap_level: 0 },
     Feature { name: REMOTE_FEATURE, min_level: 0, max_level: 1, bootstrap_level: 0 },
+    Feature { name: MIRROR_FEATURE, min_level: 0, max_level: 1, bootstrap_level: 0 },
 ];
 
 /// A request to change the finalized level of one feature.

@@ -11,6 +11,7 @@ pub mod features;
 pub mod fencing;
 pub mod leadership_handoff;
 pub mod limits;
+pub mod mirrors;
 mod placement_settings;
 mod process_roles;
 pub mod producer_ids;

@@ -213,6 +213,7 @@ impl MetadataImage {
         self.scram.to_records(&mut records);
         self.acls.to_records(&mut records);
         self.client_quotas.to_records(&mut records);
+        self.mirrors.topics_to_records(&mut records);
         records
     }
 }

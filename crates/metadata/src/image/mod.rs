@@ -7,6 +7,7 @@ pub mod client_quotas;
 pub mod cluster;
 pub mod configs;
 pub mod features;
+pub mod mirrors;
 pub mod placement;
 pub mod producer_ids;
 pub mod remote;
@@ -20,6 +21,7 @@ pub use client_quotas::ClientQuotasImage;
 pub use cluster::{BrokerRegistration, ClusterImage, QuorumMember};
 pub use configs::ConfigsImage;
 pub use features::FeaturesImage;
+pub use mirrors::MirrorsImage;
 pub use producer_ids::ProducerIdsImage;
 pub use remote::{RemoteImage, StoreState};
 pub use scram::ScramImage;
@@ -27,7 +29,7 @@ use tidelog_types::{BrokerId, topic_settings::REMOTE_STORAGE_ENABLE};
 pub use topics::{TopicImage, TopicsImage};
 
 use crate::{
-    control::features::{METADATA_FEATURE, REMOTE_FEATURE, SECURITY_FEATURE},
+    control::features::{METADATA_FEATURE, MIRROR_FEATURE, REMOTE_FEATURE, SECURITY_FEATURE},
     delta::MetadataDelta,
     record::{ConfigResource, MetadataRecord, ProcessRole},
 };
@@ -49,6 +51,7 @@ pub struct MetadataImage {
     client_quotas: ClientQuotasImage,
     remote: RemoteImage,
     backup: BackupImage,
+    mirrors: MirrorsImage,
 }
 
 impl MetadataImage {
@@ -74,6 +77,7 @@ impl MetadataImage {
         let is_readable = match record.is_security_record() {
             true => self.features.level(SECURITY_FEATURE) > 0,
             false if record.is_remote_record() => self.features.level(REMOTE_FEATURE) > 0,
+            false if record.is_mirror_record() => self.features.level(MIRROR_FEATURE) > 0,
             false => record.level() == 1 || record.level() <= self.features.level(METADATA_FEATURE),
         };
         assert!(is_readable, "the finalized metadata level doesn't allow this record: {record:?}");
@@ -119,6 +123,7 @@ impl MetadataImage {
                 }
                 self.remote.replay_remove_logs(*topic_id, delta);
                 self.backup.replay_topic(*topic_id, None, delta);
+                self.mirrors.replay_remove_topic(*topic_id);
                 delta.removed(topic);
             }
             MetadataRecord::Config { resource, key, value } => {
@@ -185,6 +190,19 @@ impl MetadataImage {
             MetadataRecord::Restore(restore) => self.backup.replay_restore(restore, delta),
             MetadataRecord::RestoredTopic { topic_id, state } => {
                 self.backup.replay_topic(*topic_id, state.as_ref(), delta);
+            }
+            MetadataRecord::Mirror { name, mirror } => {
+                self.mirrors.replay_mirror(name, mirror.as_ref());
+            }
+            MetadataRecord::MirroredTopic { topic_id, topic } => {
+                self.mirrors.replay_topic(*topic_id, topic);
+                delta.mirrored_topics.insert(*topic_id);
+            }
+            MetadataRecord::MirroredPartition { id, state } => {
+                self.mirrors.replay_partition(*id, *state, delta);
+            }
+            MetadataRecord::MirroredAccess { mirror, item, is_copied } => {
+                self.mirrors.replay_access(mirror, item, *is_copied);
             }
         }
     }
@@ -287,6 +305,12 @@ impl MetadataImage {
         &self.backup
     }
 
+    /// Returns the mirrors, and the topics that are or were mirrored.
+    #[must_use]
+    pub fn mirrors(&self) -> &MirrorsImage {
+        &self.mirrors
+    }
+
     /// Returns whether every registered broker supports `tidelog.security.version`.
     #[must_use]
     pub fn all_brokers_support_security(&self) -> bool {
@@ -316,6 +340,7 @@ impl MetadataImage {
         self.client_quotas.to_records(&mut records);
         self.remote.to_records(&mut records);
         self.backup.to_records(&mut records);
+        self.mirrors.to_records(&mut records);
         records
     }
 

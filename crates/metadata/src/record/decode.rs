@@ -9,6 +9,7 @@ use super::{
     SupportedFeature, backup_codec,
     codec::reject_unknown_fields,
     encode::{BROKER_RESOURCE, GROUP_RESOURCE, TOPIC_RESOURCE},
+    mirror_codec,
     proto::{self, Record_oneof_kind as Kind},
     remote_codec, security_codec,
 };
@@ -48,6 +49,10 @@ pub(super) fn record_from_proto(mut record: proto::Record) -> Result<MetadataRec
         }
         Kind::restore(m) => backup_codec::restore_from_proto(m),
         Kind::restored_topic(m) => backup_codec::topic_from_proto(&m),
+        Kind::mirror(m) => mirror_codec::mirror_from_proto(m),
+        Kind::mirrored_topic(m) => mirror_codec::topic_from_proto(m),
+        Kind::mirrored_partition(m) => mirror_codec::partition_from_proto(&m),
+        Kind::mirrored_access(m) => mirror_codec::access_from_proto(m),
     }
 }
 

@@ -5,7 +5,8 @@ use tidelog_types::{BrokerId, Uuid};
 
 use super::{
     ConfigResource, Endpoint, MetadataRecord, PartitionChange, PartitionRegistration,
-    RegisterBroker, SupportedFeature, backup_codec, proto, remote_codec, security_codec,
+    RegisterBroker, SupportedFeature, backup_codec, mirror_codec, proto, remote_codec,
+    security_codec,
 };
 
 pub(super) fn record_to_proto(record: &MetadataRecord) -> proto::Record {
@@ -112,6 +113,18 @@ pub(super) fn record_to_proto(record: &MetadataRecord) -> proto::Record {
         }
         MetadataRecord::RestoredTopic { topic_id, state } => {
             out.set_restored_topic(backup_codec::topic_to_proto(topic_id, state.as_ref()))
+        }
+        MetadataRecord::Mirror { name, mirror } => {
+            out.set_mirror(mirror_codec::mirror_to_proto(name, mirror.as_ref()))
+        }
+        MetadataRecord::MirroredTopic { topic_id, topic } => {
+            out.set_mirrored_topic(mirror_codec::topic_to_proto(topic_id, topic))
+        }
+        MetadataRecord::MirroredPartition { id, state } => {
+            out.set_mirrored_partition(mirror_codec::partition_to_proto(*id, *state))
+        }
+        MetadataRecord::MirroredAccess { mirror, item, is_copied } => {
+            out.set_mirrored_access(mirror_codec::access_to_proto(mirror, item, *is_copied))
         }
     }
     out

@@ -4,6 +4,7 @@ mod backup_codec;
 mod codec;
 mod decode;
 mod encode;
+mod mirror_codec;
 mod proto;
 mod registration_request_codec;
 mod remote_codec;
@@ -32,6 +33,7 @@ pub use split_into_raft_entries::split_records;
 use crate::image::{
     StoreState,
     backup::{Restore, RestoredTopic},
+    mirrors::{AccessItem, Mirror, MirroredPartition, MirroredTopic},
 };
 
 /// One change of the cluster's metadata.
@@ -186,6 +188,36 @@ pub enum MetadataRecord {
         /// The state, or `None` once the topic is like any other.
         state: Option<RestoredTopic>,
     },
+    /// Creates, replaces or deletes a mirror.
+    Mirror {
+        /// The mirror's name.
+        name: String,
+        /// The mirror, or `None` to delete it.
+        mirror: Option<Mirror>,
+    },
+    /// Replaces the state of a topic that is or was mirrored.
+    MirroredTopic {
+        /// The topic.
+        topic_id: TopicId,
+        /// The new state.
+        topic: MirroredTopic,
+    },
+    /// Replaces the state of one partition of such a topic.
+    MirroredPartition {
+        /// The partition.
+        id: TopicIdPartition,
+        /// The new state.
+        state: MirroredPartition,
+    },
+    /// Marks an ACL or a quota as copied by a mirror, which may then delete it.
+    MirroredAccess {
+        /// The mirror's name.
+        mirror: String,
+        /// The ACL or the quota.
+        item: AccessItem,
+        /// Whether it has the mark afterwards.
+        is_copied: bool,
+    },
 }
 
 impl MetadataRecord {
@@ -214,6 +246,18 @@ impl MetadataRecord {
         )
     }
 
+    /// Returns whether this record requires `tidelog.mirror.version`.
+    #[must_use]
+    pub fn is_mirror_record(&self) -> bool {
+        matches!(
+            self,
+            MetadataRecord::Mirror { .. }
+                | MetadataRecord::MirroredTopic { .. }
+                | MetadataRecord::MirroredPartition { .. }
+                | MetadataRecord::MirroredAccess { .. }
+        )
+    }
+
     /// The oldest record version that has this record. Unless it has a feature of its own, that is
     /// also the least level of `tidelog.metadata.version` at which it may be written.
     #[must_use]
@@ -239,7 +283,11 @@ impl MetadataRecord {
             | MetadataRecord::RemoteStore(_)
             | MetadataRecord::BackupChain(_)
             | MetadataRecord::Restore(_)
-            | MetadataRecord::RestoredTopic { .. } => 3,
+            | MetadataRecord::RestoredTopic { .. }
+            | MetadataRecord::Mirror { .. }
+            | MetadataRecord::MirroredTopic { .. }
+            | MetadataRecord::MirroredPartition { .. }
+            | MetadataRecord::MirroredAccess { .. } => 3,
             MetadataRecord::VoterRule { .. } | MetadataRecord::TickLength { .. } => 2,
             MetadataRecord::FeatureLevel { .. }
             | MetadataRecord::Cluster { .. }

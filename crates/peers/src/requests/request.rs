@@ -6,6 +6,7 @@ use bytes::Bytes;
 use tidelog_types::{
     BrokerEpoch, BrokerId, ErrorCode, Offset, Principal, ProducerId, TopicIdPartition,
     backup::{PeerBackupRequest, PeerBackupResponse},
+    mirror::{PeerMirrorRequest, PeerMirrorResponse},
     remote_log::RemoteLogChange,
     replication_messages::{
         BrokenLinks, DamagedReplica, DurableOffsets, FetchRecords, FetchedPartition, IsrRequest,
@@ -119,6 +120,8 @@ pub enum Request {
     CommitRemoteLogs(Vec<RemoteLogChange>),
     /// A step in taking or restoring a restore point.
     Backup(PeerBackupRequest),
+    /// A request about a mirror.
+    Mirror(PeerMirrorRequest),
 }
 
 /// A client's request that another node must handle.
@@ -274,6 +277,8 @@ pub enum Response {
     },
     /// The result of a step in taking or restoring a restore point.
     Backup(PeerBackupResponse),
+    /// The response to a request about a mirror.
+    Mirror(PeerMirrorResponse),
     /// The request was not executed, because the node is not the active controller.
     NotLeader {
         /// The Raft id of the active controller, if known.

@@ -7,6 +7,10 @@ use tidelog_types::{
         CopyRequest, PackRange, PeerBackupRequest, PeerBackupResponse, PointName, RestoreSource,
         RestoredOffset, RestoredOffsets,
     },
+    mirror::{
+        CopyEvent, CopyProgress, CopyReport, MirroredOffsets, PeerMirrorRequest,
+        PeerMirrorResponse, Stop, StopCause, VerifyProgress,
+    },
     remote_log::{ObjectId, RemoteLog, RemoteLogChange, RemoteRecords, SweepEpoch},
     replication_messages::{
         BrokenLinks, DamagedReplica, DurableOffsets, FetchOutcome, FetchPosition, FetchRecords,
@@ -148,6 +152,7 @@ enums! {
         51 @ 4 => AppendDeadLetters { partition, batch },
         60 @ 4 => CommitRemoteLogs(changes),
         61 @ 4 => Backup(request),
+        70 @ 4 => Mirror(request),
     }
     RpcResponse {
         1 => Response(answer),
@@ -175,6 +180,7 @@ enums! {
         51 @ 4 => DeadLettersAppended,
         60 @ 4 => RemoteLogsCommitted { results, index },
         61 @ 4 => Backup(response),
+        70 @ 4 => Mirror(response),
     }
     PeerBackupRequest {
         1 => Pause { attempt, timeout_ms },
@@ -190,6 +196,34 @@ enums! {
         2 => Copied { cuts, changes },
         3 => Loads { ready, remaining_bytes, error },
         4 => PointCreated { after, point },
+    }
+    PeerMirrorRequest {
+        1 => Operator(request),
+        2 => Report(reports),
+        3 => Progress(mirror),
+        4 => AdvanceStarts(starts),
+        5 => StoreOffsets(offsets),
+        6 => Verify { mirror, run },
+    }
+    PeerMirrorResponse {
+        1 => Done,
+        2 => Operator(response),
+        3 => Progress(partitions),
+        4 => OffsetsStored { has_moved },
+        5 => Verify(progress),
+    }
+    CopyEvent {
+        1 => Stopped(stop),
+        2 => Resumed,
+        3 => Unverified(below),
+        4 => Verified(below),
+        5 => Ended(offset),
+    }
+    StopCause {
+        1 => Recreated,
+        2 => Truncated,
+        3 => OldFormat,
+        4 => BatchTooLarge,
     }
     FetchOutcome {
         1 => Records { high_watermark, log_start_offset, batches, min_replica_offset @ 4 },
@@ -219,6 +253,14 @@ structs! {
         broken_links @ 4, is_disk_slow @ 4
     }
     BrokenLinks { outbound, inbound }
+    Stop { cause, offset }
+    CopyReport { id, leader_epoch, event }
+    CopyProgress {
+        id, log_start_offset, last_stable_offset, log_end_offset, open_transactions,
+        source_end_offset, confirmed_epoch, caught_up_ms, error
+    }
+    MirroredOffsets { group, rounds, is_initial }
+    VerifyProgress { equal, different, failed, bytes, is_finished }
     FetchRecords { broker_epoch, session, number, positions, removed, bytes_max, wait_ms }
     FetchPosition { id, leader_epoch, fetch_offset, last_fetched_epoch }
     DamagedReplica { id, is_suspect }

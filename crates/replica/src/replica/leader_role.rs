@@ -90,7 +90,7 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
         self.track_leader_append(batch, Some(marker), bytes, (now_ms, now))
     }
 
-    fn track_leader_append(
+    pub(super) fn track_leader_append(
         &mut self,
         batch: &BatchHeader,
         marker: Option<EndTxnMarker>,
@@ -204,6 +204,7 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
         offsets: &DurableOffsets,
         now: Duration,
     ) -> Result<Wakes<P, F>, FollowerError> {
+        self.extend_full_copy(follower);
         let Role::Leader(leader) = &mut self.role else { return Err(FollowerError::NotLeader) };
         leader.check_leader_epoch(offsets.leader_epoch)?;
         leader.on_durable_offsets(follower, broker_epoch, offsets, self.log_end_offset, now)?;

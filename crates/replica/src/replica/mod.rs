@@ -2,6 +2,7 @@
 
 mod follower_role;
 mod leader_role;
+mod mirrored_log;
 mod recovery;
 mod remote_state;
 mod restored_log;
@@ -13,7 +14,8 @@ use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
 use tidelog_types::{
-    BatchHeader, BrokerId, ErrorCode, LeaderEpoch, Offset, transaction_messages::EndTxnMarker,
+    BatchHeader, BrokerId, ErrorCode, LeaderEpoch, Offset, mirror::PartitionMirror,
+    transaction_messages::EndTxnMarker,
 };
 
 use self::startup_log_comparison::StartupCheck;
@@ -83,6 +85,8 @@ pub struct Replica<P, F> {
     isr_request_epoch: Option<LeaderEpoch>,
     /// Set after a restart, until the log has been validated against other replicas.
     startup_check: Option<Box<StartupCheck>>,
+    /// Set if the partition is or was mirrored.
+    mirror: Option<Box<PartitionMirror>>,
 }
 
 /// This broker's role for a partition.
@@ -117,6 +121,7 @@ impl<P, F> Default for Replica<P, F> {
             unstable: VecDeque::new(),
             isr_request_epoch: None,
             startup_check: None,
+            mirror: None,
         }
     }
 }
@@ -143,6 +148,7 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
             self.startup_check = None; // no follower log to compare with
         }
         self.role = Role::Leader(leader);
+        self.forget_source_producers();
         let advanced = self.advance_watermarks();
         assert!(
             advanced.produces.is_empty() && advanced.fetches.is_empty(),

@@ -64,6 +64,7 @@ impl<P, F> Replica<P, F> {
         self.producers.merge(snapshot.producers);
         self.producers.pin(&self.transactions);
         self.leader_epochs.prepend(&snapshot.leader_epochs, end);
+        self.forget_source_producers();
     }
 }
 

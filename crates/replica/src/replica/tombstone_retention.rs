@@ -51,6 +51,7 @@ impl<P, F> Replica<P, F> {
         now: Duration,
     ) -> bool {
         fetch_offset < tombstones_removed_below
+            && !self.follows_source_gaps(follower, fetch_offset)
             && self
                 .leader()
                 .is_none_or(|leader| leader.full_copies(now).all(|(id, _)| id != follower))

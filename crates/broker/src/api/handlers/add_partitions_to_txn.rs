@@ -171,6 +171,8 @@ fn resolve(image: &MetadataImage, name: &str, partition: i32) -> Resolved {
         return Err(ErrorCode::TopicAuthorizationFailed); // Kafka's code for this
     }
     let topic = image.topics().get(name).filter(|topic| topic.partition(partition).is_some());
+    // Clients retry this code, so an early producer waits for a mirrored topic's promotion.
+    let topic = topic.filter(|topic| !image.mirrors().is_mirrored(topic.topic_id()));
     let topic = topic.ok_or(ErrorCode::UnknownTopicOrPartition)?;
     Ok((TopicPartition { topic: topic.shared_name(), partition }, topic.topic_id()))
 }

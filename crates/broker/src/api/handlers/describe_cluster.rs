@@ -13,14 +13,14 @@ use kafka_protocol::{
 use tidelog_metadata::MetadataImage;
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::{
-    RequestError, activity_tagged_field as activity, backup_tagged_field,
+    RequestError, activity_tagged_field as activity, backup_tagged_field, mirror_tagged_field,
     node_report_tagged_field::NodeReport, request,
 };
 use tidelog_types::{ErrorCode, acl::Resource};
 
 use crate::api::{
-    backup_requests, broker::Broker, controller_reports, reachable_brokers::ReachableBrokers,
-    request_context::RequestContext,
+    backup_requests, broker::Broker, controller_reports, mirror_requests,
+    reachable_brokers::ReachableBrokers, request_context::RequestContext,
 };
 
 /// The endpoint types: clients request the brokers, or, on a controller listener, the controllers
@@ -38,6 +38,9 @@ pub(crate) fn handle(
     let request: DescribeClusterRequest = request::decode(context.version(), body)?;
     if let Some(backup) = backup_tagged_field::from_tagged_fields(&request.unknown_tagged_fields) {
         return Ok(backup_requests::respond(Arc::clone(broker), context, backup));
+    }
+    if let Some(mirror) = request.unknown_tagged_fields.get(&mirror_tagged_field::TAG) {
+        return Ok(mirror_requests::respond(Arc::clone(broker), context, mirror.clone()));
     }
     let wants_report = NodeReport::is_requested(&request.unknown_tagged_fields)
         && broker.may_list(&context, Resource::CLUSTER);

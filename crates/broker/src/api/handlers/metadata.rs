@@ -1,6 +1,7 @@
 //! Handles Metadata: topics, partition leaders and broker addresses, with automatic topic creation.
 
 use std::{
+    cell::LazyCell,
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
     time::Duration,
@@ -39,6 +40,7 @@ use crate::api::{
     reachable_brokers::ReachableBrokers,
     request_context::RequestContext,
 };
+use crate::mirror;
 
 /// The last version that omits unreachable replicas and reports an error for them.
 const REACHABLE_REPLICAS_UNTIL: i16 = 0;
@@ -220,9 +222,13 @@ fn creatable(
     let allowed = request.allow_auto_topic_creation
         && broker.effective_settings(&image).broker.auto_create_topics_enable;
     let (mut creatable, mut refused) = (Vec::new(), CreateErrors::new());
+    let reserved = LazyCell::new(|| mirror::reserved_names(&image));
     for wanted in wanted.filter(|_| allowed).into_iter().flatten() {
         let RequestedTopic::Name(name) = wanted else { continue };
         if wanted.find(&image).is_some() || !broker.may_list(context, Resource::topic(name)) {
+            continue;
+        }
+        if reserved.iter().any(|pattern| pattern.matches(name)) {
             continue;
         }
         if let Err(code) = broker.require_create(context, name) {

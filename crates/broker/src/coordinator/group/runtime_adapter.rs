@@ -107,6 +107,7 @@ impl Shard for GroupShard {
             GroupRequest::MemberHeartbeat(_, heartbeat) => Some(&heartbeat.group_id),
             GroupRequest::ShareState(request) => Some(&request.group_id),
             GroupRequest::RestoreOffsets(request) => Some(&request.group_id),
+            GroupRequest::MirrorOffsets(request) => Some(&request.group.group_id),
             GroupRequest::UpdatePattern { group_id, .. }
             | GroupRequest::ShareOffsets(group_id, _) => Some(group_id),
             _ => None,
@@ -154,6 +155,7 @@ impl Shard for GroupShard {
             | GroupRequest::ShareState(_)
             | GroupRequest::ShareOffsets(..)
             | GroupRequest::RestoreOffsets(_)
+            | GroupRequest::MirrorOffsets(_)
             | GroupRequest::Sync(_)
             | GroupRequest::Heartbeat(_)
             | GroupRequest::Leave(_)

@@ -8,7 +8,8 @@ use tidelog_base::lock;
 use tidelog_metadata::{
     MetadataDelta, MetadataImage, MinInsync, RegisterBrokerRequest, TopicDelta,
     control::features::{
-        GROUP_FEATURE, METADATA_FEATURE, REMOTE_FEATURE, SHARE_FEATURE, TRANSACTION_FEATURE,
+        GROUP_FEATURE, METADATA_FEATURE, MIRROR_FEATURE, REMOTE_FEATURE, SHARE_FEATURE,
+        TRANSACTION_FEATURE,
     },
     image::{BrokerRegistration, TopicImage},
     record::{ConfigResource, PartitionRegistration},
@@ -136,6 +137,9 @@ impl Publisher {
         if !was_registered || !delta.restored_topics.is_empty() {
             self.parts.replicas.apply_restores(self.image.backup());
         }
+        if !was_registered || !delta.mirrored_topics.is_empty() {
+            self.parts.replicas.apply_mirrors(self.image.mirrors());
+        }
         let recovered = &mut self.parts.recovered;
         self.parts.replicas.apply(specs, &removed, &mut |id| recovered.remove(&id));
         self.remove_unopened(&removed);
@@ -151,6 +155,9 @@ impl Publisher {
         }
         if !was_registered || delta.restore || has_broker_settings(delta) {
             self.parts.replicas.tiering_link().backups_changed.send_replace(());
+        }
+        if self.image.mirrors().is_in_use() || before.mirrors().is_in_use() {
+            self.parts.replicas.mirrors_changed().send_replace(());
         }
         if let Some(cluster) = &self.parts.cluster {
             cluster.published.send_replace(self.image.index());
@@ -192,7 +199,7 @@ impl Publisher {
                 "transactions are now enabled: no node can be downgraded to a release without them"
             );
         }
-        for feature in [GROUP_FEATURE, SHARE_FEATURE, REMOTE_FEATURE] {
+        for feature in [GROUP_FEATURE, SHARE_FEATURE, REMOTE_FEATURE, MIRROR_FEATURE] {
             if before.features().level(feature) == 0 && self.image.features().level(feature) > 0 {
                 info!(
                     feature,
@@ -340,9 +347,9 @@ impl Publisher {
             let Some(topic) = self.image.topics().get(name) else { continue };
             specs.insert(topic.topic_id(), self.spec(topic));
         }
-        let restored =
-            delta.restored_topics.iter().filter_map(|id| self.image.topics().get_by_id(*id));
-        specs.extend(restored.map(|topic| (topic.topic_id(), self.spec(topic))));
+        let others = delta.restored_topics.iter().chain(&delta.mirrored_topics);
+        let others = others.filter_map(|id| self.image.topics().get_by_id(*id));
+        specs.extend(others.map(|topic| (topic.topic_id(), self.spec(topic))));
         (specs.into_values().collect(), removed)
     }
 
@@ -357,9 +364,16 @@ impl Publisher {
             error!(topic = topic.name(), %error, "a stored setting is unknown to this release");
             self.topic_defaults.clone()
         });
-        // Old records would otherwise expire before anyone could read them or raise the limit.
-        if self.image.backup().topic(topic.topic_id()).is_some() {
+        // Restored records would expire before anyone could read them or raise the limit. A
+        // mirror's log start follows the source's.
+        let is_mirrored = self.image.mirrors().is_mirrored(topic.topic_id());
+        if is_mirrored || self.image.backup().topic(topic.topic_id()).is_some() {
             let is_uploaded = !settings.remote_log_copy_disable;
+            if is_mirrored {
+                settings.local_retention_bytes =
+                    if is_uploaded { settings.effective_local_retention_bytes() } else { -1 };
+                settings.retention_bytes = -1;
+            }
             settings.local_retention_ms =
                 if is_uploaded { settings.effective_local_retention_ms() } else { -1 };
             settings.retention_ms = -1;

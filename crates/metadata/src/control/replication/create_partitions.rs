@@ -53,6 +53,11 @@ impl Controller {
         for topic in topics {
             let result = match occurrences.remove(topic.name.as_str()) {
                 None => continue, // the first occurrence has the result
+                Some(1) if self.is_mirrored(&topic.name) => Err(ControllerError::PolicyViolation(
+                    "A mirrored topic gets its partitions from the source. Add them there, or \
+                     promote the topic first."
+                        .to_owned(),
+                )),
                 Some(1) => self.add_partitions(topic, &mut usage, &mut records),
                 Some(_) => Err(invalid_request("Duplicate topic name.")),
             };
@@ -66,7 +71,7 @@ impl Controller {
 
     /// Adds the records for one topic's new partitions. `records` holds only partition records, so
     /// its length is the request's partition count so far.
-    fn add_partitions(
+    pub(in crate::control) fn add_partitions(
         &self,
         request: &CreatePartitions,
         usage: &mut Usage,
@@ -94,6 +99,11 @@ impl Controller {
             records.push(MetadataRecord::Partition { topic_id, partition, registration });
         }
         Ok(())
+    }
+
+    fn is_mirrored(&self, name: &str) -> bool {
+        let topic = self.image.topics().get(name);
+        topic.is_some_and(|topic| self.image.mirrors().is_mirrored(topic.topic_id()))
     }
 
     fn place_more(

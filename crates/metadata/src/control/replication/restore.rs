@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tidelog_types::{
     BrokerEpoch, BrokerId, LeaderEpoch, ProducerId, TopicId, TopicIdPartition, Uuid,
     backup::RestoreSource,
+    mirror::CutOver,
     remote_log::{RemoteLog, SweepEpoch},
 };
 
@@ -16,11 +17,12 @@ use crate::{
     PRODUCER_ID_JUMP, StoreState,
     control::{
         configs::topic_config_records,
-        features::{GROUP_FEATURE, REMOTE_FEATURE, SECURITY_FEATURE},
+        features::{GROUP_FEATURE, MIRROR_FEATURE, REMOTE_FEATURE, SECURITY_FEATURE},
         limits::Usage,
     },
     image::{
         backup::{PreparedCommit, Restore, RestorePhase, RestoredTopic},
+        mirrors::{MirroredPartition, MirroredTopic},
         remote::enables_tiering,
     },
     record::{ConfigResource, PartitionRegistration},
@@ -58,6 +60,9 @@ pub struct TopicToRestore {
     pub remote_logs: Vec<Option<RemoteLog>>,
     /// The transactions that commit.
     pub commits: Vec<PreparedCommit>,
+    /// Its state if it is or was mirrored, with the cut-overs that its partitions keep. The others
+    /// are promoted once they are loaded.
+    pub mirrored: Option<(MirroredTopic, Vec<Option<CutOver>>)>,
 }
 
 impl MetadataImage {
@@ -212,7 +217,10 @@ impl Controller {
                 records.extend(missing.map(|(id, log)| MetadataRecord::RemoteLog { id, log }));
             }
         }
-        to_result(Ok(records))
+        match records.iter().any(MetadataRecord::is_mirror_record) {
+            true => to_result(self.behind_feature(MIRROR_FEATURE, "Mirrored topics", records)),
+            false => to_result(Ok(records)),
+        }
     }
 
     /// Plans the end of these topics' loading, and the suspension of their retention until a time.
@@ -268,6 +276,13 @@ impl Controller {
         let (source_id, commits) = (*source_id, topic.commits.clone());
         let state = Some(RestoredTopic { source_id, commits, retained_until_ms: None });
         records.push(MetadataRecord::RestoredTopic { topic_id, state });
+        if let Some((topic, cut_overs)) = &topic.mirrored {
+            records.push(MetadataRecord::MirroredTopic { topic_id, topic: topic.clone() });
+            for (id, &cut_over) in topic.partition_ids(topic_id).zip(cut_overs) {
+                let state = MirroredPartition { cut_over, ..MirroredPartition::default() };
+                records.push(MetadataRecord::MirroredPartition { id, state });
+            }
+        }
         Ok(topic_id)
     }
 }

@@ -155,6 +155,10 @@ impl Fetch {
         if partition.is_end_unknown() {
             return failed(error_codes::read(&ReadError::Suspect));
         }
+        // A consumer that has moved early must wait for the copy, and not reset its offset.
+        if request.fetch_offset > view.log_end_offset && partition.is_mirrored() {
+            return failed(ErrorCode::OffsetNotAvailable);
+        }
         match diverging(partition, request) {
             Ok(None) => {}
             Ok(Some(end)) => {

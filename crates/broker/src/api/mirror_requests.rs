@@ -1,0 +1,127 @@
+//! Authorizes and audits the requests of `tidelog mirror`, which the active controller executes.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use kafka_protocol::messages::DescribeClusterResponse;
+use tidelog_metadata::control::features::MIRROR_FEATURE;
+use tidelog_net::request_handler_trait::Handled;
+use tidelog_protocol::mirror_tagged_field::{
+    MirrorReport, MirrorRequest, MirrorResponse, TAG, decode, encode,
+};
+use tidelog_types::{
+    ErrorCode,
+    acl::{AclOperation, Resource},
+    mirror::{PeerMirrorRequest, PeerMirrorResponse},
+};
+
+use super::{
+    broker::Broker,
+    pending_reply::respond_with,
+    request_context::{RequestContext, message},
+};
+use crate::backup::{Rejection, rejection};
+
+/// How long the controller may take. It may have to wait for the source.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(25);
+/// The same for a description, for which `status` and the console wait.
+const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Responds to a DescribeCluster request that carries a [`MirrorRequest`].
+pub(super) fn respond(broker: Arc<Broker>, context: RequestContext, request: Bytes) -> Handled {
+    respond_with(async move {
+        let mut response = DescribeClusterResponse::default();
+        // In a task of its own, so that the audit log has the change even if the client leaves.
+        let executed =
+            tokio::spawn(Box::pin(execute(Arc::clone(&broker), context.clone(), request)));
+        match executed.await.unwrap_or_else(|_| Err(rejection(ErrorCode::RequestTimedOut))) {
+            Ok(result) => response.unknown_tagged_fields = [(TAG, encode(&result))].into(),
+            Err((code, text)) => {
+                response.error_code = context.error(&broker.metrics, code);
+                response.error_message = Some(message(text));
+            }
+        }
+        context.encode(&broker.metrics, &response)
+    })
+}
+
+async fn execute(
+    broker: Arc<Broker>,
+    context: RequestContext,
+    encoded: Bytes,
+) -> Result<MirrorResponse, Rejection> {
+    let unknown = || (ErrorCode::InvalidRequest, "this node doesn't know that request".to_owned());
+    let request: MirrorRequest = decode(&encoded).ok_or_else(unknown)?;
+    let (operation, limit) = match request {
+        MirrorRequest::Describe { .. } => (AclOperation::Describe, DESCRIBE_TIMEOUT),
+        _ => (AclOperation::Alter, COMMAND_TIMEOUT),
+    };
+    if !broker.authorize(&context, operation, Resource::CLUSTER) {
+        return Err(rejection(ErrorCode::ClusterAuthorizationFailed));
+    }
+    let image = broker.image.load_full();
+    if matches!(request, MirrorRequest::Describe { name: None, .. }) && !image.mirrors().is_in_use()
+    {
+        return Ok(MirrorResponse::default());
+    }
+    // The controller may be of a release that lacks the requests.
+    if let Some(node) = image.broker_without(MIRROR_FEATURE) {
+        return Err((ErrorCode::InvalidRequest, format!("node {node} must be upgraded first")));
+    }
+    let sent = broker.mirrors.send_to_controller(PeerMirrorRequest::Operator(encoded), limit).await;
+    let mut result = sent.and_then(|response| match response {
+        PeerMirrorResponse::Operator(response) => decode(&response).ok_or_else(unknown),
+        _ => Err(rejection(ErrorCode::UnknownServerError)),
+    });
+    audit(&broker, &context, &request, &result);
+    if let Ok(response) = &mut result {
+        let may_see = |topic: &str| broker.may_list(&context, Resource::topic(topic));
+        response.mirrors.iter_mut().for_each(|mirror| hide_topics(mirror, may_see));
+    }
+    result
+}
+
+fn audit(
+    broker: &Broker,
+    context: &RequestContext,
+    request: &MirrorRequest,
+    result: &Result<MirrorResponse, Rejection>,
+) {
+    let promotion = result.as_ref().ok().and_then(|response| response.promotion.as_ref());
+    let description = match request {
+        MirrorRequest::Create { definition, validate_only: false } => {
+            let acls = if definition.copies_acls { ", with ACLs and quotas" } else { "" };
+            format!("create the mirror {} of topics {}{acls}", definition.name, definition.pattern)
+        }
+        MirrorRequest::Promote { name, topics, force, validate_only: false }
+            if promotion.is_none_or(|promotion| promotion.waits_for.is_none()) =>
+        {
+            let (topics, how) = (topics.as_deref(), if *force { " by force" } else { "" });
+            format!("promote topics {} of the mirror {name}{how}", topics.unwrap_or(".*"))
+        }
+        MirrorRequest::Delete { name, validate_only: false } => format!("delete the mirror {name}"),
+        _ => return,
+    };
+    let code = match result {
+        Ok(_) => Some(ErrorCode::None),
+        Err((ErrorCode::RequestTimedOut, _)) => None, // it may still take effect
+        Err((code, _)) => Some(*code),
+    };
+    let address = context.client_address().ip();
+    broker.audit.change(&context.principal, address, "DescribeCluster", &description, code);
+}
+
+/// Removes the names of the topics that the user may not describe.
+fn hide_topics(mirror: &mut MirrorReport, may_see: impl Fn(&str) -> bool) {
+    const HIDDEN: &str = "a topic that you may not describe";
+    let count = mirror.topics.len();
+    mirror.topics.retain(|topic| may_see(&topic.name));
+    if mirror.topics.len() < count {
+        mirror.round_waits_for = mirror.round_waits_for.as_ref().map(|_| HIDDEN.to_owned());
+    }
+    for problem in &mut mirror.problems {
+        if problem.topic.take_if(|topic| !may_see(topic)).is_some() {
+            problem.detail = HIDDEN.to_owned();
+        }
+    }
+}

@@ -1,0 +1,251 @@
+//! Compares one partition's log with the source's, between their common start and stable offset.
+//!
+//! Both sides compact on their own, so a compacted topic is compared by each key's last committed
+//! value. Other topics are compared batch by batch.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
+    ops::RangeInclusive,
+    time::Duration,
+};
+
+use tidelog_protocol::record_iterator::Records;
+use tidelog_types::{
+    Entry, LeaderEpoch, Offset,
+    transaction_messages::{EndTxnMarker, TransactionResult},
+};
+use tokio::time::sleep;
+
+use super::{
+    Mirrors, Source, SourceFetch, SourceFetchResult, SourceOffsetKind, SourcePartition,
+    SourceRecords,
+    source_batches::{self, Unusable},
+    verify::ComparisonSlot,
+};
+use crate::{
+    common::{decompression_limits::DECOMPRESSED_BYTES_MAX, spawn_blocking::spawn_blocking},
+    partition::{Partition, batch_reads::has_records_to_consume},
+};
+
+/// The attempts for one partition, and for one read that returns nothing.
+pub(super) const ATTEMPTS: u32 = 3;
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(200);
+const PAGE_BYTES: usize = 512 << 10;
+/// The memory of one key in the map of latest values.
+const KEY_BYTES: i64 = 128;
+
+/// The two logs of one partition.
+pub(super) struct Logs<'a> {
+    pub mirrors: &'a Mirrors,
+    pub slot: &'a ComparisonSlot,
+    pub session: &'a mut dyn Source,
+    pub source: SourcePartition,
+    pub own: &'a Partition,
+    /// The offset at which the comparison ends. It only ever falls.
+    pub end: Offset,
+    /// The highest log start offset that either side has shown.
+    pub start: Offset,
+}
+
+/// Consecutive batches of one log, each with whether a `read_committed` consumer gets its records.
+#[derive(Default)]
+struct Page {
+    batches: Vec<(Entry, bool)>,
+    next: Offset,
+    stable_end: Offset,
+}
+
+/// The offset of a key's latest record in one log, and a hash of its value.
+type Latest = Option<(Offset, Option<u64>)>;
+
+/// The first difference, if there is one, or the reason why the logs could not be compared.
+type Outcome = Result<Option<String>, String>;
+
+impl Logs<'_> {
+    pub async fn compare_batches(&mut self) -> Outcome {
+        let mut from = self.own.log_start_offset();
+        while from < self.end {
+            let theirs = self.read_source(from).await?;
+            self.end = self.end.min(theirs.stable_end);
+            let (mut ours, mut next) = (Vec::new(), from);
+            while next < theirs.next.min(self.end) {
+                let page = self.read_own(next).await?;
+                self.end = self.end.min(page.stable_end);
+                ours.extend(page.batches.iter().map(|(entry, _)| entry.batch_header()));
+                next = page.next;
+            }
+            let offsets = from.max(self.start)..theirs.next.min(self.end);
+            let theirs_next = theirs.next;
+            let theirs = theirs.batches.iter().map(|(entry, _)| entry.batch_header());
+            let [ours, theirs] = [ours, theirs.collect()].map(|headers| {
+                let shared = headers.into_iter().filter(|it| {
+                    it.records_count > 0
+                        && it.last_offset() >= offsets.start
+                        && it.base_offset < offsets.end
+                });
+                BTreeSet::from_iter(shared.map(|it| (it.base_offset, it.crc)))
+            });
+            if let Some((offset, _)) = ours.symmetric_difference(&theirs).next() {
+                return Ok(Some(format!("the batch at offset {offset} differs from the source's")));
+            }
+            from = theirs_next;
+        }
+        Ok(None)
+    }
+
+    /// Reads both logs once for each range of key hashes that fits into memory.
+    pub async fn compare_keys(&mut self) -> Outcome {
+        let memory_bytes = self.mirrors.parts.settings.broker.mirror_memory_max_bytes / 2;
+        let keys_max = usize::try_from(memory_bytes / KEY_BYTES).unwrap_or(usize::MAX);
+        let mut hashes = 0..=u64::MAX;
+        loop {
+            let mut keys: BTreeMap<u64, [Latest; 2]> = BTreeMap::new();
+            for side in 0..2 {
+                self.read_keys(side, (&mut keys, &mut hashes), keys_max).await?;
+            }
+            // A later record may have replaced the key's value in only one of the logs.
+            let is_settled = |it: &&[Latest; 2]| it.iter().flatten().all(|(at, _)| *at < self.end);
+            let value = |latest: Latest| latest.filter(|(at, _)| *at >= self.start)?.1;
+            let differing =
+                keys.values().filter(is_settled).filter(|[a, b]| value(*a) != value(*b));
+            if let Some((offset, _)) = differing.flatten().flatten().min() {
+                return Ok(Some(format!(
+                    "the key of the record at offset {offset} has another last value at the source; \
+                     delete the topic here to copy it anew"
+                )));
+            }
+            let Some(next) = hashes.end().checked_add(1) else { return Ok(None) };
+            hashes = next..=u64::MAX;
+        }
+    }
+
+    /// Reads one log until it reaches the moving end. Only there does it show each key that
+    /// compaction has removed meanwhile.
+    async fn read_keys(
+        &mut self,
+        side: usize,
+        (keys, hashes): (&mut BTreeMap<u64, [Latest; 2]>, &mut RangeInclusive<u64>),
+        keys_max: usize,
+    ) -> Result<(), String> {
+        let mut from = self.start.max(self.own.log_start_offset());
+        loop {
+            let page =
+                if side == 0 { self.read_source(from).await? } else { self.read_own(from).await? };
+            let Page { batches, next, stable_end } = page;
+            let hashed = spawn_blocking(move || hash_records(&batches, from)).await;
+            for (key, offset, value) in hashed.map_err(|error| error.to_string())?? {
+                if hashes.contains(&key) {
+                    keys.entry(key).or_default()[side] = Some((offset, value));
+                }
+            }
+            while keys.len() > keys_max {
+                *hashes = *hashes.start()..=hashes.start().midpoint(*hashes.end());
+                keys.split_off(&(hashes.end() + 1));
+            }
+            if next >= stable_end {
+                self.end = self.end.min(stable_end);
+                return Ok(());
+            }
+            from = next;
+        }
+    }
+
+    async fn read_source(&mut self, from: Offset) -> Result<Page, String> {
+        let mut attempts = 0;
+        loop {
+            self.mirrors.await_quota().await;
+            let from = from.max(self.start);
+            let partitions = vec![(self.source.clone(), from)];
+            let (bytes_max, wait) = (PAGE_BYTES, Duration::ZERO);
+            let request = SourceFetch { partitions, bytes_max, wait, is_read_committed: true };
+            match self.mirrors.fetch_within_quota(self.session, request).await?.pop() {
+                Some(SourceFetchResult::Records(records)) => {
+                    self.slot.update(|progress| progress.bytes += records.batches.len() as u64);
+                    self.start = self.start.max(records.log_start_offset);
+                    let page = source_page(&records, from)?;
+                    attempts += 1;
+                    // A log may end in a gap, but a slow read returns nothing too.
+                    if !page.batches.is_empty() || from >= page.stable_end || attempts >= ATTEMPTS {
+                        return Ok(page);
+                    }
+                }
+                Some(SourceFetchResult::OutOfRange) => {
+                    let starts =
+                        self.session.offsets(SourceOffsetKind::Start, vec![self.source.clone()]);
+                    let start = starts.await?.pop().transpose()?.filter(|start| *start > from);
+                    self.start = start.ok_or_else(|| format!("the source lacks offset {from}"))?;
+                }
+                Some(SourceFetchResult::Failed(error)) => return Err(error.0),
+                Some(SourceFetchResult::Omitted) | None => sleep(RETRY_DELAY).await,
+            }
+        }
+    }
+
+    async fn read_own(&mut self, from: Offset) -> Result<Page, String> {
+        let unreadable =
+            |error: &dyn std::error::Error| format!("cannot read the log here: {error}");
+        let offsets = self.own.offsets(LeaderEpoch::NONE).map_err(|error| unreadable(&error))?;
+        self.start = self.start.max(offsets.log_start_offset);
+        let (from, stable_end) = (from.max(offsets.log_start_offset), offsets.last_stable_offset);
+        let mut range = self.own.stable_range(from, stable_end).map_err(|it| unreadable(&it))?;
+        let mut disk_reads = usize::MAX;
+        let read = self.own.read_batches(from, &mut range, PAGE_BYTES, &mut disk_reads).await;
+        let entries = read.map_err(|error| unreadable(&error))?;
+        let next = entries.last().map_or(range.end_offset, |it| it.batch_header().next_offset());
+        let with_outcome = |entry: Entry| {
+            let is_committed = has_records_to_consume(&entry.batch_header(), &range.aborts);
+            (entry, is_committed)
+        };
+        if next <= from && from < stable_end {
+            return Err(format!("cannot read the log here at offset {from}"));
+        }
+        Ok(Page { batches: entries.into_iter().map(with_outcome).collect(), next, stable_end })
+    }
+}
+
+/// Decides the outcome of each batch as a consumer does.
+fn source_page(records: &SourceRecords, from: Offset) -> Result<Page, String> {
+    let (entries, unusable) = source_batches::split(records, i64::MAX);
+    let stable_end = records.last_stable_offset;
+    let next = entries.last().map_or(stable_end, |last| last.batch_header().next_offset());
+    match unusable.filter(|_| entries.is_empty()) {
+        Some(Unusable::Invalid(error)) => return Err(error.0),
+        None if next > from || entries.is_empty() => {}
+        _ => return Err(format!("cannot read the source's records at offset {from}")),
+    }
+    let mut starts = BTreeSet::from_iter(records.aborted.iter().map(|(id, first)| (*first, *id)));
+    let mut aborting = BTreeSet::new();
+    let with_outcome = |entry: Entry| {
+        let batch = entry.batch_header();
+        while starts.first().is_some_and(|(first, _)| *first <= batch.last_offset()) {
+            aborting.extend(starts.pop_first().map(|(_, producer_id)| producer_id));
+        }
+        if EndTxnMarker::in_batch(&entry).is_some_and(|it| it.result == TransactionResult::Abort) {
+            aborting.remove(&batch.producer_id);
+        }
+        let is_aborted = batch.is_transactional() && aborting.contains(&batch.producer_id);
+        (entry, !batch.is_control() && !is_aborted)
+    };
+    Ok(Page { batches: entries.into_iter().map(with_outcome).collect(), next, stable_end })
+}
+
+/// Returns the hashes of the committed records' keys and values, with their offsets.
+fn hash_records(
+    batches: &[(Entry, bool)],
+    from: Offset,
+) -> Result<Vec<(u64, Offset, Option<u64>)>, String> {
+    let (hasher, mut hashes) = (BuildHasherDefault::<DefaultHasher>::default(), Vec::new());
+    for (entry, _) in batches.iter().filter(|(_, is_committed)| *is_committed) {
+        let offset = entry.batch_header().base_offset;
+        let unreadable = |error| format!("cannot decode the batch at offset {offset}: {error}");
+        for record in Records::open(entry, DECOMPRESSED_BYTES_MAX).map_err(unreadable)?.keyed() {
+            let record = record.map_err(unreadable)?;
+            if let Some(key) = record.key.filter(|_| record.info.offset >= from) {
+                let value = record.value.map(|value| hasher.hash_one(value));
+                hashes.push((hasher.hash_one(key), record.info.offset, value));
+            }
+        }
+    }
+    Ok(hashes)
+}

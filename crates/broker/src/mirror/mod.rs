@@ -1,0 +1,295 @@
+//! Mirrors, which copy topics from another cluster with the same offsets, and their promotion.
+//!
+//! Each leader fetches its partitions from the source (`fetcher`, `partition_copy`). The active
+//! controller copies topics, settings, ACLs and group offsets in `rounds`, and executes the
+//! operator's `commands`. After a promotion has begun, each leader reports its `cut_over`.
+//!
+//! Architecture invariants:
+//! * Without a mirror or a promotion, no task of this folder runs a timer.
+//! * The log end is a leader's only position. A mirror never truncates, and never writes to its
+//!   source.
+//! * A group gets an offset only once all records that the source had at that time are stable here.
+
+mod access;
+mod commands;
+mod cut_over;
+mod fetcher;
+mod group_offsets;
+mod log_comparison;
+mod partition_copy;
+mod report;
+mod rounds;
+mod snapshot;
+mod source;
+mod source_batches;
+mod topics;
+mod verify;
+
+use std::{
+    collections::BTreeMap,
+    future::poll_fn,
+    sync::{Arc, Mutex},
+    time::{Duration, Instant},
+};
+
+use arc_swap::ArcSwap;
+use futures_util::future::join_all;
+use tidelog_base::lock;
+use tidelog_coordinator::{GroupRequest, GroupResponse};
+use tidelog_metadata::{Controller, ControllerResult, MetadataImage, control::mirrors::MirrorPlan};
+use tidelog_peers::{Request, Response, RpcError};
+use tidelog_protocol::mirror_tagged_field::MirrorReport;
+use tidelog_types::{
+    BrokerId, Clock, Entry, ErrorCode, TopicIdPartition,
+    mirror::{CopyReport, PeerMirrorRequest, PeerMirrorResponse},
+};
+use tidelog_wal::{Reservation, ReserveTicket, StorageError, Wal};
+use tokio::{
+    runtime::Handle,
+    sync::{Notify, watch},
+    task::{AbortHandle, JoinSet},
+    time::timeout,
+};
+
+pub use self::source::{
+    Source, SourceAccess, SourceError, SourceFetch, SourceFetchResult, SourceFuture, SourceGroup,
+    SourceGroupOffset, SourceLeadership, SourceListing, SourceOffsetKind, SourcePartition,
+    SourceRecords, SourceTopic, Sources,
+};
+pub(crate) use self::topics::reserved_names;
+use crate::{
+    backup::{Rejection, rejection},
+    config::NodeSettings,
+    coordinator::runtime::command_queue::CoordinatorHandle,
+    lifecycle::Cluster,
+    metadata::controller_handle::ControllerHandle,
+    metrics::BrokerMetrics,
+    partition::replica_manager::ReplicaManager,
+};
+
+/// How long another node may take to respond.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The most reports, ACLs or quotas in one plan of the controller.
+const PLAN_ITEMS_MAX: usize = 1000;
+
+/// One node's part in the cluster's mirrors.
+pub(crate) struct Mirrors {
+    parts: MirrorParts,
+    running: Mutex<BTreeMap<String, Arc<RunningMirror>>>,
+}
+
+/// The broker components that mirrors use.
+pub(crate) struct MirrorParts {
+    pub me: BrokerId,
+    pub sources: Arc<dyn Sources>,
+    pub image: Arc<ArcSwap<MetadataImage>>,
+    pub replicas: Arc<ReplicaManager>,
+    pub wal: Wal,
+    pub clock: Arc<dyn Clock>,
+    pub metrics: Arc<BrokerMetrics>,
+    pub settings: Arc<NodeSettings>,
+    pub controller: ControllerHandle,
+    /// `None` on a standalone node.
+    pub cluster: Option<Arc<Cluster>>,
+    pub groups: CoordinatorHandle<GroupRequest, GroupResponse>,
+}
+
+/// The tasks of mirrors. They end when this is dropped.
+pub(crate) struct MirrorTasks([AbortHandle; 2]);
+
+/// What one mirror's tasks on this node share with requests.
+#[derive(Default)]
+struct RunningMirror {
+    name: String,
+    /// The partitions that this node leads and copies.
+    copies: Mutex<BTreeMap<TopicIdPartition, Arc<partition_copy::PartitionCopy>>>,
+    /// The result of the last cycle, while this node is the active controller.
+    status: watch::Sender<Arc<rounds::RoundStatus>>,
+    /// Starts the next cycle at once, because a promotion waits.
+    hurry: Notify,
+    /// The report behind the metrics, while this node is the active controller.
+    exported: Mutex<Option<MirrorReport>>,
+    comparison: verify::ComparisonSlot,
+}
+
+impl Mirrors {
+    /// Spawns the tasks on the runtime that serves clients.
+    pub fn start(parts: MirrorParts, runtime: &Handle) -> (Arc<Mirrors>, MirrorTasks) {
+        let mirrors = Arc::new(Mirrors { parts, running: Mutex::default() });
+        let tasks = [
+            runtime.spawn(Arc::clone(&mirrors).run()),
+            runtime.spawn(cut_over::run(Arc::clone(&mirrors))),
+        ];
+        (mirrors, MirrorTasks(tasks.map(|task| task.abort_handle())))
+    }
+
+    /// Serves the request of another node, or of this one.
+    pub async fn serve(&self, request: PeerMirrorRequest) -> Result<PeerMirrorResponse, Rejection> {
+        match request {
+            PeerMirrorRequest::Operator(request) => {
+                Box::pin(self.execute(&request)).await.map(PeerMirrorResponse::Operator)
+            }
+            PeerMirrorRequest::Report(reports) => {
+                self.commit(move |controller| Ok(controller.store_copy_reports(&reports))).await?;
+                Ok(PeerMirrorResponse::Done)
+            }
+            PeerMirrorRequest::Progress(mirror) => {
+                let copies = self.running(&mirror).map(|it| lock(&it.copies).clone());
+                let copies = copies.into_iter().flat_map(BTreeMap::into_values);
+                Ok(PeerMirrorResponse::Progress(copies.filter_map(|it| it.progress()).collect()))
+            }
+            PeerMirrorRequest::AdvanceStarts(starts) => {
+                let topics = self.parts.replicas.topics();
+                for (id, start) in starts {
+                    let partition = topics.with_id(id.topic_id).and_then(|it| it.log(id.partition));
+                    partition.inspect(|partition| partition.follow_source_start(start));
+                }
+                Ok(PeerMirrorResponse::Done)
+            }
+            PeerMirrorRequest::StoreOffsets(offsets) => self.store_offsets(offsets).await,
+            PeerMirrorRequest::Verify { mirror, run } => {
+                self.running(&mirror)?.comparison.poll(run).map(PeerMirrorResponse::Verify)
+            }
+        }
+    }
+
+    /// Sends a request that may be repeated to the active controller.
+    pub async fn send_to_controller(
+        &self,
+        request: PeerMirrorRequest,
+        limit: Duration,
+    ) -> Result<PeerMirrorResponse, Rejection> {
+        let Some(cluster) = &self.parts.cluster else { return self.serve_in(request, limit).await };
+        let deadline = Instant::now() + limit;
+        to_result(cluster.peers.send_to_controller(Request::Mirror(request), deadline).await)
+    }
+
+    /// Keeps one set of tasks running for each mirror. Never returns.
+    async fn run(self: Arc<Mirrors>) {
+        let mut changes = self.parts.replicas.mirrors_changed().subscribe();
+        let mut tasks: BTreeMap<String, JoinSet<()>> = BTreeMap::new();
+        loop {
+            let (image, before) = (self.parts.image.load_full(), tasks.len());
+            tasks.retain(|name, _| image.mirrors().get(name).is_some());
+            if tasks.len() < before {
+                lock(&self.running).retain(|name, _| image.mirrors().get(name).is_some());
+                self.export_metrics();
+            }
+            for running in image.mirrors().iter().filter_map(|(name, _)| self.running(name).ok()) {
+                tasks.entry(running.name.clone()).or_insert_with(|| {
+                    let mut set = JoinSet::new();
+                    set.spawn(Box::pin(fetcher::run(Arc::clone(&self), Arc::clone(&running))));
+                    set.spawn(Box::pin(rounds::run(Arc::clone(&self), Arc::clone(&running))));
+                    set.spawn(Box::pin(verify::run(Arc::clone(&self), Arc::clone(&running))));
+                    set
+                });
+            }
+            drop(image);
+            let _ = changes.changed().await; // the replica manager has the sender
+        }
+    }
+
+    fn running(&self, name: &str) -> Result<Arc<RunningMirror>, Rejection> {
+        commands::find(&self.parts.image.load(), name)?;
+        let new = || Arc::new(RunningMirror { name: name.to_owned(), ..RunningMirror::default() });
+        Ok(Arc::clone(lock(&self.running).entry(name.to_owned()).or_insert_with(new)))
+    }
+
+    /// Sends reports to the controller. A leader that doesn't find its report in the metadata
+    /// sends it again.
+    async fn report(&self, reports: &[CopyReport]) {
+        for reports in reports.chunks(PLAN_ITEMS_MAX) {
+            let request = PeerMirrorRequest::Report(reports.to_vec());
+            let _ = self.send_to_controller(request, RESPONSE_TIMEOUT).await;
+        }
+    }
+
+    async fn send(
+        &self,
+        node: BrokerId,
+        request: PeerMirrorRequest,
+    ) -> Result<PeerMirrorResponse, Rejection> {
+        match self.parts.cluster.as_ref().filter(|_| node != self.parts.me) {
+            Some(cluster) => {
+                let deadline = Instant::now() + RESPONSE_TIMEOUT;
+                to_result(cluster.peers.send(node, Request::Mirror(request), deadline).await)
+            }
+            None => self.serve_in(request, RESPONSE_TIMEOUT).await,
+        }
+    }
+
+    /// Sends a request to every node that is alive.
+    async fn broadcast(
+        &self,
+        request: PeerMirrorRequest,
+    ) -> Vec<(BrokerId, Result<PeerMirrorResponse, Rejection>)> {
+        let nodes =
+            Vec::from_iter(self.parts.image.load().cluster().alive().map(|it| it.broker_id));
+        let sent = Vec::from_iter(nodes.iter().map(|node| self.send(*node, request.clone())));
+        nodes.iter().copied().zip(join_all(sent).await).collect()
+    }
+
+    /// Serves a request of this node. The box ends the recursion of the futures' types.
+    fn serve_in(
+        &self,
+        request: PeerMirrorRequest,
+        limit: Duration,
+    ) -> futures_util::future::BoxFuture<'_, Result<PeerMirrorResponse, Rejection>> {
+        Box::pin(async move {
+            let served = timeout(limit, self.serve(request)).await;
+            served.unwrap_or_else(|_| Err(rejection(ErrorCode::RequestTimedOut)))
+        })
+    }
+
+    /// Commits a plan, if this node is the active controller. The published image then has it.
+    async fn commit(
+        &self,
+        plan: impl FnOnce(&Controller) -> MirrorPlan + Send + 'static,
+    ) -> Result<(), Rejection> {
+        let planned = self.parts.controller.plan(1, |controller| match plan(controller) {
+            Ok(records) => ControllerResult { records, response: Ok(()) },
+            Err(error) => ControllerResult::unchanged(Err(error)),
+        });
+        let response = planned.await.unwrap_or(Err(ErrorCode::NotController)).map_err(rejection)?;
+        response.map_err(|error| (error.error_code(), error.to_string()))
+    }
+
+    /// Waits until the WAL has memory for these batches.
+    async fn reserve(&self, entries: &[Entry]) -> Result<Reservation, StorageError> {
+        let (bytes, mut ticket) =
+            (entries.iter().map(Entry::memory_bytes).sum(), ReserveTicket::default());
+        poll_fn(|context| self.parts.wal.poll_reserve(&mut ticket, bytes, context.waker())).await
+    }
+
+    fn is_active_controller(&self) -> bool {
+        self.parts.cluster.as_ref().is_none_or(|cluster| cluster.is_active_controller())
+    }
+}
+
+impl MirrorTasks {
+    /// Ends the tasks, because the log is about to close.
+    pub fn stop(&self) {
+        self.0.iter().for_each(AbortHandle::abort);
+    }
+}
+
+impl Drop for MirrorTasks {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+/// Returns a partition's name for messages.
+fn name_of(image: &MetadataImage, id: TopicIdPartition) -> String {
+    let topic = image.topics().get_by_id(id.topic_id);
+    topic.map_or_else(|| id.to_string(), |topic| format!("{}-{}", topic.name(), id.partition))
+}
+
+fn to_result(response: Result<Response, RpcError>) -> Result<PeerMirrorResponse, Rejection> {
+    match response {
+        Ok(Response::Mirror(response)) => Ok(response),
+        Ok(Response::Rejected { code, message }) => Err((code, message)),
+        Ok(_) => Err(rejection(ErrorCode::UnknownServerError)),
+        Err(error) => Err((ErrorCode::RequestTimedOut, error.to_string())),
+    }
+}

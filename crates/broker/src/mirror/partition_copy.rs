@@ -1,0 +1,425 @@
+//! One leader's copy of its partition: where it fetches, and what it does with the response.
+//!
+//! A plain fetch doesn't notice that the source was truncated. So after an error, a new connection
+//! or a new leader on either side, the leader fetches its last batch again and compares it.
+
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use tidelog_base::{Backoff, lock};
+use tidelog_metadata::MetadataImage;
+use tidelog_protocol::batch_builder::empty_batch;
+use tidelog_replica::{
+    StableRange,
+    mirror_fetch::{CopyPlan, CopyVerdict, MirroredLog, SourceResponse},
+};
+use tidelog_types::{
+    BatchHeader, Entry, LeaderEpoch, Offset, TopicId,
+    mirror::{CopyEvent, CopyProgress, CopyReport, MirrorPhase, Stop, StopCause},
+};
+use tokio::{
+    task::yield_now,
+    time::{Instant, timeout},
+};
+use tracing::{error, info, warn};
+
+use super::{
+    Mirrors, RESPONSE_TIMEOUT, SourceError, SourcePartition, SourceRecords,
+    cut_over::abort_markers,
+    report::describe_stop,
+    source_batches::{self, Unusable},
+};
+use crate::partition::{AppendError, Partition};
+
+const FAILURE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
+/// The failures in a row after which the error is shown. An election causes fewer.
+const FAILURES_SHOWN_FROM: u32 = 4;
+/// The interval at which a stopped partition checks whether the cause is gone.
+const STOPPED_INTERVAL: Duration = Duration::from_secs(5);
+/// The empty responses in a row that prove that the source's log ends in a gap.
+const EMPTY_RESPONSES_MIN: u32 = 3;
+/// The size of the batches that are appended together.
+const APPEND_BYTES: usize = 1 << 20;
+
+/// The copy of a partition in one leader epoch.
+pub(super) struct PartitionCopy {
+    pub partition: Arc<Partition>,
+    pub leader_epoch: LeaderEpoch,
+    pub topic: Arc<str>,
+    pub source_id: TopicId,
+    state: Mutex<CopyState>,
+}
+
+struct CopyState {
+    /// The source's leader epoch and this log's end offset, while no error has put them in doubt.
+    confirmed: Option<(LeaderEpoch, Offset)>,
+    confirmed_epoch: LeaderEpoch,
+    source_start: Offset,
+    source_end: Option<Offset>,
+    /// The source's log start, if the copy has skipped offsets to reach it.
+    skipped_below: Offset,
+    /// A high watermark of the source that the copy has not reached yet, with its time.
+    target: Option<(Offset, i64)>,
+    caught_up_ms: i64,
+    empty_responses: u32,
+    served_at: Option<Instant>,
+    retry_at: Option<Instant>,
+    backoff: Backoff,
+    /// The number of failures in a row, and the last one's reason.
+    failures: (u32, String),
+}
+
+/// A partition in one fetch request.
+pub(super) struct Position<'a> {
+    pub copy: &'a PartitionCopy,
+    pub source: &'a SourcePartition,
+    pub fetch_offset: Offset,
+    pub served_at: Option<Instant>,
+    pub is_tiered: bool,
+    log: MirroredLog,
+    delete_retention_ms: i64,
+}
+
+/// What a response requires.
+pub(super) enum Step {
+    Append(PlannedAppend),
+    Report(Option<CopyReport>),
+    /// The fetch offset may be outside the source's log.
+    LookUpOffsets,
+}
+
+pub(super) struct PlannedAppend {
+    pub entries: Vec<Entry>,
+    /// Set if the controller must store this first.
+    pub unverified_below: Option<Offset>,
+    missed: i64,
+    source_start: Offset,
+    /// The source's high watermark, and a time before the source has read it.
+    source_end: (Offset, i64),
+}
+
+impl PartitionCopy {
+    pub fn new(
+        partition: Arc<Partition>,
+        leader_epoch: LeaderEpoch,
+        (topic, source_id): (Arc<str>, TopicId),
+        caught_up_ms: i64,
+    ) -> PartitionCopy {
+        let state = Mutex::new(CopyState {
+            confirmed: None,
+            confirmed_epoch: LeaderEpoch::NONE,
+            source_start: Offset::ZERO,
+            source_end: None,
+            skipped_below: Offset::ZERO,
+            target: None,
+            caught_up_ms,
+            empty_responses: 0,
+            served_at: None,
+            retry_at: None,
+            backoff: FAILURE_BACKOFF,
+            failures: (0, String::new()),
+        });
+        PartitionCopy { partition, leader_epoch, topic, source_id, state }
+    }
+
+    /// Returns `None` if this node no longer leads in the copy's epoch.
+    pub fn progress(&self) -> Option<CopyProgress> {
+        let offsets = self.partition.offsets(self.leader_epoch).ok()?;
+        let open_transactions = self.partition.open_transactions().len();
+        let state = lock(&self.state);
+        Some(CopyProgress {
+            id: self.partition.id(),
+            log_start_offset: offsets.log_start_offset.max(state.skipped_below),
+            last_stable_offset: offsets.last_stable_offset,
+            log_end_offset: offsets.log_end_offset,
+            open_transactions: u32::try_from(open_transactions).unwrap_or(u32::MAX),
+            source_end_offset: state.source_end,
+            confirmed_epoch: state.confirmed_epoch,
+            caught_up_ms: state.caught_up_ms,
+            error: (state.failures.0 >= FAILURES_SHOWN_FROM).then(|| state.failures.1.clone()),
+        })
+    }
+
+    /// Returns where to fetch, or `None` while the partition must wait.
+    pub async fn position<'a>(
+        &'a self,
+        mirrors: &Mirrors,
+        source: &'a SourcePartition,
+    ) -> Option<Position<'a>> {
+        let CopyState { confirmed, source_start, skipped_below, served_at, retry_at, .. } =
+            *lock(&self.state);
+        self.partition.follow_source_start(skipped_below);
+        if retry_at.is_some_and(|retry_at| Instant::now() < retry_at) {
+            return None;
+        }
+        let mut log = match self.partition.mirrored_log(self.leader_epoch, MirrorPhase::Copying) {
+            Ok(log) => log,
+            Err(error) => {
+                self.fail(cannot_append(&error));
+                return None;
+            }
+        };
+        let topic =
+            mirrors.parts.replicas.topics().with_id(self.partition.id().topic_id).cloned()?;
+        if self.partition.must_pause_copy(&topic.settings) {
+            return None;
+        }
+        log.is_compacted = topic.settings.is_compacted();
+        if confirmed != Some((source.leader_epoch, log.end_offset)) {
+            let last = self.last_batch(log.end_offset).await;
+            log.unconfirmed = last.map_err(|error| self.fail(error)).ok()?;
+        }
+        Some(Position {
+            copy: self,
+            source,
+            fetch_offset: log.fetch_offset(source_start),
+            served_at,
+            is_tiered: topic.settings.remote_storage_enable,
+            log,
+            delete_retention_ms: topic.settings.delete_retention_ms,
+        })
+    }
+
+    /// Records a failure, which delays the next fetch and puts the last batch in doubt.
+    pub fn fail(&self, reason: String) {
+        let mut state = lock(&self.state);
+        state.failures = (state.failures.0.saturating_add(1), reason);
+        state.retry_at = state.retry_at.max(Some(Instant::now() + state.backoff.delay()));
+        (state.confirmed, state.empty_responses) = (None, 0);
+    }
+
+    /// Stops the copy. Returns the report, unless the metadata has the stop already.
+    pub fn stop(&self, image: &MetadataImage, stop: Stop) -> Option<CopyReport> {
+        let mut state = lock(&self.state);
+        (state.confirmed, state.confirmed_epoch) = (None, LeaderEpoch::NONE);
+        state.retry_at = Some(Instant::now() + STOPPED_INTERVAL);
+        drop(state);
+        let stored = image.mirrors().partition(self.partition.id()).stop;
+        stored.is_none_or(|stored| stored.cause != stop.cause).then(|| {
+            let (partition, cause) = (self.partition.log().name(), describe_stop(stop));
+            error!(partition, cause, "a mirrored partition has stopped");
+            self.report(CopyEvent::Stopped(stop))
+        })
+    }
+
+    pub fn report(&self, event: CopyEvent) -> CopyReport {
+        CopyReport { id: self.partition.id(), leader_epoch: self.leader_epoch, event }
+    }
+
+    async fn last_batch(&self, end_offset: Offset) -> Result<Option<BatchHeader>, String> {
+        if end_offset <= self.partition.log_start_offset() {
+            return Ok(None);
+        }
+        let (mut range, mut reads) = (StableRange { end_offset, ..StableRange::default() }, 2);
+        let read = self.partition.read_batches(end_offset.plus(-1), &mut range, 1, &mut reads);
+        let batches = read.await.map_err(|error| format!("cannot read the last batch: {error}"))?;
+        Ok(batches.first().map(Entry::batch_header))
+    }
+}
+
+impl Position<'_> {
+    /// `is_first` says that no earlier partition of the response has records.
+    pub fn judge(
+        &self,
+        mirrors: &Mirrors,
+        records: &SourceRecords,
+        (is_first, sent_ms): (bool, i64),
+    ) -> Step {
+        let (copy, image) = (self.copy, mirrors.parts.image.load());
+        let stop = |cause, offset| Step::Report(copy.stop(&image, Stop { cause, offset }));
+        let batch_bytes_max = mirrors.parts.settings.broker.wal_file_bytes;
+        let (mut entries, unusable) = source_batches::split(records, batch_bytes_max);
+        let headers = Vec::from_iter(entries.iter().map(Entry::batch_header));
+        let is_stuck = headers.last().is_none_or(|it| it.next_offset() <= self.log.end_offset);
+        match unusable.filter(|_| is_stuck) {
+            Some(Unusable::Unsupported(cause)) => {
+                return stop(cause, self.fetch_offset.max(self.log.end_offset));
+            }
+            Some(Unusable::Invalid(error)) => {
+                copy.fail(error.0);
+                return Step::Report(None);
+            }
+            None => {}
+        }
+        let is_exhaustive = self.on_response(records, is_first);
+        // A new leader may still have what its predecessor had deleted.
+        if self.fetch_offset > self.log.fetch_offset(records.log_start_offset) {
+            return Step::Report(None);
+        }
+        let SourceRecords { log_start_offset, high_watermark, .. } = *records;
+        let response =
+            SourceResponse { log_start_offset, high_watermark, batches: &headers, is_exhaustive };
+        let plan = match self.log.judge(&response) {
+            CopyVerdict::Continues(plan) => plan,
+            CopyVerdict::Differs(offset) => return stop(StopCause::Truncated, offset),
+            CopyVerdict::Behind => return Step::LookUpOffsets,
+            CopyVerdict::Inconclusive => return Step::Report(None),
+        };
+        let id = copy.partition.id();
+        match image.mirrors().partition(id).stop {
+            Some(Stop { cause: StopCause::Truncated, offset }) if !plan.is_matched => {
+                return stop(StopCause::Truncated, offset);
+            }
+            // The response may have had no room for the batch that has stopped the copy.
+            Some(_) if is_stuck && high_watermark > self.log.end_offset => {
+                return Step::Report(None);
+            }
+            Some(_) => {
+                info!(partition = copy.partition.log().name(), "a stopped mirror continues");
+                return Step::Report(Some(copy.report(CopyEvent::Resumed)));
+            }
+            None => {}
+        }
+
+        let now_ms = mirrors.parts.clock.wall_ms();
+        let topic = image.mirrors().topic(id.topic_id);
+        let caught_up_ms = topic.map_or(i64::MIN, |topic| image.mirrors().caught_up_ms(topic));
+        let caught_up_ms = caught_up_ms.max(lock(&copy.state).caught_up_ms);
+        let is_late = now_ms.saturating_sub(caught_up_ms) >= self.delete_retention_ms;
+        let entries = self.with_fillers(&plan, entries.split_off(plan.first_new), now_ms);
+        let end = entries.last().map_or(self.log.end_offset, |it| it.batch_header().next_offset());
+        let is_doubtful = plan.is_last_gone || (plan.has_gap && is_late && self.log.is_compacted);
+        Step::Append(PlannedAppend {
+            entries,
+            unverified_below: is_doubtful.then_some(end),
+            missed: plan.missed,
+            source_start: log_start_offset,
+            source_end: (high_watermark, sent_ms),
+        })
+    }
+
+    /// Appends the batches, and records that the source continues the log.
+    pub async fn append(&self, mirrors: &Mirrors, planned: PlannedAppend) {
+        let PlannedAppend { entries, missed, source_start, source_end, .. } = planned;
+        let copy = self.copy;
+        if let Some(below) = planned.unverified_below
+            && timeout(RESPONSE_TIMEOUT, self.await_unverified(mirrors, below)).await.is_err()
+        {
+            return copy.fail("the controller has not marked the partition as unverified".into());
+        }
+        let has_records = !entries.is_empty();
+        let end = match self.append_all(mirrors, &entries).await {
+            Ok(end) => end,
+            Err(error) => return copy.fail(cannot_append(&error)),
+        };
+        if missed > 0 {
+            mirrors.parts.metrics.mirrors.missed_offsets.inc_by(missed.unsigned_abs());
+            warn!(
+                partition = copy.partition.log().name(), offsets = missed, %source_start,
+                "the source has deleted records before the mirror copied them"
+            );
+        }
+        let mut state = lock(&copy.state);
+        state.confirmed = Some((self.source.leader_epoch, end));
+        state.confirmed_epoch = self.source.leader_epoch;
+        (state.failures.0, state.backoff) = (0, FAILURE_BACKOFF);
+        if has_records {
+            state.served_at = Some(Instant::now());
+        }
+        if (self.log.end_offset.plus(1)..=end).contains(&source_start) {
+            state.skipped_below = source_start;
+        }
+        let targets = [state.target, Some(source_end)].into_iter().flatten();
+        let reached = targets.clone().filter(|(offset, _)| *offset <= end).map(|(_, ms)| ms);
+        state.caught_up_ms = reached.fold(state.caught_up_ms, i64::max);
+        state.target = targets.into_iter().find(|(offset, _)| *offset > end);
+    }
+
+    /// Acts on the source's offsets, after a fetch that may have been outside its log.
+    pub fn on_offsets(
+        &self,
+        image: &MetadataImage,
+        start: Result<Offset, SourceError>,
+        end: Result<Offset, SourceError>,
+    ) -> Option<CopyReport> {
+        let copy = self.copy;
+        match start.and_then(|start| Ok((start, end?))) {
+            Ok((_, offset)) if offset < self.log.end_offset => {
+                lock(&copy.state).source_end = Some(offset);
+                return copy.stop(image, Stop { cause: StopCause::Truncated, offset });
+            }
+            Ok((start, _)) if self.log.fetch_offset(start) != self.fetch_offset => {
+                let mut state = lock(&copy.state);
+                (state.source_start, state.confirmed) = (start, None);
+            }
+            Ok(_) => copy.fail(format!("the source doesn't serve offset {}", self.fetch_offset)),
+            Err(error) => copy.fail(error.0),
+        }
+        None
+    }
+
+    /// Records the source's offsets. Returns whether it has no batch left below its high watermark.
+    fn on_response(&self, records: &SourceRecords, is_first: bool) -> bool {
+        let mut state = lock(&self.copy.state);
+        state.source_start = records.log_start_offset;
+        state.source_end = Some(records.high_watermark);
+        let lacks_batches =
+            records.batches.is_empty() && self.fetch_offset < records.high_watermark;
+        state.empty_responses = match (lacks_batches, is_first) {
+            (true, true) => state.empty_responses.saturating_add(1),
+            (true, false) => state.empty_responses,
+            (false, _) => 0,
+        };
+        is_first && state.empty_responses >= EMPTY_RESPONSES_MIN
+    }
+
+    fn with_fillers(&self, plan: &CopyPlan, batches: Vec<Entry>, now_ms: i64) -> Vec<Entry> {
+        let mut entries = match plan.aborts {
+            0 => Vec::new(),
+            count => abort_markers(&self.copy.partition, self.log.end_offset, count, now_ms),
+        };
+        entries.extend(plan.fillers.iter().map(|offsets| {
+            let mut filler = empty_batch((offsets.end.0 - offsets.start.0) as i32);
+            filler.assign_offset_and_epoch(offsets.start, LeaderEpoch::NONE);
+            filler
+        }));
+        entries.extend(batches);
+        entries
+    }
+
+    async fn await_unverified(&self, mirrors: &Mirrors, below: Offset) {
+        let (id, image) = (self.copy.partition.id(), &mirrors.parts.image);
+        let mut changes = mirrors.parts.replicas.mirrors_changed().subscribe();
+        while image.load().mirrors().partition(id).unverified_below < Some(below) {
+            let _ = changes.changed().await; // the replica manager has the sender
+        }
+    }
+
+    /// Returns the new log end offset. The batches are copied, because a slice in the tail cache
+    /// would keep the whole response in memory.
+    async fn append_all(
+        &self,
+        mirrors: &Mirrors,
+        mut rest: &[Entry],
+    ) -> Result<Offset, AppendError> {
+        let PartitionCopy { partition, leader_epoch, .. } = self.copy;
+        let mut end = self.log.end_offset;
+        while !rest.is_empty() {
+            let mut bytes = 0;
+            let fitting = rest.iter().take_while(|entry| {
+                bytes += entry.memory_bytes();
+                bytes <= APPEND_BYTES as u64
+            });
+            let next;
+            (next, rest) = rest.split_at(fitting.count().max(1));
+            let mut reservation = mirrors.reserve(next).await?;
+            let own = |it: &Entry| Entry { records: Bytes::copy_from_slice(&it.records), ..*it };
+            let expected = (*leader_epoch, MirrorPhase::Copying, end);
+            end = partition.append_mirrored(
+                expected,
+                next.iter().map(own).collect(),
+                &mut reservation,
+            )?;
+            drop(reservation);
+            yield_now().await;
+        }
+        Ok(end)
+    }
+}
+
+fn cannot_append(error: &AppendError) -> String {
+    format!("cannot append to the partition here: {error}")
+}

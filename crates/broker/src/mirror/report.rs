@@ -1,0 +1,201 @@
+//! Describes a mirror for commands, the console and metrics, on the active controller.
+
+use std::collections::BTreeMap;
+
+use tidelog_base::lock;
+use tidelog_metadata::{MetadataImage, image::mirrors::MirroredTopic};
+use tidelog_protocol::mirror_tagged_field::{
+    MirrorDefinition, MirrorProblem, MirrorProblemKind, MirrorReport, PartitionReport, TopicReport,
+    TopicState,
+};
+use tidelog_types::{
+    TopicId, TopicIdPartition,
+    mirror::{CopyProgress, PeerMirrorRequest, PeerMirrorResponse, Stop, StopCause},
+};
+
+use super::{Mirrors, RunningMirror, commands::find, rounds::RoundStatus};
+use crate::backup::Rejection;
+
+/// The most problems of one kind in a report.
+const PROBLEMS_PER_KIND: usize = 5;
+
+/// What a report is made from.
+struct Facts<'a> {
+    image: &'a MetadataImage,
+    status: &'a RoundStatus,
+    progress: &'a BTreeMap<TopicIdPartition, CopyProgress>,
+    now_ms: i64,
+}
+
+impl Mirrors {
+    pub(super) async fn describe(
+        &self,
+        running: &RunningMirror,
+        with_partitions: bool,
+    ) -> Result<MirrorReport, Rejection> {
+        let (name, progress) = (&running.name, self.progress(&running.name).await);
+        let (image, status) = (self.parts.image.load_full(), running.status.borrow().clone());
+        let (mirror, now_ms) = (find(&image, name)?, self.parts.clock.wall_ms());
+        let facts = Facts { image: &image, status: &status, progress: &progress, now_ms };
+        let mut problems = status.problems.clone();
+        let topics = image.mirrors().topics_of(name);
+        let mut topics = Vec::from_iter(topics.map(|it| facts.topic(it, &mut problems)));
+        topics.sort_by(|a, b| a.name.cmp(&b.name));
+        if !with_partitions {
+            topics.iter_mut().for_each(|topic| topic.partitions = Vec::new());
+        }
+        problems.sort_by_key(|problem| problem.kind);
+        let by_kind = problems.chunk_by(|a, b| a.kind == b.kind);
+        Ok(MirrorReport {
+            definition: MirrorDefinition {
+                name: name.clone(),
+                pattern: mirror.pattern.clone(),
+                copies_acls: mirror.copies_acls,
+                configs: mirror.configs.clone(),
+            },
+            source_cluster_id: mirror.source_cluster_id.clone(),
+            is_promoted: mirror.is_promoted,
+            lag_records: topics.iter().fold(0, |sum, it| it.lag_records.saturating_add(sum)),
+            lag_ms: topics.iter().map(|topic| topic.lag_ms).max().unwrap_or(0),
+            round_age_ms: mirror.last_round_ms.map(|ms| distance(ms, now_ms)),
+            round_waits_for: status.waits_for.clone(),
+            problems: by_kind.flat_map(|it| it.iter().take(PROBLEMS_PER_KIND)).cloned().collect(),
+            topics,
+        })
+    }
+
+    /// Asks the leaders of a mirror's partitions how far they are.
+    pub(super) async fn progress(&self, name: &str) -> BTreeMap<TopicIdPartition, CopyProgress> {
+        let responses = self.broadcast(PeerMirrorRequest::Progress(name.to_owned())).await;
+        let (image, mut all) = (self.parts.image.load(), BTreeMap::new());
+        for (node, response) in responses {
+            let Ok(PeerMirrorResponse::Progress(partitions)) = response else { continue };
+            let leads = |it: &CopyProgress| {
+                image.topics().partition(it.id).is_some_and(|state| state.leader == Some(node))
+            };
+            all.extend(partitions.into_iter().filter(leads).map(|it| (it.id, it)));
+        }
+        all
+    }
+
+    pub(super) fn export_metrics(&self) {
+        let (image, now_ms) = (self.parts.image.load(), self.parts.clock.wall_ms());
+        let running = lock(&self.running);
+        let reports = Vec::from_iter(running.values().filter_map(|it| lock(&it.exported).clone()));
+        let series = |value: &dyn Fn(&MirrorReport) -> f64| {
+            let copying = reports.iter().filter(|report| !report.is_promoted);
+            Vec::from_iter(copying.map(|it| ([it.definition.name.clone()], value(it))))
+        };
+        let age_ms = |report: &MirrorReport| {
+            let mirror = image.mirrors().get(&report.definition.name);
+            report.round_age_ms.or(mirror.map(|it| distance(it.created_ms, now_ms))).unwrap_or(0)
+        };
+        let metrics = &self.parts.metrics.mirrors;
+        metrics.lag_records.replace(series(&|report| report.lag_records as f64));
+        metrics.lag_seconds.replace(series(&|report| report.lag_ms as f64 / 1000.0));
+        metrics.round_age_seconds.replace(series(&|report| age_ms(report) as f64 / 1000.0));
+        metrics.problem.replace(reports.iter().flat_map(|report| {
+            MirrorProblemKind::LABELS.map(|(kind, label)| {
+                let has_kind = report.problems.iter().any(|problem| problem.kind == kind);
+                ([report.definition.name.clone(), label.to_owned()], f64::from(has_kind))
+            })
+        }));
+    }
+}
+
+impl Facts<'_> {
+    fn topic(
+        &self,
+        (topic_id, topic): (TopicId, &MirroredTopic),
+        problems: &mut Vec<MirrorProblem>,
+    ) -> TopicReport {
+        let mirrors = self.image.mirrors();
+        let name = self.image.topics().get_by_id(topic_id).map_or("", |topic| topic.name());
+        let state = match (topic.promoted_ms, mirrors.is_mirrored(topic_id)) {
+            (None, _) => TopicState::Copying,
+            (Some(_), true) => TopicState::Promoting,
+            (Some(_), false) => TopicState::Promoted,
+        };
+        let (name, partition_count) = (name.to_owned(), topic.partitions);
+        let mut report = TopicReport { name, state, partition_count, ..TopicReport::default() };
+        for id in topic.partition_ids(topic_id) {
+            let own = self.progress.get(&id);
+            let source_end = self.status.source_ends.get(&id).copied();
+            let source_end = source_end.max(own.and_then(|own| own.source_end_offset));
+            let found = self.problem_of(id).filter(|_| topic.promoted_ms.is_none());
+            if topic.promoted_ms.is_none() {
+                let caught_up_ms = own.map_or(i64::MIN, |own| own.caught_up_ms);
+                let caught_up_ms = caught_up_ms.max(mirrors.caught_up_ms(topic));
+                report.lag_ms = report.lag_ms.max(distance(caught_up_ms, self.now_ms));
+                let lag = own.zip(source_end).map_or(0, |(own, source_end)| {
+                    distance(own.log_end_offset.max(own.log_start_offset).0, source_end.0)
+                });
+                report.lag_records = report.lag_records.saturating_add(lag);
+            }
+            if let Some((kind, text)) = &found {
+                report.state = match (kind, report.state) {
+                    (MirrorProblemKind::Stopped, _) => TopicState::Stopped,
+                    (MirrorProblemKind::Unverified, TopicState::Copying) => TopicState::Unverified,
+                    (_, state) => state,
+                };
+                // A failure of the whole source would otherwise appear for each partition.
+                if !problems.iter().take(PROBLEMS_PER_KIND).any(|it| it.detail == *text) {
+                    let text = format!("{}-{}: {text}", report.name, id.partition);
+                    problems.push(problem(*kind, Some(&report.name), text));
+                }
+            }
+            report.partitions.push(PartitionReport {
+                partition: id.partition,
+                end_offset: own.map(|own| own.log_end_offset.0),
+                source_end_offset: source_end.map(|offset| offset.0),
+                cut_over_offset: mirrors.partition(id).cut_over.map(|it| it.offset.0),
+                open_transactions: own.map_or(0, |own| own.open_transactions),
+                problem: found.map(|(_, text)| text),
+            });
+        }
+        report
+    }
+
+    fn problem_of(&self, id: TopicIdPartition) -> Option<(MirrorProblemKind, String)> {
+        let stored = self.image.mirrors().partition(id);
+        let error = self.progress.get(&id).and_then(|own| own.error.clone());
+        let unverified = "compaction at the source may have removed tombstones or transaction \
+            markers before they were copied; run `tidelog mirror verify`";
+        (stored.stop.map(|stop| (MirrorProblemKind::Stopped, describe_stop(stop))))
+            .or(error.map(|text| (MirrorProblemKind::Failing, text)))
+            .or(stored.unverified_below.map(|_| (MirrorProblemKind::Unverified, unverified.into())))
+    }
+}
+
+pub(super) fn problem(
+    kind: MirrorProblemKind,
+    topic: Option<&str>,
+    detail: String,
+) -> MirrorProblem {
+    MirrorProblem { kind, topic: topic.map(str::to_owned), detail }
+}
+
+/// Says why a partition has stopped, and what to do.
+pub(super) fn describe_stop(Stop { cause, offset }: Stop) -> String {
+    let choice =
+        "promote the topic with --force to keep this copy, or delete it here to copy it anew";
+    match cause {
+        StopCause::Recreated => {
+            format!("the source's topic was deleted and created again; {choice}")
+        }
+        StopCause::Truncated => {
+            format!("the source has lost the copied records from offset {offset} on; {choice}")
+        }
+        StopCause::OldFormat => format!(
+            "the records at offset {offset} have the format of Kafka before 0.11; delete them at \
+             the source, or move the topic with MirrorMaker"
+        ),
+        StopCause::BatchTooLarge => format!(
+            "the batch at offset {offset} is larger than wal.file.bytes; raise that on every node"
+        ),
+    }
+}
+
+fn distance(from: i64, to: i64) -> u64 {
+    u64::try_from(to.saturating_sub(from)).unwrap_or(0)
+}

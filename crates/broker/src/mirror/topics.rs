@@ -1,0 +1,201 @@
+//! Creates a mirror's topics and partitions, and keeps their settings equal to the source's.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use regex::bytes::Regex;
+use tidelog_metadata::{
+    CreateTopic, EPOCH_JUMP, MetadataImage,
+    image::mirrors::{Mirror, MirroredTopic},
+};
+use tidelog_protocol::mirror_tagged_field::{MirrorProblem, MirrorProblemKind};
+use tidelog_types::{ErrorCode, LeaderEpoch, TopicSettings};
+
+use super::{Mirrors, Source, SourceError, SourceListing, SourceTopic, report::problem};
+use crate::{
+    backup::Rejection,
+    common::{concurrently::concurrently, random_uuid, topic_pattern},
+    config::{dynamic_config, topic_defaults::topic_defaults},
+};
+
+/// The beginnings of the keys of replication and tiering settings, which stay this cluster's.
+const OWN_SETTINGS: [&str; 6] =
+    ["min.insync.", "unclean.", "leader.", "follower.", "remote.", "local.retention."];
+/// The source's highest leader epoch that leaves room for this cluster's.
+const SOURCE_EPOCH_MAX: i32 = i32::MAX / 2;
+const PLANS_IN_FLIGHT: usize = 16;
+
+/// Topic settings by key.
+pub(super) type Configs = BTreeMap<String, String>;
+
+/// The names of the topics that a mirror copies.
+pub(crate) struct TopicPattern(Regex);
+
+/// Returns the patterns of the names that mirrors may yet create, so that no client takes them by
+/// auto-creation.
+pub(crate) fn reserved_names(image: &MetadataImage) -> Vec<TopicPattern> {
+    let copying = image.mirrors().iter().filter(|(_, mirror)| !mirror.is_promoted);
+    copying.filter_map(|(_, mirror)| TopicPattern::new(&mirror.pattern).ok()).collect()
+}
+
+impl TopicPattern {
+    pub(super) fn new(pattern: &str) -> Result<TopicPattern, Rejection> {
+        topic_pattern::compile(pattern)
+            .map(TopicPattern)
+            .map_err(|it| (ErrorCode::InvalidRequest, it))
+    }
+
+    pub fn matches(&self, name: &str) -> bool {
+        !name.starts_with("__") && self.0.is_match(name.as_bytes())
+    }
+}
+
+impl Mirrors {
+    /// Brings the listed topics up to date. Returns the source's settings of each, and the problems.
+    pub(super) async fn copy_topics(
+        &self,
+        source: &mut dyn Source,
+        (name, mirror): (&str, &Mirror),
+        listing: &SourceListing,
+    ) -> Result<(BTreeMap<Arc<str>, Configs>, Vec<MirrorProblem>), SourceError> {
+        let image = self.parts.image.load_full();
+        let is_promoted = |topic: &str| {
+            mirrored_by(&image, name, topic).is_some_and(|it| it.promoted_ms.is_some())
+        };
+        let names = Vec::from_iter(listing.topics.keys().filter(|it| !is_promoted(it)).cloned());
+        let configs = source.configs(names.clone()).await?;
+        let topics = Vec::from_iter(names.into_iter().zip(configs));
+        let (defaults, image) = (&self.topic_defaults(&image), &*image);
+        let copy = |index: usize| {
+            let (topic, configs) = &topics[index];
+            async move {
+                let found = listing
+                    .topic(topic)
+                    .and_then(|it| Ok((it, configs.as_ref().map_err(Clone::clone)?)));
+                let result = match found {
+                    Ok((found, configs)) => {
+                        let wanted = wanted_settings(defaults, configs, &mirror.configs);
+                        self.copy_topic(image, name, (topic, found), (defaults, wanted)).await
+                    }
+                    Err(error) => Err(error.0),
+                };
+                let kind = match mirrored_by(image, name, topic) {
+                    Some(_) => MirrorProblemKind::Failing,
+                    None => MirrorProblemKind::Missing,
+                };
+                result
+                    .err()
+                    .map(|text| problem(kind, Some(topic), format!("topic {topic}: {text}")))
+            }
+        };
+        let problems = concurrently(0..topics.len(), PLANS_IN_FLIGHT, copy).await;
+        let configs = topics.into_iter().filter_map(|(topic, it)| Some((topic, it.ok()?)));
+        Ok((configs.collect(), problems.into_iter().flatten().collect()))
+    }
+
+    pub(super) fn topic_defaults(&self, image: &MetadataImage) -> TopicSettings {
+        topic_defaults(&dynamic_config::effective(&self.parts.settings, image, self.parts.me))
+    }
+
+    async fn copy_topic(
+        &self,
+        image: &MetadataImage,
+        mirror: &str,
+        (name, source): (&str, &SourceTopic),
+        (defaults, wanted): (&TopicSettings, Configs),
+    ) -> Result<(), String> {
+        let count = i32::try_from(source.partitions.len()).unwrap_or(i32::MAX);
+        let own = defaults.with_overrides(image.configs().topic(name));
+        let changes = differences(&own.map_err(|error| error.to_string())?, wanted);
+        let Some(topic_id) = image.topics().get(name).map(|topic| topic.topic_id()) else {
+            let topic = MirroredTopic {
+                mirror: Some(mirror.to_owned()),
+                source_id: source.id,
+                first_epoch: first_epoch(source)?,
+                partitions: count,
+                created_ms: self.parts.clock.wall_ms(),
+                promoted_ms: None,
+            };
+            let configs = changes.into_iter().map(|(key, value)| (key, Some(value))).collect();
+            let request = CreateTopic { configs, ..CreateTopic::with_defaults(name) };
+            let created =
+                self.commit(|it| it.create_mirrored_topic(request, topic, &mut random_uuid));
+            return created.await.map_err(|(_, text)| format!("cannot create it here: {text}"));
+        };
+        let mirrored = mirrored_by(image, mirror, name).ok_or(
+            "another topic here has its name; delete that topic here, or this one at the source",
+        )?;
+        if mirrored.source_id != source.id {
+            return Ok(()); // its leaders stop
+        }
+        if count > mirrored.partitions {
+            let grown = self.commit(move |it| it.grow_mirrored_topic(topic_id, count)).await;
+            grown.map_err(|(_, text)| format!("cannot add partitions here: {text}"))?;
+        }
+        if !changes.is_empty() {
+            let altered =
+                self.commit(move |it| it.configure_mirrored_topic(topic_id, changes)).await;
+            altered.map_err(|(_, text)| format!("cannot copy its settings: {text}"))?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the state of the topic with this name, if it is the mirror's.
+pub(super) fn mirrored_by<'a>(
+    image: &'a MetadataImage,
+    mirror: &str,
+    topic: &str,
+) -> Option<&'a MirroredTopic> {
+    let mirrored = image.mirrors().topic(image.topics().get(topic)?.topic_id());
+    mirrored.filter(|mirrored| mirrored.mirror.as_deref() == Some(mirror))
+}
+
+/// Returns the settings that a mirrored topic should have: the source's effective values as far as
+/// they are valid here, and then the mirror's own as far as they fit.
+pub(super) fn wanted_settings(
+    defaults: &TopicSettings,
+    source: &Configs,
+    own: &Configs,
+) -> Configs {
+    let mut wanted = source.clone();
+    wanted.retain(|key, value| is_copied(key) && TopicSettings::check(key, value).is_ok());
+    let is_compacted = wanted.get("cleanup.policy").is_some_and(|it| it.contains("compact"));
+    wanted.extend(own.clone());
+    // A compacted topic can't be tiered, and local retention can't exceed the total.
+    wanted.retain(|key, _| !(is_compacted && key.starts_with("remote.")));
+    let settings = defaults.with_overrides(wanted.iter().map(|(key, it)| (&**key, &**it)));
+    if let Ok(TopicSettings { local_retention_ms, local_retention_bytes, .. }) = settings {
+        for (key, local) in [("ms", local_retention_ms), ("bytes", local_retention_bytes)] {
+            let total = format!("retention.{key}");
+            let total = wanted.get(&total).cloned().or_else(|| defaults.get(&total));
+            let total = total.and_then(|total| total.parse::<i64>().ok()).unwrap_or(-1);
+            if total >= 0 && (local == -1 || local > total) {
+                wanted.insert(format!("local.retention.{key}"), "-2".to_owned());
+            }
+        }
+    }
+    wanted
+}
+
+/// Returns whether a setting follows the source.
+pub(super) fn is_copied(key: &str) -> bool {
+    !OWN_SETTINGS.iter().any(|prefix| key.starts_with(prefix))
+}
+
+/// Returns the wanted settings whose effective value here is another one.
+fn differences(own: &TopicSettings, wanted: Configs) -> Vec<(String, String)> {
+    let differs = |(key, value): &(String, String)| {
+        let changed = own.with_overrides([(key.as_str(), value.as_str())]);
+        changed.is_ok_and(|changed| changed.get(key) != own.get(key))
+    };
+    wanted.into_iter().filter(differs).collect()
+}
+
+/// A running consumer brings the source's leader epoch. If that were above this cluster's, it would
+/// skip to the end.
+fn first_epoch(source: &SourceTopic) -> Result<LeaderEpoch, String> {
+    match source.partitions.iter().map(|it| it.leader_epoch.0).max().unwrap_or(0) {
+        highest @ ..=SOURCE_EPOCH_MAX => Ok(LeaderEpoch(highest.max(0) + EPOCH_JUMP)),
+        highest => Err(format!("its leader epoch {highest} at the source is too high to continue")),
+    }
+}

@@ -1,0 +1,219 @@
+//! Runs `tidelog mirror verify`: each node compares the partitions that it leads with the source's,
+//! for as long as the command asks for the progress.
+
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use tidelog_base::lock;
+use tidelog_protocol::mirror_tagged_field::Verification;
+use tidelog_types::{
+    ErrorCode, Offset,
+    mirror::{CopyEvent, CopyReport, PeerMirrorRequest, PeerMirrorResponse, VerifyProgress},
+};
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep},
+};
+
+use super::{
+    Mirrors, RunningMirror, Source, SourceListing,
+    commands::find,
+    log_comparison::{ATTEMPTS, Logs, RETRY_DELAY},
+    name_of,
+    snapshot::list,
+};
+use crate::{
+    backup::Rejection,
+    partition::{Partition, replica_manager::Topic},
+};
+
+/// The time without a request after which a comparison ends, and another may begin.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A session with the source, and the mirror's topics there.
+type Session = (Box<dyn Source>, SourceListing);
+
+/// The comparison that runs on this node for one mirror.
+#[derive(Default)]
+pub(super) struct ComparisonSlot {
+    current: Mutex<Option<Comparison>>,
+    started: Notify,
+}
+
+struct Comparison {
+    run: u64,
+    polled_at: Instant,
+    progress: VerifyProgress,
+}
+
+impl ComparisonSlot {
+    /// Returns the progress of a comparison, and starts it if it is new.
+    pub fn poll(&self, run: u64) -> Result<VerifyProgress, Rejection> {
+        let (mut current, polled_at) = (lock(&self.current), Instant::now());
+        match current.as_mut() {
+            Some(comparison) if comparison.run == run => {
+                comparison.polled_at = polled_at;
+                return Ok(comparison.progress.clone());
+            }
+            Some(other)
+                if !other.progress.is_finished && other.polled_at.elapsed() < IDLE_TIMEOUT =>
+            {
+                let text =
+                    "another verification is running; wait for it, or 10 s after it has ended";
+                return Err((ErrorCode::InvalidRequest, text.to_owned()));
+            }
+            Some(_) | None => {}
+        }
+        *current = Some(Comparison { run, polled_at, progress: VerifyProgress::default() });
+        self.started.notify_one();
+        Ok(VerifyProgress::default())
+    }
+
+    pub fn update(&self, change: impl FnOnce(&mut VerifyProgress)) {
+        if let Some(comparison) = lock(&self.current).as_mut() {
+            change(&mut comparison.progress);
+        }
+    }
+
+    /// Returns once no operator waits for the comparison any more.
+    async fn abandoned(&self) {
+        while lock(&self.current).take_if(|it| it.polled_at.elapsed() >= IDLE_TIMEOUT).is_none() {
+            sleep(IDLE_TIMEOUT / 10).await;
+        }
+    }
+}
+
+/// Runs one mirror's comparisons. Never returns.
+pub(super) async fn run(mirrors: Arc<Mirrors>, running: Arc<RunningMirror>) {
+    let slot = &running.comparison;
+    slot.started.notified().await;
+    loop {
+        tokio::select! {
+            biased;
+            () = slot.started.notified() => continue,
+            () = slot.abandoned() => {}
+            () = mirrors.compare_all(&running) => slot.update(|it| it.is_finished = true),
+        }
+        slot.started.notified().await;
+    }
+}
+
+impl Mirrors {
+    /// Collects the progress of all nodes.
+    pub(super) async fn verification(
+        &self,
+        name: &str,
+        run: u64,
+    ) -> Result<Verification, Rejection> {
+        let image = self.parts.image.load_full();
+        find(&image, name)?;
+        let topics = image.mirrors().topics_of(name);
+        let mut open = BTreeSet::from_iter(topics.flat_map(|(id, it)| it.partition_ids(id)));
+        let mut all =
+            Verification { partitions: open.len(), is_finished: true, ..Default::default() };
+        let request = PeerMirrorRequest::Verify { mirror: name.to_owned(), run };
+        let named = |(id, text): &(_, String)| format!("{}: {text}", name_of(&image, *id));
+        for (node, response) in self.broadcast(request).await {
+            match response {
+                Ok(PeerMirrorResponse::Verify(progress)) => {
+                    all.equal += progress.equal.iter().filter(|id| open.remove(id)).count();
+                    all.differences.extend(progress.different.iter().map(named));
+                    all.failures.extend(progress.failed.iter().map(named));
+                    for (id, _) in progress.different.iter().chain(&progress.failed) {
+                        open.remove(id);
+                    }
+                    all.bytes += progress.bytes;
+                    all.is_finished &= progress.is_finished;
+                }
+                Err(refusal @ (ErrorCode::InvalidRequest, _)) => return Err(refusal),
+                other => {
+                    all.failures.extend(other.err().map(|(_, it)| format!("node {node}: {it}")))
+                }
+            }
+        }
+        if let Some(first) = open.first().filter(|_| all.is_finished) {
+            all.failures.push(format!(
+                "no leader has compared {} partitions, such as {}; run the command again",
+                open.len(),
+                name_of(&image, *first)
+            ));
+        }
+        Ok(all)
+    }
+
+    async fn compare_all(&self, running: &RunningMirror) {
+        let (image, topics) =
+            (self.parts.image.load_full(), Arc::clone(&self.parts.replicas.topics()));
+        let (slot, mut session) = (&running.comparison, None);
+        let mut led = Vec::new();
+        for topic in
+            image.mirrors().topics_of(&running.name).filter_map(|(id, _)| topics.with_id(id))
+        {
+            let mirrored =
+                topic.leaderships().filter(|(it, _)| image.mirrors().phase(it.id()).is_some());
+            led.extend(mirrored.map(|(partition, epoch)| (topic, partition, epoch)));
+        }
+        for (topic, partition, leader_epoch) in led {
+            let (id, mut attempts) = (partition.id(), 1);
+            let result = loop {
+                match Box::pin(self.compare(running, &mut session, topic, partition)).await {
+                    Err(_) if attempts < ATTEMPTS => attempts += 1,
+                    result => break result,
+                }
+                sleep(RETRY_DELAY).await;
+            };
+            match result {
+                Ok(Ok(end)) => {
+                    if self.parts.image.load().mirrors().partition(id).unverified_below.is_some() {
+                        let event = CopyEvent::Verified(end);
+                        self.report(&[CopyReport { id, leader_epoch, event }]).await;
+                    }
+                    slot.update(|progress| progress.equal.push(id));
+                }
+                Ok(Err(difference)) => slot.update(|it| it.different.push((id, difference))),
+                Err(reason) => slot.update(|it| it.failed.push((id, reason))),
+            }
+        }
+    }
+
+    /// Returns the offset below which the logs are equal, or else their first difference. After a
+    /// failure, the next call opens a new session.
+    async fn compare(
+        &self,
+        running: &RunningMirror,
+        slot: &mut Option<Session>,
+        topic: &Topic,
+        own: &Partition,
+    ) -> Result<Result<Offset, String>, String> {
+        let (image, id) = (self.parts.image.load_full(), own.id());
+        let (mut session, listing) = match slot.take() {
+            Some(session) => session,
+            None => {
+                let mut session = self.parts.sources.open(&running.name);
+                let listing = list(&mut *session, &image, &running.name, None).await?;
+                (session, listing)
+            }
+        };
+        let mirrored = image.mirrors().topic(topic.id).ok_or("the topic was deleted")?;
+        let cut_over = image.mirrors().partition(id).cut_over;
+        let mut logs = Logs {
+            mirrors: self,
+            slot: &running.comparison,
+            session: &mut *session,
+            source: listing.partition((&topic.name, mirrored.source_id), id.partition)?,
+            own,
+            end: cut_over.map_or(Offset(i64::MAX), |cut_over| cut_over.offset),
+            start: Offset::ZERO,
+        };
+        let difference = match topic.settings.is_compacted() {
+            true => logs.compare_keys().await?,
+            false => logs.compare_batches().await?,
+        };
+        let end = logs.end;
+        *slot = Some((session, listing));
+        Ok(difference.map_or(Ok(end), Err))
+    }
+}

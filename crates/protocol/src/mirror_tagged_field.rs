@@ -1,0 +1,260 @@
+//! The requests and responses of `tidelog mirror`, sent as JSON in a tagged field of
+//! DescribeCluster.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+/// The tag of both the request and the response.
+pub const TAG: i32 = 10_003;
+
+/// An operator's request. `Describe` needs Describe on the cluster, and the others need Alter.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MirrorRequest {
+    /// Creates a mirror, and fills [`MirrorResponse::preview`]. It may be repeated.
+    Create {
+        /// The new mirror.
+        definition: MirrorDefinition,
+        /// Whether to change nothing.
+        validate_only: bool,
+    },
+    /// Fills [`MirrorResponse::mirrors`].
+    Describe {
+        /// The mirror, or `None` for all.
+        name: Option<String>,
+        /// Whether to fill [`TopicReport::partitions`].
+        with_partitions: bool,
+    },
+    /// Begins a promotion if the source allows it, and fills [`MirrorResponse::promotion`]. It may
+    /// be repeated.
+    Promote {
+        /// The mirror.
+        name: String,
+        /// A pattern for the topics. `None` promotes all, and the mirror then copies no new ones.
+        topics: Option<String>,
+        /// Whether to promote without consulting the source.
+        force: bool,
+        /// Whether to change nothing.
+        validate_only: bool,
+    },
+    /// Fills [`MirrorResponse::verification`]. The comparison ends unless the request is repeated
+    /// every few seconds.
+    Verify {
+        /// The mirror.
+        name: String,
+        /// A random id. The first request with it starts the comparison.
+        run: u64,
+    },
+    /// Deletes a mirror whose topics are all promoted or deleted.
+    Delete {
+        /// The mirror.
+        name: String,
+        /// Whether to change nothing.
+        validate_only: bool,
+    },
+}
+
+/// What a mirror copies.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct MirrorDefinition {
+    /// The name of the mirror, and of its file in `mirror.sources.dir`.
+    pub name: String,
+    /// A regular expression that a topic's whole name must match.
+    pub pattern: String,
+    /// Whether ACLs and quotas are copied. The first promotion ends that.
+    pub copies_acls: bool,
+    /// Topic settings that replace the source's.
+    pub configs: BTreeMap<String, String>,
+}
+
+/// The response to a [`MirrorRequest`]. Each request fills only its own field.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MirrorResponse {
+    /// The mirrors, by name.
+    pub mirrors: Vec<MirrorReport>,
+    /// What a new mirror copies.
+    pub preview: Option<CreatePreview>,
+    /// The state of a promotion.
+    pub promotion: Option<Promotion>,
+    /// The state of a comparison.
+    pub verification: Option<Verification>,
+}
+
+/// What a new mirror will copy.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CreatePreview {
+    /// The source's cluster id.
+    pub source_cluster_id: String,
+    /// The matching topics that the mirror's user may describe, with their partition counts.
+    pub topics: BTreeMap<String, usize>,
+    /// The number of ACLs to copy.
+    pub acls: usize,
+    /// The number of quotas to copy.
+    pub quotas: usize,
+    /// One sentence for each thing that won't arrive.
+    pub warnings: Vec<String>,
+}
+
+/// The state of one mirror.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MirrorReport {
+    /// What it copies.
+    pub definition: MirrorDefinition,
+    /// The source's cluster id.
+    pub source_cluster_id: String,
+    /// Whether all of it was promoted, so that it only watches the source for late writes.
+    pub is_promoted: bool,
+    /// The sum of its topics' lags.
+    pub lag_records: u64,
+    /// The longest of its topics' lags.
+    pub lag_ms: u64,
+    /// The age of the copied group offsets. `None` before the first round.
+    pub round_age_ms: Option<u64>,
+    /// The reason why the current round is not complete yet.
+    pub round_waits_for: Option<String>,
+    /// What an operator should look at. Only the first few of each kind are listed.
+    pub problems: Vec<MirrorProblem>,
+    /// Its topics, by name.
+    pub topics: Vec<TopicReport>,
+}
+
+/// One problem of a mirror.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MirrorProblem {
+    /// The kind, which determines the remedy.
+    pub kind: MirrorProblemKind,
+    /// The topic, unless the problem concerns the whole mirror.
+    pub topic: Option<String>,
+    /// What is wrong and where. It may quote the source.
+    pub detail: String,
+}
+
+/// The kinds of [`MirrorProblem`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MirrorProblemKind {
+    /// A partition is no longer copied. No round completes.
+    Stopped,
+    /// A topic is missing at the source, or can't be created here. No round completes.
+    Missing,
+    /// A partition may lack tombstones or markers. A planned promotion needs `verify` first.
+    Unverified,
+    /// The source has records beyond a cut-over offset.
+    SourceWritten,
+    /// Reading the source or storing its data fails, and is retried. A kind that only a later
+    /// release knows counts as this one.
+    #[serde(other)]
+    Failing,
+}
+
+/// The state of one topic of a mirror.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TopicReport {
+    /// The topic's name.
+    pub name: String,
+    /// Its state.
+    pub state: TopicState,
+    /// Its number of partitions.
+    pub partition_count: i32,
+    /// The number of offsets that are not copied yet.
+    pub lag_records: u64,
+    /// The time since the source last had no records that are still missing here.
+    pub lag_ms: u64,
+    /// Its partitions in order, if they were requested.
+    pub partitions: Vec<PartitionReport>,
+}
+
+/// The states of a mirror's topic.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TopicState {
+    /// Records are being copied.
+    #[default]
+    Copying,
+    /// Like `Copying`, but a partition needs `verify`.
+    Unverified,
+    /// At least one partition has stopped.
+    Stopped,
+    /// Some partitions have no cut-over offset yet.
+    Promoting,
+    /// Clients can write to it.
+    Promoted,
+}
+
+/// The state of one partition of a mirror.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PartitionReport {
+    /// The partition's index.
+    pub partition: i32,
+    /// The log end offset here. `None` after the promotion, or if no leader responds.
+    pub end_offset: Option<i64>,
+    /// The source's high watermark, as last seen.
+    pub source_end_offset: Option<i64>,
+    /// The offset of the first own record, after the promotion.
+    pub cut_over_offset: Option<i64>,
+    /// The number of open transactions, which a promotion would abort.
+    pub open_transactions: u32,
+    /// What is wrong with it.
+    pub problem: Option<String>,
+}
+
+/// The state of a promotion.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Promotion {
+    /// The selected topics, including those that are promoted already.
+    pub topics: Vec<String>,
+    /// The reason why nothing was promoted yet. If it is `None` and the request was not only
+    /// validated, the promotion finishes by itself.
+    pub waits_for: Option<String>,
+    /// The groups that have moved here early, and keep their own offsets.
+    pub moved_groups: Vec<String>,
+}
+
+/// The state of a comparison with the source.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Verification {
+    /// The number of the mirror's partitions.
+    pub partitions: usize,
+    /// The number of partitions that are equal.
+    pub equal: usize,
+    /// One sentence for each partition that differs.
+    pub differences: Vec<String>,
+    /// One sentence for each partition or node that could not be compared.
+    pub failures: Vec<String>,
+    /// The bytes that were read from the source.
+    pub bytes: u64,
+    /// Whether the result is final.
+    pub is_finished: bool,
+}
+
+impl MirrorProblemKind {
+    /// All kinds, with their labels in metrics.
+    pub const LABELS: [(MirrorProblemKind, &str); 5] = [
+        (MirrorProblemKind::Stopped, "stopped"),
+        (MirrorProblemKind::Missing, "missing"),
+        (MirrorProblemKind::Unverified, "unverified"),
+        (MirrorProblemKind::SourceWritten, "source_written"),
+        (MirrorProblemKind::Failing, "failing"),
+    ];
+}
+
+/// Encodes a request or a response.
+#[must_use]
+pub fn encode(message: &impl Serialize) -> Bytes {
+    serde_json::to_vec(message).expect("a mirror message must serialize to JSON").into()
+}
+
+/// Decodes a request or a response. Returns `None` if this release doesn't know it.
+#[must_use]
+pub fn decode<T: DeserializeOwned>(json: &[u8]) -> Option<T> {
+    serde_json::from_slice(json).ok()
+}

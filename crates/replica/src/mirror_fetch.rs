@@ -1,0 +1,272 @@
+//! Decides whether a source's fetch response continues a mirrored log, and what to append.
+//!
+//! A mirrored log is never truncated or reset. It skips what the source lacks, as if that had been
+//! compacted, and an empty batch stands wherever a replica can't cope with a gap.
+
+use std::ops::Range;
+
+use tidelog_types::{BatchHeader, Offset};
+
+/// The most offsets that the empty batch before the source's end covers.
+const FILLER_OFFSETS_MAX: i64 = 1024;
+
+/// The end of a mirrored log on its leader.
+#[derive(Debug, Clone, Copy)]
+pub struct MirroredLog {
+    /// The log end offset.
+    pub end_offset: Offset,
+    /// The last batch, if the source must show that it still has it.
+    pub unconfirmed: Option<BatchHeader>,
+    /// Whether the leader's epoch has no batch yet.
+    pub begins_epoch: bool,
+    /// The number of open transactions.
+    pub open_transactions: usize,
+    /// Whether the topic is compacted.
+    pub is_compacted: bool,
+}
+
+/// One partition of a source's fetch response.
+#[derive(Debug, Clone, Copy)]
+pub struct SourceResponse<'a> {
+    /// The source's log start offset.
+    pub log_start_offset: Offset,
+    /// The source's high watermark.
+    pub high_watermark: Offset,
+    /// The complete batches, with valid and ascending offsets.
+    pub batches: &'a [BatchHeader],
+    /// Whether an empty response proves that no batch is left below the high watermark. It may
+    /// otherwise be due to a size limit.
+    pub is_exhaustive: bool,
+}
+
+/// The verdict on a response.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum CopyVerdict {
+    /// The source continues the log.
+    Continues(CopyPlan),
+    /// The source has other records from this offset on.
+    Differs(Offset),
+    /// The source's high watermark is below the log end. A new leader's may be, for a moment.
+    Behind,
+    /// The response proves nothing.
+    Inconclusive,
+}
+
+/// What to append, in the order of the fields.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct CopyPlan {
+    /// The number of open transactions to abort, at the log end. Their markers may be among the
+    /// missed offsets, and their records are all below the source's log start.
+    pub aborts: usize,
+    /// The offsets of the empty batches.
+    pub fillers: Vec<Range<Offset>>,
+    /// The index of the first batch to append.
+    pub first_new: usize,
+    /// The number of offsets that the source has deleted before they were copied.
+    pub missed: i64,
+    /// Whether compaction at the source has removed records that were not copied.
+    pub has_gap: bool,
+    /// Whether the source has shown the unconfirmed batch itself.
+    pub is_matched: bool,
+    /// Whether compaction has removed the unconfirmed batch, so that nothing proves that the source
+    /// continues the log.
+    pub is_last_gone: bool,
+}
+
+impl MirroredLog {
+    /// Returns the offset to fetch from, given the source's log start offset as last seen.
+    #[must_use]
+    pub fn fetch_offset(&self, source_start: Offset) -> Offset {
+        let offset = match self.unconfirmed {
+            None => self.end_offset,
+            Some(last) if last.records_count == 0 => last.base_offset,
+            Some(last) => last.last_offset(),
+        };
+        offset.max(source_start)
+    }
+
+    /// Judges the response to a fetch from [`MirroredLog::fetch_offset`].
+    #[must_use]
+    pub fn judge(&self, response: &SourceResponse<'_>) -> CopyVerdict {
+        let first_new = response.batches.partition_point(|it| it.base_offset < self.end_offset);
+        let (known, new) = response.batches.split_at(first_new);
+        let last = self.unconfirmed.filter(|_| response.log_start_offset < self.end_offset);
+        let is_matched = last.is_some_and(|last| known.iter().any(|it| is_same(&last, it)));
+        let is_foreign =
+            |it: &&BatchHeader| it.records_count > 0 && last.is_none_or(|last| !is_same(&last, it));
+        if let Some(foreign) = known.iter().find(is_foreign) {
+            return CopyVerdict::Differs(foreign.base_offset);
+        }
+        if response.high_watermark < self.end_offset {
+            return CopyVerdict::Behind;
+        }
+        if last.is_some() && response.batches.is_empty() && !response.is_exhaustive {
+            return CopyVerdict::Inconclusive;
+        }
+        let gone = last.filter(|last| !is_matched && last.records_count > 0);
+        if let Some(last) = gone.filter(|_| !self.is_compacted) {
+            return CopyVerdict::Differs(last.base_offset);
+        }
+        let plan = self.plan_gaps(response, known, new);
+        CopyVerdict::Continues(CopyPlan {
+            first_new,
+            is_matched,
+            is_last_gone: gone.is_some(),
+            ..plan
+        })
+    }
+
+    fn plan_gaps(
+        &self,
+        response: &SourceResponse<'_>,
+        known: &[BatchHeader],
+        new: &[BatchHeader],
+    ) -> CopyPlan {
+        let SourceResponse { log_start_offset: source_start, high_watermark, .. } = *response;
+        let ends_in_gap =
+            source_start == high_watermark || (self.is_compacted && response.is_exhaustive);
+        let target = match (new.first(), known.last()) {
+            (Some(first), _) => first.base_offset,
+            (None, Some(last)) => last.next_offset(),
+            (None, None) if ends_in_gap => high_watermark,
+            (None, None) => self.end_offset,
+        };
+        let gap = (target.0 - self.end_offset.0).max(0);
+        let missed = (source_start.0 - self.end_offset.0).clamp(0, gap);
+        let aborts = self.open_transactions.min(usize::try_from(missed).unwrap_or(usize::MAX));
+        let free = self.end_offset.plus(aborts as i64)..target;
+
+        let mut fillers = Vec::new();
+        if new.is_empty() && !free.is_empty() {
+            fillers.push(free.start.max(target.plus(-FILLER_OFFSETS_MAX))..target);
+        }
+        // A follower takes an epoch's first batch for its start.
+        let first_offset = fillers.first().map_or(target, |it| it.start);
+        if self.begins_epoch && aborts == 0 && first_offset > self.end_offset {
+            fillers.insert(0, self.end_offset..self.end_offset.plus(1));
+        }
+        let has_gap = gap > missed
+            || new.iter().any(lacks_records)
+            || new.windows(2).any(|pair| pair[0].next_offset() < pair[1].base_offset);
+        // Nothing is missed by a copy that begins at the source's log start.
+        let missed = if self.end_offset == Offset::ZERO { 0 } else { missed };
+        CopyPlan { aborts, fillers, missed, has_gap, ..CopyPlan::default() }
+    }
+}
+
+/// Returns whether two headers belong to the same batch. Compaction keeps its offsets and its
+/// producer, but not its CRC.
+fn is_same(ours: &BatchHeader, theirs: &BatchHeader) -> bool {
+    let identity = |it: &BatchHeader| {
+        (it.base_offset, it.last_offset_delta, it.producer_id, it.producer_epoch, it.base_sequence)
+    };
+    let is_rewritten = |it: &BatchHeader| lacks_records(it) || it.delete_horizon_ms().is_some();
+    identity(ours) == identity(theirs)
+        && (ours.crc == theirs.crc || is_rewritten(ours) || is_rewritten(theirs))
+}
+
+fn lacks_records(batch: &BatchHeader) -> bool {
+    batch.records_count <= batch.last_offset_delta
+}
+
+#[cfg(test)]
+mod tests {
+    use tidelog_types::BATCH_HEADER_LEN;
+
+    use super::*;
+
+    /// A batch of these offsets, with this many records.
+    fn batch(offsets: Range<i64>, records_count: i32, crc: u32) -> BatchHeader {
+        BatchHeader {
+            base_offset: Offset(offsets.start),
+            last_offset_delta: (offsets.end - offsets.start - 1) as i32,
+            records_count,
+            crc,
+            ..BatchHeader::decode(&[0; BATCH_HEADER_LEN])
+        }
+    }
+
+    fn log(end: i64) -> MirroredLog {
+        MirroredLog {
+            end_offset: Offset(end),
+            unconfirmed: None,
+            begins_epoch: false,
+            open_transactions: 0,
+            is_compacted: true,
+        }
+    }
+
+    fn judge(log: MirroredLog, range: Range<i64>, batches: &[BatchHeader]) -> CopyVerdict {
+        let (log_start_offset, high_watermark) = (Offset(range.start), Offset(range.end));
+        let is_exhaustive = true;
+        log.judge(&SourceResponse { log_start_offset, high_watermark, batches, is_exhaustive })
+    }
+
+    fn fillers(ranges: &[(i64, i64)]) -> CopyPlan {
+        let fillers = ranges.iter().map(|(start, end)| Offset(*start)..Offset(*end)).collect();
+        CopyPlan { fillers, ..CopyPlan::default() }
+    }
+
+    #[test]
+    fn no_epoch_begins_and_no_log_ends_in_a_gap() {
+        let new = |end| MirroredLog { begins_epoch: true, ..log(end) };
+        let gap = |ranges| CopyPlan { has_gap: true, ..fillers(ranges) };
+        let far = 1 << 33;
+        for (log, range, batches, expected) in [
+            (new(10), 0..12, vec![batch(10..12, 2, 0)], fillers(&[])),
+            (new(10), 0..10, vec![], fillers(&[])),
+            (log(10), 0..22, vec![batch(20..22, 2, 0)], gap(&[])),
+            (new(10), 0..22, vec![batch(20..22, 2, 0)], gap(&[(10, 11)])),
+            (new(10), 0..22, vec![], gap(&[(10, 22)])),
+            (log(10), 0..13, vec![batch(10..13, 2, 0)], gap(&[])),
+            (new(0), far..far, vec![], fillers(&[(0, 1), (far - 1024, far)])),
+            (new(0), 7..9, vec![batch(5..9, 4, 0)], fillers(&[(0, 1)])),
+            (MirroredLog { is_compacted: false, ..new(10) }, 0..22, vec![], fillers(&[])),
+        ] {
+            let case = format!("{log:?} {range:?}");
+            assert_eq!(judge(log, range, &batches), CopyVerdict::Continues(expected), "{case}");
+        }
+    }
+
+    #[test]
+    fn open_transactions_abort_in_the_offsets_that_the_source_has_deleted() {
+        let log = MirroredLog { open_transactions: 2, begins_epoch: true, ..log(10) };
+        for (start, aborts) in [(20, 2), (11, 1), (10, 0)] {
+            let plan = CopyPlan { aborts, missed: start - 10, ..CopyPlan::default() };
+            let verdict = judge(log, start..30, &[batch(start..start + 1, 1, 0)]);
+            assert_eq!(verdict, CopyVerdict::Continues(plan), "from {start}");
+        }
+    }
+
+    #[test]
+    fn the_source_must_still_have_the_last_batch() {
+        let compacted = MirroredLog { unconfirmed: Some(batch(8..10, 2, 7)), ..log(10) };
+        let plain = MirroredLog { is_compacted: false, ..compacted };
+        assert_eq!(plain.fetch_offset(Offset(3)), Offset(9));
+        let matched = CopyPlan { is_matched: true, first_new: 1, ..CopyPlan::default() };
+        let gone = CopyPlan { is_last_gone: true, ..CopyPlan::default() };
+        let next = batch(10..12, 2, 0);
+        for (log, range, batches, expected) in [
+            (plain, 0..12, vec![batch(8..10, 2, 7), next], CopyVerdict::Continues(matched.clone())),
+            (compacted, 0..12, vec![batch(8..10, 1, 9)], CopyVerdict::Continues(matched)),
+            (compacted, 0..12, vec![next], CopyVerdict::Continues(gone)),
+            (plain, 10..12, vec![next], CopyVerdict::Continues(CopyPlan::default())),
+            (plain, 0..12, vec![next], CopyVerdict::Differs(Offset(8))),
+            (plain, 0..12, vec![batch(8..10, 2, 9)], CopyVerdict::Differs(Offset(8))),
+            (compacted, 0..12, vec![batch(9..12, 3, 7)], CopyVerdict::Differs(Offset(9))),
+            (plain, 0..6, vec![], CopyVerdict::Behind),
+        ] {
+            assert_eq!(judge(log, range, &batches), expected, "{batches:?}");
+        }
+    }
+
+    #[test]
+    fn an_empty_response_that_may_be_due_to_a_size_limit_proves_nothing() {
+        let (log_start_offset, high_watermark) = (Offset(0), Offset(20));
+        let empty =
+            SourceResponse { log_start_offset, high_watermark, batches: &[], is_exhaustive: false };
+        assert_eq!(log(10).judge(&empty), CopyVerdict::Continues(CopyPlan::default()));
+        let unconfirmed = MirroredLog { unconfirmed: Some(batch(8..10, 2, 7)), ..log(10) };
+        assert_eq!(unconfirmed.judge(&empty), CopyVerdict::Inconclusive);
+    }
+}
