@@ -16,7 +16,9 @@ use bytes::{Bytes, BytesMut};
 use prometheus::Registry;
 use tidelog_broker::{
     AuditSink, AuditStream, Broker, BrokerIdentity, BrokerMetrics, BrokerParts, BrokerService,
-    NodeSettings, metadata_events, random_uuid,
+    NodeSettings, metadata_events,
+    mirror::{Source, Sources},
+    random_uuid,
     remote_store::RemoteParts,
     runtime::{Builder, Runtime},
 };
@@ -134,7 +136,8 @@ impl BrokerTest {
 
     /// Starts as one node of a cluster.
     pub fn start_as(member: Member, fs: MemFileSystem, set: &[(&str, &str)]) -> BrokerTest {
-        let Member { identity, raft_id, begins: bootstrap, peers, transport, remote } = member;
+        let Member { identity, raft_id, begins: bootstrap, peers, transport, remote, sources } =
+            member;
         // A fatal error ends the process, which discards the captured output. Log past the capture.
         let errors = tracing_subscriber::fmt().with_max_level(LevelFilter::ERROR);
         let _ = errors.with_writer(std::io::stderr).try_init();
@@ -176,6 +179,7 @@ impl BrokerTest {
             on_reconfigure: Box::new(|_, _| {}),
             audit_sink: audit.clone().map(|lines| lines as Arc<dyn AuditSink>),
             remote,
+            sources,
         });
         let broker = broker.expect("a broker");
         let service = BrokerService(Arc::clone(&broker));
@@ -466,6 +470,16 @@ pub struct Member {
     pub peers: Option<Peers>,
     pub transport: Box<dyn Transport>,
     pub remote: Option<RemoteParts>,
+    pub sources: Arc<dyn Sources>,
+}
+
+/// The sources of a test without mirrors.
+pub struct NoSources;
+
+impl Sources for NoSources {
+    fn open(&self, mirror: &str) -> Box<dyn Source> {
+        panic!("the test has no source for the mirror {mirror}")
+    }
 }
 
 impl Member {
@@ -485,6 +499,7 @@ impl Member {
             peers: None,
             transport,
             remote: None,
+            sources: Arc::new(NoSources),
         }
     }
 }

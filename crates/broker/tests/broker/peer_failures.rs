@@ -35,7 +35,7 @@ use tidelog_types::{
 use tokio::runtime::{Builder, Runtime};
 
 use crate::{
-    harness::{BrokerTest, Member, decode, endpoint, is_pending, resolve, text},
+    harness::{BrokerTest, Member, NoSources, decode, endpoint, is_pending, resolve, text},
     record_helpers::{Fetch, partition_of},
     three_broker_cluster::wait_until,
 };
@@ -103,6 +103,7 @@ impl FakeCluster {
         let (nowhere, _) = ChannelTransport::new(0, 1);
         let member = Member {
             remote: None,
+            sources: Arc::new(NoSources),
             identity,
             raft_id: me.raft_id,
             begins: Bootstrap::Founder,

@@ -3,12 +3,13 @@
 use std::{
     collections::BTreeSet,
     net::TcpListener,
+    sync::Arc,
     thread,
     time::{Duration, Instant},
 };
 
 use prometheus::Registry;
-use tidelog_broker::{BrokerIdentity, random_uuid, remote_store::RemoteParts};
+use tidelog_broker::{BrokerIdentity, mirror::Sources, random_uuid, remote_store::RemoteParts};
 use tidelog_journal::env::mem::MemFileSystem;
 use tidelog_peers::{Formed, NodeInfo, PeerMetrics, Peers};
 use tidelog_protocol::kafka_protocol::messages::{
@@ -17,7 +18,7 @@ use tidelog_protocol::kafka_protocol::messages::{
 use tidelog_raft::{Bootstrap, Role};
 use tidelog_types::BrokerId;
 
-use crate::harness::{BrokerTest, Member, endpoint, text};
+use crate::harness::{BrokerTest, Member, NoSources, endpoint, text};
 
 /// Long timeouts and no leader balancing, so that a stall changes no leader or ISR. A test of a
 /// timeout overrides it.
@@ -93,13 +94,22 @@ pub fn start_three_nodes_with_store(
     settings: &[(&'static str, &'static str)],
     remote: Option<RemoteParts>,
 ) -> Vec<Node> {
+    start_three_nodes_with_sources(settings, remote, Arc::new(NoSources))
+}
+
+pub fn start_three_nodes_with_sources(
+    settings: &[(&'static str, &'static str)],
+    remote: Option<RemoteParts>,
+    sources: Arc<dyn Sources>,
+) -> Vec<Node> {
     let bind = |_| TcpListener::bind("127.0.0.1:0").expect("a free port");
     let listeners: Vec<TcpListener> = (0..3).map(bind).collect();
     let address = |listener: &TcpListener| listener.local_addr().expect("bound").to_string();
     let seeds: Vec<String> = listeners.iter().map(address).collect();
     let start = |(listener, node_id): (TcpListener, i32)| {
         let (seeds, settings, remote) = (seeds.clone(), settings.to_vec(), remote.clone());
-        thread::spawn(move || start(listener, node_id, seeds, &settings, remote))
+        let sources = Arc::clone(&sources);
+        thread::spawn(move || start(listener, node_id, seeds, &settings, remote, sources))
     };
     let starting: Vec<_> = listeners.into_iter().zip(1..).map(start).collect();
     starting.into_iter().map(|node| node.join().expect("a node")).collect()
@@ -111,6 +121,7 @@ fn start(
     seeds: Vec<String>,
     set: &[(&str, &str)],
     remote: Option<RemoteParts>,
+    sources: Arc<dyn Sources>,
 ) -> Node {
     let port = listener.local_addr().expect("bound").port();
     let (directory_id, incarnation_id) = (random_uuid(), random_uuid());
@@ -138,8 +149,15 @@ fn start(
     let node_id = BrokerId(node_id);
     let identity = BrokerIdentity { cluster_id, node_id, directory_id, incarnation_id, endpoints };
     let transport = peers.transport();
-    let member =
-        Member { identity, raft_id, begins, peers: Some(peers.clone()), transport, remote };
+    let member = Member {
+        identity,
+        raft_id,
+        begins,
+        peers: Some(peers.clone()),
+        transport,
+        remote,
+        sources,
+    };
     let node_setting = ("node.id", node_id.to_string());
     let settings = [SETTINGS, set, &[(node_setting.0, node_setting.1.as_str())]].concat();
     let test = BrokerTest::start_as(member, MemFileSystem::new(), &settings);
