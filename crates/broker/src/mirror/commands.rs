@@ -41,7 +41,8 @@ const OBSOLETE_SETTINGS: [&str; 3] = [
 ];
 
 pub(super) fn find<'a>(image: &'a MetadataImage, name: &str) -> Result<&'a Mirror, Rejection> {
-    image.mirrors().get(name).ok_or_else(|| refused(unknown_mirror(name)))
+    let unknown = || (ErrorCode::ResourceNotFound, unknown_mirror(name).to_string());
+    image.mirrors().get(name).ok_or_else(unknown)
 }
 
 impl Mirrors {
@@ -68,6 +69,7 @@ impl Mirrors {
                 response.verification = Some(self.verification(&name, run).await?);
             }
             MirrorRequest::Delete { name, validate_only } => {
+                find(&self.parts.image.load(), &name)?;
                 let mirror = name.clone();
                 self.commit_unless(validate_only, move |it| it.delete_mirror(&mirror)).await?;
                 if !validate_only {
