@@ -20,6 +20,7 @@ pub mod consume;
 pub mod group;
 pub mod log_dirs;
 pub mod metadata_level;
+pub mod mirror;
 pub mod name_suggestions;
 pub mod offset_argument;
 pub mod offset_lookup;

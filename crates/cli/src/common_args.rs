@@ -7,9 +7,9 @@ use tidelog_base::parse_timeout;
 
 use crate::{
     acl::AclCommand, backup::BackupCommand, cluster::ClusterCommand, consume::ConsumeArgs,
-    group::GroupCommand, lazy_args::LazyArgs, produce::ProduceArgs, profile::ProfileCommand,
-    quota::QuotaCommand, status::StatusArgs, top::TopArgs, topic::TopicCommand,
-    transaction::TransactionCommand, user::UserCommand,
+    group::GroupCommand, lazy_args::LazyArgs, mirror::MirrorCommand, produce::ProduceArgs,
+    profile::ProfileCommand, quota::QuotaCommand, status::StatusArgs, top::TopArgs,
+    topic::TopicCommand, transaction::TransactionCommand, user::UserCommand,
 };
 
 /// The subcommands that act as a Kafka client.
@@ -50,6 +50,9 @@ pub enum ClientCommand {
     /// Creates, lists, verifies and restores backups of the whole cluster.
     #[command(subcommand)]
     Backup(LazyArgs<BackupCommand>),
+    /// Copies topics from another cluster with the same offsets, and promotes them.
+    #[command(subcommand)]
+    Mirror(LazyArgs<MirrorCommand>),
 }
 
 /// Connection arguments: the bootstrap servers, the credentials and the request timeout.

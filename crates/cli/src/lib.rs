@@ -4,7 +4,7 @@
 //! Architecture invariant: the crate speaks only Kafka's protocol, so every command also works
 //! against Apache Kafka. Only `status` can also query Tidelog's admin port, but needs none.
 //! Only `cluster finalize-upgrade` names a Tidelog feature.
-//! `acl why`, `acl preview`, `backup` and `top` use tagged fields that only Tidelog knows.
+//! `acl why`, `acl preview`, `backup`, `mirror` and `top` use tagged fields that only Tidelog knows.
 //! `status`, `cluster can-stop` and `cluster recover` use such fields where a broker has them.
 //!
 //! Architecture invariant: results go to standard output; notes and errors for the user go to
@@ -29,6 +29,7 @@ mod consume;
 mod group;
 mod json_preview;
 mod lazy_args;
+mod mirror;
 mod output;
 mod produce;
 mod profile;
@@ -116,6 +117,7 @@ async fn run_command(command: ClientCommand) -> Result<(), Failure> {
         ClientCommand::Quota(command) => interruptible(quota::run(&command.0)).await,
         ClientCommand::Cluster(command) => interruptible(Box::pin(cluster::run(&command.0))).await,
         ClientCommand::Backup(command) => interruptible(backup::run(&command.0)).await,
+        ClientCommand::Mirror(command) => interruptible(Box::pin(mirror::run(&command.0))).await,
         ClientCommand::Top(args) => interruptible(top::run(&args.0)).await,
         ClientCommand::Profile(command) => profile::run(&command.0),
         ClientCommand::Status(args) => interruptible(status::run(&args.0)).await,

@@ -1,0 +1,61 @@
+//! Sends the requests of `tidelog mirror`, which `status` and the console share.
+
+use std::time::Duration;
+
+use kafka_protocol::messages::DescribeClusterRequest;
+use tidelog_client::Cluster;
+use tidelog_protocol::mirror_tagged_field::{
+    MirrorReport, MirrorRequest, MirrorResponse, TAG, decode, encode,
+};
+use tidelog_types::ErrorCode;
+
+use crate::{
+    command_error::{Exit, Failure},
+    reassignment::progress::format_duration,
+    text::count,
+};
+
+/// Sends a request once. Returns `None` if the broker has no mirrors in its release, or is Kafka.
+pub async fn send(
+    cluster: &Cluster,
+    request: &MirrorRequest,
+) -> Result<Option<MirrorResponse>, Failure> {
+    let Some(version) = cluster.version::<DescribeClusterRequest>(0..=0) else { return Ok(None) };
+    let fields = [(TAG, encode(request))].into();
+    let carrier = DescribeClusterRequest::default().with_unknown_tagged_fields(fields);
+    let response = cluster.send(&carrier, version).await?;
+    let (context, message) = (failure_context(request), response.error_message.as_deref());
+    let own = |exit| Failure::new(exit, format!("{context}: {}", message.unwrap_or_default()));
+    match ErrorCode::from_wire(response.error_code) {
+        Some(ErrorCode::None) => {
+            Ok(response.unknown_tagged_fields.get(&TAG).and_then(|json| decode(json)))
+        }
+        Some(ErrorCode::ResourceNotFound) => Err(own(Exit::NotFound)),
+        Some(ErrorCode::InvalidRequest) => Err(own(Exit::Failed)),
+        _ => Err(Failure::from_code(response.error_code, context, message)),
+    }
+}
+
+/// Returns the words with which the error of a request begins.
+#[must_use]
+pub fn failure_context(request: &MirrorRequest) -> &'static str {
+    match request {
+        MirrorRequest::Create { .. } => "cannot create the mirror",
+        MirrorRequest::Describe { .. } => "cannot describe mirrors",
+        MirrorRequest::Promote { .. } => "cannot promote the mirror",
+        MirrorRequest::Verify { .. } => "cannot verify the mirror",
+        MirrorRequest::Delete { .. } => "cannot delete the mirror",
+    }
+}
+
+/// Formats how far a mirror is behind its source, in records and in time.
+#[must_use]
+pub fn show_lag(mirror: &MirrorReport) -> String {
+    format!("{} and {}", count(mirror.lag_records, "record"), show_ms(mirror.lag_ms))
+}
+
+/// Formats a report's duration in whole seconds.
+#[must_use]
+pub fn show_ms(duration_ms: u64) -> String {
+    format_duration(Duration::from_millis(duration_ms))
+}

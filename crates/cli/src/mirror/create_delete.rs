@@ -1,0 +1,85 @@
+//! `tidelog mirror create` and `tidelog mirror delete`.
+
+use serde_json::json;
+use tidelog_admin::{
+    command_error::{Exit, Failure},
+    text::{count, printable},
+};
+use tidelog_protocol::mirror_tagged_field::{CreatePreview, MirrorDefinition, MirrorRequest};
+
+use super::{
+    CreateArgs, DeleteArgs, call, connect, describe::definition_text, line, required, suggestion,
+};
+use crate::{
+    json_preview,
+    output::{self, Align, format_table},
+};
+
+pub(super) async fn create(args: &CreateArgs) -> Result<(), Failure> {
+    let mut cluster = connect(&args.brokers).await?;
+    let definition = MirrorDefinition {
+        name: args.name.clone(),
+        pattern: args.topics.clone(),
+        copies_acls: args.acls,
+        configs: args.config.iter().cloned().collect(),
+    };
+    let request =
+        |validate_only| MirrorRequest::Create { definition: definition.clone(), validate_only };
+    let preview = required(call(&mut cluster, &request(true)).await?.preview)?;
+    json_preview::add(|| json!(preview));
+    output::text(&preview_text(&definition, &preview))?;
+    if !args.change.should_apply("Create the mirror?")? {
+        return Ok(());
+    }
+    call(&mut cluster, &request(false)).await?;
+    let [describe, promote] =
+        ["describe", "promote"].map(|it| suggestion(it, &args.name, &args.brokers));
+    output::text(&format!(
+        "created the mirror {}; clients can read its topics here, but not write to them\n{}{}",
+        printable(&args.name),
+        line("next", &format!("{describe} shows the lag")),
+        line("then", &format!("stop the source's clients, and run {promote}")),
+    ))
+}
+
+pub(super) async fn delete(args: &DeleteArgs) -> Result<(), Failure> {
+    let (mut cluster, name) = (connect(&args.brokers).await?, printable(&args.name));
+    let request = |validate_only| MirrorRequest::Delete { name: args.name.clone(), validate_only };
+    call(&mut cluster, &request(true)).await?;
+    output::text(&format!(
+        "The promoted topics of the mirror {name} stay. This cluster stops reading the source, so \
+         it no longer reports late writes there, and `tidelog mirror verify` can't compare them.\n"
+    ))?;
+    if !args.change.should_apply("Delete the mirror?")? {
+        return Ok(());
+    }
+    match call(&mut cluster, &request(false)).await {
+        // A repeated request doesn't find the mirror if the first one took effect.
+        Ok(_) | Err(Failure::Message { exit: Exit::NotFound, .. }) => output::text(&format!(
+            "deleted the mirror {name}; remove {name}.properties from mirror.sources.dir\n"
+        )),
+        Err(failure) => Err(failure),
+    }
+}
+
+fn preview_text(definition: &MirrorDefinition, preview: &CreatePreview) -> String {
+    let mut text = String::new();
+    if !preview.topics.is_empty() {
+        let rows = preview.topics.iter().map(|(name, it)| vec![name.clone(), it.to_string()]);
+        text += &format_table(&[("topic", Align::Left), ("partitions", Align::Right)], rows);
+        text.push('\n');
+    }
+    text += &definition_text(definition, &preview.source_cluster_id);
+    let topics = count(preview.topics.len() as u64, "topic");
+    let partitions = count(preview.topics.values().sum::<usize>() as u64, "partition");
+    text += &line("finds", &format!("{topics} with {partitions}"));
+    text += &if definition.copies_acls {
+        let (acls, quotas) = (preview.acls as u64, preview.quotas as u64);
+        line("", &format!("{} and {}", count(acls, "ACL"), count(quotas, "quota")))
+    } else {
+        line("note", "ACLs, quotas and users don't arrive; --acls copies the ACLs and quotas")
+    };
+    text.extend(preview.warnings.iter().map(|warning| line("warning", warning)));
+    text + &line("warning", "The source silently omits the topics and groups that the mirror's")
+        + &line("", "user may not describe. Check that no topic is missing here.")
+}

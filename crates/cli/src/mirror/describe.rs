@@ -1,0 +1,151 @@
+//! `tidelog mirror describe`.
+
+use std::cmp::Reverse;
+
+use serde_json::json;
+use tidelog_admin::{
+    command_error::Failure,
+    mirror::{show_lag, show_ms},
+    text::{NONE, count},
+};
+use tidelog_protocol::mirror_tagged_field::{
+    MirrorDefinition, MirrorReport, MirrorRequest, PartitionReport, TopicReport, TopicState,
+};
+
+use super::{DescribeArgs, call, connect, line};
+use crate::{
+    common_args::Output,
+    output::{self, Align, format_table},
+};
+
+/// The most partitions in the table.
+const PARTITIONS_MAX: usize = 30;
+
+pub(super) async fn run(args: &DescribeArgs) -> Result<(), Failure> {
+    let (name, with_partitions) = (args.name.clone(), args.name.is_some());
+    let request = MirrorRequest::Describe { name, with_partitions };
+    let mirrors = call(&mut connect(&args.brokers).await?, &request).await?.mirrors;
+    if args.json || args.output == Output::Json {
+        return output::json(&json!({ "mirrors": mirrors }));
+    }
+    if mirrors.is_empty() {
+        output::note(
+            "this cluster has no mirror; `tidelog mirror create --help` shows how to begin",
+        );
+    }
+    output::text(&Vec::from_iter(mirrors.iter().map(to_text)).join("\n"))
+}
+
+/// Formats what a mirror copies.
+pub(super) fn definition_text(definition: &MirrorDefinition, source_cluster_id: &str) -> String {
+    let MirrorDefinition { name, pattern, copies_acls, configs } = definition;
+    let acls = if *copies_acls { ", and ACLs and quotas" } else { "" };
+    let mut text = line("mirror", name) + &line("source", &format!("cluster {source_cluster_id}"));
+    text += &line("copies", &format!("topics that match {pattern} with their group offsets{acls}"));
+    text.extend(configs.iter().map(|(key, value)| line("sets", &format!("{key}={value}"))));
+    text
+}
+
+/// Formats the age of the group offsets that a mirror has copied.
+pub(super) fn round_text(mirror: &MirrorReport) -> String {
+    match mirror.round_age_ms {
+        Some(age_ms) => format!("the copied group offsets are {} old", show_ms(age_ms)),
+        None => "no round has copied the group offsets yet".to_owned(),
+    }
+}
+
+/// Formats one line for each topic that has cut-over offsets.
+pub(super) fn cut_over_table(topics: &[TopicReport]) -> Option<String> {
+    let row = |topic: &TopicReport| {
+        let offsets = topic.partitions.iter().filter_map(|partition| {
+            Some(format!("{}:{}", partition.partition, partition.cut_over_offset?))
+        });
+        let offsets = Vec::from_iter(offsets);
+        (!offsets.is_empty()).then(|| vec![topic.name.clone(), offsets.join(" ")])
+    };
+    let rows = Vec::from_iter(topics.iter().filter_map(row));
+    let columns = [("topic", Align::Left), ("partition:cut-over-offset", Align::Left)];
+    (!rows.is_empty()).then(|| format_table(&columns, rows))
+}
+
+fn to_text(mirror: &MirrorReport) -> String {
+    let mut text = definition_text(&mirror.definition, &mirror.source_cluster_id);
+    if mirror.is_promoted {
+        text += &line("state", "promoted; it only reports late writes at the source");
+    } else {
+        text += &(line("lag", &show_lag(mirror)) + &line("round", &round_text(mirror)));
+        text.extend(mirror.round_waits_for.iter().map(|reason| line("waits for", reason)));
+    }
+    text.extend(mirror.problems.iter().map(|problem| line("problem", &problem.detail)));
+    let topics = &mirror.topics;
+    let tables = [topic_table(topics), partition_table(topics), cut_over_table(topics)];
+    text.extend(tables.iter().flatten().map(|table| format!("\n{table}")));
+    text
+}
+
+fn topic_table(topics: &[TopicReport]) -> Option<String> {
+    let columns = [
+        ("topic", Align::Left),
+        ("state", Align::Left),
+        ("partitions", Align::Right),
+        ("lag", Align::Right),
+        ("behind", Align::Right),
+    ];
+    let row = |topic: &TopicReport| {
+        let lag = [topic.lag_records.to_string(), show_ms(topic.lag_ms)];
+        let no_lag = [NONE, NONE].map(str::to_owned);
+        let (state, [records, time]) = match topic.state {
+            TopicState::Copying => ("copying", lag),
+            TopicState::Unverified => ("unverified", lag),
+            TopicState::Stopped => ("stopped", lag),
+            TopicState::Promoting => ("promoting", no_lag),
+            TopicState::Promoted => ("promoted", no_lag),
+        };
+        vec![topic.name.clone(), state.to_owned(), topic.partition_count.to_string(), records, time]
+    };
+    (!topics.is_empty()).then(|| format_table(&columns, topics.iter().map(row)))
+}
+
+/// Lists the partitions that have a problem, no leader, lag or open transactions, in that order.
+fn partition_table(topics: &[TopicReport]) -> Option<String> {
+    let urgency = |it: &PartitionReport| {
+        let lag = it.source_end_offset.zip(it.end_offset).map(|(end, own)| end.saturating_sub(own));
+        (
+            it.problem.is_some(),
+            it.end_offset.is_none(),
+            lag.unwrap_or(0).max(0),
+            it.open_transactions,
+        )
+    };
+    let copied = topics.iter().filter(|it| it.state != TopicState::Promoting);
+    let all = copied.flat_map(|topic| topic.partitions.iter().map(move |it| (&topic.name, it)));
+    let mut notable = Vec::from_iter(
+        all.filter(|(_, it)| it.cut_over_offset.is_none() && urgency(it) != (false, false, 0, 0)),
+    );
+    notable.sort_by_key(|(_, partition)| Reverse(urgency(partition)));
+    let columns = [
+        ("topic", Align::Left),
+        ("partition", Align::Right),
+        ("end", Align::Right),
+        ("source-end", Align::Right),
+        ("open-transactions", Align::Right),
+        ("problem", Align::Left),
+    ];
+    let offset = |offset: Option<i64>| offset.map_or(NONE.to_owned(), |it| it.to_string());
+    let rows = notable.iter().take(PARTITIONS_MAX).map(|(topic, it)| {
+        let no_problem = if it.end_offset.is_some() { NONE } else { "no leader reports it" };
+        vec![
+            (*topic).clone(),
+            it.partition.to_string(),
+            offset(it.end_offset),
+            offset(it.source_end_offset),
+            it.open_transactions.to_string(),
+            it.problem.as_deref().unwrap_or(no_problem).to_owned(),
+        ]
+    });
+    let more = match notable.len().saturating_sub(PARTITIONS_MAX) {
+        0 => String::new(),
+        more => format!("and {}; -o json has all\n", count(more as u64, "more partition")),
+    };
+    (!notable.is_empty()).then(|| format_table(&columns, rows) + &more)
+}

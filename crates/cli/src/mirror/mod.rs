@@ -1,0 +1,223 @@
+//! `tidelog mirror`: creates, describes, verifies, promotes and deletes mirrors.
+
+mod create_delete;
+mod describe;
+mod promote;
+mod verify;
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use tidelog_admin::{
+    command_error::{Exit, Failure},
+    config::units::parse_setting,
+    mirror::{failure_context, send},
+    text::{printable, shell_operand},
+};
+use tidelog_client::Cluster;
+use tidelog_protocol::mirror_tagged_field::{MirrorReport, MirrorRequest, MirrorResponse};
+
+use crate::{
+    cluster_connection,
+    common_args::{BrokerArgs, Output},
+    json_preview,
+    prompt::ChangeArgs,
+    status::render::with_connection_flags,
+};
+
+/// The delay between two polls.
+const POLL_DELAY: Duration = Duration::from_millis(500);
+
+const CREATE_EXAMPLES: &str = "\
+First put NAME.properties into mirror.sources.dir on every node. It is a client's file, with the
+source's bootstrap.servers and its settings for TLS and SASL.
+
+Examples:
+  tidelog mirror create old --acls
+  tidelog mirror create old --topics 'orders|payments-.*' -c remote.storage.enable=true";
+
+const PROMOTE_EXAMPLES: &str = "\
+Stop the topics' producers and consumers at the source first. The command waits until the source
+has been unchanged for 5 s and everything is copied. If --timeout passes, it changes nothing.
+
+Examples:
+  tidelog mirror promote old --dry-run
+  tidelog mirror promote old --topics 'orders.*' --timeout 5m
+  tidelog mirror promote old --force      # the source is lost";
+
+/// The subcommands of `tidelog mirror`.
+#[derive(Debug, Subcommand)]
+pub enum MirrorCommand {
+    /// Begins to copy another cluster's topics, with their offsets, settings and group offsets
+    #[command(after_help = CREATE_EXAMPLES)]
+    Create(CreateArgs),
+    /// Shows the lag, the problems and the topics of mirrors
+    Describe(DescribeArgs),
+    /// Compares the copied records with the source's, and exits with 1 unless they are equal
+    Verify(VerifyArgs),
+    /// Ends the copy, and makes the topics writable
+    #[command(after_help = PROMOTE_EXAMPLES)]
+    Promote(PromoteArgs),
+    /// Deletes a mirror whose topics are all promoted, and keeps the topics
+    Delete(DeleteArgs),
+}
+
+/// Arguments of `tidelog mirror create`.
+#[derive(Debug, Args)]
+pub struct CreateArgs {
+    /// The name of the mirror, and of its file NAME.properties
+    pub name: String,
+    /// Copy the topics whose whole name matches, also future ones
+    #[arg(long, value_name = "REGEX", default_value = ".*")]
+    pub topics: String,
+    /// Also copy ACLs and quotas. The source's administrators can then grant rights here
+    #[arg(long)]
+    pub acls: bool,
+    /// A setting of the topics that replaces the source's; can be repeated
+    #[arg(long, short, value_name = "KEY=VALUE", value_parser = parse_setting)]
+    pub config: Vec<(String, String)>,
+    /// Preview and confirmation.
+    #[command(flatten)]
+    pub change: ChangeArgs,
+    /// The output format
+    #[arg(long, short, value_enum, default_value_t)]
+    pub output: Output,
+    /// The brokers.
+    #[command(flatten)]
+    pub brokers: BrokerArgs,
+}
+
+/// Arguments of `tidelog mirror describe`.
+#[derive(Debug, Args)]
+pub struct DescribeArgs {
+    /// Show only this mirror, with its partitions
+    pub name: Option<String>,
+    /// The output format
+    #[arg(long, short, value_enum, default_value_t)]
+    pub output: Output,
+    /// The same as -o json
+    #[arg(long, hide = true, conflicts_with = "output")]
+    pub json: bool,
+    /// The brokers.
+    #[command(flatten)]
+    pub brokers: BrokerArgs,
+}
+
+/// Arguments of `tidelog mirror verify`.
+#[derive(Debug, Args)]
+pub struct VerifyArgs {
+    /// The mirror
+    pub name: String,
+    /// The output format
+    #[arg(long, short, value_enum, default_value_t)]
+    pub output: Output,
+    /// The brokers.
+    #[command(flatten)]
+    pub brokers: BrokerArgs,
+}
+
+/// Arguments of `tidelog mirror promote`.
+#[derive(Debug, Args)]
+#[command(mut_arg("timeout", |timeout| {
+    timeout.default_value("1m").help("How long to wait until the source allows the promotion")
+}))]
+pub struct PromoteArgs {
+    /// The mirror
+    pub name: String,
+    /// Promote only the topics whose whole name matches, and keep copying the others
+    #[arg(long, value_name = "REGEX")]
+    pub topics: Option<String>,
+    /// Don't wait for the source. Records that are not copied yet will be missing
+    #[arg(long)]
+    pub force: bool,
+    /// Preview and confirmation.
+    #[command(flatten)]
+    pub change: ChangeArgs,
+    /// The output format
+    #[arg(long, short, value_enum, default_value_t)]
+    pub output: Output,
+    /// The brokers.
+    #[command(flatten)]
+    pub brokers: BrokerArgs,
+}
+
+/// Arguments of `tidelog mirror delete`.
+#[derive(Debug, Args)]
+pub struct DeleteArgs {
+    /// The mirror
+    pub name: String,
+    /// Preview and confirmation.
+    #[command(flatten)]
+    pub change: ChangeArgs,
+    /// The brokers.
+    #[command(flatten)]
+    pub brokers: BrokerArgs,
+}
+
+pub(crate) async fn run(command: &MirrorCommand) -> Result<(), Failure> {
+    match command {
+        MirrorCommand::Create(args) => {
+            json_preview::run((args.output, args.change), &[], create_delete::create(args)).await
+        }
+        MirrorCommand::Describe(args) => describe::run(args).await,
+        MirrorCommand::Verify(args) => verify::run(args).await,
+        MirrorCommand::Promote(args) => {
+            json_preview::run((args.output, args.change), &[], promote::run(args)).await
+        }
+        MirrorCommand::Delete(args) => create_delete::delete(args).await,
+    }
+}
+
+/// Connects, and learns the other brokers, so that a request can fail over to them.
+async fn connect(brokers: &BrokerArgs) -> Result<Cluster, Failure> {
+    let mut cluster = cluster_connection::connect(brokers).await?;
+    cluster.refresh(Some(&[])).await?;
+    Ok(cluster)
+}
+
+/// Sends a request, and repeats it while a broker restarts or the controller changes.
+async fn call(cluster: &mut Cluster, request: &MirrorRequest) -> Result<MirrorResponse, Failure> {
+    let retries = cluster.retry.start();
+    loop {
+        match send(cluster, request).await {
+            Ok(Some(response)) => return Ok(response),
+            Ok(None) => {
+                let (context, server) = (failure_context(request), &cluster.server);
+                let text = format!("{context}: {server} doesn't know this request");
+                return Err(Failure::new(Exit::Failed, text).tip(
+                    "it is Apache Kafka or an earlier release of Tidelog. -b must name the cluster \
+                     that receives the copy, and all its nodes need a release with mirrors",
+                ));
+            }
+            Err(failure) if is_transient(&failure) => retries.backoff(failure).await?,
+            Err(failure) => return Err(failure),
+        }
+        cluster.fail_over().await;
+    }
+}
+
+/// Returns whether a request may succeed later. It may also have taken effect.
+fn is_transient(failure: &Failure) -> bool {
+    matches!(failure, Failure::Message { exit: Exit::Unavailable | Exit::Retriable, .. })
+}
+
+/// Describes one mirror with its partitions.
+async fn describe_one(cluster: &mut Cluster, name: &str) -> Result<MirrorReport, Failure> {
+    let request = MirrorRequest::Describe { name: Some(name.to_owned()), with_partitions: true };
+    required(call(cluster, &request).await?.mirrors.pop())
+}
+
+fn required<T>(field: Option<T>) -> Result<T, Failure> {
+    field.ok_or_else(|| Failure::new(Exit::Failed, "the broker's response is incomplete"))
+}
+
+/// Formats one line of a preview or a description.
+fn line(label: &str, text: &str) -> String {
+    format!("{label:10}{}\n", printable(text))
+}
+
+/// Formats a subcommand for this mirror, so that it reaches the same cluster.
+fn suggestion(subcommand: &str, name: &str, brokers: &BrokerArgs) -> String {
+    let command = format!("tidelog mirror {subcommand} {}", shell_operand(name));
+    format!("`{}`", with_connection_flags(&command, brokers))
+}

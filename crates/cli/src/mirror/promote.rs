@@ -1,0 +1,206 @@
+//! `tidelog mirror promote`.
+
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
+
+use serde_json::json;
+use tidelog_admin::{
+    command_error::{Exit, Failure},
+    mirror::show_ms,
+    text::{abbreviated_list, count, shell_flag},
+};
+use tidelog_client::Cluster;
+use tidelog_protocol::mirror_tagged_field::{
+    MirrorReport, MirrorRequest, Promotion, TopicReport, TopicState,
+};
+use tokio::time::sleep;
+
+use super::{
+    POLL_DELAY, PromoteArgs, call, connect,
+    describe::{cut_over_table, round_text},
+    describe_one, is_transient, line, required, suggestion,
+};
+use crate::{common_args::BrokerArgs, json_preview, output, progress_display::ProgressDisplay};
+
+/// The controller may take 25 s. A request that was given up earlier could still take effect.
+const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_secs(30);
+
+const FENCE_WARNING: &str = "\
+warning   If the source has allow.everyone.if.no.acl.found=true, a topic's first ACL
+          locks out all other users, the mirror's too. Allow them to read it first.
+";
+
+const FORCE_WARNING: &str = "\
+warning   Records that are not copied yet will be missing.
+          A transaction may survive in some of its partitions only.
+          Consumers may process records twice, because group offsets are older.
+          Offsets that are stored elsewhere, as by Flink, must be lowered to the
+          cut-over offsets, or their consumers skip new records.
+";
+
+pub(super) async fn run(args: &PromoteArgs) -> Result<(), Failure> {
+    let timeout = args.brokers.timeout.max(RESPONSE_TIMEOUT_MIN);
+    let mut cluster = connect(&BrokerArgs { timeout, ..args.brokers.clone() }).await?;
+    let planned = required(call(&mut cluster, &request(args, true)).await?.promotion)?;
+    let mirror = describe_selected(&mut cluster, &args.name, &planned).await?;
+    json_preview::add(|| {
+        json!({
+            "topics": mirror.topics,
+            "waits_for": planned.waits_for,
+            "moved_groups": planned.moved_groups,
+            "round_age_ms": mirror.round_age_ms,
+            "fence_command": fence_command(&planned.topics),
+        })
+    });
+    output::text(&preview(args, &planned, &mirror))?;
+    if !args.change.should_apply("Promote? That can't be undone.")? {
+        return Ok(());
+    }
+    let begun = begin(&mut cluster, args).await?;
+    json_preview::add(|| json!({ "waits_for": null, "moved_groups": begun.moved_groups }));
+    let mirror = follow(&mut cluster, &args.name, &begun, timeout).await.map_err(|failure| {
+        failure.append_tip("The promotion finishes by itself; run the command again to follow it")
+    })?;
+    json_preview::add(|| json!({ "topics": mirror.topics }));
+    output::text(&result_text(args, &begun, &mirror))
+}
+
+fn request(args: &PromoteArgs, validate_only: bool) -> MirrorRequest {
+    let (name, topics) = (args.name.clone(), args.topics.clone());
+    MirrorRequest::Promote { name, topics, force: args.force, validate_only }
+}
+
+/// Describes the mirror with only the selected topics, as far as the user may describe them.
+async fn describe_selected(
+    cluster: &mut Cluster,
+    name: &str,
+    promotion: &Promotion,
+) -> Result<MirrorReport, Failure> {
+    let mut mirror = describe_one(cluster, name).await?;
+    let selected = BTreeSet::from_iter(&promotion.topics);
+    mirror.topics.retain(|topic| selected.contains(&topic.name));
+    Ok(mirror)
+}
+
+/// Repeats the request until the controller has begun the promotion.
+async fn begin(cluster: &mut Cluster, args: &PromoteArgs) -> Result<Promotion, Failure> {
+    let (mut display, began_at) = (ProgressDisplay::new(None), Instant::now());
+    loop {
+        let response = call(cluster, &request(args, false)).await.map_err(|failure| {
+            match is_transient(&failure) {
+                true => failure.tip("the promotion may have begun; run the command again"),
+                false => failure,
+            }
+        })?;
+        let promotion = required(response.promotion)?;
+        let Some(reason) = &promotion.waits_for else { return Ok(promotion) };
+        if began_at.elapsed() >= args.brokers.timeout {
+            let timeout = humantime::format_duration(args.brokers.timeout);
+            let text =
+                format!("nothing was changed: after {timeout}, the promotion still waits for");
+            return Err(Failure::new(Exit::Failed, text + ":").detail(reason).tip(
+                "remove the cause, or raise --timeout. If the source is lost, --force promotes \
+                 what has been copied",
+            ));
+        }
+        display.show("waiting", (0, 1), Some(reason.clone()));
+        sleep(POLL_DELAY).await;
+    }
+}
+
+/// Waits until each selected topic has all its cut-over offsets.
+async fn follow(
+    cluster: &mut Cluster,
+    name: &str,
+    promotion: &Promotion,
+    timeout: Duration,
+) -> Result<MirrorReport, Failure> {
+    let (mut display, began_at) =
+        (ProgressDisplay::new(Some("the promotion continues")), Instant::now());
+    loop {
+        let mirror = describe_selected(cluster, name, promotion).await?;
+        let left = mirror.topics.iter().filter(|topic| topic.state != TopicState::Promoted);
+        let left = Vec::from_iter(left.map(|topic| &topic.name));
+        if left.is_empty() {
+            return Ok(mirror);
+        }
+        if began_at.elapsed() >= timeout {
+            let text = format!("these topics are not writable yet: {}", abbreviated_list(&left));
+            return Err(Failure::new(Exit::Unavailable, text).tip(
+                "each partition needs a leader and enough in-sync replicas; see `tidelog status`.",
+            ));
+        }
+        let total = mirror.topics.len() as u64;
+        let done = total - left.len() as u64;
+        display.show(&format!("{done} of {} writable", count(total, "topic")), (done, total), None);
+        sleep(POLL_DELAY).await;
+    }
+}
+
+fn preview(args: &PromoteArgs, promotion: &Promotion, mirror: &MirrorReport) -> String {
+    let topics = count(promotion.topics.len() as u64, "topic");
+    let mut text = line("mirror", &args.name);
+    text += &line("promotes", &format!("{topics}: {}", abbreviated_list(&promotion.topics)));
+    if args.topics.is_none() {
+        text += &line("note", "The mirror will copy no new topics.");
+    }
+    if mirror.definition.copies_acls {
+        text += &line("note", "The mirror will no longer copy ACLs and quotas.");
+    }
+    if !promotion.moved_groups.is_empty() {
+        let groups = abbreviated_list(&promotion.moved_groups);
+        text +=
+            &line("note", &format!("These groups moved early and keep their offsets: {groups}"));
+    }
+    text.extend(promotion.waits_for.iter().map(|reason| line("waits for", reason)));
+    if args.force {
+        text += &losses(mirror);
+        text += FORCE_WARNING;
+    }
+    if let Some(command) = fence_command(&promotion.topics) {
+        text += &line("fence", "A promotion doesn't stop the source's producers. This ACL does:");
+        text += &(line("", &command) + FENCE_WARNING);
+    }
+    text
+}
+
+/// Formats what a forced promotion gives up.
+fn losses(mirror: &MirrorReport) -> String {
+    let records = mirror.topics.iter().fold(0, |sum, it| it.lag_records.saturating_add(sum));
+    let time = show_ms(mirror.topics.iter().map(|topic| topic.lag_ms).max().unwrap_or(0));
+    let mut text = line("lag", &format!("at least {}, and {time}", count(records, "record")));
+    text += &line("round", &round_text(mirror));
+    let open = Vec::from_iter(mirror.topics.iter().flat_map(open_transactions));
+    text + &match open.is_empty() {
+        true => line("aborts", "no open transaction"),
+        false => line("aborts", &format!("the open transactions: {}", abbreviated_list(&open))),
+    }
+}
+
+fn open_transactions(topic: &TopicReport) -> impl Iterator<Item = String> {
+    let partitions = topic.partitions.iter().filter(|it| it.open_transactions > 0);
+    partitions.map(|it| format!("{} in {}-{}", it.open_transactions, topic.name, it.partition))
+}
+
+/// Returns the command that denies all writes to these topics. No mirror copies such an ACL.
+fn fence_command(topics: &[String]) -> Option<String> {
+    let flags = Vec::from_iter(topics.iter().map(|topic| shell_flag("topic", topic))).join(" ");
+    let command = "kafka-acls.sh --bootstrap-server SOURCE --add --deny-principal 'User:*'";
+    (!topics.is_empty()).then(|| format!("{command} --operation Write {flags}"))
+}
+
+fn result_text(args: &PromoteArgs, promotion: &Promotion, mirror: &MirrorReport) -> String {
+    let mut text = cut_over_table(&mirror.topics).map_or(String::new(), |it| format!("\n{it}\n"));
+    text += &format!("promoted {}\n", count(promotion.topics.len() as u64, "topic"));
+    if mirror.topics.len() < promotion.topics.len() {
+        text += &line("note", "Topics that you may not describe may become writable a bit later.");
+    }
+    text += &line("next", "restart the topics' producers and consumers against this cluster");
+    if mirror.is_promoted {
+        let delete = suggestion("delete", &args.name, &args.brokers);
+        text += &line("then", &format!("once the source is shut down, run {delete}"));
+    }
+    text
+}
