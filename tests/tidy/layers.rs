@@ -69,7 +69,7 @@ const LAYERS: &[Layer] = &[
         name: "server",
         ours: &[
             "base", "types", "protocol", "metadata", "journal", "wal", "raft", "peers", "net",
-            "broker", "bench", "admin", "cli", "console", "security", "records",
+            "broker", "bench", "admin", "cli", "console", "security", "records", "client",
         ],
         effects: &["tokio", "axum", "hyper", "clap", "rustix", "crossbeam"],
     },

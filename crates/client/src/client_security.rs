@@ -73,7 +73,11 @@ impl ClientSecurity {
         self.tls.is_none() && self.sasl.is_none()
     }
 
-    fn parse(text: &str) -> Result<ClientSecurity, String> {
+    /// Reads the text of such a file, and the stores that it names. Blocks.
+    ///
+    /// # Errors
+    /// Names the first line or key that is wrong, and never quotes a secret.
+    pub fn parse(text: &str) -> Result<ClientSecurity, String> {
         let (entries, errors) = properties::read(text);
         if let Some(error) = errors.first() {
             return Err(format!("line {}: {}", error.line, error.what));

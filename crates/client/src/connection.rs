@@ -21,7 +21,7 @@ use kafka_protocol::{
         ApiVersionsRequest, ApiVersionsResponse, RequestHeader, ResponseHeader, ShareFetchRequest,
         ShareFetchResponse,
     },
-    protocol::{Decodable, Encodable, HeaderVersion, Request, StrBytes},
+    protocol::{Encodable, HeaderVersion, Request, StrBytes},
 };
 use tidelog_base::lock;
 use tidelog_protocol::share_groups::with_record_limit;
@@ -46,6 +46,9 @@ pub struct ClientConfig {
     pub request_timeout: Duration,
     /// The maximum response size. A larger response closes the connection.
     pub response_bytes_max: usize,
+    /// The most fields in a response, and elements in one array. A field takes up to 250 bytes of
+    /// memory. In versions that are not flexible, this also limits the size of records.
+    pub response_fields_max: usize,
     /// How to encrypt and to log in.
     pub security: ClientSecurity,
     /// Carries the requests of each [`Client`], which then opens no connection.
@@ -59,6 +62,7 @@ impl Default for ClientConfig {
             connect_timeout: Duration::from_secs(10),
             request_timeout: Duration::from_secs(30),
             response_bytes_max: 256 << 20,
+            response_fields_max: usize::MAX,
             security: ClientSecurity::default(),
             relay: None,
         }
@@ -226,7 +230,7 @@ impl Client {
         let correlation_id = self.correlation_ids.fetch_add(1, Ordering::Relaxed);
         let frame = encode_request(request, version, correlation_id, &self.config.client_id)?;
         let response = self.exchange(frame, correlation_id).await?;
-        decode_response::<R>(response, version)
+        decode_within::<R>(response, version, self.config.response_fields_max)
     }
 
     /// Sends ShareFetch in version 2, which the codec lacks, so that the broker locks no more than
@@ -341,14 +345,19 @@ pub fn encode_request<R: Request>(
 ///
 /// # Errors
 /// [`ClientError::Undecodable`].
-pub fn decode_response<R: Request>(
+pub fn decode_response<R: Request>(frame: Bytes, version: i16) -> Result<R::Response, ClientError> {
+    decode_within::<R>(frame, version, usize::MAX)
+}
+
+/// Decodes a response within a [`ClientConfig::response_fields_max`].
+pub(crate) fn decode_within<R: Request>(
     mut frame: Bytes,
     version: i16,
+    fields_max: usize,
 ) -> Result<R::Response, ClientError> {
     let header_version = <R::Response as HeaderVersion>::header_version(version);
-    ResponseHeader::decode(&mut frame, header_version)
-        .map_err(|error| error.to_string())
-        .and_then(|_| response_lengths::decode(frame, version))
+    response_lengths::decode::<ResponseHeader>(&mut frame, header_version, fields_max)
+        .and_then(|_| response_lengths::decode(&mut frame, version, fields_max))
         .map_err(|reason| ClientError::Undecodable { api_key: R::KEY, version, reason })
 }
 

@@ -1,4 +1,4 @@
-//! A Kafka client for the `tidelog` commands, the web console and the load tool.
+//! A Kafka client for the `tidelog` commands, the web console, mirrors and the load tool.
 //!
 //! [`Cluster`] caches metadata and connections, and reports a lost connection to its caller.
 //! [`RetryingClient`] caches neither, and retries on the next bootstrap server, so it survives
@@ -38,7 +38,7 @@ pub use leader_and_offset_lookup::{AttemptError, Leader, check_code, find_leader
 pub use page_client::{Page, PageClient, PageError};
 pub use partitioner::partition_of_key;
 pub use relay::{Relay, RelayedResponse};
-pub use resolve_and_connect::{ConnectError, connect_any, operator_socket};
+pub use resolve_and_connect::{ConnectError, connect_any, handshake_any, operator_socket};
 pub use retry::{Retries, RetryPolicy, is_retriable_code};
 pub use retrying_client::{OperationError, RetryingClient};
 pub use security_error::{

@@ -20,7 +20,8 @@ use tidelog_types::ErrorCode;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::{
-    decode_response, encode_request,
+    connection::decode_within,
+    encode_request,
     security_error::{SecurityError, escaped},
 };
 
@@ -30,6 +31,8 @@ const VERSION: i16 = 1;
 const CORRELATION_ID: i32 = i32::MAX;
 /// The part of a session's lifetime after which the next request waits for a new login.
 const RENEWAL_FRACTION: f64 = 0.8;
+/// The most mechanisms, or bytes of a challenge, in a response.
+const RESPONSE_FIELDS_MAX: usize = 1 << 20;
 
 /// The login of one connection.
 pub(crate) struct Login {
@@ -153,7 +156,7 @@ impl Login {
 }
 
 fn decode<R: Request>(frame: Bytes) -> io::Result<R::Response> {
-    decode_response::<R>(frame, VERSION)
+    decode_within::<R>(frame, VERSION, RESPONSE_FIELDS_MAX)
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 

@@ -158,9 +158,11 @@ async fn secure(
     Ok(())
 }
 
-/// Connects to the first server that responds. On failure, returns the errors of all servers; there
-/// is at least one.
-pub(crate) async fn handshake_any(
+/// Connects to the first server that responds.
+///
+/// # Errors
+/// Returns the errors of all servers.
+pub async fn handshake_any(
     servers: &[String],
     config: &ClientConfig,
 ) -> Result<Handshake, Vec<ConnectError>> {

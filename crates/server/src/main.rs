@@ -4,6 +4,7 @@ mod bootstrap;
 mod cli;
 mod data_dir;
 mod dev;
+mod mirror_source;
 mod monitoring;
 mod remote_store;
 mod rpk_habits;

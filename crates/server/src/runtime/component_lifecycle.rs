@@ -44,6 +44,7 @@ use crate::{
         identity::{Identity, JoinMode},
         topic_names, wal_dir,
     },
+    mirror_source::FileSources,
     monitoring::{
         audit_files::AuditFiles,
         readiness::{Health, LifecycleState, NodeStatus},
@@ -166,6 +167,7 @@ impl NodeParts<'_> {
             on_reconfigure: self.on_settings,
             audit_sink: audit.as_ref().map(AuditFiles::sink),
             remote: remote_store::parts(self.remote_store, &dir, marker),
+            sources: Arc::new(FileSources::new(&settings.broker, identity.node_id)),
         };
         let (ended, ends) = (raft.clone(), peers.clone());
         let end = move || {

@@ -1,0 +1,176 @@
+//! A session's settings from `NAME.properties`, and its connections to the source's brokers.
+
+use std::{
+    collections::BTreeMap,
+    hash::{BuildHasher as _, RandomState},
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+};
+
+use kafka_protocol::messages::MetadataResponse;
+use tidelog_broker::mirror::SourceError;
+use tidelog_client::{
+    ClientConfig, ClientSecurity, operator_socket, request_builders::metadata_of,
+};
+use tidelog_metadata::control::mirrors::check_mirror_name;
+use tidelog_security::text_file;
+use tidelog_types::{BrokerId, properties};
+use tokio::task::spawn_blocking;
+
+use super::{
+    FileSources, Result,
+    connection::{Connection, concurrently, error, malformed},
+};
+
+/// The most brokers of a source. Each needs a connection.
+const BROKERS_MAX: usize = 1000;
+const HOST_BYTES_MAX: usize = 255;
+
+/// A session with a source.
+pub(super) struct Session {
+    sources: FileSources,
+    mirror: String,
+    file: Option<Arc<SourceFile>>,
+    /// The connection for the requests that any broker can serve.
+    bootstrap: Option<Connection>,
+    /// The advertised addresses in the last metadata.
+    pub addresses: BTreeMap<BrokerId, String>,
+    brokers: BTreeMap<BrokerId, Connection>,
+    /// Once set, no closed connection is replaced, because a fetch must notice it.
+    has_fetched: bool,
+    /// Whether the last listing of all topics had the offsets topic.
+    pub sees_offsets_topic: bool,
+}
+
+/// What a session's connections share.
+pub(super) struct SourceFile {
+    pub path: PathBuf,
+    servers: Vec<String>,
+    pub config: ClientConfig,
+    /// The size of the responses in the current call.
+    pub received_bytes: AtomicUsize,
+}
+
+impl Session {
+    pub fn new(sources: FileSources, mirror: &str) -> Session {
+        Session {
+            sources,
+            mirror: mirror.to_owned(),
+            file: None,
+            bootstrap: None,
+            addresses: BTreeMap::new(),
+            brokers: BTreeMap::new(),
+            has_fetched: false,
+            sees_offsets_topic: false,
+        }
+    }
+
+    /// Forgets the connections that have closed since the last call, as idle ones do.
+    pub fn begin_call(&mut self) -> &mut Session {
+        self.file.iter().for_each(|file| file.received_bytes.store(0, Ordering::Relaxed));
+        self.bootstrap.take_if(|connection| connection.is_closed());
+        self.brokers.retain(|id, connection| {
+            let is_current = self.addresses.get(id) == Some(&connection.server);
+            self.has_fetched || (is_current && !connection.is_closed())
+        });
+        self
+    }
+
+    pub async fn any_broker(&mut self) -> Result<Connection> {
+        if let Some(connection) = &self.bootstrap {
+            return Ok(connection.clone());
+        }
+        let file = self.file().await?;
+        let connection = Connection::open(&file, file.servers.clone(), None).await?;
+        Ok(self.bootstrap.insert(connection).clone())
+    }
+
+    /// Requests the metadata of these topics, or of all, and stores the brokers' addresses.
+    pub async fn metadata(&mut self, topics: Option<&[String]>) -> Result<MetadataResponse> {
+        let metadata = self.any_broker().await?.call(&metadata_of(topics)).await?;
+        if !(1..=BROKERS_MAX).contains(&metadata.brokers.len()) {
+            return Err(malformed(format!("a list of {} brokers", metadata.brokers.len())));
+        }
+        self.addresses.clear();
+        for broker in &metadata.brokers {
+            let address = format!("{}:{}", broker.host, broker.port);
+            // An operator socket needs no login, so the source must not lead a node to one.
+            if operator_socket(&address).is_some() || broker.host.len() > HOST_BYTES_MAX {
+                return Err(malformed(format!("the broker address {address}")));
+            }
+            self.addresses.insert(BrokerId(broker.node_id.0), address);
+        }
+        Ok(metadata)
+    }
+
+    /// Returns a connection to each of these distinct brokers, in their order.
+    pub async fn brokers(&mut self, ids: &[BrokerId]) -> Result<Vec<Connection>> {
+        if ids.iter().any(|id| !self.addresses.contains_key(id)) {
+            self.metadata(Some(&[])).await?;
+        }
+        let (file, mut opening) = (self.file().await?, Vec::new());
+        let missing = Vec::from_iter(ids.iter().filter(|id| !self.brokers.contains_key(id)));
+        for id in &missing {
+            let unknown = || error(format!("the source's broker {id} is offline; start it"));
+            let address = self.addresses.get(id).ok_or_else(unknown)?;
+            opening.push(Connection::open(&file, vec![address.clone()], Some(**id)));
+        }
+        self.brokers.extend(missing.into_iter().copied().zip(concurrently(opening).await?));
+        Ok(ids.iter().map(|id| self.brokers[id].clone()).collect())
+    }
+
+    /// Returns the connection for fetches from this leader, which is the same in each call.
+    pub async fn leader(&mut self, id: BrokerId) -> Result<Connection> {
+        let connection = self.brokers(&[id]).await?.remove(0);
+        (self.has_fetched, self.bootstrap) = (true, None);
+        Ok(connection)
+    }
+
+    async fn file(&mut self) -> Result<Arc<SourceFile>> {
+        if let Some(file) = &self.file {
+            return Ok(Arc::clone(file));
+        }
+        check_mirror_name(&self.mirror).map_err(error)?;
+        let FileSources { dir, node_id, config } = self.sources.clone();
+        let path = dir.join(format!("{}.properties", self.mirror));
+        let read = spawn_blocking(move || {
+            SourceFile::read(&path, config).map_err(|problem| {
+                error(format!("{} on node {node_id}: {problem}", path.display()))
+            })
+        });
+        let file = read.await.map_err(|cause| SourceError(cause.to_string()))??;
+        Ok(Arc::clone(self.file.insert(Arc::new(file))))
+    }
+}
+
+impl SourceFile {
+    /// Blocks. An error never quotes a value.
+    fn read(path: &Path, config: ClientConfig) -> std::result::Result<SourceFile, String> {
+        let text = text_file::read(path).map_err(|cause| {
+            format!(
+                "{cause}; every node needs this file in its mirror.sources.dir, with the source's \
+                 bootstrap.servers and a client's security settings"
+            )
+        })?;
+        let config = ClientConfig { security: ClientSecurity::parse(&text)?, ..config };
+        let entry = properties::read(&text).0.into_iter().rfind(|it| it.key == "bootstrap.servers");
+        let list = entry.map(|entry| entry.value).unwrap_or_default();
+        let servers = list.split(',').map(str::trim).filter(|server| !server.is_empty());
+        let mut servers = Vec::from_iter(servers.map(str::to_owned));
+        let is_address = |server: &String| {
+            server.rsplit_once(':').is_some_and(|(host, port)| {
+                port.parse::<u16>().is_ok() && !host.contains(['@', '=', ' '])
+            })
+        };
+        if servers.is_empty() || !servers.iter().all(is_address) {
+            return Err("set bootstrap.servers to the source's brokers, as HOST:PORT,..".to_owned());
+        }
+        // A broker that is cut off from its cluster has outdated metadata, so sessions take turns.
+        let first = RandomState::new().hash_one(()) as usize % servers.len();
+        servers.rotate_left(first);
+        Ok(SourceFile { path: path.to_owned(), servers, config, received_bytes: 0.into() })
+    }
+}
