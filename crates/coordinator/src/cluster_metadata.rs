@@ -35,6 +35,8 @@ pub struct MirroredPartition {
     pub state: PartitionMirror,
     /// The number of rounds that its mirror has completed.
     pub rounds: u64,
+    /// When the last of them began, unless the partition is being promoted.
+    pub last_round_ms: Option<i64>,
     /// When its promotion began, in milliseconds since 1970.
     pub promoted_ms: Option<i64>,
 }

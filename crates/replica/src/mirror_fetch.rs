@@ -7,6 +7,9 @@ use std::ops::Range;
 
 use tidelog_types::{BatchHeader, Offset};
 
+/// The longest gap without an empty batch. A segment begins where the previous one ends, and its
+/// index has 32-bit relative offsets.
+pub const GAP_MAX: i64 = 1 << 30;
 /// The most offsets that the empty batch before the source's end covers.
 const FILLER_OFFSETS_MAX: i64 = 1024;
 
@@ -136,15 +139,13 @@ impl MirroredLog {
         let aborts = self.open_transactions.min(usize::try_from(missed).unwrap_or(usize::MAX));
         let free = self.end_offset.plus(aborts as i64)..target;
 
-        let mut fillers = Vec::new();
-        if new.is_empty() && !free.is_empty() {
-            fillers.push(free.start.max(target.plus(-FILLER_OFFSETS_MAX))..target);
-        }
+        let last = (new.is_empty() && !free.is_empty())
+            .then(|| free.start.max(target.plus(-FILLER_OFFSETS_MAX))..target);
         // A follower takes an epoch's first batch for its start.
-        let first_offset = fillers.first().map_or(target, |it| it.start);
-        if self.begins_epoch && aborts == 0 && first_offset > self.end_offset {
-            fillers.insert(0, self.end_offset..self.end_offset.plus(1));
-        }
+        let first = free.start.plus(if self.begins_epoch && aborts == 0 { 0 } else { GAP_MAX });
+        let bridge =
+            (first.0..last.as_ref().map_or(target, |it| it.start).0).step_by(GAP_MAX as usize);
+        let fillers = bridge.map(|at| Offset(at)..Offset(at + 1)).chain(last).collect();
         let has_gap = gap > missed
             || new.iter().any(lacks_records)
             || new.windows(2).any(|pair| pair[0].next_offset() < pair[1].base_offset);
@@ -211,7 +212,8 @@ mod tests {
     fn no_epoch_begins_and_no_log_ends_in_a_gap() {
         let new = |end| MirroredLog { begins_epoch: true, ..log(end) };
         let gap = |ranges| CopyPlan { has_gap: true, ..fillers(ranges) };
-        let far = 1 << 33;
+        let (far, step) = (3 * GAP_MAX, GAP_MAX);
+        let bridge = [(0, 1), (step, step + 1), (2 * step, 2 * step + 1), (far - 1024, far)];
         for (log, range, batches, expected) in [
             (new(10), 0..12, vec![batch(10..12, 2, 0)], fillers(&[])),
             (new(10), 0..10, vec![], fillers(&[])),
@@ -219,7 +221,7 @@ mod tests {
             (new(10), 0..22, vec![batch(20..22, 2, 0)], gap(&[(10, 11)])),
             (new(10), 0..22, vec![], gap(&[(10, 22)])),
             (log(10), 0..13, vec![batch(10..13, 2, 0)], gap(&[])),
-            (new(0), far..far, vec![], fillers(&[(0, 1), (far - 1024, far)])),
+            (new(0), far..far, vec![], fillers(&bridge)),
             (new(0), 7..9, vec![batch(5..9, 4, 0)], fillers(&[(0, 1)])),
             (MirroredLog { is_compacted: false, ..new(10) }, 0..22, vec![], fillers(&[])),
         ] {

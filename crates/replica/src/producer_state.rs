@@ -169,7 +169,9 @@ impl ProducerState {
     /// `marker` is the batch's control record, if it has one. `now_ms` is the time of the append,
     /// or of the recovery that reads the batch.
     pub fn replay(&mut self, batch: &BatchHeader, marker: Option<EndTxnMarker>, now_ms: i64) {
-        if batch.producer_id.0 < 0 || (batch.is_control() && marker.is_none()) {
+        // Only a mirror's source can store a negative epoch, which no snapshot could hold.
+        let is_idempotent = batch.producer_id.0 >= 0 && batch.producer_epoch.0 >= 0;
+        if !is_idempotent || (batch.is_control() && marker.is_none()) {
             return;
         }
         let producer = self.producers.entry(batch.producer_id);

@@ -33,13 +33,16 @@ impl ClusterMetadata for CoordinatorMetadata {
     }
 
     fn mirrored(&self, topic: &str, partition: i32) -> Option<MirroredPartition> {
-        let (mirrors, topic_id) =
-            (self.image.mirrors(), self.image.topics().get(topic)?.topic_id());
+        let mirrors = Some(self.image.mirrors()).filter(|it| it.topics().next().is_some())?;
+        let topic_id = self.image.topics().get(topic)?.topic_id();
         let topic = mirrors.topic(topic_id)?;
         let mirror = topic.mirror.as_deref().and_then(|name| mirrors.get(name));
         Some(MirroredPartition {
             state: mirrors.phase(TopicIdPartition { topic_id, partition })?,
             rounds: mirror.map_or(0, |mirror| mirror.rounds),
+            last_round_ms: mirror
+                .filter(|_| topic.promoted_ms.is_none())
+                .and_then(|it| it.last_round_ms),
             promoted_ms: topic.promoted_ms,
         })
     }

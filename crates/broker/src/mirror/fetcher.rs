@@ -30,7 +30,7 @@ const LISTING_INTERVAL_MAX: Duration = Duration::from_secs(10);
 const LISTING_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 /// How long the source may delay a fetch without records.
 const FETCH_WAIT: Duration = Duration::from_millis(500);
-/// The same while a partition is left out, so that it soon gets its turn.
+/// The same while a partition waits for followers or uploads, so that it soon gets its turn.
 const PAUSED_WAIT: Duration = Duration::from_millis(20);
 /// The bounds of a response's size. Each response is in memory up to three times.
 const FETCH_BYTES: (usize, usize) = (16 << 10, 8 << 20);
@@ -226,14 +226,17 @@ impl Mirrors {
     ) -> Finished {
         self.await_quota().await;
         let mut positions = Vec::with_capacity(routes.len());
+        let mut wait = FETCH_WAIT;
         for (copy, source) in routes.iter() {
-            positions.extend(copy.position(&self, source).await);
+            match copy.position(&self, source).await {
+                Some(position) => positions.push(position),
+                None => wait = wait.min(copy.backoff_left().max(PAUSED_WAIT)),
+            }
         }
         // The first partition with records gets a batch of any size, so all take turns.
         positions.sort_by_key(|position| position.served_at);
-        let wait = if positions.len() < routes.len() { PAUSED_WAIT } else { FETCH_WAIT };
         let result = if positions.is_empty() {
-            sleep(PAUSED_WAIT).await;
+            sleep(wait).await;
             Ok((false, false))
         } else {
             self.copy(&mut *session, &positions, (bytes_max, wait)).await
@@ -268,10 +271,11 @@ impl Mirrors {
                         Step::Report(report) => reports.extend(report),
                         Step::LookUpOffsets => lookups.push(position),
                     }
-                    is_first &= records.batches.is_empty();
+                    // A read that has returned nothing in time may have used up the limit too.
+                    is_first &= position.fetch_offset >= records.high_watermark;
                 }
                 SourceFetchResult::OutOfRange => lookups.push(position),
-                SourceFetchResult::Omitted => {}
+                SourceFetchResult::Omitted => is_first = false,
                 SourceFetchResult::Failed(error) => {
                     position.copy.fail(error.0);
                     has_failed = true;

@@ -63,6 +63,25 @@ type Latest = Option<(Offset, Option<u64>)>;
 type Outcome = Result<Option<String>, String>;
 
 impl Logs<'_> {
+    /// Finds a transaction that is open here, although the source has ended it within the copy.
+    pub async fn find_missed_marker(&mut self) -> Outcome {
+        let mut source = [Offset::ZERO; 2];
+        for (offset, kind) in
+            source.iter_mut().zip([SourceOffsetKind::Stable, SourceOffsetKind::End])
+        {
+            let found = self.session.offsets(kind, vec![self.source.clone()]).await?.pop();
+            *offset = found.transpose()?.unwrap_or_default();
+        }
+        let own = self.own.offsets(LeaderEpoch::NONE).map_err(|error| error.to_string())?;
+        let ([stable, end], first) = (source, own.last_stable_offset);
+        let is_missed =
+            self.own.is_mirrored() && own.high_watermark >= end && first < stable.min(end);
+        Ok(is_missed.then(|| format!(
+            "the transaction at offset {first} has lost its marker; delete the topic here to copy \
+             it anew"
+        )))
+    }
+
     pub async fn compare_batches(&mut self) -> Outcome {
         let mut from = self.own.log_start_offset();
         while from < self.end {

@@ -183,6 +183,12 @@ impl PartitionCopy {
         })
     }
 
+    /// Returns the time until a failed or stopped partition is tried again.
+    pub fn backoff_left(&self) -> Duration {
+        let retry_at = lock(&self.state).retry_at;
+        retry_at.map_or(Duration::ZERO, |at| at.saturating_duration_since(Instant::now()))
+    }
+
     /// Records a failure, which delays the next fetch and puts the last batch in doubt.
     pub fn fail(&self, reason: String) {
         let mut state = lock(&self.state);
@@ -221,7 +227,7 @@ impl PartitionCopy {
 }
 
 impl Position<'_> {
-    /// `is_first` says that no earlier partition of the response has records.
+    /// `is_first` says that no earlier partition of the request had records to read.
     pub fn judge(
         &self,
         mirrors: &Mirrors,
@@ -263,8 +269,11 @@ impl Position<'_> {
             Some(Stop { cause: StopCause::Truncated, offset }) if !plan.is_matched => {
                 return stop(StopCause::Truncated, offset);
             }
-            // The response may have had no room for the batch that has stopped the copy.
-            Some(_) if is_stuck && high_watermark > self.log.end_offset => {
+            // The next fetch begins with the batch that has stopped the copy, so it has room for it.
+            Some(Stop { cause: StopCause::OldFormat | StopCause::BatchTooLarge, .. })
+                if is_stuck && high_watermark > self.log.end_offset && !plan.is_last_gone =>
+            {
+                lock(&copy.state).confirmed = Some((self.source.leader_epoch, self.log.end_offset));
                 return Step::Report(None);
             }
             Some(_) => {
@@ -281,7 +290,10 @@ impl Position<'_> {
         let is_late = now_ms.saturating_sub(caught_up_ms) >= self.delete_retention_ms;
         let entries = self.with_fillers(&plan, entries.split_off(plan.first_new), now_ms);
         let end = entries.last().map_or(self.log.end_offset, |it| it.batch_header().next_offset());
-        let is_doubtful = plan.is_last_gone || (plan.has_gap && is_late && self.log.is_compacted);
+        // Only empty responses show a gap at the end, and a source in trouble looks alike.
+        let is_gap_doubtful = is_late || headers.is_empty();
+        let is_doubtful =
+            plan.is_last_gone || (plan.has_gap && is_gap_doubtful && self.log.is_compacted);
         Step::Append(PlannedAppend {
             entries,
             unverified_below: is_doubtful.then_some(end),

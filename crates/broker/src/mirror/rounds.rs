@@ -277,11 +277,10 @@ impl Mirrors {
         let mirrors = image.mirrors();
         let is_intact = |(id, source): (&TopicIdPartition, &SourceLog)| {
             let newest = newest.and_then(|newest| newest.partitions.get(id));
-            mirrors.topic(id.topic_id).is_some_and(|topic| {
-                topic.promoted_ms.is_some()
-                    || (mirrors.partition(*id).stop.is_none()
-                        && newest.is_none_or(|newest| newest.end >= source.end))
-            })
+            // A forced promotion may have ended the copy of output that the offsets rely on.
+            mirrors.topic(id.topic_id).is_some_and(|topic| topic.promoted_ms.is_none())
+                && mirrors.partition(*id).stop.is_none()
+                && newest.is_none_or(|newest| newest.end >= source.end)
         };
         mirrors.get(name).is_some_and(|mirror| mirror.rounds == waiting.rounds)
             && newest.is_none_or(|newest| !newest.is_missing_topic)

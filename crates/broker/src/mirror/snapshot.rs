@@ -133,9 +133,7 @@ impl Snapshot {
         progress: &BTreeMap<TopicIdPartition, CopyProgress>,
     ) -> Option<String> {
         self.partitions.iter().find_map(|(id, source)| {
-            let topic = image.mirrors().topic(id.topic_id);
             let reason = match progress.get(id) {
-                _ if topic.is_some_and(|topic| topic.promoted_ms.is_some()) => return None,
                 None => "has no leader that responds here".to_owned(),
                 Some(own) if own.log_end_offset < source.end => {
                     format!("is copied up to offset {} of {}", own.log_end_offset, source.end)

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use tidelog_protocol::batch_validation;
+use tidelog_replica::mirror_fetch::GAP_MAX;
 use tidelog_types::{
     BATCH_HEADER_LEN, BatchHeader, Entry, Offset,
     batch_header::{BATCH_OVERHEAD_LEN, field},
@@ -10,8 +11,8 @@ use tidelog_types::{
 
 use super::{SourceError, SourceRecords};
 
-/// Offsets stay far enough from overflow for all that is appended later.
-const OFFSET_MAX: i64 = 1 << 62;
+/// The highest offset. It bounds the empty batches and the segments that bridge a gap.
+const OFFSET_MAX: i64 = 1 << 46;
 
 /// The reason why the batches end early.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,6 +36,13 @@ pub(super) fn split(
     loop {
         let after = entries.last().map_or(Offset::ZERO, |last| last.batch_header().next_offset());
         match take_batch(&mut rest, after, batch_bytes_max) {
+            // The next fetch begins with such a gap, and bridges it.
+            Ok(Some(entry))
+                if !entries.is_empty()
+                    && entry.batch_header().base_offset > after.plus(GAP_MAX) =>
+            {
+                return (entries, None);
+            }
             Ok(Some(entry)) => entries.push(entry),
             Ok(None) => return (entries, None),
             Err(unusable) => return (entries, Some(unusable)),

@@ -208,9 +208,10 @@ impl Mirrors {
             end: cut_over.map_or(Offset(i64::MAX), |cut_over| cut_over.offset),
             start: Offset::ZERO,
         };
-        let difference = match topic.settings.is_compacted() {
-            true => logs.compare_keys().await?,
-            false => logs.compare_batches().await?,
+        let difference = match logs.find_missed_marker().await? {
+            None if topic.settings.is_compacted() => logs.compare_keys().await?,
+            None => logs.compare_batches().await?,
+            missed => missed,
         };
         let end = logs.end;
         *slot = Some((session, listing));

@@ -20,6 +20,9 @@ impl GroupShard {
         let entry = self.groups.get(group.group_id.as_str());
         let is_share_active = group.is_share_group && entry.is_some_and(|it| it.member_count() > 0);
         let (mut changed, mut has_moved) = (Vec::new(), is_share_active);
+        // An offset that no round refreshes expires, because the source no longer has it.
+        let refresh_ms =
+            i64::try_from(self.settings.offsets_retention.as_millis() / 2).unwrap_or(i64::MAX);
         for offset in &group.offsets {
             let TopicIdPartition { topic_id, partition } = offset.id;
             let topic = self.metadata.topic_name(topic_id).unwrap_or_default();
@@ -36,8 +39,9 @@ impl GroupShard {
             let is_changed = match stored.filter(|it| it.topic_id == topic_id) {
                 // A share group's progress has no epoch, so it is only ever raised.
                 _ if group.is_share_group => {
-                    !is_share_active
-                        && self.share_start(&group.group_id, offset.id) < Some(offset.offset)
+                    let own = self.share_start(&group.group_id, offset.id);
+                    has_moved |= own > Some(offset.offset);
+                    !is_share_active && own < Some(offset.offset)
                 }
                 None => true,
                 Some(own) if own.leader_epoch != epoch => {
@@ -46,7 +50,8 @@ impl GroupShard {
                 }
                 Some(copied) if *is_initial => copied.offset < offset.offset,
                 Some(copied) => {
-                    copied.offset != offset.offset || copied.metadata != offset.metadata
+                    (copied.offset, &copied.metadata) != (offset.offset, &offset.metadata)
+                        || now.wall_ms.saturating_sub(copied.commit_timestamp_ms) >= refresh_ms
                 }
             };
             changed.extend(is_changed.then_some((topic, offset, epoch)));
