@@ -19,6 +19,7 @@ pub mod http;
 pub mod interactive_process;
 pub mod java_service;
 pub mod keyed_writer;
+pub mod mirror;
 pub mod network_faults;
 pub mod node;
 pub mod ports;
