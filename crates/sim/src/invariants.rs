@@ -470,12 +470,23 @@ fn headers(
     partition: &Partition,
     (from, to): (Offset, Offset),
 ) -> Option<BatchHeaders> {
+    let mut found = headers_from(damage, node, partition, from)?;
+    found.headers.retain(|header| header.base_offset >= from && header.next_offset() <= to);
+    Some(found)
+}
+
+/// Like [`headers`], for all batches that end above an offset.
+pub fn headers_from(
+    damage: &Damage,
+    node: &Node,
+    partition: &Partition,
+    from: Offset,
+) -> Option<BatchHeaders> {
     let found = partition.log().headers_from(from);
-    let mut found = found.map_err(|error| damage.check_error(node, partition.id(), &error)).ok()?;
+    let found = found.map_err(|error| damage.check_error(node, partition.id(), &error)).ok()?;
     if let Some(end) = found.damaged_below {
         damage.check_report(node.id, partition.id(), &format!("headers below {end}"));
         return None;
     }
-    found.headers.retain(|header| header.base_offset >= from && header.next_offset() <= to);
     Some(found)
 }

@@ -10,8 +10,8 @@
 //! event, `liveness.rs` runs the checks with a time limit, and `final_checks.rs` reads every
 //! replica at the end. `balancing.rs` checks the controller's own moves, and `transactions/` has
 //! the clients and checks of transactions. `unclean_elections.rs` checks the runs that lose
-//! records, `tiering/` has the store and the checks of tiered storage, and `backups/` checks
-//! restore points and restores.
+//! records, `tiering/` has the store and the checks of tiered storage, `backups/` checks restore
+//! points and restores, and `mirror/` has the source and the checks of a mirror.
 
 mod backups;
 mod balancing;
@@ -26,6 +26,7 @@ mod invariants;
 mod libc_overrides;
 mod liveness;
 mod logging;
+mod mirror;
 mod modern_groups;
 mod network;
 mod node;
@@ -78,6 +79,9 @@ struct Arguments {
     /// Adds backups and restores to every seed.
     #[arg(long, conflicts_with_all = ["every_planted_bug", "idle"])]
     backups: bool,
+    /// Replaces most clients by a mirror of a modelled source, and its promotion.
+    #[arg(long, conflicts_with_all = ["every_planted_bug", "idle", "tiering", "backups"])]
+    mirror: bool,
     /// Skips the seeds whose scenario has no transactions.
     #[arg(long, requires = "seeds")]
     only_transactions: bool,
@@ -122,9 +126,9 @@ struct Arguments {
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    let Arguments { seed, mode, tiering, backups, planted_bug, .. } = arguments;
+    let Arguments { seed, mode, tiering, backups, mirror, planted_bug, .. } = arguments;
     let without = arguments.without.clone();
-    let history = RunSpec { seed, mode, tiering, backups, planted_bug, without };
+    let history = RunSpec { seed, mode, tiering, backups, mirror, planted_bug, without };
     match &arguments.seeds {
         Some(range) => {
             let is_wanted = |seed: &u64| {

@@ -34,6 +34,7 @@ use tokio::{
 use crate::{
     fault_plan::MILD_SYNC_MAX,
     libc_overrides,
+    mirror::SourceSession,
     network::{Network, NodeEndpoint, SimTransport},
     planted_bugs::{self, PlantedBug},
     scenario_config::{Scenario, Timings},
@@ -129,6 +130,8 @@ pub struct Node {
     pub scenario: Scenario,
     /// The store that all nodes share, if the scenario has one.
     pub store: Option<Arc<Store>>,
+    /// The source that all nodes share. Only a mirror reads it.
+    pub source: SourceSession,
     begins: Bootstrap,
     pub directory_id: Uuid,
     starts: u32,
@@ -213,7 +216,12 @@ struct DiskTiming {
 
 impl Node {
     /// Creates the node with this index in the scenario. The first node founds the cluster.
-    pub fn new(index: usize, scenario: &Scenario, store: Option<Arc<Store>>) -> Node {
+    pub fn new(
+        index: usize,
+        scenario: &Scenario,
+        store: Option<Arc<Store>>,
+        source: SourceSession,
+    ) -> Node {
         let number = index as i32 + 1;
         let id = BrokerId(number);
         Node {
@@ -231,6 +239,7 @@ impl Node {
             is_removed: false,
             scenario: scenario.clone(),
             store,
+            source,
             begins: if index == 0 { Bootstrap::Founder } else { Bootstrap::Joiner },
             directory_id: Uuid([number as u8; 16]),
             starts: 0,
@@ -363,7 +372,7 @@ impl Node {
         let metrics = BrokerMetrics::register(&registry)?;
         let hanging_aborts = metrics.open_transactions.hanging_aborted.clone();
         let remote_memory_bytes = metrics.remote.memory_bytes.clone();
-        let broker = SteppedBroker::open(BrokerParts {
+        let parts = BrokerParts {
             identity: BrokerIdentity {
                 cluster_id: self.scenario.cluster_id(),
                 node_id: self.id,
@@ -383,7 +392,9 @@ impl Node {
             on_reconfigure: Box::new(|_, _| {}),
             remote: self.remote_parts(),
             audit_sink: None,
-        });
+            sources: Arc::new(self.source.clone()),
+        };
+        let broker = SteppedBroker::open(parts, self.scenario.has_mirror);
         let (runtime_handle, handle) = (runtime.handle().clone(), raft.handle().clone());
         network.join(NodeEndpoint { me, peers, runtime: runtime_handle, raft: handle });
         self.running = Some(Running {
@@ -531,6 +542,7 @@ impl Running {
         while self.broker.publish()? {
             scenario.transactions.iter().for_each(|plan| exhausted_epochs::seed(self, plan));
         }
+        planted_bugs::mirrors::tamper_phases(self);
         self.run_tasks();
         Ok(())
     }
@@ -622,7 +634,7 @@ fn settings(id: BrokerId, scenario: &Scenario) -> NodeSettings {
     // Copiers are not group members, so their offsets expire by their timestamps. While a voter is
     // down, a coordinator whose clock is a month behind can't know it, and writes old timestamps.
     let retention = ("offsets.retention.minutes", (90 * 24 * 60).to_string());
-    let retention = scenario.transactions.is_some().then_some(retention);
+    let retention = (scenario.transactions.is_some() || scenario.has_mirror).then_some(retention);
     // These runs wait for the preferred leaders at their end.
     let leaders = ("leader.imbalance.check.interval.seconds", "1".to_owned());
     let leaders = scenario.has_automatic_moves().then_some(leaders);
@@ -647,6 +659,12 @@ fn settings(id: BrokerId, scenario: &Scenario) -> NodeSettings {
     if scenario.is_restore_target {
         // The restore creates the offsets topic.
         settings.broker.offsets_topic_num_partitions = 2;
+    }
+    if scenario.has_mirror {
+        let replicas = scenario.replicas.to_string();
+        settings.set("default.replication.factor", &replicas).expect("the factor must be valid");
+    }
+    if scenario.is_restore_target || scenario.has_mirror {
         let min_insync = scenario.min_insync.to_string();
         settings.set("min.insync.replicas", &min_insync).expect("the minimum must be valid");
     }

@@ -3,9 +3,11 @@
 //!
 //! Production code has no switch for them. A bug is injected between components: in a node's file
 //! system, in its recovered state, in the store, in the responses to clients, or in the messages
-//! between nodes. The exception is compaction beyond a cut, which `SteppedBroker` has a method for.
+//! between nodes. The exceptions are compaction beyond a cut, which `SteppedBroker` has a method
+//! for, and two bugs of mirrors, which give a partition the wrong phase.
 
 pub mod backups;
+pub mod mirrors;
 pub mod tiering;
 pub mod transactions;
 
@@ -45,7 +47,8 @@ use crate::{
 };
 
 /// A planted bug that disables one rule of the broker. The last ones are those of tiered storage,
-/// of backups, of transactions, and of transactions with unclean elections, in this order.
+/// of backups, of mirrors, of transactions, and of transactions with unclean elections, in this
+/// order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum PlantedBug {
     /// Records are not synced.
@@ -134,6 +137,12 @@ pub enum PlantedBug {
     CutsWithoutPause,
     /// Compaction passes a cut that is not copied yet.
     CompactedBeyondCut,
+    /// A leader takes a gap of its mirror's source for a tombstone that its followers have missed.
+    SourceGapTakenForTombstone,
+    /// A leader aborts a copied transaction as hanging.
+    CopiedTransactionAborted,
+    /// A leader appends a fetch that returns from the source after the promotion has begun.
+    LateFetchAppended,
     /// A coordinator confirms every transactional write.
     VerificationAlwaysAgrees,
     /// EndTxn succeeds before the Prepare record is committed.
@@ -171,6 +180,8 @@ pub struct Expected {
     pub has_tiering: bool,
     /// The same for backups.
     pub has_backups: bool,
+    /// The same for a mirror.
+    pub has_mirror: bool,
     /// The check that must fail for at least one seed.
     pub check: Check,
     /// Other checks that the planted bug may fail. A run that ends with one of them proves nothing.
@@ -224,6 +235,9 @@ impl PlantedBug {
             PlantedBug::SweepIgnoresHolds => (Holds, &[Forks]),
             PlantedBug::CutsWithoutPause => (PointTransactions, &[]),
             PlantedBug::CompactedBeyondCut => (PointKeys, &[PointRecords]),
+            PlantedBug::SourceGapTakenForTombstone => (InSyncCopy, &[MirrorProgress]),
+            PlantedBug::CopiedTransactionAborted => (CopiedRecords, &[SourceChanges]),
+            PlantedBug::LateFetchAppended => (CopyAfterPromotion, &[]),
             PlantedBug::VerificationAlwaysAgrees => {
                 (Verification, &[TransactionTimeout, Convergence])
             }
@@ -246,9 +260,10 @@ impl PlantedBug {
         };
         let has_transactions = self >= PlantedBug::VerificationAlwaysAgrees;
         let loses_records = self >= PlantedBug::CommittedAfterLoss;
-        let has_backups = self >= PlantedBug::CutsWithoutPause && !has_transactions;
-        let has_tiering =
-            self >= PlantedBug::DeletedBeforeCommit && !has_transactions && !has_backups;
+        let has_mirror = self >= PlantedBug::SourceGapTakenForTombstone && !has_transactions;
+        let has_store = self >= PlantedBug::DeletedBeforeCommit && !has_mirror && !has_transactions;
+        let has_backups = has_store && self >= PlantedBug::CutsWithoutPause;
+        let has_tiering = has_store && !has_backups;
         let has_transactions = has_transactions || check == PointTransactions;
         Expected {
             mode,
@@ -256,6 +271,7 @@ impl PlantedBug {
             loses_records,
             has_tiering,
             has_backups,
+            has_mirror,
             check,
             side_effects,
         }
@@ -527,6 +543,7 @@ fn add_all_replicas(request: &mut IsrRequest, metadata: &MetadataImage) {
 /// Applies the enabled planted bug to a response from a peer.
 pub fn tamper_response(mut response: Response) -> Response {
     transactions::tamper_response(&mut response);
+    mirrors::tamper_response(&mut response);
     if let Response::ShareState(Ok(Some(snapshot))) = &mut response
         && is_enabled(PlantedBug::ShareEpochIgnored)
     {

@@ -71,6 +71,8 @@ pub struct Scenario {
     pub backup_interval: Option<Duration>,
     /// Whether this is the new cluster into which a run restores its own. It has no clients.
     pub is_restore_target: bool,
+    /// Whether an operator creates and promotes a mirror.
+    pub has_mirror: bool,
 }
 
 /// The parameters of a scenario with transactions.
@@ -146,6 +148,7 @@ impl Scenario {
             tiering: None,
             backup_interval: None,
             is_restore_target: false,
+            has_mirror: false,
         };
         let random = &mut StdRng::seed_from_u64(seed ^ 0x7a25);
         if seed % 12 == 8 {
@@ -190,6 +193,20 @@ impl Scenario {
         let tiering = TieringPlan::new(&self).for_backups(is_tiered, random);
         let interval = Duration::from_millis(random.random_range(200..900));
         Scenario { tiering: Some(tiering), backup_interval: Some(interval), ..self }
+    }
+
+    /// Adds a mirror. The other clients keep one partition, because the mirror brings up to six.
+    pub fn with_mirror(self) -> Scenario {
+        Scenario {
+            topics: vec![TopicPlan { name: TOPIC, partitions: 1, cleanup: Cleanup::Keep }],
+            transactions: None,
+            auto_balances: false,
+            decommissions: false,
+            has_modern_groups: false,
+            loses_records: false,
+            has_mirror: true,
+            ..self
+        }
     }
 
     /// Returns an empty cluster of another size, with the same kind of store.

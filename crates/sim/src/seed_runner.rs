@@ -38,6 +38,8 @@ pub struct RunSpec {
     pub tiering: bool,
     /// The same for backups.
     pub backups: bool,
+    /// Whether the run has a mirror, and then neither of these.
+    pub mirror: bool,
     pub planted_bug: Option<PlantedBug>,
     /// The omitted faults, by their indexes in the fault plan.
     pub without: Vec<usize>,
@@ -123,6 +125,7 @@ fn detect_planted_bug(planted_bug: PlantedBug) -> Result<(u64, String), String> 
         mode: expected.mode,
         tiering: false,
         backups: false,
+        mirror: expected.has_mirror,
         planted_bug: Some(planted_bug),
         without: Vec::new(),
     };
@@ -202,6 +205,9 @@ fn first_line(output: &Output) -> String {
 impl RunSpec {
     /// Returns the run's scenario. A planted bug decides by itself whether it needs a store.
     pub fn scenario(&self) -> Scenario {
+        if self.mirror || self.planted_bug.is_some_and(|bug| bug.expected().has_mirror) {
+            return Scenario::new(self.seed, self.mode).with_mirror();
+        }
         let (has_tiering, has_backups) = match self.planted_bug.map(PlantedBug::expected) {
             Some(expected) => (expected.has_tiering, expected.has_backups),
             None => (is_tiered_seed(self.seed), is_backup_seed(self.seed)),
@@ -261,6 +267,7 @@ impl RunSpec {
             .flatten()
             .chain(self.tiering.then(|| "--tiering".to_owned()))
             .chain(self.backups.then(|| "--backups".to_owned()))
+            .chain(self.mirror.then(|| "--mirror".to_owned()))
             .collect()
     }
 }

@@ -3,6 +3,7 @@
 
 mod fault_injection;
 mod idle_cost;
+mod mirror_promotion;
 mod restores;
 mod tiered_storage;
 
@@ -27,6 +28,7 @@ use crate::{
     invariants::ClusterModel,
     liveness::{self, Availability, CHECK_INTERVAL, StaleLeaders, Topology, WRITE_WITHIN},
     logging,
+    mirror::{MirrorModel, SourceSession},
     modern_groups::ModernGroups,
     network::Network,
     node::{Node, Running},
@@ -89,6 +91,8 @@ pub struct Simulation {
     restores: Option<Vec<PlannedRestore>>,
     /// The lengths of the power losses that wait for a node to load a restored log.
     loader_outages: Vec<Duration>,
+    /// Set once the topics exist, if the scenario has a mirror.
+    mirror: Option<MirrorModel>,
     steps: u64,
 }
 
@@ -103,7 +107,8 @@ impl Simulation {
         let mut random = StdRng::seed_from_u64(scenario.seed);
         let model = ClusterModel::new(scenario.clone());
         let store = model.tiering.as_ref().map(|tiering| tiering.store());
-        let new_node = |index| Node::new(index, &scenario, store.cloned());
+        let source = SourceSession::new(scenario.seed);
+        let new_node = |index| Node::new(index, &scenario, store.cloned(), source.clone());
         let mut nodes: Vec<Node> = (0..scenario.nodes).map(new_node).collect();
         if scenario.mode == Mode::Safety {
             // The remaining nodes join while faults are being injected.
@@ -133,6 +138,7 @@ impl Simulation {
             drift_ppm_max: 0,
             repairs: Vec::new(),
             deletions: Vec::new(),
+            mirror: None,
             steps: 0,
             random,
             scenario,
@@ -156,6 +162,8 @@ impl Simulation {
         self.modern_groups =
             self.scenario.has_modern_groups.then(|| ModernGroups::new(&self.scenario));
         let began = self.now;
+        let (source, seed) = (self.nodes[0].source.clone(), self.scenario.seed);
+        self.mirror = self.scenario.has_mirror.then(|| MirrorModel::new(source, seed, began));
         for Fault { at, what } in faults {
             self.run_to(began + at);
             self.inject(what);
@@ -201,6 +209,7 @@ impl Simulation {
     /// Waits until the cluster has recovered, and checks what it has stored.
     fn finish(&mut self) {
         let old_backups = self.stored_backups();
+        self.finish_mirror();
         self.run_until(Check::Convergence, "all producers have their responses", |world| {
             world.producers().try_for_each(|producer| producer.is_done())
         });
@@ -338,6 +347,7 @@ impl Simulation {
             }
             backups.check(&mut self.model, self.transaction_clients.as_ref());
         }
+        self.step_mirror();
         self.run_clients();
         resource_limits::check(&self.nodes, &self.network);
         if let Some(before) = &self.stable_leaders {
@@ -402,11 +412,13 @@ impl Simulation {
         clients.retain(|id, _| model.partitions.contains_key(id));
         // With transactions, the copiers write as much as the second producer would.
         let producer_count = if self.scenario.transactions.is_some() { 1 } else { 2 };
+        // Beside a mirror, they write as little as in liveness mode.
+        let load = if self.scenario.has_mirror { Mode::Liveness } else { self.scenario.mode };
         for id in model.partitions.keys() {
             clients.entry(*id).or_insert_with(|| {
                 let new_producer = |_| {
                     *producers_started += 1;
-                    Producer::new(ProducerId(*producers_started), *id, self.scenario.mode)
+                    Producer::new(ProducerId(*producers_started), *id, load)
                 };
                 let producers = (0..producer_count).map(new_producer).collect();
                 PartitionClients { producers, consumer: Consumer::new(*id) }
@@ -485,7 +497,8 @@ impl Simulation {
     fn has_topics(&self) -> Result<(), String> {
         let (topics, alive) = (self.model.metadata().topics(), self.alive());
         let restored = usize::from(topics.get(RESTORED_TOPIC).is_some());
-        match topics.len() - restored == self.scenario.all_topics().count() {
+        let mirrored = self.model.metadata().mirrors().topics().count();
+        match topics.len() - restored - mirrored == self.scenario.all_topics().count() {
             true => Ok(()),
             false => Err(format!("{} topics exist, and {alive} nodes are alive", topics.len())),
         }

@@ -171,6 +171,40 @@ pub enum Situation {
     LoadResumed,
     /// A restore gave up, and the operator began it again.
     RestoreBegunAgain,
+    /// A source's response ended inside a batch.
+    SourceBatchCutOff,
+    /// A source's new leader reported a high watermark below the copy's end.
+    SourceWatermarkFell,
+    /// A source had an empty partition at offset 2^33.
+    SourceBeginsFarAhead,
+    /// A source died for good.
+    SourceDied,
+    /// A mirror copied a batch that begins below the source's log start.
+    CopiedBelowSourceStart,
+    /// A mirror copied a batch that compaction had thinned or emptied.
+    CompactedBatchCopied,
+    /// A mirror copied a marker without a record.
+    EmptyMarkerCopied,
+    /// A mirror put an empty batch into a gap of its source.
+    SourceGapFilled,
+    /// A mirror aborted a transaction in offsets that its source had deleted.
+    AbortedInSourceGap,
+    /// A promotion aborted a copied transaction.
+    AbortedByPromotion,
+    /// A mirrored partition stopped because its source had lost records.
+    StoppedByTruncation,
+    /// A mirrored partition stopped because its topic was created again at the source.
+    StoppedByRecreation,
+    /// A comparison found an unverified copy equal to its source.
+    MirrorVerified,
+    /// A comparison found a difference.
+    MirrorDiffers,
+    /// A planned promotion finished.
+    PromotionPlanned,
+    /// A forced promotion finished.
+    PromotionForced,
+    /// A node lost power or its links just after a promotion had begun.
+    FaultInPromotion,
 }
 
 /// Whether this process has reached each situation.

@@ -116,6 +116,25 @@ pub enum Check {
     PointObjects,
     /// A restore ends, with the point's records on every replica and its groups' offsets.
     Restores,
+    /// Every replica of a mirrored partition has the source's batches at their offsets, skips none
+    /// that the source has, and adds only empty batches and the markers that it must.
+    CopiedRecords,
+    /// No replica of a mirrored partition deletes above the source's log start.
+    CopiedStart,
+    /// A replica in the ISR or ELR of a mirrored partition has all committed batches.
+    InSyncCopy,
+    /// A leader that knows of the promotion appends nothing of the source.
+    CopyAfterPromotion,
+    /// A copy doesn't continue a truncated source, and doesn't stop for an intact one.
+    SourceChanges,
+    /// Without faults, each copy catches up or stops, and the promotion finishes.
+    MirrorProgress,
+    /// After a planned promotion, consumers get the source's records and group offsets.
+    PlannedPromotion,
+    /// After any promotion, no group skips input whose output is missing.
+    SkippedInput,
+    /// A promoted partition stores the first write of a producer whose id the source has used.
+    FirstWrite,
 }
 
 /// Fails the simulation with a violation of `$check` unless `$holds` is true.

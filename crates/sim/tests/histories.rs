@@ -49,10 +49,13 @@ fn a_sample_of_both_modes_passes_and_reaches_every_situation() {
     never = &never & &unreached("liveness", "0..8", &["--tiering"]);
     never = &never & &unreached("safety", "0..14", &["--backups"]);
     never = &never & &unreached("liveness", "0..4", &["--backups"]);
+    never = &never & &unreached("safety", "0..24", &["--mirror"]);
+    never = &never & &unreached("liveness", "0..4", &["--mirror"]);
     if is_full() {
         never = &never & &unreached("safety", "100..900", &["--only-transactions"]);
         never = &never & &unreached("safety", "26..200", &["--tiering"]);
         never = &never & &unreached("safety", "14..150", &["--backups"]);
+        never = &never & &unreached("safety", "24..100", &["--mirror"]);
     } else {
         never.retain(|situation| !RARE_SITUATIONS.contains(&situation.as_str()));
     }
@@ -69,9 +72,10 @@ fn every_planted_bug_is_detected_by_its_expected_check() {
 #[test]
 fn the_same_seed_gives_the_same_history() {
     // Seed 5 has transactions, seed 8 unclean elections, 201 tiered storage and 904 backups.
-    let safety = ["0", "1", "5", "8", "201", "904"].map(|seed| ("safety", seed));
-    for (mode, seed) in safety.into_iter().chain([("liveness", "0")]) {
-        let arguments = ["--trace", "--mode", mode, "--seed", seed];
+    let safety = ["0", "1", "5", "8", "201", "904"].map(|seed| ("--mode=safety", seed));
+    let others = [("--mode=liveness", "0"), ("--mirror", "0")];
+    for (scenario, seed) in safety.into_iter().chain(others) {
+        let arguments = ["--trace", scenario, "--seed", seed];
         let [one, other] = [(); 2].map(|()| text(&simulate(&arguments).stdout));
         assert!(one.contains("a fault") && one.contains("the history ends"), "seed {seed}:\n{one}");
         let differs = one.lines().zip(other.lines()).find(|(one, other)| one != other);

@@ -20,7 +20,7 @@ const UNUPLOADED_BYTES_MAX: f64 = (256 << 20) as f64;
 
 impl Partition {
     /// Applies the partition's state in the metadata.
-    pub(super) fn set_mirror(&self, mirror: PartitionMirror) {
+    pub fn set_mirror(&self, mirror: PartitionMirror) {
         let mut state = self.shared.lock();
         state.replica.set_mirror(mirror);
         state.count_producers();

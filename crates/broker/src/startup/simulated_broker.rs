@@ -1,7 +1,7 @@
 //! A broker without threads, stepped by the simulator. Its tasks run on the runtime of its
 //! [`BrokerParts`].
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
 use crossbeam::channel::Receiver;
@@ -12,11 +12,15 @@ use tidelog_coordinator::{
 use tidelog_metadata::{
     AlterConfigs, Alteration, ConfigOperation, CreateTopic, CreateTopicResult, MetadataImage,
     Reassignment, TopicReference,
-    control::features::{REMOTE_FEATURE, ROLES_FEATURE, supported_features},
+    control::features::{MIRROR_FEATURE, REMOTE_FEATURE, ROLES_FEATURE, supported_features},
     image::placement::DECOMMISSION,
     record::ConfigResource,
 };
-use tidelog_types::{BrokerId, ErrorCode, TopicIdPartition, backup::RestoreSource};
+use tidelog_types::{
+    BrokerId, ErrorCode, TopicIdPartition,
+    backup::RestoreSource,
+    mirror::{PeerMirrorRequest, PeerMirrorResponse},
+};
 use tokio::sync::oneshot;
 
 use crate::{
@@ -62,7 +66,7 @@ pub struct SteppedBroker {
     _transaction_tasks: TransactionTasks,
     _tiering: Option<TieringTask>,
     _backups: Option<(Arc<Backups>, BackupTasks)>,
-    _mirrors: (Arc<Mirrors>, MirrorTasks),
+    mirrors: (Arc<Mirrors>, MirrorTasks),
     shares: Arc<ShareGroups>,
     retention: Retention,
     registered: Receiver<Result<(), MetadataLoopError>>,
@@ -74,7 +78,7 @@ impl SteppedBroker {
     /// Starts like [`Broker::start`](crate::Broker::start), and switches the process to
     /// single-threaded mode. `parts` must include peers.
     #[must_use]
-    pub fn open(parts: BrokerParts) -> SteppedBroker {
+    pub fn open(parts: BrokerParts, supports_mirrors: bool) -> SteppedBroker {
         spawn_blocking::set_single_threaded();
         let settings = parts.settings.broker.clone();
         let runtime = parts.runtime.clone();
@@ -82,6 +86,7 @@ impl SteppedBroker {
         let mut features = supported_features();
         features.retain(|feature| feature.name != ROLES_FEATURE);
         features.retain(|feature| feature.name != REMOTE_FEATURE || parts.remote.is_some());
+        features.retain(|feature| feature.name != MIRROR_FEATURE || supports_mirrors);
         let MetadataComponents { shared, metadata_loop, publisher, joining, registered } =
             assemble(parts, features);
         let (lifecycle, context) = joining.expect("a simulated node must be part of a cluster");
@@ -109,7 +114,7 @@ impl SteppedBroker {
             me,
             _tiering: shared.start_tiering().map(|(_, task)| task),
             _backups: shared.start_backups(groups.clone(), Some(&service)),
-            _mirrors: shared.start_mirrors(groups.clone(), Some(&service)),
+            mirrors: shared.start_mirrors(groups.clone(), Some(&service)),
             metadata: SteppedLoop::new(metadata_loop, publisher),
             controller: shared.controller,
             published: shared.image,
@@ -272,6 +277,17 @@ impl SteppedBroker {
     ) -> Option<ResponseReceiver<TransactionResponse>> {
         let shard = shard_of(&self.published.load(), transactional_id)?;
         self.send_to_shard(&self.transaction_coordinator, shard, request)
+    }
+
+    /// Sends an operator's request about mirrors to the active controller. The future must run on
+    /// this broker's runtime.
+    pub fn send_mirror_request(
+        &self,
+        request: PeerMirrorRequest,
+        limit: Duration,
+    ) -> impl Future<Output = Result<PeerMirrorResponse, (ErrorCode, String)>> + use<> {
+        let mirrors = Arc::clone(&self.mirrors.0);
+        async move { mirrors.send_to_controller(request, limit).await }
     }
 
     /// Starts a controlled shutdown.
