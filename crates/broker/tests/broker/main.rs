@@ -19,6 +19,7 @@ mod groups;
 mod harness;
 mod list_offsets;
 mod listeners;
+mod mirrors;
 mod modern_group_apis;
 mod peer_failures;
 mod produce;

@@ -120,7 +120,7 @@ fn create_topic(via: &Node, name: &str, replicas: &[&Node]) {
 }
 
 /// Writes to a node until its log rejects all appends.
-fn fill_disk(node: &Node) {
+pub fn fill_disk(node: &Node) {
     let topic = format!("filler-{}", node.id);
     create_topic(node, &topic, &[node]);
     node.test.fs.set_capacity(8 << 20);

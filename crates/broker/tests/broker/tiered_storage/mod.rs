@@ -1,8 +1,8 @@
 //! Tests of tiered storage and backups, on a store in memory and with small objects.
 
-mod backups;
+pub mod backups;
 mod maintenance;
-mod memory_store;
+pub mod memory_store;
 mod reads;
 mod replicas;
 mod retention;
@@ -26,21 +26,21 @@ use crate::{
 
 /// A block has two of the batches from [`record`], and a chunk about eight.
 const SIZES: Sizes = Sizes { chunk_bytes: 2000, block_bytes: 600, page_chunks: 3 };
-const SETTINGS: &[(&str, &str)] =
+pub const SETTINGS: &[(&str, &str)] =
     &[("log.retention.check.interval.ms", "20"), ("remote.log.manager.task.interval.ms", "20")];
 /// The settings of a topic that keeps nothing on the local disk.
-const REMOTE_ONLY: &[(&str, &str)] =
+pub const REMOTE_ONLY: &[(&str, &str)] =
     &[("remote.storage.enable", "true"), ("local.retention.bytes", "0"), ("segment.bytes", "1024")];
 
 /// The special timestamps of ListOffsets.
-const LATEST: i64 = -1;
-const EARLIEST: i64 = -2;
+pub const LATEST: i64 = -1;
+pub const EARLIEST: i64 = -2;
 const MAX_TIMESTAMP: i64 = -3;
-const EARLIEST_LOCAL: i64 = -4;
+pub const EARLIEST_LOCAL: i64 = -4;
 const LATEST_TIERED: i64 = -5;
 const EARLIEST_PENDING_UPLOAD: i64 = -6;
 
-fn remote_parts(store: &MemoryStore) -> RemoteParts {
+pub fn remote_parts(store: &MemoryStore) -> RemoteParts {
     let store = Arc::new(store.clone());
     RemoteParts { store, sizes: SIZES, is_copy: false, is_in_data_dir: false }
 }

@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// With this interval, only requests take points.
-const BACKUPS: &[(&str, &str)] = &[
+pub const BACKUPS: &[(&str, &str)] = &[
     ("backup.enable", "true"),
     ("backup.interval.ms", "3600000"),
     ("offsets.topic.num.partitions", "2"),
@@ -66,7 +66,7 @@ fn with_backups(settings: &[(&str, &str)]) -> (BrokerTest, MemoryStore) {
 }
 
 /// Starts a new cluster of one node without backups.
-fn new_cluster(store: &MemoryStore, fs: MemFileSystem, settings: &[(&str, &str)]) -> BrokerTest {
+pub fn new_cluster(store: &MemoryStore, fs: MemFileSystem, settings: &[(&str, &str)]) -> BrokerTest {
     let mut member = Member { remote: Some(remote_parts(store)), ..Member::standalone() };
     member.identity.cluster_id = Uuid([3; 16]);
     BrokerTest::start_as(member, fs, &[SETTINGS, &BACKUPS[2..], settings].concat())
@@ -86,7 +86,7 @@ fn take_any_point(test: &BrokerTest) -> PointSummary {
 
 /// On a busy machine, a pause or an upload may take too long.
 #[track_caller]
-fn take_point(test: &BrokerTest) -> PointSummary {
+pub fn take_point(test: &BrokerTest) -> PointSummary {
     let mut point = PointSummary::default();
     wait_until("a point is complete", || {
         point = take_any_point(test);
@@ -102,11 +102,11 @@ fn delete_topic(test: &BrokerTest, name: &str) {
     assert_eq!(delete(test, name), 0);
 }
 
-fn topic_query(name: &str, new_name: &str) -> PointQuery {
+pub fn topic_query(name: &str, new_name: &str) -> PointQuery {
     PointQuery { topic: Some((name.into(), new_name.into())), ..PointQuery::default() }
 }
 
-fn cluster_query(point: &PointSummary) -> PointQuery {
+pub fn cluster_query(point: &PointSummary) -> PointQuery {
     let prefix = Some(point.reference.prefix.clone());
     PointQuery { prefix, at_ms: Some(point.time_ms), topic: None }
 }
@@ -133,7 +133,7 @@ fn await_restore(test: &BrokerTest) -> Option<String> {
 }
 
 #[track_caller]
-fn restore(test: &BrokerTest, query: PointQuery) {
+pub fn restore(test: &BrokerTest, query: PointQuery) {
     begin_restore(test, query);
     assert_eq!(await_restore(test), None);
 }
