@@ -82,6 +82,7 @@ impl ControllerTest {
         assert_eq!(image.features(), self.controller.image().features());
         assert_eq!(image.producer_ids(), self.controller.image().producer_ids());
         assert_eq!(image.remote(), self.controller.image().remote());
+        assert_eq!(image.mirrors(), self.controller.image().mirrors());
         self.image = Arc::new(image);
         self.deltas.push(delta);
         result.response
@@ -198,6 +199,7 @@ fn covers(delta: &MetadataDelta, between: &MetadataDelta) -> bool {
         && between.brokers.is_subset(&delta.brokers)
         && between.configs.is_subset(&delta.configs)
         && between.remote_logs.is_subset(&delta.remote_logs)
+        && between.mirrored_topics.is_subset(&delta.mirrored_topics)
         && (delta.remote_store || !between.remote_store)
         && (delta.features || !between.features)
         && (delta.cluster_id || !between.cluster_id)

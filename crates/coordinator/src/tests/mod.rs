@@ -7,6 +7,7 @@ mod join;
 mod leave;
 mod list_describe_delete;
 mod memory_estimate;
+mod mirrored_offsets;
 mod modern;
 mod offset_expiration;
 mod offsets;

@@ -254,3 +254,6 @@ fn with_mirrored_topic(
     records.push(MetadataRecord::MirroredTopic { topic_id, topic });
     records
 }
+
+#[cfg(test)]
+mod tests;

@@ -8,6 +8,7 @@ use tidelog_types::{
     ProducerId, Uuid,
     acl::{AclOperation, AclPermission, PatternType, ResourceType},
     backup::{PointName, RestoreSource},
+    mirror::{CutOver, Stop, StopCause},
     remote_log::{KeptPoint, ObjectId, RemoteRecords, SweepEpoch},
     transaction_messages::{ProducerIdAndEpoch, TransactionVersion},
 };
@@ -301,11 +302,57 @@ fn remote() -> impl Strategy<Value = MetadataRecord> {
     prop_oneof![log, store, chain().prop_map(MetadataRecord::BackupChain), restore, restored]
 }
 
+fn mirrors() -> impl Strategy<Value = MetadataRecord> {
+    use prop::{collection::btree_map, option, sample::select};
+    let fields = any::<([String; 2], [bool; 2], i64, u64, Option<i64>)>();
+    let mirror = (fields, btree_map(".*", ".*", 0..3)).prop_map(|(fields, configs)| {
+        let ([pattern, source_cluster_id], flags, created_ms, rounds, last_round_ms) = fields;
+        Mirror {
+            pattern,
+            source_cluster_id,
+            copies_acls: flags[0],
+            configs,
+            is_promoted: flags[1],
+            created_ms,
+            rounds,
+            last_round_ms,
+        }
+    });
+    let mirror = (".*", option::of(mirror))
+        .prop_map(|(name, mirror)| MetadataRecord::Mirror { name, mirror });
+    let fields = any::<(Option<String>, [i32; 2], i64, Option<i64>)>();
+    let topic = (uuid(), uuid(), fields).prop_map(|(topic_id, source_id, fields)| {
+        let (mirror, [epoch, partitions], created_ms, promoted_ms) = fields;
+        let first_epoch = LeaderEpoch(epoch);
+        let topic =
+            MirroredTopic { mirror, source_id, first_epoch, partitions, created_ms, promoted_ms };
+        MetadataRecord::MirroredTopic { topic_id, topic }
+    });
+    let offset = || any::<i64>().prop_map(Offset);
+    let stop =
+        (select(&StopCause::ALL), offset()).prop_map(|(cause, offset)| Stop { cause, offset });
+    let cut_over = (offset(), any::<i32>())
+        .prop_map(|(offset, epoch)| CutOver { offset, leader_epoch: LeaderEpoch(epoch) });
+    let partition =
+        (uuid(), any::<i32>(), option::of(stop), option::of(offset()), option::of(cut_over))
+            .prop_map(|(topic_id, partition, stop, unverified_below, cut_over)| {
+                let state = MirroredPartition { stop, unverified_below, cut_over };
+                let id = TopicIdPartition { topic_id, partition };
+                MetadataRecord::MirroredPartition { id, state }
+            });
+    let item = security().prop_filter_map("an ACL or a quota", AccessItem::changed_by);
+    let access = (".*", item).prop_map(|(mirror, (item, is_copied))| {
+        MetadataRecord::MirroredAccess { mirror, item, is_copied }
+    });
+    prop_oneof![mirror, topic, partition, access]
+}
+
 fn record() -> impl Strategy<Value = MetadataRecord> {
     prop_oneof![
         small(),
         security(),
         remote(),
+        mirrors(),
         defaults(),
         register(),
         partition(),

@@ -11,6 +11,10 @@ use tidelog_types::{
         CopyRequest, PackRange, PeerBackupRequest, PeerBackupResponse, PointName, RestoreSource,
         RestoredOffset, RestoredOffsets,
     },
+    mirror::{
+        CopyEvent, CopyProgress, CopyReport, MirroredOffsets, PeerMirrorRequest,
+        PeerMirrorResponse, Stop, StopCause, VerifyProgress,
+    },
     remote_log::{ObjectId, RemoteLog, RemoteLogChange, RemoteRecords, SweepEpoch},
     replication_messages::{
         BrokenLinks, DamagedReplica, DurableOffsets, FetchOutcome, FetchPosition, FetchRecords,
@@ -171,6 +175,18 @@ impl MessageGenerator {
         PointName { sequence, time_ms: self.number(), id: self.object(), is_complete }
     }
 
+    fn group_offsets(&mut self) -> RestoredOffsets {
+        RestoredOffsets {
+            group_id: "billing".to_owned(),
+            is_share_group: self.0.random(),
+            offsets: self.many(|it| RestoredOffset {
+                id: it.id(),
+                offset: it.offset(),
+                metadata: "ü".to_owned(),
+            }),
+        }
+    }
+
     fn backup_request(&mut self) -> PeerBackupRequest {
         let (attempt, number, prefix) = (self.0.random(), self.0.random(), "a-b".to_owned());
         match self.0.random_range(0..7) {
@@ -184,15 +200,7 @@ impl MessageGenerator {
                 previous: self.0.random::<bool>().then(|| self.point()),
                 time_limit_ms: self.0.random(),
             }),
-            3 => PeerBackupRequest::RestoreOffsets(RestoredOffsets {
-                group_id: "billing".to_owned(),
-                is_share_group: self.0.random(),
-                offsets: self.many(|it| RestoredOffset {
-                    id: it.id(),
-                    offset: it.offset(),
-                    metadata: "ü".to_owned(),
-                }),
-            }),
+            3 => PeerBackupRequest::RestoreOffsets(self.group_offsets()),
             4 => PeerBackupRequest::DescribeLoads,
             5 => PeerBackupRequest::CreatePoint { after: Some(number) },
             _ => {
@@ -223,6 +231,60 @@ impl MessageGenerator {
         }
     }
 
+    fn copy_report(&mut self) -> CopyReport {
+        let (offset, cause) = (self.offset(), StopCause::ALL[self.0.random_range(0..4)]);
+        let events = [
+            CopyEvent::Stopped(Stop { cause, offset }),
+            CopyEvent::Resumed,
+            CopyEvent::Unverified(offset),
+            CopyEvent::Verified(offset),
+            CopyEvent::Ended(offset),
+        ];
+        let event = events[self.0.random_range(0..events.len())];
+        CopyReport { id: self.id(), leader_epoch: self.epoch(), event }
+    }
+
+    fn mirror_request(&mut self) -> PeerMirrorRequest {
+        match self.0.random_range(0..6) {
+            0 => PeerMirrorRequest::Operator(self.bytes()),
+            1 => PeerMirrorRequest::Report(self.many(Self::copy_report)),
+            2 => PeerMirrorRequest::Progress("old".to_owned()),
+            3 => PeerMirrorRequest::AdvanceStarts(self.many(|it| (it.id(), it.offset()))),
+            4 => PeerMirrorRequest::StoreOffsets(MirroredOffsets {
+                group: self.group_offsets(),
+                rounds: self.0.random(),
+                is_initial: self.0.random(),
+            }),
+            _ => PeerMirrorRequest::Verify { mirror: "old".to_owned(), run: self.0.random() },
+        }
+    }
+
+    fn mirror_response(&mut self) -> PeerMirrorResponse {
+        match self.0.random_range(0..5) {
+            0 => PeerMirrorResponse::Done,
+            1 => PeerMirrorResponse::Operator(self.bytes()),
+            2 => PeerMirrorResponse::Progress(self.many(|it| CopyProgress {
+                id: it.id(),
+                log_start_offset: it.offset(),
+                last_stable_offset: it.offset(),
+                log_end_offset: it.offset(),
+                open_transactions: it.0.random(),
+                source_end_offset: it.0.random::<bool>().then(|| it.offset()),
+                confirmed_epoch: it.epoch(),
+                caught_up_ms: it.number(),
+                error: it.0.random::<bool>().then(|| "it is down".to_owned()),
+            })),
+            3 => PeerMirrorResponse::OffsetsStored { has_moved: self.0.random() },
+            _ => PeerMirrorResponse::Verify(VerifyProgress {
+                equal: self.many(Self::id),
+                different: self.many(|it| (it.id(), "it differs".to_owned())),
+                failed: self.many(|it| (it.id(), "it is down".to_owned())),
+                bytes: self.0.random(),
+                is_finished: self.0.random(),
+            }),
+        }
+    }
+
     fn remote_log_change(&mut self) -> RemoteLogChange {
         let manifest = self.object();
         let records = RemoteRecords {
@@ -246,7 +308,7 @@ impl MessageGenerator {
 
     fn request(&mut self, kind: u64) -> Request {
         let (broker_id, broker_epoch) = (self.broker_id(), self.broker_epoch());
-        match kind % 14 {
+        match kind % 15 {
             0 => Request::Register(self.bytes()),
             1 => Request::Heartbeat(Heartbeat {
                 broker_id,
@@ -324,6 +386,7 @@ impl MessageGenerator {
             10 => Request::AppendDeadLetters { partition: self.id(), batch: self.bytes() },
             11 => Request::CommitRemoteLogs(self.many(MessageGenerator::remote_log_change)),
             12 => Request::Backup(self.backup_request()),
+            13 => Request::Mirror(self.mirror_request()),
             _ => Request::AlterIsr {
                 broker_id,
                 broker_epoch,
@@ -340,7 +403,7 @@ impl MessageGenerator {
     }
 
     fn rpc_request(&mut self, kind: u64) -> RpcRequest {
-        match kind % 15 {
+        match kind % 18 {
             0 => RpcRequest::SnapshotBegin {
                 group: self.0.random(),
                 message: self.bytes(),
@@ -349,13 +412,13 @@ impl MessageGenerator {
             },
             1 => RpcRequest::SnapshotChunk { position: self.0.random(), data: self.bytes() },
             2 => RpcRequest::Cancel,
-            kind => RpcRequest::Request(self.request(kind)),
+            kind => RpcRequest::Request(self.request(kind - 3)),
         }
     }
 
     fn rpc_response(&mut self, kind: u64) -> RpcResponse {
         let index = self.0.random();
-        RpcResponse::Response(match kind % 17 {
+        RpcResponse::Response(match kind % 18 {
             0 => return RpcResponse::SnapshotReceived(index),
             1 => Response::Registered { broker_epoch: self.broker_epoch(), index },
             2 => Response::Heartbeat {
@@ -383,6 +446,7 @@ impl MessageGenerator {
             13 => Response::DeadLettersAppended,
             14 => Response::RemoteLogsCommitted { results: vec![Ok(()), Err(self.code())], index },
             15 => Response::Backup(self.backup_response()),
+            16 => Response::Mirror(self.mirror_response()),
             _ => Response::IsrAltered { results: self.many(MessageGenerator::isr_response), index },
         })
     }

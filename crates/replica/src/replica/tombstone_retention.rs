@@ -62,6 +62,7 @@ impl<P, F> Replica<P, F> {
 mod tests {
     use tidelog_types::{
         BrokerEpoch, LeaderEpoch, TopicIdPartition,
+        mirror::{MirrorPhase, PartitionMirror},
         replication_messages::{DurableOffsets, FetchPosition},
     };
 
@@ -138,6 +139,27 @@ mod tests {
             test.fetch(offset);
             assert_eq!(test.verdict(offset), expected, "at {offset}");
             assert_eq!(test.replica.min_replica_offset(), Offset(offset));
+        }
+    }
+
+    #[test]
+    fn the_gaps_of_a_mirrored_log_restart_only_a_follower_that_lacks_committed_records() {
+        let mirror = PartitionMirror { first_epoch: EPOCH, phase: MirrorPhase::Copying };
+        for (first_fetch, offset, discards) in [(99, 99, true), (100, 100, false), (0, 100, false)]
+        {
+            let mut test = Fixture::new();
+            test.replica.set_mirror(mirror);
+            test.fetch(first_fetch);
+            test.fetch(offset);
+            let after_gap = (&batch(Offset(200), 1, EPOCH), None);
+            let _ = test.replica.on_mirrored_append(after_gap, 1, 0, test.now);
+            if first_fetch == 0 {
+                // The full copy has reached the old end, but the follower is not in sync yet.
+                let _ = test.replica.on_durable(Offset(201));
+            }
+            let Fixture { replica, now, .. } = &test;
+            let missed = replica.has_missed_tombstones(FOLLOWER, Offset(offset), Offset(200), *now);
+            assert_eq!(missed, discards, "from {first_fetch}");
         }
     }
 
