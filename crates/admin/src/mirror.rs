@@ -5,7 +5,7 @@ use std::time::Duration;
 use kafka_protocol::messages::DescribeClusterRequest;
 use tidelog_client::Cluster;
 use tidelog_protocol::mirror_tagged_field::{
-    MirrorReport, MirrorRequest, MirrorResponse, TAG, decode, encode,
+    MirrorReport, MirrorRequest, MirrorResponse, TAG, TopicReport, TopicState, decode, encode,
 };
 use tidelog_types::ErrorCode;
 
@@ -34,6 +34,22 @@ pub async fn send(
         Some(ErrorCode::InvalidRequest) => Err(own(Exit::Failed)),
         _ => Err(Failure::from_code(response.error_code, context, message)),
     }
+}
+
+/// Describes all mirrors, without partitions. A cluster that has none responds at once.
+pub async fn list(cluster: &Cluster) -> Result<Vec<MirrorReport>, Failure> {
+    let request = MirrorRequest::Describe { name: None, with_partitions: false };
+    Ok(send(cluster, &request).await?.unwrap_or_default().mirrors)
+}
+
+/// Returns the mirror of a topic that is not writable yet, and its report on that topic.
+#[must_use]
+pub fn copying<'a>(
+    mirrors: &'a [MirrorReport],
+    topic: &str,
+) -> Option<(&'a MirrorReport, &'a TopicReport)> {
+    let mut all = mirrors.iter().flat_map(|it| it.topics.iter().map(move |topic| (it, topic)));
+    all.find(|(_, it)| it.name == topic && it.state != TopicState::Promoted)
 }
 
 /// Returns the words with which the error of a request begins.

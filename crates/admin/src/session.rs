@@ -13,7 +13,7 @@ use crate::{
     config::requests::{Resource, explain},
     connection_errors::RETRY_BACKOFF,
     group::{self, queries::list as list_groups},
-    log_dirs,
+    log_dirs, mirror,
     offset_lookup::{self, select_partitions},
     produce, quorum, reassignment, status, topic,
     transaction::{self, queries::Filter},
@@ -89,6 +89,20 @@ impl Session {
     /// `tidelog topic describe`.
     pub async fn topic(&mut self, name: &str) -> Result<Value, Failure> {
         topic::describe::one(&mut self.cluster, name).await
+    }
+
+    /// Returns the mirror that copies a topic, and the topic's lag, or null if it is writable.
+    pub async fn topic_mirror(&self, name: &str) -> Result<Value, Failure> {
+        let mirrors = mirror::list(&self.cluster).await?;
+        let found = mirror::copying(&mirrors, name).map(|(mirror, topic)| {
+            json!({
+                "mirror": mirror.definition.name,
+                "state": topic.state,
+                "lag_records": topic.lag_records,
+                "lag_seconds": topic.lag_ms / 1000,
+            })
+        });
+        Ok(found.into())
     }
 
     /// Returns every setting of a topic, with its value, its origin and its description.

@@ -26,6 +26,7 @@ use crate::{
     group::queries::{self, ListedGroupInfo, Listing},
     log_dirs::{self, BrokerLogDirs},
     metadata_level::Level,
+    mirror,
     reassignment::{configs, throttle_settings},
 };
 
@@ -65,6 +66,11 @@ pub async fn check(
     checks.stuck_groups().await;
     let groups = checks.groups().await;
     let groups = checks.or_default("groups", groups);
+    // This one is last, because later requests would queue behind it if it timed out.
+    if checks.facts.cluster.is_tidelog() && checks.facts.cluster.may_describe_cluster {
+        let mirrors = mirror::list(&checks.cluster).await;
+        checks.facts.mirrors = checks.or_default("mirrors", mirrors);
+    }
     let Checks { facts, unchecked, .. } = checks;
     Status { findings: diagnose(&facts), facts, level, bootstrap_node, admin, groups, unchecked }
 }

@@ -3,7 +3,10 @@
 use std::{collections::BTreeSet, path::Path, time::Duration};
 
 use serde_json::{Value, json};
-use tidelog_protocol::node_report_tagged_field::{BackupStatus, PeerAuthentication, PeerTlsState};
+use tidelog_protocol::{
+    mirror_tagged_field::MirrorReport,
+    node_report_tagged_field::{BackupStatus, PeerAuthentication, PeerTlsState},
+};
 
 use super::{
     Status,
@@ -74,6 +77,7 @@ impl Status {
                 "age_seconds": backups.age.map(|age| age.as_secs()),
                 "retention_seconds": backups.retention.as_secs(),
             })),
+            "mirrors": Vec::from_iter(self.facts.mirrors.iter().map(mirror_json)),
             "blocking_transactions": Vec::from_iter(transactions),
             "groups": Vec::from_iter(self.groups.iter().map(group)),
         })
@@ -205,6 +209,18 @@ pub fn add_flags(command: &str, servers: &[String], command_config: Option<&Path
         Some(operands) => format!("{}{flags}{}", &command[..operands], &command[operands..]),
         None => format!("{command}{flags}"),
     }
+}
+
+fn mirror_json(mirror: &MirrorReport) -> Value {
+    let is_copying = !mirror.is_promoted;
+    json!({
+        "mirror": mirror.definition.name,
+        "state": if is_copying { "copying" } else { "promoted" },
+        "topics": mirror.topics.len(),
+        "lag_records": is_copying.then_some(mirror.lag_records),
+        "lag_seconds": is_copying.then_some(mirror.lag_ms / 1000),
+        "round_age_seconds": mirror.round_age_ms.filter(|_| is_copying).map(|age| age / 1000),
+    })
 }
 
 fn peer_tls_json(tls: &PeerTlsState) -> Value {

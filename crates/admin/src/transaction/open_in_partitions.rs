@@ -11,6 +11,7 @@ use super::queries::{self, Filter, Transaction};
 use crate::{
     command_error::Failure,
     connection_errors::no_leader,
+    mirror,
     offset_lookup::{Partition, by_leader},
 };
 
@@ -35,6 +36,8 @@ pub struct OpenTransactions {
     pub known: Vec<Transaction>,
     /// Those that no coordinator knows. Empty if there are gaps.
     pub hanging: Vec<OpenTransaction>,
+    /// Those that a mirror has copied. The source's coordinator ends them, or the promotion.
+    pub copied: Vec<OpenTransaction>,
     /// The reasons why some coordinators' transactions are unknown.
     pub gaps: Vec<String>,
 }
@@ -53,6 +56,21 @@ pub async fn find(
     if !hanging.is_empty() && !queries::may_describe_all(cluster).await? {
         listing.gaps.push("this user may not describe all transactional ids".to_owned());
     }
+    let mut copied = Vec::new();
+    if !hanging.is_empty() {
+        match mirror::list(cluster).await {
+            Ok(mirrors) => {
+                let is_copied =
+                    |it: &OpenTransaction| mirror::copying(&mirrors, &it.partition.0).is_some();
+                (copied, hanging) = hanging.into_iter().partition(is_copied);
+            }
+            // A user may abort transactions without the right to describe the cluster.
+            Err(failure) if failure.is_refusal() => {}
+            Err(_) => {
+                listing.gaps.push("the cluster can't say if the topic is mirrored".to_owned())
+            }
+        }
+    }
     if !listing.gaps.is_empty() {
         hanging.clear();
     }
@@ -64,7 +82,7 @@ pub async fn find(
         let still_open = describe_producers(cluster, &partitions).await?;
         hanging.retain(|transaction| still_open.contains(transaction));
     }
-    Ok(OpenTransactions { known, hanging, gaps: listing.gaps })
+    Ok(OpenTransactions { known, hanging, copied, gaps: listing.gaps })
 }
 
 /// Returns the transactions that are open in the partitions, from one request to each leader.

@@ -33,7 +33,7 @@ pub struct StatusArgs {
     /// Whether to wait.
     #[command(flatten)]
     pub wait: WaitArgs,
-    /// How long a consumer group or a reassignment may make no progress before it is reported
+    /// How long a group, a reassignment or a mirror may make no progress before it is reported
     #[arg(long, value_name = "DURATION", default_value = STALLED_AFTER)]
     #[arg(value_parser = tidelog_base::parse_duration)]
     pub stalled_after: Duration,

@@ -5,6 +5,7 @@ use tidelog_admin::{
     cluster_facts::QuorumFacts,
     group::queries::ListedGroupInfo,
     log_dirs::DiskSpace,
+    mirror::show_lag,
     reassignment::progress::format_duration,
     status::{
         Status,
@@ -94,6 +95,13 @@ fn summary(status: &Status) -> String {
     text.extend(status.backups().map(|backups| match backups.age {
         Some(age) => format!("backups  the last complete point is {} old\n", format_duration(age)),
         None => "backups  no complete point yet\n".to_owned(),
+    }));
+    text.extend(status.facts.mirrors.iter().map(|mirror| {
+        let state = match mirror.is_promoted {
+            true => "promoted".to_owned(),
+            false => format!("{} behind its source", show_lag(mirror)),
+        };
+        labelled("mirror", &format!("{} is {state}", mirror.definition.name))
     }));
     text.extend(status.peer_tls().map(|tls| labelled("peers", &peer_tls_text(tls))));
     let lags = Vec::from_iter(status.groups.iter().map(|(_, lag)| *lag));

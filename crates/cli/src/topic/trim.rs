@@ -18,6 +18,7 @@ use tidelog_admin::{
     text::{abbreviated_list, count, shell_operand},
 };
 use tidelog_client::{Cluster, is_retriable_code, request_builders::topic_name};
+use tidelog_types::ErrorCode;
 
 use super::TrimArgs;
 use crate::{
@@ -174,7 +175,13 @@ async fn delete_once(
                 continue;
             }
             let context = format!("cannot trim partition {partition_index} of topic {topic}");
-            let failure = Failure::from_code(error_code, context, None);
+            let mut failure = Failure::from_code(error_code, context, None);
+            if error_code == ErrorCode::PolicyViolation.code() {
+                failure = failure.tip(
+                    "a compacted topic can't be trimmed, and a mirrored one follows its source: \
+                     trim it there, or promote it. `tidelog mirror describe` lists those topics",
+                );
+            }
             error = Some((failure, is_retriable_code(error_code)));
         }
     }

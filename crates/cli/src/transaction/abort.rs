@@ -90,6 +90,11 @@ async fn abort_hanging(args: &AbortArgs, topic: &str, partition: i32) -> Result<
 
 /// Explains why a partition has no transaction to abort.
 fn nothing_hangs(open: &OpenTransactions, partition: &str) -> Failure {
+    if !open.copied.is_empty() {
+        let text = format!("{UNCHANGED}: {partition} is mirrored from another cluster");
+        return Failure::new(Exit::Failed, text)
+            .tip("end the transaction at the source. A promotion with --force also aborts it");
+    }
     match (open.gaps.first(), open.known.first()) {
         (Some(gap), _) => Failure::new(
             Exit::Unavailable,

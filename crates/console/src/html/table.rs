@@ -276,8 +276,8 @@ fn duration(seconds: u64) -> String {
 fn tone(state: &str) -> &'static str {
     match state {
         "up" | "in sync" | "Stable" => "good",
-        "down" | "offline" | "fenced" | "unreachable" => "problem",
-        "Empty" | "Ongoing" => "",
+        "down" | "offline" | "fenced" | "unreachable" | "stopped" => "problem",
+        "Empty" | "Ongoing" | "copying" | "promoted" => "",
         _ => "warning",
     }
 }

@@ -54,6 +54,21 @@ const NODES: Table = Table {
     rows_per_page: 15,
     empty: "no node advertises an address. Set `advertised.listeners`",
 };
+const MIRRORS: Table = Table {
+    id: "mirrors",
+    title: "Mirrors",
+    columns: &[
+        ("mirror", "Mirror", Cell::Name),
+        ("state", "State", Cell::State),
+        ("topics", "Topics", Cell::Count),
+        ("lag_records", "Lag", Cell::Count),
+        ("lag_seconds", "Behind by", Cell::Seconds),
+        ("round_age_seconds", "Age of group offsets", Cell::Seconds),
+    ],
+    sort: "mirror",
+    rows_per_page: 10,
+    empty: "no mirror copies topics into this cluster",
+};
 const BUSIEST: Table = Table {
     id: "busiest",
     title: "Busiest topics",
@@ -141,11 +156,13 @@ fn view(visit: &Visit, data: &Value) -> Markup {
         [node] => format!("Traffic, without node {node}"),
         nodes => format!("Traffic, without {} nodes", nodes.len()),
     };
+    let mirrors = &data["status"]["mirrors"];
     let no_chart = if sees_all { NO_SAMPLES } else { NEEDS_DESCRIBE };
     html! {
         (health(visit, &data["status"], sees_all))
         (charts::section(visit, &title, &CHARTS, &data["traffic"], no_chart))
         (NODES.render(visit, &data["status"]["brokers"]))
+        @if !items(mirrors).is_empty() { (MIRRORS.render(visit, mirrors)) }
         div.columns {
             @if sees_all { (BUSIEST.render(visit, &data["busiest_topics"])) }
             (LAGGING.render(visit, &data["lagging_groups"]))

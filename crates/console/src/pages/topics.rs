@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use maud::{Markup, html};
 use serde_json::{Value, json};
+use tidelog_admin::session::count;
 use tidelog_protocol::activity_tagged_field::{ActivityQuery, Lag};
 
 use super::{NEEDS_DESCRIBE, NO_SAMPLES, ROWS, THROUGHPUT};
@@ -155,6 +156,9 @@ pub(crate) async fn partitions(visit: &Visit, topic: &str) -> PageResult {
         Some(json!({ "group": group, "lag": records, "lag_seconds": seconds }))
     });
     data["groups"] = groups.collect();
+    if activity.may_describe_cluster() {
+        data["mirror"] = session.topic_mirror(topic).await.unwrap_or_default();
+    }
     data["gaps"] = cluster_activity::gaps_in("the charts", &activity).into();
     show(visit, topic, Refresh::Live, &data, |visit, data| {
         let partitions = &data["partitions"];
@@ -163,12 +167,27 @@ pub(crate) async fn partitions(visit: &Visit, topic: &str) -> PageResult {
         html! {
             (header(visit, data))
             (layout::warnings(&data["gaps"]))
+            (mirror_note(&data["mirror"]))
             (layout::figures(data, &with_tiers(&FIGURES, partitions)))
             (charts::section(visit, "Traffic", &CHARTS, &data["traffic"], no_chart))
             ((Table { columns, ..PARTITIONS }).render(visit, partitions))
             (GROUPS.render(visit, &data["groups"]))
         }
     })
+}
+
+fn mirror_note(mirror: &Value) -> Markup {
+    html! {
+        @if mirror.is_object() {
+            p.box.warning {
+                (Cell::State.show(&mirror["state"]))
+                " The mirror " strong { (Cell::Name.show(&mirror["mirror"])) }
+                " copies this topic from another cluster, so it is read-only until its promotion."
+                " Lag: " (count(mirror["lag_records"].as_u64().unwrap_or_default(), "record"))
+                " and " (Cell::Seconds.show(&mirror["lag_seconds"])) "."
+            }
+        }
+    }
 }
 
 /// Says how long a topic with these settings keeps its records.

@@ -2,6 +2,7 @@
 //!
 //! Architecture invariant: pure. No request, clock or output.
 
+mod mirrors;
 pub(crate) mod nodes;
 pub(crate) mod partitions;
 
@@ -11,7 +12,8 @@ use std::{
 };
 
 use tidelog_protocol::{
-    lost_records_tagged_field::LossReport, node_report_tagged_field::StalledGroup,
+    lost_records_tagged_field::LossReport, mirror_tagged_field::MirrorReport,
+    node_report_tagged_field::StalledGroup,
 };
 
 use super::blocking_transactions::BlockingTransaction;
@@ -42,11 +44,12 @@ pub struct StatusFacts {
     pub leaving: BTreeSet<i32>,
     /// Whether a throttle limits the reassignments. Queried only if one of them has stalled.
     pub is_throttled: bool,
-    /// How long a group or a reassignment may make no progress.
+    /// How long a group, a reassignment or a mirror may make no progress.
     pub stalled_after: Duration,
     /// The groups that have stalled for that long, longest first.
     pub stuck_groups: Vec<StuckGroup>,
     pub blocking_transactions: Vec<BlockingTransaction>,
+    pub mirrors: Vec<MirrorReport>,
     /// The problems on the admin pages of a node that sends no report.
     pub admin_problems: Vec<String>,
     /// The checks that failed, each with its error.
@@ -102,6 +105,7 @@ pub enum Severity {
 pub fn diagnose(facts: &StatusFacts) -> Vec<Finding> {
     let mut findings = nodes::findings(facts);
     findings.extend(partitions::findings(facts));
+    findings.extend(mirrors::findings(facts));
     let transactions = facts.blocking_transactions.iter().map(BlockingTransaction::to_finding);
     findings.extend(abbreviated(transactions.collect(), "more blocking transaction"));
     let groups = facts.stuck_groups.iter().map(stuck_group);

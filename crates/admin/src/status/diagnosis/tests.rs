@@ -1,6 +1,9 @@
 //! Tests the diagnosis with tables of clusters, each a change to a healthy one.
 
-use tidelog_protocol::node_report_tagged_field::NodeProblemKind as Kind;
+use tidelog_protocol::{
+    mirror_tagged_field::{MirrorProblem, MirrorProblemKind},
+    node_report_tagged_field::NodeProblemKind as Kind,
+};
 use tidelog_types::Offset;
 
 use super::*;
@@ -347,6 +350,56 @@ fn a_remedy_is_offered_only_if_it_can_work_now() {
             |it| it.storage.entry(2).or_default().loss.truncated_files = 1,
             "records_truncated",
             &["`tidelog wal truncated --data-dir '/data dir' --records`"],
+        ),
+    ]);
+}
+
+/// Adds the mirror `m`, whose last round has this age.
+fn add_mirror(facts: &mut StatusFacts, minutes: u64, problems: &[(MirrorProblemKind, &str)]) {
+    let problem =
+        |&(kind, detail): &(_, &str)| MirrorProblem { kind, topic: None, detail: detail.into() };
+    let mut mirror = MirrorReport {
+        round_age_ms: Some(minutes * 60_000),
+        round_waits_for: Some("t-0 is behind".to_owned()),
+        problems: problems.iter().map(problem).collect(),
+        ..MirrorReport::default()
+    };
+    mirror.definition.name.push('m');
+    facts.mirrors.push(mirror);
+}
+
+#[test]
+fn a_mirror_has_one_finding_for_each_kind_of_problem_or_else_for_an_old_round() {
+    use MirrorProblemKind::{Failing, SourceWritten, Stopped, Unverified};
+    check(&[
+        (|facts| add_mirror(facts, 0, &[]), "", &[]),
+        (|facts| add_mirror(facts, 2, &[]), "(mirror_behind)", &["are 2m old: t-0 is behind\n"]),
+        (|facts| add_mirror(facts, 15, &[]), "mirror_behind", &["$ tidelog mirror describe m\n"]),
+        (
+            |facts| add_mirror(facts, 15, &[(Stopped, "a; b"), (Stopped, "c"), (Failing, "d; e")]),
+            "mirror_stopped mirror_failing",
+            &[": a, among others\nb\n", ": d; e\nremove the cause"],
+        ),
+        (
+            |facts| add_mirror(facts, 0, &[(Unverified, "a; b")]),
+            "(mirror_unverified)",
+            &["$ tidelog mirror verify m\n"],
+        ),
+        (
+            |facts| {
+                add_mirror(facts, 15, &[(SourceWritten, "a; b")]);
+                facts.mirrors[0].is_promoted = true;
+            },
+            "mirror_source_written",
+            &[],
+        ),
+        (
+            |facts| {
+                add_mirror(facts, 0, &[]);
+                (facts.mirrors[0].round_age_ms, facts.mirrors[0].lag_ms) = (None, 86_400_000);
+            },
+            "(mirror_behind)",
+            &["has copied no group offsets yet"],
         ),
     ]);
 }

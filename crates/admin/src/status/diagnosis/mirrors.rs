@@ -1,0 +1,69 @@
+//! Diagnoses mirrors: the problems that they report, and group offsets that have grown old.
+
+use std::time::Duration;
+
+use tidelog_protocol::mirror_tagged_field::{
+    MirrorProblem, MirrorProblemKind as Kind, MirrorReport,
+};
+
+use super::{Finding, StatusFacts};
+use crate::{mirror::show_ms, text::shell_operand};
+
+/// The age from which a round is a problem. One transaction at the source may delay it that long:
+/// it is the default of `transaction.max.timeout.ms`.
+const ROUND_AGE_MAX: Duration = Duration::from_mins(15);
+
+pub(super) fn findings(facts: &StatusFacts) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for mirror in &facts.mirrors {
+        let by_kind = mirror.problems.chunk_by(|a, b| a.kind == b.kind);
+        findings.extend(by_kind.map(|problems| of_one_kind(mirror, problems)));
+        findings.extend(old_round(mirror, facts.stalled_after));
+    }
+    findings
+}
+
+fn of_one_kind(mirror: &MirrorReport, problems: &[MirrorProblem]) -> Finding {
+    let MirrorProblem { kind, detail, .. } = &problems[0];
+    let (label, what) = match kind {
+        Kind::Stopped => ("mirror_stopped", "has stopped a partition, and copies no group offsets"),
+        Kind::Missing => ("mirror_topic_missing", "lacks a topic, and copies no group offsets"),
+        Kind::Unverified => ("mirror_unverified", "must be verified before its promotion"),
+        Kind::SourceWritten => ("mirror_source_written", "lacks records that its source got later"),
+        Kind::Failing => ("mirror_failing", "is failing"),
+    };
+    // The broker's own sentences end with their remedy. A failure may quote the source.
+    let split = detail.split_once("; ").filter(|_| *kind != Kind::Failing);
+    let (cause, remedy) = split.unwrap_or((detail, "remove the cause; the mirror keeps trying"));
+    let more = if problems.len() > 1 { ", among others" } else { "" };
+    let text = format!("mirror {} {what}: {cause}{more}", mirror.definition.name);
+    let is_unverified = *kind == Kind::Unverified;
+    let command = command(if is_unverified { "verify" } else { "describe" }, mirror);
+    Finding::problem(label, text, remedy).with_command(command).warning_if(is_unverified)
+}
+
+/// Reports group offsets that are old, unless a problem explains that. Lag also delays the rounds.
+fn old_round(mirror: &MirrorReport, stalled_after: Duration) -> Option<Finding> {
+    let blocks_rounds =
+        |it: &MirrorProblem| matches!(it.kind, Kind::Stopped | Kind::Missing | Kind::Failing);
+    let age = Duration::from_millis(mirror.round_age_ms.unwrap_or(mirror.lag_ms));
+    if mirror.is_promoted || age < stalled_after || mirror.problems.iter().any(blocks_rounds) {
+        return None;
+    }
+    let name = &mirror.definition.name;
+    let mut text = match mirror.round_age_ms {
+        Some(age_ms) => format!("the group offsets of mirror {name} are {} old", show_ms(age_ms)),
+        None => format!("mirror {name} has not caught up, and has copied no group offsets yet"),
+    };
+    text.extend(mirror.round_waits_for.iter().map(|reason| format!(": {reason}")));
+    let remedy = "end a long transaction at the source. If the lag doesn't shrink, raise \
+        mirror.max.bytes.per.second or the bandwidth";
+    let finding = Finding::problem("mirror_behind", text, remedy);
+    // The first copy may take days.
+    let is_expected = mirror.round_age_ms.is_none() || age < ROUND_AGE_MAX;
+    Some(finding.with_command(command("describe", mirror)).warning_if(is_expected))
+}
+
+fn command(subcommand: &str, mirror: &MirrorReport) -> String {
+    format!("tidelog mirror {subcommand} {}", shell_operand(&mirror.definition.name))
+}
