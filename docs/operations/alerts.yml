@@ -331,6 +331,33 @@ groups:
           summary: "A restore fails on {{ $labels.instance }}"
           description: "Some restored partitions don't serve yet. `tidelog status` has the cause."
           runbook_url: "docs/operations/runbooks.md#restorefailing"
+      # Only the active controller exports a mirror's state, so these rules drop the instance.
+      - alert: MirrorProblem
+        expr: max by (job, mirror, kind) (tidelog_mirror_problem{job="tidelog"}) == 1
+        for: 3m
+        labels: {severity: '{{ if eq $labels.kind "unverified" }}warning{{ else }}critical{{ end }}'}
+        annotations:
+          summary: "Mirror {{ $labels.mirror }} has the problem {{ $labels.kind }}"
+          description: "The copy may be incomplete. `tidelog status` has the cause and the remedy."
+          runbook_url: "docs/operations/runbooks.md#mirrorproblem"
+      # A round waits for all partitions, so its age covers their lag.
+      - alert: MirrorBehind
+        expr: >-
+          min by (job, mirror) (tidelog_mirror_round_age_seconds{job="tidelog"}) > 600
+          unless on (job, mirror) tidelog_mirror_problem{job="tidelog", kind=~"stopped|missing|failing"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Mirror {{ $labels.mirror }} is behind its source"
+          description: "After a disaster, groups would go back by {{ $value | humanizeDuration }}, and as much may be lost."
+          runbook_url: "docs/operations/runbooks.md#mirrorbehind"
+      - alert: MirrorMissedRecords
+        expr: sum by (job) (increase(tidelog_mirror_missed_offsets_total{job="tidelog"}[1h])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A mirror's source has deleted records before they were copied"
+          description: "The copy continues after them. The leader's log names the partition and the offsets."
+          runbook_url: "docs/operations/runbooks.md#mirrormissedrecords"
 
   - name: tidelog-metadata
     rules:

@@ -1044,3 +1044,61 @@ tests:
               runbook_url: docs/operations/runbooks.md#restorefailing
       - {alertname: NodeProblem, eval_time: 4m, exp_alerts: []}
       - {alertname: RestoreFailing, eval_time: 8m, exp_alerts: []}
+
+  - name: MirrorProblem fires through a change of the controller, and only warns of an unverified partition
+    interval: 1m
+    input_series:
+      - {series: 'tidelog_mirror_problem{job="tidelog",instance="a",mirror="m",kind="stopped"}', values: '1 1 stale'}
+      - {series: 'tidelog_mirror_problem{job="tidelog",instance="b",mirror="m",kind="stopped"}', values: '_ _ 1x3 0x5'}
+      - {series: 'tidelog_mirror_problem{job="tidelog",instance="b",mirror="m",kind="unverified"}', values: '1x5 0x5'}
+    alert_rule_test:
+      - {alertname: MirrorProblem, eval_time: 2m, exp_alerts: []}
+      - alertname: MirrorProblem
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: tidelog, mirror: m, kind: stopped}
+            exp_annotations:
+              summary: "Mirror m has the problem stopped"
+              description: "The copy may be incomplete. `tidelog status` has the cause and the remedy."
+              runbook_url: docs/operations/runbooks.md#mirrorproblem
+          - exp_labels: {severity: warning, job: tidelog, mirror: m, kind: unverified}
+            exp_annotations:
+              summary: "Mirror m has the problem unverified"
+              description: "The copy may be incomplete. `tidelog status` has the cause and the remedy."
+              runbook_url: docs/operations/runbooks.md#mirrorproblem
+      - {alertname: MirrorProblem, eval_time: 8m, exp_alerts: []}
+
+  - name: MirrorBehind fires after a quarter of an hour without a round, unless a problem explains it
+    interval: 1m
+    input_series:
+      - {series: 'tidelog_mirror_round_age_seconds{job="tidelog",instance="a",mirror="m"}', values: '0+60x20 5x5'}
+      - {series: 'tidelog_mirror_problem{job="tidelog",instance="a",mirror="m",kind="stopped"}', values: '0x26'}
+      - {series: 'tidelog_mirror_round_age_seconds{job="tidelog",instance="a",mirror="n"}', values: '0+60x26'}
+      - {series: 'tidelog_mirror_problem{job="tidelog",instance="a",mirror="n",kind="stopped"}', values: '1x26'}
+    alert_rule_test:
+      - {alertname: MirrorBehind, eval_time: 14m, exp_alerts: []}
+      - alertname: MirrorBehind
+        eval_time: 18m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: tidelog, mirror: m}
+            exp_annotations:
+              summary: "Mirror m is behind its source"
+              description: "After a disaster, groups would go back by 18m 0s, and as much may be lost."
+              runbook_url: docs/operations/runbooks.md#mirrorbehind
+      - {alertname: MirrorBehind, eval_time: 23m, exp_alerts: []}
+
+  - name: MirrorMissedRecords fires for an hour
+    interval: 1m
+    input_series:
+      - {series: 'tidelog_mirror_missed_offsets_total{job="tidelog",instance="a"}', values: '0x5 40x70'}
+    alert_rule_test:
+      - {alertname: MirrorMissedRecords, eval_time: 5m, exp_alerts: []}
+      - alertname: MirrorMissedRecords
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: tidelog}
+            exp_annotations:
+              summary: "A mirror's source has deleted records before they were copied"
+              description: "The copy continues after them. The leader's log names the partition and the offsets."
+              runbook_url: docs/operations/runbooks.md#mirrormissedrecords
+      - {alertname: MirrorMissedRecords, eval_time: 70m, exp_alerts: []}
