@@ -8,6 +8,7 @@ mod first_commands;
 mod groups;
 mod kill_under_load;
 mod kills_lose_nothing;
+mod mirror_commands;
 mod quickstart;
 mod released_formats;
 mod scram_users;
