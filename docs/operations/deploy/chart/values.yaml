@@ -33,6 +33,10 @@ remoteStorage:
   # Or an existing service account whose role may use the bucket.
   serviceAccountName: ""
 
+mirrors:
+  # A Secret with NAME.properties for each mirror. Its files appear in /etc/tidelog/mirrors.
+  secretName: ""
+
 # Spreads the pods over zones, and makes each pod's zone its broker.rack. Needs Kubernetes 1.35.
 zonesAsRacks: false
 

@@ -96,6 +96,18 @@ fn the_pods_get_the_remote_stores_credentials_from_a_secret_or_a_service_account
 }
 
 #[test]
+fn the_pods_get_the_files_of_mirrors_from_a_secret() {
+    for values in ["", ",tls.secretName=tls"] {
+        let manifests = render(&format!("mirrors.secretName=sources{values}"));
+        let pod = &find(&manifests, "StatefulSet")["spec"]["template"]["spec"];
+        let volume = json!({"name": "mirrors", "secret": {"secretName": "sources"}});
+        let mount = json!({"name": "mirrors", "mountPath": "/etc/tidelog/mirrors"});
+        assert!(list(&pod["volumes"]).contains(&volume));
+        assert!(list(&pod["containers"][0]["volumeMounts"]).contains(&mount));
+    }
+}
+
+#[test]
 fn the_alerts_select_the_job_of_the_pod_monitor() {
     let manifests = render(ALL_FEATURES);
     let endpoint = &find(&manifests, "PodMonitor")["spec"]["podMetricsEndpoints"][0];

@@ -148,13 +148,24 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /var/lib/tidelog}
-      {{- if .Values.tls.secretName }}
+            {{- if .Values.mirrors.secretName }}
+            - {name: mirrors, mountPath: /etc/tidelog/mirrors}
+            {{- end }}
+            {{- if .Values.tls.secretName }}
             - {name: tls, mountPath: /etc/tidelog/tls}
             - {name: tools, mountPath: /etc/tidelog/tools}
             {{- if .Values.users.secretName }}
             - {name: users, mountPath: /etc/tidelog/users}
             {{- end }}
+            {{- end }}
+      {{- if or .Values.tls.secretName .Values.mirrors.secretName }}
       volumes:
+      {{- end }}
+        {{- with .Values.mirrors.secretName }}
+        - name: mirrors
+          secret: {secretName: {{ quote . }}}
+        {{- end }}
+      {{- if .Values.tls.secretName }}
         - name: tls
           secret: {secretName: {{ quote .Values.tls.secretName }}}
         - name: tools
