@@ -38,6 +38,8 @@ impl Mirrors {
         let (mirror, now_ms) = (find(&image, name)?, self.parts.clock.wall_ms());
         let facts = Facts { image: &image, status: &status, progress: &progress, now_ms };
         let mut problems = status.problems.clone();
+        // The last cycle may have begun before the promotion.
+        problems.retain(|it| !mirror.is_promoted || it.kind == MirrorProblemKind::SourceWritten);
         let topics = image.mirrors().topics_of(name);
         let mut topics = Vec::from_iter(topics.map(|it| facts.topic(it, &mut problems)));
         topics.sort_by(|a, b| a.name.cmp(&b.name));
