@@ -179,7 +179,10 @@ impl Fetcher {
         match (broker, needs_listing) {
             (None, false) => self.listing_backoff.reset(),
             (Some(_), false) => {}
-            (_, true) => self.list_at = self.list_at.min(now + self.listing_backoff.delay()),
+            (_, true) => {
+                self.sessions.remove(&None); // its broker may have outdated metadata
+                self.list_at = self.list_at.min(now + self.listing_backoff.delay());
+            }
         }
     }
 }
