@@ -101,13 +101,13 @@ fn read_past_a_later_record(node: &Node) -> String {
 }
 
 /// A producer of transaction version 1, in which all its transactions have the same epoch.
-struct Producer {
+pub struct Producer {
     identity: InitProducerIdResponse,
     next_sequence: i32,
 }
 
 impl Producer {
-    fn init(node: &Node) -> Producer {
+    pub fn init(node: &Node) -> Producer {
         let find = FindCoordinatorRequest::default().with_key(text(ID)).with_key_type(1);
         call(node, &find, 2, |response| response.error_code);
         let request = InitProducerIdRequest::default()
@@ -117,7 +117,7 @@ impl Producer {
         Producer { identity, next_sequence: 0 }
     }
 
-    fn write(&mut self, node: &Node, value: &str) {
+    pub fn write(&mut self, node: &Node, value: &str) {
         let topic = AddPartitionsToTxnTopic::default().with_name(topic_name(TOPIC));
         let add = AddPartitionsToTxnRequest::default()
             .with_v3_and_below_transactional_id(id())

@@ -33,6 +33,7 @@ mod malformed_requests;
 mod many_partitions;
 mod memory_budgets;
 mod memory_limits;
+mod mirror_commands;
 mod misbehaving_clients;
 mod model;
 mod names_stay_text;

@@ -18,9 +18,9 @@ use tidelog_tests::{
 };
 
 /// An escape sequence, a line break, a C1 and a bidi control, wide characters and shell syntax.
-const NAME: &str = "\x1b[31m\nline\u{9b}\u{202e}日本 '\"$(x)";
+pub const NAME: &str = "\x1b[31m\nline\u{9b}\u{202e}日本 '\"$(x)";
 /// How text shows [`NAME`] up to its double quote, which a message escapes if it quotes the name.
-const SHOWN: &str = r"\u{1b}[31m\nline\u{9b}\u{202e}日本 '";
+pub const SHOWN: &str = r"\u{1b}[31m\nline\u{9b}\u{202e}日本 '";
 
 #[test]
 fn ids_and_settings_stay_text_in_tables_json_errors_and_suggested_commands() {
@@ -78,7 +78,7 @@ fn ids_and_settings_stay_text_in_tables_json_errors_and_suggested_commands() {
 }
 
 /// Runs a line in a shell and returns all its output, which must hold no part of [`NAME`] raw.
-fn shell(node: &Node, line: &str) -> String {
+pub fn shell(node: &Node, line: &str) -> String {
     let mut bash = Command::new("bash");
     bash.args(["-c", &format!("exec 2>&1; tidelog() {{ \"$0\" \"$@\"; }}; {line}")]).arg(tidelog());
     bash.env("NAME", NAME).env("TIDELOG_BOOTSTRAP_SERVERS", node.bootstrap());

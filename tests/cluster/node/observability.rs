@@ -20,6 +20,8 @@ use tidelog_tests::{
     wire::Wire,
 };
 
+use crate::mirror_commands::mirror_metrics;
+
 #[test]
 fn metrics_pass_promtool_and_count_what_happened() {
     let node = Node::start(Options::default());
@@ -85,6 +87,7 @@ fn the_documentation_lists_every_metric() {
     let mut shown = families(&metrics);
     shown.extend(families(&controller_metrics()));
     shown.extend(families(&certificate_metrics()));
+    shown.extend(families(&mirror_metrics()));
     let unseen: Vec<String> =
         named_in_sources().into_iter().filter(|n| !shown.contains_key(n)).collect();
     assert!(unseen.is_empty(), "named in the sources and not shown: {unseen:?}");
@@ -295,7 +298,7 @@ fn add_labels(families: &mut BTreeMap<String, MetricFamily>, line: &str) {
 }
 
 /// The sections of `docs/metrics.md`, with the prefixes of their metrics' names after `tidelog_`.
-const SECTIONS: [(&str, &[&str]); 16] = [
+const SECTIONS: [(&str, &[&str]); 17] = [
     ("Health", &["limit_", "logging_", "node"]),
     ("Partitions and replication", &["partition", "replication_", "topics", "unclean_"]),
     ("Produce and fetch", &["fetch_", "produce_", "topic_"]),
@@ -308,6 +311,7 @@ const SECTIONS: [(&str, &[&str]); 16] = [
     ("Compaction", &["log_cleaner_"]),
     ("Tiered storage", &["remote_"]),
     ("Backups", &["backup_"]),
+    ("Mirrors", &["mirror_"]),
     ("Write-ahead log and segments", &["wal_"]),
     ("Metadata", &["controller_", "raft_"]),
     ("Other nodes", &["clock_", "peer_"]),

@@ -1,0 +1,213 @@
+//! Tests what the commands, the console and the metrics show of a mirror, and who may see it.
+
+use std::fs;
+
+use serde_json::{Value, json};
+use tidelog_tests::{
+    batch::Batch,
+    console::{Console, column},
+    external_programs::wait_until,
+    groups::commit,
+    http,
+    mirror::SourceFiles,
+    node::{NODE_TIMEOUT, Node, Options, STANDARD_AUTHORIZER},
+    status::{unwrapped, wait_for_finding},
+};
+
+use crate::{
+    everyday_commands::run,
+    lost_transaction_records::Producer,
+    names_stay_text::{NAME, SHOWN, shell},
+};
+
+/// The destination's `wal.file.bytes`. A larger batch stops its partition.
+const WAL_FILE_BYTES: usize = 1 << 20;
+
+/// Two nodes. The destination has the file for the mirror `old`.
+struct Pair {
+    source: Node,
+    destination: Node,
+    _files: SourceFiles,
+}
+
+#[test]
+fn an_operator_sees_what_keeps_a_mirror_from_its_promotion_and_forces_it() {
+    let Pair { source, destination: node, .. } = &Pair::start();
+    create_with_a_moved_group(source, node);
+    check_open_transaction(source, node);
+    check_stopped_partition(source, node);
+    check_rights(node);
+
+    let operator = format!("--yes -b unix:{}", node.dir().display());
+    expect(node, 1, &format!("tidelog mirror delete old {operator}"), &["promote them first"]);
+    let forced = [
+        "the open transactions: 1 in orders-0",
+        "at least 1 record",
+        "as by Flink",
+        "\norders  0:5\nsecret  0:1\n",
+        "restart the topics' producers",
+    ];
+    expect(node, 0, &format!("tidelog mirror promote old --force {operator}"), &forced);
+    run(node, "echo own | tidelog produce orders");
+    expect(node, 0, &format!("tidelog mirror delete old {operator}"), &["deleted the mirror"]);
+    expect(node, 3, "tidelog mirror describe old", &["there is no mirror old"]);
+    assert!(!Console::of(node, &[]).get("").1.contains("Mirrors"));
+
+    let changes = || {
+        let text = fs::read_to_string(node.dir().join("audit/changes.log")).unwrap_or_default();
+        let lines = text.lines().filter_map(|line| line.parse::<Value>().ok());
+        let lines = lines.filter(|line| line["api"] == "DescribeCluster");
+        Value::from_iter(lines.map(|line| json!([line["change"], line["result"]])))
+    };
+    wait_until("the deletion is audited", NODE_TIMEOUT, || {
+        changes().to_string().contains("delete")
+    });
+    let expected = json!([
+        ["create the mirror old of topics orders|secret|\x1b", "OK"],
+        ["promote topics .* of the mirror old by force", "OK"],
+        ["delete the mirror old", "OK"],
+    ]);
+    assert_eq!(changes(), expected);
+}
+
+fn create_with_a_moved_group(source: &Node, node: &Node) {
+    run(
+        source,
+        "seq 3 | tidelog produce orders --create; echo a | tidelog produce secret --create",
+    );
+    shell(source, r#"tidelog group reset "$NAME" --create -t orders --to 1 --yes"#);
+    expect(node, 0, "tidelog mirror describe", &["has no mirror"]);
+    expect(node, 1, r#"tidelog mirror create "$NAME" --yes"#, &["a mirror's name must have"]);
+    expect(node, 1, "tidelog mirror create other --yes", &["other.properties"]);
+    expect(node, 1, r#"tidelog mirror create old --yes -c "$NAME=1""#, &[SHOWN]);
+    let create = r"tidelog mirror create old --topics $'orders|secret|\e'";
+    let preview = ["2 topics with 2 partitions", r"secret|\u{1b}", "silently omits", "--acls"];
+    expect(node, 2, create, &preview);
+    expect(node, 0, &format!("{create} --dry-run -o json"), &[r#""orders": 1"#]);
+    expect(node, 0, &format!("{create} --yes"), &["`tidelog mirror promote old -b "]);
+    wait_until("the group commits here", NODE_TIMEOUT, || {
+        describe(node)["round_age_ms"].is_u64()
+            && commit(&mut node.wire(), NAME, "orders", 2).is_ok_and(|code| code == 0)
+    });
+    wait_until("the preview names the group", NODE_TIMEOUT, || {
+        let fence = ["'User:*' --operation Write --topic orders --topic secret\n", "locks out"];
+        expect(node, 0, "tidelog mirror promote old --dry-run", &fence).contains(SHOWN)
+    });
+    expect(node, 0, "tidelog mirror verify old", &["equals its source", "2 partitions"]);
+    wait_until("the broker responds within the producer's timeout", NODE_TIMEOUT, || {
+        shell(node, "echo a | tidelog produce orders --timeout 1s").contains("is mirrored")
+    });
+    expect(node, 1, "tidelog topic trim orders --before end --yes", &["follows its source"]);
+}
+
+fn check_open_transaction(source: &Node, node: &Node) {
+    Producer::init(node); // `status` looks for transactions only if their topic exists
+    Producer::init(source).write(source, "open");
+    wait_until("the transaction is copied", NODE_TIMEOUT, || {
+        describe(node)["topics"][0]["partitions"][0]["open_transactions"] == 1
+    });
+    let status = expect(node, 0, "tidelog status", &["old is 0 records and "]);
+    assert!(!status.contains("transaction abort"), "{status}");
+    let abort = "tidelog transaction abort --topic orders --partition 0 --yes";
+    expect(node, 1, abort, &["orders-0 is mirrored"]);
+    // The first response may be about a cycle that began before the transaction.
+    wait_until("the promotion names the transaction", NODE_TIMEOUT, || {
+        let promote = "tidelog mirror promote old --topics orders --timeout 100ms --dry-run";
+        expect(node, 0, promote, &[]).contains("orders-0 has an open transaction")
+    });
+    let cause = "still waits for:\n  at the source, orders-0 has an open transaction";
+    let promote = "tidelog mirror promote old --topics orders --timeout 100ms --yes";
+    expect(node, 1, promote, &["nothing was changed", cause]);
+    assert_eq!(column(&describe(node)["topics"], "/state"), ["copying"; 2]);
+    expect(node, 0, "tidelog status --stalled-after 1ms", &["the group offsets of mirror old are"]);
+}
+
+fn check_stopped_partition(source: &Node, node: &Node) {
+    let batch = Batch::new(vec![vec![7; WAL_FILE_BYTES]]).encode().freeze();
+    assert_eq!(source.wire().produce("secret", batch).expect("a response"), (0, 1));
+    let finding = wait_for_finding(&format!("-b {}", node.bootstrap()), "mirror_stopped");
+    assert!(finding.text.contains("secret-0: the batch at offset 1 is larger"), "{finding:?}");
+    assert_eq!(finding.remedy, "raise that on every node");
+    let series = [
+        r#"tidelog_mirror_lag_records{mirror="old"} 1"#,
+        r#"tidelog_mirror_problem{kind="stopped",mirror="old"} 1"#,
+    ];
+    wait_until("the metrics have the lag and the problem", NODE_TIMEOUT, || {
+        let metrics = metrics_of(node);
+        series.iter().all(|line| metrics.contains(line))
+    });
+    expect(node, 5, "tidelog status", &["old is 1 record and "]);
+    expect(node, 0, &finding.command, &["secret  stopped", "SOURCE-END"]);
+    let console = Console::of(node, &[]);
+    let row = &console.json("")["status"]["mirrors"][0];
+    assert_eq!(json!([row["state"], row["lag_records"]]), json!(["stopped", 1]));
+    for (page, text) in [("", "Mirrors"), ("", "secret-0"), ("topics/secret", "Lag: 1 record")] {
+        let (_, body) = console.get(page);
+        assert!(body.contains(text) && !body.contains('\x1b'), "{page} lacks {text}: {body}");
+    }
+}
+
+/// A resource's first ACL takes the other rights on it from everybody else.
+fn check_rights(node: &Node) {
+    let operator = format!("-b unix:{}", node.dir().display());
+    let add_acl = |flags: &str| run(node, &format!("tidelog acl add {flags} {operator}"));
+    add_acl("-u other --operation describe --topic secret");
+    add_acl("-u other --operation describe --cluster");
+    expect(node, 1, "tidelog mirror describe", &["CLUSTER_AUTHORIZATION_FAILED"]);
+    add_acl("-u ANONYMOUS --operation describe --cluster");
+    for change in ["create old --yes", "verify old", "promote old --force --yes", "delete old -y"] {
+        expect(node, 1, &format!("tidelog mirror {change}"), &["CLUSTER_AUTHORIZATION_FAILED"]);
+    }
+    assert_eq!(column(&describe(node)["topics"], "/name"), ["orders"]);
+    let status = expect(node, 5, "tidelog status", &["a topic that you may not describe"]);
+    for shown in [status, describe(node).to_string(), Console::of(node, &[]).get("").1] {
+        assert!(!shown.contains("secret-0"), "{shown}");
+    }
+}
+
+/// Returns the metrics of mirrors, from a node that has one.
+pub fn mirror_metrics() -> String {
+    let Pair { destination: node, .. } = &Pair::start();
+    run(node, "tidelog mirror create old --yes");
+    wait_until("the mirror is measured", NODE_TIMEOUT, || {
+        metrics_of(node).contains("tidelog_mirror_problem{")
+    });
+    metrics_of(node).split_inclusive('\n').filter(|it| it.contains("tidelog_mirror_")).collect()
+}
+
+impl Pair {
+    fn start() -> Pair {
+        let options = Options::default().set("offsets.topic.num.partitions", "1");
+        let options = options.set("transaction.state.log.num.partitions", "1");
+        let source = Node::start(options.clone().set("message.max.bytes", "2000000"));
+        let (files, options) = SourceFiles::new(options);
+        files.write("old", &format!("bootstrap.servers={}\n", source.bootstrap()));
+        let options = options
+            .set("wal.file.bytes", &WAL_FILE_BYTES.to_string())
+            .set("authorizer.class.name", STANDARD_AUTHORIZER)
+            .set("allow.everyone.if.no.acl.found", "true")
+            .expect_log("a mirrored partition has stopped")
+            .expect_log("a promotion has aborted transactions");
+        Pair { source, destination: Node::start(options), _files: files }
+    }
+}
+
+/// Runs a line, and checks its exit code and that its output has these parts.
+#[track_caller]
+fn expect(node: &Node, code: i32, line: &str, parts: &[&str]) -> String {
+    let output = unwrapped(&shell(node, &format!("{line}; echo exit $?")));
+    assert!(output.ends_with(&format!("exit {code}\n")), "{line}: {output}");
+    for part in parts {
+        assert!(output.contains(part), "{line} lacks {part:?}: {output}");
+    }
+    output
+}
+
+fn describe(node: &Node) -> Value {
+    let described: Value = run(node, "tidelog mirror describe old -o json").parse().expect("JSON");
+    described["mirrors"][0].clone()
+}
+
+fn metrics_of(node: &Node) -> String {
+    http::get(node.admin_port(), "/metrics").expect("a response").1
+}
