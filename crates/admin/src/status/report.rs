@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, path::Path, time::Duration};
 
 use serde_json::{Value, json};
 use tidelog_protocol::{
-    mirror_tagged_field::MirrorReport,
+    mirror_tagged_field::{MirrorProblemKind, MirrorReport},
     node_report_tagged_field::{BackupStatus, PeerAuthentication, PeerTlsState},
 };
 
@@ -213,9 +213,16 @@ pub fn add_flags(command: &str, servers: &[String], command_config: Option<&Path
 
 fn mirror_json(mirror: &MirrorReport) -> Value {
     let is_copying = !mirror.is_promoted;
+    let has = |kind| mirror.problems.iter().any(|problem| problem.kind == kind);
+    let state = match is_copying {
+        false => "promoted",
+        true if has(MirrorProblemKind::Stopped) || has(MirrorProblemKind::Missing) => "stopped",
+        true if has(MirrorProblemKind::Failing) => "failing",
+        true => "copying",
+    };
     json!({
         "mirror": mirror.definition.name,
-        "state": if is_copying { "copying" } else { "promoted" },
+        "state": state,
         "topics": mirror.topics.len(),
         "lag_records": is_copying.then_some(mirror.lag_records),
         "lag_seconds": is_copying.then_some(mirror.lag_ms / 1000),

@@ -159,6 +159,9 @@ pub(crate) async fn partitions(visit: &Visit, topic: &str) -> PageResult {
     if activity.may_describe_cluster() {
         data["mirror"] = session.topic_mirror(topic).await.unwrap_or_default();
     }
+    if data["mirror"].is_object() {
+        data["retention"] = "as at the source".into();
+    }
     data["gaps"] = cluster_activity::gaps_in("the charts", &activity).into();
     show(visit, topic, Refresh::Live, &data, |visit, data| {
         let partitions = &data["partitions"];

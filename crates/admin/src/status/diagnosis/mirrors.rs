@@ -35,7 +35,7 @@ fn of_one_kind(mirror: &MirrorReport, problems: &[MirrorProblem]) -> Finding {
     // The broker's own sentences end with their remedy. A failure may quote the source.
     let split = detail.split_once("; ").filter(|_| *kind != Kind::Failing);
     let (cause, remedy) = split.unwrap_or((detail, "remove the cause; the mirror keeps trying"));
-    let more = if problems.len() > 1 { ", among others" } else { "" };
+    let more = if problems.len() > 1 { " (and more)" } else { "" };
     let text = format!("mirror {} {what}: {cause}{more}", mirror.definition.name);
     let is_unverified = *kind == Kind::Unverified;
     let command = command(if is_unverified { "verify" } else { "describe" }, mirror);

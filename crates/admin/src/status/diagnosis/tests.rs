@@ -378,7 +378,7 @@ fn a_mirror_has_one_finding_for_each_kind_of_problem_or_else_for_an_old_round() 
         (
             |facts| add_mirror(facts, 15, &[(Stopped, "a; b"), (Stopped, "c"), (Failing, "d; e")]),
             "mirror_stopped mirror_failing",
-            &[": a, among others\nb\n", ": d; e\nremove the cause"],
+            &[": a (and more)\nb\n", ": d; e\nremove the cause"],
         ),
         (
             |facts| add_mirror(facts, 0, &[(Unverified, "a; b")]),
