@@ -4,8 +4,9 @@
 //! Architecture invariant: the crate speaks only Kafka's protocol, so every command also works
 //! against Apache Kafka. Only `status` can also query Tidelog's admin port, but needs none.
 //! Only `cluster finalize-upgrade` names a Tidelog feature.
-//! `acl why`, `acl preview`, `backup`, `mirror` and `top` use tagged fields that only Tidelog knows.
-//! `status`, `cluster can-stop` and `cluster recover` use such fields where a broker has them.
+//! `acl why`, `acl preview`, `backup`, `mirror` and `top` use tagged fields that only Tidelog
+//! knows. `status`, `cluster can-stop` and `cluster recover` use such fields where a broker has
+//! them.
 //!
 //! Architecture invariant: results go to standard output; notes and errors for the user go to
 //! standard error. Nothing is printed in colour.
