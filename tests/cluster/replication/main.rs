@@ -53,6 +53,8 @@ mod isolated_leaders_lose_nothing;
 mod kafka_tools_describe_and_reassign;
 mod lagging_followers_never_take_over;
 mod many_partitions_change_together;
+mod mirrors_copy_a_secured_source;
+mod mirrors_survive_a_broken_source;
 mod new_leaders_serve_timestamp_lookups;
 mod nodes_authenticate_each_other;
 mod one_way_link_failures_stop_no_partition;

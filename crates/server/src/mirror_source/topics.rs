@@ -77,7 +77,7 @@ fn to_topic(name: &str, topic: &MetadataResponseTopic) -> Result<SourceTopic> {
     let id = Uuid(topic.topic_id.into_bytes());
     if id.is_zero() {
         return Err(error(
-            "the source's topic has no id; raise inter.broker.protocol.version there to 2.8 or later",
+            "the source's topic has no id; it needs inter.broker.protocol.version 2.8 or later",
         ));
     }
     let mut partitions = Vec::from_iter(&topic.partitions);
