@@ -130,8 +130,8 @@ impl Logs<'_> {
                 keys.values().filter(is_settled).filter(|[a, b]| value(*a) != value(*b));
             if let Some((offset, _)) = differing.flatten().flatten().min() {
                 return Ok(Some(format!(
-                    "the key of the record at offset {offset} has another last value at the source; \
-                     delete the topic here to copy it anew"
+                    "the key of the record at offset {offset} has another last value at the \
+                     source; delete the topic here to copy it anew"
                 )));
             }
             let Some(next) = hashes.end().checked_add(1) else { return Ok(None) };

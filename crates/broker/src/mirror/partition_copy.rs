@@ -269,7 +269,7 @@ impl Position<'_> {
             Some(Stop { cause: StopCause::Truncated, offset }) if !plan.is_matched => {
                 return stop(StopCause::Truncated, offset);
             }
-            // The next fetch begins with the batch that has stopped the copy, so it has room for it.
+            // The next fetch begins with the batch that has stopped the copy, so that one fits.
             Some(Stop { cause: StopCause::OldFormat | StopCause::BatchTooLarge, .. })
                 if is_stuck && high_watermark > self.log.end_offset && !plan.is_last_gone =>
             {

@@ -1,6 +1,6 @@
 //! The active controller's work for one mirror. Each *cycle* copies topics, settings and ACLs, and
-//! reads a snapshot of the source. A *round* applies a snapshot's group offsets and log starts, once
-//! all partitions have reached its end offsets.
+//! reads a snapshot of the source. A *round* applies a snapshot's group offsets and log starts,
+//! once all partitions have reached its end offsets.
 //!
 //! Nothing here is stored but the time of the last round, so a new controller simply starts over.
 
@@ -312,8 +312,8 @@ async fn find_late_writes(
     let late = promoted.into_iter().zip(ends).filter_map(|((id, topic, cut_over), end)| {
         let (end, name) = (end.ok().filter(|end| *end > cut_over)?, name_of(image, id));
         let text = format!(
-            "{name} has the offsets from {cut_over} to {end} only at the source; stop its producers \
-             there, and produce those records here again"
+            "{name} has the offsets from {cut_over} to {end} only at the source; stop its \
+             producers there, and produce those records here again"
         );
         Some(problem(MirrorProblemKind::SourceWritten, Some(&topic), text))
     });

@@ -50,7 +50,7 @@ impl TopicPattern {
 }
 
 impl Mirrors {
-    /// Brings the listed topics up to date. Returns the source's settings of each, and the problems.
+    /// Brings the listed topics up to date. Returns their settings at the source, and problems.
     pub(super) async fn copy_topics(
         &self,
         source: &mut dyn Source,

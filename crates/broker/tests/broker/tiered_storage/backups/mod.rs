@@ -66,7 +66,11 @@ fn with_backups(settings: &[(&str, &str)]) -> (BrokerTest, MemoryStore) {
 }
 
 /// Starts a new cluster of one node without backups.
-pub fn new_cluster(store: &MemoryStore, fs: MemFileSystem, settings: &[(&str, &str)]) -> BrokerTest {
+pub fn new_cluster(
+    store: &MemoryStore,
+    fs: MemFileSystem,
+    settings: &[(&str, &str)],
+) -> BrokerTest {
     let mut member = Member { remote: Some(remote_parts(store)), ..Member::standalone() };
     member.identity.cluster_id = Uuid([3; 16]);
     BrokerTest::start_as(member, fs, &[SETTINGS, &BACKUPS[2..], settings].concat())
