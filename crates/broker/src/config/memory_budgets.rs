@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn all_budgets_together_leave_two_fifths_of_the_memory() {
+    fn all_budgets_together_leave_two_fifths_of_the_memory_or_a_third_with_mirrors() {
         for memory in [128 * MIB, 256 * MIB, GIB, 4 * GIB, 64 * GIB] {
             // These are parts of the tail cache and of the partitions' state.
             let parts = ["wal.queue.max.bytes", "producer.memory.max.bytes"];
@@ -223,7 +223,9 @@ mod tests {
             let shares = BUDGETS.iter().filter(|(key, _)| !parts.contains(key) && !is_unused(*key));
             let shares = shares.map(|(_, share)| *share).chain([TIMESTAMP_SEARCHES]);
             let total: i64 = shares.map(|share| share.of(memory) * share.item_bytes).sum();
-            assert!(total <= memory / 5 * 3, "{total} of {memory}");
+            let mirrors = value(&fitted(memory, &[]), "mirror.memory.max.bytes");
+            assert!(total - mirrors <= memory / 5 * 3, "{total} of {memory}");
+            assert!(total <= memory / 3 * 2, "{total} of {memory}");
         }
     }
 
