@@ -14,12 +14,17 @@ use crate::{
     wire::Wire,
 };
 
+/// The version that tests run unless they name another.
+pub const NEWEST_VERSION: &str = "4.3.1";
+
 /// A Kafka process. Dropping it kills the process.
 pub struct ApacheKafka {
-    process: Child,
+    /// The broker, after its ZooKeeper if it has one.
+    processes: Vec<Child>,
+    version: &'static str,
     port: u16,
-    /// The address of the cluster's only controller.
-    controller: String,
+    /// The port of the cluster's only controller, or of its ZooKeeper.
+    controller_port: u16,
     dir: TempDir,
 }
 
@@ -31,9 +36,26 @@ impl ApacheKafka {
     /// If Kafka exits, or doesn't start in time.
     #[must_use]
     pub fn start(listener: &str, settings: &[(&str, String)]) -> ApacheKafka {
-        let controller = format!("127.0.0.1:{}", ports::free());
-        let listeners = format!("CONTROLLER://{controller},{listener}");
-        ApacheKafka::start_node(1, controller, &listeners, settings)
+        ApacheKafka::start_version(NEWEST_VERSION, listener, settings)
+    }
+
+    /// Like [`ApacheKafka::start`], with a version that `scripts/setup` installs. Kafka 2 gets a
+    /// ZooKeeper.
+    ///
+    /// # Panics
+    /// As [`ApacheKafka::start`].
+    #[must_use]
+    pub fn start_version(
+        version: &'static str,
+        listener: &str,
+        settings: &[(&str, String)],
+    ) -> ApacheKafka {
+        let mut kafka = ApacheKafka::new(version, ports::free());
+        if kafka.has_zookeeper() {
+            kafka.start_zookeeper();
+        }
+        kafka.start_broker(1, listener, settings);
+        kafka
     }
 
     /// Starts another broker of this cluster, and waits until it serves clients.
@@ -42,55 +64,15 @@ impl ApacheKafka {
     /// As [`ApacheKafka::start`].
     #[must_use]
     pub fn add_broker(&self, id: usize, settings: &[(&str, String)]) -> ApacheKafka {
-        ApacheKafka::start_node(id, self.controller.clone(), "", settings)
+        let mut kafka = ApacheKafka::new(self.version, self.controller_port);
+        kafka.start_broker(id, "", settings);
+        kafka
     }
 
-    fn start_node(
-        id: usize,
-        controller: String,
-        listeners: &str,
-        settings: &[(&str, String)],
-    ) -> ApacheKafka {
-        let dir = tempfile::Builder::new().prefix("tidelog-kafka-").tempdir();
-        let (dir, port) = (dir.expect("a temporary directory"), ports::free());
-        let roles = if id == 1 { "broker,controller" } else { "broker" };
-        let listeners = format!("PLAINTEXT://127.0.0.1:{port},{listeners}");
-        let mut properties = format!(
-            "process.roles={roles}\n\
-             node.id={id}\n\
-             controller.quorum.voters=1@{controller}\n\
-             controller.listener.names=CONTROLLER\n\
-             listener.security.protocol.map=CONTROLLER:PLAINTEXT,PLAINTEXT:PLAINTEXT,\
-             SASL_PLAINTEXT:SASL_PLAINTEXT\n\
-             listeners={}\n\
-             log.dirs={}\n",
-            listeners.trim_end_matches(','),
-            dir.path().join("data").display()
-        );
-        properties.extend(settings.iter().map(|(key, value)| format!("{key}={value}\n")));
-        let file = dir.path().join("server.properties");
-        fs::write(&file, properties).expect("a writable directory");
-
-        let mut format = java("kafka.tools.StorageTool");
-        format.args(["format", "--cluster-id", "dGlkZWxvZy10ZXN0cy0wMQ", "--config"]).arg(&file);
-        run(format, "");
-
-        let log = File::create(dir.path().join("log")).expect("a writable directory");
-        let mut server = java("kafka.Kafka");
-        // Kafka reads token keys only from the URLs that this property lists.
-        let urls = settings.iter().filter(|(key, _)| key.ends_with("jwks.endpoint.url"));
-        for (_, url) in urls {
-            let property = format!("-Dorg.apache.kafka.sasl.oauthbearer.allowed.urls={url}");
-            server.env("JDK_JAVA_OPTIONS", property);
-        }
-        server.arg(&file).stdout(log.try_clone().expect("a free descriptor")).stderr(log);
-        let process = server.spawn().expect("java runs");
-        let mut kafka = ApacheKafka { process, port, controller, dir };
-        wait_until("Kafka serves clients", PROGRAM_TIMEOUT, || {
-            assert_eq!(kafka.process.try_wait().expect("a child process"), None, "Kafka exited");
-            Wire::connect(port).and_then(|mut wire| wire.api_versions()).is_ok()
-        });
-        kafka
+    /// Returns the `host:port` of the PLAINTEXT listener.
+    #[must_use]
+    pub fn bootstrap(&self) -> String {
+        format!("127.0.0.1:{}", self.port)
     }
 
     /// Returns the port of the PLAINTEXT listener.
@@ -98,23 +80,108 @@ impl ApacheKafka {
     pub fn port(&self) -> u16 {
         self.port
     }
+
+    fn new(version: &'static str, controller_port: u16) -> ApacheKafka {
+        let dir = tempfile::Builder::new().prefix("tidelog-kafka-").tempdir();
+        let (dir, port) = (dir.expect("a temporary directory"), ports::free());
+        ApacheKafka { processes: Vec::new(), version, port, controller_port, dir }
+    }
+
+    fn has_zookeeper(&self) -> bool {
+        self.version.starts_with("2.")
+    }
+
+    fn start_zookeeper(&mut self) {
+        let (port, file) = (self.controller_port, self.dir.path().join("zookeeper.properties"));
+        let properties = format!(
+            "dataDir={}\nclientPortAddress=127.0.0.1\nclientPort={port}\nadmin.enableServer=false\n",
+            self.dir.path().join("zookeeper").display()
+        );
+        fs::write(&file, properties).expect("a writable directory");
+        let mut server = self.java("org.apache.zookeeper.server.ZooKeeperServerMain");
+        server.arg(file);
+        self.spawn(server, || Wire::connect(port).is_ok());
+    }
+
+    fn start_broker(&mut self, id: usize, listener: &str, settings: &[(&str, String)]) {
+        let (port, controller) = (self.port, format!("127.0.0.1:{}", self.controller_port));
+        let mut listeners = format!("PLAINTEXT://{},{listener}", self.bootstrap());
+        let mut properties = if self.has_zookeeper() {
+            format!("broker.id={id}\nzookeeper.connect={controller}\n")
+        } else {
+            let mut roles = "broker";
+            if id == 1 {
+                roles = "broker,controller";
+                listeners =
+                    format!("{},CONTROLLER://{controller}", listeners.trim_end_matches(','));
+            }
+            format!(
+                "process.roles={roles}\n\
+                 node.id={id}\n\
+                 controller.quorum.voters=1@{controller}\n\
+                 controller.listener.names=CONTROLLER\n\
+                 listener.security.protocol.map=CONTROLLER:PLAINTEXT,PLAINTEXT:PLAINTEXT,\
+                 SASL_PLAINTEXT:SASL_PLAINTEXT\n"
+            )
+        };
+        let own = [
+            ("listeners", listeners.trim_end_matches(',').to_owned()),
+            ("log.dirs", self.dir.path().join("data").display().to_string()),
+        ];
+        properties.extend(own.iter().chain(settings).map(|(key, it)| format!("{key}={it}\n")));
+        let file = self.dir.path().join("server.properties");
+        fs::write(&file, properties).expect("a writable directory");
+
+        if !self.has_zookeeper() {
+            let mut format = self.java("kafka.tools.StorageTool");
+            format
+                .args(["format", "--cluster-id", "dGlkZWxvZy10ZXN0cy0wMQ", "--config"])
+                .arg(&file);
+            run(format, "");
+        }
+
+        let mut server = self.java("kafka.Kafka");
+        // Kafka reads token keys only from the URLs that this property lists.
+        let urls = settings.iter().filter(|(key, _)| key.ends_with("jwks.endpoint.url"));
+        for (_, url) in urls {
+            let property = format!("-Dorg.apache.kafka.sasl.oauthbearer.allowed.urls={url}");
+            server.env("JDK_JAVA_OPTIONS", property);
+        }
+        server.arg(&file);
+        self.spawn(server, || Wire::connect(port).and_then(|mut it| it.api_versions()).is_ok());
+    }
+
+    fn spawn(&mut self, mut server: Command, is_ready: impl Fn() -> bool) {
+        let log = File::options().create(true).append(true).open(self.dir.path().join("log"));
+        let log = log.expect("a writable directory");
+        server.stdout(log.try_clone().expect("a free descriptor")).stderr(log);
+        self.processes.push(server.spawn().expect("java runs"));
+        wait_until("Kafka serves clients", PROGRAM_TIMEOUT, || {
+            for process in &mut self.processes {
+                assert_eq!(process.try_wait().expect("a child process"), None, "Kafka exited");
+            }
+            is_ready()
+        });
+    }
+
+    fn java(&self, class: &str) -> Command {
+        let mut command = Command::new("java");
+        command.args(["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx512m", "-cp"]);
+        command.arg(tool(&format!("kafka-{}", self.version)).join("*")).arg(class);
+        command
+    }
 }
 
 impl Drop for ApacheKafka {
     fn drop(&mut self) {
-        let _ = self.process.kill(); // it may have exited
-        let _ = self.process.wait();
+        for process in self.processes.iter_mut().rev() {
+            let _ = process.kill(); // it may have exited
+            let _ = process.wait();
+        }
         if thread::panicking() {
             let log = fs::read_to_string(self.dir.path().join("log")).unwrap_or_default();
             let last: Vec<_> = log.lines().rev().take(40).collect();
             last.into_iter().rev().for_each(|line| eprintln!("kafka: {line}"));
         }
     }
-}
-
-fn java(class: &str) -> Command {
-    let mut command = Command::new("java");
-    command.args(["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx512m", "-cp"]);
-    command.arg(tool("kafka-4.3.1").join("*")).arg(class);
-    command
 }

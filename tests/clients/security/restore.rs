@@ -1,17 +1,9 @@
 //! Tests that Kafka Streams continues exactly once, and that users keep their rights, after a
 //! secured cluster has lost all its disks and was restored from S3.
 
-use std::{
-    collections::BTreeMap,
-    fs::{self, File},
-    io::Write as _,
-    process::{Child, Command, Stdio},
-    thread,
-    time::Duration,
-};
+use std::{collections::BTreeMap, io::Write as _, process::Command, thread, time::Duration};
 
 use serde_json::Value;
-use tempfile::TempDir;
 use tidelog_tests::{
     cluster::Cluster,
     external_programs::{PROGRAM_TIMEOUT, finish, java, on_path, run, wait_until},
@@ -24,7 +16,7 @@ use super::{
     deployment::{admin_config, password, start_tidelog},
     keys::{Keys, STORE_PASSWORD},
 };
-use crate::quick_groups;
+use crate::{quick_groups, running::Running};
 
 const INPUT: &str = "input";
 const OUTPUT: &str = "copy.input";
@@ -111,10 +103,8 @@ impl<'a> Site<'a> {
     /// Returns the output that was committed before a complete point, and the cluster's prefix.
     fn lose_all_disks_in_mid_run(&mut self) -> (Counts, String) {
         let mut streams = self.streams();
-        let mut feeder = self.feeder();
-        feeder.stdin(Stdio::piped());
-        let mut feeder = Running::start(feeder);
-        let mut input = feeder.process.stdin.take().expect("a pipe");
+        let mut feeder = Running::start(self.feeder());
+        let mut input = feeder.take_input();
         // It ends when the producer is killed.
         let writer = thread::spawn(move || {
             let round = |n| String::from_iter((0..KEYS).map(|key| format!("{key} {n}\n")));
@@ -243,35 +233,5 @@ impl<'a> Site<'a> {
         let mut kcat = on_path("kcat");
         kcat.args(["-b", &self.servers]).args(settings.iter().flat_map(|it| ["-X", it]));
         kcat
-    }
-}
-
-/// A program in a folder of its own, which is killed when this is dropped.
-struct Running {
-    process: Child,
-    dir: TempDir,
-}
-
-impl Running {
-    fn start(mut command: Command) -> Running {
-        let dir = TempDir::new().expect("a temporary folder");
-        let log = File::create(dir.path().join("log")).expect("a log file");
-        command.current_dir(&dir).stdout(log.try_clone().expect("a descriptor")).stderr(log);
-        Running { process: command.spawn().expect("the program starts"), dir }
-    }
-
-    fn assert_running(&mut self) {
-        assert_eq!(self.process.try_wait().expect("a child process"), None, "it has ended");
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.process.kill(); // it may have failed already
-        self.process.wait().expect("a child process");
-        if thread::panicking() {
-            let log = fs::read_to_string(self.dir.path().join("log")).unwrap_or_default();
-            eprintln!("{}", &log[log.ceil_char_boundary(log.len().saturating_sub(20_000))..]);
-        }
     }
 }

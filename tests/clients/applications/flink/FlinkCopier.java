@@ -1,6 +1,7 @@
 import java.io.IOException;
 import java.nio.file.Files;
 import java.nio.file.Path;
+import java.util.Arrays;
 import java.util.Comparator;
 import java.util.HashMap;
 import java.util.Map;
@@ -14,6 +15,7 @@ import org.apache.flink.connector.kafka.sink.KafkaRecordSerializationSchema;
 import org.apache.flink.connector.kafka.sink.KafkaSink;
 import org.apache.flink.connector.kafka.source.KafkaSource;
 import org.apache.flink.connector.kafka.source.reader.deserializer.KafkaRecordDeserializationSchema;
+import org.apache.flink.core.execution.SavepointFormatType;
 import org.apache.flink.streaming.api.environment.StreamExecutionEnvironment;
 import org.apache.flink.util.Collector;
 import org.apache.kafka.clients.consumer.ConsumerRecord;
@@ -21,6 +23,9 @@ import org.apache.kafka.clients.consumer.ConsumerRecord;
 /**
  * Copies {@code input} to {@code copy.input} with Flink's exactly-once sink. It starts from the
  * newest checkpoint of a killed predecessor, and so repeats that one's last commit.
+ *
+ * <p>Further arguments are settings as key=value. Besides Flink's, {@code sink.uid} names the sink's
+ * state, and {@code savepoint=true} stops the job with a savepoint when the standard input ends.
  */
 public final class FlinkCopier {
     public static void main(String[] arguments) throws Exception {
@@ -33,6 +38,8 @@ public final class FlinkCopier {
             "execution.checkpointing.interval", "500 ms",
             "execution.checkpointing.dir", checkpoints.toUri().toString(),
             "execution.checkpointing.externalized-checkpoint-retention", "RETAIN_ON_CANCELLATION"));
+        Arrays.stream(arguments).skip(2).map(setting -> setting.split("=", 2))
+            .forEach(setting -> settings.put(setting[0], setting[1]));
         newest(checkpoints).ifPresent(
             metadata -> settings.put("execution.state-recovery.path", metadata.toUri().toString()));
         var flink = StreamExecutionEnvironment.getExecutionEnvironment(Configuration.fromMap(settings));
@@ -55,8 +62,15 @@ public final class FlinkCopier {
             .setProperty("transaction.timeout.ms", "900000")
             .build();
         flink.fromSource(source, WatermarkStrategy.noWatermarks(), "input").uid("source")
-            .sinkTo(sink).uid("sink");
-        flink.execute();
+            .sinkTo(sink).uid(settings.getOrDefault("sink.uid", "sink"));
+        if (settings.containsKey("savepoint")) {
+            var job = flink.executeAsync();
+            System.in.readAllBytes();
+            job.stopWithSavepoint(false, checkpoints.toUri().toString(), SavepointFormatType.CANONICAL)
+                .get();
+        } else {
+            flink.execute();
+        }
     }
 
     private static Optional<Path> newest(Path checkpoints) throws IOException {

@@ -41,6 +41,8 @@ public final class StreamsCounter {
                 Runtime.getRuntime().halt(1);
             }
         });
+        // Only a clean shutdown keeps the local state usable.
+        Runtime.getRuntime().addShutdownHook(new Thread(streams::close));
         streams.start();
     }
 }
