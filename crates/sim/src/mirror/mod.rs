@@ -28,7 +28,7 @@ use self::{
 pub use self::{source_cluster::GROUP, source_session::SourceSession};
 use crate::{
     backups::replica_reads::{ExpectedLog, ReplicaReads},
-    consumer::leader_partition,
+    consumer::{leader_partition, local_partition, read},
     fault_plan::FAULT_PERIOD,
     invariants::ClusterModel,
     libc_overrides,
@@ -176,6 +176,7 @@ impl MirrorModel {
         model: &ClusterModel,
     ) -> Result<(), String> {
         self.logs.values().try_for_each(|copy| {
+            nodes.iter().for_each(|node| read_damaged_batch(node, copy.id));
             let (id, log, check) = (copy.id, &copy.contents(copy.end), Check::CopiedRecords);
             let expected = ExpectedLog { id, log, is_limited_by_size: false, check };
             reads.step(&expected, &model.state(id).replicas, nodes, model)
@@ -250,4 +251,15 @@ fn check_stop(log: &CopiedLog, image: &MetadataImage, source: &SourceCluster) {
     };
     ensure!(Check::SourceChanges, has_cause, "{log} has {stop:?}, and its source is intact");
     reach(situation);
+}
+
+/// A replica is repaired only after a read has found its damage. If a restart has found it first,
+/// the replica refuses `read_committed` consumers, so that takes another consumer.
+fn read_damaged_batch(node: &Node, id: TopicIdPartition) {
+    if let Some(partition) = local_partition(node, id)
+        && let Ok(found) = partition.log().headers_from(partition.log().log_start_offset())
+        && let Some(end) = found.damaged_below
+    {
+        drop(read(&partition, end.plus(-1), end));
+    }
 }

@@ -25,6 +25,7 @@ pub(super) fn tamper_response(response: &mut Response) {
     for FetchedPartition { outcome, .. } in fetched {
         if is_enabled(PlantedBug::SourceGapTakenForTombstone)
             && let FetchOutcome::Records { high_watermark, batches, .. } = outcome
+            && *high_watermark > Offset::ZERO
             && batches.iter().cloned().flat_map(batch_validation::split).any(|entry| {
                 let batch = entry.batch_header();
                 batch.base_offset >= *high_watermark
