@@ -65,7 +65,6 @@ fn a_share_group_continues_at_kafkas_start_offset() {
     run(old.producer(WORK), "third\n");
     migration.promote();
     run(new.producer(WORK), "fourth\n");
-    eprintln!("{}", old.tidelog("group describe workers"));
     let read = new.tidelog(&format!("{consume} 2"));
     assert!(["second\nthird\n", "third\nfourth\n"].contains(&&*read), "{read}");
 }
