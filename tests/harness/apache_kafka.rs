@@ -94,7 +94,10 @@ impl ApacheKafka {
     fn start_zookeeper(&mut self) {
         let (port, file) = (self.controller_port, self.dir.path().join("zookeeper.properties"));
         let properties = format!(
-            "dataDir={}\nclientPortAddress=127.0.0.1\nclientPort={port}\nadmin.enableServer=false\n",
+            "dataDir={}\n\
+             clientPortAddress=127.0.0.1\n\
+             clientPort={port}\n\
+             admin.enableServer=false\n",
             self.dir.path().join("zookeeper").display()
         );
         fs::write(&file, properties).expect("a writable directory");
