@@ -153,5 +153,5 @@ fn offsets_that_the_source_has_deleted_are_skipped_and_their_open_transactions_a
     await_copy(&test, &source, "topic");
     wait_until("the log start follows", || offset(&test, "topic", EARLIEST) == 9);
     assert_eq!(report(&test, "topic").partitions[0].open_transactions, 0);
-    assert_eq!(test.metric("tidelog_mirror_missed_offsets_total"), 8.0);
+    wait_until("they are counted", || test.metric("tidelog_mirror_missed_offsets_total") == 8.0);
 }
