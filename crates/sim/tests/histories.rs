@@ -11,9 +11,9 @@ use tidelog_testkit::is_full;
 const RARE_BUGS: &str =
     "failed-sync-ignored,received-is-held,entries-acknowledged-too-early,elected-outside-isr";
 
-/// Situations that few histories with transactions, tiered storage or backups reach, so the default
-/// sample may miss them.
-const RARE_SITUATIONS: [&str; 7] = [
+/// Situations that few histories with transactions, tiered storage, backups or a mirror reach, so
+/// the default sample may miss them.
+const RARE_SITUATIONS: [&str; 10] = [
     "retention-passed-transaction",
     "late-end-txn-rejected",
     "marker-removed",
@@ -21,6 +21,9 @@ const RARE_SITUATIONS: [&str; 7] = [
     "object-held",
     "deleted-topic-restored",
     "restore-begun-again",
+    "stopped-by-recreation",
+    "mirror-verified",
+    "mirror-differs",
 ];
 
 /// Runs the simulator with these arguments.
