@@ -1,4 +1,4 @@
-//! Follows `docs/operations/moving-from-kafka.md` with its own settings and commands: from Apache
+//! Follows `docs/operations/mirrormaker.md` with its own settings and commands: from Apache
 //! Kafka to three nodes, and back.
 
 use std::{
@@ -163,7 +163,7 @@ fn sorted_numbers(lines: &str) -> Vec<u32> {
 
 /// Returns the language and the code of each block of the page.
 fn page_blocks() -> Vec<(String, String)> {
-    let page = fs::read_to_string(root().join("docs/operations/moving-from-kafka.md"));
+    let page = fs::read_to_string(root().join("docs/operations/mirrormaker.md"));
     let page = page.expect("the page");
     let blocks = page.split("```").skip(1).step_by(2).filter_map(|block| block.split_once('\n'));
     blocks.map(|(language, code)| (language.to_owned(), code.to_owned())).collect()
