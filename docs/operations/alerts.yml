@@ -344,7 +344,7 @@ groups:
       - alert: MirrorBehind
         expr: >-
           min by (job, mirror) (tidelog_mirror_round_age_seconds{job="tidelog"}) > 600
-          unless on (job, mirror) tidelog_mirror_problem{job="tidelog", kind=~"stopped|missing|failing"} == 1
+          unless on (job, mirror) min_over_time(tidelog_mirror_problem{job="tidelog", kind=~"stopped|missing|failing"}[3m]) == 1
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -1072,7 +1072,7 @@ tests:
     interval: 1m
     input_series:
       - {series: 'tidelog_mirror_round_age_seconds{job="tidelog",instance="a",mirror="m"}', values: '0+60x20 5x5'}
-      - {series: 'tidelog_mirror_problem{job="tidelog",instance="a",mirror="m",kind="stopped"}', values: '0x26'}
+      - {series: 'tidelog_mirror_problem{job="tidelog",instance="a",mirror="m",kind="failing"}', values: '0x13 1 0 0 1 0x8'}
       - {series: 'tidelog_mirror_round_age_seconds{job="tidelog",instance="a",mirror="n"}', values: '0+60x26'}
       - {series: 'tidelog_mirror_problem{job="tidelog",instance="a",mirror="n",kind="stopped"}', values: '1x26'}
     alert_rule_test:

@@ -372,8 +372,8 @@ async fn run_client(mut wire: Wire, mut calls: mpsc::Receiver<Call>) {
     }
 }
 
-/// Drives the connection. Ready once it fails, or all clients are dropped and no request is
-/// pending.
+/// Drives the connection. Ready once it fails, or all clients are dropped and no caller waits
+/// for a response.
 fn poll_client(
     wire: &mut Wire,
     calls: &mut mpsc::Receiver<Call>,
@@ -382,7 +382,8 @@ fn poll_client(
 ) -> Poll<io::Result<()>> {
     let abandoned = take_calls(wire, calls, in_flight, cx);
     let flushed = wire.poll_flush(cx)?;
-    if abandoned && in_flight.is_empty() && flushed.is_ready() {
+    // A broker that has died may never respond to a request that has timed out.
+    if abandoned && in_flight.iter().all(|(_, it)| it.is_closed()) && flushed.is_ready() {
         return Poll::Ready(Ok(()));
     }
     let mut mismatch = None;

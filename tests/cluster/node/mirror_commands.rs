@@ -93,7 +93,7 @@ fn create_with_a_moved_group(source: &Node, node: &Node) {
         let fence = ["'User:*' --operation Write --topic orders --topic secret\n", "locks out"];
         expect(node, 0, "tidelog mirror promote old --dry-run", &fence).contains(SHOWN)
     });
-    expect(node, 0, "tidelog mirror verify old", &["equals its source", "2 partitions"]);
+    expect(node, 0, "tidelog mirror verify old", &["equal the source's", "2 partitions"]);
     wait_until("the broker responds within the producer's timeout", NODE_TIMEOUT, || {
         shell(node, "echo a | tidelog produce orders --timeout 1s").contains("is mirrored")
     });
@@ -115,7 +115,7 @@ fn check_open_transaction(source: &Node, node: &Node) {
         let promote = "tidelog mirror promote old --topics orders --timeout 100ms --dry-run";
         expect(node, 0, promote, &[]).contains("orders-0 has an open transaction")
     });
-    let cause = "still waits for:\n  at the source, orders-0 has an open transaction";
+    let cause = "still not ready:\n  at the source, orders-0 has an open transaction";
     let promote = "tidelog mirror promote old --topics orders --timeout 100ms --yes";
     expect(node, 1, promote, &["nothing was changed", cause]);
     assert_eq!(column(&describe(node)["topics"], "/state"), ["copying"; 2]);

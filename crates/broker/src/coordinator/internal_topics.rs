@@ -93,18 +93,6 @@ fn replication_factor(wanted: i32, alive: usize) -> i32 {
     wanted.min(i32::try_from(alive).unwrap_or(i32::MAX)).max(1)
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn there_are_no_more_replicas_than_brokers() {
-        for (wanted, alive, expected) in [(3, 1, 1), (3, 5, 3), (1, 3, 1), (3, 0, 1)] {
-            assert_eq!(replication_factor(wanted, alive), expected, "{wanted} of {alive}");
-        }
-    }
-}
-
 /// Returns the plan that creates the offsets topic, unless it exists. A client may be faster, and
 /// any other failure shows when offsets are sent to a coordinator.
 pub(crate) fn plan_offsets_topic(
@@ -122,4 +110,16 @@ pub(crate) fn group_shard_of(image: &MetadataImage, group_id: &str) -> Option<To
     let topic = image.topics().get(GroupShard::TOPIC)?;
     let partition = partition_for(group_id, topic.partition_count());
     Some(TopicIdPartition { topic_id: topic.topic_id(), partition })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn there_are_no_more_replicas_than_brokers() {
+        for (wanted, alive, expected) in [(3, 1, 1), (3, 5, 3), (1, 3, 1), (3, 0, 1)] {
+            assert_eq!(replication_factor(wanted, alive), expected, "{wanted} of {alive}");
+        }
+    }
 }

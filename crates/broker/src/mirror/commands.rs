@@ -147,6 +147,11 @@ impl Mirrors {
         let warnings =
             skipped.into_iter().map(|(text, topics)| format!("{text}: {}", some_of(topics)));
         preview.warnings.extend(warnings);
+        if names.is_empty() {
+            let text = "No topic matches yet. --topics is a regular expression for the whole name, \
+                such as 'orders|payments' or 'order.*'";
+            preview.warnings.push(text.to_owned());
+        }
         if definition.copies_acls {
             self.preview_access(source, &image, &mut preview).await?;
         }

@@ -271,7 +271,9 @@ impl Position<'_> {
             }
             // The next fetch begins with the batch that has stopped the copy, so that one fits.
             Some(Stop { cause: StopCause::OldFormat | StopCause::BatchTooLarge, .. })
-                if is_stuck && high_watermark > self.log.end_offset && !plan.is_last_gone =>
+                if is_stuck
+                    && (log_start_offset..high_watermark).contains(&self.log.end_offset)
+                    && !plan.is_last_gone =>
             {
                 lock(&copy.state).confirmed = Some((self.source.leader_epoch, self.log.end_offset));
                 return Step::Report(None);

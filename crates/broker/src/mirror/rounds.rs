@@ -312,8 +312,8 @@ async fn find_late_writes(
     let late = promoted.into_iter().zip(ends).filter_map(|((id, topic, cut_over), end)| {
         let (end, name) = (end.ok().filter(|end| *end > cut_over)?, name_of(image, id));
         let text = format!(
-            "{name} has the offsets from {cut_over} to {end} only at the source; stop its \
-             producers there, and produce those records here again"
+            "{name} has records from offset {cut_over} on only at the source, where its end offset \
+             is {end}; stop its producers there, and produce those records here again"
         );
         Some(problem(MirrorProblemKind::SourceWritten, Some(&topic), text))
     });

@@ -8,7 +8,8 @@ use tidelog_admin::{
 use tidelog_protocol::mirror_tagged_field::{CreatePreview, MirrorDefinition, MirrorRequest};
 
 use super::{
-    CreateArgs, DeleteArgs, call, connect, describe::definition_text, line, required, suggestion,
+    CreateArgs, DeleteArgs, call, connect, describe::definition_text, describe_one, line, required,
+    suggestion,
 };
 use crate::{
     json_preview,
@@ -50,6 +51,9 @@ pub(super) async fn delete(args: &DeleteArgs) -> Result<(), Failure> {
         "The promoted topics of the mirror {name} stay. This cluster stops reading the source, so \
          it no longer reports late writes there, and `tidelog mirror verify` can't compare them.\n"
     ))?;
+    for problem in describe_one(&mut cluster, &args.name).await?.problems {
+        output::text(&line("problem", &problem.detail))?;
+    }
     if !args.change.should_apply("Delete the mirror?")? {
         return Ok(());
     }

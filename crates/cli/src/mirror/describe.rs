@@ -74,7 +74,7 @@ fn to_text(mirror: &MirrorReport) -> String {
         text += &line("state", "promoted; it only reports late writes at the source");
     } else {
         text += &(line("lag", &show_lag(mirror)) + &line("round", &round_text(mirror)));
-        text.extend(mirror.round_waits_for.iter().map(|reason| line("waits for", reason)));
+        text.extend(mirror.round_waits_for.iter().map(|reason| line("delayed", reason)));
     }
     text.extend(mirror.problems.iter().map(|problem| line("problem", &problem.detail)));
     let topics = &mirror.topics;

@@ -99,7 +99,7 @@ async fn begin(cluster: &mut Cluster, args: &PromoteArgs) -> Result<Promotion, F
         if began_at.elapsed() >= args.brokers.timeout {
             let timeout = humantime::format_duration(args.brokers.timeout);
             let text =
-                format!("nothing was changed: after {timeout}, the promotion still waits for");
+                format!("nothing was changed: after {timeout}, the mirror is still not ready");
             return Err(Failure::new(Exit::Failed, text + ":").detail(reason).tip(
                 "remove the cause, or raise --timeout. If the source is lost, --force promotes \
                  what has been copied",
@@ -154,7 +154,7 @@ fn preview(args: &PromoteArgs, promotion: &Promotion, mirror: &MirrorReport) -> 
         text +=
             &line("note", &format!("These groups moved early and keep their offsets: {groups}"));
     }
-    text.extend(promotion.waits_for.iter().map(|reason| line("waits for", reason)));
+    text.extend(promotion.waits_for.iter().map(|reason| line("not ready", reason)));
     if args.force {
         text += &losses(mirror);
         text += FORCE_WARNING;
@@ -170,7 +170,8 @@ fn preview(args: &PromoteArgs, promotion: &Promotion, mirror: &MirrorReport) -> 
 fn losses(mirror: &MirrorReport) -> String {
     let records = mirror.topics.iter().fold(0, |sum, it| it.lag_records.saturating_add(sum));
     let time = show_ms(mirror.topics.iter().map(|topic| topic.lag_ms).max().unwrap_or(0));
-    let mut text = line("lag", &format!("at least {}, and {time}", count(records, "record")));
+    let mut text =
+        line("lag", &format!("at least {}; last caught up {time} ago", count(records, "record")));
     text += &line("round", &round_text(mirror));
     let open = Vec::from_iter(mirror.topics.iter().flat_map(open_transactions));
     text + &match open.is_empty() {
@@ -200,7 +201,7 @@ fn result_text(args: &PromoteArgs, promotion: &Promotion, mirror: &MirrorReport)
     text += &line("next", "restart the topics' producers and consumers against this cluster");
     if mirror.is_promoted {
         let delete = suggestion("delete", &args.name, &args.brokers);
-        text += &line("then", &format!("once the source is shut down, run {delete}"));
+        text += &line("then", &format!("once no producer can write to the source, run {delete}"));
     }
     text
 }

@@ -130,11 +130,11 @@ impl Controller {
         let (mut records, mut added, mut marks) = (Vec::new(), Vec::new(), Vec::new());
         for change in changes {
             match &change {
-                MetadataRecord::Acl { acl, is_present } => {
-                    if self.image.acls().contains(acl) != *is_present {
-                        added.extend(is_present.then(|| acl.clone()));
-                        records.push(change.clone());
-                    }
+                MetadataRecord::Acl { acl, is_present }
+                    if self.image.acls().contains(acl) != *is_present =>
+                {
+                    added.extend(is_present.then(|| acl.clone()));
+                    records.push(change.clone());
                 }
                 MetadataRecord::ClientQuota { entity, kind, value } => {
                     let quota = [(kind.key().to_owned(), value.map(|value| value.get()))];

@@ -115,7 +115,8 @@ impl Connection {
         self.versions.newest(R::KEY, R::USABLE).ok_or_else(|| {
             error(format!(
                 "the source at {} doesn't support {} from version {}; a mirror needs Kafka 2.8 or \
-                 later, so upgrade the source or use MirrorMaker",
+                 later and a listener for clients, so check the port, upgrade the source or use \
+                 MirrorMaker",
                 self.server,
                 R::NAME.trim_end_matches("Request"),
                 R::USABLE.start()

@@ -29,7 +29,9 @@ fn of_one_kind(mirror: &MirrorReport, problems: &[MirrorProblem]) -> Finding {
         Kind::Stopped => ("mirror_stopped", "has stopped a partition, and copies no group offsets"),
         Kind::Missing => ("mirror_topic_missing", "lacks a topic, and copies no group offsets"),
         Kind::Unverified => ("mirror_unverified", "must be verified before its promotion"),
-        Kind::SourceWritten => ("mirror_source_written", "lacks records that its source got later"),
+        Kind::SourceWritten => {
+            ("mirror_source_written", "was promoted before its source's last write")
+        }
         Kind::Failing => ("mirror_failing", "is failing"),
     };
     // The broker's own sentences end with their remedy. A failure may quote the source.

@@ -25,7 +25,8 @@ fn assert_rounds_are_blocked(test: &BrokerTest, source: &MemorySource) {
         cluster.commit("group", "other", 4);
     });
     await_copy(test, source, "other");
-    assert_ne!(run_cycle(test), "");
+    let obstacle = run_cycle(test);
+    assert!(obstacle.starts_with("topic"), "{obstacle}");
     assert_eq!((committed(test, "group", "other").0, offset(test, "other", EARLIEST)), (1, 0));
 }
 
@@ -137,6 +138,13 @@ fn old_formats_stop_the_partition_and_a_wrong_crc_is_fetched_again() {
     await_copy(&test, &source, "crc");
     await_copy(&test, &source, "format-0");
     assert_eq!(problems(&test), [MirrorProblemKind::Stopped]);
+
+    // No record is left that could show that the cause is gone.
+    let disk = test.stop();
+    source.log("format-1", |log| log.start = 4);
+    let test = start_on(disk, &source, None, &[]);
+    await_end(&test, "format-1", 4);
+    assert_eq!(problems(&test), []);
 }
 
 #[test]

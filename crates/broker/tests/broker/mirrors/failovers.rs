@@ -44,10 +44,15 @@ fn a_gap_makes_no_follower_discard_its_log() {
 
     // A new replica joins while the leader appends more gaps.
     move_to("topic", &[a, b]);
+    wait_until("c has left", || partitions(&c.test, "topic")[0].replica_nodes.len() == 2);
     std::thread::scope(|scope| {
         let moving = scope.spawn(|| move_to("topic", &[a, b, c]));
+        // Together they must stay smaller than the large record.
+        let mut writes = 0..500;
         wait_until("the replica is in sync", || {
-            write_after_gap(&source, "small");
+            if writes.next().is_some() {
+                write_after_gap(&source, "small");
+            }
             moving.is_finished()
         });
     });

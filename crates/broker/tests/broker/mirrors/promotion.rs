@@ -145,7 +145,7 @@ fn a_partial_promotion_leaves_the_rest_mirrored_and_late_writes_are_reported() {
     let refused = (ErrorCode::NotEnoughReplicas.code(), -1);
     assert_eq!(codes, [(0, 2), refused, refused]);
     let late = describe(&test).problems.remove(0);
-    assert!(late.detail.starts_with("first-0 has the offsets from 2 to 4 only at the source"));
+    assert!(late.detail.starts_with("first-0 has records from offset 2 on only at the source"));
 
     force(&test, None);
     source.change(|cluster| {

@@ -173,7 +173,7 @@ fn copied_offsets_do_not_expire_before_the_promotion() {
         &[("offsets.retention.minutes", "1"), ("offsets.retention.check.interval.ms", "20")],
     );
     create(&test, definition(&[]));
-    cycle_until(&test, "a round completes", || committed(&test, "group", "topic").0 == 0);
+    cycle_until(&test, "a round completes", || describe(&test).round_age_ms.is_some());
     source.change(|cluster| cluster.is_down = true); // no round can replace an expired offset
     run_cycle(&test);
     test.create_topic("own", 1, &[]);
