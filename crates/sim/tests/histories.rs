@@ -129,3 +129,8 @@ fn writes_continue_beside_a_follower_whose_syncs_take_about_the_lag_limit() {
 fn a_disk_read_that_a_truncation_overtakes_returns_no_aborted_record() {
     assert!(!unreached("liveness", "488..489", &[]).contains("committed-read-from-follower"));
 }
+
+#[test]
+fn a_replica_in_the_elr_keeps_its_mirrored_log_when_a_new_leader_has_uncommitted_gaps() {
+    assert!(!unreached("safety", "285..286", &["--mirror"]).contains("rack-outage"));
+}

@@ -12,7 +12,7 @@ use tracing::debug;
 
 use super::{
     source_cluster::{KEYED, LATE, LogId},
-    source_log::{SourceBatch, SourceLog},
+    source_log::{SourceBatch, SourceLog, records},
 };
 use crate::{
     backups::contents::{LogContents, first_difference, latest_values},
@@ -131,8 +131,16 @@ impl CopiedLog {
         });
         if self.topic == KEYED {
             let theirs = kept.filter_map(|(_, it)| Some((it.versions[0].clone(), it.result?)));
-            let theirs = latest_values(&Vec::from_iter(theirs));
-            let ours = latest_values(&self.contents(cut_over).batches);
+            let mut theirs = latest_values(&Vec::from_iter(theirs));
+            let mut ours = latest_values(&self.contents(cut_over).batches);
+            // The source may have compacted a key's earlier values before it lost the last one.
+            let lost = source.history.iter().filter(|batch| batch.is_lost);
+            for (key, _) in lost.flat_map(|batch| records(&batch.versions[0])) {
+                if ours.get(&key) < theirs.get(&key) {
+                    ours.remove(&key);
+                    theirs.remove(&key);
+                }
+            }
             let difference = first_difference(&ours, &theirs);
             ensure!(check, difference.is_none(), "{self} and the source: {difference:?}");
             return;

@@ -220,7 +220,7 @@ impl SourceBatch {
 }
 
 /// Returns the keys and the places of an uncompressed batch's records.
-fn records(entry: &Entry) -> Vec<(Bytes, RecordSpan)> {
+pub fn records(entry: &Entry) -> Vec<(Bytes, RecordSpan)> {
     let mut records = Vec::new();
     let add = |span: RecordSpan| {
         records.push((entry.records.slice(span.key.clone().unwrap_or_default()), span));
