@@ -50,12 +50,13 @@ impl<P, F> Replica<P, F> {
 
     /// Returns whether a follower has all committed records of a mirrored log. The gaps above them
     /// are the source's, and the follower misses no tombstone that the leader has had.
+    /// After the promotion, all gaps are committed.
     pub(super) fn follows_source_gaps(&self, follower: BrokerId, fetch_offset: Offset) -> bool {
         // Below the minimum ISR, the follower may be in the ELR, and be elected without its log.
         let may_be_elected = self
             .leader()
             .is_some_and(|it| it.isr().maximal_contains(follower) || it.is_under_min_isr());
-        self.mirror.is_some()
+        self.is_mirrored()
             && fetch_offset >= self.high_watermark
             && (may_be_elected || self.is_high_watermark_current())
     }
