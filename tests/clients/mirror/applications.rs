@@ -94,7 +94,7 @@ struct Job {
 
 impl Job {
     fn start() -> Job {
-        let mut migration = Migration::new(start_kafka(NEWEST_VERSION, "", &[]), 1, quick_groups());
+        let mut migration = Migration::new(start_kafka(NEWEST_VERSION, "", &[]), quick_groups());
         migration.cluster.restart();
         migration.old.tidelog(&format!("topic create {INPUT} {OUTPUT} --partitions 3"));
         migration.new.tidelog("mirror create kafka --yes");

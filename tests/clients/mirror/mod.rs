@@ -57,13 +57,13 @@ struct Record {
 
 impl Migration {
     /// Creates the nodes without starting them.
-    fn new(kafka: ApacheKafka, nodes: usize, options: Options) -> Migration {
+    fn new(kafka: ApacheKafka, options: Options) -> Migration {
         let (sources, options) = SourceFiles::new(options);
         let options = options
             .set("offsets.topic.num.partitions", "3")
             .set("transaction.state.log.num.partitions", "3")
             .set("log.cleaner.backoff.ms", "500");
-        let cluster = Cluster::new(nodes, options);
+        let cluster = Cluster::new(3, options);
         let (old, new) = (Servers(kafka.bootstrap()), Servers(cluster.bootstrap()));
         sources.write("kafka", &format!("bootstrap.servers={}", old.0));
         Migration { cluster, kafka: Some(kafka), old, new, sources }

@@ -35,7 +35,7 @@ enum Victim {
 #[ignore = "slow"]
 fn three_libraries_continue_exactly_after_a_move_during_which_nodes_are_killed() {
     let options = quick_groups().power_loss().expect_node_failures().expect_torn_tails();
-    let mut migration = Migration::new(start_kafka(NEWEST_VERSION, "", &[]), 3, options);
+    let mut migration = Migration::new(start_kafka(NEWEST_VERSION, "", &[]), options);
     let (old, new) = (migration.old.clone(), migration.new.clone());
     old.tidelog(&format!("topic create {WORK} --partitions 3"));
     old.tidelog(&format!(

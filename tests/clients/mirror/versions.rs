@@ -51,7 +51,7 @@ fn a_share_group_continues_at_kafkas_start_offset() {
         ("share.coordinator.state.topic.num.partitions", "1"),
     ];
     let kafka = start_kafka(NEWEST_VERSION, "", &settings);
-    let mut migration = Migration::new(kafka, 1, quick_groups());
+    let mut migration = Migration::new(kafka, quick_groups());
     migration.cluster.restart();
     let Migration { old, new, .. } = &migration;
     let consume = format!("consume {WORK} --share-group workers --follow --max");
@@ -130,7 +130,7 @@ fn start(version: &'static str, authorizer: &str) -> (Migration, Servers) {
         .set("super.users", "User:ANONYMOUS")
         .expect_log("CONTROLLER is PLAINTEXT")
         .expect_log("a mirrored partition has stopped");
-    let mut migration = Migration::new(kafka, 1, options);
+    let mut migration = Migration::new(kafka, options);
     let properties = format!(
         "bootstrap.servers={logins}
         security.protocol=SASL_PLAINTEXT
