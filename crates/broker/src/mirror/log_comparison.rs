@@ -78,7 +78,7 @@ impl Logs<'_> {
             self.own.is_mirrored() && own.high_watermark >= end && first < stable.min(end);
         Ok(is_missed.then(|| format!(
             "the transaction at offset {first} has lost its marker; delete the topic here to copy \
-             it anew"
+             it again"
         )))
     }
 
@@ -131,7 +131,7 @@ impl Logs<'_> {
             if let Some((offset, _)) = differing.flatten().flatten().min() {
                 return Ok(Some(format!(
                     "the key of the record at offset {offset} has another last value at the \
-                     source; delete the topic here to copy it anew"
+                     source; delete the topic here to copy it again"
                 )));
             }
             let Some(next) = hashes.end().checked_add(1) else { return Ok(None) };

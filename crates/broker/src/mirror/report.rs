@@ -180,7 +180,7 @@ pub(super) fn problem(
 /// Says why a partition has stopped, and what to do.
 pub(super) fn describe_stop(Stop { cause, offset }: Stop) -> String {
     let choice =
-        "promote the topic with --force to keep this copy, or delete it here to copy it anew";
+        "promote the topic with --force to keep this copy, or delete it here to copy it again";
     match cause {
         StopCause::Recreated => {
             format!("the source's topic was deleted and created again; {choice}")

@@ -25,7 +25,7 @@ pub(super) async fn run(args: &DescribeArgs) -> Result<(), Failure> {
     let (name, with_partitions) = (args.name.clone(), args.name.is_some());
     let request = MirrorRequest::Describe { name, with_partitions };
     let mirrors = call(&mut connect(&args.brokers).await?, &request).await?.mirrors;
-    if args.json || args.output == Output::Json {
+    if args.output == Output::Json {
         return output::json(&json!({ "mirrors": mirrors }));
     }
     if mirrors.is_empty() {

@@ -95,9 +95,6 @@ pub struct DescribeArgs {
     /// The output format
     #[arg(long, short, value_enum, default_value_t)]
     pub output: Output,
-    /// The same as -o json
-    #[arg(long, hide = true, conflicts_with = "output")]
-    pub json: bool,
     /// The brokers.
     #[command(flatten)]
     pub brokers: BrokerArgs,

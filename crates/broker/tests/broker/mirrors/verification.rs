@@ -100,7 +100,7 @@ fn verify_finds_a_missed_tombstone_a_missed_abort_marker_and_a_changed_batch() {
     let mut differences = verify(&test, 2).differences;
     differences.sort();
     let key = "the key of the record at offset 0 has another last value at the source; delete the \
-        topic here to copy it anew";
+        topic here to copy it again";
     let batch = "batch-0: the batch at offset 1 differs from the source's".to_owned();
     assert_eq!(differences, [format!("abort-0: {key}"), batch, format!("tombstone-0: {key}")]);
     assert_eq!(problems(&test), [MirrorProblemKind::Unverified; 2]);
