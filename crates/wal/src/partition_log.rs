@@ -626,8 +626,34 @@ impl Log {
     /// the next snapshot.
     ///
     /// # Errors
-    /// See [`ReadError`]. Damaged batches are skipped and are not an error.
+    /// See [`ReadError`]. Damaged batches are not an error: the log skips them, and reports them as
+    /// it does for any read.
     pub fn headers_from(&self, from: Offset) -> Result<BatchHeaders, ReadError> {
+        let (truncation_count, mut bytes) = (self.truncation_count(), 0);
+        let found = self.scan_headers(from, |read| match read {
+            Ok(header) => bytes += header.batch_bytes() as u64,
+            Err(error) => self.shared.report_read_error(&self.inner, truncation_count, error),
+        });
+        self.inner.state().bytes_since_snapshot += bytes;
+        found
+    }
+
+    /// Like [`Log::headers_from`], but changes nothing. A test's checks must not find damage on the
+    /// node's behalf.
+    ///
+    /// # Errors
+    /// See [`ReadError`].
+    #[cfg(any(test, feature = "test-fs"))]
+    pub fn inspect_headers_from(&self, from: Offset) -> Result<BatchHeaders, ReadError> {
+        self.scan_headers(from, |_| {})
+    }
+
+    /// Calls `on_read` for each batch that it reads from the segments, and for each failed read.
+    fn scan_headers(
+        &self,
+        from: Offset,
+        mut on_read: impl FnMut(Result<&BatchHeader, &ReadError>),
+    ) -> Result<BatchHeaders, ReadError> {
         let (tail_start, tail, holes_below): (Offset, Vec<_>, Offset) = {
             let state = self.inner.state();
             let from_tail = state.tail.iter().filter(|entry| entry.last >= from);
@@ -640,7 +666,7 @@ impl Log {
             && let Some(reader) = self.inner.reader()
         {
             for header in reader.headers_from(from) {
-                let (header, marker) = match header {
+                let (header, marker) = match header.inspect_err(|error| on_read(Err(error))) {
                     Err(ReadError::Damaged { range }) => {
                         damaged_below = Some(range.end);
                         continue;
@@ -650,12 +676,11 @@ impl Log {
                 if header.base_offset >= tail_start {
                     break;
                 }
+                on_read(Ok(&header));
                 headers.push(header);
                 markers.extend(marker.map(|marker| (header.base_offset, marker)));
             }
         }
-        let bytes: u64 = headers.iter().map(|header| header.batch_bytes() as u64).sum();
-        self.inner.state().bytes_since_snapshot += bytes;
         for (header, marker) in tail {
             headers.push(header);
             markers.extend(marker.map(|marker| (header.base_offset, marker)));

@@ -1,14 +1,15 @@
-//! Tests bit flips on the disks of two replicas: consumers still read everything, and the replicas
+//! Tests bit flips on the disks of replicas: consumers still read everything, and the replicas
 //! become identical again.
 
-use std::{fs::File, os::unix::fs::FileExt as _};
+use std::{fs::File, os::unix::fs::FileExt as _, process::Command};
 
 use tidelog_tests::{
     cluster::Cluster,
     cluster_under_load::{Scenario, TOPIC},
-    node::Node,
+    external_programs::{run, tidelog},
+    node::{Node, Options},
     replica_comparison::{CompareMode, assert_agree},
-    topics::partitions,
+    topics::{NewTopic, partitions, wait_until_in_sync},
 };
 
 use crate::options;
@@ -46,6 +47,23 @@ fn damaged_records_are_read_elsewhere_and_replicated_again() {
     }
     scenario.wait_until_in_sync();
     assert_agree(&mut scenario.cluster, &[(TOPIC, CompareMode::Bytes)]);
+}
+
+#[test]
+fn damage_that_a_restart_finds_is_repaired_without_a_consumer() {
+    let lines = ["a segment is damaged", "producer state was lost", "markers may be unreadable"];
+    let mut cluster = Cluster::start(3, lines.into_iter().fold(options(), Options::expect_log));
+    NewTopic::on(TOPIC, &[&[1, 2, 3]]).create(&cluster[1]);
+    wait_until_in_sync(&cluster, TOPIC, 3);
+    let mut produce = Command::new(tidelog());
+    produce.args(["produce", TOPIC, "-b", &cluster.bootstrap()]);
+    run(produce, &format!("{}\n", ".".repeat(100)).repeat(30_000));
+    cluster[2].terminate();
+    flip_bit(&cluster[2], DAMAGED_AT[0]);
+    cluster[2].restart();
+    cluster[2].wait_for_log("copying the leader's log from its start");
+    wait_until_in_sync(&cluster, TOPIC, 3);
+    assert_agree(&mut cluster, &[(TOPIC, CompareMode::Bytes)]);
 }
 
 /// Flips a bit in the first record value at or after position `from` in partition 0's first

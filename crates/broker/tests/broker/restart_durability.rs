@@ -1,9 +1,9 @@
 //! Tests that a restarted broker has everything that it acknowledged, exactly once and in order.
 
-use std::sync::Arc;
+use std::{path::PathBuf, sync::Arc};
 
 use prometheus::Registry;
-use tidelog_journal::env::mem::MemFileSystem;
+use tidelog_journal::env::{FileSystem as _, mem::MemFileSystem};
 use tidelog_wal::{WalMetrics, data_loss_repair::StoppedLog};
 
 use crate::{
@@ -50,16 +50,20 @@ fn a_duplicate_is_detected_after_a_power_loss_and_after_a_clean_stop() {
 fn disk_with_damaged(test: &BrokerTest, value: &str) -> MemFileSystem {
     let fs = test.fs.fork();
     fs.crash(1);
-    let files = fs.files().into_iter().filter(|path| path.extension().is_some_and(|e| e == "wal"));
-    let mut positions = files.filter_map(|path| {
-        let bytes = fs.contents(&path).expect("a file's bytes");
-        let beginning = bytes.get(..64 << 10)?;
-        let position = beginning.windows(value.len()).position(|part| part == value.as_bytes())?;
-        Some((path, position as u64))
-    });
-    let (path, position) = positions.next().expect("the log has it");
+    let (path, position) = find_in_files(&fs, "wal", value);
     fs.flip(path, position, 0).expect("a flip");
     fs
+}
+
+/// Returns the first file with this extension that holds the value, and the value's position.
+fn find_in_files(fs: &MemFileSystem, extension: &str, value: &str) -> (PathBuf, u64) {
+    let files = fs.files().into_iter().filter(|it| it.extension().is_some_and(|e| e == extension));
+    let mut positions = files.filter_map(|path| {
+        let bytes = fs.contents(&path).expect("a file's bytes");
+        let mut beginning = bytes.windows(value.len()).take(64 << 10);
+        Some((path, beginning.position(|part| part == value.as_bytes())? as u64))
+    });
+    positions.next().expect("the log has it")
 }
 
 fn start_with_damaged(test: &BrokerTest, value: &str) -> BrokerTest {
@@ -154,6 +158,31 @@ fn the_next_commit_does_not_expose_records_whose_abort_marker_is_lost() {
         let (code, offsets) = read_committed(&start_with_accepted_loss(&test, ABORT_RECORD));
         assert!(code == 0 && offsets.starts_with(&[2, 3]), "v{version}: {code} {offsets:?}");
     }
+}
+
+#[test]
+fn damage_that_a_replay_finds_is_reported_although_no_consumer_reads_it() {
+    let test = BrokerTest::new();
+    test.create_topic("topic", 1, &[]);
+    let mut producer = Producer::init(&test, V2);
+    producer.write(&test, "topic", 0);
+    produce(&test, "topic", batch(&["lost"]));
+    producer.commit();
+    produce(&test, "topic", batch(&["kept"]));
+    aborts_once_stable(&test, "topic", 4);
+    let fs = test.stop();
+    let (segment, position) = find_in_files(&fs, "log", "lost");
+    fs.flip(segment, position, 0).expect("a flip");
+    // Without a snapshot, the start replays the whole log.
+    for snapshot in fs.files().iter().filter(|path| path.to_string_lossy().contains(".snapshot")) {
+        fs.remove_file(snapshot).expect("a file");
+    }
+    let damaged = BrokerTest::start(fs, &[]);
+    assert_eq!(read_committed(&damaged), (56, vec![]));
+    assert_eq!(
+        Vec::from_iter(damaged.broker.damaged_partitions().sentences()),
+        ["1 of 2 partitions refuse reads of damaged records and serve the rest: topic-0"]
+    );
 }
 
 #[test]
