@@ -242,9 +242,7 @@ impl Partition {
         if state.replica.is_mirrored() {
             return Err(AppendError::Mirrored);
         }
-        if state.replica.is_checking_log(|| now) || state.awaits_remote_state(now) {
-            return Err(AppendError::CheckingLog);
-        }
+        state.check_ready_to_append(now)?;
         let has_room = state.producer_account.has_room();
         let log_start_offset = state.log_start_offset(&self.log);
         let (log, replica, followers) = (&*self.log, &mut state.replica, Vec::new());

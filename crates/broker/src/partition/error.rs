@@ -18,6 +18,9 @@ pub enum AppendError {
     /// The leader has restarted and has not compared its log with the followers' logs yet.
     #[error("the leader has restarted and is comparing its log with the other replicas")]
     CheckingLog,
+    /// The leader has yet to load the producer state of the records in the remote store.
+    #[error("the leader is loading the producer state of its tiered records from the remote store")]
+    LoadingRemoteState,
     /// Only the mirror appends to the partition.
     #[error("the topic is mirrored from another cluster; run `tidelog mirror promote` first")]
     Mirrored,

@@ -11,9 +11,10 @@ impl AppendError {
     pub fn error_code(&self) -> ErrorCode {
         match self {
             AppendError::NotLeader => ErrorCode::NotLeaderOrFollower,
-            AppendError::NotEnoughReplicas | AppendError::CheckingLog | AppendError::Mirrored => {
-                ErrorCode::NotEnoughReplicas
-            }
+            AppendError::NotEnoughReplicas
+            | AppendError::CheckingLog
+            | AppendError::LoadingRemoteState
+            | AppendError::Mirrored => ErrorCode::NotEnoughReplicas,
             AppendError::Producer(error) => error.error_code(),
             AppendError::Transaction(error) => error.error_code(),
             AppendError::Storage(error) => storage(error),
@@ -69,6 +70,7 @@ pub(crate) fn coordinator(error: &AppendError) -> ErrorCode {
         }
         AppendError::NotEnoughReplicas
         | AppendError::CheckingLog
+        | AppendError::LoadingRemoteState
         | AppendError::Mirrored
         | AppendError::Storage(
             StorageError::DiskFull { .. }

@@ -55,8 +55,8 @@ impl Partition {
 
     /// Returns whether the copy must wait for the followers or for uploads.
     pub(crate) fn must_pause_copy(&self, settings: &TopicSettings) -> bool {
-        let uploads_at_once = !settings.remote_log_copy_disable && settings.remote_copy_lag_ms == 0;
-        let unuploaded = self.tier_status().filter(|_| uploads_at_once).map(|tier| {
+        let uploads = !settings.remote_log_copy_disable;
+        let unuploaded = self.tier_status().filter(|_| uploads).map(|tier| {
             let share = (tier.stable_end.0 - tier.log.end().0) as f64
                 / (tier.log_end.0 - tier.local_start.0).max(1) as f64;
             tier.local_bytes as f64 * share
@@ -134,9 +134,7 @@ impl Partition {
             return Err(AppendError::NotLeader);
         }
         let now = self.shared.clock.elapsed();
-        if state.replica.is_checking_log(|| now) || state.awaits_remote_state(now) {
-            return Err(AppendError::CheckingLog);
-        }
+        state.check_ready_to_append(now)?;
         // Its end, or the transactions that are open there, may be unknown.
         if state.replica.is_suspect() {
             return Err(StorageError::Suspect.into());

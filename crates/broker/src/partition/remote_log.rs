@@ -11,7 +11,7 @@ use tidelog_wal::{Log, LogSettings, StorageError};
 use tokio::sync::{Notify, watch};
 use tracing::{info, warn};
 
-use super::{LockedReplica, Partition, wake_all};
+use super::{AppendError, LockedReplica, Partition, wake_all};
 use crate::remote_store::{LoadWait, LogReader, RemoteRead, RemoteReader};
 
 /// How long a replica that lacks the producer state of its remote records rejects appends. After
@@ -307,9 +307,16 @@ impl LockedReplica {
         self.remote_log().map_or_else(|| log.log_start_offset(), |remote| remote.start)
     }
 
-    /// Returns whether appends must wait for the producer state of the remote records.
-    pub(super) fn awaits_remote_state(&self, now: Duration) -> bool {
-        self.tier.as_ref().and_then(|tier| tier.merge_deadline).is_some_and(|until| now < until)
+    /// Fails while a new leader compares its log with the followers', or waits for the producer
+    /// state of the remote records.
+    pub(super) fn check_ready_to_append(&self, now: Duration) -> Result<(), AppendError> {
+        if self.replica.is_checking_log(|| now) {
+            return Err(AppendError::CheckingLog);
+        }
+        match self.tier.as_ref().and_then(|tier| tier.merge_deadline) {
+            Some(deadline) if now < deadline => Err(AppendError::LoadingRemoteState),
+            _ => Ok(()),
+        }
     }
 
     fn conflicts_with_remote(&self, log: &Log) -> bool {
