@@ -16,8 +16,8 @@ pub const NODE_MEMORY_MIN: i64 = 32 * MIB;
 /// The lowest default of `wal.max.bytes`.
 const WAL_BYTES_MIN: i64 = GIB;
 
-/// The budgets that are a share of the memory. Together they are about half of it. The rest is for
-/// the partitions' state, the allocator's overhead, socket buffers and the page cache.
+/// The budgets that are a share of the memory. Together they are 69 % of it, and more where their
+/// minimums apply. The rest is for the partitions, the allocator, sockets and the page cache.
 const BUDGETS: [(&str, Share); 13] = [
     // A start after a crash replays what the tail cache held, so a larger one would slow it down.
     ("wal.tail.max.bytes", Share::bytes(8, 24 * MIB, GIB)),
@@ -27,11 +27,10 @@ const BUDGETS: [(&str, Share); 13] = [
     ("queued.max.response.bytes", Share::bytes(16, 8 * MIB, 256 * MIB)),
     ("group.memory.max.bytes", Share::bytes(16, 8 * MIB, 256 * MIB)),
     ("transaction.memory.max.bytes", Share::bytes(16, 8 * MIB, 256 * MIB)),
-    // A part of the partitions' state.
     ("producer.memory.max.bytes", Share::bytes(16, 4 * MIB, GIB)),
     ("share.memory.max.bytes", Share::bytes(64, 2 * MIB, 64 * MIB)),
     ("log.cleaner.dedupe.buffer.size", Share::bytes(16, 4 * MIB, 128 * MIB)),
-    // Only a node with tiered topics uses it.
+    // Only a node with tiered topics or backups uses it.
     ("remote.memory.max.bytes", Share::bytes(16, 48 * MIB, 512 * MIB)),
     // Only a node with mirrors uses it.
     ("mirror.memory.max.bytes", Share::bytes(32, 4 * MIB, 256 * MIB)),
@@ -214,18 +213,28 @@ mod tests {
     }
 
     #[test]
-    fn all_budgets_together_leave_two_fifths_of_the_memory_or_a_third_with_mirrors() {
-        for memory in [128 * MIB, 256 * MIB, GIB, 4 * GIB, 64 * GIB] {
-            // These are parts of the tail cache and of the partitions' state.
-            let parts = ["wal.queue.max.bytes", "producer.memory.max.bytes"];
-            // A node with tiered topics needs more than the smallest sizes.
-            let is_unused = |key| key == "remote.memory.max.bytes" && memory < GIB;
-            let shares = BUDGETS.iter().filter(|(key, _)| !parts.contains(key) && !is_unused(*key));
-            let shares = shares.map(|(_, share)| *share).chain([TIMESTAMP_SEARCHES]);
-            let total: i64 = shares.map(|share| share.of(memory) * share.item_bytes).sum();
-            let mirrors = value(&fitted(memory, &[]), "mirror.memory.max.bytes");
-            assert!(total - mirrors <= memory / 5 * 3, "{total} of {memory}");
-            assert!(total <= memory / 3 * 2, "{total} of {memory}");
+    fn the_manual_has_the_sums_of_all_budgets() {
+        let manual = include_str!("../../../../docs/operations/running.md");
+        let sum = |memory: i64, omitted: &[&str]| {
+            // The queue is a part of the tail cache.
+            let counts = |key: &str| key != "wal.queue.max.bytes" && !omitted.contains(&key);
+            let shares = BUDGETS.iter().filter(|(key, _)| counts(key)).map(|(_, share)| *share);
+            let shares = shares.chain([TIMESTAMP_SEARCHES]);
+            let bytes: i64 = shares.map(|share| share.of(memory) * share.item_bytes).sum();
+            (bytes * 100 + memory / 2) / memory
+        };
+        for (memory, ordinary, all) in [
+            (128 * MIB, 66, 107),
+            (256 * MIB, 59, 81),
+            (512 * MIB, 59, 72),
+            (GIB, 59, 69),
+            (4 * GIB, 54, 63),
+            (64 * GIB, 6, 7),
+        ] {
+            let optional = ["remote.memory.max.bytes", "mirror.memory.max.bytes"];
+            assert_eq!((sum(memory, &optional), sum(memory, &[])), (ordinary, all), "{memory}");
+            let row = format!("| {} | {ordinary} % | {all} % |", size(memory));
+            assert!(manual.contains(&row), "running.md lacks the row {row}");
         }
     }
 
