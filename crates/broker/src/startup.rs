@@ -15,7 +15,7 @@ use crossbeam::channel::{Receiver, Sender, bounded};
 use tidelog_coordinator::{GroupRequest, GroupResponse, transaction::TransactionShard};
 use tidelog_metadata::{
     BrokerSetting, ControllerConfig, MetadataImage, RegisterBrokerRequest,
-    control::features::supported_features, record::SupportedFeature,
+    control::features::supported_features,
 };
 use tidelog_peers::Peers;
 use tidelog_raft::{RaftEvent, RaftHandle};
@@ -435,7 +435,7 @@ fn start_metadata_thread(
     parts: BrokerParts,
 ) -> Result<(SharedState, Option<ClusterService>, JoinHandle<()>), StartError> {
     let MetadataComponents { shared, metadata_loop, publisher, joining, registered } =
-        assemble(parts, supported_features());
+        assemble(parts);
     let publishing = match &shared.cluster {
         None => PublishMode::inline(publisher),
         Some(_) => PublishMode::threaded(publisher).map_err(StartError::Thread)?,
@@ -454,7 +454,7 @@ fn start_metadata_thread(
     Ok((shared, service, thread))
 }
 
-pub(crate) fn assemble(parts: BrokerParts, features: Vec<SupportedFeature>) -> MetadataComponents {
+pub(crate) fn assemble(parts: BrokerParts) -> MetadataComponents {
     let BrokerParts { settings, identity, wal, raft, runtime, clock, .. } = parts;
     let (image, metrics) = (Arc::new(ArcSwap::default()), Arc::new(parts.metrics));
     let skew = metrics.clock_skew_seconds.clone();
@@ -486,8 +486,7 @@ pub(crate) fn assemble(parts: BrokerParts, features: Vec<SupportedFeature>) -> M
     let suspects =
         parts.recovered.iter().filter(|partition| partition.suspect).map(|partition| partition.id);
     let suspects = suspects.collect();
-    let registration =
-        registration(&settings, &identity, raft.status().raft_id, suspects, features);
+    let registration = registration(&settings, &identity, raft.status().raft_id, suspects);
     let joined = parts.peers.map(|peers| {
         let (requests, queue) = bounded(lifecycle::REQUESTS_MAX);
         let cluster = Cluster::new(peers, runtime.clone(), raft.clone(), cluster_clock, requests);
@@ -610,7 +609,6 @@ fn registration(
     identity: &BrokerIdentity,
     raft_id: u64,
     suspects: BTreeSet<TopicIdPartition>,
-    features: Vec<SupportedFeature>,
 ) -> RegisterBrokerRequest {
     let rack = Some(settings.broker.broker_rack.clone()).filter(|rack| !rack.is_empty());
     RegisterBrokerRequest {
@@ -620,7 +618,7 @@ fn registration(
         endpoints: identity.endpoints.clone(),
         rack,
         directories: vec![identity.directory_id],
-        features,
+        features: supported_features(),
         raft_id,
         suspects,
         accepts_loss: settings.broker.node_accept_loss,

@@ -7,7 +7,7 @@ use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 use tidelog_types::BrokerId;
 
 use crate::{
-    network::NetworkConditions,
+    network::{HEALTHY, NetworkConditions},
     scenario_config::{Mode, RACKS, Scenario, TEMPORARY_TOPIC},
     situation_coverage::Situation,
     tiering::{
@@ -19,7 +19,7 @@ use crate::{
 /// The length of the period in which short faults start.
 pub const FAULT_PERIOD: Duration = Duration::from_secs(6);
 /// The duration of a fault that lasts until all faults are repaired for the final checks.
-const FOR_EVER: Duration = Duration::from_secs(3600);
+pub const FOR_EVER: Duration = Duration::from_secs(3600);
 /// The longest sync of a disk that is only mildly slow.
 pub const MILD_SYNC_MAX: Duration = Duration::from_millis(490);
 /// The longest process pause that still counts as mild slowness.
@@ -427,6 +427,7 @@ impl Planner<'_> {
             lost: self.random.random_range(0..200),
             doubled: self.random.random_range(0..100),
             latency_max: self.time(1..60),
+            ..HEALTHY
         }
     }
 

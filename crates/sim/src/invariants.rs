@@ -303,10 +303,12 @@ impl ClusterModel {
         if epoch == Some(state.leader_epoch)
             && log.log_start_offset() <= committed_log.committed_end
         {
-            self.read_committed(
-                replica,
-                committed_log.high_watermark.min(log.durable_end_offset()),
-            );
+            let known_end = committed_log.committed_end;
+            let end = committed_log.high_watermark.min(log.durable_end_offset());
+            self.read_committed(replica, end);
+            if self.partitions[&partition.id()].committed_end > known_end {
+                reach(Situation::DamagedBatchesCommitted);
+            }
         }
     }
 
@@ -482,7 +484,7 @@ pub fn headers_from(
     partition: &Partition,
     from: Offset,
 ) -> Option<BatchHeaders> {
-    let found = partition.log().headers_from(from);
+    let found = partition.log().inspect_headers_from(from);
     let found = found.map_err(|error| damage.check_error(node, partition.id(), &error)).ok()?;
     if let Some(end) = found.damaged_below {
         damage.check_report(node.id, partition.id(), &format!("headers below {end}"));

@@ -12,6 +12,7 @@
 //! the clients and checks of transactions. `unclean_elections.rs` checks the runs that lose
 //! records, `tiering/` has the store and the checks of tiered storage, `backups/` checks restore
 //! points and restores, and `mirror/` has the source and the checks of a mirror.
+//! `simulation/written/` has the scenarios whose faults are written down instead of random.
 
 mod backups;
 mod balancing;
@@ -30,6 +31,7 @@ mod mirror;
 mod modern_groups;
 mod network;
 mod node;
+mod planted_bug_detection;
 mod planted_bugs;
 mod producer;
 mod records;
@@ -45,14 +47,14 @@ mod violation;
 
 use std::{process::ExitCode, thread};
 
-use clap::Parser;
+use clap::{ArgGroup, Parser};
 
 use crate::{
     logging::Detail,
     planted_bugs::PlantedBug,
     scenario_config::{Mode, Scenario},
     seed_runner::RunSpec,
-    simulation::Simulation,
+    simulation::{Simulation, written::WrittenScenario},
 };
 
 /// The stack size of the simulation thread. Nested futures need this much in unoptimised builds.
@@ -62,6 +64,9 @@ const STACK_BYTES: usize = 32 << 20;
 /// record is lost.
 #[derive(Debug, Parser)]
 #[command(name = "tidelog-sim")]
+#[command(group = ArgGroup::new("written").conflicts_with_all([
+    "mode", "tiering", "backups", "mirror", "minimize", "without", "every_planted_bug", "idle",
+]))]
 struct Arguments {
     /// Runs the simulation with this seed.
     #[arg(long, default_value_t = 0)]
@@ -70,6 +75,12 @@ struct Arguments {
     #[arg(long, value_name = "FROM..TO", conflicts_with = "seed")]
     #[arg(value_parser = seed_runner::range)]
     seeds: Option<std::ops::Range<u64>>,
+    /// Runs a written scenario, in which the seed decides only delays and what clients send.
+    #[arg(long, value_name = "NAME", value_parser = WrittenScenario::named, group = "written")]
+    scenario: Option<&'static WrittenScenario>,
+    /// Runs all written scenarios with each of the seeds.
+    #[arg(long, requires = "seeds", group = "written")]
+    every_scenario: bool,
     /// Selects the kinds of faults to inject.
     #[arg(long, default_value = "safety", conflicts_with = "every_planted_bug")]
     mode: Mode,
@@ -115,9 +126,6 @@ struct Arguments {
     /// Plants each bug in turn, and fails unless the expected check detects it.
     #[arg(long)]
     every_planted_bug: bool,
-    /// The planted bugs that `--every-planted-bug` skips.
-    #[arg(long, value_delimiter = ',', requires = "every_planted_bug")]
-    but: Vec<PlantedBug>,
     /// Injects no faults, and counts the messages and wakeups of this many idle nodes.
     #[arg(long, value_name = "NODES", value_parser = clap::value_parser!(u8).range(4..=100))]
     #[arg(conflicts_with_all = ["seeds", "every_planted_bug", "minimize"])]
@@ -127,24 +135,26 @@ struct Arguments {
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let Arguments { seed, mode, tiering, backups, mirror, planted_bug, .. } = arguments;
-    let without = arguments.without.clone();
-    let history = RunSpec { seed, mode, tiering, backups, mirror, planted_bug, without };
+    let (written, without) = (arguments.scenario, arguments.without.clone());
+    let history = RunSpec { seed, written, mode, tiering, backups, mirror, planted_bug, without };
     match &arguments.seeds {
         Some(range) => {
-            let is_wanted = |seed: &u64| {
-                let scenario = RunSpec { seed: *seed, ..history.clone() }.scenario();
+            let is_wanted = |history: &RunSpec| {
+                let scenario = history.scenario();
                 (!arguments.only_transactions || scenario.transactions.is_some())
                     && (!arguments.only_balancing || scenario.has_automatic_moves())
                     && (!arguments.only_groups || scenario.has_modern_groups)
                     && (!arguments.only_unclean || scenario.loses_records)
             };
-            seed_runner::run_all(
-                history.clone(),
-                range.clone().filter(is_wanted),
-                arguments.keep_going,
-            )
+            let scenarios = match arguments.every_scenario {
+                true => WrittenScenario::all().map(Some).collect(),
+                false => vec![written],
+            };
+            let runs = range.clone().flat_map(|seed| scenarios.iter().map(move |it| (seed, *it)));
+            let runs = runs.map(|(seed, written)| RunSpec { seed, written, ..history.clone() });
+            seed_runner::run_all(runs.filter(is_wanted), arguments.keep_going)
         }
-        None if arguments.every_planted_bug => seed_runner::detect_all_planted_bugs(&arguments.but),
+        None if arguments.every_planted_bug => planted_bug_detection::detect_all(),
         None if arguments.minimize => seed_runner::minimize(history),
         None => {
             run_one(&arguments, history);
@@ -171,6 +181,9 @@ fn run_one(arguments: &Arguments, history: RunSpec) {
         if let Some(nodes) = idle {
             let simulation = Simulation::new(Scenario::idle(seed, nodes.into()));
             return eprint!("{}", simulation.count_idle_cost());
+        }
+        if let Some(written) = history.written {
+            return written.run(seed);
         }
         let scenario = history.scenario();
         let faults = fault_plan::plan(&scenario).into_iter().enumerate();

@@ -38,9 +38,7 @@ const CONNECT_TIMEOUT_PERCENT: u32 = 70;
 const RETRANSMIT_DELAY: Duration = Duration::from_millis(20);
 /// The time that a reachable machine takes to refuse a connection.
 const REFUSED_AFTER: Duration = Duration::from_millis(2);
-/// The number of markers and verifications per thousand that arrive again later.
-const LATE_COPIES: u32 = 50;
-/// The maximum delay of such a copy.
+/// The maximum delay of the late copy of a marker or a verification.
 const LATE_COPY_DELAY_MAX: Duration = Duration::from_millis(200);
 /// The number of requests per thousand to pause for a restore point that a busy node serves late.
 const LATE_PAUSES: u32 = 400;
@@ -56,13 +54,19 @@ pub struct NetworkConditions {
     pub lost: u32,
     /// The number of Raft messages per thousand that are duplicated.
     pub doubled: u32,
+    /// The number of markers and verifications per thousand that arrive again later.
+    pub late_copies: u32,
     /// Longest time that a message takes.
     pub latency_max: Duration,
 }
 
 /// The conditions of a healthy network within one rack.
-pub const HEALTHY: NetworkConditions =
-    NetworkConditions { lost: 0, doubled: 0, latency_max: Duration::from_micros(1500) };
+pub const HEALTHY: NetworkConditions = NetworkConditions {
+    lost: 0,
+    doubled: 0,
+    late_copies: 50,
+    latency_max: Duration::from_micros(1500),
+};
 
 /// The traffic that a fault blocks. The numbers are `node.id`s.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -274,7 +278,7 @@ impl Network {
     pub fn send(&self, Envelope { message, .. }: Envelope) {
         let message = planted_bugs::tamper_raft_message(message);
         let mut state = self.state();
-        let NetworkConditions { lost, doubled, latency_max } = state.conditions;
+        let NetworkConditions { lost, doubled, latency_max, .. } = state.conditions;
         let is_snapshot = message.get_msg_type() == MessageType::MsgSnapshot;
         if !is_snapshot && state.chance(doubled) {
             let after = state.latency() + latency_max;
@@ -506,7 +510,7 @@ impl NetworkState {
 
     fn maybe_post_late_copy(&mut self, sent: &RequestPacket) {
         if !matches!(sent.request, Request::WriteMarkers(_) | Request::Verify(_))
-            || !self.chance(LATE_COPIES)
+            || !self.chance(self.conditions.late_copies)
         {
             return;
         }

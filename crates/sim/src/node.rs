@@ -394,7 +394,7 @@ impl Node {
             audit_sink: None,
             sources: Arc::new(self.source.clone()),
         };
-        let broker = SteppedBroker::open(parts, self.scenario.has_mirror);
+        let broker = SteppedBroker::open(parts);
         let (runtime_handle, handle) = (runtime.handle().clone(), raft.handle().clone());
         network.join(NodeEndpoint { me, peers, runtime: runtime_handle, raft: handle });
         self.running = Some(Running {

@@ -46,9 +46,7 @@ use crate::{
     violation::Check,
 };
 
-/// A planted bug that disables one rule of the broker. The last ones are those of tiered storage,
-/// of backups, of mirrors, of transactions, and of transactions with unclean elections, in this
-/// order.
+/// A planted bug that disables one rule of the broker. Those of transactions come last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum PlantedBug {
     /// Records are not synced.
@@ -137,12 +135,18 @@ pub enum PlantedBug {
     CutsWithoutPause,
     /// Compaction passes a cut that is not copied yet.
     CompactedBeyondCut,
+    /// A leader reports that its logs have not changed since the last restore point.
+    ChangesNotBackedUp,
+    /// A coordinator confirms the restored offsets of a group, and doesn't store them.
+    OffsetsNotRestored,
     /// A leader takes a gap of its mirror's source for a tombstone that its followers have missed.
     SourceGapTakenForTombstone,
     /// A leader aborts a copied transaction as hanging.
     CopiedTransactionAborted,
     /// A leader appends a fetch that returns from the source after the promotion has begun.
     LateFetchAppended,
+    /// A planned promotion doesn't wait for the source's last records.
+    PromotedWithoutSource,
     /// A coordinator confirms every transactional write.
     VerificationAlwaysAgrees,
     /// EndTxn succeeds before the Prepare record is committed.
@@ -171,17 +175,10 @@ pub enum PlantedBug {
 
 /// The way in which the checks must detect a planted bug.
 pub struct Expected {
+    /// The mode of the seeds in which a bug without a written scenario is sought.
     pub mode: Mode,
-    /// Whether the bug is sought in the scenarios with transactions, or in those without.
+    /// Whether those seeds have transactions.
     pub has_transactions: bool,
-    /// The same for unclean elections.
-    pub loses_records: bool,
-    /// The same for tiered storage.
-    pub has_tiering: bool,
-    /// The same for backups.
-    pub has_backups: bool,
-    /// The same for a mirror.
-    pub has_mirror: bool,
     /// The check that must fail for at least one seed.
     pub check: Check,
     /// Other checks that the planted bug may fail. A run that ends with one of them proves nothing.
@@ -211,7 +208,7 @@ impl PlantedBug {
             }
             PlantedBug::ForgottenProducers | PlantedBug::Overtaken => (Idempotence, &[]),
             PlantedBug::SameEpochAfterRestart => (OneLeader, &[Convergence]),
-            PlantedBug::EntriesAcknowledgedTooEarly => (Assertion, &[SameMetadata, Convergence]),
+            PlantedBug::EntriesAcknowledgedTooEarly => (SameMetadata, &[Assertion, Convergence]),
             PlantedBug::ReadTooEarly | PlantedBug::HighWatermarkTooHigh => (HighWatermark, &[]),
             PlantedBug::EpochsNotCompared | PlantedBug::NothingCut => (SameRecords, &[Convergence]),
             PlantedBug::IsrShrunkAlone => (WaitsForIsr, &[Convergence]),
@@ -235,6 +232,9 @@ impl PlantedBug {
             PlantedBug::SweepIgnoresHolds => (Holds, &[Forks]),
             PlantedBug::CutsWithoutPause => (PointTransactions, &[]),
             PlantedBug::CompactedBeyondCut => (PointKeys, &[PointRecords]),
+            PlantedBug::ChangesNotBackedUp => (PointRecords, &[]),
+            PlantedBug::OffsetsNotRestored => (Restores, &[]),
+            PlantedBug::PromotedWithoutSource => (PlannedPromotion, &[]),
             PlantedBug::SourceGapTakenForTombstone => (InSyncCopy, &[MirrorProgress]),
             PlantedBug::CopiedTransactionAborted => (CopiedRecords, &[SourceChanges]),
             PlantedBug::LateFetchAppended => (CopyAfterPromotion, &[]),
@@ -255,26 +255,11 @@ impl PlantedBug {
             PlantedBug::ShareEpochIgnored => (ShareDelivery, &[]),
         };
         let mode = match check {
-            Lease | Availability | StableLeaders | VoterRacks => Mode::Liveness,
+            Lease | Availability => Mode::Liveness,
             _ => Mode::Safety,
         };
         let has_transactions = self >= PlantedBug::VerificationAlwaysAgrees;
-        let loses_records = self >= PlantedBug::CommittedAfterLoss;
-        let has_mirror = self >= PlantedBug::SourceGapTakenForTombstone && !has_transactions;
-        let has_store = self >= PlantedBug::DeletedBeforeCommit && !has_mirror && !has_transactions;
-        let has_backups = has_store && self >= PlantedBug::CutsWithoutPause;
-        let has_tiering = has_store && !has_backups;
-        let has_transactions = has_transactions || check == PointTransactions;
-        Expected {
-            mode,
-            has_transactions,
-            loses_records,
-            has_tiering,
-            has_backups,
-            has_mirror,
-            check,
-            side_effects,
-        }
+        Expected { mode, has_transactions, check, side_effects }
     }
 }
 
@@ -469,8 +454,7 @@ pub fn skips(id: BrokerId, event: &RaftEvent) -> bool {
 
 /// Records a node's metadata and log end offsets for the planted bugs that need them.
 pub fn note_received(raft_id: u64, running: &Running) {
-    use PlantedBug::{AbsentReplicaIgnored, CommitNotFenced, IsrJoinedTooEarly};
-    if matches!(ENABLED.get(), Some(IsrJoinedTooEarly | AbsentReplicaIgnored | CommitNotFenced)) {
+    if ENABLED.get().is_some() {
         let (image, known) = (running.broker.image(), &mut memory().metadata);
         if known.as_ref().is_none_or(|known| known.index() < image.index()) {
             *known = Some(Arc::clone(image));
@@ -504,6 +488,7 @@ pub fn forged_response(request: &Request) -> Option<Response> {
 /// Applies the enabled planted bug to a request from the node with Raft id `from`.
 pub fn tamper_request(from: u64, mut request: Request) -> Request {
     transactions::tamper_request(&mut request);
+    backups::tamper_request(&mut request);
     match (ENABLED.get(), &mut request) {
         (Some(PlantedBug::AcknowledgementsNotStored), Request::ShareState(request)) => {
             if let ShareStateOperation::Write(snapshot) = &mut request.operation {
@@ -544,6 +529,7 @@ fn add_all_replicas(request: &mut IsrRequest, metadata: &MetadataImage) {
 pub fn tamper_response(mut response: Response) -> Response {
     transactions::tamper_response(&mut response);
     mirrors::tamper_response(&mut response);
+    backups::tamper_response(&mut response);
     if let Response::ShareState(Ok(Some(snapshot))) = &mut response
         && is_enabled(PlantedBug::ShareEpochIgnored)
     {

@@ -32,10 +32,15 @@ pub const RETENTION_BYTES: i64 = 24 << 10;
 /// `delete.retention.ms` of a topic with [`Cleanup::Compact`].
 pub const DELETE_RETENTION: Duration = Duration::from_millis(300);
 
+/// The replicas of partitions that may lose records, so that the seed decides which ones lose them
+/// together. Half of the pairs avoid the first controller.
+static LOSING_PAIRS: [[i32; 2]; 4] = [[2, 3], [3, 2], [1, 2], [3, 1]];
+
 /// The kinds of faults that a simulation injects.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub enum Mode {
     /// Many short faults of all kinds. No acknowledged record may be lost.
+    #[default]
     Safety,
     /// Permanent faults, or only mild slowness. Writes must also continue.
     Liveness,
@@ -73,6 +78,15 @@ pub struct Scenario {
     pub is_restore_target: bool,
     /// Whether an operator creates and promotes a mirror.
     pub has_mirror: bool,
+    /// Set in a written scenario. Otherwise the controller places the replicas.
+    pub placement: Option<Placement>,
+}
+
+/// The node ids of the replicas of every partition, with the preferred leader first.
+#[derive(Debug, Clone, Copy)]
+pub struct Placement {
+    client_topics: &'static [i32],
+    internal_topics: &'static [i32],
 }
 
 /// The parameters of a scenario with transactions.
@@ -140,15 +154,9 @@ impl Scenario {
             topics: topics(mode, random),
             replicas: if random.random_bool(0.25) { 2 } else { 3 },
             min_insync: random.random_range(1..=2),
-            transactions: None,
-            auto_balances: false,
-            decommissions: false,
             has_modern_groups: StdRng::seed_from_u64(seed ^ 0x932).random_ratio(1, 4),
-            loses_records: false,
-            tiering: None,
-            backup_interval: None,
-            is_restore_target: false,
-            has_mirror: false,
+            placement: None,
+            ..Scenario::plain(seed)
         };
         let random = &mut StdRng::seed_from_u64(seed ^ 0x7a25);
         if seed % 12 == 8 {
@@ -164,6 +172,34 @@ impl Scenario {
             scenario.auto_balances = !scenario.decommissions || random.random();
         }
         scenario
+    }
+
+    /// Returns the cluster from which written scenarios start: three nodes, one partition and no
+    /// optional feature. Node 1 is the first controller and leads the internal topics. Node 2 leads
+    /// the clients' partitions, so that its requests to both cross the network.
+    pub fn plain(seed: u64) -> Scenario {
+        Scenario {
+            seed,
+            mode: Mode::Safety,
+            is_mild: false,
+            nodes: 3,
+            has_racks: false,
+            timings: Timings::Short,
+            tail_bytes_max: 512 << 10,
+            topics: vec![TopicPlan { name: TOPIC, partitions: 1, cleanup: Cleanup::Keep }],
+            replicas: 3,
+            min_insync: 2,
+            transactions: None,
+            auto_balances: false,
+            decommissions: false,
+            has_modern_groups: false,
+            loses_records: false,
+            tiering: None,
+            backup_interval: None,
+            is_restore_target: false,
+            has_mirror: false,
+            placement: Some(Placement { client_topics: &[2, 3, 1], internal_topics: &[1, 3, 2] }),
+        }
     }
 
     /// Returns a cluster of this many nodes with default settings, which all start together.
@@ -224,12 +260,18 @@ impl Scenario {
             loses_records: false,
             backup_interval: self.backup_interval.filter(|_| random.random_ratio(1, 3)),
             is_restore_target: true,
+            placement: None,
             ..self.clone()
         }
     }
 
     pub fn cluster_id(&self) -> Uuid {
         Uuid([7 + u8::from(self.is_restore_target); 16])
+    }
+
+    /// Whether the nodes after the first three join while faults are being injected.
+    pub fn has_late_nodes(&self) -> bool {
+        self.mode == Mode::Safety && self.placement.is_none()
     }
 
     /// Whether the controller may move replicas by itself.
@@ -298,10 +340,15 @@ impl Scenario {
     /// The requests that create all topics.
     pub fn create_requests(&self) -> Vec<CreateTopic> {
         let random = &mut StdRng::seed_from_u64(self.seed ^ 0x1055);
-        let requests = self.all_topics().map(|topic| self.create_request(&topic));
-        requests
-            .map(|it| if self.loses_records { placed_at_random(it, random) } else { it })
-            .collect()
+        let place = |request: CreateTopic| match self.placement {
+            Some(it) if request.is_internal => assigned(request, || it.internal_topics),
+            Some(it) => assigned(request, || it.client_topics),
+            None if self.loses_records => {
+                assigned(request, || &LOSING_PAIRS[random.random_range(0..LOSING_PAIRS.len())])
+            }
+            None => request,
+        };
+        self.all_topics().map(|topic| self.create_request(&topic)).map(place).collect()
     }
 
     fn create_request(&self, topic: &TopicPlan) -> CreateTopic {
@@ -336,12 +383,60 @@ impl Scenario {
     }
 }
 
-/// Assigns two replicas to each partition, so that the seed decides which ones lose records
-/// together. Half of them avoid the first controller.
-fn placed_at_random(request: CreateTopic, random: &mut StdRng) -> CreateTopic {
-    const PAIRS: [[i32; 2]; 4] = [[2, 3], [3, 2], [1, 2], [3, 1]];
+/// The parts from which written scenarios build their clusters.
+impl Scenario {
+    pub fn with_topic(self, partitions: i32, cleanup: Cleanup) -> Scenario {
+        Scenario { topics: vec![TopicPlan { name: TOPIC, partitions, cleanup }], ..self }
+    }
+
+    pub fn placed_on(
+        self,
+        client_topics: &'static [i32],
+        internal_topics: &'static [i32],
+    ) -> Scenario {
+        let placement = Some(Placement { client_topics, internal_topics });
+        Scenario { replicas: client_topics.len() as i16, placement, ..self }
+    }
+
+    /// Adds the availability rule, and the default timeouts under which it holds.
+    pub fn in_liveness_mode(self) -> Scenario {
+        Scenario { mode: Mode::Liveness, timings: Timings::Default { is_real_time: true }, ..self }
+    }
+
+    /// Adds copiers that have no faults of their own.
+    pub fn with_transactions(self) -> Scenario {
+        let transactions = Some(TransactionPlan {
+            state_partitions: 1,
+            starts_exhausted: [false; COPIERS],
+            idle_max: Duration::from_millis(10),
+            has_steady_clients: true,
+        });
+        Scenario { transactions, ..self }
+    }
+
+    /// Allows unclean elections. The internal topics have no replica on the clients' leader.
+    pub fn with_losses(self) -> Scenario {
+        let cluster = self.with_transactions().placed_on(&[2, 3], &[1, 3]);
+        Scenario { min_insync: 1, has_modern_groups: true, loses_records: true, ..cluster }
+    }
+
+    /// Tiers the topic. A sweep epoch lasts a quarter of `backup_retention`.
+    pub fn with_tiering(self, backup_retention: Duration) -> Scenario {
+        Scenario { tiering: Some(TieringPlan::plain(backup_retention)), ..self }
+    }
+
+    /// Takes a restore point five times a second.
+    pub fn with_points(self, backup_retention: Duration) -> Scenario {
+        let plan = TieringPlan::plain(backup_retention);
+        let tiering = Some(TieringPlan { tiers_topics: false, ..plan });
+        Scenario { tiering, backup_interval: Some(Duration::from_millis(200)), ..self }
+    }
+}
+
+/// Assigns each partition to the nodes that `choose` returns.
+fn assigned(request: CreateTopic, mut choose: impl FnMut() -> &'static [i32]) -> CreateTopic {
     let assign = |partition| {
-        let broker_ids = PAIRS[random.random_range(0..PAIRS.len())].map(BrokerId).into();
+        let broker_ids = choose().iter().copied().map(BrokerId).collect();
         ReplicaAssignment { partition, broker_ids }
     };
     let assignments = (0..request.num_partitions).map(assign).collect();

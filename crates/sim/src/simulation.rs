@@ -6,6 +6,7 @@ mod idle_cost;
 mod mirror_promotion;
 mod restores;
 mod tiered_storage;
+pub mod written;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -68,6 +69,8 @@ pub struct Simulation {
     creates_topics: bool,
     /// Whether producers create new batches.
     is_producing: bool,
+    /// Whether the plain consumers and the classic group run.
+    has_consumers: bool,
     group: Group,
     /// Set once the topics exist, if the scenario has transactions.
     transaction_clients: Option<TransactionClients>,
@@ -110,8 +113,7 @@ impl Simulation {
         let source = SourceSession::new(scenario.seed);
         let new_node = |index| Node::new(index, &scenario, store.cloned(), source.clone());
         let mut nodes: Vec<Node> = (0..scenario.nodes).map(new_node).collect();
-        if scenario.mode == Mode::Safety {
-            // The remaining nodes join while faults are being injected.
+        if scenario.has_late_nodes() {
             for node in nodes.iter_mut().skip(FIRST_NODES) {
                 node.starts_at = Duration::from_millis(random.random_range(0..5000));
             }
@@ -124,6 +126,7 @@ impl Simulation {
             producers_started: 0,
             creates_topics: true,
             is_producing: false,
+            has_consumers: true,
             group: Group::new(),
             transaction_clients: None,
             modern_groups: None,
@@ -145,8 +148,25 @@ impl Simulation {
         }
     }
 
-    /// Runs the whole simulation. Panics if a check fails.
-    pub fn run(mut self, faults: Vec<Fault>) {
+    /// Runs the whole simulation with these faults. Panics if a check fails.
+    pub fn run(self, faults: Vec<Fault>) {
+        self.run_with(|world| {
+            let began = world.now;
+            for Fault { at, what } in faults {
+                world.run_to(began + at);
+                world.inject(what);
+            }
+            let Scenario { mode, is_mild, loses_records, .. } = world.scenario;
+            world.run_to(match (mode, loses_records) {
+                (Mode::Safety, true) => began + FAULT_PERIOD + OBSERVED_LONGER,
+                (Mode::Liveness, false) if !is_mild => world.now + WRITE_WITHIN + OBSERVED_LONGER,
+                _ => began + FAULT_PERIOD,
+            });
+        });
+    }
+
+    /// Starts the cluster and its clients, calls `cause_faults`, and runs the final checks.
+    fn run_with(mut self, cause_faults: impl FnOnce(&mut Simulation)) {
         info!(scenario = ?self.scenario, "starting a cluster");
         self.form_cluster();
         if self.scenario.loses_records {
@@ -161,22 +181,14 @@ impl Simulation {
             .map(|plan| TransactionClients::new(self.scenario.seed, &plan));
         self.modern_groups =
             self.scenario.has_modern_groups.then(|| ModernGroups::new(&self.scenario));
-        let began = self.now;
         let (source, seed) = (self.nodes[0].source.clone(), self.scenario.seed);
-        self.mirror = self.scenario.has_mirror.then(|| MirrorModel::new(source, seed, began));
-        for Fault { at, what } in faults {
-            self.run_to(began + at);
-            self.inject(what);
-        }
+        self.mirror = self.scenario.has_mirror.then(|| MirrorModel::new(source, seed, self.now));
+        cause_faults(&mut self);
         if self.scenario.loses_records {
-            self.finish_with_losses(began);
+            self.finish_with_losses();
             return info!(steps = self.steps, "the history ends without a violation");
         }
-        match self.scenario.mode == Mode::Liveness && !self.scenario.is_mild {
-            true => self.run_to(self.now + WRITE_WITHIN + OBSERVED_LONGER),
-            false => self.run_to(began + FAULT_PERIOD),
-        }
-        self.is_producing = false;
+        (self.is_producing, self.has_consumers) = (false, true);
         self.repair_all();
         self.finish();
         let batches: usize =
@@ -257,11 +269,8 @@ impl Simulation {
 
     /// Ends a run with unclean elections. In liveness mode, the copiers must commit again while the
     /// former leader is still down.
-    fn finish_with_losses(&mut self, began: Duration) {
-        if self.scenario.mode == Mode::Safety {
-            self.run_to(began + FAULT_PERIOD + OBSERVED_LONGER);
-        } else {
-            self.run_to(began + FAULT_PERIOD);
+    fn finish_with_losses(&mut self) {
+        if self.scenario.mode == Mode::Liveness {
             self.transaction_clients
                 .iter_mut()
                 .for_each(|it| it.heal(&self.nodes, &mut self.model));
@@ -426,10 +435,14 @@ impl Simulation {
         }
         for PartitionClients { producers, consumer } in clients.values_mut() {
             producers.iter_mut().for_each(|it| it.step(nodes, model, random, self.is_producing));
-            consumer.step(nodes, model, random, self.now);
+            if self.has_consumers {
+                consumer.step(nodes, model, random, self.now);
+            }
         }
         self.availability.iter_mut().for_each(|rule| rule.step(nodes, model, random));
-        self.group.step(nodes, model.metadata(), random, self.now);
+        if self.has_consumers {
+            self.group.step(nodes, model.metadata(), random, self.now);
+        }
     }
 
     fn run_timed_checks(&mut self) {
@@ -505,10 +518,7 @@ impl Simulation {
     }
 
     fn create_missing_topics(&self) {
-        let needed = match self.scenario.mode {
-            Mode::Safety => FIRST_NODES,
-            Mode::Liveness => self.nodes.len(),
-        };
+        let needed = if self.scenario.has_late_nodes() { FIRST_NODES } else { self.nodes.len() };
         let is_first = self.model.metadata().topics().is_empty();
         if !self.creates_topics || self.has_topics().is_ok() || is_first && self.alive() < needed {
             return;

@@ -45,6 +45,9 @@ pub enum Situation {
     NodeDecommissioned,
     /// A log reported damage that the simulator had caused.
     DamageFound,
+    /// A leader committed batches that were damaged on its disk, and no follower had its high
+    /// watermark yet.
+    DamagedBatchesCommitted,
     /// The only faults were short pauses and slightly slow disks.
     MildSlowness,
     /// A new client wrote long after a node had died for good.

@@ -135,6 +135,8 @@ pub enum Check {
     SkippedInput,
     /// A promoted partition stores the first write of a producer whose id the source has used.
     FirstWrite,
+    /// A written scenario reaches each state that it waits for.
+    ScenarioSteps,
 }
 
 /// Fails the simulation with a violation of `$check` unless `$holds` is true.

@@ -5,11 +5,7 @@ use std::{
     process::{Command, Output},
 };
 
-use tidelog_testkit::is_full;
-
-/// Planted bugs without a recorded seed. Few seeds detect them, so each search takes minutes.
-const RARE_BUGS: &str =
-    "failed-sync-ignored,received-is-held,entries-acknowledged-too-early,elected-outside-isr";
+use tidelog_testkit::{is_full, sized};
 
 /// Situations that few histories with transactions, tiered storage, backups or a mirror reach, so
 /// the default sample may miss them.
@@ -38,7 +34,11 @@ fn text(bytes: &[u8]) -> String {
 
 /// Runs these seeds, and returns the situations that none of them reached.
 fn unreached(mode: &str, seeds: &str, options: &[&str]) -> BTreeSet<String> {
-    let output = simulate(&[&["--mode", mode, "--seeds", seeds], options].concat());
+    unreached_by(&[&["--mode", mode, "--seeds", seeds], options].concat())
+}
+
+fn unreached_by(arguments: &[&str]) -> BTreeSet<String> {
+    let output = simulate(arguments);
     let report = text(&output.stderr);
     assert!(output.status.success(), "{report}");
     let unreached = report.lines().filter_map(|line| line.trim_start().strip_prefix("0 "));
@@ -46,8 +46,10 @@ fn unreached(mode: &str, seeds: &str, options: &[&str]) -> BTreeSet<String> {
 }
 
 #[test]
-fn a_sample_of_both_modes_passes_and_reaches_every_situation() {
-    let mut never = &unreached("safety", "0..100", &[]) & &unreached("liveness", "0..80", &[]);
+fn the_written_scenarios_and_a_sample_of_both_modes_pass_and_reach_every_situation() {
+    let mut never = unreached_by(&["--every-scenario", "--seeds", sized("0..1", "0..5")]);
+    never = &never & &unreached("safety", "0..100", &[]);
+    never = &never & &unreached("liveness", "0..80", &[]);
     never = &never & &unreached("safety", "0..26", &["--tiering"]);
     never = &never & &unreached("liveness", "0..8", &["--tiering"]);
     never = &never & &unreached("safety", "0..14", &["--backups"]);
@@ -67,8 +69,7 @@ fn a_sample_of_both_modes_passes_and_reaches_every_situation() {
 
 #[test]
 fn every_planted_bug_is_detected_by_its_expected_check() {
-    let but: &[&str] = if is_full() { &[] } else { &["--but", RARE_BUGS] };
-    let output = simulate(&[&["--every-planted-bug"], but].concat());
+    let output = simulate(&["--every-planted-bug"]);
     assert!(output.status.success(), "{}", text(&output.stderr));
 }
 
@@ -76,7 +77,8 @@ fn every_planted_bug_is_detected_by_its_expected_check() {
 fn the_same_seed_gives_the_same_history() {
     // Seed 5 has transactions, seed 8 unclean elections, 201 tiered storage and 904 backups.
     let safety = ["0", "1", "5", "8", "201", "904"].map(|seed| ("--mode=safety", seed));
-    let others = [("--mode=liveness", "0"), ("--mirror", "0")];
+    let others =
+        [("--mode=liveness", "0"), ("--mirror", "0"), ("--scenario=isolated-leader-returns", "0")];
     for (scenario, seed) in safety.into_iter().chain(others) {
         let arguments = ["--trace", scenario, "--seed", seed];
         let [one, other] = [(); 2].map(|()| text(&simulate(&arguments).stdout));
@@ -94,10 +96,7 @@ fn a_failing_run_is_reported_and_minimized() {
     assert_eq!(output.status.code(), Some(1));
     assert!(text(&output.stderr).starts_with("seed 0: "), "{}", text(&output.stderr));
     let short = simulate(&[&planted_bug[..], &["--minimize"]].concat());
-    assert!(
-        text(&short.stderr)
-            .contains("To see the history: cargo run --profile ci -p tidelog-sim -- --seed 0")
-    );
+    assert!(text(&short.stderr).contains("To see the history: cargo sim --seed 0"));
 }
 
 #[test]
@@ -113,24 +112,29 @@ fn an_idle_learner_has_no_more_to_do_in_a_larger_cluster() {
     }
 }
 
+/// Runs a written scenario for a bug that the simulator has found. Its steps fail unless they reach
+/// the situation of that bug.
+fn assert_passes(scenario: &str) {
+    let output = simulate(&["--scenario", scenario, "--seeds", "1..3"]);
+    assert!(output.status.success(), "{}", text(&output.stderr));
+}
+
 #[test]
 fn the_model_follows_a_damaged_leader_whose_followers_lack_the_high_watermark() {
-    assert!(!unreached("safety", "10933..10934", &[]).contains("damage-found"));
+    assert_passes("leader-commits-damaged-batches");
 }
 
 #[test]
 fn writes_continue_beside_a_follower_whose_syncs_take_about_the_lag_limit() {
-    for seeds in ["289..290", "867..868"] {
-        assert!(!unreached("liveness", seeds, &[]).contains("write-with-slow-disk"), "{seeds}");
-    }
+    assert_passes("syncs-exceed-the-lag-limit");
 }
 
 #[test]
 fn a_disk_read_that_a_truncation_overtakes_returns_no_aborted_record() {
-    assert!(!unreached("liveness", "488..489", &[]).contains("committed-read-from-follower"));
+    assert_passes("truncation-overtakes-a-disk-read");
 }
 
 #[test]
 fn a_replica_in_the_elr_keeps_its_mirrored_log_when_a_new_leader_has_uncommitted_gaps() {
-    assert!(!unreached("safety", "285..286", &["--mirror"]).contains("rack-outage"));
+    assert_passes("eligible-follower-meets-uncommitted-gaps");
 }

@@ -11,10 +11,7 @@ use tidelog_coordinator::{
 };
 use tidelog_metadata::{
     AlterConfigs, Alteration, ConfigOperation, CreateTopic, CreateTopicResult, MetadataImage,
-    Reassignment, TopicReference,
-    control::features::{MIRROR_FEATURE, REMOTE_FEATURE, ROLES_FEATURE, supported_features},
-    image::placement::DECOMMISSION,
-    record::ConfigResource,
+    Reassignment, TopicReference, image::placement::DECOMMISSION, record::ConfigResource,
 };
 use tidelog_types::{
     BrokerId, ErrorCode, TopicIdPartition,
@@ -78,17 +75,12 @@ impl SteppedBroker {
     /// Starts like [`Broker::start`](crate::Broker::start), and switches the process to
     /// single-threaded mode. `parts` must include peers.
     #[must_use]
-    pub fn open(parts: BrokerParts, supports_mirrors: bool) -> SteppedBroker {
+    pub fn open(parts: BrokerParts) -> SteppedBroker {
         spawn_blocking::set_single_threaded();
         let settings = parts.settings.broker.clone();
         let runtime = parts.runtime.clone();
-        // Simulated nodes have both roles, and recorded seeds depend on a registration's size.
-        let mut features = supported_features();
-        features.retain(|feature| feature.name != ROLES_FEATURE);
-        features.retain(|feature| feature.name != REMOTE_FEATURE || parts.remote.is_some());
-        features.retain(|feature| feature.name != MIRROR_FEATURE || supports_mirrors);
         let MetadataComponents { shared, metadata_loop, publisher, joining, registered } =
-            assemble(parts, features);
+            assemble(parts);
         let (lifecycle, context) = joining.expect("a simulated node must be part of a cluster");
         let cluster = Arc::clone(&context.cluster);
         let service = ClusterService::join(&cluster, lifecycle);

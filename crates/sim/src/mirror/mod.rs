@@ -25,10 +25,13 @@ use self::{
     operator::{MIRROR, Operator},
     source_cluster::{PRODUCERS, SourceCluster},
 };
-pub use self::{source_cluster::GROUP, source_session::SourceSession};
+pub use self::{
+    source_cluster::{GROUP, KEYED},
+    source_session::SourceSession,
+};
 use crate::{
     backups::replica_reads::{ExpectedLog, ReplicaReads},
-    consumer::{leader_partition, local_partition, read},
+    consumer::leader_partition,
     fault_plan::FAULT_PERIOD,
     invariants::ClusterModel,
     libc_overrides,
@@ -62,7 +65,7 @@ impl MirrorModel {
         let operator = Operator::new(&mut random, now);
         let dies = operator.forces && random.random();
         MirrorModel {
-            quiet_at: operator.promotes_at + FAULT_PERIOD / 6 * u32::from(operator.forces),
+            quiet_at: operator.quiet_at(),
             dies_at: dies.then(|| operator.promotes_at - FAULT_PERIOD / random.random_range(6..60)),
             source,
             random,
@@ -71,6 +74,24 @@ impl MirrorModel {
             next_source_step_at: now,
             is_promoted: false,
         }
+    }
+
+    /// Replaces the seed's plan for the promotion. The source's clients stop at that time, or a
+    /// second later if the promotion is forced.
+    pub fn promote(&mut self, at: Duration, is_forced: bool) {
+        (self.operator.promotes_at, self.operator.forces) = (at, is_forced);
+        self.quiet_at = self.operator.quiet_at();
+        self.dies_at = None;
+    }
+
+    /// Replaces the seed's events and failures at the source by compaction.
+    pub fn only_compact_source(&self) {
+        lock(&self.source.0).only_compact();
+    }
+
+    /// Fails all calls to the source until this time. Its own clients go on.
+    pub fn interrupt_source(&self, until: Duration) {
+        lock(&self.source.0).down_until = until;
     }
 
     /// Checks the copy, and then steps the source and the clients. Returns whether the promotion
@@ -176,7 +197,6 @@ impl MirrorModel {
         model: &ClusterModel,
     ) -> Result<(), String> {
         self.logs.values().try_for_each(|copy| {
-            nodes.iter().for_each(|node| read_damaged_batch(node, copy.id));
             let (id, log, check) = (copy.id, &copy.contents(copy.end), Check::CopiedRecords);
             let expected = ExpectedLog { id, log, is_limited_by_size: false, check };
             reads.step(&expected, &model.state(id).replicas, nodes, model)
@@ -251,15 +271,4 @@ fn check_stop(log: &CopiedLog, image: &MetadataImage, source: &SourceCluster) {
     };
     ensure!(Check::SourceChanges, has_cause, "{log} has {stop:?}, and its source is intact");
     reach(situation);
-}
-
-/// A replica is repaired only after a read has found its damage. If a restart has found it first,
-/// the replica refuses `read_committed` consumers, so that takes another consumer.
-fn read_damaged_batch(node: &Node, id: TopicIdPartition) {
-    if let Some(partition) = local_partition(node, id)
-        && let Ok(found) = partition.log().headers_from(partition.log().log_start_offset())
-        && let Some(end) = found.damaged_below
-    {
-        drop(read(&partition, end.plus(-1), end));
-    }
 }

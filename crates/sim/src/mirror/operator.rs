@@ -14,6 +14,7 @@ use tracing::info;
 use crate::{
     fault_plan::FAULT_PERIOD,
     node::Node,
+    planted_bugs::{self, PlantedBug},
     situation_coverage::{Situation, reach},
 };
 
@@ -49,6 +50,11 @@ impl Operator {
             next_request_at: now + random.random_range(Duration::ZERO..FAULT_PERIOD / 4),
             ..Operator::default()
         }
+    }
+
+    /// Returns the time at which the operator has stopped the source's clients.
+    pub fn quiet_at(&self) -> Duration {
+        self.promotes_at + FAULT_PERIOD / 6 * u32::from(self.forces)
     }
 
     /// Handles the response, or sends the next request.
@@ -99,7 +105,8 @@ impl Operator {
         let validate_only = now < self.promotes_at;
         let mut ids = mirrors.topics().flat_map(|(id, topic)| topic.partition_ids(id));
         let is_unverified = ids.any(|id| mirrors.partition(id).unverified_below.is_some());
-        let force = self.forces && !validate_only;
+        let is_forced = self.forces || planted_bugs::is_enabled(PlantedBug::PromotedWithoutSource);
+        let force = is_forced && !validate_only;
         // Only the requests for a promotion start cycles, so they continue between comparisons.
         let verifies = is_unverified && !force && self.run % 2 == 1;
         (!mirror.is_promoted).then_some(match verifies {

@@ -110,6 +110,12 @@ impl SourceCluster {
         source
     }
 
+    /// Makes compaction the only event, and ends the failures of calls.
+    pub fn only_compact(&mut self) {
+        (self.events, self.failure_percent) = (vec![SourceEvent::Compact], 0);
+        self.down_until = Duration::ZERO;
+    }
+
     /// Lets one producer act, and sometimes causes an event. Unless `is_active` is set, the
     /// producers only end their transactions.
     pub fn step(&mut self, now: Duration, is_active: bool) {

@@ -152,20 +152,25 @@ impl Simulation {
         due.into_iter().for_each(|(_, repair)| self.repair(repair));
     }
 
-    /// Ends all faults. Wrong clocks stay wrong.
+    /// Ends the faults of the cluster and of its clients, for the final checks.
     pub(super) fn repair_all(&mut self) {
-        logging::set_context(self.now, None);
-        info!("no more faults");
         self.availability = None;
+        self.end_faults();
+        if let Some(clients) = &mut self.transaction_clients {
+            clients.heal(&self.nodes, &mut self.model);
+        }
+    }
+
+    /// Ends the faults of the cluster. Wrong clocks stay wrong.
+    pub(super) fn end_faults(&mut self) {
+        logging::set_context(self.now, None);
+        info!("all faults end");
         self.loader_outages.clear();
         std::mem::take(&mut self.repairs).into_iter().for_each(|(_, repair)| self.repair(repair));
         for node in &mut self.nodes {
             (node.paused_until, node.hangs_until) = (self.now, self.now);
             node.starts_at = node.starts_at.min(self.now + RESTARTS_AFTER);
             node.repair_disk();
-        }
-        if let Some(clients) = &mut self.transaction_clients {
-            clients.heal(&self.nodes, &mut self.model);
         }
     }
 

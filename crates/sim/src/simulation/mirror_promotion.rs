@@ -19,7 +19,9 @@ impl Simulation {
     /// Steps the mirror's source and checks. A promotion is short, so it brings its own fault.
     pub(super) fn step_mirror(&mut self) {
         let has_begun = self.mirror.as_mut().is_some_and(|it| it.step(&self.nodes, &self.model));
-        if has_begun && self.scenario.mode == Mode::Safety && self.random.random() {
+        let has_random_faults =
+            self.scenario.mode == Mode::Safety && self.scenario.placement.is_none();
+        if has_begun && has_random_faults && self.random.random() {
             reach(Situation::FaultInPromotion);
             let node = self.random.random_range(0..self.nodes.len());
             let down = Duration::from_millis(self.random.random_range(10..1500));

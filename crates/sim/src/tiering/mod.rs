@@ -107,6 +107,19 @@ impl TieringPlan {
         }
     }
 
+    /// Returns the plan of written scenarios.
+    pub fn plain(backup_retention: Duration) -> TieringPlan {
+        TieringPlan {
+            tiers_topics: true,
+            sizes: Sizes { block_bytes: 2048, chunk_bytes: 8192, page_chunks: 4 },
+            local_retention: LocalRetention::Millis(300),
+            latency_max: Duration::from_millis(2),
+            backup_retention,
+            enabled_at: None,
+            deletes_records: false,
+        }
+    }
+
     /// Adapts the plan to backups. Their uploads must end within a sweep epoch, and each block that
     /// they read from a disk waits for the node's reader.
     pub fn for_backups(self, is_tiered: bool, random: &mut StdRng) -> TieringPlan {

@@ -71,11 +71,16 @@ impl Copier {
     pub fn heal(&mut self, context: &mut ClientContext<'_>) {
         let now = context.model.time.now;
         self.zombies.drain(..).for_each(|mut zombie| zombie.disconnect(context));
-        self.current.iter_mut().for_each(|current| current.stall(now));
+        self.stall(now);
         self.restarts_at = Some(now);
         if context.random.random_bool(0.2) {
             self.stop(context, None);
         }
+    }
+
+    /// Makes the current process send nothing before this time.
+    pub fn stall(&mut self, until: Duration) {
+        self.current.iter_mut().for_each(|current| current.stall(until));
     }
 
     /// Checks that the copier has stopped.

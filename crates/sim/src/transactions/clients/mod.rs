@@ -97,6 +97,11 @@ impl TransactionClients {
         self.copiers.iter_mut().for_each(|copier| copier.heal(context));
     }
 
+    /// Makes the copiers send nothing before this time.
+    pub fn stall(&mut self, until: Duration) {
+        self.copiers.iter_mut().for_each(|copier| copier.stall(until));
+    }
+
     /// Checks that all copiers have stopped, and that none of their requests is left.
     ///
     /// # Errors
