@@ -6,11 +6,13 @@ use std::{fs, path::Path, process::Command};
 use tidelog_tests::{
     external_programs::{python, root, run, tidelog, unpack},
     node::{Node, Options},
+    ports,
 };
 
 const FIRST: &str = "tests/formats/00eec95";
 const SECOND: &str = "tests/formats/9704db1";
 const THIRD: &str = "tests/formats/79e0991";
+const FOURTH: &str = "tests/formats/6f12cc8";
 
 /// The records that every start appends to the metadata log. Any other record would change the
 /// stored metadata.
@@ -45,6 +47,26 @@ fn what_the_third_release_stored_opens_whole_after_its_stop() {
 #[test]
 fn what_the_third_release_stored_opens_whole_after_its_kill() {
     opens_whole(THIRD, "killed.tar.zst");
+}
+
+#[test]
+fn what_the_fourth_release_stored_opens_whole_after_its_stop() {
+    opens_whole(FOURTH, "stopped.tar.zst");
+}
+
+#[test]
+fn what_the_fourth_release_stored_opens_whole_after_its_kill() {
+    opens_whole(FOURTH, "killed.tar.zst");
+}
+
+#[test]
+fn released_tiered_topics_backups_and_mirrors_work_after_a_stop() {
+    features_work("stopped.tar.zst");
+}
+
+#[test]
+fn released_tiered_topics_backups_and_mirrors_work_after_a_kill() {
+    features_work("killed.tar.zst");
 }
 
 #[test]
@@ -86,6 +108,39 @@ fn opens_whole(release: &str, archive: &str) {
     assert_eq!(added.iter().find(|record| !is_usual(record)), None, "metadata is not added to");
     // The second start reads what the first start wrote.
     holds_what_was_stored(&mut node, release);
+}
+
+/// The node has a tiered topic, restore points with a deleted topic, a promoted mirror and a
+/// running one. Both mirrors have copied group offsets, and their sources are gone.
+fn features_work(archive: &str) {
+    let (release, unpacked) =
+        (format!("{FOURTH}/features"), tempfile::tempdir().expect("a folder"));
+    unpack(&root().join(&release).join(archive), unpacked.path());
+    let sources = unpacked.path().join("sources");
+    fs::create_dir_all(&sources).expect("a folder of ours");
+    for mirror in ["moved", "standby"] {
+        let properties = format!("bootstrap.servers=127.0.0.1:{}\n", ports::free());
+        fs::write(sources.join(format!("{mirror}.properties")), properties).expect("a file");
+    }
+    let options = Options::default()
+        .set("offsets.retention.minutes", "2147483647")
+        .set("backup.retention.ms", "3153600000000")
+        .set("mirror.sources.dir", sources.to_str().expect("a path in UTF-8"));
+    let mut node = Node::at(unpacked.path().join("data"), options);
+    holds_what_was_stored(&mut node, &release);
+    node.restart();
+    let command = |words: &str, input: &str| {
+        let mut command = Command::new(tidelog());
+        command.args(words.split(' ')).args(["-b", &node.bootstrap()]);
+        run(command, input)
+    };
+    command("backup verify", "");
+    command("topic restore invoices --yes", "");
+    assert_eq!(command("consume invoices", ""), "1\n2\n3\n");
+    command("mirror promote standby --force --yes", "");
+    command("produce standby-orders", "after\n");
+    let unread = String::from_iter((40..100).map(|number| format!("{number}\n")));
+    assert_eq!(command("consume standby-orders --group standby-readers", ""), unread + "after\n");
 }
 
 fn holds_what_was_stored(node: &mut Node, release: &str) {
