@@ -16,21 +16,28 @@ unset STEP_RESULTS
 
 is_summarized=false
 clean_up() {
-    local job
     if ! $is_summarized; then
         record failed "$invocation ended early"
         record repeat "$invocation"
     fi
-    for job in $(jobs -rp); do kill -- "-$job" 2>/dev/null || true; done
+    end_jobs
     rm -rf "$SCRATCH"
 }
 trap clean_up EXIT
+
+end_jobs() {
+    local job
+    for job in $(jobs -rp); do kill -- "-$job" 2>/dev/null || true; done
+}
 
 # Starts a command in its own process group, which `clean_up` can end as a whole. Job control also
 # keeps bash from starting it with SIGINT ignored, which the programs under test would inherit.
 in_background() {
     set -m
-    "$@" </dev/null &
+    (
+        trap end_jobs EXIT
+        "$@"
+    ) </dev/null &
     set +m
 }
 
@@ -52,6 +59,7 @@ step() {
     )
     status=$?
     set -e
+    record seconds "$((SECONDS - began)) $name${tier:+ ($tier)}"
     if [ -e "$SCRATCH/skipped" ]; then
         record skipped "$name: $(cat "$SCRATCH/skipped")"
     elif [ $status = 0 ]; then
@@ -82,6 +90,11 @@ results() { sed -n "s/^$1\t//p" "$RESULTS"; }
 summarize() {
     is_summarized=true
     say "summary ($(date +%T), after $((SECONDS / 60)) min $((SECONDS % 60)) s)"
+    if [ "$(results seconds | wc -l)" -gt 10 ]; then
+        echo "The ten slowest steps:"
+        results seconds | sort -rn | sed -n '1,10s/ / s  /p' | sed 's/^/  /'
+    fi
+    results stage | sed 's/^/stage    /'
     results passed | sed 's/^/passed   /'
     results skipped | sed 's/^/SKIPPED  /'
     results failed | sed 's/^/FAILED   /'

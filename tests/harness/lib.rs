@@ -33,6 +33,5 @@ pub mod short_loads;
 pub mod small_disk;
 pub mod status;
 pub mod tiered_log;
-mod timeout_tests_lock;
 pub mod topics;
 pub mod wire;

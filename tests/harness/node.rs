@@ -14,7 +14,7 @@ use tempfile::TempDir;
 
 use crate::{
     external_programs, external_programs::wait_until, http, ports, process_log::ProcessLog,
-    timeout_tests_lock, wire::Wire,
+    wire::Wire,
 };
 
 /// The value of `authorizer.class.name` that turns ACLs on.
@@ -89,8 +89,14 @@ impl Options {
     }
 
     /// Uses the timeouts and the leader rebalancing that users get, for a test of those features.
-    /// Such tests run one at a time, and must allow any warnings about slow peers themselves.
+    /// The test must allow any warnings about slow peers itself.
+    ///
+    /// # Panics
+    /// Unless the test is in a module `real_timeouts`, whose tests `scripts/test` runs one at a time.
     pub fn real_timeouts(mut self) -> Options {
+        // A thread that a test has spawned has no name.
+        let is_placed = thread::current().name().is_none_or(|it| it.contains("real_timeouts::"));
+        assert!(is_placed, "move this test into a module named real_timeouts");
         self.has_real_timeouts = true;
         self
     }
@@ -213,9 +219,6 @@ impl Node {
 
     /// Creates a broker for the given directory, without starting it.
     pub fn at(dir: PathBuf, options: Options) -> Node {
-        if options.has_real_timeouts {
-            timeout_tests_lock::acquire();
-        }
         Node {
             options,
             dir,

@@ -36,7 +36,6 @@ fn kafka_3_9_is_a_source() {
 }
 
 #[test]
-#[ignore = "slow"]
 fn kafka_4_is_a_source() {
     assert_moves(NEWEST_VERSION, STANDARD_AUTHORIZER);
 }

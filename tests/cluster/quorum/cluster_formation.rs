@@ -17,19 +17,6 @@ use crate::{
     partition_requests::{NOT_LEADER_OR_FOLLOWER, fetch, leaders, partition_of, produce, record},
 };
 
-#[test]
-fn three_new_nodes_form_one_cluster_and_each_takes_every_request() {
-    let cluster = Cluster::start(3, Options::default().real_timeouts());
-    let ids: BTreeSet<_> = cluster.numbers().map(|node| cluster_id(&cluster, node)).collect();
-    assert_eq!(ids.len(), 1, "one cluster: {ids:?}");
-    for node in cluster.numbers() {
-        usable_at_once(&cluster, node, &format!("through-{node}"));
-    }
-    assert_eq!(common_image(&cluster).topics.len(), 3);
-    the_wrong_node_names_the_leader(&cluster);
-    idempotent_producers_work_through(&cluster);
-}
-
 fn cluster_id(cluster: &Cluster, node: usize) -> String {
     cluster[node].wire().describe().expect("a response").remove(0)
 }
@@ -233,4 +220,21 @@ fn a_kafka_client_at_the_controller_listener_is_offered_no_api_and_the_log_says_
         assert_eq!((response.error_code, keys), (error_code, vec![18]));
     }
     cluster[1].wait_for_log(WHY);
+}
+
+mod real_timeouts {
+    use super::*;
+
+    #[test]
+    fn three_new_nodes_form_one_cluster_and_each_takes_every_request() {
+        let cluster = Cluster::start(3, Options::default().real_timeouts());
+        let ids: BTreeSet<_> = cluster.numbers().map(|node| cluster_id(&cluster, node)).collect();
+        assert_eq!(ids.len(), 1, "one cluster: {ids:?}");
+        for node in cluster.numbers() {
+            usable_at_once(&cluster, node, &format!("through-{node}"));
+        }
+        assert_eq!(common_image(&cluster).topics.len(), 3);
+        the_wrong_node_names_the_leader(&cluster);
+        idempotent_producers_work_through(&cluster);
+    }
 }

@@ -87,29 +87,6 @@ fn add_by_java(
     run_java_commands(cluster, &steps);
 }
 
-/// Unregistering a stopped node without partitions also removes its vote. The node can still rejoin
-/// later.
-#[test]
-fn a_node_that_is_gone_is_unregistered_by_java_and_may_return() {
-    let options = Options::default().short_sessions().expect_node_failures();
-    let mut cluster = Cluster::start(3, options);
-    let (gone, leader) = (cluster.follower(), cluster.leader());
-    let others = [leader, 6 - gone - leader];
-    assert!(cluster[gone].terminate().success());
-    wait_until_fenced(&cluster, leader, &[gone]);
-    let unregister = format!("unregister {gone}");
-    let unknown = exception_prefix("BrokerIdNotRegistered", gone, "is not registered");
-    run_java_commands(&cluster, &[(&unregister, "done".to_owned()), (&unregister, unknown)]);
-    wait_until("it is forgotten", CLUSTER_TIMEOUT, || {
-        others.iter().all(|node| ports(&mut cluster[*node].wire()).len() == 2)
-    });
-    wait_until("one of two votes", CLUSTER_TIMEOUT, || {
-        others.iter().all(|node| voters(&mut cluster[*node].wire()).1.len() == 1)
-    });
-    cluster.restart();
-    assert_eq!(voters(&mut cluster[gone].wire()).1.len(), 3);
-}
-
 fn wait_for_voters(cluster: &Cluster, count: usize) {
     wait_until(&format!("{count} voters"), CLUSTER_TIMEOUT, || {
         cluster.numbers().all(|node| voters(&mut cluster[node].wire()).1.len() == count)
@@ -166,4 +143,31 @@ fn remove_by_tool(cluster: &Cluster, node: usize, directory: Uuid) {
     assert!(outputs.iter().all(|(status, _)| *status == 0), "{outputs:?}");
     let leader = format!("LeaderId:               {node}\n");
     assert!(outputs[0].1.contains(&leader) && outputs[1].1.contains(&directory), "{outputs:?}");
+}
+
+mod real_timeouts {
+    use super::*;
+
+    /// Unregistering a stopped node without partitions also removes its vote. The node can still rejoin
+    /// later.
+    #[test]
+    fn a_node_that_is_gone_is_unregistered_by_java_and_may_return() {
+        let options = Options::default().short_sessions().expect_node_failures();
+        let mut cluster = Cluster::start(3, options);
+        let (gone, leader) = (cluster.follower(), cluster.leader());
+        let others = [leader, 6 - gone - leader];
+        assert!(cluster[gone].terminate().success());
+        wait_until_fenced(&cluster, leader, &[gone]);
+        let unregister = format!("unregister {gone}");
+        let unknown = exception_prefix("BrokerIdNotRegistered", gone, "is not registered");
+        run_java_commands(&cluster, &[(&unregister, "done".to_owned()), (&unregister, unknown)]);
+        wait_until("it is forgotten", CLUSTER_TIMEOUT, || {
+            others.iter().all(|node| ports(&mut cluster[*node].wire()).len() == 2)
+        });
+        wait_until("one of two votes", CLUSTER_TIMEOUT, || {
+            others.iter().all(|node| voters(&mut cluster[*node].wire()).1.len() == 1)
+        });
+        cluster.restart();
+        assert_eq!(voters(&mut cluster[gone].wire()).1.len(), 3);
+    }
 }

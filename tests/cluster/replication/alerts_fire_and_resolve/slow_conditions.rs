@@ -34,33 +34,6 @@ const CHANGES_PER_PAUSE: u64 = 80;
 
 #[test]
 #[ignore = "waits for long alert windows"]
-fn slow_syncs_and_a_hanging_disk() {
-    let mut cluster =
-        Cluster::new(3, options().real_timeouts().power_loss().expect_log("the disk hangs"));
-    let disks = hanging_disks(&mut cluster);
-    cluster.restart();
-    NewTopic::on(TOPIC, &[&[1]]).set("min.insync.replicas", "1").create(&cluster[1]);
-    let (prometheus, mut wire) = (Prometheus::of(&cluster), cluster[1].wire());
-    prometheus.wait_until_firing("WalSyncSlow", &instance(&cluster[1]), || {
-        disks[0].lock().unwrap();
-        wire.send(&produce_request(TOPIC, batch(1), -1), 9).unwrap();
-        release_late(&disks[0]);
-        wire.receive::<ProduceRequest>(9).expect("a response");
-    });
-    prometheus.wait_until_resolved("WalSyncSlow", || {
-        wire.produce(TOPIC, batch(1)).expect("a response");
-    });
-
-    let (controller, follower) = (cluster.leader(), cluster.follower());
-    disks[follower - 1].lock().expect("a lock of the test's own");
-    change_metadata(&mut cluster[controller].wire(), 1);
-    prometheus.wait_until_firing("DiskHangs", &instance(&cluster[follower]), || ());
-    disks[follower - 1].unlock().expect("it is held here");
-    prometheus.wait_until_resolved("DiskHangs", || ());
-}
-
-#[test]
-#[ignore = "waits for long alert windows"]
 fn a_disk_that_fills_up() {
     let disk = SmallDisk::mount(160 * MIB);
     let mut node = Node::at(disk.path().join("data"), Options::default().small_bounds());
@@ -120,22 +93,6 @@ fn a_group_that_stops_reading_and_a_producer_that_is_refused() {
             assert_eq!(commit(&mut wire, "nobody", TOPIC, offset).unwrap(), 0);
         });
     }
-}
-
-#[test]
-#[ignore = "waits for long alert windows"]
-fn a_follower_that_stops_while_producers_write() {
-    let mut cluster = Cluster::start(3, options().real_timeouts());
-    NewTopic::on(TOPIC, &[&[1, 2]]).create(&cluster[1]);
-    wait_until_in_sync(&cluster, TOPIC, 2);
-    let (prometheus, mut wire) = (Prometheus::of(&cluster), cluster[1].wire());
-    let mut produce = || _ = wire.call(&produce_request(TOPIC, batch(1000), 1), 9).unwrap();
-    cluster[2].kill();
-    prometheus.wait_until_firing("FollowerFallingBehind", "follower='2'", &mut produce);
-    prometheus.wait_until_firing("TooFewReplicasInSync", &instance(&cluster[1]), &mut produce);
-    cluster.restart();
-    prometheus.wait_until_resolved("FollowerFallingBehind", &mut produce);
-    prometheus.wait_until_resolved("TooFewReplicasInSync", &mut produce);
 }
 
 #[test]
@@ -204,4 +161,51 @@ fn release_late(disk: &File) {
 
 fn batch(records: usize) -> Bytes {
     Batch::new(vec![vec![7]; records]).encode().freeze()
+}
+
+mod real_timeouts {
+    use super::*;
+
+    #[test]
+    #[ignore = "waits for long alert windows"]
+    fn slow_syncs_and_a_hanging_disk() {
+        let mut cluster =
+            Cluster::new(3, options().real_timeouts().power_loss().expect_log("the disk hangs"));
+        let disks = hanging_disks(&mut cluster);
+        cluster.restart();
+        NewTopic::on(TOPIC, &[&[1]]).set("min.insync.replicas", "1").create(&cluster[1]);
+        let (prometheus, mut wire) = (Prometheus::of(&cluster), cluster[1].wire());
+        prometheus.wait_until_firing("WalSyncSlow", &instance(&cluster[1]), || {
+            disks[0].lock().unwrap();
+            wire.send(&produce_request(TOPIC, batch(1), -1), 9).unwrap();
+            release_late(&disks[0]);
+            wire.receive::<ProduceRequest>(9).expect("a response");
+        });
+        prometheus.wait_until_resolved("WalSyncSlow", || {
+            wire.produce(TOPIC, batch(1)).expect("a response");
+        });
+
+        let (controller, follower) = (cluster.leader(), cluster.follower());
+        disks[follower - 1].lock().expect("a lock of the test's own");
+        change_metadata(&mut cluster[controller].wire(), 1);
+        prometheus.wait_until_firing("DiskHangs", &instance(&cluster[follower]), || ());
+        disks[follower - 1].unlock().expect("it is held here");
+        prometheus.wait_until_resolved("DiskHangs", || ());
+    }
+
+    #[test]
+    #[ignore = "waits for long alert windows"]
+    fn a_follower_that_stops_while_producers_write() {
+        let mut cluster = Cluster::start(3, options().real_timeouts());
+        NewTopic::on(TOPIC, &[&[1, 2]]).create(&cluster[1]);
+        wait_until_in_sync(&cluster, TOPIC, 2);
+        let (prometheus, mut wire) = (Prometheus::of(&cluster), cluster[1].wire());
+        let mut produce = || _ = wire.call(&produce_request(TOPIC, batch(1000), 1), 9).unwrap();
+        cluster[2].kill();
+        prometheus.wait_until_firing("FollowerFallingBehind", "follower='2'", &mut produce);
+        prometheus.wait_until_firing("TooFewReplicasInSync", &instance(&cluster[1]), &mut produce);
+        cluster.restart();
+        prometheus.wait_until_resolved("FollowerFallingBehind", &mut produce);
+        prometheus.wait_until_resolved("TooFewReplicasInSync", &mut produce);
+    }
 }

@@ -10,13 +10,13 @@ use tidelog_tests::{
     topics::{NewTopic, leader_of, partitions, wait_until_in_sync},
 };
 
+use super::restored_directories::{
+    BackupKind, RESTORE_DETECTED, copy, expect_restored_node, lead_alone, restore_into,
+    restore_node,
+};
 use crate::{
     metadata_comparison::common_image,
     partition_requests::{leaders, produce, record},
-    restored_directories::{
-        BackupKind, RESTORE_DETECTED, copy, expect_restored_node, lead_alone, restore_into,
-        restore_node,
-    },
 };
 
 pub const ALL_RESTORED: &str = "all nodes were restored";

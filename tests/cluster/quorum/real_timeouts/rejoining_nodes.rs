@@ -15,8 +15,8 @@ use tidelog_tests::{
     wire::Wire,
 };
 
+use super::cluster_restore::expect_restore;
 use crate::{
-    cluster_restore::expect_restore,
     metadata_comparison::{assert_same_logs, common_image},
     metadata_load::alter_config_repeatedly,
     partition_requests::{fetch, leaders, partition_of, produce, record, wait_until_fenced},

@@ -8,21 +8,22 @@ use tidelog_tests::{
     node::{Options, STANDARD_AUTHORIZER},
 };
 
-use crate::{
+use super::{
     cluster_restore::{ALL_RESTORED, expect_restore},
-    metadata_comparison::common_image,
     restored_directories::{BackupKind, restore_into},
 };
+use crate::metadata_comparison::common_image;
 
 const RELEASED: &str = "tests/formats/00eec95";
 const SECOND: &str = "tests/formats/9704db1/cluster";
-/// Also has a user, ACLs, a quota and a share group.
+/// From here on, a cluster also has a user, ACLs, a quota and a share group.
 const THIRD: &str = "tests/formats/79e0991/cluster";
+const FOURTH: &str = "tests/formats/6f12cc8/cluster";
 
 /// A release's archives are tested in one test, because they need the same ports.
 #[test]
 fn a_released_cluster_opens_whole_in_place_after_its_stop_and_its_kill() {
-    for release in [SECOND, THIRD] {
+    for release in [SECOND, THIRD, FOURTH] {
         cluster_opens_whole(release, "stopped.tar.zst", BackupKind::Snapshot);
         cluster_opens_whole(release, "killed.tar.zst", BackupKind::Snapshot);
     }
@@ -47,20 +48,21 @@ fn a_released_cluster_opens_whole_from_copies_and_keeps_its_level_until_it_is_fi
 fn a_released_cluster_opens_whole_from_copies_after_its_kill() {
     cluster_opens_whole(SECOND, "killed.tar.zst", BackupKind::Copy);
     cluster_opens_whole(THIRD, "killed.tar.zst", BackupKind::Copy);
+    cluster_opens_whole(FOURTH, "killed.tar.zst", BackupKind::Copy);
 }
 
 /// Restores a released cluster and checks its data. Snapshots taken of all nodes at the same time
 /// are equivalent to directories that stayed in place.
 fn cluster_opens_whole(release: &str, archive: &str, from: BackupKind) -> Cluster {
     let mut options = expect_restore().set("offsets.retention.minutes", "2147483647");
-    if release == THIRD {
+    if release != SECOND {
         options = options.set("authorizer.class.name", STANDARD_AUTHORIZER);
         options = options.set("super.users", "User:ANONYMOUS").expect_log("PLAINTEXT");
     }
     let mut cluster = Cluster::new(3, options);
     if from == BackupKind::Snapshot {
         // On other ports than those in their metadata, the nodes would count as a clone.
-        let base = if release == THIRD { 26710 } else { 26910 };
+        let base = if release == SECOND { 26910 } else { 26710 };
         cluster.use_controller_ports(&[base + 1, base + 2, base + 3]);
     }
     let (stored, unpacked) = (root().join(release), cluster.scratch_path("released"));

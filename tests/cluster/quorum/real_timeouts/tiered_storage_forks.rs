@@ -11,7 +11,7 @@ use tidelog_tests::{
     topics::{NewTopic, leader_of, wait_until_in_sync},
 };
 
-use crate::{
+use super::{
     cluster_restore::expect_restore,
     restored_directories::{BackupKind, copy, lead_alone, restore_node},
 };

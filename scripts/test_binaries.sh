@@ -1,0 +1,208 @@
+# shellcheck shell=bash
+# The part of scripts/test that builds the test binaries, runs them and reports their failures.
+#
+# scripts/test sets `tier`, `invocation`, and `filters`, the filters of its command line.
+# shellcheck disable=SC2154
+
+# The crates that the second tier tests optimised, with more random cases and their ignored tests.
+SECOND_TIER_CRATES=(benches raft replica sim wal)
+CORES="$(nproc)"
+# One line for each executable that the build produced: name, whether it is a test, folder, path.
+EXECUTABLES="$SCRATCH/executables"
+
+build_first_tier() {
+    cargo_json build "${TEST_FEATURES[@]}" --bins --tests --keep-going
+}
+
+# It builds only the tests that it runs. Unit tests can be selected only for all packages of a
+# command, and only by `cargo test`. Both commands name the same packages, for the same features.
+build_second_tier() {
+    local packages status=0
+    packages=(--package=tidelog-{server,tests} "${SECOND_TIER_CRATES[@]/#/--package=tidelog-}")
+    cargo_optimised build "${packages[@]}" --keep-going --bin={tidelog,tidelog-sim} \
+        --test={smoke,node,quorum,replication,clients,histories,allocations} || status=$?
+    cargo_optimised test "${packages[@]}" --no-run --lib --bin disk || status=$?
+    return $status
+}
+
+build_all_crates() {
+    cargo_optimised build --workspace --features tidelog-server/rdkafka --bins --tests --keep-going
+}
+
+# The binaries get a folder of their own, but all intermediate files are shared with the first tier.
+cargo_optimised() {
+    local features=tidelog-tests/clusters
+    can_mount || features+=,tidelog-tests/no-mounts
+    CARGO_BUILD_BUILD_DIR="$TARGET" cargo_json "$@" --config .cargo/optimised.toml \
+        --target-dir "$TARGET/optimised" "${TEST_FEATURES[@]}" --features "$features"
+}
+
+cargo_json() { cargo "$@" --message-format json-render-diagnostics; }
+
+# Mounts in a namespace that ends with the command.
+can_mount() {
+    local user=(--user --map-root-user)
+    if [ "$(id -u)" = 0 ]; then user=(); fi
+    unshare "${user[@]}" --mount mount -t tmpfs tmpfs "$SCRATCH" 2>/dev/null
+}
+
+# list_executables BUILD: builds as much as compiles. A test binary is named after its crate's
+# folder and its target, or `lib` for a library's unit tests.
+list_executables() {
+    local fields='"manifest_path":"\([^"]*/\([^/"]*\)\)/Cargo.toml".*"kind":\["\([a-z]*\)"\]'
+    fields+='.*"name":"\([^"]*\)".*"profile":{[^}]*"test":\([a-z]*\).*"executable":"\([^"]*\)"'
+    "$1" | sed -n '/"executable":"/s|.*'"$fields"'.*|\2/\3:\4\t\5\t\1\t\6|p' |
+        sed 's|/lib:[^\t]*|/lib|; s|/[a-z]*:|/|' | sort -u |
+        tee -a "${ALL_EXECUTABLES:-/dev/null}" >"$EXECUTABLES"
+}
+
+# executable NAME IS_TEST COLUMN: prints the folder (column 3) or the path (4) of an executable.
+executable() {
+    awk -F '\t' -v name="$1" -v is_test="$2" -v column="$3" \
+        '$1 == name && $2 == is_test { print $column }' "$EXECUTABLES"
+}
+
+is_end_to_end() { [[ "$1" = tests/* && "$1" != tests/tidy ]]; }
+
+is_second_tier_crate() { [[ " ${SECOND_TIER_CRATES[*]} " = *" ${1%/*} "* ]]; }
+
+# Prints the names of the test binaries that were built.
+test_binaries() { awk -F '\t' '$2 == "true" { print $1 }' "$EXECUTABLES"; }
+
+# Makes end-to-end tests run the binary of this build. Fails if that didn't compile.
+use_built_binary() {
+    TIDELOG_BIN="$(executable server/tidelog false 4)"
+    [ -n "$TIDELOG_BIN" ] && export TIDELOG_BIN
+}
+
+# run_binaries NAME..: runs all tests of these binaries, one binary after the other.
+run_binaries() {
+    local name
+    for name in "$@"; do run_isolated "$name" "$name" "$CORES" "${filters[@]}"; done
+}
+
+# run_end_to_end PATTERN NAME..: runs the tests of these binaries whose names match the pattern and
+# not `excluded`. Those with real timeouts run one at a time, beside the others.
+run_end_to_end() {
+    local pattern="$1" threads=$((2 * CORES)) serial
+    shift
+    # These tests mostly wait for processes, unless those are unoptimised.
+    if [ "$tier" = quick ]; then threads="$CORES"; fi
+    if [[ "$*" = *quorum* || "$*" = *replication* ]]; then threads=$((threads - 1)); fi
+    TIDELOG_TEST_SECOND_PORT_RANGE=1 in_background run_matching true 1 "$pattern" "$@"
+    serial=$!
+    run_matching false "$threads" "$pattern" "$@"
+    wait "$serial"
+    check_selection "$pattern" "$@"
+}
+
+# run_matching HAS_REAL_TIMEOUTS THREADS PATTERN NAME..
+run_matching() {
+    local has_real_timeouts="$1" threads="$2" pattern="$3" name tests label="" invert=(-v)
+    if $has_real_timeouts; then label=" with real timeouts" invert=(); fi
+    for name in "${@:4}"; do
+        mapfile -t tests < <(matching_tests "$pattern" "$name" | grep "${invert[@]}" real_timeouts::)
+        [ ${#tests[@]} = 0 ] || run_isolated "$name" "$name$label" "$threads" --exact "${tests[@]}"
+    done
+}
+
+# matching_tests PATTERN NAME: prints the tests that this tier runs, and that all filters select.
+matching_tests() {
+    local binary ignored=""
+    binary="$(executable "$2" true 4)"
+    [ -n "$binary" ] || return 0
+    if [ "$tier" != full ]; then ignored="$("$binary" --list --format terse --ignored)"; fi
+    "$binary" --list --format terse "${filters[@]}" | grep -vxF "$ignored" | sed 's/: test$//' |
+        grep -E "$1" | grep -vE "${excluded:-^$}" || true
+}
+
+# check_selection PATTERN NAME..: fails for a binary that wasn't built, and for a filter or a
+# pattern that selects nothing.
+check_selection() {
+    local pattern="$1" name filter names=""
+    for name in "${@:2}"; do
+        [ -n "$(executable "$name" true 4)" ] || fail_binary "$name" "was not built"
+        names+="$(matching_tests "$pattern" "$name")"
+    done
+    for filter in "" "${filters[@]}"; do
+        [[ -n "$names" && "$names" = *"$filter"* ]] ||
+            fail_binary "$2" "no test of this tier matches ${filter:-$pattern}"
+    done
+}
+
+# Like `run_binary`, in a process group that ends with this script.
+run_isolated() {
+    in_background run_binary "$@"
+    wait $! || fail_binary "$1" "did not run"
+}
+
+# run_binary NAME LABEL THREADS ARGUMENT..: runs a test binary in its crate's folder, as cargo does.
+run_binary() {
+    local name="$1" label="$2" threads="$3" began=$SECONDS status=0 log passed priority=0
+    local arguments=(--color never "${@:4}")
+    log="$(mktemp -p "$SCRATCH")"
+    if [ "$tier" = full ] || { [ "$tier" = all ] && is_second_tier_crate "$name"; }; then
+        arguments+=(--include-ignored)
+    fi
+    if is_end_to_end "$name"; then use_built_binary; fi
+    if [ "$name" = sim/histories ]; then priority=19; fi
+    if [ "$threads" != 1 ]; then threads="${RUST_TEST_THREADS:-$threads}"; fi
+    [ -n "$(executable "$name" true 4)" ] || return 1 # The build failed.
+    cd "$(executable "$name" true 3)" || return 1
+    RUST_TEST_THREADS="$threads" nice -n $priority "$(executable "$name" true 4)" \
+        "${arguments[@]}" 2>&1 | tee "$log" | show_progress "$name" || status=$?
+
+    local took=$((SECONDS - began))
+    passed="$(sed -n 's/^test result: .* \([0-9]*\) passed.*/\1/p' "$log" | tail -n 1)"
+    record tests "${passed:-0}"
+    record seconds "$took $label"
+    if [ $status != 0 ] || [ -z "$passed" ]; then
+        report_failures "$name" "$log" "exit status $status, $took s"
+    elif [ "${4:-}" != --exact ] && ! every_filter_matched "$log"; then
+        fail_binary "$name" "a filter matched no test that ran: ${filters[*]}"
+    else
+        echo "[$label] ok: $passed tests, $took s"
+        record passed "$label ($passed tests, $took s)"
+    fi
+}
+
+every_filter_matched() {
+    local filter
+    for filter in "${filters[@]}"; do grep -q "^test .*$filter.* ok$" "$1" || return 1; done
+}
+
+# Shows failed and slow tests at once, and every end-to-end test, because those take minutes.
+show_progress() {
+    local shown='FAILED$\|has been running for'
+    if is_end_to_end "$1"; then shown+='\|\.\.\. ok$'; fi
+    sed -un "/^test .*\($shown\)/s|^test |[$1] |p"
+}
+
+# report_failures NAME LOG DETAIL: prints the output of the failed tests, and records each of them.
+report_failures() {
+    local name="$1" log="$2" tests test seed
+    grep -v '^test .* \.\.\. ok$' "$log" | sed "s|^|[$name] |" || true
+    # The harness lists them after the last "failures:" line, unless it crashed.
+    tests="$(awk '/^failures:$/ { list = "" } /^    [^ ]+$/ { list = list $0 }
+        /^test result: / { last = /FAILED/ ? list : "" } END { print last }' "$log")"
+    if [ -z "$tests" ]; then
+        fail_binary "$name" "$3"
+        return
+    fi
+    echo "[$name] FAILED: $3"
+    for test in $tests; do
+        seed="$(sed -n "/^---- $test stdout ----\$/,/^---- \|^failures:\$/p" "$log" |
+            grep -o 'TIDELOG_SEED=[0-9]\+' | tail -n 1 || true)"
+        if [ -z "$seed" ] && [ "$PROPTEST_RNG_SEED" != 1 ]; then
+            seed="TIDELOG_SEED=$PROPTEST_RNG_SEED"
+        fi
+        record failed "$name $test"
+        record repeat "${seed:+$seed }$invocation $name $test"
+    done
+}
+
+fail_binary() {
+    echo "[$1] FAILED: $2"
+    record failed "$1 ($2)"
+    record repeat "$invocation $1${filters[*]:+ ${filters[*]}}"
+}

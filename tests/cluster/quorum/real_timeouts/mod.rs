@@ -1,0 +1,12 @@
+//! The tests whose nodes have the timeouts that users get. `scripts/test` runs one at a time.
+
+mod cluster_restore;
+mod hanging_controller_disk;
+mod lease_expiry;
+mod network_faults;
+mod rejoining_nodes;
+mod released_formats;
+mod restored_directories;
+mod sole_voter;
+mod stuck_threads;
+mod tiered_storage_forks;

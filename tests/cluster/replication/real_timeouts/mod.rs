@@ -1,0 +1,25 @@
+//! The tests whose nodes have the timeouts that users get. `scripts/test` runs one at a time.
+
+mod a_cancelled_reassignment_loses_nothing;
+mod a_full_disk_stops_no_partition;
+mod a_hanging_disk_stops_no_partition;
+mod a_leader_unreachable_by_followers_is_replaced;
+mod a_node_on_a_full_disk_still_votes;
+mod a_returned_node_leads_again;
+mod a_wiped_node_replicates_everything_again;
+mod absent_nodes_catch_up;
+mod bench_verify_passes_under_faults;
+mod commands_grow_and_shrink_a_cluster;
+mod committed_offsets_belong_to_a_topic_id;
+mod deposed_leaders_report_nothing_stale;
+mod either_dead_replica_may_lead_again;
+mod failover_times;
+mod isolated_leaders_lose_nothing;
+mod lagging_followers_never_take_over;
+mod one_way_link_failures_stop_no_partition;
+mod partitions_need_no_controller;
+mod replicas_are_balanced_and_rebuilt_automatically;
+mod rolling_restarts_lose_nothing;
+mod short_pauses_change_no_leader;
+mod the_most_complete_log_is_elected;
+mod writes_resume_soon_after_a_failure;
