@@ -1,7 +1,12 @@
 //! Tests bit flips on the disks of replicas: consumers still read everything, and the replicas
 //! become identical again.
 
-use std::{fs::File, os::unix::fs::FileExt as _, process::Command};
+use std::{
+    fs::File,
+    os::unix::fs::FileExt as _,
+    path::{Path, PathBuf},
+    process::Command,
+};
 
 use tidelog_tests::{
     cluster::Cluster,
@@ -39,7 +44,7 @@ fn damaged_records_are_read_elsewhere_and_replicated_again() {
     let successor =
         known.replicas.into_iter().find(|node| *node != leader).expect("three replicas");
     for (node, position) in [leader, successor].into_iter().zip(DAMAGED_AT) {
-        flip_bit(&scenario.cluster[node], position);
+        flip_bit(&first_segment(&scenario.cluster[node]), position);
     }
     scenario.load.finish_and_verify(&scenario.cluster.bootstrap());
     for node in [leader, successor] {
@@ -58,19 +63,22 @@ fn damage_that_a_restart_finds_is_repaired_without_a_consumer() {
     let mut produce = Command::new(tidelog());
     produce.args(["produce", TOPIC, "-b", &cluster.bootstrap()]);
     run(produce, &format!("{}\n", ".".repeat(100)).repeat(30_000));
+    let segment = first_segment(&cluster[2]);
     cluster[2].terminate();
-    flip_bit(&cluster[2], DAMAGED_AT[0]);
+    flip_bit(&segment, DAMAGED_AT[0]);
     cluster[2].restart();
     cluster[2].wait_for_log("copying the leader's log from its start");
     wait_until_in_sync(&cluster, TOPIC, 3);
     assert_agree(&mut cluster, &[(TOPIC, CompareMode::Bytes)]);
 }
 
-/// Flips a bit in the first record value at or after position `from` in partition 0's first
-/// segment.
-fn flip_bit(node: &Node, from: u64) {
-    let segment =
-        node.dir().join(node.topic_folder(TOPIC)).join("0").join(format!("{:020}.log", 0));
+/// Returns the path of partition 0's first segment on a running node.
+fn first_segment(node: &Node) -> PathBuf {
+    node.dir().join(node.topic_folder(TOPIC)).join("0").join(format!("{:020}.log", 0))
+}
+
+/// Flips a bit in the first record value at or after position `from`.
+fn flip_bit(segment: &Path, from: u64) {
     let file = File::options().read(true).write(true).open(segment).expect("a segment");
     let mut bytes = [0; 1000];
     file.read_exact_at(&mut bytes, from).expect("records");

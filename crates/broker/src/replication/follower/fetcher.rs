@@ -14,9 +14,10 @@ use std::{
 
 use tidelog_base::Backoff;
 use tidelog_peers::{Request, Response, RpcError};
+use tidelog_replica::LeaderLogVerdict;
 use tidelog_types::{
-    BrokerEpoch, ErrorCode, LeaderEpoch, TopicIdPartition,
-    replication_messages::{FetchOutcome, FetchPosition, FetchRecords, FetchedPartition},
+    BrokerEpoch, ErrorCode, TopicIdPartition,
+    replication_messages::{FetchOutcome, FetchRecords, FetchedPartition},
 };
 use tidelog_wal::{Reservation, ReserveTicket, StorageError};
 use tokio::{
@@ -25,6 +26,7 @@ use tokio::{
 };
 use tracing::{debug, warn};
 
+use super::repair::FetchMode;
 use crate::{
     common::RETRY_BACKOFF,
     common::spawn_blocking::spawn_blocking,
@@ -89,9 +91,7 @@ struct PartitionFetchState {
     /// Whether the leader has accepted the position, so that it counts this follower's durable
     /// offsets.
     is_accepted: bool,
-    /// The leader epoch in which a position was last sent. From then on the leader may add this
-    /// replica to the ISR at any time, so its log must not be discarded.
-    sent_in: Option<LeaderEpoch>,
+    mode: FetchMode,
     /// The end of the partition's latest backoff.
     delayed_until: Option<Instant>,
 }
@@ -184,7 +184,7 @@ impl Fetcher {
         let registered = self.context.broker_epoch();
         if self.broker_epoch.is_some() && self.broker_epoch != registered {
             self.reset_session(); // the leader tracks a follower by its broker epoch
-            self.partitions.values_mut().for_each(|state| state.sent_in = None);
+            self.partitions.values_mut().for_each(|state| state.mode = FetchMode::Undecided);
         }
         self.broker_epoch = registered;
         let has_changes = !self.to_send.is_empty() || !self.to_remove.is_empty();
@@ -234,12 +234,12 @@ impl Fetcher {
             match partition {
                 Some(partition) => {
                     self.partition_backoff.reset();
-                    let sent_in = self.partitions.get(&id).and_then(|state| state.sent_in);
+                    let mode = self.partitions.remove(&id).map(|state| state.mode);
                     let state = PartitionFetchState {
                         partition,
                         since: UNSENT,
                         is_accepted: false,
-                        sent_in,
+                        mode: mode.unwrap_or_default(),
                         delayed_until: None,
                     };
                     self.partitions.insert(id, state);
@@ -265,18 +265,14 @@ impl Fetcher {
             let Some(state) = state else { continue };
             let partition = &state.partition;
             // If the partition is no longer a follower, an assignment change arrives soon.
-            let position = partition.position().map(|current| {
-                match state.sent_in == Some(current.leader_epoch) {
-                    true => Some(current),
-                    false => self.context.first_position(partition, current),
-                }
-            });
+            let position =
+                partition.position().map(|own| state.mode.position(&self.context, partition, own));
             match position {
                 Some(Some(_)) if partition.defer_fetch() => {
                     self.delay(id, Instant::now() + RESTART_CHECK_INTERVAL);
                 }
                 Some(Some(current)) => {
-                    (state.since, state.sent_in) = (self.number, Some(current.leader_epoch));
+                    state.since = self.number;
                     positions.push(current);
                 }
                 Some(None) => self.delay(id, Instant::now() + METADATA_BACKOFF),
@@ -326,6 +322,10 @@ impl Fetcher {
                 0 => None,
                 bytes => self.context.throttled_until(id, bytes),
             };
+            if let Some(verdict) = state.mode.on_response(&partition, &fetched.outcome) {
+                self.continue_check(id, verdict, throttled);
+                continue;
+            }
             if let FetchOutcome::Rejected(code) = fetched.outcome {
                 debug!(
                     partition = partition.log().name(),
@@ -370,6 +370,23 @@ impl Fetcher {
         }
         self.adapt_window(bytes);
         Ok(())
+    }
+
+    /// Takes the next step in a damaged follower's check of the leader's log.
+    fn continue_check(
+        &mut self,
+        id: TopicIdPartition,
+        verdict: LeaderLogVerdict,
+        throttled_until: Option<Instant>,
+    ) {
+        let until = match (verdict, throttled_until) {
+            (LeaderLogVerdict::Retry, _) => Instant::now() + self.partition_backoff.delay(),
+            (_, Some(until)) => until,
+            (LeaderLogVerdict::Continue, None) => return,
+            (_, None) => return self.resend_position(id),
+        };
+        self.to_remove.push(id);
+        self.delay(id, until);
     }
 
     /// Applies a partition's response on a blocking thread. Its new position is sent to the leader
@@ -498,40 +515,6 @@ impl ReplicationContext {
     async fn reserve(&self, bytes: u64) -> Result<Reservation, StorageError> {
         let mut ticket = ReserveTicket::default();
         poll_fn(|context| self.wal.poll_reserve(&mut ticket, bytes, context.waker())).await
-    }
-
-    /// Returns the first fetch position to send in a leader epoch. A damaged log is discarded and
-    /// fetched from the start, unless this replica is in the ISR or ELR. Returns `None` if the
-    /// metadata for the epoch hasn't arrived, or the log is still being truncated.
-    pub(crate) fn first_position(
-        &self,
-        partition: &Partition,
-        position: FetchPosition,
-    ) -> Option<FetchPosition> {
-        if partition.log().damage().is_none() {
-            return Some(position);
-        }
-        let leader_epoch = position.leader_epoch;
-        let image = self.image.load();
-        let state = image.topics().partition(partition.id());
-        let state = state.filter(|state| state.leader_epoch == leader_epoch)?;
-        if state.isr_and_elr().any(|id| id == self.me) {
-            return Some(position);
-        }
-        if partition.is_busy() {
-            return None;
-        }
-        match partition.discard_log(leader_epoch) {
-            Ok(ApplyOutcome::FetchFrom(beginning)) => Some(beginning),
-            // the leader has changed meanwhile
-            Ok(ApplyOutcome::Appended | ApplyOutcome::Ignored) => None,
-            Err(error) => {
-                warn!(partition = partition.log().name(), %error,
-                    "cannot discard a damaged log in order to fetch a new copy from the leader"
-                );
-                Some(position)
-            }
-        }
     }
 
     /// Charges fetched bytes to a partition's throttles. If it may not fetch now, returns when to

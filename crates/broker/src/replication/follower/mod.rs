@@ -2,3 +2,4 @@
 
 pub(super) mod durable_offsets;
 pub(super) mod fetcher;
+pub(super) mod repair;

@@ -22,7 +22,7 @@ use tokio::{
 };
 
 use super::*;
-use crate::common::clock::ClusterClock;
+use crate::{common::clock::ClusterClock, replication::follower::repair::FetchMode};
 
 /// The timeout for any wait in a test.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
@@ -508,15 +508,21 @@ async fn a_damaged_log_is_discarded_unless_its_replica_is_in_the_isr_or_elr() {
     assert!(found.await.expect("a response"), "it is damaged");
 
     let Fixture { context, _events } = Fixture::new(FOLLOWER, &node, |_| None);
-    for (leader_epoch, isr, elr, expected) in [
-        (2, &[LEADER][..], &[][..], None), // the image is still in an older epoch
-        (3, &[LEADER, FOLLOWER], &[], Some(1)),
-        (3, &[LEADER], &[FOLLOWER], Some(1)),
-        (3, &[LEADER], &[], Some(0)),
+    let (new, checked) = (FetchMode::Undecided, FetchMode::Discarding(LeaderEpoch(3)));
+    for (mode, leader_epoch, isr, elr, expected) in [
+        (&new, 2, &[LEADER][..], &[][..], None), // the image is still in an older epoch
+        (&new, 3, &[LEADER, FOLLOWER], &[], Some(1)),
+        (&new, 3, &[LEADER], &[FOLLOWER], Some(1)),
+        (&new, 3, &[LEADER], &[], Some(-1)), // it checks the leader's log first
+        (&FetchMode::Discarding(LeaderEpoch(2)), 3, &[LEADER], &[], Some(-1)),
+        (&FetchMode::Following(LeaderEpoch(3)), 3, &[LEADER], &[], Some(1)),
+        (&checked, 3, &[LEADER, FOLLOWER], &[], Some(1)),
+        (&checked, 3, &[LEADER], &[], Some(0)),
     ] {
         context.image.store(Arc::new(image(leader_epoch, isr, elr)));
-        let told = context.first_position(&partition, position);
-        assert_eq!(told.map(|at| at.fetch_offset), expected.map(Offset), "{isr:?} {elr:?}");
+        let sent = mode.clone().position(&context, &partition, position);
+        let sent = sent.map(|it| it.fetch_offset);
+        assert_eq!(sent, expected.map(Offset), "{mode:?} {isr:?} {elr:?}");
     }
     assert_eq!(partition.log().damage(), None);
 }

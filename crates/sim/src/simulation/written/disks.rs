@@ -2,6 +2,8 @@
 
 use std::{convert::identity, path::PathBuf};
 
+use tidelog_types::BATCH_HEADER_LEN;
+
 use super::{WrittenScenario, steps::ms};
 use crate::{
     consumer::local_partition,
@@ -11,6 +13,7 @@ use crate::{
     scenario_config::{Cleanup, Scenario, TOPIC},
     simulation::Simulation,
     situation_coverage::Situation,
+    violation::{Check, ensure},
 };
 
 pub const SCENARIOS: &[WrittenScenario] = &[
@@ -58,6 +61,12 @@ pub const SCENARIOS: &[WrittenScenario] = &[
         steps: restart_with_a_damaged_segment,
     },
     WrittenScenario {
+        name: "follower-restarts-beside-a-damaged-leader",
+        planted_bugs: &[],
+        cluster: |plain| Scenario { min_insync: 1, ..plain.placed_on(&[2, 3], &[1, 2]) },
+        steps: restart_beside_unknown_damage,
+    },
+    WrittenScenario {
         name: "leader-commits-damaged-batches",
         planted_bugs: &[],
         cluster: |plain| plain.with_topic(1, Cleanup::Size).placed_on(&[2, 3], &[1, 2]),
@@ -101,6 +110,24 @@ fn restart_with_a_damaged_segment(world: &mut Simulation) {
     });
 }
 
+/// The follower has the last intact copy of a batch whose damage the leader doesn't know of.
+fn restart_beside_unknown_damage(world: &mut Simulation) {
+    let (leader, node) = (world.leader(), world.follower());
+    world.run_for(ms(100));
+    wait_for_segment(world, leader);
+    wait_for_segment(world, node);
+    // The restart empties the tail cache.
+    world.restart(leader);
+    world.wait_until("it leads again", |world| world.leader() == leader);
+    world.inject(Kill { node, down: ms(50) });
+    damage_last_segment(world, node);
+    damage_segment(world, leader, |_| BATCH_HEADER_LEN);
+    world.wait_until_out_of_sync(node);
+    world.wait_until_in_sync();
+    let truncations = world.replica(node).log().truncation_count();
+    ensure!(Check::Durability, truncations == 0, "the follower has discarded its log");
+}
+
 /// Stops the clients, and waits until the idle node has spilled its replica for the first time.
 fn wait_for_segment(world: &mut Simulation, node: usize) {
     (world.is_producing, world.has_consumers) = (false, false);
@@ -116,10 +143,15 @@ fn last_segment(world: &Simulation, node: usize) -> Option<PathBuf> {
 
 /// Flips a bit in the last batch that a replica has spilled.
 fn damage_last_segment(world: &mut Simulation, node: usize) {
+    damage_segment(world, node, |bytes| {
+        bytes.iter().rposition(|byte| *byte != 0).expect("the segment must have a batch")
+    });
+}
+
+fn damage_segment(world: &mut Simulation, node: usize, position_in: fn(&[u8]) -> usize) {
     let segment = last_segment(world, node).expect("the replica must have a segment");
     let node = &world.nodes[node];
-    let bytes = node.disk.contents(&segment).expect("the segment must be readable");
-    let last = bytes.iter().rposition(|byte| *byte != 0).expect("the segment must have a batch");
-    node.disk.flip(&segment, last as u64, 0).expect("the position must be in the segment");
+    let position = position_in(&node.disk.contents(&segment).expect("a segment must be readable"));
+    node.disk.flip(&segment, position as u64, 0).expect("the position must be in the segment");
     world.model.damage.flip(node.id, &segment);
 }
