@@ -69,9 +69,9 @@ is_second_tier_crate() { [[ " ${SECOND_TIER_CRATES[*]} " = *" ${1%/*} "* ]]; }
 # Prints the names of the test binaries that were built.
 test_binaries() { awk -F '\t' '$2 == "true" { print $1 }' "$EXECUTABLES"; }
 
-# Makes end-to-end tests run the binary of this build. Fails if that didn't compile.
+# Makes end-to-end tests run NODE_BINARY, or this build's binary. Fails if that didn't compile.
 use_built_binary() {
-    TIDELOG_BIN="$(executable server/tidelog false 4)"
+    TIDELOG_BIN="${NODE_BINARY:-$(executable server/tidelog false 4)}"
     [ -n "$TIDELOG_BIN" ] && export TIDELOG_BIN
 }
 

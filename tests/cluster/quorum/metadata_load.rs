@@ -83,7 +83,10 @@ impl MetadataLoad {
 
     pub fn wait_for_topics(&self, count: u64) {
         let created = || self.shared.created.load(Ordering::Relaxed);
-        wait_until("more topics", CLUSTER_TIMEOUT, || created() >= count);
+        // Thousands of topics may take any time, as long as they keep coming.
+        for next in 1..=count {
+            wait_until("more topics", CLUSTER_TIMEOUT, || created() >= next);
+        }
     }
 
     /// Returns the time from now until a change that is sent after now is acknowledged.

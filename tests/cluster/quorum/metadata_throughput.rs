@@ -21,8 +21,7 @@ struct Measurement {
     elections: f64,
 }
 
-/// Run with `TIDELOG_BIN=$PWD/target/release/tidelog cargo test -p tidelog-tests --features
-/// clusters --test quorum -- --ignored --nocapture changes_of_metadata`.
+/// `scripts/test --full measurements` runs it alone, with a release build.
 #[test]
 #[ignore = "a measurement, for a machine that does nothing else"]
 fn a_sync_carries_many_changes_of_metadata_and_three_nodes_are_half_as_fast_as_one() {

@@ -62,7 +62,7 @@ fn cluster_opens_whole(release: &str, archive: &str, from: BackupKind) -> Cluste
     let mut cluster = Cluster::new(3, options);
     if from == BackupKind::Snapshot {
         // On other ports than those in their metadata, the nodes would count as a clone.
-        let base = if release == SECOND { 26910 } else { 26710 };
+        let base = if release == THIRD { 26710 } else { 26910 };
         cluster.use_controller_ports(&[base + 1, base + 2, base + 3]);
     }
     let (stored, unpacked) = (root().join(release), cluster.scratch_path("released"));
