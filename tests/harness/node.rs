@@ -92,7 +92,7 @@ impl Options {
     /// The test must allow any warnings about slow peers itself.
     ///
     /// # Panics
-    /// Unless the test is in a module `real_timeouts`, whose tests `scripts/test` runs one at a time.
+    /// Outside a module `real_timeouts`, whose tests `scripts/test` runs one at a time.
     pub fn real_timeouts(mut self) -> Options {
         // A thread that a test has spawned has no name.
         let is_placed = thread::current().name().is_none_or(|it| it.contains("real_timeouts::"));

@@ -57,8 +57,8 @@ pub fn range(text: &str) -> Result<Range<u64>, String> {
     if range.is_empty() { Err(format!("there is no seed in {text}")) } else { Ok(range) }
 }
 
-/// Runs these histories, and counts the situations that they reach. Stops at the first failure unless
-/// `keeps_going` is set.
+/// Runs these histories, and counts the situations that they reach. Stops at the first failure
+/// unless `keeps_going` is set.
 pub fn run_all(specs: impl Iterator<Item = RunSpec>, keeps_going: bool) -> ExitCode {
     let (mut count, mut failures) = (0, 0);
     let mut reached: BTreeMap<String, u64> = BTreeMap::new();

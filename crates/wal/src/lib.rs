@@ -51,10 +51,10 @@ pub use error::{ReadError, StorageError, WalError};
 pub use files::file_cache::SegmentFilesMax;
 pub use metrics::WalMetrics;
 pub use partition_log::{
-    BatchHeaders, ColdReply, Log, LogDamage, LogObserver, ReadOutcome, RecoveredPartition,
-    SendableBatches, Snapshot, StableAborts,
+    ColdReply, Log, LogDamage, LogObserver, ReadOutcome, RecoveredPartition, SendableBatches,
+    Snapshot, StableAborts,
 };
-pub use read::cold_read::ColdRead;
+pub use read::{cold_read::ColdRead, header_scan::BatchHeaders};
 pub use segment::{SegmentError, SegmentReader, Segments, SegmentsConfig, SegmentsReport};
 #[cfg(any(test, feature = "test-fs"))]
 pub use threadless_wal::{SteppedCleaner, SteppedWal};

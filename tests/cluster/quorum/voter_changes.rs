@@ -148,8 +148,8 @@ fn remove_by_tool(cluster: &Cluster, node: usize, directory: Uuid) {
 mod real_timeouts {
     use super::*;
 
-    /// Unregistering a stopped node without partitions also removes its vote. The node can still rejoin
-    /// later.
+    /// Unregistering a stopped node without partitions also removes its vote. The node can still
+    /// rejoin later.
     #[test]
     fn a_node_that_is_gone_is_unregistered_by_java_and_may_return() {
         let options = Options::default().short_sessions().expect_node_failures();
