@@ -288,6 +288,27 @@ fn a_batch_corrupted_in_transit_is_not_appended() {
 }
 
 #[test]
+fn a_follower_keeps_the_committed_records_that_its_new_leader_lacks() {
+    let (mut leader, mut follower) = (TestBroker::new(ONE), TestBroker::new(TWO));
+    leader.lead(0);
+    follower.follow(0);
+    leader.append(batch(0), None).unwrap();
+    leader.sync();
+    follower.catch_up(&leader, 0);
+    follower.sync();
+    let durable = follower.partition.durable_offsets().unwrap();
+    leader.partition.on_durable_offsets(TWO, REGISTERED, &durable).unwrap();
+    follower.catch_up(&leader, 0);
+
+    follower.follow(1);
+    let lacks_all = FetchOutcome::Diverging { epoch: LeaderEpoch(0), end_offset: Offset::ZERO };
+    let (leader_epoch, from, high_watermark) = (LeaderEpoch(1), Offset::ZERO, Offset(1));
+    let conflict = ApplyError::LeaderLacksRecords { leader_epoch, from, high_watermark };
+    assert_eq!(follower.apply(lacks_all, 1), Err(conflict));
+    assert_eq!(follower.bytes(), leader.bytes());
+}
+
+#[test]
 fn a_damaged_replica_is_fetched_again_from_the_start() {
     let (leader, mut follower) = (TestBroker::new(ONE), TestBroker::new(TWO));
     leader.lead(0);

@@ -171,7 +171,7 @@ impl<P, F> Replica<P, F> {
 
 #[cfg(test)]
 mod tests {
-    use tidelog_types::{BATCH_HEADER_LEN, LeaderEpoch};
+    use tidelog_types::{BATCH_HEADER_LEN, LeaderEpoch, batch_header::TRANSACTIONAL_BIT};
 
     use super::*;
     use crate::tests::NO_MARKERS;
@@ -253,6 +253,18 @@ mod tests {
         replica.mark_damaged_below(Some(Offset(20)));
         let lost = replica.replay_all(scanned(&batches, 25, None), Offset(10), 0);
         assert_eq!(lost, Some(Offset(20)));
+    }
+
+    #[test]
+    fn damage_at_the_end_of_a_log_may_hide_the_marker_of_an_open_transaction() {
+        let open = [BatchHeader { attributes: TRANSACTIONAL_BIT, ..batch(10, 5) }];
+        for (log_end_offset, damaged_below, is_complete) in
+            [(15, None, true), (16, Some(16), false)]
+        {
+            let mut replica = replica(log_end_offset);
+            replica.replay_all(scanned(&open, 0, damaged_below), Offset(10), 0);
+            assert_eq!(replica.transactions().is_complete(), is_complete, "{damaged_below:?}");
+        }
     }
 
     #[test]

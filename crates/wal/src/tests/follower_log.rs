@@ -133,6 +133,25 @@ fn read_copied_hole(node: &mut Node, log: &Log) -> Result<Vec<u8>, ReadError> {
     Ok(reader.read(Offset(2), Offset(6), 1 << 20, true)?.concat())
 }
 
+/// Its end offset may be too low, so an append could take the offsets of lost records.
+#[test]
+fn a_suspect_log_rejects_everything_but_a_reset() {
+    let fs: Arc<dyn FileSystem> = Arc::new(MemFileSystem::new());
+    let mut node = Node::open(&fs, small_config()).unwrap();
+    let (log, _) = node.log(0);
+    node.append(&log, 4, 100, 1);
+    make_durable(&mut node);
+    node.wal.shared().logs()[&id(0)].state().is_suspect = true;
+    let next = [batch(Offset(4), 2, 100, 2)];
+    assert_eq!(replicate(&node, &log, &next), Err(StorageError::Suspect));
+    assert_eq!(log.truncate(EPOCH, Offset(0)), Err(StorageError::Suspect));
+    assert!(matches!(log.read(Offset(0), Offset(4), 1 << 20, true), Err(ReadError::Suspect)));
+    log.reset(EPOCH, Offset(4)).unwrap();
+    replicate(&node, &log, &next).unwrap();
+    make_durable(&mut node);
+    assert_eq!((log.damage(), read_all(&mut node, &log, Offset(4))), (None, bytes_of(&next)));
+}
+
 #[test]
 fn a_hole_is_not_damage_after_a_reset_of_a_damaged_log() {
     let fs: Arc<dyn FileSystem> = Arc::new(MemFileSystem::new());

@@ -312,3 +312,36 @@ fn compaction_and_retention_work_again_after_a_loss_is_accepted() {
     node.retain(i64::MAX / 2).unwrap();
     assert_eq!(log.log_start_offset(), log.log_end_offset());
 }
+
+/// The compacted segment has the old records, and must not replace the new ones at their offsets.
+#[test]
+fn a_pass_that_a_reset_overtakes_at_any_step_changes_no_new_record() {
+    for steps in 1.. {
+        let mut world = World::new(1);
+        world.open().unwrap();
+        (0..60).for_each(|n| write(&mut world, n));
+        let (node, log, partition, cleaner) = world.node.as_mut().unwrap();
+        *lock(&partition.high_watermark) = log.durable_end_offset();
+        node.spill().unwrap();
+        node.wal.run_compaction(CompactionTime::at(world.now_ms));
+        let mut is_done = false;
+        for _ in 0..steps {
+            // The last step's request is still waiting for the spill thread.
+            while node.steppers.spill.step().unwrap() == Step::Worked {}
+            is_done = cleaner.step().unwrap() == Step::Idle;
+        }
+        *lock(&partition.high_watermark) = Offset::ZERO;
+        log.reset(EPOCH, Offset::ZERO).unwrap();
+        for key in 0..100 {
+            let mut record = [7; RECORD_BYTES];
+            record[..6].copy_from_slice(&[0, 0, 0, 0, key, 1]);
+            world.append_as_is(with_records(Offset(key.into()), 1, record.to_vec()));
+        }
+        world.compact().unwrap();
+        let keys = Vec::from_iter(world.read().iter().map(|entry| entry.records.get(4).copied()));
+        assert_eq!(keys, Vec::from_iter((0..100).map(Some)), "after {steps} steps");
+        if is_done {
+            return assert!(steps > 2, "a pass has only {steps} steps");
+        }
+    }
+}
