@@ -125,7 +125,8 @@ fn features_work(archive: &str) {
     let options = Options::default()
         .set("offsets.retention.minutes", "2147483647")
         .set("backup.retention.ms", "3153600000000")
-        .set("mirror.sources.dir", sources.to_str().expect("a path in UTF-8"));
+        .set("mirror.sources.dir", sources.to_str().expect("a path in UTF-8"))
+        .expect_log("cannot reach the source at");
     let mut node = Node::at(unpacked.path().join("data"), options);
     holds_what_was_stored(&mut node, &release);
     node.restart();

@@ -68,6 +68,9 @@ fn verify_under_faults(mut random: Random, flags: &'static str, requests_max: u6
     let options = options().short_sessions().small_bounds().power_loss();
     let options = options.set("transaction.state.log.num.partitions", sized("6", "50"));
     let options = WIPED_NODE_LOGS.iter().fold(options, |options, line| options.expect_log(line));
+    // An isolated leader misses markers. Until it learns that it is deposed, it may append a later
+    // epoch's batch, which it can't commit. The load fails if a committed transaction is aborted.
+    let options = options.expect_log("that an earlier epoch of its producer left open");
     let mut cluster = Cluster::start_linked(3, options.clone());
     let (more_load, is_wanted) = mpsc::sync_channel(0);
     let bootstrap = cluster.bootstrap();
