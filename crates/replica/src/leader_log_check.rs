@@ -22,6 +22,8 @@ pub struct LeaderLogCheck {
     is_suspect: bool,
     /// The offsets that the leader has yet to serve, once their range is known.
     unread: Option<Range<Offset>>,
+    /// The end of the records that the leader has served, also before the check started over.
+    served_end: Offset,
 }
 
 /// What the follower does after a response.
@@ -43,7 +45,7 @@ impl LeaderLogCheck {
     /// Begins the check for a follower with this fetch position.
     #[must_use]
     pub fn new(own: FetchPosition, is_suspect: bool) -> LeaderLogCheck {
-        LeaderLogCheck { own, is_suspect, unread: None }
+        LeaderLogCheck { own, is_suspect, unread: None, served_end: BELOW_ALL }
     }
 
     /// Returns the position to fetch from, in place of the follower's own.
@@ -59,29 +61,30 @@ impl LeaderLogCheck {
         outcome: &FetchOutcome,
         batches_end: Option<Offset>,
     ) -> LeaderLogVerdict {
-        let unless_done = match (outcome, &mut self.unread) {
+        match (outcome, &mut self.unread) {
             (FetchOutcome::OutOfRange { log_start_offset, log_end_offset }, unread) => {
                 *unread = Some(*log_start_offset..self.own.fetch_offset.min(*log_end_offset));
-                LeaderLogVerdict::Reposition
             }
             (FetchOutcome::Records { .. }, Some(unread)) => {
-                unread.start = unread.start.max(batches_end.unwrap_or(unread.start));
-                LeaderLogVerdict::Continue
+                let Some(batches_end) = batches_end else { return LeaderLogVerdict::Continue };
+                self.served_end = self.served_end.max(batches_end);
+                unread.start = unread.start.max(self.served_end);
             }
             // A suspect log can't follow, so it waits for a leader that is intact.
             (FetchOutcome::Rejected(ErrorCode::KafkaStorageError), _) if !self.is_suspect => {
                 return LeaderLogVerdict::Unreadable;
             }
             (FetchOutcome::Rejected(_), _) => return LeaderLogVerdict::Retry,
-            // Compaction has overtaken the check, and the leader wants it to start over.
+            // The leader serves a compacted log only for a while after a fetch from its start.
             (FetchOutcome::Diverging { .. } | FetchOutcome::Records { .. }, unread) => {
                 *unread = None;
                 return LeaderLogVerdict::Retry;
             }
-        };
+        }
         match &self.unread {
             Some(unread) if unread.is_empty() => LeaderLogVerdict::Readable,
-            _ => unless_done,
+            // A new position frees the leader's catch-up window, as a report of a sync would.
+            _ => LeaderLogVerdict::Reposition,
         }
     }
 }
@@ -120,10 +123,11 @@ mod tests {
         let id = TopicIdPartition { topic_id: Uuid([1; 16]), partition: 0 };
         let (leader_epoch, last_fetched_epoch) = (LeaderEpoch(3), LeaderEpoch(2));
         let own = FetchPosition { id, leader_epoch, fetch_offset: Offset(50), last_fetched_epoch };
+        let restarted = [range(10, 90), records(Some(40)), (FetchOutcome::DISCARD_LOG, None)];
         for (is_suspect, responses, expected) in [
             (false, vec![range(10, 90)], (Reposition, 10)),
             (false, vec![range(10, 90), records(None)], (Continue, 10)),
-            (false, vec![range(10, 90), records(Some(49))], (Continue, 49)),
+            (false, vec![range(10, 90), records(Some(49))], (Reposition, 49)),
             (false, vec![range(10, 90), records(Some(49)), records(Some(52))], (Readable, 52)),
             (false, vec![range(10, 40), records(Some(40))], (Readable, 40)),
             (false, vec![range(50, 90)], (Readable, 50)),
@@ -133,6 +137,12 @@ mod tests {
             (false, vec![rejected(ErrorCode::UnknownLeaderEpoch)], (Retry, -1)),
             (false, vec![range(10, 90), (FetchOutcome::DISCARD_LOG, None)], (Retry, -1)),
             (false, vec![records(Some(60))], (Retry, -1)),
+            (false, [&restarted[..], &[range(10, 90)]].concat(), (Reposition, 10)),
+            (
+                false,
+                [&restarted[..], &[range(10, 90), records(Some(20))]].concat(),
+                (Reposition, 40),
+            ),
         ] {
             let mut check = LeaderLogCheck::new(own, is_suspect);
             let mut verdict = Continue;

@@ -2,7 +2,7 @@
 //! become identical again.
 
 use std::{
-    fs::File,
+    fs::{self, File},
     os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
     process::Command,
@@ -11,7 +11,7 @@ use std::{
 use tidelog_tests::{
     cluster::Cluster,
     cluster_under_load::{Scenario, TOPIC},
-    external_programs::{run, tidelog},
+    external_programs::{files_below, run, tidelog},
     node::{Node, Options},
     replica_comparison::{CompareMode, assert_agree},
     topics::{NewTopic, partitions, wait_until_in_sync},
@@ -56,7 +56,12 @@ fn damaged_records_are_read_elsewhere_and_replicated_again() {
 
 #[test]
 fn damage_that_a_restart_finds_is_repaired_without_a_consumer() {
-    let lines = ["a segment is damaged", "producer state was lost", "markers may be unreadable"];
+    let lines = [
+        "producer snapshot missing",
+        "a segment is damaged",
+        "producer state was lost",
+        "markers may be unreadable",
+    ];
     let mut cluster = Cluster::start(3, lines.into_iter().fold(options(), Options::expect_log));
     NewTopic::on(TOPIC, &[&[1, 2, 3]]).create(&cluster[1]);
     wait_until_in_sync(&cluster, TOPIC, 3);
@@ -66,6 +71,12 @@ fn damage_that_a_restart_finds_is_repaired_without_a_consumer() {
     let segment = first_segment(&cluster[2]);
     cluster[2].terminate();
     flip_bit(&segment, DAMAGED_AT[0]);
+    // Without a producer snapshot, the start replays the whole log.
+    for file in files_below(segment.parent().expect("the partition's directory")) {
+        if file.extension().is_some_and(|extension| extension == "snapshot") {
+            fs::remove_file(file).expect("a snapshot");
+        }
+    }
     cluster[2].restart();
     cluster[2].wait_for_log("copying the leader's log from its start");
     wait_until_in_sync(&cluster, TOPIC, 3);
