@@ -85,6 +85,10 @@ fn commit_damaged_batches(world: &mut Simulation) {
     let (leader, node) = (world.leader(), world.follower());
     world.run_for(ms(100));
     world.inject(HangingDisk { node, lasts: FOR_EVER });
+    world.wait_until("the leader has a batch that the follower can't sync", |world| {
+        world.replica(leader).log().log_end_offset()
+            > world.replica(node).log().durable_end_offset()
+    });
     wait_for_segment(world, leader);
     // The restart empties the tail cache.
     world.inject(Kill { node: leader, down: ms(50) });
