@@ -24,6 +24,8 @@ pub(crate) struct LogFolder<'a> {
     prefixes: Vec<String>,
     /// The folder that a restore has yet to copy.
     restored_from: Option<(String, TopicIdPartition)>,
+    /// The key of the cluster's claim, which shows that this is the right store.
+    claim: Option<String>,
 }
 
 impl RemoteStore {
@@ -37,12 +39,16 @@ impl RemoteStore {
             let source = TopicIdPartition { topic_id: topic.source_id, ..partition };
             (restore.source.prefix.clone(), source)
         });
-        LogFolder { store: self, partition, prefixes: prefixes.cloned().collect(), restored_from }
+        let claimed = image.remote().store().filter(|state| state.is_claimed);
+        let claim = claimed.map(|state| keys::claim(&state.prefix, state.epoch));
+        let prefixes = prefixes.cloned().collect();
+        LogFolder { store: self, partition, prefixes, restored_from, claim }
     }
 
     /// Returns the folder of a partition's remote log under one prefix.
     pub fn folder_under(&self, prefix: &str, partition: TopicIdPartition) -> LogFolder<'_> {
-        LogFolder { store: self, partition, prefixes: vec![prefix.to_owned()], restored_from: None }
+        let prefixes = vec![prefix.to_owned()];
+        LogFolder { store: self, partition, prefixes, restored_from: None, claim: None }
     }
 }
 
@@ -71,6 +77,13 @@ impl LogFolder<'_> {
                 Err(error) if error.is_missing() => missing = Some(error),
                 Err(error) => return Err(error),
             }
+        }
+        // The remedy for damage deletes records, so rule out that the whole store is missing.
+        if let Some(key) = &self.claim {
+            self.store.get(key, None).await.map_err(|error| match error.is_missing() {
+                true => RemoteError::wrong_store(key),
+                false => error,
+            })?;
         }
         let no_prefix = || RemoteError::Other("the cluster has no prefix in the store yet".into());
         Err(missing.unwrap_or_else(no_prefix))

@@ -92,6 +92,16 @@ impl RemoteError {
         RemoteError::Other("the node is stopping".to_owned())
     }
 
+    /// Returns the error for a store that lacks the cluster's claims at `key`.
+    pub(crate) fn wrong_store(key: &str) -> RemoteError {
+        RemoteError::Other(format!(
+            "the remote store lacks {key}, which this cluster has written: set remote.storage.url \
+             to the same bucket or shared directory on every node, check that a directory is \
+             mounted, and copy all objects when you move the store. If the store is lost, see \
+             docs/operations/tiered-storage.md"
+        ))
+    }
+
     /// Returns whether the store responded that the object doesn't exist.
     pub(crate) fn is_missing(&self) -> bool {
         matches!(self, RemoteError::Request { cause: StoreError::NotFound, .. })

@@ -21,17 +21,8 @@ pub(crate) async fn check_claim(
              controller has taken a new prefix",
             keys::claim(&state.prefix, state.epoch)
         ))),
-        None => Err(missing(&keys::claim(&state.prefix, state.epoch))),
+        None => Err(RemoteError::wrong_store(&keys::claim(&state.prefix, state.epoch))),
     }
-}
-
-/// Returns the error for a store that lacks the claims at `key`.
-pub(super) fn missing(key: &str) -> RemoteError {
-    RemoteError::Other(format!(
-        "the remote store lacks {key}, which this cluster has written: set remote.storage.url to \
-         the same bucket or shared directory on every node, check that a directory is mounted, and \
-         copy all objects when you move the store"
-    ))
 }
 
 /// Returns the token in an epoch's claim, or `None` if it has no claim.
@@ -72,5 +63,5 @@ pub(super) async fn claim(
         )));
     }
     // A retried request, or an earlier controller, may have written this cluster's own token.
-    Ok(read(store, prefix, epoch).await?.ok_or_else(|| missing(&key))? == token)
+    Ok(read(store, prefix, epoch).await?.ok_or_else(|| RemoteError::wrong_store(&key))? == token)
 }

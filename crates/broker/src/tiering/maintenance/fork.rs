@@ -11,7 +11,7 @@ use tidelog_remote::{ObjectKind, keys};
 use tidelog_types::{TopicIdPartition, remote_log::ObjectId};
 use tracing::info;
 
-use super::{FOLDERS_IN_FLIGHT, Maintenance, TickError, check_claim, claims, sweep::list_logs};
+use super::{FOLDERS_IN_FLIGHT, Maintenance, TickError, check_claim, sweep::list_logs};
 use crate::remote_store::{RemoteError, RemoteStore, StoreError};
 
 /// How many objects of one folder are copied at once.
@@ -32,7 +32,7 @@ impl Maintenance {
                 || !store.list(&keys::claims_folder(source)).await?.objects.is_empty();
         }
         if !is_right_store {
-            return Err(claims::missing(&keys::claims_folder(oldest)));
+            return Err(RemoteError::wrong_store(&keys::claims_folder(oldest)));
         }
         for source in &state.sources {
             store

@@ -163,7 +163,7 @@ impl Maintenance {
     }
 
     /// Requests a fork if another cluster has claimed this epoch or the next. Returns false if this
-    /// epoch's claim is lost although the remote logs are there, which a new epoch repairs.
+    /// epoch's claim is lost although the other objects are there, which a new epoch repairs.
     async fn check_ownership(&self, state: &mut StoreState) -> Result<bool, TickError> {
         let store = &self.parts.store;
         let current = match claims::read(store, &state.prefix, state.epoch).await {
@@ -176,15 +176,24 @@ impl Maintenance {
         {
             return Err(self.request_fork(state).await);
         }
-        if current.is_none() && !self.has_all_manifests().await? {
-            return Err(claims::missing(&keys::claim(&state.prefix, state.epoch)).into());
+        if current.is_none() && !self.has_contents(state).await? {
+            return Err(RemoteError::wrong_store(&keys::claim(&state.prefix, state.epoch)).into());
         }
         Ok(current.is_some())
     }
 
-    /// Returns whether the store has the manifest of every remote log.
-    async fn has_all_manifests(&self) -> Result<bool, RemoteError> {
+    /// Returns whether the store has the newest restore point, while backups are on, and the
+    /// manifest of every remote log. The directory below a missing mount has neither.
+    async fn has_contents(&self, state: &StoreState) -> Result<bool, RemoteError> {
         let image = self.parts.image.load_full();
+        let chain = image.backup().chain();
+        if let Some(name) = chain.current_ms.and(chain.latest) {
+            let key = keys::restore_point(&state.prefix, name);
+            match self.parts.store.get(&key, Some(0..1)).await {
+                Err(error) if error.is_missing() => return Ok(false),
+                read => drop(read?),
+            }
+        }
         for (id, log) in Vec::from_iter(image.remote().logs()) {
             let Some(manifest) = log.manifest() else { continue };
             match self.parts.store.folder(&image, id).manifest(manifest).await {

@@ -233,6 +233,15 @@ fn nothing_is_written_to_a_store_that_lacks_the_records_until_they_are_moved_the
 }
 
 #[test]
+fn objects_that_the_wrong_store_lacks_are_not_reported_as_damage() {
+    let (test, ..) = with_remote_records();
+    let test = restart(test, &MemoryStore::default());
+    assert_eq!(fetch_at(0).call(&test).error_code, ErrorCode::KafkaStorageError.code());
+    let [damage, unavailable] = ["damage", "unavailable"].map(|it| failures(&test, "read", it));
+    assert!(damage == 0.0 && unavailable > 0.0, "{damage} and {unavailable}");
+}
+
+#[test]
 fn a_copy_with_its_own_default_store_keeps_its_prefix() {
     let (test, store, prefix) = with_remote_records();
     let remote = RemoteParts { is_copy: true, is_in_data_dir: true, ..remote_parts(&store) };

@@ -87,3 +87,21 @@ fn a_log_whose_pack_has_vanished_is_copied_again() {
     take_points_often(&test);
     wait_until("a new epoch finds the loss", || is_stored(&store, "the value"));
 }
+
+#[test]
+fn no_restore_point_goes_to_an_emptied_store_until_backups_were_off() {
+    let (test, store) = with_backups(&[]);
+    test.create_topic("topic", 1, &[]);
+    write(&test, "topic", 0..3);
+    take_point(&test);
+    let fs = test.stop();
+    store.objects().clear();
+    let test = start(remote_parts(&store), fs, BACKUPS);
+    wait_until("the controller reports it", || failures(&test, "maintain", "unavailable") > 1.0);
+    assert_eq!(store.keys(""), [""; 0]);
+
+    assert_eq!(test.set_on_all_brokers("backup.enable", "false"), 0);
+    wait_until("the controller uses the store", || !store.keys("").is_empty());
+    assert_eq!(test.set_on_all_brokers("backup.enable", "true"), 0);
+    assert_eq!(verify(&test, &take_point(&test)), [""; 0]);
+}
