@@ -69,6 +69,10 @@ fn a_deleted_topic_is_restored_beside_a_new_one_of_its_name() {
             ("tidelog topic restore t --as old --yes", 0, "restored topic old"),
             ("echo [$(tidelog consume old)] [$(tidelog consume t)]", 0, "[3 4 5 6] [new]"),
             ("tidelog consume old -o json | head -1", 0, r#""offset":2,"#),
+            ("tidelog topic describe old", 0, "restored records are spared from retention.ms"),
+            ("tidelog status", 0, "retention.ms spares the restored records of old until"),
+            ("tidelog topic alter old --unset retention.ms --yes", 0, "no longer spared"),
+            ("tidelog topic describe old | grep -c spared", 1, "0"),
         ],
     );
 }

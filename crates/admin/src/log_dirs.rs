@@ -99,15 +99,29 @@ impl LogDirs {
         self.replica_bytes(partition.leader_id.0, &key).or_else(|| self.partition_bytes(&key))
     }
 
-    /// Returns what the leader reports of a tiered partition, or else what another replica does.
+    /// Returns what the leader reports of a tiered partition, or else what another replica does,
+    /// with the highest local start of all replicas.
     pub fn remote_log(
         &self,
         topic: &str,
         partition: &MetadataResponsePartition,
     ) -> Option<RemoteLogReport> {
         let key = (topic.to_owned(), partition.partition_index);
-        let mut ids = [&partition.leader_id].into_iter().chain(&partition.replica_nodes);
-        ids.find_map(|id| self.brokers.get(&id.0)?.remote_logs.get(&key).copied())
+        let ids = [&partition.leader_id].into_iter().chain(&partition.replica_nodes);
+        let reports = ids.filter_map(|id| self.replica_remote_log(id.0, &key));
+        reports.reduce(|first, next| RemoteLogReport {
+            local_start: first.local_start.max(next.local_start),
+            ..first
+        })
+    }
+
+    /// Returns what one broker reports of a tiered partition.
+    pub fn replica_remote_log(
+        &self,
+        broker: i32,
+        partition: &Partition,
+    ) -> Option<RemoteLogReport> {
+        self.brokers.get(&broker)?.remote_logs.get(partition).copied()
     }
 
     /// Returns a topic's size in the remote store, if that of every partition is known.

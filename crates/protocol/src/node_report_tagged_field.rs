@@ -51,6 +51,9 @@ pub struct NodeReport {
     pub is_store_on_data_disk: bool,
     /// `None` while backups are off.
     pub backups: Option<BackupStatus>,
+    /// The topics whose restored records are spared from `retention.ms`, each with the time until
+    /// which they are, in milliseconds since 1970.
+    pub spared_topics: Vec<(String, i64)>,
 }
 
 /// The state of a cluster's backups.
@@ -228,6 +231,10 @@ impl NodeReport {
                 put_list(out, backups.age.as_slice(), put_seconds);
                 put_seconds(out, &backups.retention);
             });
+            put_list(&mut out, &self.spared_topics, |out, (topic, until_ms)| {
+                out.put_string(true, Some(topic));
+                out.put_int64(*until_ms);
+            });
         }
         BTreeMap::from([(TAG, out.into())])
     }
@@ -342,6 +349,7 @@ fn report(reader: &mut Reader<'_>) -> Result<NodeReport> {
         has_authorizer: reader.int8().ok().map(|flag| flag != 0),
         is_store_on_data_disk: reader.int8().is_ok_and(|flag| flag != 0),
         backups: reader.list(backup_status).unwrap_or_default().pop(),
+        spared_topics: reader.list(|it| Ok((it.owned_text()?, it.int64()?))).unwrap_or_default(),
     })
 }
 
@@ -407,6 +415,7 @@ mod tests {
                 age: Some(Duration::from_secs(4)),
                 retention: Duration::from_secs(9),
             }),
+            spared_topics: vec![("s".to_owned(), 1 << 41)],
             has_metadata_leader: true,
             voters: vec![BrokerId(1), BrokerId(3)],
             problems: NodeProblemKind::ALL.iter().map(|(kind, _)| kind.with_detail("é")).collect(),
@@ -433,12 +442,14 @@ mod tests {
         };
         let field = report.to_tagged_fields()[&TAG].clone();
         let decode = |field: Bytes| NodeReport::from_tagged_fields(&[(TAG, field)].into());
+        let before_0_3 = NodeReport { spared_topics: Vec::new(), ..report.clone() };
         let without_tiering =
-            NodeReport { is_store_on_data_disk: false, backups: None, ..report.clone() };
+            NodeReport { is_store_on_data_disk: false, backups: None, ..before_0_3.clone() };
         let of_release_3 = NodeReport { has_authorizer: None, ..without_tiering.clone() };
-        assert_eq!(decode(field.slice(..field.len() - 5)), Some(without_tiering));
-        assert_eq!(decode(field.slice(..field.len() - 6)), Some(of_release_3));
-        for length in 0..field.len() - 6 {
+        assert_eq!(decode(field.slice(..field.len() - 11)), Some(before_0_3));
+        assert_eq!(decode(field.slice(..field.len() - 16)), Some(without_tiering));
+        assert_eq!(decode(field.slice(..field.len() - 17)), Some(of_release_3));
+        for length in 0..field.len() - 17 {
             assert_eq!(decode(field.slice(..length)), None, "{length}");
         }
         assert_eq!(decode([&field[..], b"of a later release"].concat().into()), Some(report));

@@ -133,6 +133,11 @@ impl Leader {
         others.map(|(_, follower)| follower.log_start).fold(log_start, Offset::min)
     }
 
+    /// Returns the highest log start offset that a follower has reported, in sync or not.
+    pub(crate) fn highest_follower_start(&self) -> Offset {
+        self.followers.iter().map(|(_, follower)| follower.log_start).max().unwrap_or_default()
+    }
+
     /// Records that a follower's log matches the leader's up to `fetch_offset`.
     pub(crate) fn on_match(&mut self, follower: BrokerId, fetch_offset: Offset) {
         let progress =

@@ -250,7 +250,7 @@ impl ProducerState {
         self.producers.retain(|_, producer| {
             let before = *producer;
             producer.truncate_from_end(Offset::ZERO);
-            let kept = before.batches().iter().filter(|batch| batch.base_offset >= offset);
+            let kept = before.batches().iter().filter(|batch| batch.last_offset() >= offset);
             kept.for_each(|batch| producer.push(*batch));
             producer.last_marker.take_if(|marker| marker.offset < offset);
             producer.last_offset().is_some() || producer.is_pinned

@@ -20,6 +20,28 @@ pub struct PointName {
     pub is_complete: bool,
 }
 
+/// The records of a partition that retention by age spares after a restore.
+///
+/// A log loses records only at its start. So they go as soon as a later record expires, or the
+/// later records would fill the disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SparedRecords {
+    /// When the restore ended, in milliseconds since 1970.
+    pub restored_ms: i64,
+    /// The offset after the restored records, or `None` if the replica doesn't know it.
+    pub end_offset: Option<Offset>,
+}
+
+impl SparedRecords {
+    /// Returns whether the records below `expired_below` must stay although they have expired.
+    /// Whatever its timestamp, no later record expires before `retention_ms` has passed.
+    #[must_use]
+    pub fn must_stay(self, expired_below: Offset, retention_ms: i64, now_ms: i64) -> bool {
+        self.end_offset.is_none_or(|end| expired_below <= end)
+            || now_ms.saturating_sub(self.restored_ms) <= retention_ms
+    }
+}
+
 /// The restore points that the next one builds on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct BackupChain {
@@ -210,6 +232,36 @@ impl fmt::Display for PointName {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn restored_records_stay_until_a_later_record_expires_a_whole_retention_after_the_restore() {
+        for (end_offset, expired_below, now_ms, expected) in [
+            (Some(10), 10, 9000, true),
+            (Some(10), 11, 9000, false),
+            (Some(10), 11, 1101, false),
+            (Some(10), 11, 1100, true), // a later record with an old timestamp
+            (None, 11, 9000, true),
+        ] {
+            let spared = SparedRecords { restored_ms: 1000, end_offset: end_offset.map(Offset) };
+            let must_stay = spared.must_stay(Offset(expired_below), 100, now_ms);
+            assert_eq!(must_stay, expected, "{spared:?} {expired_below} {now_ms}");
+        }
+    }
+
+    #[test]
+    fn a_restored_topic_begins_at_the_next_multiple_of_the_step() {
+        const STEP: i32 = LeaderEpoch::RESTORE_STEP;
+        for (epoch, last, next) in [
+            (1, None, Some(STEP)),
+            (STEP, Some(STEP), Some(STEP)),
+            (STEP + 1, Some(STEP), Some(2 * STEP)),
+            (214 * STEP + 1, Some(214 * STEP), None),
+        ] {
+            let found = [LeaderEpoch(epoch).last_restore(), LeaderEpoch(epoch).next_restore()];
+            assert_eq!(found, [last, next].map(|it| it.map(LeaderEpoch)), "{epoch}");
+        }
+        assert_eq!(LeaderEpoch::NONE.last_restore(), None);
+    }
 
     #[test]
     fn only_the_names_that_a_cluster_writes_are_parsed() {

@@ -36,6 +36,24 @@ impl LeaderEpoch {
     /// for every later leader (ADR 36).
     pub const UNCLEAN_GAP: i32 = 10_000;
 
+    /// A restored topic's own epochs begin at a multiple of this number. That marks the end of the
+    /// restored batches in the log, for every later leader (ADR 45).
+    pub const RESTORE_STEP: i32 = 10_000_000;
+
+    /// Returns the epoch at which the last restore up to this epoch began, if there was one.
+    #[must_use]
+    pub fn last_restore(self) -> Option<LeaderEpoch> {
+        let first = self.0 - self.0 % LeaderEpoch::RESTORE_STEP;
+        (first > 0).then_some(LeaderEpoch(first))
+    }
+
+    /// Returns the lowest epoch from this one on at which a restored topic can begin.
+    #[must_use]
+    pub fn next_restore(self) -> Option<LeaderEpoch> {
+        let first = LeaderEpoch(self.0.checked_add(LeaderEpoch::RESTORE_STEP - 1)?);
+        first.last_restore()
+    }
+
     /// Returns whether an unclean election may lie between `earlier` and this epoch.
     #[must_use]
     pub fn is_unclean_since(self, earlier: LeaderEpoch) -> bool {

@@ -160,9 +160,13 @@ pub struct LogSettings {
     pub retention_ms: i64,
     /// The bytes to retain; a negative number means no limit. `retention.bytes`
     pub retention_bytes: i64,
+    /// When the log's restore ended, while retention by age spares the restored records.
+    pub restored_ms: Option<i64>,
     /// Whether the log has a remote tier. Retention then deletes nothing, and only reports to
     /// [`LogObserver::on_deletable`](crate::LogObserver::on_deletable). `remote.storage.enable`
     pub is_tiered: bool,
+    /// Whether its records go to that tier, so that retention only decides where they are read.
+    pub is_uploaded: bool,
     /// The compaction settings, or `None` if the log is not compacted. `cleanup.policy`
     pub compaction: Option<CompactionConfig>,
     /// The delay between removing a segment from the log and deleting its files.
@@ -191,7 +195,9 @@ impl Default for LogSettings {
             index_interval_bytes: 4096,
             retention_ms: -1,
             retention_bytes: -1,
+            restored_ms: None,
             is_tiered: false,
+            is_uploaded: false,
             compaction: None,
             file_delete_delay: Duration::ZERO,
         }

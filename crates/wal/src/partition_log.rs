@@ -168,6 +168,11 @@ pub trait LogObserver: Send + Sync {
     fn on_deletable(&self, below: Offset, settings: &LogSettings) {
         let _ = (below, settings);
     }
+    /// Returns the offset after the records that [`LogSettings::restored_ms`] spares, if it is
+    /// known.
+    fn restored_end_offset(&self) -> Option<Offset> {
+        None
+    }
     /// Returns whether retention must not raise the log start offset to `to` now. The observer then
     /// does that later.
     fn defers_log_start(&self, to: Offset) -> bool {

@@ -26,6 +26,7 @@ pub fn node(id: i32) -> NodeFacts {
         has_authorizer: None,
         is_store_on_data_disk: false,
         backups: None,
+        spared_topics: Vec::new(),
         has_metadata_leader: true,
         voters: (1..=3).map(BrokerId).collect(),
         problems: Vec::new(),

@@ -6,7 +6,7 @@
 pub mod collect;
 #[cfg(any(test, feature = "test-fixtures"))]
 pub mod examples;
-mod node_probe;
+pub(crate) mod node_probe;
 pub mod topic_configs;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,6 +1,7 @@
 //! Connects to one broker as a client would, and finds out who responds there.
 
 use std::{
+    collections::BTreeMap,
     io,
     time::{Duration, Instant},
 };
@@ -74,6 +75,16 @@ pub(super) async fn probe_controllers(cluster: &Cluster) -> Result<Vec<(i32, Nod
         (entry.broker_id.0, node)
     });
     Ok(controllers.collect())
+}
+
+/// Returns the topics whose restored records are spared from `retention.ms`, and until when. Only
+/// Tidelog reports them, and only to a user who may describe the cluster.
+pub(crate) async fn spared_topics(cluster: &Cluster) -> BTreeMap<String, i64> {
+    if cluster.version::<DescribeClusterRequest>(0..=0).is_none() {
+        return BTreeMap::new();
+    }
+    let report = request_report(&cluster.bootstrap).await.ok().flatten();
+    report.into_iter().flat_map(|(report, _)| report.spared_topics).collect()
 }
 
 async fn probe_once(

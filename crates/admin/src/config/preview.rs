@@ -13,7 +13,9 @@ const RETENTION_TIME: [&str; 4] =
 const RETENTION_BYTES: [&str; 2] = ["retention.bytes", "log.retention.bytes"];
 const CLEANUP_POLICY: [&str; 2] = ["cleanup.policy", "log.cleanup.policy"];
 const UNCLEAN_ELECTION: &str = "unclean.leader.election.enable";
-const IS_TIERED: &str = "remote.storage.enable";
+pub(crate) const IS_TIERED: &str = "remote.storage.enable";
+const NOT_ON_ALL_DISKS: &str =
+    "the records that are only in the remote store, for any one replica, will be deleted";
 const UNLIMITED: i64 = i64::MAX;
 
 /// A preview for several topics or nodes. Those with the same row or warning share it.
@@ -97,7 +99,7 @@ fn warnings(before: &Values<'_>, after: &Values<'_>) -> Vec<String> {
         warnings.push("an unclean election can lose acknowledged records".to_owned());
     }
     if is_new(&|values| !has_word(values, IS_TIERED, "true")) {
-        warnings.push("the records that are only in the remote store will be deleted".to_owned());
+        warnings.push(NOT_ON_ALL_DISKS.to_owned());
     }
     // Only `delete` applies retention. An unreported policy may be that one.
     if has_policy(after, "delete") || !has_policy(after, "compact") {

@@ -9,11 +9,15 @@ use kafka_protocol::messages::{
 use serde_json::Value;
 use tidelog_client::{Cluster, request_builders::topic_name};
 
-use super::create_delete::{rejection, request_failure};
+use super::{
+    create_delete::{rejection, request_failure},
+    describe::LogFacts,
+};
 use crate::{
+    cluster_facts::node_probe::spared_topics,
     command_error::{Exit, Failure},
     config::{
-        preview::Preview,
+        preview::{IS_TIERED, Preview},
         requests::{self, Mode, Resource},
         settings::{Change, Level, MIN_INSYNC, Origin, Settings, check_distinct},
     },
@@ -25,6 +29,9 @@ use crate::{
 const CREATE_PARTITIONS_VERSION: i16 = 1;
 const KEYS_MOVE: &str = "keys will map to other partitions, so consumers may read the records of a \
                          key out of order. Partitions can't be removed later";
+const RETENTION_MS: &str = "retention.ms";
+const NO_LONGER_SPARED: &str = "the restored records are no longer spared: those older than \
+                                retention.ms will be deleted";
 
 /// The changes of settings and partition counts. Replicas have a plan of their own.
 pub struct Plan {
@@ -66,7 +73,7 @@ pub(crate) async fn one(
 }
 
 pub async fn plan(
-    cluster: &Cluster,
+    cluster: &mut Cluster,
     counts: TargetCounts,
     names: &[String],
     changes: &[Change],
@@ -79,6 +86,17 @@ pub async fn plan(
     let preview = Preview::new("topic");
     let mut plan = Plan { settings: Vec::new(), partitions: Vec::new(), topics: 0, preview };
     let unknown = Settings::new();
+    let is_named = |key| changes.iter().any(|change| change.key == key);
+    let spared =
+        if is_named(RETENTION_MS) { spared_topics(cluster).await } else { BTreeMap::new() };
+    let turns_tiering_off = changes.iter().any(|change| {
+        change.key == IS_TIERED
+            && change.value.as_ref().is_none_or(|it| !it.trim().eq_ignore_ascii_case("true"))
+    });
+    let logs = match turns_tiering_off {
+        true => Some(LogFacts::fetch(cluster, names).await?),
+        false => None,
+    };
     let topics = cluster.metadata.topics.iter();
     let topics: BTreeMap<&str, _> =
         topics.filter_map(|topic| Some((topic.name.as_ref()?.as_str(), topic))).collect();
@@ -87,7 +105,10 @@ pub async fn plan(
         // The coordinators' topics need replicas too, but they depend on their other properties.
         let is_exempt = counts.is_for_all && topic.is_internal;
         let changes = if is_exempt { &[] } else { changes };
-        let has_settings = plan.add_settings(name, settings, changes)?;
+        let has_settings = plan.add_settings(name, settings, changes, spared.contains_key(name))?;
+        if let Some(warning) = logs.as_ref().and_then(|it| tiering_off_warning(name, topic, it)) {
+            plan.preview.warn(name, warning);
+        }
         let has_partitions = !is_exempt && plan.add_partitions(name, topic, counts)?;
         plan.topics += u64::from(has_settings || has_partitions);
         if let Some(warning) = min_insync_warning(topic, settings, changes, counts.replicas) {
@@ -98,19 +119,25 @@ pub async fn plan(
 }
 
 impl Plan {
-    /// Adds the changes that the topic doesn't have yet. Returns whether there are any.
+    /// Adds the changes that the topic doesn't have yet. Returns whether there are any. While a
+    /// topic's restored records are spared, even its present `retention.ms` is a change.
     fn add_settings(
         &mut self,
         name: &str,
         settings: &Settings,
         changes: &[Change],
+        is_spared: bool,
     ) -> Result<bool, Failure> {
         let mut needed = Vec::new();
         for change in changes {
             let keys = settings.keys().map(String::as_str);
             let unknown = || name_suggestions::unknown("topic setting", &change.key, keys);
             let stored = settings.get(&change.key).ok_or_else(unknown)?.stored_at(Origin::Topic);
-            if stored.and_then(|level| level.value.as_ref()) != change.value.as_ref() {
+            let ends_sparing = is_spared && change.key == RETENTION_MS;
+            if ends_sparing && change.value.as_deref() != Some("-1") {
+                self.preview.warn(name, NO_LONGER_SPARED.to_owned());
+            }
+            if ends_sparing || stored.and_then(|it| it.value.as_ref()) != change.value.as_ref() {
                 needed.push(change.clone());
             }
         }
@@ -195,6 +222,34 @@ async fn create_partitions(
     }
 }
 
+/// Counts the records that a tiered topic loses without the store: those below the highest local
+/// start of any replica. A replica that is out of sync or doesn't report may start at the remote
+/// end.
+fn tiering_off_warning(
+    name: &str,
+    topic: &MetadataResponseTopic,
+    logs: &LogFacts,
+) -> Option<String> {
+    let (mut least, mut most) = (0, 0);
+    for partition in &topic.partitions {
+        let key = (name.to_owned(), partition.partition_index);
+        let log = logs.dirs.remote_log(name, partition)?;
+        let is_known = partition.replica_nodes.iter().all(|id| {
+            partition.isr_nodes.contains(id) && logs.dirs.replica_remote_log(id.0, &key).is_some()
+        });
+        let highest = if is_known { log.local_start } else { log.local_start.max(log.remote_end) };
+        let start = logs.starts.get(&key);
+        least += start.map_or(0, |start| (log.local_start.0 - start).max(0));
+        most += (highest.0 - start.unwrap_or(&0)).max(0);
+    }
+    let records = count(most, "record");
+    Some(match (least, most) {
+        (_, 0) => "every replica has all records on its disk now".to_owned(),
+        _ if least == most => format!("{records} will be deleted"),
+        _ => format!("up to {records} will be deleted; not all replicas are in sync and respond"),
+    })
+}
+
 /// Warns if the command leaves a topic with no more replicas than `min.insync.replicas`.
 fn min_insync_warning(
     topic: &MetadataResponseTopic,
@@ -234,9 +289,37 @@ fn min_insync_warning(
 #[cfg(test)]
 mod tests {
     use kafka_protocol::messages::{BrokerId, metadata_response::MetadataResponsePartition};
+    use tidelog_protocol::remote_log_tagged_field::RemoteLogReport;
+    use tidelog_types::Offset;
 
     use super::*;
     use crate::config::settings::setting;
+
+    #[test]
+    fn turning_tiering_off_deletes_the_records_that_any_replica_may_lack() {
+        let key = ("t".to_owned(), 0);
+        for (local_starts, isr, expected) in [
+            (&[10, 10][..], &[1, 2][..], "every replica has all records"),
+            (&[10, 70], &[1, 2], "60 records will"),
+            (&[30, 10], &[1, 2], "20 records will"),
+            (&[10, 10], &[1], "up to 80 records will"),
+            (&[10], &[1, 2], "up to 80 records will"),
+        ] {
+            let mut logs = LogFacts::default();
+            logs.starts.insert(key.clone(), 10);
+            for (id, &start) in (1..).zip(local_starts) {
+                let (remote_end, local_start) = (Offset(90), Offset(start));
+                let report = RemoteLogReport { remote_bytes: 1, remote_end, local_start };
+                logs.dirs.brokers.entry(id).or_default().remote_logs.insert(key.clone(), report);
+            }
+            let partition = MetadataResponsePartition::default()
+                .with_replica_nodes([1, 2].map(BrokerId).to_vec())
+                .with_isr_nodes(isr.iter().copied().map(BrokerId).collect());
+            let topic = MetadataResponseTopic::default().with_partitions(vec![partition]);
+            let warning = tiering_off_warning("t", &topic, &logs).unwrap();
+            assert!(warning.starts_with(expected), "{local_starts:?} {isr:?}: {warning}");
+        }
+    }
 
     #[test]
     fn too_few_replicas_for_the_minimum_have_a_warning() {

@@ -10,6 +10,7 @@ use tidelog_client::{Cluster, request_builders::DESCRIBE_CONFIGS_VERSION};
 use tidelog_protocol::remote_log_tagged_field::RemoteLogReport;
 
 use crate::{
+    cluster_facts::node_probe::spared_topics,
     command_error::Failure,
     config::{requests::describe_topics, settings::Origin},
     log_dirs::{self, LogDirs},
@@ -23,6 +24,8 @@ pub struct TopicDescription<'a> {
     pub partitions: Vec<&'a MetadataResponsePartition>,
     pub logs: &'a LogFacts,
     pub configs: BTreeMap<String, String>,
+    /// Until when restored records are spared from `retention.ms`, if they are.
+    pub spared_until_ms: Option<i64>,
 }
 
 /// Describes one topic as JSON.
@@ -32,10 +35,12 @@ pub(crate) async fn one(cluster: &mut Cluster, name: &str) -> Result<Value, Fail
 }
 
 /// The offsets and sizes of the partitions of some topics.
+#[derive(Default)]
 pub struct LogFacts {
     pub starts: Offsets,
     pub ends: Offsets,
     pub dirs: LogDirs,
+    spared: BTreeMap<String, i64>,
 }
 
 impl LogFacts {
@@ -45,7 +50,8 @@ impl LogFacts {
             cluster.find_topics(topics).await?;
         }
         let (_, starts, ends) = available_ranges(cluster, topics).await;
-        Ok(LogFacts { starts, ends, dirs: log_dirs::describe(cluster, Some(topics)).await })
+        let spared = spared_topics(cluster).await;
+        Ok(LogFacts { starts, ends, dirs: log_dirs::describe(cluster, Some(topics)).await, spared })
     }
 
     pub async fn describe<'a>(
@@ -57,7 +63,8 @@ impl LogFacts {
             Vec::from_iter(cluster.topic(name).into_iter().flat_map(|it| &it.partitions));
         partitions.sort_by_key(|partition| partition.partition_index);
         let configs = configs(cluster, name).await?;
-        Ok(TopicDescription { name, partitions, logs: self, configs })
+        let spared_until_ms = self.spared.get(name).copied();
+        Ok(TopicDescription { name, partitions, logs: self, configs, spared_until_ms })
     }
 }
 
@@ -126,6 +133,7 @@ impl TopicDescription<'_> {
             "bytes": self.total_bytes(),
             "remote_bytes": self.total_remote_bytes(),
             "config": self.configs,
+            "spared_until_ms": self.spared_until_ms,
             "partitions": partitions,
         })
     }

@@ -79,6 +79,7 @@ impl Broker {
             has_authorizer: Some(self.has_authorizer()),
             is_store_on_data_disk: self.is_store_on_data_disk(),
             backups: self.backup_status(),
+            spared_topics: self.spared_topics(&is_visible),
             wall_ms: self.clock.wall_ms(),
         }
     }

@@ -63,6 +63,17 @@ impl Broker {
         Some(BackupStatus { age: has_point.then_some(age), retention })
     }
 
+    /// Returns the visible topics whose restored records are spared from their `retention.ms`.
+    pub(super) fn spared_topics(&self, is_visible: &dyn Fn(&str) -> bool) -> Vec<(String, i64)> {
+        let (image, topics) = (self.image.load(), self.replicas.topics());
+        let spared = image.backup().topics().filter_map(|(id, state)| {
+            let topic = topics.with_id(id).filter(|topic| is_visible(&topic.name))?;
+            let expires = topic.settings.has_delete_policy() && topic.settings.retention_ms >= 0;
+            Some((topic.name.to_string(), state.retained_until_ms.filter(|_| expires)?))
+        });
+        spared.collect()
+    }
+
     /// Updates the metrics of backups that follow from the metadata.
     pub(super) fn export_backup_age(&self) {
         let (interval, age) =

@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use tidelog_metadata::{
     MetadataRecord, TopicToRestore, decode_records,
     image::{
-        backup::{Restore, RestorePhase},
+        backup::{Restore, RestorePhase, RestoredTopic},
         mirrors::MirroredTopic,
     },
     is_internal_topic,
@@ -37,9 +37,7 @@ use crate::{
     tiering::check_claim,
 };
 
-/// How long restored records are spared from retention by time.
-const RETAINED_FOR_MS: i64 = 24 * 60 * 60 * 1000;
-/// The interval of the check whether that time has passed.
+/// The interval of the check whether restored records are still spared from retention.
 const RETENTION_CHECK_INTERVAL: Duration = Duration::from_mins(1);
 /// The number of records or partitions at which a plan is full.
 const PLAN_ITEMS_MAX: usize = 1000;
@@ -265,7 +263,7 @@ impl Backups {
             }
             to_copy.extend(logs);
         }
-        let until_ms = Some(self.parts.clock.wall_ms() + RETAINED_FOR_MS);
+        let until_ms = Some(self.parts.clock.wall_ms() + RestoredTopic::RETAINED_FOR_MS);
         for ids in into_plans(finished, |_| 1, |_, _| false) {
             self.commit(move |controller| controller.retain_restored(&ids, until_ms)).await?;
         }

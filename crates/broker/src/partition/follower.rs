@@ -253,7 +253,12 @@ impl Partition {
         leader_epoch: LeaderEpoch,
         at: Offset,
     ) -> Result<(), ApplyError> {
-        let before = state.replica.log_end_offset();
+        let (before, position) =
+            (state.replica.log_end_offset(), state.replica.fetch_position(self.id()));
+        assert!(
+            position.is_some(),
+            "a replica that is no follower would discard its log in leader epoch {leader_epoch}"
+        );
         state.replica.prepare_truncation(at);
         self.log.reset(leader_epoch, at)?;
         state.replica.on_reset(at, self.log.durable_end_offset());

@@ -143,6 +143,7 @@ impl Partition {
         let mut state = self.shared.lock();
         let wakes = state.replica.on_durable_offsets(follower, broker_epoch, offsets, now);
         let high_watermark = state.replica.high_watermark();
+        state.raise_start_to_followers(&self.log);
         state.schedule_isr_check();
         drop(state);
         wake_all(wakes.map_err(|error| error.error_code())?);

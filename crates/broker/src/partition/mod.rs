@@ -134,6 +134,8 @@ struct LockedReplica {
     throttled_above: Duration,
     /// Set while the topic is tiered.
     tier: Option<Box<remote_log::Tier>>,
+    /// Whether the topic's tiering was turned off.
+    was_tiered: bool,
     /// Set while a backup or a restore needs something of this leader.
     backup: Option<Box<backup_cut::BackupState>>,
 }

@@ -65,19 +65,24 @@ pub(crate) struct TierStatus {
     pub deletable_below: Offset,
     /// The start that DeleteRecords requests wait for.
     pub requested_start: Offset,
+    /// The offset after the restored records, if the topic was restored.
+    pub restored_end: Option<Offset>,
     /// Whether [`Partition::apply_manifest`] has work to do.
     pub needs_manifest: bool,
 }
 
 impl Partition {
-    /// Applies the topic's settings and the partition's remote log from the metadata.
+    /// Applies the topic's settings, whether its tiering was turned off, and the partition's remote
+    /// log from the metadata.
     pub(super) fn set_tiering(
         &self,
         link: &Arc<TieringLink>,
         settings: &LogSettings,
+        was_tiered: bool,
         log: Option<RemoteLog>,
     ) {
         let mut state = self.shared.lock();
+        state.was_tiered = was_tiered;
         match &mut state.tier {
             None if !settings.is_tiered => return,
             tier if !settings.is_tiered => *tier = None,
@@ -85,6 +90,7 @@ impl Partition {
             Some(tier) if tier.settings == *settings => {}
             Some(tier) => (tier.settings, tier.deletable_below) = (*settings, Offset::ZERO),
         }
+        state.raise_start_to_followers(&self.log);
         drop(state);
         self.set_remote_log(log);
     }
@@ -205,6 +211,7 @@ impl Partition {
             log_end: replica.log_end_offset(),
             deletable_below: tier.deletable_below,
             requested_start: tier.requested_start,
+            restored_end: replica.restored_end_offset(),
             needs_manifest: tier.must_restart()
                 || state.lacks_remote_state(&self.log)
                 || state.deletable_end(&self.log) > local_start,
@@ -227,11 +234,18 @@ impl Partition {
         }
         let _apply = self.shared.lock_apply();
         let mut state = self.shared.lock();
-        if state.lacks_remote_state(&self.log) && state.continues(&self.log, log.end()) {
+        let local = self.log.log_start_offset()..=state.replica.log_end_offset();
+        if state.lacks_remote_state(&self.log) && local.contains(&log.end()) {
             state.merge_remote_state(&self.log, log.end(), snapshot);
         }
         let end = state.deletable_end(&self.log).min(log.end());
         if end > self.log.log_start_offset() {
+            let (committed, high_watermark) = (state.remote_log(), state.replica.high_watermark());
+            assert!(
+                committed.is_some_and(|it| end <= it.end()) && end <= high_watermark,
+                "local retention would delete up to offset {end}, with the high watermark \
+                 {high_watermark} and the remote log {committed:?}"
+            );
             self.log.advance_log_start(end, Box::new(|| {}));
         }
         Ok(())
@@ -271,6 +285,10 @@ impl Partition {
         tier.awaits_restart = false;
         if conflicts && (leadership.is_some() || log_end < end) {
             let leader_epoch = leadership.as_ref().map_or(own_epoch, |(_, it)| it.leader_epoch);
+            assert!(
+                log_end < end || diverging.is_some(),
+                "a log that agrees with the remote log would lose offsets {end} to {log_end}"
+            );
             state.replica.prepare_truncation(end);
             self.log.reset(leader_epoch, end)?;
             state.replica.on_reset(end, self.log.durable_end_offset());
@@ -323,21 +341,21 @@ impl LockedReplica {
         self.remote_log().is_some_and(|it| self.replica.conflicts_with(&it, log.log_start_offset()))
     }
 
-    /// Returns whether the log was opened or restarted without a snapshot of the remote records.
-    fn lacks_remote_state(&self, log: &Log) -> bool {
-        let Some((tier, remote)) = self.tier.as_ref().zip(self.remote_log()) else { return false };
-        remote.records.is_some()
-            && remote.start < log.log_start_offset()
-            && self.continues(log, remote.end())
-            && self.replica.leader_epochs().epoch_of(remote.start).is_none()
-            && tier.merged_at != Some(log.truncation_count())
-            && !self.conflicts_with_remote(log)
+    /// Deletes the leader's records that a follower lacks, once tiering is off. Otherwise they
+    /// would vanish at some later change of leader.
+    pub(super) fn raise_start_to_followers(&mut self, log: &Log) {
+        let start = self.was_tiered.then(|| self.replica.highest_follower_start()).flatten();
+        let Some(start) = start.filter(|start| *start > log.log_start_offset()) else { return };
+        assert!(self.tier.is_none(), "a tiered log would start at a follower's offset {start}");
+        if !self.defers_log_start(start) {
+            log.advance_log_start(start, Box::new(|| {}));
+        }
     }
 
-    /// Returns whether the local log has all records from `end` on, so that a snapshot at that
-    /// offset completes its state.
-    fn continues(&self, log: &Log, end: Offset) -> bool {
-        (log.log_start_offset()..=self.replica.log_end_offset()).contains(&end)
+    fn lacks_remote_state(&self, log: &Log) -> bool {
+        let Some((tier, remote)) = self.tier.as_ref().zip(self.remote_log()) else { return false };
+        self.replica.lacks_remote_state(&remote, log.log_start_offset())
+            && tier.merged_at != Some(log.truncation_count())
     }
 
     fn merge_remote_state(&mut self, log: &Log, end: Offset, snapshot: PartitionSnapshot) {
@@ -354,11 +372,8 @@ impl LockedReplica {
         let Some((tier, remote)) = self.tier.as_ref().zip(self.remote_log()) else {
             return Offset::ZERO;
         };
-        // A shorter log may delete too, or a follower on a full disk could never catch up.
-        if self.replica.diverges_from(&remote, log.log_start_offset()) {
-            return Offset::ZERO;
-        }
-        let end = tier.deletable_below.min(remote.end()).min(self.replica.high_watermark());
+        let end = self.replica.uploaded_end(&remote, log.log_start_offset());
+        let end = end.min(tier.deletable_below);
         self.pinned_log().map_or(end, |pinned| end.min(pinned.start))
     }
 }

@@ -73,7 +73,7 @@ pub enum Role {
 }
 
 /// Extracts the topic settings that the log itself applies.
-fn log_settings(settings: &TopicSettings) -> LogSettings {
+fn log_settings(settings: &TopicSettings, restored_ms: Option<i64>) -> LogSettings {
     let milliseconds = |ms: i64| Duration::from_millis(u64::try_from(ms).unwrap_or(0));
     let compaction = settings.is_compacted().then_some(CompactionConfig {
         min_dirty_ratio: settings.min_cleanable_dirty_ratio,
@@ -83,9 +83,10 @@ fn log_settings(settings: &TopicSettings) -> LogSettings {
     });
     // The active segment can't be compacted, so it must roll within the maximum compaction lag.
     let segment_ms_max = compaction.map_or(i64::MAX, |compaction| compaction.max_lag_ms);
+    // Without uploads, the local log has the only copy of the newer records.
+    let is_uploaded = settings.remote_storage_enable && !settings.remote_log_copy_disable;
     let (retention_ms, retention_bytes) = match settings.has_delete_policy() {
-        // Without uploads, the local log has the only copy of the newer records.
-        true if settings.remote_storage_enable && !settings.remote_log_copy_disable => {
+        true if is_uploaded => {
             (settings.effective_local_retention_ms(), settings.effective_local_retention_bytes())
         }
         true => (settings.retention_ms, settings.retention_bytes),
@@ -98,7 +99,9 @@ fn log_settings(settings: &TopicSettings) -> LogSettings {
         index_interval_bytes: u32::try_from(settings.index_interval_bytes).unwrap_or(0),
         retention_ms,
         retention_bytes,
+        restored_ms: restored_ms.filter(|_| !is_uploaded),
         is_tiered: settings.remote_storage_enable,
+        is_uploaded,
         compaction,
         file_delete_delay: milliseconds(settings.file_delete_delay_ms),
     }
@@ -214,6 +217,12 @@ impl ReplicaManager {
     /// [`ReplicaManager::apply`].
     pub(crate) fn apply_restores(&self, image: &BackupImage) {
         self.restores.store(Arc::new(image.clone()));
+    }
+
+    /// Returns when a topic's restore has ended, if retention still spares its records. Unlike the
+    /// published image, this is never behind the topics' settings.
+    pub(crate) fn restored_ms(&self, id: TopicId) -> Option<i64> {
+        self.restores.load().topic(id)?.restored_ms()
     }
 
     /// Sets the phases of mirrored partitions. Only the publisher may call this, before
@@ -392,7 +401,7 @@ impl ReplicaManager {
     ) -> BTreeMap<TopicIdPartition, RecoveredReplica> {
         let (mut replicas, mut to_open) = (BTreeMap::new(), Vec::new());
         for spec in specs {
-            let settings = log_settings(&spec.settings);
+            let settings = log_settings(&spec.settings, self.restored_ms(spec.id));
             let roles = (0..).zip(&spec.partitions).filter(|(_, role)| **role != Role::Unchanged);
             for (partition, role) in roles {
                 match recovered(TopicIdPartition { topic_id: spec.id, partition }) {
@@ -420,7 +429,8 @@ impl ReplicaManager {
         recovered: &mut BTreeMap<TopicIdPartition, RecoveredReplica>,
     ) -> Topic {
         let TopicSpec { id: topic_id, name, settings, partitions } = spec;
-        let log_settings = log_settings(&settings);
+        let log_settings = log_settings(&settings, self.restored_ms(topic_id));
+        let was_tiered = settings.remote_log_delete_on_disable && !settings.remote_storage_enable;
         let counters = before.map(|topic| Arc::clone(&topic.counters)).unwrap_or_default();
         let mut hosted = Vec::with_capacity(partitions.len());
         for (partition, role) in (0..).zip(partitions) {
@@ -429,6 +439,7 @@ impl ReplicaManager {
                 topic: &name,
                 id: TopicIdPartition { topic_id, partition },
                 settings: log_settings,
+                was_tiered,
                 counters: &counters,
                 before: before.unwrap_or(&HostedPartition::Elsewhere),
             };
@@ -545,7 +556,7 @@ impl ReplicaManager {
     fn apply_settings(&self, partition: &Partition, change: &RoleChange<'_>) {
         self.wal.update_settings(change.id, change.settings);
         let log = self.remote_logs.load().log(change.id);
-        partition.set_tiering(&self.tiering_link, &change.settings, log);
+        partition.set_tiering(&self.tiering_link, &change.settings, change.was_tiered, log);
         if let Some(mirror) = self.mirrors.load().phase(change.id) {
             partition.set_mirror(mirror);
         }
@@ -626,6 +637,7 @@ struct RoleChange<'a> {
     topic: &'a str,
     id: TopicIdPartition,
     settings: LogSettings,
+    was_tiered: bool,
     counters: &'a Arc<TopicCounters>,
     before: &'a HostedPartition,
 }

@@ -54,6 +54,11 @@ impl Partition {
         if state.awaited_epoch() != Some(epoch) {
             return Err(LoadError::Deposed);
         }
+        let offsets = self.log.log_start_offset()..state.replica.log_end_offset();
+        assert!(
+            offsets.is_empty() || offsets.end <= start,
+            "a restore would discard offsets {offsets:?} to restart the log at {start}"
+        );
         self.log.reset(epoch, start)?;
         state.replica.on_reset(start, self.log.durable_end_offset());
         Ok(())

@@ -375,7 +375,7 @@ fn a_follower_out_of_range_restarts_at_the_leaders_log_start() {
 fn a_tiered_follower_defers_to_the_leader_below_its_start_until_its_metadata_has_the_uploads() {
     let follower = TestBroker::new(TWO);
     let settings = LogSettings { is_tiered: true, ..LogSettings::default() };
-    follower.partition.set_tiering(&Arc::default(), &settings, None);
+    follower.partition.set_tiering(&Arc::default(), &settings, false, None);
     follower.follow(0);
     let (log_start_offset, log_end_offset) = (Offset(5), Offset(9));
     follower.apply(FetchOutcome::OutOfRange { log_start_offset, log_end_offset }, 0).unwrap();

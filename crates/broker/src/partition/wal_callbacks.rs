@@ -104,6 +104,10 @@ impl LogObserver for PartitionInner {
         self.lock().tier.iter_mut().for_each(|tier| tier.set_deletable_below(below, settings));
     }
 
+    fn restored_end_offset(&self) -> Option<Offset> {
+        self.lock().replica.restored_end_offset()
+    }
+
     fn defers_log_start(&self, to: Offset) -> bool {
         self.lock().defers_log_start(to)
     }

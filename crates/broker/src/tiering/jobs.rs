@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use tidelog_remote::Extent;
+use tidelog_remote::{Extent, retention::Retention};
 use tidelog_replica::PartitionSnapshot;
 use tidelog_types::{
-    LeaderEpoch,
+    LeaderEpoch, Offset,
+    backup::SparedRecords,
     remote_log::{RemoteLog, RemoteLogChange, RemoteRecords},
 };
 
@@ -13,7 +14,7 @@ use super::{Tiering, upload};
 use crate::{
     common::spawn_blocking::spawn_blocking,
     partition::{Partition, remote_log::TierStatus, replica_manager::Topic},
-    remote_store::RemoteError,
+    remote_store::{LogReader, RemoteError},
 };
 
 /// Work on one partition, with the store or the controller. A job may wait long for its turn, so
@@ -100,18 +101,44 @@ impl<'a> LedPartition<'a> {
     async fn apply_retention(&self) -> Result<(), JobError> {
         let (log, retention) = (self.status.log, self.tiering.retention(&self.topic.settings));
         let reader = self.partition.remote_reader().filter(|it| it.log == log);
-        let (reader, mut start) = (reader.ok_or(JobError::Outdated)?, log.start);
-        let mut extents = reader.extents_from(start).await?;
-        let local = self.partition.log().clone();
+        let (reader, local) = (reader.ok_or(JobError::Outdated)?, self.partition.log().clone());
         let pending_bytes = spawn_blocking(move || local.min_bytes_from(log.end())).await;
         let pending_bytes = pending_bytes.or(Err(JobError::Outdated))?;
-        while let Some(higher) = retention.new_start(&extents, pending_bytes) {
-            (start, extents) = (higher, reader.extents_from(higher).await?);
+        let (mut start, mut extents) = retained(&reader, retention, pending_bytes).await?;
+        if self.spares_restored(start, retention) {
+            let by_size = Retention { retention_ms: -1, ..retention };
+            (start, extents) = retained(&reader, by_size, pending_bytes).await?;
         }
         let records = log.records.and_then(|records| summarize(records, &extents));
         let next = RemoteLog { start, records };
         if next == log { Ok(()) } else { self.commit(next).await }
     }
+
+    /// Returns whether the remote records below `start` stay, because the topic was just restored.
+    fn spares_restored(&self, start: Offset, retention: Retention) -> bool {
+        let Some(restored_ms) = self.tiering.replicas.restored_ms(self.topic.id) else {
+            return false;
+        };
+        // Without uploads, the later records expire in the local log.
+        let is_local = self.topic.settings.remote_log_copy_disable;
+        let expired_below = if is_local { start.max(self.status.deletable_below) } else { start };
+        let spared = SparedRecords { restored_ms, end_offset: self.status.restored_end };
+        spared.must_stay(expired_below, retention.retention_ms, retention.now_ms)
+    }
+}
+
+/// Returns the start and the extents that a remote log has after this retention.
+async fn retained(
+    reader: &LogReader,
+    retention: Retention,
+    pending_bytes: u64,
+) -> Result<(Offset, Vec<Extent>), RemoteError> {
+    let mut start = reader.log.start;
+    let mut extents = reader.extents_from(start).await?;
+    while let Some(higher) = retention.new_start(&extents, pending_bytes) {
+        (start, extents) = (higher, reader.extents_from(higher).await?);
+    }
+    Ok((start, extents))
 }
 
 /// Returns `records` with the size and the first chunk of these extents, if there are any.

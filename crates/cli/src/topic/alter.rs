@@ -31,7 +31,7 @@ pub(super) async fn run(args: &AlterArgs) -> Result<(), Failure> {
     let topics = select_topics(&mut cluster, args).await?;
     let counts =
         TargetCounts { partitions: args.partitions, replicas: args.replicas, is_for_all: args.all };
-    let mut plan = plan(&cluster, counts, &topics, &changes).await?;
+    let mut plan = plan(&mut cluster, counts, &topics, &changes).await?;
     let mut partitions = cluster.metadata.topics.iter().flat_map(|topic| &topic.partitions);
     if let Some(factor) = args.replicas.map(usize::from)
         && partitions.any(|partition| partition.replica_nodes.len() > factor)

@@ -3,6 +3,7 @@
 use kafka_protocol::messages::metadata_response::MetadataResponsePartition;
 use tidelog_admin::{
     command_error::Failure,
+    offset_argument::local_time,
     text::{self, NONE, count, printable},
     topic::describe::{LogFacts, TopicDescription, leader},
 };
@@ -78,5 +79,11 @@ fn to_text(topic: &TopicDescription<'_>) -> String {
     for (key, value) in &topic.configs {
         text += &format!(", {key}={value}");
     }
-    printable(&text) + "\n" + &format_table(&columns, topic.partitions.iter().map(row))
+    let spared = topic.spared_until_ms.map(local_time).map(|until| {
+        format!("restored records are spared from retention.ms until {until} at the latest\n")
+    });
+    printable(&text)
+        + "\n"
+        + &spared.unwrap_or_default()
+        + &format_table(&columns, topic.partitions.iter().map(row))
 }

@@ -23,6 +23,7 @@ const LIST_BYTES_MAX: usize = 32_767;
 /// else bounds them.
 pub(super) const CONFIGURED_GROUPS_MAX: usize = 10_000;
 const GROUP_ID_BYTES_MAX: usize = 1024;
+const RETENTION_MS: &str = "retention.ms";
 
 /// The definition and static value of a broker setting, which the controller needs to validate
 /// changes.
@@ -79,6 +80,11 @@ impl Alteration {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
+    }
+
+    /// Returns whether the request is about this key. A full replacement repeats all keys.
+    fn names(&self, key: &str) -> bool {
+        matches!(self, Alteration::Incremental(changes) if changes.iter().any(|it| it.0 == key))
     }
 }
 
@@ -167,6 +173,11 @@ impl Controller {
                 let overrides = altered(set, &records);
                 records.splice(..0, self.admit_tiering(name, &overrides)?);
                 self.check_tiering_disabled(name, alteration, &overrides)?;
+                if alteration.names(RETENTION_MS)
+                    || overrides.get(RETENTION_MS) != set.get(RETENTION_MS)
+                {
+                    records.extend(self.resume_retention(name));
+                }
                 self.check_topic_consistency(&overrides).map(|()| records)
             }
             ConfigResource::Broker(_) => Ok(records),

@@ -85,6 +85,17 @@ impl RestorePhase {
     ];
 }
 
+impl RestoredTopic {
+    /// How long restored records are spared from retention by age, at most.
+    pub const RETAINED_FOR_MS: i64 = 24 * 60 * 60 * 1000;
+
+    /// Returns the time at which the topic's restore has ended.
+    #[must_use]
+    pub fn restored_ms(&self) -> Option<i64> {
+        Some(self.retained_until_ms?.saturating_sub(RestoredTopic::RETAINED_FOR_MS))
+    }
+}
+
 impl PreparedCommit {
     /// Returns the outcome of a transaction that is open in a partition of a restore point, given
     /// the prepared commits of its topic.

@@ -72,16 +72,8 @@ impl<P, F> Replica<P, F> {
         }
     }
 
-    /// Both clusters have assigned the same producer ids, so a new batch must not be compared with
-    /// a copied one.
-    pub(super) fn forget_source_producers(&mut self) {
-        if let Some(offset) = self.cut_over_offset().filter(|_| self.leader().is_some()) {
-            self.producers.forget_below(offset);
-        }
-    }
-
     /// Returns the offset of the first own record. An unclean election may have lowered it.
-    fn cut_over_offset(&self) -> Option<Offset> {
+    pub(super) fn cut_over_offset(&self) -> Option<Offset> {
         let cut_over = self.mirror.as_ref()?.cut_over()?;
         Some(match self.leader_epochs.end_offset_for(cut_over.leader_epoch, self.log_end_offset) {
             EpochEnd::UNDEFINED => cut_over.offset,

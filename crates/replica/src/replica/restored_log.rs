@@ -1,6 +1,6 @@
-//! Loads a partition's batches from a restore point, before its leader leads.
+//! Loads a partition's batches from a restore point, and keeps them apart from later ones.
 
-use tidelog_types::{BatchHeader, LeaderEpoch, transaction_messages::EndTxnMarker};
+use tidelog_types::{BatchHeader, LeaderEpoch, Offset, transaction_messages::EndTxnMarker};
 
 use super::{Replica, Role, follower_role::has_valid_offsets};
 
@@ -27,5 +27,62 @@ impl<P, F> Replica<P, F> {
         self.leader_epochs.truncate_from_end(self.log_end_offset);
         self.leader_epochs.assign(batch.leader_epoch, batch.base_offset);
         self.track_appended_batch(batch, marker, now_ms);
+    }
+
+    /// Returns the offset after the restored batches, if this replica serves a restored topic.
+    #[must_use]
+    pub fn restored_end_offset(&self) -> Option<Offset> {
+        let first_own = self.leader_epoch().last_restore()?;
+        let own = self.leader_epochs.entries().iter().find(|it| it.leader_epoch >= first_own);
+        Some(own.map_or(self.log_end_offset, |it| it.start_offset))
+    }
+
+    /// Batches that a mirror or a restore has copied can have the ids and sequences of this
+    /// partition's own producers. So a leader never compares a new batch with a copied one.
+    pub(super) fn forget_source_producers(&mut self) {
+        let copied_end = self.cut_over_offset().max(self.restored_end_offset());
+        if let Some(offset) = copied_end.filter(|_| self.leader().is_some()) {
+            self.producers.forget_below(offset);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tidelog_types::{Acks, BrokerId, ProducerEpoch, ProducerId};
+
+    use super::*;
+    use crate::{
+        AppendVerdict,
+        tests::{batch, leader_metadata},
+    };
+
+    #[test]
+    fn a_leader_compares_new_batches_only_with_those_since_the_last_restore() {
+        const STEP: i32 = LeaderEpoch::RESTORE_STEP;
+        for (written_in, led_in, restored_end, is_duplicate) in [
+            (3, 4, None, true),
+            (3, 1_000_003, None, true), // after lead-alone
+            (3, STEP, Some(1), false),
+            (3, STEP + 10_002, Some(1), false),
+            (STEP, STEP + 1, Some(0), true),
+            (STEP + 1, 2 * STEP, Some(1), false),
+        ] {
+            let sent = BatchHeader {
+                producer_id: ProducerId(7),
+                producer_epoch: ProducerEpoch(0),
+                base_sequence: 0,
+                ..batch(Offset::ZERO, 1, LeaderEpoch(written_in))
+            };
+            let mut replica: Replica<u64, ()> = Replica::default();
+            replica.on_restored(&sent, None, 0);
+            let leadership = leader_metadata((led_in, 0), &[1], &[1], 1);
+            let _ = replica.lead(BrokerId(1), &leadership, Duration::ZERO);
+            let (_, verdict) = replica.check_append(&sent, Acks::All, 0).unwrap();
+            let found = (replica.restored_end_offset(), verdict != AppendVerdict::Append);
+            assert_eq!(found, (restored_end.map(Offset), is_duplicate), "{written_in} {led_in}");
+        }
     }
 }

@@ -247,6 +247,11 @@ impl Segment {
             Ok(unknown) if unknown < 0 => {}
             newest_ms => return newest_ms.map(Some),
         }
+        self.modified_ms(files)
+    }
+
+    /// Returns the file's modification time, or `None` if that is unavailable.
+    pub(crate) fn modified_ms(&self, files: &FileCache) -> io::Result<Option<i64>> {
         match files.fs().modified_ms(&self.log) {
             Err(error)
                 if error.kind() == io::ErrorKind::Unsupported

@@ -285,10 +285,12 @@ impl Segments {
     }
 
     /// Returns each segment's end offset, size and age, oldest first. Reads the disk lazily, and
-    /// reads timestamps only if `with_times`.
+    /// reads timestamps only if `with_times`. A segment with one above `timestamp_max_ms` has the
+    /// age of its file.
     pub(crate) fn ages(
         &self,
         with_times: bool,
+        timestamp_max_ms: i64,
     ) -> impl ExactSizeIterator<Item = io::Result<SegmentAge>> + '_ {
         let segments = self.reader.view().segments.clone();
         let ends: Vec<Offset> = segments.iter().skip(1).map(|segment| segment.base).collect();
@@ -296,7 +298,12 @@ impl Segments {
             let end = ends.get(index).copied().unwrap_or(self.end_offset());
             let bytes = segments[index].bytes(&self.files)?;
             let newest_ms = match with_times {
-                true => segments[index].newest_ms(&self.files, end)?,
+                true => match segments[index].newest_ms(&self.files, end)? {
+                    Some(ms) if ms > timestamp_max_ms => {
+                        segments[index].modified_ms(&self.files)?
+                    }
+                    newest_ms => newest_ms,
+                },
                 false => None,
             };
             Ok(SegmentAge { end, bytes, newest_ms })

@@ -16,10 +16,11 @@ use std::{
 
 use tidelog_base::lock;
 use tidelog_journal::error::{DiskError, Fatal};
-use tidelog_types::{BatchHeader, Offset, TopicIdPartition};
+use tidelog_types::{BatchHeader, Offset, TopicIdPartition, backup::SparedRecords};
 
 use super::{Spill, SpillPass, observe_high_watermark};
 use crate::{
+    LogSettings,
     retention::{RetentionLimits, SegmentAge, removable_below},
     segment::{RollTracker, SegmentError, Segments, roll_tracker},
     shared_state::{LogInner, partition_dir},
@@ -100,7 +101,20 @@ impl Spill {
             if segments.is_some_and(|segments| segments.end_offset() > log_end.spilled_end) {
                 return Ok(None); // left over from a failed pass
             }
-            Ok(removable(segments, &log_end, limits, now_ms)?.map(|to| (log_end, to)))
+            let check = |limits| removable(segments, &log_end, limits, &settings, now_ms);
+            let spared = settings.restored_ms.map(|restored_ms| {
+                let end_offset = log.observer().and_then(|it| it.restored_end_offset());
+                SparedRecords { restored_ms, end_offset }
+            });
+            let to = match check(limits)? {
+                Some(to)
+                    if spared.is_some_and(|it| it.must_stay(to, limits.retention_ms, now_ms)) =>
+                {
+                    check(RetentionLimits { retention_ms: -1, ..limits })?
+                }
+                to => to,
+            };
+            Ok(to.map(|to| (log_end, to)))
         });
         match found {
             Ok(Some((_, to))) if settings.is_tiered => {
@@ -349,6 +363,7 @@ fn removable(
     segments: Option<&Segments>,
     snapshot: &LogEndSnapshot,
     limits: RetentionLimits,
+    settings: &LogSettings,
     now_ms: i64,
 ) -> io::Result<Option<Offset>> {
     // Compute the total size only if `retention.bytes` is set, because it may have to stat every
@@ -358,7 +373,9 @@ fn removable(
         true => segments.map_or(0, Segments::bytes) + snapshot.unspilled.bytes(),
         false => 0,
     };
-    let ages = segments.map(|segments| segments.ages(limits.retention_ms >= 0));
+    // As in Kafka, a future timestamp doesn't keep uploaded records on the disk (KAFKA-20609).
+    let timestamp_max_ms = if settings.is_uploaded { now_ms } else { i64::MAX };
+    let ages = segments.map(|segments| segments.ages(limits.retention_ms >= 0, timestamp_max_ms));
     let on_disk = ages.as_ref().map_or(0, ExactSizeIterator::len);
     let candidates = (1..).zip(ages.into_iter().flatten()).map(|(number, age)| {
         let segment = age?;

@@ -99,6 +99,22 @@ impl Test {
 }
 
 #[test]
+fn only_in_an_uploaded_log_a_segment_with_a_future_timestamp_has_the_age_of_its_file() {
+    for (is_uploaded, expected) in [(false, 0), (true, 40)] {
+        let mut test = Test::new();
+        [250, 20, 30, 40, 150].into_iter().for_each(|timestamp_ms| test.append(timestamp_ms));
+        test.node.spill().unwrap();
+        let is_first = |path: &PathBuf| path.ends_with(format!("{:020}.log", 0));
+        test.mem
+            .set_modified_ms(&test.mem.files().into_iter().find(is_first).unwrap(), 20)
+            .unwrap();
+        let settings = LogSettings { retention_ms: 100, is_uploaded, ..LogSettings::default() };
+        test.node.wal.update_settings(id(0), settings);
+        assert_eq!([120, 141].map(|now_ms| test.retain(now_ms).0), [0, expected]);
+    }
+}
+
+#[test]
 fn expired_segments_are_deleted_durably() {
     let mut test = Test::three_segments();
     test.set_retention(100, -1, Duration::ZERO);

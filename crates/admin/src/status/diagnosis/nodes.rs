@@ -10,7 +10,8 @@ use crate::{
         ClusterFacts, Contact, NodeFacts, NodeState, QuorumFacts, topic_configs::SizeLimit,
     },
     log_dirs::DiskSpace,
-    text::{bytes, count, shell_word},
+    offset_argument::local_time,
+    text::{abbreviated_list, bytes, count, shell_word},
     transaction::show_age,
 };
 
@@ -42,6 +43,7 @@ pub(super) fn findings(facts: &StatusFacts) -> Vec<Finding> {
     findings.extend(missing_authorizer(cluster));
     findings.extend(acls_not_enforced(cluster));
     findings.extend(stores_on_data_disks(cluster));
+    findings.extend(spared_records(cluster));
     findings
 }
 
@@ -167,8 +169,9 @@ const NO_REMOTE_STORE_REMEDY: &str = "set remote.storage.url there as on the oth
      restart the node";
 const REMOTE_STORE_REMEDY: &str = "check the store, and this node's remote.storage.* settings. The \
      node keeps trying, and deletes no record that the store lacks, so watch its disk";
-const REMOTE_DAMAGE_REMEDY: &str = "restore the object from a copy or an earlier version in the \
-     bucket. Otherwise delete the records up to the end of the damage with `tidelog topic trim` \
+const REMOTE_DAMAGE_REMEDY: &str = "if the store was moved, check that all objects were copied. \
+     Otherwise restore the object from a copy or an earlier version in the bucket. Only if there \
+     is none, delete the records up to the end of the damage with `tidelog topic trim` \
      (docs/operations/tiered-storage.md)";
 const REMOTE_SWEEP_REMEDY: &str = "check the store, and that this node may list, read, write and \
      delete its objects. Meanwhile deleted records stay in the store, and uploads may wait";
@@ -388,6 +391,20 @@ fn acls_not_enforced(cluster: &ClusterFacts) -> Option<Finding> {
     let remedy = "see what would be refused with `tidelog acl preview`, then enforce the ACLs";
     let command = "tidelog config set authorizer.mode=enforce".to_owned();
     Some(Finding::problem("acls_not_enforced", text, remedy).with_command(command).warning_if(true))
+}
+
+fn spared_records(cluster: &ClusterFacts) -> Option<Finding> {
+    let reports = cluster.nodes.values().filter_map(|node| node.report.as_ref());
+    let spared = BTreeMap::from_iter(reports.flat_map(|it| it.spared_topics.iter().cloned()));
+    let until = local_time(*spared.values().max()?);
+    let topics = abbreviated_list(&Vec::from_iter(spared.keys()));
+    let text = format!(
+        "retention.ms spares the restored records of {topics} until {until}, or until a later \
+         record expires"
+    );
+    let remedy = "if you need them for longer, raise retention.ms with `tidelog topic alter`. Any \
+                  value that you set applies to them at once";
+    Some(Finding::problem("restored_records_spared", text, remedy).warning_if(true))
 }
 
 fn stores_on_data_disks(cluster: &ClusterFacts) -> Option<Finding> {

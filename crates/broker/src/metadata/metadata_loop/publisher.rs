@@ -364,10 +364,9 @@ impl Publisher {
             error!(topic = topic.name(), %error, "a stored setting is unknown to this release");
             self.topic_defaults.clone()
         });
-        // Restored records would expire before anyone could read them or raise the limit. A
-        // mirror's log start follows the source's.
+        // No record expires during its restore. A mirror's log start follows the source's.
         let is_mirrored = self.image.mirrors().is_mirrored(topic.topic_id());
-        if is_mirrored || self.image.backup().topic(topic.topic_id()).is_some() {
+        if is_mirrored || self.image.backup().loading_topic(topic.topic_id()).is_some() {
             let is_uploaded = !settings.remote_log_copy_disable;
             if is_mirrored {
                 settings.local_retention_bytes =

@@ -17,7 +17,12 @@ use crate::{
 
 /// Moves the partition's only replica to a node.
 fn move_to(node: &Node) {
-    let partition = ReassignablePartition::default().with_replicas(Some(vec![node.id.into()]));
+    assign(node, &[node.id]);
+}
+
+fn assign(node: &Node, replicas: &[i32]) {
+    let replicas = replicas.iter().map(|&id| id.into()).collect();
+    let partition = ReassignablePartition::default().with_replicas(Some(replicas));
     let topic = ReassignableTopic::default().with_name(TopicName(text("topic")));
     let request = AlterPartitionReassignmentsRequest::default().with_timeout_ms(10_000);
     let request = request.with_topics(vec![topic.with_partitions(vec![partition])]);
@@ -61,6 +66,32 @@ fn a_new_replica_starts_at_the_remote_end_with_the_producers_and_epochs_of_the_m
         assert_eq!(retry(|| produce(new, "topic", retried.clone())), first, "a duplicate");
     }
     assert_eq!(read_to_end(new, 0), Vec::from_iter(0..40));
+}
+
+#[test]
+fn after_tiering_is_turned_off_the_log_starts_where_every_replica_has_it() {
+    let store = MemoryStore::default();
+    let nodes = start_three_nodes_with_store(SETTINGS, Some(remote_parts(&store)));
+    let [first, second] = [&nodes[0], &nodes[1]];
+    wait_until("all are registered", || first.test.metadata(12).brokers.len() == 3);
+    first.test.create_topic("topic", 1, &[REMOTE_ONLY[0], ("min.insync.replicas", "1")]);
+    move_to(first);
+    await_leadership(first);
+    fill(&first.test, 0..20);
+    wait_until("a chunk is uploaded", || offset(&first.test, LATEST_TIERED) > 0);
+    assign(first, &[first.id, second.id]);
+    let in_sync = || first.test.metadata(12).topics[0].partitions[0].isr_nodes.clone();
+    wait_until("the new replica is in sync", || in_sync().contains(&second.id.into()));
+    assert_eq!(offset(&first.test, EARLIEST_LOCAL), 0);
+
+    let off = [("remote.storage.enable", "false"), ("remote.log.delete.on.disable", "true")];
+    set_topic_config(&first.test, &off);
+    wait_until("the leader raises its start", || offset(&first.test, EARLIEST) > 0);
+    let start = offset(&first.test, EARLIEST);
+    move_to(second);
+    await_leadership(second);
+    assert_eq!(offset(&second.test, EARLIEST), start);
+    assert_eq!(read_to_end(&second.test, start), Vec::from_iter(start..20));
 }
 
 #[test]

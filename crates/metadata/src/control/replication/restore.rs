@@ -81,7 +81,7 @@ impl MetadataImage {
         }
         let used = match self.topics().iter().find(|topic| !is_internal_topic(topic.name())) {
             Some(topic) => format!("has topics, such as {}", topic.name()),
-            // The restored logs have the same ids, and would fence these producers.
+            // The source's producers have the same ids, and may still run.
             None if (1..PRODUCER_ID_JUMP).contains(&self.producer_ids().next().0) => {
                 "has had producers".to_owned()
             }
@@ -235,6 +235,13 @@ impl Controller {
         to_result(Ok(records.collect()))
     }
 
+    /// Plans to apply `retention.ms` to a topic's restored records, if they are still spared.
+    pub(crate) fn resume_retention(&self, topic: &str) -> Option<MetadataRecord> {
+        let topic_id = self.image.topics().get(topic)?.topic_id();
+        self.image.backup().topic(topic_id)?.retained_until_ms?;
+        Some(MetadataRecord::RestoredTopic { topic_id, state: None })
+    }
+
     fn create_restored(
         &self,
         topic: &TopicToRestore,
@@ -265,6 +272,12 @@ impl Controller {
         records.extend(topic_config_records(name, &configs));
         // Clients may know later epochs of the source, and must notice that the log is shorter.
         let leader_epoch = LeaderEpoch(topic.leader_epoch.0.saturating_add(EPOCH_JUMP));
+        let leader_epoch = leader_epoch.next_restore().ok_or_else(|| {
+            ControllerError::InvalidRequest(format!(
+                "{name} has no leader epochs left, because it comes from over 200 restores in a \
+                 row; choose an earlier point with --at"
+            ))
+        })?;
         for (partition, replicas) in (0..).zip(placed) {
             let registration =
                 PartitionRegistration { leader_epoch, ..self.new_partition(replicas) };

@@ -1,6 +1,7 @@
 //! Tests of restore points, and of restores from them.
 
 mod points;
+mod restored_topics;
 mod restores;
 mod sweeps;
 

@@ -376,24 +376,6 @@ fn a_restore_whose_offsets_are_lost_fails_and_leaves_no_topic() {
 }
 
 #[test]
-fn restored_records_expire_by_age_only_after_a_day() {
-    let (test, _store) = with_backups(&[]);
-    for topic in ["topic", "witness"] {
-        test.create_topic(topic, 1, &[("retention.ms", "60000"), ("segment.bytes", "1024")]);
-        write(&test, topic, 0..20);
-    }
-    delete_topic(&test, "topic");
-    restore(&test, topic_query("topic", "topic"));
-    test.advance_ms(3_600_000);
-    wait_until("retention has run", || offsets(&test, "witness").is_empty());
-    assert_eq!(offsets(&test, "topic").len(), 20);
-    test.advance_ms(24 * 3_600_000);
-    // A change of any setting spares the wait for the controller's next check.
-    assert_eq!(test.set_on_all_brokers("backup.enable", "false"), 0);
-    wait_until("the records expire", || offsets(&test, "topic").is_empty());
-}
-
-#[test]
 fn a_request_names_only_prefixes_and_points_that_a_cluster_writes() {
     let (test, _store) = with_backups(&[]);
     let valid = take_point(&test).reference;
