@@ -193,6 +193,12 @@ fn consequence(partition: &OfflinePartition) -> String {
             "its log may lack records, so it serves none until `tidelog wal accept-loss`".to_owned()
         }
         _ if leader.is_complete => "it has every acknowledged record".to_owned(),
+        Some(end) if let Some(stored) = partition.remote_end.filter(|stored| *stored > end) => {
+            format!(
+                "the remote store keeps the records below offset {stored}, and any later ones \
+                 would be lost"
+            )
+        }
         Some(0) => "it is empty, so all records would be lost".to_owned(),
         Some(end) => format!("any records from offset {end} on would be lost"),
         None => "the records that it lacks would be lost".to_owned(),
@@ -243,12 +249,23 @@ mod tests {
     fn offline(replicas: Vec<ReplicaLog>, compares_logs: bool) -> OfflinePartition {
         let replicas = (1..).zip(replicas).map(|(broker, log)| ReplicaLog { broker, ..log });
         let state = partition("t", &[], &[]);
-        OfflinePartition { state, replicas: replicas.collect(), compares_logs }
+        OfflinePartition { state, replicas: replicas.collect(), compares_logs, remote_end: None }
     }
 
     fn log(last_epoch: i32, end_offset: i64) -> ReplicaLog {
         let (last_epoch, end_offset) = (Some(last_epoch).filter(|it| *it >= 0), Some(end_offset));
         ReplicaLog { is_running: true, last_epoch, end_offset, ..ReplicaLog::default() }
+    }
+
+    #[test]
+    fn the_records_in_the_remote_store_do_not_count_as_lost() {
+        for (end_offset, expected) in
+            [(0, "keeps the records below offset 50,"), (70, "any records from offset 70 on")]
+        {
+            let partition = offline(vec![log(1, end_offset)], true);
+            let text = consequence(&OfflinePartition { remote_end: Some(50), ..partition });
+            assert!(text.contains(expected), "{text}");
+        }
     }
 
     #[test]

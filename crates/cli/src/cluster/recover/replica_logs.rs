@@ -28,6 +28,8 @@ pub(super) struct OfflinePartition {
     pub replicas: Vec<ReplicaLog>,
     /// Whether the controller elects the best log. Apache Kafka elects the first running replica.
     pub compares_logs: bool,
+    /// The end of its records in the remote store, if it has any. No election loses those.
+    pub remote_end: Option<i64>,
 }
 
 /// What is known about one replica's log.
@@ -106,7 +108,11 @@ pub(super) async fn describe(
             bytes: sizes.replica_bytes(broker, &partition),
             ..logs.remove(&(broker, partition.clone())).unwrap_or_default()
         });
-        OfflinePartition { state: state.clone(), replicas: replicas.collect(), compares_logs }
+        let remote =
+            state.replicas.iter().filter_map(|id| sizes.replica_remote_log(*id, &partition));
+        let remote_end = remote.filter(|it| it.remote_bytes > 0).map(|it| it.remote_end.0).max();
+        let (state, replicas) = (state.clone(), replicas.collect());
+        OfflinePartition { state, replicas, compares_logs, remote_end }
     });
     Ok(described.collect())
 }
