@@ -366,7 +366,7 @@ impl Simulation {
             self.next_timed_checks_at += CHECK_INTERVAL;
             self.run_timed_checks();
             self.create_missing_topics();
-            self.enable_tiering();
+            self.switch_tiering();
             self.request_restore();
         }
         let next = self.network.next_at().unwrap_or(Duration::MAX);

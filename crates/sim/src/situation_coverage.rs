@@ -124,6 +124,8 @@ pub enum Situation {
     FinishedOffsetReused,
     /// An operator enabled tiering for an existing topic.
     TieringEnabledLater,
+    /// An operator turned tiering off for a topic that had remote records.
+    TieringDisabled,
     /// A manifest listed a page.
     PageWritten,
     /// A consumer got records from the store.
@@ -168,6 +170,8 @@ pub enum Situation {
     TopicRestored,
     /// A deleted topic was restored.
     DeletedTopicRestored,
+    /// A producer wrote a batch to a restored topic that the restored records have too.
+    RestoredBatchRepeated,
     /// The controller stopped during a restore.
     RestoreResumed,
     /// A node stopped while it loaded a restored log.

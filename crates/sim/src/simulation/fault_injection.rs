@@ -351,7 +351,7 @@ impl Simulation {
         }
     }
 
-    fn request(&self, reassignment: &Reassignment) {
+    pub(super) fn request(&self, reassignment: &Reassignment) {
         info!(?reassignment, "an operator sends a request");
         self.controllers().for_each(|controller| controller.broker.reassign(reassignment.clone()));
     }

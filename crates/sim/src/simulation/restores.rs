@@ -1,12 +1,18 @@
 //! The operator's restores, and the last checks of a run with backups.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use rand::Rng as _;
 use tidelog_coordinator::{GroupRequest, GroupResponse, partition_for, request::FetchOffsets};
 use tidelog_metadata::{image::backup::RestorePhase, is_internal_topic};
 use tidelog_remote::keys;
-use tidelog_types::{ErrorCode, TopicIdPartition, transaction_messages::TransactionResult};
+use tidelog_types::{
+    Acks, Entry, ErrorCode, Offset, TopicIdPartition, transaction_messages::TransactionResult,
+};
 use tokio::sync::oneshot::Receiver;
 use tracing::info;
 
@@ -17,7 +23,7 @@ use crate::{
         contents::PointContents,
         replica_reads::{ExpectedLog, ReplicaReads},
     },
-    consumer::local_partition,
+    consumer::{leader_partition, local_partition},
     consumer_group::OFFSETS_TOPIC,
     fault_plan::{self, Fault},
     situation_coverage::{Situation, reach},
@@ -210,6 +216,44 @@ impl Simulation {
         for group in BTreeSet::from_iter(contents.offsets.keys().map(|(group, ..)| group)) {
             self.check_restored_offsets(group, contents, &restored);
         }
+        logs.iter().for_each(|(.., expected)| self.repeat_restored_batches(expected));
+    }
+
+    /// Lets the producers of a restored log write to it. Each reuses the id and sequence of its last
+    /// restored batch, as a running producer may, and then retries.
+    fn repeat_restored_batches(&mut self, ExpectedLog { id, log, .. }: &ExpectedLog<'_>) {
+        let batches = log.batches.iter().map(|(batch, _)| (batch.batch_header(), batch));
+        let plain = batches.filter(|(it, _)| !it.is_transactional() && it.records_count > 0);
+        let last = BTreeMap::from_iter(plain.map(|(header, batch)| (header.producer_id, batch)));
+        for batch in last.into_values().take(2) {
+            let [first, retry] = [(); 2].map(|()| self.append_once(*id, batch));
+            ensure!(
+                Check::Idempotence,
+                first >= log.end && retry == first,
+                "{id} is restored up to offset {}, and has a new batch at {first} and its retry \
+                 at {retry}",
+                log.end
+            );
+            reach(Situation::RestoredBatchRepeated);
+        }
+    }
+
+    /// Sends a batch until the leader accepts it, and returns its offset.
+    fn append_once(&mut self, id: TopicIdPartition, batch: &Entry) -> Offset {
+        let mut base_offset = Offset::ZERO;
+        self.run_until(Check::Restores, "a restored topic takes a batch", |world| {
+            let (node, partition) = (world.nodes.iter())
+                .find_map(|node| Some((node, leader_partition(node, id)?)))
+                .ok_or("it has no leader")?;
+            node.clock.install(world.now);
+            let wal = node.running.as_ref().expect("a leader must be running").wal.wal();
+            let reserved = wal.try_reserve(batch.memory_bytes()).ok().flatten();
+            let mut reservation = reserved.ok_or("the WAL has no room")?;
+            let placed = partition.append(batch.clone(), Acks::All, None, &mut reservation);
+            base_offset = placed.map_err(|error| error.to_string())?.base_offset;
+            Ok(())
+        });
+        base_offset
     }
 
     /// Checks a group's offsets in these partitions of the point, each with its topic's new name.
@@ -266,7 +310,7 @@ impl Simulation {
         node.running.as_ref()?.broker.send_group_request(group, GroupRequest::FetchOffsets(request))
     }
 
-    fn is_restored(&self) -> bool {
+    pub(super) fn is_restored(&self) -> bool {
         let last = self.model.metadata().backup().last_restore();
         last.is_some_and(|it| it.phase == RestorePhase::Ended && it.error.is_none())
     }

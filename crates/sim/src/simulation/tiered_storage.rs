@@ -1,6 +1,6 @@
 //! The operator's requests for tiered topics, and the last checks of a run that has them.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::IteratorRandom as _};
 use tidelog_broker::partition::purgatory::{ProduceWait, ProduceWaiter};
@@ -24,18 +24,25 @@ pub(super) struct PendingDeletion {
 }
 
 impl Simulation {
-    /// Enables tiering for the topics that lack it, once it is time.
-    pub(super) fn enable_tiering(&self) {
-        let enabled_at = self.scenario.tiering.and_then(|plan| plan.enabled_at);
-        if enabled_at.is_none_or(|at| self.now < at) {
+    /// Turns tiering on or off, once it is time.
+    pub(super) fn switch_tiering(&self) {
+        let Some(plan) = self.scenario.tiering else { return };
+        let has_passed = |at: Option<Duration>| at.is_some_and(|at| self.now >= at);
+        let has_used_store = self.model.metadata().remote().store().is_some();
+        let is_wanted = !(has_used_store && has_passed(plan.disabled_at));
+        if is_wanted && !has_passed(plan.enabled_at) {
             return;
         }
         let topics = self.scenario.topics.iter().filter(|topic| self.scenario.tiers(topic));
-        for topic in topics.filter(|topic| !self.model.metadata().is_tiered(topic.name)) {
-            reach(Situation::TieringEnabledLater);
+        for topic in topics.filter(|it| self.model.metadata().is_tiered(it.name) != is_wanted) {
             let resource = ConfigResource::Topic(topic.name.to_owned());
             for controller in self.controllers() {
-                controller.broker.set_config(resource.clone(), "remote.storage.enable", "true");
+                let set = |key, value| controller.broker.set_config(resource.clone(), key, value);
+                match is_wanted {
+                    true => reach(Situation::TieringEnabledLater),
+                    false => set("remote.log.delete.on.disable", "true"),
+                }
+                set("remote.storage.enable", if is_wanted { "true" } else { "false" });
             }
         }
     }
@@ -90,6 +97,9 @@ impl Simulation {
         if self.model.tiering.is_none() {
             return;
         }
+        self.run_until(Check::Durability, "no replica lacks a record of its leader", |world| {
+            reads::are_starts_aligned(&world.nodes, &world.model)
+        });
         // A wrong clock may delay retention by age.
         if self.drift_ppm_max == 0 {
             self.run_until(Check::Convergence, "the local records have expired", |world| {

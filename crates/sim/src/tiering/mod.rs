@@ -45,7 +45,9 @@ pub struct TieringPlan {
     pub backup_retention: Duration,
     /// When an operator enables tiering, unless the topics are created with it.
     pub enabled_at: Option<Duration>,
-    /// Whether an operator sends DeleteRecords requests.
+    /// When an operator turns tiering off, which deletes the remote records.
+    pub disabled_at: Option<Duration>,
+    /// Whether an operator deletes records, with DeleteRecords or by turning tiering off.
     pub deletes_records: bool,
 }
 
@@ -92,7 +94,7 @@ impl TieringPlan {
         let is_distant = random.random_ratio(1, 3);
         let has_one_log = scenario.mode == Mode::Safety && !scenario.loses_records;
         let enabled_at = Duration::from_millis(random.random_range(1000..5000));
-        TieringPlan {
+        let plan = TieringPlan {
             tiers_topics: true,
             sizes,
             local_retention,
@@ -104,7 +106,11 @@ impl TieringPlan {
                 true => 8,
                 false => 1 + u64::from(is_distant),
             }),
-        }
+            disabled_at: None,
+        };
+        let disabled_at = enabled_at + Duration::from_millis(random.random_range(500..3000));
+        let is_disabled = plan.deletes_records && random.random_ratio(2, 3);
+        TieringPlan { disabled_at: is_disabled.then_some(disabled_at), ..plan }
     }
 
     /// Returns the plan of written scenarios.
@@ -116,6 +122,7 @@ impl TieringPlan {
             latency_max: Duration::from_millis(2),
             backup_retention,
             enabled_at: None,
+            disabled_at: None,
             deletes_records: false,
         }
     }
@@ -176,6 +183,10 @@ impl TieringModel {
                 if topic.is_some_and(|topic| metadata.is_tiered(topic.name())) {
                     let log = self.logs.entry(*id).or_default();
                     log.on_metadata(*id, metadata, &mut self.objects, committed_log, time);
+                } else if let Some(RemoteLogModel { log, .. }) = self.logs.remove(id) {
+                    // A replica may lack any uploaded record, and no others.
+                    committed_log.deletable_below = committed_log.deletable_below.max(log.end());
+                    log.records.inspect(|_| reach(Situation::TieringDisabled));
                 }
             }
         }

@@ -110,6 +110,32 @@ pub fn are_local_logs_empty(nodes: &[Node], model: &ClusterModel) -> Result<(), 
     Ok(())
 }
 
+/// Checks that every replica of a partition that is no longer tiered has the log from its leader's
+/// start on.
+///
+/// # Errors
+/// Names a replica that lacks records.
+pub fn are_starts_aligned(nodes: &[Node], model: &ClusterModel) -> Result<(), String> {
+    let metadata = model.metadata();
+    for (id, log) in &model.partitions {
+        let name = metadata.topics().get_by_id(id.topic_id).map_or("", |topic| topic.name());
+        let mut configs = metadata.configs().topic(name);
+        if metadata.is_tiered(name) || !configs.any(|it| it.0 == "remote.log.delete.on.disable") {
+            continue;
+        }
+        let start_on = |broker: &BrokerId| {
+            let node = nodes.iter().find(|node| node.id == *broker)?;
+            Some(local_partition(node, *id)?.log().log_start_offset())
+        };
+        let state = model.state(*id);
+        let start = state.leader.as_ref().and_then(start_on);
+        if let Some(broker) = state.isr.iter().find(|broker| start_on(broker) > start) {
+            return Err(format!("{log} starts at {start:?}, and later on node {broker}"));
+        }
+    }
+    Ok(())
+}
+
 /// Returns whether the simulator has caused a read's error.
 fn has_cause(error: &RemoteError, store: &Store, log: &CommittedLog) -> bool {
     match error {

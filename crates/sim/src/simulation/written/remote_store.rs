@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use tidelog_metadata::Reassignment;
+
 use super::{WrittenScenario, steps::ms};
 use crate::{
     fault_plan::{FOR_EVER, FaultKind::*},
@@ -9,7 +11,10 @@ use crate::{
     scenario_config::{Cleanup, Scenario, TOPIC},
     simulation::Simulation,
     situation_coverage::Situation,
-    tiering::store::{StoreFault, StoreFaultKind},
+    tiering::{
+        LocalRetention,
+        store::{StoreFault, StoreFaultKind},
+    },
 };
 
 pub const SCENARIOS: &[WrittenScenario] = &[
@@ -50,6 +55,25 @@ pub const SCENARIOS: &[WrittenScenario] = &[
         },
     },
     WrittenScenario {
+        name: "tiering-off-after-a-move",
+        planted_bugs: &[],
+        cluster: |plain| {
+            let mut cluster = plain.placed_on(&[2, 3], &[1, 2, 3]).with_tiering(ms(1000));
+            let plan = cluster.tiering.as_mut().expect("the topic must be tiered");
+            plan.local_retention = LocalRetention::Millis(60_000);
+            cluster
+        },
+        steps: |world| {
+            wait_for_upload(world);
+            let replicas = Some(vec![world.nodes[world.leader()].id, world.nodes[0].id]);
+            world.model.reassigned.insert((TOPIC.to_owned(), 0));
+            world.request(&Reassignment { topic: TOPIC.into(), partition: 0, replicas });
+            world.wait_for(Situation::StartedAtRemoteEnd);
+            world.scenario.tiering.iter_mut().for_each(|it| it.disabled_at = Some(world.now));
+            world.wait_for(Situation::TieringDisabled);
+        },
+    },
+    WrittenScenario {
         name: "restore-points-during-transactions",
         planted_bugs: &[CutsWithoutPause],
         cluster: |plain| {
@@ -79,9 +103,7 @@ pub const SCENARIOS: &[WrittenScenario] = &[
         steps: |world| {
             world.run_for(ms(2500));
             world.inject(RestoreTopic);
-            world.is_producing = false;
-            world.finish_restore();
-            world.wait_for(Situation::TopicRestored);
+            world.wait_until("the restore has ended", Simulation::is_restored);
         },
     },
 ];
