@@ -4,8 +4,8 @@
 #
 # usage: tests/install/cargo_install.sh
 #
-# The first command builds a release, and must stay within the README's limits. The second builds
-# unoptimised, which is much faster. Both use the target folder.
+# The first command builds a release, and must stay within the README's limits. It compiles
+# everything, or it would measure no compiler. The second builds unoptimised, in the target folder.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/../../scripts/lib.sh"
@@ -30,14 +30,14 @@ kib = resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss
 pathlib.Path(sys.argv[1]).write_text(str(kib * 1024 // 10**6))' "$@"
 }
 
-profile=release
+profile=release target="$prefix/target"
 for command in "${commands[@]}"; do
     say "$command"
     read -r -a words <<<"$command"
     for index in "${!words[@]}"; do
         [ "${words[index]}" != --git ] || words[index + 1]="file://$ROOT"
     done
-    measure_memory "$prefix/peak" "${words[@]}" --root "$prefix" --target-dir "$TARGET" \
+    measure_memory "$prefix/peak" "${words[@]}" --root "$prefix" --target-dir "$target" \
         --profile "$profile"
     if [ "$profile" = release ]; then
         process_mb="$(cat "$prefix/peak")" file_mb=$(($(stat -c %s "$tidelog") / 10 ** 6))
@@ -45,7 +45,7 @@ for command in "${commands[@]}"; do
         [ "$process_mb" -le $PROCESS_MB_MAX ] || die "A process may take $PROCESS_MB_MAX MB."
         [ "$file_mb" -le $FILE_MB_MAX ] || die "The file may have $FILE_MB_MAX MB."
     fi
-    profile=dev
+    profile=dev target="$TARGET"
     version="$("$tidelog" --version)"
     [[ "$version" = "tidelog "*" (${commit:0:7})" ]] || die "$version is not of the commit $commit"
     TIDELOG_BIN="$tidelog" scripts/quickstart
