@@ -17,8 +17,8 @@ use tidelog_types::{
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
-    Backups, RESPONSE_TIMEOUT, Rejection, cuts::LedPartition, pack_writer::PackWriter, rejection,
-    unavailable,
+    Backups, RESPONSE_TIMEOUT, Rejection, cuts::LedPartition, pack_writer::PackWriter,
+    points::COPY_TIMEOUT, rejection, unavailable,
 };
 use crate::{
     common::{concurrently::concurrently, spawn_blocking::spawn_blocking},
@@ -68,7 +68,14 @@ impl Backups {
                 return Err(rejection(ErrorCode::RequestTimedOut));
             }
         }
-        let copied = self.copy_logs(&request, led).await;
+        // The cuts delay retention and DeleteRecords, and the controller has stopped waiting.
+        let copied = timeout(COPY_TIMEOUT, self.copy_logs(&request, led)).await;
+        let copied = copied.unwrap_or_else(|_| {
+            Err(RemoteError::Other(format!(
+                "the uploads for a restore point took over {COPY_TIMEOUT:?}; a node needs about \
+                 1 MB/s to the remote store, beyond what its tiered topics use"
+            )))
+        });
         self.parts.store.health.record(Activity::Backup, "upload", copied.as_ref().err());
         copied.map_err(|error| unavailable(&error))
     }

@@ -43,7 +43,7 @@ use crate::{
 /// How long a node may upload for one point. DeleteRecords waits for as long.
 const UPLOAD_TIME_MAX: Duration = Duration::from_secs(20);
 /// How long a node may take to respond with its results.
-const COPY_TIMEOUT: Duration = Duration::from_secs(55);
+pub(super) const COPY_TIMEOUT: Duration = Duration::from_secs(55);
 /// How long a request waits for its point.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The first delay after a partial point or a failure.

@@ -30,8 +30,8 @@ pub struct Listing {
     pub folders: Vec<String>,
 }
 
-/// A store of immutable objects, whose keys are paths with `/`. Every request ends in bounded
-/// time, and a write is durable once it has succeeded.
+/// A store of immutable objects, whose keys are paths with `/`. A request may take any time
+/// while it makes progress, and fails if it stalls. A write is durable once it has succeeded.
 pub trait ObjectStore: Send + Sync {
     /// Writes an object that consists of these pieces.
     fn put(&self, key: &str, pieces: Vec<Bytes>) -> StoreFuture<()>;
@@ -39,7 +39,8 @@ pub trait ObjectStore: Send + Sync {
     fn create(&self, key: &str, bytes: Bytes) -> StoreFuture<()>;
     /// Reads an object, or a range of it. The result is shorter if the object ends early.
     fn get(&self, key: &str, range: Option<Range<u64>>) -> StoreFuture<Bytes>;
-    /// Lists a folder; `""` is the root. A missing folder is empty.
+    /// Lists a folder; `""` is the root. A missing folder is empty. A listing that may be
+    /// incomplete is an error.
     fn list(&self, folder: &str) -> StoreFuture<Listing>;
     /// Copies an object within the store.
     fn copy(&self, from: &str, to: &str) -> StoreFuture<()>;

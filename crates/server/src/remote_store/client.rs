@@ -6,7 +6,10 @@ use std::{
     ops::Range,
     path::{Path, PathBuf},
     pin::pin,
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering},
+    },
     thread,
     time::Duration,
 };
@@ -14,9 +17,9 @@ use std::{
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use object_store::{
-    BackoffConfig, ClientConfigKey, Error, GetOptions, ObjectStore as Backend, ObjectStoreExt as _,
-    PutMode, PutPayload, RetryConfig,
-    aws::{AmazonS3Builder, AmazonS3ConfigKey, AwsCredentialProvider},
+    BackoffConfig, ClientConfigKey, ClientOptions, Error, GetOptions, ObjectStore as Backend,
+    ObjectStoreExt as _, PutMode, PutPayload, RetryConfig,
+    aws::{AmazonS3Builder, AmazonS3ConfigKey, AwsCredentialProvider, Checksum},
     local::LocalFileSystem,
     path::Path as ObjectPath,
     prefix::PrefixStore,
@@ -26,14 +29,16 @@ use tidelog_broker::remote_store::{Listing, ObjectStore, StoreError, StoreFuture
 use tidelog_security::tls::crypto_provider;
 use tokio::{
     runtime::{Builder, Handle},
-    sync::{OnceCell, Semaphore, oneshot},
+    sync::{OnceCell, Semaphore, SemaphorePermit, oneshot},
     task::spawn_blocking,
     time::{sleep, timeout},
 };
 
 use super::{
     error_messages::{explain, explain_credentials, is_past_the_end, root_cause},
+    http::CheckedConnector,
     location::{Bucket, StoreLocation, URL},
+    stalls::{PROGRESS, Progress, Wait},
 };
 
 const THREAD: &str = "remote-store";
@@ -41,10 +46,12 @@ const THREAD: &str = "remote-store";
 pub const S3_REQUESTS_MAX: usize = 64;
 /// The most requests in flight to a directory. Each has its own thread.
 const DIRECTORY_REQUESTS_MAX: usize = 8;
-/// How long a request may wait for earlier ones.
-const QUEUE_TIMEOUT: Duration = Duration::from_secs(20);
-/// The timeout of one HTTP request, and of one request to a directory.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a request may wait for a role's credentials.
+const CREDENTIALS_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a request may make no progress.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// How often a request is checked within that time.
+const CHECKS_PER_TIMEOUT: u32 = 30;
 /// Callers retry for as long as they need to, so the client only bridges short failures.
 const RETRIES: RetryConfig = RetryConfig {
     backoff: BackoffConfig {
@@ -55,8 +62,6 @@ const RETRIES: RetryConfig = RetryConfig {
     max_retries: 3,
     retry_timeout: Duration::from_secs(8),
 };
-/// A response up to this size may be a slice of the connection's larger buffer.
-const SHARED_BUFFER_BYTES_MAX: usize = 512 << 10;
 /// The age at which a directory's unfinished upload counts as abandoned.
 const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
 
@@ -69,7 +74,10 @@ pub struct StoreClient {
 /// What the requests of one client share.
 struct Shared {
     location: StoreLocation,
+    stall_timeout: Duration,
     permits: Semaphore,
+    /// The requests that have a permit and a caller, and have not stalled.
+    running: AtomicUsize,
     s3: OnceCell<(Arc<dyn Backend>, AwsCredentialProvider)>,
 }
 
@@ -83,7 +91,9 @@ impl ObjectStore for StoreClient {
     fn put(&self, key: &str, pieces: Vec<Bytes>) -> StoreFuture<()> {
         let key = ObjectPath::parse(key);
         self.request(|store| async move {
-            store.put(&key?, PutPayload::from_iter(pieces)).await.map(drop)
+            let payload = PutPayload::from_iter(pieces);
+            Progress::current().advance(Wait::Unseen(payload.content_length() as u64));
+            store.put(&key?, payload).await.map(drop)
         })
     }
 
@@ -100,13 +110,12 @@ impl ObjectStore for StoreClient {
             if range.as_ref().is_some_and(Range::is_empty) {
                 return Ok(Bytes::new());
             }
-            let bytes = match store.get_opts(&key?, GetOptions::new().with_range(range)).await {
-                Err(error) if is_past_the_end(&error) => Bytes::new(),
-                response => response?.bytes().await?,
+            let found = match store.get_opts(&key?, GetOptions::new().with_range(range)).await {
+                Err(error) if is_past_the_end(&error) => return Ok(Bytes::new()),
+                response => response?,
             };
-            // The caller's cache counts only the length.
-            let may_be_shared = bytes.len() <= SHARED_BUFFER_BYTES_MAX;
-            Ok(if may_be_shared { Bytes::copy_from_slice(&bytes) } else { bytes })
+            Progress::current().advance(Wait::Unseen(found.range.end - found.range.start));
+            found.bytes().await
         })
     }
 
@@ -115,8 +124,9 @@ impl ObjectStore for StoreClient {
         self.request(|store| async move {
             let folder = folder?;
             if let StoreLocation::Directory { path, .. } = &shared.location {
-                let path = path.join(folder.as_ref());
-                spawn_blocking(move || remove_abandoned_uploads(&path)).await?;
+                let (path, progress) = (path.join(folder.as_ref()), Progress::current());
+                let listed = spawn_blocking(move || list_directory(&path, &progress)).await?;
+                return listed.map_err(|it| Error::Generic { store: "file", source: it.into() });
             }
             let listed = store.list_with_delimiter(Some(&folder)).await?;
             // Some tools create an empty object for each folder.
@@ -150,6 +160,7 @@ impl ObjectStore for StoreClient {
                 let keys: Vec<_> = keys.iter().map(|key| Ok(ObjectPath::parse(key)?)).collect();
                 let mut results = store.delete_stream(stream::iter(keys).boxed());
                 while let Some(result) = results.next().await {
+                    Progress::current().advance(Wait::Response);
                     if let Err(error) = result
                         && explain(&shared.location, &error) != StoreError::NotFound
                     {
@@ -165,11 +176,19 @@ impl ObjectStore for StoreClient {
 impl StoreClient {
     /// Creates a client. It starts no thread and touches no file.
     pub fn new(location: StoreLocation) -> StoreClient {
+        StoreClient::with_stall_timeout(location, STALL_TIMEOUT)
+    }
+
+    pub(super) fn with_stall_timeout(
+        location: StoreLocation,
+        stall_timeout: Duration,
+    ) -> StoreClient {
         let permits = Semaphore::new(match location {
             StoreLocation::Directory { .. } => DIRECTORY_REQUESTS_MAX,
             StoreLocation::S3(_) => S3_REQUESTS_MAX,
         });
-        let shared = Arc::new(Shared { location, permits, s3: OnceCell::new() });
+        let (running, s3) = Default::default();
+        let shared = Arc::new(Shared { location, stall_timeout, permits, running, s3 });
         StoreClient { shared, thread: Mutex::new(None) }
     }
 
@@ -222,36 +241,67 @@ impl StoreThread {
 }
 
 impl Shared {
-    /// Runs one request until it ends or its caller leaves.
+    /// Runs one request until it ends or stalls, or its caller leaves.
     async fn execute<T, F: Future<Output = Result<T, Error>>>(
         self: Arc<Self>,
         operation: impl FnOnce(Arc<dyn Backend>) -> F,
         mut reply: oneshot::Sender<Result<T, StoreError>>,
     ) {
         let permit = tokio::select! {
-            permit = timeout(QUEUE_TIMEOUT, self.permits.acquire()) => permit,
+            permit = self.wait_for_permit() => permit,
             () = reply.closed() => return,
         };
-        let Ok(_permit) = permit else {
-            let _ = reply.send(Err(self.timed_out(QUEUE_TIMEOUT)));
+        let Some(_permit) = permit else {
+            let _ = reply.send(Err(self.timed_out(self.stall_timeout)));
             return;
         };
-        let mut work = pin!(async {
+        let progress = Progress::new();
+        let mut work = pin!(PROGRESS.scope(progress.clone(), async {
             let result = operation(self.backend().await?).await;
             result.map_err(|error| explain(&self.location, &error))
-        });
-        let is_directory = matches!(self.location, StoreLocation::Directory { .. });
-        tokio::select! {
-            result = &mut work => return drop(reply.send(result)),
-            () = sleep(REQUEST_TIMEOUT), if is_directory => {
-                let _ = reply.send(Err(self.timed_out(REQUEST_TIMEOUT)));
+        }));
+        self.running.fetch_add(1, Ordering::Relaxed);
+        let has_ended = tokio::select! {
+            biased;
+            result = &mut work => {
+                drop(reply.send(result));
+                true
             }
-            () = reply.closed() => {}
-        }
+            limit = self.wait_for_stall(&progress) => {
+                drop(reply.send(Err(self.timed_out(limit))));
+                false
+            }
+            () = reply.closed() => false,
+        };
+        self.running.fetch_sub(1, Ordering::Relaxed);
         // File I/O can't be cancelled. It keeps its permit, or a volume that hangs would collect
         // the bytes of every retry.
-        if is_directory {
+        if !has_ended && matches!(self.location, StoreLocation::Directory { .. }) {
             let _ = work.await;
+        }
+    }
+
+    /// Waits for earlier requests, unless all that have a permit have stalled.
+    async fn wait_for_permit(&self) -> Option<SemaphorePermit<'_>> {
+        let mut acquire = pin!(self.permits.acquire());
+        loop {
+            match timeout(self.stall_timeout, &mut acquire).await {
+                Ok(permit) => return permit.ok(),
+                Err(_) if self.running.load(Ordering::Relaxed) == 0 => return None,
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// Returns once a request has stalled, with the limit that it has exceeded.
+    async fn wait_for_stall(&self, progress: &Progress) -> Duration {
+        let mut most_running = 0;
+        loop {
+            most_running = self.running.load(Ordering::Relaxed).max(most_running);
+            if let Some(limit) = progress.exceeded_limit(self.stall_timeout, most_running) {
+                return limit;
+            }
+            sleep(self.stall_timeout / CHECKS_PER_TIMEOUT).await;
         }
     }
 
@@ -266,7 +316,7 @@ impl Shared {
                 let (store, credentials) =
                     self.s3.get_or_try_init(|| async { connect(bucket) }).await?;
                 // Credentials are cached. Getting them first tells their errors from the bucket's.
-                match timeout(QUEUE_TIMEOUT, credentials.get_credential()).await {
+                match timeout(CREDENTIALS_TIMEOUT, credentials.get_credential()).await {
                     Ok(Ok(_)) => Ok(Arc::clone(store)),
                     Ok(Err(error)) => Err(explain_credentials(Some(&error))),
                     Err(_) => Err(explain_credentials(None)),
@@ -280,7 +330,7 @@ impl Shared {
             StoreLocation::Directory { path, .. } => format!("the volume of {}", path.display()),
             StoreLocation::S3(bucket) => bucket.server().to_owned(),
         };
-        StoreError::Failed(format!("{store} hangs or is too slow: no response in {after:?}"))
+        StoreError::Failed(format!("{store} hangs or is too slow: no progress in {after:?}"))
     }
 }
 
@@ -306,17 +356,35 @@ fn open_directory(path: PathBuf, is_default: bool) -> Result<Arc<dyn Backend>, S
     Ok(Arc::new(store.with_fsync(true).with_automatic_cleanup(true)))
 }
 
-/// Removes the files that killed processes were writing. They end in `#` and a number, and no
-/// listing shows them, so the sweep can't delete them. Errors are left to the next listing.
-fn remove_abandoned_uploads(folder: &Path) {
-    let is_abandoned = |entry: &fs::DirEntry| {
-        entry.file_name().to_str()?.rsplit_once('#')?.1.parse::<u32>().ok()?;
-        Some(entry.metadata().ok()?.modified().ok()?.elapsed().ok()? > ABANDONED_AFTER)
+/// Lists a folder. `LocalFileSystem` would leave out every entry that it can't examine.
+///
+/// It also removes the files that killed processes were writing. They end in `#` and a number, and
+/// no listing shows them, so the sweep can't delete them.
+fn list_directory(folder: &Path, progress: &Progress) -> io::Result<Listing> {
+    let mut listing = Listing::default();
+    let is_missing = |error: &io::Error| error.kind() == io::ErrorKind::NotFound;
+    let entries = match fs::read_dir(folder) {
+        Err(error) if is_missing(&error) => return Ok(listing),
+        entries => entries?,
     };
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-    for entry in entries.filter(|entry| is_abandoned(entry) == Some(true)) {
-        let _ = fs::remove_file(entry.path());
+    for entry in entries {
+        progress.advance(Wait::Response);
+        let entry = entry?;
+        let metadata = match fs::metadata(entry.path()) {
+            Err(error) if is_missing(&error) => continue, // it was deleted meanwhile
+            metadata => metadata?,
+        };
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let is_upload = name.rsplit_once('#').is_some_and(|it| it.1.parse::<u32>().is_ok());
+        if metadata.is_dir() {
+            listing.folders.push(name);
+        } else if !is_upload {
+            listing.objects.push((name, metadata.len()));
+        } else if metadata.modified()?.elapsed().is_ok_and(|age| age > ABANDONED_AFTER) {
+            let _ = fs::remove_file(entry.path()); // the next listing tries again
+        }
     }
+    Ok(listing)
 }
 
 fn connect(bucket: &Bucket) -> Result<(Arc<dyn Backend>, AwsCredentialProvider), StoreError> {
@@ -325,7 +393,10 @@ fn connect(bucket: &Bucket) -> Result<(Arc<dyn Backend>, AwsCredentialProvider),
     let client = AmazonS3ConfigKey::Client;
     let mut builder = AmazonS3Builder::new()
         .with_retry(RETRIES)
-        .with_config(client(ClientConfigKey::Timeout), format!("{REQUEST_TIMEOUT:?}"))
+        .with_http_connector(CheckedConnector)
+        .with_client_options(ClientOptions::new().with_timeout_disabled())
+        // Object Lock requires a checksum. The request's signature needs this one anyway.
+        .with_checksum_algorithm(Checksum::SHA256)
         .with_config(client(ClientConfigKey::PoolMaxIdlePerHost), S3_REQUESTS_MAX.to_string());
     for (key, value) in &bucket.options {
         builder = builder.with_config(*key, value.expose());

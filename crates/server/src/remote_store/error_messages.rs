@@ -3,25 +3,21 @@
 //! Architecture invariant: of a response, a message quotes only the status and the error code. The
 //! rest may repeat the request's credentials.
 
-use std::{error::Error as _, iter};
+use std::{error::Error as StdError, io, iter};
 
-use object_store::Error;
+use object_store::{Error, client::HttpError};
 use tidelog_broker::remote_store::StoreError;
+use tokio_rustls::rustls;
 
-use super::location::{
-    Bucket, ENDPOINT, INSTANCE_CREDENTIALS, KEY_ID, REGION, SECRET_KEY, StoreLocation, URL,
+use super::{
+    location::{
+        Bucket, ENDPOINT, INSTANCE_CREDENTIALS, KEY_ID, REGION, SECRET_KEY, StoreLocation, URL,
+    },
+    responses::BadResponse,
 };
 
-/// The most characters of an error code, and of another error's text.
-const CODE_CHARS_MAX: usize = 64;
+/// The most characters of an error's text.
 const CAUSE_CHARS_MAX: usize = 200;
-
-/// What a server responded to a failed request.
-struct Response {
-    status: u16,
-    /// S3's error code, or an empty text.
-    code: String,
-}
 
 /// Returns what a failed request means to the broker.
 pub fn explain(location: &StoreLocation, error: &Error) -> StoreError {
@@ -49,16 +45,16 @@ pub fn explain_credentials(error: Option<&Error>) -> StoreError {
 
 /// Returns whether a read failed because its range starts at or after the object's end.
 pub fn is_past_the_end(error: &Error) -> bool {
-    match Response::of(error) {
-        Some(response) => response.status == 416,
+    match bad_response(error) {
+        Some(response) => matches!(response, BadResponse::Refused { status: 416, .. }),
         None => innermost_text(error).starts_with("Wanted range starting at"),
     }
 }
 
 /// Returns the innermost cause of an error, in a form that may be shown.
 pub fn root_cause(error: &Error) -> String {
-    match Response::of(error) {
-        Some(Response { status, code }) => format!("{status} {code}").trim_end().to_owned(),
+    match bad_response(error) {
+        Some(response) => response.to_string(),
         None => {
             let text = innermost_text(error);
             text.chars().take_while(|c| !c.is_control()).take(CAUSE_CHARS_MAX).collect()
@@ -66,9 +62,32 @@ pub fn root_cause(error: &Error) -> String {
     }
 }
 
+/// Returns the response that has caused an error, unless the library has only failed to decode it.
+fn bad_response(error: &Error) -> Option<BadResponse> {
+    find_cause(error).cloned().or_else(|| {
+        // The library exports no type with the status or the body.
+        let text = innermost_text(error);
+        let rest = text.strip_prefix("Server returned non-2xx status code: ")?;
+        Some(BadResponse::refused(rest.get(..3)?.parse().ok()?, rest))
+    })
+}
+
+fn find_cause<T: StdError + 'static>(error: &Error) -> Option<&T> {
+    causes(error).find_map(<dyn StdError>::downcast_ref)
+}
+
 fn innermost_text(error: &Error) -> String {
-    let innermost = iter::successors(error.source(), |&cause| cause.source()).last();
-    innermost.map_or_else(|| error.to_string(), ToString::to_string)
+    causes(error).last().map(ToString::to_string).unwrap_or_default()
+}
+
+/// Returns an error and its causes. The `source` of an I/O error skips the error that it wraps.
+fn causes(error: &Error) -> impl Iterator<Item = &(dyn StdError + 'static)> {
+    iter::successors(Some(error as &dyn StdError), |&cause| {
+        match cause.downcast_ref::<io::Error>() {
+            Some(wrapper) => wrapper.get_ref().map(|inner| inner as &dyn StdError),
+            None => cause.source(),
+        }
+    })
 }
 
 impl Bucket {
@@ -79,17 +98,25 @@ impl Bucket {
 
     fn explain(&self, error: &Error) -> StoreError {
         let (server, bucket, cause) = (self.server(), &self.name, root_cause(error));
-        let Some(Response { status, code }) = Response::of(error) else {
-            return StoreError::Failed(match &cause {
-                _ if cause.contains("redirect") => {
-                    format!("the bucket {bucket} is in another region; set {REGION}")
-                }
-                _ if cause.contains("certificate") => format!(
-                    "cannot verify {server}: {cause}; check {ENDPOINT}, or name the file of its CA \
-                     in SSL_CERT_FILE"
-                ),
-                _ => format!("no response from {server}: {cause}; check the store and {ENDPOINT}"),
-            });
+        let (status, code) = match bad_response(error) {
+            Some(BadResponse::Refused { status, code }) => (status, code),
+            None if find_cause::<HttpError>(error).is_some() => {
+                return StoreError::Failed(match find_cause(error) {
+                    Some(rustls::Error::InvalidCertificate(_)) => format!(
+                        "cannot verify {server}: {cause}; check {ENDPOINT}, or name the file of \
+                         its CA in SSL_CERT_FILE"
+                    ),
+                    _ => format!(
+                        "no response from {server}: {cause}; check the store and {ENDPOINT}"
+                    ),
+                });
+            }
+            Some(BadResponse::Incomplete) | None => {
+                let what = BadResponse::Incomplete;
+                return StoreError::Failed(format!(
+                    "{server} sent {what}; check the store's health and {ENDPOINT}"
+                ));
+            }
         };
         let keys = match self.has_access_key {
             true => format!("{KEY_ID} and {SECRET_KEY}"),
@@ -109,10 +136,12 @@ impl Bucket {
             (_, "ExpiredToken" | "InvalidToken") => "renew AWS_SESSION_TOKEN".to_owned(),
             (_, "RequestTimeTooSkewed") => "set this node's clock".to_owned(),
             (_, "AuthorizationHeaderMalformed" | "InvalidRegion") => format!("check {REGION}"),
-            (401 | 403, _) => format!(
+            (301 | 307, _) => format!("the bucket {bucket} is in another region; set {REGION}"),
+            (401 | 403, _) | (_, "AccessDenied") => format!(
                 "access is denied; {keys} must allow reading, writing, deleting and listing in the \
-                 bucket {bucket}"
+                 bucket {bucket}, and the use of its KMS key if it has one"
             ),
+            (_, code) if code.starts_with("KMS") => "check the bucket's KMS key".to_owned(),
             (429, _) | (_, "SlowDown") => "it throttles requests; lower \
                 remote.log.manager.copy.max.bytes.per.second or \
                 remote.log.manager.fetch.max.bytes.per.second"
@@ -123,20 +152,5 @@ impl Bucket {
             _ => format!("check {URL} and {ENDPOINT}"),
         };
         StoreError::Failed(format!("{server} responded {cause}: {advice}"))
-    }
-}
-
-impl Response {
-    /// Parses the error's text, because the library exports no type with the status or the body.
-    fn of(error: &Error) -> Option<Response> {
-        let text = innermost_text(error);
-        let status = match text.strip_prefix("Server returned non-2xx status code: ") {
-            Some(rest) => rest.get(..3)?.parse().ok()?,
-            None if text.starts_with("Server returned error response") => 200,
-            None => return None,
-        };
-        let code = text.split_once("<Code>").map_or("", |(_, rest)| rest).chars();
-        let code = code.take_while(char::is_ascii_alphanumeric).take(CODE_CHARS_MAX).collect();
-        Some(Response { status, code })
     }
 }

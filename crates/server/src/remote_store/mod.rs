@@ -2,7 +2,10 @@
 
 mod client;
 mod error_messages;
+mod http;
 pub mod location;
+mod responses;
+mod stalls;
 
 use std::{path::Path, sync::Arc};
 

@@ -3,7 +3,8 @@
 use std::{
     ffi::OsString,
     fs::{self, File},
-    io::{BufRead as _, BufReader, Read as _, Write as _},
+    io::{self, BufRead as _, BufReader, Read as _, Write as _},
+    iter,
     net::{TcpListener, TcpStream},
     sync::mpsc::{Receiver, sync_channel},
     thread,
@@ -11,6 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use object_store::aws::AmazonS3ConfigKey as Key;
 use tidelog_broker::{
     NodeSettings,
@@ -19,11 +21,13 @@ use tidelog_broker::{
 use tidelog_journal::env::os_file_system::StdFileSystem;
 use tokio::task::spawn_blocking;
 
-use super::{location::*, *};
+use super::{location::*, stalls::Wait, *};
 
 const SECRET: &str = "hunter2";
 const KEYS: [(&str, &str); 2] = [(KEY_ID, "id"), (SECRET_KEY, SECRET)];
 const TIMEOUT: Duration = Duration::from_secs(60);
+const STALL_TIMEOUT: Duration = Duration::from_secs(2);
+const OK_HEAD: &str = "HTTP/1.1 200 OK\r\nconnection: close\r\netag: 1\r\n";
 
 /// Reads settings, and variables whose names start with `AWS_`.
 fn read(given: &[(&str, &str)]) -> Result<Option<StoreLocation>, Vec<Problem>> {
@@ -40,6 +44,26 @@ fn read(given: &[(&str, &str)]) -> Result<Option<StoreLocation>, Vec<Problem>> {
 fn s3_client(endpoint: &str, credentials: &[(&str, &str)]) -> StoreClient {
     let given = [&[(URL, "s3://bucket/path"), (ENDPOINT, endpoint)], credentials].concat();
     StoreClient::new(read(&given).unwrap().unwrap())
+}
+
+fn impatient_client(endpoint: &str) -> StoreClient {
+    let given = [(URL, "s3://bucket/path"), (ENDPOINT, endpoint), KEYS[0], KEYS[1]];
+    StoreClient::with_stall_timeout(read(&given).unwrap().unwrap(), STALL_TIMEOUT)
+}
+
+/// Starts a server that calls `serve` with each request's head, on a new thread. Returns its URL.
+fn threaded_server(serve: fn(Vec<String>, BufReader<TcpStream>) -> io::Result<()>) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    thread::spawn(move || {
+        for mut connection in listener.incoming().flatten().map(BufReader::new) {
+            thread::spawn(move || {
+                let lines = connection.by_ref().lines().map_while(Result::ok);
+                serve(lines.take_while(|line| !line.is_empty()).collect(), connection)
+            });
+        }
+    });
+    url
 }
 
 /// Starts a server that sends every request this response. Returns its URL, and each request's
@@ -248,4 +272,157 @@ async fn instance_credentials_are_requested_only_without_an_access_key() {
     let error = s3_client(&bucket, &role).get("a", None).await.unwrap_err().to_string();
     let expected = format!("cannot get the credentials of a role ({INSTANCE_CREDENTIALS}): 400;");
     assert!(error.starts_with(&expected), "{error}");
+}
+
+#[test]
+fn only_a_wait_without_progress_has_a_limit_and_it_allows_for_unseen_bytes() {
+    let seconds = Duration::from_secs;
+    for (wait, requests, expected) in [
+        (Wait::Response, 1, seconds(30)),
+        (Wait::Response, 64, seconds(30)),
+        (Wait::Socket, 1, Duration::MAX),
+        (Wait::Unseen(100), 64, seconds(30)),
+        (Wait::Unseen(4 << 20), 1, seconds(46)),
+        (Wait::Unseen(16 << 20), 8, seconds(542)),
+    ] {
+        assert_eq!(wait.limit(seconds(30), requests), expected, "{wait:?} of {requests}");
+    }
+}
+
+#[tokio::test]
+async fn slow_transfers_and_those_that_wait_for_them_outlast_the_stall_timeout() {
+    const STEPS: usize = 30;
+    const UPLOAD_STEP_BYTES: usize = 512 << 10;
+    let url = threaded_server(|head, mut connection| {
+        let (is_upload, is_slow) = (head[0].starts_with("PUT"), head[0].contains("slow"));
+        let length = if is_upload { 0 } else { STEPS };
+        let response = format!("{OK_HEAD}content-length: {length}\r\n\r\n");
+        if !is_upload {
+            connection.get_mut().write_all(response.as_bytes())?;
+        }
+        for _ in 0..STEPS {
+            thread::sleep(STALL_TIMEOUT / 20 * u32::from(is_slow)); // the link's rate
+            match is_upload {
+                true => connection.read_exact(&mut vec![0; UPLOAD_STEP_BYTES])?,
+                false => connection.get_mut().write_all(b"x")?,
+            }
+        }
+        if is_upload { connection.get_mut().write_all(response.as_bytes()) } else { Ok(()) }
+    });
+    let store = impatient_client(&url);
+    let upload = store.put("slow", vec![vec![0; UPLOAD_STEP_BYTES].into(); STEPS]);
+    let keys = iter::repeat_n("slow", S3_REQUESTS_MAX - 1).chain(["queued"]);
+    let reads = join_all(keys.map(|key| store.get(key, None)));
+    let expected = vec![Ok(Bytes::from("x".repeat(STEPS))); S3_REQUESTS_MAX];
+    assert_eq!(tokio::join!(upload, reads), (Ok(()), expected));
+}
+
+#[tokio::test]
+async fn a_request_that_stalls_at_any_point_fails() {
+    let url = threaded_server(|head, mut connection| {
+        if head[0].contains("half") {
+            write!(connection.get_mut(), "{OK_HEAD}content-length: 2\r\n\r\nx")?;
+        }
+        connection.read_to_end(&mut Vec::new()).map(drop)
+    });
+    let store = impatient_client(&url);
+    let read = async |key| store.get(key, None).await.map(drop);
+    let write = store.put("a", vec!["hel".into(), "lo".into()]);
+    let all =
+        async { tokio::join!(read("a"), read("half"), write, store.delete(vec!["a".into()])) };
+    let results = tokio::time::timeout(TIMEOUT, all).await.unwrap();
+    let text = format!("{url} hangs or is too slow: no progress in {STALL_TIMEOUT:?}");
+    assert_eq!(<[_; 4]>::from(results).to_vec(), vec![Err(StoreError::Failed(text)); 4]);
+}
+
+#[tokio::test]
+async fn status_200_counts_only_with_a_complete_body_without_an_error() {
+    let error = |code| format!("<Error><Key>b</Key><Code>{code}</Code><Message/></Error>");
+    let listing = |inner| format!("<?xml version=\"1.0\"?>\n<ListBucketResult>{inner}");
+    let deleted = |inner: &str| format!("<DeleteResult><Deleted><Key>a</Key></Deleted>{inner}");
+    let (invalid, denied) = (Some("incomplete or invalid"), Some("200 AccessDenied: access is de"));
+    let cases = [
+        ("list", listing("<IsTruncated>false</IsTruncated></ListBucketResult>"), None),
+        ("list", "<ListBucketResult/>".to_owned(), None),
+        ("list", error("InternalError"), Some("responded 200 InternalError: check the store's")),
+        ("list", listing("<IsTruncated>true</IsTruncated></ListBucketResult>"), invalid),
+        (
+            "list",
+            listing("<IsTruncated>true</IsTruncated><NextContinuationToken/></ListBucketResult>"),
+            invalid,
+        ),
+        ("list", listing("<IsTruncated>false</IsTruncated>"), invalid),
+        ("list", "<html><body>Please log in</body></html>".to_owned(), invalid),
+        ("list", String::new(), invalid),
+        ("copy", " <CopyObjectResult><ETag>1</ETag></CopyObjectResult>".to_owned(), None),
+        ("copy", "<CopyObjectResult><ETag>".to_owned(), invalid),
+        ("copy", "  ".to_owned(), invalid),
+        ("copy", error("AccessDenied"), denied),
+        ("delete", deleted("</DeleteResult>"), None),
+        ("delete", deleted(""), invalid),
+        ("delete", deleted(&(error("AccessDenied") + "</DeleteResult>")), denied),
+        (
+            "delete",
+            deleted(&(error("Locked").replace(">b<", ">c<") + "</DeleteResult>")),
+            Some("200 Locked"),
+        ),
+        ("get", "<records".to_owned(), None),
+        ("get", error("AccessDenied"), denied),
+    ];
+    let wrong = join_all(cases.into_iter().map(async |(request, body, expected)| {
+        let (url, _requests) = server(Some((200, body.clone())));
+        let store = s3_client(&url, &KEYS);
+        let result = match request {
+            "list" => store.list("a").await.map(drop),
+            "copy" => store.copy("a", "b").await,
+            "delete" => store.delete(vec!["a".into(), "b".into()]).await,
+            _ => store.get("a", None).await.map(drop),
+        };
+        let is_right = match (&result, expected) {
+            (Err(StoreError::Failed(text)), Some(expected)) => text.contains(expected),
+            (result, expected) => result.is_ok() && expected.is_none(),
+        };
+        (!is_right).then(|| format!("{request} with {body:?}: {result:?}"))
+    }));
+    assert_eq!(Vec::from_iter(wrong.await.into_iter().flatten()), [""; 0]);
+}
+
+#[tokio::test]
+async fn a_listing_continues_with_its_token() {
+    let url = threaded_server(|head, mut connection| {
+        let (name, end) = match head[0].contains("continuation-token=next") {
+            true => ("two", "false</IsTruncated>"),
+            false => {
+                ("one", "true</IsTruncated><NextContinuationToken>next</NextContinuationToken>")
+            }
+        };
+        let folder = format!("<CommonPrefixes><Prefix>path/{name}/</Prefix></CommonPrefixes>");
+        let body = format!("<ListBucketResult>{folder}<IsTruncated>{end}</ListBucketResult>");
+        write!(connection.get_mut(), "{OK_HEAD}\r\n{body}")
+    });
+    assert_eq!(s3_client(&url, &KEYS).list("").await.unwrap().folders, ["one", "two"]);
+}
+
+#[tokio::test]
+async fn a_directory_with_an_entry_that_cannot_be_examined_has_no_listing() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().to_owned();
+    std::os::unix::fs::symlink("hold", path.join("hold")).unwrap();
+    let store = StoreClient::new(StoreLocation::Directory { path, is_default: false });
+    let listed = store.list("").await;
+    assert!(matches!(listed, Err(StoreError::Failed(_))), "{listed:?}");
+}
+
+#[tokio::test]
+async fn every_write_has_the_checksum_that_object_lock_requires() {
+    let url = threaded_server(|head, mut connection| {
+        connection.read_exact(&mut [0; 5])?;
+        let checksum = "x-amz-checksum-sha256: LPJNul+wow4m6DsqxbninhsWHlwfp0JecwQzYpOLmCQ=";
+        let has_checksum = head.iter().any(|line| line == checksum);
+        let status = if has_checksum { OK_HEAD } else { "HTTP/1.1 400 X\r\n" };
+        write!(connection.get_mut(), "{status}content-length: 0\r\n\r\n")
+    });
+    let store = s3_client(&url, &KEYS);
+    assert_eq!(store.put("a", vec!["hel".into(), "lo".into()]).await, Ok(()));
+    assert_eq!(store.create("a", "hello".into()).await, Ok(()));
 }
