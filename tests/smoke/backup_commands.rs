@@ -28,6 +28,8 @@ fn a_hold_is_listed_and_released_only_after_a_confirmation() {
         let (_, output) = run("backup list -o json");
         serde_json::from_str::<Value>(&output).expect(&output)[0].clone()
     };
+    check(&node, &[("tidelog backup check", 0, "the remote store works")]);
+    assert_eq!(fs::read_dir(node.dir().join("remote")).unwrap().count(), 0);
     assert_eq!(own(), Value::Null);
     assert_eq!(run("topic create t --config remote.storage.enable=true").0, 0);
     wait_until("the cluster has a prefix", NODE_TIMEOUT, || own()["prefix"].is_string());

@@ -13,6 +13,8 @@ const TAG: i32 = 10_002;
 pub enum BackupRequest {
     /// Lists the prefixes.
     List,
+    /// Tries every kind of request that Tidelog needs of the store. The report is empty.
+    Check,
     /// Deletes a hold on this cluster's prefix. The report is empty.
     Release {
         /// The name of the hold.

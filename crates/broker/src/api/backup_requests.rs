@@ -72,6 +72,14 @@ async fn execute(
         BackupRequest::List => {
             report.prefixes = list(store, state.as_ref()).await.map_err(|it| unavailable(&it))?;
         }
+        BackupRequest::Check => {
+            // A task of its own deletes the check's objects even if the client leaves.
+            let store = Arc::clone(store);
+            let checked = tokio::spawn(async move { store.check().await }).await;
+            checked
+                .unwrap_or_else(|_| Err(RemoteError::stopping()))
+                .map_err(|it| unavailable(&it))?;
+        }
         BackupRequest::Release { holder } => {
             let (key, store) = (find_hold(broker, store, &holder).await?, Arc::clone(store));
             audited(broker, context, format!("release the hold of {holder}"), async move {

@@ -6,6 +6,7 @@ mod health;
 mod log_objects;
 mod pacer;
 mod reader;
+mod store_check;
 mod store_trait;
 mod transfer_budget;
 
@@ -157,7 +158,7 @@ impl RemoteStore {
         Ok(())
     }
 
-    pub async fn create(&self, key: &str, bytes: Bytes) -> Result<(), RemoteError> {
+    async fn create(&self, key: &str, bytes: Bytes) -> Result<(), RemoteError> {
         self.request("write", key, self.store.create(key, bytes)).await
     }
 

@@ -35,7 +35,8 @@ const CHUNKS_MAX: usize = 8;
 
 struct Round<'a> {
     led: &'a LedPartition<'a>,
-    prefix: String,
+    /// The state of the store when the round began.
+    began_in: StoreState,
     epoch: SweepEpoch,
     manifest: Manifest,
     snapshot: PartitionSnapshot,
@@ -47,7 +48,7 @@ pub(super) async fn run(led: &LedPartition<'_>) -> Result<(), JobError> {
     let LedPartition { tiering, partition, status, .. } = led;
     let image = tiering.image.load_full();
     let state = image.remote().store().ok_or(JobError::Outdated)?;
-    let (prefix, epoch) = (state.prefix.clone(), state.write_epoch().ok_or(JobError::Outdated)?);
+    let (began_in, epoch) = (state.clone(), state.write_epoch().ok_or(JobError::Outdated)?);
     check_claim(&tiering.store, state).await?;
     let folder = tiering.store.folder(&image, partition.id());
     drop(image);
@@ -74,7 +75,7 @@ pub(super) async fn run(led: &LedPartition<'_>) -> Result<(), JobError> {
         None => PartitionSnapshot::default(),
     };
     let end = manifest.end().max(log.start);
-    let mut round = Round { led, prefix, epoch, manifest, snapshot, writes: JoinSet::new() };
+    let mut round = Round { led, began_in, epoch, manifest, snapshot, writes: JoinSet::new() };
     round.manifest.truncate_from_start(log.start);
     if is_adopted {
         return round.commit(log.start, None).await;
@@ -213,8 +214,11 @@ impl Round<'_> {
         self.snapshot.trim_for_manifest(start, end, tiering.clock.expiry_ms());
         self.manifest.snapshot = self.snapshot.encode();
         self.put(ObjectKind::Manifest, manifest, self.manifest.encode(manifest)).await?;
-        if self.check_store(|state| state.prefix == self.prefix && state.epoch.0 > self.epoch.0 + 1)
-        {
+        // A directory that was unmounted during the round has taken the objects in its place.
+        check_claim(&tiering.store, &self.began_in).await?;
+        if self.check_store(|state| {
+            state.prefix == self.began_in.prefix && state.epoch.0 > self.epoch.0 + 1
+        }) {
             let advice =
                 "raise backup.retention.ms or remote.log.manager.copy.max.bytes.per.second";
             let text =
@@ -239,7 +243,7 @@ impl Round<'_> {
     }
 
     fn key(&self, kind: ObjectKind, id: ObjectId) -> String {
-        keys::object(&self.prefix, self.led.partition.id(), kind, id)
+        keys::object(&self.began_in.prefix, self.led.partition.id(), kind, id)
     }
 
     fn new_id(&self) -> ObjectId {

@@ -1,4 +1,4 @@
-//! `tidelog backup list` and `tidelog backup release`.
+//! `tidelog backup check`, `list` and `release`.
 
 use serde_json::json;
 use tidelog_admin::{
@@ -7,12 +7,20 @@ use tidelog_admin::{
 };
 use tidelog_protocol::backup_tagged_field::{BackupRequest, PointReport, PrefixReport, PrefixRole};
 
-use super::{ListArgs, ReleaseArgs, call, exact_time};
+use super::{CheckArgs, ListArgs, ReleaseArgs, call, exact_time};
 use crate::{
     cluster_connection::connect,
     common_args::Output,
     output::{self, Align},
 };
+
+pub(super) async fn check(args: &CheckArgs) -> Result<(), Failure> {
+    call(&connect(&args.brokers).await?, &BackupRequest::Check).await?;
+    output::text(
+        "the remote store works: listings, writes, conditional writes, copies, reads and batch \
+         deletes\n",
+    )
+}
 
 pub(super) async fn list(args: &ListArgs) -> Result<(), Failure> {
     let prefixes = call(&connect(&args.brokers).await?, &BackupRequest::List).await?.prefixes;

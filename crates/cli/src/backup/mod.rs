@@ -35,6 +35,8 @@ Examples:
 /// The subcommands of `tidelog backup`.
 #[derive(Debug, Subcommand)]
 pub enum BackupCommand {
+    /// Checks that the remote store allows every kind of request that Tidelog needs
+    Check(CheckArgs),
     /// Takes a restore point now, and waits until it is complete
     Create(CreateArgs),
     /// Lists the clusters in the remote store, with their restore points and holds
@@ -46,6 +48,14 @@ pub enum BackupCommand {
     Restore(RestoreArgs),
     /// Drops the hold with which another cluster keeps this one from deleting objects
     Release(ReleaseArgs),
+}
+
+/// Arguments of `tidelog backup check`.
+#[derive(Debug, Args)]
+pub struct CheckArgs {
+    /// The brokers.
+    #[command(flatten)]
+    pub brokers: BrokerArgs,
 }
 
 /// Arguments of `tidelog backup create`.
@@ -125,6 +135,7 @@ pub struct TimeArgs {
 
 pub(crate) async fn run(command: &BackupCommand) -> Result<(), Failure> {
     match command {
+        BackupCommand::Check(args) => list_release::check(args).await,
         BackupCommand::Create(args) => create_verify::create(args).await,
         BackupCommand::List(args) => list_release::list(args).await,
         BackupCommand::Verify(args) => create_verify::verify(args).await,
@@ -178,6 +189,7 @@ async fn choose(cluster: &Cluster, query: PointQuery) -> Result<PointSummary, Fa
 
 async fn call(cluster: &Cluster, request: &BackupRequest) -> Result<BackupReport, Failure> {
     let context = match request {
+        BackupRequest::Check => "the check of the remote store failed",
         BackupRequest::List => "cannot list the backups",
         BackupRequest::Release { .. } => "cannot release the hold",
         BackupRequest::Create { .. } => "cannot take a restore point",

@@ -7,7 +7,7 @@ use tidelog_remote::{
 };
 use tidelog_types::{Uuid, remote_log::SweepEpoch};
 
-use crate::remote_store::{RemoteError, RemoteStore, StoreError};
+use crate::remote_store::{RemoteError, RemoteStore};
 
 /// Checks that this node sees the store in which the controller has claimed the current epoch.
 pub(crate) async fn check_claim(
@@ -50,18 +50,7 @@ pub(super) async fn claim(
     token: Uuid,
 ) -> Result<bool, RemoteError> {
     let key = keys::claim(prefix, epoch);
-    let create = || async {
-        match store.create(&key, encode_claim(epoch, token)).await {
-            Err(RemoteError::Request { cause: StoreError::AlreadyExists, .. }) => Ok(false),
-            result => result.map(|()| true),
-        }
-    };
-    if create().await? && create().await? {
-        return Err(RemoteError::Other(format!(
-            "the remote store overwrote {key} despite If-None-Match, so it can't keep two \
-             clusters apart; use a store that supports conditional writes"
-        )));
-    }
+    store.create_exclusively(&key, encode_claim(epoch, token)).await?;
     // A retried request, or an earlier controller, may have written this cluster's own token.
     Ok(read(store, prefix, epoch).await?.ok_or_else(|| RemoteError::wrong_store(&key))? == token)
 }

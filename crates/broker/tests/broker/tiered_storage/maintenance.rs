@@ -317,7 +317,33 @@ fn backup_requests_need_a_store_and_the_right_to_alter_the_cluster() {
     let authorizer =
         ("authorizer.class.name", "org.apache.kafka.metadata.authorizer.StandardAuthorizer");
     let test = start(remote_parts(&MemoryStore::default()), MemFileSystem::new(), &[authorizer]);
-    for request in [BackupRequest::List, BackupRequest::Release { holder: "copy".into() }] {
+    let release = BackupRequest::Release { holder: "copy".into() };
+    for request in [BackupRequest::List, BackupRequest::Check, release] {
         assert_eq!(backup(&test, &request), Err(ErrorCode::ClusterAuthorizationFailed.code()));
     }
+}
+
+#[test]
+fn the_check_names_a_store_without_conditional_writes_and_leaves_no_object() {
+    let store = MemoryStore::default();
+    let test = start(remote_parts(&store), MemFileSystem::new(), &[]);
+    assert_eq!(backup(&test, &BackupRequest::Check), Ok(BackupReport::default()));
+    store.ignores_conditions.store(true, Ordering::SeqCst);
+    let (_, text) = call(&test, &BackupRequest::Check).expect_err("it overwrites");
+    assert!(text.contains("supports conditional writes"), "{text}");
+    assert_eq!(store.keys(""), Vec::<String>::new());
+}
+
+#[test]
+fn an_upload_is_not_committed_if_the_store_was_unmounted_meanwhile() {
+    let (test, store, _) = with_remote_records();
+    store.hold(Some(".chunk"));
+    fill(&test, 40..60);
+    wait_until("an upload has checked the claim", || store.has_held());
+    store.objects().clear(); // the empty mount point takes the uploads
+    store.hold(None);
+    wait_until("an upload fails", || {
+        failures(&test, "upload", "unavailable") > 0.0 || offset(&test, LATEST_TIERED) >= 40
+    });
+    assert_eq!(offset(&test, LATEST_TIERED), 39);
 }
