@@ -50,12 +50,10 @@ impl<P, F> Replica<P, F> {
         );
         let PartitionSnapshot { mut producers, mut leader_epochs, mut transactions } = snapshot;
         if snapshot_offset < log_start_offset {
-            if is_tiered {
-                // Their sequences may be outdated. The manifest has those that still matter.
-                producers = ProducerState::default();
-            }
+            // The deleted batches may have continued any sequence, and ended any transaction. An
+            // unknown producer may use any sequence, and a manifest has a tiered log's producers.
+            producers = ProducerState::default();
             transactions.clear_open();
-            producers.pin(&transactions);
         }
         transactions.truncate_from_start(log_start_offset);
         // An older snapshot may lack epochs, which the remote log must then supply.
@@ -216,18 +214,20 @@ mod tests {
     }
 
     #[test]
-    fn a_tiered_log_forgets_the_producers_of_a_snapshot_below_its_start() {
-        for (log_start_offset, expected) in [(5, 1), (6, 0)] {
+    fn a_log_forgets_the_producers_of_a_snapshot_below_its_start() {
+        for (is_tiered, log_start_offset, expected) in
+            [(true, 5, 1), (true, 6, 0), (false, 5, 1), (false, 6, 0)]
+        {
             let mut snapshot = PartitionSnapshot::default();
             snapshot.replay(&batch(0, 5), None, 0);
             let replica: Replica<(), ()> = Replica::restore(RecoveredLog {
                 log_start_offset: Offset(log_start_offset),
                 log_end_offset: Offset(10),
                 snapshot: Some((Offset(5), snapshot)),
-                is_tiered: true,
+                is_tiered,
                 ..RecoveredLog::default()
             });
-            assert_eq!(replica.producers().len(), expected, "from offset {log_start_offset}");
+            assert_eq!(replica.producers().len(), expected, "{is_tiered}, {log_start_offset}");
         }
     }
 
