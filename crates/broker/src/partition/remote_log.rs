@@ -166,13 +166,13 @@ impl Partition {
     }
 
     /// Returns whether only the leader knows what has become of this offset. A follower can restart
-    /// at the leader's local start before its metadata has the uploads below that.
+    /// at the leader's local start before its metadata has the uploads below that, or even shows
+    /// that the topic is tiered.
     #[must_use]
     pub fn defers_to_leader(&self, offset: Offset) -> bool {
         let state = self.shared.lock();
         let remote_end = state.remote_log().unwrap_or_default().end();
-        state.tier.is_some()
-            && state.replica.leader().is_none()
+        state.replica.leader().is_none()
             && (remote_end..self.log.log_start_offset()).contains(&offset)
     }
 

@@ -372,20 +372,25 @@ fn a_follower_out_of_range_restarts_at_the_leaders_log_start() {
 }
 
 #[test]
-fn a_tiered_follower_defers_to_the_leader_below_its_start_until_its_metadata_has_the_uploads() {
+fn a_follower_defers_to_the_leader_below_its_start_until_its_metadata_has_the_uploads() {
     let follower = TestBroker::new(TWO);
-    let settings = LogSettings { is_tiered: true, ..LogSettings::default() };
-    follower.partition.set_tiering(&Arc::default(), &settings, false, None);
     follower.follow(0);
     let (log_start_offset, log_end_offset) = (Offset(5), Offset(9));
     follower.apply(FetchOutcome::OutOfRange { log_start_offset, log_end_offset }, 0).unwrap();
-    for (remote_end, expected) in [(None, 0..5), (Some(3), 3..5), (Some(5), 5..5)] {
+    for (is_tiered, remote_end, expected) in
+        [(false, None, 0..5), (true, None, 0..5), (true, Some(3), 3..5), (true, Some(5), 5..5)]
+    {
         let records =
             remote_end.map(|end| RemoteRecords { end: Offset(end), ..Default::default() });
         let log = records.map(|_| RemoteLog { start: Offset::ZERO, records });
-        follower.partition.set_remote_log(log);
+        let settings = LogSettings { is_tiered, ..LogSettings::default() };
+        follower.partition.set_tiering(&Arc::default(), &settings, false, log);
         let deferred = (0..9).filter(|offset| follower.partition.defers_to_leader(Offset(*offset)));
-        assert_eq!(Vec::from_iter(deferred), Vec::from_iter(expected), "{remote_end:?}");
+        assert_eq!(
+            Vec::from_iter(deferred),
+            Vec::from_iter(expected),
+            "{is_tiered}, {remote_end:?}"
+        );
     }
 }
 

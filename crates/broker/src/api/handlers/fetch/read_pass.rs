@@ -116,7 +116,8 @@ impl Fetch {
                 let outcome = outcome.unwrap_or(Err(ReadError::Closed));
                 let is_empty = |it: &SendableBatches| it.next_offset == target.request.fetch_offset;
                 round.is_full |= cold.is_limited && outcome.as_ref().is_ok_and(is_empty);
-                *read = self.finish_cold(&target.request, cold, outcome);
+                let partition = target.partition.as_ref().expect("a read must have a partition");
+                *read = self.finish_cold(partition, &target.request, cold, outcome);
             }
             round.queued_bytes -= max_bytes;
             if let Some(PartitionRead::Ready(response, epoch)) = round.queued.pop_front() {
@@ -145,7 +146,7 @@ impl Fetch {
             Err(error) => return failed(error.error_code()),
         };
         if request.fetch_offset < view.local_start_offset
-            && partition.defers_to_leader(request.fetch_offset)
+            && self.defers_to_leader(partition, request)
         {
             return failed(ErrorCode::NotLeaderOrFollower);
         }
@@ -182,6 +183,11 @@ impl Fetch {
             return PartitionRead::Ready(response, Some(view.leader_epoch));
         }
         self.read_log(round, partition, &view, request)
+    }
+
+    /// Returns whether the offset may be in a remote log that only the leader knows of yet.
+    fn defers_to_leader(&self, partition: &Partition, request: &FetchPartition) -> bool {
+        self.broker.remote.is_some() && partition.defers_to_leader(request.fetch_offset)
     }
 
     /// Returns whether the topic's `compression.type` is zstd. As in Kafka, only the setting
@@ -282,7 +288,7 @@ impl Fetch {
                 };
                 start_disk_read(partition, *view, range, read, is_limited, request)
             }
-            Err(error) => self.unreadable(view, request, &error),
+            Err(error) => self.unreadable(partition, view, request, &error),
         }
     }
 
@@ -290,11 +296,14 @@ impl Fetch {
     /// meanwhile may be in the remote log, where the next round looks for them.
     fn unreadable(
         &self,
+        partition: &Partition,
         view: &OffsetSnapshot,
         request: &FetchPartition,
         error: &ReadError,
     ) -> PartitionRead {
-        if view.remote_end_offset.is_some() && matches!(error, ReadError::OffsetOutOfRange { .. }) {
+        let may_be_remote =
+            view.remote_end_offset.is_some() || self.defers_to_leader(partition, request);
+        if may_be_remote && matches!(error, ReadError::OffsetOutOfRange { .. }) {
             let response = partition_response(view, request, self.limits, RecordChunks::None);
             return PartitionRead::Ready(response, Some(view.leader_epoch));
         }
@@ -303,13 +312,14 @@ impl Fetch {
 
     fn finish_cold(
         &self,
+        partition: &Partition,
         request: &FetchPartition,
         cold: &PendingDiskRead,
         outcome: Result<SendableBatches, ReadError>,
     ) -> PartitionRead {
         let SendableBatches { chunks, file, next_offset, aborts } = match outcome {
             Ok(batches) => batches,
-            Err(error) => return self.unreadable(&cold.view, request, &error),
+            Err(error) => return self.unreadable(partition, &cold.view, request, &error),
         };
         let records = match file {
             Some(file) => RecordChunks::File(chunks, file),
