@@ -82,6 +82,15 @@ pub enum Death {
     Stale,
 }
 
+/// How a broker's links limit the lease that its heartbeat renews.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct LeaseLimit {
+    /// By how much the lease is shortened, so that it ends before the broker counts as silent.
+    pub shortened_by: Duration,
+    /// Whether the broker is about to be fenced, and must stop serving as a leader.
+    pub is_revoked: bool,
+}
+
 impl BrokerSessions {
     /// Creates the sessions of a newly active controller, which must call
     /// [`BrokerSessions::expired`] once per check interval. `now` is the monotonic time of this
@@ -170,6 +179,13 @@ impl BrokerSessions {
         self.session(broker_id).silent_at = Some(silent_at);
     }
 
+    /// Restarts the silence timeout of a broker that is being unfenced, which gets a whole lease.
+    pub fn on_unfenced(&mut self, broker_id: BrokerId) {
+        if self.session(broker_id).silent_at.is_some() {
+            self.expect_link_activity(broker_id);
+        }
+    }
+
     /// Records a broker's registration request, which shows that its node is alive.
     pub fn on_registration_request(&mut self, broker_id: BrokerId) {
         let session = self.session(broker_id);
@@ -195,6 +211,30 @@ impl BrokerSessions {
         self.advance_clock(now);
         let recent = self.last_pause.as_ref().filter(|it| now < it.end + self.silence_max / 8);
         recent.map_or(Duration::ZERO, |pause| now.saturating_sub(pause.start))
+    }
+
+    /// Returns the limit of a broker's lease, which otherwise lasts five sixths of the silence
+    /// timeout. Heartbeats still arrive while only this controller's connections to it are down.
+    ///
+    /// Its followers may still fetch too, and then it would serve beyond the end of its lease. So
+    /// the heartbeat at that end revokes the lease, unless silence doesn't count at the moment.
+    #[must_use]
+    pub fn lease_limit(
+        &self,
+        broker_id: BrokerId,
+        cluster: &ClusterImage,
+        quorum_age: Duration,
+    ) -> LeaseLimit {
+        let silent_at = self.sessions.get(&broker_id).and_then(|session| session.silent_at);
+        let Some(silent_at) = silent_at else { return LeaseLimit::default() };
+        let left = silent_at.saturating_sub(self.ran_for);
+        LeaseLimit {
+            // Half of the last sixth allows for the usual gaps between two messages.
+            shortened_by: self.silence_max.saturating_sub(left + self.silence_max / 12),
+            is_revoked: left <= self.silence_max / 6
+                && self.has_quorum(quorum_age)
+                && !self.are_most_silent(cluster),
+        }
     }
 
     /// Whether fencing is being delayed because most brokers fell silent together.
@@ -252,10 +292,14 @@ impl BrokerSessions {
         } else if self.mass_silence_until.is_none() && self.are_most_silent(cluster) {
             self.mass_silence_until = Some(self.ran_for + self.silence_max);
         }
-        if self.is_mass_silence() || quorum_age > self.silence_max / 2 {
+        if self.is_mass_silence() || !self.has_quorum(quorum_age) {
             expired.retain(|(.., death)| *death == Death::Ended);
         }
         expired
+    }
+
+    fn has_quorum(&self, quorum_age: Duration) -> bool {
+        quorum_age <= self.silence_max / 2
     }
 
     /// Whether more than half of the unfenced brokers have used up half of a timeout. Brokers that
@@ -496,6 +540,31 @@ mod tests {
             }
             let expired = sessions.expired(ms(3100), test.image.cluster(), ms(0));
             assert_eq!(expired.into_iter().map(|(.., death)| death).collect::<Vec<_>>(), expected);
+        }
+    }
+
+    #[test]
+    fn a_lease_ends_and_is_revoked_before_a_broker_that_sends_heartbeats_counts_as_silent() {
+        // The link to broker 2 last works at 0, and so it is fenced after 1200.
+        for (now, is_third_silent, quorum_age, shortened_by, is_revoked) in [
+            (100, false, 0, 0, false),
+            (500, false, 0, 400, false),
+            (900, false, 0, 800, false),
+            (1000, false, 0, 900, true),
+            (2000, false, 0, 1100, true),
+            (1000, false, 700, 900, false),
+            (1000, true, 0, 900, false),
+        ] {
+            let (test, mut sessions) = three();
+            sessions.set_silence_max(ms(1200));
+            sessions.on_link_activity(TWO, ms(0));
+            if is_third_silent {
+                sessions.on_link_activity(BrokerId(3), ms(0));
+            }
+            run(&mut sessions, &test, 0, now, &[TWO, BrokerId(3)]);
+            let limit = sessions.lease_limit(TWO, test.image.cluster(), ms(quorum_age));
+            let expected = LeaseLimit { shortened_by: ms(shortened_by), is_revoked };
+            assert_eq!(limit, expected, "at {now}, {is_third_silent}, {quorum_age}");
         }
     }
 

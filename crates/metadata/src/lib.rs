@@ -29,7 +29,7 @@ mod test_controller;
 
 pub use auto_balance::{AutoBalanceSettings, AutoBalancer, DiskUsage, MovePlan, PlanningJob};
 pub use broker_connectivity::Reachability;
-pub use broker_sessions::{BrokerSessions, Death};
+pub use broker_sessions::{BrokerSessions, Death, LeaseLimit};
 pub use broker_stability::BrokerStability;
 pub use control::{
     broker_registration::RegisterBrokerRequest,

@@ -44,7 +44,8 @@ pub(crate) struct LeaseGrant {
     /// When this broker sent the heartbeat.
     pub sent_at: Instant,
     /// How long before its response a majority of voters last confirmed the controller. A deposed
-    /// controller keeps responding until it notices, and must not extend leases meanwhile.
+    /// controller keeps responding until it notices, and must not extend leases meanwhile. The
+    /// controller also raises this while it can't reach this broker.
     pub quorum_age: Duration,
     /// The controller's `broker.silence.timeout.ms`.
     pub silence: Duration,
@@ -170,7 +171,7 @@ impl BrokerLease {
     }
 
     /// Returns the time until the lease expires, unless it is renewed or revoked.
-    fn remaining(&self) -> Duration {
+    pub fn remaining(&self) -> Duration {
         let until = self.renewed_ms.load(Ordering::Relaxed).saturating_add(self.duration_ms());
         Duration::from_millis(until).saturating_sub(self.started_at.elapsed())
     }

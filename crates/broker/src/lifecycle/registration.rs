@@ -216,7 +216,14 @@ impl LifecycleManager {
         }
         // The controller's timeout may be shorter than this broker's own settings expect.
         let longest = (silence / u32::from(HEARTBEATS_PER_TIMEOUT)).max(POLL_INTERVAL);
-        self.heartbeat_interval.min(longest)
+        let interval = self.heartbeat_interval.min(longest);
+        // A shortened lease may end sooner. A heartbeat at its end learns of a fencing in time.
+        match self.cluster.lease.is_expired() {
+            true => interval,
+            false => {
+                interval.min(sent_at.elapsed() + self.cluster.lease.remaining() + POLL_INTERVAL)
+            }
+        }
     }
 
     /// Returns whether a controller whose image has this index may renew the lease. After a lease
@@ -252,7 +259,7 @@ impl LifecycleManager {
                 if is_fenced && !*was_fenced {
                     warn!(
                         "the controller fenced this broker: its heartbeats were missing for too \
-                         long"
+                         long, or the controller can't reach it"
                     );
                 }
                 *state = HeartbeatState { is_fenced, failures: FailureLog::default() };

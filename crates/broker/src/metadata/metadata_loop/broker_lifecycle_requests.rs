@@ -2,7 +2,8 @@
 //! shutdown.
 
 use tidelog_metadata::{
-    ControllerError, ControllerResult, ElectionReason, MetadataImage, RegisterBrokerRequest,
+    ControllerError, ControllerResult, ElectionReason, LeaseLimit, MetadataImage,
+    RegisterBrokerRequest,
 };
 use tidelog_peers::{Heartbeat, Response};
 use tidelog_types::{BrokerEpoch, BrokerId, ErrorCode, replication_messages::DamagedReplica};
@@ -126,6 +127,8 @@ impl RunningLoop {
         }
         if !planned.records.is_empty() {
             info!(node_id = %broker_id, "unfencing a broker");
+            let members = self.inputs.members.as_mut().expect("this node is not in cluster mode");
+            members.sessions.iter_mut().for_each(|sessions| sessions.on_unfenced(broker_id));
         }
         if planned.response.is_ok() && !was_fenced {
             self.replace_damaged(broker_id, &heartbeat.damaged);
@@ -142,7 +145,8 @@ impl RunningLoop {
                 .liveness
                 .cancel_leaving(broker_id);
         }
-        let response = self.heartbeat_response(is_fenced);
+        let limit = self.lease_limit(broker_id);
+        let response = self.heartbeat_response(is_fenced || limit.is_revoked, limit);
         if planned.response.is_ok() && !was_fenced && !committed {
             // Nothing changes for the broker, so its lease doesn't wait for the metadata log.
             let _ = reply.send(response); // the broker may have disconnected
@@ -168,8 +172,15 @@ impl RunningLoop {
         sessions.on_metadata_lag(broker_id, is_behind.then_some(metadata_index));
     }
 
+    fn lease_limit(&self, broker_id: BrokerId) -> LeaseLimit {
+        let members = self.inputs.members.as_ref().expect("this node is not in cluster mode");
+        let sessions =
+            members.sessions.as_ref().expect("the active controller must track heartbeats");
+        sessions.lease_limit(broker_id, self.image.cluster(), members.quorum_age())
+    }
+
     /// Builds the response to a heartbeat, from which the broker computes its lease.
-    fn heartbeat_response(&mut self, is_fenced: bool) -> Response {
+    fn heartbeat_response(&mut self, is_fenced: bool, limit: LeaseLimit) -> Response {
         let members = self.inputs.members.as_mut().expect("this node is not in cluster mode");
         let now = members.now();
         let paused = members
@@ -180,7 +191,7 @@ impl RunningLoop {
         Response::Heartbeat {
             is_fenced,
             silence_timeout_ms: milliseconds(members.silence_max(&self.image)),
-            quorum_age_ms: milliseconds(members.quorum_age().max(paused)),
+            quorum_age_ms: milliseconds(members.quorum_age().max(paused).max(limit.shortened_by)),
             index: self.image.index(),
         }
     }
@@ -251,8 +262,9 @@ impl RunningLoop {
             .as_mut()
             .expect("the active controller must track heartbeats")
             .on_heartbeat(broker_id, now);
+        let limit = self.lease_limit(broker_id);
         let (keep_running, may_exit) =
-            (self.heartbeat_response(false), self.heartbeat_response(true));
+            (self.heartbeat_response(false, limit), self.heartbeat_response(true, limit));
         if !self.are_successors_alive(broker_id) {
             let later = ControllerResult::unchanged(Ok(()));
             return self.propose_and_respond(later, reply, |(), _| keep_running);

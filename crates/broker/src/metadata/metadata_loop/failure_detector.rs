@@ -21,8 +21,8 @@ use super::{RunningLoop, broker_membership::Members};
 /// The shortest silence timeout, in Raft ticks: a lease must outlast the election of a controller.
 const SILENT_TICKS: u32 = 40;
 
-/// The minimum number of Raft heartbeats to an idle learner in a silence timeout. A lease ends a
-/// sixth of that timeout before it, so a longer gap could fence a broker that still has its lease.
+/// The minimum number of Raft heartbeats to an idle learner in a silence timeout. A longer gap
+/// would shorten its lease noticeably.
 const LEARNER_HEARTBEATS_PER_TIMEOUT: u32 = 10;
 
 /// While a broker is leaving, a live node sends a message at least this often: the Raft leader

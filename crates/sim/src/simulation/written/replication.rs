@@ -8,6 +8,7 @@ use crate::{
     planted_bugs::PlantedBug::*,
     scenario_config::{Cleanup, Scenario, TOPIC},
     situation_coverage::Situation,
+    violation::{Check, ensure},
 };
 
 pub const SCENARIOS: &[WrittenScenario] = &[
@@ -59,6 +60,22 @@ pub const SCENARIOS: &[WrittenScenario] = &[
             world.wait_until_out_of_sync(node);
             // The producers time out, and their new leader writes beyond the former one's end.
             world.run_for(ms(2500));
+        },
+    },
+    WrittenScenario {
+        name: "controller-cannot-connect-to-a-leader",
+        planted_bugs: &[],
+        cluster: |plain| Scenario { nodes: 5, ..plain.placed_on(&[4, 5], &[1, 2, 3]) },
+        steps: |world| {
+            // The follower keeps fetching, and the leader's heartbeats get their responses.
+            let (controller, leader) = (world.controller(), world.leader());
+            world.run_for(ms(100 * (world.scenario.seed % 5)));
+            world.inject(Firewall { from: Some(controller), to: leader, lasts: FOR_EVER });
+            world.wait_until_out_of_sync(leader);
+            let broker = &world.nodes[leader].running.as_ref().expect("it must run").broker;
+            world.nodes[leader].clock.install(world.now);
+            let has_stopped = broker.may_have_stale_leaders(TOPIC);
+            ensure!(Check::Lease, has_stopped, "the leader is fenced, and still serves clients");
         },
     },
     WrittenScenario {
