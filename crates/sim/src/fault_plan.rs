@@ -11,7 +11,7 @@ use crate::{
     scenario_config::{Mode, RACKS, Scenario, TEMPORARY_TOPIC},
     situation_coverage::Situation,
     tiering::{
-        TieringPlan,
+        MEMORY_BYTES_MAX, TieringPlan,
         store::{StoreFault, StoreFaultKind},
     },
 };
@@ -98,6 +98,9 @@ pub enum FaultKind {
     Decommission { node: usize },
     /// Requests to the store fail or misbehave.
     Store { fault: StoreFault, lasts: Duration },
+    /// The link to the store becomes slow, and stays so during the final checks. Uploads, backups
+    /// and restores must end all the same.
+    SlowStoreLink { bytes_per_second: u64 },
     /// A copy of the cluster claims the next epoch of its prefix in the store.
     ForeignClaim,
     /// A copy of the cluster forks, and holds the prefix while it copies.
@@ -124,6 +127,7 @@ pub fn plan(scenario: &Scenario) -> Vec<Fault> {
     faults.extend(planner.causes_of_moves());
     faults.extend(scenario.tiering.iter().flat_map(|plan| planner.tiering_faults(plan)));
     faults.extend(scenario.backup_interval.iter().flat_map(|_| planner.backup_faults()));
+    faults.extend(planner.slow_store_link(0..3000));
     faults.sort_by_key(|fault| fault.at);
     faults
 }
@@ -133,6 +137,7 @@ pub fn plan_for_restore_target(scenario: &Scenario) -> Vec<Fault> {
     let mut planner =
         Planner { scenario, random: StdRng::seed_from_u64(scenario.seed ^ 0x2e5702e) };
     let mut faults = planner.restore_faults(Duration::ZERO);
+    faults.extend(planner.slow_store_link(0..1));
     faults.sort_by_key(|fault| fault.at);
     faults
 }
@@ -329,6 +334,17 @@ impl Planner<'_> {
             faults.push(Fault { at: begins_at + self.time(0..within_ms), what });
         }
         faults
+    }
+
+    /// Plans a slow link in a quarter of the runs with a store.
+    fn slow_store_link(&mut self, start_ms: Range<u64>) -> Option<Fault> {
+        let plan = self.scenario.tiering.filter(|_| self.random.random_ratio(1, 4))?;
+        let epoch_ms = plan.backup_retention.as_millis() as u64 / 4;
+        // An upload that outlasts the next epoch is repeated. So the link carries at least as much
+        // in each epoch as the nodes may have in flight.
+        let in_flight = MEMORY_BYTES_MAX / 2 * self.scenario.nodes as u64;
+        let bytes_per_second = self.random.random_range(in_flight..in_flight * 2) * 1000 / epoch_ms;
+        Some(Fault { at: self.time(start_ms), what: FaultKind::SlowStoreLink { bytes_per_second } })
     }
 
     fn store_fault(&mut self) -> FaultKind {

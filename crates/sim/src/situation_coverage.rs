@@ -136,6 +136,8 @@ pub enum Situation {
     RemoteReadFailed,
     /// The store flipped a bit in a response.
     StoreResponseFlipped,
+    /// A transfer ended while others shared the store's slow link.
+    StoreLinkShared,
     /// A new client wrote long after the store had failed for good.
     WriteWithStoreOutage,
     /// Retention raised the start of a remote log.

@@ -123,6 +123,9 @@ impl Simulation {
                 self.store_model().store.begin_fault(fault);
                 self.repair_after(lasts, Repair::Store(fault));
             }
+            FaultKind::SlowStoreLink { bytes_per_second } => {
+                self.store_model().store.slow_down_link(bytes_per_second);
+            }
             FaultKind::ForeignClaim => {
                 let metadata = Arc::clone(self.model.metadata());
                 self.store_model().write_foreign_claim(&metadata);

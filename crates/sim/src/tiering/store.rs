@@ -1,4 +1,4 @@
-//! The simulated object store, which delays, fails and repeats requests.
+//! The simulated object store, which delays, fails and repeats requests, and may have a slow link.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -74,6 +74,10 @@ struct StoreState {
     /// The requests and responses in flight, by arrival time.
     events: BTreeMap<(Duration, u64), Event>,
     events_posted: u64,
+    /// The rate that all transfers share, once the link is slow.
+    link_bytes_per_second: Option<u64>,
+    /// The transfers on a slow link: the bytes that each has left, and what follows it.
+    transfers: Vec<(f64, Event)>,
     has_failed: bool,
     has_flipped: bool,
     /// The keys that nodes have deleted since the last [`Store::take_deleted`].
@@ -107,6 +111,8 @@ impl Store {
             faults: Vec::new(),
             events: BTreeMap::new(),
             events_posted: 0,
+            link_bytes_per_second: None,
+            transfers: Vec::new(),
             has_failed: false,
             has_flipped: false,
             deleted: Vec::new(),
@@ -118,10 +124,16 @@ impl Store {
     /// Delivers all requests and responses that have arrived by `now`.
     pub fn deliver(&self, now: Duration) {
         let mut state = self.state();
-        state.now = now;
+        let passed = now.saturating_sub(std::mem::replace(&mut state.now, now));
+        state.carry_transfers(passed);
         while let Some(first) = state.events.first_entry().filter(|first| first.key().0 <= now) {
             first.remove()(&mut state);
         }
+    }
+
+    /// Makes all transfers share this rate, for the rest of the run. They don't time out.
+    pub fn slow_down_link(&self, bytes_per_second: u64) {
+        self.state().link_bytes_per_second = Some(bytes_per_second);
     }
 
     pub fn begin_fault(&self, fault: StoreFault) {
@@ -193,7 +205,7 @@ impl ObjectStore for StoreClient {
     fn put(&self, key: &str, pieces: Vec<Bytes>) -> StoreFuture<()> {
         let (key, bytes) = (key.to_owned(), Bytes::from(pieces.concat()));
         planted_bugs::tiering::note_upload(self.node, &key, &bytes);
-        self.request(move |state, _| {
+        self.transfer((bytes.len(), |()| 0), move |state, _| {
             state.put(&key, bytes.clone());
             Ok(())
         })
@@ -206,7 +218,7 @@ impl ObjectStore for StoreClient {
 
     fn get(&self, key: &str, range: Option<Range<u64>>) -> StoreFuture<Bytes> {
         let key = key.to_owned();
-        self.request(move |state, fault| {
+        self.transfer((0, Bytes::len), move |state, fault| {
             let object = state.objects.get(&key).ok_or(StoreError::NotFound)?;
             let Range { start, end } = range.clone().unwrap_or(0..u64::MAX);
             let [start, end] = [start, end].map(|it| it.min(object.len() as u64) as usize);
@@ -251,9 +263,20 @@ impl ObjectStore for StoreClient {
 }
 
 impl StoreClient {
-    /// Sends a request, which the store executes even if its node stops meanwhile.
+    /// Sends a request whose size is negligible.
     fn request<T: Send + 'static>(
         &self,
+        execute: impl Fn(&mut StoreState, Option<StoreFaultKind>) -> Result<T, StoreError>
+        + Send
+        + 'static,
+    ) -> StoreFuture<T> {
+        self.transfer((0, |_| 0), execute)
+    }
+
+    /// Sends a request, which the store executes even if its node stops meanwhile.
+    fn transfer<T: Send + 'static>(
+        &self,
+        (request_bytes, response_bytes): (usize, fn(&T) -> usize),
         execute: impl Fn(&mut StoreState, Option<StoreFaultKind>) -> Result<T, StoreError>
         + Send
         + 'static,
@@ -281,12 +304,13 @@ impl StoreClient {
                     true => state.random.random_range(delay..REQUEST_TIMEOUT / 2),
                     false => delay,
                 });
-                state.post(delays[0], move |state| {
+                state.send(request_bytes, delays[0], move |state| {
                     if fault == Some(StoreFaultKind::IsRetried) {
                         drop(execute(state, fault));
                     }
                     let result = execute(state, fault);
-                    state.post(delays[1], |_| drop(reply.send(result)));
+                    let bytes = result.as_ref().map_or(0, response_bytes);
+                    state.send(bytes, delays[1], |_| drop(reply.send(result)));
                 });
             }
         }
@@ -307,6 +331,31 @@ impl StoreState {
     fn post(&mut self, after: Duration, event: impl FnOnce(&mut StoreState) + Send + 'static) {
         self.events_posted += 1;
         self.events.insert((self.now + after, self.events_posted), Box::new(event));
+    }
+
+    /// Like [`StoreState::post`], after the link has carried `bytes`.
+    fn send(
+        &mut self,
+        bytes: usize,
+        after: Duration,
+        event: impl FnOnce(&mut StoreState) + Send + 'static,
+    ) {
+        if bytes == 0 || self.link_bytes_per_second.is_none() {
+            return self.post(after, event);
+        }
+        self.transfers.push((bytes as f64, Box::new(move |state| state.post(after, event))));
+    }
+
+    /// Gives each transfer an equal share of what the link has carried, as TCP would.
+    fn carry_transfers(&mut self, passed: Duration) {
+        let Some(rate) = self.link_bytes_per_second else { return };
+        let share = rate as f64 * passed.as_secs_f64() / self.transfers.len().max(1) as f64;
+        self.transfers.iter_mut().for_each(|(left, _)| *left -= share);
+        let ended = Vec::from_iter(self.transfers.extract_if(.., |(left, _)| *left <= 0.0));
+        if !ended.is_empty() && !self.transfers.is_empty() {
+            reach(Situation::StoreLinkShared);
+        }
+        ended.into_iter().for_each(|(_, event)| event(self));
     }
 
     fn fail<T: Send + 'static>(
