@@ -116,5 +116,40 @@ fn a_cluster_is_restored_only_into_an_empty_one_and_damage_is_named() {
         let flipped: Vec<u8> = fs::read(&pack).unwrap().iter().map(|byte| !byte).collect();
         fs::write(pack, flipped).unwrap();
     }
-    check(&target, &[(&format!("tidelog backup verify {from}"), 1, "is damaged in 1 partition")]);
+    let intact = format!("tidelog topic restore t --as intact {from} --skip-damaged");
+    check(
+        &target,
+        &[
+            (&format!("tidelog backup verify {from}"), 1, "is damaged in 1 partition"),
+            (&format!("{intact} --dry-run"), 0, "t-0: offsets 0 to 2"),
+            (&format!("{intact} --yes"), 0, "restored topic intact without the damaged records"),
+            ("tidelog status", 0, "the last restore leaves damaged records out"),
+        ],
+    );
+}
+
+#[test]
+fn a_deletion_warns_of_a_failing_backup_and_cancels_a_restore_that_cannot_begin() {
+    let store = tempfile::tempdir().unwrap();
+    let options = Options::default().store_directory(store.path()).expect_log(STORE_FAILED);
+    let options = options.expect_log("cannot delete the hold").set("backup.enable", "true");
+    let node = Node::start(options);
+    check(&node, &[("seq 3 | tidelog produce t --create && tidelog backup create", 0, "")]);
+    // Files take the places of the folders, so that nothing can be written there.
+    let folder = prefixes(store.path()).remove(0);
+    fs::write(folder.join("holds"), "").unwrap();
+    let stalled = "tidelog topic restore t --as u --yes 2>&1 & until tidelog backup cancel \
+                   --dry-run >/dev/null 2>&1 || ! kill -0 $!; do sleep 0.05; done";
+    check(
+        &node,
+        &[
+            ("tidelog backup cancel --yes", 3, "no restore is in progress"),
+            (&format!("{stalled}; tidelog backup cancel --yes; wait $!"), 1, "it was cancelled"),
+            (&format!("{stalled}; tidelog topic delete u --yes; wait $!"), 1, "it was cancelled"),
+        ],
+    );
+    fs::remove_dir_all(folder.join("packs")).unwrap();
+    fs::write(folder.join("packs"), "").unwrap();
+    let delete = "echo 4 | tidelog produce t && tidelog topic delete t";
+    check(&node, &[(delete, 2, "warning: the backup may lack records of t: ")]);
 }

@@ -27,7 +27,7 @@ pub enum BackupRequest {
     },
     /// Chooses a point, and describes what a restore of it would do.
     Preview(PointQuery),
-    /// Reads a point's records for a few seconds.
+    /// Reads a point's records for a few seconds. For one topic, it reads what a restore needs.
     Verify {
         /// The point.
         point: PointReference,
@@ -36,6 +36,15 @@ pub enum BackupRequest {
     },
     /// Begins a restore, unless it is in progress. The report is empty.
     Restore(PointReference),
+    /// Begins a restore that leaves damaged records out, or lets the one in progress do so.
+    RestoreIntact {
+        /// The point.
+        point: PointReference,
+        /// All of [`Verified::damaged_offsets`].
+        left_out: Vec<DamagedOffsets>,
+    },
+    /// Cancels a restore, and deletes the topics that it has not finished. The report is empty.
+    Cancel(PointReference),
     /// Reports on the last restore.
     Progress,
 }
@@ -105,7 +114,9 @@ pub struct PointSummary {
     pub failed_count: u64,
     /// Some of those partitions, each with the reason.
     pub failed: Vec<String>,
-    /// Whether the next point is likely to lack fewer of them.
+    /// Some of the topics that the point lacks, because they were being restored.
+    pub unrestored_topics: Vec<String>,
+    /// Whether the next point is likely to lack fewer failed partitions.
     pub is_catching_up: bool,
     /// The time of the last complete point before this one.
     pub previous_complete_ms: Option<i64>,
@@ -126,13 +137,33 @@ pub struct VerifyCursor {
 
 /// The result of one request to verify.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Verified {
     /// The size of the records that were read.
     pub bytes: u64,
     /// The first damage of each damaged partition.
     pub damage: Vec<String>,
+    /// The offsets of all damage.
+    pub damaged_offsets: Vec<DamagedOffsets>,
     /// `None` once all is read.
     pub cursor: Option<VerifyCursor>,
+}
+
+/// Offsets of a point's partition whose objects are missing or damaged.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+pub struct DamagedOffsets {
+    /// The topic's name in the point.
+    pub topic: String,
+    /// The topic's id in the point.
+    pub topic_id: String,
+    /// The partition's index.
+    pub partition: i32,
+    /// The first offset.
+    pub start: i64,
+    /// The offset after the last one.
+    pub end: i64,
+    /// Whether they are tiered records that follow intact ones. Consumers can't read past those.
+    pub blocks_consumers: bool,
 }
 
 /// The state of a restore.
@@ -147,6 +178,12 @@ pub struct RestoreProgress {
     pub remaining_bytes: Option<u64>,
     /// The reason why it has failed, or why a step is being retried.
     pub error: Option<String>,
+    /// Whether that step waits for a missing or damaged object.
+    pub is_damaged: bool,
+    /// The number of topics that it has created and not finished.
+    pub unfinished_count: u64,
+    /// Some of those topics.
+    pub unfinished: Vec<String>,
 }
 
 /// The folder of one cluster.

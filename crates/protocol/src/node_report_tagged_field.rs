@@ -137,6 +137,10 @@ pub enum NodeProblemKind {
     BackupsLagging = 28,
     /// A step of a restore fails.
     RestoreFailing = 29,
+    /// An object of the cluster's restore points is missing or damaged.
+    BackupDamaged = 30,
+    /// A recent restore has left damaged records out.
+    RestoreIncomplete = 31,
 }
 
 /// How nodes authenticate each other.
@@ -279,6 +283,8 @@ impl NodeProblemKind {
         (NodeProblemKind::RemoteUploadLagging, "remote_upload_lagging"),
         (NodeProblemKind::BackupsLagging, "backups_lagging"),
         (NodeProblemKind::RestoreFailing, "restore_failing"),
+        (NodeProblemKind::BackupDamaged, "backup_damaged"),
+        (NodeProblemKind::RestoreIncomplete, "restore_incomplete"),
     ];
 
     /// Creates a problem of this kind.

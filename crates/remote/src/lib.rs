@@ -14,6 +14,7 @@ pub mod log_copy;
 pub mod manifest;
 pub mod pack;
 pub mod point;
+pub mod point_choice;
 pub mod restore_point;
 pub mod retention;
 pub mod sweep;

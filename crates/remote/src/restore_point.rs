@@ -83,7 +83,7 @@ pub enum CopyFailure {
     Unreadable = 6,
     /// The leader didn't respond in time, or can't reach the store.
     LeaderFailed = 7,
-    /// A pack of the partition has vanished from the store. The next point copies the log again.
+    /// A pack of the partition is missing or damaged. The next point copies the log again.
     PackLost = 8,
 }
 
@@ -114,6 +114,13 @@ impl RestorePoint {
         self.partitions().flat_map(|(_, partition)| partition.packs()).collect()
     }
 
+    /// Returns the kinds of failures that make the point partial. A topic that `is_restoring`
+    /// doesn't, because the source of its restore has it, and that restore may never end.
+    pub fn failures(&self, is_restoring: impl Fn(TopicId) -> bool) -> BTreeSet<CopyFailure> {
+        let counted = self.partitions().filter(|(id, _)| !is_restoring(id.topic_id));
+        counted.filter_map(|(_, partition)| partition.failure).collect()
+    }
+
     /// Drops the copies that need a pack which isn't `stored`. Returns one such pack.
     pub fn drop_lost_copies(&mut self, stored: &BTreeSet<ObjectId>) -> Option<ObjectId> {
         let mut example = None;
@@ -125,6 +132,17 @@ impl RestorePoint {
                 (PartitionBackup::default().failed(CopyFailure::PackLost), Some(lost));
         }
         example
+    }
+
+    /// Drops the copies of these partitions, if they need the pack that is damaged for them.
+    pub fn drop_damaged_copies(&mut self, damaged: &BTreeSet<(TopicIdPartition, ObjectId)>) {
+        for (id, pack) in damaged {
+            let topic = self.topics.get_mut(&id.topic_id).zip(usize::try_from(id.partition).ok());
+            let partition = topic.and_then(|(topic, index)| topic.partitions.get_mut(index));
+            if let Some(partition) = partition.filter(|it| it.packs().any(|it| it == *pack)) {
+                *partition = PartitionBackup::default().failed(CopyFailure::PackLost);
+            }
+        }
     }
 
     /// Lists the topics that were deleted since `previous`, and those that it lists. The points
@@ -180,7 +198,18 @@ impl TopicBackup {
     /// Returns whether any partition was ever copied. Of a cancelled restore, none was.
     #[must_use]
     pub fn has_copy(&self) -> bool {
-        self.partitions.iter().any(|it| it.failure.is_none() || it.copy != LogCopy::default())
+        self.partitions.iter().any(|it| {
+            matches!(it.failure, None | Some(CopyFailure::PackLost))
+                || it.copy != LogCopy::default()
+                || it.unfinished.is_some()
+        })
+    }
+
+    /// Returns whether the point with this name lacks the topic, because it was being restored. No
+    /// other topic has a failure in a complete point.
+    #[must_use]
+    pub fn is_unrestored(&self, point: PointName) -> bool {
+        point.is_complete && self.partitions.iter().any(|it| it.failure.is_some())
     }
 }
 
@@ -232,7 +261,7 @@ impl fmt::Display for CopyFailure {
             CopyFailure::Uncommitted => "its last records were not on all in-sync replicas",
             CopyFailure::Unreadable => "its leader could not read its log",
             CopyFailure::LeaderFailed => "its leader did not respond, or could not upload",
-            CopyFailure::PackLost => "its earlier copy was missing from the store",
+            CopyFailure::PackLost => "its earlier copy was missing or damaged",
         })
     }
 }
@@ -375,6 +404,32 @@ mod tests {
             damaged[position] ^= 1;
             assert!(RestorePoint::decode(id, &damaged).is_err(), "a flip at {position}");
             assert!(RestorePoint::decode(id, &bytes[..position]).is_err(), "an end at {position}");
+        }
+    }
+
+    #[test]
+    fn a_topic_that_is_being_restored_makes_no_point_partial() {
+        let point = point(&[(1, "a"), (2, "b")]);
+        for (restoring, is_complete) in [(&[][..], false), (&[1], false), (&[1, 2], true)] {
+            assert_eq!(point.failures(|id| restoring.contains(&id.0[0])).is_empty(), is_complete);
+            let name = PointName { is_complete, ..PointName::default() };
+            assert_eq!(point.topics[&Uuid([1; 16])].is_unrestored(name), is_complete);
+        }
+    }
+
+    #[test]
+    fn only_the_copy_that_needs_a_damaged_pack_is_dropped_and_its_topic_stays_known() {
+        let (used, other) = (ObjectId::default(), ObjectId { random: 1, ..ObjectId::default() });
+        for (topic, partition, pack, expected) in
+            [(1, 1, used, 1), (1, 1, other, 0), (1, 0, used, 0), (1, -1, used, 0), (9, 1, used, 0)]
+        {
+            let mut point = point(&[(1, "a"), (2, "b")]);
+            let id = TopicIdPartition { topic_id: Uuid([topic; 16]), partition };
+            point.drop_damaged_copies(&[(id, pack)].into());
+            let lost = point.partitions().filter(|it| it.1.failure == Some(CopyFailure::PackLost));
+            assert_eq!(lost.count(), expected, "{id} in {pack}");
+            point.topics.values_mut().for_each(|topic| drop(topic.partitions.remove(0)));
+            assert!(point.topics.values().all(TopicBackup::has_copy));
         }
     }
 

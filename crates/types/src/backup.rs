@@ -80,8 +80,20 @@ pub struct RestoreSource {
     pub topic: Option<(TopicId, String)>,
 }
 
+/// Offsets of a restore point's partition whose objects are missing or damaged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct DamagedRange {
+    /// The partition, with its topic's id in the point.
+    pub id: TopicIdPartition,
+    /// The first offset.
+    pub start: Offset,
+    /// The offset after the last one.
+    pub end: Offset,
+}
+
 /// A request between nodes about backups. It is sent only once `tidelog.remote.version` is
-/// finalized, or to the active controller at an operator's request.
+/// finalized, or to the active controller at an operator's request. The last three are sent only
+/// if all nodes support level 2 of that feature.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PeerBackupRequest {
     /// The leaders of a node take their cuts, and acknowledge nothing beyond them.
@@ -109,6 +121,17 @@ pub enum PeerBackupRequest {
     },
     /// The active controller begins a restore.
     BeginRestore(RestoreSource),
+    /// The active controller begins or continues a restore, without the damaged records.
+    RestoreIntact {
+        /// The restore.
+        source: RestoreSource,
+        /// What it leaves out.
+        left_out: Vec<DamagedRange>,
+    },
+    /// The active controller cancels a restore.
+    CancelRestore(RestoreSource),
+    /// The active controller has these partitions copied again, if they still need these packs.
+    ReportDamage(Vec<(TopicIdPartition, ObjectId)>),
 }
 
 /// The parameters of [`PeerBackupRequest::Copy`].

@@ -32,7 +32,7 @@ use crate::{
 /// The DescribeGroups version used; every broker since Kafka 2.1 supports it.
 const DESCRIBE_GROUPS_VERSION: i16 = 1;
 /// The leader of each partition of this topic coordinates the groups stored in that partition.
-pub(crate) const OFFSETS_TOPIC: &str = "__consumer_offsets";
+pub const OFFSETS_TOPIC: &str = "__consumer_offsets";
 /// The maximum number of groups whose offsets are fetched concurrently.
 const GROUPS_AT_ONCE: usize = 100;
 /// The maximum length of a topic's name.

@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// The leader of each partition of this topic coordinates the ids stored in that partition.
-pub(crate) const STATE_TOPIC: &str = "__transaction_state";
+pub const STATE_TOPIC: &str = "__transaction_state";
 /// The version of ListTransactions and DescribeTransactions; Kafka has it since 3.0.
 const VERSION: i16 = 0;
 /// The state of a transaction whose outcome is not decided yet.

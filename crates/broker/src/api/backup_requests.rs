@@ -13,7 +13,7 @@ use tidelog_remote::keys;
 use tidelog_types::{
     ErrorCode,
     acl::{AclOperation, Resource},
-    backup::{PeerBackupRequest, PeerBackupResponse, PointName, RestoreSource},
+    backup::{DamagedRange, PeerBackupRequest, PeerBackupResponse, PointName, RestoreSource},
 };
 use tracing::info;
 
@@ -23,7 +23,7 @@ use super::{
     request_context::{RequestContext, message},
 };
 use crate::{
-    backup::{Backups, Rejection, to_source, unavailable},
+    backup::{Backups, Rejection, to_ranges, to_source, unavailable},
     remote_store::{RemoteError, RemoteStore},
 };
 
@@ -95,7 +95,18 @@ async fn execute(
             report.verified = Some(backups.verify(&to_source(point)?, cursor).await?);
         }
         BackupRequest::Restore(point) => {
-            restore(broker, context, backups, to_source(point)?).await?
+            restore(broker, context, backups, to_source(point)?, Vec::new()).await?;
+        }
+        BackupRequest::RestoreIntact { point, left_out } => {
+            restore(broker, context, backups, to_source(point)?, to_ranges(&left_out)?).await?;
+        }
+        BackupRequest::Cancel(point) => {
+            backups.check_damage_level()?;
+            let (source, backups) = (to_source(point)?, Arc::clone(backups));
+            let change = format!("cancel the restore of {}", describe_source(&source));
+            let request = PeerBackupRequest::CancelRestore(source);
+            audited(broker, context, change, async move { backups.change_restore(request).await })
+                .await?;
         }
         BackupRequest::Progress => report.progress = backups.progress().await,
     }
@@ -127,16 +138,28 @@ async fn restore(
     context: &RequestContext,
     backups: &Arc<Backups>,
     source: RestoreSource,
+    left_out: Vec<DamagedRange>,
 ) -> Result<(), Rejection> {
     if let Some(obstacle) = backups.describe(&source).await?.obstacle {
         return Err((ErrorCode::InvalidRequest, obstacle));
     }
+    let change = format!("restore {}", describe_source(&source));
+    let (change, request) = match left_out.is_empty() {
+        true => (change, PeerBackupRequest::BeginRestore(source)),
+        false => {
+            backups.check_damage_level()?;
+            let request = PeerBackupRequest::RestoreIntact { source, left_out };
+            (format!("{change} without its damaged records"), request)
+        }
+    };
+    let backups = Arc::clone(backups);
+    audited(broker, context, change, async move { backups.change_restore(request).await }).await
+}
+
+fn describe_source(source: &RestoreSource) -> String {
     let what =
         source.topic.as_ref().map_or("the cluster".to_owned(), |it| format!("topic {}", it.1));
-    let change =
-        format!("restore {what} from {}", keys::restore_point(&source.prefix, source.point));
-    let backups = Arc::clone(backups);
-    audited(broker, context, change, async move { backups.begin_restore(source).await }).await
+    format!("{what} from {}", keys::restore_point(&source.prefix, source.point))
 }
 
 /// Makes a change in a task of its own, so that the audit log has it even if the client leaves.
@@ -175,7 +198,7 @@ async fn find_hold(
     let key = keys::hold(prefix, listed.iter().find(|it| *it == holder).ok_or_else(missing)?);
     let own = image.backup().restore().zip(image.cluster().cluster_id());
     if own.is_some_and(|(restore, id)| keys::restore_hold(&restore.source.prefix, id) == key) {
-        let text = "this cluster's own restore needs the hold; delete its topic to cancel it";
+        let text = "this cluster's own restore needs the hold; `tidelog backup cancel` ends it";
         return Err((ErrorCode::InvalidRequest, text.to_owned()));
     }
     Ok(key)

@@ -214,7 +214,11 @@ async fn serve_backups(service: &ClusterService, request: PeerBackupRequest) -> 
     let cluster = &service.cluster;
     let is_for_controller = matches!(
         request,
-        PeerBackupRequest::CreatePoint { .. } | PeerBackupRequest::BeginRestore(_)
+        PeerBackupRequest::CreatePoint { .. }
+            | PeerBackupRequest::BeginRestore(_)
+            | PeerBackupRequest::RestoreIntact { .. }
+            | PeerBackupRequest::CancelRestore(_)
+            | PeerBackupRequest::ReportDamage(_)
     );
     if is_for_controller && !cluster.is_active_controller() {
         return cluster.not_leader();

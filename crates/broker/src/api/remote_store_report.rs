@@ -52,7 +52,20 @@ impl Broker {
                 format!("the cluster has taken no complete restore point for {minutes} minutes");
             problems.push(Kind::BackupsLagging.with_detail(detail));
         }
+        problems.extend(self.incomplete_restore().filter(|_| is_controller));
         problems
+    }
+
+    /// Reports a restore that has left damage out, for as long as its topics count as restored.
+    fn incomplete_restore(&self) -> Option<NodeProblem> {
+        let image = self.image.load();
+        let (restore, _) = image.backup().last_restore().zip(image.backup().topics().next())?;
+        let partitions = restore.left_out.chunk_by(|a, b| a.id == b.id).count();
+        let detail = format!(
+            "the last restore leaves damaged records out, in {partitions} of its point's partitions"
+        );
+        (partitions > 0 && restore.error.is_none())
+            .then(|| Kind::RestoreIncomplete.with_detail(detail))
     }
 
     /// Returns the state of backups, unless they are off.
@@ -117,7 +130,11 @@ fn failure_problems(failures: &[Failure], is_visible: &dyn Fn(&str) -> bool) -> 
                 Kind::RemoteStoreFailing
             }
         };
-        let damage_kind = if kind == Kind::RestoreFailing { kind } else { Kind::RemoteLogDamaged };
+        let damage_kind = match failures[0].activity {
+            Activity::Restore => kind,
+            Activity::Backup => Kind::BackupDamaged,
+            _ => Kind::RemoteLogDamaged,
+        };
         problems.extend(describe(&outage, is_visible).map(|it| kind.with_detail(it)));
         let (named, rest) = damage.split_at(damage.len().min(NAMED_MAX));
         let details = named.chunks(1).chain([rest]).filter_map(|it| describe(it, is_visible));
@@ -135,6 +152,7 @@ fn describe(failures: &[&Failure], is_visible: &dyn Fn(&str) -> bool) -> Option<
         Activity::Read => "remote reads fail",
         Activity::Replicate => "loading the manifest fails",
         Activity::Maintain => "maintenance of the remote store fails",
+        Activity::Backup if failures[0].is_damage() => "the backup is damaged",
         Activity::Backup => "backups fail",
         Activity::Restore => "the restore fails",
     };

@@ -3,17 +3,17 @@
 //! `__transaction_state` decides the transactions that are open in the point, and
 //! `__consumer_offsets` has the groups' offsets. Members and transactional ids don't return.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, mem};
 
 use tidelog_coordinator::{
     GroupSettings, GroupShard,
     transaction::{TransactionMetadata, TransactionRecord, request::TransactionState},
 };
-use tidelog_metadata::image::backup::PreparedCommit;
+use tidelog_metadata::image::backup::{LeftOut, PreparedCommit, Restore};
 use tidelog_remote::log_copy::LogCopy;
 use tidelog_types::{
-    LeaderEpoch, Offset,
-    transaction_messages::{EndTxnMarker, OpenTransaction, TransactionVersion},
+    LeaderEpoch, Offset, TopicIdPartition,
+    transaction_messages::{EndTxnMarker, OpenTransaction, TransactionResult, TransactionVersion},
 };
 use tokio::task::yield_now;
 use tracing::warn;
@@ -40,10 +40,11 @@ impl Backups {
     /// Returns the transactions that were decided to commit, and may lack markers.
     pub(super) async fn prepared_commits(
         &self,
+        restore: &Restore,
         held: &HeldPoint,
     ) -> Result<PreparedCommits, RemoteError> {
         let (mut prepared, mut commits) = (BTreeMap::new(), PreparedCommits::new());
-        let Some((_, topic)) = held.point.topic_named(TRANSACTION_STATE_TOPIC) else {
+        let Some((topic_id, topic)) = held.point.topic_named(TRANSACTION_STATE_TOPIC) else {
             return Ok(commits);
         };
         for (index, partition) in (0..).zip(&topic.partitions) {
@@ -53,18 +54,26 @@ impl Backups {
                 it.state == TransactionState::PrepareCommit
                     && (it.version == TransactionVersion::V2 || !topic.outdated.contains(&index))
             };
+            let mut decided: BTreeMap<_, TransactionMetadata> = BTreeMap::new();
             let load = |logged, _| {
+                let Some(logged) = logged else {
+                    // Such an id may have begun a later transaction in the damaged records.
+                    decided.retain(|_, it| it.version == TransactionVersion::V2);
+                    return Ok(());
+                };
                 let Logged::Record(LoggedRecord { key, value, .. }) = logged else { return Ok(()) };
                 let record = TransactionRecord::decode(&key, value.as_ref());
                 let TransactionRecord { transactional_id, value } =
                     record.map_err(|error| error.to_string())?;
                 match value.filter(is_decided) {
-                    Some(metadata) => prepared.insert(transactional_id, metadata),
-                    None => prepared.remove(&transactional_id),
+                    Some(metadata) => decided.insert(transactional_id, metadata),
+                    None => decided.remove(&transactional_id),
                 };
                 Ok(())
             };
-            self.replay(held, &partition.copy, load).await?;
+            let left_out = restore.left_out_of(TopicIdPartition { topic_id, partition: index });
+            self.replay(held, &partition.copy, left_out, load).await?;
+            prepared.append(&mut decided);
         }
         for metadata in prepared.values() {
             let (producer, version) = (metadata.producer, metadata.version);
@@ -81,10 +90,17 @@ impl Backups {
         &self,
         held: &HeldPoint,
         (partition, copy): (i32, &LogCopy),
+        left_out: LeftOut<'_>,
         commits: &PreparedCommits,
     ) -> Result<GroupShard, RemoteError> {
         let (mut shard, mut open) = (GroupShard::new(GroupSettings::default()), BTreeMap::new());
-        let load = |logged: Logged, first_offset| {
+        let load = |logged: Option<Logged>, first_offset| {
+            let Some(logged) = logged else {
+                // Their markers may be among the damaged records.
+                let mut open = mem::take(&mut open).into_values();
+                let abort = |it| marker(it, TransactionResult::Abort);
+                return open.try_for_each(|it| Shard::load(&mut shard, abort(it), first_offset));
+            };
             match logged {
                 Logged::Record(LoggedRecord { producer: Some(producer), .. }) => {
                     open.entry(producer.id).or_insert(OpenTransaction { producer, first_offset });
@@ -94,32 +110,36 @@ impl Backups {
             }
             Shard::load(&mut shard, logged, first_offset)
         };
-        self.replay(held, copy, load).await?;
+        self.replay(held, copy, left_out, load).await?;
         let commits = commits.get(GroupShard::TOPIC).map_or(&[][..], Vec::as_slice);
         for (open, offset) in open.into_values().zip(copy.end.0..) {
-            let result = PreparedCommit::outcome(commits, partition, open);
-            let marker = EndTxnMarker { result, coordinator_epoch: LeaderEpoch::NONE };
-            let logged = Logged::Marker { producer: open.producer, marker };
+            let logged = marker(open, PreparedCommit::outcome(commits, partition, open));
             Shard::load(&mut shard, logged, Offset(offset)).map_err(RemoteError::Other)?;
         }
         Ok(shard)
     }
 
-    /// Passes each record on. An unreadable one is skipped, as its coordinator has done.
+    /// Passes each record on, and `None` for each piece that is left out. An unreadable record is
+    /// skipped, as its coordinator has done.
     async fn replay(
         &self,
         held: &HeldPoint,
         copy: &LogCopy,
-        mut load: impl FnMut(Logged, Offset) -> Result<(), String>,
+        left_out: LeftOut<'_>,
+        mut load: impl FnMut(Option<Logged>, Offset) -> Result<(), String>,
     ) -> Result<(), RemoteError> {
         for piece in &copy.pieces {
+            if left_out.has_object(piece.end) {
+                load(None, piece.end.plus(-1)).map_err(RemoteError::Other)?;
+                continue;
+            }
             let batches = self.parts.store.read_piece(&held.source.prefix, piece.range).await?;
             for entries in batches.entries.chunks(BATCHES_PER_TURN) {
                 for entry in
                     entries.iter().filter(|it| it.batch_header().next_offset() > copy.start)
                 {
                     read_logged(entry, |offset, logged| {
-                        if let Err(why) = logged.and_then(|logged| load(logged, offset)) {
+                        if let Err(why) = logged.and_then(|logged| load(Some(logged), offset)) {
                             warn!(%offset, why, "skipped an internal record of a restore point");
                         }
                     });
@@ -129,4 +149,9 @@ impl Backups {
         }
         Ok(())
     }
+}
+
+fn marker(open: OpenTransaction, result: TransactionResult) -> Logged {
+    let marker = EndTxnMarker { result, coordinator_epoch: LeaderEpoch::NONE };
+    Logged::Marker { producer: open.producer, marker }
 }

@@ -10,14 +10,14 @@ use std::{
 use tidelog_base::lock;
 use tidelog_metadata::{
     EPOCH_JUMP, MetadataImage,
-    image::backup::{PreparedCommit, RestorePhase},
+    image::backup::{LeftOut, PreparedCommit, RestorePhase},
 };
-use tidelog_protocol::batch_builder::marker_batch;
+use tidelog_protocol::batch_builder::{empty_batch, marker_batch};
 use tidelog_remote::{log_copy::LogCopy, restore_point::TopicBackup};
 use tidelog_types::{
     Entry, LeaderEpoch, Offset, TopicIdPartition,
     backup::{PeerBackupResponse, RestoreSource},
-    transaction_messages::EndTxnMarker,
+    transaction_messages::{EndTxnMarker, ProducerIdAndEpoch, TransactionResult},
 };
 use tidelog_wal::ReserveTicket;
 use tokio::{
@@ -39,6 +39,9 @@ const APPEND_BYTES: usize = 256 << 10;
 /// The delay before a failed load is tried again.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(2);
 const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The end of a failure that no retry repairs. Other nodes recognize such a failure by it.
+pub(super) const DAMAGE_REMEDY: &str = "; the restore waits for that object";
 
 /// One leader's load.
 struct Load<'a> {
@@ -85,8 +88,8 @@ impl Backups {
         let mut failures = self.parts.store.health.failures().into_iter();
         let failure = failures.find(|failure| failure.activity == Activity::Restore);
         let error = failure.map(|it| {
-            let remedy = "; restore that object, or delete the topic to cancel its restore";
-            format!("{}: {}{}", it.subject, it.error, if it.is_damage() { remedy } else { "" })
+            let remedy = if it.is_damage() { DAMAGE_REMEDY } else { "" };
+            format!("{}: {}{remedy}", it.subject, it.error)
         });
         PeerBackupResponse::Loads { ready, remaining_bytes: held.map(|_| remaining_bytes), error }
     }
@@ -169,14 +172,19 @@ impl Load<'_> {
         let state = state.ok_or(LoadError::Deposed)?;
         // A partition that was added since has nothing to load.
         let Some((topic, copy)) = find(self.held, &image, id) else { return Ok(()) };
-        self.load_records(copy).await?;
+        let restore = image.backup().restore().ok_or(LoadError::Deposed)?;
+        let left_out = restore.left_out_of(TopicIdPartition { topic_id: state.source_id, ..id });
+        self.load_records(copy, left_out).await?;
 
         // Every replica would write the same markers, in an epoch that no leader has had.
         let epoch = LeaderEpoch(topic.leader_epoch.0.saturating_add(EPOCH_JUMP) - 1);
         let open = self.partition.open_transactions().into_iter();
         let open = open.filter(|open| open.first_offset < copy.end);
         let markers = open.zip(self.partition.log().log_end_offset().0..).map(|(open, offset)| {
-            let result = PreparedCommit::outcome(&state.commits, id.partition, open);
+            let result = match left_out.aborts(open, copy.end) {
+                true => TransactionResult::Abort,
+                false => PreparedCommit::outcome(&state.commits, id.partition, open),
+            };
             let marker = EndTxnMarker { result, coordinator_epoch: LeaderEpoch::NONE };
             let mut entry = marker_batch(open.producer, marker, self.held.source.point.time_ms);
             entry.assign_offset_and_epoch(Offset(offset), epoch);
@@ -187,12 +195,19 @@ impl Load<'_> {
     }
 
     /// Continues the log up to the end of the copy.
-    async fn load_records(&self, copy: &LogCopy) -> Result<(), RemoteError> {
+    async fn load_records(&self, copy: &LogCopy, left_out: LeftOut<'_>) -> Result<(), RemoteError> {
         let (store, log) = (&self.backups.parts.store, self.partition.log());
         let start = copy.start.max(log.log_start_offset());
         for piece in copy.pieces_from(log.log_end_offset()) {
-            let batches = store.read_piece(&self.held.source.prefix, piece.range).await?;
-            let (entries, end) = (&batches.entries, log.log_end_offset());
+            let (batches, filler);
+            let entries = if left_out.has_object(piece.end) {
+                filler = [self.filler(copy, piece.end)];
+                &filler[..]
+            } else {
+                batches = store.read_piece(&self.held.source.prefix, piece.range).await?;
+                &batches.entries[..]
+            };
+            let end = log.log_end_offset();
             let skipped =
                 entries.partition_point(|it| it.batch_header().next_offset() <= end.max(start));
             let Some(first) = entries.get(skipped).map(Entry::batch_header) else { continue };
@@ -201,7 +216,8 @@ impl Load<'_> {
             if end < start.min(first.base_offset) || (is_empty && first.base_offset < end) {
                 self.partition.restart_load(self.leader_epoch, start.min(first.base_offset))?;
             }
-            self.append(&entries[skipped..]).await?;
+            self.append_piece(&entries[skipped..], left_out).await?;
+            store.health.record(Activity::Restore, &log.name(), None);
         }
         if log.log_end_offset() < start {
             self.partition.restart_load(self.leader_epoch, start)?;
@@ -217,6 +233,42 @@ impl Load<'_> {
             log.advance_log_start(start, Box::new(|| {}));
         }
         Ok(())
+    }
+
+    /// Returns the empty batch that stands for a damaged piece, so that no offset is used again.
+    fn filler(&self, copy: &LogCopy, end: Offset) -> Entry {
+        let local = self.partition.epoch_of(self.partition.log().log_end_offset().plus(-1));
+        let remote = copy.remote.and_then(|log| log.records).map(|records| records.last_epoch);
+        let mut entry = empty_batch(1);
+        entry.assign_offset_and_epoch(end.plus(-1), local.max(remote.unwrap_or(LeaderEpoch(0))));
+        entry
+    }
+
+    /// Appends batches. A marker aborts instead, if its transaction began before damaged records.
+    async fn append_piece(
+        &self,
+        entries: &[Entry],
+        left_out: LeftOut<'_>,
+    ) -> Result<(), RemoteError> {
+        let mut appended = 0;
+        for (index, entry) in entries.iter().enumerate().take_while(|_| !left_out.is_empty()) {
+            let Some(marker) = EndTxnMarker::in_batch(entry) else { continue };
+            self.append(&entries[appended..index]).await?;
+            appended = index;
+            let header = entry.batch_header();
+            let mut open = self.partition.open_transactions().into_iter();
+            let open = open.find(|open| open.producer.id == header.producer_id);
+            if open.is_some_and(|open| left_out.aborts(open, header.base_offset)) {
+                let (id, epoch) = (header.producer_id, header.producer_epoch);
+                let marker = EndTxnMarker { result: TransactionResult::Abort, ..marker };
+                let mut abort =
+                    marker_batch(ProducerIdAndEpoch { id, epoch }, marker, header.max_timestamp);
+                abort.assign_offset_and_epoch(header.base_offset, header.leader_epoch);
+                self.append(&[abort]).await?;
+                appended += 1;
+            }
+        }
+        self.append(&entries[appended..]).await
     }
 
     async fn append(&self, mut entries: &[Entry]) -> Result<(), RemoteError> {

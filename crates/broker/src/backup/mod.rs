@@ -6,7 +6,8 @@
 //!
 //! Architecture invariants:
 //! * While backups are off and nothing is restored, no task of this folder runs a timer.
-//! * A node remembers nothing between two points. All that the next one needs is in the last one.
+//! * A node remembers nothing between two points. All that the next one needs is in the last one,
+//!   apart from the damage that a verification has just reported.
 //! * A restore only reads its source, apart from its hold, and writes only to topics that it has
 //!   created.
 
@@ -28,17 +29,23 @@ use std::{
 
 use arc_swap::ArcSwap;
 use tidelog_coordinator::{GroupRequest, GroupResponse};
-use tidelog_metadata::{Controller, ControllerError, ControllerResult, MetadataImage};
+use tidelog_metadata::{
+    Controller, ControllerError, ControllerResult, MetadataImage,
+    control::features::{REMOTE_DAMAGE_LEVEL, REMOTE_FEATURE},
+};
 use tidelog_peers::{Request, Response};
 use tidelog_remote::point::Schedule;
 use tidelog_types::{
     BrokerId, Clock, ErrorCode,
-    backup::{PeerBackupRequest, PeerBackupResponse, RestoreSource},
+    backup::{PeerBackupRequest, PeerBackupResponse},
 };
 use tidelog_wal::Wal;
 use tokio::{runtime::Handle, task::AbortHandle, time::timeout};
 
-pub(crate) use self::preview::{to_reference, to_source};
+pub(crate) use self::{
+    preview::{to_reference, to_source},
+    verify::to_ranges,
+};
 use crate::{
     config::{NodeSettings, dynamic_config},
     coordinator::runtime::command_queue::CoordinatorHandle,
@@ -140,25 +147,31 @@ impl Backups {
                 self.create_point(after).await
             }
             PeerBackupRequest::BeginRestore(source) => {
-                match self.commit(move |controller| controller.begin_restore(source)).await {
-                    Ok(()) => Ok(PeerBackupResponse::Done),
-                    Err(StepError::Refused(error)) => Err((error.error_code(), error.to_string())),
-                    Err(StepError::Failed(error)) => Err(unavailable(&error)),
-                    Err(StepError::Outdated) => Err(rejection(ErrorCode::NotController)),
-                }
+                self.commit_requested(move |controller| controller.begin_restore(source)).await
+            }
+            PeerBackupRequest::RestoreIntact { source, left_out } => {
+                self.commit_requested(move |it| it.restore_intact(source, left_out)).await
+            }
+            PeerBackupRequest::CancelRestore(source) => {
+                self.commit_requested(move |controller| controller.cancel_restore(&source)).await
+            }
+            PeerBackupRequest::ReportDamage(packs) => {
+                self.copy_again(packs);
+                Ok(PeerBackupResponse::Done)
             }
         }
     }
 
-    /// Has the active controller begin a restore. This node's image then shows it, unless the node
-    /// lags far behind.
-    pub async fn begin_restore(
+    /// Has the active controller begin, change or cancel a restore. This node's image then shows
+    /// that, unless the node lags far behind.
+    pub async fn change_restore(
         self: &Arc<Backups>,
-        source: RestoreSource,
+        request: PeerBackupRequest,
     ) -> Result<(), Rejection> {
         let mut changes = self.parts.replicas.tiering_link().backups_changed.subscribe();
-        self.send_to_controller(PeerBackupRequest::BeginRestore(source)).await?;
-        if self.parts.image.load().backup().restore().is_none() {
+        let must_end = matches!(request, PeerBackupRequest::CancelRestore(_));
+        self.send_to_controller(request).await?;
+        if self.parts.image.load().backup().restore().is_some() == must_end {
             let _ = timeout(RESPONSE_TIMEOUT / 2, changes.changed()).await;
         }
         Ok(())
@@ -204,6 +217,28 @@ impl Backups {
                 Err(RemoteError::Other(format!("cannot change the metadata: {}", code.text()))
                     .into())
             }
+        }
+    }
+
+    async fn commit_requested(
+        &self,
+        plan: impl FnOnce(&Controller) -> Plan<()> + Send + 'static,
+    ) -> Result<PeerBackupResponse, Rejection> {
+        match self.commit(plan).await {
+            Ok(()) => Ok(PeerBackupResponse::Done),
+            Err(StepError::Refused(error)) => Err((error.error_code(), error.to_string())),
+            Err(StepError::Failed(error)) => Err(unavailable(&error)),
+            Err(StepError::Outdated) => Err(rejection(ErrorCode::NotController)),
+        }
+    }
+
+    /// Checks that every possible controller knows the requests of the feature's level 2.
+    pub fn check_damage_level(&self) -> Result<(), Rejection> {
+        match self.parts.image.load().broker_below(REMOTE_FEATURE, REMOTE_DAMAGE_LEVEL) {
+            Some(node) => {
+                Err((ErrorCode::InvalidRequest, format!("node {node} must be upgraded first")))
+            }
+            None => Ok(()),
         }
     }
 

@@ -3,14 +3,14 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
-        Arc,
+        Arc, Mutex,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
 
 use futures_util::future::join_all;
-use tidelog_base::Backoff;
+use tidelog_base::{Backoff, lock};
 use tidelog_metadata::{
     ControllerResult, MetadataImage, MetadataRecord, StoreState, control::features::REMOTE_FEATURE,
     encode_records, image::TopicImage,
@@ -55,6 +55,8 @@ pub(super) struct PointRequests {
     is_requested: AtomicBool,
     /// Whether an operator has asked, who may have removed a damaged pack.
     pub must_check_packs: AtomicBool,
+    /// The packs that a verification has found damaged, until a point has done without them.
+    damaged: Mutex<BTreeSet<(TopicIdPartition, ObjectId)>>,
     wake: Notify,
     /// The number of attempts that have begun.
     begun: AtomicU64,
@@ -135,6 +137,15 @@ impl Backups {
         let _ = timeout(limit, self.create_point(None)).await;
     }
 
+    /// Requests a point that no longer needs these packs for these partitions.
+    pub(super) fn copy_again(&self, packs: Vec<(TopicIdPartition, ObjectId)>) {
+        if self.takes_points() {
+            lock(&self.requests.damaged).extend(packs);
+            self.requests.is_requested.store(true, Ordering::SeqCst);
+            self.requests.wake.notify_one();
+        }
+    }
+
     /// Requests a point, and waits for one that a retry would not improve. After the timeout, it
     /// responds with what the attempts so far have achieved.
     pub(super) async fn create_point(
@@ -194,6 +205,10 @@ impl Backups {
         let (state, epoch) = self.prepare_store().await?;
         let chain = self.parts.image.load().backup().chain();
         let (previous_name, previous) = self.read_previous(&state.prefix, chain).await?;
+        let predecessor = match previous_name {
+            Some(_) => None,
+            None => self.read_newest_stored(&state.prefix).await?,
+        };
         let leaders = leaders(&self.parts.image.load());
         let pause = self.pause_all(&leaders, pause_timeout).await;
         // The commit proves that this node is still the controller, so that this image names all
@@ -221,26 +236,36 @@ impl Backups {
         let expired_below = state.points.first().filter(|base| base.is_swept);
         let expired_below = expired_below.and_then(|base| base.backups.oldest_needed());
         let id = ObjectId { epoch, random: random_u64() };
+        let damaged = Arc::new(lock(&self.requests.damaged).clone());
+        let dropped = Arc::clone(&damaged);
         let assembled = spawn_blocking(move || {
             let mut point = assemble(&image, &newest, &previous, results);
             point.metadata = encode_records(&[image.backup_records(), metadata].concat());
             let expired_below = expired_below.map_or(0, |name| name.sequence);
-            point.note_deleted(&previous, previous_name.unwrap_or_default(), expired_below);
+            match &predecessor {
+                Some((name, earlier)) => point.note_deleted(earlier, *name, expired_below),
+                None => {
+                    point.note_deleted(&previous, previous_name.unwrap_or_default(), expired_below)
+                }
+            }
             let lost = stored.and_then(|stored| point.drop_lost_copies(&stored));
-            (point.encode(id), point == previous, point, lost)
+            point.drop_damaged_copies(&dropped);
+            let failed = point.failures(|id| image.backup().loading_topic(id).is_some());
+            (point.encode(id), point == previous, point, lost, failed)
         });
-        let (bytes, is_unchanged, point, lost) = assembled.await.or(Err(StepError::Outdated))?;
+        let (bytes, is_unchanged, point, lost, failed) =
+            assembled.await.or(Err(StepError::Outdated))?;
         if let Some(pack) = lost {
             let (key, cause) = (keys::pack(&state.prefix, pack), StoreError::NotFound);
             let error = RemoteError::Request { action: "find", key, cause };
             self.parts.store.health.record(Activity::Backup, "earlier points", Some(&error));
         }
-        let failed = BTreeSet::from_iter(point.partitions().filter_map(|(_, it)| it.failure));
         let (sequence, is_complete) = (chain.sequence + 1, failed.is_empty());
         let mut name = PointName { sequence, time_ms: pause.time_ms, id, is_complete };
         // An idle cluster stores one point in each epoch, so that its sweep can advance.
         let next = match previous_name
             .filter(|it| is_unchanged && !is_requested && it.id.epoch == epoch)
+            .filter(|it| it.is_complete == is_complete)
         {
             Some(previous) => {
                 name = previous;
@@ -257,6 +282,7 @@ impl Backups {
             }
         };
         self.replace_chain(chain, next, Some(epoch)).await?;
+        lock(&self.requests.damaged).retain(|pack| !damaged.contains(pack));
         Ok(TakenPoint { name, failures: failed })
     }
 
@@ -297,6 +323,20 @@ impl Backups {
             }
             Err(error) => Err(error),
         }
+    }
+
+    /// Reads the newest intact point of an earlier chain, which knows the deleted topics.
+    async fn read_newest_stored(
+        &self,
+        prefix: &str,
+    ) -> Result<Option<(PointName, RestorePoint)>, RemoteError> {
+        for name in self.parts.store.restore_points(prefix).await?.into_iter().rev() {
+            match self.parts.store.restore_point(prefix, name).await {
+                Err(error) if error.is_damage() => {}
+                read => return read.map(|point| Some((name, point))),
+            }
+        }
+        Ok(None)
     }
 
     /// Has a node copy its logs. The node reports its own failures.
@@ -351,8 +391,13 @@ fn assemble(
     previous: &RestorePoint,
     mut results: Results,
 ) -> RestorePoint {
-    let topics =
-        image.topics().iter().map(|it| (it.topic_id(), topic_backup(it, previous, &mut results)));
+    let topics = image.topics().iter().map(|topic| {
+        let mut backup = topic_backup(topic, previous, &mut results);
+        if image.backup().loading_topic(topic.topic_id()).is_some() {
+            backup.partitions.fill(PartitionBackup::default().failed(CopyFailure::Loading));
+        }
+        (topic.topic_id(), backup)
+    });
     let topics = topics.filter(|(id, topic)| {
         newest.topics().get_by_id(*id).is_some()
             || topic.partitions.iter().all(|it| it.failure.is_none())

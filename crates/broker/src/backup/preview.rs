@@ -8,6 +8,7 @@ use tidelog_metadata::{
 use tidelog_protocol::backup_tagged_field::{PointQuery, PointReference, PointSummary};
 use tidelog_remote::{
     keys,
+    point_choice::{Choice, choose},
     restore_point::{CopyFailure, RestorePoint},
 };
 use tidelog_types::{
@@ -17,8 +18,8 @@ use tidelog_types::{
 
 use super::{Backups, Rejection, restore::restored_topics, unavailable};
 
-/// The most partitions that a summary names.
-const NAMED_MAX: usize = 20;
+/// The most partitions or topics that a report names.
+pub(super) const NAMED_MAX: usize = 20;
 
 impl Backups {
     /// Describes the point that a query means.
@@ -39,11 +40,16 @@ impl Backups {
         }
         let names =
             self.parts.store.restore_points(&prefix).await.map_err(|it| unavailable(&it))?;
-        let mut name = choose(&names, query.at_ms).ok_or_else(|| {
+        let Choice { point: name, doubtful } =
+            choose(&names, query.at_ms, self.parts.clock.wall_ms());
+        let mut name = name.ok_or_else(|| {
             let which = if names.is_empty() { "restore point" } else { "complete point that old" };
             not_found(format!("{prefix} has no {which}; see `tidelog backup list --points`"))
         })?;
         let (mut point, mut topic, mut notes) = (self.read(&prefix, name).await?, None, Vec::new());
+        notes.extend(doubtful.map(|PointName { time_ms, .. }| {
+            format!("a clock was wrong, so a later point may fit too; --at @{time_ms} restores it")
+        }));
         if let Some((wanted, new_name)) = query.topic {
             if query.at_ms.is_none() {
                 let mut deleted = last_points(&wanted, (name, &point), &image);
@@ -57,7 +63,7 @@ impl Backups {
                 );
             }
             let found = point.topic_named(&wanted).filter(|_| !is_internal_topic(&wanted));
-            let (id, _) = found.ok_or_else(|| {
+            let (id, backup) = found.ok_or_else(|| {
                 not_found(match query.at_ms {
                     Some(_) => format!("the last complete point until then has no topic {wanted}"),
                     None => format!(
@@ -66,6 +72,10 @@ impl Backups {
                     ),
                 })
             })?;
+            if backup.is_unrestored(name) {
+                let text = format!("the restore point lacks {wanted}, which was being restored");
+                return Err(not_found(text));
+            }
             topic = Some((id, new_name));
         }
         let source = RestoreSource { prefix, point: name, topic };
@@ -135,6 +145,8 @@ impl Backups {
             false => error.to_string(),
         });
         if source.topic.is_none() {
+            let unrestored = point.topics.values().filter(|it| it.is_unrestored(source.point));
+            summary.unrestored_topics.extend(unrestored.take(NAMED_MAX).map(|it| it.name.clone()));
             self.summarize_cluster(&mut summary, point, &image);
         }
         summary
@@ -199,13 +211,6 @@ pub(crate) fn to_source(reference: PointReference) -> Result<RestoreSource, Reje
     Ok(RestoreSource { prefix, point, topic })
 }
 
-/// Returns the newest point, or the one of exactly this time, or the last complete one before it.
-fn choose(names: &[PointName], at_ms: Option<i64>) -> Option<PointName> {
-    let Some(at_ms) = at_ms else { return names.last().copied() };
-    let exact = names.iter().rfind(|name| name.time_ms == at_ms);
-    exact.or(names.iter().rfind(|name| name.is_complete && name.time_ms < at_ms)).copied()
-}
-
 /// Returns the last point of each deleted topic with this name, oldest first.
 fn last_points(
     topic: &str,
@@ -225,25 +230,4 @@ fn check_prefix(prefix: &str) -> Result<(), Rejection> {
 
 fn not_found(text: String) -> Rejection {
     (ErrorCode::ResourceNotFound, text)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_time_chooses_a_partial_point_only_if_it_is_exactly_that_of_the_point() {
-        let names = [(10, true), (20, false), (30, true), (40, false)]
-            .map(|(time_ms, is_complete)| PointName { time_ms, is_complete, ..Default::default() });
-        for (at_ms, expected) in [
-            (None, Some(40)),
-            (Some(9), None),
-            (Some(10), Some(10)),
-            (Some(20), Some(20)),
-            (Some(29), Some(10)),
-            (Some(99), Some(30)),
-        ] {
-            assert_eq!(choose(&names, at_ms).map(|name| name.time_ms), expected, "{at_ms:?}");
-        }
-    }
 }

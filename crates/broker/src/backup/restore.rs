@@ -8,7 +8,7 @@ use std::{
 
 use futures_util::future::join_all;
 use tidelog_metadata::{
-    MetadataRecord, TopicToRestore, decode_records,
+    Controller, ControllerResult, MetadataRecord, TopicToRestore, decode_records,
     image::{
         backup::{Restore, RestorePhase, RestoredTopic},
         mirrors::MirroredTopic,
@@ -28,9 +28,12 @@ use tidelog_types::{
     remote_log::{ObjectId, RemoteLog},
 };
 use tokio::time::{Instant, sleep, timeout};
-use tracing::{error, info};
+use tracing::{error, info, warn};
 
-use super::{Backups, POLL_INTERVAL, RESPONSE_TIMEOUT, StepError, to_reference};
+use super::{
+    Backups, POLL_INTERVAL, Plan, RESPONSE_TIMEOUT, StepError, loader::DAMAGE_REMEDY,
+    preview::NAMED_MAX, to_reference,
+};
 use crate::{
     common::{RETRY_BACKOFF, concurrently::concurrently, random_u64, random_uuid},
     remote_store::{Activity, RemoteError},
@@ -69,11 +72,18 @@ struct Memory {
 pub(super) async fn run(backups: Arc<Backups>) {
     let mut changes = backups.parts.replicas.tiering_link().backups_changed.subscribe();
     let (mut memory, mut backoff) = (Memory::default(), RETRY_BACKOFF);
+    // The source of the last restore that this node has led, until its hold is known to be gone.
+    let mut held_source: Option<RestoreSource> = None;
     loop {
         let state = backups.parts.image.load().backup().clone();
+        let prefix = state.restore().map(|restore| &restore.source.prefix);
+        if let Some(source) = held_source.take_if(|it| Some(&it.prefix) != prefix) {
+            held_source = (!backups.release_left_hold(&source).await).then_some(source);
+        }
         let Some(restore) = state.restore() else {
             memory = Memory::default();
-            if state.topics().next().is_none() {
+            backups.parts.store.health.clear(Activity::Restore);
+            if state.topics().next().is_none() && held_source.is_none() {
                 let _ = changes.changed().await; // the replica manager has the sender
             } else {
                 let _ = timeout(RETENTION_CHECK_INTERVAL, changes.changed()).await;
@@ -86,18 +96,13 @@ pub(super) async fn run(backups: Arc<Backups>) {
             sleep(POLL_INTERVAL).await;
             continue;
         }
-        let mut result = Box::pin(backups.take_step(restore, &mut memory)).await;
-        let is_hopeless = match &result {
-            Err(StepError::Refused(_)) => true,
-            Err(StepError::Failed(error)) => error.is_damage(),
-            Ok(()) | Err(StepError::Outdated) => false,
+        held_source = Some(restore.source.clone());
+        // A step may take hours, or wait for a store that hangs.
+        let result = tokio::select! {
+            biased;
+            result = Box::pin(backups.step_or_give_up(restore, &mut memory)) => result,
+            () = backups.until_superseded(restore) => Err(StepError::Outdated),
         };
-        if let Some(cause) = result.as_ref().err().and_then(StepError::to_failure)
-            && is_hopeless
-            && restore.phase < RestorePhase::Records
-        {
-            result = backups.give_up(&restore.source, cause.to_string()).await;
-        }
         let failure = result.as_ref().err().and_then(StepError::to_failure);
         backups.parts.store.health.record(Activity::Restore, "restore", failure.as_ref());
         match result {
@@ -126,11 +131,22 @@ impl Backups {
             }
         };
         let Loads { remaining_bytes, error, .. } = self.loads().await;
+        let image = self.parts.image.load();
+        let names = image.backup().loading_topics().filter_map(|it| image.topics().get_by_id(it.0));
+        let unfinished = names.take(NAMED_MAX).map(|topic| topic.name().to_owned()).collect();
         let step = match remaining_bytes {
             Some(0) => "waiting for the followers, and copying tiered records",
             _ => step,
         };
-        Some(RestoreProgress { source, step: Some(step.to_owned()), remaining_bytes, error })
+        Some(RestoreProgress {
+            source,
+            step: Some(step.to_owned()),
+            remaining_bytes,
+            is_damaged: error.as_ref().is_some_and(|text| text.ends_with(DAMAGE_REMEDY)),
+            error,
+            unfinished_count: image.backup().loading_topics().count() as u64,
+            unfinished,
+        })
     }
 
     /// Reads the copy of the point that is the restore's hold. A deposed controller's late deletion
@@ -138,27 +154,54 @@ impl Backups {
     pub(super) async fn read_held(&self, source: &RestoreSource) -> Result<HeldPoint, RemoteError> {
         let (store, name) = (&self.parts.store, source.point);
         let point = match store.restore_point_at(self.hold_key(source), name).await {
-            Err(error) if error.is_missing() => store.restore_point(&source.prefix, name).await?,
+            Err(error) if error.is_damage() => store.restore_point(&source.prefix, name).await?,
             result => result?,
         };
         Ok(HeldPoint { source: source.clone(), point })
     }
 
-    async fn take_step(
+    async fn step_or_give_up(
         self: &Arc<Backups>,
-        Restore { source, phase, .. }: &Restore,
+        restore: &Restore,
         memory: &mut Memory,
     ) -> Result<(), StepError> {
+        let has_served = restore.phase >= RestorePhase::Records;
+        let cause = match self.take_step(restore, memory).await {
+            Err(StepError::Refused(error)) if !has_served => error.to_string(),
+            Err(StepError::Failed(error)) if !has_served && error.is_damage() => error.to_string(),
+            result => return result,
+        };
+        let source = &restore.source;
+        self.parts.store.delete(vec![self.hold_key(source)]).await?;
+        error!(prefix = source.prefix, point = %source.point, cause, "a restore has failed");
+        self.commit_step(restore, move |controller| controller.fail_restore(cause)).await
+    }
+
+    /// Returns once an operator has cancelled the restore, or changed what it leaves out.
+    async fn until_superseded(&self, restore: &Restore) {
+        let mut changes = self.parts.replicas.tiering_link().backups_changed.subscribe();
+        let image = &self.parts.image;
+        while image.load().backup().last_restore().is_some_and(|it| restore.is_continued_by(it)) {
+            let _ = changes.changed().await; // the replica manager has the sender
+        }
+    }
+
+    async fn take_step(
+        self: &Arc<Backups>,
+        restore: &Restore,
+        memory: &mut Memory,
+    ) -> Result<(), StepError> {
+        let Restore { source, phase, .. } = restore;
         if *phase == RestorePhase::Hold {
             *memory = Memory::default();
             self.write_hold(source).await?;
             info!(prefix = source.prefix, point = %source.point, "a restore has begun");
-            return self.advance(RestorePhase::Metadata).await;
+            return self.advance(restore, RestorePhase::Metadata).await;
         }
         let loading = self.loading_topics();
         if *phase == RestorePhase::Records && loading.is_empty() {
             self.parts.store.delete(vec![self.hold_key(source)]).await?;
-            self.advance(RestorePhase::Ended).await?;
+            self.advance(restore, RestorePhase::Ended).await?;
             info!(prefix = source.prefix, point = %source.point, "a restore has finished");
             return Ok(());
         }
@@ -168,14 +211,14 @@ impl Backups {
         };
         match phase {
             RestorePhase::Metadata => {
-                self.restore_metadata(&held).await?;
-                self.advance(RestorePhase::Offsets).await
+                self.restore_metadata(restore, &held).await?;
+                self.advance(restore, RestorePhase::Offsets).await
             }
             RestorePhase::Offsets => {
-                self.restore_offsets(&held).await?;
-                self.advance(RestorePhase::Records).await
+                self.restore_offsets(restore, &held).await?;
+                self.advance(restore, RestorePhase::Records).await
             }
-            _ => self.finish_topics(&held, loading, &mut memory.copied).await,
+            _ => self.finish_topics(restore, &held, loading, &mut memory.copied).await,
         }
     }
 
@@ -188,9 +231,9 @@ impl Backups {
         store.get(&keys::restore_point(prefix, *name), Some(0..1)).await.map(drop)
     }
 
-    async fn restore_metadata(&self, held: &HeldPoint) -> Result<(), StepError> {
+    async fn restore_metadata(&self, restore: &Restore, held: &HeldPoint) -> Result<(), StepError> {
         let HeldPoint { source, point } = held;
-        let commits = self.prepared_commits(held).await?;
+        let commits = self.prepared_commits(restore, held).await?;
         let damaged = |why| RemoteError::Format {
             key: keys::restore_point(&source.prefix, source.point),
             cause: FormatError::Damaged(why),
@@ -230,11 +273,11 @@ impl Backups {
         }
         if source.topic.is_none() {
             for records in into_plans(records, |_| 1, is_of_same_user) {
-                self.commit(move |controller| controller.restore_cluster_records(records)).await?;
+                self.commit_step(restore, move |it| it.restore_cluster_records(records)).await?;
             }
         }
         for topics in into_plans(topics, |it| it.remote_logs.len(), |_, _| false) {
-            self.commit(move |controller| controller.restore_topics(&topics)).await?;
+            self.commit_step(restore, move |it| it.restore_topics(&topics)).await?;
         }
         Ok(())
     }
@@ -242,6 +285,7 @@ impl Backups {
     /// Ends the loading of the topics that no longer need the source, and copies remote logs.
     async fn finish_topics(
         self: &Arc<Backups>,
+        restore: &Restore,
         held: &HeldPoint,
         loading: Vec<(TopicId, TopicId)>,
         copied: &mut BTreeSet<TopicId>,
@@ -269,7 +313,7 @@ impl Backups {
         }
         let mut topic_ids = BTreeSet::from_iter(to_copy.iter().map(|(id, ..)| id.topic_id));
         let copy = |(id, source_id, log): (TopicIdPartition, _, _)| async move {
-            (id.topic_id, self.copy_remote_log(&held.source.prefix, source_id, id, log).await)
+            (id.topic_id, self.copy_remote_log(restore, source_id, id, log).await)
         };
         let mut result = Ok(());
         for (topic_id, copied) in concurrently(to_copy, COPIES_IN_FLIGHT, copy).await {
@@ -286,7 +330,7 @@ impl Backups {
     /// Copies the objects of a remote log within the store. Until then, reads use the source's.
     async fn copy_remote_log(
         &self,
-        prefix: &str,
+        restore: &Restore,
         source_id: TopicId,
         id: TopicIdPartition,
         log: RemoteLog,
@@ -298,18 +342,31 @@ impl Backups {
             state.and_then(|it| Some((it, it.write_epoch()?))).ok_or(StepError::Outdated)?;
         check_claim(store, state).await?;
         let source = TopicIdPartition { topic_id: source_id, ..id };
+        let (prefix, left_out) = (&restore.source.prefix, restore.left_out_of(source));
         let folder = store.folder_under(prefix, source);
-        // An object with a new name tells the sweep that those with old names are new here too.
-        let marker = ObjectId { epoch, random: random_u64() };
-        let key = keys::object(&state.prefix, id, ObjectKind::Manifest, marker);
-        store.put(&key, vec![folder.manifest(manifest).await?.encode(marker)]).await?;
-        let mut lacking = folder.reached_by(Some(log)).await?;
-        for (name, _) in store.list(&keys::log_folder(&state.prefix, id)).await?.objects {
-            keys::parse_name(&name).map(|object| lacking.remove(&object));
+        // Each object, and whether the restore does without it.
+        let extents = folder.extents(log).await?.into_iter();
+        let extents = extents.map(|it| ((it.kind, it.id), left_out.has_object(it.end)));
+        let mut lacking = BTreeMap::from_iter(extents);
+        lacking.insert((ObjectKind::Manifest, manifest), false);
+        let listed = store.list(&keys::log_folder(&state.prefix, id)).await?.objects;
+        let present = Vec::from_iter(listed.iter().filter_map(|(name, _)| keys::parse_name(name)));
+        // An object with a new name tells the sweep that those with old names are new here too. A
+        // folder that isn't empty has one already, from an earlier attempt or from its leader.
+        if present.is_empty() {
+            let marker = ObjectId { epoch, random: random_u64() };
+            let key = keys::object(&state.prefix, id, ObjectKind::Manifest, marker);
+            store.put(&key, vec![folder.manifest(manifest).await?.encode(marker)]).await?;
         }
-        let copy = |(kind, object)| async move {
+        for object in &present {
+            lacking.remove(object);
+        }
+        let copy = |((kind, object), is_left_out)| async move {
             let to = keys::object(&state.prefix, id, kind, object);
-            store.copy(&keys::object(prefix, source, kind, object), &to).await
+            match store.copy(&keys::object(prefix, source, kind, object), &to).await {
+                Err(error) if error.is_missing() && is_left_out => Ok(()),
+                result => result,
+            }
         };
         Ok(concurrently(lacking, COPIES_IN_FLIGHT, copy)
             .await
@@ -317,10 +374,31 @@ impl Backups {
             .collect::<Result<(), _>>()?)
     }
 
-    async fn give_up(&self, source: &RestoreSource, cause: String) -> Result<(), StepError> {
-        self.parts.store.delete(vec![self.hold_key(source)]).await?;
-        error!(prefix = source.prefix, point = %source.point, cause, "a restore has failed");
-        self.commit(move |controller| controller.fail_restore(cause)).await
+    /// Deletes the hold that a cancelled restore may have left. Returns false if that has failed.
+    async fn release_left_hold(&self, source: &RestoreSource) -> bool {
+        let (store, key) = (&self.parts.store, self.hold_key(source));
+        let release = async {
+            // A cluster that may not write the hold may not delete it either.
+            match store.get(&key, Some(0..1)).await {
+                Err(error) if error.is_missing() => return Ok(()),
+                found => found?,
+            };
+            let image = self.parts.image.load_full();
+            let is_needed = image.backup().restore().is_some_and(|it| {
+                it.source.prefix == source.prefix && it.phase > RestorePhase::Hold
+            });
+            if is_needed || !self.is_active_controller() {
+                return Ok(());
+            }
+            store.delete(vec![key.clone()]).await
+        };
+        let error = match timeout(RESPONSE_TIMEOUT, release).await {
+            Ok(Ok(())) => return true,
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => "the store doesn't respond".to_owned(),
+        };
+        warn!(key, error, "cannot delete the hold of a restore that has ended");
+        false
     }
 
     async fn resume_retention(&self) {
@@ -358,8 +436,25 @@ impl Backups {
         all
     }
 
-    async fn advance(&self, phase: RestorePhase) -> Result<(), StepError> {
-        self.commit(move |controller| controller.advance_restore(phase)).await
+    async fn advance(&self, restore: &Restore, phase: RestorePhase) -> Result<(), StepError> {
+        self.commit_step(restore, move |controller| controller.advance_restore(phase)).await
+    }
+
+    /// Commits a plan only if the restore is still as the step has found it.
+    async fn commit_step(
+        &self,
+        restore: &Restore,
+        plan: impl FnOnce(&Controller) -> Plan<()> + Send + 'static,
+    ) -> Result<(), StepError> {
+        let expected = restore.clone();
+        let committed = self.commit(move |controller| {
+            let is_current = controller.image().backup().restore() == Some(&expected);
+            let planned = is_current.then(|| plan(controller));
+            let ControllerResult { records, response } =
+                planned.unwrap_or(ControllerResult { records: Vec::new(), response: Ok(()) });
+            ControllerResult { records, response: response.map(|()| is_current) }
+        });
+        committed.await?.then_some(()).ok_or(StepError::Outdated)
     }
 
     /// Returns the ids of the topics that are loading, here and in the point.
@@ -385,6 +480,7 @@ pub(super) fn restored_topics<'a>(
     point: &'a RestorePoint,
 ) -> impl Iterator<Item = (TopicId, &'a str, &'a TopicBackup)> {
     let topics = point.topics.iter().filter(|(_, topic)| !is_internal_topic(&topic.name));
+    let topics = topics.filter(|(_, topic)| !topic.is_unrestored(source.point));
     topics.filter_map(|(id, topic)| match &source.topic {
         Some((wanted, name)) => (wanted == id).then_some((*id, name.as_str(), topic)),
         None => Some((*id, topic.name.as_str(), topic)),

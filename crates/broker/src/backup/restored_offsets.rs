@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use tidelog_coordinator::{GroupRequest, GroupResponse, GroupShard};
-use tidelog_metadata::{ControllerResult, MetadataImage};
+use tidelog_metadata::{ControllerResult, MetadataImage, image::backup::Restore};
 use tidelog_types::{
     ErrorCode, TopicId, TopicIdPartition,
     backup::{PeerBackupRequest, RestoredOffset, RestoredOffsets},
@@ -29,12 +29,17 @@ impl Backups {
     /// Restores the offsets in the topics that are loading.
     pub(super) async fn restore_offsets(
         self: &Arc<Backups>,
+        restore: &Restore,
         held: &HeldPoint,
     ) -> Result<(), StepError> {
-        let Some((_, topic)) = held.point.topic_named(GroupShard::TOPIC) else { return Ok(()) };
-        let commits = self.prepared_commits(held).await?;
+        let Some((topic_id, topic)) = held.point.topic_named(GroupShard::TOPIC) else {
+            return Ok(());
+        };
+        let commits = self.prepared_commits(restore, held).await?;
         for (index, partition) in (0..).zip(&topic.partitions) {
-            let shard = self.group_shard(held, (index, &partition.copy), &commits).await?;
+            let left_out = restore.left_out_of(TopicIdPartition { topic_id, partition: index });
+            let shard =
+                self.group_shard(held, (index, &partition.copy), left_out, &commits).await?;
             let requests = to_requests(&shard, held, &self.parts.image.load());
             if !requests.is_empty() {
                 self.create_offsets_topic().await?;

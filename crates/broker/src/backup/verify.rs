@@ -2,16 +2,29 @@
 //!
 //! Each request reads for a few seconds. The client passes the cursor on, so no node keeps state.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use tidelog_protocol::backup_tagged_field::{Verified, VerifyCursor};
-use tidelog_remote::{Block, ChunkIndex, Extent, FormatError, log_copy::LogCopy};
-use tidelog_types::{Offset, TopicIdPartition, backup::RestoreSource};
+use tidelog_metadata::is_internal_topic;
+use tidelog_protocol::backup_tagged_field::{DamagedOffsets, Verified, VerifyCursor};
+use tidelog_remote::{
+    Block, ChunkIndex, Extent, FormatError,
+    log_copy::LogCopy,
+    manifest::{decode_page, extents_from},
+};
+use tidelog_types::{
+    ErrorCode, Offset, TopicIdPartition, Uuid,
+    backup::{DamagedRange, PeerBackupRequest, RestoreSource},
+    remote_log::{ObjectId, RemoteLog},
+};
 use tokio::time::Instant;
+use tracing::warn;
 
 use super::{Backups, Rejection, unavailable};
-use crate::{common::concurrently::concurrently, remote_store::RemoteError};
+use crate::{
+    common::concurrently::concurrently,
+    remote_store::{Activity, LogFolder, RemoteError},
+};
 
 /// The time after which a request begins no further read.
 const READ_TIME: Duration = Duration::from_secs(2);
@@ -27,17 +40,31 @@ struct PartitionCheck<'a> {
     /// The offset below which all is read.
     offset: Offset,
     bytes: u64,
+    damage: Vec<Damage>,
+}
+
+/// A missing or damaged object.
+struct Damage {
+    start: Offset,
+    end: Offset,
+    /// `None` for an object of a remote log.
+    pack: Option<ObjectId>,
+    error: RemoteError,
 }
 
 impl Backups {
-    /// Continues the verification of a point.
+    /// Continues the verification of a point, or of what the restore of one of its topics reads.
     pub async fn verify(
-        &self,
+        self: &Arc<Backups>,
         source: &RestoreSource,
         cursor: VerifyCursor,
     ) -> Result<Verified, Rejection> {
         let point = self.read(&source.prefix, source.point).await?;
-        let partitions = Vec::from_iter(point.partitions());
+        let topic_of = |id: TopicIdPartition| point.topics[&id.topic_id].name.as_str();
+        let partitions = Vec::from_iter(point.partitions().filter(|(id, _)| {
+            source.topic.as_ref().is_none_or(|(wanted, _)| *wanted == id.topic_id)
+                || is_internal_topic(topic_of(*id))
+        }));
         let (deadline, count) = (Instant::now() + READ_TIME, partitions.len());
         let (mut begun, mut next) = (cursor.begun, cursor.next.min(count));
         begun.retain(|(index, _)| *index < next);
@@ -45,23 +72,26 @@ impl Backups {
         let new = (next..count).take(PARTITIONS_MAX).take_while(|_| Instant::now() < deadline);
         let work = begun.into_iter().chain(new.map(|index| (index, 0)));
         let check = |(index, offset): (usize, i64)| {
-            let (id, backup) = partitions[index];
+            let ((id, backup), offset) = (partitions[index], Offset(offset));
             let mut check =
-                PartitionCheck { id, copy: &backup.copy, offset: Offset(offset), bytes: 0 };
+                PartitionCheck { id, copy: &backup.copy, offset, bytes: 0, damage: Vec::new() };
             async move { (index, self.check(&source.prefix, &mut check, deadline).await, check) }
         };
-        let (mut verified, mut begun) = (Verified::default(), Vec::new());
+        let (mut verified, mut begun, mut damaged) = (Verified::default(), Vec::new(), Vec::new());
         for (index, result, check) in concurrently(work, PARTITIONS_IN_FLIGHT, check).await {
             (next, verified.bytes) = (next.max(index + 1), verified.bytes + check.bytes);
-            match result {
-                Ok(true) => {}
-                Ok(false) => begun.push((index, check.offset.0)),
-                Err(error) if error.is_damage() => {
-                    let topic = &point.topics[&check.id.topic_id].name;
-                    verified.damage.push(format!("{topic}-{}: {error}", check.id.partition));
-                }
-                Err(error) => return Err(unavailable(&error)),
+            if !result.map_err(|error| unavailable(&error))? {
+                begun.push((index, check.offset.0));
             }
+            if let Some(first) = check.damage.first() {
+                let name = format!("{}-{}", topic_of(check.id), check.id.partition);
+                verified.damage.push(format!("{name}: {}", first.error));
+                verified.damaged_offsets.extend(check.damaged_offsets(topic_of(check.id)));
+                damaged.push((name, check));
+            }
+        }
+        if self.parts.image.load().remote().store().is_some_and(|it| it.prefix == source.prefix) {
+            self.report_damage(&damaged).await;
         }
         verified.cursor =
             (next < count || !begun.is_empty()).then_some(VerifyCursor { begun, next });
@@ -77,28 +107,132 @@ impl Backups {
     ) -> Result<bool, RemoteError> {
         let (store, copy) = (&self.parts.store, check.copy);
         let is_late = |check: &PartitionCheck<'_>| check.bytes > 0 && Instant::now() >= deadline;
-        let folder = store.folder_under(prefix, check.id);
-        let remote = copy.remote.unwrap_or_default().starting_at(check.offset);
-        for chunk in folder.extents(remote).await? {
-            if chunk.is_page() {
-                continue;
+        let (folder, remote) =
+            (store.folder_under(prefix, check.id), copy.remote.unwrap_or_default());
+        let extents = loop {
+            let rest = remote.starting_at(check.offset);
+            match folder.extents(rest).await {
+                Ok(extents) => break extents,
+                Err(error) if error.is_damage() => {
+                    // A remote log can only lose its start, so all before the damage goes too.
+                    let end = damaged_index_end(&folder, rest).await?;
+                    let end = end.ok_or_else(|| error.clone())?;
+                    check.damage.push(Damage { start: remote.start, end, pack: None, error });
+                    check.offset = end;
+                }
+                Err(error) => return Err(error),
             }
+        };
+        for chunk in extents.iter().filter(|extent| !extent.is_page()) {
             if is_late(check) {
                 return Ok(false);
             }
             let _memory = store.transfers.reserve(chunk.index.end).await;
-            folder.read(chunk.kind, chunk.id, None, |bytes| check_chunk(&chunk, &bytes)).await?;
-            (check.offset, check.bytes) = (chunk.end, check.bytes + chunk.bytes);
+            let read = folder.read(chunk.kind, chunk.id, None, |it| check_chunk(chunk, &it)).await;
+            check.advance(remote.start, chunk.end, None, read)?;
+            check.bytes += chunk.bytes;
         }
         for piece in copy.pieces_from(check.offset) {
             if is_late(check) {
                 return Ok(false);
             }
-            store.read_piece(prefix, piece.range).await?;
-            (check.offset, check.bytes) = (piece.end, check.bytes + piece.range.bytes);
+            let read = store.read_piece(prefix, piece.range).await.map(drop);
+            check.advance(copy.start, piece.end, Some(piece.range.pack), read)?;
+            check.bytes += piece.range.bytes;
         }
         Ok(true)
     }
+
+    /// Shows damage of this cluster's own backup in the node's report, and has it copied again.
+    async fn report_damage(self: &Arc<Backups>, damaged: &[(String, PartitionCheck<'_>)]) {
+        let mut packs = Vec::new();
+        for (name, check) in damaged {
+            for Damage { start, end, pack, error } in &check.damage {
+                let (activity, error) = match pack {
+                    Some(_) => (Activity::Backup, error.clone()),
+                    None => (Activity::Read, error.clone().affecting(*start..*end)),
+                };
+                self.parts.store.health.record(activity, name, Some(&error));
+                packs.extend(pack.map(|pack| (check.id, pack)));
+            }
+        }
+        if packs.is_empty() {
+            return;
+        }
+        let sent = async {
+            self.check_damage_level()?;
+            self.send_to_controller(PeerBackupRequest::ReportDamage(packs)).await
+        };
+        if let Err((_, error)) = sent.await {
+            warn!(error, "cannot have damaged records copied again; repeat the verification");
+        }
+    }
+}
+
+impl PartitionCheck<'_> {
+    /// Passes an object that ends at `end`, in the part of the log that begins at `first`.
+    fn advance(
+        &mut self,
+        first: Offset,
+        end: Offset,
+        pack: Option<ObjectId>,
+        read: Result<(), RemoteError>,
+    ) -> Result<(), RemoteError> {
+        match read {
+            Err(error) if error.is_damage() => {
+                self.damage.push(Damage { start: self.offset.max(first), end, pack, error });
+            }
+            other => other?,
+        }
+        self.offset = end;
+        Ok(())
+    }
+
+    /// Returns the damaged offsets. Those of consecutive objects in one tier are one range.
+    fn damaged_offsets(&self, topic: &str) -> impl Iterator<Item = DamagedOffsets> {
+        let follows =
+            |a: &Damage, b: &Damage| a.end == b.start && a.pack.is_some() == b.pack.is_some();
+        let remote_start = self.copy.remote.unwrap_or_default().start;
+        self.damage.chunk_by(follows).map(move |run| DamagedOffsets {
+            topic: topic.to_owned(),
+            topic_id: self.id.topic_id.to_string(),
+            partition: self.id.partition,
+            start: run[0].start.0,
+            end: run[run.len() - 1].end.0,
+            blocks_consumers: run[0].pack.is_none() && run[0].start > remote_start,
+        })
+    }
+}
+
+/// Parses the damage that a client passes back.
+pub(crate) fn to_ranges(damage: &[DamagedOffsets]) -> Result<Vec<DamagedRange>, Rejection> {
+    let parse = |it: &DamagedOffsets| {
+        let id = TopicIdPartition { topic_id: Uuid::parse(&it.topic_id)?, partition: it.partition };
+        let range = DamagedRange { id, start: Offset(it.start), end: Offset(it.end) };
+        (0..it.end).contains(&it.start).then_some(range)
+    };
+    let invalid = || (ErrorCode::InvalidRequest, "the request has an invalid range".to_owned());
+    damage.iter().map(|it| parse(it).ok_or_else(invalid)).collect()
+}
+
+/// Returns the end of the records whose manifest or last damaged page is unreadable, or `None` if
+/// all of those can be read now.
+async fn damaged_index_end(
+    folder: &LogFolder<'_>,
+    log: RemoteLog,
+) -> Result<Option<Offset>, RemoteError> {
+    let Some(id) = log.manifest() else { return Ok(None) };
+    let manifest = match folder.manifest(id).await {
+        Err(error) if error.is_damage() => return Ok(Some(log.end())),
+        read => read?,
+    };
+    for page in extents_from(&manifest.extents, log.start).iter().rev().filter(|it| it.is_page()) {
+        match folder.read(page.kind, page.id, None, |bytes| decode_page(page, &bytes)).await {
+            Err(error) if error.is_damage() => return Ok(Some(page.end)),
+            read => drop(read?),
+        }
+    }
+    Ok(None)
 }
 
 fn check_chunk(chunk: &Extent, bytes: &Bytes) -> Result<(), FormatError> {

@@ -5,8 +5,9 @@ use tidelog_admin::{
     command_error::{Exit, Failure},
     text::{bytes, count},
 };
+use tidelog_client::Cluster;
 use tidelog_protocol::backup_tagged_field::{
-    BackupRequest, PointQuery, PointSummary, VerifyCursor,
+    BackupRequest, PointQuery, PointSummary, Verified, VerifyCursor,
 };
 
 use super::{CreateArgs, VerifyArgs, call, choose, contents, exact_time, partial};
@@ -52,26 +53,13 @@ pub(super) async fn create(args: &CreateArgs) -> Result<(), Failure> {
 pub(super) async fn verify(args: &VerifyArgs) -> Result<(), Failure> {
     let cluster = connect(&args.brokers).await?;
     let query = PointQuery { prefix: args.from.clone(), at_ms: args.time.at, topic: None };
-    let (point, mut display) = (choose(&cluster, query).await?, ProgressDisplay::new(None));
-    let (mut next, mut read, mut damage) = (Some(VerifyCursor::default()), 0, Vec::new());
-    while let Some(cursor) = next {
-        let request = BackupRequest::Verify { point: point.reference.clone(), cursor };
-        let verified = call(&cluster, &request).await?.verified;
-        let verified =
-            verified.ok_or_else(|| Failure::new(Exit::Failed, "the broker read nothing"))?;
-        (next, read) = (verified.cursor, read + verified.bytes);
-        damage.extend(verified.damage);
-        if next.is_some() {
-            let total = point.bytes.saturating_add(point.tiered_bytes).max(read);
-            display.show(&format!("read {} of {}", bytes(read), bytes(total)), (read, total), None);
-        }
-    }
-    drop(display);
-    damage.sort_unstable();
+    let point = choose(&cluster, query).await?;
+    let Verified { bytes: read, damage, damaged_offsets, .. } = read_all(&cluster, &point).await?;
     let time = exact_time(point.time_ms);
     if args.output == Output::Json {
         let mut json = to_json(&point);
         (json["read_bytes"], json["damage"]) = (json!(read), json!(damage));
+        json["damaged_offsets"] = json!(damaged_offsets);
         output::json(&json)?;
     } else if damage.is_empty() && point.failed_count == 0 {
         let contents = contents(&point);
@@ -85,9 +73,35 @@ pub(super) async fn verify(args: &VerifyArgs) -> Result<(), Failure> {
     let named = damage.iter().take(NAMED_MAX);
     let failure = named.fold(Failure::new(Exit::Failed, text), |it, line| it.detail(line));
     Err(failure.tip(
-        "later points use the same objects. Restore them from the bucket's earlier versions. Or \
-         delete the damaged packs, and `tidelog backup create` copies their partitions again",
+        "the cluster that owns the prefix copies the records of damaged packs again once it has \
+         verified them; check that with `tidelog backup create` and another `verify`. A restore \
+         of this point needs --skip-damaged, or the objects' earlier versions from the bucket",
     ))
+}
+
+/// Reads all that a restore of the point reads, and returns the damage in order.
+pub(super) async fn read_all(cluster: &Cluster, point: &PointSummary) -> Result<Verified, Failure> {
+    let mut display = ProgressDisplay::new(None);
+    let mut all = Verified { cursor: Some(VerifyCursor::default()), ..Verified::default() };
+    while let Some(cursor) = all.cursor {
+        let request = BackupRequest::Verify { point: point.reference.clone(), cursor };
+        let verified = call(cluster, &request).await?.verified;
+        let verified =
+            verified.ok_or_else(|| Failure::new(Exit::Failed, "the broker read nothing"))?;
+        let read = all.bytes + verified.bytes;
+        (all.cursor, all.bytes) = (verified.cursor, read);
+        all.damage.extend(verified.damage);
+        all.damaged_offsets.extend(verified.damaged_offsets);
+        if all.cursor.is_some() {
+            let total = point.bytes.saturating_add(point.tiered_bytes).max(read);
+            display.show(&format!("read {} of {}", bytes(read), bytes(total)), (read, total), None);
+        }
+    }
+    // Each response names the first damage that it has found in a partition.
+    all.damage.sort_unstable();
+    all.damage.dedup_by(|a, b| a.split(':').next() == b.split(':').next());
+    all.damaged_offsets.sort_unstable();
+    Ok(all)
 }
 
 /// Returns what scripts need to know of a point.
@@ -103,5 +117,6 @@ pub(super) fn to_json(point: &PointSummary) -> serde_json::Value {
         "tiered_bytes": point.tiered_bytes,
         "failed_partitions": point.failed_count,
         "failed": point.failed,
+        "unrestored_topics": point.unrestored_topics,
     })
 }

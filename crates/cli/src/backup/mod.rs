@@ -1,6 +1,9 @@
-//! `tidelog backup`: creates, lists, verifies and restores restore points, and releases holds.
+//! `tidelog backup`: creates, lists, verifies and restores restore points, cancels restores, and
+//! releases holds.
 
+pub(crate) mod cancel;
 mod create_verify;
+pub(crate) mod deletion;
 mod list_release;
 pub(crate) mod restore;
 
@@ -30,6 +33,7 @@ The command shows what it will restore, asks, and waits. Run it again to follow 
 Examples:
   tidelog backup list
   tidelog backup restore --from PREFIX
+  tidelog backup restore --from PREFIX --skip-damaged
   tidelog backup restore --from PREFIX --at \"yesterday 18:00\"";
 
 /// The subcommands of `tidelog backup`.
@@ -46,6 +50,8 @@ pub enum BackupCommand {
     /// Restores a whole cluster into this new one
     #[command(after_help = RESTORE_EXAMPLES)]
     Restore(RestoreArgs),
+    /// Cancels the restore in progress, and deletes the topics that it has not finished
+    Cancel(CancelArgs),
     /// Drops the hold with which another cluster keeps this one from deleting objects
     Release(ReleaseArgs),
 }
@@ -111,6 +117,17 @@ pub struct RestoreArgs {
     pub common: restore::CommonArgs,
 }
 
+/// Arguments of `tidelog backup cancel`.
+#[derive(Debug, Args)]
+pub struct CancelArgs {
+    /// Preview and confirmation.
+    #[command(flatten)]
+    pub change: ChangeArgs,
+    /// The brokers.
+    #[command(flatten)]
+    pub brokers: BrokerArgs,
+}
+
 /// Arguments of `tidelog backup release`.
 #[derive(Debug, Args)]
 pub struct ReleaseArgs {
@@ -140,6 +157,7 @@ pub(crate) async fn run(command: &BackupCommand) -> Result<(), Failure> {
         BackupCommand::List(args) => list_release::list(args).await,
         BackupCommand::Verify(args) => create_verify::verify(args).await,
         BackupCommand::Restore(args) => restore::run(Some(&args.from), None, &args.common).await,
+        BackupCommand::Cancel(args) => cancel::run(args).await,
         BackupCommand::Release(args) => list_release::release(args).await,
     }
 }
@@ -164,7 +182,11 @@ fn contents(point: &PointSummary) -> String {
         0 => String::new(),
         tiered => format!(" and {} in tiered storage", bytes(tiered)),
     };
-    format!("{topics}, {partitions}, {} of records{tiered}", bytes(point.bytes))
+    let lacking = match point.unrestored_topics.join(", ") {
+        names if names.is_empty() => names,
+        names => format!(" (without {}, whose restore had not finished)", printable(&names)),
+    };
+    format!("{topics}, {partitions}, {} of records{tiered}{lacking}", bytes(point.bytes))
 }
 
 /// Returns one line for each partition that a partial point names, and one for the others.
@@ -195,7 +217,10 @@ async fn call(cluster: &Cluster, request: &BackupRequest) -> Result<BackupReport
         BackupRequest::Create { .. } => "cannot take a restore point",
         BackupRequest::Preview(_) => "cannot choose a restore point",
         BackupRequest::Verify { .. } => "cannot read the restore point",
-        BackupRequest::Restore(_) => "cannot begin the restore",
+        BackupRequest::Restore(_) | BackupRequest::RestoreIntact { .. } => {
+            "cannot begin the restore"
+        }
+        BackupRequest::Cancel(_) => "cannot cancel the restore",
         BackupRequest::Progress => "cannot follow the restore",
     };
     let fields = to_tagged_fields(request);
@@ -213,6 +238,6 @@ async fn call(cluster: &Cluster, request: &BackupRequest) -> Result<BackupReport
     }
     from_tagged_fields(&response.unknown_tagged_fields).ok_or_else(|| {
         let text = format!("{context}: {} doesn't know this request", cluster.server);
-        Failure::new(Exit::Failed, text).tip("it needs a release of Tidelog with backups")
+        Failure::new(Exit::Failed, text).tip("it needs a newer release of Tidelog")
     })
 }

@@ -4,23 +4,24 @@ use std::time::{Duration, Instant};
 
 use chrono::Utc;
 use clap::Args;
-use kafka_protocol::messages::DescribeClusterRequest;
 use serde_json::json;
 use tidelog_admin::{
     command_error::{Exit, Failure},
-    offset_argument::local_time,
+    group::queries::OFFSETS_TOPIC,
     reassignment::progress::format_duration,
-    text::{bytes, count, printable, shell_operand},
+    text::{bytes, count, printable},
+    transaction::queries::STATE_TOPIC,
 };
 use tidelog_client::Cluster;
-use tidelog_protocol::{
-    backup_tagged_field::{BackupRequest, PointQuery, PointSummary},
-    node_report_tagged_field::{BackupStatus, NodeReport},
+use tidelog_protocol::backup_tagged_field::{
+    BackupRequest, DamagedOffsets, PointQuery, PointSummary, Verified,
 };
 use tokio::time::sleep;
 
 use super::{
-    TimeArgs, call, choose, contents, create_verify::to_json, exact_time, failed_lines, partial,
+    TimeArgs, call, choose, contents,
+    create_verify::{read_all, to_json},
+    exact_time, failed_lines, partial,
 };
 use crate::{
     cluster_connection::connect,
@@ -33,12 +34,23 @@ use crate::{
 /// The shortest delay between two polls. It grows with the time that a poll takes.
 const POLL_DELAY: Duration = Duration::from_millis(200);
 
+/// How long a restore may wait for a damaged object and load nothing else, until the command ends.
+const DAMAGE_TIMEOUT: Duration = Duration::from_secs(5);
+const FAILED_TIP: &str =
+    "if the backup is damaged, --skip-damaged restores what is intact; --at chooses another point";
+/// The most ranges of damaged offsets that the preview names.
+const NAMED_MAX: usize = 50;
+
 /// The arguments of both kinds of restore.
 #[derive(Debug, Args)]
 pub struct CommonArgs {
     /// The point.
     #[command(flatten)]
     pub time: TimeArgs,
+    /// Read the whole point first, show what is damaged, and restore the rest. It also continues a
+    /// restore that waits for a damaged object
+    #[arg(long)]
+    pub skip_damaged: bool,
     /// Preview and confirmation.
     #[command(flatten)]
     pub change: ChangeArgs,
@@ -73,17 +85,26 @@ pub(crate) async fn run(
             failure.tip(format!("{}--at {this} restores this one", earlier.unwrap_or_default()))
         );
     }
-    let is_json = args.output == Output::Json;
+    let Verified { damage, damaged_offsets: left_out, .. } = match args.skip_damaged {
+        true => read_all(&cluster, &point).await?,
+        false => Verified::default(),
+    };
+    let (is_json, text) = (args.output == Output::Json, preview(&point, topic, &left_out));
     match is_json {
         true if args.change.yes || args.change.dry_run => {}
-        true => preview(&point, topic).lines().for_each(output::note),
-        false => output::text(&preview(&point, topic))?,
+        true => text.lines().for_each(output::note),
+        false => output::text(&text)?,
     }
     let is_applied = args.change.should_apply("Restore it?")?;
     if is_applied {
         // The broker may have closed the connection while the prompt was open.
         let mut cluster = if args.change.yes { cluster } else { connect(&args.brokers).await? };
-        call(&cluster, &BackupRequest::Restore(point.reference.clone())).await?;
+        let reference = point.reference.clone();
+        let request = match damage.is_empty() {
+            true => BackupRequest::Restore(reference),
+            false => BackupRequest::RestoreIntact { point: reference, left_out: left_out.clone() },
+        };
+        call(&cluster, &request).await?;
         follow(&mut cluster, &point, args.brokers.timeout).await?;
         if let Some((_, new_name)) = topic {
             cluster.find_topics(std::slice::from_ref(new_name)).await?;
@@ -92,40 +113,23 @@ pub(crate) async fn run(
     if is_json {
         let mut json = to_json(&point);
         (json["dry_run"], json["notes"]) = (json!(!is_applied), json!(point.notes));
+        json["left_out"] = json!(left_out);
         return output::json(&json);
     }
     if is_applied {
         let what =
             topic.map_or("the cluster".to_owned(), |it| format!("topic {}", printable(it.1)));
+        let what = if left_out.is_empty() { what } else { what + " without the damaged records" };
         output::text(&format!("restored {what}; no record expires by age for a day\n"))?;
     }
     Ok(())
 }
 
-/// Says until when a topic that is deleted now can be restored, if the broker reports backups.
-pub(crate) async fn restorable_note(cluster: &Cluster, topic: &str) -> Option<String> {
-    let fields = NodeReport::request_fields();
-    let request = DescribeClusterRequest::default().with_unknown_tagged_fields(fields);
-    let response = cluster.send(&request, 0).await.ok()?;
-    let BackupStatus { age, retention } =
-        NodeReport::from_tagged_fields(&response.unknown_tagged_fields)?.backups?;
-    let Some(age) = age else {
-        return Some("backups have no complete point yet, so it may not be restorable".to_owned());
-    };
-    let until = local_time(
-        Utc::now().timestamp_millis() / 1000 * 1000 + retention.as_millis().min(1 << 50) as i64,
-    );
-    let state = match age > Duration::from_secs(10) {
-        true => format!("; records of the last {} may be missing", format_duration(age)),
-        false => String::new(),
-    };
-    Some(format!(
-        "`tidelog topic restore {}` brings it back until {until}{state}",
-        shell_operand(topic)
-    ))
-}
-
-fn preview(point: &PointSummary, topic: Option<(&String, &String)>) -> String {
+fn preview(
+    point: &PointSummary,
+    topic: Option<(&String, &String)>,
+    left_out: &[DamagedOffsets],
+) -> String {
     let age_ms = Utc::now().timestamp_millis().saturating_sub(point.time_ms).max(0);
     let age = format_duration(Duration::from_millis(age_ms.unsigned_abs()));
     let state = if point.failed_count == 0 { "complete" } else { "PARTIAL" };
@@ -145,8 +149,30 @@ fn preview(point: &PointSummary, topic: Option<(&String, &String)>) -> String {
         text += "warning   these partitions are older, so transactions may be incomplete:\n";
         text.extend(failed_lines(point).iter().map(|line| format!("          {line}\n")));
     }
+    if !left_out.is_empty() {
+        text += "warning   these damaged records are LEFT OUT; transactions across them abort:\n";
+        let named = left_out.iter().take(NAMED_MAX).map(describe_damage);
+        let more = left_out.len().checked_sub(NAMED_MAX).filter(|more| *more > 0);
+        let more = more.map(|more| format!("and {more} more; `--dry-run -o json` lists all"));
+        text.extend(named.chain(more).map(|line| format!("          {line}\n")));
+    }
     text.extend(point.notes.iter().map(|note| format!("note      {}\n", printable(note))));
     text
+}
+
+fn describe_damage(damage: &DamagedOffsets) -> String {
+    let DamagedOffsets { topic, partition, start, end, .. } = damage;
+    let effect = match topic.as_str() {
+        OFFSETS_TOPIC => ", so some groups get earlier offsets, or none",
+        STATE_TOPIC => ", so some transactions may commit in only a part of their partitions",
+        _ if damage.blocks_consumers => ", which are tiered, so consumers must seek past them",
+        _ => "",
+    };
+    format!(
+        "{}-{partition}: offsets {start} to {}{effect}",
+        printable(topic),
+        end.saturating_sub(1)
+    )
 }
 
 /// Waits until the restore no longer needs its source. It outlasts restarts of brokers.
@@ -157,6 +183,8 @@ async fn follow(
 ) -> Result<(), Failure> {
     let (mut display, mut seen_at) =
         (ProgressDisplay::new(Some("the restore continues")), Instant::now());
+    // Since when the restore has waited for a damaged object, and what it then had to load.
+    let mut stalled: Option<(Instant, Option<u64>)> = None;
     loop {
         let began_at = Instant::now();
         let progress = call(cluster, &BackupRequest::Progress).await.and_then(|report| {
@@ -166,10 +194,24 @@ async fn follow(
         match progress {
             Ok(progress) => {
                 let Some(step) = progress.step else {
-                    let failed =
-                        |why| Failure::new(Exit::Failed, format!("the restore has failed: {why}"));
-                    return progress.error.map_or(Ok(()), |why| Err(failed(why)));
+                    let Some(why) = progress.error else { return Ok(()) };
+                    return Err(Failure::new(
+                        Exit::Failed,
+                        format!("the restore has failed: {why}"),
+                    )
+                    .tip(FAILED_TIP));
                 };
+                stalled = stalled.filter(|(_, bytes)| *bytes == progress.remaining_bytes);
+                stalled = stalled
+                    .or(Some((began_at, progress.remaining_bytes)))
+                    .filter(|_| progress.is_damaged);
+                if stalled.is_some_and(|(since, _)| since.elapsed() >= DAMAGE_TIMEOUT) {
+                    return Err(Failure::new(Exit::Failed, progress.error.unwrap_or_default())
+                        .tip(
+                            "put the object back, or run the command again with --skip-damaged to \
+                         restore what is intact. `tidelog backup cancel` ends the restore",
+                        ));
+                }
                 let loaded =
                     point.bytes.saturating_sub(progress.remaining_bytes.unwrap_or(u64::MAX));
                 let text =

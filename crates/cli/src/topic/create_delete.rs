@@ -1,15 +1,18 @@
 //! `tidelog topic create` and `tidelog topic delete`.
 
 use tidelog_admin::{
-    command_error::Failure,
-    text::count,
+    command_error::{Exit, Failure},
+    text::{count, printable},
     topic::create_delete::{create_one, delete_one, deletion_warning, describe_records},
 };
 use tidelog_client::request_builders::NewTopic;
 
 use super::{CreateArgs, DeleteArgs};
 use crate::{
-    backup::restore::restorable_note, cluster_connection::connect, output, prompt::confirm,
+    backup::{cancel, deletion::Coverage},
+    cluster_connection::connect,
+    output,
+    prompt::confirm,
 };
 
 pub(super) async fn create(args: &CreateArgs) -> Result<(), Failure> {
@@ -39,22 +42,42 @@ pub(super) async fn create(args: &CreateArgs) -> Result<(), Failure> {
 
 pub(super) async fn delete(args: &DeleteArgs) -> Result<(), Failure> {
     let mut cluster = connect(&args.brokers).await?;
-    cluster.find_topics(&args.topics).await?;
+    if let Err(failure) = cluster.find_topics(&args.topics).await.map_err(Failure::from) {
+        // A restore creates its topic only after it has read its point.
+        let is_unknown = matches!(failure, Failure::Message { exit: Exit::NotFound, .. });
+        let ([name], true) = (&args.topics[..], is_unknown) else { return Err(failure) };
+        let restore = cancel::restore_of(&cluster, name).await.ok_or(failure)?;
+        if !args.yes {
+            confirm(&format!("Cancel the restore of {}?", printable(name)), "nothing is deleted")?;
+            cluster = connect(&args.brokers).await?;
+        }
+        return cancel::cancel(&cluster, restore).await;
+    }
     args.topics
         .iter()
         .filter_map(|name| deletion_warning(name))
         .for_each(|text| output::note(&text));
-    if !args.yes {
+    let (mut coverage, mut is_confirmed) = (None, false);
+    // The backup is checked again after the prompt, which may have been open for long.
+    loop {
+        let checked = Coverage::check(&cluster, &args.topics).await;
+        let warnings =
+            checked.as_ref().map(|it| it.warnings(coverage.as_ref())).unwrap_or_default();
+        warnings.iter().for_each(|text| output::note(text));
+        coverage = checked;
+        if args.yes || is_confirmed && warnings.is_empty() {
+            break;
+        }
         let records = describe_records(&mut cluster, &args.topics).await;
         let question = format!("Delete {} with {records}?", args.topics.join(", "));
         confirm(&question, "nothing is deleted")?;
-        cluster = connect(&args.brokers).await?;
+        (cluster, is_confirmed) = (connect(&args.brokers).await?, true);
     }
     for name in &args.topics {
         delete_one(&mut cluster, name).await?;
         output::text(&format!("deleted topic {name}\n"))?;
-        if let Some(note) = restorable_note(&cluster, name).await {
-            output::text(&format!("{note}\n"))?;
+        if let Some(coverage) = &coverage {
+            output::text(&format!("{}\n", coverage.note(name)))?;
         }
     }
     Ok(())

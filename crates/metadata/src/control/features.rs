@@ -64,6 +64,10 @@ pub const ROLES_FEATURE: &str = "tidelog.roles.version";
 /// The feature that allows tiered topics and their remote logs. The first such topic raises it.
 pub const REMOTE_FEATURE: &str = "tidelog.remote.version";
 
+/// The level of [`REMOTE_FEATURE`] at which a restore may leave damaged records out. The first
+/// such restore raises it. Nodes that support it also take cancellations and reports of damage.
+pub const REMOTE_DAMAGE_LEVEL: i16 = 2;
+
 /// The feature that allows mirrors. The first of them raises it.
 pub const MIRROR_FEATURE: &str = "tidelog.mirror.version";
 
@@ -95,7 +99,12 @@ pub const FEATURES: &[Feature] = &[
         bootstrap_level: SHARE_LEVEL,
     },
     Feature { name: ROLES_FEATURE, min_level: 0, max_level: 1, bootstrap_level: 0 },
-    Feature { name: REMOTE_FEATURE, min_level: 0, max_level: 1, bootstrap_level: 0 },
+    Feature {
+        name: REMOTE_FEATURE,
+        min_level: 0,
+        max_level: REMOTE_DAMAGE_LEVEL,
+        bootstrap_level: 0,
+    },
     Feature { name: MIRROR_FEATURE, min_level: 0, max_level: 1, bootstrap_level: 0 },
 ];
 
@@ -226,10 +235,20 @@ impl Controller {
         feature: &str,
         what: &str,
     ) -> Result<Option<MetadataRecord>, ControllerError> {
-        if self.image.features().level(feature) > 0 {
+        self.raise_feature(feature, 1, what)
+    }
+
+    /// Returns the record that raises `feature` to `level`, unless it has reached that.
+    pub(super) fn raise_feature(
+        &self,
+        feature: &str,
+        level: i16,
+        what: &str,
+    ) -> Result<Option<MetadataRecord>, ControllerError> {
+        if self.image.features().level(feature) >= level {
             return Ok(None);
         }
-        let (name, level) = (feature.to_owned(), 1);
+        let name = feature.to_owned();
         let update =
             FeatureUpdate { name: name.clone(), level, upgrade_type: UpgradeType::Upgrade };
         self.check_update(&update).map_err(|reason| {
@@ -259,6 +278,7 @@ impl Controller {
                 .map_err(|reason| reason + remedy)?;
         }
         let current = self.image.features().level(name);
+        let guards_formats = [METADATA_FEATURE, REMOTE_FEATURE].contains(&name.as_str());
         match (level.cmp(&current), upgrade_type) {
             (Ordering::Less, UpgradeType::Upgrade) => Err("Can't downgrade the version of this \
                  feature without setting the upgrade type to either safe or unsafe downgrade."
@@ -266,7 +286,7 @@ impl Controller {
             (Ordering::Greater, UpgradeType::SafeDowngrade | UpgradeType::UnsafeDowngrade) => {
                 Err("Can't downgrade to a newer version.".to_owned())
             }
-            (Ordering::Less, _) if name == METADATA_FEATURE || *level == 0 => Err(format!(
+            (Ordering::Less, _) if guards_formats || *level == 0 => Err(format!(
                 "Level {current} can't be lowered: nodes may have stored data in formats that need \
                  this feature level."
             )),

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use tidelog_types::{
     LeaderEpoch, Offset, TopicId, TopicIdPartition,
-    backup::{BackupChain, RestoreSource},
+    backup::{BackupChain, DamagedRange, RestoreSource},
+    remote_log::RemoteLog,
     transaction_messages::{
         CoordinatorPosition, MarkerRequest, OpenTransaction, ProducerIdAndEpoch, TransactionResult,
         TransactionVersion,
@@ -33,9 +34,15 @@ pub struct Restore {
     pub source: RestoreSource,
     /// The step that is in progress. Each one can be repeated.
     pub phase: RestorePhase,
-    /// The reason why it has ended without restoring a topic.
+    /// The reason why it has ended early.
     pub error: Option<String>,
+    /// The damaged records that the operator has given up, in order.
+    pub left_out: Vec<DamagedRange>,
 }
+
+/// What a restore leaves out of one partition.
+#[derive(Debug, Clone, Copy)]
+pub struct LeftOut<'a>(&'a [DamagedRange]);
 
 /// The steps of a restore, with their numbers in records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -72,6 +79,55 @@ pub struct PreparedCommit {
     pub producer: ProducerIdAndEpoch,
     /// The protocol in which the transaction was ended.
     pub version: TransactionVersion,
+}
+
+impl Restore {
+    /// Returns what it leaves out of a partition of the point.
+    #[must_use]
+    pub fn left_out_of(&self, id: TopicIdPartition) -> LeftOut<'_> {
+        let rest = &self.left_out[self.left_out.partition_point(|it| it.id < id)..];
+        LeftOut(&rest[..rest.partition_point(|it| it.id == id)])
+    }
+
+    /// Returns whether `later` differs from this restore only by its progress.
+    #[must_use]
+    pub fn is_continued_by(&self, later: &Restore) -> bool {
+        (&self.source, &self.error, &self.left_out)
+            == (&later.source, &later.error, &later.left_out)
+            && self.phase <= later.phase
+    }
+}
+
+impl LeftOut<'_> {
+    /// Returns whether the partition is restored whole.
+    #[must_use]
+    pub fn is_empty(self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns whether the piece or chunk that ends at this offset is left out.
+    #[must_use]
+    pub fn has_object(self, end: Offset) -> bool {
+        self.0.iter().any(|range| range.start < end && end <= range.end)
+    }
+
+    /// Returns whether a transaction must abort whatever the marker at this offset says. Its own
+    /// marker may be left out, and this one is then that of a later transaction.
+    #[must_use]
+    pub fn aborts(self, open: OpenTransaction, marker: Offset) -> bool {
+        self.0.iter().any(|range| open.first_offset < range.start && range.start < marker)
+    }
+
+    /// Returns a remote log without the damage at its start, which covers that of its index.
+    #[must_use]
+    pub fn trim(self, log: RemoteLog) -> RemoteLog {
+        self.0.iter().fold(log, |log, range| {
+            match range.start <= log.start && range.end <= log.end() {
+                true => log.starting_at(range.end),
+                false => log,
+            }
+        })
+    }
 }
 
 impl RestorePhase {
@@ -231,9 +287,68 @@ impl MetadataImage {
 
 #[cfg(test)]
 mod tests {
-    use tidelog_types::{ProducerEpoch, ProducerId};
+    use tidelog_types::{ProducerEpoch, ProducerId, remote_log::RemoteRecords};
 
     use super::*;
+
+    const ID: TopicIdPartition = TopicIdPartition { topic_id: TopicId::ZERO, partition: 1 };
+
+    /// Returns a restore that leaves these offsets of [`ID`] out, and all of its neighbors.
+    fn leaving_out(ranges: &[(i64, i64)]) -> Restore {
+        let range = |partition, (start, end)| DamagedRange {
+            id: TopicIdPartition { partition, ..ID },
+            start: Offset(start),
+            end: Offset(end),
+        };
+        let mut left_out = vec![range(0, (0, 99)), range(2, (0, 99))];
+        left_out.splice(1..1, ranges.iter().map(|it| range(1, *it)));
+        let (source, phase) = (RestoreSource::default(), RestorePhase::Offsets);
+        Restore { source, phase, error: None, left_out }
+    }
+
+    #[test]
+    fn only_damaged_objects_are_left_out_and_only_transactions_across_them_abort() {
+        let restore = leaving_out(&[(10, 20)]);
+        let left_out = restore.left_out_of(ID);
+        let found = [10, 11, 20, 21].map(|end| left_out.has_object(Offset(end)));
+        assert_eq!(found, [false, true, true, false]);
+        let producer = ProducerIdAndEpoch { id: ProducerId(7), epoch: ProducerEpoch(0) };
+        for (first, marker, expected) in [(5, 9, false), (9, 20, true), (20, 21, false)] {
+            let open = OpenTransaction { producer, first_offset: Offset(first) };
+            assert_eq!(left_out.aborts(open, Offset(marker)), expected, "{first} to {marker}");
+        }
+    }
+
+    #[test]
+    fn a_remote_log_loses_only_the_damage_at_its_start() {
+        let records = Some(RemoteRecords { end: Offset(50), ..RemoteRecords::default() });
+        for (ranges, expected) in [
+            (&[][..], (5, true)),
+            (&[(0, 10), (10, 20), (30, 40)], (20, true)),
+            (&[(10, 20)], (5, true)),
+            (&[(5, 50), (50, 60)], (50, false)),
+        ] {
+            let log = RemoteLog { start: Offset(5), records };
+            let log = leaving_out(ranges).left_out_of(ID).trim(log);
+            assert_eq!((log.start.0, log.records.is_some()), expected, "{ranges:?}");
+        }
+    }
+
+    #[test]
+    fn only_progress_continues_a_restore() {
+        let restore = leaving_out(&[]);
+        let in_phase = |phase| Restore { phase, ..restore.clone() };
+        let source = RestoreSource { prefix: "other".into(), ..RestoreSource::default() };
+        for (later, expected) in [
+            (in_phase(RestorePhase::Ended), true),
+            (in_phase(RestorePhase::Hold), false),
+            (Restore { error: Some(String::new()), ..in_phase(RestorePhase::Ended) }, false),
+            (Restore { source, ..restore.clone() }, false),
+            (leaving_out(&[(0, 1)]), false),
+        ] {
+            assert_eq!(restore.is_continued_by(&later), expected, "{later:?}");
+        }
+    }
 
     #[test]
     fn a_prepared_commit_ends_neither_an_earlier_nor_a_later_transaction() {

@@ -76,7 +76,9 @@ impl MetadataImage {
     pub(crate) fn replay(&mut self, record: &MetadataRecord, delta: &mut MetadataDelta) {
         let is_readable = match record.is_security_record() {
             true => self.features.level(SECURITY_FEATURE) > 0,
-            false if record.is_remote_record() => self.features.level(REMOTE_FEATURE) > 0,
+            false if record.is_remote_record() => {
+                self.features.level(REMOTE_FEATURE) >= record.remote_level()
+            }
             false if record.is_mirror_record() => self.features.level(MIRROR_FEATURE) > 0,
             false => record.level() == 1 || record.level() <= self.features.level(METADATA_FEATURE),
         };
@@ -321,8 +323,15 @@ impl MetadataImage {
     /// Returns a registered broker whose release lacks a feature.
     #[must_use]
     pub fn broker_without(&self, feature: &str) -> Option<BrokerId> {
-        let mut brokers = self.cluster.brokers();
-        let outdated = brokers.find(|it| it.features.iter().all(|has| has.name != feature));
+        self.broker_below(feature, 0)
+    }
+
+    /// Returns a registered broker whose release lacks this level of a feature.
+    #[must_use]
+    pub fn broker_below(&self, feature: &str, level: i16) -> Option<BrokerId> {
+        let outdated = self.cluster.brokers().find(|broker| {
+            broker.features.iter().all(|has| has.name != feature || has.max_level < level)
+        });
         outdated.map(|broker| broker.broker_id)
     }
 

@@ -1,8 +1,8 @@
 //! Conversion of the records of backups and restores to and from protobuf messages.
 
 use tidelog_types::{
-    ProducerEpoch, ProducerId, TopicId,
-    backup::{BackupChain, PointName, RestoreSource},
+    Offset, ProducerEpoch, ProducerId, TopicId, TopicIdPartition,
+    backup::{BackupChain, DamagedRange, PointName, RestoreSource},
     transaction_messages::{ProducerIdAndEpoch, TransactionVersion},
 };
 
@@ -31,7 +31,8 @@ pub(super) fn chain_from_proto(m: &proto::BackupChain) -> Result<BackupChain, De
     })
 }
 
-pub(super) fn restore_to_proto(Restore { source, phase, error }: &Restore) -> proto::Restore {
+pub(super) fn restore_to_proto(restore: &Restore) -> proto::Restore {
+    let Restore { source, phase, error, left_out } = restore;
     let mut m = proto::Restore::new();
     m.set_prefix(source.prefix.clone());
     m.set_point(source.point.to_string());
@@ -41,6 +42,7 @@ pub(super) fn restore_to_proto(Restore { source, phase, error }: &Restore) -> pr
     }
     m.set_phase(*phase as i32);
     error.iter().for_each(|text| m.set_error(text.clone()));
+    m.set_left_out(left_out.iter().map(range_to_proto).collect());
     m
 }
 
@@ -56,7 +58,8 @@ pub(super) fn restore_from_proto(mut m: proto::Restore) -> Result<MetadataRecord
     let phase = RestorePhase::ALL.into_iter().find(|phase| *phase as i32 == m.get_phase());
     let phase = phase.ok_or_else(|| malformed("restore phase", m.get_phase()))?;
     let error = m.has_error().then(|| m.take_error());
-    Ok(MetadataRecord::Restore(Restore { source, phase, error }))
+    let left_out = m.get_left_out().iter().map(range_from_proto).collect::<Result<_, _>>()?;
+    Ok(MetadataRecord::Restore(Restore { source, phase, error, left_out }))
 }
 
 pub(super) fn topic_to_proto(id: &TopicId, state: Option<&RestoredTopic>) -> proto::RestoredTopic {
@@ -83,6 +86,25 @@ pub(super) fn topic_from_proto(m: &proto::RestoredTopic) -> Result<MetadataRecor
     let state: Result<_, DecodeError> = m.has_source_id().then(state).transpose();
     let topic_id = decode::uuid(NAME, "topic_id", m.get_topic_id())?;
     Ok(MetadataRecord::RestoredTopic { topic_id, state: state? })
+}
+
+fn range_to_proto(range: &DamagedRange) -> proto::DamagedRange {
+    let mut m = proto::DamagedRange::new();
+    m.set_source_topic_id(encode::uuid(&range.id.topic_id));
+    m.set_partition(range.id.partition);
+    m.set_start_offset(range.start.0);
+    m.set_end_offset(range.end.0);
+    m
+}
+
+fn range_from_proto(m: &proto::DamagedRange) -> Result<DamagedRange, DecodeError> {
+    reject_unknown_fields("DamagedRange", m)?;
+    let topic_id = decode::uuid("DamagedRange", "source_topic_id", m.get_source_topic_id())?;
+    Ok(DamagedRange {
+        id: TopicIdPartition { topic_id, partition: m.get_partition() },
+        start: Offset(m.get_start_offset()),
+        end: Offset(m.get_end_offset()),
+    })
 }
 
 fn commit_to_proto(commit: &PreparedCommit) -> proto::PreparedCommit {

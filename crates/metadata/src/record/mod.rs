@@ -233,6 +233,17 @@ impl MetadataRecord {
         )
     }
 
+    /// Returns the level of `tidelog.remote.version` that this record requires, or 0.
+    #[must_use]
+    pub fn remote_level(&self) -> i16 {
+        match self {
+            MetadataRecord::Restore(restore) if !restore.left_out.is_empty() => {
+                crate::control::features::REMOTE_DAMAGE_LEVEL
+            }
+            _ => self.is_remote_record().into(),
+        }
+    }
+
     /// Returns whether this record requires `tidelog.remote.version`.
     #[must_use]
     pub fn is_remote_record(&self) -> bool {

@@ -254,13 +254,18 @@ fn remote() -> impl Strategy<Value = MetadataRecord> {
             },
         )
     };
-    let restore =
-        (any::<(String, Option<String>)>(), name(), option::of((uuid(), ".*")), 0..5_usize)
-            .prop_map(|((prefix, error), point, topic, phase)| {
-                let (source, phase) =
-                    (RestoreSource { prefix, point, topic }, RestorePhase::ALL[phase]);
-                MetadataRecord::Restore(Restore { source, phase, error })
-            });
+    let range =
+        (uuid(), any::<(i32, i64, i64)>()).prop_map(|(topic_id, (partition, start, end))| {
+            let id = TopicIdPartition { topic_id, partition };
+            tidelog_types::backup::DamagedRange { id, start: Offset(start), end: Offset(end) }
+        });
+    let texts = any::<(String, Option<String>)>();
+    let restore = (texts, name(), option::of((uuid(), ".*")), 0..5_usize, vec(range, 0..3))
+        .prop_map(|((prefix, error), point, topic, phase, left_out)| {
+            let (source, phase) =
+                (RestoreSource { prefix, point, topic }, RestorePhase::ALL[phase]);
+            MetadataRecord::Restore(Restore { source, phase, error, left_out })
+        });
     let commit = any::<(i32, i64, i16, bool)>().prop_map(|(partition, id, epoch, is_v2)| {
         let producer = ProducerIdAndEpoch { id: ProducerId(id), epoch: ProducerEpoch(epoch) };
         let version = if is_v2 { TransactionVersion::V2 } else { TransactionVersion::V1 };

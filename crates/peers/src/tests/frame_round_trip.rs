@@ -8,8 +8,8 @@ use tidelog_types::{
     BATCH_HEADER_LEN, BrokerEpoch, BrokerId, ErrorCode, LeaderEpoch, Offset, PartitionEpoch,
     Principal, ProducerEpoch, ProducerId, TopicIdPartition, Uuid,
     backup::{
-        CopyRequest, PackRange, PeerBackupRequest, PeerBackupResponse, PointName, RestoreSource,
-        RestoredOffset, RestoredOffsets,
+        CopyRequest, DamagedRange, PackRange, PeerBackupRequest, PeerBackupResponse, PointName,
+        RestoreSource, RestoredOffset, RestoredOffsets,
     },
     mirror::{
         CopyEvent, CopyProgress, CopyReport, MirroredOffsets, PeerMirrorRequest,
@@ -189,7 +189,9 @@ impl MessageGenerator {
 
     fn backup_request(&mut self) -> PeerBackupRequest {
         let (attempt, number, prefix) = (self.0.random(), self.0.random(), "a-b".to_owned());
-        match self.0.random_range(0..7) {
+        let topic = self.0.random::<bool>().then(|| (self.id().topic_id, "t".to_owned()));
+        let source = RestoreSource { prefix: prefix.clone(), point: self.point(), topic };
+        match self.0.random_range(0..10) {
             0 => PeerBackupRequest::Pause { attempt, timeout_ms: number },
             1 => PeerBackupRequest::Resume { attempt },
             2 => PeerBackupRequest::Copy(CopyRequest {
@@ -203,14 +205,14 @@ impl MessageGenerator {
             3 => PeerBackupRequest::RestoreOffsets(self.group_offsets()),
             4 => PeerBackupRequest::DescribeLoads,
             5 => PeerBackupRequest::CreatePoint { after: Some(number) },
-            _ => {
-                let topic = self.0.random::<bool>().then(|| (self.id().topic_id, "t".to_owned()));
-                PeerBackupRequest::BeginRestore(RestoreSource {
-                    prefix,
-                    point: self.point(),
-                    topic,
-                })
+            6 => PeerBackupRequest::BeginRestore(source),
+            7 => {
+                let (start, end) = (Offset(self.0.random()), Offset(self.0.random()));
+                let left_out = vec![DamagedRange { id: self.id(), start, end }];
+                PeerBackupRequest::RestoreIntact { source, left_out }
             }
+            8 => PeerBackupRequest::CancelRestore(source),
+            _ => PeerBackupRequest::ReportDamage(vec![(self.id(), self.object())]),
         }
     }
 

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use tidelog_types::{
     LeaderEpoch,
     backup::{
-        CopyRequest, PackRange, PeerBackupRequest, PeerBackupResponse, PointName, RestoreSource,
-        RestoredOffset, RestoredOffsets,
+        CopyRequest, DamagedRange, PackRange, PeerBackupRequest, PeerBackupResponse, PointName,
+        RestoreSource, RestoredOffset, RestoredOffsets,
     },
     mirror::{
         CopyEvent, CopyProgress, CopyReport, MirroredOffsets, PeerMirrorRequest,
@@ -190,6 +190,9 @@ enums! {
         5 => DescribeLoads,
         6 => CreatePoint { after },
         7 => BeginRestore(source),
+        8 => RestoreIntact { source, left_out },
+        9 => CancelRestore(source),
+        10 => ReportDamage(packs),
     }
     PeerBackupResponse {
         1 => Done,
@@ -293,6 +296,7 @@ structs! {
     PackRange { pack, position, bytes, crc }
     CopyRequest { attempt, metadata_index, prefix, epoch, previous, time_limit_ms }
     RestoreSource { prefix, point, topic }
+    DamagedRange { id, start, end }
     RestoredOffsets { group_id, is_share_group, offsets }
     RestoredOffset { id, offset, metadata }
 }

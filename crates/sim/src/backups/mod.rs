@@ -127,6 +127,7 @@ impl BackupModel {
         let complete = self.points.iter().filter(|it| it.name.is_complete && self.exists(it));
         let topics = complete.flat_map(|point| {
             let topics = point.contents.point.topics.iter();
+            let topics = topics.filter(|(_, it)| !it.is_unrestored(point.name));
             topics.filter(|(_, it)| !is_internal_topic(&it.name)).map(move |(id, _)| (point, *id))
         });
         let topics = Vec::from_iter(topics);

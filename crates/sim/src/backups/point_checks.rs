@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use tidelog_metadata::{MetadataImage, image::backup::PreparedCommit};
-use tidelog_remote::log_copy::LogCopy;
+use tidelog_remote::{log_copy::LogCopy, restore_point::CopyFailure::Loading};
 use tidelog_types::{
     LeaderEpoch, Offset, TopicIdPartition, transaction_messages::TransactionResult,
 };
@@ -68,7 +68,12 @@ impl Acknowledgements {
         for (id, timeline) in &self.high_watermarks {
             let Some(least) = timeline.before(time_ms) else { continue };
             let (holds, found) = match contents.point.partition(*id) {
-                Some(it) if it.failure.is_some() => (!name.is_complete, None),
+                Some(it) if it.failure.is_some() => {
+                    // A complete point may lack a topic whose restore has not finished.
+                    let is_restored = metadata.backup().topic(id.topic_id).is_some()
+                        || metadata.topics().partition(*id).is_none();
+                    (!name.is_complete || is_restored && it.failure == Some(Loading), None)
+                }
                 Some(it) => (it.copy.end >= least, Some(it.copy.end)),
                 None => (metadata.topics().partition(*id).is_none(), None),
             };

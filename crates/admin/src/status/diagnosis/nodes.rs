@@ -174,12 +174,18 @@ const REMOTE_DAMAGE_REMEDY: &str = "if the store was moved, check that all objec
      is none, delete the records up to the end of the damage with `tidelog topic trim` \
      (docs/operations/tiered-storage.md)";
 const REMOTE_SWEEP_REMEDY: &str = "check the store, and that this node may list, read, write and \
-     delete its objects. Meanwhile deleted records stay in the store, and uploads may wait";
+     delete its objects. `tidelog backup list` shows the holds. Meanwhile deleted records stay in \
+     the store, and uploads may wait";
 const BACKUP_LAG_REMEDY: &str = "`tidelog backup create` names the partitions that fail, or the \
      error of the store. Until then, a disaster loses all that was written since";
 const RESTORE_REMEDY: &str = "check the store and the node's disk; the restore keeps trying. If an \
-     object is lost, delete the topic and restore it from another point \
+     object is lost, run the restore again with --skip-damaged. `tidelog backup cancel` ends it \
      (docs/operations/backup.md)";
+const BACKUP_DAMAGE_REMEDY: &str = "stop whatever changes or deletes objects in the store. The \
+     next restore point copies the records again; check it with `tidelog backup verify`. Earlier \
+     points need --skip-damaged (docs/operations/backup.md)";
+const INCOMPLETE_RESTORE_REMEDY: &str = "produce the missing records again, and check the groups' \
+     offsets. This finding clears within a day";
 const UPLOAD_LAG_REMEDY: &str = "solve any problem with the store, or raise \
      remote.log.manager.copy.max.bytes.per.second. Records stay on disk until they are uploaded";
 
@@ -274,6 +280,10 @@ fn reported(
         }
         Kind::BackupsLagging => problem("backups_lagging", BACKUP_LAG_REMEDY),
         Kind::RestoreFailing => problem("restore_failing", RESTORE_REMEDY),
+        Kind::BackupDamaged => problem("backup_damaged", BACKUP_DAMAGE_REMEDY),
+        Kind::RestoreIncomplete => {
+            problem("restore_incomplete", INCOMPLETE_RESTORE_REMEDY).warning_if(true)
+        }
         Kind::AclsNotEnforced => return None, // one finding covers all nodes
         Kind::Unknown => problem("node_problem", "the node's log has the details"),
     })

@@ -13,7 +13,7 @@ use tidelog_types::{
     backup::{BackupChain, PointName},
     remote_log::{KeptPoint, SweepEpoch},
 };
-use tracing::{info, warn};
+use tracing::info;
 
 use super::{FOLDERS_IN_FLIGHT, Maintenance, TickError, check_claim};
 use crate::remote_store::{Activity, RemoteError, RemoteStore};
@@ -50,16 +50,14 @@ impl Maintenance {
         let names = if has_backups { store.restore_points(prefix).await? } else { Vec::new() };
         let (expired, unexpired): (Vec<_>, Vec<_>) =
             names.into_iter().partition(|name| is_restore_point_expired(*name, &kept.backups));
-        let expired = Vec::from_iter(expired.iter().map(|it| keys::restore_point(prefix, *it)));
-        let deleted = self.delete_unless_held(state, &expired).await?;
-        if deleted < expired.len() || has_hold(store, prefix).await? {
-            warn!(
-                prefix,
-                "a restore or a copy of this cluster holds its prefix, so nothing is deleted from \
-                 the remote store; see `tidelog backup list`"
-            );
-            return Ok(());
+        let chain = self.parts.image.load().backup().chain();
+        let needed = [chain.latest, chain.complete].into_iter().flatten();
+        for name in needed {
+            assert!(!expired.contains(&name), "{name} of {chain:?} has expired with {kept:?}");
         }
+        let expired = Vec::from_iter(expired.iter().map(|it| keys::restore_point(prefix, *it)));
+        self.delete_unless_held(state, &expired).await?;
+        check_not_held(store, prefix).await?;
         let oldest = kept.backups.latest.or(unexpired.first().copied());
         let base = read_base(store, prefix, kept, oldest).await;
         let damage = base.as_ref().err().filter(|error| error.is_damage());
@@ -147,17 +145,16 @@ impl Maintenance {
         state: &StoreState,
         keys: &[String],
     ) -> Result<usize, RemoteError> {
-        let (store, mut deleted) = (&self.parts.store, 0);
+        let store = &self.parts.store;
         for batch in keys.chunks(DELETIONS_MAX) {
             // A sweep can take hours, during which a copy of the cluster may start.
             check_claim(store, state).await?;
-            if has_hold(store, &state.prefix).await? {
-                break;
-            }
+            check_not_held(store, &state.prefix).await?;
+            let foreign = batch.iter().find(|key| !key.starts_with(&state.prefix));
+            assert!(foreign.is_none(), "the sweep of {} would delete {foreign:?}", state.prefix);
             store.delete(batch.to_vec()).await?;
-            deleted += batch.len();
         }
-        Ok(deleted)
+        Ok(keys.len())
     }
 }
 
@@ -192,6 +189,15 @@ pub(super) async fn list_logs(
     Ok(ids)
 }
 
-async fn has_hold(store: &RemoteStore, prefix: &str) -> Result<bool, RemoteError> {
-    Ok(is_held(&store.list(&keys::holds_folder(prefix)).await?.objects))
+/// A hold fails the sweep, which is therefore reported, and repeated until the hold is gone.
+async fn check_not_held(store: &RemoteStore, prefix: &str) -> Result<(), RemoteError> {
+    let holds = store.list(&keys::holds_folder(prefix)).await?.objects;
+    if !is_held(&holds) {
+        return Ok(());
+    }
+    let holder = &holds[0].0;
+    Err(RemoteError::Other(format!(
+        "a restore or a copy of this cluster holds its prefix, so nothing is deleted from the \
+         store; if that is over, run `tidelog backup release {holder}`"
+    )))
 }

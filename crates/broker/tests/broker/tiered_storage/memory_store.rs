@@ -33,6 +33,8 @@ pub struct MemoryStore {
     /// Requests for the keys that contain this wait.
     held: watch::Sender<Option<String>>,
     waiting: Arc<AtomicUsize>,
+    /// Writes and deletions of the keys that contain this fail.
+    pub read_only: Arc<Mutex<Option<String>>>,
     chunk_reads: Arc<AtomicUsize>,
     /// Makes `create` overwrite, like a store without conditional writes.
     pub ignores_conditions: Arc<AtomicBool>,
@@ -69,6 +71,13 @@ impl MemoryStore {
         self.chunk_reads.load(Ordering::SeqCst)
     }
 
+    fn check_writable(&self, key: &str) -> Result<(), StoreError> {
+        match self.read_only.lock().expect("no panic").as_ref().filter(|it| key.contains(*it)) {
+            Some(_) => Err(StoreError::Failed("access is denied".to_owned())),
+            None => Ok(()),
+        }
+    }
+
     fn unless_held<T: 'static>(&self, key: &str, request: StoreFuture<T>) -> StoreFuture<T> {
         let (key, mut held, waiting) =
             (key.to_owned(), self.held.subscribe(), self.waiting.clone());
@@ -100,8 +109,9 @@ impl MemoryStore {
 
 impl ObjectStore for MemoryStore {
     fn put(&self, key: &str, pieces: Vec<Bytes>) -> StoreFuture<()> {
-        let owned = key.to_owned();
+        let (owned, access) = (key.to_owned(), self.check_writable(key));
         let request = self.request(move |objects| {
+            access?;
             objects.insert(owned, pieces.concat().into());
             Ok(())
         });
@@ -157,7 +167,9 @@ impl ObjectStore for MemoryStore {
     }
 
     fn delete(&self, keys: Vec<String>) -> StoreFuture<()> {
+        let access = keys.iter().try_for_each(|key| self.check_writable(key));
         self.request(move |objects| {
+            access?;
             objects.retain(|key, _| !keys.contains(key));
             Ok(())
         })

@@ -53,6 +53,7 @@ impl Controller {
             let result = self.delete_topic(reference, &counts);
             if let Ok(DeletedTopic { topic_id, .. }) = result {
                 records.push(MetadataRecord::RemoveTopic { topic_id });
+                records.extend(self.cancelled_by_deletion(topic_id));
             }
             response.push(DeleteTopicResult { reference: reference.clone(), result });
         }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tidelog_types::{
     BrokerEpoch, BrokerId, LeaderEpoch, ProducerId, TopicId, TopicIdPartition, Uuid,
-    backup::RestoreSource,
+    backup::{DamagedRange, RestoreSource},
     mirror::CutOver,
     remote_log::{RemoteLog, SweepEpoch},
 };
@@ -17,7 +17,9 @@ use crate::{
     PRODUCER_ID_JUMP, StoreState,
     control::{
         configs::topic_config_records,
-        features::{GROUP_FEATURE, MIRROR_FEATURE, REMOTE_FEATURE, SECURITY_FEATURE},
+        features::{
+            GROUP_FEATURE, MIRROR_FEATURE, REMOTE_DAMAGE_LEVEL, REMOTE_FEATURE, SECURITY_FEATURE,
+        },
         limits::Usage,
     },
     image::{
@@ -33,6 +35,11 @@ use crate::{
 /// from this cluster's, restored topics get it as their own setting.
 pub(crate) const INHERITED_SETTINGS: [&str; 3] =
     ["cleanup.policy", "retention.bytes", "retention.ms"];
+
+/// The error of a restore that an operator has ended.
+const CANCELLED: &str = "it was cancelled";
+/// The most ranges that a restore leaves out. Their record must fit into a Raft entry.
+const LEFT_OUT_MAX: usize = 10_000;
 
 /// The plan of a step, or the reason why the restore can't continue.
 type StepResult = ControllerResult<Result<(), ControllerError>>;
@@ -74,7 +81,10 @@ impl MetadataImage {
         let refuse = |text: String| Err(ControllerError::InvalidRequest(text));
         if let Some(Restore { source, .. }) = self.backup().restore() {
             let what = source.topic.as_ref().map_or("a cluster", |(_, name)| name);
-            return refuse(format!("the restore of {what} is in progress; wait until it finishes"));
+            return refuse(format!(
+                "the restore of {what} is in progress; wait until it finishes, or run `tidelog \
+                 backup cancel`"
+            ));
         }
         if let Some(name) = topic {
             return self.check_restored_name(name);
@@ -113,15 +123,55 @@ impl MetadataImage {
 impl Controller {
     /// Plans the beginning of a restore. A repeated request changes nothing.
     pub fn begin_restore(&self, source: RestoreSource) -> StepResult {
-        if self.image.backup().restore().is_some_and(|running| running.source == source) {
-            return ControllerResult::unchanged(Ok(()));
-        }
+        self.restore_intact(source, Vec::new())
+    }
+
+    /// Like [`Controller::begin_restore`], but the restore leaves these ranges out. If it is in
+    /// progress, it leaves them out from now on.
+    pub fn restore_intact(&self, source: RestoreSource, left_out: Vec<DamagedRange>) -> StepResult {
+        let running = self.image.backup().restore().filter(|running| running.source == source);
         let plan = || {
-            self.image.check_restore(source.topic.as_ref().map(|(_, name)| name.as_str()))?;
-            let restore = Restore { source, phase: RestorePhase::Hold, error: None };
-            self.behind_feature(REMOTE_FEATURE, "Restores", vec![MetadataRecord::Restore(restore)])
+            if running.is_none() {
+                self.image.check_restore(source.topic.as_ref().map(|(_, name)| name.as_str()))?;
+            }
+            let new = Restore { source, phase: RestorePhase::Hold, error: None, left_out: vec![] };
+            let mut restore = running.cloned().unwrap_or(new);
+            restore.left_out.extend(left_out);
+            restore.left_out.sort_unstable();
+            restore.left_out.dedup();
+            if restore.left_out.len() > LEFT_OUT_MAX {
+                return Err(ControllerError::InvalidRequest(format!(
+                    "a restore leaves out at most {LEFT_OUT_MAX} ranges of offsets; restore the \
+                     topics one by one"
+                )));
+            }
+            if running == Some(&restore) {
+                return Ok(Vec::new());
+            }
+            let raised = match restore.left_out.is_empty() {
+                true => self.enable_feature(REMOTE_FEATURE, "Restores")?,
+                false => {
+                    let what = "Restores that skip damage";
+                    self.raise_feature(REMOTE_FEATURE, REMOTE_DAMAGE_LEVEL, what)?
+                }
+            };
+            let records = raised.into_iter().chain(self.trim_remote_logs(&restore));
+            Ok(records.chain([MetadataRecord::Restore(restore)]).collect())
         };
         to_result(plan())
+    }
+
+    /// Plans to end a restore in any phase, and removes the topics that it has not finished. A
+    /// repeated request changes nothing.
+    pub fn cancel_restore(&self, source: &RestoreSource) -> StepResult {
+        let last = self.image.backup().last_restore().filter(|last| last.source == *source);
+        to_result(match last {
+            Some(running) if running.phase != RestorePhase::Ended => {
+                Ok(self.abandon(running, CANCELLED.to_owned()))
+            }
+            Some(Restore { error: Some(_), .. }) => Ok(Vec::new()),
+            _ => Err(ControllerError::InvalidRequest("the restore has finished".to_owned())),
+        })
     }
 
     /// Plans the next phase of the restore in progress.
@@ -133,14 +183,8 @@ impl Controller {
 
     /// Plans to give up a restore whose topics have served no client yet, and removes those.
     pub fn fail_restore(&self, error: String) -> StepResult {
-        let backup = self.image.backup();
-        let Some(restore) = backup.restore().filter(|it| it.phase < RestorePhase::Records) else {
-            return ControllerResult::unchanged(Ok(()));
-        };
-        let ended = Restore { phase: RestorePhase::Ended, error: Some(error), ..restore.clone() };
-        let removed =
-            backup.loading_topics().map(|(topic_id, _)| MetadataRecord::RemoveTopic { topic_id });
-        to_result(Ok(removed.chain([MetadataRecord::Restore(ended)]).collect()))
+        let restore = self.image.backup().restore().filter(|it| it.phase < RestorePhase::Records);
+        to_result(Ok(restore.map(|it| self.abandon(it, error)).unwrap_or_default()))
     }
 
     /// Plans those of a point's records that belong to no topic. A user who exists stays as it is.
@@ -211,7 +255,10 @@ impl Controller {
             first += topic.remote_logs.len();
             // These may go to a later Raft entry than their topic.
             let ids = (0..).map(|partition| TopicIdPartition { topic_id, partition });
-            let logs = ids.zip(&topic.remote_logs).filter_map(|(id, log)| Some((id, (*log)?)));
+            let logs = ids.zip(&topic.remote_logs).filter_map(|(id, log)| {
+                let source = TopicIdPartition { topic_id: topic.source_id, ..id };
+                Some((id, self.image.backup().restore()?.left_out_of(source).trim((*log)?)))
+            });
             let missing = logs.filter(|(id, _)| self.image.remote().log(*id).is_none());
             if enables_tiering(&topic.configs) {
                 records.extend(missing.map(|(id, log)| MetadataRecord::RemoteLog { id, log }));
@@ -240,6 +287,31 @@ impl Controller {
         let topic_id = self.image.topics().get(topic)?.topic_id();
         self.image.backup().topic(topic_id)?.retained_until_ms?;
         Some(MetadataRecord::RestoredTopic { topic_id, state: None })
+    }
+
+    /// Returns the record that ends the restore of a topic, if this is that topic.
+    pub(super) fn cancelled_by_deletion(&self, topic_id: TopicId) -> Option<MetadataRecord> {
+        let backup = self.image.backup();
+        backup.loading_topic(topic_id)?;
+        let restore = backup.restore().filter(|restore| restore.source.topic.is_some())?;
+        Some(ended(restore, CANCELLED.to_owned()))
+    }
+
+    /// Ends a restore early, and removes the topics that still need its source.
+    fn abandon(&self, restore: &Restore, error: String) -> Vec<MetadataRecord> {
+        let loading = self.image.backup().loading_topics();
+        let removed = loading.map(|(topic_id, _)| MetadataRecord::RemoveTopic { topic_id });
+        removed.chain([ended(restore, error)]).collect()
+    }
+
+    /// Returns the changes of the remote logs that a restore has created before it knew the damage.
+    fn trim_remote_logs(&self, restore: &Restore) -> Vec<MetadataRecord> {
+        let trimmed = self.image.remote().logs().filter_map(|(id, log)| {
+            let topic_id = self.image.backup().loading_topic(id.topic_id)?.source_id;
+            let trimmed = restore.left_out_of(TopicIdPartition { topic_id, ..id }).trim(log);
+            (trimmed != log).then_some(MetadataRecord::RemoteLog { id, log: trimmed })
+        });
+        trimmed.collect()
     }
 
     fn create_restored(
@@ -300,9 +372,17 @@ impl Controller {
     }
 }
 
+fn ended(restore: &Restore, error: String) -> MetadataRecord {
+    let (phase, error) = (RestorePhase::Ended, Some(error));
+    MetadataRecord::Restore(Restore { phase, error, ..restore.clone() })
+}
+
 fn to_result(planned: Result<Vec<MetadataRecord>, ControllerError>) -> StepResult {
     match planned {
         Ok(records) => ControllerResult { records, response: Ok(()) },
         Err(error) => ControllerResult::unchanged(Err(error)),
     }
 }
+
+#[cfg(test)]
+mod tests;

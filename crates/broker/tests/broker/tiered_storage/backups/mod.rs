@@ -1,5 +1,7 @@
 //! Tests of restore points, and of restores from them.
 
+mod cancellations;
+mod damage;
 mod points;
 mod restored_topics;
 mod restores;
@@ -8,13 +10,14 @@ mod sweeps;
 use tidelog_protocol::{
     backup_tagged_field::{
         BackupReport, BackupRequest, PointQuery, PointReference, PointSummary, RestoreProgress,
-        VerifyCursor, from_tagged_fields, to_tagged_fields,
+        Verified, VerifyCursor, from_tagged_fields, to_tagged_fields,
     },
     batch_validation,
     kafka_protocol::messages::{
         DescribeClusterRequest, ListOffsetsRequest, TopicName,
         list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic},
     },
+    node_report_tagged_field::{NodeProblemKind, NodeReport},
     record_iterator::Records,
 };
 use tidelog_types::{ErrorCode, Uuid};
@@ -145,14 +148,34 @@ pub fn restore(test: &BrokerTest, query: PointQuery) {
 
 /// Returns the damage in a point.
 fn verify(test: &BrokerTest, point: &PointSummary) -> Vec<String> {
-    let (mut next, mut damage) = (Some(VerifyCursor::default()), Vec::new());
+    read_point(test, point).damage
+}
+
+fn read_point(test: &BrokerTest, point: &PointSummary) -> Verified {
+    let (mut next, mut all) = (Some(VerifyCursor::default()), Verified::default());
     while let Some(cursor) = next {
         let request = BackupRequest::Verify { point: point.reference.clone(), cursor };
         let verified = call(test, &request).expect("a report").verified.expect("a result");
-        damage.extend(verified.damage);
+        all.damage.extend(verified.damage);
+        all.damaged_offsets.extend(verified.damaged_offsets);
         next = verified.cursor;
     }
-    damage
+    all
+}
+
+fn report(test: &BrokerTest) -> NodeReport {
+    let request = DescribeClusterRequest::default();
+    let request = request.with_unknown_tagged_fields(NodeReport::request_fields());
+    NodeReport::from_tagged_fields(&test.call(0, &request).unknown_tagged_fields).expect("a report")
+}
+
+/// Returns the details of the node's problems of one kind.
+fn problems(test: &BrokerTest, kind: NodeProblemKind) -> Vec<String> {
+    report(test).problems.into_iter().filter(|it| it.kind == kind).map(|it| it.detail).collect()
+}
+
+fn holds(store: &MemoryStore) -> usize {
+    store.objects().keys().filter(|key| key.contains("/holds/")).count()
 }
 
 /// Produces one batch for each of these offsets, with the offset as the value.

@@ -2,8 +2,6 @@
 
 use std::{collections::BTreeMap, thread};
 
-use tidelog_protocol::node_report_tagged_field::{NodeProblemKind, NodeReport};
-
 use super::{super::memory_store::Availability, *};
 use crate::{
     admin_apis::{delete_records, deleted, records_request},
@@ -25,12 +23,6 @@ fn values(test: &BrokerTest, topic: &str) -> BTreeMap<Bytes, Bytes> {
     let records = read(test, topic).1.into_iter();
     let last = BTreeMap::from_iter(records.map(|(_, key, value)| (key.expect("a key"), value)));
     last.into_iter().filter_map(|(key, value)| Some((key, value?))).collect()
-}
-
-fn report(test: &BrokerTest) -> NodeReport {
-    let request = DescribeClusterRequest::default();
-    let request = request.with_unknown_tagged_fields(NodeReport::request_fields());
-    NodeReport::from_tagged_fields(&test.call(0, &request).unknown_tagged_fields).expect("a report")
 }
 
 #[test]
@@ -285,4 +277,39 @@ fn a_point_that_waits_for_the_copy_quota_ends_in_time_and_the_next_one_continues
     take_point(&test);
     restore(&test, topic_query("topic", "restored"));
     assert_eq!(read(&test, "restored"), read(&test, "topic"));
+}
+
+#[test]
+fn a_time_chooses_no_later_point_that_was_taken_while_the_clock_was_behind() {
+    let (test, _store) = with_backups(&[]);
+    let [wanted, _, behind, _] = [60_000, 60_000, -3_600_000, 3_660_000].map(|jump_ms| {
+        test.jump_ms(jump_ms);
+        take_point(&test).time_ms
+    });
+    let query = PointQuery { at_ms: Some(wanted + 1000), ..PointQuery::default() };
+    let chosen = preview(&test, query).expect("a point");
+    assert_eq!(chosen.time_ms, wanted);
+    assert!(chosen.notes[0].contains(&format!("--at @{behind}")), "{:?}", chosen.notes);
+}
+
+#[test]
+fn a_deleted_topic_is_found_after_backups_were_off_and_after_a_damaged_point() {
+    let (test, store) = with_backups(&[]);
+    for topic in ["before", "while-off"] {
+        test.create_topic(topic, 1, &[]);
+        write(&test, topic, 0..3);
+    }
+    delete_topic(&test, "before");
+    take_point(&test);
+    assert_eq!(test.set_on_all_brokers("backup.enable", "false"), 0);
+    wait_until("backups are off", || report(&test).backups.is_none());
+    delete_topic(&test, "while-off");
+    assert_eq!(test.set_on_all_brokers("backup.enable", "true"), 0);
+    let newest = take_point(&test).reference;
+    store.objects().insert(format!("{}/backups/{}", newest.prefix, newest.name), Bytes::new());
+    take_point(&test);
+    for topic in ["before", "while-off"] {
+        restore(&test, topic_query(topic, topic));
+        assert_eq!(offsets(&test, topic), [0, 1, 2], "{topic}");
+    }
 }

@@ -23,7 +23,7 @@ use crate::{
 
 const NO_REBALANCE_DELAY: (&str, &str) = ("group.initial.rebalance.delay.ms", "0");
 
-fn commit_offset(test: &BrokerTest, topic: &str, offset: i64) {
+pub(super) fn commit_offset(test: &BrokerTest, topic: &str, offset: i64) {
     find_coordinator(test);
     let mut request = commit(-1, "", &[(topic, offset)]);
     request.topics[0].partitions[0].committed_metadata = Some(text("note"));
@@ -42,7 +42,7 @@ fn try_committed(test: &BrokerTest, topic: &str) -> (i16, (i64, String)) {
     (response.error_code, found.unwrap_or_default())
 }
 
-fn committed(test: &BrokerTest, topic: &str) -> (i64, String) {
+pub(super) fn committed(test: &BrokerTest, topic: &str) -> (i64, String) {
     retry(|| try_committed(test, topic))
 }
 
@@ -348,7 +348,7 @@ fn damage_is_named_and_never_restored() {
     let other = preview(&test, topic_query("topic", "other")).expect("a point");
     assert!(other.obstacle.is_some_and(|text| text.contains("in progress")));
     delete_topic(&test, "restored");
-    assert_eq!(await_restore(&test), None, "the deletion cancels the restore");
+    assert_eq!(await_restore(&test).as_deref(), Some("it was cancelled"));
 
     store.objects().insert(pack, intact);
     let newest = take_point(&test).reference;

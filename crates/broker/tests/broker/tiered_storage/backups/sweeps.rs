@@ -105,3 +105,15 @@ fn no_restore_point_goes_to_an_emptied_store_until_backups_were_off() {
     assert_eq!(test.set_on_all_brokers("backup.enable", "true"), 0);
     assert_eq!(verify(&test, &take_point(&test)), [""; 0]);
 }
+
+#[test]
+fn a_leftover_hold_is_reported_until_it_is_released() {
+    let (test, store) = with_backups(&[]);
+    let prefix = take_point(&test).reference.prefix;
+    store.objects().insert(format!("{prefix}/holds/restore-drill"), Bytes::new());
+    shorten_retention(&test);
+    let reported = || problems(&test, NodeProblemKind::RemoteSweepFailing).concat();
+    wait_until("the hold is reported", || reported().contains("backup release restore-drill"));
+    call(&test, &BackupRequest::Release { holder: "restore-drill".into() }).expect("a release");
+    wait_until("the sweep continues", || reported().is_empty());
+}
