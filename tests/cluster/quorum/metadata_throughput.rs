@@ -1,9 +1,13 @@
 //! Measures metadata changes per second and per sync.
 
-use std::{thread, time::Instant};
+use std::{
+    thread,
+    time::{Duration, Instant},
+};
 
 use tidelog_tests::{
     cluster::Cluster,
+    network_faults::LinkState,
     node::{Node, Options},
     topics::NewTopic,
 };
@@ -13,6 +17,9 @@ use crate::metadata_load::alter_config_repeatedly;
 const CLIENTS: usize = 32;
 const CHANGES_PER_CLIENT: u64 = 2_000;
 const ROUNDS: usize = 9;
+/// The latency between two nodes. Without one, the speed of this machine's disk would decide how
+/// many changes wait for each sync.
+const LATENCY: Duration = Duration::from_millis(1);
 
 /// The controller's throughput while clients change configs as fast as they can.
 struct Measurement {
@@ -25,7 +32,9 @@ struct Measurement {
 #[test]
 #[ignore = "a measurement, for a machine that does nothing else"]
 fn a_sync_carries_many_changes_of_metadata_and_three_nodes_are_half_as_fast_as_one() {
-    let (alone, cluster) = (Node::start(Options::default()), Cluster::start(3, Options::default()));
+    let alone = Node::start(Options::default());
+    let cluster = Cluster::start_linked(3, Options::default());
+    cluster.numbers().for_each(|node| cluster.links().set_links_of(node, LinkState::Slow(LATENCY)));
     let rounds: Vec<[Measurement; 2]> = (0..ROUNDS)
         .map(|round| {
             let alone = measure("one node", round, &alone);
