@@ -120,7 +120,9 @@ pub(crate) async fn run(
         let what =
             topic.map_or("the cluster".to_owned(), |it| format!("topic {}", printable(it.1)));
         let what = if left_out.is_empty() { what } else { what + " without the damaged records" };
-        output::text(&format!("restored {what}; no record expires by age for a day\n"))?;
+        output::text(&format!(
+            "restored {what}; retention.ms spares its records for up to a day\n"
+        ))?;
     }
     Ok(())
 }
