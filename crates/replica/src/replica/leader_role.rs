@@ -180,6 +180,14 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
                 }
                 return Err(FetchOutcome::Diverging { epoch: leader_epoch, end_offset });
             }
+            // A log can start with a compacted range whose leader epoch is unknown, because the
+            // epoch's first batch was deleted. The follower may have other records there.
+            if (log_start_offset.plus(1)..self.high_watermark).contains(&fetch_offset)
+                && self.leader_epochs.epoch_of(fetch_offset.plus(-1)).is_none()
+                && self.damaged_below.is_none()
+            {
+                return Err(FetchOutcome::DISCARD_LOG);
+            }
         }
         if fetch_offset > log_end_offset {
             return Err(FetchOutcome::OutOfRange { log_start_offset, log_end_offset });
@@ -315,9 +323,32 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
 mod tests {
     use super::*;
     use crate::{
-        replica::UNCOMMITTED_MAX,
+        replica::{RecoveredLog, UNCOMMITTED_MAX},
         tests::{batch, leader_metadata},
     };
+
+    #[test]
+    fn a_follower_that_ends_in_a_compacted_range_of_unknown_epoch_discards_its_log() {
+        for (fetch_offset, expected) in [(3, Ok(())), (4, Err(FetchOutcome::DISCARD_LOG))] {
+            let [log_start_offset, log_end_offset] = [3, 9].map(Offset);
+            let log = RecoveredLog { log_start_offset, log_end_offset, ..RecoveredLog::default() };
+            let mut replica: Replica<u64, ()> =
+                Replica::restore(RecoveredLog { high_watermark: log_end_offset, ..log });
+            replica.leader_epochs.assign(LeaderEpoch(3), Offset(5));
+            let leadership = leader_metadata((5, 0), &[1], &[1, 2], 1);
+            let _ = replica.lead(BrokerId(1), &leadership, Duration::ZERO);
+            let position = FetchPosition {
+                id: tidelog_types::TopicIdPartition::default(),
+                leader_epoch: LeaderEpoch(5),
+                fetch_offset: Offset(fetch_offset),
+                last_fetched_epoch: LeaderEpoch(0),
+            };
+            let (follower, now) = (BrokerId(2), Duration::ZERO);
+            let checked =
+                replica.check_position(follower, BrokerEpoch(1), &position, log_start_offset, now);
+            assert_eq!(checked, expected, "{fetch_offset}");
+        }
+    }
 
     #[test]
     fn uncommitted_batches_are_tracked_in_a_bounded_list() {

@@ -148,7 +148,10 @@ impl Node {
                 self.replica.accept_loss(fetched.leader_epoch);
                 self.apply_fetch(fetched)
             }
-            FollowerStep::Discard => unreachable!("these logs are not compacted"),
+            FollowerStep::Discard => {
+                self.truncate_fully(Offset::ZERO);
+                None
+            }
             FollowerStep::Append => self.append_fetched(fetched),
             FollowerStep::TruncateTo(to) => {
                 self.disk.truncate(to);
