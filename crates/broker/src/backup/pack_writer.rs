@@ -79,7 +79,7 @@ impl PackWriter {
             let admitted = async {
                 let window = Arc::clone(&self.window);
                 let slot = if may_share { None } else { window.acquire_owned().await.ok() };
-                store.transfers.upload_quota.admit(bytes).await;
+                store.transfers.upload_quota.admit_urgent(bytes).await;
                 slot
             };
             let Ok(slot) = timeout_at(deadline, admitted).await else {
