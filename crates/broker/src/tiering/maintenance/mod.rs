@@ -62,13 +62,25 @@ struct Maintenance {
     parts: MaintenanceParts,
     /// The running time that this node last committed, and its monotonic clock at that time.
     last_tick: Option<(u64, Duration)>,
+    /// What the store had to contain at the last tick.
+    last_contents: Contents,
     /// The base of an interrupted sweep, and the last folder that it has visited.
     sweep_progress: Option<(ObjectId, TopicIdPartition)>,
 }
 
+/// What the metadata says that the store contains.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+struct Contents {
+    /// While backups are off, the number of the last restore point.
+    backups_ended_at: Option<u64>,
+    has_records: bool,
+}
+
 /// Maintains the store whenever this node is the active controller. Never returns.
 pub(crate) async fn run(parts: MaintenanceParts) {
-    let mut maintenance = Maintenance { parts, last_tick: None, sweep_progress: None };
+    let last_contents = Contents::default();
+    let mut maintenance =
+        Maintenance { parts, last_tick: None, last_contents, sweep_progress: None };
     let (mut backoff, mut has_failed) = (FAILURE_BACKOFF, false);
     loop {
         let schedule = maintenance.schedule();
@@ -77,6 +89,7 @@ pub(crate) async fn run(parts: MaintenanceParts) {
         if !maintenance.is_active() {
             maintenance.last_tick = None;
         } else if has_failed || maintenance.is_due(tick) {
+            maintenance.last_contents = maintenance.contents();
             let result = Box::pin(maintenance.tick(schedule)).await;
             has_failed = result.is_err();
             let health = &maintenance.parts.store.health;
@@ -286,10 +299,19 @@ impl Maintenance {
         self.parts.cluster.as_ref().is_none_or(|cluster| cluster.is_active_controller())
     }
 
-    /// A restore may have begun an epoch, whose claim the leaders wait for.
+    /// A restore may have begun an epoch, whose claim the leaders wait for. They also wait for a
+    /// new claim after the operator has given up the contents of a lost store.
     fn is_due(&self, tick: Duration) -> bool {
         self.last_tick.is_none_or(|(_, at)| self.parts.clock.elapsed().saturating_sub(at) >= tick)
             || self.parts.image.load().remote().store().is_some_and(|state| !state.is_claimed)
+            || self.contents() != self.last_contents
+    }
+
+    fn contents(&self) -> Contents {
+        let image = self.parts.image.load();
+        let chain = image.backup().chain();
+        let backups_ended_at = chain.current_ms.is_none().then_some(chain.sequence);
+        Contents { backups_ended_at, has_records: image.remote().has_records() }
     }
 
     fn schedule(&self) -> Schedule {
