@@ -121,6 +121,18 @@ pub fn pack(prefix: &str, id: ObjectId) -> String {
     format!("{}/{id}.pack", packs_folder(prefix))
 }
 
+/// Returns the key of the empty object that marks a pack as damaged.
+#[must_use]
+pub fn damage_marker(prefix: &str, pack: ObjectId) -> String {
+    format!("{}/{pack}.damaged", packs_folder(prefix))
+}
+
+/// Parses the last part of a key from [`damage_marker`]. Returns `None` for any other name.
+#[must_use]
+pub fn parse_damage_marker(name: &str) -> Option<ObjectId> {
+    ObjectId::parse(name.strip_suffix(".damaged")?)
+}
+
 /// Returns the folder of a prefix's packs.
 #[must_use]
 pub fn packs_folder(prefix: &str) -> String {

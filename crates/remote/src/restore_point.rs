@@ -134,17 +134,6 @@ impl RestorePoint {
         example
     }
 
-    /// Drops the copies of these partitions, if they need the pack that is damaged for them.
-    pub fn drop_damaged_copies(&mut self, damaged: &BTreeSet<(TopicIdPartition, ObjectId)>) {
-        for (id, pack) in damaged {
-            let topic = self.topics.get_mut(&id.topic_id).zip(usize::try_from(id.partition).ok());
-            let partition = topic.and_then(|(topic, index)| topic.partitions.get_mut(index));
-            if let Some(partition) = partition.filter(|it| it.packs().any(|it| it == *pack)) {
-                *partition = PartitionBackup::default().failed(CopyFailure::PackLost);
-            }
-        }
-    }
-
     /// Lists the topics that were deleted since `previous`, and those that it lists. The points
     /// below the sequence number `expired_below` are gone.
     pub fn note_deleted(&mut self, previous: &RestorePoint, name: PointName, expired_below: u64) {
@@ -418,16 +407,13 @@ mod tests {
     }
 
     #[test]
-    fn only_the_copy_that_needs_a_damaged_pack_is_dropped_and_its_topic_stays_known() {
+    fn only_the_copies_that_need_a_lost_pack_are_dropped_and_their_topics_stay_known() {
         let (used, other) = (ObjectId::default(), ObjectId { random: 1, ..ObjectId::default() });
-        for (topic, partition, pack, expected) in
-            [(1, 1, used, 1), (1, 1, other, 0), (1, 0, used, 0), (1, -1, used, 0), (9, 1, used, 0)]
-        {
+        for (stored, expected) in [(used, 0), (other, 2)] {
             let mut point = point(&[(1, "a"), (2, "b")]);
-            let id = TopicIdPartition { topic_id: Uuid([topic; 16]), partition };
-            point.drop_damaged_copies(&[(id, pack)].into());
+            point.drop_lost_copies(&[stored].into());
             let lost = point.partitions().filter(|it| it.1.failure == Some(CopyFailure::PackLost));
-            assert_eq!(lost.count(), expected, "{id} in {pack}");
+            assert_eq!(lost.count(), expected, "with {stored}");
             point.topics.values_mut().for_each(|topic| drop(topic.partitions.remove(0)));
             assert!(point.topics.values().all(TopicBackup::has_copy));
         }

@@ -130,8 +130,6 @@ pub enum PeerBackupRequest {
     },
     /// The active controller cancels a restore.
     CancelRestore(RestoreSource),
-    /// The active controller has these partitions copied again, if they still need these packs.
-    ReportDamage(Vec<(TopicIdPartition, ObjectId)>),
 }
 
 /// The parameters of [`PeerBackupRequest::Copy`].

@@ -218,7 +218,6 @@ async fn serve_backups(service: &ClusterService, request: PeerBackupRequest) -> 
             | PeerBackupRequest::BeginRestore(_)
             | PeerBackupRequest::RestoreIntact { .. }
             | PeerBackupRequest::CancelRestore(_)
-            | PeerBackupRequest::ReportDamage(_)
     );
     if is_for_controller && !cluster.is_active_controller() {
         return cluster.not_leader();

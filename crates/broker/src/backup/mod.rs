@@ -6,8 +6,7 @@
 //!
 //! Architecture invariants:
 //! * While backups are off and nothing is restored, no task of this folder runs a timer.
-//! * A node remembers nothing between two points. All that the next one needs is in the last one,
-//!   apart from the damage that a verification has just reported.
+//! * A node remembers nothing between two points. All that the next one needs is in the store.
 //! * A restore only reads its source, apart from its hold, and writes only to topics that it has
 //!   created.
 
@@ -154,10 +153,6 @@ impl Backups {
             }
             PeerBackupRequest::CancelRestore(source) => {
                 self.commit_requested(move |controller| controller.cancel_restore(&source)).await
-            }
-            PeerBackupRequest::ReportDamage(packs) => {
-                self.copy_again(packs);
-                Ok(PeerBackupResponse::Done)
             }
         }
     }

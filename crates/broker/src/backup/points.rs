@@ -3,20 +3,20 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
 
 use futures_util::future::join_all;
-use tidelog_base::{Backoff, lock};
+use tidelog_base::Backoff;
 use tidelog_metadata::{
     ControllerResult, MetadataImage, MetadataRecord, StoreState, control::features::REMOTE_FEATURE,
     encode_records, image::TopicImage,
 };
 use tidelog_remote::{
-    keys,
+    FormatError, keys,
     restore_point::{CopyFailure, PartitionBackup, RestorePoint, TopicBackup, decode_changes},
 };
 use tidelog_types::{
@@ -53,10 +53,8 @@ const FIRST_BACKOFF: Duration = Duration::from_millis(100);
 #[derive(Default)]
 pub(super) struct PointRequests {
     is_requested: AtomicBool,
-    /// Whether an operator has asked, who may have removed a damaged pack.
+    /// Whether a pack may have been removed, or marked as damaged, since the last point.
     pub must_check_packs: AtomicBool,
-    /// The packs that a verification has found damaged, until a point has done without them.
-    damaged: Mutex<BTreeSet<(TopicIdPartition, ObjectId)>>,
     wake: Notify,
     /// The number of attempts that have begun.
     begun: AtomicU64,
@@ -107,6 +105,8 @@ pub(super) async fn run(backups: Arc<Backups>) {
         } else if requests.is_requested.load(Ordering::SeqCst)
             || due_at.is_none_or(|at| at <= Instant::now())
         {
+            // The previous controller may not have acted on a verification.
+            requests.must_check_packs.fetch_or(last.is_none(), Ordering::SeqCst);
             let began_at = Instant::now();
             let failures = Box::pin(backups.attempt_point(&mut pause_timeout)).await;
             if failures
@@ -135,15 +135,6 @@ impl Backups {
     /// Waits for a point that is taken from now on, for five seconds or this `limit` at most.
     pub async fn await_point(&self, limit: Duration) {
         let _ = timeout(limit, self.create_point(None)).await;
-    }
-
-    /// Requests a point that no longer needs these packs for these partitions.
-    pub(super) fn copy_again(&self, packs: Vec<(TopicIdPartition, ObjectId)>) {
-        if self.takes_points() {
-            lock(&self.requests.damaged).extend(packs);
-            self.requests.is_requested.store(true, Ordering::SeqCst);
-            self.requests.wake.notify_one();
-        }
     }
 
     /// Requests a point, and waits for one that a retry would not improve. After the timeout, it
@@ -187,7 +178,9 @@ impl Backups {
         let is_requested = requests.is_requested.swap(false, Ordering::SeqCst);
         let must_check = requests.must_check_packs.swap(false, Ordering::SeqCst);
         let number = requests.begun.fetch_add(1, Ordering::SeqCst) + 1;
-        let taken = match self.take_point(pause_timeout, is_requested, must_check).await {
+        let taken = self.take_point(pause_timeout, is_requested, must_check).await;
+        requests.must_check_packs.fetch_or(must_check && taken.is_err(), Ordering::SeqCst);
+        let taken = match taken {
             Ok(taken) => Ok(taken),
             Err(error) => Err(error.to_failure()?),
         };
@@ -236,8 +229,6 @@ impl Backups {
         let expired_below = state.points.first().filter(|base| base.is_swept);
         let expired_below = expired_below.and_then(|base| base.backups.oldest_needed());
         let id = ObjectId { epoch, random: random_u64() };
-        let damaged = Arc::new(lock(&self.requests.damaged).clone());
-        let dropped = Arc::clone(&damaged);
         let assembled = spawn_blocking(move || {
             let mut point = assemble(&image, &newest, &previous, results);
             point.metadata = encode_records(&[image.backup_records(), metadata].concat());
@@ -248,16 +239,24 @@ impl Backups {
                     point.note_deleted(&previous, previous_name.unwrap_or_default(), expired_below)
                 }
             }
-            let lost = stored.and_then(|stored| point.drop_lost_copies(&stored));
-            point.drop_damaged_copies(&dropped);
+            let lost = stored.and_then(|packs| {
+                let lost = point.drop_lost_copies(&(&packs.stored - &packs.damaged))?;
+                Some((lost, packs.damaged.contains(&lost)))
+            });
             let failed = point.failures(|id| image.backup().loading_topic(id).is_some());
             (point.encode(id), point == previous, point, lost, failed)
         });
         let (bytes, is_unchanged, point, lost, failed) =
             assembled.await.or(Err(StepError::Outdated))?;
-        if let Some(pack) = lost {
-            let (key, cause) = (keys::pack(&state.prefix, pack), StoreError::NotFound);
-            let error = RemoteError::Request { action: "find", key, cause };
+        if let Some((pack, is_damaged)) = lost {
+            let key = keys::pack(&state.prefix, pack);
+            let error = match is_damaged {
+                true => RemoteError::Format {
+                    key,
+                    cause: FormatError::Damaged("a verification failed"),
+                },
+                false => RemoteError::Request { action: "find", key, cause: StoreError::NotFound },
+            };
             self.parts.store.health.record(Activity::Backup, "earlier points", Some(&error));
         }
         let (sequence, is_complete) = (chain.sequence + 1, failed.is_empty());
@@ -282,7 +281,6 @@ impl Backups {
             }
         };
         self.replace_chain(chain, next, Some(epoch)).await?;
-        lock(&self.requests.damaged).retain(|pack| !damaged.contains(pack));
         Ok(TakenPoint { name, failures: failed })
     }
 

@@ -2,13 +2,13 @@
 //!
 //! Each request reads for a few seconds. The client passes the cursor on, so no node keeps state.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use tidelog_metadata::is_internal_topic;
 use tidelog_protocol::backup_tagged_field::{DamagedOffsets, Verified, VerifyCursor};
 use tidelog_remote::{
-    Block, ChunkIndex, Extent, FormatError,
+    Block, ChunkIndex, Extent, FormatError, keys,
     log_copy::LogCopy,
     manifest::{decode_page, extents_from},
 };
@@ -17,8 +17,7 @@ use tidelog_types::{
     backup::{DamagedRange, PeerBackupRequest, RestoreSource},
     remote_log::{ObjectId, RemoteLog},
 };
-use tokio::time::Instant;
-use tracing::warn;
+use tokio::time::{Instant, timeout};
 
 use super::{Backups, Rejection, unavailable};
 use crate::{
@@ -28,6 +27,8 @@ use crate::{
 
 /// The time after which a request begins no further read.
 const READ_TIME: Duration = Duration::from_secs(2);
+/// How long a request that has found damage waits for the point that replaces it.
+const POINT_WAIT: Duration = Duration::from_millis(500);
 /// How many partitions are read at once, as far as memory allows.
 const PARTITIONS_IN_FLIGHT: usize = 16;
 /// The most partitions that one request begins. It bounds the damage that a response lists.
@@ -91,7 +92,7 @@ impl Backups {
             }
         }
         if self.parts.image.load().remote().store().is_some_and(|it| it.prefix == source.prefix) {
-            self.report_damage(&damaged).await;
+            self.report_damage(&source.prefix, &damaged).await;
         }
         verified.cursor =
             (next < count || !begun.is_empty()).then_some(VerifyCursor { begun, next });
@@ -144,28 +145,32 @@ impl Backups {
     }
 
     /// Shows damage of this cluster's own backup in the node's report, and has it copied again.
-    async fn report_damage(self: &Arc<Backups>, damaged: &[(String, PartitionCheck<'_>)]) {
-        let mut packs = Vec::new();
+    async fn report_damage(
+        self: &Arc<Backups>,
+        prefix: &str,
+        damaged: &[(String, PartitionCheck<'_>)],
+    ) {
+        let (store, mut packs) = (&self.parts.store, BTreeSet::new());
         for (name, check) in damaged {
             for Damage { start, end, pack, error } in &check.damage {
                 let (activity, error) = match pack {
                     Some(_) => (Activity::Backup, error.clone()),
                     None => (Activity::Read, error.clone().affecting(*start..*end)),
                 };
-                self.parts.store.health.record(activity, name, Some(&error));
-                packs.extend(pack.map(|pack| (check.id, pack)));
+                store.health.record(activity, name, Some(&error));
+                packs.extend(*pack);
             }
         }
         if packs.is_empty() {
             return;
         }
-        let sent = async {
-            self.check_damage_level()?;
-            self.send_to_controller(PeerBackupRequest::ReportDamage(packs)).await
-        };
-        if let Err((_, error)) = sent.await {
-            warn!(error, "cannot have damaged records copied again; repeat the verification");
+        for pack in packs {
+            let marked = store.put(&keys::damage_marker(prefix, pack), Vec::new()).await;
+            store.health.record(Activity::Backup, "marking damage", marked.as_ref().err());
         }
+        // If this request is lost, the markers take effect at a later point.
+        let request = self.send_to_controller(PeerBackupRequest::CreatePoint { after: None });
+        let _ = timeout(POINT_WAIT, request).await;
     }
 }
 

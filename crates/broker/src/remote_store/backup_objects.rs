@@ -21,6 +21,13 @@ pub(crate) struct PieceBatches {
     _memory: OwnedSemaphorePermit,
 }
 
+/// The packs of a prefix.
+pub(crate) struct Packs {
+    pub stored: BTreeSet<ObjectId>,
+    /// Those that a verification has marked as damaged.
+    pub damaged: BTreeSet<ObjectId>,
+}
+
 impl RemoteStore {
     /// Lists a prefix's restore points, oldest first.
     pub async fn restore_points(&self, prefix: &str) -> Result<Vec<PointName>, RemoteError> {
@@ -31,9 +38,10 @@ impl RemoteStore {
     }
 
     /// Lists a prefix's packs.
-    pub async fn packs(&self, prefix: &str) -> Result<BTreeSet<ObjectId>, RemoteError> {
+    pub async fn packs(&self, prefix: &str) -> Result<Packs, RemoteError> {
         let objects = self.list(&keys::packs_folder(prefix)).await?.objects;
-        Ok(objects.iter().filter_map(|(name, _)| keys::parse_pack(name)).collect())
+        let ids = |parse: fn(&str) -> _| objects.iter().filter_map(|it| parse(&it.0)).collect();
+        Ok(Packs { stored: ids(keys::parse_pack), damaged: ids(keys::parse_damage_marker) })
     }
 
     /// Reads a restore point.

@@ -191,7 +191,7 @@ impl MessageGenerator {
         let (attempt, number, prefix) = (self.0.random(), self.0.random(), "a-b".to_owned());
         let topic = self.0.random::<bool>().then(|| (self.id().topic_id, "t".to_owned()));
         let source = RestoreSource { prefix: prefix.clone(), point: self.point(), topic };
-        match self.0.random_range(0..10) {
+        match self.0.random_range(0..9) {
             0 => PeerBackupRequest::Pause { attempt, timeout_ms: number },
             1 => PeerBackupRequest::Resume { attempt },
             2 => PeerBackupRequest::Copy(CopyRequest {
@@ -211,8 +211,7 @@ impl MessageGenerator {
                 let left_out = vec![DamagedRange { id: self.id(), start, end }];
                 PeerBackupRequest::RestoreIntact { source, left_out }
             }
-            8 => PeerBackupRequest::CancelRestore(source),
-            _ => PeerBackupRequest::ReportDamage(vec![(self.id(), self.object())]),
+            _ => PeerBackupRequest::CancelRestore(source),
         }
     }
 

@@ -192,7 +192,6 @@ enums! {
         7 => BeginRestore(source),
         8 => RestoreIntact { source, left_out },
         9 => CancelRestore(source),
-        10 => ReportDamage(packs),
     }
     PeerBackupResponse {
         1 => Done,

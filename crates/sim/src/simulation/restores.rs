@@ -219,8 +219,8 @@ impl Simulation {
         logs.iter().for_each(|(.., expected)| self.repeat_restored_batches(expected));
     }
 
-    /// Lets the producers of a restored log write to it. Each reuses the id and sequence of its last
-    /// restored batch, as a running producer may, and then retries.
+    /// Lets the producers of a restored log write to it. Each reuses the id and sequence of its
+    /// last restored batch, as a running producer may, and then retries.
     fn repeat_restored_batches(&mut self, ExpectedLog { id, log, .. }: &ExpectedLog<'_>) {
         let batches = log.batches.iter().map(|(batch, _)| (batch.batch_header(), batch));
         let plain = batches.filter(|(it, _)| !it.is_transactional() && it.records_count > 0);

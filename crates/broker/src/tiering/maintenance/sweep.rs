@@ -91,11 +91,14 @@ impl Maintenance {
 
     /// Deletes the packs that no kept restore point needs, and returns how many.
     async fn sweep_packs(&self, state: &StoreState, base: &Base) -> Result<usize, RemoteError> {
-        let packs = self.parts.store.packs(&state.prefix).await?.into_iter();
+        let packs = self.parts.store.packs(&state.prefix).await?;
         let mut needed = base.complete.packs();
         needed.extend(base.restore_point.iter().flat_map(RestorePoint::packs));
-        let unused = packs.filter(|id| is_old(*id, base.epoch) && !needed.contains(id));
-        let unused = Vec::from_iter(unused.map(|id| keys::pack(&state.prefix, id)));
+        let is_unused = |id: &&_| is_old(**id, base.epoch) && !needed.contains(*id);
+        let markers = packs.damaged.iter().filter(is_unused);
+        let markers = markers.map(|id| keys::damage_marker(&state.prefix, *id));
+        let unused = packs.stored.iter().filter(is_unused).map(|id| keys::pack(&state.prefix, *id));
+        let unused = Vec::from_iter(unused.chain(markers));
         self.delete_unless_held(state, &unused).await
     }
 

@@ -2,6 +2,7 @@
 
 use super::{
     restores::{commit_offset, committed},
+    sweeps::take_points_often,
     *,
 };
 use crate::transactional_producer::{Producer, V1, aborts_once_stable};
@@ -143,13 +144,31 @@ fn a_tiered_topic_is_restored_without_a_lost_chunk_page_or_manifest() {
 }
 
 #[test]
+fn damage_that_a_verification_finds_is_copied_again_after_a_restart() {
+    let (test, store) = with_backups(&[]);
+    test.create_topic("topic", 1, &[]);
+    take_point(&test);
+    invert(&store, &packs_of(&test, &store, || write(&test, "topic", 0..3)));
+    let point = take_point(&test);
+    store.hold(Some("/epochs/"));
+    assert_eq!(verify(&test, &point).len(), 1);
+    let fs = test.stop();
+    store.hold(None);
+    let test = start(remote_parts(&store), fs, BACKUPS);
+    assert_eq!(verify(&test, &take_point(&test)), [""; 0]);
+    take_points_often(&test);
+    wait_until("the sweep deletes the marker", || store.keys(".damaged").is_empty());
+}
+
+#[test]
 fn damage_that_a_verification_finds_is_reported_and_copied_again() {
     let (test, store) = with_backups(&[]);
     test.create_topic("topic", 1, &[]);
     take_point(&test);
     invert(&store, &packs_of(&test, &store, || write(&test, "topic", 0..3)));
     assert_eq!(verify(&test, &take_point(&test)).len(), 1);
-    let reported = problems(&test, NodeProblemKind::BackupDamaged).concat();
+    let reported = problems(&test, NodeProblemKind::BackupDamaged);
     assert_eq!(verify(&test, &take_point(&test)), [""; 0]);
-    assert!(reported.starts_with("the backup is damaged for topic-0: "), "{reported}");
+    let names_it = |text: &String| text.starts_with("the backup is damaged for topic-0: ");
+    assert!(reported.iter().any(names_it), "{reported:?}");
 }

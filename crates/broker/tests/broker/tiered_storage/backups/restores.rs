@@ -337,9 +337,11 @@ fn damage_is_named_and_never_restored() {
     let damage = format!(
         "topic-0: the object {pack} in the remote store is damaged: a checksum doesn't match"
     );
+    // The verification leads to a newer point without the damage.
+    let chosen = preview(&test, topic_query("topic", "restored")).expect("a point");
     assert_eq!(verify(&test, &point), [damage]);
 
-    begin_restore(&test, topic_query("topic", "restored"));
+    call(&test, &BackupRequest::Restore(chosen.reference)).expect("a restore");
     wait_until("the restore names it", || {
         progress(&test).error.is_some_and(|it| it.contains(&pack))
     });

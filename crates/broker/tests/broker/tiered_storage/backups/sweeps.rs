@@ -7,7 +7,7 @@ fn is_stored(store: &MemoryStore, text: &str) -> bool {
     store.objects().values().any(|bytes| bytes.windows(text.len()).any(|it| it == text.as_bytes()))
 }
 
-fn take_points_often(test: &BrokerTest) {
+pub(super) fn take_points_often(test: &BrokerTest) {
     shorten_retention(test);
     assert_eq!(test.set_on_all_brokers("backup.interval.ms", "1000"), 0);
 }
@@ -104,6 +104,15 @@ fn no_restore_point_goes_to_an_emptied_store_until_backups_were_off() {
     wait_until("the controller uses the store", || !store.keys("").is_empty());
     assert_eq!(test.set_on_all_brokers("backup.enable", "true"), 0);
     assert_eq!(verify(&test, &take_point(&test)), [""; 0]);
+}
+
+#[test]
+fn a_running_cluster_accepts_an_emptied_store_as_soon_as_backups_are_off() {
+    let (test, store) = with_backups(&[]);
+    take_point(&test);
+    store.objects().clear();
+    assert_eq!(test.set_on_all_brokers("backup.enable", "false"), 0);
+    wait_until("the controller uses the store", || !store.keys("").is_empty());
 }
 
 #[test]
