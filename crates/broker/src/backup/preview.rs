@@ -3,7 +3,11 @@
 use std::collections::BTreeSet;
 
 use tidelog_metadata::{
-    MetadataImage, MetadataRecord, decode_records, image::backup::Restore, is_internal_topic,
+    MetadataImage, MetadataRecord,
+    control::features::{REMOTE_DAMAGE_LEVEL, REMOTE_FEATURE},
+    decode_records,
+    image::backup::Restore,
+    is_internal_topic,
 };
 use tidelog_protocol::backup_tagged_field::{PointQuery, PointReference, PointSummary};
 use tidelog_remote::{
@@ -130,6 +134,12 @@ impl Backups {
         if brokers < replicas {
             let text = format!("the replication factor drops from {replicas} to {brokers}");
             summary.notes.push(text);
+        }
+        if let Some(node) = image.broker_below(REMOTE_FEATURE, REMOTE_DAMAGE_LEVEL) {
+            summary.notes.push(format!(
+                "node {node} still runs 0.2.0, so a restored topic may DROP new records of \
+                 idempotent producers, even after the upgrade; finish the upgrade first if you can"
+            ));
         }
         let new_name = source.topic.as_ref().map(|(_, name)| name.as_str());
         let is_running = image.backup().restore().is_some_and(|it| it.source == *source);

@@ -152,7 +152,7 @@ fn preview(
         text.extend(failed_lines(point).iter().map(|line| format!("          {line}\n")));
     }
     if !left_out.is_empty() {
-        text += "warning   these damaged records are LEFT OUT; transactions across them abort:\n";
+        text += "warning   records in damaged objects are LEFT OUT, even from transactions:\n";
         let named = left_out.iter().take(NAMED_MAX).map(describe_damage);
         let more = left_out.len().checked_sub(NAMED_MAX).filter(|more| *more > 0);
         let more = more.map(|more| format!("and {more} more; `--dry-run -o json` lists all"));

@@ -231,9 +231,9 @@ fn reported(
         Kind::Stopping => problem("node_stopping", "start the node again once it has stopped"),
         Kind::DamagedPartitions => problem(
             "partition_damaged",
-            "check its disk. If other replicas are in sync, restart the node: it copies the \
-             records from them. Otherwise stop it, and restore the segments from a backup or \
-             accept the loss of the records",
+            "check its disk. If other replicas are in sync, the node copies the records from them; \
+             restart it if that doesn't begin. Only if no replica has them, stop it, and restore \
+             the segments from a backup or accept the loss of the records",
         )
         .with_command(format!("tidelog wal accept-loss --data-dir {data_dir}")),
         Kind::UnreadableRecords => problem(
