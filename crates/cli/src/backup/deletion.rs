@@ -25,13 +25,17 @@ pub(crate) struct Coverage {
     doubts: BTreeMap<String, Failure>,
 }
 
+/// Returns the report of the broker that gets the requests about backups, if it sends one.
+pub(super) async fn node_report(cluster: &Cluster) -> Option<NodeReport> {
+    let fields = NodeReport::request_fields();
+    let request = DescribeClusterRequest::default().with_unknown_tagged_fields(fields);
+    NodeReport::from_tagged_fields(&cluster.send(&request, 0).await.ok()?.unknown_tagged_fields)
+}
+
 impl Coverage {
     /// Takes a restore point, unless the broker reports no backups.
     pub async fn check(cluster: &Cluster, topics: &[String]) -> Option<Coverage> {
-        let fields = NodeReport::request_fields();
-        let request = DescribeClusterRequest::default().with_unknown_tagged_fields(fields);
-        let response = cluster.send(&request, 0).await.ok()?;
-        let backups = NodeReport::from_tagged_fields(&response.unknown_tagged_fields)?.backups?;
+        let backups = node_report(cluster).await?.backups?;
         let taken = call(cluster, &BackupRequest::Create { after: None }).await;
         let mut doubts = BTreeMap::new();
         for topic in topics {

@@ -21,6 +21,7 @@ use tokio::time::sleep;
 use super::{
     TimeArgs, call, choose, contents,
     create_verify::{read_all, to_json},
+    deletion::node_report,
     exact_time, failed_lines, partial,
 };
 use crate::{
@@ -62,6 +63,9 @@ pub struct CommonArgs {
     pub brokers: BrokerArgs,
 }
 
+const OLD_RELEASE_NOTE: &str = "this broker runs 0.2.0, so a restored topic may DROP new records \
+    of idempotent producers, even after an upgrade; upgrade first if you can";
+
 /// Restores a topic under a new name, or else a cluster. The default prefix is this cluster's.
 pub(crate) async fn run(
     prefix: Option<&String>,
@@ -71,7 +75,11 @@ pub(crate) async fn run(
     let cluster = connect(&args.brokers).await?;
     let names = topic.map(|(name, new_name)| (name.clone(), new_name.clone()));
     let query = PointQuery { prefix: prefix.cloned(), at_ms: args.time.at, topic: names };
-    let point = choose(&cluster, query).await?;
+    let mut point = choose(&cluster, query).await?;
+    // A later release adds such a note itself, for any node.
+    if node_report(&cluster).await.is_some_and(|report| report.version.starts_with("0.2.")) {
+        point.notes.push(OLD_RELEASE_NOTE.to_owned());
+    }
     if let Some(obstacle) = &point.obstacle {
         return Err(Failure::new(Exit::Failed, format!("cannot restore: {obstacle}")));
     }
