@@ -287,6 +287,13 @@ impl Segments {
                 discard(&**self.files.fs(), &self.dir, range)?;
                 return Err(write_error("cannot rename", &from, error));
             }
+            // Otherwise a power loss could keep the intent, and lose its index.
+            if kind == INDEX
+                && let Err(error) = self.sync_own_dir()
+            {
+                discard(&**self.files.fs(), &self.dir, range)?;
+                return Err(error);
+            }
         }
         let paths = range.paths(&self.dir, SWAP);
         let (files, holes) = (&self.files, Holes::Allowed);
@@ -456,10 +463,16 @@ fn complete_swap(
 ) -> Result<(), SegmentError> {
     let fs = &**files.fs();
     sync_dir(fs, dir)?;
-    for path in names {
+    let is_inside = |base: Offset| (range.base..range.end).contains(&base);
+    // A power loss can keep the index's last rename, and lose the log's. The old segments are gone
+    // by then, so the index with the final name is the new one.
+    let is_index_in_place =
+        ![SWAP, CLEANED].iter().any(|it| names.contains(&range.path(dir, INDEX, it)))
+            && !names.iter().filter_map(|path| super::log_segment::base_of(path)).any(is_inside);
+    for path in names.iter().filter(|_| !is_index_in_place) {
         let base =
             super::log_segment::base_of(path).or_else(|| super::log_segment::index_base_of(path));
-        if base.is_some_and(|base| (range.base..range.end).contains(&base)) {
+        if base.is_some_and(is_inside) {
             files.removals().schedule_delete(fs, path, Duration::ZERO)?;
         }
     }

@@ -178,7 +178,7 @@ fn crashed(crash_at: u64, seed: u64, left_out: Option<Fault>) -> Result<u64, Str
     let (faults, end) =
         (FaultFileSystem::new(Arc::new(mem_fs.clone())), entries[59].batch_header());
     let (mut segments, _) = open_with(Arc::new(faults.clone()), 0, end.next_offset().0, CONFIG);
-    left_out.into_iter().for_each(|fault| faults.inject(fault));
+    left_out.iter().for_each(|fault| faults.inject(fault.clone()));
     let all = bases(&mem_fs);
     let end = segments.end_offset().0;
     let first = (all[0], all[3], kept(&within(&entries, all[0], all[3])));
@@ -210,6 +210,10 @@ fn crashed(crash_at: u64, seed: u64, left_out: Option<Fault>) -> Result<u64, Str
         let (segments, report) = opened.map_err(|error| error.to_string())?;
         if report != SegmentsReport::default() {
             return Err(format!("{report:?} {:?}", mem_fs.files()));
+        }
+        let has_index = |base: &i64| mem_fs.exists(Path::new(&index_path(*base))).unwrap();
+        if left_out.is_none() && !bases(&mem_fs).iter().all(has_index) {
+            return Err(format!("an index is missing: {:?}", mem_fs.files()));
         }
         let (bytes, damaged) = read_all(&segments);
         let old = [within(&entries, all[0], all[3]), within(&entries, all[3], all[4])];
@@ -248,13 +252,13 @@ fn a_crash_at_any_call_leaves_the_old_segments_or_the_new_one() {
 #[test]
 #[ignore = "slow: searches for a crash that needs each sync"]
 fn omitting_any_sync_of_a_swap_breaks_atomicity_in_some_crash() {
-    // The directory is synced three times: for the `*.swap` files, for the removal of the old
+    // The directory is synced four times: for each `*.swap` file, for the removal of the old
     // segments, and for the final names.
-    let of_dir = || Fault::skipped(Call::SyncDir).interval(2);
+    let of_dir = || Fault::skipped(Call::SyncDir).interval(3);
     for (what, left_out) in [
         ("the compacted segment", Fault::skipped(Call::Sync).on_path(".cleaned")),
-        ("the intent", of_dir()),
-        ("that the old segments went", of_dir().after(1)),
+        ("the intent", of_dir().after(1)),
+        ("that the old segments went", of_dir().after(2)),
     ] {
         let broken = std::panic::catch_unwind(|| any_crash(Some(&left_out)));
         assert!(!matches!(broken, Ok(Ok(()))), "{what} need not be durable");
