@@ -157,6 +157,7 @@ impl Partition {
                 drop(role_guard);
                 if lacks_batches {
                     self.rebuild_state();
+                    self.discard_if_compaction_used_lost_commit(leader_epoch)?;
                 }
             }
             FollowerStep::Discard => {
@@ -191,6 +192,22 @@ impl Partition {
         self.truncate_fully(&mut state, leader_epoch, Offset::ZERO)?;
         drop(state);
         Ok(self.position().map_or(ApplyOutcome::Ignored, ApplyOutcome::FetchFrom))
+    }
+
+    /// Truncates the log fully if an election with loss has reopened a compacted transaction. The
+    /// transaction may abort now, and compaction has removed the values that it had replaced.
+    fn discard_if_compaction_used_lost_commit(
+        &self,
+        leader_epoch: LeaderEpoch,
+    ) -> Result<(), ApplyError> {
+        let _role = self.shared.lock_role();
+        let mut state = self.shared.lock();
+        let (replica, holes_below) = (&state.replica, self.log.holes_below());
+        let is_reopened = replica.transactions().open().any(|it| it.first_offset < holes_below);
+        if is_reopened && replica.accepts_loss() && replica.leader_epoch() == leader_epoch {
+            self.truncate_fully(&mut state, leader_epoch, Offset::ZERO)?;
+        }
+        Ok(())
     }
 
     fn append_fetched(
