@@ -60,7 +60,7 @@ fn the_written_scenarios_and_a_sample_of_both_modes_pass_and_reach_every_situati
         never = &never & &unreached("safety", "100..900", &["--only-transactions"]);
         never = &never & &unreached("safety", "26..200", &["--tiering"]);
         never = &never & &unreached("safety", "14..150", &["--backups"]);
-        never = &never & &unreached("safety", "24..100", &["--mirror"]);
+        never = &never & &unreached("safety", "24..160", &["--mirror"]);
     } else {
         never.retain(|situation| !RARE_SITUATIONS.contains(&situation.as_str()));
     }
