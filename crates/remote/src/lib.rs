@@ -9,6 +9,7 @@
 
 pub mod chunk;
 mod encoding;
+pub mod intact_batches;
 pub mod keys;
 pub mod log_copy;
 pub mod manifest;

@@ -115,6 +115,12 @@ impl LogCopy {
         &self.pieces[self.pieces.partition_point(|piece| piece.end <= offset)..]
     }
 
+    /// Returns the offsets that are restored from one of the pieces.
+    #[must_use]
+    pub fn offsets_of(&self, piece: &Piece) -> Range<Offset> {
+        self.start_of(self.pieces.partition_point(|it| it.end < piece.end))..piece.end
+    }
+
     /// Returns whether compaction has made a new copy worthwhile, or necessary: superseded values
     /// must leave the backup after `max.compaction.lag.ms` too.
     #[must_use]

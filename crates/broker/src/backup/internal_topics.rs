@@ -119,7 +119,7 @@ impl Backups {
         Ok(shard)
     }
 
-    /// Passes each record on, and `None` for each piece that is left out. An unreadable record is
+    /// Passes each record on, and `None` for each gap that is left out. An unreadable record is
     /// skipped, as its coordinator has done.
     async fn replay(
         &self,
@@ -128,16 +128,18 @@ impl Backups {
         left_out: LeftOut<'_>,
         mut load: impl FnMut(Option<Logged>, Offset) -> Result<(), String>,
     ) -> Result<(), RemoteError> {
+        let (store, mut end) = (&self.parts.store, copy.start);
         for piece in &copy.pieces {
-            if left_out.has_object(piece.end) {
-                load(None, piece.end.plus(-1)).map_err(RemoteError::Other)?;
-                continue;
-            }
-            let batches = self.parts.store.read_piece(&held.source.prefix, piece.range).await?;
+            let batches = store.read_restored(&held.source.prefix, (copy, piece), left_out).await?;
             for entries in batches.entries.chunks(BATCHES_PER_TURN) {
                 for entry in
                     entries.iter().filter(|it| it.batch_header().next_offset() > copy.start)
                 {
+                    let header = entry.batch_header();
+                    if left_out.overlaps(&(end..header.base_offset)) {
+                        load(None, header.base_offset.plus(-1)).map_err(RemoteError::Other)?;
+                    }
+                    end = header.next_offset();
                     read_logged(entry, |offset, logged| {
                         if let Err(why) = logged.and_then(|logged| load(Some(logged), offset)) {
                             warn!(%offset, why, "skipped an internal record of a restore point");
@@ -146,6 +148,9 @@ impl Backups {
                 }
                 yield_now().await;
             }
+        }
+        if left_out.overlaps(&(end..copy.end)) {
+            load(None, copy.end.plus(-1)).map_err(RemoteError::Other)?;
         }
         Ok(())
     }

@@ -13,7 +13,10 @@ use tidelog_metadata::{
     image::backup::{LeftOut, PreparedCommit, RestorePhase},
 };
 use tidelog_protocol::batch_builder::{empty_batch, marker_batch};
-use tidelog_remote::{log_copy::LogCopy, restore_point::TopicBackup};
+use tidelog_remote::{
+    log_copy::{LogCopy, Piece},
+    restore_point::TopicBackup,
+};
 use tidelog_types::{
     Entry, LeaderEpoch, Offset, TopicIdPartition,
     backup::{PeerBackupResponse, RestoreSource},
@@ -199,14 +202,12 @@ impl Load<'_> {
         let (store, log) = (&self.backups.parts.store, self.partition.log());
         let start = copy.start.max(log.log_start_offset());
         for piece in copy.pieces_from(log.log_end_offset()) {
-            let (batches, filler);
-            let entries = if left_out.has_object(piece.end) {
-                filler = [self.filler(copy, piece.end)];
-                &filler[..]
-            } else {
-                batches = store.read_piece(&self.held.source.prefix, piece.range).await?;
-                &batches.entries[..]
-            };
+            let mut batches =
+                store.read_restored(&self.held.source.prefix, (copy, piece), left_out).await?;
+            if !left_out.is_empty() {
+                batches.entries = self.with_fillers(batches.entries, (copy, piece), left_out);
+            }
+            let entries = &batches.entries;
             let end = log.log_end_offset();
             let skipped =
                 entries.partition_point(|it| it.batch_header().next_offset() <= end.max(start));
@@ -235,13 +236,29 @@ impl Load<'_> {
         Ok(())
     }
 
-    /// Returns the empty batch that stands for a damaged piece, so that no offset is used again.
-    fn filler(&self, copy: &LogCopy, end: Offset) -> Entry {
+    /// Ends each gap that is left out with an empty batch, so that no offset is used again.
+    fn with_fillers(
+        &self,
+        entries: Vec<Entry>,
+        (copy, piece): (&LogCopy, &Piece),
+        left_out: LeftOut<'_>,
+    ) -> Vec<Entry> {
         let local = self.partition.epoch_of(self.partition.log().log_end_offset().plus(-1));
         let remote = copy.remote.and_then(|log| log.records).map(|records| records.last_epoch);
-        let mut entry = empty_batch(1);
-        entry.assign_offset_and_epoch(end.plus(-1), local.max(remote.unwrap_or(LeaderEpoch(0))));
-        entry
+        let mut epoch = local.max(remote.unwrap_or(LeaderEpoch(0)));
+        let (mut filled, mut end) = (Vec::new(), copy.offsets_of(piece).start);
+        for entry in entries.into_iter().map(Some).chain([None]) {
+            let header = entry.as_ref().map(Entry::batch_header);
+            let next = header.map_or(piece.end, |it| it.base_offset);
+            if left_out.overlaps(&(end..next)) {
+                let mut filler = empty_batch(1);
+                filler.assign_offset_and_epoch(next.plus(-1), epoch);
+                filled.push(filler);
+            }
+            (end, epoch) = header.map_or((end, epoch), |it| (it.next_offset(), it.leader_epoch));
+            filled.extend(entry);
+        }
+        filled
     }
 
     /// Appends batches. A marker aborts instead, if its transaction began before damaged records.

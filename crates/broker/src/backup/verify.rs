@@ -2,7 +2,7 @@
 //!
 //! Each request reads for a few seconds. The client passes the cursor on, so no node keeps state.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, iter::repeat, ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use tidelog_metadata::is_internal_topic;
@@ -46,8 +46,8 @@ struct PartitionCheck<'a> {
 
 /// A missing or damaged object.
 struct Damage {
-    start: Offset,
-    end: Offset,
+    /// The offsets that can't be restored from it.
+    lost: Vec<Range<Offset>>,
     /// `None` for an object of a remote log.
     pack: Option<ObjectId>,
     error: RemoteError,
@@ -118,7 +118,7 @@ impl Backups {
                     // A remote log can only lose its start, so all before the damage goes too.
                     let end = damaged_index_end(&folder, rest).await?;
                     let end = end.ok_or_else(|| error.clone())?;
-                    check.damage.push(Damage { start: remote.start, end, pack: None, error });
+                    check.damage.push(Damage::in_remote_log(remote.start..end, error));
                     check.offset = end;
                 }
                 Err(error) => return Err(error),
@@ -130,16 +130,24 @@ impl Backups {
             }
             let _memory = store.transfers.reserve(chunk.index.end).await;
             let read = folder.read(chunk.kind, chunk.id, None, |it| check_chunk(chunk, &it)).await;
-            check.advance(remote.start, chunk.end, None, read)?;
-            check.bytes += chunk.bytes;
+            match read {
+                Err(error) if error.is_damage() => {
+                    let lost = check.offset.max(remote.start)..chunk.end;
+                    check.damage.push(Damage::in_remote_log(lost, error));
+                }
+                other => other?,
+            }
+            (check.offset, check.bytes) = (chunk.end, check.bytes + chunk.bytes);
         }
         for piece in copy.pieces_from(check.offset) {
             if is_late(check) {
                 return Ok(false);
             }
-            let read = store.read_piece(prefix, piece.range).await.map(drop);
-            check.advance(copy.start, piece.end, Some(piece.range.pack), read)?;
-            check.bytes += piece.range.bytes;
+            let read = store.read_piece(prefix, piece.range, copy.offsets_of(piece)).await?;
+            if let Some((error, lost)) = read.damage {
+                check.damage.push(Damage { lost, pack: Some(piece.range.pack), error });
+            }
+            (check.offset, check.bytes) = (piece.end, check.bytes + piece.range.bytes);
         }
         Ok(true)
     }
@@ -152,12 +160,9 @@ impl Backups {
     ) {
         let (store, mut packs) = (&self.parts.store, BTreeSet::new());
         for (name, check) in damaged {
-            for Damage { start, end, pack, error } in &check.damage {
-                let (activity, error) = match pack {
-                    Some(_) => (Activity::Backup, error.clone()),
-                    None => (Activity::Read, error.clone().affecting(*start..*end)),
-                };
-                store.health.record(activity, name, Some(&error));
+            for Damage { pack, error, .. } in &check.damage {
+                let activity = if pack.is_some() { Activity::Backup } else { Activity::Read };
+                store.health.record(activity, name, Some(error));
                 packs.extend(*pack);
             }
         }
@@ -174,38 +179,31 @@ impl Backups {
     }
 }
 
-impl PartitionCheck<'_> {
-    /// Passes an object that ends at `end`, in the part of the log that begins at `first`.
-    fn advance(
-        &mut self,
-        first: Offset,
-        end: Offset,
-        pack: Option<ObjectId>,
-        read: Result<(), RemoteError>,
-    ) -> Result<(), RemoteError> {
-        match read {
-            Err(error) if error.is_damage() => {
-                self.damage.push(Damage { start: self.offset.max(first), end, pack, error });
-            }
-            other => other?,
-        }
-        self.offset = end;
-        Ok(())
+impl Damage {
+    fn in_remote_log(offsets: Range<Offset>, error: RemoteError) -> Damage {
+        Damage { error: error.affecting(offsets.clone()), lost: vec![offsets], pack: None }
     }
+}
 
+impl PartitionCheck<'_> {
     /// Returns the damaged offsets. Those of consecutive objects in one tier are one range.
-    fn damaged_offsets(&self, topic: &str) -> impl Iterator<Item = DamagedOffsets> {
-        let follows =
-            |a: &Damage, b: &Damage| a.end == b.start && a.pack.is_some() == b.pack.is_some();
+    fn damaged_offsets(&self, topic: &str) -> Vec<DamagedOffsets> {
+        let ranges =
+            self.damage.iter().flat_map(|it| it.lost.iter().zip(repeat(it.pack.is_none())));
+        let ranges = Vec::from_iter(ranges);
         let remote_start = self.copy.remote.unwrap_or_default().start;
-        self.damage.chunk_by(follows).map(move |run| DamagedOffsets {
-            topic: topic.to_owned(),
-            topic_id: self.id.topic_id.to_string(),
-            partition: self.id.partition,
-            start: run[0].start.0,
-            end: run[run.len() - 1].end.0,
-            blocks_consumers: run[0].pack.is_none() && run[0].start > remote_start,
-        })
+        let runs = ranges.chunk_by(|a, b| (a.0.end, a.1) == (b.0.start, b.1));
+        Vec::from_iter(runs.map(|run| {
+            let (Range { start, .. }, is_tiered) = run[0];
+            DamagedOffsets {
+                topic: topic.to_owned(),
+                topic_id: self.id.topic_id.to_string(),
+                partition: self.id.partition,
+                start: start.0,
+                end: run[run.len() - 1].0.end.0,
+                blocks_consumers: is_tiered && *start > remote_start,
+            }
+        }))
     }
 }
 
@@ -244,7 +242,7 @@ fn check_chunk(chunk: &Extent, bytes: &Bytes) -> Result<(), FormatError> {
     if (bytes.len() as u64) < chunk.index.end {
         return Err(FormatError::Damaged("it is too short"));
     }
-    let part = |range: &std::ops::Range<u64>| bytes.slice(range.start as usize..range.end as usize);
+    let part = |range: &Range<u64>| bytes.slice(range.start as usize..range.end as usize);
     let index = ChunkIndex::decode(chunk, &part(&chunk.index))?;
     index
         .blocks()

@@ -3,10 +3,18 @@
 use std::{collections::BTreeSet, ops::Range};
 
 use bytes::Bytes;
+use tidelog_metadata::image::backup::LeftOut;
 use tidelog_protocol::batch_validation;
-use tidelog_remote::{FormatError, keys, pack, restore_point::RestorePoint};
+use tidelog_remote::{
+    FormatError,
+    intact_batches::IntactBatches,
+    keys,
+    log_copy::{LogCopy, Piece},
+    pack,
+    restore_point::RestorePoint,
+};
 use tidelog_types::{
-    Entry,
+    Entry, Offset,
     backup::{PackRange, PointName},
     remote_log::ObjectId,
 };
@@ -18,6 +26,8 @@ use crate::common::spawn_blocking::spawn_blocking;
 /// The batches of one piece. They count against the memory for transfers until this is dropped.
 pub(crate) struct PieceBatches {
     pub entries: Vec<Entry>,
+    /// Set if the piece is missing or damaged: the error, and the offsets that `entries` lacks.
+    pub damage: Option<(RemoteError, Vec<Range<Offset>>)>,
     _memory: OwnedSemaphorePermit,
 }
 
@@ -74,11 +84,12 @@ impl RemoteStore {
         self.read_verified(keys::pack(prefix, range.pack), position, verify).await
     }
 
-    /// Reads the batches of a piece.
+    /// Reads the intact batches of a piece that has these offsets.
     pub async fn read_piece(
         &self,
         prefix: &str,
         range: PackRange,
+        offsets: Range<Offset>,
     ) -> Result<PieceBatches, RemoteError> {
         let _memory = self.transfers.reserve(range.bytes).await;
         let split = |bytes: Bytes| {
@@ -88,7 +99,41 @@ impl RemoteStore {
                 false => Err(FormatError::Damaged("a piece doesn't end with a batch")),
             }
         };
-        Ok(PieceBatches { entries: self.read_pack(prefix, range, split).await?, _memory })
+        let error = match self.read_pack(prefix, range, split).await {
+            Err(error) if error.is_damage() => error,
+            read => return Ok(PieceBatches { entries: read?, damage: None, _memory }),
+        };
+        let position = Some(range.position..range.position.saturating_add(range.bytes));
+        let bytes = match self.get(&keys::pack(prefix, range.pack), position).await {
+            Err(error) if error.is_damage() => Bytes::new(),
+            read => read?,
+        };
+        let search = spawn_blocking(move || IntactBatches::search(&bytes, range.bytes, &offsets));
+        let IntactBatches { entries, lost } = search.await.map_err(|_| RemoteError::stopping())?;
+        Ok(PieceBatches { entries, damage: Some((error, lost)), _memory })
+    }
+
+    /// Reads the batches of a piece that a restore doesn't leave out. Fails for any other damage.
+    pub async fn read_restored(
+        &self,
+        prefix: &str,
+        (copy, piece): (&LogCopy, &Piece),
+        left_out: LeftOut<'_>,
+    ) -> Result<PieceBatches, RemoteError> {
+        let offsets = copy.offsets_of(piece);
+        if left_out.covers(&offsets) {
+            let _memory = self.transfers.reserve(0).await;
+            return Ok(PieceBatches { entries: Vec::new(), damage: None, _memory });
+        }
+        let mut batches = self.read_piece(prefix, piece.range, offsets).await?;
+        if let Some((error, lost)) = batches.damage.take()
+            && !lost.iter().all(|range| left_out.covers(range))
+        {
+            return Err(error);
+        }
+        // Every replica must load the same batches, even if the object was repaired meanwhile.
+        batches.entries.retain(|it| !left_out.has_object(it.batch_header().next_offset()));
+        Ok(batches)
     }
 
     /// Reads damaged bytes a second time, because damage ends a restore, or begins a full backup.

@@ -1,6 +1,6 @@
 //! The part of the metadata image that describes backups and restores.
 
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 
 use imbl::OrdMap;
 use tidelog_types::{
@@ -105,10 +105,24 @@ impl LeftOut<'_> {
         self.0.is_empty()
     }
 
-    /// Returns whether the piece or chunk that ends at this offset is left out.
+    /// Returns whether the batch or chunk that ends at this offset is left out.
     #[must_use]
     pub fn has_object(self, end: Offset) -> bool {
         self.0.iter().any(|range| range.start < end && end <= range.end)
+    }
+
+    /// Returns whether all of these offsets are left out.
+    #[must_use]
+    pub fn covers(self, offsets: &Range<Offset>) -> bool {
+        let extend =
+            |end: Offset, it: &DamagedRange| if it.start <= end { end.max(it.end) } else { end };
+        !offsets.is_empty() && self.0.iter().fold(offsets.start, extend) >= offsets.end
+    }
+
+    /// Returns whether any of these offsets is left out.
+    #[must_use]
+    pub fn overlaps(self, offsets: &Range<Offset>) -> bool {
+        self.0.iter().any(|it| it.start.max(offsets.start) < it.end.min(offsets.end))
     }
 
     /// Returns whether a transaction must abort whatever the marker at this offset says. Its own
@@ -316,6 +330,23 @@ mod tests {
         for (first, marker, expected) in [(5, 9, false), (9, 20, true), (20, 21, false)] {
             let open = OpenTransaction { producer, first_offset: Offset(first) };
             assert_eq!(left_out.aborts(open, Offset(marker)), expected, "{first} to {marker}");
+        }
+    }
+
+    #[test]
+    fn adjacent_ranges_cover_offsets_together() {
+        let restore = leaving_out(&[(10, 20), (12, 14), (20, 30), (31, 40)]);
+        let left_out = restore.left_out_of(ID);
+        for (start, end, expected) in [
+            (10, 30, (true, true)),
+            (9, 30, (false, true)),
+            (25, 35, (false, true)),
+            (30, 31, (false, false)),
+            (15, 15, (false, false)),
+        ] {
+            let offsets = Offset(start)..Offset(end);
+            let found = (left_out.covers(&offsets), left_out.overlaps(&offsets));
+            assert_eq!(found, expected, "{offsets:?}");
         }
     }
 

@@ -66,6 +66,29 @@ fn all_intact_records_are_restored_around_damage_and_no_offset_is_used_again() {
 }
 
 #[test]
+fn the_intact_batches_of_a_damaged_pack_are_restored() {
+    let store = MemoryStore::default();
+    let remote = RemoteParts { sizes: Sizes::default(), ..remote_parts(&store) };
+    let test = start(remote, MemFileSystem::new(), BACKUPS);
+    test.create_topic("topic", 1, &[]);
+    take_point(&test);
+    let [key] = &packs_of(&test, &store, || write(&test, "topic", 0..3))[..] else {
+        panic!("the batches must be in one pack");
+    };
+    let (point, intact) = (take_point(&test), store.objects()[key].to_vec());
+    for damaged in 0..3 {
+        let (mut bytes, value) = (intact.clone(), format!("{damaged:100}"));
+        bytes[intact.windows(100).position(|it| it == value.as_bytes()).expect("the value")] ^= 1;
+        store.objects().insert(key.clone(), bytes.into());
+        let target = new_cluster(&store, MemFileSystem::new(), &[]);
+        let left_out = restore_intact(&target, cluster_query(&point));
+        assert_eq!(left_out, [("topic".to_owned(), damaged..damaged + 1)]);
+        write(&target, "topic", 3..4);
+        assert_eq!(offsets(&target, "topic"), Vec::from_iter((0..4).filter(|it| *it != damaged)));
+    }
+}
+
+#[test]
 fn a_topic_is_restored_with_the_intact_offsets_of_its_groups() {
     let (test, store) = with_backups(&[]);
     test.create_topic("topic", 1, &[]);
