@@ -144,9 +144,11 @@ impl Partition {
                 self.append_fetched(state, entries, &fetched, reservation)?;
                 return Ok(ApplyOutcome::Appended);
             }
-            // Compaction may have removed values that only the lost records had replaced.
             FollowerStep::TruncateTo(to)
-                if state.replica.accepts_loss() && to < self.log.holes_below() =>
+                if state.replica.may_undo_compaction(
+                    to,
+                    self.log.log_start_offset()..self.log.holes_below(),
+                ) =>
             {
                 self.truncate_fully(&mut state, leader_epoch, Offset::ZERO)?;
                 drop(state);
@@ -157,7 +159,6 @@ impl Partition {
                 drop(role_guard);
                 if lacks_batches {
                     self.rebuild_state();
-                    self.discard_if_compaction_used_lost_commit(leader_epoch)?;
                 }
             }
             FollowerStep::Discard => {
@@ -192,22 +193,6 @@ impl Partition {
         self.truncate_fully(&mut state, leader_epoch, Offset::ZERO)?;
         drop(state);
         Ok(self.position().map_or(ApplyOutcome::Ignored, ApplyOutcome::FetchFrom))
-    }
-
-    /// Truncates the log fully if an election with loss has reopened a compacted transaction. The
-    /// transaction may abort now, and compaction has removed the values that it had replaced.
-    fn discard_if_compaction_used_lost_commit(
-        &self,
-        leader_epoch: LeaderEpoch,
-    ) -> Result<(), ApplyError> {
-        let _role = self.shared.lock_role();
-        let mut state = self.shared.lock();
-        let (replica, holes_below) = (&state.replica, self.log.holes_below());
-        let is_reopened = replica.transactions().open().any(|it| it.first_offset < holes_below);
-        if is_reopened && replica.accepts_loss() && replica.leader_epoch() == leader_epoch {
-            self.truncate_fully(&mut state, leader_epoch, Offset::ZERO)?;
-        }
-        Ok(())
     }
 
     fn append_fetched(

@@ -113,6 +113,14 @@ impl<P, F> Replica<P, F> {
         matches!(&self.role, Role::Follower(follower) if follower.accepts_loss)
     }
 
+    /// Returns whether a truncation after an election with loss may remove what the compaction of
+    /// these offsets has relied on: a later value of a key, or the commit of such a value.
+    #[must_use]
+    pub fn may_undo_compaction(&self, to: Offset, compacted: Range<Offset>) -> bool {
+        let may_reopen = !compacted.is_empty() && self.transactions.extends_beyond(to);
+        self.accepts_loss() && (to < compacted.end || may_reopen)
+    }
+
     /// Prepares for a truncation by lowering the high watermark first, so that no checkpoint stores
     /// one above the new log end.
     pub fn prepare_truncation(&mut self, to: Offset) {

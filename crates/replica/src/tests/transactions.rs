@@ -198,3 +198,18 @@ fn a_snapshot_from_before_the_log_start_leaves_no_transaction_open() {
     let range = recovered(log, None).stable_range(Offset(6), Offset(9)).unwrap();
     assert_eq!(summary(&range), (8, vec![]));
 }
+
+#[test]
+fn a_lost_marker_undoes_compaction_even_above_the_compacted_offsets() {
+    let mut replica = recovered(RecoveredLog::default(), None);
+    let _ = replica.follow(LeaderEpoch(1));
+    let undoes = |replica: &Replica<u64, ()>, to, compacted_end| {
+        replica.may_undo_compaction(Offset(to), Offset::ZERO..Offset(compacted_end))
+    };
+    assert!(!undoes(&replica, 3, 7), "a clean election loses nothing that is committed");
+    replica.accept_loss(LeaderEpoch(1));
+    for (to, compacted_end, expected) in [(3, 7, true), (7, 7, true), (9, 7, false), (7, 0, false)]
+    {
+        assert_eq!(undoes(&replica, to, compacted_end), expected, "{to} {compacted_end}");
+    }
+}
