@@ -36,6 +36,9 @@ impl LeaderEpoch {
     /// for every later leader (ADR 36).
     pub const UNCLEAN_GAP: i32 = 10_000;
 
+    /// The least number of epochs that a forced recovery, a restore and a mirror skip.
+    pub const JUMP: i32 = 1_000_000;
+
     /// A restored topic's own epochs begin at a multiple of this number. That marks the end of the
     /// restored batches in the log, for every later leader (ADR 45).
     pub const RESTORE_STEP: i32 = 10_000_000;

@@ -137,8 +137,8 @@ impl Backups {
         }
         if let Some(node) = image.broker_below(REMOTE_FEATURE, REMOTE_DAMAGE_LEVEL) {
             summary.notes.push(format!(
-                "node {node} still runs 0.2.0, so a restored topic may DROP new records of \
-                 idempotent producers, even after the upgrade; finish the upgrade first if you can"
+                "node {node} still runs 0.2.0, and as a restored topic's leader it may DROP new \
+                 records of idempotent producers; finish the upgrade first if you can"
             ));
         }
         let new_name = source.topic.as_ref().map(|(_, name)| name.as_str());

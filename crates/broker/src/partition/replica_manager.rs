@@ -557,6 +557,8 @@ impl ReplicaManager {
         self.wal.update_settings(change.id, change.settings);
         let log = self.remote_logs.load().log(change.id);
         partition.set_tiering(&self.tiering_link, &change.settings, change.was_tiered, log);
+        let is_restored = self.restores.load().topic(change.id.topic_id).is_some();
+        partition.shared.lock().replica.set_recently_restored(is_restored);
         if let Some(mirror) = self.mirrors.load().phase(change.id) {
             partition.set_mirror(mirror);
         }

@@ -63,8 +63,8 @@ pub struct CommonArgs {
     pub brokers: BrokerArgs,
 }
 
-const OLD_RELEASE_NOTE: &str = "this broker runs 0.2.0, so a restored topic may DROP new records \
-    of idempotent producers, even after an upgrade; upgrade first if you can";
+const OLD_RELEASE_NOTE: &str = "this broker runs 0.2.0, and as a restored topic's leader it may \
+    DROP new records of idempotent producers; upgrade first if you can";
 
 /// Restores a topic under a new name, or else a cluster. The default prefix is this cluster's.
 pub(crate) async fn run(
@@ -160,7 +160,7 @@ fn preview(
         text.extend(failed_lines(point).iter().map(|line| format!("          {line}\n")));
     }
     if !left_out.is_empty() {
-        text += "warning   records in damaged objects are LEFT OUT, even from transactions:\n";
+        text += "warning   these damaged records are LEFT OUT, even from transactions:\n";
         let named = left_out.iter().take(NAMED_MAX).map(describe_damage);
         let more = left_out.len().checked_sub(NAMED_MAX).filter(|more| *more > 0);
         let more = more.map(|more| format!("and {more} more; `--dry-run -o json` lists all"));

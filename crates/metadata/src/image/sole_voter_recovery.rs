@@ -3,14 +3,14 @@
 
 use std::sync::Arc;
 
-use tidelog_types::{BrokerId, ProducerId};
+use tidelog_types::{BrokerId, LeaderEpoch, ProducerId};
 
 use super::{ClusterImage, MetadataImage};
 use crate::{Controller, record::MetadataRecord};
 
 /// The jump in epochs after a forced recovery. It exceeds what a cluster can use up while one node
 /// is offline. It also exceeds `LeaderEpoch::UNCLEAN_GAP`, since any log may have lost records.
-pub const EPOCH_JUMP: i32 = 1_000_000;
+pub const EPOCH_JUMP: i32 = LeaderEpoch::JUMP;
 /// The jump in producer ids after a forced recovery or a restore.
 pub const PRODUCER_ID_JUMP: i64 = 1_000_000_000;
 

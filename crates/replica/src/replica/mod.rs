@@ -87,6 +87,8 @@ pub struct Replica<P, F> {
     startup_check: Option<Box<StartupCheck>>,
     /// Set if the partition is or was mirrored.
     mirror: Option<Box<PartitionMirror>>,
+    /// Whether the metadata lists the topic as restored, which it does for a day.
+    is_recently_restored: bool,
 }
 
 /// This broker's role for a partition.
@@ -122,6 +124,7 @@ impl<P, F> Default for Replica<P, F> {
             isr_request_epoch: None,
             startup_check: None,
             mirror: None,
+            is_recently_restored: false,
         }
     }
 }

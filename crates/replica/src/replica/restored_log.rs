@@ -29,12 +29,26 @@ impl<P, F> Replica<P, F> {
         self.track_appended_batch(batch, marker, now_ms);
     }
 
+    /// Applies the topic's state in the metadata, before the replica gets its role.
+    pub fn set_recently_restored(&mut self, is_recently_restored: bool) {
+        self.is_recently_restored = is_recently_restored;
+    }
+
     /// Returns the offset after the restored batches, if this replica serves a restored topic.
     #[must_use]
     pub fn restored_end_offset(&self) -> Option<Offset> {
-        let first_own = self.leader_epoch().last_restore()?;
+        let first_own = self.leader_epoch().last_restore().max(self.epoch_after_last_jump())?;
         let own = self.leader_epochs.entries().iter().find(|it| it.leader_epoch >= first_own);
         Some(own.map_or(self.log_end_offset, |it| it.start_offset))
+    }
+
+    /// A controller of 0.2.0 marks a restore only by a jump of the epoch, as `lead-alone` does too.
+    /// The markers that end the restored transactions have the epoch before the first own one.
+    fn epoch_after_last_jump(&self) -> Option<LeaderEpoch> {
+        let epochs = self.leader_epochs.entries().windows(2).filter(|_| self.is_recently_restored);
+        let mut pairs = epochs.map(|pair| (pair[0].leader_epoch, pair[1].leader_epoch));
+        let jump = pairs.rfind(|(before, after)| after.0 - before.0 >= LeaderEpoch::JUMP - 1);
+        jump.map(|(_, after)| after)
     }
 
     /// Batches that a mirror or a restore has copied can have the ids and sequences of this
@@ -62,13 +76,16 @@ mod tests {
     #[test]
     fn a_leader_compares_new_batches_only_with_those_since_the_last_restore() {
         const STEP: i32 = LeaderEpoch::RESTORE_STEP;
-        for (written_in, led_in, restored_end, is_duplicate) in [
-            (3, 4, None, true),
-            (3, 1_000_003, None, true), // after lead-alone
-            (3, STEP, Some(1), false),
-            (3, STEP + 10_002, Some(1), false),
-            (STEP, STEP + 1, Some(0), true),
-            (STEP + 1, 2 * STEP, Some(1), false),
+        for (written_in, led_in, is_recent, restored_end, is_duplicate) in [
+            (3, 4, false, None, true),
+            (3, 1_000_003, false, None, true), // after lead-alone
+            (3, 1_000_003, true, Some(1), false), // restored by 0.2.0
+            (1_000_003, 1_000_004, true, None, true),
+            (STEP + 1, STEP + 1_000_001, true, Some(1), false),
+            (3, STEP, true, Some(1), false),
+            (3, STEP + 10_002, false, Some(1), false),
+            (STEP, STEP + 1, true, Some(0), true),
+            (STEP + 1, 2 * STEP, false, Some(1), false),
         ] {
             let sent = BatchHeader {
                 producer_id: ProducerId(7),
@@ -78,6 +95,7 @@ mod tests {
             };
             let mut replica: Replica<u64, ()> = Replica::default();
             replica.on_restored(&sent, None, 0);
+            replica.set_recently_restored(is_recent);
             let leadership = leader_metadata((led_in, 0), &[1], &[1], 1);
             let _ = replica.lead(BrokerId(1), &leadership, Duration::ZERO);
             let (_, verdict) = replica.check_append(&sent, Acks::All, 0).unwrap();
