@@ -140,7 +140,7 @@ pub struct Acl {
     pub resource_name: String,
     /// The principal, or `User:*` for all.
     pub principal: Principal,
-    /// The client's IP address as Java prints it, or [`WILDCARD`].
+    /// The client's IP address as Java prints it, a [`Network`], or [`WILDCARD`].
     pub host: String,
     /// The operation.
     pub operation: AclOperation,
@@ -231,6 +231,38 @@ impl AclHost {
     }
 }
 
+/// A range of IP addresses in CIDR notation, such as `10.0.0.0/8`, as an ACL's host (KIP-1276).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Network {
+    address: IpAddr,
+    prefix_bits: u32,
+}
+
+impl Network {
+    /// Parses an address, a slash and a prefix length that fits the address.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Network> {
+        let (address, prefix_bits) = text.split_once('/')?;
+        let (address, prefix_bits): (IpAddr, _) =
+            (address.parse().ok()?, prefix_bits.parse().ok()?);
+        // A client's address is never IPv4-mapped, so such a network would match none.
+        let is_valid = address == address.to_canonical()
+            && prefix_bits <= if address.is_ipv4() { 32 } else { 128 };
+        is_valid.then_some(Network { address, prefix_bits })
+    }
+
+    /// Returns whether the network has this address.
+    #[must_use]
+    pub fn contains(self, address: IpAddr) -> bool {
+        let equal_bits = match (self.address, address.to_canonical()) {
+            (IpAddr::V4(a), IpAddr::V4(b)) => (a.to_bits() ^ b.to_bits()).leading_zeros(),
+            (IpAddr::V6(a), IpAddr::V6(b)) => (a.to_bits() ^ b.to_bits()).leading_zeros(),
+            _ => return false,
+        };
+        equal_bits >= self.prefix_bits
+    }
+}
+
 /// A resource that a request uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Resource<'a> {
@@ -267,6 +299,27 @@ impl<'a> Resource<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_network_has_the_addresses_with_its_prefix() {
+        for (network, address, expected) in [
+            ("10.0.0.0/8", "10.255.0.1", Some(true)),
+            ("10.0.0.0/8", "11.0.0.0", Some(false)),
+            ("10.1.2.3/8", "::ffff:10.0.0.1", Some(true)),
+            ("10.0.0.1/32", "10.0.0.0", Some(false)),
+            ("0.0.0.0/0", "200.0.0.1", Some(true)),
+            ("0.0.0.0/0", "::1", Some(false)),
+            ("2001:db8::/33", "2001:db8:7fff::1", Some(true)),
+            ("2001:db8::/33", "2001:db8:8000::1", Some(false)),
+            ("10.0.0.0/33", "10.0.0.0", None),
+            ("::ffff:10.0.0.0/104", "10.0.0.0", None),
+            ("localhost/8", "127.0.0.1", None),
+            ("10.0.0.0", "10.0.0.0", None),
+        ] {
+            let found = Network::parse(network).map(|it| it.contains(address.parse().unwrap()));
+            assert_eq!(found, expected, "{address} in {network}");
+        }
+    }
 
     #[test]
     fn a_host_is_written_as_java_writes_it() {

@@ -10,7 +10,7 @@ use clap::{ArgGroup, Args, Subcommand};
 use tidelog_admin::command_error::Failure;
 use tidelog_types::{
     Principal,
-    acl::{AclHost, AclOperation, Resource, WILDCARD},
+    acl::{AclHost, AclOperation, Network, Resource, WILDCARD},
 };
 
 use crate::common_args::{BrokerArgs, Output};
@@ -109,7 +109,7 @@ pub struct AclArgs {
     /// What a consumer needs: read and describe on --topic, and read on --group
     #[arg(long, requires_all = ["topics", "groups"])]
     pub consumer: bool,
-    /// The client's IP address, if the ACLs are not for all addresses
+    /// The client's IP address or network, if the ACLs are not for all addresses
     #[arg(long = "host", value_name = "ADDRESS", value_parser = parse_host)]
     pub hosts: Vec<String>,
     /// Use Deny ACLs instead of Allow ACLs. A Deny wins over every Allow
@@ -246,7 +246,9 @@ fn parse_operation(text: &str) -> Result<AclOperation, String> {
 fn parse_host(text: &str) -> Result<String, &'static str> {
     match text.parse() {
         Ok(address) => Ok(AclHost::new(address).as_str().to_owned()),
-        Err(_) if text == WILDCARD => Ok(text.to_owned()),
-        Err(_) => Err("expected an IP address or *; ACLs match no host names and no networks"),
+        Err(_) if text == WILDCARD || Network::parse(text).is_some() => Ok(text.to_owned()),
+        Err(_) => Err(
+            "expected an IP address, a network such as 10.0.0.0/8, or *; ACLs match no host names",
+        ),
     }
 }

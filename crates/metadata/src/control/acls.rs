@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use tidelog_types::{
-    acl::{Acl, CLUSTER_NAME, ResourceType},
+    acl::{Acl, CLUSTER_NAME, Network, ResourceType},
     acl_filter::AclFilter,
 };
 
@@ -83,6 +83,8 @@ fn validate(acl: &Acl) -> Result<(), ControllerError> {
         format!(
             "Resource name, principal and host have {bytes} bytes; the limit is {ACL_BYTES_MAX}."
         )
+    } else if acl.host.contains('/') && Network::parse(&acl.host).is_none() {
+        format!("The host {} is not a network such as 10.0.0.0/8 or 2001:db8::/32.", acl.host)
     } else {
         return Ok(());
     };

@@ -26,6 +26,8 @@ pub struct AclsImage {
     prefixed: [AclIndex; ResourceType::ALL.len()],
     by_principal: ChunkedList<Arc<Acl>>,
     count: usize,
+    /// The number of ACLs whose host is a network.
+    networks: usize,
 }
 
 /// Sorted, non-empty lists of ACLs, by key.
@@ -107,6 +109,7 @@ impl AclsImage {
                 acls.insert(search(acls, acl).expect_err("a new ACL must be in no index"), shared);
             });
             self.count += 1;
+            self.networks += usize::from(acl.host.contains('/'));
         } else {
             by_name.update(&acl.resource_name, |acls| {
                 acls.remove(search(acls, acl).expect("an ACL must be in every ACL index"));
@@ -114,6 +117,7 @@ impl AclsImage {
             let removed = self.by_principal.remove_last(is_before);
             assert_eq!(*removed, *acl, "an ACL must be in every ACL index");
             self.count -= 1;
+            self.networks -= usize::from(acl.host.contains('/'));
         }
     }
 

@@ -5,8 +5,8 @@ use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 use tidelog_types::{
     Principal,
     acl::{
-        Acl, AclHost, AclOperation, AclPermission, PatternType, Resource, ResourceType, Rule,
-        WILDCARD, WILDCARD_PRINCIPAL,
+        Acl, AclHost, AclOperation, AclPermission, Network, PatternType, Resource, ResourceType,
+        Rule, WILDCARD, WILDCARD_PRINCIPAL,
     },
 };
 
@@ -28,6 +28,7 @@ pub struct AuthorizerConfig {
 #[derive(Debug, Clone, Copy)]
 pub struct Requester<'a> {
     principal: &'a Principal,
+    address: IpAddr,
     host: AclHost,
 }
 
@@ -35,19 +36,29 @@ impl<'a> Requester<'a> {
     /// Returns the requester that connects from `address`.
     #[must_use]
     pub fn new(principal: &'a Principal, address: IpAddr) -> Requester<'a> {
-        Requester { principal, host: AclHost::new(address) }
+        Requester { principal, address, host: AclHost::new(address) }
     }
 
     /// Returns the ACLs for this requester among those of one resource pattern, which are sorted by
-    /// principal and host.
-    fn select<'b>(&self, acls: &'b [Arc<Acl>]) -> impl Iterator<Item = &'b Acl> {
+    /// principal and host. Only networks need a scan of the principal's ACLs.
+    fn select<'b>(
+        &self,
+        acls: &'b [Arc<Acl>],
+        has_networks: bool,
+    ) -> impl Iterator<Item = &'b Acl> {
         let principals = [self.principal.as_str(), WILDCARD_PRINCIPAL].into_iter();
         let by_principal =
             principals.map(|principal| equal_range(acls, principal, |acl| acl.principal.as_str()));
-        by_principal.filter(|acls| !acls.is_empty()).flat_map(|acls| {
+        by_principal.filter(|acls| !acls.is_empty()).flat_map(move |acls| {
             let hosts = [self.host.as_str(), WILDCARD].into_iter();
-            hosts.flat_map(|host| equal_range(acls, host, |acl| &acl.host)).map(AsRef::as_ref)
+            let networks = if has_networks { acls } else { &[] };
+            let exact = hosts.flat_map(|host| equal_range(acls, host, |acl| &acl.host));
+            exact.chain(networks.iter().filter(|acl| self.is_in(&acl.host))).map(AsRef::as_ref)
         })
+    }
+
+    fn is_in(&self, network: &str) -> bool {
+        Network::parse(network).is_some_and(|network| network.contains(self.address))
     }
 }
 
@@ -68,7 +79,9 @@ impl AclsImage {
         let (mut is_covered, mut allow) = (false, None);
         for acls in self.covering(resource) {
             is_covered = true;
-            for acl in requester.select(acls).filter(|acl| applies_to(acl, operation)) {
+            for acl in
+                requester.select(acls, self.networks > 0).filter(|acl| applies_to(acl, operation))
+            {
                 match acl.permission {
                     AclPermission::Deny => return Rule::Acl(acl),
                     AclPermission::Allow => allow = allow.or(Some(acl)),
@@ -98,7 +111,9 @@ impl AclsImage {
             return rule;
         }
         let is = |acl: &Acl, permission| acl.permission == permission && names(acl, operation);
-        let find = |acls, permission| requester.select(acls).find(|acl| is(acl, permission));
+        let find = |acls, permission| {
+            requester.select(acls, self.networks > 0).find(|acl| is(acl, permission))
+        };
         let literal = self.index(resource_type, PatternType::Literal);
         let on_wildcard = |permission| find(literal.get(WILDCARD), permission);
         if let Some(acl) = on_wildcard(AclPermission::Deny).or(on_wildcard(AclPermission::Allow)) {
@@ -108,7 +123,8 @@ impl AclsImage {
         let allows = principals.flat_map(|it| self.of_principal(it)).filter(|acl| {
             acl.resource_type == resource_type
                 && is(acl, AclPermission::Allow)
-                && [requester.host.as_str(), WILDCARD].contains(&acl.host.as_str())
+                && ([requester.host.as_str(), WILDCARD].contains(&acl.host.as_str())
+                    || requester.is_in(&acl.host))
         });
         let mut refusal = Rule::DefaultDeny;
         for allow in allows {

@@ -49,6 +49,11 @@ fn a_decision_names_its_rule() {
         (&["Allow * * All *", "Allow ann * Read orders"], by("Allow ann * Read orders")),
         (&["Allow ann * Write o+", "Deny ann * Write *"], by("Allow ann * Write o+")),
         (&["Allow ann * All orders", "Deny * 10.0.0.7 All o+"], by("Deny * 10.0.0.7 All o+")),
+        (&["Allow ann * All *", "Deny * 10.0.0.0/8 All o+"], by("Deny * 10.0.0.0/8 All o+")),
+        (
+            &["Allow ann 10.0.0.0/29 All *", "Deny * 10.0.0.8/29 All *"],
+            by("Allow ann 10.0.0.0/29 All *"),
+        ),
     ] {
         let rule = describe_orders(&image(acls), &config, &Principal::user("ann"));
         assert_eq!(rule, expected, "{acls:?}");
