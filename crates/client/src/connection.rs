@@ -11,7 +11,7 @@ use std::{
         Arc, Mutex,
         atomic::{AtomicI32, Ordering},
     },
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
     time::Duration,
 };
 
@@ -30,7 +30,10 @@ use tokio::{
     time::{Instant, sleep_until, timeout},
 };
 
-use crate::{ClientSecurity, ConnectError, Relay, SecurityError, Wire, response_lengths};
+use crate::{
+    ClientSecurity, ConnectError, Relay, ResponseMemory, SecurityError, Wire, response_lengths,
+    response_memory::{LARGE_BYTES_MIN, Reservation},
+};
 
 /// The maximum number of requests queued for sending.
 const CALLS_MAX: usize = 1024;
@@ -49,6 +52,8 @@ pub struct ClientConfig {
     /// The most fields in a response, and elements in one array. A field takes up to 250 bytes of
     /// memory. In versions that are not flexible, this also limits the size of records.
     pub response_fields_max: usize,
+    /// The budget for the large responses of all connections with these settings.
+    pub response_memory: Option<ResponseMemory>,
     /// How to encrypt and to log in.
     pub security: ClientSecurity,
     /// Carries the requests of each [`Client`], which then opens no connection.
@@ -63,6 +68,7 @@ impl Default for ClientConfig {
             request_timeout: Duration::from_secs(30),
             response_bytes_max: 256 << 20,
             response_fields_max: usize::MAX,
+            response_memory: None,
             security: ClientSecurity::default(),
             relay: None,
         }
@@ -186,7 +192,7 @@ impl Client {
                 let wire = Wire::connect(server, config).await?;
                 let is_local = wire.is_local();
                 let (calls, waiting) = mpsc::channel(CALLS_MAX);
-                tokio::spawn(run_client(wire, waiting));
+                tokio::spawn(run_client(wire, waiting, config.response_memory.clone()));
                 Route::Socket { calls, is_local }
             }
         };
@@ -362,9 +368,17 @@ pub(crate) fn decode_within<R: Request>(
 }
 
 /// Runs the task that owns the connection: sends requests and delivers responses in order.
-async fn run_client(mut wire: Wire, mut calls: mpsc::Receiver<Call>) {
+async fn run_client(
+    mut wire: Wire,
+    mut calls: mpsc::Receiver<Call>,
+    memory: Option<ResponseMemory>,
+) {
+    wire.hand_over_from(if memory.is_some() { LARGE_BYTES_MIN } else { usize::MAX });
+    let mut reservation = Reservation::new(memory);
     let mut in_flight: VecDeque<(i32, ResponseSender)> = VecDeque::new();
-    let ended = poll_fn(|cx| poll_client(&mut wire, &mut calls, &mut in_flight, cx)).await;
+    let ended =
+        poll_fn(|cx| poll_client(&mut wire, &mut calls, &mut in_flight, &mut reservation, cx))
+            .await;
     let error = ended.err().map_or_else(disconnected, ClientError::from);
     // A send fails only if the caller has stopped waiting.
     for (_, answer) in in_flight {
@@ -378,6 +392,7 @@ fn poll_client(
     wire: &mut Wire,
     calls: &mut mpsc::Receiver<Call>,
     in_flight: &mut VecDeque<(i32, ResponseSender)>,
+    reservation: &mut Reservation,
     cx: &mut Context<'_>,
 ) -> Poll<io::Result<()>> {
     let abandoned = take_calls(wire, calls, in_flight, cx);
@@ -387,8 +402,9 @@ fn poll_client(
         return Poll::Ready(Ok(()));
     }
     let mut mismatch = None;
-    let polled = wire.poll_frames(cx, |frame| {
-        if let Err(error) = complete_next_call(in_flight, frame) {
+    ready!(reservation.poll_reserve(wire.incoming_bytes(), cx));
+    let polled = wire.poll_owned_frames(cx, |frame| {
+        if let Err(error) = complete_next_call(in_flight, reservation.take_frame(frame)) {
             mismatch = Some(error);
         }
     })?;
@@ -423,7 +439,7 @@ fn take_calls(
 
 fn complete_next_call(
     in_flight: &mut VecDeque<(i32, ResponseSender)>,
-    frame: &[u8],
+    frame: Bytes,
 ) -> io::Result<()> {
     let correlation_id = (frame.len() >= 4).then(|| (&frame[..4]).get_i32());
     let front = in_flight.pop_front_if(|(expected, _)| Some(*expected) == correlation_id);
@@ -433,7 +449,7 @@ fn complete_next_call(
         return Err(io::Error::new(io::ErrorKind::InvalidData, message));
     };
     // The caller may have given up.
-    let _ = answer.send(Ok(Bytes::copy_from_slice(frame)));
+    let _ = answer.send(Ok(frame));
     Ok(())
 }
 

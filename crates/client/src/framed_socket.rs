@@ -1,6 +1,7 @@
 //! A client socket that sends and receives frames, with no task of its own.
 
 use std::{
+    borrow::Cow,
     cell::RefCell,
     collections::VecDeque,
     future::poll_fn,
@@ -53,6 +54,7 @@ pub struct Wire {
 #[derive(Debug)]
 struct Incoming {
     bytes_max: usize,
+    handed_over_from: usize,
     length: [u8; LENGTH_LEN],
     length_filled: usize,
     body: Vec<u8>,
@@ -166,12 +168,31 @@ impl Wire {
         cx: &mut Context<'_>,
         mut on_frame: impl FnMut(&[u8]),
     ) -> Poll<io::Result<()>> {
+        self.poll_owned_frames(cx, |frame| on_frame(&frame))
+    }
+
+    /// Lets responses of at least this size leave with their buffer, instead of being copied.
+    pub(crate) fn hand_over_from(&mut self, bytes: usize) {
+        self.incoming.handed_over_from = bytes;
+    }
+
+    /// Returns the size of the response that is being received, or 0.
+    pub(crate) fn incoming_bytes(&self) -> usize {
+        if self.incoming.missing() > 0 { self.incoming.body_len } else { 0 }
+    }
+
+    /// Like [`Wire::poll_frames`], but a large frame may own its buffer.
+    pub(crate) fn poll_owned_frames(
+        &mut self,
+        cx: &mut Context<'_>,
+        mut on_frame: impl FnMut(Cow<'_, [u8]>),
+    ) -> Poll<io::Result<()>> {
         if !self.is_logging_in() {
             return self.poll_read(cx, &mut on_frame);
         }
         let mut response = None;
-        ready!(self.poll_read(cx, &mut |frame| match Login::is_response(frame) {
-            true => response = Some(Bytes::copy_from_slice(frame)),
+        ready!(self.poll_read(cx, &mut |frame| match Login::is_response(&frame) {
+            true => response = Some(Bytes::copy_from_slice(&frame)),
             false => on_frame(frame),
         }))?;
         if let Some((login, response)) = self.login.as_mut().zip(response) {
@@ -221,7 +242,7 @@ impl Wire {
     fn poll_read(
         &mut self,
         cx: &mut Context<'_>,
-        on_frame: &mut impl FnMut(&[u8]),
+        on_frame: &mut impl FnMut(Cow<'_, [u8]>),
     ) -> Poll<io::Result<()>> {
         match &self.tls {
             Some(tls) if tls.is_peer_closed() => {
@@ -238,7 +259,11 @@ impl Wire {
         })
     }
 
-    fn receive(&mut self, received: &[u8], on_frame: &mut impl FnMut(&[u8])) -> io::Result<()> {
+    fn receive(
+        &mut self,
+        received: &[u8],
+        on_frame: &mut impl FnMut(Cow<'_, [u8]>),
+    ) -> io::Result<()> {
         let Some(tls) = &mut self.tls else { return self.incoming.take(received, on_frame) };
         let mut taken = Ok(());
         let decrypted = tls.decrypt(received, |plaintext| {
@@ -257,7 +282,7 @@ impl Wire {
     fn poll_read_direct(
         &mut self,
         cx: &mut Context<'_>,
-        on_frame: &mut impl FnMut(&[u8]),
+        on_frame: &mut impl FnMut(Cow<'_, [u8]>),
     ) -> Poll<io::Result<()>> {
         // Zeroing the buffer is wasted while there is nothing to read.
         ready!(self.socket.poll_readable(cx))?;
@@ -279,7 +304,14 @@ pub fn is_closed_by_peer(error: &io::Error) -> bool {
 
 impl Incoming {
     fn new(bytes_max: usize) -> Incoming {
-        Incoming { bytes_max, length: [0; 4], length_filled: 0, body: Vec::new(), body_len: 0 }
+        Incoming {
+            bytes_max,
+            handed_over_from: usize::MAX,
+            length: [0; 4],
+            length_filled: 0,
+            body: Vec::new(),
+            body_len: 0,
+        }
     }
 
     /// Returns the bytes still missing from the current response, or 0 if its length is not known
@@ -288,7 +320,11 @@ impl Incoming {
         if self.length_filled < LENGTH_LEN { 0 } else { self.body_len - self.body.len() }
     }
 
-    fn take(&mut self, mut input: &[u8], on_frame: &mut impl FnMut(&[u8])) -> io::Result<()> {
+    fn take(
+        &mut self,
+        mut input: &[u8],
+        on_frame: &mut impl FnMut(Cow<'_, [u8]>),
+    ) -> io::Result<()> {
         while !input.is_empty() {
             if self.length_filled < LENGTH_LEN {
                 self.take_length(&mut input)?;
@@ -299,7 +335,7 @@ impl Incoming {
             let missing = self.missing();
             if self.body.is_empty() && input.len() >= missing {
                 // The read contains the whole response, so no copy is needed.
-                on_frame(&input[..missing]);
+                on_frame(input[..missing].into());
                 input = &input[missing..];
                 self.length_filled = 0;
                 continue;
@@ -343,9 +379,12 @@ impl Incoming {
     }
 
     /// Passes the body to `on_frame` if it is complete.
-    fn deliver(&mut self, on_frame: &mut impl FnMut(&[u8])) {
+    fn deliver(&mut self, on_frame: &mut impl FnMut(Cow<'_, [u8]>)) {
         if self.body.len() == self.body_len {
-            on_frame(&self.body);
+            match self.body_len >= self.handed_over_from {
+                true => on_frame(std::mem::take(&mut self.body).into()),
+                false => on_frame(self.body[..].into()),
+            }
             self.body.clear();
             self.length_filled = 0;
         }
@@ -368,7 +407,7 @@ mod tests {
             let mut incoming = Incoming::new(1000);
             let mut received: Vec<Vec<u8>> = Vec::new();
             for piece in stream.chunks(step) {
-                let mut on_frame = |frame: &[u8]| received.push(frame.to_vec());
+                let mut on_frame = |frame: Cow<'_, [u8]>| received.push(frame.into_owned());
                 incoming.take(piece, &mut on_frame).expect("lengths within bounds");
             }
             assert_eq!(received, sent, "cut every {step} bytes");

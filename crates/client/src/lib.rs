@@ -21,6 +21,7 @@ mod relay;
 pub mod request_builders;
 mod resolve_and_connect;
 mod response_lengths;
+mod response_memory;
 mod retry;
 mod retrying_client;
 mod security_error;
@@ -39,6 +40,7 @@ pub use page_client::{Page, PageClient, PageError};
 pub use partitioner::partition_of_key;
 pub use relay::{Relay, RelayedResponse};
 pub use resolve_and_connect::{ConnectError, connect_any, handshake_any, operator_socket};
+pub use response_memory::ResponseMemory;
 pub use retry::{Retries, RetryPolicy, is_retriable_code};
 pub use retrying_client::{OperationError, RetryingClient};
 pub use security_error::{
