@@ -57,9 +57,12 @@ pub fn copying<'a>(
 pub fn failure_context(request: &MirrorRequest) -> &'static str {
     match request {
         MirrorRequest::Create { .. } => "cannot create the mirror",
+        MirrorRequest::Alter { .. } => "cannot alter the mirror",
         MirrorRequest::Describe { .. } => "cannot describe mirrors",
         MirrorRequest::Promote { .. } => "cannot promote the mirror",
-        MirrorRequest::Verify { .. } => "cannot verify the mirror",
+        MirrorRequest::Verify { .. } | MirrorRequest::VerifyTopics { .. } => {
+            "cannot verify the mirror"
+        }
         MirrorRequest::Delete { .. } => "cannot delete the mirror",
     }
 }

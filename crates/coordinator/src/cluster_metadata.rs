@@ -2,7 +2,13 @@
 
 use std::{fmt, ops::Deref, sync::Arc};
 
-use tidelog_types::{LeaderEpoch, TopicId, group_config::GroupConfig, mirror::PartitionMirror};
+use tidelog_types::{
+    LeaderEpoch, Offset, TopicId,
+    group_config::GroupConfig,
+    mirror::{OffsetOrigin, PartitionMirror},
+};
+
+use crate::record::OffsetCommitValue;
 
 /// An immutable snapshot of the cluster's metadata.
 pub trait ClusterMetadata: Send + Sync {
@@ -35,10 +41,35 @@ pub struct MirroredPartition {
     pub state: PartitionMirror,
     /// The number of rounds that its mirror has completed.
     pub rounds: u64,
-    /// When the last of them began, unless the partition is being promoted.
-    pub last_round_ms: Option<i64>,
     /// When its promotion began, in milliseconds since 1970.
     pub promoted_ms: Option<i64>,
+    /// Whether that promotion was forced.
+    pub is_forced: bool,
+}
+
+impl MirroredPartition {
+    /// Returns what has written an offset. Release 0.2.0 has marked copied ones only by their epoch.
+    pub(crate) fn origin_of(&self, value: &OffsetCommitValue) -> OffsetOrigin {
+        let is_copied = value.origin == OffsetOrigin::Client
+            && value.leader_epoch == self.state.copied_offset_epoch()
+            && self.promoted_ms.is_none_or(|ms| value.commit_timestamp_ms < ms);
+        if is_copied { OffsetOrigin::Mirror } else { value.origin }
+    }
+
+    /// Returns the cut-over offset, if an offset from before the promotion lies beyond it. It refers
+    /// to records that only the source has, so the group would skip new ones.
+    pub(crate) fn lowered(&self, value: &OffsetCommitValue) -> Option<Offset> {
+        let is_early = match value.origin {
+            OffsetOrigin::Mirror | OffsetOrigin::EarlyClient { .. } => self.is_forced,
+            // Neither release 0.2.0 nor a commit with a retention time stores an origin.
+            OffsetOrigin::Client => {
+                (self.is_forced || self.state.is_source_epoch(value.leader_epoch))
+                    && self.promoted_ms.is_some_and(|ms| value.commit_timestamp_ms < ms)
+            }
+        };
+        let cut_over = self.state.cut_over()?.offset;
+        (is_early && value.offset > cut_over).then_some(cut_over)
+    }
 }
 
 /// A shard's current snapshot. Snapshots of the same version are equal.

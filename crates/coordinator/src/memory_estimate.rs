@@ -16,7 +16,7 @@ pub(crate) const PENDING_MEMBER_BYTES: usize = 256;
 /// The fixed overhead in bytes of each topic that a group has offsets for, excluding its name.
 pub(crate) const TOPIC_BYTES: usize = 512;
 /// The fixed overhead of a committed offset in bytes, excluding its metadata.
-pub(crate) const OFFSET_BYTES: usize = 160;
+pub(crate) const OFFSET_BYTES: usize = 192;
 /// The fixed overhead of a transactional id in bytes, excluding the id itself.
 pub(crate) const TRANSACTIONAL_ID_BYTES: usize = 384;
 /// The fixed overhead of an unfinished transaction in bytes, excluding its partitions.

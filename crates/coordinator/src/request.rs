@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use tidelog_types::backup::RestoredOffsets;
-use tidelog_types::mirror::MirroredOffsets;
+use tidelog_types::mirror::{LocalOffsets, MirroredOffsets};
 use tidelog_types::share_messages::{ShareSnapshot, ShareStateRequest};
 use tidelog_types::transaction_messages::{
     CoordinatorPosition, MarkerRequest, OpenTransaction, ProducerIdAndEpoch, TransactionVersion,
@@ -94,6 +94,12 @@ pub enum GroupRequest {
     /// Stores a group's offsets at a mirror's source, except where it has moved here. Gets
     /// [`GroupResponse::OffsetsMirrored`].
     MirrorOffsets(MirroredOffsets),
+    /// Deletes the offsets that a mirror has copied in these partitions, unless the group has moved
+    /// here. Gets [`GroupResponse::OffsetsMirrored`].
+    DeleteMirroredOffsets(MirroredOffsets),
+    /// Lists the offsets in mirrored partitions, of some of the groups after this one. Gets
+    /// [`GroupResponse::MirroredOffsets`].
+    ListMirroredOffsets(Option<String>),
 }
 
 /// The response to a [`GroupRequest`].
@@ -119,6 +125,8 @@ pub enum GroupResponse {
     OffsetsRestored(bool),
     /// Whether the group has moved here, and keeps offsets of its own.
     OffsetsMirrored(Result<bool, ErrorCode>),
+    /// The groups by id, and whether none follows them.
+    MirroredOffsets(Vec<LocalOffsets>, bool),
     /// The OffsetFetch response.
     FetchOffsets(Result<Vec<FetchedOffset>, ErrorCode>),
     /// The OffsetDelete response: an error code per partition, in request order.

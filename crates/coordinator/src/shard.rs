@@ -271,7 +271,6 @@ impl GroupShard {
                 let checked = modern.map_or(Ok(()), |group| group.check_fetch(request));
                 let fetched =
                     checked.map(|()| offsets::fetch(entry.map(|it| &it.offsets), request));
-                let fetched = fetched.map(|offsets| self.capped_at_cut_over(offsets));
                 self.respond(id, GroupResponse::FetchOffsets(fetched))
             }
             GroupRequest::DeleteOffsets(request) => self.plan_delete_offsets(id, request),
@@ -308,6 +307,10 @@ impl GroupShard {
             }
             GroupRequest::RestoreOffsets(request) => self.plan_restored_offsets(id, request, now),
             GroupRequest::MirrorOffsets(request) => self.plan_mirrored_offsets(id, request, now),
+            GroupRequest::DeleteMirroredOffsets(request) => {
+                self.plan_mirrored_deletion(id, request)
+            }
+            GroupRequest::ListMirroredOffsets(after) => self.list_mirrored(id, after.as_deref()),
         }
     }
 
@@ -376,7 +379,7 @@ impl GroupShard {
     }
 
     /// Makes the offsets agree with the topics that exist: deletes the offsets of all other topics,
-    /// and stores the topic id with offsets that have none.
+    /// stores the topic id with offsets that have none, and lowers those beyond a cut-over offset.
     ///
     /// `topic_id_of` looks a topic up by name. Its metadata must be at least as new as any that an
     /// offset in this shard was committed with.
@@ -384,7 +387,8 @@ impl GroupShard {
     pub fn plan_reconcile(&self, topic_id_of: impl Fn(&str) -> Option<TopicId>) -> Planned {
         let records = self.groups.iter().flat_map(|(id, entry)| {
             let offsets = entry.offsets.reconcile(id, &topic_id_of);
-            offsets.into_iter().chain(self.stale_share_states(id, entry))
+            let lowered = self.lowered_to_cut_overs(id, entry);
+            offsets.into_iter().chain(lowered).chain(self.stale_share_states(id, entry))
         });
         Planned::default().with_records(records.collect())
     }
@@ -498,7 +502,7 @@ impl GroupShard {
             return self.respond(id, GroupResponse::CommitOffsets(codes));
         }
         let group_id = self.intern_group_id(&request.group_id);
-        let (records, codes) = offsets::commit(&self.settings, &group_id, request, now);
+        let (records, codes) = self.commit_records(&group_id, request, now);
         let bytes = offsets::growth_of(entry.map(|entry| &entry.offsets), &records);
         let mut planned =
             self.respond(id, GroupResponse::CommitOffsets(codes)).with_records(records);

@@ -1,7 +1,7 @@
 //! The requests and responses of `tidelog mirror`, sent as JSON in a tagged field of
 //! DescribeCluster.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, fmt};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -20,11 +20,18 @@ pub enum MirrorRequest {
         /// Whether to change nothing.
         validate_only: bool,
     },
+    /// Replaces a mirror's definition, and fills [`MirrorResponse::preview`].
+    Alter {
+        /// The new definition.
+        definition: MirrorDefinition,
+        /// Whether to change nothing.
+        validate_only: bool,
+    },
     /// Fills [`MirrorResponse::mirrors`].
     Describe {
         /// The mirror, or `None` for all.
         name: Option<String>,
-        /// Whether to fill [`TopicReport::partitions`].
+        /// Whether to fill [`TopicReport::partitions`] and [`MirrorReport::groups`].
         with_partitions: bool,
     },
     /// Begins a promotion if the source allows it, and fills [`MirrorResponse::promotion`]. It may
@@ -36,6 +43,9 @@ pub enum MirrorRequest {
         topics: Option<String>,
         /// Whether to promote without consulting the source.
         force: bool,
+        /// Whether a group that has committed in both clusters keeps its offsets here.
+        #[serde(default)]
+        keep_own_offsets: bool,
         /// Whether to change nothing.
         validate_only: bool,
     },
@@ -46,6 +56,15 @@ pub enum MirrorRequest {
         name: String,
         /// A random id. The first request with it starts the comparison.
         run: u64,
+    },
+    /// Like [`MirrorRequest::Verify`], for some of the topics.
+    VerifyTopics {
+        /// The mirror.
+        name: String,
+        /// A random id.
+        run: u64,
+        /// A pattern for the topics.
+        topics: String,
     },
     /// Deletes a mirror whose topics are all promoted or deleted.
     Delete {
@@ -63,7 +82,10 @@ pub struct MirrorDefinition {
     pub name: String,
     /// A regular expression that a topic's whole name must match.
     pub pattern: String,
-    /// Whether ACLs and quotas are copied. The first promotion ends that.
+    /// A regular expression for the topics that are not copied, although they match `pattern`.
+    #[serde(default)]
+    pub exclude: Option<String>,
+    /// Whether ACLs and quotas are copied. The last promotion ends that.
     pub copies_acls: bool,
     /// Topic settings that replace the source's.
     pub configs: BTreeMap<String, String>,
@@ -91,6 +113,8 @@ pub struct CreatePreview {
     pub source_cluster_id: String,
     /// The matching topics that the mirror's user may describe, with their partition counts.
     pub topics: BTreeMap<String, usize>,
+    /// The groups that have offsets in those topics. `None` from a controller of 0.2.0.
+    pub groups: Option<Vec<String>>,
     /// The number of ACLs to copy.
     pub acls: usize,
     /// The number of quotas to copy.
@@ -119,8 +143,61 @@ pub struct MirrorReport {
     pub round_waits_for: Option<String>,
     /// What an operator should look at. Only the first few of each kind are listed.
     pub problems: Vec<MirrorProblem>,
+    /// What differs from the source or is not copied, without stopping the mirror.
+    pub differences: Vec<Difference>,
     /// Its topics, by name.
     pub topics: Vec<TopicReport>,
+    /// The number of groups that have offsets in the topics that it copies.
+    pub group_count: usize,
+    /// The age of the last comparison of those groups with the source's, if there is one.
+    pub groups_age_ms: Option<u64>,
+    /// That comparison, by group and topic, if it was requested.
+    pub groups: Vec<GroupReport>,
+}
+
+/// One way in which a copy differs from its source.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Difference {
+    /// What differs.
+    pub text: String,
+    /// The first few topics, groups or ACLs that it concerns.
+    pub names: Vec<String>,
+    /// The number of all of them.
+    pub count: usize,
+    /// Whether they are topics.
+    pub are_topics: bool,
+}
+
+/// A group's offsets in one topic of a mirror.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupReport {
+    /// The group id.
+    pub group: String,
+    /// The topic's name.
+    pub topic: String,
+    /// The most serious state of its partitions.
+    pub state: GroupState,
+    /// Whether members of the group read the topic at the source.
+    pub is_running: bool,
+    /// The offsets of a partition in that state, unless they are equal.
+    pub detail: Option<String>,
+}
+
+/// How a group's offset relates to the source's, from the least to the most serious.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum GroupState {
+    /// It is the source's.
+    Equal,
+    /// The group has continued here, and not at the source.
+    Moved,
+    /// The source's offset has yet to be copied.
+    Behind,
+    /// The source doesn't say whether it still has the group.
+    Unknown,
+    /// The group has continued in both clusters, or the source's offset can't be stored.
+    Conflict,
 }
 
 /// One problem of a mirror.
@@ -138,13 +215,13 @@ pub struct MirrorProblem {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MirrorProblemKind {
-    /// A partition is no longer copied. No round completes.
+    /// A partition is no longer copied.
     Stopped,
-    /// A topic is missing at the source, or can't be created here. No round completes.
+    /// A topic is missing at the source, or can't be created here.
     Missing,
     /// A partition may lack tombstones or markers. A planned promotion needs `verify` first.
     Unverified,
-    /// The source has records beyond a cut-over offset.
+    /// The source has records beyond a cut-over offset, or commits from after the promotion.
     SourceWritten,
     /// Reading the source or storing its data fails, and is retried. A kind that only a later
     /// release knows counts as this one.
@@ -216,13 +293,17 @@ pub struct Promotion {
     pub waits_for: Option<String>,
     /// The groups that have moved here early, and keep their own offsets.
     pub moved_groups: Vec<String>,
+    /// The groups that have offsets in the selected topics.
+    pub groups: Vec<String>,
 }
 
 /// The state of a comparison with the source.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Verification {
-    /// The number of the mirror's partitions.
+    /// The selected topics.
+    pub topics: Vec<String>,
+    /// The number of their partitions.
     pub partitions: usize,
     /// The number of partitions that are equal.
     pub equal: usize,
@@ -234,6 +315,17 @@ pub struct Verification {
     pub bytes: u64,
     /// Whether the result is final.
     pub is_finished: bool,
+}
+
+impl fmt::Display for Difference {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Difference { text, names, count, .. } = self;
+        match (names.join(", "), count.saturating_sub(names.len())) {
+            (names, _) if names.is_empty() => write!(f, "{text}"),
+            (names, 0) => write!(f, "{text}: {names}"),
+            (names, more) => write!(f, "{text}: {names}, and {more} more"),
+        }
+    }
 }
 
 impl MirrorProblemKind {

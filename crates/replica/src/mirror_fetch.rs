@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use tidelog_types::{BatchHeader, Offset};
+use tidelog_types::{BatchHeader, Offset, mirror::StopCause};
 
 /// The longest gap without an empty batch. A segment begins where the previous one ends, and its
 /// index has 32-bit relative offsets.
@@ -22,6 +22,8 @@ pub struct MirroredLog {
     pub unconfirmed: Option<BatchHeader>,
     /// Whether the leader's epoch has no batch yet.
     pub begins_epoch: bool,
+    /// Whether no batch was appended since an election that may have lost records.
+    pub follows_loss: bool,
     /// The number of open transactions.
     pub open_transactions: usize,
     /// Whether the topic is compacted.
@@ -37,8 +39,8 @@ pub struct SourceResponse<'a> {
     pub high_watermark: Offset,
     /// The complete batches, with valid and ascending offsets.
     pub batches: &'a [BatchHeader],
-    /// Whether an empty response proves that no batch is left below the high watermark. It may
-    /// otherwise be due to a size limit.
+    /// Whether several responses in a row were empty, and not due to a size limit. A compacted log
+    /// may then end in a gap. Any other is only slow, as it is with tiered storage.
     pub is_exhaustive: bool,
 }
 
@@ -76,6 +78,17 @@ pub struct CopyPlan {
     pub is_last_gone: bool,
 }
 
+/// What a response that continues the log says about a stored stop.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StopVerdict {
+    /// The cause is still there.
+    Stays,
+    /// Only the next batch, which has stopped the copy, can show that.
+    Undecided,
+    /// The cause is gone.
+    Lifted,
+}
+
 impl MirroredLog {
     /// Returns the offset to fetch from, given the source's log start offset as last seen.
     #[must_use]
@@ -103,7 +116,8 @@ impl MirroredLog {
         if response.high_watermark < self.end_offset {
             return CopyVerdict::Behind;
         }
-        if last.is_some() && response.batches.is_empty() && !response.is_exhaustive {
+        let may_end_in_gap = self.is_compacted && response.is_exhaustive;
+        if last.is_some() && response.batches.is_empty() && !may_end_in_gap {
             return CopyVerdict::Inconclusive;
         }
         let gone = last.filter(|last| !is_matched && last.records_count > 0);
@@ -117,6 +131,46 @@ impl MirroredLog {
             is_last_gone: gone.is_some(),
             ..plan
         })
+    }
+
+    /// Judges a stored stop by a response that has led to `plan`.
+    #[must_use]
+    pub fn review_stop(
+        &self,
+        cause: StopCause,
+        response: &SourceResponse<'_>,
+        plan: &CopyPlan,
+    ) -> StopVerdict {
+        let has_next =
+            (response.log_start_offset..response.high_watermark).contains(&self.end_offset);
+        let is_stuck = response.batches.last().is_none_or(|it| it.next_offset() <= self.end_offset);
+        match cause {
+            StopCause::Truncated if !plan.is_matched => StopVerdict::Stays,
+            StopCause::OldFormat | StopCause::BatchTooLarge
+                if is_stuck && has_next && !plan.is_last_gone =>
+            {
+                StopVerdict::Undecided
+            }
+            _ => StopVerdict::Lifted,
+        }
+    }
+
+    /// Returns the offset below which tombstones or markers may be missing once `plan` has brought
+    /// the log to `end`. `is_late` says that the copy has been behind for `delete.retention.ms`.
+    #[must_use]
+    pub fn unverified_below(
+        &self,
+        response: &SourceResponse<'_>,
+        (plan, end): (&CopyPlan, Offset),
+        is_late: bool,
+    ) -> Option<Offset> {
+        // The time at which the copy has last caught up may be that of the lost records.
+        if self.is_compacted && self.follows_loss && response.high_watermark > self.end_offset {
+            return Some(end.max(response.high_watermark));
+        }
+        // Only empty responses show a gap at the end, and a source in trouble looks alike.
+        let is_gap_doubtful = is_late || response.batches.is_empty();
+        (plan.is_last_gone || (plan.has_gap && is_gap_doubtful && self.is_compacted)).then_some(end)
     }
 
     fn plan_gaps(
@@ -192,15 +246,14 @@ mod tests {
             end_offset: Offset(end),
             unconfirmed: None,
             begins_epoch: false,
+            follows_loss: false,
             open_transactions: 0,
             is_compacted: true,
         }
     }
 
     fn judge(log: MirroredLog, range: Range<i64>, batches: &[BatchHeader]) -> CopyVerdict {
-        let (log_start_offset, high_watermark) = (Offset(range.start), Offset(range.end));
-        let is_exhaustive = true;
-        log.judge(&SourceResponse { log_start_offset, high_watermark, batches, is_exhaustive })
+        log.judge(&response(range, batches))
     }
 
     fn fillers(ranges: &[(i64, i64)]) -> CopyPlan {
@@ -259,6 +312,53 @@ mod tests {
             (plain, 0..6, vec![], CopyVerdict::Behind),
         ] {
             assert_eq!(judge(log, range, &batches), expected, "{batches:?}");
+        }
+    }
+
+    #[test]
+    fn empty_responses_never_show_that_an_uncompacted_source_has_lost_records() {
+        let plain =
+            MirroredLog { is_compacted: false, unconfirmed: Some(batch(8..10, 2, 7)), ..log(10) };
+        assert_eq!(judge(plain, 0..20, &[]), CopyVerdict::Inconclusive);
+    }
+
+    fn response(range: Range<i64>, batches: &[BatchHeader]) -> SourceResponse<'_> {
+        let (log_start_offset, high_watermark) = (Offset(range.start), Offset(range.end));
+        SourceResponse { log_start_offset, high_watermark, batches, is_exhaustive: true }
+    }
+
+    #[test]
+    fn a_gap_is_doubtful_if_the_copy_is_late_and_all_is_after_an_election_with_loss() {
+        let lossy = MirroredLog { follows_loss: true, ..log(10) };
+        let (next, gap) =
+            ([batch(10..12, 2, 0)], CopyPlan { has_gap: true, ..CopyPlan::default() });
+        for (log, end, plan, is_late, expected) in [
+            (log(10), 20, &gap, false, None),
+            (log(10), 20, &gap, true, Some(12)),
+            (log(10), 20, &CopyPlan::default(), true, None),
+            (lossy, 20, &CopyPlan::default(), false, Some(20)),
+            (lossy, 10, &CopyPlan::default(), false, None),
+            (MirroredLog { is_compacted: false, ..lossy }, 20, &gap, true, None),
+        ] {
+            let found = log.unverified_below(&response(0..end, &next), (plan, Offset(12)), is_late);
+            assert_eq!(found, expected.map(Offset), "{log:?} {end} {plan:?} {is_late}");
+        }
+    }
+
+    #[test]
+    fn only_the_batch_that_has_caused_a_stop_lifts_it() {
+        use {StopCause::*, StopVerdict::*};
+        let (last, next) = (batch(8..10, 2, 7), batch(10..12, 2, 0));
+        for (cause, range, batches, is_matched, expected) in [
+            (Truncated, 0..12, vec![last], true, Lifted),
+            (Truncated, 10..12, vec![next], false, Stays),
+            (BatchTooLarge, 0..12, vec![last], true, Undecided),
+            (BatchTooLarge, 0..12, vec![last, next], true, Lifted),
+            (OldFormat, 12..12, vec![], false, Lifted),
+        ] {
+            let plan = CopyPlan { is_matched, ..CopyPlan::default() };
+            let found = log(10).review_stop(cause, &response(range, &batches), &plan);
+            assert_eq!(found, expected, "{cause:?} {batches:?}");
         }
     }
 

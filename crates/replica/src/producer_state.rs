@@ -495,7 +495,7 @@ impl BatchMetadata {
             && last_offset.is_some()
     }
 
-    fn last_offset(&self) -> Offset {
+    pub(crate) fn last_offset(&self) -> Offset {
         self.base_offset.plus(i64::from(self.last_offset_delta))
     }
 

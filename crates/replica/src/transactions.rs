@@ -16,7 +16,8 @@ use tidelog_types::{
 /// The open, recently ended and aborted transactions of one partition.
 ///
 /// Invariant: it equals the result of replaying the partition's batches in order, minus the ended
-/// transactions whose markers are committed and the aborts whose markers are deleted.
+/// transactions whose markers are committed, the aborts whose markers are deleted, and a mirror's
+/// open transactions whose records are all deleted.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Transactions {
     open: BTreeMap<ProducerId, OpenTransaction>,
@@ -260,6 +261,14 @@ impl Transactions {
     pub(crate) fn invalidate(&mut self) {
         let unknown = Some(Offset::ZERO..Offset(i64::MAX));
         *self = Transactions { unknown, ..Transactions::default() };
+    }
+
+    /// Forgets the open transactions of the selected producers. Returns whether there were any.
+    pub(crate) fn forget_open(&mut self, selects: impl Fn(ProducerId) -> bool) -> bool {
+        let before = self.open.len();
+        self.open
+            .retain(|id, open| !(selects(*id) && self.first_offsets.remove(&open.first_offset)));
+        self.open.len() < before
     }
 
     /// Returns whether a truncation to this offset removes batches that the state reflects.

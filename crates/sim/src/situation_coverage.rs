@@ -188,6 +188,12 @@ pub enum Situation {
     SourceBeginsFarAhead,
     /// A source died for good.
     SourceDied,
+    /// A source deleted the application's group.
+    SourceDeletedGroup,
+    /// A round completed after the source had deleted a mirrored topic.
+    RoundWithoutDeletedTopic,
+    /// A client committed the leader epoch of a copied offset, with an offset beyond the cut-over.
+    EpochEchoedAfterPromotion,
     /// A mirror copied a batch that begins below the source's log start.
     CopiedBelowSourceStart,
     /// A mirror copied a batch that compaction had thinned or emptied.

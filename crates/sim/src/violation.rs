@@ -133,6 +133,8 @@ pub enum Check {
     PlannedPromotion,
     /// After any promotion, no group skips input whose output is missing.
     SkippedInput,
+    /// A group that has moved early gets back the offset that it has committed.
+    GroupRewound,
     /// A promoted partition stores the first write of a producer whose id the source has used.
     FirstWrite,
     /// A written scenario reaches each state that it waits for.

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::{LeaderEpoch, Offset, TopicIdPartition, backup::RestoredOffsets};
+use crate::{LeaderEpoch, Offset, TopicId, TopicIdPartition, backup::RestoredOffsets};
 
 /// What a replica knows about a partition that is or was mirrored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,6 +80,8 @@ pub enum CopyEvent {
     /// A partition that is being promoted is committed up to this offset, and has no open
     /// transaction.
     Ended(Offset),
+    /// The source has deleted records below this offset before they were copied.
+    Missed(Offset),
 }
 
 /// How far a leader has copied its partition.
@@ -118,6 +120,45 @@ pub struct MirroredOffsets {
     pub is_initial: bool,
 }
 
+/// A group's offsets in this cluster, in the partitions that are or were mirrored.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LocalOffsets {
+    /// The group id.
+    pub group_id: String,
+    /// Whether they are the start offsets of a share group.
+    pub is_share_group: bool,
+    /// Whether the group has members or offsets of its own, so that the mirror deletes none.
+    pub has_moved: bool,
+    /// The offsets.
+    pub offsets: Vec<LocalOffset>,
+}
+
+/// A group's offset in one partition of this cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LocalOffset {
+    /// The partition.
+    pub id: TopicIdPartition,
+    /// The offset of the next record to consume.
+    pub offset: Offset,
+    /// What has written it.
+    pub origin: OffsetOrigin,
+}
+
+/// What has written a group's offset. The coordinator stores it, and no client sees or sets it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum OffsetOrigin {
+    /// A client has committed it.
+    #[default]
+    Client,
+    /// A mirror has copied it.
+    Mirror,
+    /// A client has committed it before the partition's promotion.
+    EarlyClient {
+        /// The last offset that the mirror had copied for the group.
+        copied: Option<Offset>,
+    },
+}
+
 /// The state of one node's comparison of its partitions with the source's.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct VerifyProgress {
@@ -153,6 +194,27 @@ pub enum PeerMirrorRequest {
         /// A random id. The first request with it starts the comparison.
         run: u64,
     },
+    /// A group's coordinator deletes the copied offsets in these partitions. This request and the
+    /// later ones need level 2 of `tidelog.mirror.version` on all nodes.
+    DeleteOffsets(MirroredOffsets),
+    /// A coordinator lists the next groups that have offsets in mirrored partitions.
+    ListOffsets {
+        /// The partition of the offsets topic.
+        shard: i32,
+        /// The last group of the previous response.
+        after: Option<String>,
+    },
+    /// A partition's leader reports its log end offset.
+    LogEnd(TopicIdPartition),
+    /// Like [`PeerMirrorRequest::Verify`], for some of the topics.
+    VerifyTopics {
+        /// The mirror's name.
+        mirror: String,
+        /// A random id.
+        run: u64,
+        /// The topics.
+        topics: Vec<TopicId>,
+    },
 }
 
 /// The response to a [`PeerMirrorRequest`] that has succeeded.
@@ -171,6 +233,15 @@ pub enum PeerMirrorResponse {
     },
     /// The result of [`PeerMirrorRequest::Verify`].
     Verify(VerifyProgress),
+    /// The result of [`PeerMirrorRequest::ListOffsets`].
+    Offsets {
+        /// The groups, by id.
+        groups: Vec<LocalOffsets>,
+        /// Whether no group follows them.
+        is_last: bool,
+    },
+    /// The result of [`PeerMirrorRequest::LogEnd`].
+    LogEnd(Offset),
 }
 
 impl PartitionMirror {
@@ -183,15 +254,14 @@ impl PartitionMirror {
         }
     }
 
-    /// Returns whether a client has brought this leader epoch from the source, or from an offset
-    /// that the mirror has copied.
+    /// Returns whether a client has brought this leader epoch from the source.
     #[must_use]
     pub fn is_source_epoch(self, epoch: LeaderEpoch) -> bool {
-        (LeaderEpoch(0)..self.first_epoch).contains(&epoch)
+        (LeaderEpoch(0)..self.copied_offset_epoch()).contains(&epoch)
     }
 
-    /// Returns the leader epoch that marks the group offsets which the mirror has copied. The
-    /// source's own epoch could stall Java's consumer.
+    /// Returns the leader epoch of the group offsets that the mirror copies. The source's own epoch
+    /// could stall Java's consumer. sarama commits this one again, with any later offset.
     #[must_use]
     pub fn copied_offset_epoch(self) -> LeaderEpoch {
         LeaderEpoch(self.first_epoch.0 - 1)

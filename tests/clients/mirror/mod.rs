@@ -1,6 +1,7 @@
 //! Tests mirrors whose source is Apache Kafka, with stock clients on both sides.
 
 mod applications;
+mod restarts;
 mod under_load;
 mod versions;
 

@@ -224,6 +224,7 @@ fn mirror_json(mirror: &MirrorReport) -> Value {
         "mirror": mirror.definition.name,
         "state": state,
         "topics": mirror.topics.len(),
+        "groups": is_copying.then_some(mirror.group_count),
         "lag_records": is_copying.then_some(mirror.lag_records),
         "lag_seconds": is_copying.then_some(mirror.lag_ms / 1000),
         "round_age_seconds": mirror.round_age_ms.filter(|_| is_copying).map(|age| age / 1000),

@@ -7,7 +7,7 @@ use kafka_protocol::messages::DescribeClusterResponse;
 use tidelog_metadata::control::features::MIRROR_FEATURE;
 use tidelog_net::request_handler_trait::Handled;
 use tidelog_protocol::mirror_tagged_field::{
-    MirrorReport, MirrorRequest, MirrorResponse, TAG, decode, encode,
+    MirrorDefinition, MirrorReport, MirrorRequest, MirrorResponse, TAG, decode, encode,
 };
 use tidelog_types::{
     ErrorCode,
@@ -90,10 +90,12 @@ fn audit(
     let promotion = result.as_ref().ok().and_then(|response| response.promotion.as_ref());
     let description = match request {
         MirrorRequest::Create { definition, validate_only: false } => {
-            let acls = if definition.copies_acls { ", with ACLs and quotas" } else { "" };
-            format!("create the mirror {} of topics {}{acls}", definition.name, definition.pattern)
+            format!("create {}", describe(definition))
         }
-        MirrorRequest::Promote { name, topics, force, validate_only: false }
+        MirrorRequest::Alter { definition, validate_only: false } => {
+            format!("alter {}", describe(definition))
+        }
+        MirrorRequest::Promote { name, topics, force, validate_only: false, .. }
             if promotion.is_none_or(|promotion| promotion.waits_for.is_none()) =>
         {
             let (topics, how) = (topics.as_deref(), if *force { " by force" } else { "" });
@@ -111,6 +113,14 @@ fn audit(
     broker.audit.change(&context.principal, address, "DescribeCluster", &description, code);
 }
 
+fn describe(
+    MirrorDefinition { name, pattern, exclude, copies_acls, .. }: &MirrorDefinition,
+) -> String {
+    let except = exclude.as_ref().map_or(String::new(), |it| format!(" except {it}"));
+    let acls = if *copies_acls { ", with ACLs and quotas" } else { "" };
+    format!("the mirror {name} of topics {pattern}{except}{acls}")
+}
+
 /// Removes the names of the topics that the user may not describe.
 fn hide_topics(mirror: &mut MirrorReport, may_see: impl Fn(&str) -> bool) {
     const HIDDEN: &str = "a topic that you may not describe";
@@ -118,6 +128,10 @@ fn hide_topics(mirror: &mut MirrorReport, may_see: impl Fn(&str) -> bool) {
     mirror.topics.retain(|topic| may_see(&topic.name));
     if mirror.topics.len() < count {
         mirror.round_waits_for = mirror.round_waits_for.as_ref().map(|_| HIDDEN.to_owned());
+    }
+    mirror.groups.retain(|group| may_see(&group.topic));
+    for difference in mirror.differences.iter_mut().filter(|it| it.are_topics) {
+        difference.names.retain(|topic| may_see(topic));
     }
     for problem in &mut mirror.problems {
         if problem.topic.take_if(|topic| !may_see(topic)).is_some() {

@@ -501,7 +501,9 @@ fn mirrored_topics(
         {
             let partitions = topic.partitions.min(backup.partitions.len() as i32);
             let promoted_ms = topic.promoted_ms.or(Some(point_ms));
-            let topic = MirroredTopic { mirror: None, partitions, promoted_ms, ..topic.clone() };
+            let (mirror, is_forced) = (None, false); // no client of the old cluster commits here
+            let topic =
+                MirroredTopic { mirror, partitions, promoted_ms, is_forced, ..topic.clone() };
             topics.insert(*topic_id, (topic, vec![None; backup.partitions.len()]));
         } else if let MetadataRecord::MirroredPartition { id, state } = record
             && let Some(((_, cut_overs), backup)) =

@@ -28,12 +28,12 @@ struct MailboxState {
 
 impl CoordinatorMailbox {
     /// Notifies the loop of a metadata change. Call this before any client can see the change.
-    pub fn published(&self, has_deletions: bool) {
-        self.with_state(|state| *state.change.get_or_insert_default() |= has_deletions);
+    pub fn published(&self, needs_reconcile: bool) {
+        self.with_state(|state| *state.change.get_or_insert_default() |= needs_reconcile);
         self.notify.notify_one();
     }
 
-    /// Returns whether topics were deleted since the last call, or `None` if the metadata has not
+    /// Returns whether topics were deleted or promoted since the last call, or `None` if nothing has
     /// changed.
     pub fn take_change(&self) -> Option<bool> {
         self.with_state(|state| state.change.take())

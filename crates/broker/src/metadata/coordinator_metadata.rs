@@ -40,9 +40,7 @@ impl ClusterMetadata for CoordinatorMetadata {
         Some(MirroredPartition {
             state: mirrors.phase(TopicIdPartition { topic_id, partition })?,
             rounds: mirror.map_or(0, |mirror| mirror.rounds),
-            last_round_ms: mirror
-                .filter(|_| topic.promoted_ms.is_none())
-                .and_then(|it| it.last_round_ms),
+            is_forced: topic.is_forced,
             promoted_ms: topic.promoted_ms,
         })
     }

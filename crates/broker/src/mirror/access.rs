@@ -1,9 +1,11 @@
 //! Copies the source's ACLs and quotas. A mirror changes and deletes only what it has copied.
 
 use tidelog_metadata::{MetadataImage, MetadataRecord, image::mirrors::AccessItem};
-use tidelog_types::acl::{Acl, AclOperation, AclPermission, ResourceType, WILDCARD_PRINCIPAL};
+use tidelog_types::acl::{
+    Acl, AclOperation, AclPermission, PatternType, ResourceType, WILDCARD, WILDCARD_PRINCIPAL,
+};
 
-use super::{Mirrors, PLAN_ITEMS_MAX, SourceAccess};
+use super::{Mirrors, PLAN_ITEMS_MAX, SourceAccess, differences::Differences};
 use crate::backup::Rejection;
 
 impl Mirrors {
@@ -11,13 +13,57 @@ impl Mirrors {
         &self,
         name: &str,
         source: &SourceAccess,
+        differences: &mut Differences,
     ) -> Result<(), Rejection> {
-        let changes = changes(&self.parts.image.load(), name, source);
+        let changes = plan_access(&self.parts.image.load(), name, source, differences);
         for changes in changes.chunks(PLAN_ITEMS_MAX) {
             let (name, changes) = (name.to_owned(), changes.to_vec());
             self.commit(move |controller| controller.copy_access(&name, changes)).await?;
         }
         Ok(())
+    }
+}
+
+/// Returns the changes that follow the source, and adds what is left out to the differences.
+pub(super) fn plan_access(
+    image: &MetadataImage,
+    mirror: &str,
+    source: &SourceAccess,
+    differences: &mut Differences,
+) -> Vec<MetadataRecord> {
+    let fences = source.acls.iter().filter(|acl| is_fence(acl));
+    differences.add("ACLs that deny all writes are not copied", fences);
+    differences.add("Tidelog can't store these ACLs or quotas", &source.unsupported);
+    let promoted = image.mirrors().topics_of(mirror).filter(|(_, it)| it.promoted_ms.is_some());
+    let promoted =
+        Vec::from_iter(promoted.filter_map(|(id, _)| Some(image.topics().get_by_id(id)?.name())));
+    let mut changes = changes(image, mirror, source);
+    changes.retain(|change| {
+        let MetadataRecord::Acl { acl, is_present } = change else { return true };
+        let text = match is_present {
+            true => "These ACLs are not copied, because they would stop the producers of promoted topics",
+            false => "The source has deleted these ACLs, which stay because moved applications may need them",
+        };
+        let is_left_out = may_stop_moved_clients(acl, *is_present, &promoted);
+        differences.add(text, is_left_out.then_some(acl));
+        !is_left_out
+    });
+    changes
+}
+
+/// Returns whether a change is of the kind that locks a moved application out of the source.
+fn may_stop_moved_clients(acl: &Acl, is_present: bool, promoted: &[&str]) -> bool {
+    let covers = |topic: &&str| match acl.pattern_type {
+        PatternType::Literal => [*topic, WILDCARD].contains(&acl.resource_name.as_str()),
+        PatternType::Prefixed => topic.starts_with(&acl.resource_name),
+    };
+    let is_of_topics = acl.resource_type == ResourceType::Topic;
+    match (acl.permission, is_present) {
+        (AclPermission::Deny, true) => {
+            is_of_topics && acl.operation == AclOperation::Write && promoted.iter().any(covers)
+        }
+        (AclPermission::Allow, false) => promoted.iter().any(|it| !is_of_topics || covers(it)),
+        (AclPermission::Deny, false) | (AclPermission::Allow, true) => false,
     }
 }
 

@@ -9,7 +9,7 @@ use std::{
 
 use tidelog_base::{Backoff, lock};
 use tidelog_types::{
-    BrokerId, TopicIdPartition,
+    BrokerId, LeaderEpoch, TopicIdPartition,
     mirror::{CopyEvent, Stop, StopCause},
 };
 use tokio::{
@@ -22,6 +22,7 @@ use super::{
     SourcePartition,
     partition_copy::{PartitionCopy, Position, Step},
     snapshot::list,
+    topics::is_compacted,
 };
 
 /// The longest time between two listings. A leader that its cluster has replaced may go on
@@ -32,7 +33,7 @@ const LISTING_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Durati
 const FETCH_WAIT: Duration = Duration::from_millis(500);
 /// The same while a partition waits for followers or uploads, so that it soon gets its turn.
 const PAUSED_WAIT: Duration = Duration::from_millis(20);
-/// The bounds of a response's size. Each response is in memory up to three times.
+/// The bounds of a response's size. A small one is in memory up to three times.
 const FETCH_BYTES: (usize, usize) = (16 << 10, 8 << 20);
 /// The interval of local retention while a tiered topic is copied, which fills a disk much faster
 /// than producers do.
@@ -196,7 +197,12 @@ impl Mirrors {
         let copies = lock(&running.copies).clone();
         let names = BTreeSet::from_iter(copies.values().map(|it| Arc::clone(&it.topic)));
         let image = self.parts.image.load_full();
-        let listed = list(&mut *session, &image, &running.name, Some(Vec::from_iter(names))).await;
+        let listed = async {
+            let listing =
+                list(&mut *session, &image, &running.name, Some(Vec::from_iter(names))).await?;
+            self.find_compacted(&mut *session, &copies).await.map(|()| listing)
+        };
+        let listed = listed.await;
         let (mut leaders, mut reports) = (BTreeMap::new(), Vec::new());
         for (id, copy) in &copies {
             let listing = listed.as_ref().map_err(Clone::clone);
@@ -207,7 +213,11 @@ impl Mirrors {
             let topic = listed.as_ref().ok().and_then(|listing| listing.topic(&copy.topic).ok());
             if topic.is_some_and(|topic| topic.id != copy.source_id) {
                 let offset = copy.partition.log().log_end_offset();
-                reports.extend(copy.stop(&image, Stop { cause: StopCause::Recreated, offset }));
+                reports.extend(copy.stop(
+                    &image,
+                    Stop { cause: StopCause::Recreated, offset },
+                    LeaderEpoch::NONE,
+                ));
             }
         }
         self.report(&reports).await;
@@ -218,6 +228,57 @@ impl Mirrors {
             session: listed.is_ok().then_some(session),
             has_tiered_records: false,
         }
+    }
+
+    /// Tells the tiered partitions whether the source compacts them. Their own settings can't.
+    async fn find_compacted(
+        &self,
+        session: &mut dyn Source,
+        copies: &BTreeMap<TopicIdPartition, Arc<PartitionCopy>>,
+    ) -> Result<(), SourceError> {
+        let topics = Arc::clone(&self.parts.replicas.topics());
+        let tiered = copies
+            .keys()
+            .filter_map(|id| topics.with_id(id.topic_id))
+            .filter(|it| it.settings.remote_storage_enable);
+        let names =
+            Vec::from_iter(BTreeSet::from_iter(tiered.map(|topic| Arc::clone(&topic.name))));
+        if names.is_empty() {
+            return Ok(());
+        }
+        let configs = BTreeMap::from_iter(names.iter().zip(session.configs(names.clone()).await?));
+        for copy in copies.values() {
+            if let Some(Ok(configs)) = configs.get(&copy.topic) {
+                copy.set_compacted_at_source(is_compacted(configs));
+            }
+        }
+        Ok(())
+    }
+
+    /// Looks up the log starts of the stopped partitions that are due, and sends pending reports.
+    async fn check_stops(
+        &self,
+        session: &mut dyn Source,
+        routes: &[Route],
+    ) -> Result<(), SourceError> {
+        let is_due =
+            |(copy, source): &&Route| copy.is_stopped_in(source) && copy.backoff_left().is_zero();
+        let (due, sources): (Vec<_>, Vec<_>) = routes.iter().filter(is_due).cloned().unzip();
+        let starts = match due.is_empty() {
+            true => Vec::new(),
+            false => session.offsets(SourceOffsetKind::Start, sources).await?,
+        };
+        let image = self.parts.image.load_full();
+        let stops = due
+            .iter()
+            .zip(starts)
+            .filter_map(|(copy, start)| copy.on_start_while_stopped(&image, start.ok()));
+        self.report(&Vec::from_iter(stops)).await;
+        self.report(&Vec::from_iter(
+            routes.iter().filter_map(|(copy, _)| copy.report_missed(&image)),
+        ))
+        .await;
+        Ok(())
     }
 
     /// Sends one fetch to a broker of the source, and appends its records.
@@ -238,7 +299,9 @@ impl Mirrors {
         }
         // The first partition with records gets a batch of any size, so all take turns.
         positions.sort_by_key(|position| position.served_at);
-        let result = if positions.is_empty() {
+        let result = if let Err(error) = self.check_stops(&mut *session, &routes).await {
+            Err(error)
+        } else if positions.is_empty() {
             sleep(wait).await;
             Ok((false, false))
         } else {

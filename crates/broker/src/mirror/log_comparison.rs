@@ -95,7 +95,7 @@ impl Logs<'_> {
                 next = page.next;
             }
             let offsets = from.max(self.start)..theirs.next.min(self.end);
-            let theirs_next = theirs.next;
+            let (theirs_next, is_withheld) = (theirs.next, theirs.batches.is_empty());
             let theirs = theirs.batches.iter().map(|(entry, _)| entry.batch_header());
             let [ours, theirs] = [ours, theirs.collect()].map(|headers| {
                 let shared = headers.into_iter().filter(|it| {
@@ -106,6 +106,11 @@ impl Logs<'_> {
                 BTreeSet::from_iter(shared.map(|it| (it.base_offset, it.crc)))
             });
             if let Some((offset, _)) = ours.symmetric_difference(&theirs).next() {
+                if is_withheld {
+                    return Err(format!(
+                        "the source sends no records from offset {offset}; its tiered storage may be slow"
+                    ));
+                }
                 return Ok(Some(format!("the batch at offset {offset} differs from the source's")));
             }
             from = theirs_next;

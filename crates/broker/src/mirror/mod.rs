@@ -2,21 +2,28 @@
 //!
 //! Each leader fetches its partitions from the source (`fetcher`, `partition_copy`). The active
 //! controller copies topics, settings, ACLs and group offsets in `rounds`, and executes the
-//! operator's `commands`. After a promotion has begun, each leader reports its `cut_over`.
+//! operator's `commands`. After a `promotion` has begun, each leader reports its `cut_over`.
 //!
 //! Architecture invariants:
 //! * Without a mirror or a promotion, no task of this folder runs a timer.
 //! * The log end is a leader's only position. A mirror never truncates, and never writes to its
 //!   source.
 //! * A group gets an offset only once all records that the source had at that time are stable here.
+//!   A planned promotion needs that only of its own topics, because the source keeps the others.
 
 mod access;
 mod commands;
 mod cut_over;
+mod definition;
+mod differences;
 mod fetcher;
+mod forced_commits;
+mod group_comparison;
 mod group_offsets;
+mod late_commits;
 mod log_comparison;
 mod partition_copy;
+mod promotion;
 mod report;
 mod rounds;
 mod snapshot;
@@ -26,7 +33,7 @@ mod topics;
 mod verify;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     future::poll_fn,
     sync::{Arc, Mutex},
     time::{Duration, Instant},
@@ -36,11 +43,17 @@ use arc_swap::ArcSwap;
 use futures_util::future::join_all;
 use tidelog_base::lock;
 use tidelog_coordinator::{GroupRequest, GroupResponse};
-use tidelog_metadata::{Controller, ControllerResult, MetadataImage, control::mirrors::MirrorPlan};
+use tidelog_metadata::{
+    Controller, ControllerResult, MetadataImage,
+    control::{
+        features::{MIRROR_FEATURE, MIRROR_LEVEL},
+        mirrors::MirrorPlan,
+    },
+};
 use tidelog_peers::{Request, Response, RpcError};
 use tidelog_protocol::mirror_tagged_field::MirrorReport;
 use tidelog_types::{
-    BrokerId, Clock, Entry, ErrorCode, TopicIdPartition,
+    BrokerId, Clock, Entry, ErrorCode, TopicId, TopicIdPartition,
     mirror::{CopyReport, PeerMirrorRequest, PeerMirrorResponse},
 };
 use tidelog_wal::{Reservation, ReserveTicket, StorageError, Wal};
@@ -52,9 +65,9 @@ use tokio::{
 };
 
 pub use self::source::{
-    Source, SourceAccess, SourceError, SourceFetch, SourceFetchResult, SourceFuture, SourceGroup,
-    SourceGroupOffset, SourceLeadership, SourceListing, SourceOffsetKind, SourcePartition,
-    SourceRecords, SourceTopic, Sources,
+    KnownGroups, Source, SourceAccess, SourceError, SourceFetch, SourceFetchResult, SourceFuture,
+    SourceGroup, SourceGroupOffset, SourceLeadership, SourceListing, SourceOffsetKind,
+    SourcePartition, SourceRecords, SourceTopic, Sources,
 };
 pub(crate) use self::topics::reserved_names;
 use crate::{
@@ -107,6 +120,8 @@ struct RunningMirror {
     status: watch::Sender<Arc<rounds::RoundStatus>>,
     /// Starts the next cycle at once, because a promotion waits.
     hurry: Notify,
+    /// The topics whose group offsets the next cycle must store, because their promotion waits.
+    to_finalize: Mutex<BTreeSet<TopicId>>,
     /// The report behind the metrics, while this node is the active controller.
     exported: Mutex<Option<MirrorReport>>,
     comparison: verify::ComparisonSlot,
@@ -146,10 +161,24 @@ impl Mirrors {
                 }
                 Ok(PeerMirrorResponse::Done)
             }
-            PeerMirrorRequest::StoreOffsets(offsets) => self.store_offsets(offsets).await,
-            PeerMirrorRequest::Verify { mirror, run } => {
-                self.running(&mirror)?.comparison.poll(run).map(PeerMirrorResponse::Verify)
+            PeerMirrorRequest::StoreOffsets(offsets) => {
+                self.change_offsets(offsets, GroupRequest::MirrorOffsets).await
             }
+            PeerMirrorRequest::DeleteOffsets(offsets) => {
+                self.change_offsets(offsets, GroupRequest::DeleteMirroredOffsets).await
+            }
+            PeerMirrorRequest::ListOffsets { shard, after } => {
+                self.call_shard(shard, GroupRequest::ListMirroredOffsets(after)).await
+            }
+            PeerMirrorRequest::LogEnd(id) => self.log_end(id).map(PeerMirrorResponse::LogEnd),
+            PeerMirrorRequest::Verify { mirror, run } => {
+                self.running(&mirror)?.comparison.poll(run, None).map(PeerMirrorResponse::Verify)
+            }
+            PeerMirrorRequest::VerifyTopics { mirror, run, topics } => self
+                .running(&mirror)?
+                .comparison
+                .poll(run, Some(topics))
+                .map(PeerMirrorResponse::Verify),
         }
     }
 
@@ -259,6 +288,11 @@ impl Mirrors {
         let (bytes, mut ticket) =
             (entries.iter().map(Entry::memory_bytes).sum(), ReserveTicket::default());
         poll_fn(|context| self.parts.wal.poll_reserve(&mut ticket, bytes, context.waker())).await
+    }
+
+    /// Returns a node that lacks the requests of [`MIRROR_LEVEL`].
+    fn node_to_upgrade(&self) -> Option<BrokerId> {
+        self.parts.image.load().broker_below(MIRROR_FEATURE, MIRROR_LEVEL)
     }
 
     fn is_active_controller(&self) -> bool {

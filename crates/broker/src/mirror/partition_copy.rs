@@ -10,11 +10,14 @@ use std::{
 
 use bytes::Bytes;
 use tidelog_base::{Backoff, lock};
-use tidelog_metadata::MetadataImage;
+use tidelog_metadata::{
+    MetadataImage,
+    control::features::{MIRROR_FEATURE, MIRROR_LEVEL},
+};
 use tidelog_protocol::batch_builder::empty_batch;
 use tidelog_replica::{
     StableRange,
-    mirror_fetch::{CopyPlan, CopyVerdict, MirroredLog, SourceResponse},
+    mirror_fetch::{CopyPlan, CopyVerdict, MirroredLog, SourceResponse, StopVerdict},
 };
 use tidelog_types::{
     BatchHeader, Entry, LeaderEpoch, Offset, TopicId,
@@ -37,10 +40,12 @@ use crate::partition::{AppendError, Partition};
 const FAILURE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 /// The failures in a row after which the error is shown. An election causes fewer.
 const FAILURES_SHOWN_FROM: u32 = 4;
-/// The interval at which a stopped partition checks whether the cause is gone.
+/// The interval at which a stopped partition looks up the source's log start offset.
 const STOPPED_INTERVAL: Duration = Duration::from_secs(5);
 /// The empty responses in a row that prove that the source's log ends in a gap.
 const EMPTY_RESPONSES_MIN: u32 = 3;
+/// Those after which a problem is shown.
+const EMPTY_RESPONSES_SHOWN_FROM: u32 = 20;
 /// The size of the batches that are appended together.
 const APPEND_BYTES: usize = 1 << 20;
 
@@ -61,6 +66,12 @@ struct CopyState {
     source_end: Option<Offset>,
     /// The source's log start, if the copy has skipped offsets to reach it.
     skipped_below: Offset,
+    /// The same, unless the copy has only begun there.
+    missed_below: Option<Offset>,
+    /// The stop, and the source's leader epoch in which it was found. Nothing is fetched in it.
+    stopped: Option<(Stop, LeaderEpoch)>,
+    /// Whether the source compacts a topic that is tiered here, and so isn't compacted.
+    is_compacted_at_source: bool,
     /// A high watermark of the source that the copy has not reached yet, with its time.
     target: Option<(Offset, i64)>,
     caught_up_ms: i64,
@@ -114,6 +125,9 @@ impl PartitionCopy {
             source_start: Offset::ZERO,
             source_end: None,
             skipped_below: Offset::ZERO,
+            missed_below: None,
+            stopped: None,
+            is_compacted_at_source: false,
             target: None,
             caught_up_ms,
             empty_responses: 0,
@@ -130,6 +144,10 @@ impl PartitionCopy {
         let offsets = self.partition.offsets(self.leader_epoch).ok()?;
         let open_transactions = self.partition.open_transactions().len();
         let state = lock(&self.state);
+        let slow = (state.empty_responses >= EMPTY_RESPONSES_SHOWN_FROM).then(|| {
+            "the source responds without records; check its tiered storage and its quotas"
+                .to_owned()
+        });
         Some(CopyProgress {
             id: self.partition.id(),
             log_start_offset: offsets.log_start_offset.max(state.skipped_below),
@@ -139,7 +157,9 @@ impl PartitionCopy {
             source_end_offset: state.source_end,
             confirmed_epoch: state.confirmed_epoch,
             caught_up_ms: state.caught_up_ms,
-            error: (state.failures.0 >= FAILURES_SHOWN_FROM).then(|| state.failures.1.clone()),
+            error: (state.failures.0 >= FAILURES_SHOWN_FROM)
+                .then(|| state.failures.1.clone())
+                .or(slow),
         })
     }
 
@@ -152,7 +172,8 @@ impl PartitionCopy {
         let CopyState { confirmed, source_start, skipped_below, served_at, retry_at, .. } =
             *lock(&self.state);
         self.partition.follow_source_start(skipped_below);
-        if retry_at.is_some_and(|retry_at| Instant::now() < retry_at) {
+        if retry_at.is_some_and(|retry_at| Instant::now() < retry_at) || self.is_stopped_in(source)
+        {
             return None;
         }
         let mut log = match self.partition.mirrored_log(self.leader_epoch, MirrorPhase::Copying) {
@@ -167,7 +188,8 @@ impl PartitionCopy {
         if self.partition.must_pause_copy(&topic.settings) {
             return None;
         }
-        log.is_compacted = topic.settings.is_compacted();
+        log.is_compacted =
+            topic.settings.is_compacted() || lock(&self.state).is_compacted_at_source;
         if confirmed != Some((source.leader_epoch, log.end_offset)) {
             let last = self.last_batch(log.end_offset).await;
             log.unconfirmed = last.map_err(|error| self.fail(error)).ok()?;
@@ -197,11 +219,46 @@ impl PartitionCopy {
         (state.confirmed, state.empty_responses) = (None, 0);
     }
 
+    /// Returns whether the copy has stopped under this leader of the source.
+    pub fn is_stopped_in(&self, source: &SourcePartition) -> bool {
+        lock(&self.state).stopped.is_some_and(|(_, epoch)| epoch == source.leader_epoch)
+    }
+
+    /// Lets a stopped copy fetch again if the source has deleted the batch that it can't store.
+    /// Otherwise it repeats a report that was lost.
+    pub fn on_start_while_stopped(
+        &self,
+        image: &MetadataImage,
+        start: Option<Offset>,
+    ) -> Option<CopyReport> {
+        let (stop, source_epoch) = lock(&self.state).stopped.take()?;
+        let is_deleted = stop.cause != StopCause::Truncated && start > Some(stop.offset);
+        if is_deleted { None } else { self.stop(image, stop, source_epoch) }
+    }
+
+    pub fn set_compacted_at_source(&self, is_compacted: bool) {
+        lock(&self.state).is_compacted_at_source = is_compacted;
+    }
+
+    /// Returns the report of missed records, unless the metadata has it or can't store it yet.
+    pub fn report_missed(&self, image: &MetadataImage) -> Option<CopyReport> {
+        let below = lock(&self.state).missed_below?;
+        let is_new = image.mirrors().partition(self.partition.id()).missed_below < Some(below);
+        (is_new && image.features().level(MIRROR_FEATURE) >= MIRROR_LEVEL)
+            .then(|| self.report(CopyEvent::Missed(below)))
+    }
+
     /// Stops the copy. Returns the report, unless the metadata has the stop already.
-    pub fn stop(&self, image: &MetadataImage, stop: Stop) -> Option<CopyReport> {
+    pub fn stop(
+        &self,
+        image: &MetadataImage,
+        stop: Stop,
+        source_epoch: LeaderEpoch,
+    ) -> Option<CopyReport> {
         let mut state = lock(&self.state);
         (state.confirmed, state.confirmed_epoch) = (None, LeaderEpoch::NONE);
         state.retry_at = Some(Instant::now() + STOPPED_INTERVAL);
+        state.stopped = Some((stop, source_epoch));
         drop(state);
         let stored = image.mirrors().partition(self.partition.id()).stop;
         stored.is_none_or(|stored| stored.cause != stop.cause).then(|| {
@@ -235,7 +292,9 @@ impl Position<'_> {
         (is_first, sent_ms): (bool, i64),
     ) -> Step {
         let (copy, image) = (self.copy, mirrors.parts.image.load());
-        let stop = |cause, offset| Step::Report(copy.stop(&image, Stop { cause, offset }));
+        let stop = |cause, offset| {
+            Step::Report(copy.stop(&image, Stop { cause, offset }, self.source.leader_epoch))
+        };
         let batch_bytes_max = mirrors.parts.settings.broker.wal_file_bytes;
         let (mut entries, unusable) = source_batches::split(records, batch_bytes_max);
         let headers = Vec::from_iter(entries.iter().map(Entry::batch_header));
@@ -265,24 +324,19 @@ impl Position<'_> {
             CopyVerdict::Inconclusive => return Step::Report(None),
         };
         let id = copy.partition.id();
-        match image.mirrors().partition(id).stop {
-            Some(Stop { cause: StopCause::Truncated, offset }) if !plan.is_matched => {
-                return stop(StopCause::Truncated, offset);
-            }
-            // The next fetch begins with the batch that has stopped the copy, so that one fits.
-            Some(Stop { cause: StopCause::OldFormat | StopCause::BatchTooLarge, .. })
-                if is_stuck
-                    && (log_start_offset..high_watermark).contains(&self.log.end_offset)
-                    && !plan.is_last_gone =>
-            {
-                lock(&copy.state).confirmed = Some((self.source.leader_epoch, self.log.end_offset));
-                return Step::Report(None);
-            }
-            Some(_) => {
-                info!(partition = copy.partition.log().name(), "a stopped mirror continues");
-                return Step::Report(Some(copy.report(CopyEvent::Resumed)));
-            }
-            None => {}
+        if let Some(Stop { cause, offset }) = image.mirrors().partition(id).stop {
+            return match self.log.review_stop(cause, &response, &plan) {
+                StopVerdict::Stays => stop(cause, offset),
+                StopVerdict::Undecided => {
+                    lock(&copy.state).confirmed =
+                        Some((self.source.leader_epoch, self.log.end_offset));
+                    Step::Report(None)
+                }
+                StopVerdict::Lifted => {
+                    info!(partition = copy.partition.log().name(), "a stopped mirror continues");
+                    Step::Report(Some(copy.report(CopyEvent::Resumed)))
+                }
+            };
         }
 
         let now_ms = mirrors.parts.clock.wall_ms();
@@ -292,13 +346,9 @@ impl Position<'_> {
         let is_late = now_ms.saturating_sub(caught_up_ms) >= self.delete_retention_ms;
         let entries = self.with_fillers(&plan, entries.split_off(plan.first_new), now_ms);
         let end = entries.last().map_or(self.log.end_offset, |it| it.batch_header().next_offset());
-        // Only empty responses show a gap at the end, and a source in trouble looks alike.
-        let is_gap_doubtful = is_late || headers.is_empty();
-        let is_doubtful =
-            plan.is_last_gone || (plan.has_gap && is_gap_doubtful && self.log.is_compacted);
         Step::Append(PlannedAppend {
             entries,
-            unverified_below: is_doubtful.then_some(end),
+            unverified_below: self.log.unverified_below(&response, (&plan, end), is_late),
             missed: plan.missed,
             source_start: log_start_offset,
             source_end: (high_watermark, sent_ms),
@@ -336,6 +386,7 @@ impl Position<'_> {
         if (self.log.end_offset.plus(1)..=end).contains(&source_start) {
             state.skipped_below = source_start;
         }
+        state.missed_below = state.missed_below.max((missed > 0).then_some(source_start));
         let targets = [state.target, Some(source_end)].into_iter().flatten();
         let reached = targets.clone().filter(|(offset, _)| *offset <= end).map(|(_, ms)| ms);
         state.caught_up_ms = reached.fold(state.caught_up_ms, i64::max);
@@ -353,7 +404,11 @@ impl Position<'_> {
         match start.and_then(|start| Ok((start, end?))) {
             Ok((_, offset)) if offset < self.log.end_offset => {
                 lock(&copy.state).source_end = Some(offset);
-                return copy.stop(image, Stop { cause: StopCause::Truncated, offset });
+                return copy.stop(
+                    image,
+                    Stop { cause: StopCause::Truncated, offset },
+                    self.source.leader_epoch,
+                );
             }
             Ok((start, _)) if self.log.fetch_offset(start) != self.fetch_offset => {
                 let mut state = lock(&copy.state);

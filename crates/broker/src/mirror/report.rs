@@ -1,19 +1,21 @@
 //! Describes a mirror for commands, the console and metrics, on the active controller.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tidelog_base::lock;
 use tidelog_metadata::{MetadataImage, image::mirrors::MirroredTopic};
 use tidelog_protocol::mirror_tagged_field::{
-    MirrorDefinition, MirrorProblem, MirrorProblemKind, MirrorReport, PartitionReport, TopicReport,
-    TopicState,
+    GroupReport, GroupState, MirrorDefinition, MirrorProblem, MirrorProblemKind, MirrorReport,
+    PartitionReport, TopicReport, TopicState,
 };
 use tidelog_types::{
-    TopicId, TopicIdPartition,
+    Offset, TopicId, TopicIdPartition,
     mirror::{CopyProgress, PeerMirrorRequest, PeerMirrorResponse, Stop, StopCause},
 };
 
-use super::{Mirrors, RunningMirror, commands::find, rounds::RoundStatus};
+use super::{
+    Mirrors, RunningMirror, commands::find, differences::Differences, rounds::RoundStatus,
+};
 use crate::backup::Rejection;
 
 /// The most problems of one kind in a report.
@@ -28,30 +30,48 @@ struct Facts<'a> {
 }
 
 impl Mirrors {
+    /// Returns a report with only the first problems of each kind.
     pub(super) async fn describe(
         &self,
         running: &RunningMirror,
         with_partitions: bool,
     ) -> Result<MirrorReport, Rejection> {
+        let status = running.status.borrow().clone();
+        let mut report = self.report_of(running, &status).await?;
+        let by_kind = report.problems.chunk_by(|a, b| a.kind == b.kind);
+        report.problems =
+            by_kind.flat_map(|it| it.iter().take(PROBLEMS_PER_KIND)).cloned().collect();
+        if !with_partitions {
+            report.topics.iter_mut().for_each(|topic| topic.partitions = Vec::new());
+            report.groups = Vec::new();
+        }
+        Ok(report)
+    }
+
+    /// Returns the whole report after a cycle.
+    pub(super) async fn report_of(
+        &self,
+        running: &RunningMirror,
+        status: &RoundStatus,
+    ) -> Result<MirrorReport, Rejection> {
         let (name, progress) = (&running.name, self.progress(&running.name).await);
-        let (image, status) = (self.parts.image.load_full(), running.status.borrow().clone());
+        let image = self.parts.image.load_full();
         let (mirror, now_ms) = (find(&image, name)?, self.parts.clock.wall_ms());
-        let facts = Facts { image: &image, status: &status, progress: &progress, now_ms };
-        let mut problems = status.problems.clone();
+        let facts = Facts { image: &image, status, progress: &progress, now_ms };
+        let (mut problems, mut differences) = (status.problems.clone(), status.differences.clone());
         // The last cycle may have begun before the promotion.
         problems.retain(|it| !mirror.is_promoted || it.kind == MirrorProblemKind::SourceWritten);
         let topics = image.mirrors().topics_of(name);
-        let mut topics = Vec::from_iter(topics.map(|it| facts.topic(it, &mut problems)));
+        let mut topics =
+            Vec::from_iter(topics.map(|it| facts.topic(it, &mut problems, &mut differences)));
         topics.sort_by(|a, b| a.name.cmp(&b.name));
-        if !with_partitions {
-            topics.iter_mut().for_each(|topic| topic.partitions = Vec::new());
-        }
+        let groups = facts.groups(&mut problems, &mut differences);
         problems.sort_by_key(|problem| problem.kind);
-        let by_kind = problems.chunk_by(|a, b| a.kind == b.kind);
         Ok(MirrorReport {
             definition: MirrorDefinition {
                 name: name.clone(),
                 pattern: mirror.pattern.clone(),
+                exclude: mirror.exclude.clone(),
                 copies_acls: mirror.copies_acls,
                 configs: mirror.configs.clone(),
             },
@@ -61,8 +81,12 @@ impl Mirrors {
             lag_ms: topics.iter().map(|topic| topic.lag_ms).max().unwrap_or(0),
             round_age_ms: mirror.last_round_ms.map(|ms| distance(ms, now_ms)),
             round_waits_for: status.waits_for.clone(),
-            problems: by_kind.flat_map(|it| it.iter().take(PROBLEMS_PER_KIND)).cloned().collect(),
+            problems,
+            differences: differences.into_vec(),
             topics,
+            group_count: groups.chunk_by(|a, b| a.group == b.group).count(),
+            groups_age_ms: status.groups.as_ref().map(|(_, ms)| distance(*ms, now_ms)),
+            groups,
         })
     }
 
@@ -110,6 +134,7 @@ impl Facts<'_> {
         &self,
         (topic_id, topic): (TopicId, &MirroredTopic),
         problems: &mut Vec<MirrorProblem>,
+        differences: &mut Differences,
     ) -> TopicReport {
         let mirrors = self.image.mirrors();
         let name = self.image.topics().get_by_id(topic_id).map_or("", |topic| topic.name());
@@ -120,6 +145,10 @@ impl Facts<'_> {
         };
         let (name, partition_count) = (name.to_owned(), topic.partitions);
         let mut report = TopicReport { name, state, partition_count, ..TopicReport::default() };
+        if topic.partition_ids(topic_id).any(|id| mirrors.partition(id).missed_below.is_some()) {
+            differences
+                .add_topic("The source has deleted records before they were copied", &report.name);
+        }
         for id in topic.partition_ids(topic_id) {
             let own = self.progress.get(&id);
             let source_end = self.status.source_ends.get(&id).copied();
@@ -156,6 +185,57 @@ impl Facts<'_> {
             });
         }
         report
+    }
+
+    /// Returns the comparison of the groups in the topics that are still copied, by group.
+    fn groups(
+        &self,
+        problems: &mut Vec<MirrorProblem>,
+        differences: &mut Differences,
+    ) -> Vec<GroupReport> {
+        let Some((compared, _)) = &self.status.groups else { return Vec::new() };
+        let keys = BTreeSet::from_iter(compared.keys().chain(&self.status.running));
+        let report = |key @ (group, topic_id): &(String, TopicId)| {
+            self.image.mirrors().topic(*topic_id).filter(|topic| topic.promoted_ms.is_none())?;
+            let topic = self.image.topics().get_by_id(*topic_id)?.name().to_owned();
+            let differing = compared.get(key).filter(|it| it.state != GroupState::Equal);
+            let offset =
+                |it: Option<Offset>| it.map_or("no offset".to_owned(), |it| format!("offset {it}"));
+            let detail = differing.map(|it| {
+                let source = if it.state == GroupState::Unknown {
+                    "an unknown one".to_owned()
+                } else {
+                    offset(it.source)
+                };
+                format!(
+                    "{} of {topic}-{} here, and {source} at the source",
+                    offset(it.here),
+                    it.partition
+                )
+            });
+            let (state, is_running) = (
+                differing.map_or(GroupState::Equal, |it| it.state),
+                self.status.running.contains(key),
+            );
+            Some(GroupReport { group: group.clone(), topic, state, is_running, detail })
+        };
+        let groups = Vec::from_iter(keys.into_iter().filter_map(report));
+        let conflicts =
+            groups.iter().filter(|it| it.state == GroupState::Conflict).map(|it| &it.group);
+        differences.add(
+            "These groups were used in both clusters, and have different offsets",
+            BTreeSet::from_iter(conflicts),
+        );
+        for GroupReport { group, topic, .. } in
+            groups.iter().filter(|it| it.state == GroupState::Unknown)
+        {
+            let text = format!(
+                "the source no longer shows the group {group}, so its offsets here may be outdated; \
+                 let the mirror's user describe it, start its coordinator, or delete the group here"
+            );
+            problems.push(problem(MirrorProblemKind::Failing, Some(topic), text));
+        }
+        groups
     }
 
     fn problem_of(&self, id: TopicIdPartition) -> Option<(MirrorProblemKind, String)> {

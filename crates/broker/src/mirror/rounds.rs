@@ -1,6 +1,6 @@
 //! The active controller's work for one mirror. Each *cycle* copies topics, settings and ACLs, and
 //! reads a snapshot of the source. A *round* applies a snapshot's group offsets and log starts,
-//! once all partitions have reached its end offsets.
+//! once all partitions have reached its end offsets. The cycle ends with a comparison of the groups.
 //!
 //! Nothing here is stored but the time of the last round, so a new controller simply starts over.
 
@@ -16,15 +16,20 @@ use tidelog_metadata::{MetadataImage, image::mirrors::Mirror};
 use tidelog_protocol::mirror_tagged_field::{MirrorProblem, MirrorProblemKind};
 use tidelog_types::{
     Offset, TopicId, TopicIdPartition,
-    mirror::{CopyProgress, PeerMirrorRequest},
+    mirror::{CopyProgress, LocalOffsets, OffsetOrigin, PeerMirrorRequest},
 };
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 use super::{
-    Mirrors, RunningMirror, Source, SourceError, SourceListing, SourceOffsetKind, name_of,
+    KnownGroups, Mirrors, RunningMirror, Source, SourceError,
+    differences::Differences,
+    group_comparison::{Comparison, compare, deleted_offsets},
+    group_offsets::OffsetChange,
+    late_commits::LateCommits,
     report::problem,
-    snapshot::{Snapshot, SourceLog, list},
+    snapshot::{Snapshot, SourceLog, SourceState, list, select},
+    topics::{TopicSelection, mirrored_by},
 };
 
 const CYCLE_INTERVAL: Duration = Duration::from_secs(5);
@@ -42,24 +47,31 @@ type Progress = BTreeMap<TopicIdPartition, CopyProgress>;
 #[derive(Debug, Default)]
 pub(super) struct RoundStatus {
     pub problems: Vec<MirrorProblem>,
+    pub differences: Differences,
     /// The reason why the last snapshot is not applied.
     pub waits_for: Option<String>,
     pub source_ends: BTreeMap<TopicIdPartition, Offset>,
-    /// For each topic of a complete snapshot, the reason why it can't be promoted yet, if any.
-    pub readiness: BTreeMap<TopicId, Option<String>>,
-    pub moved_groups: BTreeSet<String>,
+    /// For each topic of the snapshot, the reason why it can't be promoted yet, if any.
+    pub readiness: BTreeMap<Arc<str>, Option<String>>,
+    /// The topics whose group offsets this cycle has stored for their promotion.
+    pub finalized: BTreeSet<TopicId>,
+    /// The comparison of the groups, and the time at which its snapshot began.
+    pub groups: Option<(Comparison, i64)>,
+    /// The topics that a group's members read at the source.
+    pub running: BTreeSet<(String, TopicId)>,
 }
 
 struct Rounds<'a> {
     mirrors: &'a Mirrors,
+    running: &'a RunningMirror,
     name: &'a str,
     /// The oldest snapshot that is not applied. Newer ones could stay out of reach for ever.
     waiting: Option<Snapshot>,
-    /// The topics' fingerprints in the last round.
-    applied: BTreeMap<TopicId, u64>,
-    /// Their fingerprints in the last snapshot, each with the time when it was first seen.
+    /// The topics' fingerprints in the last snapshot, each with the time when it was first seen.
     unchanged: BTreeMap<TopicId, (u64, Instant)>,
-    moved_groups: BTreeSet<String>,
+    /// The groups' offsets here. `None` if a coordinator has not listed them, as 0.2.0 can't.
+    local: Option<Vec<LocalOffsets>>,
+    late_commits: LateCommits,
 }
 
 /// Runs a mirror's cycles whenever this node is the active controller. Never returns.
@@ -70,8 +82,9 @@ pub(super) async fn run(mirrors: Arc<Mirrors>, running: Arc<RunningMirror>) {
             sleep(POLL_INTERVAL).await;
         }
         let mut session = None;
-        let (waiting, applied, unchanged, moved_groups) = Default::default();
-        let mut rounds = Rounds { mirrors, name, waiting, applied, unchanged, moved_groups };
+        let (waiting, unchanged, local, late_commits) = Default::default();
+        let mut rounds =
+            Rounds { mirrors, running: &running, name, waiting, unchanged, local, late_commits };
         while mirrors.is_active_controller() {
             running.status.send_replace(Arc::new(rounds.cycle(&mut session).await));
             let report = mirrors.describe(&running, false).await.ok();
@@ -104,111 +117,242 @@ impl Rounds<'_> {
     async fn cycle(&mut self, session: &mut Option<Box<dyn Source>>) -> RoundStatus {
         let (mut status, image) = (RoundStatus::default(), self.mirrors.parts.image.load_full());
         let Some(mirror) = image.mirrors().get(self.name) else { return status };
+        if self.local.is_none() || mirror.is_promoted {
+            let _ = self.list_local_offsets().await; // the comparison reports a failure
+        }
         let open = || self.mirrors.parts.sources.open(self.name);
         let mut source = session.take().unwrap_or_else(open);
-        let read = self.read(&mut *source, (&image, mirror), &mut status.problems).await;
+        let read = self.read(&mut *source, (&image, mirror), &mut status).await;
         // A change of the file takes effect with the next session.
         *session = (read.is_ok() && status.problems.is_empty()).then_some(source);
         if mirror.is_promoted {
-            return status; // the source may be gone for good
+            // The source may be gone for good, so this is no problem.
+            let text = "The source can't be read, so late writes go unnoticed; if it is gone, delete the mirror";
+            status.differences.add(text, read.err());
+            return status;
         }
         let failing = |text| problem(MirrorProblemKind::Failing, None, text);
         let snapshot = read.map_err(|error| status.problems.push(failing(error.0))).ok();
-        match self.complete_rounds(snapshot.as_ref()).await {
+        let mut progress = self.mirrors.progress(self.name).await;
+        let completed = self.complete_rounds(snapshot.as_ref(), &mut progress).await;
+        let is_applied = completed == Ok(None);
+        match completed {
             Ok(waits_for) => status.waits_for = waits_for,
             Err(text) => status.problems.push(failing(text)),
         }
         if let Some(snapshot) = snapshot {
             status.source_ends = snapshot.partitions.iter().map(|(id, it)| (*id, it.end)).collect();
-            status.readiness = self.readiness(&snapshot, status.waits_for.as_deref());
+            status.readiness = self.readiness(&snapshot, &progress);
+            let finished = self.finish_cycle(&snapshot, (&progress, is_applied), &mut status).await;
+            status.problems.extend(finished.err().map(failing));
             status.waits_for = snapshot.lacks.or(status.waits_for);
+            status.running = snapshot.running;
         }
-        RoundStatus { moved_groups: self.moved_groups.clone(), ..status }
+        status
     }
 
     async fn read(
-        &self,
+        &mut self,
         source: &mut dyn Source,
         (image, mirror): (&MetadataImage, &Mirror),
-        problems: &mut Vec<MirrorProblem>,
+        RoundStatus { problems, differences, .. }: &mut RoundStatus,
     ) -> Result<Snapshot, SourceError> {
         let (mirrors, name) = (self.mirrors, self.name);
         let (began_ms, rounds) = (mirrors.parts.clock.wall_ms(), mirror.rounds);
-        let mut snapshot = Snapshot { began_ms, rounds, ..Snapshot::default() };
-        let listing = list(source, image, name, None).await?;
-        problems.extend(find_late_writes(source, (image, name), &listing).await?);
-        if mirror.is_promoted {
-            return Ok(snapshot);
+        let selection = TopicSelection::of(mirror).map_err(|(_, text)| SourceError(text))?;
+        let mut listing = list(source, image, name, None).await?;
+        for topic in listing.topics.keys().filter(|it| mirrored_by(image, name, it).is_none()) {
+            if selection.is_defined_for(topic) && !selection.matches(topic) {
+                differences.add_topic(
+                    "These topics are not copied, because a promotion has selected their names",
+                    topic,
+                );
+            }
         }
+        select(&mut listing, image, name, &selection);
         // The ACLs come first, so that they protect the new topics from the start.
         if mirror.copies_acls {
-            let access = source.access().await?;
-            problems.extend(mirrors.copy_access(name, &access).await.err().map(|(_, text)| {
-                problem(
-                    MirrorProblemKind::Failing,
-                    None,
-                    format!("cannot copy ACLs or quotas: {text}"),
-                )
-            }));
+            let copied = mirrors.copy_access(name, &source.access().await?, differences).await;
+            let text = copied.err().map(|(_, text)| format!("cannot copy ACLs or quotas: {text}"));
+            problems.extend(text.map(|text| problem(MirrorProblemKind::Failing, None, text)));
         }
         let (configs, found) = mirrors.copy_topics(source, (name, mirror), &listing).await?;
         problems.extend(found);
-        let image = mirrors.parts.image.load_full();
-        problems.extend(snapshot.read(source, (&image, name), (&listing, &configs)).await?);
+        let (image, known) = (&*mirrors.parts.image.load_full(), self.known_groups());
+        let state = SourceState::read(source, (image, name, &selection), listing, known).await?;
+        problems.extend(state.late_writes(image, name));
+        match &state.groups {
+            Ok(groups) => {
+                let local = self.local.as_deref().unwrap_or_default();
+                problems.extend(self.late_commits.update((image, name), groups, local));
+                if !mirror.is_promoted {
+                    differences.compare_groups(
+                        image,
+                        groups,
+                        &configs.keys().map(AsRef::as_ref).collect(),
+                    );
+                }
+            }
+            Err(error) if mirror.is_promoted => return Err(error.clone()),
+            Err(_) => {}
+        }
+        mirrors.compare_topics((image, mirror), (&state.listing, &configs), None, differences);
+        let mut snapshot = Snapshot { began_ms, rounds, ..Snapshot::default() };
+        snapshot.fill((image, name), &state, &configs);
+        problems.append(&mut snapshot.problems);
         Ok(snapshot)
     }
 
     /// Applies the waiting snapshot and then the new one, as far as the copy has reached them.
-    /// Returns what the first one that is left waits for.
-    async fn complete_rounds(&mut self, new: Option<&Snapshot>) -> Result<Option<String>, String> {
+    /// Returns what the first one that is left waits for, or `None` if the new one is applied.
+    async fn complete_rounds(
+        &mut self,
+        new: Option<&Snapshot>,
+        progress: &mut Progress,
+    ) -> Result<Option<String>, String> {
         let (deadline, mut backoff) = (Instant::now() + ROUND_WAIT, PROGRESS_BACKOFF);
         let (mut next, mut uninitialized) = (new.filter(|it| it.lacks.is_none()).cloned(), new);
-        let mut progress = self.mirrors.progress(self.name).await;
         loop {
             let is_valid = |it: &Snapshot| self.mirrors.is_valid(self.name, it, new);
             self.waiting =
                 self.waiting.take().filter(is_valid).or_else(|| next.take().filter(is_valid));
             let image = self.mirrors.parts.image.load_full();
-            let waits_for = self.waiting.as_ref().map(|it| it.waits_for(&image, &progress));
+            let waits_for = self.waiting.as_ref().map(|it| it.unreached(&image, progress).next());
             if waits_for == Some(None) {
-                self.apply(&progress).await?;
+                self.apply(progress).await?;
                 next.iter_mut().for_each(|next| next.rounds += 1);
-                // The newest snapshot has given all groups their offsets.
-                uninitialized.take_if(|new| next.is_none() && new.lacks.is_none());
+                if new.is_some_and(|new| new.lacks.is_none()) && next.is_none() {
+                    return Ok(None);
+                }
                 continue;
             }
-            self.send_initial_offsets(uninitialized.take(), &progress).await?;
-            if waits_for.is_none() || Instant::now() >= deadline {
-                return Ok(waits_for.flatten());
+            self.send_initial_offsets(uninitialized.take(), progress).await?;
+            match waits_for.flatten() {
+                Some((_, reason)) if Instant::now() >= deadline => return Ok(Some(reason)),
+                Some(_) => sleep(backoff.delay()).await,
+                None => return Ok(Some("the source's offsets are being read again".to_owned())),
             }
-            sleep(backoff.delay()).await;
-            progress = self.mirrors.progress(self.name).await;
+            *progress = self.mirrors.progress(self.name).await;
         }
     }
 
     /// Completes the waiting round. Offsets come before log starts, so that no group's offset is
     /// ever below its log.
     async fn apply(&mut self, progress: &Progress) -> Result<(), String> {
-        let (Some(round), mirrors) = (&self.waiting, self.mirrors) else { return Ok(()) };
-        self.moved_groups = mirrors.send_offsets(&round.groups, (round.rounds, false)).await?;
-        let (image, mut starts) = (mirrors.parts.image.load_full(), BTreeMap::<_, Vec<_>>::new());
-        for (id, source) in round.partitions.iter().filter(|(id, _)| progress.contains_key(id)) {
-            let leader = image.topics().partition(*id).and_then(|state| state.leader);
-            if let Some(leader) = leader.filter(|_| source.start > Offset::ZERO) {
-                starts.entry(leader).or_default().push((*id, source.start));
-            }
-        }
-        // The next round repeats the starts that a leader has missed.
-        let send =
-            |(leader, starts)| mirrors.send(leader, PeerMirrorRequest::AdvanceStarts(starts));
-        join_all(Vec::from_iter(starts.into_iter().map(send))).await;
-        let (name, began_ms) = (self.name.to_owned(), round.began_ms);
-        let completed =
-            mirrors.commit(move |controller| controller.complete_round(&name, began_ms));
-        completed.await.map_err(|(_, text)| format!("cannot store the round: {text}"))?;
-        self.applied = round.fingerprints();
+        let round = self.waiting.as_ref().expect("a snapshot must be waiting");
+        assert!(round.lacks.is_none(), "a round may skip input without output: {:?}", round.lacks);
+        self.store_offsets(round, round.rounds, |_| true).await?;
+        self.advance_starts(round.partitions.iter().map(|(id, it)| (*id, it.start)), progress)
+            .await;
+        self.commit_round(Some(round.began_ms)).await?;
         self.waiting = None;
         Ok(())
+    }
+
+    /// Stores the offsets for a promotion that waits, and compares the groups.
+    async fn finish_cycle(
+        &mut self,
+        snapshot: &Snapshot,
+        (progress, is_applied): (&Progress, bool),
+        status: &mut RoundStatus,
+    ) -> Result<(), String> {
+        let image = self.mirrors.parts.image.load_full();
+        let is_ready = |id: &TopicId| {
+            image
+                .topics()
+                .get_by_id(*id)
+                .is_some_and(|it| status.readiness.get(it.name()) == Some(&None))
+        };
+        let wanted = std::mem::take(&mut *lock(&self.running.to_finalize));
+        // The source keeps the output in the other topics, so a planned promotion needn't wait for it.
+        if !wanted.is_empty()
+            && wanted.iter().all(is_ready)
+            && status.problems.iter().all(|it| it.topic.is_some())
+        {
+            self.commit_round(None).await?;
+            let rounds =
+                self.mirrors.parts.image.load().mirrors().get(self.name).map_or(0, |it| it.rounds);
+            self.store_offsets(snapshot, rounds, |id| wanted.contains(&id)).await?;
+            status.finalized = wanted;
+        }
+        self.list_local_offsets().await?;
+        let Some(local) = &self.local else { return Ok(()) };
+        let is_stored = |id| is_applied || status.finalized.contains(&id);
+        if status.problems.iter().all(|it| it.topic.is_some()) {
+            status.groups = Some((compare(snapshot, local, is_stored), snapshot.began_ms));
+        }
+        // While no round can complete, the logs still follow the source up to their slowest group.
+        if snapshot.lacks.is_some() && status.groups.is_some() {
+            let mut starts =
+                BTreeMap::from_iter(snapshot.partitions.iter().map(|(id, it)| (*id, it.start)));
+            for copied in local
+                .iter()
+                .flat_map(|it| &it.offsets)
+                .filter(|it| it.origin == OffsetOrigin::Mirror)
+            {
+                starts.entry(copied.id).and_modify(|start| *start = copied.offset.min(*start));
+            }
+            self.advance_starts(starts.into_iter(), progress).await;
+        }
+        Ok(())
+    }
+
+    /// Deletions come first, because the source may have given the id to a group of another type.
+    async fn store_offsets(
+        &self,
+        snapshot: &Snapshot,
+        rounds: u64,
+        selects: impl Fn(TopicId) -> bool,
+    ) -> Result<(), String> {
+        let deleted = deleted_offsets(snapshot, self.local.as_deref().unwrap_or_default());
+        self.mirrors.send_offsets((OffsetChange::Delete, rounds), &deleted, &selects).await?;
+        self.mirrors.send_offsets((OffsetChange::Store, rounds), &snapshot.groups, selects).await
+    }
+
+    /// The next cycle repeats the starts that a leader has missed.
+    async fn advance_starts(
+        &self,
+        starts: impl Iterator<Item = (TopicIdPartition, Offset)>,
+        progress: &Progress,
+    ) {
+        let (image, mut by_leader) =
+            (self.mirrors.parts.image.load_full(), BTreeMap::<_, Vec<_>>::new());
+        for (id, start) in
+            starts.filter(|(id, start)| *start > Offset::ZERO && progress.contains_key(id))
+        {
+            let leader = image.topics().partition(id).and_then(|state| state.leader);
+            leader
+                .into_iter()
+                .for_each(|leader| by_leader.entry(leader).or_default().push((id, start)));
+        }
+        let send =
+            |(leader, starts)| self.mirrors.send(leader, PeerMirrorRequest::AdvanceStarts(starts));
+        join_all(Vec::from_iter(by_leader.into_iter().map(send))).await;
+    }
+
+    async fn commit_round(&self, began_ms: Option<i64>) -> Result<(), String> {
+        let name = self.name.to_owned();
+        let completed =
+            self.mirrors.commit(move |controller| controller.complete_round(&name, began_ms));
+        completed.await.map_err(|(_, text)| format!("cannot store the round: {text}"))
+    }
+
+    async fn list_local_offsets(&mut self) -> Result<(), String> {
+        self.local = None;
+        if self.mirrors.node_to_upgrade().is_none() {
+            self.local = Some(self.mirrors.local_offsets().await?);
+        }
+        Ok(())
+    }
+
+    /// Returns the groups that have copied offsets of this mirror.
+    fn known_groups(&self) -> KnownGroups {
+        let image = self.mirrors.parts.image.load();
+        let copied = BTreeSet::from_iter(image.mirrors().copied_by(self.name).map(|(id, _)| id));
+        let groups = self.local.iter().flatten().filter(|group| {
+            !group.has_moved && group.offsets.iter().any(|it| copied.contains(&it.id.topic_id))
+        });
+        groups.map(|group| (group.group_id.clone(), group.is_share_group)).collect()
     }
 
     /// Gives the groups that have no offset yet the log start, so that they can't reset to the end.
@@ -234,39 +378,38 @@ impl Rounds<'_> {
             };
             offset.metadata.clear();
         }
-        self.mirrors.send_offsets(&groups, (mirror.rounds, true)).await.map(drop)
+        self.mirrors
+            .send_offsets((OffsetChange::Initialize, mirror.rounds), &groups, |_| true)
+            .await
     }
 
     fn readiness(
         &mut self,
         snapshot: &Snapshot,
-        waits_for: Option<&str>,
-    ) -> BTreeMap<TopicId, Option<String>> {
-        if snapshot.lacks.is_some() {
-            return BTreeMap::new();
-        }
+        progress: &Progress,
+    ) -> BTreeMap<Arc<str>, Option<String>> {
         let (now, image) = (Instant::now(), self.mirrors.parts.image.load());
         let since = |(id, fingerprint)| {
             let known = self.unchanged.get(&id).filter(|(known, _)| *known == fingerprint);
             (id, known.copied().unwrap_or((fingerprint, now)))
         };
         self.unchanged = snapshot.fingerprints().into_iter().map(since).collect();
-        let obstacle = |(id, (fingerprint, since)): (&TopicId, &(u64, Instant))| {
-            let name = image.topics().get_by_id(*id).map_or("", |topic| topic.name());
-            let reason = if let Some(reason) = snapshot.busy.get(id) {
-                Some(format!("at the source, {reason}"))
-            } else if now - *since < STANDSTILL {
-                Some(format!(
-                    "at the source, the records or group offsets of {name} have changed in the \
-                     last 5 s; stop its producers and consumers there"
-                ))
-            } else {
-                let reason = waits_for.unwrap_or("the group offsets are not copied yet");
-                (self.applied.get(id) != Some(fingerprint)).then(|| reason.to_owned())
-            };
-            (*id, reason)
-        };
-        self.unchanged.iter().map(obstacle).collect()
+        let mut unreached = BTreeMap::from_iter(snapshot.unreached(&image, progress));
+        let mut readiness =
+            BTreeMap::from_iter(self.unchanged.iter().filter_map(|(id, (_, since))| {
+                let name = image.topics().get_by_id(*id)?.shared_name();
+                let changed = (now - *since < STANDSTILL).then(|| {
+                    format!(
+                        "at the source, the records or group offsets of {name} have changed in the \
+                 last 5 s; stop its producers and consumers there"
+                    )
+                });
+                Some((name, changed.or_else(|| unreached.remove(id))))
+            }));
+        readiness.extend(
+            snapshot.obstacles.iter().map(|(name, it)| (Arc::clone(name), Some(it.clone()))),
+        );
+        readiness
     }
 }
 
@@ -276,46 +419,15 @@ impl Mirrors {
         let image = self.parts.image.load();
         let mirrors = image.mirrors();
         let is_intact = |(id, source): (&TopicIdPartition, &SourceLog)| {
+            let is_missing = newest.is_some_and(|newest| newest.missing.contains(&id.topic_id));
             let newest = newest.and_then(|newest| newest.partitions.get(id));
             // A forced promotion may have ended the copy of output that the offsets rely on.
             mirrors.topic(id.topic_id).is_some_and(|topic| topic.promoted_ms.is_none())
                 && mirrors.partition(*id).stop.is_none()
+                && !is_missing
                 && newest.is_none_or(|newest| newest.end >= source.end)
         };
         mirrors.get(name).is_some_and(|mirror| mirror.rounds == waiting.rounds)
-            && newest.is_none_or(|newest| !newest.is_missing_topic)
             && waiting.partitions.iter().all(is_intact)
     }
-}
-
-/// Returns a problem for each promoted partition that has grown at the source.
-async fn find_late_writes(
-    source: &mut dyn Source,
-    (image, mirror): (&MetadataImage, &str),
-    listing: &SourceListing,
-) -> Result<Vec<MirrorProblem>, SourceError> {
-    let (mut promoted, mut leaders) = (Vec::new(), Vec::new());
-    for (topic_id, topic) in image.mirrors().topics_of(mirror) {
-        let Some(name) = image.topics().get_by_id(topic_id).map(|it| it.shared_name()) else {
-            continue;
-        };
-        for id in topic.partition_ids(topic_id) {
-            if let Some(cut_over) = image.mirrors().partition(id).cut_over
-                && let Ok(leader) = listing.partition((&name, topic.source_id), id.partition)
-            {
-                promoted.push((id, Arc::clone(&name), cut_over.offset));
-                leaders.push(leader);
-            }
-        }
-    }
-    let ends = source.offsets(SourceOffsetKind::End, leaders).await?;
-    let late = promoted.into_iter().zip(ends).filter_map(|((id, topic, cut_over), end)| {
-        let (end, name) = (end.ok().filter(|end| *end > cut_over)?, name_of(image, id));
-        let text = format!(
-            "{name} has records from offset {cut_over} on only at the source, where its end offset \
-             is {end}; stop its producers there, and produce those records here again"
-        );
-        Some(problem(MirrorProblemKind::SourceWritten, Some(&topic), text))
-    });
-    Ok(late.collect())
 }

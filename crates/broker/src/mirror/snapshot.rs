@@ -2,14 +2,17 @@
 //!
 //! The order matters. An application writes its output before it commits its input offset, so end
 //! offsets that are read later cover the output of all input that the offsets skip.
+//!
+//! Nothing says which group has written a record. So a topic that is not being copied holds back all
+//! groups if the source may have records of it that are missing here, and none otherwise.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     hash::{DefaultHasher, Hash, Hasher},
     sync::Arc,
 };
 
-use tidelog_metadata::MetadataImage;
+use tidelog_metadata::{MetadataImage, image::mirrors::MirroredTopic};
 use tidelog_protocol::mirror_tagged_field::{MirrorProblem, MirrorProblemKind};
 use tidelog_types::{
     LeaderEpoch, Offset, TopicId, TopicIdPartition,
@@ -18,10 +21,24 @@ use tidelog_types::{
 };
 
 use super::{
-    Source, SourceError, SourceGroup, SourceListing, SourceOffsetKind, SourcePartition, name_of,
+    KnownGroups, Source, SourceError, SourceGroup, SourceListing, SourceOffsetKind, SourceTopic,
+    name_of,
     report::problem,
-    topics::{Configs, TopicPattern, mirrored_by},
+    topics::{Configs, TopicSelection, mirrored_by},
 };
+
+/// The responses of the source that a [`Snapshot`] is made from.
+pub(super) struct SourceState {
+    /// The topics that the mirror has or selects.
+    pub listing: SourceListing,
+    /// The same, after the offsets were read.
+    relisting: SourceListing,
+    /// Their partitions.
+    logs: BTreeMap<(Arc<str>, i32), Result<SourceLog, SourceError>>,
+    pub groups: Result<Vec<SourceGroup>, SourceError>,
+    /// The copied topics that the listing lacks, but that the source doesn't call unknown.
+    hidden: BTreeSet<Arc<str>>,
+}
 
 /// The state of a mirror's topics at the source, by their ids here.
 #[derive(Debug, Clone, Default)]
@@ -29,15 +46,19 @@ pub(super) struct Snapshot {
     pub began_ms: i64,
     /// The number of rounds that were complete when it began.
     pub rounds: u64,
+    /// The partitions that are being copied.
     pub partitions: BTreeMap<TopicIdPartition, SourceLog>,
-    /// The groups' offsets, each within its partition's log.
+    /// The groups whose offsets are known, by id. Each offset is within its partition's log.
     pub groups: Vec<RestoredOffsets>,
+    /// The topics that a group's members read.
+    pub running: BTreeSet<(String, TopicId)>,
     /// The topics that can't be promoted now, each with the reason.
-    pub busy: BTreeMap<TopicId, String>,
-    /// The reason why it lacks a part of the source, so that it can't become a round.
+    pub obstacles: BTreeMap<Arc<str>, String>,
+    /// The reason why output may be missing, so that the snapshot can't become a round.
     pub lacks: Option<String>,
-    /// Whether the source no longer lists a mirrored topic, so that no round may complete.
-    pub is_missing_topic: bool,
+    /// The copied topics that the source no longer has, or no longer shows.
+    pub missing: BTreeSet<TopicId>,
+    pub problems: Vec<MirrorProblem>,
 }
 
 /// One partition at the source.
@@ -46,9 +67,10 @@ pub(super) struct SourceLog {
     pub start: Offset,
     pub end: Offset,
     pub leader_epoch: LeaderEpoch,
+    pub has_open_transaction: bool,
 }
 
-/// Lists these topics, or all that match the mirror's pattern, after a check of the cluster id.
+/// Lists these topics, or all, after a check of the cluster id.
 pub(super) async fn list(
     source: &mut dyn Source,
     image: &MetadataImage,
@@ -56,8 +78,7 @@ pub(super) async fn list(
     topics: Option<Vec<Arc<str>>>,
 ) -> Result<SourceListing, SourceError> {
     let mirror = super::commands::find(image, name).map_err(|(_, text)| SourceError(text))?;
-    let is_all = topics.is_none();
-    let mut listing = source.topics(topics).await?;
+    let listing = source.topics(topics).await?;
     if listing.cluster_id != mirror.source_cluster_id {
         return Err(SourceError(format!(
             "{name}.properties leads to the cluster {}, but the mirror copies the cluster {}; \
@@ -65,50 +86,159 @@ pub(super) async fn list(
             listing.cluster_id, mirror.source_cluster_id
         )));
     }
-    if is_all {
-        let pattern = TopicPattern::new(&mirror.pattern).map_err(|(_, text)| SourceError(text))?;
-        listing.topics.retain(|topic, _| pattern.matches(topic));
-    }
     Ok(listing)
 }
 
-impl Snapshot {
-    /// Fills in the topics that the mirror copies according to `image`. Returns the problems.
+/// Keeps the topics that a mirror has, and the new ones that it selects.
+pub(super) fn select(
+    listing: &mut SourceListing,
+    image: &MetadataImage,
+    mirror: &str,
+    selection: &TopicSelection,
+) {
+    listing
+        .topics
+        .retain(|name, _| mirrored_by(image, mirror, name).is_some() || selection.matches(name));
+}
+
+impl SourceState {
     pub async fn read(
-        &mut self,
         source: &mut dyn Source,
-        (image, mirror): (&MetadataImage, &str),
-        (listing, configs): (&SourceListing, &BTreeMap<Arc<str>, Configs>),
-    ) -> Result<Vec<MirrorProblem>, SourceError> {
-        let mut problems = Vec::new();
-        let (ids, leaders): (Vec<_>, Vec<_>) =
-            self.find_leaders((image, mirror), listing, &mut problems).into_iter().unzip();
-        let starts = source.offsets(SourceOffsetKind::Start, leaders.clone()).await?;
-        let groups = source.groups().await?;
-        let ends = source.offsets(SourceOffsetKind::End, leaders.clone()).await?;
-        let stables = source.offsets(SourceOffsetKind::Stable, leaders.clone()).await?;
-        let offsets = starts.into_iter().zip(ends).zip(stables);
-        for ((id, leader), ((start, end), stable)) in ids.into_iter().zip(leaders).zip(offsets) {
-            let SourcePartition { topic, partition, leader_epoch, .. } = leader;
-            match start.and_then(|start| Ok((start, end?, stable?))) {
-                Ok((start, end, stable)) => {
-                    if stable < end {
-                        let reason = format!("{topic}-{partition} has an open transaction");
-                        self.busy.insert(id.topic_id, reason);
-                    }
-                    self.partitions
-                        .insert(id, SourceLog { start: start.min(end), end, leader_epoch });
-                }
-                Err(error) => {
-                    let text = format!("{topic}-{partition}: {error}");
-                    self.lacks = Some(text.clone());
-                    problems.push(problem(MirrorProblemKind::Failing, Some(&topic), text));
+        (image, mirror, selection): (&MetadataImage, &str, &TopicSelection),
+        listing: SourceListing,
+        known_groups: KnownGroups,
+    ) -> Result<SourceState, SourceError> {
+        let (mut leaders, mut logs) = (Vec::new(), BTreeMap::new());
+        for (name, topic) in
+            listing.topics.iter().filter_map(|(name, it)| Some((name, it.as_ref().ok()?)))
+        {
+            for (partition, _) in (0..).zip(&topic.partitions) {
+                match listing.partition((name, topic.id), partition) {
+                    Ok(leader) => leaders.push(leader),
+                    Err(error) => drop(logs.insert((Arc::clone(name), partition), Err(error))),
                 }
             }
         }
-        self.add_groups(image, groups);
-        self.check_listing((image, mirror), &list(source, image, mirror, None).await?, configs);
-        Ok(problems)
+        let starts = source.offsets(SourceOffsetKind::Start, leaders.clone()).await?;
+        let groups = source.groups(known_groups).await;
+        let ends = source.offsets(SourceOffsetKind::End, leaders.clone()).await?;
+        let stables = source.offsets(SourceOffsetKind::Stable, leaders.clone()).await?;
+        for (leader, ((start, end), stable)) in
+            leaders.into_iter().zip(starts.into_iter().zip(ends).zip(stables))
+        {
+            let log = end.and_then(|end| {
+                let (start, has_open_transaction) = (start?.min(end), stable? < end);
+                Ok(SourceLog {
+                    start,
+                    end,
+                    leader_epoch: leader.leader_epoch,
+                    has_open_transaction,
+                })
+            });
+            logs.insert((leader.topic, leader.partition), log);
+        }
+        let mut relisting = list(source, image, mirror, None).await?;
+        select(&mut relisting, image, mirror, selection);
+        let copied =
+            image.mirrors().copied_by(mirror).filter_map(|(id, _)| image.topics().get_by_id(id));
+        let unlisted =
+            copied.map(|it| it.shared_name()).filter(|it| !listing.topics.contains_key(it));
+        let hidden = match Vec::from_iter(unlisted) {
+            names if names.is_empty() => BTreeSet::new(),
+            names => list(source, image, mirror, Some(names)).await?.topics.into_keys().collect(),
+        };
+        Ok(SourceState { listing, relisting, logs, groups, hidden })
+    }
+
+    /// Returns a problem for each partition of a promoted topic that has grown at the source.
+    pub fn late_writes(&self, image: &MetadataImage, mirror: &str) -> Vec<MirrorProblem> {
+        let late = self.logs.iter().filter_map(|((name, partition), log)| {
+            let mirrored = mirrored_by(image, mirror, name).filter(|it| it.promoted_ms.is_some())?;
+            let id = TopicIdPartition { topic_id: image.topics().get(name)?.topic_id(), partition: *partition };
+            let (log, is_same) = (log.as_ref().ok()?, self.listing.topic(name).ok()?.id == mirrored.source_id);
+            let first = match is_same && *partition < mirrored.partitions {
+                true => image.mirrors().partition(id).cut_over?.offset,
+                false => log.start,
+            };
+            let text = format!(
+                "{name}-{partition} has records from offset {first} on only at the source, where its \
+                 end offset is {}; stop its producers there, and produce those records here again",
+                log.end
+            );
+            (log.end > first).then(|| problem(MirrorProblemKind::SourceWritten, Some(name), text))
+        });
+        late.collect()
+    }
+}
+
+impl Snapshot {
+    /// Fills in the topics that the mirror copies according to `image`.
+    pub fn fill(
+        &mut self,
+        (image, mirror): (&MetadataImage, &str),
+        state: &SourceState,
+        configs: &BTreeMap<Arc<str>, Configs>,
+    ) {
+        let is_promoted = |name: &str| {
+            mirrored_by(image, mirror, name).is_some_and(|it| it.promoted_ms.is_some())
+        };
+        for (name, listed) in state.listing.topics.iter().filter(|(name, _)| !is_promoted(name)) {
+            let own = image
+                .topics()
+                .get(name)
+                .map(|it| it.topic_id())
+                .zip(mirrored_by(image, mirror, name));
+            match listed {
+                Ok(listed) => self.add_topic(image, (name, own), listed, state),
+                Err(error) => self.hold_back(name, format!("topic {name}: {error}"), true),
+            }
+            let minimum =
+                configs.get(name).and_then(|it| it.get("min.insync.replicas")?.parse().ok());
+            let mut partitions = listed.iter().flat_map(|it| &it.partitions);
+            if let Some(index) =
+                partitions.position(|it| it.in_sync < it.replicas.min(minimum.unwrap_or(1)))
+            {
+                self.hold_back(
+                    name,
+                    format!("at the source, {name}-{index} is below its minimum ISR"),
+                    false,
+                );
+            }
+        }
+        // The offsets must have been read from all partitions that exist now, and from no others.
+        let shape = |listing: &SourceListing, name: &str| {
+            listing.topic(name).ok().map(|it| (it.id, it.partitions.len()))
+        };
+        for name in state.listing.topics.keys().chain(state.relisting.topics.keys()) {
+            if shape(&state.listing, name) != shape(&state.relisting, name) && !is_promoted(name) {
+                self.hold_back(
+                    name,
+                    format!("the topic {name} has just changed at the source"),
+                    true,
+                );
+            }
+        }
+        for topic in
+            image.mirrors().copied_by(mirror).filter_map(|(id, _)| image.topics().get_by_id(id))
+        {
+            if !state.listing.topics.contains_key(topic.name()) {
+                self.add_missing(
+                    topic.topic_id(),
+                    &topic.shared_name(),
+                    state.hidden.contains(topic.name()),
+                );
+            }
+        }
+        match &state.groups {
+            Ok(groups) => {
+                groups.iter().filter(|it| !it.is_denied).for_each(|it| self.add_group(image, it))
+            }
+            Err(error) => {
+                self.lacks = Some(error.0.clone());
+                self.problems.push(problem(MirrorProblemKind::Failing, None, error.0.clone()));
+            }
+        }
+        self.groups.sort_by(|a, b| a.group_id.cmp(&b.group_id));
     }
 
     /// Returns a number for each topic that changes with its logs or its groups' offsets.
@@ -126,13 +256,13 @@ impl Snapshot {
         hashers.into_iter().map(|(id, hasher)| (id, hasher.finish())).collect()
     }
 
-    /// Returns what the copy still lacks of this snapshot, or `None` if it can be applied.
-    pub fn waits_for(
-        &self,
-        image: &MetadataImage,
-        progress: &BTreeMap<TopicIdPartition, CopyProgress>,
-    ) -> Option<String> {
-        self.partitions.iter().find_map(|(id, source)| {
+    /// Returns each partition that the copy has not reached yet, with what it lacks.
+    pub fn unreached<'a>(
+        &'a self,
+        image: &'a MetadataImage,
+        progress: &'a BTreeMap<TopicIdPartition, CopyProgress>,
+    ) -> impl Iterator<Item = (TopicId, String)> + 'a {
+        self.partitions.iter().filter_map(|(id, source)| {
             let reason = match progress.get(id) {
                 None => "has no leader that responds here".to_owned(),
                 Some(own) if own.log_end_offset < source.end => {
@@ -147,99 +277,118 @@ impl Snapshot {
                 ),
                 Some(_) => return None,
             };
-            Some(format!("{} {reason}", name_of(image, *id)))
+            Some((id.topic_id, format!("{} {reason}", name_of(image, *id))))
         })
     }
 
-    fn find_leaders(
-        &mut self,
-        (image, mirror): (&MetadataImage, &str),
-        listing: &SourceListing,
-        problems: &mut Vec<MirrorProblem>,
-    ) -> Vec<(TopicIdPartition, SourcePartition)> {
-        let mut leaders = Vec::new();
-        for (topic_id, mirrored) in image.mirrors().copied_by(mirror) {
-            let Some(name) = image.topics().get_by_id(topic_id).map(|it| it.shared_name()) else {
-                continue;
-            };
-            if !listing.topics.contains_key(&name) {
-                let text = format!(
-                    "topic {name}: the source has no such topic, or the mirror's user may not \
-                     describe it; grant the right, or delete or promote the topic here"
-                );
-                problems.push(problem(MirrorProblemKind::Missing, Some(&name), text));
-                self.is_missing_topic = true;
-            }
-            for id in mirrored.partition_ids(topic_id) {
-                match listing.partition((&name, mirrored.source_id), id.partition) {
-                    Ok(leader) => leaders.push((id, leader)),
-                    Err(error) => self.lacks = Some(format!("{}: {error}", name_of(image, id))),
-                }
-                if image.mirrors().partition(id).stop.is_some() {
-                    self.lacks = Some(format!("{} has stopped", name_of(image, id)));
-                }
-            }
-        }
-        leaders
+    /// Returns a group, unless its offsets at the source are unknown.
+    pub fn group(&self, id: &str) -> Option<&RestoredOffsets> {
+        let index = self.groups.binary_search_by(|group| group.group_id.as_str().cmp(id));
+        Some(&self.groups[index.ok()?])
     }
 
-    fn add_groups(&mut self, image: &MetadataImage, mut groups: Vec<SourceGroup>) {
-        let id_of = |topic: &str| image.topics().get(topic).map(|topic| topic.topic_id());
-        groups.sort_by(|a, b| a.id.cmp(&b.id));
-        for SourceGroup { id: group_id, is_share_group, offsets, pending_topics } in groups {
-            for topic_id in pending_topics.iter().filter_map(|topic| id_of(topic)) {
-                self.busy.insert(topic_id, format!("the group {group_id} has an open transaction"));
-            }
-            let mut offsets = Vec::from_iter(offsets.into_iter().filter_map(|it| {
-                let id = TopicIdPartition { topic_id: id_of(&it.topic)?, partition: it.partition };
-                let log = self.partitions.get(&id)?;
-                let offset = it.offset.clamp(log.start, log.end);
-                Some(RestoredOffset { id, offset, metadata: it.metadata })
-            }));
-            offsets.sort_by_key(|offset| offset.id);
-            offsets.dedup_by_key(|offset| offset.id);
-            if !offsets.is_empty() {
-                self.groups.push(RestoredOffsets { group_id, is_share_group, offsets });
-            }
+    /// Keeps a topic from being promoted, and with `may_lack_output` all groups' offsets back.
+    fn hold_back(&mut self, topic: &Arc<str>, reason: String, may_lack_output: bool) {
+        if may_lack_output {
+            self.lacks.get_or_insert_with(|| reason.clone());
         }
+        self.obstacles.entry(Arc::clone(topic)).or_insert(reason);
     }
 
-    /// Checks that the offsets were read from all partitions that exist now, and from no others.
-    fn check_listing(
+    fn add_topic(
         &mut self,
-        (image, mirror): (&MetadataImage, &str),
-        listing: &SourceListing,
-        configs: &BTreeMap<Arc<str>, Configs>,
+        image: &MetadataImage,
+        (name, own): (&Arc<str>, Option<(TopicId, &MirroredTopic)>),
+        listed: &SourceTopic,
+        state: &SourceState,
     ) {
-        for (topic_id, _) in image.mirrors().copied_by(mirror) {
-            let name = image.topics().get_by_id(topic_id).map_or("", |topic| topic.name());
-            if !listing.topics.contains_key(name) {
-                self.lacks = Some(format!("the source doesn't list the topic {name}"));
-            }
-        }
-        for (name, listed) in &listing.topics {
-            let mirrored = mirrored_by(image, mirror, name);
-            if mirrored.is_some_and(|it| it.promoted_ms.is_some()) {
-                continue;
-            }
-            let same = listed.as_ref().ok().zip(mirrored).filter(|(listed, mirrored)| {
-                listed.id == mirrored.source_id
-                    && usize::try_from(mirrored.partitions) == Ok(listed.partitions.len())
-            });
-            let Some(((listed, _), topic)) = same.zip(image.topics().get(name)) else {
-                self.lacks
-                    .get_or_insert_with(|| format!("the topic {name} differs from the source's"));
-                continue;
+        let own = own.filter(|(_, mirrored)| mirrored.source_id == listed.id);
+        let logs = state.logs.range((Arc::clone(name), 0)..=(Arc::clone(name), i32::MAX));
+        for (&(_, partition), log) in logs {
+            let log = match log {
+                Ok(log) => *log,
+                Err(error) => {
+                    let text = format!("{name}-{partition}: {error}");
+                    self.problems.push(problem(
+                        MirrorProblemKind::Failing,
+                        Some(name),
+                        text.clone(),
+                    ));
+                    self.hold_back(name, text, true);
+                    continue;
+                }
             };
-            let minimum =
-                configs.get(name).and_then(|it| it.get("min.insync.replicas")?.parse().ok());
-            let minimum: usize = minimum.unwrap_or(1);
-            if let Some(index) =
-                listed.partitions.iter().position(|it| it.in_sync < minimum.min(it.replicas))
-            {
-                let reason = format!("{name}-{index} is below its minimum ISR");
-                self.busy.insert(topic.topic_id(), reason);
-            }
+            let own = own.filter(|(_, mirrored)| partition < mirrored.partitions);
+            let id = own.map(|(topic_id, _)| TopicIdPartition { topic_id, partition });
+            let missing_from = match id.map(|id| (id, image.mirrors().partition(id).stop)) {
+                None => log.start,
+                Some((_, Some(stop))) => stop.offset.max(log.start),
+                Some((id, None)) => {
+                    if log.has_open_transaction {
+                        self.hold_back(
+                            name,
+                            format!("at the source, {name}-{partition} has an open transaction"),
+                            false,
+                        );
+                    }
+                    self.partitions.insert(id, log);
+                    continue;
+                }
+            };
+            let reason = match log.end > missing_from {
+                true => format!(
+                    "{name}-{partition} is not being copied, and any group may have written its missing records"
+                ),
+                false => format!("{name}-{partition} is not being copied"),
+            };
+            self.hold_back(name, reason, log.end > missing_from);
         }
+    }
+
+    fn add_missing(&mut self, id: TopicId, name: &Arc<str>, is_hidden: bool) {
+        let text = match is_hidden {
+            true => format!(
+                "topic {name}: the source has no such topic, or the mirror's user may not describe \
+                 it; grant the right, or delete or promote the topic here"
+            ),
+            false => format!(
+                "topic {name} was deleted at the source; delete it here too, or keep this copy \
+                 with `tidelog mirror promote --force --topics`"
+            ),
+        };
+        self.problems.push(problem(MirrorProblemKind::Missing, Some(name), text.clone()));
+        self.missing.insert(id);
+        self.hold_back(name, text, is_hidden);
+    }
+
+    fn add_group(&mut self, image: &MetadataImage, group: &SourceGroup) {
+        let (group_id, is_share_group) = (group.id.clone(), group.is_share_group);
+        let topic = |name: &String| {
+            image.topics().get(name).filter(|it| image.mirrors().is_mirrored(it.topic_id()))
+        };
+        for topic in group.pending_topics.iter().filter_map(topic) {
+            let reason = format!("at the source, the group {group_id} has an open transaction");
+            self.hold_back(&topic.shared_name(), reason, false);
+        }
+        for topic in group.read_topics.iter().filter_map(topic) {
+            let reason = format!(
+                "the group {group_id} still reads {} at the source; stop its consumers there",
+                topic.name()
+            );
+            self.hold_back(&topic.shared_name(), reason, false);
+            self.running.insert((group_id.clone(), topic.topic_id()));
+        }
+        let mut offsets = Vec::from_iter(group.offsets.iter().filter_map(|it| {
+            let id = TopicIdPartition {
+                topic_id: topic(&it.topic)?.topic_id(),
+                partition: it.partition,
+            };
+            let log = self.partitions.get(&id)?;
+            let offset = it.offset.clamp(log.start, log.end);
+            Some(RestoredOffset { id, offset, metadata: it.metadata.clone() })
+        }));
+        offsets.sort_by_key(|offset| offset.id);
+        offsets.dedup_by_key(|offset| offset.id);
+        self.groups.push(RestoredOffsets { group_id, is_share_group, offsets });
     }
 }

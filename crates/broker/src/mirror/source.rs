@@ -17,6 +17,9 @@ use tidelog_types::{
 /// The result of a call to a [`Source`].
 pub type SourceFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, SourceError>> + Send + 'a>>;
 
+/// Group ids, each with whether it is a share group.
+pub type KnownGroups = BTreeMap<String, bool>;
+
 /// A failure that a mirror retries. Its text says what has failed, and what to do about it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
@@ -33,7 +36,8 @@ pub trait Sources: Send + Sync {
 /// Every call ends within a timeout. The caller drops a session whose call has failed. A session
 /// never repeats a fetch on a new connection, because the caller must learn of that.
 pub trait Source: Send {
-    /// Lists these topics, or all that the user may describe. It creates none.
+    /// Lists these topics, or all that the user may describe. It creates none. A named topic is
+    /// absent if it doesn't exist, and has an error if the user may not describe it.
     fn topics(&mut self, names: Option<Vec<Arc<str>>>) -> SourceFuture<'_, SourceListing>;
 
     /// Returns the effective settings of each topic, in request order.
@@ -54,8 +58,9 @@ pub trait Source: Send {
     /// partitions in that order. A result has only records of the requested topic id.
     fn fetch(&mut self, request: SourceFetch) -> SourceFuture<'_, Vec<SourceFetchResult>>;
 
-    /// Returns the offsets of all groups that the user may describe, or fails.
-    fn groups(&mut self) -> SourceFuture<'_, Vec<SourceGroup>>;
+    /// Returns all groups that the source lists, or fails. A listing may silently lack groups, so
+    /// it also returns each `known` group whose coordinator responds, even if that has no offsets.
+    fn groups(&mut self, known: KnownGroups) -> SourceFuture<'_, Vec<SourceGroup>>;
 
     /// Returns all ACLs and quotas, or fails. A source without an authorizer fails too.
     fn access(&mut self) -> SourceFuture<'_, SourceAccess>;
@@ -170,6 +175,12 @@ pub struct SourceGroup {
     pub offsets: Vec<SourceGroupOffset>,
     /// The topics in which an open transaction has offsets of the group.
     pub pending_topics: BTreeSet<String>,
+    /// The topics that its current members read.
+    pub read_topics: BTreeSet<String>,
+    /// The settings that the group itself has, as far as the user may read them.
+    pub configs: BTreeMap<String, String>,
+    /// Whether the user may list the group but not describe it, so that its offsets are unknown.
+    pub is_denied: bool,
 }
 
 /// One committed offset at the source.

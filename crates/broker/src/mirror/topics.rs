@@ -6,6 +6,7 @@ use regex::bytes::Regex;
 use tidelog_metadata::{
     CreateTopic, EPOCH_JUMP, MetadataImage,
     image::mirrors::{Mirror, MirroredTopic},
+    is_internal_topic,
 };
 use tidelog_protocol::mirror_tagged_field::{MirrorProblem, MirrorProblemKind};
 use tidelog_types::{ErrorCode, LeaderEpoch, TopicSettings};
@@ -20,6 +21,12 @@ use crate::{
 /// The beginnings of the keys of replication and tiering settings, which stay this cluster's.
 const OWN_SETTINGS: [&str; 6] =
     ["min.insync.", "unclean.", "leader.", "follower.", "remote.", "local.retention."];
+/// The topics of the source's brokers that Kafka doesn't call internal.
+const BROKERS_TOPICS: [&str; 2] = ["__cluster_metadata", "__remote_log_metadata"];
+/// The only limit on timestamps up to Kafka 3.5, and the two that have replaced it.
+pub(super) const OLD_TIMESTAMP_LIMIT: &str = "message.timestamp.difference.max.ms";
+const TIMESTAMP_LIMITS: [&str; 2] =
+    ["message.timestamp.before.max.ms", "message.timestamp.after.max.ms"];
 /// The source's highest leader epoch that leaves room for this cluster's.
 const SOURCE_EPOCH_MAX: i32 = i32::MAX / 2;
 const PLANS_IN_FLIGHT: usize = 16;
@@ -27,25 +34,60 @@ const PLANS_IN_FLIGHT: usize = 16;
 /// Topic settings by key.
 pub(super) type Configs = BTreeMap<String, String>;
 
-/// The names of the topics that a mirror copies.
-pub(crate) struct TopicPattern(Regex);
+/// A regular expression for whole names of topics.
+#[derive(Clone)]
+pub(super) struct TopicPattern(Regex);
 
-/// Returns the patterns of the names that mirrors may yet create, so that no client takes them by
-/// auto-creation.
-pub(crate) fn reserved_names(image: &MetadataImage) -> Vec<TopicPattern> {
+/// The names that a mirror selects for new topics.
+pub(crate) struct TopicSelection {
+    pattern: TopicPattern,
+    exclude: Option<TopicPattern>,
+    promoted: Vec<TopicPattern>,
+    is_promoted: bool,
+}
+
+/// Returns the names that mirrors may yet create, so that no client takes them by auto-creation.
+pub(crate) fn reserved_names(image: &MetadataImage) -> Vec<TopicSelection> {
     let copying = image.mirrors().iter().filter(|(_, mirror)| !mirror.is_promoted);
-    copying.filter_map(|(_, mirror)| TopicPattern::new(&mirror.pattern).ok()).collect()
+    copying.filter_map(|(_, mirror)| TopicSelection::of(mirror).ok()).collect()
 }
 
 impl TopicPattern {
-    pub(super) fn new(pattern: &str) -> Result<TopicPattern, Rejection> {
+    pub fn new(pattern: &str) -> Result<TopicPattern, Rejection> {
         topic_pattern::compile(pattern)
             .map(TopicPattern)
             .map_err(|it| (ErrorCode::InvalidRequest, it))
     }
 
     pub fn matches(&self, name: &str) -> bool {
-        !name.starts_with("__") && self.0.is_match(name.as_bytes())
+        self.0.is_match(name.as_bytes())
+    }
+}
+
+impl TopicSelection {
+    pub(super) fn of(mirror: &Mirror) -> Result<TopicSelection, Rejection> {
+        let promoted = mirror.promoted_patterns.iter().map(|it| TopicPattern::new(it));
+        Ok(TopicSelection {
+            pattern: TopicPattern::new(&mirror.pattern)?,
+            exclude: mirror.exclude.as_deref().map(TopicPattern::new).transpose()?,
+            promoted: promoted.collect::<Result<_, _>>()?,
+            is_promoted: mirror.is_promoted,
+        })
+    }
+
+    /// Returns whether the mirror copies a new topic of this name.
+    pub fn matches(&self, name: &str) -> bool {
+        self.is_defined_for(name)
+            && !self.is_promoted
+            && !self.promoted.iter().any(|it| it.matches(name))
+    }
+
+    /// Returns whether it would, had no promotion given the name to this cluster.
+    pub(super) fn is_defined_for(&self, name: &str) -> bool {
+        self.pattern.matches(name)
+            && !self.exclude.as_ref().is_some_and(|it| it.matches(name))
+            && !is_internal_topic(name)
+            && !BROKERS_TOPICS.contains(&name)
     }
 }
 
@@ -105,7 +147,12 @@ impl Mirrors {
     ) -> Result<(), String> {
         let count = i32::try_from(source.partitions.len()).unwrap_or(i32::MAX);
         let own = defaults.with_overrides(image.configs().topic(name));
-        let changes = differences(&own.map_err(|error| error.to_string())?, wanted);
+        let own = own.map_err(|error| error.to_string())?;
+        let is_misfit = own.remote_storage_enable
+            && is_compacted(&wanted)
+            && image.topics().get(name).is_some();
+        let mut changes = differences(&own, wanted);
+        changes.retain(|(key, _)| !(is_misfit && key == "cleanup.policy"));
         let Some(topic_id) = image.topics().get(name).map(|topic| topic.topic_id()) else {
             let topic = MirroredTopic {
                 mirror: Some(mirror.to_owned()),
@@ -114,6 +161,7 @@ impl Mirrors {
                 partitions: count,
                 created_ms: self.parts.clock.wall_ms(),
                 promoted_ms: None,
+                is_forced: false,
             };
             let configs = changes.into_iter().map(|(key, value)| (key, Some(value))).collect();
             let request = CreateTopic { configs, ..CreateTopic::with_defaults(name) };
@@ -136,7 +184,14 @@ impl Mirrors {
                 self.commit(move |it| it.configure_mirrored_topic(topic_id, changes)).await;
             altered.map_err(|(_, text)| format!("cannot copy its settings: {text}"))?;
         }
-        Ok(())
+        match is_misfit {
+            true => Err(
+                "the source compacts it now, but it is tiered here; delete the topic here, and \
+                the mirror copies it again without tiering"
+                    .to_owned(),
+            ),
+            false => Ok(()),
+        }
     }
 }
 
@@ -158,11 +213,20 @@ pub(super) fn wanted_settings(
     own: &Configs,
 ) -> Configs {
     let mut wanted = source.clone();
+    if let Some(old) = source.get(OLD_TIMESTAMP_LIMIT) {
+        // Up to Kafka 3.9, the old limit applies wherever a new one is unlimited.
+        let is_unset = |key: &&str| source.get(*key).is_none_or(|it| it.parse() == Ok(i64::MAX));
+        wanted.extend(
+            TIMESTAMP_LIMITS.into_iter().filter(is_unset).map(|key| (key.into(), old.clone())),
+        );
+    }
     wanted.retain(|key, value| is_copied(key) && TopicSettings::check(key, value).is_ok());
-    let is_compacted = wanted.get("cleanup.policy").is_some_and(|it| it.contains("compact"));
+    let is_compacted = is_compacted(&wanted);
     wanted.extend(own.clone());
     // A compacted topic can't be tiered, and local retention can't exceed the total.
-    wanted.retain(|key, _| !(is_compacted && key.starts_with("remote.")));
+    wanted.retain(|key, _| {
+        !(is_compacted && ["remote.", "local.retention."].iter().any(|it| key.starts_with(it)))
+    });
     let settings = defaults.with_overrides(wanted.iter().map(|(key, it)| (&**key, &**it)));
     if let Ok(TopicSettings { local_retention_ms, local_retention_bytes, .. }) = settings {
         for (key, local) in [("ms", local_retention_ms), ("bytes", local_retention_bytes)] {
@@ -175,6 +239,10 @@ pub(super) fn wanted_settings(
         }
     }
     wanted
+}
+
+pub(super) fn is_compacted(configs: &Configs) -> bool {
+    configs.get("cleanup.policy").is_some_and(|it| it.contains("compact"))
 }
 
 /// Returns whether a setting follows the source.

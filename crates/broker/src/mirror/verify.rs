@@ -10,7 +10,7 @@ use std::{
 use tidelog_base::lock;
 use tidelog_protocol::mirror_tagged_field::Verification;
 use tidelog_types::{
-    ErrorCode, Offset,
+    ErrorCode, Offset, TopicId,
     mirror::{CopyEvent, CopyReport, PeerMirrorRequest, PeerMirrorResponse, VerifyProgress},
 };
 use tokio::{
@@ -20,10 +20,11 @@ use tokio::{
 
 use super::{
     Mirrors, RunningMirror, Source, SourceListing,
-    commands::find,
+    commands::invalid,
     log_comparison::{ATTEMPTS, Logs, RETRY_DELAY},
     name_of,
     snapshot::list,
+    topics::TopicPattern,
 };
 use crate::{
     backup::Rejection,
@@ -45,13 +46,19 @@ pub(super) struct ComparisonSlot {
 
 struct Comparison {
     run: u64,
+    /// The selected topics, unless all are.
+    topics: Option<Vec<TopicId>>,
     polled_at: Instant,
     progress: VerifyProgress,
 }
 
 impl ComparisonSlot {
     /// Returns the progress of a comparison, and starts it if it is new.
-    pub fn poll(&self, run: u64) -> Result<VerifyProgress, Rejection> {
+    pub fn poll(
+        &self,
+        run: u64,
+        topics: Option<Vec<TopicId>>,
+    ) -> Result<VerifyProgress, Rejection> {
         let (mut current, polled_at) = (lock(&self.current), Instant::now());
         match current.as_mut() {
             Some(comparison) if comparison.run == run => {
@@ -67,7 +74,7 @@ impl ComparisonSlot {
             }
             Some(_) | None => {}
         }
-        *current = Some(Comparison { run, polled_at, progress: VerifyProgress::default() });
+        *current = Some(Comparison { run, topics, polled_at, progress: VerifyProgress::default() });
         self.started.notify_one();
         Ok(VerifyProgress::default())
     }
@@ -107,14 +114,38 @@ impl Mirrors {
         &self,
         name: &str,
         run: u64,
+        pattern: Option<&str>,
     ) -> Result<Verification, Rejection> {
-        let image = self.parts.image.load_full();
-        find(&image, name)?;
-        let topics = image.mirrors().topics_of(name);
-        let mut open = BTreeSet::from_iter(topics.flat_map(|(id, it)| it.partition_ids(id)));
-        let mut all =
-            Verification { partitions: open.len(), is_finished: true, ..Default::default() };
-        let request = PeerMirrorRequest::Verify { mirror: name.to_owned(), run };
+        let (image, running) = (self.parts.image.load_full(), self.running(name)?);
+        let selection = TopicPattern::new(pattern.unwrap_or(".*"))?;
+        let topics = image.mirrors().topics_of(name).filter_map(|(id, mirrored)| {
+            let name = image.topics().get_by_id(id)?.name();
+            selection.matches(name).then_some((id, name, mirrored))
+        });
+        let (topics, mirror) = (Vec::from_iter(topics), name.to_owned());
+        let request = match (pattern, self.node_to_upgrade()) {
+            (None, _) => PeerMirrorRequest::Verify { mirror, run },
+            (Some(_), Some(node)) => {
+                return Err(invalid(&format!("node {node} must be upgraded first")));
+            }
+            (Some(_), None) if topics.is_empty() => {
+                return Err(invalid(&format!("no topic of the mirror {name} matches --topics")));
+            }
+            (Some(_), None) => PeerMirrorRequest::VerifyTopics {
+                mirror,
+                run,
+                topics: topics.iter().map(|it| it.0).collect(),
+            },
+        };
+        let mut open =
+            BTreeSet::from_iter(topics.iter().flat_map(|(id, _, it)| it.partition_ids(*id)));
+        let topics = topics.iter().map(|(_, name, _)| (*name).to_owned()).collect();
+        let mut all = Verification {
+            topics,
+            partitions: open.len(),
+            is_finished: true,
+            ..Default::default()
+        };
         let named = |(id, text): &(_, String)| format!("{}: {text}", name_of(&image, *id));
         for (node, response) in self.broadcast(request).await {
             match response {
@@ -141,6 +172,9 @@ impl Mirrors {
                 name_of(&image, *first)
             ));
         }
+        if all.is_finished {
+            running.hurry.notify_one(); // the command compares the groups next
+        }
         Ok(all)
     }
 
@@ -148,10 +182,10 @@ impl Mirrors {
         let (image, topics) =
             (self.parts.image.load_full(), Arc::clone(&self.parts.replicas.topics()));
         let (slot, mut session) = (&running.comparison, None);
-        let mut led = Vec::new();
-        for topic in
-            image.mirrors().topics_of(&running.name).filter_map(|(id, _)| topics.with_id(id))
-        {
+        let (selected, mut led) =
+            (lock(&slot.current).as_ref().and_then(|it| it.topics.clone()), Vec::new());
+        let all = || Vec::from_iter(image.mirrors().topics_of(&running.name).map(|(id, _)| id));
+        for topic in selected.unwrap_or_else(all).into_iter().filter_map(|id| topics.with_id(id)) {
             let mirrored =
                 topic.leaderships().filter(|(it, _)| image.mirrors().phase(it.id()).is_some());
             led.extend(mirrored.map(|(partition, epoch)| (topic, partition, epoch)));

@@ -48,6 +48,8 @@ impl Partition {
             end_offset,
             unconfirmed: None,
             begins_epoch: replica.leader().is_some_and(|it| it.start_offset() == end_offset),
+            follows_loss: end_offset > Offset::ZERO
+                && replica.leader_epochs().unclean_election_offset() == end_offset,
             open_transactions: replica.transactions().open().len(),
             is_compacted: false,
         })

@@ -9,7 +9,8 @@ use tidelog_admin::{
     text::{NONE, count},
 };
 use tidelog_protocol::mirror_tagged_field::{
-    MirrorDefinition, MirrorReport, MirrorRequest, PartitionReport, TopicReport, TopicState,
+    GroupReport, GroupState, MirrorDefinition, MirrorReport, MirrorRequest, PartitionReport,
+    TopicReport, TopicState,
 };
 
 use super::{DescribeArgs, call, connect, line};
@@ -18,8 +19,8 @@ use crate::{
     output::{self, Align, format_table},
 };
 
-/// The most partitions in the table.
-const PARTITIONS_MAX: usize = 30;
+/// The most rows in a table of partitions or groups.
+const ROWS_MAX: usize = 30;
 
 pub(super) async fn run(args: &DescribeArgs) -> Result<(), Failure> {
     let (name, with_partitions) = (args.name.clone(), args.name.is_some());
@@ -38,10 +39,11 @@ pub(super) async fn run(args: &DescribeArgs) -> Result<(), Failure> {
 
 /// Formats what a mirror copies.
 pub(super) fn definition_text(definition: &MirrorDefinition, source_cluster_id: &str) -> String {
-    let MirrorDefinition { name, pattern, copies_acls, configs } = definition;
-    let acls = if *copies_acls { ", and ACLs and quotas" } else { "" };
+    let MirrorDefinition { name, pattern, exclude, copies_acls, configs } = definition;
+    let acls = if *copies_acls { ", and ACLs and quotas" } else { ", but no ACLs" };
     let mut text = line("mirror", name) + &line("source", &format!("cluster {source_cluster_id}"));
     text += &line("copies", &format!("topics that match {pattern} with their group offsets{acls}"));
+    text.extend(exclude.iter().map(|it| line("excludes", &format!("topics that match {it}"))));
     text.extend(configs.iter().map(|(key, value)| line("sets", &format!("{key}={value}"))));
     text
 }
@@ -74,11 +76,18 @@ fn to_text(mirror: &MirrorReport) -> String {
         text += &line("state", "promoted; it only reports late writes at the source");
     } else {
         text += &(line("lag", &show_lag(mirror)) + &line("round", &round_text(mirror)));
+        let groups = count(mirror.group_count as u64, "group");
+        text.extend(
+            mirror
+                .groups_age_ms
+                .map(|_| line("groups", &format!("{groups} with offsets in these topics"))),
+        );
         text.extend(mirror.round_waits_for.iter().map(|reason| line("delayed", reason)));
     }
     text.extend(mirror.problems.iter().map(|problem| line("problem", &problem.detail)));
-    let topics = &mirror.topics;
-    let tables = [topic_table(topics), partition_table(topics), cut_over_table(topics)];
+    text.extend(mirror.differences.iter().map(|it| line("differs", &it.to_string())));
+    let (topics, groups) = (&mirror.topics, group_table(&mirror.groups));
+    let tables = [topic_table(topics), partition_table(topics), groups, cut_over_table(topics)];
     text.extend(tables.iter().flatten().map(|table| format!("\n{table}")));
     text
 }
@@ -104,6 +113,36 @@ fn topic_table(topics: &[TopicReport]) -> Option<String> {
         vec![topic.name.clone(), state.to_owned(), topic.partition_count.to_string(), records, time]
     };
     (!topics.is_empty()).then(|| format_table(&columns, topics.iter().map(row)))
+}
+
+/// Lists the groups, the most serious states first.
+fn group_table(groups: &[GroupReport]) -> Option<String> {
+    let mut groups = Vec::from_iter(groups);
+    groups.sort_by_key(|group| Reverse(group.state));
+    let columns =
+        ["group", "topic", "offsets", "at-the-source", "difference"].map(|it| (it, Align::Left));
+    let rows = groups.iter().take(ROWS_MAX).map(|it| {
+        let state = match it.state {
+            GroupState::Equal => "equal",
+            GroupState::Moved => "moved",
+            GroupState::Behind => "behind",
+            GroupState::Unknown => "unknown",
+            GroupState::Conflict => "conflict",
+        };
+        let members = if it.is_running { "running" } else { "stopped" };
+        [&it.group, &it.topic, state, members, it.detail.as_deref().unwrap_or(NONE)]
+            .map(str::to_owned)
+            .to_vec()
+    });
+    (!groups.is_empty())
+        .then(|| format_table(&columns, rows) + &more_rows(groups.len(), "more row"))
+}
+
+fn more_rows(rows: usize, what: &str) -> String {
+    match rows.saturating_sub(ROWS_MAX) {
+        0 => String::new(),
+        more => format!("and {}; -o json has all\n", count(more as u64, what)),
+    }
 }
 
 /// Lists the partitions that have a problem, no leader, lag or open transactions, in that order.
@@ -132,7 +171,7 @@ fn partition_table(topics: &[TopicReport]) -> Option<String> {
         ("problem", Align::Left),
     ];
     let offset = |offset: Option<i64>| offset.map_or(NONE.to_owned(), |it| it.to_string());
-    let rows = notable.iter().take(PARTITIONS_MAX).map(|(topic, it)| {
+    let rows = notable.iter().take(ROWS_MAX).map(|(topic, it)| {
         let no_problem = if it.end_offset.is_some() { NONE } else { "no leader reports it" };
         vec![
             (*topic).clone(),
@@ -143,9 +182,6 @@ fn partition_table(topics: &[TopicReport]) -> Option<String> {
             it.problem.as_deref().unwrap_or(no_problem).to_owned(),
         ]
     });
-    let more = match notable.len().saturating_sub(PARTITIONS_MAX) {
-        0 => String::new(),
-        more => format!("and {}; -o json has all\n", count(more as u64, "more partition")),
-    };
+    let more = more_rows(notable.len(), "more partition");
     (!notable.is_empty()).then(|| format_table(&columns, rows) + &more)
 }

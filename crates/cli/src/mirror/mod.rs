@@ -1,13 +1,13 @@
-//! `tidelog mirror`: creates, describes, verifies, promotes and deletes mirrors.
+//! `tidelog mirror`: creates, alters, describes, verifies, promotes and deletes mirrors.
 
-mod create_delete;
+mod definition;
 mod describe;
 mod promote;
 mod verify;
 
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
 use tidelog_admin::{
     command_error::{Exit, Failure},
     config::units::parse_setting,
@@ -38,7 +38,8 @@ Examples:
 
 const PROMOTE_EXAMPLES: &str = "\
 Stop the topics' producers and consumers at the source first. The command waits until the source
-has been unchanged for 5 s and everything is copied. If --timeout passes, it changes nothing.
+has no consumers of them, has been unchanged for 5 s, and everything is copied. If --timeout passes,
+it changes nothing.
 
 Examples:
   tidelog mirror promote old --dry-run
@@ -51,9 +52,11 @@ pub enum MirrorCommand {
     /// Begins to copy another cluster's topics, with their offsets, settings and group offsets
     #[command(after_help = CREATE_EXAMPLES)]
     Create(CreateArgs),
+    /// Changes which new topics a mirror copies, their settings, and whether it copies ACLs
+    Alter(AlterArgs),
     /// Shows the lag, the problems and the topics of mirrors
     Describe(DescribeArgs),
-    /// Compares the copied records with the source's, and exits with 1 unless they are equal
+    /// Compares the copied records and group offsets with the source's, and exits with 1 unless they are equal
     Verify(VerifyArgs),
     /// Ends the copy, and makes the topics writable
     #[command(after_help = PROMOTE_EXAMPLES)]
@@ -70,12 +73,50 @@ pub struct CreateArgs {
     /// Copy the topics whose whole name matches, also future ones
     #[arg(long, value_name = "REGEX", default_value = ".*")]
     pub topics: String,
+    /// Leave out the topics whose whole name matches
+    #[arg(long, value_name = "REGEX")]
+    pub exclude: Option<String>,
     /// Also copy ACLs and quotas. The source's administrators can then grant rights here
     #[arg(long)]
     pub acls: bool,
     /// A setting of the topics that replaces the source's; can be repeated
     #[arg(long, short, value_name = "KEY=VALUE", value_parser = parse_setting)]
     pub config: Vec<(String, String)>,
+    /// Preview and confirmation.
+    #[command(flatten)]
+    pub change: ChangeArgs,
+    /// The output format
+    #[arg(long, short, value_enum, default_value_t)]
+    pub output: Output,
+    /// The brokers.
+    #[command(flatten)]
+    pub brokers: BrokerArgs,
+}
+
+/// Arguments of `tidelog mirror alter`.
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("changes").required(true).multiple(true))]
+pub struct AlterArgs {
+    /// The mirror
+    pub name: String,
+    /// Copy the new topics whose whole name matches. Those that it has already stay
+    #[arg(long, value_name = "REGEX", group = "changes")]
+    pub topics: Option<String>,
+    /// Leave out the new topics whose whole name matches; '' leaves out none
+    #[arg(long, value_name = "REGEX", group = "changes")]
+    pub exclude: Option<String>,
+    /// Copy ACLs and quotas. The source's administrators can then grant rights here
+    #[arg(long, group = "changes")]
+    pub acls: bool,
+    /// Stop copying ACLs and quotas. Those that were copied stay
+    #[arg(long, conflicts_with = "acls", group = "changes")]
+    pub no_acls: bool,
+    /// A setting of the topics that replaces the source's; can be repeated
+    #[arg(long, short, value_name = "KEY=VALUE", value_parser = parse_setting, group = "changes")]
+    pub config: Vec<(String, String)>,
+    /// Remove a setting of -c. Topics keep its value, unless they copy the source's
+    #[arg(long, value_name = "KEY", group = "changes")]
+    pub unset: Vec<String>,
     /// Preview and confirmation.
     #[command(flatten)]
     pub change: ChangeArgs,
@@ -102,9 +143,18 @@ pub struct DescribeArgs {
 
 /// Arguments of `tidelog mirror verify`.
 #[derive(Debug, Args)]
+#[command(mut_arg("timeout", |timeout| {
+    timeout.default_value("1m").help("How long to wait for the group offsets")
+}))]
 pub struct VerifyArgs {
     /// The mirror
     pub name: String,
+    /// Compare only the topics whose whole name matches
+    #[arg(long, value_name = "REGEX")]
+    pub topics: Option<String>,
+    /// Compare no records, but wait until this group has stopped at the source and has its offsets
+    #[arg(long, short, conflicts_with = "topics")]
+    pub group: Option<String>,
     /// The output format
     #[arg(long, short, value_enum, default_value_t)]
     pub output: Output,
@@ -127,6 +177,9 @@ pub struct PromoteArgs {
     /// Don't wait for the source. Records that are not copied yet will be missing
     #[arg(long)]
     pub force: bool,
+    /// Let a group that was used in both clusters continue from its offsets in this one
+    #[arg(long)]
+    pub keep_own_offsets: bool,
     /// Preview and confirmation.
     #[command(flatten)]
     pub change: ChangeArgs,
@@ -154,14 +207,17 @@ pub struct DeleteArgs {
 pub(crate) async fn run(command: &MirrorCommand) -> Result<(), Failure> {
     match command {
         MirrorCommand::Create(args) => {
-            json_preview::run((args.output, args.change), &[], create_delete::create(args)).await
+            json_preview::run((args.output, args.change), &[], definition::create(args)).await
+        }
+        MirrorCommand::Alter(args) => {
+            json_preview::run((args.output, args.change), &[], definition::alter(args)).await
         }
         MirrorCommand::Describe(args) => describe::run(args).await,
         MirrorCommand::Verify(args) => verify::run(args).await,
         MirrorCommand::Promote(args) => {
             json_preview::run((args.output, args.change), &[], promote::run(args)).await
         }
-        MirrorCommand::Delete(args) => create_delete::delete(args).await,
+        MirrorCommand::Delete(args) => definition::delete(args).await,
     }
 }
 
@@ -183,7 +239,7 @@ async fn call(cluster: &mut Cluster, request: &MirrorRequest) -> Result<MirrorRe
                 let text = format!("{context}: {server} doesn't know this request");
                 return Err(Failure::new(Exit::Failed, text).tip(
                     "it is Apache Kafka or an earlier release of Tidelog. -b must name the cluster \
-                     that receives the copy, and all its nodes need a release with mirrors",
+                     that receives the copy, and all its nodes need this release",
                 ));
             }
             Err(failure) if is_transient(&failure) => retries.backoff(failure).await?,

@@ -19,6 +19,7 @@ use tokio::time::sleep;
 
 use super::{
     POLL_DELAY, PromoteArgs, call, connect,
+    definition::groups_text,
     describe::{cut_over_table, round_text},
     describe_one, is_transient, line, required, suggestion,
 };
@@ -49,6 +50,7 @@ pub(super) async fn run(args: &PromoteArgs) -> Result<(), Failure> {
         json!({
             "topics": mirror.topics,
             "waits_for": planned.waits_for,
+            "groups": planned.groups,
             "moved_groups": planned.moved_groups,
             "round_age_ms": mirror.round_age_ms,
             "fence_command": fence_command(&planned.topics),
@@ -69,7 +71,8 @@ pub(super) async fn run(args: &PromoteArgs) -> Result<(), Failure> {
 
 fn request(args: &PromoteArgs, validate_only: bool) -> MirrorRequest {
     let (name, topics) = (args.name.clone(), args.topics.clone());
-    MirrorRequest::Promote { name, topics, force: args.force, validate_only }
+    let (force, keep_own_offsets) = (args.force, args.keep_own_offsets);
+    MirrorRequest::Promote { name, topics, force, keep_own_offsets, validate_only }
 }
 
 /// Describes the mirror with only the selected topics, as far as the user may describe them.
@@ -143,12 +146,16 @@ fn preview(args: &PromoteArgs, promotion: &Promotion, mirror: &MirrorReport) -> 
     let topics = count(promotion.topics.len() as u64, "topic");
     let mut text = line("mirror", &args.name);
     text += &line("promotes", &format!("{topics}: {}", abbreviated_list(&promotion.topics)));
-    if args.topics.is_none() {
-        text += &line("note", "The mirror will copy no new topics.");
-    }
-    if mirror.definition.copies_acls {
-        text += &line("note", "The mirror will no longer copy ACLs and quotas.");
-    }
+    text.extend(mirror.groups_age_ms.map(|_| line("with", &groups_text(&promotion.groups))));
+    text += &line(
+        "note",
+        match (&args.topics, mirror.definition.copies_acls) {
+            (Some(_), _) => "The mirror will copy no new topics that match --topics.",
+            (None, true) => "The mirror will copy no new topics, ACLs or quotas.",
+            (None, false) => "The mirror will copy no new topics.",
+        },
+    );
+    text.extend(mirror.differences.iter().map(|it| line("differs", &it.to_string())));
     if !promotion.moved_groups.is_empty() {
         let groups = abbreviated_list(&promotion.moved_groups);
         text +=

@@ -1,32 +1,95 @@
 //! `tidelog mirror verify`.
 
-use std::hash::{BuildHasher as _, RandomState};
+use std::{
+    hash::{BuildHasher as _, RandomState},
+    time::Instant,
+};
 
 use serde_json::json;
 use tidelog_admin::{
     command_error::{Exit, Failure},
-    text::{bytes, count, printable},
+    text::{abbreviated_list, bytes, count, printable},
 };
+use tidelog_client::Cluster;
 use tidelog_protocol::mirror_tagged_field::{
-    MirrorProblemKind as Kind, MirrorRequest, Verification,
+    GroupReport, GroupState, MirrorProblemKind as Kind, MirrorReport, MirrorRequest, TopicState,
+    Verification,
 };
 use tokio::time::sleep;
 
-use super::{POLL_DELAY, VerifyArgs, call, connect, describe_one, required};
+use super::{
+    POLL_DELAY, VerifyArgs, call, connect, definition::groups_text, describe_one, line, required,
+};
 use crate::{common_args::Output, output, progress_display::ProgressDisplay};
 
 /// The most differences and failures that the message names.
 const NAMED_MAX: usize = 20;
 
 pub(super) async fn run(args: &VerifyArgs) -> Result<(), Failure> {
-    let mut cluster = connect(&args.brokers).await?;
-    let run = RandomState::new().hash_one(&args.name);
-    let request = MirrorRequest::Verify { name: args.name.clone(), run };
+    let (mut cluster, began_at) = (connect(&args.brokers).await?, Instant::now());
+    if let Some(group) = &args.group {
+        return await_group(&mut cluster, args, group).await;
+    }
+    let mut result = compare_records(&mut cluster, args).await?;
+    // A controller of 0.2.0 lists no topics, and compares no groups.
+    let selects = |topic: &String| args.topics.is_none() || result.topics.contains(topic);
+    let gaps_of = |mirror: &MirrorReport| {
+        // The comparison covers only the offsets that both clusters have.
+        let gaps = mirror
+            .problems
+            .iter()
+            .filter(|it| matches!(it.kind, Kind::Stopped | Kind::Missing | Kind::SourceWritten));
+        Vec::from_iter(
+            gaps.filter(|it| it.topic.as_ref().is_none_or(selects)).map(|it| it.detail.clone()),
+        )
+    };
+    let waits_for = |mirror: &MirrorReport| {
+        let mut copying = mirror.topics.iter().filter(|it| it.state != TopicState::Promoted);
+        let has_groups = copying.any(|topic| result.topics.contains(&topic.name));
+        if !has_groups || !result.differences.is_empty() || !gaps_of(mirror).is_empty() {
+            return None;
+        }
+        // The offsets of a running group are never equal, so a round since the start must do.
+        let behind =
+            mirror.groups.iter().find(|it| it.state == GroupState::Behind && selects(&it.topic));
+        let behind = behind.filter(|_| !is_newer(mirror.round_age_ms, began_at));
+        outdated(mirror, began_at).or(behind.map(|it| describe(it, mirror)))
+    };
+    let (mut mirror, late) = wait(&mut cluster, args, waits_for).await?;
+    let mut failures = gaps_of(&mirror);
+    mirror.groups.retain(|group| selects(&group.topic));
+    let differing = mirror.groups.iter().filter(|it| it.state > GroupState::Behind);
+    failures.extend(differing.map(|it| describe(it, &mirror)).chain(late));
+    failures.extend((result.partitions == 0).then(|| "the mirror has no topic".to_owned()));
+    let is_equal =
+        result.equal == result.partitions && result.differences.is_empty() && failures.is_empty();
+    result.failures.append(&mut failures);
+    match args.output {
+        Output::Json => {
+            let mut json = json!(result);
+            json["groups"] = json!(mirror.groups);
+            output::json(&json)?;
+        }
+        Output::Table if is_equal => output::text(&equal_text(&args.name, &result, &mirror))?,
+        Output::Table => {}
+    }
+    if is_equal { Ok(()) } else { Err(unequal(&args.name, &result)) }
+}
+
+async fn compare_records(
+    cluster: &mut Cluster,
+    args: &VerifyArgs,
+) -> Result<Verification, Failure> {
+    let (name, run) = (args.name.clone(), RandomState::new().hash_one(&args.name));
+    let request = match args.topics.clone() {
+        Some(topics) => MirrorRequest::VerifyTopics { name, run, topics },
+        None => MirrorRequest::Verify { name, run },
+    };
     let mut display = ProgressDisplay::new(None);
-    let mut result = loop {
-        let state = required(call(&mut cluster, &request).await?.verification)?;
+    loop {
+        let state = required(call(cluster, &request).await?.verification)?;
         if state.is_finished {
-            break state;
+            return Ok(state);
         }
         let (done, total) =
             ((state.equal + state.differences.len()) as u64, state.partitions as u64);
@@ -35,28 +98,112 @@ pub(super) async fn run(args: &VerifyArgs) -> Result<(), Failure> {
             display.show(&format!("compared {done} of {all}; read {read}"), (done, total), None);
         }
         sleep(POLL_DELAY).await;
-    };
-    drop(display);
-    // The comparison covers only the offsets that both clusters have.
-    let mirror = describe_one(&mut cluster, &args.name).await?;
-    let is_gap = |kind| matches!(kind, Kind::Stopped | Kind::Missing | Kind::SourceWritten);
-    let gaps = mirror.problems.into_iter().filter(|problem| is_gap(problem.kind));
-    let mut gaps = Vec::from_iter(gaps.map(|problem| problem.detail));
-    gaps.extend((result.partitions == 0).then(|| "the mirror has no topic".to_owned()));
-    let is_equal =
-        result.equal == result.partitions && result.differences.is_empty() && gaps.is_empty();
-    result.failures.append(&mut gaps);
-    match args.output {
-        Output::Json => output::json(&json!(result))?,
-        Output::Table if is_equal => output::text(&format!(
-            "the records that the mirror {} has copied equal the source's: compared {} in {}\n",
-            printable(&args.name),
-            bytes(result.bytes),
-            count(result.partitions as u64, "partition"),
-        ))?,
-        Output::Table => {}
     }
-    if is_equal { Ok(()) } else { Err(unequal(&args.name, &result)) }
+}
+
+/// Waits until a group can start in this cluster, and continue exactly.
+async fn await_group(cluster: &mut Cluster, args: &VerifyArgs, group: &str) -> Result<(), Failure> {
+    let began_at = Instant::now();
+    let waits_for = |mirror: &MirrorReport| {
+        let mut own = mirror.groups.iter().filter(|it| it.group == group);
+        let waiting = own.find(|it| {
+            it.is_running || matches!(it.state, GroupState::Behind | GroupState::Unknown)
+        });
+        outdated(mirror, began_at)
+            .filter(|_| !mirror.is_promoted)
+            .or(waiting.map(|it| describe(it, mirror)))
+    };
+    let (mut mirror, late) = wait(cluster, args, waits_for).await?;
+    mirror.groups.retain(|it| it.group == group);
+    if args.output == Output::Json {
+        output::json(&json!({ "groups": mirror.groups }))?;
+    }
+    let conflict = mirror.groups.iter().find(|it| it.state == GroupState::Conflict);
+    let unknown = "it has no offsets in a topic that the mirror still copies, or the mirror's user may not describe it";
+    let reason = late
+        .or(conflict.map(|it| describe(it, &mirror)))
+        .or(mirror.groups.is_empty().then(|| unknown.to_owned()));
+    let (group, topics) =
+        (printable(group), Vec::from_iter(mirror.groups.iter().map(|it| &it.topic)));
+    match reason {
+        Some(reason) => {
+            Err(Failure::new(Exit::Failed, format!("the group {group} is not ready to move:"))
+                .detail(&reason))
+        }
+        None if args.output == Output::Json => Ok(()),
+        None => output::text(&format!(
+            "the group {group} has stopped at the source, and can continue here in {}\n",
+            printable(&abbreviated_list(&topics))
+        )),
+    }
+}
+
+/// Describes the mirror until it waits for nothing. After the timeout, also returns that reason.
+async fn wait(
+    cluster: &mut Cluster,
+    args: &VerifyArgs,
+    waits_for: impl Fn(&MirrorReport) -> Option<String>,
+) -> Result<(MirrorReport, Option<String>), Failure> {
+    let began_at = Instant::now();
+    loop {
+        let mirror = describe_one(cluster, &args.name).await?;
+        let reason = waits_for(&mirror);
+        if reason.is_none() || began_at.elapsed() >= args.brokers.timeout {
+            return Ok((mirror, reason));
+        }
+        sleep(POLL_DELAY / 2).await;
+    }
+}
+
+fn is_newer(age_ms: Option<u64>, than: Instant) -> bool {
+    age_ms.is_some_and(|age_ms| u128::from(age_ms) <= than.elapsed().as_millis())
+}
+
+/// Returns the reason why the groups have not been compared since this time.
+fn outdated(mirror: &MirrorReport, since: Instant) -> Option<String> {
+    let failure = mirror.problems.iter().find(|it| it.kind == Kind::Failing);
+    let cause = failure.map_or("the source is slow, or a node here runs 0.2.0", |it| &it.detail);
+    (!is_newer(mirror.groups_age_ms, since))
+        .then(|| format!("the group offsets were not compared: {cause}"))
+}
+
+fn describe(report: &GroupReport, mirror: &MirrorReport) -> String {
+    let GroupReport { group, topic, state, detail, .. } = report;
+    match (detail.as_ref().filter(|_| *state > GroupState::Moved), &mirror.round_waits_for) {
+        (None, _) => format!("the group {group} still reads {topic} at the source"),
+        (Some(detail), Some(cause)) if *state == GroupState::Behind => {
+            format!("the group {group} has {detail}, because {cause}")
+        }
+        (Some(detail), _) => format!("the group {group} has {detail}"),
+    }
+}
+
+fn equal_text(name: &str, result: &Verification, mirror: &MirrorReport) -> String {
+    let mut text = format!(
+        "the records that the mirror {} has copied equal the source's: compared {} in {}\n",
+        printable(name),
+        bytes(result.bytes),
+        count(result.partitions as u64, "partition"),
+    );
+    let groups = |selects: fn(&GroupReport) -> bool| {
+        let mut ids = Vec::from_iter(
+            mirror.groups.iter().filter(|it| selects(it)).map(|it| it.group.clone()),
+        );
+        ids.dedup();
+        Some(ids).filter(|ids| !ids.is_empty()).map(|ids| groups_text(&ids))
+    };
+    for (label, groups) in [
+        (
+            "copied",
+            groups(|it| it.state != GroupState::Moved).map(|it| format!("the offsets of {it}")),
+        ),
+        ("moved", groups(|it| it.state == GroupState::Moved)),
+        ("running", groups(|it| it.is_running).map(|it| format!("still at the source, {it}"))),
+    ] {
+        text.extend(groups.map(|groups| line(label, &groups)));
+    }
+    text.extend(mirror.differences.iter().map(|it| line("differs", &it.to_string())));
+    text
 }
 
 fn unequal(name: &str, result: &Verification) -> Failure {

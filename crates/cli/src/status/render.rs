@@ -99,7 +99,11 @@ fn summary(status: &Status) -> String {
     text.extend(status.facts.mirrors.iter().map(|mirror| {
         let state = match mirror.is_promoted {
             true => "promoted".to_owned(),
-            false => format!("{} behind its source", show_lag(mirror)),
+            false => format!(
+                "{} behind its source, with {}",
+                show_lag(mirror),
+                count(mirror.group_count as u64, "group")
+            ),
         };
         labelled("mirror", &format!("{} is {state}", mirror.definition.name))
     }));

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use tidelog_types::mirror::OffsetOrigin;
+
 use super::offsets::{Offsets, tombstone};
 use super::subscription::Subscription;
 use super::{Group, GroupState};
@@ -41,17 +43,10 @@ pub(crate) fn expire(
             }
             RetentionStart::Never => break,
         };
-        // The group may still be running at a mirror's source, unless the rounds have stopped
-        // refreshing its offset.
+        // Until the promotion, the mirror deletes a copied offset when the source does.
         let mirrored = metadata.mirrored(topic, partition);
-        let since = match mirrored.filter(|it| it.state.is_source_epoch(value.leader_epoch)) {
-            Some(mirrored) => {
-                let round = Now { expiry_ms: mirrored.last_round_ms.unwrap_or(i64::MIN), ..now };
-                let is_gone = has_expired(settings, value, value.commit_timestamp_ms, round);
-                if is_gone { since } else { since.max(mirrored.promoted_ms.unwrap_or(i64::MAX)) }
-            }
-            None => since,
-        };
+        let copied = mirrored.filter(|it| it.origin_of(value) == OffsetOrigin::Mirror);
+        let since = copied.map_or(since, |it| since.max(it.promoted_ms.unwrap_or(i64::MAX)));
         let is_in_use = subscription.has(topic) || offsets.pending.contains(topic, partition);
         if !is_in_use && has_expired(settings, value, since, now) {
             records.push(tombstone(group_id, topic, partition));

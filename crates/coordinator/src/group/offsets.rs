@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use tidelog_types::mirror::OffsetOrigin;
 use tidelog_types::transaction_messages::TransactionResult;
 use tidelog_types::{ErrorCode, LeaderEpoch, ProducerId, TopicId};
 
@@ -275,6 +276,7 @@ fn to_record(request: &CommitOffsets, offset: &OffsetToCommit, now: Now) -> Offs
         commit_timestamp_ms: now.wall_ms,
         expire_timestamp_ms: expire,
         topic_id: offset.topic_id,
+        origin: OffsetOrigin::Client,
     }
 }
 

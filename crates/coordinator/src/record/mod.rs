@@ -15,6 +15,7 @@ use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use thiserror::Error;
+use tidelog_types::mirror::OffsetOrigin;
 use tidelog_types::{LeaderEpoch, Offset, TopicId};
 
 use crate::modern_request::GroupKind;
@@ -34,6 +35,10 @@ const GROUP_METADATA_VALUE: i16 = 3;
 const FLEXIBLE_VALUE: i16 = 4;
 /// Tag of an offset's topic id (Kafka 4.1).
 const TOPIC_ID_TAG: u64 = 0;
+/// Tag of an offset that a mirror has copied. It is empty.
+const COPIED_TAG: u64 = 10_000;
+/// Tag of an offset that was committed before a promotion. It has the last copied offset, or -1.
+const EARLY_TAG: u64 = 10_001;
 
 /// A record of the offsets topic. A later record replaces an earlier one with the same key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -91,6 +96,8 @@ pub struct OffsetCommitValue {
     pub expire_timestamp_ms: Option<i64>,
     /// The topic that the offset belongs to; [`TopicId::ZERO`] in records of earlier releases.
     pub topic_id: TopicId,
+    /// What has written it. Only the value version with tagged fields can store that.
+    pub origin: OffsetOrigin,
 }
 
 /// The value of a classic group's metadata record.
@@ -249,10 +256,21 @@ impl OffsetCommitValue {
         }
         if version >= FLEXIBLE_VALUE {
             let mut writer = Writer::new(&mut value, true);
-            writer.uvarint(1);
+            writer.uvarint(1 + u64::from(self.origin != OffsetOrigin::Client));
             writer.uvarint(TOPIC_ID_TAG);
             writer.uvarint(self.topic_id.0.len() as u64);
             value.put_slice(&self.topic_id.0);
+            let mut writer = Writer::new(&mut value, true);
+            match self.origin {
+                OffsetOrigin::Client => {}
+                OffsetOrigin::Mirror => {
+                    [COPIED_TAG, 0].into_iter().for_each(|it| writer.uvarint(it))
+                }
+                OffsetOrigin::EarlyClient { copied } => {
+                    [EARLY_TAG, 8].into_iter().for_each(|it| writer.uvarint(it));
+                    value.put_i64(copied.map_or(-1, |offset| offset.0));
+                }
+            }
         }
         value.freeze()
     }
@@ -265,14 +283,18 @@ impl OffsetCommitValue {
         let metadata = reader.string("an offset's metadata")?;
         let commit_timestamp_ms = reader.i64("a timestamp")?;
         let expire_timestamp_ms = if version == 1 { reader.i64("a timestamp")? } else { -1 };
-        let mut topic_id = TopicId::ZERO;
+        let (mut topic_id, mut origin) = (TopicId::ZERO, OffsetOrigin::Client);
         if version == 1 && reader.rest().len() == topic_id.0.len() {
             topic_id.0.copy_from_slice(reader.rest());
         }
-        reader.tagged_fields(|tag, mut field| {
-            if tag == TOPIC_ID_TAG && field.len() == topic_id.0.len() {
-                field.copy_to_slice(&mut topic_id.0);
+        reader.tagged_fields(|tag, mut field| match (tag, field.len()) {
+            (TOPIC_ID_TAG, 16) => field.copy_to_slice(&mut topic_id.0),
+            (COPIED_TAG, _) => origin = OffsetOrigin::Mirror,
+            (EARLY_TAG, 8) => {
+                let copied = Some(Offset(field.get_i64())).filter(|it| *it >= Offset::ZERO);
+                origin = OffsetOrigin::EarlyClient { copied };
             }
+            _ => {}
         })?;
         Ok(OffsetCommitValue {
             offset,
@@ -281,6 +303,7 @@ impl OffsetCommitValue {
             commit_timestamp_ms,
             expire_timestamp_ms: (expire_timestamp_ms != -1).then_some(expire_timestamp_ms),
             topic_id,
+            origin,
         })
     }
 }

@@ -22,6 +22,7 @@ fn unhex(hex: &str) -> Bytes {
 
 fn offset_value() -> OffsetCommitValue {
     OffsetCommitValue {
+        origin: Default::default(),
         offset: Offset(258),
         leader_epoch: LeaderEpoch::NONE,
         metadata: "m".into(),

@@ -1,14 +1,29 @@
-//! Stores the offsets that groups have at a mirror's source.
+//! Stores, deletes and lists the offsets that groups have at a mirror's source.
 //!
-//! A copied offset has a leader epoch of its own, and only such an offset is overwritten. So a
+//! Each offset has an [`OffsetOrigin`], and a mirror changes only those that it has copied. So a
 //! group that has moved early keeps what it commits here.
 
-use tidelog_types::mirror::{MirrorPhase, MirroredOffsets};
-use tidelog_types::{ErrorCode, Offset, TopicIdPartition};
+use std::ops::Bound;
+use std::sync::Arc;
 
-use super::{GroupShard, Planned};
+use tidelog_types::mirror::{
+    LocalOffset, LocalOffsets, MirrorPhase, MirroredOffsets, OffsetOrigin,
+};
+use tidelog_types::{ErrorCode, TopicIdPartition};
+
+use super::group_entry::records_of;
+use super::{GroupEntry, GroupShard, Planned};
+use crate::MirroredPartition;
+use crate::group::offsets;
 use crate::modern_request::GroupKind;
-use crate::request::{FetchedOffset, GroupResponse, Now, RequestId};
+use crate::record::{GroupRecord, OffsetCommitValue};
+use crate::request::{CommitOffsets, GroupResponse, Now, RequestId};
+
+/// The number of offsets after which a listing begins no further group.
+const LISTED_OFFSETS_MAX: usize = 5_000;
+/// The response to a request that is late, or that finds this node's metadata late.
+const OUTDATED: GroupResponse =
+    GroupResponse::OffsetsMirrored(Err(ErrorCode::CoordinatorLoadInProgress));
 
 impl GroupShard {
     pub(super) fn plan_mirrored_offsets(
@@ -18,67 +33,166 @@ impl GroupShard {
         now: Now,
     ) -> Planned {
         let entry = self.groups.get(group.group_id.as_str());
+        let share_group = self.existing(GroupKind::Share, &group.group_id).ok();
         let is_share_active = group.is_share_group && entry.is_some_and(|it| it.member_count() > 0);
         let (mut changed, mut has_moved) = (Vec::new(), is_share_active);
-        // An offset that no round refreshes expires, because the source no longer has it.
-        let refresh_ms =
-            i64::try_from(self.settings.offsets_retention.as_millis() / 2).unwrap_or(i64::MAX);
         for offset in &group.offsets {
-            let TopicIdPartition { topic_id, partition } = offset.id;
-            let topic = self.metadata.topic_name(topic_id).unwrap_or_default();
-            let mirrored = self.metadata.mirrored(topic, partition);
-            let Some(mirrored) = mirrored
-                .filter(|it| it.state.phase == MirrorPhase::Copying && it.rounds <= *rounds)
-            else {
-                // The request is late, or this node's metadata is.
-                let code = ErrorCode::CoordinatorLoadInProgress;
-                return self.respond(id, GroupResponse::OffsetsMirrored(Err(code)));
+            let Some((topic, mirrored)) = self.copied_partition(offset.id, *rounds) else {
+                return self.respond(id, OUTDATED);
             };
-            let epoch = mirrored.state.copied_offset_epoch();
-            let stored = entry.and_then(|entry| entry.offsets.get(topic, partition));
-            let is_changed = match stored.filter(|it| it.topic_id == topic_id) {
-                // A share group's progress has no epoch, so it is only ever raised.
-                _ if group.is_share_group => {
-                    let own = self.share_start(&group.group_id, offset.id);
-                    has_moved |= own > Some(offset.offset);
-                    !is_share_active && own < Some(offset.offset)
-                }
+            let value = entry.and_then(|entry| entry.offsets.get(topic, offset.id.partition));
+            let value = value.filter(|it| it.topic_id == offset.id.topic_id);
+            let stored = match group.is_share_group {
+                true => share_group.as_ref().and_then(|it| it.share_start(offset.id)),
+                false => value.map(|it| (it.offset, mirrored.origin_of(it))),
+            };
+            let is_changed = match stored {
+                _ if is_share_active => false,
                 None => true,
-                Some(own) if own.leader_epoch != epoch => {
+                Some((own, OffsetOrigin::Mirror)) if *is_initial => own < offset.offset,
+                Some((own, OffsetOrigin::Mirror)) => {
+                    let is_outdated = |it: &OffsetCommitValue| {
+                        it.metadata != offset.metadata || it.origin != OffsetOrigin::Mirror
+                    };
+                    own != offset.offset || value.is_some_and(is_outdated)
+                }
+                // No member has used this start offset, which release 0.2.0 may have copied.
+                Some((own, OffsetOrigin::Client))
+                    if group.is_share_group && own <= offset.offset =>
+                {
+                    true
+                }
+                Some(_) => {
                     has_moved = true;
                     false
                 }
-                Some(copied) if *is_initial => copied.offset < offset.offset,
-                Some(copied) => {
-                    (copied.offset, &copied.metadata) != (offset.offset, &offset.metadata)
-                        || now.wall_ms.saturating_sub(copied.commit_timestamp_ms) >= refresh_ms
-                }
             };
-            changed.extend(is_changed.then_some((topic, offset, epoch)));
+            changed
+                .extend(is_changed.then(|| (topic, offset, mirrored.state.copied_offset_epoch())));
         }
         let (planned, is_stored) = match changed.is_empty() {
             true => (Planned::default(), true),
-            false => self.plan_foreign_offsets(group, changed, now),
+            false => self.plan_foreign_offsets(group, changed, OffsetOrigin::Mirror, now),
         };
         planned.with_reply(id, GroupResponse::OffsetsMirrored(Ok(has_moved || !is_stored)))
     }
 
-    /// Lowers the offsets that refer to records which only the source has. A consumer that has
-    /// outlived a forced promotion commits such offsets, and its successor would skip new records.
-    pub(super) fn capped_at_cut_over(&self, mut offsets: Vec<FetchedOffset>) -> Vec<FetchedOffset> {
-        for fetched in &mut offsets {
-            if let Some(mirrored) = self.metadata.mirrored(&fetched.topic, fetched.partition)
-                && mirrored.state.is_source_epoch(fetched.leader_epoch)
-                && let Some(cut_over) = mirrored.state.cut_over()
-            {
-                fetched.offset = fetched.offset.map(|offset| offset.min(cut_over.offset));
-            }
+    /// A share group loses its state in the whole topic, as it does through an administrator.
+    pub(super) fn plan_mirrored_deletion(
+        &self,
+        id: RequestId,
+        MirroredOffsets { group, rounds, .. }: &MirroredOffsets,
+    ) -> Planned {
+        let respond = |has_moved| self.respond(id, GroupResponse::OffsetsMirrored(Ok(has_moved)));
+        let Some((group_id, entry)) = self.groups.get_key_value(group.group_id.as_str()) else {
+            return respond(false);
+        };
+        if self.local_offsets(group_id, entry).has_moved {
+            return respond(true);
         }
-        offsets
+        let mut records = Vec::new();
+        for offset in &group.offsets {
+            let Some((topic, _)) = self.copied_partition(offset.id, *rounds) else {
+                return self.respond(id, OUTDATED);
+            };
+            let partition = offset.id.partition;
+            let stored = entry.offsets.get(topic, partition);
+            records.extend(stored.map(|_| offsets::tombstone(group_id, &topic.into(), partition)));
+        }
+        let is_deleted = |topic_id| group.offsets.iter().any(|it| it.id.topic_id == topic_id);
+        let states = entry.modern.iter().flat_map(|group| group.share_tombstones(is_deleted));
+        records.extend(records_of(GroupKind::Share, group_id, states));
+        respond(false).with_records(records)
     }
 
-    fn share_start(&self, group_id: &str, id: TopicIdPartition) -> Option<Offset> {
-        let group = self.existing(GroupKind::Share, group_id).ok()?;
-        group.share_offsets().find(|(known, _)| *known == id)?.1.start_offset
+    pub(super) fn list_mirrored(&self, id: RequestId, after: Option<&str>) -> Planned {
+        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let (mut rest, mut groups) =
+            (self.groups.range::<str, _>((from, Bound::Unbounded)), Vec::new());
+        let mut count = 0;
+        while count < LISTED_OFFSETS_MAX
+            && let Some((group_id, entry)) = rest.next()
+        {
+            let local = self.local_offsets(group_id, entry);
+            count += local.offsets.len();
+            groups.extend((!local.offsets.is_empty()).then_some(local));
+        }
+        self.respond(id, GroupResponse::MirroredOffsets(groups, rest.next().is_none()))
+    }
+
+    /// Returns the records and the error codes for a client's commit.
+    pub(super) fn commit_records(
+        &self,
+        group_id: &Arc<str>,
+        request: &CommitOffsets,
+        now: Now,
+    ) -> (Vec<GroupRecord>, Vec<ErrorCode>) {
+        let (mut records, codes) = offsets::commit(&self.settings, group_id, request, now);
+        for record in &mut records {
+            if let GroupRecord::OffsetCommit { topic, partition, value: Some(value), .. } = record
+                && let Some(mirrored) = self.metadata.mirrored(topic, *partition)
+                && mirrored.state.cut_over().is_none()
+                && value.expire_timestamp_ms.is_none()
+            {
+                let before =
+                    self.groups.get(group_id).and_then(|it| it.offsets.get(topic, *partition));
+                let copied = before.and_then(|before| match mirrored.origin_of(before) {
+                    OffsetOrigin::Mirror => Some(before.offset),
+                    OffsetOrigin::EarlyClient { copied } => copied,
+                    OffsetOrigin::Client => None,
+                });
+                value.origin = OffsetOrigin::EarlyClient { copied };
+            }
+        }
+        (records, codes)
+    }
+
+    /// Returns the records that lower a group's offsets to their partitions' cut-over offsets.
+    pub(super) fn lowered_to_cut_overs(
+        &self,
+        group_id: &Arc<str>,
+        entry: &GroupEntry,
+    ) -> impl Iterator<Item = GroupRecord> {
+        entry.offsets.iter().filter_map(|(topic, partition, value)| {
+            let offset = self.metadata.mirrored(topic, partition)?.lowered(value)?;
+            self.metadata.topic(topic).filter(|(topic_id, _)| *topic_id == value.topic_id)?;
+            let (group_id, topic) = (Arc::clone(group_id), Arc::clone(topic));
+            let value = Some(OffsetCommitValue { offset, ..value.clone() });
+            Some(GroupRecord::OffsetCommit { group_id, topic, partition, value })
+        })
+    }
+
+    fn local_offsets(&self, group_id: &str, entry: &GroupEntry) -> LocalOffsets {
+        let committed = entry.offsets.iter().filter_map(|(topic, partition, value)| {
+            let origin = self.metadata.mirrored(topic, partition)?.origin_of(value);
+            let id = TopicIdPartition { topic_id: value.topic_id, partition };
+            Some(LocalOffset { id, offset: value.offset, origin })
+        });
+        let share_group = entry.modern().filter(|group| group.kind == GroupKind::Share);
+        let starts = share_group.into_iter().flat_map(|group| {
+            group.share_offsets().filter_map(|(id, _)| {
+                self.metadata.mirrored(self.metadata.topic_name(id.topic_id)?, id.partition)?;
+                let (offset, origin) = group.share_start(id)?;
+                Some(LocalOffset { id, offset, origin })
+            })
+        });
+        let offsets = Vec::from_iter(committed.chain(starts));
+        let has_moved = entry.member_count() > 0
+            || !entry.offsets.pending.is_empty()
+            || offsets.iter().any(|it| it.origin != OffsetOrigin::Mirror);
+        let (group_id, is_share_group) = (group_id.to_owned(), share_group.is_some());
+        LocalOffsets { group_id, is_share_group, has_moved, offsets }
+    }
+
+    /// Returns a partition's topic and state, if it is copied and the request's round is current.
+    fn copied_partition(
+        &self,
+        id: TopicIdPartition,
+        rounds: u64,
+    ) -> Option<(&str, MirroredPartition)> {
+        let topic = self.metadata.topic_name(id.topic_id)?;
+        let mirrored = self.metadata.mirrored(topic, id.partition)?;
+        (mirrored.state.phase == MirrorPhase::Copying && mirrored.rounds <= rounds)
+            .then_some((topic, mirrored))
     }
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use tidelog_types::backup::{RestoredOffset, RestoredOffsets};
+use tidelog_types::mirror::OffsetOrigin;
 use tidelog_types::{LeaderEpoch, Offset, TopicIdPartition};
 
 use super::{GroupShard, Planned};
@@ -57,7 +58,8 @@ impl GroupShard {
         let named = request.offsets.iter().filter_map(|it| {
             Some((self.metadata.topic_name(it.id.topic_id)?, it, LeaderEpoch::NONE))
         });
-        let (planned, is_stored) = self.plan_foreign_offsets(request, named.collect(), now);
+        let (planned, is_stored) =
+            self.plan_foreign_offsets(request, named.collect(), OffsetOrigin::Client, now);
         planned.with_reply(id, GroupResponse::OffsetsRestored(is_stored))
     }
 
@@ -67,6 +69,7 @@ impl GroupShard {
         &self,
         RestoredOffsets { group_id, is_share_group, .. }: &RestoredOffsets,
         offsets: Vec<(&str, &RestoredOffset, LeaderEpoch)>,
+        origin: OffsetOrigin,
         now: Now,
     ) -> (Planned, bool) {
         let named = offsets.into_iter();
@@ -76,8 +79,9 @@ impl GroupShard {
             });
             let (starts, group) =
                 (Vec::from_iter(starts), self.existing_or_new(GroupKind::Share, group_id));
-            let (planned, result) =
-                self.try_plan(group_id, group, now, |planner| planner.set_share_offsets(&starts));
+            let (planned, result) = self.try_plan(group_id, group, now, |planner| {
+                planner.set_share_offsets(&starts, origin)
+            });
             assert!(result.is_ok() || planned.events.is_empty(), "a refusal must store nothing");
             return (planned, result.is_ok());
         }
@@ -85,7 +89,7 @@ impl GroupShard {
             return (Planned::default(), false);
         }
         let interned = self.intern_group_id(group_id);
-        let records = Vec::from_iter(named.map(|it| to_record(&interned, it, now)));
+        let records = Vec::from_iter(named.map(|it| to_record(&interned, it, origin, now)));
         let present = self.groups.get(group_id.as_str()).map(|entry| &entry.offsets);
         let bytes = offsets::growth_of(present, &records);
         let mut planned = Planned::default().with_records(records);
@@ -98,6 +102,7 @@ impl GroupShard {
 fn to_record(
     group_id: &Arc<str>,
     (topic, restored, leader_epoch): (&str, &RestoredOffset, LeaderEpoch),
+    origin: OffsetOrigin,
     now: Now,
 ) -> GroupRecord {
     let value = OffsetCommitValue {
@@ -107,6 +112,7 @@ fn to_record(
         commit_timestamp_ms: now.wall_ms,
         expire_timestamp_ms: None,
         topic_id: restored.id.topic_id,
+        origin,
     };
     GroupRecord::OffsetCommit {
         group_id: Arc::clone(group_id),

@@ -14,7 +14,6 @@ use tidelog_types::{ErrorCode, LeaderEpoch, Offset, ProducerId};
 use super::transactional_producers::key_bytes;
 use super::{GroupEntry, GroupShard, Planned};
 use crate::group::classic::check_group_id;
-use crate::group::offsets;
 use crate::group::pending_offsets::pending_bytes;
 use crate::memory_estimate::OPEN_TRANSACTION_BYTES;
 use crate::record::GroupRecord;
@@ -69,7 +68,7 @@ impl GroupShard {
             return reject(code);
         }
         let group_id = self.intern_group_id(&commit.group_id);
-        let (records, codes) = offsets::commit(&self.settings, &group_id, commit, now);
+        let (records, codes) = self.commit_records(&group_id, commit, now);
         let mut planned = self.respond(id, GroupResponse::CommitOffsets(codes));
         if !records.is_empty() {
             planned.growth.bytes =

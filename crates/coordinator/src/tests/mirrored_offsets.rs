@@ -3,9 +3,10 @@
 use tidelog_types::TopicIdPartition;
 use tidelog_types::backup::{RestoredOffset, RestoredOffsets};
 use tidelog_types::group_config::GroupConfig;
-use tidelog_types::mirror::{MirrorPhase, MirroredOffsets, PartitionMirror};
+use tidelog_types::mirror::{MirrorPhase, MirroredOffsets, OffsetOrigin, PartitionMirror};
 
 use super::*;
+use crate::record::OffsetCommitValue;
 use crate::{ClusterMetadata, MirroredPartition};
 
 const TOPIC: &str = "orders";
@@ -15,8 +16,8 @@ const HOUR: Duration = Duration::from_secs(3_600);
 const COPYING: MirroredPartition = MirroredPartition {
     state: PartitionMirror { first_epoch: LeaderEpoch(1000), phase: MirrorPhase::Copying },
     rounds: 5,
-    last_round_ms: Some(START_MS),
     promoted_ms: None,
+    is_forced: false,
 };
 
 /// A cluster whose only partition is mirrored.
@@ -54,13 +55,8 @@ fn copying() -> GroupTest {
 
 fn promote(test: &mut GroupTest) {
     let state = PartitionMirror { phase: MirrorPhase::Promoting, ..COPYING.state };
-    let (last_round_ms, promoted_ms) = (None, Some(test.now.wall_ms));
-    test.shard.set_metadata(Arc::new(MirroredPartition {
-        state,
-        last_round_ms,
-        promoted_ms,
-        ..COPYING
-    }));
+    let promoted_ms = Some(test.now.wall_ms);
+    test.shard.set_metadata(Arc::new(MirroredPartition { state, promoted_ms, ..COPYING }));
 }
 
 fn round(offset: i64) -> MirroredOffsets {
@@ -76,6 +72,14 @@ fn store(test: &mut GroupTest, offsets: MirroredOffsets) -> Result<bool, ErrorCo
         GroupResponse::OffsetsMirrored(result) => result,
         other => panic!("not mirrored: {other:?}"),
     }
+}
+
+fn listed(test: &mut GroupTest) -> Vec<(i64, OffsetOrigin)> {
+    let planned = test.plan(&GroupRequest::ListMirroredOffsets(None));
+    let [(_, GroupResponse::MirroredOffsets(groups, true))] = &planned.replies[..] else {
+        panic!("{planned:?}")
+    };
+    groups.iter().flat_map(|it| &it.offsets).map(|it| (it.offset.0, it.origin)).collect()
 }
 
 fn offset(test: &mut GroupTest) -> Option<i64> {
@@ -101,13 +105,53 @@ fn a_late_round_changes_nothing_and_an_initial_offset_lowers_none() {
 }
 
 #[test]
-fn the_start_offset_of_a_share_group_is_only_raised() {
-    let mut test = copying();
-    for (offset, has_moved, is_written) in [(5, false, true), (5, false, false), (3, true, false)] {
-        let (mut request, records) = (round(offset), test.log.len());
-        request.group.is_share_group = true;
-        assert_eq!(store(&mut test, request), Ok(has_moved));
-        assert_eq!(test.log.len() > records, is_written, "at {offset}");
+fn a_copied_offset_follows_the_source_downwards_and_into_deletion() {
+    for is_share_group in [false, true] {
+        let mut test = copying();
+        let request = |offset| {
+            let mut request = round(offset);
+            request.group.is_share_group = is_share_group;
+            request
+        };
+        for offset in [5, 3] {
+            assert_eq!(store(&mut test, request(offset)), Ok(false));
+            assert_eq!(listed(&mut test), [(offset, OffsetOrigin::Mirror)]);
+        }
+        test.call(GroupRequest::DeleteMirroredOffsets(request(3)));
+        assert_eq!(listed(&mut test), []);
+    }
+}
+
+#[test]
+fn an_unmarked_offset_with_the_epoch_of_copies_was_copied_by_an_earlier_release() {
+    let (mut test, early) = (copying(), OffsetOrigin::EarlyClient { copied: Some(Offset(2)) });
+    for (origin, leader_epoch, expected) in [
+        (OffsetOrigin::Client, 999, (9, OffsetOrigin::Mirror)),
+        (OffsetOrigin::Client, 1000, (4, OffsetOrigin::Client)),
+        (early, 999, (4, early)),
+    ] {
+        let value = OffsetCommitValue {
+            offset: Offset(4),
+            leader_epoch: LeaderEpoch(leader_epoch),
+            metadata: String::new(),
+            commit_timestamp_ms: START_MS,
+            expire_timestamp_ms: None,
+            topic_id: TOPIC_ID,
+            origin,
+        };
+        let (group_id, topic, value) = (GROUP.into(), TOPIC.into(), Some(value));
+        let (key, value) =
+            GroupRecord::OffsetCommit { group_id, topic, partition: 0, value }.encode();
+        test.shard.load(&GroupRecord::decode(&key, value.as_ref()).unwrap());
+        for request in
+            [GroupRequest::MirrorOffsets(round(9)), GroupRequest::DeleteMirroredOffsets(round(9))]
+        {
+            let is_deleted =
+                matches!(request, GroupRequest::DeleteMirroredOffsets(_)) && expected.0 == 9;
+            let planned = test.plan(&request);
+            planned.events.iter().for_each(|event| test.shard.replay(event));
+            assert_eq!(listed(&mut test), Vec::from_iter((!is_deleted).then_some(expected)));
+        }
     }
 }
 
@@ -121,20 +165,4 @@ fn without_rounds_a_copied_offset_expires_only_a_retention_after_the_promotion()
     assert_eq!(offset(&mut test), Some(4));
     test.advance(2 * HOUR);
     assert_eq!(offset(&mut test), None);
-}
-
-#[test]
-fn a_copied_offset_expires_once_the_rounds_no_longer_have_it() {
-    for (is_at_source, expected) in [(true, Some(4)), (false, None)] {
-        let mut test = copying();
-        for day in 0..10 {
-            if day == 0 || is_at_source {
-                assert_eq!(store(&mut test, round(4)), Ok(false));
-            }
-            let last_round_ms = Some(test.now.wall_ms);
-            test.shard.set_metadata(Arc::new(MirroredPartition { last_round_ms, ..COPYING }));
-            test.advance(24 * HOUR);
-        }
-        assert_eq!(offset(&mut test), expected);
-    }
 }

@@ -71,6 +71,10 @@ pub const REMOTE_DAMAGE_LEVEL: i16 = 2;
 /// The feature that allows mirrors. The first of them raises it.
 pub const MIRROR_FEATURE: &str = "tidelog.mirror.version";
 
+/// The level of [`MIRROR_FEATURE`] at which a mirror stores exclusions, partial and forced
+/// promotions, and missed records. Nodes that support it also list and delete copied offsets.
+pub const MIRROR_LEVEL: i16 = 2;
+
 /// All features that this release supports.
 pub const FEATURES: &[Feature] = &[
     Feature {
@@ -105,7 +109,7 @@ pub const FEATURES: &[Feature] = &[
         max_level: REMOTE_DAMAGE_LEVEL,
         bootstrap_level: 0,
     },
-    Feature { name: MIRROR_FEATURE, min_level: 0, max_level: 1, bootstrap_level: 0 },
+    Feature { name: MIRROR_FEATURE, min_level: 0, max_level: MIRROR_LEVEL, bootstrap_level: 0 },
 ];
 
 /// A request to change the finalized level of one feature.

@@ -3,12 +3,18 @@
 //! The controller has read the source before it plans, so each plan checks that the mirror still
 //! copies what the plan changes.
 
+use std::collections::BTreeMap;
+
 use tidelog_types::{
     BrokerEpoch, BrokerId, ProducerId, TopicId,
     mirror::{CopyEvent, CopyReport, CutOver, MirrorPhase},
 };
 
-use super::{client_quotas::ENTITIES_MAX, configs::check_topic_configs, features::MIRROR_FEATURE};
+use super::{
+    client_quotas::ENTITIES_MAX,
+    configs::check_topic_configs,
+    features::{MIRROR_FEATURE, MIRROR_LEVEL},
+};
 use crate::{
     AlterConfigs, Alteration, ConfigOperation, Controller, ControllerError, ControllerResult,
     CreatePartitions, CreateTopic, MetadataRecord,
@@ -19,11 +25,26 @@ use crate::{
 /// The most mirrors of a cluster. Each has connections, and series of metrics.
 const MIRRORS_MAX: usize = 32;
 const NAME_BYTES_MAX: usize = 64;
+/// The size of a mirror's promoted patterns together. Each round stores them again.
+const PROMOTED_PATTERNS_BYTES_MAX: usize = 64 << 10;
 /// The settings by which a leader judges the source's gaps, so they must be the source's.
 const FIXED_SETTINGS: [&str; 2] = ["cleanup.policy", "delete.retention.ms"];
 
 /// The records of a plan, or the reason why the cluster doesn't allow it.
 pub type MirrorPlan = Result<Vec<MetadataRecord>, ControllerError>;
+
+/// The first step of a promotion.
+#[derive(Debug, Clone, Copy)]
+pub struct Promote<'a> {
+    /// The pattern that has selected the topics. With `None`, the mirror copies no more topics.
+    pub pattern: Option<&'a str>,
+    /// The selected topics.
+    pub topic_ids: &'a [TopicId],
+    /// Whether the source may have more than the copy.
+    pub is_forced: bool,
+    /// The current time, in milliseconds since 1970.
+    pub now_ms: i64,
+}
 
 /// Checks a mirror's name, which becomes part of a file name.
 ///
@@ -43,13 +64,8 @@ impl Controller {
     /// Producers that outlive the move keep the source's ids, so ours jump by `producer_id_jump`.
     pub fn create_mirror(&self, name: &str, mirror: Mirror, producer_id_jump: i64) -> MirrorPlan {
         check_mirror_name(name)?;
-        let configs = mirror.configs.iter().map(|(key, it)| (key.clone(), Some(it.clone())));
-        let configs = check_topic_configs(&Vec::from_iter(configs))?;
-        if let Some(key) = FIXED_SETTINGS.iter().find(|key| configs.contains_key(**key)) {
-            return refuse(format!("{key} must be the source's; change it after the promotion"));
-        }
-        self.admit_tiering("", &configs)?;
-        let (mirror, mirrors) = (Mirror { configs, ..mirror }, self.image.mirrors());
+        let (configs, mirrors) = (self.check_mirror_configs(&mirror)?, self.image.mirrors());
+        let mirror = Mirror { configs, ..mirror };
         if let Some(existing) = mirrors.get(name) {
             let Mirror { created_ms, rounds, last_round_ms, .. } = *existing;
             return match *existing == (Mirror { created_ms, rounds, last_round_ms, ..mirror }) {
@@ -66,7 +82,27 @@ impl Controller {
             broker_epoch: BrokerEpoch(-1),
             next_producer_id: ProducerId(next.ok_or(ControllerError::ProducerIdsExhausted)?),
         };
-        self.behind_feature(MIRROR_FEATURE, "Mirrors", vec![mirror_record(name, mirror), jump])
+        let records = vec![mirror_record(name, mirror), jump];
+        // Beside a node of 0.2.0, a mirror that needs no new field begins at level 1.
+        let level =
+            if self.supports_mirror_level() { MIRROR_LEVEL } else { records[0].mirror_level() };
+        Ok(self
+            .raise_feature(MIRROR_FEATURE, level, "Mirrors")?
+            .into_iter()
+            .chain(records)
+            .collect())
+    }
+
+    /// Plans to give a mirror the patterns, the settings and `copies_acls` of `new`.
+    pub fn alter_mirror(&self, name: &str, new: Mirror) -> MirrorPlan {
+        let (old, configs) = (self.mirror(name)?.clone(), self.check_mirror_configs(&new)?);
+        if old.is_promoted {
+            return refuse(format!("the mirror {name} is promoted; create another one"));
+        }
+        let Mirror { pattern, exclude, copies_acls, .. } = new;
+        let record = mirror_record(name, Mirror { pattern, exclude, copies_acls, configs, ..old });
+        let raised = self.raise_feature(MIRROR_FEATURE, MIRROR_LEVEL, "Changes of a mirror")?;
+        Ok(raised.into_iter().chain([record]).collect())
     }
 
     /// Plans the deletion of a mirror. Its topics keep their first epochs and cut-over offsets.
@@ -151,31 +187,46 @@ impl Controller {
         Ok([self.behind_security_feature(records)?, marks].concat())
     }
 
-    /// Plans to record a round that began at `began_ms`.
-    pub fn complete_round(&self, name: &str, began_ms: i64) -> MirrorPlan {
+    /// Plans to record a round that began at `began_ms`. With `None`, it only ends the earlier
+    /// rounds, whose requests the coordinators then reject.
+    pub fn complete_round(&self, name: &str, began_ms: Option<i64>) -> MirrorPlan {
         let mirror = self.mirror(name)?.clone();
-        let (rounds, last_round_ms) = (mirror.rounds + 1, Some(began_ms));
+        let (rounds, last_round_ms) = (mirror.rounds + 1, began_ms.or(mirror.last_round_ms));
         Ok(vec![mirror_record(name, Mirror { rounds, last_round_ms, ..mirror })])
     }
 
-    /// Plans the first step of a promotion. With `is_complete`, the mirror copies no more topics.
-    pub fn promote_mirror(
-        &self,
-        name: &str,
-        (topic_ids, is_complete): (&[TopicId], bool),
-        now_ms: i64,
-    ) -> MirrorPlan {
-        let mirror = self.mirror(name)?.clone();
-        let is_promoted = mirror.is_promoted || is_complete;
-        let mut records =
-            vec![mirror_record(name, Mirror { copies_acls: false, is_promoted, ..mirror })];
-        for &topic_id in topic_ids {
+    /// Plans the first step of a promotion. A disaster can't wait for the end of an upgrade, so
+    /// beside a node of 0.2.0 it stores only what that release does.
+    pub fn promote_mirror(&self, name: &str, promote: Promote<'_>) -> MirrorPlan {
+        let (mut mirror, has_level) = (self.mirror(name)?.clone(), self.supports_mirror_level());
+        match promote.pattern {
+            None => (mirror.is_promoted, mirror.copies_acls) = (true, false),
+            Some(pattern) if has_level => drop(mirror.promoted_patterns.insert(pattern.to_owned())),
+            Some(_) => mirror.copies_acls = false,
+        }
+        if mirror.promoted_patterns.iter().map(String::len).sum::<usize>()
+            > PROMOTED_PATTERNS_BYTES_MAX
+        {
+            return refuse(format!(
+                "the patterns of a mirror's promotions may have {PROMOTED_PATTERNS_BYTES_MAX} bytes \
+                 together; promote the remaining topics at once, without --topics"
+            ));
+        }
+        let mut records = vec![mirror_record(name, mirror)];
+        for &topic_id in promote.topic_ids {
             records.extend(self.copied_topic(topic_id).map(|(_, topic)| {
-                let topic = MirroredTopic { promoted_ms: Some(now_ms), ..topic.clone() };
+                let (promoted_ms, is_forced) =
+                    (Some(promote.now_ms), promote.is_forced && has_level);
+                let topic = MirroredTopic { promoted_ms, is_forced, ..topic.clone() };
                 MetadataRecord::MirroredTopic { topic_id, topic }
             }));
         }
-        Ok(records)
+        let level = records.iter().map(MetadataRecord::mirror_level).max().unwrap_or(0);
+        Ok(self
+            .raise_feature(MIRROR_FEATURE, level, "Promotions")?
+            .into_iter()
+            .chain(records)
+            .collect())
     }
 
     /// Plans to store leaders' reports, at most one for each partition. It skips those that are
@@ -197,6 +248,14 @@ impl Controller {
                     unverified_below: before.unverified_below.max(Some(below)),
                     ..before
                 },
+                (MirrorPhase::Copying, CopyEvent::Missed(below))
+                    if self.image.features().level(MIRROR_FEATURE) >= MIRROR_LEVEL =>
+                {
+                    MirroredPartition {
+                        missed_below: before.missed_below.max(Some(below)),
+                        ..before
+                    }
+                }
                 (_, CopyEvent::Verified(below)) => MirroredPartition {
                     unverified_below: before.unverified_below.filter(|it| *it > below),
                     ..before
@@ -210,6 +269,23 @@ impl Controller {
             (state != before).then_some(MetadataRecord::MirroredPartition { id, state })
         };
         reports.iter().filter_map(record).collect()
+    }
+
+    fn check_mirror_configs(
+        &self,
+        mirror: &Mirror,
+    ) -> Result<BTreeMap<String, String>, ControllerError> {
+        let configs = mirror.configs.iter().map(|(key, it)| (key.clone(), Some(it.clone())));
+        let configs = check_topic_configs(&Vec::from_iter(configs))?;
+        if let Some(key) = FIXED_SETTINGS.iter().find(|key| configs.contains_key(**key)) {
+            return refuse(format!("{key} must be the source's; change it after the promotion"));
+        }
+        self.admit_tiering("", &configs)?;
+        Ok(configs)
+    }
+
+    fn supports_mirror_level(&self) -> bool {
+        self.image.broker_below(MIRROR_FEATURE, MIRROR_LEVEL).is_none()
     }
 
     fn mirror(&self, name: &str) -> Result<&Mirror, ControllerError> {

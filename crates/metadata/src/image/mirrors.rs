@@ -1,6 +1,9 @@
 //! The part of the metadata image that describes mirrors, and the topics that are or were mirrored.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use imbl::{OrdMap, OrdSet};
 use tidelog_types::{
@@ -29,9 +32,13 @@ pub struct MirrorsImage {
 pub struct Mirror {
     /// A regular expression that a topic's whole name must match.
     pub pattern: String,
+    /// A regular expression for the topics that it doesn't copy, although they match `pattern`.
+    pub exclude: Option<String>,
+    /// The patterns of its partial promotions. Those names belong to this cluster.
+    pub promoted_patterns: BTreeSet<String>,
     /// The source's cluster id.
     pub source_cluster_id: String,
-    /// Whether it copies ACLs and quotas. The first promotion ends that.
+    /// Whether it copies ACLs and quotas. The last promotion ends that.
     pub copies_acls: bool,
     /// Topic settings that replace the source's.
     pub configs: BTreeMap<String, String>,
@@ -60,6 +67,8 @@ pub struct MirroredTopic {
     pub created_ms: i64,
     /// When the promotion began.
     pub promoted_ms: Option<i64>,
+    /// Whether the promotion was forced, so that clients may have read beyond the cut-over offset.
+    pub is_forced: bool,
 }
 
 /// What the leaders of a mirrored partition have reported.
@@ -69,6 +78,8 @@ pub struct MirroredPartition {
     pub stop: Option<Stop>,
     /// The offset below which tombstones or markers may be missing.
     pub unverified_below: Option<Offset>,
+    /// The offset below which the source has deleted records that were not copied.
+    pub missed_below: Option<Offset>,
     /// Set once clients can write.
     pub cut_over: Option<CutOver>,
 }

@@ -79,7 +79,9 @@ impl MetadataImage {
             false if record.is_remote_record() => {
                 self.features.level(REMOTE_FEATURE) >= record.remote_level()
             }
-            false if record.is_mirror_record() => self.features.level(MIRROR_FEATURE) > 0,
+            false if record.is_mirror_record() => {
+                self.features.level(MIRROR_FEATURE) >= record.mirror_level()
+            }
             false => record.level() == 1 || record.level() <= self.features.level(METADATA_FEATURE),
         };
         assert!(is_readable, "the finalized metadata level doesn't allow this record: {record:?}");

@@ -34,6 +34,8 @@ pub(super) fn mirror_to_proto(name: &str, mirror: Option<&Mirror>) -> proto::Mir
     m.set_created_ms(mirror.created_ms);
     m.set_rounds(mirror.rounds);
     mirror.last_round_ms.iter().for_each(|ms| m.set_last_round_ms(*ms));
+    mirror.exclude.iter().for_each(|pattern| m.set_exclude(pattern.clone()));
+    m.set_promoted_patterns(mirror.promoted_patterns.iter().cloned().collect());
     m
 }
 
@@ -50,6 +52,8 @@ pub(super) fn mirror_from_proto(mut m: proto::Mirror) -> Decoded {
         created_ms: m.get_created_ms(),
         rounds: m.get_rounds(),
         last_round_ms: m.has_last_round_ms().then(|| m.get_last_round_ms()),
+        exclude: m.has_exclude().then(|| m.take_exclude()),
+        promoted_patterns: m.take_promoted_patterns().into_iter().collect(),
     });
     Ok(MetadataRecord::Mirror { name: m.take_name(), mirror })
 }
@@ -63,6 +67,9 @@ pub(super) fn topic_to_proto(id: &TopicId, topic: &MirroredTopic) -> proto::Mirr
     m.set_partitions(topic.partitions);
     m.set_created_ms(topic.created_ms);
     topic.promoted_ms.iter().for_each(|ms| m.set_promoted_ms(*ms));
+    if topic.is_forced {
+        m.set_is_forced(true);
+    }
     m
 }
 
@@ -76,6 +83,7 @@ pub(super) fn topic_from_proto(mut m: proto::MirroredTopic) -> Decoded {
         partitions: m.get_partitions(),
         created_ms: m.get_created_ms(),
         promoted_ms: m.has_promoted_ms().then(|| m.get_promoted_ms()),
+        is_forced: m.get_is_forced(),
     };
     let topic_id = decode::uuid(NAME, "topic_id", m.get_topic_id())?;
     Ok(MetadataRecord::MirroredTopic { topic_id, topic })
@@ -93,6 +101,7 @@ pub(super) fn partition_to_proto(
         m.set_stop_offset(stop.offset.0);
     }
     state.unverified_below.iter().for_each(|below| m.set_unverified_below(below.0));
+    state.missed_below.iter().for_each(|below| m.set_missed_below(below.0));
     if let Some(cut_over) = state.cut_over {
         m.set_cut_over_offset(cut_over.offset.0);
         m.set_cut_over_epoch(cut_over.leader_epoch.0);
@@ -111,6 +120,7 @@ pub(super) fn partition_from_proto(m: &proto::MirroredPartition) -> Decoded {
     let state = MirroredPartition {
         stop: m.has_stop_cause().then(stop).transpose()?,
         unverified_below: m.has_unverified_below().then(|| Offset(m.get_unverified_below())),
+        missed_below: m.has_missed_below().then(|| Offset(m.get_missed_below())),
         cut_over: m.has_cut_over_offset().then(|| CutOver {
             offset: Offset(m.get_cut_over_offset()),
             leader_epoch: LeaderEpoch(m.get_cut_over_epoch()),

@@ -257,6 +257,23 @@ impl MetadataRecord {
         )
     }
 
+    /// Returns the level of `tidelog.mirror.version` that this record requires, or 0.
+    #[must_use]
+    pub fn mirror_level(&self) -> i16 {
+        let has_new_field = match self {
+            MetadataRecord::Mirror { mirror: Some(it), .. } => {
+                it.exclude.is_some() || !it.promoted_patterns.is_empty()
+            }
+            MetadataRecord::MirroredTopic { topic, .. } => topic.is_forced,
+            MetadataRecord::MirroredPartition { state, .. } => state.missed_below.is_some(),
+            _ => false,
+        };
+        match has_new_field {
+            true => crate::control::features::MIRROR_LEVEL,
+            false => self.is_mirror_record().into(),
+        }
+    }
+
     /// Returns whether this record requires `tidelog.mirror.version`.
     #[must_use]
     pub fn is_mirror_record(&self) -> bool {

@@ -313,6 +313,8 @@ fn mirrors() -> impl Strategy<Value = MetadataRecord> {
     let mirror = (fields, btree_map(".*", ".*", 0..3)).prop_map(|(fields, configs)| {
         let ([pattern, source_cluster_id], flags, created_ms, rounds, last_round_ms) = fields;
         Mirror {
+            exclude: flags[0].then(|| pattern.clone()),
+            promoted_patterns: configs.keys().cloned().collect(),
             pattern,
             source_cluster_id,
             copies_acls: flags[0],
@@ -325,12 +327,19 @@ fn mirrors() -> impl Strategy<Value = MetadataRecord> {
     });
     let mirror = (".*", option::of(mirror))
         .prop_map(|(name, mirror)| MetadataRecord::Mirror { name, mirror });
-    let fields = any::<(Option<String>, [i32; 2], i64, Option<i64>)>();
+    let fields = any::<(Option<String>, [i32; 2], i64, Option<i64>, bool)>();
     let topic = (uuid(), uuid(), fields).prop_map(|(topic_id, source_id, fields)| {
-        let (mirror, [epoch, partitions], created_ms, promoted_ms) = fields;
+        let (mirror, [epoch, partitions], created_ms, promoted_ms, is_forced) = fields;
         let first_epoch = LeaderEpoch(epoch);
-        let topic =
-            MirroredTopic { mirror, source_id, first_epoch, partitions, created_ms, promoted_ms };
+        let topic = MirroredTopic {
+            mirror,
+            source_id,
+            first_epoch,
+            partitions,
+            created_ms,
+            promoted_ms,
+            is_forced,
+        };
         MetadataRecord::MirroredTopic { topic_id, topic }
     });
     let offset = || any::<i64>().prop_map(Offset);
@@ -341,7 +350,12 @@ fn mirrors() -> impl Strategy<Value = MetadataRecord> {
     let partition =
         (uuid(), any::<i32>(), option::of(stop), option::of(offset()), option::of(cut_over))
             .prop_map(|(topic_id, partition, stop, unverified_below, cut_over)| {
-                let state = MirroredPartition { stop, unverified_below, cut_over };
+                let state = MirroredPartition {
+                    stop,
+                    unverified_below,
+                    missed_below: stop.map(|it| it.offset),
+                    cut_over,
+                };
                 let id = TopicIdPartition { topic_id, partition };
                 MetadataRecord::MirroredPartition { id, state }
             });

@@ -12,8 +12,8 @@ use tidelog_types::{
         RestoreSource, RestoredOffset, RestoredOffsets,
     },
     mirror::{
-        CopyEvent, CopyProgress, CopyReport, MirroredOffsets, PeerMirrorRequest,
-        PeerMirrorResponse, Stop, StopCause, VerifyProgress,
+        CopyEvent, CopyProgress, CopyReport, LocalOffset, LocalOffsets, MirroredOffsets,
+        OffsetOrigin, PeerMirrorRequest, PeerMirrorResponse, Stop, StopCause, VerifyProgress,
     },
     remote_log::{ObjectId, RemoteLog, RemoteLogChange, RemoteRecords, SweepEpoch},
     replication_messages::{
@@ -240,28 +240,35 @@ impl MessageGenerator {
             CopyEvent::Unverified(offset),
             CopyEvent::Verified(offset),
             CopyEvent::Ended(offset),
+            CopyEvent::Missed(offset),
         ];
         let event = events[self.0.random_range(0..events.len())];
         CopyReport { id: self.id(), leader_epoch: self.epoch(), event }
     }
 
     fn mirror_request(&mut self) -> PeerMirrorRequest {
-        match self.0.random_range(0..6) {
+        let (group, rounds, is_initial) = (self.group_offsets(), self.0.random(), self.0.random());
+        let offsets = MirroredOffsets { group, rounds, is_initial };
+        match self.0.random_range(0..10) {
             0 => PeerMirrorRequest::Operator(self.bytes()),
             1 => PeerMirrorRequest::Report(self.many(Self::copy_report)),
             2 => PeerMirrorRequest::Progress("old".to_owned()),
             3 => PeerMirrorRequest::AdvanceStarts(self.many(|it| (it.id(), it.offset()))),
-            4 => PeerMirrorRequest::StoreOffsets(MirroredOffsets {
-                group: self.group_offsets(),
-                rounds: self.0.random(),
-                is_initial: self.0.random(),
-            }),
+            4 => PeerMirrorRequest::StoreOffsets(offsets),
+            5 => PeerMirrorRequest::DeleteOffsets(offsets),
+            6 => PeerMirrorRequest::ListOffsets { shard: 3, after: Some("group".to_owned()) },
+            7 => PeerMirrorRequest::LogEnd(self.id()),
+            8 => PeerMirrorRequest::VerifyTopics {
+                mirror: "old".to_owned(),
+                run: 1,
+                topics: self.many(|it| it.id().topic_id),
+            },
             _ => PeerMirrorRequest::Verify { mirror: "old".to_owned(), run: self.0.random() },
         }
     }
 
     fn mirror_response(&mut self) -> PeerMirrorResponse {
-        match self.0.random_range(0..5) {
+        match self.0.random_range(0..7) {
             0 => PeerMirrorResponse::Done,
             1 => PeerMirrorResponse::Operator(self.bytes()),
             2 => PeerMirrorResponse::Progress(self.many(|it| CopyProgress {
@@ -276,6 +283,16 @@ impl MessageGenerator {
                 error: it.0.random::<bool>().then(|| "it is down".to_owned()),
             })),
             3 => PeerMirrorResponse::OffsetsStored { has_moved: self.0.random() },
+            4 => PeerMirrorResponse::LogEnd(self.offset()),
+            5 => {
+                let early = OffsetOrigin::EarlyClient { copied: Some(self.offset()) };
+                let offsets = [OffsetOrigin::Client, OffsetOrigin::Mirror, early]
+                    .map(|origin| LocalOffset { id: self.id(), offset: self.offset(), origin });
+                let [is_share_group, has_moved, is_last] = self.0.random();
+                let (group_id, offsets) = ("group".to_owned(), offsets.to_vec());
+                let groups = vec![LocalOffsets { group_id, is_share_group, has_moved, offsets }];
+                PeerMirrorResponse::Offsets { groups, is_last }
+            }
             _ => PeerMirrorResponse::Verify(VerifyProgress {
                 equal: self.many(Self::id),
                 different: self.many(|it| (it.id(), "it differs".to_owned())),

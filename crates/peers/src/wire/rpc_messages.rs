@@ -8,8 +8,8 @@ use tidelog_types::{
         RestoreSource, RestoredOffset, RestoredOffsets,
     },
     mirror::{
-        CopyEvent, CopyProgress, CopyReport, MirroredOffsets, PeerMirrorRequest,
-        PeerMirrorResponse, Stop, StopCause, VerifyProgress,
+        CopyEvent, CopyProgress, CopyReport, LocalOffset, LocalOffsets, MirroredOffsets,
+        OffsetOrigin, PeerMirrorRequest, PeerMirrorResponse, Stop, StopCause, VerifyProgress,
     },
     remote_log::{ObjectId, RemoteLog, RemoteLogChange, RemoteRecords, SweepEpoch},
     replication_messages::{
@@ -206,6 +206,10 @@ enums! {
         4 => AdvanceStarts(starts),
         5 => StoreOffsets(offsets),
         6 => Verify { mirror, run },
+        7 => DeleteOffsets(offsets),
+        8 => ListOffsets { shard, after },
+        9 => LogEnd(id),
+        10 => VerifyTopics { mirror, run, topics },
     }
     PeerMirrorResponse {
         1 => Done,
@@ -213,6 +217,13 @@ enums! {
         3 => Progress(partitions),
         4 => OffsetsStored { has_moved },
         5 => Verify(progress),
+        6 => Offsets { groups, is_last },
+        7 => LogEnd(offset),
+    }
+    OffsetOrigin {
+        1 => Client,
+        2 => Mirror,
+        3 => EarlyClient { copied },
     }
     CopyEvent {
         1 => Stopped(stop),
@@ -220,6 +231,7 @@ enums! {
         3 => Unverified(below),
         4 => Verified(below),
         5 => Ended(offset),
+        6 => Missed(below),
     }
     StopCause {
         1 => Recreated,
@@ -262,6 +274,8 @@ structs! {
         source_end_offset, confirmed_epoch, caught_up_ms, error
     }
     MirroredOffsets { group, rounds, is_initial }
+    LocalOffsets { group_id, is_share_group, has_moved, offsets }
+    LocalOffset { id, offset, origin }
     VerifyProgress { equal, different, failed, bytes, is_finished }
     FetchRecords { broker_epoch, session, number, positions, removed, bytes_max, wait_ms }
     FetchPosition { id, leader_epoch, fetch_offset, last_fetched_epoch }

@@ -21,6 +21,7 @@ impl<P, F> Replica<P, F> {
     pub fn set_mirror(&mut self, mirror: PartitionMirror) {
         if self.mirror.as_deref() != Some(&mirror) {
             self.mirror = Some(Box::new(mirror));
+            self.forget_deleted_transactions(self.durable_log_start);
             self.forget_source_producers();
         }
     }
@@ -38,14 +39,32 @@ impl<P, F> Replica<P, F> {
     }
 
     /// Returns the end offset of a leader epoch for a consumer. All of the source's epochs end
-    /// where the copy ends, so a consumer that has moved continues, or steps back to there.
+    /// where the copy ends, so a consumer that has moved continues, or steps back to there. The
+    /// epoch of copied offsets never ends, because sarama commits it with all later offsets.
     #[must_use]
     pub fn epoch_end_for_consumer(&self, requested: LeaderEpoch) -> EpochEnd {
         if self.mirror.as_ref().is_some_and(|mirror| mirror.is_source_epoch(requested)) {
             let end_offset = self.cut_over_offset().unwrap_or(self.log_end_offset);
             return EpochEnd { leader_epoch: requested, end_offset };
         }
+        if self.mirror.as_ref().is_some_and(|mirror| mirror.copied_offset_epoch() == requested) {
+            return EpochEnd { leader_epoch: requested, end_offset: self.log_end_offset };
+        }
         self.leader_epochs.end_offset_for(requested, self.log_end_offset)
+    }
+
+    /// Forgets the open transactions of a copy whose records are all below its log start. Their
+    /// markers may be among the offsets that the source has deleted, and would then never arrive.
+    pub(super) fn forget_deleted_transactions(&mut self, log_start_offset: Offset) {
+        if !self.is_mirrored() {
+            return;
+        }
+        let (start, producers) = (self.lowest_start(log_start_offset), &self.producers);
+        let last_batch =
+            |id| producers.get(id, i64::MIN)?.batches().last().map(|it| it.last_offset());
+        if self.transactions.forget_open(|id| last_batch(id).is_some_and(|last| last < start)) {
+            self.producers.pin(&self.transactions);
+        }
     }
 
     /// Returns whether a follower has all committed records of a mirrored log. The gaps above them

@@ -151,6 +151,7 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
             self.startup_check = None; // no follower log to compare with
         }
         self.role = Role::Leader(leader);
+        self.forget_deleted_transactions(self.durable_log_start);
         self.forget_source_producers();
         let advanced = self.advance_watermarks();
         assert!(
@@ -210,6 +211,7 @@ impl<P: DelayedProduce, F: FetchWatcher> Replica<P, F> {
     pub fn on_log_start(&mut self, log_start_offset: Offset) -> Wakes<P, F> {
         self.leader_epochs.truncate_from_start(self.lowest_start(log_start_offset));
         self.damaged_below = self.damaged_below.filter(|below| *below > log_start_offset);
+        self.forget_deleted_transactions(log_start_offset);
         let watching = self.purgatory.fetches.iter().chain(self.purgatory.follower_fetches.iter());
         let fetches: Vec<F> = watching.cloned().collect();
         fetches.iter().for_each(F::on_change);

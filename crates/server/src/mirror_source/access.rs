@@ -9,6 +9,7 @@ use tidelog_broker::mirror::SourceAccess;
 use tidelog_protocol::acl_messages::{from_creation, to_describe_request};
 use tidelog_types::{
     ErrorCode,
+    acl::Network,
     acl_filter::AclFilter,
     client_quota::{QuotaEntity, QuotaKind, QuotaValue},
 };
@@ -26,7 +27,7 @@ pub(super) async fn read(session: &mut Session) -> Result<SourceAccess> {
     let (broker, mut access) = (session.any_broker().await?, SourceAccess::default());
     let acls = broker.call(&to_describe_request(&AclFilter::default())).await?;
     if acls.error_code == ErrorCode::SecurityDisabled.code() {
-        return Err(error("the source has no authorizer; create the mirror without --acls"));
+        return Err(error("the source has no authorizer; use the mirror without --acls"));
     }
     check(acls.error_code, "Describe", "the cluster")?;
     let quotas = broker.call(&DescribeClientQuotasRequest::default()).await?;
@@ -66,7 +67,11 @@ fn add_acls(access: &mut SourceAccess, resource: &DescribeAclsResource) {
             .with_host(entry.host.clone())
             .with_operation(entry.operation)
             .with_permission_type(entry.permission_type);
-        match from_creation(&creation) {
+        let is_host = !entry.host.contains('/') || Network::parse(&entry.host).is_some();
+        let acl = from_creation(&creation).map_err(|cause| cause.to_string());
+        match acl
+            .and_then(|acl| is_host.then_some(acl).ok_or(format!("{} is no network", entry.host)))
+        {
             Ok(acl) => drop(access.acls.insert(acl)),
             Err(cause) => {
                 let (principal, name) = (&entry.principal, &resource.resource_name);

@@ -10,9 +10,10 @@ use std::{
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use kafka_protocol::{
     messages::{
-        DescribeAclsRequest, DescribeClientQuotasRequest, DescribeConfigsRequest,
-        DescribeShareGroupOffsetsRequest, DescribeUserScramCredentialsRequest, FetchRequest,
-        ListGroupsRequest, ListOffsetsRequest, MetadataRequest, OffsetFetchRequest,
+        ConsumerGroupDescribeRequest, DescribeAclsRequest, DescribeClientQuotasRequest,
+        DescribeConfigsRequest, DescribeGroupsRequest, DescribeShareGroupOffsetsRequest,
+        DescribeUserScramCredentialsRequest, FetchRequest, ListGroupsRequest, ListOffsetsRequest,
+        MetadataRequest, OffsetFetchRequest,
     },
     protocol::{Encodable as _, Request},
 };
@@ -53,13 +54,15 @@ macro_rules! read_requests {
     )*};
 }
 
-// Kafka 2.8 has the first version of each, except for the offsets of share groups.
+// Kafka 2.8 has the first version of each, except for those of consumer and share groups.
 read_requests! {
     MetadataRequest: 10..=12,
     FetchRequest: 12..=13,
     ListOffsetsRequest: 6..=7,
     DescribeConfigsRequest: 4..=4,
     ListGroupsRequest: 4..=5,
+    DescribeGroupsRequest: 5..=5,
+    ConsumerGroupDescribeRequest: 0..=0,
     OffsetFetchRequest: 7..=8,
     DescribeShareGroupOffsetsRequest: 0..=0,
     DescribeAclsRequest: 2..=3,

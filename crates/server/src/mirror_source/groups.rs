@@ -8,12 +8,14 @@ use kafka_protocol::messages::{
     describe_share_group_offsets_request::DescribeShareGroupOffsetsRequestGroup,
     offset_fetch_request::OffsetFetchRequestGroup,
 };
-use tidelog_broker::mirror::{SourceGroup, SourceGroupOffset};
+use kafka_protocol::protocol::StrBytes;
+use tidelog_broker::mirror::{KnownGroups, SourceGroup, SourceGroupOffset};
 use tidelog_types::{BrokerId, ErrorCode, LeaderEpoch, Offset};
 
 use super::{
     Result,
     connection::{Connection, check, concurrently, error, malformed},
+    group_details::{add_configs, add_read_topics},
     session::Session,
     topics,
 };
@@ -21,7 +23,7 @@ use super::{
 pub(super) const OFFSETS_TOPIC: &str = "__consumer_offsets";
 /// The first version of OffsetFetch with several groups (KIP-709).
 const BATCHED_FROM: i16 = 8;
-const GROUPS_PER_REQUEST: usize = 32;
+pub(super) const GROUPS_PER_REQUEST: usize = 32;
 /// The longest group id or metadata that a coordinator can store.
 const STRING_BYTES_MAX: usize = i16::MAX as usize;
 /// The longest name of a topic. Each offset has a copy of it.
@@ -30,28 +32,58 @@ const TOPIC_BYTES_MAX: usize = 249;
 /// Adds the partitions of a response's topics to a group. Each API version has types of its own.
 macro_rules! to_group {
     ($id:expr, $response:expr) => {{
-        let mut group = new_group($id, $response.error_code)?;
-        for topic in &$response.topics {
-            for it in &topic.partitions {
+        let partitions = $response
+            .topics
+            .iter()
+            .flat_map(|topic| topic.partitions.iter().map(move |it| (topic, it)));
+        new_group($id, $response.error_code).and_then(|mut group| {
+            for (topic, it) in partitions {
                 let offset = (it.committed_offset, it.metadata.as_deref().unwrap_or(""));
                 add(&mut group, (&topic.name, it.partition_index), it.error_code, offset)?;
             }
-        }
-        group
+            Ok(group)
+        })
     }};
 }
 
-pub(super) async fn read(session: &mut Session) -> Result<Vec<SourceGroup>> {
+pub(super) async fn read(
+    session: &mut Session,
+    mut known: KnownGroups,
+) -> Result<Vec<SourceGroup>> {
     let before = coordinators(session).await?;
     let brokers = session.brokers(&before.0).await?;
-    let calls = Vec::from_iter(brokers.iter().map(read_broker));
-    let groups = Vec::from_iter(concurrently(calls).await?.into_iter().flatten());
+    let calls = Vec::from_iter(brokers.iter().map(|it| read_broker(it, &session.denied_settings)));
+    let (groups, denied): (Vec<_>, Vec<_>) = concurrently(calls).await?.into_iter().unzip();
+    session.denied_settings.extend(denied.into_iter().flatten());
+    let mut groups = Vec::from_iter(groups.into_iter().flatten());
     // A group that has moved meanwhile may be in no list, or in two.
     let is_distinct = BTreeSet::from_iter(groups.iter().map(|it| &it.id)).len() == groups.len();
     if !is_distinct || coordinators(session).await? != before {
         return Err(error("the source's group coordinators have changed during the listing"));
     }
+    for group in &groups {
+        known.remove(&group.id);
+    }
+    for found in concurrently(Vec::from_iter(brokers.iter().map(|it| look_up(it, &known)))).await? {
+        groups.extend(found.into_iter().filter(|group| known.remove(&group.id).is_some()));
+    }
     Ok(groups)
+}
+
+/// Returns those of the groups that this broker coordinates.
+async fn look_up(broker: &Connection, groups: &KnownGroups) -> Result<Vec<SourceGroup>> {
+    let ids_of = |is_share_group| {
+        let ids = groups.iter().filter(|(_, it)| **it == is_share_group).map(|(id, _)| id.clone());
+        Vec::from_iter(ids.map(|id| GroupId(StrBytes::from_string(id))))
+    };
+    let mut found = Vec::new();
+    for ids in ids_of(false).chunks(GROUPS_PER_REQUEST) {
+        found.extend(committed_offsets(broker, ids, false).await?);
+    }
+    for ids in ids_of(true).chunks(GROUPS_PER_REQUEST) {
+        found.extend(start_offsets(broker, ids).await?);
+    }
+    Ok(found.into_iter().flatten().collect())
 }
 
 /// Returns the brokers, and the leader epochs of the offsets topic if the user may describe it.
@@ -70,46 +102,53 @@ async fn coordinators(session: &mut Session) -> Result<(Vec<BrokerId>, Vec<Leade
     Ok((session.addresses.keys().copied().collect(), epochs.collect()))
 }
 
-async fn read_broker(broker: &Connection) -> Result<Vec<SourceGroup>> {
+/// Returns a broker's groups, and more of those whose settings the user may not read.
+async fn read_broker(
+    broker: &Connection,
+    denied_settings: &BTreeSet<String>,
+) -> Result<(Vec<SourceGroup>, Vec<String>)> {
     let listed = broker.call(&ListGroupsRequest::default()).await?;
     check(listed.error_code, "Describe", "the groups")?;
     let (mut consumers, mut shares) = (Vec::new(), Vec::new());
-    for group in listed.groups {
+    for group in &listed.groups {
         if group.group_id.len() > STRING_BYTES_MAX {
             return Err(malformed(format!("a group id of {} bytes", group.group_id.len())));
         }
         match group.protocol_type.as_str() {
             "connect" | "sr" => {} // Connect's workers and schema registries commit no offsets
-            "share" => shares.push(group.group_id),
-            _ => consumers.push(group.group_id),
+            "share" => shares.push(group.group_id.clone()),
+            _ => consumers.push(group.group_id.clone()),
         }
     }
     let mut groups = Vec::new();
     for ids in consumers.chunks(GROUPS_PER_REQUEST) {
-        let mut stable = committed_offsets(broker, ids, true).await?;
+        let mut stable =
+            committed_offsets(broker, ids, true).await?.into_iter().collect::<Result<Vec<_>>>()?;
         // A stable read hides the committed offsets that an open transaction would replace.
         let pending = ids.iter().zip(&stable).filter(|(_, it)| !it.pending_topics.is_empty());
         let pending = Vec::from_iter(pending.map(|(id, _)| id.clone()));
         let committed = committed_offsets(broker, &pending, false).await?;
         let pending = stable.iter_mut().filter(|it| !it.pending_topics.is_empty());
-        pending.zip(committed).for_each(|(group, committed)| group.offsets = committed.offsets);
+        for (group, committed) in pending.zip(committed) {
+            let SourceGroup { offsets, is_denied, .. } = committed?;
+            (group.offsets, group.is_denied) = (offsets, is_denied);
+        }
         groups.append(&mut stable);
     }
-    if broker.version::<DescribeShareGroupOffsetsRequest>().is_ok() {
-        for ids in shares.chunks(GROUPS_PER_REQUEST) {
-            groups.extend(start_offsets(broker, ids).await?);
-        }
+    for ids in shares.chunks(GROUPS_PER_REQUEST) {
+        groups.extend(start_offsets(broker, ids).await?.into_iter().collect::<Result<Vec<_>>>()?);
     }
-    groups.retain(|group| !group.offsets.is_empty() || !group.pending_topics.is_empty());
-    Ok(groups)
+    add_read_topics(broker, &listed.groups, &mut groups).await?;
+    let denied = add_configs(broker, (&listed.groups, denied_settings), &mut groups).await?;
+    Ok((groups, denied))
 }
 
-/// Returns the groups in request order.
+/// Returns the groups in request order, each with the error of its own.
 async fn committed_offsets(
     broker: &Connection,
     ids: &[GroupId],
     require_stable: bool,
-) -> Result<Vec<SourceGroup>> {
+) -> Result<Vec<Result<SourceGroup>>> {
     let request = OffsetFetchRequest::default().with_require_stable(require_stable);
     if ids.is_empty() || broker.version::<OffsetFetchRequest>()? < BATCHED_FROM {
         let calls = Vec::from_iter(ids.iter().cloned().map(|id| {
@@ -133,14 +172,18 @@ async fn committed_offsets(
         .collect()
 }
 
-async fn start_offsets(broker: &Connection, ids: &[GroupId]) -> Result<Vec<SourceGroup>> {
+/// Like [`committed_offsets`]. The first releases with share groups can't list their offsets.
+async fn start_offsets(broker: &Connection, ids: &[GroupId]) -> Result<Vec<Result<SourceGroup>>> {
+    if broker.version::<DescribeShareGroupOffsetsRequest>().is_err() {
+        return Ok(Vec::new());
+    }
     let group =
         |id| DescribeShareGroupOffsetsRequestGroup::default().with_group_id(id).with_topics(None);
     let groups = ids.iter().cloned().map(group).collect();
     let request = DescribeShareGroupOffsetsRequest::default().with_groups(groups);
-    let (response, mut groups) = (broker.call(&request).await?, Vec::new());
+    let response = broker.call(&request).await?;
     let found = BTreeMap::from_iter(response.groups.iter().map(|it| (&it.group_id, it)));
-    for id in ids {
+    let to_group = |id: &GroupId| {
         let described = response_of(&found, id)?;
         let mut group =
             SourceGroup { is_share_group: true, ..new_group(id, described.error_code)? };
@@ -150,9 +193,9 @@ async fn start_offsets(broker: &Connection, ids: &[GroupId]) -> Result<Vec<Sourc
                 add(&mut group, partition, it.error_code, (it.start_offset, ""))?;
             }
         }
-        groups.push(group);
-    }
-    Ok(groups)
+        Ok(group)
+    };
+    Ok(ids.iter().map(to_group).collect())
 }
 
 fn response_of<'a, T>(found: &BTreeMap<&GroupId, &'a T>, id: &GroupId) -> Result<&'a T> {
@@ -160,10 +203,11 @@ fn response_of<'a, T>(found: &BTreeMap<&GroupId, &'a T>, id: &GroupId) -> Result
 }
 
 fn new_group(id: &str, code: i16) -> Result<SourceGroup> {
-    if code != ErrorCode::GroupIdNotFound.code() {
+    let is_denied = code == ErrorCode::GroupAuthorizationFailed.code();
+    if !is_denied && code != ErrorCode::GroupIdNotFound.code() {
         check(code, "Describe", format_args!("the group {id}"))?;
     }
-    Ok(SourceGroup { id: id.to_owned(), ..SourceGroup::default() })
+    Ok(SourceGroup { id: id.to_owned(), is_denied, ..SourceGroup::default() })
 }
 
 fn add(

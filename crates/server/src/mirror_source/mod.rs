@@ -7,6 +7,7 @@
 
 mod access;
 mod connection;
+mod group_details;
 mod groups;
 mod partitions;
 mod session;
@@ -17,11 +18,11 @@ use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 use tidelog_broker::{
     config::BrokerSettings,
     mirror::{
-        Source, SourceAccess, SourceError, SourceFetch, SourceFetchResult, SourceFuture,
-        SourceGroup, SourceListing, SourceOffsetKind, SourcePartition, Sources,
+        KnownGroups, Source, SourceAccess, SourceError, SourceFetch, SourceFetchResult,
+        SourceFuture, SourceGroup, SourceListing, SourceOffsetKind, SourcePartition, Sources,
     },
 };
-use tidelog_client::ClientConfig;
+use tidelog_client::{ClientConfig, ResponseMemory};
 use tidelog_types::{BrokerId, Offset};
 use tokio::time::timeout;
 
@@ -58,6 +59,10 @@ impl FileSources {
             connect_timeout: CONNECT_TIMEOUT,
             response_bytes_max: batch_bytes.max(BATCH_BYTES_MAX) + RESPONSE_SLACK_BYTES,
             response_fields_max: RESPONSE_FIELDS_MAX,
+            // The other half is for `verify`.
+            response_memory: Some(ResponseMemory::new(
+                settings.mirror_memory_max_bytes.unsigned_abs() / 2,
+            )),
             ..ClientConfig::default()
         };
         FileSources { dir: PathBuf::from(&settings.mirror_sources_dir), node_id, config }
@@ -94,8 +99,8 @@ impl Source for Session {
         in_time(partitions::fetch(self.begin_call(), request))
     }
 
-    fn groups(&mut self) -> SourceFuture<'_, Vec<SourceGroup>> {
-        in_time(groups::read(self.begin_call()))
+    fn groups(&mut self, known: KnownGroups) -> SourceFuture<'_, Vec<SourceGroup>> {
+        in_time(groups::read(self.begin_call(), known))
     }
 
     fn access(&mut self) -> SourceFuture<'_, SourceAccess> {

@@ -1,7 +1,7 @@
 //! A session's settings from `NAME.properties`, and its connections to the source's brokers.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     hash::{BuildHasher as _, RandomState},
     path::{Path, PathBuf},
     sync::{
@@ -43,6 +43,8 @@ pub(super) struct Session {
     has_fetched: bool,
     /// Whether the last listing of all topics had the offsets topic.
     pub sees_offsets_topic: bool,
+    /// The groups whose settings the user may not read. Each attempt would enter the audit log.
+    pub denied_settings: BTreeSet<String>,
 }
 
 /// What a session's connections share.
@@ -65,6 +67,7 @@ impl Session {
             brokers: BTreeMap::new(),
             has_fetched: false,
             sees_offsets_topic: false,
+            denied_settings: BTreeSet::new(),
         }
     }
 

@@ -4,6 +4,7 @@
 //! partition with it. This file decides how a run ends, and checks the application's group.
 
 mod copied_log;
+mod early_consumer;
 mod operator;
 mod source_cluster;
 mod source_log;
@@ -22,10 +23,12 @@ use tidelog_types::{
 
 use self::{
     copied_log::CopiedLog,
+    early_consumer::EarlyConsumer,
     operator::{MIRROR, Operator},
-    source_cluster::{PRODUCERS, SourceCluster},
+    source_cluster::{INPUT, PRODUCERS, SourceCluster},
 };
 pub use self::{
+    early_consumer::fetch_offsets,
     source_cluster::{GROUP, KEYED},
     source_session::SourceSession,
 };
@@ -49,6 +52,7 @@ pub struct MirrorModel {
     source: SourceSession,
     random: StdRng,
     operator: Operator,
+    early_consumer: EarlyConsumer,
     logs: BTreeMap<TopicIdPartition, CopiedLog>,
     next_source_step_at: Duration,
     /// The time from which the source's clients only end their transactions.
@@ -56,6 +60,8 @@ pub struct MirrorModel {
     /// The time at which the source dies for good, if the mirror exists by then.
     dies_at: Option<Duration>,
     is_promoted: bool,
+    /// The number of rounds when only a deleted topic was left in the way of the promotion.
+    settled_rounds: Option<u64>,
 }
 
 impl MirrorModel {
@@ -73,6 +79,8 @@ impl MirrorModel {
             logs: BTreeMap::new(),
             next_source_step_at: now,
             is_promoted: false,
+            early_consumer: EarlyConsumer::default(),
+            settled_rounds: None,
         }
     }
 
@@ -117,6 +125,9 @@ impl MirrorModel {
             source.step(now, now < self.quiet_at);
             self.next_source_step_at += SOURCE_INTERVAL;
         }
+        if let Some(log) = first_input(&self.logs) {
+            self.early_consumer.step(nodes, log, now);
+        }
         self.operator.step(nodes, image, &mut self.random, now);
         let is_promoted = mirror.is_some_and(|mirror| mirror.is_promoted);
         std::mem::replace(&mut self.is_promoted, is_promoted) != is_promoted
@@ -138,8 +149,13 @@ impl MirrorModel {
             return waiting.map_or(Ok(()), |log| Err(format!("{log} has no cut-over offset")));
         }
         let (source, mut is_impossible) = (lock(&self.source.0), false);
+        let mut has_deleted_topic = false;
         for log in self.logs.values().filter(|_| !self.operator.forces && now > self.quiet_at) {
             let (theirs, stored) = (&source.logs[&log.source], image.mirrors().partition(log.id));
+            if !source.topics.contains_key(log.topic.as_str()) {
+                has_deleted_topic = true;
+                continue;
+            }
             log.has_settled(theirs, stored, !source.exists(log.source))?;
             is_impossible |= stored.stop.is_some() || log.has_missed_marker(theirs);
         }
@@ -150,7 +166,14 @@ impl MirrorModel {
             reach(Situation::MirrorDiffers);
             is_impossible = true;
         }
-        self.operator.forces |= is_impossible;
+        if has_deleted_topic && !is_impossible {
+            let rounds = image.mirrors().get(MIRROR).map_or(0, |mirror| mirror.rounds);
+            if rounds <= *self.settled_rounds.get_or_insert(rounds) + 1 {
+                return Err("no round completes beside a deleted topic".to_owned());
+            }
+            reach(Situation::RoundWithoutDeletedTopic);
+        }
+        self.operator.forces |= is_impossible || has_deleted_topic;
         Err(format!("the promotion waits for: {:?}", self.operator.waits_for))
     }
 
@@ -184,6 +207,21 @@ impl MirrorModel {
             }
         }
         result
+    }
+
+    /// Waits until the early consumer has fetched the offset after the first write, if it runs.
+    ///
+    /// # Errors
+    /// Names the offset that it has.
+    pub fn echo_epoch(&self) -> Result<(), String> {
+        let Some((log, fetched)) = first_input(&self.logs).zip(self.early_consumer.fetched) else {
+            return Ok(());
+        };
+        if fetched < log.end {
+            return Err(format!("{log} ends at {}, and its consumer has {fetched}", log.end));
+        }
+        reach(Situation::EpochEchoedAfterPromotion);
+        Ok(())
     }
 
     /// Reads all replicas as a `read_committed` consumer does.
@@ -257,6 +295,10 @@ impl MirrorModel {
             );
         }
     }
+}
+
+fn first_input(logs: &BTreeMap<TopicIdPartition, CopiedLog>) -> Option<&CopiedLog> {
+    logs.values().find(|log| log.topic == INPUT && log.id.partition == 0)
 }
 
 /// Checks that a partition stops only for a cause that its source has had.

@@ -111,7 +111,13 @@ impl Operator {
         let verifies = is_unverified && !force && self.run % 2 == 1;
         (!mirror.is_promoted).then_some(match verifies {
             true => MirrorRequest::Verify { name, run: self.run },
-            false => MirrorRequest::Promote { name, topics: None, force, validate_only },
+            false => MirrorRequest::Promote {
+                name,
+                topics: None,
+                force,
+                keep_own_offsets: false,
+                validate_only,
+            },
         })
     }
 

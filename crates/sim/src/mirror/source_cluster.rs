@@ -80,6 +80,8 @@ enum SourceEvent {
     Outage,
     Truncate,
     Recreate,
+    DeleteTopic,
+    DeleteGroup,
 }
 
 impl SourceCluster {
@@ -88,7 +90,8 @@ impl SourceCluster {
         let mut random = StdRng::seed_from_u64(seed ^ 0x50c5);
         let likely = [Elect, Compact, Compact, Compact, Trim, Trim, AddPartition, AddTopic, Outage];
         let percents = likely.map(|event| (event, 65)).into_iter();
-        let events = percents.chain([(Truncate, 20), (Recreate, 10)]);
+        let events =
+            percents.chain([(Truncate, 20), (Recreate, 10), (DeleteTopic, 20), (DeleteGroup, 40)]);
         let events = events.filter(|(_, percent)| random.random_ratio(*percent, 100));
         let mut source = SourceCluster {
             events: events.map(|(event, _)| event).collect(),
@@ -224,7 +227,7 @@ impl SourceCluster {
             SourceEvent::Compact => KEYED,
             _ => names.choose(&mut self.random).expect("the source must have topics"),
         };
-        let id = self.choose_partition(name).expect("the topic must exist");
+        let Some(id) = self.choose_partition(name) else { return };
         let (random, count) = (&mut self.random, self.logs.len());
         let log = self.logs.get_mut(&id).expect("the source must have the partition");
         let is_rare = random.random_ratio(1, 4);
@@ -254,6 +257,17 @@ impl SourceCluster {
             SourceEvent::Recreate if is_rare => {
                 self.events.retain(|other| *other != event);
                 self.create_topic(name);
+            }
+            SourceEvent::DeleteTopic if is_rare && [KEYED, LATE].contains(&name) => {
+                self.events.retain(|other| *other != event);
+                self.topics.remove(name);
+            }
+            // The application starts over after a while.
+            SourceEvent::DeleteGroup if is_rare && !self.has_pending_offsets() => {
+                reach(Situation::SourceDeletedGroup);
+                self.offsets.clear();
+                self.producers[APPLICATION].stalls_until =
+                    now + Duration::from_millis(self.random.random_range(0..3000));
             }
             _ => return,
         }

@@ -9,15 +9,16 @@ use std::{
 use rand::Rng as _;
 use tidelog_base::lock;
 use tidelog_broker::mirror::{
-    Source, SourceAccess, SourceError, SourceFetch, SourceFetchResult, SourceFuture, SourceGroup,
-    SourceGroupOffset, SourceLeadership, SourceListing, SourceOffsetKind, SourcePartition,
-    SourceTopic, Sources,
+    KnownGroups, Source, SourceAccess, SourceError, SourceFetch, SourceFetchResult, SourceFuture,
+    SourceGroup, SourceGroupOffset, SourceLeadership, SourceListing, SourceOffsetKind,
+    SourcePartition, SourceTopic, Sources,
 };
 use tidelog_protocol::batch_validation;
 use tidelog_types::Offset;
 use tokio::time::{Instant, sleep};
 
 use super::{
+    early_consumer::EARLY_GROUP,
     source_cluster::{GROUP, INPUT, KEYED, LATE, SourceCluster},
     source_log::{DELETE_RETENTION_MS, SourceLog},
 };
@@ -128,22 +129,35 @@ impl Source for SourceSession {
         })
     }
 
-    fn groups(&mut self) -> SourceFuture<'_, Vec<SourceGroup>> {
-        self.call(|source| {
-            let offsets = source.offsets.iter().filter(|(id, _)| source.exists(**id));
-            let offsets = offsets.map(|(&(_, partition), &offset)| SourceGroupOffset {
+    fn groups(&mut self, known: KnownGroups) -> SourceFuture<'_, Vec<SourceGroup>> {
+        self.call(move |source| {
+            let in_input = |partition, offset| SourceGroupOffset {
                 topic: INPUT.to_owned(),
                 partition,
                 offset,
                 metadata: String::new(),
-            });
-            let pending = source.has_pending_offsets().then(|| INPUT.to_owned());
-            vec![SourceGroup {
+            };
+            let offsets = source.offsets.iter().filter(|(id, _)| source.exists(**id));
+            let application = SourceGroup {
                 id: GROUP.to_owned(),
-                is_share_group: false,
-                offsets: offsets.collect(),
-                pending_topics: pending.into_iter().collect(),
-            }]
+                offsets: offsets
+                    .map(|(&(_, partition), &offset)| in_input(partition, offset))
+                    .collect(),
+                pending_topics: source
+                    .has_pending_offsets()
+                    .then(|| INPUT.to_owned())
+                    .into_iter()
+                    .collect(),
+                ..SourceGroup::default()
+            };
+            let offsets = vec![in_input(0, Offset::ZERO)];
+            let early =
+                SourceGroup { id: EARLY_GROUP.to_owned(), offsets, ..SourceGroup::default() };
+            let exists = |it: &SourceGroup| !it.offsets.is_empty() || !it.pending_topics.is_empty();
+            [application, early]
+                .into_iter()
+                .filter(|it| exists(it) || known.contains_key(&it.id))
+                .collect()
         })
     }
 

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use rand::Rng as _;
-use tidelog_coordinator::{GroupRequest, GroupResponse, request::FetchOffsets};
+use tidelog_coordinator::GroupResponse;
 
 use super::Simulation;
 use crate::{
     backups::replica_reads::ReplicaReads,
     fault_plan::FaultKind,
-    mirror::GROUP,
+    mirror::{GROUP, MirrorModel, fetch_offsets},
     scenario_config::Mode,
     situation_coverage::{Situation, reach},
     violation::Check,
@@ -44,6 +44,9 @@ impl Simulation {
         self.run_until(Check::FirstWrite, "new producers have written", |world| {
             world.mirror.iter_mut().try_for_each(|it| it.write_first(&world.nodes, world.now))
         });
+        self.run_until(Check::GroupRewound, "the early consumer has read that", |world| {
+            world.mirror.iter().try_for_each(MirrorModel::echo_epoch)
+        });
         let mut reads = ReplicaReads::default();
         self.run_until(Check::Convergence, "all replicas of the copy are read", |world| {
             let mut mirror = world.mirror.iter();
@@ -57,16 +60,8 @@ impl Simulation {
         let mut pending = Vec::new();
         self.run_until(Check::Convergence, "the mirrored group's offsets are read", |world| {
             let running = world.nodes.iter().filter_map(|node| node.running.as_ref());
-            let sent = running.filter_map(|running| {
-                let fetch = FetchOffsets {
-                    group_id: GROUP.to_owned(),
-                    member_id: None,
-                    member_epoch: -1,
-                    partitions: None,
-                    require_stable: true,
-                };
-                running.broker.send_group_request(GROUP, GroupRequest::FetchOffsets(fetch))
-            });
+            let sent =
+                running.filter_map(|it| it.broker.send_group_request(GROUP, fetch_offsets(GROUP)));
             pending.extend(sent);
             let offsets = pending.iter_mut().find_map(|response| match response.try_recv() {
                 Ok(Ok(GroupResponse::FetchOffsets(Ok(offsets)))) => Some(offsets),

@@ -1,4 +1,4 @@
-//! Diagnoses mirrors: the problems that they report, and group offsets that have grown old.
+//! Diagnoses mirrors: their problems and differences, and group offsets that have grown old.
 
 use std::time::Duration;
 
@@ -19,6 +19,13 @@ pub(super) fn findings(facts: &StatusFacts) -> Vec<Finding> {
         let by_kind = mirror.problems.chunk_by(|a, b| a.kind == b.kind);
         findings.extend(by_kind.map(|problems| of_one_kind(mirror, problems)));
         findings.extend(old_round(mirror, facts.stalled_after));
+        findings.extend(mirror.differences.iter().map(|difference| {
+            let text =
+                format!("mirror {} differs from its source: {difference}", mirror.definition.name);
+            let finding =
+                Finding::problem("mirror_differs", text, "correct that, unless it is intended");
+            finding.with_command(command("describe", mirror)).warning_if(true)
+        }));
     }
     findings
 }
@@ -26,8 +33,8 @@ pub(super) fn findings(facts: &StatusFacts) -> Vec<Finding> {
 fn of_one_kind(mirror: &MirrorReport, problems: &[MirrorProblem]) -> Finding {
     let MirrorProblem { kind, detail, .. } = &problems[0];
     let (label, what) = match kind {
-        Kind::Stopped => ("mirror_stopped", "has stopped a partition, and copies no group offsets"),
-        Kind::Missing => ("mirror_topic_missing", "lacks a topic, and copies no group offsets"),
+        Kind::Stopped => ("mirror_stopped", "has stopped a partition"),
+        Kind::Missing => ("mirror_topic_missing", "has a topic in only one cluster"),
         Kind::Unverified => ("mirror_unverified", "must be verified before its promotion"),
         Kind::SourceWritten => {
             ("mirror_source_written", "was promoted before its source's last write")
@@ -44,10 +51,9 @@ fn of_one_kind(mirror: &MirrorReport, problems: &[MirrorProblem]) -> Finding {
     Finding::problem(label, text, remedy).with_command(command).warning_if(is_unverified)
 }
 
-/// Reports group offsets that are old, unless a problem explains that. Lag also delays the rounds.
+/// Reports group offsets that are old, unless a failure explains that. Lag also delays the rounds.
 fn old_round(mirror: &MirrorReport, stalled_after: Duration) -> Option<Finding> {
-    let blocks_rounds =
-        |it: &MirrorProblem| matches!(it.kind, Kind::Stopped | Kind::Missing | Kind::Failing);
+    let blocks_rounds = |it: &MirrorProblem| it.kind == Kind::Failing;
     let age = Duration::from_millis(mirror.round_age_ms.unwrap_or(mirror.lag_ms));
     if mirror.is_promoted || age < stalled_after || mirror.problems.iter().any(blocks_rounds) {
         return None;
@@ -58,8 +64,8 @@ fn old_round(mirror: &MirrorReport, stalled_after: Duration) -> Option<Finding> 
         None => format!("mirror {name} has not caught up, and has copied no group offsets yet"),
     };
     text.extend(mirror.round_waits_for.iter().map(|reason| format!(": {reason}")));
-    let remedy = "end a long transaction at the source. If the lag doesn't shrink, raise \
-        mirror.max.bytes.per.second or the bandwidth";
+    let remedy = "end a long transaction at the source, or deal with a topic that is not being \
+        copied. If the lag doesn't shrink, raise mirror.max.bytes.per.second or the bandwidth";
     let finding = Finding::problem("mirror_behind", text, remedy);
     // The first copy may take days.
     let is_expected = mirror.round_age_ms.is_none() || age < ROUND_AGE_MAX;

@@ -1,7 +1,7 @@
 //! Tests the diagnosis with tables of clusters, each a change to a healthy one.
 
 use tidelog_protocol::{
-    mirror_tagged_field::{MirrorProblem, MirrorProblemKind},
+    mirror_tagged_field::{Difference, MirrorProblem, MirrorProblemKind},
     node_report_tagged_field::NodeProblemKind as Kind,
 };
 use tidelog_types::Offset;
@@ -373,6 +373,20 @@ fn a_mirror_has_one_finding_for_each_kind_of_problem_or_else_for_an_old_round() 
     use MirrorProblemKind::{Failing, SourceWritten, Stopped, Unverified};
     check(&[
         (|facts| add_mirror(facts, 0, &[]), "", &[]),
+        (
+            |facts| {
+                add_mirror(facts, 0, &[]);
+                let (text, names) = ("Fewer".to_owned(), vec!["t".to_owned()]);
+                facts.mirrors[0].differences.push(Difference {
+                    text,
+                    names,
+                    count: 3,
+                    are_topics: true,
+                });
+            },
+            "(mirror_differs)",
+            &["differs from its source: Fewer: t, and 2 more\n"],
+        ),
         (|facts| add_mirror(facts, 2, &[]), "(mirror_behind)", &["are 2m old: t-0 is behind\n"]),
         (|facts| add_mirror(facts, 15, &[]), "mirror_behind", &["$ tidelog mirror describe m\n"]),
         (

@@ -39,22 +39,43 @@ pub(crate) fn handle(
 ) -> Result<Handled, RequestError> {
     let request: OffsetCommitRequest = request::decode(context.version(), body)?;
     context.check_items(request.topics.iter().map(|topic| topic.partitions.len()).sum())?;
-    let (errors, offsets) = check(broker, &context, &request);
+    let (errors, mut offsets) = check(broker, &context, &request);
+    if !broker.mirrors.must_check_commits(&offsets) {
+        return Ok(store(broker, context, request, (errors, offsets)));
+    }
+    let broker = Arc::clone(broker);
+    // The connection waits, so that a later commit can't overtake this one.
+    Ok(Handled::Wait(Box::pin(async move {
+        let Err(code) = broker.mirrors.lower_commits(&mut offsets).await else {
+            return store(&broker, context, request, (errors, offsets));
+        };
+        let response = respond(&broker, &context, &request, errors, &vec![code; offsets.len()]);
+        context.respond(&broker.metrics, &response)
+    })))
+}
+
+/// Sends the valid offsets to the group's shard.
+fn store(
+    broker: &Arc<Broker>,
+    context: RequestContext,
+    request: OffsetCommitRequest,
+    (errors, offsets): (Vec<Option<ErrorCode>>, Vec<OffsetToCommit>),
+) -> Handled {
     if offsets.is_empty() {
         let response = respond(broker, &context, &request, errors, &[]);
-        return Ok(context.respond(&broker.metrics, &response));
+        return context.respond(&broker.metrics, &response);
     }
     let count = offsets.len();
     let commit = commit(&context, &request, offsets);
     let call = GroupCall::ForGroup(commit.group_id.clone(), GroupRequest::CommitOffsets(commit));
     let owner = Arc::clone(broker);
-    Ok(call_shards(broker, context.user(), vec![call], Some(COMMIT_TIMEOUT), move |mut results| {
+    call_shards(broker, context.user(), vec![call], Some(COMMIT_TIMEOUT), move |mut results| {
         let codes = codes(results.pop().expect("the coordinator must return a response"), count);
         let committed = codes.iter().filter(|code| **code == ErrorCode::None).count();
         owner.metrics.coordinator.offset_commits.inc_by(committed as u64);
         let response = respond(&owner, &context, &request, errors, &codes);
         context.encode(&owner.metrics, &response)
-    }))
+    })
 }
 
 /// Authorizes and validates a commit. Returns each partition's error, if any, in request order, and

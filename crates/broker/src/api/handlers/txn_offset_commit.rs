@@ -48,10 +48,18 @@ pub(crate) fn handle(
         return Ok(respond(broker, &context, request, errors, Vec::new()));
     }
     let (broker, count) = (Arc::clone(broker), offsets.len());
-    let commit = commit(context.version(), &request, offsets);
+    let mut commit = commit(context.version(), &request, offsets);
     // The connection waits, so that a later commit can't overtake this one's verification.
     Ok(Handled::Wait(Box::pin(async move {
-        let codes = broker.transactions.commit_offsets(context.user(), commit);
+        let codes = async {
+            let offsets = &mut commit.commit.offsets;
+            if broker.mirrors.must_check_commits(offsets)
+                && let Err(code) = Box::pin(broker.mirrors.lower_commits(offsets)).await
+            {
+                return vec![code; count];
+            }
+            broker.transactions.commit_offsets(context.user(), commit).await
+        };
         let codes = timeout(COMMIT_TIMEOUT, codes).await;
         let codes = codes.unwrap_or_else(|_| vec![ErrorCode::CoordinatorNotAvailable; count]);
         let committed = codes.iter().filter(|code| **code == ErrorCode::None).count();

@@ -156,6 +156,8 @@ impl Shard for GroupShard {
             | GroupRequest::ShareOffsets(..)
             | GroupRequest::RestoreOffsets(_)
             | GroupRequest::MirrorOffsets(_)
+            | GroupRequest::DeleteMirroredOffsets(_)
+            | GroupRequest::ListMirroredOffsets(_)
             | GroupRequest::Sync(_)
             | GroupRequest::Heartbeat(_)
             | GroupRequest::Leave(_)

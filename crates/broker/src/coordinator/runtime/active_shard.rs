@@ -242,8 +242,8 @@ impl<S: Shard> ActiveShard<S> {
         self.apply_plan(self.shard.plan_due(now, self.position()), now);
     }
 
-    /// Records that topics were deleted, so that their state is dropped before the next plan.
-    pub fn on_topics_deleted(&mut self) {
+    /// Records that topics were deleted or promoted, so that the shard follows before its next plan.
+    pub fn require_reconcile(&mut self) {
         self.is_reconciled = false;
     }
 

@@ -164,7 +164,7 @@ impl<S: Shard> Shards<S> {
     /// Loads the shards whose partitions this broker now leads, and unloads those it no longer
     /// leads. All other local replicas get a standby shard.
     fn apply_metadata(&mut self, shared: &CoordinatorMailbox) {
-        let Some(has_deletions) = shared.take_change() else { return };
+        let Some(needs_reconcile) = shared.take_change() else { return };
         let topics = self.context.replicas.topics();
         let topic = topics.named(S::TOPIC).ok();
         let led = topic.map(|topic| led_partitions(topic)).unwrap_or_default();
@@ -188,7 +188,7 @@ impl<S: Shard> Shards<S> {
         }
         for (index, led) in led {
             if let Some(owned) = self.owned.get_mut(&index) {
-                owned.on_metadata(led.batch_bytes_max, has_deletions);
+                owned.on_metadata(led.batch_bytes_max, needs_reconcile);
             } else {
                 let loader = self.standby.promote(&led.partition);
                 self.owned.insert(index, OwnedShard::new(Arc::clone(&self.context), led, loader));

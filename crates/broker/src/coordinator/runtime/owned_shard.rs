@@ -78,12 +78,12 @@ impl<S: Shard> OwnedShard<S> {
     }
 
     /// Applies a metadata change within the shard's leader epoch.
-    pub fn on_metadata(&mut self, batch_bytes_max: usize, has_deletions: bool) {
+    pub fn on_metadata(&mut self, batch_bytes_max: usize, needs_reconcile: bool) {
         self.led.batch_bytes_max = batch_bytes_max;
         if let Phase::Serving(serving) = &mut self.phase {
             serving.on_metadata(batch_bytes_max);
-            if has_deletions {
-                serving.on_topics_deleted();
+            if needs_reconcile {
+                serving.require_reconcile();
             }
         }
     }

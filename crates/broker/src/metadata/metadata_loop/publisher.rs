@@ -147,8 +147,12 @@ impl Publisher {
             let is_deleted = |id| self.image.topics().deleted().any(|(deleted, _)| deleted == id);
             self.parts.wal.delete_truncated(|records| is_deleted(records.id.topic_id));
         }
-        // Notify the coordinator before any client can see that a topic was deleted or recreated.
-        self.notify_coordinators(!removed.is_empty());
+        // Notify the coordinator before any client can see that a topic was deleted or promoted.
+        let mut mirrored =
+            delta.mirrored_topics.iter().filter_map(|id| self.image.mirrors().topic(*id));
+        self.notify_coordinators(
+            !removed.is_empty() || mirrored.any(|it| it.promoted_ms.is_some()),
+        );
         self.parts.published.store(Arc::clone(&self.image));
         if !was_registered || delta.features {
             self.parts.replicas.tiering_link().urgent.notify_one();
@@ -179,8 +183,8 @@ impl Publisher {
         self.parts.coordinators.iter().for_each(|it| it.metadata.store(Arc::clone(&metadata)));
     }
 
-    fn notify_coordinators(&self, has_deletions: bool) {
-        self.parts.coordinators.iter().for_each(|mailbox| mailbox.published(has_deletions));
+    fn notify_coordinators(&self, needs_reconcile: bool) {
+        self.parts.coordinators.iter().for_each(|mailbox| mailbox.published(needs_reconcile));
     }
 
     fn log_raised_level(&self, before: &MetadataImage) {

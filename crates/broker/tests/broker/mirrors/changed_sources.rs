@@ -16,9 +16,10 @@ fn after_a_round() -> (BrokerTest, MemorySource) {
     (test, source)
 }
 
-/// Checks that the records of `other` still arrive, but neither its log start nor its offsets.
+/// Checks that the records and the log start of `other` arrive, and its group's offset only unless
+/// the source has records that are missing here.
 #[track_caller]
-fn assert_rounds_are_blocked(test: &BrokerTest, source: &MemorySource) {
+fn assert_groups_wait_if(lacks_records: bool, test: &BrokerTest, source: &MemorySource) {
     source.change(|cluster| {
         cluster.log("other").fill(1);
         cluster.log("other").start = 1;
@@ -27,7 +28,8 @@ fn assert_rounds_are_blocked(test: &BrokerTest, source: &MemorySource) {
     await_copy(test, source, "other");
     let obstacle = run_cycle(test);
     assert!(obstacle.starts_with("topic"), "{obstacle}");
-    assert_eq!((committed(test, "group", "other").0, offset(test, "other", EARLIEST)), (1, 0));
+    wait_until("the log start follows", || offset(test, "other", EARLIEST) == 1);
+    assert_eq!(committed(test, "group", "other").0, if lacks_records { 1 } else { 4 });
 }
 
 #[test]
@@ -46,7 +48,7 @@ fn a_truncated_source_stops_the_partition_until_it_has_the_last_batch_again() {
         let (state, text) = await_problem(&test, "topic");
         assert_eq!(state, TopicState::Stopped, "{text}");
         assert!(text.contains(&format!("lost the copied records from offset {lost_from} on")));
-        assert_rounds_are_blocked(&test, &source);
+        assert_groups_wait_if(new_records > 0, &test, &source);
         let test = restart(test, &source);
         assert_eq!(problems(&test), [MirrorProblemKind::Stopped]);
         assert_eq!(read(&test, "topic", 0), copied);
@@ -74,7 +76,7 @@ fn a_recreated_topic_stops_the_partition_until_it_is_deleted_here() {
     let (state, text) = await_problem(&test, "topic");
     assert_eq!(state, TopicState::Stopped, "{text}");
     assert!(text.starts_with("the source's topic was deleted and created again"), "{text}");
-    assert_rounds_are_blocked(&test, &source);
+    assert_groups_wait_if(true, &test, &source);
     assert_eq!(read(&test, "topic", 0), copied);
     assert_eq!(delete(&test, "topic"), 0);
     cycle_until(&test, "rounds continue", || committed(&test, "group", "other").0 == 4);
@@ -162,4 +164,61 @@ fn offsets_that_the_source_has_deleted_are_skipped_and_their_open_transactions_a
     wait_until("the log start follows", || offset(&test, "topic", EARLIEST) == 9);
     assert_eq!(report(&test, "topic").partitions[0].open_transactions, 0);
     wait_until("they are counted", || test.metric("tidelog_mirror_missed_offsets_total") == 8.0);
+    let missed = "The source has deleted records before they were copied: topic".to_owned();
+    wait_until("they are reported", || differences(&test).contains(&missed));
+}
+
+#[test]
+fn a_transaction_below_the_log_start_does_not_hold_the_stable_offset() {
+    let source = MemorySource::with_topics(&["topic"], &[]);
+    source.log("topic", |log| [7, 8].map(|id| log.append(&transactional(id, 0, "a"))));
+    let test = mirroring(&source);
+    await_copy(&test, &source, "topic");
+    // The one deleted offset has room for only one of the two markers.
+    source.log("topic", |log| {
+        log.end_transaction(8, Commit);
+        log.append(&transactional(7, 1, "b"));
+        log.end_transaction(7, Commit);
+        log.start = 3;
+    });
+    let open = |test: &BrokerTest| report(test, "topic").partitions[0].open_transactions;
+    await_copy(&test, &source, "topic");
+    wait_until("no transaction is open", || open(&test) == 0);
+    let test = restart(test, &source);
+    await_copy(&test, &source, "topic");
+    assert_eq!(promote_planned(&test, None, false), None);
+    assert_eq!(report(&test, "topic").partitions[0].cut_over_offset, Some(5));
+}
+
+#[test]
+fn a_source_that_responds_without_records_is_slow_and_has_lost_none() {
+    let (test, source) = after_a_round();
+    source.log("topic", |log| (log.is_slow, log.elections) = (true, 1));
+    let (state, text) = await_problem(&test, "topic");
+    assert_eq!(state, TopicState::Copying, "{text}");
+    assert!(text.starts_with("the source responds without records"), "{text}");
+    source.log("topic", |log| {
+        log.is_slow = false;
+        log.fill(1);
+    });
+    await_copy(&test, &source, "topic");
+}
+
+#[test]
+fn a_stopped_partition_fetches_nothing_until_the_source_deletes_its_batch() {
+    let source = MemorySource::with_topics(&["topic"], &[]);
+    source.log("topic", |log| {
+        log.fill(2);
+        let mut bytes = log.batches[&0].to_vec();
+        bytes[16] = 1;
+        log.batches.insert(0, bytes.into());
+    });
+    let test = mirroring(&source);
+    assert_eq!(await_problem(&test, "topic").0, TopicState::Stopped);
+    let (sent, lookups) = source.change(|cluster| (cluster.sent_bytes, cluster.start_lookups));
+    // A cycle and the partition each look the start up once in 5 s.
+    wait_until("the partition is checked", || source.change(|it| it.start_lookups) >= lookups + 3);
+    assert_eq!(source.change(|cluster| cluster.sent_bytes), sent);
+    source.log("topic", |log| log.start = 1);
+    await_copy(&test, &source, "topic");
 }

@@ -9,9 +9,9 @@ use std::{
 use bytes::Bytes;
 use tidelog_broker::{
     mirror::{
-        Source, SourceAccess, SourceError, SourceFetch, SourceFetchResult, SourceFuture,
-        SourceGroup, SourceGroupOffset, SourceLeadership, SourceListing, SourceOffsetKind,
-        SourcePartition, SourceRecords, SourceTopic, Sources,
+        KnownGroups, Source, SourceAccess, SourceError, SourceFetch, SourceFetchResult,
+        SourceFuture, SourceGroup, SourceGroupOffset, SourceLeadership, SourceListing,
+        SourceOffsetKind, SourcePartition, SourceRecords, SourceTopic, Sources,
     },
     random_uuid,
 };
@@ -46,7 +46,16 @@ pub struct SourceCluster {
     pub failing: Option<&'static str>,
     /// Runs once, just before the groups are read.
     pub before_groups: Option<fn(&mut SourceCluster)>,
-    groups: BTreeMap<String, BTreeMap<String, i64>>,
+    /// Each group's offsets, by topic.
+    pub groups: BTreeMap<String, BTreeMap<String, i64>>,
+    /// The groups that have members, which read all topics in which they have offsets.
+    pub running: BTreeSet<&'static str>,
+    /// The groups whose coordinator is down.
+    pub unavailable: BTreeSet<&'static str>,
+    /// The bytes of all fetch responses.
+    pub sent_bytes: usize,
+    /// The number of lookups of log start offsets.
+    pub start_lookups: usize,
     /// The records of the fetch whose response is delayed.
     held: Option<Bytes>,
 }
@@ -71,6 +80,8 @@ pub struct SourceLog {
     pub lagging_watermark: Option<i64>,
     /// Omits the partition from fetch responses.
     pub is_stalled: bool,
+    /// Responds without records, as Kafka does while its tiered storage is slow.
+    pub is_slow: bool,
     /// Cuts each response off this many bytes after its first batch.
     pub spare_bytes: Option<usize>,
     pub is_below_min_isr: bool,
@@ -240,7 +251,7 @@ impl SourceLog {
         let first_bytes = found.first().map_or(0, |first| first.len());
         let limit = self.spare_bytes.map_or(request.bytes_max, |spare| first_bytes + spare);
         let mut batches = found.concat();
-        batches.truncate(limit.max(first_bytes));
+        batches.truncate(if self.is_slow { 0 } else { limit.max(first_bytes) });
         let aborted = self.aborted.iter().filter(|it| request.is_read_committed && it.1.end > from);
         SourceRecords {
             log_start_offset: Offset(self.start),
@@ -273,10 +284,12 @@ impl Source for MemorySource {
             in_sync: if log.is_below_min_isr { 0 } else { 3 },
         };
         self.respond("topics", |cluster| {
-            let visible = cluster.topics.iter().filter(|(_, topic)| !topic.is_hidden);
+            let visible = cluster.topics.iter().filter(|(_, it)| !it.is_hidden || names.is_some());
             let topics = visible.map(|(name, topic)| {
                 let partitions = topic.logs.iter().map(leadership).collect();
-                (Arc::from(name.as_str()), Ok(SourceTopic { id: topic.id, partitions }))
+                let found =
+                    Some(SourceTopic { id: topic.id, partitions }).filter(|_| !topic.is_hidden);
+                (Arc::from(name.as_str()), found.ok_or(SourceError("it is denied".to_owned())))
             });
             let wanted = topics.filter(|(name, _)| names.iter().all(|it| it.contains(name)));
             SourceListing { cluster_id: cluster.id.clone(), topics: wanted.collect() }
@@ -288,7 +301,11 @@ impl Source for MemorySource {
         topics: Vec<Arc<str>>,
     ) -> SourceFuture<'_, Vec<Result<BTreeMap<String, String>, SourceError>>> {
         self.respond("configs", |cluster| {
-            topics.iter().map(|name| Ok(cluster.topic(name).configs.clone())).collect()
+            let configs = |name: &str| cluster.topics.get(name).map(|it| it.configs.clone());
+            topics
+                .iter()
+                .map(|name| configs(name).ok_or(SourceError("it is gone".into())))
+                .collect()
         })
     }
 
@@ -304,6 +321,7 @@ impl Source for MemorySource {
             SourceOffsetKind::End => Ok(Offset(log.end)),
         };
         self.respond("offsets", |cluster| {
+            cluster.start_lookups += usize::from(kind == SourceOffsetKind::Start);
             partitions.iter().map(|it| cluster.led_log(it).and_then(look_up)).collect()
         })
     }
@@ -319,6 +337,11 @@ impl Source for MemorySource {
                 let _ = timeout(request.wait / 10, changes.changed()).await;
             }
             let results = self.respond("fetch", |cluster| cluster.read(&request)).await?;
+            for result in &results {
+                if let SourceFetchResult::Records(records) = result {
+                    self.lock().sent_bytes += records.batches.len();
+                }
+            }
             if let Some(SourceFetchResult::Records(records)) = results.first()
                 && records.batches.ends_with(b"lost\0")
             {
@@ -331,7 +354,7 @@ impl Source for MemorySource {
         })
     }
 
-    fn groups(&mut self) -> SourceFuture<'_, Vec<SourceGroup>> {
+    fn groups(&mut self, known: KnownGroups) -> SourceFuture<'_, Vec<SourceGroup>> {
         let offset = |(topic, offset): (&String, &i64)| SourceGroupOffset {
             topic: topic.clone(),
             partition: 0,
@@ -340,11 +363,18 @@ impl Source for MemorySource {
         };
         self.respond("groups", |cluster| {
             cluster.before_groups.take().into_iter().for_each(|change| change(cluster));
-            let groups = cluster.groups.iter().map(|(id, offsets)| SourceGroup {
+            let mut groups = BTreeMap::from_iter(known.into_keys().map(|id| (id, BTreeMap::new())));
+            groups.extend(cluster.groups.clone());
+            groups.retain(|id, _| !cluster.unavailable.contains(id.as_str()));
+            let groups = groups.iter().map(|(id, offsets)| SourceGroup {
                 id: id.clone(),
-                is_share_group: false,
                 offsets: offsets.iter().map(offset).collect(),
-                pending_topics: BTreeSet::new(),
+                read_topics: offsets
+                    .keys()
+                    .filter(|_| cluster.running.contains(id.as_str()))
+                    .cloned()
+                    .collect(),
+                ..SourceGroup::default()
             });
             groups.collect()
         })

@@ -1,7 +1,9 @@
 //! Tests of mirrors and their promotion, with a source in memory.
 
 mod changed_sources;
+mod definition;
 mod failovers;
+mod groups;
 mod memory_source;
 mod promotion;
 mod records;
@@ -120,7 +122,12 @@ fn execute(test: &BrokerTest, request: &MirrorRequest) -> MirrorResponse {
 /// Returns a mirror of all topics, with these settings.
 fn definition(configs: &[(&str, &str)]) -> MirrorDefinition {
     let configs = configs.iter().map(|(key, it)| ((*key).into(), (*it).into())).collect();
-    MirrorDefinition { name: MIRROR.into(), pattern: ".*".into(), copies_acls: false, configs }
+    MirrorDefinition {
+        name: MIRROR.into(),
+        pattern: ".*".into(),
+        configs,
+        ..MirrorDefinition::default()
+    }
 }
 
 /// Creates a mirror, and waits for its topics.
@@ -161,7 +168,8 @@ fn problems(test: &BrokerTest) -> Vec<MirrorProblemKind> {
 #[track_caller]
 fn promote(test: &BrokerTest, topics: Option<&str>, force: bool, validate_only: bool) -> Promotion {
     let (name, topics) = (MIRROR.into(), topics.map(str::to_owned));
-    let request = MirrorRequest::Promote { name, topics, force, validate_only };
+    let request =
+        MirrorRequest::Promote { name, topics, force, keep_own_offsets: false, validate_only };
     execute(test, &request).promotion.expect("a promotion")
 }
 
@@ -196,6 +204,37 @@ fn force(test: &BrokerTest, topics: Option<&str>) {
     let promotion = promote(test, topics, true, false);
     assert_eq!(promotion.waits_for, None);
     await_promoted(test, &promotion);
+}
+
+/// Repeats a planned promotion until only a group or a problem is in its way, and returns that.
+#[track_caller]
+fn promote_planned(
+    test: &BrokerTest,
+    topics: Option<&str>,
+    keep_own_offsets: bool,
+) -> Option<String> {
+    let (name, topics) = (MIRROR.into(), topics.map(str::to_owned));
+    let request = MirrorRequest::Promote {
+        name,
+        topics,
+        force: false,
+        keep_own_offsets,
+        validate_only: false,
+    };
+    let mut promotion = Promotion::default();
+    wait_until("the source stands still", || {
+        promotion = execute(test, &request).promotion.expect("a promotion");
+        promotion.waits_for.as_ref().is_none_or(|it| !it.contains("in the last 5 s"))
+    });
+    if promotion.waits_for.is_none() {
+        await_promoted(test, &promotion);
+    }
+    promotion.waits_for
+}
+
+/// Returns the mirror's differences from its source.
+fn differences(test: &BrokerTest) -> Vec<String> {
+    describe(test).differences.iter().map(ToString::to_string).collect()
 }
 
 #[track_caller]

@@ -84,7 +84,7 @@ fn the_epochs_of_the_source_end_with_the_copy_even_after_the_mirror_is_deleted()
     let test = mirroring(&source);
     await_copy(&test, &source, "topic");
     let assert_end = |test: &BrokerTest, end| {
-        for epoch in [0, SOURCE_EPOCH, SOURCE_EPOCH + 1, FIRST_EPOCH - 1] {
+        for epoch in [0, SOURCE_EPOCH, SOURCE_EPOCH + 1, FIRST_EPOCH - 2] {
             assert_eq!(epoch_end(test, -1, epoch), (0, epoch, end));
         }
     };
@@ -96,7 +96,9 @@ fn the_epochs_of_the_source_end_with_the_copy_even_after_the_mirror_is_deleted()
     force(&test, None);
     assert_eq!(produce(&test, "topic", batch(&["own"])), (0, 5));
     assert_end(&test, 5);
-    assert_eq!(epoch_end(&test, -1, FIRST_EPOCH), (0, FIRST_EPOCH, 6));
+    for epoch in [FIRST_EPOCH - 1, FIRST_EPOCH] {
+        assert_eq!(epoch_end(&test, -1, epoch), (0, epoch, 6));
+    }
     execute(&test, &delete);
     assert_end(&test, 5);
     let test = restart(test, &source);
@@ -105,7 +107,7 @@ fn the_epochs_of_the_source_end_with_the_copy_even_after_the_mirror_is_deleted()
 }
 
 #[test]
-fn a_commit_with_an_epoch_of_the_source_is_capped_at_the_cut_over() {
+fn after_a_forced_promotion_only_an_offset_beyond_the_log_becomes_the_cut_over_offset() {
     let source = MemorySource::with_topics(&["topic"], &[]);
     source.log("topic", |log| log.fill(5));
     let test = mirroring(&source);
@@ -114,8 +116,9 @@ fn a_commit_with_an_epoch_of_the_source_is_capped_at_the_cut_over() {
     assert_eq!(committed(&test, "before", "topic").0, 9, "the copy may still reach it");
     force(&test, None);
     assert_eq!(committed(&test, "before", "topic").0, 5);
+    assert_eq!(produce(&test, "topic", batch(&["a", "b"])), (0, 5));
     for (commit, expected) in
-        [((9, SOURCE_EPOCH), 5), ((4, SOURCE_EPOCH), 4), ((9, FIRST_EPOCH), 9), ((9, -1), 9)]
+        [((8, SOURCE_EPOCH), 5), ((4, SOURCE_EPOCH), 4), ((7, 0), 7), ((9, -1), 5)]
     {
         commit_here(&test, "after", "topic", commit);
         assert_eq!(committed(&test, "after", "topic").0, expected, "{commit:?}");

@@ -66,3 +66,23 @@ fn a_restore_promotes_a_mirrored_topic_at_its_cut_and_a_promoted_one_keeps_its_c
         assert_eq!(epoch_end(&restored, -1, SOURCE_EPOCH), (0, SOURCE_EPOCH, cut_over));
     }
 }
+
+#[test]
+fn a_tiered_topic_that_the_source_begins_to_compact_is_reported_and_still_copied() {
+    let (source, store) = (MemorySource::with_topics(&["topic"], &[]), MemoryStore::default());
+    let start = |fs| start_on(fs, &source, Some(remote_parts(&store)), tiered_storage::SETTINGS);
+    source.log("topic", |log| log.fill(3));
+    let test = start(MemFileSystem::new());
+    create(&test, definition(&[("remote.storage.enable", "true")]));
+    await_copy(&test, &source, "topic");
+    let disk = test.stop();
+    source.change(|cluster| {
+        cluster.topic("topic").configs.insert("cleanup.policy".into(), "compact".into());
+        cluster.log("topic").fill(3);
+        cluster.log("topic").compact(&[2, 3]);
+        cluster.commit("group", "topic", 5);
+    });
+    let test = start(disk);
+    cycle_until(&test, "a round completes", || committed(&test, "group", "topic").0 == 5);
+    assert!(run_cycle(&test).contains("the source compacts it now, but it is tiered here"));
+}

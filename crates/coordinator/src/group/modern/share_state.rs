@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use tidelog_types::mirror::OffsetOrigin;
 use tidelog_types::share_messages::{ShareSnapshot, ShareStateOperation, ShareStateRequest};
 use tidelog_types::{ErrorCode, LeaderEpoch, Offset, TopicId, TopicIdPartition};
 
@@ -12,6 +13,8 @@ use crate::shard::RebalanceCause;
 
 /// The state epoch of a state that no leader has loaded.
 const NOT_LOADED: i32 = -1;
+/// The same for a state that a mirror has copied.
+const COPIED: i32 = -2;
 
 impl ModernPlanner<'_> {
     /// Plans a leader's load or write, and returns the state for a load. `log_offset` is that of
@@ -73,7 +76,9 @@ impl ModernPlanner<'_> {
                 let message = "The group has members. Stop them before you change its offsets.";
                 return Err(GroupError::new(ErrorCode::NonEmptyGroup, message));
             }
-            ShareOffsetsRequest::Alter(offsets) => self.set_share_offsets(offsets)?,
+            ShareOffsetsRequest::Alter(offsets) => {
+                self.set_share_offsets(offsets, OffsetOrigin::Client)?
+            }
             ShareOffsetsRequest::Delete(topics) => {
                 let deleted = self.group.share_tombstones(|topic_id| topics.contains(&topic_id));
                 deleted.into_iter().for_each(|tombstone| self.record(tombstone));
@@ -86,7 +91,9 @@ impl ModernPlanner<'_> {
     pub(crate) fn set_share_offsets(
         &mut self,
         offsets: &[(TopicIdPartition, Offset, LeaderEpoch)],
+        origin: OffsetOrigin,
     ) -> Result<(), GroupError> {
+        let state_epoch = if origin == OffsetOrigin::Mirror { COPIED } else { NOT_LOADED };
         self.after_removals(RebalanceCause::TopicsChanged);
         for (id, start_offset, leader_epoch) in offsets {
             let name = self.metadata.topic_name(id.topic_id);
@@ -94,7 +101,7 @@ impl ModernPlanner<'_> {
             let (_, count) = topic.ok_or(ErrorCode::UnknownTopicOrPartition)?;
             self.create_share_states(id.topic_id, count);
             let state = initial_state(Some(*start_offset));
-            self.store(*id, ShareSnapshot { leader_epoch: *leader_epoch, ..state });
+            self.store(*id, ShareSnapshot { state_epoch, leader_epoch: *leader_epoch, ..state });
         }
         Ok(())
     }
@@ -135,6 +142,18 @@ impl ModernGroup {
             let (start_offset, finished_count) = (state.start_offset, state.finished_count());
             (*id, ShareOffset { start_offset, finished_count })
         })
+    }
+
+    /// Returns a partition's start offset and what has written it, unless the state is an initial
+    /// one. A reset here has the origin `Client`, and so has a copy by release 0.2.0.
+    pub(crate) fn share_start(&self, id: TopicIdPartition) -> Option<(Offset, OffsetOrigin)> {
+        let state = self.share_states.get(&id)?;
+        match (state.start_offset?, state.state_epoch) {
+            (offset, COPIED) => Some((offset, OffsetOrigin::Mirror)),
+            (Offset::ZERO, NOT_LOADED) => None,
+            (offset, NOT_LOADED) => Some((offset, OffsetOrigin::Client)),
+            (offset, _) => Some((offset, OffsetOrigin::EarlyClient { copied: None })),
+        }
     }
 
     /// Returns the tombstones for the states of the selected topics.

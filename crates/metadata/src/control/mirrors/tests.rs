@@ -18,6 +18,8 @@ const NAME: &str = "old";
 const TOPIC_ID: TopicId = Uuid([5; 16]);
 const FIRST_EPOCH: LeaderEpoch = LeaderEpoch(1000);
 const STOP: Stop = Stop { cause: StopCause::Truncated, offset: Offset(3) };
+const ALL: Promote<'_> =
+    Promote { pattern: None, topic_ids: &[TOPIC_ID], is_forced: false, now_ms: 7 };
 
 fn mirror() -> Mirror {
     Mirror { pattern: ".*".into(), copies_acls: true, ..Mirror::default() }
@@ -66,7 +68,7 @@ fn no_mirror_is_created_while_an_older_node_is_registered() {
 
     test.join(2, 2, 0).expect("the upgraded node");
     commit(&mut test, |it| it.create_mirror(NAME, mirror(), 1 << 40));
-    assert_eq!(test.image.features().level(MIRROR_FEATURE), 1);
+    assert_eq!(test.image.features().level(MIRROR_FEATURE), MIRROR_LEVEL);
     assert_eq!(test.image.producer_ids().next(), ProducerId(1 << 40));
     let downgraded = crate::RegisterBrokerRequest { features: old.features, ..registration(3, 1) };
     assert!(test.controller.register_broker(&downgraded, &test.own).response.is_err());
@@ -75,7 +77,7 @@ fn no_mirror_is_created_while_an_older_node_is_registered() {
 #[test]
 fn a_repeated_creation_changes_nothing_and_an_invalid_one_says_why() {
     let mut test = with_mirrored_topic();
-    commit(&mut test, |it| it.complete_round(NAME, 7));
+    commit(&mut test, |it| it.complete_round(NAME, Some(7)));
     assert_eq!(test.controller.create_mirror(NAME, mirror(), 1), Ok(vec![]));
     let configs = [("cleanup.policy".to_owned(), "delete".to_owned())].into();
     for (name, mirror, text) in [
@@ -109,7 +111,7 @@ fn a_report_of_an_earlier_leader_or_phase_is_not_stored() {
     ] {
         assert_eq!(report(&mut test, 1, reported), expected, "{reported:?}");
     }
-    commit(&mut test, |it| it.promote_mirror(NAME, (&[TOPIC_ID], true), 7));
+    commit(&mut test, |it| it.promote_mirror(NAME, ALL));
     let cut_over = Some(CutOver { offset: Offset(5), leader_epoch: current });
     let promoted = MirroredPartition { cut_over, ..blank };
     for (reported, expected) in [
@@ -127,7 +129,7 @@ fn a_report_of_an_earlier_leader_or_phase_is_not_stored() {
 #[test]
 fn each_partition_is_writable_with_its_cut_over_which_outlives_the_mirror_but_not_the_topic() {
     let mut test = with_mirrored_topic();
-    commit(&mut test, |it| it.promote_mirror(NAME, (&[TOPIC_ID], true), 7));
+    commit(&mut test, |it| it.promote_mirror(NAME, ALL));
     assert_eq!(test.controller.grow_mirrored_topic(TOPIC_ID, 3), Ok(vec![]));
     commit(&mut test, |it| it.delete_mirror(NAME));
     for (partition, is_read_only) in [(0, [false, true]), (1, [false, false])] {
@@ -144,7 +146,7 @@ fn each_partition_is_writable_with_its_cut_over_which_outlives_the_mirror_but_no
 }
 
 #[test]
-fn a_copied_quota_is_marked_until_it_is_removed_and_none_is_copied_after_a_promotion() {
+fn a_copied_quota_is_marked_until_it_is_removed_and_none_is_copied_after_the_last_promotion() {
     let mut test = with_mirrored_topic();
     let entity = QuotaEntity::from_components([("user", Some("a"))]).unwrap();
     let kind = QuotaKind::Produce;
@@ -155,8 +157,32 @@ fn a_copied_quota_is_marked_until_it_is_removed_and_none_is_copied_after_a_promo
         assert_eq!(marks, Vec::from_iter(value.map(|_| AccessItem::Quota(entity.clone(), kind))));
         assert_eq!(test.image.client_quotas().get(&entity, kind), value);
     }
-    commit(&mut test, |it| it.promote_mirror(NAME, (&[TOPIC_ID], false), 7));
+    commit(&mut test, |it| it.promote_mirror(NAME, Promote { pattern: Some("t"), ..ALL }));
+    assert_ne!(test.controller.copy_access(NAME, change(None)), Ok(vec![]));
+    commit(&mut test, |it| it.promote_mirror(NAME, ALL));
     assert_eq!(test.controller.copy_access(NAME, change(None)), Ok(vec![]));
     commit(&mut test, |it| it.delete_mirror(NAME));
     assert_eq!(test.image.client_quotas().get(&entity, kind), QuotaValue::new(6.0));
+}
+
+#[test]
+fn a_mirror_stores_nothing_new_beside_an_older_node_and_until_its_first_use() {
+    let mut test = ControllerTest::with_brokers(1);
+    let mut old = registration(2, 1);
+    let feature = old.features.iter_mut().find(|feature| feature.name == MIRROR_FEATURE);
+    feature.expect("the feature").max_level = 1;
+    let planned = test.controller.register_broker(&old, &test.own);
+    test.play(planned).expect("the feature is off");
+    let excluding = Mirror { exclude: Some("x".into()), ..mirror() };
+    assert!(test.controller.create_mirror(NAME, excluding.clone(), 1).is_err());
+    commit(&mut test, |it| it.create_mirror(NAME, mirror(), 1));
+    assert!(test.controller.alter_mirror(NAME, excluding).is_err());
+    let partial = Promote { pattern: Some("t"), is_forced: true, ..ALL };
+    let level_after = |test: &mut ControllerTest, promote| {
+        commit(test, |it| it.promote_mirror(NAME, promote));
+        test.image.features().level(MIRROR_FEATURE)
+    };
+    assert_eq!(level_after(&mut test, partial), 1);
+    test.join(2, 2, 0).expect("the upgraded node");
+    assert_eq!([ALL, partial].map(|it| level_after(&mut test, it)), [1, MIRROR_LEVEL]);
 }

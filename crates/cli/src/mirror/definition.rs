@@ -1,15 +1,15 @@
-//! `tidelog mirror create` and `tidelog mirror delete`.
+//! `tidelog mirror create`, `alter` and `delete`.
 
 use serde_json::json;
 use tidelog_admin::{
     command_error::{Exit, Failure},
-    text::{count, printable},
+    text::{abbreviated_list, count, printable},
 };
 use tidelog_protocol::mirror_tagged_field::{CreatePreview, MirrorDefinition, MirrorRequest};
 
 use super::{
-    CreateArgs, DeleteArgs, call, connect, describe::definition_text, describe_one, line, required,
-    suggestion,
+    AlterArgs, CreateArgs, DeleteArgs, call, connect, describe::definition_text, describe_one,
+    line, required, suggestion,
 };
 use crate::{
     json_preview,
@@ -21,12 +21,20 @@ pub(super) async fn create(args: &CreateArgs) -> Result<(), Failure> {
     let definition = MirrorDefinition {
         name: args.name.clone(),
         pattern: args.topics.clone(),
+        exclude: args.exclude.clone(),
         copies_acls: args.acls,
         configs: args.config.iter().cloned().collect(),
     };
     let request =
         |validate_only| MirrorRequest::Create { definition: definition.clone(), validate_only };
     let preview = required(call(&mut cluster, &request(true)).await?.preview)?;
+    // That release would ignore the field.
+    if args.exclude.is_some() && preview.groups.is_none() {
+        return Err(Failure::new(
+            Exit::Failed,
+            "--exclude needs a newer release than 0.2.0 on all nodes",
+        ));
+    }
     json_preview::add(|| json!(preview));
     output::text(&preview_text(&definition, &preview))?;
     if !args.change.should_apply("Create the mirror?")? {
@@ -41,6 +49,31 @@ pub(super) async fn create(args: &CreateArgs) -> Result<(), Failure> {
         line("next", &format!("{describe} shows the lag")),
         line("then", &format!("stop the source's clients, and run {promote}")),
     ))
+}
+
+pub(super) async fn alter(args: &AlterArgs) -> Result<(), Failure> {
+    let mut cluster = connect(&args.brokers).await?;
+    let mut definition = describe_one(&mut cluster, &args.name).await?.definition;
+    if let Some(key) = args.unset.iter().find(|key| definition.configs.remove(*key).is_none()) {
+        let text = format!("the mirror doesn't set {}", printable(key));
+        return Err(
+            Failure::new(Exit::Failed, text).tip("`tidelog mirror describe` shows its settings")
+        );
+    }
+    definition.configs.extend(args.config.iter().cloned());
+    definition.pattern = args.topics.clone().unwrap_or(definition.pattern);
+    definition.exclude = args.exclude.clone().or(definition.exclude).filter(|it| !it.is_empty());
+    definition.copies_acls = (definition.copies_acls || args.acls) && !args.no_acls;
+    let request =
+        |validate_only| MirrorRequest::Alter { definition: definition.clone(), validate_only };
+    let preview = required(call(&mut cluster, &request(true)).await?.preview)?;
+    json_preview::add(|| json!(preview));
+    output::text(&preview_text(&definition, &preview))?;
+    if !args.change.should_apply("Alter the mirror?")? {
+        return Ok(());
+    }
+    call(&mut cluster, &request(false)).await?;
+    output::text(&format!("altered the mirror {}\n", printable(&args.name)))
 }
 
 pub(super) async fn delete(args: &DeleteArgs) -> Result<(), Failure> {
@@ -77,6 +110,7 @@ fn preview_text(definition: &MirrorDefinition, preview: &CreatePreview) -> Strin
     let topics = count(preview.topics.len() as u64, "topic");
     let partitions = count(preview.topics.values().sum::<usize>() as u64, "partition");
     text += &line("finds", &format!("{topics} with {partitions}"));
+    text.extend(preview.groups.iter().map(|groups| line("", &groups_text(groups))));
     text += &if definition.copies_acls {
         let (acls, quotas) = (preview.acls as u64, preview.quotas as u64);
         line("", &format!("{} and {}", count(acls, "ACL"), count(quotas, "quota")))
@@ -85,5 +119,13 @@ fn preview_text(definition: &MirrorDefinition, preview: &CreatePreview) -> Strin
     };
     text.extend(preview.warnings.iter().map(|warning| line("warning", warning)));
     text + &line("warning", "The source silently omits the topics and groups that the mirror's")
-        + &line("", "user may not describe. Check that no topic is missing here.")
+        + &line("", "user may not describe. Check that none is missing here.")
+}
+
+/// Counts and names groups.
+pub(super) fn groups_text(groups: &[String]) -> String {
+    match groups {
+        [] => "no group".to_owned(),
+        _ => format!("{}: {}", count(groups.len() as u64, "group"), abbreviated_list(groups)),
+    }
 }

@@ -1,0 +1,209 @@
+//! Previews, creates and alters a mirror.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use tidelog_metadata::{
+    ControllerResult, CreateTopic, MetadataImage, control::mirrors::check_mirror_name,
+    image::mirrors::Mirror,
+};
+use tidelog_protocol::mirror_tagged_field::{CreatePreview, MirrorDefinition};
+use tidelog_types::TopicId;
+use tokio::time::timeout;
+use tracing::info;
+
+use super::{
+    Mirrors, Source, SourceError, SourceListing,
+    access::{is_fence, plan_access},
+    commands::{SOURCE_TIMEOUT, find, invalid},
+    differences::{Differences, OwnTopic, reads_any},
+    snapshot::select,
+    topics::{Configs, TopicSelection, mirrored_by},
+};
+use crate::{backup::Rejection, common::random_u64};
+
+/// The bounds of the jump in producer ids. It is random, because the source may have jumped too.
+const PRODUCER_ID_JUMP: (u64, u64) = (1 << 40, 1 << 46);
+
+impl Mirrors {
+    pub(super) async fn create(
+        &self,
+        definition: MirrorDefinition,
+        validate_only: bool,
+    ) -> Result<CreatePreview, Rejection> {
+        check_mirror_name(&definition.name).map_err(|it| (it.error_code(), it.to_string()))?;
+        let new = Mirror { created_ms: self.parts.clock.wall_ms(), ..Mirror::default() };
+        let (name, mirror) = defined(definition, new);
+        let preview = self.preview(&name, &mirror).await?;
+        let mirror = Mirror { source_cluster_id: preview.source_cluster_id.clone(), ..mirror };
+        let (least, most) = PRODUCER_ID_JUMP;
+        let (jump, new) = ((least + random_u64() % (most - least)).cast_signed(), name.clone());
+        self.commit_unless(validate_only, move |it| it.create_mirror(&new, mirror, jump)).await?;
+        if !validate_only {
+            info!(mirror = name, source_cluster_id = preview.source_cluster_id, "created a mirror");
+        }
+        Ok(preview)
+    }
+
+    pub(super) async fn alter(
+        &self,
+        definition: MirrorDefinition,
+        validate_only: bool,
+    ) -> Result<CreatePreview, Rejection> {
+        let old = find(&self.parts.image.load(), &definition.name)?.clone();
+        let (name, mirror) = defined(definition, old);
+        let (preview, altered) = (self.preview(&name, &mirror).await?, name.clone());
+        if preview.source_cluster_id != mirror.source_cluster_id {
+            return Err(invalid(&format!(
+                "{name}.properties leads to another cluster; correct bootstrap.servers"
+            )));
+        }
+        self.commit_unless(validate_only, move |it| it.alter_mirror(&altered, mirror)).await?;
+        if !validate_only {
+            self.running(&name)?.hurry.notify_one();
+            info!(mirror = name, "altered a mirror");
+        }
+        Ok(preview)
+    }
+
+    /// Adds what these topics have only at the source. With `new_replicas`, it includes those that
+    /// don't exist here yet.
+    pub(super) fn compare_topics(
+        &self,
+        (image, mirror): (&MetadataImage, &Mirror),
+        (listing, configs): (&SourceListing, &BTreeMap<Arc<str>, Configs>),
+        new_replicas: Option<usize>,
+        differences: &mut Differences,
+    ) {
+        let defaults = self.topic_defaults(image);
+        for (name, configs) in configs {
+            let own = image.topics().get(name);
+            let replicas =
+                own.and_then(|it| it.partitions().map(|(_, it)| it.replicas.len()).min());
+            let overrides = mirror.configs.iter().map(|(key, it)| (key.as_str(), it.as_str()));
+            let settings = defaults.with_overrides(image.configs().topic(name).chain(overrides));
+            if let (Some(replicas), Ok(settings), Ok(source)) =
+                (replicas.or(new_replicas), &settings, listing.topic(name))
+            {
+                let own = OwnTopic { name, replicas, settings, overrides: &mirror.configs };
+                differences.compare_topic(&own, source, configs);
+            }
+        }
+    }
+
+    async fn preview(&self, name: &str, mirror: &Mirror) -> Result<CreatePreview, Rejection> {
+        let mut source = self.parts.sources.open(name);
+        let previewed =
+            timeout(SOURCE_TIMEOUT, self.read_preview(&mut *source, (name, mirror))).await;
+        previewed.map_err(|_| invalid("the source has not responded in 15 s"))?
+    }
+
+    async fn read_preview(
+        &self,
+        source: &mut dyn Source,
+        (name, mirror): (&str, &Mirror),
+    ) -> Result<CreatePreview, Rejection> {
+        let (selection, image) = (TopicSelection::of(mirror)?, &*self.parts.image.load_full());
+        let mut listing = source.topics(None).await?;
+        if image.cluster().cluster_id().is_some_and(|own| own.to_string() == listing.cluster_id) {
+            return Err(invalid("the source is this cluster; correct bootstrap.servers"));
+        }
+        select(&mut listing, image, name, &selection);
+        listing
+            .topics
+            .retain(|it, _| mirrored_by(image, name, it).is_none_or(|it| it.promoted_ms.is_none()));
+        let mut differences = check_names(image, (name, &selection), &listing)?;
+        let (source_cluster_id, mut configs) = (listing.cluster_id.clone(), BTreeMap::new());
+        let mut preview = CreatePreview { source_cluster_id, ..CreatePreview::default() };
+        let names = Vec::from_iter(listing.topics.keys().cloned());
+        for (name, found) in names.iter().zip(source.configs(names.clone()).await?) {
+            let of_topic = |error: SourceError| SourceError(format!("topic {name}: {error}"));
+            preview
+                .topics
+                .insert(name.to_string(), listing.topic(name).map_err(of_topic)?.partitions.len());
+            configs.insert(Arc::clone(name), found.map_err(of_topic)?);
+        }
+        let new = names.iter().find(|name| image.topics().get(name).is_none());
+        let replicas = self.replicas_of(new).await;
+        self.compare_topics((image, mirror), (&listing, &configs), replicas, &mut differences);
+        let groups = source.groups(BTreeMap::new()).await;
+        differences.add("The source's groups can't be read now", groups.as_ref().err());
+        let (groups, topics) =
+            (groups.unwrap_or_default(), names.iter().map(AsRef::as_ref).collect());
+        differences.compare_groups(image, &groups, &topics);
+        let ids = groups.iter().filter(|group| reads_any(group, &topics)).map(|it| it.id.clone());
+        preview.groups = Some(Vec::from_iter(BTreeSet::from_iter(ids)));
+        if names.is_empty() {
+            let text = "No topic matches yet. --topics is a regular expression for the whole name, \
+                such as 'orders|payments' or 'order.*'";
+            preview.warnings.push(text.to_owned());
+        }
+        if mirror.copies_acls {
+            self.preview_access(source, (image, name), &mut preview, &mut differences).await?;
+        }
+        preview.warnings.extend(differences.into_vec().iter().map(ToString::to_string));
+        Ok(preview)
+    }
+
+    async fn preview_access(
+        &self,
+        source: &mut dyn Source,
+        (image, mirror): (&MetadataImage, &str),
+        preview: &mut CreatePreview,
+        differences: &mut Differences,
+    ) -> Result<(), Rejection> {
+        let access = source.access().await?;
+        plan_access(image, mirror, &access, differences);
+        preview.acls = access.acls.iter().filter(|acl| !is_fence(acl)).count();
+        preview.quotas = access.quotas.len();
+        let known = BTreeSet::from_iter(image.scram().iter().map(|(user, ..)| user));
+        let users = access.scram_users.iter().filter(|user| !known.contains(user.as_str()));
+        differences.add("Passwords can't be read, so create these users here", users);
+        if !self.parts.settings.broker.authorizer_class_name.is_set() {
+            preview.warnings.push("This cluster checks no ACLs; set authorizer.class.name".into());
+        }
+        Ok(())
+    }
+
+    /// Returns the replication factor that a new topic would get.
+    async fn replicas_of(&self, name: Option<&Arc<str>>) -> Option<usize> {
+        let request = [CreateTopic::with_defaults(name?)];
+        let planned = self.parts.controller.plan(1, move |controller| {
+            let mut response =
+                controller.create_topics(&request, true, &mut || TopicId::ZERO).response;
+            ControllerResult::unchanged(response.remove(0).result.ok())
+        });
+        usize::try_from(planned.await.ok()?.ok()??.replication_factor).ok()
+    }
+}
+
+/// Returns the mirror's name, and `base` with the definition.
+fn defined(definition: MirrorDefinition, base: Mirror) -> (String, Mirror) {
+    let MirrorDefinition { name, pattern, exclude, copies_acls, configs } = definition;
+    (name, Mirror { pattern, exclude, copies_acls, configs, ..base })
+}
+
+/// Rejects topics that exist here. Returns the mirror's topics that its patterns no longer select.
+fn check_names(
+    image: &MetadataImage,
+    (mirror, selection): (&str, &TopicSelection),
+    listing: &SourceListing,
+) -> Result<Differences, Rejection> {
+    let (mut taken, mut differences) = (Differences::default(), Differences::default());
+    for name in listing.topics.keys().filter(|name| image.topics().get(name).is_some()) {
+        if mirrored_by(image, mirror, name).is_none() {
+            taken.add_topic("a mirror never overwrites a topic, and these exist here", name);
+        } else if !selection.matches(name) {
+            differences
+                .add_topic("These topics are copied until you delete or promote them here", name);
+        }
+    }
+    match taken.into_vec().first() {
+        Some(taken) => {
+            Err(invalid(&format!("{taken}; delete them, or leave them out with --exclude")))
+        }
+        None => Ok(differences),
+    }
+}

@@ -1,0 +1,116 @@
+//! Collects what differs between a copy and its source, for previews and reports.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tidelog_metadata::{MetadataImage, record::ConfigResource};
+use tidelog_protocol::mirror_tagged_field::Difference;
+use tidelog_types::TopicSettings;
+
+use super::{
+    SourceGroup, SourceTopic,
+    topics::{Configs, OLD_TIMESTAMP_LIMIT, is_compacted, is_copied},
+};
+
+/// The most names that one difference lists.
+pub(super) const NAMES_MAX: usize = 10;
+/// Settings of older releases of Kafka that have no effect on records in format 2, or successors.
+const OBSOLETE_SETTINGS: [&str; 3] =
+    ["message.format.version", "message.downconversion.enable", OLD_TIMESTAMP_LIMIT];
+const MIN_ISR: &str = "min.insync.replicas";
+
+/// The differences, by their text.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Differences(BTreeMap<String, Difference>);
+
+/// A topic as it is or will be in this cluster.
+pub(super) struct OwnTopic<'a> {
+    pub name: &'a str,
+    pub replicas: usize,
+    pub settings: &'a TopicSettings,
+    /// The mirror's own settings.
+    pub overrides: &'a Configs,
+}
+
+impl Differences {
+    /// Adds a difference that concerns these groups, users or ACLs, if there are any.
+    pub fn add(&mut self, text: &str, names: impl IntoIterator<Item: ToString>) {
+        for name in names {
+            let new = || Difference { text: text.to_owned(), ..Difference::default() };
+            let difference = self.0.entry(text.to_owned()).or_insert_with(new);
+            difference.count += 1;
+            difference.names.extend((difference.count <= NAMES_MAX).then(|| name.to_string()));
+        }
+    }
+
+    pub fn add_topic(&mut self, text: &str, topic: &str) {
+        self.add(text, [topic]);
+        self.0.get_mut(text).into_iter().for_each(|difference| difference.are_topics = true);
+    }
+
+    /// Adds the replicas and the settings that a topic has only at the source.
+    pub fn compare_topic(&mut self, own: &OwnTopic<'_>, source: &SourceTopic, configs: &Configs) {
+        let replicas = source.partitions.iter().map(|it| it.replicas).min().unwrap_or(0);
+        let mut add = |text: String| self.add_topic(&text, own.name);
+        if own.replicas < replicas {
+            add(format!(
+                "The replication factor is {} here, and {replicas} at the source",
+                own.replicas
+            ));
+        }
+        let effective = |value: Option<&String>, replicas: usize| {
+            value.and_then(|it| it.parse::<usize>().ok()).unwrap_or(1).min(replicas)
+        };
+        let here = effective(own.settings.get(MIN_ISR).as_ref(), own.replicas);
+        let there = effective(configs.get(MIN_ISR), replicas);
+        if here < there {
+            add(format!("{MIN_ISR} is {here} here, and {there} at the source"));
+        }
+        for (key, value) in configs.iter().filter(|(key, _)| !own.overrides.contains_key(*key)) {
+            if is_copied(key) {
+                let is_lost = TopicSettings::check(key, value).is_err();
+                if is_lost && !OBSOLETE_SETTINGS.contains(&key.as_str()) {
+                    add(format!("Tidelog doesn't support {key}={value}"));
+                }
+            } else if value == "true" && own.settings.get(key).is_some_and(|own| own != *value) {
+                add(format!("{key}={value} is not copied, unless -c sets it"));
+            }
+        }
+        if is_compacted(configs) && own.overrides.keys().any(|key| key.starts_with("remote.")) {
+            add("Compacted topics are not tiered".to_owned());
+        }
+    }
+
+    /// Adds the groups whose offsets can't be read, and the settings of those that read a topic.
+    pub fn compare_groups(
+        &mut self,
+        image: &MetadataImage,
+        groups: &[SourceGroup],
+        topics: &BTreeSet<&str>,
+    ) {
+        let denied = groups.iter().filter(|group| group.is_denied).map(|group| &group.id);
+        self.add(
+            "The mirror's user may not describe these groups, so their offsets are not copied",
+            denied,
+        );
+        for group in groups.iter().filter(|group| reads_any(group, topics)) {
+            let own = image.configs().get(&ConfigResource::Group(group.id.clone()));
+            for (key, value) in &group.configs {
+                if own.and_then(|own| own.get(key)) != Some(value) {
+                    self.add(
+                        &format!("The setting {key}={value} of groups is not copied"),
+                        [&group.id],
+                    );
+                }
+            }
+        }
+    }
+
+    pub fn into_vec(self) -> Vec<Difference> {
+        self.0.into_values().collect()
+    }
+}
+
+/// Returns whether a group has offsets in one of these topics.
+pub(super) fn reads_any(group: &SourceGroup, topics: &BTreeSet<&str>) -> bool {
+    group.offsets.iter().any(|offset| topics.contains(offset.topic.as_str()))
+}
