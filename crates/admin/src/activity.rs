@@ -1,4 +1,4 @@
-//! Collects the nodes' activity reports, and adds up the rates of their clients.
+//! Collects the nodes' activity reports, and adds up the rates of their clients and partitions.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -7,7 +7,8 @@ use kafka_protocol::messages::DescribeClusterRequest;
 use serde_json::{Value, json};
 use tidelog_client::Cluster;
 use tidelog_protocol::activity_tagged_field::{
-    ActivityQuery, ActivityReport, ClientRate, from_tagged_fields, to_tagged_fields,
+    ActivityQuery, ActivityReport, ClientRate, PartitionRate, TopicRate, from_tagged_fields,
+    to_tagged_fields,
 };
 use tokio::time::timeout;
 
@@ -88,5 +89,65 @@ impl ClusterActivity {
             })
         });
         rows.collect()
+    }
+
+    /// Returns the nodes whose release reports no rates of partitions.
+    pub fn nodes_without_partition_rates(&self) -> impl Iterator<Item = i32> {
+        let lacks = |it: &ActivityReport| it.may_describe_cluster && it.partition_rates.is_none();
+        self.reports.iter().filter(move |(_, report)| lacks(report)).map(|(id, _)| *id)
+    }
+
+    /// Returns the rates of the busiest partitions, highest load first. Several nodes serve a
+    /// partition if its leader has changed, or if consumers fetch from followers.
+    pub fn partition_rates(&self) -> Vec<Value> {
+        let mut totals: BTreeMap<_, (TopicRate, Vec<i32>)> = BTreeMap::new();
+        for (id, report) in &self.reports {
+            for it in report.partition_rates.iter().flatten() {
+                let (total, nodes) = totals.entry((&it.topic, it.partition)).or_default();
+                total.produce_bytes += it.rate.produce_bytes;
+                total.produce_records += it.rate.produce_records;
+                total.fetch_bytes += it.rate.fetch_bytes;
+                nodes.push(*id);
+            }
+        }
+        let mut totals = Vec::from_iter(totals);
+        totals.sort_by(|(_, a), (_, b)| TopicRate::by_load(&a.0, &b.0));
+        totals.truncate(PartitionRate::REPORTED_MAX);
+        let rows = totals.into_iter().map(|((topic, partition), (rate, nodes))| {
+            json!({
+                "topic": topic,
+                "partition": partition,
+                "nodes": nodes,
+                "produce_bytes": rate.produce_bytes,
+                "produce_records": rate.produce_records,
+                "fetch_bytes": rate.fetch_bytes,
+            })
+        });
+        rows.collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_partitions_rates_are_added_up_over_the_nodes_that_report_them() {
+        let rate = |partition, produce_bytes: f64, fetch_bytes: f64| {
+            let rate = json!({ "produce_bytes": produce_bytes, "fetch_bytes": fetch_bytes });
+            json!({ "topic": "t", "partition": partition, "rate": rate })
+        };
+        let reports = json!({
+            "1": { "partition_rates": [rate(0, 5.0, 0.0), rate(1, 3.0, 0.0)] },
+            "2": { "partition_rates": [rate(1, 0.0, 4.0)] },
+            "3": { "may_describe_cluster": true },
+        });
+        let reports = serde_json::from_value(reports).expect("valid reports");
+        let activity = ClusterActivity { reports, missing: Vec::new() };
+        let keys = ["partition", "nodes", "produce_bytes", "fetch_bytes"];
+        let rows = activity.partition_rates();
+        let rows = Value::from_iter(rows.iter().map(|row| json!(keys.map(|key| &row[key]))));
+        assert_eq!(rows, json!([[1, [1, 2], 3.0, 4.0], [0, [1], 5.0, 0.0]]));
+        assert_eq!(Vec::from_iter(activity.nodes_without_partition_rates()), [3]);
     }
 }

@@ -31,7 +31,8 @@ use tidelog_types::ErrorCode;
 
 use self::{
     activity::{
-        connected_clients::ConnectedClients, event_log::EventLog, traffic_history::TrafficHistory,
+        connected_clients::ConnectedClients, event_log::EventLog,
+        partition_load::BusiestPartitions, traffic_history::TrafficHistory,
     },
     client_software::ClientSoftwareMetrics,
     groups::GroupMetrics,
@@ -59,6 +60,7 @@ pub struct BrokerMetrics {
     apis: Vec<ApiMetrics>,
     last_unclean_election: Mutex<Option<Instant>>,
     pub(crate) traffic_history: Mutex<TrafficHistory>,
+    pub(crate) busiest_partitions: Mutex<BusiestPartitions>,
     pub(crate) events: Mutex<EventLog>,
     pub(crate) metadata_pulse: Pulse,
     pub(crate) publisher_pulse: Pulse,
@@ -279,6 +281,7 @@ impl BrokerMetrics {
         Ok(BrokerMetrics {
             apis: register_apis(registry)?,
             last_unclean_election: Mutex::default(),
+            busiest_partitions: Mutex::default(),
             traffic_history: Mutex::default(),
             events: Mutex::default(),
             metadata_pulse: Pulse::default(),

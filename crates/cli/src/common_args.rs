@@ -39,7 +39,7 @@ pub enum ClientCommand {
     Quota(LazyArgs<QuotaCommand>),
     /// Checks every node, and names each problem with its remedy.
     Status(LazyArgs<StatusArgs>),
-    /// Shows which users and client ids cause the load, and which are throttled.
+    /// Shows which users, client ids and partitions have the most load, and who is throttled.
     Top(LazyArgs<TopArgs>),
     /// Stores the connection flags of clusters under names.
     #[command(subcommand)]

@@ -1,4 +1,5 @@
-//! `tidelog top`: the rates and the throttling of users and client ids.
+//! `tidelog top`: the rates and the throttling of users and client ids, and the busiest
+//! partitions.
 
 use std::{
     io::{self, IsTerminal as _},
@@ -25,16 +26,26 @@ use crate::{
 const HELP: &str = "\
 The rates are those of the last five seconds, on all nodes together. THROTTLED is the share of that
 time for which a quota has paused the client. Without Describe on the cluster, you see only your own
-clients. On a terminal, the table is updated until Ctrl-C.";
+clients, and no partitions. On a terminal, the tables are updated until Ctrl-C.";
+/// How many partitions are shown below the clients.
+const PARTITIONS_SHOWN: usize = 10;
 /// How long a node may take before it is left out.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-const COLUMNS: [Column; 6] = [
+const CLIENT_COLUMNS: [Column; 6] = [
     ("user", Align::Left),
     ("client id", Align::Left),
     ("produced", Align::Right),
     ("consumed", Align::Right),
     ("requests/s", Align::Right),
     ("throttled", Align::Right),
+];
+const PARTITION_COLUMNS: [Column; 6] = [
+    ("topic", Align::Left),
+    ("partition", Align::Right),
+    ("node", Align::Right),
+    ("produced", Align::Right),
+    ("records/s", Align::Right),
+    ("consumed", Align::Right),
 ];
 
 /// Arguments of `tidelog top`.
@@ -44,7 +55,10 @@ pub struct TopArgs {
     /// Add up the client ids of each user
     #[arg(long)]
     pub by_user: bool,
-    /// Print the table once, also on a terminal
+    /// Show only the partitions, and up to 100 instead of 10
+    #[arg(long, conflicts_with = "by_user")]
+    pub partitions: bool,
+    /// Print the tables once, also on a terminal
     #[arg(long)]
     pub once: bool,
     /// The output format
@@ -61,16 +75,18 @@ pub(crate) async fn run(args: &TopArgs) -> Result<(), Failure> {
         return watch::repeat(async || {
             let activity = collect(cluster).await?;
             let notes = String::from_iter(notes(&activity).iter().map(|note| format!("{note}\n")));
-            Ok(notes + &table(&activity, args.by_user))
+            Ok(notes + &tables(&activity, args))
         })
         .await;
     }
     let activity = collect(cluster).await?;
     notes(&activity).iter().for_each(|note| output::note(note));
     match args.output {
-        Output::Table => output::text(&table(&activity, args.by_user)),
+        Output::Table => output::text(&tables(&activity, args)),
         Output::Json => output::json(&json!({
             "clients": activity.client_rates(args.by_user),
+            "partitions": activity.partition_rates(),
+            "nodes_without_partitions": Vec::from_iter(activity.nodes_without_partition_rates()),
             "all_users": activity.may_describe_cluster(),
             "missing_nodes": activity.missing,
         })),
@@ -78,7 +94,8 @@ pub(crate) async fn run(args: &TopArgs) -> Result<(), Failure> {
 }
 
 async fn collect(cluster: &mut Cluster) -> Result<ClusterActivity, Failure> {
-    let query = ActivityQuery { client_rates: true, ..ActivityQuery::default() };
+    let query =
+        ActivityQuery { client_rates: true, partition_rates: true, ..ActivityQuery::default() };
     let mut activity = ClusterActivity::collect(cluster, &query, RESPONSE_TIMEOUT).await?;
     for id in Vec::from_iter(activity.nodes_without_client_rates()) {
         activity.reports.remove(&id);
@@ -93,24 +110,64 @@ async fn collect(cluster: &mut Cluster) -> Result<ClusterActivity, Failure> {
 }
 
 fn notes(activity: &ClusterActivity) -> Vec<String> {
-    let missing = abbreviated_list(&activity.missing);
-    let missing =
-        (!missing.is_empty()).then(|| format!("these nodes have sent no rates: {missing}"));
-    let own = "only your own clients are shown: this user lacks Describe on the cluster";
-    missing.into_iter().chain((!activity.may_describe_cluster()).then(|| own.to_owned())).collect()
+    let older = Vec::from_iter(activity.nodes_without_partition_rates());
+    let mut notes = Vec::new();
+    for (nodes, what) in [
+        (&activity.missing, "have sent no rates"),
+        (&older, "run a release that reports no partitions"),
+    ] {
+        if !nodes.is_empty() {
+            notes.push(format!("these nodes {what}: {}", abbreviated_list(nodes)));
+        }
+    }
+    if !activity.may_describe_cluster() {
+        let own = "only your own clients are shown: this user lacks Describe on the cluster";
+        notes.push(own.to_owned());
+    }
+    notes
 }
 
-fn table(activity: &ClusterActivity, by_user: bool) -> String {
-    let row = |rates: Value| {
-        let number = |key| rates[key].as_f64().unwrap_or_default();
-        vec![
-            rates["principal"].as_str().unwrap_or("(others)").to_owned(),
-            rates["client_id"].as_str().map_or(NONE.to_owned(), name_cell),
-            format!("{}/s", bytes(number("produce_bytes") as u64)),
-            format!("{}/s", bytes(number("fetch_bytes") as u64)),
-            format!("{:.1}", number("requests")),
-            format!("{}%", (100.0 * number("throttled")).ceil()),
-        ]
-    };
-    format_table(&COLUMNS, activity.client_rates(by_user).into_iter().map(row))
+fn tables(activity: &ClusterActivity, args: &TopArgs) -> String {
+    let partitions = activity.partition_rates();
+    let partition_rows = partitions.iter().map(partition_row);
+    if args.partitions {
+        return format_table(&PARTITION_COLUMNS, partition_rows);
+    }
+    let clients = activity.client_rates(args.by_user);
+    let clients = format_table(&CLIENT_COLUMNS, clients.iter().map(client_row));
+    if partitions.is_empty() {
+        return clients;
+    }
+    clients + "\n" + &format_table(&PARTITION_COLUMNS, partition_rows.take(PARTITIONS_SHOWN))
+}
+
+fn client_row(rates: &Value) -> Vec<String> {
+    vec![
+        rates["principal"].as_str().unwrap_or("(others)").to_owned(),
+        rates["client_id"].as_str().map_or(NONE.to_owned(), name_cell),
+        byte_rate(&rates["produce_bytes"]),
+        byte_rate(&rates["fetch_bytes"]),
+        format!("{:.1}", number(&rates["requests"])),
+        format!("{}%", (100.0 * number(&rates["throttled"])).ceil()),
+    ]
+}
+
+fn partition_row(rates: &Value) -> Vec<String> {
+    let nodes = rates["nodes"].as_array().into_iter().flatten().map(Value::to_string);
+    vec![
+        rates["topic"].as_str().unwrap_or_default().to_owned(),
+        rates["partition"].to_string(),
+        Vec::from_iter(nodes).join(","),
+        byte_rate(&rates["produce_bytes"]),
+        format!("{:.1}", number(&rates["produce_records"])),
+        byte_rate(&rates["fetch_bytes"]),
+    ]
+}
+
+fn byte_rate(rate: &Value) -> String {
+    format!("{}/s", bytes(number(rate) as u64))
+}
+
+fn number(rate: &Value) -> f64 {
+    rate.as_f64().unwrap_or_default()
 }

@@ -1,7 +1,7 @@
 //! A node's recent activity, sent to the console and `top` as a tagged field of DescribeCluster.
 //!
 //! The query and the report are JSON with optional fields, so nodes of different releases
-//! understand each other. Only a console gets more than the rates of clients.
+//! understand each other. Only a console gets more than the rates of clients and partitions.
 
 use std::{cmp::Ordering, collections::BTreeMap};
 
@@ -20,6 +20,8 @@ pub struct ActivityQuery {
     pub topic_traffic: Option<(String, Window)>,
     /// The current rates of its topics.
     pub topic_rates: bool,
+    /// The current rates of its busiest partitions.
+    pub partition_rates: bool,
     /// The current lags of its groups.
     pub lags: bool,
     /// One group's lag in a window.
@@ -73,6 +75,8 @@ pub struct ActivityReport {
     pub traffic: BTreeMap<i64, Traffic>,
     /// The rates of the topics that have traffic.
     pub topic_rates: BTreeMap<String, TopicRate>,
+    /// The rates of the busiest partitions. `None` from a release that lacks them.
+    pub partition_rates: Option<Vec<PartitionRate>>,
     /// The lag by group and topic.
     pub lags: BTreeMap<String, BTreeMap<String, Lag>>,
     /// The lag of the requested group, by time.
@@ -122,6 +126,31 @@ pub struct TopicRate {
     pub produce_records: f64,
     /// Bytes sent to consumers.
     pub fetch_bytes: f64,
+}
+
+/// A partition's traffic per second.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PartitionRate {
+    /// The topic's name.
+    pub topic: String,
+    /// The partition's index.
+    pub partition: i32,
+    /// The partition's share of the topic's traffic.
+    pub rate: TopicRate,
+}
+
+impl PartitionRate {
+    /// The maximum number of partitions in a report.
+    pub const REPORTED_MAX: usize = 100;
+}
+
+impl TopicRate {
+    /// Orders rates by their bytes, highest first.
+    #[must_use]
+    pub fn by_load(a: &TopicRate, b: &TopicRate) -> Ordering {
+        (b.produce_bytes + b.fetch_bytes).total_cmp(&(a.produce_bytes + a.fetch_bytes))
+    }
 }
 
 /// The requests per second of one user with one client id.

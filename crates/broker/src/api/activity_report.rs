@@ -33,7 +33,13 @@ impl Broker {
             let number = (now_ms() + SAMPLE_INTERVAL_MS / 2) / SAMPLE_INTERVAL_MS;
             let topics = Arc::clone(&replicas.topics());
             let used = topics.iter().filter(|topic| !topic.counters.is_unused());
-            let totals = used.map(|it| (Arc::clone(&it.name), it.counters.totals())).collect();
+            let used = Vec::from_iter(used);
+            let totals =
+                used.iter().map(|it| (Arc::clone(&it.name), it.counters.totals())).collect();
+            let partitions = used.iter().flat_map(|topic| {
+                topic.local_partitions().map(|it| (&*topic.name, it.id().partition, &it.counters))
+            });
+            lock(&metrics.busiest_partitions).sample(Instant::now(), partitions);
             metrics.clients.sample(Instant::now());
             let (mut history, now_s) =
                 (lock(&metrics.traffic_history), number * Window::FINE_STEP_S);
@@ -55,7 +61,8 @@ impl Broker {
     ) -> ActivityReport {
         if !context.is_from_console() {
             // The other parts are large, and their windows are not validated.
-            query = ActivityQuery { client_rates: query.client_rates, ..ActivityQuery::default() };
+            let ActivityQuery { client_rates, partition_rates, .. } = query;
+            query = ActivityQuery { client_rates, partition_rates, ..ActivityQuery::default() };
         }
         let mut report = match self.may_list(context, Resource::CLUSTER) {
             true => self.cluster_activity(context, &query),
@@ -100,6 +107,11 @@ impl Broker {
             let rates = Arc::clone(&lock(&self.metrics.traffic_history).topic_rates);
             let visible = rates.iter().filter(|(topic, _)| is_visible(topic));
             report.topic_rates = visible.map(|(topic, rate)| (topic.to_string(), *rate)).collect();
+        }
+        if query.partition_rates {
+            let rates = Arc::clone(&lock(&self.metrics.busiest_partitions).rates);
+            let visible = rates.iter().filter(|it| is_visible(&it.topic));
+            report.partition_rates = Some(visible.cloned().collect());
         }
         if query.clients {
             (report.clients, report.clients_omitted) = self.metrics.clients.top(CLIENTS_MAX);

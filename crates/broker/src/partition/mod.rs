@@ -60,7 +60,7 @@ pub use self::{
     leader::{FetchPriority, ReplicationStatus},
 };
 use crate::{
-    metrics::topics::TopicCounters,
+    metrics::{activity::partition_load::PartitionCounters, topics::TopicCounters},
     partition::purgatory::{FetchWaiter, ProduceWaiter},
 };
 
@@ -75,6 +75,8 @@ pub struct Partition {
     log: Arc<Log>,
     shared: Arc<PartitionInner>,
     topic_counters: Arc<TopicCounters>,
+    /// The traffic since the last sample.
+    pub(crate) counters: PartitionCounters,
 }
 
 /// A snapshot of a partition's offsets.
@@ -147,9 +149,16 @@ impl Partition {
         self.shared.id
     }
 
-    /// Returns the traffic counters of the partition's topic.
-    pub(crate) fn topic_counters(&self) -> &TopicCounters {
-        &self.topic_counters
+    /// Adds an appended batch to the traffic of the partition and of its topic.
+    pub(crate) fn count_produced(&self, bytes: u64, records: u64) {
+        self.counters.produced(bytes, records);
+        self.topic_counters.produced(bytes, records);
+    }
+
+    /// Adds batches for a consumer to the traffic of the partition and of its topic.
+    pub(crate) fn count_fetched(&self, bytes: u64) {
+        self.counters.fetched(bytes);
+        self.topic_counters.fetched(bytes);
     }
 
     /// Becomes the leader in this epoch, or applies changes of settings, replicas or ISR within it.

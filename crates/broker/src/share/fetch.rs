@@ -222,7 +222,7 @@ impl<'a> ShareFetch<'a> {
         let bytes: usize = batches.iter().map(Entry::len).sum();
         let records = acquired.iter().map(|it| it.offsets.end.0.abs_diff(it.offsets.start.0));
         self.session.shares.metrics().delivered.inc_by(records.sum());
-        led.partition.topic_counters().fetched(bytes as u64);
+        led.partition.count_fetched(bytes as u64);
         self.bytes += bytes;
         self.acquisitions.push((Arc::clone(led), lock, version));
         let response = SharePartitionResponse { batches, acquired, ..Default::default() };

@@ -427,7 +427,7 @@ fn append(
         let records = u64::try_from(records).unwrap_or(0);
         broker.metrics.produce.bytes.inc_by(bytes);
         broker.metrics.produce.records.inc_by(records);
-        partition.topic_counters().produced(bytes, records);
+        partition.count_produced(bytes, records);
     }
     Ok(placed)
 }

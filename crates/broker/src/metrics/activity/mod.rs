@@ -6,6 +6,7 @@ pub(crate) mod client_load;
 pub(crate) mod connected_clients;
 pub(crate) mod event_log;
 pub(crate) mod lag_history;
+pub(crate) mod partition_load;
 mod timeline;
 pub(crate) mod traffic_history;
 

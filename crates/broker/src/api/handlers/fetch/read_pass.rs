@@ -356,7 +356,7 @@ impl ReadRound {
             if let Ok(partition) = &target.partition
                 && !response.records.is_empty()
             {
-                partition.topic_counters().fetched(response.records.len() as u64);
+                partition.count_fetched(response.records.len() as u64);
             }
         }
     }
