@@ -140,11 +140,13 @@ fn a_deletion_warns_of_a_failing_backup_and_cancels_a_restore_that_cannot_begin(
     fs::write(folder.join("holds"), "").unwrap();
     let stalled = "tidelog topic restore t --as u --yes 2>&1 & until tidelog backup cancel \
                    --dry-run >/dev/null 2>&1 || ! kill -0 $!; do sleep 0.05; done";
+    let preview = "tidelog topic delete u --dry-run";
     check(
         &node,
         &[
             ("tidelog backup cancel --yes", 3, "no restore is in progress"),
             (&format!("{stalled}; tidelog backup cancel --yes; wait $!"), 1, "it was cancelled"),
+            (&format!("{stalled}; {preview} && tidelog backup cancel -y && ! wait $!"), 0, "would"),
             (&format!("{stalled}; tidelog topic delete u --yes; wait $!"), 1, "it was cancelled"),
         ],
     );

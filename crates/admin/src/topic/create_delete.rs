@@ -69,6 +69,16 @@ pub async fn describe_records(cluster: &mut Cluster, topics: &[String]) -> Strin
     records(&partitions, &starts, &ends)
 }
 
+/// Returns the number of records in each topic, or `None` if one of its partitions is unreachable.
+pub async fn record_counts(cluster: &mut Cluster, topics: &[String]) -> Vec<Option<i64>> {
+    let (_, starts, ends) = available_ranges(cluster, topics).await;
+    let of_topic = |topic: &String| {
+        let partitions = cluster.partitions(topic).into_iter();
+        partitions.map(|index| record_count(&(topic.clone(), index), &starts, &ends)).sum()
+    };
+    topics.iter().map(of_topic).collect()
+}
+
 /// Returns what deleting a coordinator's topic costs. Brokers allow the deletion, because it is the
 /// last resort when the topic's partitions are lost.
 pub fn deletion_warning(topic: &str) -> Option<String> {
@@ -133,8 +143,7 @@ fn replicas_tip(new: &NewTopic<'_>, brokers: usize) -> String {
 
 /// Describes the number of records, and the number of partitions whose offsets are unknown.
 fn records(partitions: &[Partition], starts: &Offsets, ends: &Offsets) -> String {
-    let record_count = |partition| Some((ends.get(partition)? - starts.get(partition)?).max(0));
-    let known: Vec<i64> = partitions.iter().filter_map(record_count).collect();
+    let known = Vec::from_iter(partitions.iter().filter_map(|it| record_count(it, starts, ends)));
     let records = count(known.iter().sum::<i64>(), "record");
     match partitions.len() - known.len() {
         0 => records,
@@ -143,6 +152,10 @@ fn records(partitions: &[Partition], starts: &Offsets, ends: &Offsets) -> String
             format!("{records}, and an unknown number in {unknown} that cannot be reached")
         }
     }
+}
+
+fn record_count(partition: &Partition, starts: &Offsets, ends: &Offsets) -> Option<i64> {
+    Some((ends.get(partition)? - starts.get(partition)?).max(0))
 }
 
 #[cfg(test)]

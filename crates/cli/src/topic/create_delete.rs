@@ -2,16 +2,24 @@
 
 use tidelog_admin::{
     command_error::{Exit, Failure},
-    text::{count, printable},
-    topic::create_delete::{create_one, delete_one, deletion_warning, describe_records},
+    text::{NONE, count, printable},
+    topic::{
+        create_delete::{
+            create_one, delete_one, deletion_warning, describe_records, record_counts,
+        },
+        listed,
+    },
 };
-use tidelog_client::request_builders::NewTopic;
+use tidelog_client::{Cluster, request_builders::NewTopic};
 
-use super::{CreateArgs, DeleteArgs};
+use super::{
+    CreateArgs, DeleteArgs,
+    patterns::{PATTERN_TIP, TopicPatterns, reject_patterns},
+};
 use crate::{
     backup::{cancel, deletion::Coverage},
     cluster_connection::connect,
-    output,
+    output::{self, Align},
     prompt::confirm,
 };
 
@@ -41,39 +49,44 @@ pub(super) async fn create(args: &CreateArgs) -> Result<(), Failure> {
 }
 
 pub(super) async fn delete(args: &DeleteArgs) -> Result<(), Failure> {
+    let patterns = match args.regex {
+        true => Some(TopicPatterns::parse(&args.topics)?),
+        false => reject_patterns(&args.topics).map(|()| None)?,
+    };
     let mut cluster = connect(&args.brokers).await?;
-    if let Err(failure) = cluster.find_topics(&args.topics).await.map_err(Failure::from) {
-        // A restore creates its topic only after it has read its point.
-        let is_unknown = matches!(failure, Failure::Message { exit: Exit::NotFound, .. });
-        let ([name], true) = (&args.topics[..], is_unknown) else { return Err(failure) };
-        let restore = cancel::restore_of(&cluster, name).await.ok_or(failure)?;
-        if !args.yes {
-            confirm(&format!("Cancel the restore of {}?", printable(name)), "nothing is deleted")?;
-            cluster = connect(&args.brokers).await?;
-        }
-        return cancel::cancel(&cluster, restore).await;
+    // Patterns are matched once, so a topic that is created after the preview stays.
+    let topics = match patterns {
+        Some(patterns) => matching(&mut cluster, &patterns).await?,
+        None => match cluster.find_topics(&args.topics).await {
+            Ok(()) => args.topics.clone(),
+            Err(error) => return cancel_restore(&cluster, args, error.into()).await,
+        },
+    };
+    if args.regex || args.change.dry_run {
+        print_preview(&mut cluster, &topics).await?;
     }
-    args.topics
-        .iter()
-        .filter_map(|name| deletion_warning(name))
-        .for_each(|text| output::note(&text));
+    topics.iter().filter_map(|name| deletion_warning(name)).for_each(|text| output::note(&text));
+    if args.change.dry_run {
+        output::note("dry run: nothing is deleted");
+        return Ok(());
+    }
     let (mut coverage, mut is_confirmed) = (None, false);
     // The backup is checked again after the prompt, which may have been open for long.
     loop {
-        let checked = Coverage::check(&cluster, &args.topics).await;
+        let checked = Coverage::check(&cluster, &topics).await;
         let warnings =
             checked.as_ref().map(|it| it.warnings(coverage.as_ref())).unwrap_or_default();
         warnings.iter().for_each(|text| output::note(text));
         coverage = checked;
-        if args.yes || is_confirmed && warnings.is_empty() {
+        if args.change.yes || is_confirmed && warnings.is_empty() {
             break;
         }
-        let records = describe_records(&mut cluster, &args.topics).await;
-        let question = format!("Delete {} with {records}?", args.topics.join(", "));
-        confirm(&question, "nothing is deleted")?;
+        let records = describe_records(&mut cluster, &topics).await;
+        let what = if args.regex { count(topics.len() as u64, "topic") } else { topics.join(", ") };
+        confirm(&format!("Delete {what} with {records}?"), "nothing is deleted")?;
         (cluster, is_confirmed) = (connect(&args.brokers).await?, true);
     }
-    for name in &args.topics {
+    for name in &topics {
         delete_one(&mut cluster, name).await?;
         output::text(&format!("deleted topic {name}\n"))?;
         if let Some(coverage) = &coverage {
@@ -81,4 +94,44 @@ pub(super) async fn delete(args: &DeleteArgs) -> Result<(), Failure> {
         }
     }
     Ok(())
+}
+
+/// Returns the topics that match, without internal ones. Fails if there is none.
+async fn matching(cluster: &mut Cluster, patterns: &TopicPatterns) -> Result<Vec<String>, Failure> {
+    cluster.refresh(None).await?;
+    let names = listed(cluster, false).into_iter().map(|topic| topic.name);
+    let names = Vec::from_iter(names.filter(|name| patterns.matches(name)).map(str::to_owned));
+    match names.is_empty() {
+        true => Err(Failure::new(Exit::NotFound, "no topic matches").tip(PATTERN_TIP)),
+        false => Ok(names),
+    }
+}
+
+async fn print_preview(cluster: &mut Cluster, topics: &[String]) -> Result<(), Failure> {
+    let records = record_counts(cluster, topics).await;
+    let columns = [("topic", Align::Left), ("partitions", Align::Right), ("records", Align::Right)];
+    let row = |(name, records): (&String, Option<i64>)| {
+        let records = records.map_or(NONE.to_owned(), |it| it.to_string());
+        vec![name.clone(), cluster.partitions(name).len().to_string(), records]
+    };
+    output::table(&columns, topics.iter().zip(records).map(row))
+}
+
+/// Cancels the restore of a topic that doesn't exist yet: a restore creates its topic only after it
+/// has read its point. Returns the lookup's `failure` if there is no such restore.
+async fn cancel_restore(
+    cluster: &Cluster,
+    args: &DeleteArgs,
+    failure: Failure,
+) -> Result<(), Failure> {
+    let is_unknown = matches!(failure, Failure::Message { exit: Exit::NotFound, .. });
+    let ([name], true) = (&args.topics[..], is_unknown) else { return Err(failure) };
+    let restore = cancel::restore_of(cluster, name).await.ok_or(failure)?;
+    if args.change.dry_run {
+        return output::text(&format!("would cancel the restore of {}\n", printable(name)));
+    }
+    if !args.change.yes {
+        confirm(&format!("Cancel the restore of {}?", printable(name)), "nothing is deleted")?;
+    }
+    cancel::cancel(&connect(&args.brokers).await?, restore).await
 }

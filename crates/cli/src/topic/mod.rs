@@ -4,6 +4,7 @@ mod alter;
 mod create_delete;
 mod describe;
 mod move_partition;
+mod patterns;
 mod trim;
 
 use clap::{ArgGroup, Args, Subcommand};
@@ -16,6 +17,7 @@ use tidelog_admin::{
     topic::{ListedTopic, listed},
 };
 
+use self::patterns::{PATTERN_TIP, TopicPatterns, reject_patterns};
 use crate::{
     backup::restore,
     cluster_connection::connect,
@@ -48,6 +50,13 @@ Examples:
   tidelog topic trim orders --partition 3 --before 1200
   tidelog topic trim orders --before end      deletes all records";
 
+const DELETE_EXAMPLES: &str = "\
+With --regex, the command lists the topics that match, and asks. It never matches an internal topic.
+
+Examples:
+  tidelog topic delete orders
+  tidelog topic delete --regex 'test-.*' --dry-run";
+
 const RESTORE_EXAMPLES: &str = "\
 It needs backups. The command shows what it will restore, asks, and waits. It never overwrites.
 
@@ -78,6 +87,7 @@ pub enum TopicCommand {
     #[command(after_help = TRIM_EXAMPLES)]
     Trim(TrimArgs),
     /// Deletes topics with all their records
+    #[command(after_help = DELETE_EXAMPLES)]
     Delete(DeleteArgs),
     /// Brings a deleted topic back from the backups, with its offsets and those of its groups
     #[command(after_help = RESTORE_EXAMPLES)]
@@ -87,6 +97,12 @@ pub enum TopicCommand {
 /// Arguments of `tidelog topic list`.
 #[derive(Debug, Args)]
 pub struct ListArgs {
+    /// List only these topics
+    #[arg(value_name = "TOPIC")]
+    pub topics: Vec<String>,
+    /// Take each TOPIC as a regular expression for the whole name, such as 'test-.*'
+    #[arg(long, short, requires = "topics")]
+    pub regex: bool,
     /// Also list internal topics, such as __consumer_offsets
     #[arg(long)]
     pub internal: bool,
@@ -209,9 +225,12 @@ pub struct DeleteArgs {
     /// Names of the topics
     #[arg(value_name = "TOPIC", required = true)]
     pub topics: Vec<String>,
-    /// Don't ask for confirmation
+    /// Take each TOPIC as a regular expression for the whole name, such as 'test-.*'
     #[arg(long, short)]
-    pub yes: bool,
+    pub regex: bool,
+    /// Whether to ask.
+    #[command(flatten)]
+    pub change: ChangeArgs,
     /// The brokers.
     #[command(flatten)]
     pub brokers: BrokerArgs,
@@ -256,17 +275,25 @@ pub(crate) async fn run(command: &TopicCommand) -> Result<(), Failure> {
 }
 
 async fn list(args: &ListArgs) -> Result<(), Failure> {
+    let patterns = args.regex.then(|| TopicPatterns::parse(&args.topics)).transpose()?;
+    let names = Some(&args.topics[..]).filter(|names| !args.regex && !names.is_empty());
+    names.map(reject_patterns).transpose()?;
     let mut cluster = connect(&args.brokers).await?;
-    cluster.refresh(None).await?;
-    let log_dirs = log_dirs::describe(&mut cluster, None).await;
-    let topics = listed(&cluster, args.internal);
+    match names {
+        Some(names) => cluster.find_topics(names).await?,
+        None => cluster.refresh(None).await?,
+    }
+    let log_dirs = log_dirs::describe(&mut cluster, names).await;
+    let mut topics = listed(&cluster, args.internal || names.is_some());
+    topics.dedup_by_key(|topic| topic.name);
+    topics.retain(|topic| patterns.as_ref().is_none_or(|it| it.matches(topic.name)));
     if args.output == Output::Json {
         return output::json(&topics.iter().map(|topic| topic.to_json(&log_dirs)).collect());
     }
     if topics.is_empty() {
-        output::note(
-            "no topic yet that this user may see; `tidelog topic create NAME` creates one",
-        );
+        let none = "no topic yet that this user may see; `tidelog topic create NAME` creates one";
+        let no_match = format!("no topic matches; {PATTERN_TIP}");
+        output::note(if args.regex { &no_match } else { none });
         return Ok(());
     }
     let remote_bytes = |it: &ListedTopic<'_>| log_dirs.remote_bytes(it.name, it.partitions);
