@@ -44,7 +44,7 @@ fn a_user_runs_a_cluster_under_load_from_the_console() {
     cluster[3].kill();
     run(&["nodeIsDown 3"]);
     cluster[3].restart();
-    run(&["hasRecovered", "deleteTopic"]);
+    run(&["hasRecovered", "deleteGroup", "deleteTopic"]);
     browser.finish();
     load.finish_and_verify(&bootstrap);
 }

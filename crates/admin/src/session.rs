@@ -254,6 +254,12 @@ impl Session {
         group.commit(&mut self.cluster, &offsets.collect()).await
     }
 
+    /// `tidelog group delete`.
+    pub async fn delete_group(&mut self, name: &str) -> Result<(), Failure> {
+        group::delete::check_deletable(&mut self.cluster, name).await?;
+        group::delete::delete_group(&mut self.cluster, name).await
+    }
+
     /// `tidelog raft status`.
     pub async fn quorum(&mut self) -> Result<Value, Failure> {
         Ok(quorum::describe_quorum(&self.cluster).await?.to_json())

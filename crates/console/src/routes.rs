@@ -5,7 +5,8 @@ use axum::{http::StatusCode, response::Response};
 use crate::{
     page::{PageError, PageResult, redirect},
     pages::{
-        cluster, group_reset, groups, node, overview, produce, records, topic_changes, topics,
+        cluster, group_delete, group_reset, groups, node, overview, produce, records,
+        topic_changes, topics,
     },
     urls,
     visit::Visit,
@@ -15,9 +16,9 @@ pub(crate) async fn respond(visit: &Visit) -> Response {
     let segments = urls::segments(&visit.path);
     let path = Vec::from_iter(segments.iter().map(String::as_str));
     let result = match path[..] {
-        ["new-topic"] | ["topics", _, "alter" | "delete" | "produce"] | ["groups", _, "reset"] => {
-            change(visit, &path).await
-        }
+        ["new-topic"]
+        | ["topics", _, "alter" | "delete" | "produce"]
+        | ["groups", _, "reset" | "delete"] => change(visit, &path).await,
         _ if visit.form.is_some() => Err(PageError::wrong_method()),
         ["topics", topic, "records", ref rest @ ..] => read_records(visit, topic, rest).await,
         _ => view(visit, &path).await,
@@ -85,8 +86,9 @@ async fn change(visit: &Visit, path: &[&str]) -> PageResult {
     match path {
         ["new-topic"] => topic_changes::create(visit).await,
         [_, topic, "alter"] => topic_changes::alter(visit, topic).await,
-        [_, topic, "delete"] => topic_changes::delete(visit, topic).await,
+        ["topics", topic, "delete"] => topic_changes::delete(visit, topic).await,
         [_, topic, "produce"] => produce::page(visit, topic).await,
+        ["groups", group, "delete"] => group_delete::page(visit, group).await,
         [_, group, "reset"] => group_reset::page(visit, group).await,
         _ => Err(no_such_page()),
     }

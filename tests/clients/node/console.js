@@ -248,6 +248,12 @@ const steps = {
     await expectStatus(400, () => submit("Preview", { to: "end" }));
     await see("[role=alert]", `has 1 member: ${SHOWN}`);
     await inspect("hostile-reset");
+    await follow("link", SHOWN);
+    await follow("link", "Delete");
+    await see(".warning", "The group has members");
+    await expectStatus(400, () => follow("button", "Delete the group"));
+    await see("[role=alert]", `has 1 member: ${SHOWN}`);
+    await inspect("hostile-delete-group");
     await open("cluster/clients");
     await see("td", SHOWN);
 
@@ -297,6 +303,17 @@ const steps = {
     await see("h1", "The cluster is healthy");
     // The page was never reloaded.
     assert.equal(await page.locator(":focus").inputValue(), "typed");
+  },
+
+  async deleteGroup() {
+    await open("groups/billing");
+    await follow("link", "Delete");
+    assert.deepEqual(await texts("td"), ["orders", "3"]);
+    await inspect("delete-group");
+    await follow("button", "Delete the group");
+    await see(".box", "The group was deleted");
+    assert(!(await texts("#groups td")).includes("billing"));
+    await inspect("deleted-group");
   },
 
   async deleteTopic() {

@@ -46,9 +46,14 @@ fn changes_and_records_are_served_only_as_the_settings_allow() {
             .map(|page| console.get(&format!("topics/t/records{page}")))
             .map(|(_, body)| body.contains("payload"))
     };
-    for form in
-        ["new-topic", "topics/t/alter", "topics/t/delete", "topics/t/produce", "groups/g/reset"]
-    {
+    for form in [
+        "new-topic",
+        "topics/t/alter",
+        "topics/t/delete",
+        "topics/t/produce",
+        "groups/g/reset",
+        "groups/g/delete",
+    ] {
         let (status, body) = console.post(form, "name=t&confirm=1");
         assert!(status == 403 && body.contains("console.write=true"), "{form}: {body}");
     }
@@ -129,6 +134,8 @@ fn invalid_input_is_named_and_changes_nothing() {
         ("topics/t/produce", "value=%ff", "expected UTF-8"),
         ("topics/t/produce", "headers=a%3D1%0Ab", "Headers, line 2"),
         ("topics/t/alter", "partitions=5&confirm=no", "nothing has changed yet"),
+        ("groups/g/delete", "confirm=no", "send confirm=1 to delete this group"),
+        ("groups/t/delete", "confirm=1", "no group t"),
         ("groups/g/reset", "topic=t&offsets=0.9&confirm=1", "partitions don't exist"),
         ("groups/g/reset", "topic=t&to=-18446744073709551615s+1000ms", "expected start, end"),
     ] {

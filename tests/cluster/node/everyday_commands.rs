@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 use tidelog_tests::{
     console::{Console, column},
     external_programs::wait_until,
+    groups::join_alone,
     node::{NODE_TIMEOUT, Node, Options},
     status::run_line,
 };
@@ -14,6 +15,14 @@ pub fn run(node: &Node, script: &str) -> String {
     let (exit, output) = run_line(&format!("{prelude}; {script}"));
     assert_eq!(exit, 0, "{output}");
     output
+}
+
+/// Runs each command, and checks its exit code and a part of its output.
+pub fn check_all(node: &Node, cases: &[(&str, i32, &str)]) {
+    for (command, exit, expected) in cases {
+        let found = run_line(&format!("tidelog {command} -b {}", node.bootstrap()));
+        assert!(found.0 == *exit && found.1.contains(expected), "{command}: {found:?}");
+    }
 }
 
 fn json_of(node: &Node, command: &str) -> Value {
@@ -131,6 +140,68 @@ fn consume_and_reset_cover_several_topics() {
 }
 
 #[test]
+fn patterns_select_the_topics_to_list_and_to_delete() {
+    let node = Node::start(Options::default().set("offsets.topic.num.partitions", "1"));
+    run(
+        &node,
+        "tidelog topic create test-1 test-2 my-test-1 -p 2; seq 3 | tidelog produce test-1
+         tidelog consume test-1 -g g",
+    );
+    let listed = |flags| column(&json_of(&node, &format!("topic list {flags}")), "/topic");
+    assert_eq!(listed("-r 'test-.*'"), ["test-1", "test-2"]);
+    assert_eq!(listed("-r '_.*' my.* --internal"), ["__consumer_offsets", "my-test-1"]);
+    assert_eq!(listed("test-2 my-test-1 test-2"), ["my-test-1", "test-2"]);
+    let preview = "TOPIC   PARTITIONS  RECORDS\ntest-1           2        3\n";
+    check_all(
+        &node,
+        &[
+            ("topic list -r test", 0, "no topic matches"),
+            ("topic list 'test-*'", 3, "add --regex"),
+            ("topic list tset-1", 3, "did you mean test-1"),
+            ("topic delete 'test-.*' --yes", 3, "add --regex"),
+            ("topic delete -r 'test-.*' '(' --yes", 2, "not a regular expression: unclosed group"),
+            ("topic delete -r 'test-*' '__.*' --yes", 3, "no topic matches"),
+            ("topic delete -r 'test-.*'", 2, preview),
+            ("topic delete -r 'test-.*' --dry-run --yes", 0, preview),
+            ("topic delete test-1 --dry-run", 0, preview),
+            ("topic delete -r 'test-.*' --yes", 0, "deleted topic test-1\ndeleted topic test-2\n"),
+        ],
+    );
+    assert_eq!(listed("--internal"), ["__consumer_offsets", "my-test-1"]);
+}
+
+#[test]
+fn a_group_loses_only_the_offsets_that_are_named() {
+    let options = Options::default().set("group.initial.rebalance.delay.ms", "0");
+    let node = Node::start(options.set("offsets.topic.num.partitions", "1"));
+    run(
+        &node,
+        "tidelog topic create a b -p 3; seq 2 | tidelog produce a -p 1
+         for g in g running; do tidelog group reset $g --create -t a -t b --to end --yes; done",
+    );
+    let mut member = node.wire();
+    join_alone(&mut member, "running", "a");
+    let preview = json_of(&node, "group delete-offsets g -t a --dry-run");
+    assert_eq!(column(&preview["partitions"], "/committed"), [0, 2, 0]);
+    check_all(
+        &node,
+        &[
+            ("group delete-offsets g -t a", 2, "--yes"),
+            ("group delete-offsets h -t a -y", 3, "no group h"),
+            ("group delete-offsets g -t c -y", 3, "no topic c"),
+            ("group delete-offsets g -t a -p 0 -p 3 -y", 3, "no offset in partition 3 of topic a"),
+            ("group delete-offsets running -t a -y", 1, "is subscribed to topic a"),
+            ("group delete-offsets g -t a -p 1 -y", 0, "deleted 1 offset of group g"),
+            ("group offset-delete g -t a -y", 0, "deleted 2 offsets of group g"),
+            ("group delete-offsets g -t a -y", 3, "no offset in topic a"),
+        ],
+    );
+    let left = |group| json_of(&node, &format!("group describe {group}"))[0]["partitions"].take();
+    assert_eq!(column(&left("g"), "/topic"), ["b"; 3]);
+    assert_eq!(column(&left("running"), "/committed"), [0, 2, 0, 0, 0, 0]);
+}
+
+#[test]
 fn a_copy_keeps_its_partitions_or_says_that_it_does_not() {
     let node = Node::start(Options::default());
     run(
@@ -157,7 +228,7 @@ fn top_and_the_console_show_who_causes_the_load_and_who_is_throttled() {
     let node = Node::start(Options::default());
     run(
         &node,
-        "tidelog topic create t -p 1; tidelog quota set --client-id tidelog-cli --produce 1KiB",
+        "tidelog topic create t -p 2; tidelog quota set --client-id tidelog-cli --produce 1KiB",
     );
     let console = Console::of(&node, &[]);
     let is_busy = |clients: &Value| {
@@ -170,14 +241,21 @@ fn top_and_the_console_show_who_causes_the_load_and_who_is_throttled() {
     wait_until("the load is shown", NODE_TIMEOUT, || {
         run(
             &node,
-            "head -c 50K /dev/zero | tidelog produce t --input whole
-             tidelog consume t --from -1 -F ''",
+            "head -c 50K /dev/zero | tidelog produce t -p 1 --input whole
+             tidelog consume t -p 1 --from -1 -F ''",
         );
         let produced = column(&console.json("topics/t")["traffic"], "/produce_bytes");
-        is_busy(&json_of(&node, "top")["clients"])
+        let (top, table) = (json_of(&node, "top"), run(&node, "tidelog top --once"));
+        let partition = &top["partitions"][0];
+        let rates = ["produce_bytes", "produce_records", "fetch_bytes"];
+        is_busy(&top["clients"])
+            && rates.iter().all(|rate| partition[rate].as_f64() > Some(0.0))
+            && column(&top["partitions"], "/partition") == [1]
+            && table.split_whitespace().collect::<String>().contains("RECORDS/SCONSUMEDt11")
             && is_busy(&console.json("cluster/load")["clients"])
             && produced.iter().any(|bytes| bytes.as_f64() > Some(0.0))
     });
     let table = run(&node, "tidelog top --by-user");
     assert!(table.starts_with("USER  ") && table.contains("\nUser:ANONYMOUS  -"), "{table}");
+    assert!(run(&node, "tidelog top --partitions").starts_with("TOPIC  PARTITION  NODE  "));
 }

@@ -45,6 +45,8 @@ fn ids_and_settings_stay_text_in_tables_json_errors_and_suggested_commands() {
         "tidelog group describe members",
         "tidelog group delete members --yes",
         r#"tidelog group reset "$NAME"x -t t --to 0"#,
+        r#"tidelog group delete-offsets "$NAME" -t t -p 7"#,
+        r#"tidelog topic list "$NAME""#,
         "tidelog transaction list --all",
         r#"tidelog transaction describe "$NAME""#,
         r#"tidelog transaction abort "$NAME" --yes"#,

@@ -19,6 +19,8 @@ use tidelog_tests::{
 };
 use uuid::Uuid;
 
+use crate::everyday_commands::check_all;
+
 const ACCEPT: i8 = 1;
 const RELEASE: i8 = 2;
 const REJECT: i8 = 3;
@@ -39,6 +41,18 @@ fn a_closed_connection_releases_its_records_and_counts_the_delivery() {
     }
     wait_until("the record is given up", NODE_TIMEOUT, || lag(&node) == 0);
     assert_eq!(node.metric(r#"tidelog_share_records_total{event="exhausted"}"#).unwrap(), 1.0);
+}
+
+#[test]
+fn a_share_groups_offsets_are_deleted_for_a_whole_topic() {
+    check_all(
+        &queue(Options::default(), "share.delivery.count.limit=2", "a\n"),
+        &[
+            ("group delete-offsets workers -t jobs -p 0 -y", 2, "leave out --partition"),
+            ("group delete-offsets workers -t jobs -y", 0, "deleted 1 offset of group workers"),
+            ("group delete-offsets workers -t jobs -y", 3, "no offset in topic jobs"),
+        ],
+    );
 }
 
 #[test]

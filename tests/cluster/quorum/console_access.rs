@@ -24,7 +24,7 @@ const FIXTURE: &str = "
     done
     tidelog group reset shared --create -t open -t payroll --to start --yes
     tidelog group reset other --create -t open --to start --yes";
-const PAGES: [&str; 18] = [
+const PAGES: [&str; 19] = [
     "",
     "topics?internal=1",
     "topics/open",
@@ -36,6 +36,7 @@ const PAGES: [&str; 18] = [
     "groups",
     "groups/shared",
     "groups/shared/reset",
+    "groups/shared/delete",
     "groups/othe",
     "cluster",
     "cluster/clients",
@@ -135,14 +136,16 @@ fn a_user_sees_and_changes_only_what_kafkas_protocol_allows() {
     });
     assert_eq!(seen_by(&root).len(), 8, "each text is somewhere");
     wait_until("only Describe on the cluster shows other users' load", CLUSTER_TIMEOUT, || {
+        assert_eq!(root.post("topics/payroll/produce", "value=more").0, 303);
         let [by_root, by_ops, by_alice] = ["root", "ops", "alice"].map(|user| {
             let (config, servers) = (command_config(&cluster, user), cluster.bootstrap());
             let (_, table) =
                 run_line(&format!("tidelog top -b {servers} --command-config {config}"));
-            ["User:root ", "User:alice "].map(|name| table.contains(name))
+            ["User:root ", "User:alice ", "\npayroll "].map(|name| table.contains(name))
         });
         assert!(!by_alice[0] && !alice.get("cluster/load").1.contains("User:root"));
-        [by_root, by_ops, by_alice] == [[true; 2], [true; 2], [false, true]]
+        assert!(!by_ops[2] && !by_alice[2], "only root may describe that topic");
+        [by_root, by_ops, by_alice] == [[true; 3], [true, true, false], [false, true, false]]
     });
 
     for node in cluster.numbers().map(|number| &cluster[number]) {
@@ -172,6 +175,7 @@ fn a_user_sees_and_changes_only_what_kafkas_protocol_allows() {
             ("topics/open/delete", "name=open"),
             ("topics/open/produce", "partition=0"),
             ("groups/shared/reset", "topic=payroll&offsets=0.1&confirm=1"),
+            ("groups/shared/delete", "confirm=1"),
         ] {
             assert_eq!(alice.post(page, form).0, 403, "{page}");
         }

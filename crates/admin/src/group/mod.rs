@@ -1,6 +1,7 @@
-//! Lists, describes and resets groups of every type.
+//! Lists, describes, resets and deletes groups of every type.
 
 mod caught_up;
+pub mod delete;
 pub mod lag;
 pub mod oldest_unread;
 pub mod progress;

@@ -1,11 +1,13 @@
 //! Describes share groups, and reads and changes their offsets.
 
 use kafka_protocol::messages::{
-    AlterShareGroupOffsetsRequest, DescribeShareGroupOffsetsRequest, ShareGroupDescribeRequest,
+    AlterShareGroupOffsetsRequest, DeleteShareGroupOffsetsRequest,
+    DescribeShareGroupOffsetsRequest, ShareGroupDescribeRequest,
     alter_share_group_offsets_request::{
         AlterShareGroupOffsetsRequestPartition as AlteredPartition,
         AlterShareGroupOffsetsRequestTopic as AlteredTopic,
     },
+    delete_share_group_offsets_request::DeleteShareGroupOffsetsRequestTopic as DeletedTopic,
     describe_share_group_offsets_request::DescribeShareGroupOffsetsRequestGroup,
     share_group_describe_response,
 };
@@ -106,6 +108,26 @@ pub(super) async fn reset(
     let mut codes = partitions.map(|it| it.error_code).chain([response.error_code]);
     match codes.find(|code| *code != 0) {
         Some(code) => Err(Failure::from_code(code, what, response.error_message.as_deref())),
+        None => Ok(()),
+    }
+}
+
+/// Deletes an empty share group's state of one topic. `what` is the context of an error.
+pub(super) async fn delete_offsets(
+    cluster: &mut Cluster,
+    name: &str,
+    topic: &str,
+    what: &str,
+) -> Result<(), Failure> {
+    let request = DeleteShareGroupOffsetsRequest::default()
+        .with_group_id(group_id(name))
+        .with_topics(vec![DeletedTopic::default().with_topic_name(topic_name(topic))]);
+    let client = cluster.coordinator(CoordinatorType::Group, name).await?;
+    let response = client.call(&request, 0).await;
+    let response = response.map_err(|error| Failure::from(&error).context(what))?;
+    let topics = response.responses.iter().map(|it| (it.error_code, &it.error_message));
+    match topics.chain([(response.error_code, &response.error_message)]).find(|it| it.0 != 0) {
+        Some((code, message)) => Err(Failure::from_code(code, what, message.as_deref())),
         None => Ok(()),
     }
 }

@@ -1,27 +1,26 @@
 //! `tidelog group`: lists, describes, configures, resets and deletes groups of every type.
 
 mod config;
+mod delete;
 mod describe;
 mod reset;
 
 use std::collections::BTreeMap;
 
 use clap::{Args, Subcommand};
-use kafka_protocol::messages::DeleteGroupsRequest;
 use tidelog_admin::{
     command_error::{Exit, Failure},
-    group::{lag::GroupLag, queries, require_empty, to_json},
+    group::{lag::GroupLag, queries, to_json},
     offset_argument::{self, Position},
-    text::{NONE, count, printable},
+    text::NONE,
 };
-use tidelog_client::request_builders::{CoordinatorType, group_id};
-use tidelog_types::ErrorCode;
 
 use crate::{
     cluster_connection::connect,
     common_args::{BrokerArgs, Output},
+    json_preview,
     output::{self, Align},
-    prompt::confirm,
+    prompt::ChangeArgs,
 };
 
 const DESCRIBE_HELP: &str = "\
@@ -37,8 +36,12 @@ Examples:
   tidelog group reset billing --topic orders --to \"yesterday 12:00\"
   tidelog group reset billing --topic orders --partition 3 --to 1200 --yes";
 
-/// The newest DeleteGroups version that every broker since Kafka 1.1 supports.
-const DELETE_GROUPS_VERSION: i16 = 1;
+const DELETE_OFFSETS_EXAMPLES: &str = "\
+The group may keep running, unless it is subscribed to the topic. A share group must be empty.
+The command shows the offsets, and asks before it deletes them.
+
+Example:
+  tidelog group delete-offsets billing --topic orders";
 
 /// The subcommands of `tidelog group`.
 #[derive(Debug, Subcommand)]
@@ -56,6 +59,9 @@ pub enum GroupCommand {
     Reset(ResetArgs),
     /// Deletes groups and their offsets
     Delete(DeleteArgs),
+    /// Deletes a group's offsets in one topic
+    #[command(after_help = DELETE_OFFSETS_EXAMPLES, alias = "offset-delete")]
+    DeleteOffsets(DeleteOffsetsArgs),
 }
 
 /// Arguments of `tidelog group list`.
@@ -135,13 +141,40 @@ pub struct DeleteArgs {
     pub brokers: BrokerArgs,
 }
 
+/// Arguments of `tidelog group delete-offsets`.
+#[derive(Debug, Args)]
+pub struct DeleteOffsetsArgs {
+    /// The group
+    #[arg(value_name = "GROUP")]
+    pub group: String,
+    /// The topic
+    #[arg(long, short, value_name = "TOPIC")]
+    pub topic: String,
+    /// Limit the command to this partition; can be repeated
+    #[arg(long, short, value_name = "NUMBER")]
+    pub partition: Vec<i32>,
+    /// Whether to ask.
+    #[command(flatten)]
+    pub change: ChangeArgs,
+    /// The format of the preview
+    #[arg(long, short, value_enum, default_value_t)]
+    pub output: Output,
+    /// The brokers.
+    #[command(flatten)]
+    pub brokers: BrokerArgs,
+}
+
 pub(crate) async fn run(command: &GroupCommand) -> Result<(), Failure> {
     match command {
         GroupCommand::List(args) => list(args).await,
         GroupCommand::Describe(args) => describe::run(args).await,
         GroupCommand::Config(args) => config::run(args).await,
         GroupCommand::Reset(args) => reset::run(args).await,
-        GroupCommand::Delete(args) => delete(args).await,
+        GroupCommand::Delete(args) => delete::groups(args).await,
+        GroupCommand::DeleteOffsets(args) => {
+            let deletion = Box::pin(delete::offsets(args));
+            json_preview::run((args.output, args.change), &["partitions"], deletion).await
+        }
     }
 }
 
@@ -184,46 +217,13 @@ fn print_table(
     output::table(&columns, groups.iter().map(row))
 }
 
-async fn delete(args: &DeleteArgs) -> Result<(), Failure> {
-    let mut cluster = connect(&args.brokers).await?;
-    for name in &args.groups {
-        let Some(group) = queries::describe(&mut cluster, name).await? else {
-            return Err(queries::unknown_group(&mut cluster, name).await);
-        };
-        require_empty(&group, "delete the group")?;
-    }
-    if !args.yes {
-        let groups = count(args.groups.len() as u64, "group");
-        let question = format!("Delete {groups} ({}) and their offsets?", args.groups.join(", "));
-        confirm(&question, "nothing is deleted")?;
-        cluster = connect(&args.brokers).await?;
-    }
-    for name in &args.groups {
-        let client = cluster.coordinator(CoordinatorType::Group, name).await?;
-        let request = DeleteGroupsRequest::default().with_groups_names(vec![group_id(name)]);
-        let context = format!("cannot delete group {name}");
-        let response = client.call(&request, DELETE_GROUPS_VERSION).await;
-        let response = response.map_err(|error| Failure::from(&error).context(&context))?;
-        let code = response.results.first().map_or(-1, |group| group.error_code);
-        if code == ErrorCode::NonEmptyGroup.code() {
-            let what = format!("group {name} has members again and was not deleted");
-            return Err(Failure::new(Exit::Failed, what));
-        }
-        if code != 0 {
-            return Err(Failure::from_code(code, context, None));
-        }
-        output::text(&format!("deleted group {}\n", printable(name)))?;
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
     use std::{sync::Arc, time::Duration};
 
     use kafka_protocol::messages::{ApiKey, ListGroupsResponse, list_groups_response::ListedGroup};
     use tidelog_admin::scripted_broker::{ScriptedBroker, bind, encoded, metadata, reserve};
-    use tidelog_client::request_builders::METADATA_VERSION;
+    use tidelog_client::request_builders::{METADATA_VERSION, group_id};
 
     use super::*;
 

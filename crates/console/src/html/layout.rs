@@ -102,6 +102,7 @@ fn notice(visit: &Visit) -> Option<&'static str> {
         "create" => Some("The topic was created."),
         "alter" => Some("The topic was changed."),
         "delete" => Some("The topic was deleted."),
+        "delete-group" => Some("The group was deleted."),
         "produce" => Some("The record was written."),
         "reset" => Some("The offsets were reset."),
         _ => None,

@@ -120,8 +120,10 @@ pub(crate) async fn group(visit: &Visit, group: &str) -> PageResult {
     data["history"] = points.collect();
     show(visit, group, Refresh::Live, &data, |visit, data| {
         let group = string(&data["group"]);
+        let url = urls::group(group);
+        let changes = [("Reset offsets", format!("{url}/reset")), ("Delete", url + "/delete")];
         html! {
-            (layout::heading(visit, group, &[("Reset offsets", urls::group(group) + "/reset")]))
+            (layout::heading(visit, group, &changes))
             (layout::warnings(&data["gaps"]))
             (layout::figures(data, &FIGURES))
             (charts::section(visit, "Lag", &CHARTS, &data["history"], NO_HISTORY))

@@ -1,6 +1,7 @@
 //! The pages. Each collects its data as JSON, and has a view that renders it.
 
 pub(crate) mod cluster;
+pub(crate) mod group_delete;
 pub(crate) mod group_reset;
 pub(crate) mod groups;
 pub(crate) mod node;
