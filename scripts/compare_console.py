@@ -128,7 +128,9 @@ def main() -> None:
     args = parser.parse_args()
     if min(args.topics, args.rounds) < 2 or min(args.partitions, args.groups) < 1:
         parser.error("expected at least 2 topics, 2 rounds, 1 partition and 1 group")
-    with running([args.tidelog, "dev", "--port-base", "0"]) as banner:
+    # The write-ahead log has the sizes of `serve`, because the load is measured.
+    flags = f"--port-base 0 --set wal.file.bytes={64 << 20} --set wal.max.bytes={2 << 30}"
+    with running([args.tidelog, "dev", *flags.split()]) as banner:
         cluster = Cluster.of_banner(args.tidelog, banner)
         fill(cluster, args.topics, args.partitions, args.groups)
         print("milliseconds for a page: median (range)")

@@ -44,7 +44,7 @@ pub struct Cli {
     pub command: Option<Command>,
     /// The options for starting a node, used if no subcommand is given.
     #[command(flatten)]
-    pub serve: ServeArgs,
+    pub node: NodeArgs,
     /// For a command that connects: take its cluster from this profile [env: TIDELOG_PROFILE]
     #[arg(long, value_name = "NAME", global = true, display_order = 1000)]
     profile: Option<String>,
@@ -54,7 +54,7 @@ pub struct Cli {
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Starts a node.
-    Serve(ServeArgs),
+    Serve(NodeArgs),
     /// Commands for topics, records, groups and transactions.
     #[command(flatten)]
     Client(ClientCommand),
@@ -69,7 +69,7 @@ pub enum Command {
     /// Prints alert rules, a dashboard, a systemd unit or shell completions.
     #[command(subcommand)]
     Generate(GenerateCommand),
-    /// Starts several nodes on this machine as a cluster, for trying things out.
+    /// Starts nodes on this machine as a cluster, for experiments and an application's tests.
     Dev(DevArgs),
     /// Measures a Kafka-compatible broker under load.
     Bench(LazyArgs<BenchArgs>),
@@ -137,6 +137,20 @@ pub enum ConfigCommand {
     },
 }
 
+/// Arguments of `tidelog serve`.
+#[derive(Debug, Args)]
+pub struct NodeArgs {
+    /// The node's settings.
+    #[command(flatten)]
+    pub serve: ServeArgs,
+    /// How to print the addresses once the node is ready; json prints one line
+    #[arg(long, short, value_enum, default_value_t = Output::Table)]
+    pub output: Output,
+    /// Ends when this process, the parent, does; used by `tidelog dev`
+    #[arg(long, hide = true, value_name = "PID")]
+    pub ends_with_parent: Option<i32>,
+}
+
 /// Options for starting a node. Flags override the environment, which overrides the file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
 pub struct ServeArgs {
@@ -168,9 +182,6 @@ pub struct ServeArgs {
     /// Any other setting; may be repeated
     #[arg(long = "set", value_name = "KEY=VALUE")]
     pub set: Vec<String>,
-    /// Stops when the parent process exits; used by `tidelog dev`
-    #[arg(long, hide = true)]
-    pub ends_with_parent: bool,
 }
 
 impl Cli {
@@ -409,8 +420,11 @@ mod tests {
         let read = |line: &[&str]| {
             let line = ["tidelog"].iter().chain(line);
             let mut problems = Vec::new();
-            let given =
-                Cli::try_parse_from(line).expect("valid flags").serve.to_settings(&mut problems);
+            let given = Cli::try_parse_from(line)
+                .expect("valid flags")
+                .node
+                .serve
+                .to_settings(&mut problems);
             let given = given.iter().map(|g| format!("{}: {}={}", g.origin, g.key, g.value));
             (
                 given.collect::<Vec<_>>(),

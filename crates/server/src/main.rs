@@ -20,10 +20,12 @@ use std::{
     thread,
 };
 
-use rustix::process::{Signal, set_parent_process_death_signal};
+use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
 
 use crate::{
-    cli::{Cli, Command, ConfigCommand, LogCommand, MetadataCommand, ServeArgs, SettingsArgs},
+    cli::{
+        Cli, Command, ConfigCommand, LogCommand, MetadataCommand, NodeArgs, ServeArgs, SettingsArgs,
+    },
     data_dir::security_files::SecurityFiles,
     monitoring::{
         log_queue::{self, FLUSH_TIMEOUT, QueuedStderr},
@@ -50,10 +52,10 @@ fn main() -> ExitCode {
     if let Some(code) = tidelog_records::run_if_decoder() {
         return code;
     }
-    let Cli { command, serve, .. } = Cli::read();
+    let Cli { command, node, .. } = Cli::read();
     match command {
-        None => run(&serve),
-        Some(Command::Serve(serve)) => run(&serve),
+        None => run(&node),
+        Some(Command::Serve(node)) => run(&node),
         Some(Command::Client(command)) => tidelog_cli::run(command),
         Some(Command::Settings(args)) => print_settings(&args),
         Some(Command::Config(command)) => match *command.0 {
@@ -118,12 +120,16 @@ fn abort_on_panic() {
     }));
 }
 
-fn run(args: &ServeArgs) -> ExitCode {
-    if args.ends_with_parent {
-        // If the system lacks a parent-death signal, the parent has to stop this process itself.
-        let _ = set_parent_process_death_signal(Some(Signal::TERM));
+fn run(args: &NodeArgs) -> ExitCode {
+    if let Some(parent) = args.ends_with_parent {
+        // Only SIGKILL ends a paused process. If the system lacks a parent-death signal, the parent
+        // has to stop this process itself.
+        let _ = set_parent_process_death_signal(Some(Signal::KILL));
+        if Pid::as_raw(getppid()) != parent {
+            return print_error("the parent process has ended", 1);
+        }
     }
-    let mut loaded = read_and_secure(args);
+    let mut loaded = read_and_secure(&args.serve);
     let tls = loaded.load_tls();
     let settings = &loaded.settings;
     let format = Format::of(Some(&settings.broker.logging_format));
@@ -139,7 +145,7 @@ fn run(args: &ServeArgs) -> ExitCode {
         return fail(format, &format!("cannot start the log's thread: {error}"), 1);
     }
     report::warn(&loaded);
-    match run_server::run(&loaded, &tls, level) {
+    match run_server::run(&loaded, &tls, level, args.output) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => fail(format, &with_causes(&error), 1),
     }

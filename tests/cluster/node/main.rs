@@ -13,6 +13,7 @@ mod compression_bombs;
 mod confirmation_prompt;
 mod console;
 mod corruption_reporting;
+mod dev_for_tests;
 mod disk_corruption;
 mod documentation;
 mod everyday_commands;

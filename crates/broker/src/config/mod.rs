@@ -65,6 +65,8 @@ settings! {
         /// Lets an empty directory replace one that had the only complete replica of a partition.
         /// Those records are then lost. Remove the setting after the start.
         node_accept_loss: bool = "node.accept.loss", Kind::Boolean, "false";
+        /// Sets 32 MiB of the disk aside, so that the node can start and vote when it is full.
+        node_disk_reserve_enable: bool = "node.disk.reserve.enable", Kind::Boolean, "true";
         /// Keeps new replicas off this node, if it is `*` or the path in `log.dirs`. The replicas
         /// that the node has stay there, unless a rebalance moves them.
         cordoned_log_dirs: String = "cordoned.log.dirs", Kind::List(&[]), "", dynamic;

@@ -2,7 +2,6 @@
 
 use std::{
     fs,
-    future::pending,
     io::{self, ErrorKind, IsTerminal as _},
     time::Duration,
 };
@@ -29,18 +28,18 @@ impl EnterKey {
         EnterKey { is_possible }
     }
 
-    /// Waits for Enter. Never returns if standard input has ended.
-    pub async fn pressed(&mut self) {
+    /// Waits for Enter. Returns false if standard input ends instead.
+    pub async fn pressed(&mut self) -> bool {
         while self.is_possible {
             match read() {
-                Ok(1..) => return,
+                Ok(1..) => return true,
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
                     sleep(POLL_INTERVAL).await;
                 }
                 Ok(0) | Err(_) => self.is_possible = false,
             }
         }
-        pending().await
+        false
     }
 }
 

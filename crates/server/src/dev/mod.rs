@@ -1,36 +1,41 @@
-//! `tidelog dev`: runs a local cluster of several nodes for experiments.
+//! `tidelog dev`: runs a local cluster for experiments and for an application's tests.
 //!
 //! Each node is a child process of this binary. If one exits, the others keep running, so that
 //! users can see how their clients handle the failure.
 
 mod enter_key;
+mod faults;
 mod node_layout;
 mod node_processes;
+mod supervisor;
+mod temporary_dir;
 
 use std::{
+    convert::Infallible,
     env,
-    fs::{self, DirBuilder},
-    io::{self, Write as _},
-    os::unix::fs::DirBuilderExt as _,
+    fs::DirBuilder,
+    future::pending,
+    io,
+    os::{fd::OwnedFd, unix::fs::DirBuilderExt as _},
     path::{Path, PathBuf},
     time::Duration,
 };
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 use clap::{Args, value_parser};
-use tidelog_broker::random_uuid;
-use tidelog_journal::env::os_file_system::StdFileSystem;
+use tidelog_base::parse_timeout;
 use tokio::{runtime::Builder, time::timeout};
 
 pub use self::node_layout::quoted;
 use self::{
     enter_key::EnterKey,
     node_layout::{PORT_MAX, Ports},
-    node_processes::{NodeEvent, Nodes},
+    node_processes::Nodes,
+    supervisor::{InputEnded, Supervisor, print_note, print_text},
+    temporary_dir::{TemporaryDir, run_cleaner},
 };
 use crate::{
-    data_dir::security_files::VALIDITY_DAYS,
-    runtime::{acquire_dir_and_ports::is_in_use, signals::Signals},
+    data_dir::security_files::VALIDITY_DAYS, runtime::signals::Signals, tools::inspect::Output,
 };
 
 /// The startup time after which the user is pointed to the nodes' logs.
@@ -66,6 +71,24 @@ pub struct DevArgs {
     /// Any setting, for every node; may be repeated
     #[arg(long = "set", value_name = "KEY=VALUE")]
     set: Vec<String>,
+    /// Kills, pauses and restarts one node at a time, and prints each fault. The same number gives
+    /// the same faults
+    #[arg(long, value_name = "SEED")]
+    faults: Option<u64>,
+    /// Time between two faults; a fault lasts between half of it and all of it
+    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_timeout)]
+    #[arg(requires = "faults")]
+    fault_interval: Duration,
+    /// Ends when standard input does. With a pipe there, the nodes never outlive their test
+    #[arg(long)]
+    until_eof: bool,
+    /// How to print the addresses once all nodes are ready. json prints one line, and all other
+    /// text goes to standard error
+    #[arg(long, short, value_enum, default_value_t = Output::Table)]
+    output: Output,
+    /// Creates a temporary directory, and removes it when standard input ends
+    #[arg(long, hide = true)]
+    cleaner: bool,
 }
 
 /// Runs the nodes until a signal arrives or all nodes have exited.
@@ -73,40 +96,50 @@ pub struct DevArgs {
 /// # Errors
 /// If a node can't be started, or all nodes have exited on their own.
 pub fn run(args: &DevArgs) -> anyhow::Result<()> {
+    if args.cleaner {
+        return run_cleaner(args.nodes.into());
+    }
     let ports = Ports::choose(args.port_base, args.nodes)?;
     Ports::check(&ports)?;
-    let (dir, is_temporary) = match &args.data_dir {
-        Some(dir) => (dir.clone(), false),
-        None => (env::temp_dir().join(format!("tidelog-dev-{}", random_uuid())), true),
-    };
-    // Mode 0700 keeps other users from reading the records.
-    let made = DirBuilder::new().recursive(true).mode(0o700).create(node_layout::store_dir(&dir));
-    made.with_context(|| format!("cannot create {}", dir.display()))?;
     let runtime = Builder::new_current_thread().enable_all().build()?;
-    let ended = runtime.block_on(serve(args, &dir, &ports));
-    let removed = if is_temporary { remove(&dir, ports.len()) } else { Ok(()) };
-    ended?;
-    removed.with_context(|| format!("cannot remove {}", dir.display()))
+    if let Some(dir) = &args.data_dir {
+        return runtime.block_on(serve(args, dir, &ports, None));
+    }
+    let temporary = TemporaryDir::create(ports.len())?;
+    let dir = temporary.path.clone();
+    let ended = runtime.block_on(serve(args, &dir, &ports, Some(temporary.keep_alive()?)));
+    let removed = temporary.remove();
+    if let Ok(Some(node)) = removed {
+        let text = format!("node {} still runs, so {} stays", node + 1, dir.display());
+        print_note(args.output, &text);
+    }
+    ended.and(removed.map(drop))
 }
 
-/// Removes the nodes' data, unless a node that was restarted by hand is still running.
-fn remove(dir: &Path, nodes: usize) -> io::Result<()> {
-    let is_in_use = |node: &usize| is_in_use(&StdFileSystem, &dir.join(node_layout::name(*node)));
-    let Some(node) = (0..nodes).find(is_in_use) else { return fs::remove_dir_all(dir) };
-    print_text(&format!("node {} still runs, so {} stays\n", node + 1, dir.display()));
-    Ok(())
-}
-
-async fn serve(args: &DevArgs, dir: &Path, ports: &[Ports]) -> anyhow::Result<()> {
+async fn serve(
+    args: &DevArgs,
+    dir: &Path,
+    ports: &[Ports],
+    keep_alive: Option<OwnedFd>,
+) -> anyhow::Result<()> {
     let mut signals = Signals::with_hangup()?;
+    // Mode 0700 keeps other users from reading the records.
+    let made = DirBuilder::new().recursive(true).mode(0o700).create(node_layout::store_dir(dir));
+    made.with_context(|| format!("cannot create {}", dir.display()))?;
     if args.secure || node_layout::security_files(dir, 0).is_secure() {
         create_certificates(dir, ports.len())?;
     }
-    let mut nodes = Nodes::start(dir, ports, &args.set)?;
+    let mut nodes = Nodes::start(dir, ports, &args.set, keep_alive)?;
     let ended = tokio::select! {
-        ended = run_nodes(args, dir, ports, &mut nodes) => ended,
+        Err(error) = run_nodes(args, dir, ports, &mut nodes) => {
+            if error.is::<InputEnded>() { Ok(()) } else { Err(error) }
+        }
         _ = signals.next() => Ok(()),
     };
+    if args.data_dir.is_none() {
+        // A controlled shutdown would only delay the removal of the data.
+        nodes.kill();
+    }
     tokio::select! {
         () = nodes.stop() => {}
         _ = signals.again() => nodes.kill(),
@@ -124,73 +157,38 @@ fn create_certificates(dir: &Path, nodes: usize) -> anyhow::Result<()> {
     others.filter(|it| !it.exist()).try_for_each(|it| it.issue_node(&first, &[], VALIDITY_DAYS))
 }
 
-/// Supervises the nodes. Returns only if startup fails or all nodes have exited.
+/// Prints the addresses once the nodes are ready, and supervises them.
 async fn run_nodes(
     args: &DevArgs,
     dir: &Path,
     ports: &[Ports],
     nodes: &mut Nodes,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Infallible> {
+    let output = args.output;
     if let Ok(ready) = timeout(SLOW_START_AFTER, nodes.wait_until_ready()).await {
         ready?;
     } else {
-        print_text(&format!(
-            "still starting; the nodes' logs are {}\n",
-            dir.join("node-*.log").display()
-        ));
+        let logs = dir.join("node-*.log");
+        print_note(output, &format!("still starting; the nodes' logs are {}", logs.display()));
         nodes.wait_until_ready().await?;
     }
     let program = env::args().next().unwrap_or_else(|| "tidelog".to_owned());
-    let (is_temporary, second) = (args.data_dir.is_none(), nodes.process_id(1));
-    let mut enter = EnterKey::detect();
-    print_text(&node_layout::ready_banner(
-        &program,
-        dir,
-        ports,
-        is_temporary,
-        second,
-        enter.is_possible,
-    ));
-    loop {
-        let (node, event) = tokio::select! {
-            event = nodes.next_event() => event.expect("at least one node must still be running"),
-            () = enter.pressed() => {
-                nodes.start_missing()?;
-                continue;
-            }
-        };
-        let number = node + 1;
-        match event {
-            NodeEvent::Ready => {
-                let process = nodes.process_id(node).expect("a ready node must have a process id");
-                print_text(&format!("node {number} is ready again (process {process})\n"));
-            }
-            NodeEvent::NotReady(why) => {
-                print_text(&format!("node {number} runs again, but isn't ready: {why}\n"))
-            }
-            NodeEvent::Exited(status) if nodes.is_any_running() => {
-                let then = match enter.is_possible {
-                    true => "; Enter starts it again".to_owned(),
-                    false => format!(
-                        "; this starts it again:\n  {}",
-                        nodes.shell_command(&program, node)
-                    ),
-                };
-                let log = nodes.log(node).display();
-                print_text(&format!(
-                    "node {number} has ended ({status}); its log is {log}{then}\n"
-                ));
-            }
-            NodeEvent::Exited(status) => bail!(
-                "node {number} has ended ({status}), and no other is left running\n{}",
-                nodes.last_lines(node)
-            ),
+    let (is_temporary, enter) = (args.data_dir.is_none(), EnterKey::detect());
+    // A fault ends the process that the banner would suggest to kill, and its pid may be reused.
+    let second = nodes.process_id(1).filter(|_| args.faults.is_none());
+    let addresses = match output {
+        Output::Table => {
+            node_layout::ready_banner(&program, dir, ports, is_temporary, second, enter.is_possible)
         }
+        Output::Json => node_layout::ready_json(dir, ports, |node| nodes.process_id(node)),
+    };
+    print_text(io::stdout(), &addresses);
+    let mut supervisor =
+        Supervisor { nodes, program, enter, ends_with_input: args.until_eof, output };
+    match args.faults {
+        Some(seed) => {
+            faults::inject(&mut supervisor, (dir, ports), seed, args.fault_interval).await
+        }
+        None => supervisor.during(pending()).await,
     }
-}
-
-/// Prints to standard output, ignoring write errors.
-fn print_text(text: &str) {
-    let mut out = io::stdout().lock();
-    let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());
 }

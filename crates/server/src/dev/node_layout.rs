@@ -11,13 +11,17 @@ use std::{
 };
 
 use anyhow::{anyhow, bail};
+use serde_json::{Value, json};
 use tidelog_console::HOME;
 use tidelog_types::{Secret, secret::redact};
 
 use crate::{
     data_dir::security_files::SecurityFiles,
     remote_store::{DEFAULT_FOLDER, location::URL},
-    runtime::banner::secure_examples,
+    runtime::{
+        banner::secure_examples,
+        ready_json::{absolute, command_config},
+    },
     settings::{key_prefix, may_be_secret},
 };
 
@@ -30,7 +34,18 @@ pub const PORT_MAX: u16 = u16::MAX - CONTROLLER_PORT_OFFSET - 15;
 const FREE_FROM: u32 = 12_000;
 const FREE: u32 = 20_000;
 /// The flag that makes a node exit when `tidelog dev` is killed.
-const ENDS_WITH_PARENT: &str = "--ends-with-parent";
+const ENDS_WITH_PARENT: &str = "--ends-with-parent=";
+/// Defaults for a small directory and a quick first read. Unlike `--set`, these variables yield to
+/// all of the user's settings. A WAL file holds a batch of the default `message.max.bytes`, which
+/// a mirror needs.
+pub const DEFAULTS: [(&str, &str); 6] = [
+    ("TIDELOG_FALLBACK_GROUP_INITIAL_REBALANCE_DELAY_MS", "0"),
+    ("TIDELOG_FALLBACK_NODE_DISK_RESERVE_ENABLE", "false"),
+    ("TIDELOG_FALLBACK_RAFT_SEGMENT_BYTES", "262144"),
+    ("TIDELOG_FALLBACK_WAL_FILE_BYTES", "2097152"),
+    ("TIDELOG_FALLBACK_WAL_FIRST_FILE_BYTES", "1048576"),
+    ("TIDELOG_FALLBACK_WAL_MAX_BYTES", "134217728"),
+];
 
 /// The ports of one node, all on the loopback address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,6 +59,11 @@ pub struct Ports {
 }
 
 impl Ports {
+    /// Returns the address for clients.
+    pub fn client_address(&self) -> String {
+        format!("127.0.0.1:{}", self.clients)
+    }
+
     /// Returns the ports of `count` nodes, starting at `base`. Picks free ports if `base` is 0.
     pub fn choose(base: u16, count: u16) -> anyhow::Result<Vec<Ports>> {
         if base != 0 {
@@ -109,7 +129,7 @@ pub fn arguments(dir: &Path, node: usize, ports: &[Ports], set: &[String]) -> Ve
         listen += &format!(",CONTROLLER://127.0.0.1:{controller}");
         seeds = list(ports, |ports| ports.controller);
     }
-    let mut arguments = vec!["serve".to_owned(), ENDS_WITH_PARENT.to_owned()];
+    let mut arguments = vec!["serve".to_owned(), format!("{ENDS_WITH_PARENT}{}", process::id())];
     for (flag, value) in [
         ("--data-dir", data.display().to_string()),
         ("--node-id", (node + 1).to_string()),
@@ -134,7 +154,7 @@ pub fn arguments(dir: &Path, node: usize, ports: &[Ports], set: &[String]) -> Ve
 /// Returns the shell command for starting a node by hand, with secrets hidden.
 pub fn shell_command(program: &str, arguments: &[String]) -> String {
     // A node that is started by hand is not tied to its parent process.
-    let own = arguments.iter().filter(|argument| *argument != ENDS_WITH_PARENT);
+    let own = arguments.iter().filter(|argument| !argument.starts_with(ENDS_WITH_PARENT));
     let shown = own.map(|word| match key_prefix(word) {
         key if may_be_secret(key) => format!("{key}={}", Secret::HIDDEN),
         _ => word
@@ -158,6 +178,11 @@ pub fn quoted(word: &str) -> Cow<'_, str> {
 /// Returns the name of a node's data directory, which is also the stem of its log file.
 pub fn name(node: usize) -> String {
     format!("node-{}", node + 1)
+}
+
+/// Returns the path of a node's log file.
+pub fn log_file(dir: &Path, node: usize) -> PathBuf {
+    dir.join(format!("{}.log", name(node)))
 }
 
 /// Returns the absolute path of the remote store that the nodes share.
@@ -221,6 +246,27 @@ pub fn ready_banner(
     )
 }
 
+/// Returns the line that `-o json` prints in place of the banner.
+pub fn ready_json(dir: &Path, ports: &[Ports], pid: impl Fn(usize) -> Option<u32>) -> String {
+    let nodes = ports.iter().enumerate().map(|(node, ports)| {
+        json!({
+            "node_id": node + 1,
+            "pid": pid(node),
+            "address": ports.client_address(),
+            "admin_url": format!("http://127.0.0.1:{}", ports.admin),
+            "log": absolute(&log_file(dir, node)),
+        })
+    });
+    let report = json!({
+        "bootstrap_servers": list(ports, |ports| ports.clients),
+        "command_config": command_config(&security_files(dir, 0)),
+        "console_url": format!("http://127.0.0.1:{}{HOME}", ports[0].admin),
+        "data_dir": absolute(dir),
+        "nodes": Value::from_iter(nodes),
+    });
+    format!("{report}\n")
+}
+
 fn list(ports: &[Ports], port: impl Fn(&Ports) -> u16) -> String {
     let addresses = ports.iter().map(|ports| format!("127.0.0.1:{}", port(ports)));
     addresses.collect::<Vec<_>>().join(",")
@@ -274,7 +320,7 @@ mod tests {
                 else {
                     panic!("it starts a node")
                 };
-                let loaded = LoadedSettings::read(&args);
+                let loaded = LoadedSettings::read(&args.serve);
                 assert_eq!((loaded.problems, loaded.warnings), (vec![], vec![]));
                 let broker = loaded.settings.broker;
                 assert_eq!((broker.node_id, broker.num_partitions), (node as i32 + 1, 4));
@@ -307,7 +353,7 @@ mod tests {
 
     #[test]
     fn a_shell_command_is_quoted_correctly() {
-        let arguments = [ENDS_WITH_PARENT, "--data-dir", "it's $HOME", "a=b,c:1/%p", ""];
+        let arguments = ["--ends-with-parent=7", "--data-dir", "it's $HOME", "a=b,c:1/%p", ""];
         let line = shell_command("echo", &arguments.map(str::to_owned));
         assert_eq!(line, r"echo --data-dir 'it'\''s $HOME' a=b,c:1/%p ''");
         let said = process::Command::new("sh").args(["-c", &line]).output().expect("a shell");

@@ -14,7 +14,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tidelog_broker::config::memory_budgets::{NODE_MEMORY, NODE_MEMORY_MIN};
 use tokio::{io::AsyncReadExt as _, net::unix::pipe::Receiver};
 
-use super::node_layout::{self, Ports};
+use super::node_layout::{self, DEFAULTS, Ports};
 use crate::{runtime::banner::NOT_READY, settings::memory_detection};
 
 /// The number of log lines shown for a node that has exited.
@@ -24,6 +24,8 @@ const LAST_LINES: usize = 10;
 pub struct Nodes {
     program: PathBuf,
     nodes: Vec<Node>,
+    /// The standard input of every node, which keeps the temporary directory while they run.
+    keep_alive: Option<OwnedFd>,
 }
 
 struct Node {
@@ -54,26 +56,58 @@ pub enum NodeEvent {
 
 impl Nodes {
     /// Starts a node for each of `ports`.
-    pub fn start(dir: &Path, ports: &[Ports], set: &[String]) -> anyhow::Result<Nodes> {
+    pub fn start(
+        dir: &Path,
+        ports: &[Ports],
+        set: &[String],
+        keep_alive: Option<OwnedFd>,
+    ) -> anyhow::Result<Nodes> {
         let program =
             env::current_exe().context("cannot find the path of the tidelog executable")?;
         let set: Vec<String> = memory_share(ports.len()).into_iter().chain(set.to_vec()).collect();
         let node = |node| Node {
             arguments: node_layout::arguments(dir, node, ports, &set),
-            log: dir.join(format!("{}.log", node_layout::name(node))),
+            log: node_layout::log_file(dir, node),
             process: None,
         };
-        let mut nodes = Nodes { program, nodes: (0..ports.len()).map(node).collect() };
+        let mut nodes = Nodes { program, nodes: (0..ports.len()).map(node).collect(), keep_alive };
         nodes.start_missing()?;
         Ok(nodes)
     }
 
     /// Starts the nodes that are not running.
     pub fn start_missing(&mut self) -> anyhow::Result<()> {
-        for node in self.nodes.iter_mut().filter(|node| node.process.is_none()) {
-            node.process = Some(Process::start(&self.program, node)?);
+        (0..self.nodes.len()).try_for_each(|node| self.start_if_missing(node))
+    }
+
+    /// Starts a node, unless it is running.
+    pub fn start_if_missing(&mut self, node: usize) -> anyhow::Result<()> {
+        let node = &mut self.nodes[node];
+        if node.process.is_none() {
+            let input = self.keep_alive.as_ref().map(OwnedFd::try_clone).transpose()?;
+            let input = input.map_or_else(Stdio::null, Stdio::from);
+            node.process = Some(Process::start(&self.program, node, input)?);
         }
         Ok(())
+    }
+
+    /// Signals a node, if it is running. Its pid can't be reused before its exit is collected.
+    pub fn signal(&self, node: usize, signal: Signal) {
+        if let Some(Process { child, .. }) = &self.nodes[node].process {
+            // The process may have exited already.
+            let _ = kill_process(Pid::from_child(child), signal);
+        }
+    }
+
+    /// Waits until a node exits. Returns `None` if it is not running.
+    pub async fn wait_for_exit(&mut self, node: usize) -> Option<ExitStatus> {
+        let node = &mut self.nodes[node];
+        while node.process.is_some() {
+            if let NodeEvent::Exited(status) = node.next_event().await {
+                return Some(status);
+            }
+        }
+        None
     }
 
     /// Waits until all nodes are ready.
@@ -122,7 +156,9 @@ impl Nodes {
 
     /// Returns the shell command for starting a node by hand.
     pub fn shell_command(&self, program: &str, node: usize) -> String {
-        node_layout::shell_command(program, &self.nodes[node].arguments)
+        let defaults = String::from_iter(defaults().map(|(name, it)| format!("{name}={it} ")));
+        let command = node_layout::shell_command(program, &self.nodes[node].arguments);
+        format!("env {defaults}{command}")
     }
 
     /// Returns the path of a node's log file.
@@ -141,9 +177,9 @@ impl Nodes {
 
     /// Sends SIGTERM to all nodes and waits until they exit.
     pub async fn stop(&mut self) {
-        for Process { child, .. } in self.nodes.iter().filter_map(|node| node.process.as_ref()) {
-            // The process may have exited already.
-            let _ = kill_process(Pid::from_child(child), Signal::TERM);
+        for node in 0..self.nodes.len() {
+            self.signal(node, Signal::TERM);
+            self.signal(node, Signal::CONT); // it may be paused
         }
         while self.next_event().await.is_some() {}
     }
@@ -161,6 +197,11 @@ impl Drop for Nodes {
     fn drop(&mut self) {
         self.kill();
     }
+}
+
+/// Returns the variables with the nodes' defaults, except those that the user has set.
+fn defaults() -> impl Iterator<Item = (&'static str, &'static str)> {
+    DEFAULTS.into_iter().filter(|(name, _)| env::var_os(name).is_none())
 }
 
 /// Returns the setting that gives each of several nodes an equal share of the machine's memory.
@@ -191,12 +232,17 @@ impl Node {
 }
 
 impl Process {
-    fn start(program: &Path, Node { arguments, log, .. }: &Node) -> anyhow::Result<Process> {
+    fn start(
+        program: &Path,
+        Node { arguments, log, .. }: &Node,
+        input: Stdio,
+    ) -> anyhow::Result<Process> {
         let file = File::options().create(true).append(true).open(log);
         let file = file.with_context(|| format!("cannot write {}", log.display()))?;
         let mut child = Command::new(program)
             .args(arguments)
-            .stdin(Stdio::null())
+            .envs(defaults())
+            .stdin(input)
             .stdout(Stdio::piped())
             .stderr(file)
             // Ctrl-C signals the terminal's whole process group, and only `tidelog dev` should

@@ -1,7 +1,7 @@
 //! Acquires the resources that a node needs exclusively: its data directory and its ports.
 
 use std::{
-    fs::{Permissions, set_permissions},
+    fs::{File, Permissions, set_permissions},
     io,
     os::unix::fs::PermissionsExt as _,
     path::Path,
@@ -139,6 +139,17 @@ pub fn reject_foreign_dir(fs: &dyn FileSystem, dir: &Path) -> anyhow::Result<()>
 /// Returns whether a process holds the lock of a data directory.
 pub fn is_in_use(fs: &dyn FileSystem, dir: &Path) -> bool {
     fs.lock(&dir.join(LOCKED)).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+}
+
+/// Blocks until no process holds the lock of a data directory.
+///
+/// # Errors
+/// If the lock exists, but can't be taken.
+pub fn wait_until_unused(dir: &Path) -> io::Result<()> {
+    match File::open(dir.join(LOCKED)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        opened => opened?.lock(),
+    }
 }
 
 /// Creates a data directory if it is missing, and locks it until the result is dropped.

@@ -29,19 +29,41 @@ const PRINT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The banner text between the program's version and the reason why the node is not ready.
 pub const NOT_READY: &str = " is running, but not ready: ";
 
-/// Prints whether the node is ready, where it listens, and whether its directory is new. Errors
-/// writing to standard output are ignored.
-pub fn print(
-    problem: Option<String>,
-    dir: (&Path, bool),
-    identity: &Identity,
-    listeners: &[ListenerAddresses],
-    admin_lines: Option<String>,
-) {
+/// What a node reports once it has started.
+pub struct StartedNode<'a> {
+    /// Why the node is not ready, if an operator must act first.
+    pub problem: Option<String>,
+    /// The data directory.
+    pub dir: &'a Path,
+    /// Whether this start has created the data directory's identity.
+    pub is_new: bool,
+    /// The ids of the node and its cluster.
+    pub identity: &'a Identity,
+    /// The client listeners.
+    pub listeners: &'a [ListenerAddresses],
+    /// The URLs of the admin port, unless that is off.
+    pub admin: Option<AdminUrls>,
+}
+
+/// The URLs of the admin port.
+pub struct AdminUrls {
+    /// The scheme and the address that the port is bound to.
+    pub base: String,
+    /// The console's first page, unless the console is off.
+    pub console: Option<String>,
+}
+
+/// Returns whether the node is ready, where it listens, and whether its directory is new.
+pub fn text(node: &StartedNode<'_>) -> Vec<u8> {
     // Use the program name as typed, since the binary may not be on the `PATH`.
     let program = env::args().next().unwrap_or_else(|| "tidelog".to_owned());
     let mut text = Vec::new();
-    let _ = write(&mut text, &program, problem.as_deref(), dir, identity, listeners, admin_lines);
+    let _ = write(&mut text, &program, node);
+    text
+}
+
+/// Prints to standard output, and ignores errors.
+pub fn print(text: Vec<u8>) {
     let (printed, is_printed) = sync_channel(1);
     let _ = thread::Builder::new().name("banner".to_owned()).spawn(move || {
         log_queue::flush(); // a terminal shows both streams
@@ -50,15 +72,8 @@ pub fn print(
     let _ = is_printed.recv_timeout(PRINT_TIMEOUT);
 }
 
-fn write(
-    out: &mut impl io::Write,
-    program: &str,
-    problem: Option<&str>,
-    (dir, is_new): (&Path, bool),
-    identity: &Identity,
-    listeners: &[ListenerAddresses],
-    admin_lines: Option<String>,
-) -> io::Result<()> {
+fn write(out: &mut impl io::Write, program: &str, node: &StartedNode<'_>) -> io::Result<()> {
+    let StartedNode { ref problem, dir, is_new, identity, listeners, ref admin } = *node;
     let (cluster_id, node_id) = (identity.cluster_id, identity.node_id);
     // Point out a new directory, since its path may be mistyped.
     let new = if is_new { "new and empty; " } else { "" };
@@ -93,7 +108,10 @@ fn write(
         };
         writeln!(out, "            other machines need --advertise {address}")?;
     }
-    write!(out, "{}", admin_lines.unwrap_or_default())?;
+    if let Some(AdminUrls { base, console }) = admin {
+        writeln!(out, "  metrics   {base}/metrics")?;
+        console.iter().try_for_each(|url| writeln!(out, "  console   {url}"))?;
+    }
     let first = listeners.iter().find_map(|it| Some((it.advertised.as_ref()?, &it.config)));
     // Show example commands only if the node is ready.
     if let Some((Endpoint { host, port }, config)) = first.filter(|_| problem.is_none()) {
@@ -118,17 +136,19 @@ fn write(
     out.flush()
 }
 
-/// Returns the banner's lines with the URLs of the admin port.
-pub fn admin_lines(address: SocketAddr, settings: &BrokerSettings) -> String {
-    let scheme = if settings.admin_has_tls() { "https" } else { "http" };
-    // Browsers refuse to open an unspecified address.
-    let host = match address.ip().is_unspecified() {
-        true => format!("localhost:{}", address.port()),
-        false => address.to_string(),
-    };
-    let console = (settings.console_enable && !settings.is_only_controller())
-        .then(|| format!("  console   {scheme}://{host}{HOME}\n"));
-    format!("  metrics   {scheme}://{address}/metrics\n{}", console.unwrap_or_default())
+impl AdminUrls {
+    /// Returns the URLs of the admin port that is bound to `address`.
+    pub fn of(address: SocketAddr, settings: &BrokerSettings) -> AdminUrls {
+        let scheme = if settings.admin_has_tls() { "https" } else { "http" };
+        // Browsers refuse to open an unspecified address.
+        let host = match address.ip().is_unspecified() {
+            true => format!("localhost:{}", address.port()),
+            false => address.to_string(),
+        };
+        let console = (settings.console_enable && !settings.is_only_controller())
+            .then(|| format!("{scheme}://{host}{HOME}"));
+        AdminUrls { base: format!("{scheme}://{address}"), console }
+    }
 }
 
 /// Returns the commands with which each kind of client logs in as the first user. They name the
@@ -198,8 +218,10 @@ mod tests {
             location: None,
         };
         let mut out = Vec::new();
-        let dir = (Path::new("data"), is_new);
-        write(&mut out, "./tidelog", problem, dir, &identity, listeners, None).expect("memory");
+        let (problem, dir) = (problem.map(str::to_owned), Path::new("data"));
+        let node =
+            StartedNode { problem, dir, is_new, identity: &identity, listeners, admin: None };
+        write(&mut out, "./tidelog", &node).expect("memory");
         String::from_utf8(out).expect("text")
     }
 

@@ -72,7 +72,7 @@ pub struct Node {
     /// `wal.dir`, if it is set, and `wal.max.bytes`.
     wal_volume: Option<(PathBuf, u64)>,
     /// The disk reserve is refilled until this is dropped.
-    _refilling: SyncSender<()>,
+    _refilling: Option<SyncSender<()>>,
 }
 
 /// The inputs for starting a node, once it holds its directory and ports.
@@ -141,7 +141,8 @@ impl NodeParts<'_> {
             peers.is_none(),
         )?;
         self.reserve.end_recovery();
-        let refilling = disk_reserve::keep_filled(self.reserve)?;
+        let reserve = settings.broker.node_disk_reserve_enable.then_some(self.reserve);
+        let refilling = reserve.map(disk_reserve::keep_filled).transpose()?;
         if peers.is_some() {
             stage.set_state(joining(settings, was_member, &wal, &raft));
         }

@@ -35,15 +35,17 @@ use crate::{
     },
     runtime::{
         acquire_dir_and_ports::{ExclusiveResources, file_system},
-        banner,
+        banner::{self, AdminUrls, StartedNode},
         component_lifecycle::{NodeParts, explain_full_disk, wal_config},
         file_descriptor_budget::{DescriptorNeeds, OpenFiles},
         idle_heap_trim,
         listener_tls::ListenerTls,
+        ready_json,
         signals::{Signals, StartupSignals, Stopped},
         sockets::Sockets,
     },
     settings::{LoadedSettings, report},
+    tools::inspect::Output,
 };
 
 /// How long the data runtime's tasks are waited for once the listeners have stopped.
@@ -55,8 +57,13 @@ const STARTING: &str = "starting";
 ///
 /// # Errors
 /// If the node cannot start or cannot stop cleanly.
-pub fn run(loaded: &LoadedSettings, tls: &ListenerTls, level: Level) -> anyhow::Result<()> {
-    match start_and_serve(loaded, tls, level) {
+pub fn run(
+    loaded: &LoadedSettings,
+    tls: &ListenerTls,
+    level: Level,
+    output: Output,
+) -> anyhow::Result<()> {
+    match start_and_serve(loaded, tls, level, output) {
         Err(error) if error.is::<Stopped>() => {
             info!("stopped");
             Ok(())
@@ -65,7 +72,12 @@ pub fn run(loaded: &LoadedSettings, tls: &ListenerTls, level: Level) -> anyhow::
     }
 }
 
-fn start_and_serve(loaded: &LoadedSettings, tls: &ListenerTls, level: Level) -> anyhow::Result<()> {
+fn start_and_serve(
+    loaded: &LoadedSettings,
+    tls: &ListenerTls,
+    level: Level,
+    output: Output,
+) -> anyhow::Result<()> {
     let mut settings = loaded.settings.clone();
     let registry = Registry::new();
     let dir = settings.broker.data_dir()?;
@@ -104,7 +116,7 @@ fn start_and_serve(loaded: &LoadedSettings, tls: &ListenerTls, level: Level) -> 
     let stage = Arc::new(NodeStatus::new(STARTING));
     let systemd = SystemdNotifier::start(&stage)?;
     let admin_address = sockets.admin.as_ref().map(StdListener::local_addr).transpose()?;
-    let admin_lines = admin_address.map(|address| banner::admin_lines(address, &settings.broker));
+    let admin = admin_address.map(|address| AdminUrls::of(address, &settings.broker));
     let access = Arc::new(AdminAccess::of(&settings, &sockets.addresses, tls));
     if let Some(admin) = sockets.admin.take() {
         let port = (admin.local_addr()?.ip(), open_files.admin);
@@ -169,9 +181,20 @@ fn start_and_serve(loaded: &LoadedSettings, tls: &ListenerTls, level: Level) -> 
     access.set_broker(&node.broker);
     node.share_process_info(Arc::clone(&sockets.limits), &reloader);
     let signals = start.end(&runtime)?;
-    let problem = node.problem()();
-    banner::print(problem, (&dir, known.is_none()), &identity, &sockets.addresses, admin_lines);
+    let started = StartedNode {
+        problem: node.problem()(),
+        dir: &dir,
+        is_new: known.is_none(),
+        identity: &identity,
+        listeners: &sockets.addresses,
+        admin,
+    };
+    // A program that reads the addresses may request `/readyz` at once.
     stage.set_state(LifecycleState::Serving(node.health()));
+    banner::print(match output {
+        Output::Table => banner::text(&started),
+        Output::Json => ready_json::line(&started),
+    });
     systemd.ready();
     let (broker, limits) = (Arc::clone(&node.broker), Arc::clone(&sockets.limits));
     runtime.spawn(async move {
