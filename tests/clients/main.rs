@@ -7,6 +7,7 @@
 //! soon as a partition has two owners or a record is consumed twice.
 
 mod acl_oracle;
+mod application_fixtures;
 mod backup;
 mod browser;
 mod client_edge_cases;

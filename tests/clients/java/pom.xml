@@ -48,6 +48,12 @@
           <artifactId>kafka-tools</artifactId>
           <version>${kafka.version}</version>
         </dependency>
+        <!-- Runs the example of docs/application-tests.md. -->
+        <dependency>
+          <groupId>org.junit.platform</groupId>
+          <artifactId>junit-platform-console-standalone</artifactId>
+          <version>6.0.1</version>
+        </dependency>
       </dependencies>
     </profile>
   </profiles>
