@@ -48,7 +48,7 @@ pub struct MirroredPartition {
 }
 
 impl MirroredPartition {
-    /// Returns what has written an offset. Release 0.2.0 has marked copied ones only by their epoch.
+    /// Returns what has written an offset. Release 0.2.0 has marked copies only by their epoch.
     pub(crate) fn origin_of(&self, value: &OffsetCommitValue) -> OffsetOrigin {
         let is_copied = value.origin == OffsetOrigin::Client
             && value.leader_epoch == self.state.copied_offset_epoch()
@@ -56,8 +56,8 @@ impl MirroredPartition {
         if is_copied { OffsetOrigin::Mirror } else { value.origin }
     }
 
-    /// Returns the cut-over offset, if an offset from before the promotion lies beyond it. It refers
-    /// to records that only the source has, so the group would skip new ones.
+    /// Returns the cut-over offset, if an offset from before the promotion lies beyond it. It
+    /// refers to records that only the source has, so the group would skip new ones.
     pub(crate) fn lowered(&self, value: &OffsetCommitValue) -> Option<Offset> {
         let is_early = match value.origin {
             OffsetOrigin::Mirror | OffsetOrigin::EarlyClient { .. } => self.is_forced,

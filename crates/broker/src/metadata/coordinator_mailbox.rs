@@ -33,8 +33,8 @@ impl CoordinatorMailbox {
         self.notify.notify_one();
     }
 
-    /// Returns whether topics were deleted or promoted since the last call, or `None` if nothing has
-    /// changed.
+    /// Returns whether topics were deleted or promoted since the last call, or `None` if the
+    /// metadata has not changed.
     pub fn take_change(&self) -> Option<bool> {
         self.with_state(|state| state.change.take())
     }

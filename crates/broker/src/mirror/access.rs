@@ -41,8 +41,8 @@ pub(super) fn plan_access(
     changes.retain(|change| {
         let MetadataRecord::Acl { acl, is_present } = change else { return true };
         let text = match is_present {
-            true => "These ACLs are not copied, because they would stop the producers of promoted topics",
-            false => "The source has deleted these ACLs, which stay because moved applications may need them",
+            true => "These ACLs are not copied, because they would stop moved producers",
+            false => "The source has deleted these ACLs, which moved clients may need here",
         };
         let is_left_out = may_stop_moved_clients(acl, *is_present, &promoted);
         differences.add(text, is_left_out.then_some(acl));

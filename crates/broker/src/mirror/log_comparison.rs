@@ -108,7 +108,8 @@ impl Logs<'_> {
             if let Some((offset, _)) = ours.symmetric_difference(&theirs).next() {
                 if is_withheld {
                     return Err(format!(
-                        "the source sends no records from offset {offset}; its tiered storage may be slow"
+                        "the source sends no records from offset {offset}; its tiered storage may \
+                         be slow"
                     ));
                 }
                 return Ok(Some(format!("the batch at offset {offset} differs from the source's")));

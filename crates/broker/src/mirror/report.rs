@@ -230,8 +230,9 @@ impl Facts<'_> {
             groups.iter().filter(|it| it.state == GroupState::Unknown)
         {
             let text = format!(
-                "the source no longer shows the group {group}, so its offsets here may be outdated; \
-                 let the mirror's user describe it, start its coordinator, or delete the group here"
+                "the source no longer shows the group {group}, so its offsets here may be \
+                 outdated; let the mirror's user describe it, start its coordinator, or delete the \
+                 group here"
             );
             problems.push(problem(MirrorProblemKind::Failing, Some(topic), text));
         }

@@ -1,6 +1,6 @@
 //! The active controller's work for one mirror. Each *cycle* copies topics, settings and ACLs, and
 //! reads a snapshot of the source. A *round* applies a snapshot's group offsets and log starts,
-//! once all partitions have reached its end offsets. The cycle ends with a comparison of the groups.
+//! once all partitions have reached its end offsets. Last, the cycle compares the groups.
 //!
 //! Nothing here is stored but the time of the last round, so a new controller simply starts over.
 
@@ -127,7 +127,8 @@ impl Rounds<'_> {
         *session = (read.is_ok() && status.problems.is_empty()).then_some(source);
         if mirror.is_promoted {
             // The source may be gone for good, so this is no problem.
-            let text = "The source can't be read, so late writes go unnoticed; if it is gone, delete the mirror";
+            let text = "The source can't be read, so late writes go unnoticed; if it is gone, \
+                delete the mirror";
             status.differences.add(text, read.err());
             return status;
         }
@@ -264,7 +265,7 @@ impl Rounds<'_> {
                 .is_some_and(|it| status.readiness.get(it.name()) == Some(&None))
         };
         let wanted = std::mem::take(&mut *lock(&self.running.to_finalize));
-        // The source keeps the output in the other topics, so a planned promotion needn't wait for it.
+        // The source keeps the output in the other topics, so a promotion needn't wait for it.
         if !wanted.is_empty()
             && wanted.iter().all(is_ready)
             && status.problems.iter().all(|it| it.topic.is_some())

@@ -3,8 +3,8 @@
 //! The order matters. An application writes its output before it commits its input offset, so end
 //! offsets that are read later cover the output of all input that the offsets skip.
 //!
-//! Nothing says which group has written a record. So a topic that is not being copied holds back all
-//! groups if the source may have records of it that are missing here, and none otherwise.
+//! Nothing says which group has written a record. So a topic that is not being copied holds back
+//! all groups if the source may have records of it that are missing here, and none otherwise.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -153,16 +153,19 @@ impl SourceState {
     /// Returns a problem for each partition of a promoted topic that has grown at the source.
     pub fn late_writes(&self, image: &MetadataImage, mirror: &str) -> Vec<MirrorProblem> {
         let late = self.logs.iter().filter_map(|((name, partition), log)| {
-            let mirrored = mirrored_by(image, mirror, name).filter(|it| it.promoted_ms.is_some())?;
-            let id = TopicIdPartition { topic_id: image.topics().get(name)?.topic_id(), partition: *partition };
-            let (log, is_same) = (log.as_ref().ok()?, self.listing.topic(name).ok()?.id == mirrored.source_id);
+            let mirrored =
+                mirrored_by(image, mirror, name).filter(|it| it.promoted_ms.is_some())?;
+            let (topic_id, log) = (image.topics().get(name)?.topic_id(), log.as_ref().ok()?);
+            let id = TopicIdPartition { topic_id, partition: *partition };
+            let is_same = self.listing.topic(name).ok()?.id == mirrored.source_id;
             let first = match is_same && *partition < mirrored.partitions {
                 true => image.mirrors().partition(id).cut_over?.offset,
                 false => log.start,
             };
             let text = format!(
-                "{name}-{partition} has records from offset {first} on only at the source, where its \
-                 end offset is {}; stop its producers there, and produce those records here again",
+                "{name}-{partition} has records from offset {first} on only at the source, where \
+                 its end offset is {}; stop its producers there, and produce those records here \
+                 again",
                 log.end
             );
             (log.end > first).then(|| problem(MirrorProblemKind::SourceWritten, Some(name), text))
@@ -337,7 +340,8 @@ impl Snapshot {
             };
             let reason = match log.end > missing_from {
                 true => format!(
-                    "{name}-{partition} is not being copied, and any group may have written its missing records"
+                    "{name}-{partition} is not being copied, and any group may have written its \
+                     missing records"
                 ),
                 false => format!("{name}-{partition} is not being copied"),
             };

@@ -56,7 +56,7 @@ pub enum MirrorCommand {
     Alter(AlterArgs),
     /// Shows the lag, the problems and the topics of mirrors
     Describe(DescribeArgs),
-    /// Compares the copied records and group offsets with the source's, and exits with 1 unless they are equal
+    /// Compares the copied records and group offsets with the source's; exits with 1 if they differ
     Verify(VerifyArgs),
     /// Ends the copy, and makes the topics writable
     #[command(after_help = PROMOTE_EXAMPLES)]

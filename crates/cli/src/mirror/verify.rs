@@ -119,7 +119,8 @@ async fn await_group(cluster: &mut Cluster, args: &VerifyArgs, group: &str) -> R
         output::json(&json!({ "groups": mirror.groups }))?;
     }
     let conflict = mirror.groups.iter().find(|it| it.state == GroupState::Conflict);
-    let unknown = "it has no offsets in a topic that the mirror still copies, or the mirror's user may not describe it";
+    let unknown = "it has no offsets in a topic that the mirror still copies, or the mirror's \
+        user may not describe it";
     let reason = late
         .or(conflict.map(|it| describe(it, &mirror)))
         .or(mirror.groups.is_empty().then(|| unknown.to_owned()));

@@ -92,11 +92,15 @@ impl GroupShard {
         }
         let mut records = Vec::new();
         for offset in &group.offsets {
-            let Some((topic, _)) = self.copied_partition(offset.id, *rounds) else {
+            let Some((topic, mirrored)) = self.copied_partition(offset.id, *rounds) else {
                 return self.respond(id, OUTDATED);
             };
             let partition = offset.id.partition;
             let stored = entry.offsets.get(topic, partition);
+            assert!(
+                stored.is_none_or(|it| mirrored.origin_of(it) == OffsetOrigin::Mirror),
+                "a mirror deletes an offset that it has not copied: {stored:?}"
+            );
             records.extend(stored.map(|_| offsets::tombstone(group_id, &topic.into(), partition)));
         }
         let is_deleted = |topic_id| group.offsets.iter().any(|it| it.id.topic_id == topic_id);

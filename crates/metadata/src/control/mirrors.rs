@@ -208,8 +208,8 @@ impl Controller {
             > PROMOTED_PATTERNS_BYTES_MAX
         {
             return refuse(format!(
-                "the patterns of a mirror's promotions may have {PROMOTED_PATTERNS_BYTES_MAX} bytes \
-                 together; promote the remaining topics at once, without --topics"
+                "the patterns of a mirror's promotions may have {PROMOTED_PATTERNS_BYTES_MAX} \
+                 bytes together; promote the remaining topics at once, without --topics"
             ));
         }
         let mut records = vec![mirror_record(name, mirror)];

@@ -242,7 +242,7 @@ impl<S: Shard> ActiveShard<S> {
         self.apply_plan(self.shard.plan_due(now, self.position()), now);
     }
 
-    /// Records that topics were deleted or promoted, so that the shard follows before its next plan.
+    /// Records that topics were deleted or promoted, so that the shard follows before it plans.
     pub fn require_reconcile(&mut self) {
         self.is_reconciled = false;
     }
