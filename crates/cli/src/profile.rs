@@ -20,6 +20,7 @@ use tidelog_admin::{
 };
 use tidelog_client::ClientSecurity;
 use tidelog_records::RegistrySettings;
+use tidelog_security::text_file;
 use tidelog_types::{Secret, secret::redact};
 
 use crate::{
@@ -81,7 +82,7 @@ pub struct Profile {
     /// A client.properties file with the settings for TLS and SASL. Only its path is stored
     #[arg(long, value_name = "FILE")]
     command_config: Option<PathBuf>,
-    /// The schema registry with which `consume` decodes records
+    /// The schema registry with which `consume` decodes and `produce` encodes records
     #[arg(long, value_name = "URL")]
     schema_registry: Option<String>,
 }
@@ -242,7 +243,8 @@ impl Profiles {
         let Some(path) = Profiles::path().filter(|it| it.exists()) else {
             return Ok(Profiles::default());
         };
-        let read = fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
+        let read = text_file::read(&path)
+            .and_then(|text| serde_json::from_str(&text).map_err(|error| error.to_string()));
         read.map_err(|error| {
             let message = format!("cannot read the profiles in {}: {error}", path.display());
             Failure::new(Exit::Usage, message).tip("correct the file, or delete it")

@@ -2,7 +2,6 @@
 
 use std::{
     collections::BTreeSet,
-    fs,
     io::{self, IsTerminal as _},
     path::PathBuf,
 };
@@ -22,7 +21,10 @@ use tidelog_admin::{
     user::{VERSION, describe, listed, mechanisms, to_json},
 };
 use tidelog_client::Cluster;
-use tidelog_security::sasl::{generate_password, scram};
+use tidelog_security::{
+    sasl::{generate_password, scram},
+    text_file,
+};
 use tidelog_types::{
     Secret,
     scram_credential::{ITERATIONS, ScramMechanism},
@@ -239,7 +241,7 @@ async fn mechanisms_of_existing(
 
 fn password(args: &PasswordArgs) -> Result<Secret, Failure> {
     let (text, source) = match &args.password_file {
-        Some(path) => (fs::read_to_string(path), path.display().to_string()),
+        Some(path) => (text_file::read(path).map_err(io::Error::other), path.display().to_string()),
         None if args.generate => return Ok(generate_password()),
         None if args.password_stdin => (io::read_to_string(io::stdin()), "standard input".into()),
         None if io::stdin().is_terminal() && io::stderr().is_terminal() => {
@@ -253,7 +255,12 @@ fn password(args: &PasswordArgs) -> Result<Secret, Failure> {
     let failed =
         |problem| Failure::new(Exit::Usage, format!("no password from {source}: {problem}"));
     let text = text.map_err(|error| failed(error.to_string()))?;
-    match text.trim_start_matches('\u{feff}').lines().collect::<Vec<_>>()[..] {
+    match text
+        .trim_start_matches('\u{feff}')
+        .trim_end_matches(['\r', '\n'])
+        .lines()
+        .collect::<Vec<_>>()[..]
+    {
         [line] if !line.is_empty() && !line.contains('\0') => Ok(Secret::new(line)),
         _ => Err(failed("expected one line of text".to_owned())),
     }
