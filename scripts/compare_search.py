@@ -34,7 +34,7 @@ SCHEMAS = [
 
 class Registry(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
-        kind, text = SCHEMAS[int(self.path.rsplit("/", 1)[1]) - 1]
+        kind, text = SCHEMAS[int(self.path.partition("?")[0].rsplit("/", 1)[1]) - 1]
         self.send_response(200)
         self.end_headers()
         self.wfile.write(json.dumps({"schemaType": kind, "schema": text}).encode())

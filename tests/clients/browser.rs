@@ -38,7 +38,7 @@ fn a_user_runs_a_cluster_under_load_from_the_console() {
     let consume = || run_line(&format!("tidelog consume orders --group billing -b {bootstrap}"));
     let (exit, records) = consume();
     assert_eq!((exit, records.lines().count()), (0, 6), "{records}");
-    run(&["resetGroup", "decode", "hostileText", "tables", "tour full", "watchOverview"]);
+    run(&["resetGroup", "decode", "encode", "hostileText", "tables", "tour full", "watchOverview"]);
 
     wait_until_in_sync(&cluster, "orders", 3);
     cluster[3].kill();

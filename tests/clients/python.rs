@@ -43,7 +43,7 @@ fn settings_records_and_partitions_of_a_topic_are_changed() {
 }
 
 #[test]
-fn the_records_of_confluents_serializers_decode_to_the_values_that_went_in() {
+fn confluents_serializers_and_deserializers_agree_with_consume_and_produce() {
     let mut program = Command::new(tool("serializers/bin/python"));
     program.arg(root().join("tests/clients/python/serializers.py")).arg(tidelog());
     assert_passes(program, &Node::start(Options::default()));

@@ -167,6 +167,11 @@ impl Session {
         topic::create_delete::delete_one(&mut self.cluster, name).await
     }
 
+    /// Fails unless the topic exists and the user may see it.
+    pub async fn require_topic(&mut self, topic: &str) -> Result<(), Failure> {
+        Ok(self.cluster.find_topics(&[topic.to_owned()]).await?)
+    }
+
     /// `tidelog produce`, for one record.
     pub async fn produce(
         self,

@@ -39,6 +39,7 @@ mod prompt;
 mod quota;
 mod raft_status;
 mod reassignment;
+mod schema_registry;
 mod status;
 mod top;
 mod topic;

@@ -15,7 +15,7 @@ use axum::{
 };
 use percent_encoding::percent_decode;
 use tidelog_client::Relay;
-use tidelog_records::{RegistrySettings, SchemaDecoder};
+use tidelog_records::{RegistrySettings, SchemaCodec};
 use tokio::{
     runtime::Builder,
     sync::{OnceCell, Semaphore, mpsc, oneshot},
@@ -104,7 +104,7 @@ pub struct Console {
     config: ConsoleConfig,
     connections: UserSlots,
     limits: Arc<WorkLimits>,
-    schemas: Option<Arc<SchemaDecoder>>,
+    schemas: Option<Arc<SchemaCodec>>,
     /// The queue of the thread, which starts with the first page.
     jobs: OnceCell<mpsc::Sender<PageJob>>,
 }
@@ -116,7 +116,7 @@ impl Console {
         let scans = UserSlots::new((config.connections_max / 2).clamp(1, SCANS_MAX));
         let limits = Arc::new(WorkLimits { pages: Semaphore::new(PAGES_MAX), scans });
         let connections = UserSlots::new(config.connections_max);
-        let schemas = config.schema_registry.clone().map(SchemaDecoder::new).map(Arc::new);
+        let schemas = config.schema_registry.clone().map(SchemaCodec::new).map(Arc::new);
         Console { config, connections, limits, schemas, jobs: OnceCell::new() }
     }
 

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt::Display, str::FromStr, sync::Arc};
 
 use axum::http::Uri;
 use tidelog_admin::session::Session;
-use tidelog_records::SchemaDecoder;
+use tidelog_records::SchemaCodec;
 use tokio::sync::Semaphore;
 
 use crate::{User, page::PageError, urls, user_slots::UserSlots};
@@ -29,7 +29,7 @@ pub(crate) struct Visit {
     pub may_read_records: bool,
     pub limits: Arc<WorkLimits>,
     /// The decoder that all requests share, if the node has a schema registry.
-    pub schemas: Option<Arc<SchemaDecoder>>,
+    pub schemas: Option<Arc<SchemaCodec>>,
 }
 
 /// The permits that all requests share.

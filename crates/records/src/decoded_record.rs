@@ -1,14 +1,15 @@
 //! Turns keys and values into text, JSON, integers or hex.
 
-use std::{borrow::Cow, fmt::Write as _, str::FromStr};
+use std::{borrow::Cow, fmt::Write as _, str::FromStr, sync::Arc};
 
+use serde::Serialize;
 use tidelog_protocol::record_iterator::KeyedRecord;
 
 use crate::{
-    child::DecodeError,
+    job::{Action, Job, Reply, SCHEMA_TYPES},
     json,
-    schema_decoder::{Conversation, SchemaDecoder},
-    schema_id::{Framed, SchemaId},
+    schema_codec::SchemaCodec,
+    schema_id::{Framed, RecordPart, SchemaId},
 };
 
 /// Text has at most one control character in this many bytes.
@@ -61,14 +62,24 @@ pub struct Field<'a> {
     pub bytes: &'a [u8],
     /// What they stand for.
     pub content: Content<'a>,
-    /// The type of the schema that has decoded them, such as `Avro`.
-    pub schema_type: Option<&'static str>,
+    /// The schema that they name, if they are read by it.
+    pub schema: Option<FieldSchema>,
     /// Why they are hex although they have a schema id or another format was chosen.
     pub problem: Option<String>,
-    /// Whether the problem's cause is the registry or the decoder, so that it may pass.
-    is_problem_temporary: bool,
     /// Whether a schema or the user has decided the content, so that it replaces the bytes.
     is_converted: bool,
+}
+
+/// The schema of a key or value. Without a registry or after a failure, only its id is known.
+#[derive(Debug, Clone, Serialize)]
+pub struct FieldSchema {
+    /// The id.
+    pub id: SchemaId,
+    /// `Avro`, `Protobuf` or `JSON Schema`.
+    pub format: Option<&'static str>,
+    /// The full name of the Avro record or the Protobuf message.
+    #[serde(rename = "type")]
+    pub type_name: Option<String>,
 }
 
 /// What a field's bytes stand for.
@@ -84,71 +95,72 @@ pub enum Content<'a> {
     Hex,
 }
 
-/// Decodes the records in their order, and passes each to `visit` with its index. Only one decoded
-/// record is in memory at a time.
+/// Decodes a topic's records in their order, and passes each to `visit` with its index. Only one
+/// decoded record is in memory at a time.
 pub async fn decode_each(
-    schemas: Option<&SchemaDecoder>,
+    schemas: Option<&SchemaCodec>,
     formats: Formats,
-    records: &[KeyedRecord],
+    (topic, records): (&str, &[KeyedRecord]),
     mut visit: impl FnMut(usize, &DecodedRecord<'_>),
 ) {
-    let framed = Vec::from_iter(records.iter().map(|record| {
-        let [key, value] = Framed::of(record);
-        let is_auto = |format| format == Format::Auto;
-        [key.filter(|_| is_auto(formats.key)), value.filter(|_| is_auto(formats.value))]
-    }));
-    let queue = Vec::from_iter(framed.iter().flatten().flatten());
+    let subjects = RecordPart::BOTH.map(|part| part.subject(topic));
+    let jobs = Vec::from_iter(records.iter().map(|record| jobs_of(record, formats, &subjects)));
+    let queue = Vec::from_iter(jobs.iter().flatten().flatten());
     let mut conversation = match schemas {
         Some(schemas) if !queue.is_empty() => Some(schemas.converse(&queue).await),
         _ => None,
     };
-    for (index, (raw, [of_key, of_value])) in records.iter().zip(&framed).enumerate() {
-        let lacks_registry = schemas.is_none() && (of_key.is_some() || of_value.is_some());
-        let child = &mut conversation;
-        let key = field(child, raw.key.as_deref(), of_key.is_some(), formats.key).await;
-        let value = field(child, raw.value.as_deref(), of_value.is_some(), formats.value).await;
+    for (index, (raw, jobs)) in records.iter().zip(&jobs).enumerate() {
+        let mut fields = [None, None];
+        let parts = [(&raw.key, formats.key), (&raw.value, formats.value)];
+        for ((field, job), (bytes, format)) in fields.iter_mut().zip(jobs).zip(parts) {
+            let Some(bytes) = bytes else { continue };
+            let framed = job.as_ref().and_then(|job| Some((job.action, job.id?)));
+            *field = Some(match (framed, &mut conversation) {
+                (Some((_, id)), Some(child)) => Field::of_reply(bytes, id, child.next().await),
+                (None | Some((Action::DecodeShortKeyOfPlainValue, _)), _) => {
+                    Field::new(bytes, format)
+                }
+                (Some((_, id)), None) => Field::without_registry(bytes, id),
+            });
+        }
+        let has_schema = fields.iter().flatten().any(|field| field.schema.is_some());
+        let ([key, value], lacks_registry) = (fields, has_schema && schemas.is_none());
         visit(index, &DecodedRecord { raw, key, value, lacks_registry });
     }
 }
 
-async fn field<'a>(
-    conversation: &mut Option<Conversation<'_>>,
-    bytes: Option<&'a [u8]>,
-    has_schema: bool,
-    format: Format,
-) -> Option<Field<'a>> {
-    let bytes = bytes?;
-    Some(match conversation {
-        Some(conversation) if has_schema => match conversation.next().await {
-            Ok((schema_type, json)) => Field {
-                schema_type: Some(schema_type),
-                ..Field::converted(bytes, Ok(Content::Json(json.into())))
-            },
-            Err(DecodeError::Permanent(problem)) => Field::converted(bytes, Err(problem)),
-            Err(DecodeError::Temporary(problem)) => {
-                Field { is_problem_temporary: true, ..Field::converted(bytes, Err(problem)) }
-            }
-        },
-        // Binary encodings often happen to be valid UTF-8.
-        None if has_schema => match Field::new(bytes, format) {
-            json @ Field { content: Content::Json(_), .. } => json,
-            other => Field { content: Content::Hex, ..other },
-        },
-        _ => Field::new(bytes, format),
+/// Returns the jobs that decode a record's key and value.
+fn jobs_of(record: &KeyedRecord, formats: Formats, subjects: &[Arc<str>; 2]) -> [Option<Job>; 2] {
+    let [key, value] = Framed::of(record);
+    let key_action = match key.as_ref().is_some_and(|it| it.may_be_long) {
+        true if record.value.is_some() && value.is_none() => Action::DecodeShortKeyOfPlainValue,
+        true => Action::DecodeShortKey,
+        false => Action::Decode,
+    };
+    let parts = [(key, formats.key, key_action, 0), (value, formats.value, Action::Decode, 1)];
+    parts.map(|(framed, format, action, index)| {
+        let Framed { id, content, .. } = framed.filter(|_| format == Format::Auto)?;
+        Some(Job { action, subject: Arc::clone(&subjects[index]), id: Some(id), content })
     })
 }
 
-impl DecodedRecord<'_> {
+impl<'a> DecodedRecord<'a> {
+    /// Returns the key or the value, unless it is null.
+    #[must_use]
+    pub fn field(&self, part: RecordPart) -> Option<&Field<'a>> {
+        [&self.key, &self.value][part as usize].as_ref()
+    }
+
     /// Returns the reasons why the key or the value could not be decoded.
     pub fn problems(&self) -> impl Iterator<Item = &str> {
         self.key.iter().chain(&self.value).filter_map(|field| field.problem.as_deref())
     }
 
-    /// Returns why the key or the value could not be decoded, if a later attempt may succeed.
-    #[must_use]
-    pub fn temporary_problem(&self) -> Option<&str> {
-        let field = self.key.iter().chain(&self.value).find(|field| field.is_problem_temporary)?;
-        field.problem.as_deref()
+    /// Returns the parts that have a schema id and are not decoded.
+    pub fn undecoded(&self) -> impl Iterator<Item = (RecordPart, &Field<'a>)> {
+        let fields = RecordPart::BOTH.into_iter().filter_map(|it| Some((it, self.field(it)?)));
+        fields.filter(|(_, field)| field.schema.is_some() && field.content == Content::Hex)
     }
 }
 
@@ -170,17 +182,35 @@ impl<'a> Field<'a> {
         }
     }
 
+    fn of_reply(bytes: &'a [u8], id: SchemaId, reply: Reply) -> Field<'a> {
+        let mut schema = FieldSchema { id, format: None, type_name: None };
+        let content = match reply {
+            // It is a Java long.
+            Ok(None) => return Field::new(bytes, Format::Auto),
+            Ok(Some(output)) => {
+                schema.format = Some(SCHEMA_TYPES[output.schema_type]);
+                schema.type_name = Some(output.name).filter(|name| !name.is_empty());
+                let json = String::from_utf8(output.body).map(|json| Content::Json(json.into()));
+                json.map_err(|_| "the decoder has sent no JSON".to_owned())
+            }
+            Err(why) => Err(why),
+        };
+        Field { schema: Some(schema), ..Field::converted(bytes, content) }
+    }
+
+    fn without_registry(bytes: &'a [u8], id: SchemaId) -> Field<'a> {
+        let mut field = Field::new(bytes, Format::Auto);
+        // Binary encodings often happen to be valid UTF-8.
+        if !matches!(field.content, Content::Json(_)) {
+            field.content = Content::Hex;
+        }
+        Field { schema: Some(FieldSchema { id, format: None, type_name: None }), ..field }
+    }
+
     fn converted(bytes: &'a [u8], content: Result<Content<'a>, String>) -> Field<'a> {
         let (content, problem) =
             content.map_or_else(|why| (Content::Hex, Some(why)), |it| (it, None));
-        Field {
-            bytes,
-            content,
-            schema_type: None,
-            problem,
-            is_problem_temporary: false,
-            is_converted: true,
-        }
+        Field { bytes, content, schema: None, problem, is_converted: true }
     }
 
     /// Returns what a command prints in place of the bytes, if it doesn't print those.

@@ -4,7 +4,11 @@ use std::collections::BTreeSet;
 
 use memchr::memmem::Finder;
 
-use crate::{Content, DecodedRecord, Field, Format, json};
+use crate::{
+    Content, DecodedRecord, Field, Format, RecordPart,
+    condition::{self, Condition},
+    json,
+};
 
 /// Text that a record must contain, or a condition on one of its fields.
 #[derive(Debug, Clone)]
@@ -19,23 +23,6 @@ pub struct Filter {
 
 #[derive(Debug, Clone)]
 struct Spellings(Vec<Finder<'static>>);
-
-/// `key=..`, `key.PATH=..`, `value=..`, `value.PATH=..` or `header.NAME=..`.
-#[derive(Debug, Clone)]
-struct Condition {
-    part: Part,
-    wanted: String,
-    /// `wanted` as it appears in a canonical JSON string.
-    escaped: String,
-}
-
-#[derive(Debug, Clone)]
-enum Part {
-    /// Holds the path as it appears in canonical JSON; empty for the whole key.
-    Key(String),
-    Value(String),
-    Header(String),
-}
 
 impl Filter {
     /// Prepares a search. Any text is valid, and the empty one matches every record.
@@ -66,6 +53,26 @@ impl Filter {
     #[must_use]
     pub fn highlighted(&self) -> &str {
         self.condition.as_ref().map_or(&self.text, |condition| &condition.wanted)
+    }
+
+    /// Returns a message if the search begins like a condition, but isn't understood as one.
+    #[must_use]
+    pub fn mistake(&self) -> Option<String> {
+        let advice = condition::mistake(&self.text)?;
+        Some(format!("the condition {} is not understood: {advice}", self.text))
+    }
+
+    /// Returns a message for an empty result, if the text may have been meant as a condition.
+    #[must_use]
+    pub fn suggestion(&self) -> Option<String> {
+        let meant = condition::with_part(&self.text).filter(|_| self.condition.is_none())?;
+        Some(format!("{} was searched as text; to compare a field, write {meant}", self.text))
+    }
+
+    /// Returns whether the search needs this part of a record to be decoded.
+    #[must_use]
+    pub fn reads(&self, part: RecordPart) -> bool {
+        self.condition.as_ref().is_none_or(|condition| condition.reads(part))
     }
 
     /// Returns whether the record meets the condition or contains the text. A line of a log may
@@ -104,59 +111,6 @@ impl Spellings {
     }
 }
 
-impl Condition {
-    fn parse(text: &str) -> Option<Condition> {
-        let (name, wanted) = text.split_once('=')?;
-        let (part, path) = name.trim().split_once('.').unwrap_or((name.trim(), ""));
-        let part = match part {
-            "key" => Part::Key(json::escape(path)),
-            "value" => Part::Value(json::escape(path)),
-            "header" | "headers" => Part::Header(path.to_owned()),
-            _ => return None,
-        };
-        let wanted = wanted.trim();
-        let wanted = serde_json::from_str(wanted).unwrap_or_else(|_| wanted.to_owned());
-        Some(Condition { part, escaped: json::escape(&wanted), wanted })
-    }
-
-    fn holds(&self, record: &DecodedRecord<'_>) -> bool {
-        let (field, path) = match &self.part {
-            Part::Key(path) => (&record.key, path),
-            Part::Value(path) => (&record.value, path),
-            Part::Header(wanted) => {
-                let mut named = record.raw.headers.iter().filter(|it| it.0 == wanted.as_bytes());
-                return named
-                    .any(|(_, value)| value.is_some_and(|it| it == self.wanted.as_bytes()));
-            }
-        };
-        match field.as_ref().map(|field| &field.content) {
-            Some(Content::Json(json)) => json::has_field(json, path, &|it| self.is_token(it)),
-            _ if !path.is_empty() => false,
-            Some(Content::Text(text)) => *text == self.wanted,
-            Some(Content::Integer(number)) => self.wanted.parse() == Ok(*number),
-            Some(Content::Hex) => {
-                parse_hex(&self.wanted).as_deref() == field.as_ref().map(|it| it.bytes)
-            }
-            None => self.wanted == "null",
-        }
-    }
-
-    fn is_token(&self, token: &str) -> bool {
-        match token.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
-            Some(string) => string == self.escaped,
-            None => without_trailing_zeros(token) == without_trailing_zeros(&self.wanted),
-        }
-    }
-}
-
-/// Makes `2.50` equal `2.5`, and `2.0` equal `2`.
-fn without_trailing_zeros(number: &str) -> &str {
-    match number.contains('.') && !number.contains(['e', 'E']) {
-        true => number.trim_end_matches('0').trim_end_matches('.'),
-        false => number,
-    }
-}
-
 /// Reverts the escapes with which pages show control characters, such as `\r` and `\u{1b}`.
 fn unescape(text: &str) -> String {
     let mut parts = text.split('\\');
@@ -174,7 +128,7 @@ fn unescape(text: &str) -> String {
     plain
 }
 
-fn parse_hex(text: &str) -> Option<Vec<u8>> {
+pub(crate) fn parse_hex(text: &str) -> Option<Vec<u8>> {
     let digits = text.chars().filter(|letter| !letter.is_whitespace()).map(|it| it.to_digit(16));
     let digits: Vec<u32> = digits.collect::<Option<_>>()?;
     let (pairs, odd) = digits.as_chunks();
@@ -197,7 +151,7 @@ mod tests {
         let records = Records::open(&batch.entry(), 1 << 20).expect("a valid batch").keyed();
         let (records, mut is_found) = (Vec::from_iter(records.flatten()), false);
         let visit = |_, it: &DecodedRecord<'_>| is_found = Filter::new(text).matches(it);
-        decode_each(None, Formats::default(), &records, visit).await;
+        decode_each(None, Formats::default(), ("t", &records), visit).await;
         is_found
     }
 
@@ -243,6 +197,50 @@ mod tests {
             (b"\xff\x00text", "00 ff", false),
         ] {
             assert_eq!(is_found(value, text).await, expected, "{text}");
+        }
+    }
+
+    #[tokio::test]
+    async fn numbers_and_times_compare_by_their_value_and_other_strings_as_text() {
+        let value = br#"{"total":"12.50","n":1e2,"zip":"01234","status":"paid","none":null,
+            "at":"2026-12-22T12:00:01.250Z","tags":["a"],"customer":{}}"#;
+        let found = "total=12.5 total==12.500 total>5 total<=12.5 n=100 n>99.9 zip=01234 \
+            status==paid status='paid' status!=new status>new none!=a customer!=null tags!=null \
+            at>2026-12-22T12:00:01Z at=2026-12-22T13:00:01.25+01:00 at>=2026-12-22";
+        let not_found = "total='12.5' total>12.5 total!=12.5 n<100 zip=1234 status!=paid status>5 \
+            none!=null none<1 absent!=a tags!=a at<2026-12-22T12:00:01Z";
+        for (conditions, expected) in [(found, true), (not_found, false)] {
+            for text in conditions.split(' ').map(|it| format!("value.{it}")) {
+                assert_eq!(is_found(value, &text).await, expected, "{text}");
+                assert_eq!(Filter::new(&text).mistake(), None);
+            }
+        }
+    }
+
+    #[test]
+    fn what_only_looks_like_a_condition_gets_a_message() {
+        for (text, expected) in [
+            ("value.status~paid", "the operators are"),
+            ("value.status =~ paid", "the operators are"),
+            ("value.status<>new", "the operators are"),
+            ("value.status: paid", "the operators are"),
+            ("value.status LIKE pa%", "the operators are"),
+            ("value.items[0].sku=a", "only names, indexes and dots"),
+            ("value.a=1 AND value.b=2", "one condition"),
+            ("value.a='x'||value.b='y'", "one condition"),
+            ("status=paid", "write value.status=paid"),
+            ("$.total > 5", "write value.total > 5"),
+            ("value.genre=rock and roll", ""),
+            ("value.sign='<>'", ""),
+            ("key=YQ==", ""),
+            ("value.serializer", ""),
+            ("value is missing", ""),
+            ("<b>", ""),
+        ] {
+            let filter = Filter::new(text);
+            let message = filter.mistake().or(filter.suggestion()).unwrap_or_default();
+            let is_right = message.contains(expected) && message.is_empty() == expected.is_empty();
+            assert!(is_right, "{text}: {message}");
         }
     }
 }

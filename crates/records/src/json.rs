@@ -70,15 +70,51 @@ pub fn indent(json: &str) -> String {
 }
 
 /// Checks JSON, and returns it without whitespace and with only the escapes that JSON requires.
-pub(crate) fn canonical(bytes: &[u8]) -> Result<Cow<'_, str>, String> {
-    let text = str::from_utf8(bytes).map_err(|error| format!("invalid JSON: {error}"))?;
-    serde_json::from_str::<IgnoredAny>(text).map_err(|error| format!("invalid JSON: {error}"))?;
+///
+/// # Errors
+/// Says where it is invalid.
+pub fn canonical(bytes: &[u8]) -> Result<Cow<'_, str>, String> {
+    let text = str::from_utf8(bytes).map_err(|_| "invalid JSON: it is not UTF-8")?;
+    serde_json::from_str::<IgnoredAny>(text).map_err(|error| {
+        match (error.line(), error.column()) {
+            _ if text.trim_ascii().is_empty() => "invalid JSON: it is empty".to_owned(),
+            _ if error.is_eof() => "invalid JSON: it ends too early".to_owned(),
+            (1, column) => format!("invalid JSON at column {column}"),
+            (line, column) => format!("invalid JSON at its line {line}, column {column}"),
+        }
+    })?;
     if !bytes.iter().any(|byte| byte.is_ascii_whitespace() || *byte == b'\\') {
         return Ok(text.into());
     }
     let mut compact = String::with_capacity(text.len());
     compact.extend(tokens(text).filter(|token| !is_space(token)).map(canonical_token));
     Ok(compact.into())
+}
+
+/// Splits a canonical object or array into the texts of its values. In an object, each follows its
+/// quoted name.
+#[must_use]
+pub fn children(json: &str) -> Vec<&str> {
+    let (mut found, mut depth, mut start, mut position) = (Vec::new(), 0, 1, 0);
+    for token in tokens(json) {
+        let end = position + token.len();
+        if depth == 1 && matches!(token, "," | ":" | "}" | "]") {
+            found.extend((start < position).then(|| &json[start..position]));
+            start = end;
+        }
+        (depth, position) = (depth + nesting_change(token), end);
+    }
+    found
+}
+
+/// Returns how many more objects and arrays a part of a document opens than it closes.
+#[must_use]
+pub fn open_brackets(part: &str) -> isize {
+    tokens(part).map(nesting_change).sum()
+}
+
+fn nesting_change(token: &str) -> isize {
+    isize::from(matches!(token, "{" | "[")) - isize::from(matches!(token, "}" | "]"))
 }
 
 /// Rewrites a part of a document as [`canonical`] would. Spaces between two words stay.
@@ -107,8 +143,8 @@ pub(crate) fn escape(text: &str) -> String {
     quoted[1..quoted.len() - 1].to_owned()
 }
 
-/// Returns whether canonical JSON has a scalar at the dotted `path` whose token `is_wanted`. An
-/// array's index may be left out, which selects every item.
+/// Returns whether canonical JSON has a value at the dotted `path` whose first token `is_wanted`.
+/// An array's index may be left out, which selects every item.
 pub(crate) fn has_field(json: &str, path: &str, is_wanted: &dyn Fn(&str) -> bool) -> bool {
     let mut rest = tokens(json).filter(|token| !matches!(*token, "," | ":"));
     rest.next().is_some_and(|first| find(first, &mut rest, (path, 0), is_wanted))
@@ -121,8 +157,9 @@ fn find<'a>(
     (path, depth): (&str, usize),
     is_wanted: &dyn Fn(&str) -> bool,
 ) -> bool {
-    if !matches!(first, "{" | "[") {
-        return path.is_empty() && is_wanted(first);
+    let is_found = path.is_empty() && is_wanted(first);
+    if is_found || !matches!(first, "{" | "[") {
+        return is_found;
     }
     let mut index = 0_usize;
     while let Some(token) = rest.next().filter(|token| !matches!(*token, "}" | "]")) {
@@ -150,14 +187,11 @@ fn below<'a>(path: &'a str, key: &str) -> Option<&'a str> {
 }
 
 fn skip<'a>(first: &str, rest: &mut impl Iterator<Item = &'a str>) {
-    let mut depth = usize::from(matches!(first, "{" | "["));
-    while depth > 0 {
-        match rest.next() {
-            Some("{" | "[") => depth += 1,
-            Some("}" | "]") => depth -= 1,
-            Some(_) => {}
-            None => return,
-        }
+    let mut depth = nesting_change(first);
+    while depth > 0
+        && let Some(token) = rest.next()
+    {
+        depth += nesting_change(token);
     }
 }
 
@@ -170,7 +204,7 @@ mod tests {
         let written = br#" {"b" : [1.00000000000000001, "a b"], "\u00fc\/": "\"\u000a\ud800" } "#;
         let expected = r#"{"b":[1.00000000000000001,"a b"],"ü/":"\"\u000a\ud800"}"#;
         assert_eq!(canonical(written).unwrap(), expected);
-        assert!(canonical(b"{\"a\":").is_err_and(|why| why.starts_with("invalid JSON: EOF")));
+        assert_eq!(canonical(b"{\"a\":").unwrap_err(), "invalid JSON: it ends too early");
     }
 
     #[test]
@@ -186,7 +220,7 @@ mod tests {
     #[test]
     fn deep_nesting_neither_overflows_the_stack_nor_grows_quadratically() {
         let json = format!("{}1{}", "[".repeat(100_000), "]".repeat(100_000));
-        assert!(!has_field(&canonical(json.as_bytes()).unwrap(), "", &|_| true));
+        assert!(!has_field(&canonical(json.as_bytes()).unwrap(), "", &|token| token == "1"));
         assert!(indent(&json).len() < 30 * json.len());
     }
 }

@@ -13,7 +13,8 @@ const ESCAPED_BYTES_MAX: usize = 6;
 const HEADER_OVERHEAD_BYTES: usize = 25;
 
 /// Formats a record, without a line break. It keeps the exact bytes, in a `_base64` field if they
-/// aren't UTF-8. What was decoded is added as `_decoded`, and the reason for a failure as `_error`.
+/// aren't UTF-8. What was decoded is added as `_decoded` and `_schema`, and the reason for a
+/// failure as `_error`.
 #[must_use]
 pub fn json_line(
     (topic, partition): (&str, i32),
@@ -42,6 +43,9 @@ pub fn json_line(
     for (name, field) in parts {
         let Some(field) = field else { continue };
         let Some(text) = field.converted_text() else { continue };
+        if let Some(schema) = field.schema.as_ref().filter(|_| field.problem.is_none()) {
+            line += &format!(",\"{name}_schema\":{}", json!(schema));
+        }
         line += &match (&field.problem, &field.content) {
             (Some(problem), _) => format!(",\"{name}_error\":{}", json!(problem)),
             (None, Content::Json(_) | Content::Integer(_)) => format!(",\"{name}_decoded\":{text}"),

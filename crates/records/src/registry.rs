@@ -1,14 +1,15 @@
 //! The client of a Confluent-compatible schema registry, with its login and its TLS settings.
 
 use std::{
-    env,
+    env, io,
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
-use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use serde::Deserialize;
+use serde_json::Value;
 use tidelog_security::{
     config_providers::ConfigProviders,
     text_file,
@@ -25,6 +26,11 @@ const FETCH_TIME_MAX: Duration = Duration::from_secs(5);
 const FETCHED_BYTES_MAX: u64 = 2 << 20;
 /// The number of references of a schema, direct and indirect.
 const REFERENCES_MAX: usize = 200;
+/// The registry's codes for a subject, a version and a schema that it doesn't have.
+const NO_SUBJECT: u64 = 40_401;
+const NO_VERSION: u64 = 40_402;
+const NO_SCHEMA: u64 = 40_403;
+const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
 /// The optional prefix of the login's key, and the prefix of the `ssl.*` keys.
 const PREFIX: &str = "schema.registry.";
 const LOGIN_KEY: &str = "basic.auth.user.info";
@@ -57,6 +63,12 @@ pub(crate) struct RegisteredSchema {
     /// Absent for Avro.
     pub schema_type: Option<String>,
     references: Option<Vec<Reference>>,
+    pub id: Option<i32>,
+    pub version: Option<i32>,
+    /// It begins with the context, unless that is the default one.
+    subject: Option<String>,
+    #[serde(default)]
+    rule_set: Value,
 }
 
 #[derive(Debug, Deserialize)]
@@ -70,13 +82,15 @@ struct Reference {
 pub(crate) type References = Vec<(String, String)>;
 
 /// Why a schema could not be fetched.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) enum FetchError {
     /// Other schemas would fail too.
     Unavailable(String),
     /// The registry has failed or denied this request. The schema may exist.
     Refused(String),
-    /// The cause is the schema itself, or that it doesn't exist.
+    /// The registry doesn't have it.
+    Missing(String),
+    /// The cause is the schema itself.
     Rejected(String),
 }
 
@@ -86,6 +100,28 @@ struct FetchBudget {
     bytes: u64,
     /// The subjects and versions that were requested.
     requested: Vec<(String, i32)>,
+}
+
+impl From<FetchError> for String {
+    fn from(error: FetchError) -> String {
+        use FetchError::{Missing, Refused, Rejected, Unavailable};
+        let (Unavailable(why) | Refused(why) | Missing(why) | Rejected(why)) = error;
+        why
+    }
+}
+
+impl FetchBudget {
+    fn new() -> FetchBudget {
+        let deadline = Instant::now() + FETCH_TIME_MAX;
+        FetchBudget { deadline, bytes: FETCHED_BYTES_MAX, requested: Vec::new() }
+    }
+}
+
+impl RegisteredSchema {
+    /// Returns whether serializers transform or check records by rules.
+    pub fn has_rules(&self) -> bool {
+        ["domainRules", "encodingRules"].iter().any(|kind| !self.rule_set[kind][0].is_null())
+    }
 }
 
 impl RegistrySettings {
@@ -130,15 +166,40 @@ impl Registry {
         Ok(Registry { agent, url, authorization: (!login.is_empty()).then(basic) })
     }
 
-    /// Fetches a schema, and those that decoding needs with it.
-    pub fn fetch(&self, id: SchemaId) -> Result<(RegisteredSchema, References), FetchError> {
-        let deadline = Instant::now() + FETCH_TIME_MAX;
-        let mut budget = FetchBudget { deadline, bytes: FETCHED_BYTES_MAX, requested: Vec::new() };
-        let (root, mut references) = (self.get(&id.path(), &mut budget)?, References::new());
-        if root.schema_type.as_deref() != Some("JSON") {
+    /// Fetches a schema with its references. Those of a JSON Schema are optional, because decoding
+    /// doesn't need them.
+    pub fn fetch(
+        &self,
+        id: SchemaId,
+        subject: &str,
+        with_json_references: bool,
+    ) -> Result<(RegisteredSchema, References), FetchError> {
+        let (mut budget, mut references) = (FetchBudget::new(), References::new());
+        let in_context = format!("{}?subject={}", id.path(), utf8_percent_encode(subject, ENCODED));
+        let mut root = match self.get(&in_context, &mut budget) {
+            // Some registries find an id only under a subject that has it.
+            Err(FetchError::Missing(_)) if context_of(subject).is_empty() => {
+                self.get(&id.path(), &mut budget)?
+            }
+            found => found?,
+        };
+        root.subject.get_or_insert_with(|| subject.to_owned());
+        if with_json_references || root.schema_type.as_deref() != Some("JSON") {
             self.add_references(&root, &mut references, &mut budget)?;
         }
         Ok((root, references))
+    }
+
+    /// Fetches a subject's version, which may be `latest`. Returns `None` if the subject has none.
+    pub fn version(
+        &self,
+        subject: &str,
+        version: &str,
+    ) -> Result<Option<RegisteredSchema>, FetchError> {
+        match self.get(&version_path(subject, version), &mut FetchBudget::new()) {
+            Err(FetchError::Missing(_)) if version == "latest" => Ok(None),
+            found => found.map(Some),
+        }
     }
 
     fn add_references(
@@ -148,6 +209,11 @@ impl Registry {
         budget: &mut FetchBudget,
     ) -> Result<(), FetchError> {
         for Reference { name, subject, version } in schema.references.iter().flatten() {
+            // A reference without a context is in that of its schema.
+            let subject = match context_of(subject) {
+                "" => [context_of(schema.subject.as_deref().unwrap_or_default()), subject].concat(),
+                _ => subject.clone(),
+            };
             let key = (subject.clone(), *version);
             if budget.requested.contains(&key) || found.iter().any(|it| it.0 == *name) {
                 continue;
@@ -158,10 +224,10 @@ impl Registry {
                 )));
             }
             budget.requested.push(key);
-            let subject = utf8_percent_encode(subject, NON_ALPHANUMERIC);
             // Records outlive the soft deletion of their schemas.
-            let path = format!("/subjects/{subject}/versions/{version}?deleted=true");
-            let referenced = self.get(&path, budget)?;
+            let path = version_path(&subject, &version.to_string()) + "?deleted=true";
+            let referenced =
+                RegisteredSchema { subject: Some(subject), ..self.get(&path, budget)? };
             self.add_references(&referenced, found, budget)?;
             found.push((name.clone(), referenced.schema));
         }
@@ -175,7 +241,10 @@ impl Registry {
                 "it is larger than {} MiB with its references",
                 FETCHED_BYTES_MAX >> 20
             )),
-            _ => FetchError::Unavailable(format!("cannot reach the registry at {url}: {error}")),
+            _ => FetchError::Unavailable(format!(
+                "cannot reach the registry at {url}: {}",
+                explain(&error)
+            )),
         };
         let time_left = budget.deadline.saturating_duration_since(Instant::now());
         let request = self.agent.get(format!("{url}{path}")).config();
@@ -186,19 +255,65 @@ impl Registry {
         let mut response = request.call().map_err(failed)?;
         let status = response.status().as_u16();
         let refusal = |advice| format!("the registry at {url} responds with {status}: {advice}");
+        let path = path.split('?').next().unwrap_or_default();
+        let mut read_body = || response.body_mut().with_config().limit(budget.bytes).read_to_vec();
         match status {
             200 => {}
             401 => return Err(FetchError::Unavailable(refusal(format!("check {LOGIN_KEY}")))),
             403 => return Err(FetchError::Refused(refusal(format!("permit reading {path}")))),
-            404 => return Err(FetchError::Rejected(refusal(format!("it has no {path}")))),
+            404 => {
+                let body =
+                    read_body().ok().and_then(|it| serde_json::from_slice::<Value>(&it).ok());
+                return Err(match body.and_then(|it| it["error_code"].as_u64()) {
+                    Some(NO_SUBJECT | NO_VERSION | NO_SCHEMA) => {
+                        FetchError::Missing(refusal(format!("it has no {path}")))
+                    }
+                    _ => FetchError::Refused(refusal(format!(
+                        "it doesn't serve {path}; check the URL"
+                    ))),
+                });
+            }
             _ => return Err(FetchError::Refused(refusal("check its URL and its log".to_owned()))),
         }
-        let body = response.body_mut().with_config().limit(budget.bytes).read_to_vec();
-        let body = body.map_err(failed)?;
+        let body = read_body().map_err(failed)?;
         budget.bytes = budget.bytes.saturating_sub(body.len() as u64);
         serde_json::from_slice(&body).map_err(|_| {
             FetchError::Refused(refusal("the body is not a schema; check the URL".to_owned()))
         })
+    }
+}
+
+fn version_path(subject: &str, version: &str) -> String {
+    format!("/subjects/{}/versions/{version}", utf8_percent_encode(subject, ENCODED))
+}
+
+/// Returns a subject's prefix `:.CONTEXT:`, or nothing.
+fn context_of(subject: &str) -> &str {
+    let end = subject.strip_prefix(":.").and_then(|rest| rest.find(':'));
+    end.map_or("", |end| &subject[..end + ":.:".len()])
+}
+
+/// Says why a request has got no response.
+fn explain(error: &ureq::Error) -> String {
+    let cause = if let ureq::Error::Io(cause) = error { Some(cause) } else { None };
+    let of_tls = cause.and_then(|it| it.get_ref()?.downcast_ref()).map(tls::remedy);
+    if let Some(remedy) = of_tls {
+        let remedy = remedy.unwrap_or("check that the port has TLS");
+        return format!("TLS has failed; {remedy}. Its keys begin with {PREFIX}ssl");
+    }
+    match (error, cause.map(io::Error::kind)) {
+        (ureq::Error::Timeout(_), _) | (_, Some(io::ErrorKind::TimedOut)) => {
+            format!("it has not responded within {} s", FETCH_TIME_MAX.as_secs())
+        }
+        (_, Some(io::ErrorKind::ConnectionRefused)) => "nothing listens on that port".to_owned(),
+        // The resolver's errors have no kind.
+        _ if matches!(error, ureq::Error::HostNotFound) || error.to_string().contains("lookup") => {
+            "its host name is unknown".to_owned()
+        }
+        (ureq::Error::Protocol(_), _) => {
+            "its response is not HTTP; check the scheme and the port".to_owned()
+        }
+        _ => "the connection has failed; check the scheme, the host and the port".to_owned(),
     }
 }
 

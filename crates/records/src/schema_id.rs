@@ -1,8 +1,9 @@
 //! Finds the schema id of a key or value, in Confluent's wire format.
 
-use std::fmt;
+use std::{fmt, sync::Arc};
 
 use bytes::Bytes;
+use serde::Serialize;
 use tidelog_protocol::record_iterator::KeyedRecord;
 use uuid::Uuid;
 
@@ -11,24 +12,59 @@ const NUMBER: u8 = 0;
 const GUID: u8 = 1;
 
 /// What identifies a schema in a registry.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum SchemaId {
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize)]
+#[serde(untagged)]
+pub enum SchemaId {
+    /// An id, which counts within its context.
     Number(i32),
+    /// A GUID.
     Guid(Uuid),
 }
 
-/// A key or value with a schema. Its header and its bytes together begin with the id.
+/// A part of a record that may have a schema.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RecordPart {
+    /// The key.
+    Key,
+    /// The value.
+    Value,
+}
+
+/// A key or value with a schema.
 #[derive(Debug, Clone)]
 pub(crate) struct Framed {
     pub id: SchemaId,
-    /// Empty if the id is in the prefix.
-    pub header: Bytes,
-    pub bytes: Bytes,
+    /// What follows the id.
+    pub content: Bytes,
+    /// Whether the id is in a prefix, and the field has the size of a Java long.
+    pub may_be_long: bool,
+}
+
+impl RecordPart {
+    /// The key and the value.
+    pub const BOTH: [RecordPart; 2] = [RecordPart::Key, RecordPart::Value];
+
+    /// Returns `key` or `value`.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        ["key", "value"][self as usize]
+    }
+
+    /// Returns the name of the header that may have this part's schema id.
+    #[must_use]
+    pub fn header(self) -> &'static str {
+        ["__key_schema_id", "__value_schema_id"][self as usize]
+    }
+
+    /// Returns the subject that serializers use by default.
+    pub(crate) fn subject(self, topic: &str) -> Arc<str> {
+        format!("{topic}-{}", self.name()).into()
+    }
 }
 
 impl SchemaId {
     /// Splits off the id. Registries count from 1, so a run of zeros has none.
-    pub fn split(bytes: &[u8]) -> Option<(SchemaId, &[u8])> {
+    pub(crate) fn split(bytes: &[u8]) -> Option<(SchemaId, &[u8])> {
         match bytes.split_first()? {
             (&NUMBER, rest) => {
                 let (id, rest) = rest.split_first_chunk()?;
@@ -43,8 +79,21 @@ impl SchemaId {
         }
     }
 
+    /// Splits off the id with which a key or value begins. Serializers write GUIDs only to headers.
+    pub(crate) fn of_prefix(bytes: &[u8]) -> Option<(SchemaId, &[u8])> {
+        SchemaId::split(bytes).filter(|(id, _)| matches!(id, SchemaId::Number(_)))
+    }
+
+    /// Returns the bytes that [`SchemaId::split`] reads.
+    pub(crate) fn prefix(self) -> Vec<u8> {
+        match self {
+            SchemaId::Number(id) => [&[NUMBER][..], &id.to_be_bytes()].concat(),
+            SchemaId::Guid(guid) => [&[GUID][..], guid.as_bytes()].concat(),
+        }
+    }
+
     /// Returns the schema's path in the registry.
-    pub fn path(self) -> String {
+    pub(crate) fn path(self) -> String {
         match self {
             SchemaId::Number(id) => format!("/schemas/ids/{id}"),
             SchemaId::Guid(guid) => format!("/schemas/guids/{guid}"),
@@ -55,34 +104,23 @@ impl SchemaId {
 impl Framed {
     /// Returns the record's key and value, if they have a schema id. A header takes precedence.
     pub fn of(record: &KeyedRecord) -> [Option<Framed>; 2] {
-        let (mut of_key, mut of_value) = (None, None);
+        let mut headers = [None, None];
         for (name, value) in record.headers.iter() {
-            match &name[..] {
-                b"__key_schema_id" => of_key = value,
-                b"__value_schema_id" => of_value = value,
-                _ => {}
+            if let Some(part) = RecordPart::BOTH.iter().find(|it| name == it.header()) {
+                headers[*part as usize] = value;
             }
         }
-        [(&record.key, of_key), (&record.value, of_value)].map(|(bytes, header)| {
+        [(&record.key, &headers[0]), (&record.value, &headers[1])].map(|(bytes, header)| {
             let bytes = bytes.as_ref()?;
-            // Serializers write GUIDs only to headers.
-            let prefix = bytes.starts_with(&[NUMBER]).then_some(&bytes[..]);
-            let (id, _) = SchemaId::split(header.as_deref().or(prefix)?)?;
-            Some(Framed { id, header: header.unwrap_or_default(), bytes: bytes.clone() })
+            let Some(header) = header else {
+                let (id, content) = SchemaId::of_prefix(bytes)?;
+                let may_be_long = bytes.len() == size_of::<i64>();
+                return Some(Framed { id, content: bytes.slice_ref(content), may_be_long });
+            };
+            // Protobuf's message indexes follow the id.
+            let (id, indexes) = SchemaId::split(header)?;
+            Some(Framed { id, content: [indexes, bytes].concat().into(), may_be_long: false })
         })
-    }
-
-    /// Returns the id alone, which makes the decoder load the schema.
-    pub fn without_content(&self) -> Framed {
-        let header = match self.id {
-            SchemaId::Number(id) => [&[NUMBER][..], &id.to_be_bytes()].concat(),
-            SchemaId::Guid(guid) => [&[GUID][..], guid.as_bytes()].concat(),
-        };
-        Framed { id: self.id, header: header.into(), bytes: Bytes::new() }
-    }
-
-    pub fn size(&self) -> usize {
-        self.header.len() + self.bytes.len()
     }
 }
 

@@ -218,6 +218,26 @@ const steps = {
     assert.deepEqual(Buffer.from(line.value_base64, "base64"), avro(7));
   },
 
+  async encode() {
+    const value = { id: 8, status: "new", at: "2026-12-22T12:00:00Z", labels: { [MARKUP]: "a" } };
+    await open("topics/payments/records?search=value.status%3Dpaid");
+    await page.locator("summary").press("Enter");
+    await follow("link", "schema 1");
+    await see("#value-schema pre", "timestamp-millis");
+    await inspect("schema");
+    await follow("link", "Produce");
+    await submit("Write the record", { value: JSON.stringify(value) });
+    await see(".warning", "Consumers that expect a schema will fail");
+    await inspect("produce-without-schema");
+    const misfit = { value: JSON.stringify({ ...value, at: MARKUP }), value_schema: "1" };
+    await expectStatus(400, () => submit("Write the record", misfit));
+    await see("[role=alert]", "field at: expected a timestamp");
+    await inspect("produce-misfit");
+    await submit("Write the record", { value: JSON.stringify(value, null, 2) });
+    assert.deepEqual(JSON.parse(await page.locator(".value").innerText()), value);
+    await see(".schema-link", "Payment");
+  },
+
   // The clients stay connected, so that the later pages show them too.
   async hostileText() {
     const client = kafka(HOSTILE);

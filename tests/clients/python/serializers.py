@@ -1,4 +1,5 @@
-"""Writes records with confluent-kafka's three serializers, and checks what Tidelog decodes.
+"""Checks that Tidelog decodes what confluent-kafka's three serializers write, and that their
+deserializers read back what Tidelog encodes.
 
 usage: serializers.py TIDELOG BOOTSTRAP_SERVERS
 The program is also the schema registry, with TLS and a basic login.
@@ -18,10 +19,11 @@ from datetime import UTC, date, datetime, time
 from decimal import Decimal
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from pprint import pformat
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
-from confluent_kafka import Producer
+from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.schema_registry import (
     Schema,
     SchemaReference,
@@ -29,10 +31,10 @@ from confluent_kafka.schema_registry import (
     header_schema_id_serializer,
     prefix_schema_id_serializer,
 )
-from confluent_kafka.schema_registry.avro import AvroSerializer
+from confluent_kafka.schema_registry.avro import AvroDeserializer, AvroSerializer
 from confluent_kafka.schema_registry.confluent.type import decimal_pb2
-from confluent_kafka.schema_registry.json_schema import JSONSerializer
-from confluent_kafka.schema_registry.protobuf import ProtobufSerializer
+from confluent_kafka.schema_registry.json_schema import JSONDeserializer, JSONSerializer
+from confluent_kafka.schema_registry.protobuf import ProtobufDeserializer, ProtobufSerializer
 from confluent_kafka.serialization import MessageField, SerializationContext
 from google.protobuf import (
     any_pb2,
@@ -50,8 +52,10 @@ from google.type import date_pb2, money_pb2
 
 LOGIN = "reader:p@ss"
 CUSTOMER = {"name": "Müller <b>", "address": {"city": "Köln"}}
-# A function from settings to a serializer, the value that goes in, and the JSON that comes out.
-Case = tuple[Callable[[dict[str, Any]], Any], Any, Any]
+# Functions from settings to a serializer and to a deserializer, the value that goes in, and the
+# JSON that comes out.
+Factory = Callable[[dict[str, Any]], Any]
+Case = tuple[Factory, Factory, Any, Any]
 
 
 class Registry(BaseHTTPRequestHandler):
@@ -67,6 +71,7 @@ class Registry(BaseHTTPRequestHandler):
         ids = {"id": len(self.by_path) + 1, "guid": str(uuid.uuid4()), "version": 1}
         ids["subject"] = subject.removeprefix("/subjects/")
         stored = self.by_path.setdefault(f"{subject}/versions/1", schema | ids)
+        self.by_path[f"{subject}/versions/latest"] = stored
         self.by_path[f"/schemas/ids/{stored['id']}"] = stored
         self.by_path[f"/schemas/guids/{stored['guid']}"] = stored
         self.respond(200, stored)
@@ -147,7 +152,12 @@ def avro(registry: Any) -> Case:
     record("Customer", {"name": "string", "address": "shop.Address"}, "Address")
     schema = record("Order", {key: it[0] for key, it in fields.items()}, "Customer")
     value, expected = ({key: it[index] for key, it in fields.items()} for index in (1, 2))
-    return lambda conf: AvroSerializer(registry, schema, conf=conf), value, expected
+    return (
+        lambda conf: AvroSerializer(registry, schema, conf=conf),
+        lambda conf: AvroDeserializer(registry, conf=conf),
+        value,
+        expected,
+    )
 
 
 def protobuf(registry: Any) -> Case:
@@ -197,7 +207,12 @@ def protobuf(registry: Any) -> Case:
     readable = {"any": {"@type": "x/shop.Address", "value": {"city": "Bonn"}}}
     expected = value | readable | {"day": "2026-12-22", "total": "-12.50"}
     message = json_format.ParseDict(value, order())
-    return lambda conf: ProtobufSerializer(order, registry, conf=conf), message, expected
+    return (
+        lambda conf: ProtobufSerializer(order, registry, conf=conf),
+        lambda conf: ProtobufDeserializer(order, conf, registry),
+        message,
+        expected | {"@type": "shop.Events.Order"},
+    )
 
 
 def json_schema(registry: Any) -> Case:
@@ -206,14 +221,20 @@ def json_schema(registry: Any) -> Case:
     text = json.dumps({"title": "Order", "properties": {"customer": {"$ref": "customer.json"}}})
     schema = Schema(text, "JSON", [SchemaReference("customer.json", "json-customer", 1)])
     value = {"customer": CUSTOMER, "id": 2**63 - 1, "total": 12.5, "items": [None]}
-    return lambda conf: JSONSerializer(schema, registry, conf=conf), value, value
+    return (
+        lambda conf: JSONSerializer(schema, registry, conf=conf),
+        lambda conf: JSONDeserializer(None, schema_registry_client=registry, conf=conf),
+        value,
+        value,
+    )
 
 
-def produce(bootstrap: str, registry: Any) -> Iterator[tuple[str, Any]]:
-    """Writes each case with its id in the prefix and in headers. Yields the topics and the JSON."""
+def produce(bootstrap: str, registry: Any) -> Iterator[tuple[str, Case]]:
+    """Writes each case with its id in the prefix and in headers. Yields each with its topic."""
     producer = Producer({"bootstrap.servers": bootstrap})
-    for case in [avro, protobuf, json_schema]:
-        topic, (serializer, value, expected) = case.__name__, case(registry)
+    for build in [avro, protobuf, json_schema]:
+        topic, case = build.__name__, build(registry)
+        serializer, _, value, _ = case
         for place in [prefix_schema_id_serializer, header_schema_id_serializer]:
             conf = {"schema.id.serializer": place, "subject.name.strategy.type": "TOPIC"}
             headers: list[tuple[str, Any]] = []
@@ -224,30 +245,56 @@ def produce(bootstrap: str, registry: Any) -> Iterator[tuple[str, Any]]:
             assert len(headers) == (2 if place is header_schema_id_serializer else 0)
             producer.produce(topic, data, key, headers=headers)
         assert producer.flush(120) == 0
-        yield topic, expected
+        yield topic, case
+
+
+def check_read_back(bootstrap: str, topic: str, case: Case, offsets: range) -> None:
+    """Checks that the deserializer gets the case's value from these keys and values."""
+    _, deserializer, value, _ = case
+    consumer = Consumer({"bootstrap.servers": bootstrap, "group.id": "read-back"})
+    consumer.assign([TopicPartition(topic, 0, offsets.start)])
+    records = consumer.consume(len(offsets), 120)
+    consumer.close()
+    assert [it.offset() for it in records] == list(offsets), topic
+    deserialize = deserializer({"subject.name.strategy.type": "TOPIC"})
+    for record in records:
+        for part, data in [(MessageField.KEY, record.key()), (MessageField.VALUE, record.value())]:
+            read = deserialize(data, SerializationContext(topic, part, record.headers()))
+            # As text, NaN equals itself, and a decimal's scale counts.
+            assert pformat(read) == pformat(value), f"{topic}: {read}"
 
 
 def check(tidelog: str, bootstrap: str, folder: Path) -> None:
     url, ca = start_registry(folder), folder / "ca.pem"
     trust = f"schema.registry.ssl.truststore.location={ca}\n"
 
-    def consume(properties: str, *arguments: str) -> list[Any]:
+    def run(properties: str, *arguments: str, stdin: bytes = b"") -> bytes:
         (folder / "client.properties").write_text(properties)
-        flags = f"-b {bootstrap} --schema-registry {url} --command-config client.properties -o json"
-        command = [tidelog, "consume", *flags.split(), *arguments]
-        output = subprocess.run(command, cwd=folder, check=True, stdout=subprocess.PIPE).stdout
+        flags = f"-b {bootstrap} --schema-registry {url} --command-config client.properties"
+        command = [tidelog, *arguments, *flags.split()]
+        return subprocess.check_output(command, cwd=folder, input=stdin)
+
+    def consume(properties: str, *arguments: str) -> list[Any]:
+        output = run(properties, "consume", "-o", "json", *arguments)
         return [json.loads(line) for line in output.splitlines()]
 
     complete = f"{trust}basic.auth.user.info={LOGIN}"
     settings = {"url": url, "ssl.ca.location": str(ca), "basic.auth.user.info": LOGIN}
     topics = dict(produce(bootstrap, SchemaRegistryClient(settings)))
-    for topic, expected in topics.items():
+    for topic, (*_, expected) in topics.items():
         records = consume(complete, topic)
         decoded = [it.get(f"{part}_decoded") for it in records for part in ["key", "value"]]
         assert decoded == 4 * [expected], f"{topic}: {records}"
     for city, count in [("Köln", 6), ("Bonn", 0)]:
         found = consume(complete, *topics, "--filter", f"value.customer.address.city={city}")
         assert len(found) == count, found
+    for topic, case in topics.items():
+        lines = run(complete, "consume", topic, "-K", "\\t")
+        objects = run(complete, "consume", topic, "-o", "json")
+        run(complete, "produce", topic, "-K", "\\t", stdin=lines)
+        chosen = f"--input json --key-schema latest --value-schema {topic}-value:1"
+        run(complete, "produce", topic, *chosen.split(), stdin=objects)
+        check_read_back(bootstrap, topic, case, range(2, 6))
     assert "responds with 401" in consume(trust, "avro")[0]["value_error"]
     (folder / "other").mkdir()
     start_registry(folder / "other")

@@ -43,6 +43,7 @@ mod open_files;
 mod partial_restore;
 mod rare_api_requests;
 mod record_decoding;
+mod record_encoding;
 mod request_pipelining;
 mod secure_listeners;
 mod security_settings;

@@ -12,7 +12,8 @@ use tidelog_tests::{
 
 use crate::everyday_commands::run;
 
-const STATUS: &str = r#"{"type":"record","name":"R","fields":[{"name":"status","type":"string"}]}"#;
+pub const STATUS: &str =
+    r#"{"type":"record","name":"R","fields":[{"name":"status","type":"string"}]}"#;
 const PAID: &[u8] = b"\x08paid";
 
 fn framed(id: u8, bytes: &[u8]) -> Vec<u8> {
@@ -56,7 +57,7 @@ fn what_cannot_be_decoded_is_hex_with_a_reason_and_the_other_records_are_decoded
         (framed(3, PAID), "while it loaded the schema"),
         (framed(4, PAID), "larger than 2 MiB"),
         (framed(5, b"\x80\x80\x80\x10\0"), "schema 5: cannot decode the record"),
-        (framed(6, PAID), "recursion limit"),
+        (framed(6, PAID), "nested too deeply"),
         (framed(9, PAID), "it has no /schemas/ids/9"),
         (framed(1, PAID), ""),
     ];
@@ -73,6 +74,7 @@ fn what_cannot_be_decoded_is_hex_with_a_reason_and_the_other_records_are_decoded
         if reason.is_empty() {
             assert_eq!(shown["text"], "{\n  \"status\": \"paid\"\n}", "{page}");
             assert_eq!(line["value_decoded"], json!({ "status": "paid" }), "{printed}");
+            assert_eq!(line["value_schema"], json!({ "id": 1, "format": "Avro", "type": "R" }));
         } else {
             let has_reason = |text: &Value| text.as_str().is_some_and(|it| it.contains(reason));
             assert!(shown["format"] == "hex" && has_reason(&shown["problem"]), "{reason}: {shown}");
@@ -138,6 +140,12 @@ fn the_console_and_consume_share_their_search_and_their_formats() {
         let line = format!("tidelog consume t -o json --filter '{search}' --value-format {format}");
         assert_eq!(column(&json_lines(&run(&node, &line)), "/offset"), expected, "{search}");
     }
+    for (search, message) in [("value.a~b", "is not understood"), ("a=b", "write value.a=b")] {
+        let console = Console::of(&node, &["--data-urlencode", &format!("search={search}")]);
+        let notes = console.json("topics/t/records")["notes"].to_string();
+        let printed = run(&node, &format!("tidelog consume t --filter '{search}'"));
+        assert!(notes.contains(message) && printed.contains(message), "{notes} {printed}");
+    }
     assert_eq!(run(&node, "tidelog consume t -n 1 --value-format integer"), "256\n");
     let twice = "tidelog consume t -g g --filter paid -n 1 -F '%o '; tidelog consume t -g g -F %o";
     assert_eq!(run(&node, twice), "1 2", "the group continues after the last printed record");
@@ -160,12 +168,91 @@ fn a_download_refuses_a_large_record_and_repeats_none() {
 }
 
 #[test]
-fn a_group_does_not_commit_past_a_record_that_its_filter_could_not_read() {
-    let registry = SchemaRegistry::start(&[("AVRO", STATUS)]);
-    let node = node_with("", vec![framed(9, PAID), framed(1, PAID)]);
-    let consume = "tidelog consume t -g g --filter value.status=paid -F %o --schema-registry";
-    let refusal = run(&node, &format!("! {consume} http://127.0.0.1:{}", ports::free()));
-    assert!(refusal.contains("cannot apply --filter at offset 0 of t-0"), "{refusal}");
-    // A schema that doesn't exist must not block the group.
-    assert_eq!(run(&node, &format!("{consume} {} 2>/dev/null", registry.url)), "1");
+fn a_group_commits_up_to_a_record_that_it_cannot_decode_unless_told_to_skip_it() {
+    let (right, other) =
+        (SchemaRegistry::start(&[("AVRO", STATUS)]).url, SchemaRegistry::start(&[]).url);
+    let plain = br#"{"status":"paid"}"#.to_vec();
+    let node = node_with("", vec![plain.clone(), framed(1, PAID), plain]);
+    let (paid, down) = ("--filter value.status=paid", ports::free());
+    for (group, (flags, reason)) in [
+        (format!("--schema-registry http://127.0.0.1:{down}"), "nothing listens on that port"),
+        (format!("--schema-registry {right}/api {paid}"), "check the URL"),
+        (format!("--schema-registry {other} {paid}"), "it has no /schemas/ids/1"),
+        (paid.to_owned(), "--filter needs a registry"),
+    ]
+    .iter()
+    .enumerate()
+    {
+        let consume = format!("tidelog consume t -g {group} -F '%o '");
+        let refusal = run(&node, &format!("! {consume} {flags}"));
+        let parts = ["0 ", "cannot decode the value at offset 1 of t-0", reason];
+        assert!(parts.iter().all(|part| refusal.contains(part)), "{refusal}");
+        assert_eq!(run(&node, &format!("{consume} --schema-registry {right} {paid}")), "1 2 ");
+    }
+    for (group, flags, expected) in [
+        ("skips", format!("--schema-registry {other} {paid} --skip-undecodable"), "0 2 "),
+        ("copies", String::new(), "0 1 2 "),
+        ("needs-no-value", "--filter key=null --filter header.a=b".to_owned(), ""),
+    ] {
+        let consume = format!("tidelog consume t -g {group} -F '%o ' 2>/dev/null");
+        assert_eq!(run(&node, &format!("{consume} {flags}; {consume}")), expected, "{group}");
+    }
+    let refusal = run(&node, "! tidelog consume t -g typo --filter value.status~paid");
+    assert!(refusal.contains("the group would commit past"), "{refusal}");
+
+    let share = "tidelog consume t --share-group s -F '%o ' --schema-registry";
+    run(&node, "tidelog group config s share.auto.offset.reset=earliest");
+    assert_eq!(run(&node, &format!("! {share} {other} 2>/dev/null")), "0 ");
+    assert_eq!(run(&node, &format!("{share} {right} -n 2")), "1 2 ");
+}
+
+#[test]
+fn a_schema_and_its_references_come_from_the_context_of_the_topic() {
+    let reference = json!([{ "name": "R", "subject": "r", "version": 1 }]);
+    let own = json!({ "subject": ":.team:t-value", "schema": "\"R\"", "references": reference });
+    let foreign = json!({ "schema": STATUS.replace("status", "foreign") });
+    let responses = [
+        ("/schemas/ids/1?subject=t-value", own),
+        ("/subjects/%3A.team%3Ar/versions/1", json!({ "schema": STATUS })),
+        ("/schemas/ids/1", foreign.clone()),
+        ("/subjects/r/versions/1", foreign),
+    ];
+    let registry = SchemaRegistry::serve(responses.map(|it| (it.0.to_owned(), it.1)).into());
+    let node = node_with("", vec![framed(1, PAID)]);
+    let consume = format!(
+        "tidelog consume t -o json | tidelog produce u --create --input json >/dev/null
+         for topic in t u; do tidelog consume $topic --schema-registry {}; done",
+        registry.url
+    );
+    assert_eq!(run(&node, &consume), "{\"status\":\"paid\"}\n{\"foreign\":\"paid\"}\n");
+}
+
+#[test]
+fn a_java_long_as_the_key_is_not_taken_for_a_schema_id() {
+    let registry =
+        SchemaRegistry::with_subjects(&[("avro-key", "\"int\""), ("longs-value", STATUS)]);
+    let node = Node::start(Options::default());
+    // The first key is both the long 25,198,593 and schema 1's int 8,192. The second is a time.
+    let (both, time, avro) = ("AAAAAAGAgAE=", "AAABm0XusgA=", "AAAAAAIIcGFpZA==");
+    for (topic, key, value, expected) in [
+        ("avro", both, avro, json!(8192)),
+        ("copy", both, avro, json!(8192)),
+        ("longs", both, avro, Value::Null),
+        ("plain", both, "YQ==", Value::Null),
+        ("times", time, avro, Value::Null),
+    ] {
+        let record = json!({ "key_base64": key, "value_base64": value });
+        let script = format!(
+            "echo '{record}' | tidelog produce {topic} --create --input json >/dev/null
+             tidelog consume {topic} -g g -o json --schema-registry {}",
+            registry.url
+        );
+        let line: Value = serde_json::from_str(&run(&node, &script)).expect("JSON without a note");
+        assert_eq!(
+            [&line["key_decoded"], &line["key_error"]],
+            [&expected, &Value::Null],
+            "{topic}"
+        );
+    }
+    assert_eq!(run(&node, "tidelog consume plain -g other --filter a"), "a\n");
 }

@@ -18,6 +18,8 @@ use crate::{command_error::Failure, offset_lookup::select_partitions};
 pub struct NewRecord {
     /// The record's line number in the input, from 1; 0 if it comes from no input.
     pub line: u64,
+    /// The number of further input lines that the record spans.
+    pub further_lines: u64,
     /// The key, or `None` for null.
     pub key: Option<Vec<u8>>,
     /// The value, or `None` for null.

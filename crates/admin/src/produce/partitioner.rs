@@ -152,7 +152,7 @@ impl Batch {
     }
 
     pub fn lines(&self) -> impl Iterator<Item = u64> {
-        self.records.iter().map(|record| record.line)
+        self.records.iter().flat_map(|record| record.line..=record.line + record.further_lines)
     }
 }
 

@@ -5,7 +5,10 @@ mod printer;
 mod share_member;
 mod stable_offsets;
 
-use std::{collections::BTreeSet, io, slice};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io, slice,
+};
 
 use clap::{Args, ValueEnum};
 use futures_util::future::join_all;
@@ -27,12 +30,13 @@ use tokio::{select, sync::Mutex};
 
 use self::{
     format::{Format, PLACEHOLDERS, RecordSource, Token},
-    printer::Printer,
+    printer::{Printer, UndecodedRecord},
 };
 use crate::{
     cluster_connection::connect,
     common_args::{BrokerArgs, parse_separator},
     output::note,
+    schema_registry::RegistryArgs,
 };
 
 /// The maximum number of unreadable partitions listed in an error, after the first.
@@ -90,13 +94,17 @@ pub struct ConsumeArgs {
           help = format!("Print each record in this format: {PLACEHOLDERS}"))]
     pub format: Option<String>,
     /// Print only records that contain this text, or that meet a condition such as
-    /// value.status=paid, key=7 or header.source=shop; if repeated, all must match
+    /// value.status=paid, 'value.total>5', key!=7 or
+    /// header.source=shop; if repeated, all must match
     #[arg(long, value_name = "TEXT", conflicts_with = "share_group", allow_hyphen_values = true)]
     pub filter: Vec<String>,
-    /// Decode Avro, Protobuf and JSON Schema records with this Confluent-compatible registry.
-    /// --command-config has its login and TLS settings
-    #[arg(long, value_name = "URL", env = "TIDELOG_SCHEMA_REGISTRY", hide_env_values = true)]
-    pub schema_registry: Option<String>,
+    /// The schema registry.
+    #[command(flatten)]
+    pub registry: RegistryArgs,
+    /// Let a group continue past records that their schema can't decode, instead of stopping. They
+    /// are printed and searched as hex
+    #[arg(long)]
+    pub skip_undecodable: bool,
     /// How keys are read: auto, text, json, hex or integer
     #[arg(long, value_name = "FORMAT", default_value = "auto")]
     pub key_format: tidelog_records::Format,
@@ -155,7 +163,9 @@ pub(crate) async fn run(args: &ConsumeArgs) -> Result<(), Failure> {
         }
         result
     });
-    join_all(readers).await.into_iter().collect()
+    join_all(readers).await.into_iter().collect::<Result<(), _>>()?;
+    printer.lock().await.note_suggestions();
+    Ok(())
 }
 
 /// Writes the records of a stored batch, from offset `start` on, as `consume -o json` does.
@@ -282,10 +292,10 @@ async fn print(
         let records_max = if args.group.is_some() { printer.remaining } else { u64::MAX };
         let (partitions, records) = take_records(&mut reader, records_max);
         if !records.is_empty() {
-            if let Some(failure) = printer.print(topic, &partitions, &records).await? {
-                // The reader is already past the record, so its offsets must not be committed.
-                printer.flush()?;
-                return Err(failure);
+            let stop = printer.print(topic, &partitions, &records).await?;
+            if let Some(UndecodedRecord { index, failure }) = stop {
+                rewind(&mut reader, &partitions[index..], &records[index..]);
+                read = Err(failure);
             }
             continue;
         }
@@ -333,6 +343,17 @@ fn take_records(reader: &mut Reader, records_max: u64) -> (Vec<i32>, Vec<KeyedRe
         records.push(record);
     }
     (partitions, records)
+}
+
+/// Moves the reader back before records that were taken but not printed, so they aren't committed.
+fn rewind(reader: &mut Reader, partitions: &[i32], records: &[KeyedRecord]) {
+    let mut firsts = BTreeMap::new();
+    for (partition, record) in partitions.iter().zip(records) {
+        firsts.entry(*partition).or_insert(record.info.offset.0);
+    }
+    for (partition, offset) in firsts {
+        reader.add(PartitionBuffer::new(partition, offset, None, i64::MAX));
+    }
 }
 
 /// Runs the periodic tasks of `--follow`: discovers new partitions and commits offsets.

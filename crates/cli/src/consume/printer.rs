@@ -10,10 +10,7 @@ use tidelog_admin::{
     text::printable,
 };
 use tidelog_protocol::record_iterator::KeyedRecord;
-use tidelog_records::{
-    DecodedRecord, Filter, Formats, RegistrySettings, SchemaDecoder, decode_each,
-};
-use tidelog_types::Secret;
+use tidelog_records::{DecodedRecord, Filter, Formats, SchemaCodec, decode_each};
 
 use super::{
     ConsumeArgs,
@@ -29,50 +26,57 @@ pub(super) struct Printer {
     out: BufWriter<StdoutLock<'static>>,
     format: Format,
     null: String,
-    schemas: Option<SchemaDecoder>,
+    schemas: Option<SchemaCodec>,
     formats: Formats,
     filters: Vec<Filter>,
-    /// Whether a group commits the records that the filters skip.
-    commits: bool,
+    /// Whether a record that can't be decoded ends the command, because a group would lose it.
+    stops_at_undecoded: bool,
     noted: BTreeSet<String>,
+    has_matched: bool,
     /// How many more records may be printed.
     pub remaining: u64,
 }
 
+/// A record that a group must not get past. It and the records after it were not printed.
+pub(super) struct UndecodedRecord {
+    pub index: usize,
+    pub failure: Failure,
+}
+
 impl Printer {
     pub fn new(args: &ConsumeArgs) -> Result<Printer, Failure> {
-        let url = args.schema_registry.as_ref().filter(|url| !url.is_empty());
-        let schemas = url.map(|url| {
-            let file = args.brokers.command_config.clone();
-            let registry = RegistrySettings { url: Secret::new(url), file };
-            let invalid = |why| Failure::new(Exit::Usage, format!("--schema-registry: {why}"));
-            registry.check().map_err(invalid).map(|()| SchemaDecoder::new(registry))
-        });
+        let filters = Vec::from_iter(args.filter.iter().map(|text| Filter::new(text)));
+        for mistake in filters.iter().filter_map(Filter::mistake) {
+            let message = printable(&format!("--filter: {mistake}"));
+            if args.group.is_some() {
+                let tip = "the group would commit past every record that doesn't contain this text";
+                return Err(Failure::new(Exit::Usage, message).tip(tip));
+            }
+            note(&message);
+        }
+        let has_group = args.group.is_some() || args.share_group.is_some();
         Ok(Printer {
             out: BufWriter::new(io::stdout().lock()),
             format: args.format()?,
             null: args.null.clone(),
-            schemas: schemas.transpose()?,
+            schemas: args.registry.codec(&args.brokers)?,
             formats: Formats { key: args.key_format, value: args.value_format },
-            filters: args.filter.iter().map(|text| Filter::new(text)).collect(),
-            commits: args.group.is_some(),
+            filters,
+            stops_at_undecoded: has_group && !args.skip_undecodable,
             noted: BTreeSet::new(),
+            has_matched: false,
             remaining: args.max.unwrap_or(u64::MAX),
         })
     }
 
     /// Prints the records that match. `partitions` has the partition of each.
-    ///
-    /// Stops and returns a failure where a group would skip a record that may match once it can be
-    /// decoded. The caller must not commit then.
     pub async fn print(
         &mut self,
         topic: &str,
         partitions: &[i32],
         records: &[KeyedRecord],
-    ) -> io::Result<Option<Failure>> {
-        let Printer { out, format, null, schemas, formats, filters, commits, noted, remaining } =
-            self;
+    ) -> io::Result<Option<UndecodedRecord>> {
+        let Printer { out, format, null, schemas, formats, filters, noted, remaining, .. } = self;
         let source = |index: usize| RecordSource { topic, partition: partitions[index] };
         if schemas.is_none() && filters.is_empty() && *formats == Formats::default() {
             let count = records.len().min(usize::try_from(*remaining).unwrap_or(usize::MAX));
@@ -80,36 +84,59 @@ impl Printer {
             let write = |index| format.write(out, source(index), (&records[index], None), null);
             return (0..count).try_for_each(write).map(|()| None);
         }
-        let (mut written, mut failure) = (Ok(()), None);
-        decode_each(schemas.as_ref(), *formats, records, |index, record| {
-            if written.is_err() || failure.is_some() || *remaining == 0 {
+        let (mut written, mut stop) = (Ok(()), None);
+        decode_each(schemas.as_ref(), *formats, (topic, records), |index, record| {
+            if written.is_err() || stop.is_some() || *remaining == 0 {
+                return;
+            }
+            if self.stops_at_undecoded
+                && let Some(failure) = refusal(source(index), record, filters)
+            {
+                stop = Some(UndecodedRecord { index, failure });
                 return;
             }
             // A record that can't be decoded may be the one that a filter is meant to find.
             note_problems(noted, source(index), record);
             if filters.iter().all(|filter| filter.matches(record)) {
-                *remaining -= 1;
+                (*remaining, self.has_matched) = (*remaining - 1, true);
                 written = format.write(out, source(index), (record.raw, Some(record)), null);
-            } else if *commits && let Some(why) = record.temporary_problem() {
-                failure = Some(unfiltered(source(index), record.raw.info.offset.0, why));
             }
         })
         .await;
-        written.map(|()| failure)
+        written.map(|()| stop)
     }
 
     pub fn flush(&mut self) -> io::Result<()> {
         self.out.flush()
     }
+
+    /// Explains an empty result, if a filter may have been meant as a condition.
+    pub fn note_suggestions(&self) {
+        let suggestions = self.filters.iter().filter_map(Filter::suggestion);
+        suggestions.filter(|_| !self.has_matched).for_each(|text| note(&printable(&text)));
+    }
 }
 
-fn unfiltered(source: RecordSource<'_>, offset: i64, why: &str) -> Failure {
-    let RecordSource { topic, partition } = source;
-    let message = format!("cannot apply --filter at offset {offset} of {topic}-{partition}: {why}");
-    Failure::new(Exit::Failed, printable(&message)).tip(
-        "the group has not committed past this record. Run the command again when the registry \
-         works; it may repeat some records",
-    )
+/// Returns a failure if the record would be printed undecoded although there is a registry, or
+/// would be skipped although it may match once it is decoded.
+fn refusal(
+    source: RecordSource<'_>,
+    record: &DecodedRecord<'_>,
+    filters: &[Filter],
+) -> Option<Failure> {
+    let (part, field) = record.undecoded().next()?;
+    let unmatched = Vec::from_iter(filters.iter().filter(|filter| !filter.matches(record)));
+    let may_match = |filter: &&Filter| record.undecoded().any(|(part, _)| filter.reads(part));
+    if !unmatched.iter().all(may_match) || unmatched.is_empty() && record.lacks_registry {
+        return None;
+    }
+    let why =
+        field.problem.as_deref().unwrap_or("it has a schema id, so --filter needs a registry");
+    let message = describe_problem(source, record, part.name(), why);
+    Some(Failure::new(Exit::Failed, message).tip(
+        "the group will get this record again. Check --schema-registry, or add \
+         --skip-undecodable to continue past such records",
+    ))
 }
 
 /// Notes each reason for hex with the first record that has it.
@@ -127,10 +154,17 @@ fn note_problems(
     for (name, field) in [("key", &record.key), ("value", &record.value)] {
         let problem = field.as_ref().and_then(|field| field.problem.as_deref());
         if let Some(problem) = problem.filter(|problem| is_new(problem)) {
-            let (RecordSource { topic, partition }, offset) = (source, record.raw.info.offset.0);
-            note(&printable(&format!(
-                "cannot decode the {name} at offset {offset} of {topic}-{partition}: {problem}"
-            )));
+            note(&describe_problem(source, record, name, problem));
         }
     }
+}
+
+fn describe_problem(
+    RecordSource { topic, partition }: RecordSource<'_>,
+    record: &DecodedRecord<'_>,
+    name: &str,
+    why: &str,
+) -> String {
+    let offset = record.raw.info.offset.0;
+    printable(&format!("cannot decode the {name} at offset {offset} of {topic}-{partition}: {why}"))
 }

@@ -52,6 +52,8 @@ struct ShareMember<'a> {
     /// The partitions and the next epoch of each open session.
     sessions: BTreeMap<BrokerId, (Vec<FetchTopic>, i32)>,
     printed: u64,
+    /// Why a record was not printed. No later record is printed or accepted.
+    undecoded: Option<Failure>,
 }
 
 /// Why a round of fetches ended early.
@@ -87,8 +89,10 @@ pub(super) async fn run(
         assignment,
         sessions: BTreeMap::new(),
         printed: 0,
+        undecoded: None,
     };
     let outcome = member.consume().await;
+    let outcome = member.undecoded.take().map_or(outcome, Err);
     member.epoch = -1;
     // If this fails, the coordinator removes the member when its session ends.
     let _ = tokio::time::timeout(IDLE_TIMEOUT, member.heartbeat()).await;
@@ -193,6 +197,8 @@ impl ShareMember<'_> {
         for data in fetched() {
             printed.push(self.print(data).await.map_err(|error| RoundError::Fatal(error.into()))?);
         }
+        // Closing the session releases the records that are not accepted.
+        printed.retain(|it| self.undecoded.is_none() || !it.acknowledgement_batches.is_empty());
         let topic = AcknowledgeTopic::default().with_topic_id(topic_id).with_partitions(printed);
         let request = ShareAcknowledgeRequest::default()
             .with_group_id(request.group_id)
@@ -216,21 +222,27 @@ impl ShareMember<'_> {
         buffer
             .apply_fetch(data.records.clone().unwrap_or_default(), &[], i64::MAX)
             .map_err(invalid)?;
-        while buffer.peek().map_err(invalid)?.is_some() {
+        let mut last_accepted = if self.undecoded.is_some() { -1 } else { i64::MAX };
+        while self.undecoded.is_none() && buffer.peek().map_err(invalid)?.is_some() {
             let record = buffer.pop().expect("a peeked record must still be buffered");
             if acquired
                 .iter()
                 .any(|it| (it.first_offset..=it.last_offset).contains(&record.info.offset.0))
             {
-                self.printer.print(self.topic, &[partition], &[record]).await?;
-                self.printed += 1;
+                let offset = record.info.offset.0;
+                match self.printer.print(self.topic, &[partition], &[record]).await? {
+                    Some(stop) => {
+                        (self.undecoded, last_accepted) = (Some(stop.failure), offset - 1)
+                    }
+                    None => self.printed += 1,
+                }
             }
         }
         self.printer.flush()?;
-        let batches = acquired.iter().map(|range| {
+        let batches = acquired.iter().filter(|it| it.first_offset <= last_accepted).map(|range| {
             AcknowledgementBatch::default()
                 .with_first_offset(range.first_offset)
-                .with_last_offset(range.last_offset)
+                .with_last_offset(range.last_offset.min(last_accepted))
                 .with_acknowledge_types(vec![AcknowledgeType::Accept as i8])
         });
         let accepted = AcknowledgePartition::default().with_partition_index(partition);
@@ -238,7 +250,8 @@ impl ShareMember<'_> {
     }
 
     fn remaining(&self) -> u64 {
-        self.args.max.unwrap_or(u64::MAX).saturating_sub(self.printed)
+        let max = if self.undecoded.is_some() { 0 } else { self.args.max.unwrap_or(u64::MAX) };
+        max.saturating_sub(self.printed)
     }
 
     fn check(&self, code: i16, message: Option<&str>) -> Result<(), RoundError> {

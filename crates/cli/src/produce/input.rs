@@ -1,23 +1,20 @@
 //! Streams records from a file or standard input: as lines, as JSON lines, or as one record.
 
 use std::{
-    fmt,
     fs::File,
     io::{self, BufRead, BufReader, Read},
-    path::{Path, PathBuf},
+    path::Path,
     thread,
 };
 
-use base64::{Engine as _, prelude::BASE64_STANDARD};
-use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, Visitor};
-use serde_json::{Map, Value};
 use tidelog_admin::{
     command_error::{Exit, Failure},
     produce::NewRecord,
 };
+use tidelog_records::json::open_brackets;
 use tokio::sync::mpsc;
 
-use super::Input;
+use super::{Input, json_input};
 
 /// The maximum line length. No broker accepts a record this large by default.
 const LINE_BYTES_MAX: usize = 100 << 20;
@@ -39,6 +36,8 @@ pub(super) struct ParseOptions {
     pub null: Option<String>,
     /// The topic's number of partitions, if each record must name one of them.
     pub kept_partitions: Option<usize>,
+    /// Whether `key_decoded` and `value_decoded` replace the bytes beside them.
+    pub prefers_decoded: [bool; 2],
 }
 
 /// A chunk of parsed records, or the error that ended the input.
@@ -49,9 +48,8 @@ pub(super) fn read(
     path: Option<&Path>,
     options: ParseOptions,
 ) -> Result<mpsc::Receiver<Chunk>, Failure> {
-    let path = path.filter(|path| *path != Path::new("-")).map(PathBuf::from);
-    let name = path.as_ref().map_or("standard input".to_owned(), |path| path.display().to_string());
-    let input: Box<dyn Read + Send> = match &path {
+    let name = source_name(path);
+    let input: Box<dyn Read + Send> = match path.filter(|path| *path != Path::new("-")) {
         None => Box::new(io::stdin()),
         Some(path) => {
             let opened = File::open(path).and_then(|file| match file.metadata()?.is_dir() {
@@ -76,6 +74,12 @@ pub(super) fn read(
     };
     thread::Builder::new().name("input".to_owned()).spawn(reading)?;
     Ok(read)
+}
+
+/// Names the input in messages.
+pub(super) fn source_name(path: Option<&Path>) -> String {
+    let path = path.filter(|path| *path != Path::new("-"));
+    path.map_or("standard input".to_owned(), |path| path.display().to_string())
 }
 
 struct Lines<R> {
@@ -116,8 +120,34 @@ impl<R: Read> Lines<R> {
         Ok((!records.is_empty()).then_some(records))
     }
 
-    /// Reads the next line, and returns its record and length. A blank JSON line has no record.
+    /// Reads the next record, and returns it with its length. A blank JSON line has no record.
     fn next_record(&mut self) -> Result<Option<(Option<NewRecord>, usize)>, Failure> {
+        let Some(mut text) = self.next_line()? else { return Ok(None) };
+        let (line, is_json) = (self.line, self.options.input == Input::Json);
+        // A pretty-printed object continues until its closing bracket.
+        let mut open = isize::from(is_json && text.trim_ascii() == b"{");
+        while open > 0
+            && text.len() <= LINE_BYTES_MAX
+            && let Some(more) = self.next_line()?
+        {
+            open += open_brackets(&String::from_utf8_lossy(&more));
+            text.push(b'\n');
+            text.extend(more);
+        }
+        let (length, further_lines) = (text.len() + 1, self.line - line);
+        let record = if text.len() > LINE_BYTES_MAX {
+            Err(format!("the record is larger than {} MiB", LINE_BYTES_MAX >> 20))
+        } else if is_json && text.trim_ascii().is_empty() {
+            return Ok(Some((None, length)));
+        } else {
+            self.options.record(text)
+        };
+        let invalid = |why| Failure::new(Exit::Usage, format!("{}, line {line}: {why}", self.name));
+        Ok(Some((Some(NewRecord { line, further_lines, ..record.map_err(invalid)? }), length)))
+    }
+
+    /// Reads a line without its ending, or the whole input.
+    fn next_line(&mut self) -> Result<Option<Vec<u8>>, Failure> {
         let mut line = Vec::new();
         let mut input = (&mut self.input).take((BYTE_ORDER_MARK.len() + LINE_BYTES_MAX + 2) as u64);
         let read = match self.options.input {
@@ -129,38 +159,44 @@ impl<R: Read> Lines<R> {
         if is_text && self.line == 1 && line.starts_with(BYTE_ORDER_MARK) {
             line.drain(..BYTE_ORDER_MARK.len());
         }
-        let length = match read.map(|_| line.len()) {
+        if is_text && self.line == 1 && is_utf16(&line) {
+            let message = format!(
+                "{} is UTF-16, which PowerShell writes; save it as UTF-8, or convert it with \
+                 `iconv -f UTF-16 -t UTF-8`",
+                self.name
+            );
+            return Err(Failure::new(Exit::Usage, message));
+        }
+        match read.map(|_| line.len()) {
             Ok(0) if self.line > 1 || is_text => return Ok(None),
-            Ok(length) => length,
+            Ok(_) => {}
             Err(error) => {
                 let what = format!("cannot read {} from line {} on", self.name, self.line);
                 return Err(Failure::new(Exit::Failed, format!("{what}: {error}")));
             }
-        };
+        }
         if is_text && line.last() == Some(&b'\n') {
             line.pop();
             line.pop_if(|last| *last == b'\r');
         }
-        if line.len() > LINE_BYTES_MAX {
-            let what = format!("the record is larger than {} MiB", LINE_BYTES_MAX >> 20);
-            return Err(self.invalid_line(&what));
-        }
-        if self.options.input == Input::Json && line.trim_ascii().is_empty() {
-            return Ok(Some((None, length)));
-        }
-        let record = self.options.record(line).map_err(|what| self.invalid_line(&what))?;
-        Ok(Some((Some(NewRecord { line: self.line, ..record }), length)))
+        Ok(Some(line))
     }
+}
 
-    fn invalid_line(&self, what: &str) -> Failure {
-        Failure::new(Exit::Usage, format!("{}, line {}: {what}", self.name, self.line))
-    }
+/// Recognises UTF-16 by its byte order mark, or by a zero beside each of several ASCII letters.
+fn is_utf16(first_line: &[u8]) -> bool {
+    let (units, _) = first_line.as_chunks::<2>();
+    let is_letter = |byte: u8| byte.is_ascii_graphic() || byte.is_ascii_whitespace();
+    let has_zeros_at =
+        |index: usize| units.iter().all(|it| it[index] == 0 && is_letter(it[1 - index]));
+    matches!(units.first(), Some([0xff, 0xfe] | [0xfe, 0xff]))
+        || units.len() > 2 && (has_zeros_at(0) || has_zeros_at(1))
 }
 
 impl ParseOptions {
     fn record(&self, line: Vec<u8>) -> Result<NewRecord, String> {
         if self.input == Input::Json {
-            let record = read_json(&line)?;
+            let record = json_input::read(&line, self.prefers_decoded)?;
             return match (self.kept_partitions, record.partition) {
                 (Some(_), None) => Err("--keep-partitions needs a partition number".to_owned()),
                 (Some(count), Some(partition)) if partition as usize >= count => Err(format!(
@@ -186,90 +222,6 @@ impl ParseOptions {
     }
 }
 
-/// Parses a line printed by `consume -o json`. Ignores its topic and offset, which describe the
-/// source, and what was decoded from its bytes.
-fn read_json(line: &[u8]) -> Result<NewRecord, String> {
-    let JsonFields(fields) =
-        serde_json::from_slice(line).map_err(|error| format!("expected a JSON object: {error}"))?;
-    let mut record = NewRecord::default();
-    for (name, value) in fields {
-        match name.as_str() {
-            "topic" | "offset" | "key_error" | "value_error" => {}
-            "partition" => record.partition = value.as_u64().and_then(|it| it.try_into().ok()),
-            "key" | "key_base64" => record.key = read_bytes(&name, &value)?,
-            "value" | "value_base64" => record.value = read_bytes(&name, &value)?,
-            "timestamp" => {
-                let time = value.as_i64().ok_or("timestamp: expected milliseconds since 1970")?;
-                record.timestamp_ms = Some(time);
-            }
-            "headers" => {
-                let headers = value.as_array().ok_or("headers: expected a list")?;
-                record.headers = headers.iter().map(read_header).collect::<Result<_, _>>()?;
-            }
-            _ => {
-                let known = "key, value, headers, timestamp, key_base64, value_base64";
-                return Err(format!("unknown field {name:?}; expected one of {known}"));
-            }
-        }
-    }
-    Ok(record)
-}
-
-/// The fields of a line, without the decoded key and value. Those may be JSON that a [`Value`]
-/// can't hold, such as a lone surrogate or deep nesting.
-#[derive(Default)]
-struct JsonFields(Map<String, Value>);
-
-impl<'de> Deserialize<'de> for JsonFields {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<JsonFields, D::Error> {
-        deserializer.deserialize_map(JsonFields::default())
-    }
-}
-
-impl<'de> Visitor<'de> for JsonFields {
-    type Value = JsonFields;
-
-    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("a map")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<JsonFields, A::Error> {
-        while let Some(name) = map.next_key::<String>()? {
-            if matches!(name.as_str(), "key_decoded" | "value_decoded") {
-                map.next_value::<IgnoredAny>()?;
-            } else {
-                self.0.insert(name, map.next_value()?);
-            }
-        }
-        Ok(self)
-    }
-}
-
-fn read_header(header: &Value) -> Result<(String, Option<Vec<u8>>), String> {
-    const EXPECTED: &str = "headers: expected objects with a name and a value";
-    let mut fields = header.as_object().ok_or(EXPECTED)?.clone();
-    let Some(Value::String(name)) = fields.remove("name") else { return Err(EXPECTED.to_owned()) };
-    match fields.into_iter().next() {
-        None => Ok((name, None)),
-        Some((field, value)) if field == "value" || field == "value_base64" => {
-            Ok((name, read_bytes(&field, &value)?))
-        }
-        Some(_) => Err(EXPECTED.to_owned()),
-    }
-}
-
-fn read_bytes(name: &str, value: &Value) -> Result<Option<Vec<u8>>, String> {
-    match value {
-        Value::Null => Ok(None),
-        Value::String(text) if name.ends_with("_base64") => {
-            let bytes = BASE64_STANDARD.decode(text);
-            bytes.map(Some).map_err(|error| format!("{name}: invalid base64: {error}"))
-        }
-        Value::String(text) => Ok(Some(text.clone().into_bytes())),
-        _ => Err(format!("{name}: expected text or null")),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -281,6 +233,7 @@ mod tests {
             key_separator: owned(key_separator),
             null: owned(null),
             kept_partitions: None,
+            prefers_decoded: [false; 2],
         }
     }
 
@@ -339,33 +292,22 @@ mod tests {
     }
 
     #[test]
-    fn decoded_fields_may_be_any_json() {
-        let deep = "[".repeat(1000) + &"]".repeat(1000);
-        let line = format!(r#"{{"key_decoded":{deep},"value_decoded":"\ud800","value":"a"}}"#);
-        let expected = NewRecord { value: Some(b"a".to_vec()), ..NewRecord::default() };
-        assert_eq!(read_json(line.as_bytes()), Ok(expected));
+    fn utf16_is_refused_with_or_without_its_byte_order_mark() {
+        for text in ["\u{feff}ü\r\nb", "hello\r\nworld"] {
+            for to_bytes in [u16::to_le_bytes, u16::to_be_bytes] {
+                let bytes = Vec::from_iter(text.encode_utf16().flat_map(to_bytes));
+                let (records, failure) = all(&bytes, options(Input::Lines, None, None));
+                assert!(records.is_empty() && failure.unwrap().contains("a file is UTF-16"));
+                assert_eq!(all(&bytes, options(Input::Whole, None, None)).0.len(), 1);
+            }
+        }
     }
 
     #[test]
-    fn json_is_read_as_it_is_printed() {
-        let line = br#"{"topic":"t","offset":3,"timestamp":5,"key":null,"value_base64":"/wA=",
-            "headers":[{"name":"a","value":"b"},{"name":"c","value":null}]}"#;
-        let headers = vec![("a".to_owned(), Some(b"b".to_vec())), ("c".to_owned(), None)];
-        let value = Some(vec![0xff, 0]);
-        let expected = NewRecord { value, headers, timestamp_ms: Some(5), ..NewRecord::default() };
-        assert_eq!(read_json(line), Ok(expected));
-        for (line, why) in [
-            ("{", "expected a JSON object"),
-            ("[]", "expected a JSON object"),
-            (r#"{"vlaue":"a"}"#, "unknown field \"vlaue\""),
-            (r#"{"value":1}"#, "value: expected text or null"),
-            (r#"{"key_base64":"?"}"#, "key_base64: invalid base64"),
-            (r#"{"headers":{}}"#, "headers: expected a list"),
-            (r#"{"headers":[{"value":"a"}]}"#, "with a name and a value"),
-            (r#"{"timestamp":"noon"}"#, "milliseconds since 1970"),
-        ] {
-            let error = read_json(line.as_bytes()).expect_err(line);
-            assert!(error.contains(why), "{line}: {error}");
-        }
+    fn a_pretty_printed_object_is_one_record() {
+        let input = b"{\n \"value\": {\n  \"a\": \"}\"\n }\n}\n{\"value\":\"b\"}\n{\n \"value\": 1";
+        let (records, failure) = all(input, options(Input::Json, None, None));
+        assert_eq!(records, [r#"1 null={"a":"}"}"#, "6 null=b"]);
+        assert!(failure.unwrap().contains("line 7: expected a JSON object"));
     }
 }

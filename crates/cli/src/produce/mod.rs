@@ -1,6 +1,8 @@
 //! `tidelog produce`: writes input lines to a topic and reports how many were written.
 
+mod encoder;
 mod input;
+mod json_input;
 mod summary;
 
 use std::{
@@ -20,14 +22,19 @@ use tidelog_admin::{
     topic::create_delete::create_one,
 };
 use tidelog_client::{request_builders::NewTopic, shutdown_signal};
+use tidelog_records::{RecordPart, SchemaChoice, json::open_brackets};
 use tidelog_types::Compression;
 use tokio::{select, sync::mpsc::Receiver};
 
-use self::input::{Chunk, ParseOptions};
+use self::{
+    encoder::Encoder,
+    input::{Chunk, ParseOptions},
+};
 use crate::{
     cluster_connection::connect,
     common_args::{BrokerArgs, Output, parse_separator},
     output::{self, note},
+    schema_registry::RegistryArgs,
 };
 
 const EXAMPLES: &str = "\
@@ -35,6 +42,7 @@ Examples:
   tidelog produce orders orders.txt               one record for each line of a file
   echo hello | tidelog produce greetings --create
   tidelog produce orders -K : orders.txt          lines such as customer-7:two apples
+  tidelog produce orders orders.jsonl --schema-registry http://localhost:8081
   tidelog consume a -o json | tidelog produce b --input json --keep-partitions";
 
 /// The maximum number of input chunks combined into one write.
@@ -74,6 +82,16 @@ pub struct ProduceArgs {
     /// Text that stands for null. In a compacted topic, a null value deletes its key
     #[arg(long, value_name = "TEXT")]
     pub null: Option<String>,
+    /// The schema registry.
+    #[command(flatten)]
+    pub registry: RegistryArgs,
+    /// The schema that encodes each value, which must then be JSON: latest, a schema id, SUBJECT,
+    /// SUBJECT:VERSION or none. auto is the latest of TOPIC-value, if the registry has that subject
+    #[arg(long, value_name = "SCHEMA", default_value = "auto")]
+    pub value_schema: SchemaChoice,
+    /// The schema that encodes each key, as for --value-schema
+    #[arg(long, value_name = "SCHEMA", default_value = "auto")]
+    pub key_schema: SchemaChoice,
     /// How to compress batches
     #[arg(long, short = 'z', value_enum, default_value_t)]
     pub compression: Codec,
@@ -94,7 +112,7 @@ pub enum Input {
     /// Each line is a record.
     #[default]
     Lines,
-    /// Each line is a JSON object, as `consume -o json` prints it.
+    /// Each record is a JSON object, as `consume -o json`, `kcat -J` and rpk print it.
     Json,
     /// The whole input is one record.
     Whole,
@@ -131,13 +149,17 @@ pub(crate) async fn run(args: &ProduceArgs) -> Result<(), Failure> {
     if args.keep_partitions && args.input != Input::Json {
         return Err(Failure::new(Exit::Usage, "--keep-partitions requires --input json"));
     }
+    let encoder = Encoder::open(args).await?;
     let (writer, partitioner) = open(args).await?;
     let rules = ParseOptions {
         input: args.input,
         key_separator: args.key_separator.clone(),
         null: args.null.clone(),
         kept_partitions: args.keep_partitions.then_some(partitioner.partitions.len()),
+        prefers_decoded: RecordPart::BOTH.map(|part| args.schema(part).is_explicit()),
     };
+    let mut producer = Producer::new(args, writer, partitioner, encoder);
+    producer.check_file(rules.clone()).await.map_err(|it| producer.with_progress_tip(it))?;
     let chunks = input::read(args.file.as_deref(), rules)?;
     let is_typed = args.file.is_none() && io::stdin().is_terminal();
     if is_typed {
@@ -148,7 +170,6 @@ pub(crate) async fn run(args: &ProduceArgs) -> Result<(), Failure> {
             note(""); // start a new line after the terminal's `^C`
         }
     })?;
-    let mut producer = Producer::new(args, writer, partitioner);
     let done = producer.write_all(chunks).await;
     let written = &producer.writer.written;
     match args.output {
@@ -156,6 +177,12 @@ pub(crate) async fn run(args: &ProduceArgs) -> Result<(), Failure> {
         Output::Json => output::json(&report::to_json(&args.topic, written))?,
     }
     done
+}
+
+impl ProduceArgs {
+    fn schema(&self, part: RecordPart) -> &SchemaChoice {
+        if part == RecordPart::Key { &self.key_schema } else { &self.value_schema }
+    }
 }
 
 /// Looks up the topic, creating it with `--create`, and sets up the writer and the partitioner.
@@ -186,18 +213,51 @@ struct Producer<'a> {
     args: &'a ProduceArgs,
     writer: Writer,
     partitioner: Partitioner,
+    encoder: Option<Encoder<'a>>,
     /// The number of the last input line handed to the writer.
     last_line: u64,
     /// The time at which to recheck unreachable partitions.
     recheck_at: Instant,
     /// Whether the user was told that copied records change their partitions.
     has_noted_moves: bool,
+    /// Whether the user was told that a JSON document is split into lines.
+    has_noted_document: bool,
 }
 
 impl<'a> Producer<'a> {
-    fn new(args: &'a ProduceArgs, writer: Writer, partitioner: Partitioner) -> Producer<'a> {
+    fn new(
+        args: &'a ProduceArgs,
+        writer: Writer,
+        partitioner: Partitioner,
+        encoder: Option<Encoder<'a>>,
+    ) -> Producer<'a> {
         let recheck_at = Instant::now() + RECHECK_INTERVAL;
-        Producer { args, writer, partitioner, last_line: 0, recheck_at, has_noted_moves: false }
+        Producer {
+            args,
+            writer,
+            partitioner,
+            encoder,
+            last_line: 0,
+            recheck_at,
+            has_noted_moves: false,
+            has_noted_document: false,
+        }
+    }
+
+    /// Encodes a file without writing it, so that nothing is written if a record doesn't fit its
+    /// schema. A pipe can be read only once.
+    async fn check_file(&mut self, rules: ParseOptions) -> Result<(), Failure> {
+        let file = self.args.file.as_deref().filter(|it| *it != Path::new("-") && it.is_file());
+        if file.is_none() || self.encoder.is_none() {
+            return Ok(());
+        }
+        let mut chunks = input::read(file, rules)?;
+        while self.encoder.as_ref().is_some_and(|encoder| !encoder.is_idle())
+            && let Some(chunk) = chunks.recv().await
+        {
+            self.prepare(&mut chunk?).await?;
+        }
+        Ok(())
     }
 
     /// Writes input chunks as they arrive, until the input ends.
@@ -225,19 +285,31 @@ impl<'a> Producer<'a> {
         }
     }
 
-    async fn write(&mut self, mut records: Vec<NewRecord>) -> Result<(), Failure> {
+    /// Applies the flags and the schemas to records.
+    async fn prepare(&mut self, records: &mut [NewRecord]) -> Result<(), Failure> {
         let own = self.args.headers.iter();
         let own: Vec<_> =
             own.map(|(name, value)| (name.clone(), Some(value.clone().into_bytes()))).collect();
-        for record in &mut records {
+        for record in &mut *records {
+            self.note_if_split(record);
             record.headers.extend(own.iter().cloned());
             if let Some(key) = &self.args.key {
                 record.key = Some(key.clone().into_bytes());
             }
+        }
+        match &mut self.encoder {
+            Some(encoder) => encoder.encode(records).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn write(&mut self, mut records: Vec<NewRecord>) -> Result<(), Failure> {
+        self.prepare(&mut records).await.map_err(|failure| self.with_progress_tip(failure))?;
+        for record in &mut records {
             if let Some(source) = record.partition.take_if(|_| !self.args.keep_partitions) {
                 self.note_if_moved(record, source);
             }
-            self.last_line = record.line;
+            self.last_line = record.line + record.further_lines;
         }
         if self.args.partition.is_none() && records.iter().any(|record| record.key.is_none()) {
             self.refresh_reachable().await;
@@ -248,6 +320,23 @@ impl<'a> Producer<'a> {
         let file = file.map(|file| file.display().to_string());
         let written = self.writer.write(queues).await;
         written.map_err(|incomplete| incomplete.explain(self.last_line, file.as_deref()))
+    }
+
+    /// Notes the first line that begins a pretty-printed JSON document.
+    fn note_if_split(&mut self, record: &NewRecord) {
+        let text = record.value.as_deref().unwrap_or_default().trim_ascii();
+        if self.args.input == Input::Lines
+            && !self.has_noted_document
+            && matches!(text, [b'{' | b'['] | [b'{' | b'[', .., b'{' | b'[' | b','])
+            && open_brackets(&String::from_utf8_lossy(text)) > 0
+        {
+            self.has_noted_document = true;
+            note(&format!(
+                "line {} begins a JSON document of several lines, and each line is a record; \
+                 --input whole writes one document, and `jq -c .` puts each on one line",
+                record.line
+            ));
+        }
     }
 
     /// Notes the first copied record that may not return to its partition. Producers choose

@@ -34,7 +34,7 @@ async fn keyless_records_go_to_a_reachable_partition() {
     let args = ProduceArgs::from_arg_matches(&line).expect("a valid command line");
     let (writer, _) = open(&args).await.expect("both brokers");
     let partitioner = Partitioner::new(vec![0, 1], vec![0, 1], None, 1);
-    let mut producer = Producer::new(&args, writer, partitioner);
+    let mut producer = Producer::new(&args, writer, partitioner, None);
 
     second.stop().await;
     let (second, _) = reserve(second_port);

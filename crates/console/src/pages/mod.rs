@@ -8,6 +8,7 @@ pub(crate) mod node;
 pub(crate) mod overview;
 pub(crate) mod produce;
 mod record_rows;
+mod record_schemas;
 pub(crate) mod records;
 pub(crate) mod topic_changes;
 pub(crate) mod topics;

@@ -1,21 +1,54 @@
-//! The form that writes one record.
+//! The form that writes one record, encoded with a schema if the topic has one.
 
+use std::time::Duration;
+
+use axum::http::StatusCode;
 use maud::{Markup, html};
 use serde_json::{Value, json};
-use tidelog_admin::session::{NewRecord, parse_pair};
+use tidelog_admin::session::{Isolation, NewRecord, parse_pair};
+use tidelog_records::{Formats, RecordPart, SchemaChoice};
+use tokio::time::{Instant, timeout_at};
 
 use super::topics::header;
 use crate::{
-    html::forms::{self, Form, Submitted, checkbox, input, text_area},
+    html::{
+        forms::{self, CONFIRM, Form, Submitted, checkbox, input, text_area},
+        layout,
+        text::hint,
+    },
     page::{PageError, PageResult},
+    records::scan::{Scan, ScanKind, ScanRequest},
     urls,
     visit::{Fields, Visit},
 };
 
+const FIELDS: &[&str] =
+    &["key", "value", "null", "headers", "partition", "key_schema", "value_schema", CONFIRM];
+/// How long the topic's newest record is looked for. Unavailable partitions must not delay a write.
+const NEWEST_RECORD_TIMEOUT: Duration = Duration::from_secs(3);
+const SCHEMA_HELP: &str = "with a schema, type JSON. `auto` takes the latest schema of the \
+    topic's subject, if there is one. You can also enter `none`, a schema id, `SUBJECT` or \
+    `SUBJECT:VERSION`";
+
 pub(crate) async fn page(visit: &Visit, topic: &str) -> PageResult {
     let submit = async |form: &Fields| {
-        let (partition, record) = (form.number("partition", 0)?, record_of(form)?);
-        let report = visit.session().await?.produce(topic, partition, record).await?;
+        let (partition, mut record) = (form.number("partition", 0)?, record_of(form)?);
+        let mut session = visit.session().await?;
+        // A schema's field names are not for a user who may not see the topic.
+        session.require_topic(topic).await?;
+        let mut unencoded = Vec::new();
+        for part in RecordPart::BOTH {
+            if encode(visit, topic, part, form, &mut record).await? == Encoding::NoSchemaFound {
+                unencoded.push(part);
+            }
+        }
+        if !unencoded.is_empty() && visit.may_read_records && !form.is_on(CONFIRM) {
+            let warnings = warnings(visit, topic, &unencoded).await;
+            if !warnings.is_empty() {
+                return Ok(Submitted::Preview(json!({ "warnings": warnings })));
+            }
+        }
+        let report = session.produce(topic, partition, record).await?;
         let written = &report["partitions"][0];
         let url = match written["first_offset"].as_i64().filter(|_| visit.may_read_records) {
             Some(offset) => urls::record(topic, &written["partition"], offset),
@@ -23,8 +56,16 @@ pub(crate) async fn page(visit: &Visit, topic: &str) -> PageResult {
         };
         Ok(Submitted::Done(url + "?done=produce"))
     };
-    let form = Form { fields: &["key", "value", "null", "headers", "partition"], view };
-    forms::serve(visit, topic, json!({ "topic": topic }), form, submit).await
+    forms::serve(visit, topic, json!({ "topic": topic }), Form { fields: FIELDS, view }, submit)
+        .await
+}
+
+#[derive(PartialEq, Eq)]
+enum Encoding {
+    /// The field is encoded, is null, or is to have no schema.
+    AsChosen,
+    /// The user has left the choice to the console, which knows no schema.
+    NoSchemaFound,
 }
 
 fn record_of(form: &Fields) -> Result<NewRecord, PageError> {
@@ -45,15 +86,91 @@ fn record_of(form: &Fields) -> Result<NewRecord, PageError> {
     Ok(NewRecord { key, value, headers, ..NewRecord::default() })
 }
 
+/// Encodes the record's key or value with the schema that the form chooses.
+async fn encode(
+    visit: &Visit,
+    topic: &str,
+    part: RecordPart,
+    form: &Fields,
+    NewRecord { key, value, headers, .. }: &mut NewRecord,
+) -> Result<Encoding, PageError> {
+    let (name, field) = (part.name(), format!("{}_schema", part.name()));
+    let choice: SchemaChoice = form.read(&field, str::parse)?.unwrap_or_default();
+    let bytes = if part == RecordPart::Key { key } else { value };
+    let Some(bytes) = bytes.as_mut().filter(|it| choice.applies_to(part, it, headers)) else {
+        return Ok(Encoding::AsChosen);
+    };
+    let Some(codec) = &visit.schemas else {
+        let why = "this node has no registry; set `console.schema.registry.url`";
+        return match choice.is_explicit() {
+            true => Err(PageError::invalid(&field, why)),
+            false => Ok(Encoding::NoSchemaFound),
+        };
+    };
+    let tip =
+        format!("nothing was written. To write the {name} as it is, enter \"none\" as its schema");
+    let failed = |message| PageError::new(StatusCode::BAD_REQUEST, message, &tip);
+    let schema = codec.resolve(&choice, topic, part).await;
+    let schema =
+        schema.map_err(|why| failed(format!("cannot look up the {name}'s schema: {why}")))?;
+    let Some(schema) = schema else { return Ok(Encoding::NoSchemaFound) };
+    headers.retain(|header| header.0 != part.header());
+    let encoded = codec.encode(&schema, &mut [bytes]).await;
+    encoded.map_err(|(_, why)| failed(format!("cannot encode the {name} with {why}")))?;
+    Ok(Encoding::AsChosen)
+}
+
+/// Warns of each part that has a schema in the topic's newest record, if the user may read that.
+async fn warnings(visit: &Visit, topic: &str, unencoded: &[RecordPart]) -> Vec<String> {
+    let request = ScanRequest {
+        topic,
+        partition: None,
+        kind: ScanKind::Newest,
+        search: "",
+        formats: Formats::default(),
+        isolation: Isolation::ReadUncommitted,
+        cursor: None,
+    };
+    let deadline = Instant::now() + NEWEST_RECORD_TIMEOUT;
+    let Ok(Ok(mut scan)) = timeout_at(deadline, Scan::open(visit, request)).await else {
+        return Vec::new();
+    };
+    // What was read until the timeout still counts.
+    let _ = timeout_at(deadline, scan.finish()).await;
+    let ids = scan.first_schemas().into_iter().filter(|(part, _)| unencoded.contains(part));
+    let warning = |(part, id): (RecordPart, _)| {
+        let name = part.name();
+        format!(
+            "the topic's newest {name} has {id}, and this {name} has none. Consumers that expect \
+             a schema will fail at this record"
+        )
+    };
+    ids.map(warning).collect()
+}
+
 fn view(visit: &Visit, data: &Value) -> Markup {
     let form = &forms::submitted(visit);
     let content = html! {
         (input(form, "key", "Key", "none"))
         (text_area(form, "value", "Value", ""))
         (checkbox(form, "null", "Null value: deletes the key in a compacted topic"))
+        @if visit.schemas.is_some() {
+            div.pair {
+                (input(form, "key_schema", "Key schema", "auto"))
+                (input(form, "value_schema", "Value schema", "auto"))
+                small.soft { (hint(SCHEMA_HELP)) }
+            }
+        }
         (text_area(form, "headers", "Headers, one NAME=VALUE on each line", ""))
         (input(form, "partition", "Partition", "chosen by the key"))
         button.primary { "Write the record" }
     };
-    html! { (header(visit, data)) (forms::form(visit, "Produce a record", data, content)) }
+    html! {
+        (header(visit, data))
+        @if !data["preview"].is_null() {
+            @let warnings = layout::warnings(&data["preview"]["warnings"]);
+            (forms::confirmation(visit, "Write it without a schema", warnings))
+        }
+        (forms::form(visit, "Produce a record", data, content))
+    }
 }

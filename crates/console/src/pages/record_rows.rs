@@ -4,11 +4,12 @@ use maud::{Markup, html};
 use serde_json::Value;
 use tidelog_admin::session::local_time;
 
+use super::record_schemas;
 use crate::{
     html::{
         items, string,
         table::{self, Cell},
-        text::{block, coloured_json, hint, sentence},
+        text::{self, block, coloured_json, hint, sentence},
     },
     urls,
     visit::Visit,
@@ -120,6 +121,16 @@ impl RowStyle<'_> {
                             @if excerpt["text"] != "" && excerpt["truncated"] == false {
                                 button.copy type="button" aria-label={ "Copy the " (name) } {
                                     "Copy"
+                                }
+                            }
+                        }
+                        @if let schema @ Value::Object(_) = &excerpt["schema"] {
+                            dd.schema-link {
+                                a href={ (url) "#" (name) "-schema" } {
+                                    (record_schemas::label(&schema["id"]))
+                                }
+                                @if let Some(type_name) = schema["type"].as_str() {
+                                    span.soft { (text::name(type_name)) }
                                 }
                             }
                         }

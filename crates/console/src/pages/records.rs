@@ -13,7 +13,7 @@ use tidelog_admin::session::{Isolation, Position, count, parse_position};
 use tidelog_records::{Filter, Format as RecordFormat, Formats};
 use tokio::{sync::mpsc, task::spawn_local};
 
-use super::{record_rows, topics::header};
+use super::{record_rows, record_schemas, topics::header};
 use crate::{
     html::{
         forms::{checkbox, input, select},
@@ -68,7 +68,8 @@ pub(crate) async fn one(visit: &Visit, topic: &str, partition: i32, offset: i64)
     };
     let mut scan = Scan::open(visit, request).await?;
     scan.finish().await;
-    let data = data_of(&scan, topic);
+    let mut data = data_of(&scan, topic);
+    data["schemas"] = record_schemas::fetch(visit, topic, &scan).await;
     scan.error.map_or(Ok(()), Err)?;
     if data["state"] != "finished" {
         return Err(PageError::busy("reading the record timed out"));
@@ -86,6 +87,7 @@ pub(crate) async fn one(visit: &Visit, topic: &str, partition: i32, offset: i64)
                 div.heading { h2 { "1 record" } (download_link(visit, data)) }
                 (record_rows::single(visit, data))
             }
+            (record_schemas::view(&data["schemas"]))
         }
     })
 }

@@ -59,7 +59,7 @@ pub(crate) async fn start(
                     }
                     continue;
                 }
-                decode_each(schemas.as_deref(), formats, &chunk.records, |_, record| {
+                decode_each(schemas.as_deref(), formats, (&topic, &chunk.records), |_, record| {
                     line = json_line((&topic, partition), record.raw, Some(record)) + "\n";
                 })
                 .await;

@@ -2,7 +2,9 @@
 
 use serde_json::{Value, json};
 use tidelog_admin::session::TransactionMark;
-use tidelog_records::{Content, DecodedRecord, Field, Format, hex, json::indent};
+use tidelog_records::{
+    Content, DecodedRecord, Field, FieldSchema, Format, RecordPart, SchemaId, hex, json::indent,
+};
 
 /// What a header counts against the limit apart from its bytes, so that empty ones count too.
 const HEADER_OVERHEAD_BYTES: usize = 128;
@@ -24,7 +26,7 @@ struct Excerpt {
     is_truncated: bool,
     /// The field's size before decoding.
     bytes: usize,
-    schema_type: Option<&'static str>,
+    schema: Option<FieldSchema>,
     problem: Option<String>,
 }
 
@@ -52,6 +54,12 @@ impl RecordExcerpt {
             headers,
             headers_omitted: rest.count(),
         }
+    }
+
+    /// Returns the schema ids of the key and the value, where they have one.
+    pub fn schemas(&self) -> Vec<(RecordPart, SchemaId)> {
+        let fields = RecordPart::BOTH.into_iter().zip([&self.key, &self.value]);
+        fields.filter_map(|(part, it)| Some((part, it.as_ref()?.schema.as_ref()?.id))).collect()
     }
 
     pub fn to_json(&self, partition: i32, offset: i64) -> Value {
@@ -92,7 +100,7 @@ impl Excerpt {
             start: whole[..end].to_vec(),
             is_truncated: end < whole.len(),
             bytes: field.bytes.len(),
-            schema_type: field.schema_type,
+            schema: field.schema.clone(),
             problem: field.problem.clone(),
         }
     }
@@ -108,7 +116,8 @@ impl Excerpt {
             "text": text,
             "bytes": self.bytes,
             "truncated": self.is_truncated,
-            "schema_type": self.schema_type,
+            "schema_type": self.schema.as_ref().and_then(|schema| schema.format),
+            "schema": self.schema,
             "problem": self.problem,
         })
     }

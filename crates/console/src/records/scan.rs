@@ -9,7 +9,7 @@ use tidelog_admin::session::{
     count,
 };
 use tidelog_protocol::record_iterator::KeyedRecord;
-use tidelog_records::{Filter, Formats, SchemaDecoder, decode_each};
+use tidelog_records::{Filter, Formats, RecordPart, SchemaCodec, SchemaId, decode_each};
 use tokio::{
     task::yield_now,
     time::{Instant, sleep, timeout_at},
@@ -104,11 +104,12 @@ impl Span {
 
 /// A running scan. Dropping it stops it.
 pub(crate) struct Scan {
+    topic: String,
     kind: ScanKind,
     reader: Reader,
     filter: Filter,
     formats: Formats,
-    schemas: Option<Arc<SchemaDecoder>>,
+    schemas: Option<Arc<SchemaCodec>>,
     /// Whether a record has had a schema id, and the node has no registry.
     lacks_registry: bool,
     /// The number of records that didn't match and could not be decoded, and the first reason.
@@ -168,6 +169,7 @@ impl Scan {
         let limits =
             if may_skip { ReadLimits { lag_max: RECORDS_PER_PAGE, ..LIMITS } } else { LIMITS };
         Ok(Scan {
+            topic: topic.to_owned(),
             kind,
             reader: session.into_reader(topic, isolation, buffers, limits),
             filter: Filter::new(search),
@@ -292,7 +294,8 @@ impl Scan {
             records.extend(chunk.records);
             sources.resize(records.len(), (chunk.partition, chunk.mark));
         }
-        decode_each(self.schemas.as_deref(), self.formats, &records, |index, record| {
+        let batch = (self.topic.as_str(), &records[..]);
+        decode_each(self.schemas.as_deref(), self.formats, batch, |index, record| {
             let ((partition, mark), info) = (sources[index], &record.raw.info);
             let (time, bytes_max) = match self.kind {
                 // A new record belongs at the top, whatever its timestamp.
@@ -316,6 +319,11 @@ impl Scan {
         .await;
     }
 
+    /// Returns the schema ids of the page's first record.
+    pub fn first_schemas(&self) -> Vec<(RecordPart, SchemaId)> {
+        self.selection.records().first().map(|(_, _, record)| record.schemas()).unwrap_or_default()
+    }
+
     /// Returns the records and the progress so far, with the `cursor` at which to continue.
     pub fn to_json(&self) -> Value {
         let mut next = BTreeMap::from_iter(self.reader.unfinished());
@@ -332,6 +340,9 @@ impl Scan {
             !next.is_empty() && (self.kind != ScanKind::Newest || self.reader.is_done());
         let mut cursor = can_continue.then(|| urls::encode_offsets(next));
         let mut notes = self.reader.notes.clone();
+        let has_found_nothing = self.selection.is_empty() && self.read_records > 0;
+        notes.extend(self.filter.mistake());
+        notes.extend(self.filter.suggestion().filter(|_| has_found_nothing));
         notes.extend(self.lacks_registry.then(|| {
             "some records have a schema id: set `console.schema.registry.url` to decode them"
                 .to_owned()

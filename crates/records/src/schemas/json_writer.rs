@@ -1,27 +1,21 @@
 //! Writes canonical JSON of a limited size, with readable decimals, times and floats.
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
-use chrono::{DateTime, NaiveTime, SecondsFormat, Utc};
 use num_bigint::BigInt;
 use serde::Serialize;
 
-use crate::{child::FIELD_BYTES_MAX, json::DEPTH_MAX};
-
-/// The limit on a decimal's bits, and on its scale. Formatting takes quadratic time.
-const DECIMAL_SIZE_MAX: u64 = 4096;
+use super::time::TimeType;
+use crate::{decimal::Decimal, job::FIELD_BYTES_MAX, json::DEPTH_MAX};
 
 pub(super) type Written = Result<(), String>;
 
-pub(super) struct JsonWriter<'a> {
-    out: &'a mut Vec<u8>,
+#[derive(Default)]
+pub(super) struct JsonWriter {
+    pub out: Vec<u8>,
     depth: usize,
 }
 
-impl<'a> JsonWriter<'a> {
-    pub fn new(out: &'a mut Vec<u8>) -> JsonWriter<'a> {
-        JsonWriter { out, depth: 0 }
-    }
-
+impl JsonWriter {
     pub fn raw(&mut self, json: &str) -> Written {
         self.out.extend_from_slice(json.as_bytes());
         self.check_size()
@@ -29,7 +23,7 @@ impl<'a> JsonWriter<'a> {
 
     /// Writes a string, an integer or a boolean.
     pub fn scalar(&mut self, value: &(impl Serialize + ?Sized)) -> Written {
-        serde_json::to_writer(&mut *self.out, value).map_err(|error| error.to_string())?;
+        serde_json::to_writer(&mut self.out, value).expect("a scalar must be valid JSON");
         self.check_size()
     }
 
@@ -47,85 +41,53 @@ impl<'a> JsonWriter<'a> {
         self.scalar(&BASE64_STANDARD.encode(bytes))
     }
 
-    /// Writes a decimal as a string, which no reader rounds.
-    pub fn decimal(&mut self, unscaled: &BigInt, scale: i64) -> Written {
-        if unscaled.bits().max(scale.unsigned_abs()) > DECIMAL_SIZE_MAX {
-            return Err("a decimal has too many digits".to_owned());
-        }
-        let sign = if *unscaled < BigInt::ZERO { "-" } else { "" };
-        let (digits, places) = (unscaled.magnitude().to_string(), scale.unsigned_abs() as usize);
-        if scale <= 0 {
-            return self.scalar(&format!("{sign}{digits}{}", "0".repeat(places)));
-        }
-        let digits = format!("{digits:0>width$}", width = places + 1);
-        let (whole, fraction) = digits.split_at(digits.len() - places);
-        self.scalar(&format!("{sign}{whole}.{fraction}"))
+    /// Writes a decimal as a string, which no reader rounds. `unscaled` is in two's complement.
+    pub fn decimal(&mut self, unscaled: &[u8], scale: i64) -> Written {
+        let decimal = Decimal::new(BigInt::from_signed_bytes_be(unscaled), scale);
+        self.scalar(&decimal.ok_or("a decimal has too many digits")?.to_string())
     }
 
-    /// Writes a time since 1970 in RFC 3339, or the number if it is beyond the calendar.
-    pub fn timestamp(&mut self, ticks: i64, per_second: i64, is_utc: bool) -> Written {
-        match instant(ticks, per_second) {
-            Some(time) => self.instant(time, is_utc),
-            None => self.scalar(&ticks),
-        }
-    }
-
-    pub fn instant(&mut self, time: DateTime<Utc>, is_utc: bool) -> Written {
-        let text = time.to_rfc3339_opts(SecondsFormat::AutoSi, true);
-        self.scalar(if is_utc { text.as_str() } else { text.trim_end_matches('Z') })
-    }
-
-    pub fn date(&mut self, days: i32) -> Written {
-        match instant(i64::from(days) * 86_400, 1) {
-            Some(time) => self.scalar(&time.date_naive().to_string()),
-            None => self.scalar(&days),
-        }
-    }
-
-    pub fn time_of_day(&mut self, ticks: i64, per_second: i64) -> Written {
-        let time = instant(ticks, per_second).filter(|it| (0..86_400).contains(&it.timestamp()));
-        match time.map(|it| NaiveTime::to_string(&it.time())) {
+    /// Writes a time as text, or the number if it is beyond the calendar.
+    pub fn time(&mut self, time_type: TimeType, ticks: i64) -> Written {
+        match time_type.format(ticks) {
             Some(text) => self.scalar(&text),
             None => self.scalar(&ticks),
         }
     }
 
-    pub fn array<T>(
-        &mut self,
-        items: impl IntoIterator<Item = T>,
-        write: impl FnMut(&mut Self, T) -> Written,
-    ) -> Written {
-        self.nested(*b"[]", items, write)
+    /// Writes an array. `write_items` calls [`JsonWriter::item`] for each item.
+    pub fn array(&mut self, write_items: impl FnOnce(&mut Self) -> Written) -> Written {
+        self.nested(*b"[]", write_items)
     }
 
-    pub fn object<K: AsRef<str>, T>(
-        &mut self,
-        entries: impl IntoIterator<Item = (K, T)>,
-        mut write: impl FnMut(&mut Self, T) -> Written,
-    ) -> Written {
-        self.nested(*b"{}", entries, |out, (key, value)| {
-            out.scalar(key.as_ref())?;
-            out.out.push(b':');
-            write(out, value)
-        })
+    /// Writes an object. `write_members` calls [`JsonWriter::member`] for each member.
+    pub fn object(&mut self, write_members: impl FnOnce(&mut Self) -> Written) -> Written {
+        self.nested(*b"{}", write_members)
     }
 
-    fn nested<T>(
-        &mut self,
-        [open, close]: [u8; 2],
-        items: impl IntoIterator<Item = T>,
-        mut write: impl FnMut(&mut Self, T) -> Written,
-    ) -> Written {
+    /// Begins an item, which the caller writes next.
+    pub fn item(&mut self) -> &mut Self {
+        if !matches!(self.out.last(), Some(b'[' | b'{')) {
+            self.out.push(b',');
+        }
+        self
+    }
+
+    /// Begins a member, whose value the caller writes next.
+    pub fn member(&mut self, name: &str) -> Result<&mut Self, String> {
+        self.item().scalar(name)?;
+        self.out.push(b':');
+        Ok(self)
+    }
+
+    fn nested(&mut self, brackets: [u8; 2], write: impl FnOnce(&mut Self) -> Written) -> Written {
         if self.depth == DEPTH_MAX {
             return Err(format!("it is nested deeper than {DEPTH_MAX} levels"));
         }
         self.depth += 1;
-        self.out.push(open);
-        for (index, item) in items.into_iter().enumerate() {
-            self.out.extend((index > 0).then_some(b','));
-            write(self, item)?;
-        }
-        self.out.push(close);
+        self.out.push(brackets[0]);
+        write(self)?;
+        self.out.push(brackets[1]);
         self.depth -= 1;
         self.check_size()
     }
@@ -136,9 +98,4 @@ impl<'a> JsonWriter<'a> {
             _ => Err(format!("its JSON is larger than {} MiB", FIELD_BYTES_MAX >> 20)),
         }
     }
-}
-
-fn instant(ticks: i64, per_second: i64) -> Option<DateTime<Utc>> {
-    let nanoseconds = ticks.rem_euclid(per_second) * (1_000_000_000 / per_second);
-    DateTime::from_timestamp(ticks.div_euclid(per_second), nanoseconds as u32)
 }

@@ -1,132 +1,161 @@
-//! Caches compiled schemas, and decodes by them. Only the child process runs this code.
+//! Runs the jobs of the child process, with a cache of compiled schemas.
 
 mod avro;
+mod cache;
+mod json_schema;
+mod json_tree;
 mod json_writer;
 mod protobuf;
-mod protobuf_imports;
+mod time;
 
-use std::{
-    num::NonZeroUsize,
-    time::{Duration, Instant},
+use std::{sync::Arc, time::Instant};
+
+use serde_json::json;
+
+pub(crate) use self::cache::SchemaCache;
+use self::{
+    avro::AvroSchema, cache::SchemaKey, json_schema::JsonSchema, json_tree::Json,
+    json_writer::JsonWriter, protobuf::ProtobufSchema,
 };
-
-use lru::LruCache;
-
-use self::{avro::AvroSchema, json_writer::JsonWriter, protobuf::ProtobufSchema};
 use crate::{
-    child::DecodeError,
+    job::{Action, FIELD_BYTES_MAX, Job, Output, Reply},
     json,
     registry::{FetchError, References, RegisteredSchema, Registry},
     schema_id::SchemaId,
 };
 
-/// The number of cached schemas and misses.
-const ENTRIES_MAX: NonZeroUsize = NonZeroUsize::new(1024).expect("not zero");
-/// The size of the cached schemas' texts. A compiled schema takes a multiple of its text.
-const CACHED_BYTES_MAX: usize = 4 << 20;
-/// What a schema counts apart from its text, for the built-in ones that it may import.
-const SCHEMA_OVERHEAD_BYTES: usize = 16 << 10;
-/// How long it is remembered that a schema is missing or invalid.
-const MISS_TIME: Duration = Duration::from_secs(30);
-/// How long no request is sent to a registry that was unavailable.
-const OUTAGE_TIME: Duration = Duration::from_secs(10);
-
-/// The schemas that were used last.
-pub(crate) struct SchemaCache {
-    entries: LruCache<SchemaId, CacheEntry>,
-    /// When the registry was last unavailable, and why.
-    outage: Option<(Instant, String)>,
-    /// The number of fetches so far.
-    pub fetches: u64,
-}
-
-struct CacheEntry {
-    schema: Result<Schema, DecodeError>,
-    fetched: Instant,
-    bytes: usize,
-}
-
 enum Schema {
-    Avro(Box<AvroSchema>),
+    Avro(AvroSchema),
     Protobuf(ProtobufSchema),
-    Json,
+    /// Decoding needs no schema.
+    Json(Option<JsonSchema>),
 }
 
-impl SchemaCache {
-    pub fn new() -> SchemaCache {
-        SchemaCache { entries: LruCache::new(ENTRIES_MAX), outage: None, fetches: 0 }
+/// Runs one job.
+pub(crate) fn run(cache: &mut SchemaCache, registry: &Registry, job: &Job) -> Reply {
+    let (subject, now) = (&job.subject, Instant::now());
+    let Some(id) = job.id else {
+        let version = String::from_utf8_lossy(&job.content);
+        let found = cache.request(now, || registry.version(subject, &version))?;
+        return found.map(|it| resolved(&it)).transpose();
+    };
+    if job.action == Action::Describe {
+        let (root, references) = cache.request(now, || registry.fetch(id, subject, true))?;
+        let texts = json!([root.schema, references]).to_string();
+        return Ok(Some(Output { body: texts.into_bytes(), ..Output::default() }));
     }
-
-    /// Decodes a field that begins with its schema id. Returns the index of the schema's type in
-    /// [`crate::child::SCHEMA_TYPES`].
-    pub fn decode(
-        &mut self,
-        registry: &Registry,
-        field: &[u8],
-        now: Instant,
-        json: &mut Vec<u8>,
-    ) -> Result<usize, DecodeError> {
-        let malformed = || DecodeError::Permanent("the schema id is malformed".to_owned());
-        let (id, bytes) = SchemaId::split(field).ok_or_else(malformed)?;
-        let schema = self.get(id, now, || registry.fetch(id))?;
-        schema.decode(bytes, &mut JsonWriter::new(json)).map_err(DecodeError::Permanent)
-    }
-
-    fn get(
-        &mut self,
-        id: SchemaId,
-        now: Instant,
-        fetch: impl FnOnce() -> Result<(RegisteredSchema, References), FetchError>,
-    ) -> Result<&Schema, DecodeError> {
-        let is_valid = |it: &CacheEntry| it.schema.is_ok() || now < it.fetched + MISS_TIME;
-        if !self.entries.get(&id).is_some_and(is_valid) {
-            if let Some((_, why)) = self.outage.as_ref().filter(|it| now < it.0 + OUTAGE_TIME) {
-                return Err(DecodeError::Temporary(why.clone()));
-            }
-            self.fetches += 1;
-            let (schema, bytes) = match fetch() {
-                Ok((root, references)) => {
-                    let texts = references.iter().map(|it| it.1.len()).sum::<usize>();
-                    let bytes = SCHEMA_OVERHEAD_BYTES + root.schema.len() + texts;
-                    (Schema::compile(root, references).map_err(DecodeError::Permanent), bytes)
-                }
-                Err(FetchError::Rejected(why)) => (Err(DecodeError::Permanent(why)), 0),
-                Err(FetchError::Refused(why)) => (Err(DecodeError::Temporary(why)), 0),
-                Err(FetchError::Unavailable(why)) => {
-                    self.outage = Some((now.max(Instant::now()), why.clone()));
-                    return Err(DecodeError::Temporary(why));
-                }
-            };
-            self.entries.put(id, CacheEntry { schema, fetched: now, bytes });
-            while self.entries.iter().map(|(_, it)| it.bytes).sum::<usize>() > CACHED_BYTES_MAX {
-                self.entries.pop_lru();
+    let may_be_long = match job.action {
+        Action::DecodeShortKey | Action::DecodeShortKeyOfPlainValue => {
+            match is_long(cache, registry, job, now)? {
+                Some(true) => return Ok(None),
+                verdict => verdict.is_none(),
             }
         }
-        let entry = self.entries.peek(&id).expect("the newest schema must fit into the cache");
-        entry.schema.as_ref().map_err(DecodeError::clone)
+        _ => false,
+    };
+    let is_for_writing = job.action == Action::Encode;
+    let key = SchemaKey { subject: Arc::clone(subject), id, is_for_writing };
+    let schema = match cache.schema(key, now, || registry.fetch(id, subject, is_for_writing)) {
+        Err(FetchError::Missing(_) | FetchError::Rejected(_)) if may_be_long => return Ok(None),
+        schema => schema?,
+    };
+    match job.action {
+        Action::Load => Ok(None),
+        Action::Encode => {
+            let body = schema.encode(&job.content)?;
+            Ok(Some(Output { body, ..Output::default() }))
+        }
+        _ if may_be_long => Ok(schema.decode(&job.content).ok()),
+        _ => schema.decode(&job.content).map(Some),
     }
+}
+
+/// A Java long from 2^24 on begins like a schema id, and may even fit that schema. Decides by the
+/// topic's subjects which one a key of eight bytes is. Returns `None` if they don't say.
+fn is_long(
+    cache: &mut SchemaCache,
+    registry: &Registry,
+    job: &Job,
+    now: Instant,
+) -> Result<Option<bool>, FetchError> {
+    let mut exists = |subject: &str| {
+        cache.has_subject(subject, now, || {
+            registry.version(subject, "latest").map(|it| it.is_some())
+        })
+    };
+    let of_values = format!("{}-value", job.subject.strip_suffix("-key").unwrap_or_default());
+    Ok(match exists(&job.subject)? {
+        Some(true) => Some(false),
+        _ if job.action == Action::DecodeShortKeyOfPlainValue => Some(true),
+        Some(false) => exists(&of_values)?.filter(|exists| *exists),
+        None => None,
+    })
+}
+
+fn resolved(found: &RegisteredSchema) -> Result<Output, String> {
+    let (id, version) = found.id.zip(found.version).ok_or("the registry has sent no schema id")?;
+    let (name, body) = (version.to_string(), SchemaId::Number(id).prefix());
+    Ok(Output { schema_type: type_index(found)?, name, body })
+}
+
+/// Returns the index in [`crate::job::SCHEMA_TYPES`].
+fn type_index(schema: &RegisteredSchema) -> Result<usize, String> {
+    let name = schema.schema_type.as_deref().unwrap_or("AVRO");
+    let index = ["AVRO", "PROTOBUF", "JSON"].iter().position(|it| *it == name);
+    index.ok_or_else(|| format!("its type {name} is not AVRO, PROTOBUF or JSON"))
 }
 
 impl Schema {
-    fn compile(root: RegisteredSchema, references: References) -> Result<Schema, String> {
-        let compiled = match root.schema_type.as_deref().unwrap_or("AVRO") {
-            "AVRO" => {
-                AvroSchema::compile(&root.schema, &references).map(Box::new).map(Schema::Avro)
+    fn compile(
+        root: RegisteredSchema,
+        references: References,
+        is_for_writing: bool,
+    ) -> Result<Schema, String> {
+        if is_for_writing && root.has_rules() {
+            return Err("it has rules, such as field encryption, which Tidelog can't apply".into());
+        }
+        let compiled = match type_index(&root)? {
+            0 => AvroSchema::compile(&root.schema, &references).map(Schema::Avro),
+            1 => ProtobufSchema::compile(root.schema, references).map(Schema::Protobuf),
+            _ => {
+                let compiled =
+                    is_for_writing.then(|| JsonSchema::compile(&root.schema, &references));
+                compiled.transpose().map(Schema::Json)
             }
-            "PROTOBUF" => ProtobufSchema::compile(root.schema, references).map(Schema::Protobuf),
-            "JSON" => Ok(Schema::Json),
-            other => Err(format!("its type {other} is not AVRO, PROTOBUF or JSON")),
         };
         compiled.map_err(|why| format!("the schema is invalid: {why}"))
     }
 
-    fn decode(&self, bytes: &[u8], out: &mut JsonWriter<'_>) -> Result<usize, String> {
-        let decoded = match self {
-            Schema::Avro(schema) => schema.decode(bytes, out).map(|()| 0),
-            Schema::Protobuf(schema) => schema.decode(bytes, out).map(|()| 1),
-            Schema::Json => json::canonical(bytes).and_then(|json| out.raw(&json)).map(|()| 2),
+    fn decode(&self, bytes: &[u8]) -> Result<Output, String> {
+        let mut writer = JsonWriter::default();
+        let (schema_type, name) = match self {
+            Schema::Avro(schema) => (0, schema.decode(bytes, &mut writer)),
+            Schema::Protobuf(schema) => (1, schema.decode(bytes, &mut writer)),
+            Schema::Json(_) => {
+                (2, json::canonical(bytes).and_then(|it| writer.raw(&it)).map(|()| String::new()))
+            }
         };
-        decoded.map_err(|why| format!("cannot decode the record: {why}"))
+        let name = name.map_err(|why| format!("cannot decode the record: {why}"))?;
+        Ok(Output { schema_type, name, body: writer.out })
+    }
+
+    fn encode(&self, text: &[u8]) -> Result<Vec<u8>, String> {
+        if text.starts_with(&[0]) {
+            return Err("expected JSON, not bytes that are encoded already".to_owned());
+        }
+        let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
+        let encoded = match self {
+            Schema::Avro(schema) => schema.encode(text)?,
+            Schema::Protobuf(schema) => schema.encode(text)?,
+            Schema::Json(schema) => {
+                schema.as_ref().expect("it was compiled for writing").check(&Json::parse(text)?)?;
+                json::canonical(text)?.into_owned().into_bytes()
+            }
+        };
+        match encoded.len() {
+            0..=FIELD_BYTES_MAX => Ok(encoded),
+            _ => Err(format!("its encoding is larger than {} MiB", FIELD_BYTES_MAX >> 20)),
+        }
     }
 }
 

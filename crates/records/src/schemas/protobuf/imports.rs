@@ -4,20 +4,6 @@
 /// Each file's path without `.proto`, and its definitions. Its package is its directory.
 const FILES: &[(&str, &str)] = &[
     (
-        "confluent/meta",
-        r#"import "google/protobuf/descriptor.proto";
-        message Meta {
-          string doc = 1; map<string, string> params = 2; repeated string tags = 3;
-          repeated Rule rules = 4;
-        }
-        message Rule { string name = 1; string doc = 2; string expr = 3; string sql = 4; }
-        extend google.protobuf.FileOptions { Meta file_meta = 1088; }
-        extend google.protobuf.MessageOptions { Meta message_meta = 1088; }
-        extend google.protobuf.FieldOptions { Meta field_meta = 1088; }
-        extend google.protobuf.EnumOptions { Meta enum_meta = 1088; }
-        extend google.protobuf.EnumValueOptions { Meta enum_value_meta = 1088; }"#,
-    ),
-    (
         "confluent/type/decimal",
         "message Decimal { bytes value = 1; uint32 precision = 2; int32 scale = 3; }",
     ),
@@ -126,12 +112,13 @@ pub(super) fn source(name: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::schemas::protobuf::ProtobufSchema;
+    use crate::schemas::protobuf::{ProtobufSchema, built_in};
 
     #[test]
     fn a_schema_can_import_all_built_in_files() {
         let imports = String::from_iter(FILES.iter().map(|it| format!("import '{}.proto';", it.0)));
         let compiled = ProtobufSchema::compile(format!("syntax = 'proto3'; {imports}"), Vec::new());
+        assert!(FILES.iter().all(|it| built_in(&format!("{}.proto", it.0)).is_some()));
         assert_eq!(compiled.err(), None);
     }
 }

@@ -1,0 +1,166 @@
+//! Parses a record from the JSON that `consume -o json`, `kcat -J` and `rpk topic consume` print.
+
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use tidelog_admin::produce::NewRecord;
+use tidelog_records::{RecordPart, json};
+
+type Header = (String, Option<Vec<u8>>);
+
+const KNOWN: &str = "key, value, headers, timestamp, key_base64, value_base64";
+const EXPECTED_HEADERS: &str =
+    "headers: expected an object, or a list with a name and a value each";
+
+/// Parses one object. Ignores the fields that describe its source.
+///
+/// A key or value keeps its exact bytes. What was decoded from them is taken instead if they are
+/// missing, or if `prefers_decoded` says so for the key and for the value.
+pub(super) fn read(text: &[u8], prefers_decoded: [bool; 2]) -> Result<NewRecord, String> {
+    let object = json::canonical(text).map_err(|why| format!("expected a JSON object: {why}"))?;
+    if !object.starts_with('{') {
+        return Err("expected a JSON object".to_owned());
+    }
+    let (mut record, mut stored, mut decoded) = (NewRecord::default(), [None, None], [None, None]);
+    for (name, value) in members(&object)? {
+        match name.as_str() {
+            "topic" | "offset" | "key_error" | "value_error" | "key_schema" | "value_schema" => {}
+            "tstype" | "broker" | "key_schema_id" | "value_schema_id" | "payload_error" => {}
+            "partition" => record.partition = value.parse().ok().filter(|it| *it >= 0),
+            "key" | "key_base64" => stored[0] = Some(read_bytes(&name, value)?),
+            "value" | "value_base64" | "payload" => stored[1] = Some(read_bytes(&name, value)?),
+            "key_decoded" => decoded[0] = Some(value),
+            "value_decoded" => decoded[1] = Some(value),
+            "timestamp" | "ts" => {
+                let expected = |_| format!("{name}: expected milliseconds since 1970");
+                record.timestamp_ms = Some(value.parse().map_err(expected)?);
+            }
+            "headers" => record.headers = read_headers(value)?,
+            _ => {
+                return Err(format!(
+                    "unknown field {name:?}; expected one of {KNOWN}. Without --input json, each \
+                     line is a value"
+                ));
+            }
+        }
+    }
+    [record.key, record.value] = RecordPart::BOTH.map(|part| {
+        let (stored, index) = (stored[part as usize].take(), part as usize);
+        match decoded[index].filter(|_| prefers_decoded[index] || stored.is_none()) {
+            Some(json) => {
+                record.headers.retain(|header| header.0 != part.header());
+                Some(json.into())
+            }
+            None => stored.flatten(),
+        }
+    });
+    Ok(record)
+}
+
+fn members(object: &str) -> Result<Vec<(String, &str)>, String> {
+    let children = json::children(object);
+    children.as_chunks().0.iter().map(|[name, value]| Ok((read_text(name)?, *value))).collect()
+}
+
+fn read_headers(headers: &str) -> Result<Vec<Header>, String> {
+    let children = json::children(headers);
+    let pair = |[name, value]: &[&str; 2]| {
+        Ok((read_text(name).map_err(|_| EXPECTED_HEADERS)?, read_bytes("headers", value)?))
+    };
+    match (headers.as_bytes(), children.as_chunks()) {
+        (b"null", _) => Ok(Vec::new()),
+        ([b'[', b'{', ..], _) => children.into_iter().map(read_header).collect(),
+        // kcat lists names and values in turn.
+        ([b'[' | b'{', ..], (pairs, [])) => pairs.iter().map(pair).collect(),
+        _ => Err(EXPECTED_HEADERS.to_owned()),
+    }
+}
+
+fn read_header(header: &str) -> Result<Header, String> {
+    let (mut name, mut bytes) = (None, None);
+    for (field, value) in members(if header.starts_with('{') { header } else { "{}" })? {
+        match field.as_str() {
+            "name" | "key" => name = read_text(value).ok(),
+            "value" | "value_base64" => bytes = read_bytes(&field, value)?,
+            _ => return Err(EXPECTED_HEADERS.to_owned()),
+        }
+    }
+    Ok((name.ok_or(EXPECTED_HEADERS)?, bytes))
+}
+
+/// A string stands for its content, and any other JSON for its own text.
+fn read_bytes(name: &str, json: &str) -> Result<Option<Vec<u8>>, String> {
+    let bytes = match json {
+        "null" => return Ok(None),
+        _ if name.ends_with("_base64") => {
+            let bytes = read_text(json).ok().and_then(|it| BASE64_STANDARD.decode(it).ok());
+            bytes.ok_or_else(|| "invalid base64".to_owned())
+        }
+        _ if json.starts_with('"') => read_text(json).map(String::into_bytes),
+        _ => Ok(json.into()),
+    };
+    bytes.map(Some).map_err(|why| format!("{name}: {why}"))
+}
+
+fn read_text(json: &str) -> Result<String, String> {
+    serde_json::from_str(json).map_err(|_| "a string has half a surrogate pair".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn value_of(line: &str, prefers_decoded: bool) -> String {
+        let record = read(line.as_bytes(), [prefers_decoded; 2]).unwrap();
+        format!("{} {}", String::from_utf8(record.value.unwrap()).unwrap(), record.headers.len())
+    }
+
+    #[test]
+    fn the_json_of_consume_kcat_and_rpk_is_read() {
+        let headers = vec![("a".to_owned(), Some(b"b".to_vec())), ("c".to_owned(), None)];
+        let (value, timestamp_ms, partition) = (Some(b"v".to_vec()), Some(5), Some(1));
+        let expected = NewRecord { value, headers, timestamp_ms, partition, ..Default::default() };
+        for fields in [
+            r#""timestamp":5,"key":null,"value_base64":"dg==",
+               "headers":[{"name":"a","value":"b"},{"name":"c","value":null}]"#,
+            r#""tstype":"create","ts":5,"broker":1,"headers":["a","b","c",null],"payload":"v""#,
+            r#""value":"v","headers":[{"key":"a","value":"b"},{"key":"c"}],"timestamp":5"#,
+            r#""value":"v","headers":{"a":"b","c":null},"timestamp":5"#,
+        ] {
+            let line = format!(r#"{{"topic":"t","partition":1,"offset":3,{fields}}}"#);
+            assert_eq!(read(line.as_bytes(), [false; 2]).as_ref(), Ok(&expected), "{line}");
+        }
+    }
+
+    #[test]
+    fn an_object_as_the_value_keeps_its_order_and_its_digits() {
+        let line = r#"{"value": {"b": [12.50, 18446744073709551616], "a": {}}}"#;
+        assert_eq!(value_of(line, false), r#"{"b":[12.50,18446744073709551616],"a":{}} 0"#);
+    }
+
+    #[test]
+    fn a_decoded_value_replaces_the_bytes_and_their_header_only_on_request_or_without_them() {
+        let deep = "[".repeat(1000) + &"]".repeat(1000);
+        let rest = format!(
+            r#""key_decoded":{deep},"value_decoded":"\ud800","headers":["__value_schema_id",""]}}"#
+        );
+        assert_eq!(value_of(&format!(r#"{{"value":"a",{rest}"#), false), "a 1");
+        assert_eq!(value_of(&format!(r#"{{"value":"a",{rest}"#), true), r#""\ud800" 0"#);
+        assert_eq!(value_of(&format!("{{{rest}"), false), r#""\ud800" 0"#);
+    }
+
+    #[test]
+    fn other_json_is_refused_with_the_field() {
+        for (line, why) in [
+            ("{", "expected a JSON object"),
+            ("[]", "expected a JSON object"),
+            (r#"{"vlaue":"a"}"#, "unknown field \"vlaue\""),
+            (r#"{"key_base64":"?"}"#, "key_base64: invalid base64"),
+            (r#"{"headers":"a"}"#, "headers: expected"),
+            (r#"{"headers":["a"]}"#, "headers: expected"),
+            (r#"{"headers":[{"value":"a"}]}"#, "with a name and a value"),
+            (r#"{"timestamp":"noon"}"#, "milliseconds since 1970"),
+        ] {
+            let error = read(line.as_bytes(), [false; 2]).expect_err(line);
+            assert!(error.contains(why), "{line}: {error}");
+        }
+    }
+}

@@ -1,0 +1,139 @@
+//! The jobs that a parent sends to the child process, and the child's replies.
+//!
+//! A request is a number of jobs. A job is an action and three parts: the subject, the schema id
+//! and the content. A reply is a tag and two parts: a name and a body. A part is a length and its
+//! bytes. Numbers have four bytes, big-endian.
+
+use std::{
+    io::{self, Read, Write},
+    sync::Arc,
+};
+
+use bytes::Bytes;
+
+use crate::schema_id::SchemaId;
+
+/// The size limit of a key or value, both as bytes and as JSON.
+pub(crate) const FIELD_BYTES_MAX: usize = 16 << 20;
+/// The names of the schema types. A reply's tag is an index here, or one of the two below.
+pub(crate) const SCHEMA_TYPES: [&str; 3] = ["Avro", "Protobuf", "JSON Schema"];
+const ABSENT: u8 = u8::MAX - 1;
+const FAILED: u8 = u8::MAX;
+/// The length at which a reason is truncated. It may quote a schema or a record.
+const REASON_BYTES_MAX: usize = 600;
+
+/// What the child does with a job.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Action {
+    /// Only compiles the schema.
+    Load,
+    /// Turns the content into JSON. The reply's name is the record's type.
+    Decode,
+    /// Decodes a key that may be a Java long. The reply is absent if it is one.
+    DecodeShortKey,
+    /// The same, in a record whose value has no schema.
+    DecodeShortKeyOfPlainValue,
+    /// Turns JSON into the bytes that follow the schema id.
+    Encode,
+    /// Returns the texts of the schema and its references, as JSON.
+    Describe,
+    /// Returns the id of the subject's version that the content names, and as the name its number.
+    /// The reply is absent if the subject doesn't exist.
+    Resolve,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct Job {
+    pub action: Action,
+    /// The registry finds the context of an id by the subject.
+    pub subject: Arc<str>,
+    /// Only [`Action::Resolve`] has none.
+    pub id: Option<SchemaId>,
+    pub content: Bytes,
+}
+
+/// The result of a job, which may be absent, or the reason for its failure.
+pub(crate) type Reply = Result<Option<Output>, String>;
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Output {
+    /// An index in [`SCHEMA_TYPES`].
+    pub schema_type: usize,
+    pub name: String,
+    pub body: Vec<u8>,
+}
+
+impl Action {
+    const ALL: [Action; 7] = [
+        Action::Load,
+        Action::Decode,
+        Action::DecodeShortKey,
+        Action::DecodeShortKeyOfPlainValue,
+        Action::Encode,
+        Action::Describe,
+        Action::Resolve,
+    ];
+}
+
+pub(crate) fn write_request(out: &mut impl Write, jobs: &[&Job]) -> io::Result<()> {
+    out.write_all(&(jobs.len() as u32).to_be_bytes())?;
+    jobs.iter().try_for_each(|job| {
+        let id = job.id.map(SchemaId::prefix).unwrap_or_default();
+        write_parts(out, job.action as u8, [job.subject.as_bytes(), &id, &job.content])
+    })
+}
+
+pub(crate) fn read_request(input: &mut impl Read) -> io::Result<Vec<Job>> {
+    let count = u32::from_be_bytes(read_array(input)?);
+    let read_job = |_| {
+        let [code] = read_array(input)?;
+        let action = Action::ALL.into_iter().find(|it| *it as u8 == code);
+        let (subject, id, content) = (read_part(input)?, read_part(input)?, read_part(input)?);
+        Ok(Job {
+            action: action.ok_or(io::ErrorKind::InvalidData)?,
+            subject: String::from_utf8_lossy(&subject).into(),
+            id: SchemaId::split(&id).map(|(id, _)| id),
+            content: content.into(),
+        })
+    };
+    (0..count).map(read_job).collect()
+}
+
+pub(crate) fn write_reply(out: &mut impl Write, reply: &Reply) -> io::Result<()> {
+    match reply {
+        Ok(Some(it)) => write_parts(out, it.schema_type as u8, [it.name.as_bytes(), &it.body]),
+        Ok(None) => write_parts(out, ABSENT, [&[], &[]]),
+        Err(why) => {
+            let why = &why[..why.floor_char_boundary(REASON_BYTES_MAX)];
+            write_parts(out, FAILED, [why.as_bytes(), &[]])
+        }
+    }
+}
+
+/// Builds a reply from what [`write_reply`] has written.
+pub(crate) fn reply_of(tag: u8, name: &[u8], body: Vec<u8>) -> Reply {
+    let (schema_type, name) = (usize::from(tag), String::from_utf8_lossy(name).into_owned());
+    match tag {
+        ABSENT => Ok(None),
+        _ if schema_type < SCHEMA_TYPES.len() => Ok(Some(Output { schema_type, name, body })),
+        _ => Err(name),
+    }
+}
+
+fn write_parts<const N: usize>(out: &mut impl Write, tag: u8, parts: [&[u8]; N]) -> io::Result<()> {
+    out.write_all(&[tag])?;
+    parts.into_iter().try_for_each(|part| {
+        out.write_all(&(part.len() as u32).to_be_bytes())?;
+        out.write_all(part)
+    })
+}
+
+fn read_array<const N: usize>(input: &mut impl Read) -> io::Result<[u8; N]> {
+    let mut bytes = [0; N];
+    input.read_exact(&mut bytes).map(|()| bytes)
+}
+
+fn read_part(input: &mut impl Read) -> io::Result<Vec<u8>> {
+    let mut part = vec![0; u32::from_be_bytes(read_array(input)?) as usize];
+    input.read_exact(&mut part).map(|()| part)
+}

@@ -1,0 +1,161 @@
+//! Decodes Protobuf to JSON, with the schema's own field names and readable well-known types.
+
+use std::collections::BTreeMap;
+
+use chrono::DateTime;
+use prost_reflect::{
+    DynamicMessage, Kind, MapKey, MessageDescriptor, ReflectMessage as _, Value,
+    prost::encoding::decode_varint,
+};
+
+use super::{ProtobufSchema, WellKnown};
+use crate::schemas::{
+    json_tree::TYPE_MEMBER,
+    json_writer::{JsonWriter, Written},
+    time::{NANOS, TimeType, format_instant},
+};
+
+impl ProtobufSchema {
+    /// Returns the name of the record's message.
+    pub fn decode(&self, mut bytes: &[u8], out: &mut JsonWriter) -> Result<String, String> {
+        let indexes = read_indexes(&mut bytes);
+        let found = self.messages.iter().find(|it| Some(&it.0) == indexes.as_ref());
+        let (indexes, descriptor) =
+            found.ok_or("its message indexes name no message of the schema")?;
+        let (name, message) = (descriptor.full_name(), parse(descriptor.clone(), bytes)?);
+        match indexes[..] {
+            [0] => write_message(&message, out)?,
+            _ => write_fields(&message, Some(name), out)?,
+        }
+        Ok(name.to_owned())
+    }
+}
+
+/// Reads the message indexes: their number, and each as a zigzag varint. None stands for `[0]`.
+fn read_indexes(bytes: &mut &[u8]) -> Option<Vec<usize>> {
+    let mut next = || {
+        let zigzag = decode_varint(bytes).ok().filter(|it| it.is_multiple_of(2))?;
+        usize::try_from(zigzag / 2).ok()
+    };
+    match next()? {
+        0 => Some(vec![0]),
+        count => (0..count).map(|_| next()).collect(),
+    }
+}
+
+fn parse(descriptor: MessageDescriptor, bytes: &[u8]) -> Result<DynamicMessage, String> {
+    DynamicMessage::decode(descriptor.clone(), bytes).map_err(|error| {
+        match error.to_string().contains("recursion limit") {
+            true => "it is nested deeper than 100 levels".to_owned(),
+            false => format!("its bytes are no valid {}", descriptor.full_name()),
+        }
+    })
+}
+
+fn write_message(message: &DynamicMessage, out: &mut JsonWriter) -> Written {
+    write_well_known(message, out).unwrap_or_else(|| write_fields(message, None, out))
+}
+
+fn write_fields(
+    message: &DynamicMessage,
+    shown_type: Option<&str>,
+    out: &mut JsonWriter,
+) -> Written {
+    out.object(|out| {
+        shown_type.map_or(Ok(()), |name| out.member(TYPE_MEMBER)?.scalar(name))?;
+        for field in message.descriptor().fields() {
+            // A field without presence has a value even if the record omits it.
+            if !field.supports_presence() || message.has_field(&field) {
+                write_value(&message.get_field(&field), &field.kind(), out.member(field.name())?)?;
+            }
+        }
+        message.extensions().try_for_each(|(extension, value)| {
+            write_value(value, &extension.kind(), out.member(extension.json_name())?)
+        })
+    })
+}
+
+/// Returns `None` for other types, and for a value that the readable form can't express.
+fn write_well_known(message: &DynamicMessage, out: &mut JsonWriter) -> Option<Written> {
+    let field = |number| message.get_field_by_number(number);
+    let int = |number| field(number).and_then(|it| it.as_i64().or(it.as_i32().map(i64::from)));
+    Some(match WellKnown::of(&message.descriptor())? {
+        WellKnown::Timestamp => {
+            let nanos = int(2).filter(|it| (0..NANOS).contains(it))?;
+            out.scalar(&format_instant(DateTime::from_timestamp(int(1)?, nanos as u32)?))
+        }
+        WellKnown::Duration => {
+            let (seconds, nanos) = (int(1)?, int(2)?);
+            let sign = if seconds < 0 || nanos < 0 { "-" } else { "" };
+            let text = format!("{sign}{}.{:09}", seconds.unsigned_abs(), nanos.unsigned_abs());
+            out.scalar(&format!("{}s", text.trim_end_matches('0').trim_end_matches('.')))
+        }
+        WellKnown::Any => {
+            let (url, bytes) = (field(1)?, field(2)?);
+            let (url, bytes) = (url.as_str()?, bytes.as_bytes()?);
+            let inner =
+                message.descriptor().parent_pool().get_message_by_name(url.rsplit('/').next()?)?;
+            out.object(|out| {
+                out.member(TYPE_MEMBER)?.scalar(url)?;
+                write_message(&parse(inner, bytes)?, out.member("value")?)
+            })
+        }
+        WellKnown::Value => {
+            let (field, value) = message.fields().next()?;
+            write_value(value, &field.kind(), out)
+        }
+        WellKnown::Wrapper => {
+            write_value(&*field(1)?, &message.descriptor().get_field(1)?.kind(), out)
+        }
+        WellKnown::Decimal => out.decimal(field(1)?.as_bytes()?, int(3)?),
+        WellKnown::VariableDecimal => out.decimal(field(2)?.as_bytes()?, int(1)?),
+        WellKnown::Date => out.scalar(&format!("{:04}-{:02}-{:02}", int(1)?, int(2)?, int(3)?)),
+        WellKnown::TimeOfDay => {
+            let seconds = (int(1)? * 60 + int(2)?) * 60 + int(3)?;
+            let ticks = seconds.checked_mul(NANOS)?.checked_add(int(4)?)?;
+            out.scalar(&TimeType::TimeOfDay(NANOS).format(ticks)?)
+        }
+    })
+}
+
+fn write_value(value: &Value, kind: &Kind, out: &mut JsonWriter) -> Written {
+    match value {
+        Value::Bool(value) => out.scalar(value),
+        Value::I32(number) => out.scalar(number),
+        Value::I64(number) => out.scalar(number),
+        Value::U32(number) => out.scalar(number),
+        Value::U64(number) => out.scalar(number),
+        Value::F32(number) => out.float(*number),
+        Value::F64(number) => out.float(*number),
+        Value::String(text) => out.scalar(text),
+        Value::Bytes(bytes) => out.bytes(bytes),
+        Value::EnumNumber(number) => match kind.as_enum().and_then(|it| it.get_value(*number)) {
+            Some(symbol) if symbol.full_name() == "google.protobuf.NULL_VALUE" => out.raw("null"),
+            Some(symbol) => out.scalar(symbol.name()),
+            None => out.scalar(number),
+        },
+        Value::Message(message) => write_message(message, out),
+        Value::List(items) => {
+            out.array(|out| items.iter().try_for_each(|item| write_value(item, kind, out.item())))
+        }
+        Value::Map(entries) => {
+            let entry = kind.as_message().ok_or("a map has no entry type")?;
+            let kind = entry.map_entry_value_field().kind();
+            let mut sorted = BTreeMap::from_iter(entries).into_iter();
+            out.object(|out| {
+                sorted.try_for_each(|(key, it)| write_value(it, &kind, out.member(&key_text(key))?))
+            })
+        }
+    }
+}
+
+fn key_text(key: &MapKey) -> String {
+    match key {
+        MapKey::Bool(value) => value.to_string(),
+        MapKey::I32(number) => number.to_string(),
+        MapKey::I64(number) => number.to_string(),
+        MapKey::U32(number) => number.to_string(),
+        MapKey::U64(number) => number.to_string(),
+        MapKey::String(text) => text.clone(),
+    }
+}

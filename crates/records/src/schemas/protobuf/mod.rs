@@ -1,0 +1,225 @@
+//! Compiles Protobuf schemas as leniently as Confluent's registry does, and numbers their messages.
+
+mod decode;
+mod encode;
+mod imports;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use prost_reflect::{
+    FileDescriptor, Kind, MessageDescriptor,
+    prost::Message as _,
+    prost_types::{
+        DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorProto,
+    },
+};
+use protox::{
+    Compiler, Error,
+    file::{File, FileResolver, GoogleFileResolver},
+};
+
+use super::json_tree::list;
+use crate::registry::References;
+
+/// The name of the record's own file, which a registry doesn't store.
+const ROOT: &str = "registered-schema.proto";
+
+pub(super) struct ProtobufSchema {
+    /// The messages that a record may be, each with its message indexes. The first is the default.
+    messages: Vec<(Vec<usize>, MessageDescriptor)>,
+}
+
+/// Resolves imports among the references and the built-in files. It never reads the disk.
+struct Sources(BTreeMap<String, FileDescriptorProto>);
+
+/// The messages whose JSON is not an object of their fields.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum WellKnown {
+    Timestamp,
+    Duration,
+    Any,
+    Value,
+    /// The wrappers, the list and the struct, which stand for their only field.
+    Wrapper,
+    Decimal,
+    /// Debezium's decimal whose scale differs between values.
+    VariableDecimal,
+    Date,
+    TimeOfDay,
+}
+
+impl ProtobufSchema {
+    pub fn compile(text: String, references: References) -> Result<ProtobufSchema, String> {
+        let (mut files, mut implicit) = (BTreeMap::new(), BTreeSet::new());
+        for (name, text) in references.into_iter().chain([(ROOT.to_owned(), text)]) {
+            let mut file = parse(&name, &text, &mut implicit)?;
+            simplify_file(&mut file);
+            files.insert(name, file);
+        }
+        let imported = files.values().flat_map(|file| &file.dependency);
+        let missing = imported.filter(|it| !files.contains_key(*it) && built_in(it).is_none());
+        let missing = BTreeSet::from_iter(missing.cloned());
+        let mut compiler = Compiler::with_file_resolver(Sources(files));
+        let compiled = compiler.open_file(ROOT).map_err(|error| explain(&error, &missing))?;
+        let root =
+            compiled.descriptor_pool().get_file_by_name(ROOT).expect("the file was compiled");
+        let mut messages = Vec::new();
+        number(&mut file_with_messages(root).messages(), &[], &implicit, &mut messages);
+        Ok(ProtobufSchema { messages })
+    }
+}
+
+/// Parses a file. Adds to `implicit` the entries of its `map` fields, which only the parser has
+/// declared, so that message indexes don't count them.
+fn parse(
+    name: &str,
+    text: &str,
+    implicit: &mut BTreeSet<String>,
+) -> Result<FileDescriptorProto, String> {
+    fn add_entries(scope: &str, messages: &[DescriptorProto], found: &mut BTreeSet<String>) {
+        for message in messages {
+            let full_name = format!("{scope}.{}", message.name());
+            add_entries(&full_name, &message.nested_type, found);
+            // An option in the text is still uninterpreted.
+            if message.options.as_ref().is_some_and(|it| it.map_entry()) {
+                found.insert(full_name.trim_start_matches('.').to_owned());
+            }
+        }
+    }
+    // Some clients register a descriptor in Base64, and not every registry converts it to text.
+    let encoded = BASE64_STANDARD.decode(text).ok();
+    if let Some(file) = encoded.and_then(|it| FileDescriptorProto::decode(&it[..]).ok()) {
+        return Ok(FileDescriptorProto { name: Some(name.to_owned()), ..file });
+    }
+    let file = File::from_source(name, text).map_err(|error| {
+        let place = if name == ROOT { String::new() } else { format!(" of its reference {name}") };
+        // Only this form has the position: NAME:LINE:COLUMN.
+        let located = format!("{error:?}");
+        let line = located.strip_prefix(name).and_then(|it| it.split(':').nth(1)?.parse().ok());
+        let why = match error.to_string().contains("recursion") {
+            true => "is nested too deeply",
+            false => "is not valid proto2 or proto3",
+        };
+        let line = line.map_or("the text".to_owned(), |line: u32| format!("line {line}"));
+        format!("{line}{place} {why}")
+    })?;
+    let file = FileDescriptorProto::from(file);
+    add_entries(file.package(), &file.message_type, implicit);
+    Ok(file)
+}
+
+/// Removes what doesn't affect the encoding. The compiler would reject options and services whose
+/// definitions are missing, and registries accept them. Readers accept a list packed or not.
+fn simplify_file(file: &mut FileDescriptorProto) {
+    (file.options, file.source_code_info) = (None, None);
+    file.service.clear();
+    simplify_scope(&mut file.message_type, &mut file.enum_type, &mut file.extension);
+}
+
+fn simplify_scope(
+    messages: &mut [DescriptorProto],
+    enums: &mut [EnumDescriptorProto],
+    extensions: &mut Vec<FieldDescriptorProto>,
+) {
+    extensions.retain(|it| !it.extendee().trim_start_matches('.').starts_with("google.protobuf."));
+    extensions.iter_mut().for_each(|it| it.options = None);
+    for definition in enums {
+        let options = definition.options.get_or_insert_default();
+        (options.allow_alias, options.uninterpreted_option) = (Some(true), Vec::new());
+        definition.value.iter_mut().for_each(|it| it.options = None);
+    }
+    for message in messages {
+        if let Some(options) = &mut message.options {
+            let kept = &mut options.uninterpreted_option;
+            kept.retain(|it| it.name.iter().map(|part| &part.name_part).eq(["map_entry"]));
+        }
+        message.field.iter_mut().for_each(|it| it.options = None);
+        message.oneof_decl.iter_mut().for_each(|it| it.options = None);
+        message.extension_range.iter_mut().for_each(|it| it.options = None);
+        simplify_scope(&mut message.nested_type, &mut message.enum_type, &mut message.extension);
+    }
+}
+
+impl FileResolver for Sources {
+    /// A missing file is empty. That is an error only if a field needs one of its types.
+    fn open_file(&self, name: &str) -> Result<File, Error> {
+        let empty = || FileDescriptorProto { name: Some(name.to_owned()), ..Default::default() };
+        let registered = self.0.get(name).cloned().map(File::from);
+        Ok(registered.or_else(|| built_in(name)).unwrap_or_else(|| empty().into()))
+    }
+}
+
+fn built_in(name: &str) -> Option<File> {
+    match imports::source(name) {
+        Some(text) => File::from_source(name, &text).ok(),
+        None => GoogleFileResolver::new().open_file(name).ok(),
+    }
+}
+
+/// Words the compiler's error, which has no fields. Its text quotes the name that it is about.
+fn explain(error: &Error, missing_imports: &BTreeSet<String>) -> String {
+    let text = error.to_string();
+    let name = text.split('\'').nth(1).unwrap_or("a name or number");
+    match (text.contains("is not defined"), missing_imports.is_empty()) {
+        _ if text.contains("cycle") => "its imports form a cycle".to_owned(),
+        (true, true) => format!("the type {name} is not defined"),
+        (true, false) => format!(
+            "the type {name} is not defined; register the schema with a reference for {}",
+            list(missing_imports)
+        ),
+        (false, _) => format!("it repeats or misuses {name}; `protoc` says how"),
+    }
+}
+
+/// A schema that has only an `import public` stands for the imported file.
+fn file_with_messages(file: FileDescriptor) -> FileDescriptor {
+    let imported = file.public_dependencies().next().filter(|_| file.messages().len() == 0);
+    imported.map_or(file, file_with_messages)
+}
+
+fn number(
+    siblings: &mut dyn Iterator<Item = MessageDescriptor>,
+    parent: &[usize],
+    implicit: &BTreeSet<String>,
+    found: &mut Vec<(Vec<usize>, MessageDescriptor)>,
+) {
+    for (index, message) in siblings.filter(|it| !implicit.contains(it.full_name())).enumerate() {
+        let indexes = [parent, &[index]].concat();
+        found.push((indexes.clone(), message.clone()));
+        number(&mut message.child_messages(), &indexes, implicit, found);
+    }
+}
+
+impl WellKnown {
+    fn of(message: &MessageDescriptor) -> Option<WellKnown> {
+        let has = |number, name, kind| {
+            message
+                .get_field(number)
+                .is_some_and(|it| it.name() == name && it.kind() == kind && !it.is_list())
+        };
+        Some(match (message.package_name(), message.name()) {
+            ("google.protobuf", "Timestamp") => WellKnown::Timestamp,
+            ("google.protobuf", "Duration") => WellKnown::Duration,
+            ("google.protobuf", "Any") => WellKnown::Any,
+            ("google.protobuf", "Value") => WellKnown::Value,
+            ("google.protobuf", name)
+                if name.ends_with("Value") && name != "EnumValue" || name == "Struct" =>
+            {
+                WellKnown::Wrapper
+            }
+            ("confluent.type", "Decimal") => WellKnown::Decimal,
+            ("google.type", "Date") => WellKnown::Date,
+            ("google.type", "TimeOfDay") => WellKnown::TimeOfDay,
+            // Connect's converter declares it inside each table's message.
+            (_, "VariableScaleDecimal")
+                if message.fields().len() == 2
+                    && has(1, "scale", Kind::Int32)
+                    && has(2, "value", Kind::Bytes) =>
+            {
+                WellKnown::VariableDecimal
+            }
+            _ => return None,
+        })
+    }
+}

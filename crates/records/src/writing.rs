@@ -1,0 +1,169 @@
+//! Chooses the schema of new keys or values, and encodes them with it.
+
+use std::{fmt, str::FromStr, sync::Arc};
+
+use bytes::Bytes;
+
+use crate::{
+    SchemaCodec,
+    job::{Action, Job, SCHEMA_TYPES},
+    schema_id::{RecordPart, SchemaId},
+};
+
+const LATEST: &str = "latest";
+const EXPECTED: &str = "expected auto, none, latest, a schema id, SUBJECT or SUBJECT:VERSION";
+
+/// The schema that a user has chosen for keys or values.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum SchemaChoice {
+    /// The latest version of the topic's subject, if it exists.
+    #[default]
+    Auto,
+    /// No schema: the bytes are written as they are.
+    None,
+    /// The latest version of the topic's subject, which must exist.
+    Latest,
+    /// The schema with this id.
+    Id(i32),
+    /// A subject and its version, which is a number or `latest`.
+    Version(String, String),
+}
+
+/// A schema that keys or values are encoded with.
+#[derive(Debug, Clone)]
+pub struct WriterSchema {
+    subject: Arc<str>,
+    id: SchemaId,
+    /// Its type and version, unless the user has chosen it by its id.
+    registered: Option<(&'static str, String)>,
+}
+
+impl SchemaChoice {
+    /// Returns whether the user has asked for a schema, so that all input must be JSON.
+    #[must_use]
+    pub fn is_explicit(&self) -> bool {
+        !matches!(self, SchemaChoice::Auto | SchemaChoice::None)
+    }
+
+    /// Returns whether a key or value is to be encoded, if there is a schema. By default, one that
+    /// has a schema id already is written as it is.
+    #[must_use]
+    pub fn applies_to<V>(&self, part: RecordPart, bytes: &[u8], headers: &[(String, V)]) -> bool {
+        let has_id = || {
+            SchemaId::of_prefix(bytes).is_some() || headers.iter().any(|it| it.0 == part.header())
+        };
+        self.is_explicit() || *self == SchemaChoice::Auto && !has_id()
+    }
+}
+
+impl FromStr for SchemaChoice {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<SchemaChoice, String> {
+        let is_number = |text: &str| text.parse::<i64>().is_ok();
+        let positive = |text: &str| text.parse().ok().filter(|it: &i32| *it > 0).ok_or(EXPECTED);
+        // A subject in a context has colons too.
+        let split = text.rsplit_once(':').filter(|it| it.1 == LATEST || is_number(it.1));
+        Ok(match (text, split.unwrap_or((text, LATEST))) {
+            ("auto", _) => SchemaChoice::Auto,
+            ("none", _) => SchemaChoice::None,
+            (LATEST, _) => SchemaChoice::Latest,
+            _ if is_number(text) => SchemaChoice::Id(positive(text)?),
+            (_, ("", _)) => return Err(EXPECTED.to_owned()),
+            (_, (subject, LATEST)) => SchemaChoice::Version(subject.into(), LATEST.into()),
+            (_, (subject, it)) => SchemaChoice::Version(subject.into(), positive(it)?.to_string()),
+        })
+    }
+}
+
+impl SchemaCodec {
+    /// Finds the chosen schema for a topic's keys or values, if there is one.
+    ///
+    /// # Errors
+    /// If the registry fails, or lacks a subject or version that the user has named.
+    pub async fn resolve(
+        &self,
+        choice: &SchemaChoice,
+        topic: &str,
+        part: RecordPart,
+    ) -> Result<Option<WriterSchema>, String> {
+        let (subject, version) = match choice {
+            SchemaChoice::None => return Ok(None),
+            SchemaChoice::Id(id) => {
+                let (subject, id) = (part.subject(topic), SchemaId::Number(*id));
+                return Ok(Some(WriterSchema { subject, id, registered: None }));
+            }
+            SchemaChoice::Auto | SchemaChoice::Latest => (part.subject(topic), LATEST),
+            SchemaChoice::Version(subject, version) => (subject.as_str().into(), version.as_str()),
+        };
+        let content = Bytes::copy_from_slice(version.as_bytes());
+        let job = Job { action: Action::Resolve, subject, id: None, content };
+        let Some(found) = self.run(&job).await? else {
+            let missing = format!("the registry has no subject {}", job.subject);
+            return if choice.is_explicit() { Err(missing) } else { Ok(None) };
+        };
+        let (id, _) = SchemaId::split(&found.body).ok_or("the registry has sent no schema id")?;
+        let registered = Some((SCHEMA_TYPES[found.schema_type], found.name));
+        Ok(Some(WriterSchema { subject: job.subject, id, registered }))
+    }
+
+    /// Replaces each JSON document with its encoding, which begins with the schema id.
+    ///
+    /// # Errors
+    /// The index of the first document that can't be encoded, and the reason.
+    pub async fn encode(
+        &self,
+        schema: &WriterSchema,
+        documents: &mut [&mut Vec<u8>],
+    ) -> Result<(), (usize, String)> {
+        let jobs = Vec::from_iter(documents.iter_mut().map(|json| Job {
+            action: Action::Encode,
+            subject: Arc::clone(&schema.subject),
+            id: Some(schema.id),
+            content: std::mem::take(*json).into(),
+        }));
+        let queue = Vec::from_iter(&jobs);
+        let mut conversation = self.converse(&queue).await;
+        for (index, document) in documents.iter_mut().enumerate() {
+            let reply = conversation.next().await.map_err(|why| (index, why))?;
+            let encoded =
+                reply.ok_or_else(|| (index, "the decoder has sent nothing".to_owned()))?;
+            **document = [schema.id.prefix(), encoded.body].concat();
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Display for WriterSchema {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let WriterSchema { subject, id, registered } = self;
+        match registered {
+            Some((kind, version)) => write!(f, "{id} ({kind}, version {version} of {subject})"),
+            None => id.fmt(f),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_choice_is_a_word_an_id_or_a_subject_with_a_version() {
+        let version = |subject: &str, it: &str| SchemaChoice::Version(subject.into(), it.into());
+        for (text, expected) in [
+            ("latest", Some(SchemaChoice::Latest)),
+            ("7", Some(SchemaChoice::Id(7))),
+            ("a-value", Some(version("a-value", "latest"))),
+            ("7:latest", Some(version("7", "latest"))),
+            (":.team:a", Some(version(":.team:a", "latest"))),
+            (":.team:a:2", Some(version(":.team:a", "2"))),
+            ("", None),
+            ("0", None),
+            ("a:-1", None),
+            (":2", None),
+        ] {
+            assert_eq!(text.parse().ok(), expected, "{text}");
+        }
+    }
+}
