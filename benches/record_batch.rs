@@ -1,4 +1,4 @@
-//! Benchmarks validating a producer's batch, which is mostly computing its checksum.
+//! Benchmarks validating a producer's batch.
 
 use std::hint::black_box;
 

@@ -1,5 +1,7 @@
-//! Validates a produced batch by its header and checksum, without decompressing its records.
+//! Validates a produced batch: its header, its checksum and, unless they are compressed, its
+//! records.
 
+mod records;
 mod timestamps;
 
 use bytes::Bytes;
@@ -8,19 +10,22 @@ use tidelog_types::{
     batch_header::{BATCH_CRC_START, BATCH_OVERHEAD_LEN},
 };
 
-pub(crate) use self::timestamps::{TimestampRange, set_max_timestamp};
 pub use self::timestamps::{check_header_timestamps, needs_timestamp_scan};
+pub(crate) use self::{
+    records::{check_records, correct},
+    timestamps::set_max_timestamp,
+};
 use crate::{
     compression::{StartError, check_start},
-    record_iterator::{RecordInfo, Records, RecordsError},
+    produce::RecordError,
+    recompression::validate_records,
+    record_iterator::RecordsError,
 };
 
 /// The only supported batch format. KIP-724 removed the older formats.
 const MAGIC: i8 = 2;
 /// First Produce version that may carry zstd (KIP-110).
 const ZSTD_VERSION: i16 = 7;
-/// The maximum number of keyless records that a Produce response lists individually.
-pub const NO_KEYS_REPORTED_MAX: usize = 100;
 
 /// The topic settings and request context against which a batch is validated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -144,6 +149,8 @@ pub enum BatchError {
         earliest_ms: i64,
         /// The latest allowed timestamp.
         latest_ms: i64,
+        /// The batch's first invalid records.
+        records: Vec<RecordError>,
     },
     /// The decompressed records exceed the limit: a decompression bomb, or a batch that the
     /// producer should split.
@@ -152,23 +159,18 @@ pub enum BatchError {
         /// The limit in bytes.
         bytes_max: usize,
     },
-    /// A record's offset delta doesn't match its index in the batch.
-    #[error("a record has offset delta {delta}, expected {expected}")]
-    OffsetDelta {
-        /// The record's offset delta.
-        delta: i64,
-        /// The record's index in the batch.
-        expected: i64,
-    },
+    /// The offset deltas of compressed records are not their indexes.
+    #[error("the records' offset deltas don't count up from 0; upgrade the producer's library")]
+    OffsetDeltas,
     /// The topic is compacted, but some records have no key.
     #[error("a compacted topic requires keys, but the batch has {count} record(s) without a key")]
     NoKeys {
-        /// The batch indexes of the first keyless records, at most [`NO_KEYS_REPORTED_MAX`].
-        indexes: Vec<i32>,
+        /// The first keyless records.
+        records: Vec<RecordError>,
         /// The total number of keyless records.
         count: usize,
     },
-    /// A check had to parse the records, and they are malformed or don't match the header.
+    /// The records can't be decompressed, are malformed or don't match the header.
     #[error(transparent)]
     Records(#[from] RecordsError),
 }
@@ -178,6 +180,10 @@ impl BatchError {
     #[must_use]
     pub fn code(&self) -> ErrorCode {
         match self {
+            // Kafka has no more specific error code for these.
+            BatchError::Start(_)
+            | BatchError::OffsetDeltas
+            | BatchError::Records(RecordsError::Decompress(_)) => ErrorCode::UnknownServerError,
             BatchError::NoBatch
             | BatchError::MoreThanOneBatch
             | BatchError::Magic { .. }
@@ -185,18 +191,24 @@ impl BatchError {
             | BatchError::Count { .. }
             | BatchError::Control
             | BatchError::Sequence { .. }
-            | BatchError::OffsetDelta { .. }
             | BatchError::NoKeys { .. }
             | BatchError::Records(_) => ErrorCode::InvalidRecord,
             BatchError::LengthTooSmall { .. } | BatchError::Crc { .. } => ErrorCode::CorruptMessage,
             BatchError::Compression { .. } => ErrorCode::UnsupportedCompressionType,
-            // Kafka has no more specific error code for this case.
-            BatchError::Start(_) => ErrorCode::UnknownServerError,
             BatchError::TooLarge { .. } | BatchError::DecompressedTooLarge { .. } => {
                 ErrorCode::MessageTooLarge
             }
             BatchError::LargerThanSegment { .. } => ErrorCode::RecordListTooLarge,
             BatchError::TimestampType | BatchError::Timestamp { .. } => ErrorCode::InvalidTimestamp,
+        }
+    }
+
+    /// Returns the records that the Produce response names as the cause (KIP-467).
+    #[must_use]
+    pub fn into_record_errors(self) -> Vec<RecordError> {
+        match self {
+            BatchError::NoKeys { records, .. } | BatchError::Timestamp { records, .. } => records,
+            _ => Vec::new(),
         }
     }
 }
@@ -205,10 +217,8 @@ impl BatchError {
 /// changes that affect the checksum happen here, so assigning offsets later doesn't need a new
 /// checksum.
 ///
-/// Compressed records are not decompressed; only their first bytes are checked. The caller must
-/// decompress them afterwards if the topic needs keys or [`needs_timestamp_scan`] returns true.
-/// Uncompressed records are scanned if the topic limits their age or needs keys, or if the header's
-/// max timestamp is implausible.
+/// Of compressed records, only the first bytes are checked: even a small batch could occupy the
+/// thread for long. The caller passes such a batch to [`validate_records`] on another thread.
 ///
 /// # Errors
 /// If the batch is rejected. [`BatchError::code`] gives the error code.
@@ -232,12 +242,12 @@ pub fn validate(records: Bytes, rules: &BatchRules) -> Result<Entry, BatchError>
         batch_header.batch_bytes(),
         "the batch size differs from the length in the batch header"
     );
-    if rules.needs_keys && batch_header.compression() == Some(Compression::None) {
-        check_keys(Records::open(&entry, entry.records.len())?)?;
-    }
     match rules.timestamp_type {
-        TimestampType::CreateTime => timestamps::keep_create_time(&mut entry, rules)?,
+        TimestampType::CreateTime => timestamps::keep_create_time(&mut entry)?,
         TimestampType::LogAppendTime => timestamps::set_log_append_time(&mut entry, rules.now_ms)?,
+    }
+    if batch_header.compression() == Some(Compression::None) {
+        validate_records(&mut entry, None, rules, records.len())?;
     }
     Ok(entry)
 }
@@ -279,39 +289,6 @@ fn check_framing(records: &Bytes) -> Result<BatchHeader, BatchError> {
         std::cmp::Ordering::Greater => Err(BatchError::NoBatch),
         std::cmp::Ordering::Less => Err(BatchError::MoreThanOneBatch),
         std::cmp::Ordering::Equal => Ok(batch_header),
-    }
-}
-
-/// Rejects records without a key.
-pub(crate) fn check_keys(records: Records) -> Result<(), BatchError> {
-    let mut keyless = KeylessRecords::default();
-    for (index, record) in (0..).zip(records) {
-        keyless.observe(index, &record?);
-    }
-    keyless.into_result()
-}
-
-/// Collects the records without a key while a batch is scanned.
-#[derive(Debug, Default)]
-pub(crate) struct KeylessRecords {
-    indexes: Vec<i32>,
-    count: usize,
-}
-
-impl KeylessRecords {
-    pub(crate) fn observe(&mut self, index: i32, record: &RecordInfo) {
-        if record.has_key {
-            return;
-        }
-        self.count += 1;
-        if self.indexes.len() < NO_KEYS_REPORTED_MAX {
-            self.indexes.push(index);
-        }
-    }
-
-    pub(crate) fn into_result(self) -> Result<(), BatchError> {
-        let KeylessRecords { indexes, count } = self;
-        if count == 0 { Ok(()) } else { Err(BatchError::NoKeys { indexes, count }) }
     }
 }
 
@@ -418,13 +395,8 @@ mod tests {
         let keyed = BatchBuilder::new(NOW_MS).record(NOW_MS, Some(b""), None).build();
         assert!(validate(keyed, &rules).is_ok());
         let rejected = validate(builder().build(), &rules).unwrap_err();
-        assert_eq!(rejected, BatchError::NoKeys { indexes: vec![1], count: 1 });
+        assert!(matches!(rejected, BatchError::NoKeys { count: 1, .. }), "{rejected:?}");
         assert_eq!(rejected.code(), ErrorCode::InvalidRecord);
-        let mut many = BatchBuilder::new(NOW_MS);
-        (0..300).for_each(|_| many.push(NOW_MS, None, Some(b"")));
-        let indexes = (0..NO_KEYS_REPORTED_MAX as i32).collect();
-        let expected = Err(BatchError::NoKeys { indexes, count: 300 });
-        assert_eq!(validate(many.build(), &rules), expected);
         let compressed = builder().compressed(Compression::Gzip).build();
         assert!(validate(compressed, &rules).is_ok(), "it is opened by somebody else");
     }

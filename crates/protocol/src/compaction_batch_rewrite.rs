@@ -124,7 +124,8 @@ pub fn emptied(before: &BatchHeader) -> Entry {
     finish(header, Bytes::new())
 }
 
-fn finish(mut header: BatchHeader, records: Bytes) -> Entry {
+/// Joins a header and its records, and sets the length and the checksum.
+pub(crate) fn finish(mut header: BatchHeader, records: Bytes) -> Entry {
     let length = BATCH_HEADER_LEN - BATCH_OVERHEAD_LEN + records.len();
     header.length = i32::try_from(length).expect("the batch must be smaller than 2 GiB");
     let mut bytes = header.encode();

@@ -1,8 +1,9 @@
 //! Compresses records, and decompresses them up to a size limit (36 KB of zstd can expand to 1 GB).
 
-use std::io::{Read, Write as _};
+use std::io::{self, Read, Write as _};
 
 use bytes::Bytes;
+use flate2::bufread::GzDecoder;
 use lz4_flex::frame::{BlockSize, FrameEncoder, FrameInfo};
 use tidelog_types::Compression;
 
@@ -89,9 +90,7 @@ pub fn decompress(
             Err(DecompressError::TooLarge { bytes_max })
         }
         Compression::None => Ok(input.clone()),
-        Compression::Gzip => {
-            read_all(flate2::bufread::MultiGzDecoder::new(&input[..]), bytes_max, malformed)
-        }
+        Compression::Gzip => read_all(GzipMembers(GzDecoder::new(input)), bytes_max, malformed),
         Compression::Snappy => snappy(input, bytes_max),
         Compression::Lz4 => {
             read_all(lz4_flex::frame::FrameDecoder::new(&input[..]), bytes_max, malformed)
@@ -146,25 +145,40 @@ pub fn compress_with_level(codec: Compression, level: Option<i32>, records: &[u8
     }
 }
 
+/// Reads consecutive gzip members. Like Java, it ignores other bytes after a member.
+struct GzipMembers<'a>(GzDecoder<&'a [u8]>);
+
+impl Read for GzipMembers<'_> {
+    fn read(&mut self, output: &mut [u8]) -> io::Result<usize> {
+        loop {
+            let count = self.0.read(output)?;
+            let rest = *self.0.get_ref();
+            if count > 0 || !rest.starts_with(&GZIP_START) {
+                return Ok(count);
+            }
+            self.0 = GzDecoder::new(rest);
+        }
+    }
+}
+
 fn read_all(
     mut decoder: impl Read,
     bytes_max: usize,
     malformed: DecompressError,
 ) -> Result<Bytes, DecompressError> {
-    let mut output = Vec::new();
-    loop {
-        let filled = output.len();
-        let chunk_len = filled.max(FIRST_OUTPUT_BYTES).min(bytes_max - filled);
-        if chunk_len == 0 {
-            break;
+    let (mut output, mut filled) = (Vec::new(), 0);
+    while filled < bytes_max {
+        if filled == output.len() {
+            let more = filled.max(FIRST_OUTPUT_BYTES).min(bytes_max - filled);
+            output.reserve_exact(more);
+            output.resize(filled + more, 0);
         }
-        output.reserve_exact(chunk_len);
-        output.resize(filled + chunk_len, 0);
         let count = decoder.read(&mut output[filled..]).map_err(|_| malformed)?;
-        output.truncate(filled + count);
         if count == 0 {
+            output.truncate(filled);
             return Ok(Bytes::from(output));
         }
+        filled += count;
     }
     match decoder.read(&mut [0]) {
         Ok(0) => Ok(Bytes::from(output)),

@@ -149,6 +149,8 @@ pub struct MirrorReport {
     pub topics: Vec<TopicReport>,
     /// The number of groups that have offsets in the topics that it copies.
     pub group_count: usize,
+    /// Whether the controller compares those groups with the source's. Release 0.2.0 doesn't.
+    pub compares_groups: bool,
     /// The age of the last comparison of those groups with the source's, if there is one.
     pub groups_age_ms: Option<u64>,
     /// That comparison, by group and topic, if it was requested.

@@ -1,20 +1,16 @@
-//! Recompresses produced batches with the topic's codec, and validates compressed records.
+//! Validates the records of produced batches, and recompresses them with the topic's codec.
 //!
-//! Decompressing allows the per-record checks of sizes, offset deltas and timestamps, for which the
-//! batch header is otherwise trusted. Records are not re-encoded: the decompressed bytes are
-//! compressed again unchanged.
+//! The decompressed bytes are compressed again unchanged, unless they need a correction.
 
 use bytes::Bytes;
-use tidelog_types::{
-    BATCH_HEADER_LEN, Compression, Entry,
-    batch_header::{BATCH_OVERHEAD_LEN, field},
-};
+use tidelog_types::{BATCH_HEADER_LEN, Compression, Entry};
 
 use crate::{
     batch_validation::{
-        BatchError, BatchRules, KeylessRecords, TimestampRange, TimestampType, check_size, crc,
+        BatchError, BatchRules, TimestampType, check_records, check_size, correct,
         set_max_timestamp,
     },
+    compaction_batch_rewrite::finish,
     compression::{DecompressError, compress_with_level},
     record_iterator::{Records, RecordsError},
 };
@@ -31,94 +27,58 @@ pub struct StoredCodec {
     pub level: Option<i32>,
 }
 
-/// Recompresses a validated batch with another codec. Returns the new batch and the decompressed
-/// size of its records. Sequences, offsets and timestamps are unchanged, except that a wrong max
-/// timestamp in the header is corrected.
+/// Validates a batch's records, and stores them with `stored` if that is another codec. Returns the
+/// decompressed size of the records.
+///
+/// It corrects the faults that Kafka accepts: a wrong max timestamp, wrong lengths of compressed
+/// records that keep their codec, and wrong offset deltas of all other records.
 ///
 /// # Errors
 /// [`BatchError::DecompressedTooLarge`] above `decompressed_bytes_max`, or an error for an invalid
-/// record. The batch size limits also apply to the recompressed batch.
-pub fn recompress(
-    entry: &Entry,
-    stored: StoredCodec,
-    rules: &BatchRules,
-    decompressed_bytes_max: usize,
-) -> Result<(Entry, usize), BatchError> {
-    let batch_header = entry.batch_header();
-    assert_ne!(
-        batch_header.compression(),
-        Some(stored.codec),
-        "the batch to recompress already has the topic's codec"
-    );
-    let mut records = decompress_records(entry, decompressed_bytes_max)?;
-    let max_timestamp = check_records(&mut records, rules)?;
-    let decompressed = records.into_decompressed();
-    let packed = Bytes::from(compress_with_level(stored.codec, stored.level, &decompressed));
-    check_size((BATCH_HEADER_LEN + packed.len()) as u64, rules)?;
-    let mut header = batch_header;
-    header.attributes = batch_header.attributes & !CODEC_BITS | stored.codec as i16;
-    header.length = i32::try_from(BATCH_HEADER_LEN - BATCH_OVERHEAD_LEN + packed.len())
-        .expect("the batch must be smaller than 2 GiB");
-    header.max_timestamp = max_timestamp.unwrap_or(batch_header.max_timestamp);
-    let mut header = header.encode();
-    let crc = crc(&header, &packed);
-    header[field::CRC..][..4].copy_from_slice(&crc.to_be_bytes());
-    let recompressed = Entry { header, records: packed };
-    assert_eq!(
-        recompressed.batch_header().last_offset_delta,
-        batch_header.last_offset_delta,
-        "recompression changed the last offset delta"
-    );
-    Ok((recompressed, decompressed.len()))
-}
-
-/// Runs the per-record checks on a compressed batch and returns the decompressed size of its
-/// records. The records are unchanged, but a wrong max timestamp in the header is corrected.
-///
-/// # Errors
-/// [`BatchError::DecompressedTooLarge`] above `decompressed_bytes_max`, or an error for an invalid
-/// record. The batch is then left unchanged.
-pub fn validate_compressed(
+/// record. The batch size limits also apply to a rewritten batch. The batch is then left unchanged.
+pub fn validate_records(
     entry: &mut Entry,
+    stored: Option<StoredCodec>,
     rules: &BatchRules,
     decompressed_bytes_max: usize,
 ) -> Result<usize, BatchError> {
-    let mut records = decompress_records(entry, decompressed_bytes_max)?;
-    if let Some(max_timestamp) = check_records(&mut records, rules)? {
-        set_max_timestamp(entry, max_timestamp);
+    let mut header = entry.batch_header();
+    let mut records =
+        Records::open(entry, decompressed_bytes_max).map_err(|error| match error {
+            RecordsError::Decompress(DecompressError::TooLarge { bytes_max }) => {
+                BatchError::DecompressedTooLarge { bytes_max }
+            }
+            other => BatchError::Records(other),
+        })?;
+    let sent = header.compression().expect("a batch that decompresses has a known codec");
+    let stored = stored.unwrap_or(StoredCodec { codec: sent, level: None });
+    let stays_compressed = sent != Compression::None && stored.codec == sent;
+    let (checked, decompressed) = (check_records(&mut records, rules), records.into_decompressed());
+    let corrected = match &checked {
+        Ok(checked) if checked.are_numbered => None,
+        Ok(_) if stays_compressed => return Err(BatchError::OffsetDeltas),
+        Err(BatchError::Records(_)) if stays_compressed => correct(&decompressed).ok(),
+        Ok(_) => Some(correct(&decompressed).expect("validated records must decode")),
+        Err(_) => None,
+    };
+    let corrected = corrected.map(Bytes::from);
+    let checked = match &corrected {
+        Some(bytes) => check_records(&mut Records::of_decompressed(header, bytes.clone()), rules),
+        None => checked,
+    }?;
+    if rules.timestamp_type == TimestampType::CreateTime {
+        header.max_timestamp = checked.max_timestamp;
     }
-    Ok(records.into_decompressed().len())
-}
-
-fn decompress_records(entry: &Entry, decompressed_bytes_max: usize) -> Result<Records, BatchError> {
-    Records::open(entry, decompressed_bytes_max).map_err(|error| match error {
-        RecordsError::Decompress(DecompressError::TooLarge { bytes_max }) => {
-            BatchError::DecompressedTooLarge { bytes_max }
-        }
-        other => BatchError::Records(other),
-    })
-}
-
-/// Validates every record. Returns the max timestamp if the topic uses CreateTime.
-fn check_records(records: &mut Records, rules: &BatchRules) -> Result<Option<i64>, BatchError> {
-    let is_create_time = rules.timestamp_type == TimestampType::CreateTime;
-    let allowed = TimestampRange::from_rules(rules);
-    let (mut greatest, mut keyless) = (None, KeylessRecords::default());
-    for (delta, record) in (0..).zip(records) {
-        let record = record?;
-        keyless.observe(delta as i32, &record);
-        if record.offset.0 != delta {
-            return Err(BatchError::OffsetDelta { delta: record.offset.0, expected: delta });
-        }
-        if is_create_time {
-            allowed.check(record.timestamp_ms)?;
-            greatest = greatest.max(Some(record.timestamp_ms));
-        }
+    if corrected.is_none() && stored.codec == sent {
+        set_max_timestamp(entry, header.max_timestamp);
+        return Ok(decompressed.len());
     }
-    if rules.needs_keys {
-        keyless.into_result()?;
-    }
-    Ok(greatest)
+    let records = corrected.as_ref().unwrap_or(&decompressed);
+    let packed = Bytes::from(compress_with_level(stored.codec, stored.level, records));
+    check_size((BATCH_HEADER_LEN + packed.len()) as u64, rules)?;
+    header.attributes = header.attributes & !CODEC_BITS | stored.codec as i16;
+    *entry = finish(header, packed);
+    Ok(decompressed.len())
 }
 
 #[cfg(test)]
@@ -126,7 +86,11 @@ mod tests {
     use tidelog_types::{ErrorCode, ProducerEpoch, ProducerId};
 
     use super::*;
-    use crate::{batch_builder::BatchBuilder, batch_validation::validate};
+    use crate::{
+        batch_builder::BatchBuilder,
+        batch_validation::{crc, validate},
+        compression::compress,
+    };
 
     const NOW_MS: i64 = 1_700_000_000_000;
     const BYTES_MAX: usize = 1 << 20;
@@ -166,6 +130,16 @@ mod tests {
 
     fn stored(codec: Compression) -> StoredCodec {
         StoredCodec { codec, level: None }
+    }
+
+    fn recompress(
+        entry: &Entry,
+        stored: StoredCodec,
+        rules: &BatchRules,
+        bytes_max: usize,
+    ) -> Result<(Entry, usize), BatchError> {
+        let mut entry = entry.clone();
+        validate_records(&mut entry, Some(stored), rules, bytes_max).map(|bytes| (entry, bytes))
     }
 
     fn whole(entry: &Entry) -> Bytes {
@@ -226,18 +200,22 @@ mod tests {
     #[test]
     fn records_without_a_key_are_found_in_every_codec() {
         let rules = BatchRules { needs_keys: true, ..rules() };
-        let expected = BatchError::NoKeys { indexes: vec![1], count: 1 };
+        let expected = validate(builder().build(), &rules).unwrap_err();
+        assert!(matches!(expected, BatchError::NoKeys { count: 1, .. }), "{expected:?}");
         for codec in CODECS.into_iter().filter(|codec| *codec != Compression::None) {
             let mut entry = sent(codec, &rules);
-            assert_eq!(validate_compressed(&mut entry, &rules, BYTES_MAX), Err(expected.clone()));
+            assert_eq!(
+                validate_records(&mut entry, None, &rules, BYTES_MAX),
+                Err(expected.clone())
+            );
             let rejected = recompress(&entry, stored(Compression::None), &rules, BYTES_MAX);
             assert_eq!(rejected, Err(expected.clone()), "{codec:?}");
             let decompressed = sent(Compression::None, &self::rules()).records.len();
             assert_eq!(
-                validate_compressed(&mut entry, &self::rules(), BYTES_MAX),
+                validate_records(&mut entry, None, &self::rules(), BYTES_MAX),
                 Ok(decompressed)
             );
-            let too_large = validate_compressed(&mut entry, &rules, decompressed - 1);
+            let too_large = validate_records(&mut entry, None, &rules, decompressed - 1);
             assert_eq!(
                 too_large,
                 Err(BatchError::DecompressedTooLarge { bytes_max: decompressed - 1 })
@@ -253,7 +231,7 @@ mod tests {
                 with_altered_header(&sent, |batch_header| batch_header.max_timestamp = wrong);
             let plain = recompress(&entry, stored(Compression::None), &rules(), BYTES_MAX);
             assert_eq!(whole(&plain.unwrap().0), builder().build(), "{wrong}");
-            assert!(validate_compressed(&mut entry, &rules(), BYTES_MAX).is_ok(), "{wrong}");
+            assert!(validate_records(&mut entry, None, &rules(), BYTES_MAX).is_ok(), "{wrong}");
             assert_eq!(whole(&entry), whole(&sent), "{wrong}");
         }
     }
@@ -265,12 +243,6 @@ mod tests {
         let bytes = BATCH_HEADER_LEN + decompressed;
         let early = BatchBuilder::new(NOW_MS).compressed(Compression::Gzip);
         let early = early.record(NOW_MS, None, None).record(0, None, None).build();
-        let mut deltas = sent(Compression::None, &rules());
-        let mut records = deltas.records.to_vec();
-        let delta = records.iter().position(|byte| *byte == 14).expect("7 ms") + 1;
-        assert_eq!(records[delta], 0, "the first record's offset delta");
-        records[delta] = 2;
-        deltas.records = records.into();
         let batch_bytes_max = bytes as u64 - 1;
         let cases = [
             (entry.clone(), rules(), decompressed - 1, ErrorCode::MessageTooLarge),
@@ -304,7 +276,29 @@ mod tests {
             let outcome = recompress(&entry, stored(Compression::None), &rules, decompressed_max);
             assert_eq!(outcome.map_err(|error| error.code()), Err(code), "case {number}");
         }
-        let outcome = recompress(&deltas, stored(Compression::Gzip), &rules(), BYTES_MAX);
-        assert_eq!(outcome, Err(BatchError::OffsetDelta { delta: 1, expected: 0 }));
+    }
+
+    #[test]
+    fn the_faults_that_kafka_accepts_are_corrected() {
+        let records = sent(Compression::None, &rules()).records;
+        let delta = records.iter().position(|byte| *byte == 14).expect("7 ms") + 1;
+        assert_eq!(records[delta], 0, "the first record's offset delta");
+        let (plain, gzip, lz4) = (Compression::None, Compression::Gzip, Compression::Lz4);
+        for (position, from, to, error) in [
+            (delta, plain, plain, None),
+            (delta, gzip, lz4, None),
+            (delta, lz4, lz4, Some(ErrorCode::UnknownServerError)),
+            (0, plain, plain, Some(ErrorCode::InvalidRecord)), // the record's length
+            (0, gzip, lz4, Some(ErrorCode::InvalidRecord)),
+            (0, lz4, lz4, None),
+        ] {
+            let mut wrong = records.to_vec();
+            wrong[position] ^= 2;
+            let entry = finish(sent(from, &rules()).batch_header(), compress(from, &wrong).into());
+            let outcome = recompress(&entry, stored(to), &rules(), BYTES_MAX);
+            let outcome = outcome.map(|(entry, _)| whole(&entry)).map_err(|error| error.code());
+            let expected = error.map_or(Ok(builder().compressed(to).build()), Err);
+            assert_eq!(outcome, expected, "{position} {from:?} {to:?}");
+        }
     }
 }

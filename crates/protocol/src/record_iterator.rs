@@ -1,4 +1,4 @@
-//! Iterates over the records of a batch, for the few cases in which the batch header isn't enough.
+//! Iterates over the records of a batch.
 
 use std::ops::Range;
 
@@ -95,7 +95,11 @@ impl Records {
         let header = entry.batch_header();
         let codec = header.compression().ok_or(RecordsError::UnknownCompression)?;
         let decompressed = decompress(codec, &entry.records, bytes_max)?;
-        Ok(Records { header, decompressed, position: 0, left: header.records_count })
+        Ok(Records::of_decompressed(header, decompressed))
+    }
+
+    pub(crate) fn of_decompressed(header: BatchHeader, decompressed: Bytes) -> Records {
+        Records { header, decompressed, position: 0, left: header.records_count }
     }
 
     /// Returns the decompressed bytes of all records.
@@ -232,13 +236,10 @@ fn read_record(
     ))
 }
 
-/// Skips a field with a varint length prefix. Returns its byte range, or `None` for null.
+/// Skips a field with a varint length prefix. Returns its byte range, or `None` for null. As in
+/// Kafka, any negative length means null.
 pub(crate) fn skip_bytes(reader: &mut Reader<'_>) -> Result<Option<Range<usize>>, Malformed> {
-    match reader.varint()? {
-        -1 => Ok(None),
-        length @ 0.. => reader.range(length as usize).map(Some),
-        _ => Err(reader.malformed("a length is negative")),
-    }
+    usize::try_from(reader.varint()?).ok().map(|length| reader.range(length)).transpose()
 }
 
 pub(crate) fn skip_headers(reader: &mut Reader<'_>) -> Result<(), Malformed> {
@@ -390,7 +391,7 @@ mod tests {
             (&valid[..6], 1, 1),                                 // truncated
             (&[14, 0, 0, 0, 1, 1, 0, 0], 1, 1),                  // longer than its fields
             (&[11, 0, 0, 0, 1, 1, 0], 1, 1),                     // negative length
-            (&[12, 0, 0, 0, 5, 1, 0], 1, 1),                     // key of length -3
+            (&[12, 0, 0, 0, 5, 1, 0], 1, 0),                     // key of length -3
             (&[0xff, 0xff, 0xff, 0xff, 0x0f], 1, 1),             // huge length
             (&[12, 0, 0, 0, 1, 1, 2], 1, 1),                     // missing headers
             (&[0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x0f], 1, 1), // unterminated varint

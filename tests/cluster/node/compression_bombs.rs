@@ -31,6 +31,8 @@ fn a_small_batch_that_unpacks_to_256_mib_costs_little_memory() {
         assert!(packed.len() < 10_000_000, "{name}: {} bytes", packed.len());
         let start = &packed[..packed.len().min(900_000)];
         let (code, _) = wire.produce("bomb", with_records(attributes, start)).expect(name);
+        let unvalidated = node.metric("tidelog_produce_unvalidated_batches_total").expect(name);
+        assert_eq!(unvalidated, f64::from(code == 0), "{name}");
         let lookups: Vec<_> = (0..LOOKUPS_AT_ONCE)
             .map(|_| {
                 let mut wire = node.wire();

@@ -17,6 +17,7 @@ mod dev_for_tests;
 mod disk_corruption;
 mod documentation;
 mod everyday_commands;
+mod faulty_batches;
 mod file_systems;
 mod full_disk;
 mod generate_command;

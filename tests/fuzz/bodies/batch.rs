@@ -43,8 +43,8 @@ pub fn run(data: &[u8]) {
     }
     let records = Bytes::from(batch);
     let (judged, peak) = peak_of(|| validate(records, &rules));
-    let may_open = rules.timestamp_before_max_ms != i64::MAX || rules.needs_keys;
-    let bound = if may_open { OPENED_MEMORY_MAX } else { JUDGE_MEMORY_MAX };
+    // Correcting offset deltas copies the records.
+    let bound = JUDGE_MEMORY_MAX + 8 * data.len();
     assert!(peak <= bound, "{peak} bytes to judge a batch: {judged:?}");
     if let Ok(entry) = judged {
         let facts = entry.batch_header();

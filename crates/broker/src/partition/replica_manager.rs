@@ -8,7 +8,10 @@ mod topic_map;
 use std::{
     collections::{BTreeMap, BTreeSet},
     mem,
-    sync::{Arc, Mutex, MutexGuard, OnceLock},
+    sync::{
+        Arc, Mutex, MutexGuard, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -30,6 +33,7 @@ use tracing::{error, info, warn};
 use self::topic_map::HostedPartition;
 pub use self::topic_map::{LeaderAndEpoch, LookupError, Topic, Topics};
 use crate::{
+    config::BrokerSettings,
     metrics::{BrokerMetrics, topics::TopicCounters},
     partition::{
         Leadership, Partition, damaged_partition_report::DamagedPartitions,
@@ -122,6 +126,7 @@ pub struct ReplicaManager {
     assignments: Arc<FetcherAssignments>,
     isr_watch: Arc<IsrWatch>,
     throttles: Throttles,
+    validates_compressed: AtomicBool,
     /// The topics with a replica that was reassigned here while its old log is still being deleted.
     pending_reopen: Mutex<BTreeSet<TopicId>>,
     conflicts: LogConflicts,
@@ -163,6 +168,7 @@ impl ReplicaManager {
             assignments: Arc::default(),
             isr_watch: Arc::default(),
             throttles: Throttles::default(),
+            validates_compressed: AtomicBool::new(true),
             pending_reopen: Mutex::default(),
             conflicts: LogConflicts::default(),
             transaction_watch: TransactionWatch::default(),
@@ -311,6 +317,18 @@ impl ReplicaManager {
             }
         };
         ids.iter().map(describe).collect()
+    }
+
+    /// Applies the dynamic settings that requests read too often to look them up in the metadata.
+    pub(crate) fn configure(&self, settings: &BrokerSettings) {
+        self.throttles.configure(settings);
+        let validates = settings.producer_compressed_validation_enable;
+        self.validates_compressed.store(validates, Ordering::Relaxed);
+    }
+
+    /// Returns `producer.compressed.validation.enable`.
+    pub(crate) fn validates_compressed(&self) -> bool {
+        self.validates_compressed.load(Ordering::Relaxed)
     }
 
     /// Returns the replication throttles.

@@ -1,22 +1,19 @@
 //! Applies a topic's timestamp type and timestamp bounds to a produced batch.
-//!
-//! A plausible max timestamp in the header is trusted. Records are scanned only if it is
-//! implausible or the topic limits the age of records.
 
 use tidelog_types::{
-    BatchHeader, Compression, Entry,
+    BatchHeader, Entry,
     batch_header::{NO_TIMESTAMP, field},
 };
 
 use super::{BatchError, BatchRules, TimestampType, crc};
-use crate::record_iterator::Records;
+use crate::produce::RecordError;
 
 /// The attribute bit that marks a batch's timestamp type as LogAppendTime.
 const LOG_APPEND_TIME_BIT: i16 = 0b1000;
 
-/// Returns whether the records must be scanned, because the header's max timestamp is implausible
-/// or outside the topic's bounds. Some producers leave it at -1. If this is true for a compressed
-/// batch that passed [`super::validate`], the caller must decompress the batch.
+/// Returns whether the header's timestamps are implausible or outside the topic's bounds. Some
+/// producers leave the max timestamp at -1. Such a batch must be decompressed even if the broker
+/// doesn't validate compressed batches.
 #[must_use]
 pub fn needs_timestamp_scan(batch_header: &BatchHeader, rules: &BatchRules) -> bool {
     // With a single record, the base timestamp and the max timestamp must be equal.
@@ -25,7 +22,7 @@ pub fn needs_timestamp_scan(batch_header: &BatchHeader, rules: &BatchRules) -> b
     rules.timestamp_type == TimestampType::CreateTime
         && (is_inconsistent
             || batch_header.lacks_max_timestamp()
-            || TimestampRange::from_rules(rules).check(batch_header.max_timestamp).is_err())
+            || check_header_timestamps(batch_header, rules).is_err())
 }
 
 /// Validates only the header's timestamps, for a batch that is too large to decompress.
@@ -37,39 +34,21 @@ pub fn check_header_timestamps(
     rules: &BatchRules,
 ) -> Result<(), BatchError> {
     let allowed = TimestampRange::from_rules(rules);
-    allowed.check(batch_header.base_timestamp)?;
-    allowed.check(batch_header.max_timestamp)
+    let timestamps = [batch_header.base_timestamp, batch_header.max_timestamp];
+    let outside = timestamps.into_iter().find(|timestamp_ms| !allowed.contains(*timestamp_ms));
+    outside.map_or(Ok(()), |timestamp_ms| Err(allowed.error(timestamp_ms, Vec::new())))
 }
 
-/// Checks the producer's timestamps against the topic's bounds and corrects a wrong max timestamp.
-/// Compressed records are not decompressed, because even a small batch could occupy the thread for
-/// long; the header's base and max timestamps are checked instead.
-pub(super) fn keep_create_time(entry: &mut Entry, rules: &BatchRules) -> Result<(), BatchError> {
-    let mut batch_header = entry.batch_header();
+/// Clears the LogAppendTime bit, if the producer has set it.
+pub(super) fn keep_create_time(entry: &mut Entry) -> Result<(), BatchError> {
+    let batch_header = entry.batch_header();
     if batch_header.is_log_append_time() {
         if batch_header.max_timestamp == NO_TIMESTAMP {
             return Err(BatchError::TimestampType);
         }
         patch(entry, batch_header.attributes & !LOG_APPEND_TIME_BIT, batch_header.max_timestamp);
-        batch_header = entry.batch_header();
     }
-    let (needs_scan, is_bounded) =
-        (needs_timestamp_scan(&batch_header, rules), rules.timestamp_before_max_ms < i64::MAX);
-    if !needs_scan && !is_bounded {
-        return Ok(());
-    }
-    let allowed = TimestampRange::from_rules(rules);
-    if batch_header.compression() == Some(Compression::None) {
-        let mut greatest = NO_TIMESTAMP;
-        for record in Records::open(entry, entry.records.len())? {
-            let timestamp_ms = record?.timestamp_ms;
-            allowed.check(timestamp_ms)?;
-            greatest = greatest.max(timestamp_ms);
-        }
-        set_max_timestamp(entry, greatest);
-        return Ok(());
-    }
-    if needs_scan { Ok(()) } else { allowed.check(batch_header.base_timestamp) }
+    Ok(())
 }
 
 /// Stamps the batch with the broker's time.
@@ -104,33 +83,39 @@ fn patch(entry: &mut Entry, attributes: i16, max_timestamp: i64) {
 }
 
 /// The range of timestamps that a topic currently accepts.
-pub(crate) struct TimestampRange {
+pub(super) struct TimestampRange {
     earliest_ms: i64,
     latest_ms: i64,
 }
 
 impl TimestampRange {
-    pub(crate) fn from_rules(rules: &BatchRules) -> TimestampRange {
-        TimestampRange {
-            earliest_ms: rules.now_ms.saturating_sub(rules.timestamp_before_max_ms),
-            latest_ms: rules.now_ms.saturating_add(rules.timestamp_after_max_ms),
+    pub(super) fn from_rules(rules: &BatchRules) -> TimestampRange {
+        match rules.timestamp_type {
+            TimestampType::CreateTime => TimestampRange {
+                earliest_ms: rules.now_ms.saturating_sub(rules.timestamp_before_max_ms),
+                latest_ms: rules.now_ms.saturating_add(rules.timestamp_after_max_ms),
+            },
+            TimestampType::LogAppendTime => {
+                TimestampRange { earliest_ms: i64::MIN, latest_ms: i64::MAX }
+            }
         }
     }
 
-    /// Checks that a timestamp is in range. A record without a timestamp always passes.
-    pub(crate) fn check(&self, timestamp_ms: i64) -> Result<(), BatchError> {
+    /// Returns whether a timestamp is in range. A record without a timestamp always is.
+    pub(super) fn contains(&self, timestamp_ms: i64) -> bool {
+        (self.earliest_ms..=self.latest_ms).contains(&timestamp_ms) || timestamp_ms == NO_TIMESTAMP
+    }
+
+    pub(super) fn error(&self, timestamp_ms: i64, records: Vec<RecordError>) -> BatchError {
         let TimestampRange { earliest_ms, latest_ms } = *self;
-        if timestamp_ms == NO_TIMESTAMP || (earliest_ms..=latest_ms).contains(&timestamp_ms) {
-            return Ok(());
-        }
-        Err(BatchError::Timestamp { timestamp_ms, earliest_ms, latest_ms })
+        BatchError::Timestamp { timestamp_ms, earliest_ms, latest_ms, records }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use tidelog_types::{ErrorCode, ProducerEpoch, ProducerId};
+    use tidelog_types::{Compression, ErrorCode, ProducerEpoch, ProducerId};
 
     use super::{
         super::{
@@ -146,13 +131,13 @@ mod tests {
     }
 
     #[test]
-    fn an_implausible_max_timestamp_is_recomputed_from_the_records() {
+    fn a_wrong_max_timestamp_is_recomputed_from_the_records() {
         let batch = || {
             let batch = BatchBuilder::new(NOW_MS).producer(ProducerId(7), ProducerEpoch(0), 3);
             batch.record(NOW_MS, None, None).record(NOW_MS + 9, None, None)
         };
         let right = batch().record(NOW_MS + 4, None, None);
-        for wrong in [-1, 0, NOW_MS - 1, NOW_MS + HOUR_MS + 1, i64::MAX, i64::MIN] {
+        for wrong in [-1, 0, NOW_MS - 1, NOW_MS + 4, NOW_MS + HOUR_MS + 1, i64::MAX, i64::MIN] {
             let sent = changed(right.clone(), |header| header.max_timestamp = wrong);
             let entry = validate(sent.clone(), &rules()).expect("the records are valid");
             assert_eq!(whole(&entry), right.clone().build(), "{wrong}");
@@ -250,18 +235,16 @@ mod tests {
     fn a_finite_lower_bound_is_checked_for_every_record() {
         let rules = BatchRules { timestamp_before_max_ms: HOUR_MS, ..rules() };
         let (too_early, rejected) = (NOW_MS - HOUR_MS - 1, Some(ErrorCode::InvalidTimestamp));
-        for (first, last, codec, expected) in [
-            (NOW_MS, NOW_MS - HOUR_MS, Compression::None, None),
-            (NOW_MS, too_early, Compression::None, rejected),
-            (too_early, NOW_MS, Compression::None, rejected),
-            (NOW_MS, NOW_MS - HOUR_MS, Compression::Lz4, None),
-            (NOW_MS, too_early, Compression::Lz4, None), // not visible in the header
-            (too_early, NOW_MS, Compression::Lz4, rejected),
+        for (first, last, expected, header_shows_it) in [
+            (NOW_MS, NOW_MS - HOUR_MS, None, false),
+            (NOW_MS, too_early, rejected, false),
+            (too_early, NOW_MS, rejected, true),
         ] {
-            let batch = BatchBuilder::new(first).compressed(codec).record(first, None, None);
-            let batch = batch.record(last, None, None).build();
-            let outcome = validate(batch, &rules).err().map(|error| error.code());
-            assert_eq!(outcome, expected, "{first} {last} {codec:?}");
+            let batch = BatchBuilder::new(first).record(first, None, None).record(last, None, None);
+            let outcome = validate(batch.clone().build(), &rules).err().map(|error| error.code());
+            assert_eq!(outcome, expected, "{first} {last}");
+            let entry = validate(batch.compressed(Compression::Lz4).build(), &rules).unwrap();
+            assert_eq!(needs_timestamp_scan(&entry.batch_header(), &rules), header_shows_it);
         }
     }
 }

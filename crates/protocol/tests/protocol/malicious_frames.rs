@@ -143,8 +143,10 @@ fn a_decompression_bomb_stops_at_the_limit() {
 }
 
 #[test]
-fn a_batch_with_a_corrupted_header_is_rejected_without_parsing_its_records() {
-    let batch = BatchBuilder::new(0).record(0, None, Some(&[7; 5000])).build();
+fn validating_a_batch_allocates_nothing_and_finds_a_corrupted_header() {
+    let mut builder = BatchBuilder::new(0);
+    (0..100).for_each(|_| builder.push_with_headers(0, None, Some(&[7; 50]), &[("h", None)]));
+    let batch = builder.build();
     let rules = batch_validation::BatchRules {
         batch_bytes_max: 1 << 20,
         segment_bytes: 1 << 30,
@@ -155,7 +157,8 @@ fn a_batch_with_a_corrupted_header_is_rejected_without_parsing_its_records() {
         produce_version: 13,
         needs_keys: false,
     };
-    assert!(batch_validation::validate(batch.clone(), &rules).is_ok());
+    let sent = batch.clone();
+    assert_eq!(peak_of(|| batch_validation::validate(sent, &rules).is_ok()), (true, 0));
     for place in 0..61 {
         for value in [0x00, 0x7f, 0x80, 0xff] {
             let mut corrupted = batch.to_vec();

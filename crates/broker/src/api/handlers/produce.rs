@@ -4,6 +4,7 @@
 //! Unless it is verified, a request needs no task, channel or timer, only one counter that its
 //! partitions count down.
 
+mod decompression;
 mod transactional;
 
 use std::{
@@ -19,23 +20,18 @@ use tidelog_metadata::is_internal_topic;
 use tidelog_net::request_handler_trait::{CloseReason, Handled, PendingReply, Reply};
 use tidelog_protocol::{
     Outgoing, RequestError, TopicRef,
-    batch_validation::{
-        self, BatchError, BatchRules, check_header_timestamps, needs_timestamp_scan,
-    },
+    batch_validation::{self, BatchError},
     produce::{
         PartitionRecords, ProducePartitionResponse, ProduceRequest, ProduceResponse,
         ProduceTopicResponse, RecordError,
     },
-    recompression::{StoredCodec, recompress, validate_compressed},
 };
-use tidelog_types::{Acks, BatchHeader, Compression, Entry, ErrorCode, acl::AclOperation};
+use tidelog_types::{Acks, BatchHeader, Entry, ErrorCode, acl::AclOperation};
 use tidelog_wal::{Reservation, ReserveTicket, StorageError};
 
+use self::decompression::{Decompression, DecompressionBudget};
 use crate::{
     api::{broker::Broker, leader_hints, pending_reply::timeout, request_context::RequestContext},
-    common::decompression_limits::{
-        DECOMPRESSED_BYTES_MAX, DECOMPRESSION_FACTOR, decompressed_size_limit,
-    },
     partition::{
         AppendInfo, Partition, error_codes,
         purgatory::{OrderedBatches, ProduceWait, ProduceWaiter},
@@ -84,15 +80,6 @@ struct PlannedPartition {
     batch: Result<(Arc<Partition>, Entry), BatchFailure>,
     /// Set if the batch must be decompressed before it is appended.
     decompression: Option<Decompression>,
-}
-
-/// The rules for validating a batch's decompressed records, and the codec to recompress them with,
-/// if any.
-#[derive(Clone, Copy)]
-struct Decompression {
-    stored: Option<StoredCodec>,
-    rules: BatchRules,
-    decompressed_bytes_max: usize,
 }
 
 /// The error code and messages for a rejected batch.
@@ -193,7 +180,7 @@ fn plan(
             let (sent, error) = check_earlier_rejection(rejections, topic, target, records);
             let one = match error {
                 Some(code) => PlannedPartition::failed(records.index, BatchFailure::new(code)),
-                None => plan_partition(target, records, context, now_ms),
+                None => plan_partition(broker, target, records, context, now_ms),
             };
             let one = PlannedPartition { sent, ..one };
             plan.bytes += one.memory_bytes();
@@ -227,6 +214,7 @@ fn batch_header(records: &PartitionRecords) -> Option<BatchHeader> {
 }
 
 fn plan_partition(
+    broker: &Broker,
     target: Target<'_>,
     records: &PartitionRecords,
     context: &RequestContext,
@@ -240,11 +228,12 @@ fn plan_partition(
     let rules = topic.batch_rules(context.version(), now_ms);
     match batch_validation::validate(records.records.clone().unwrap_or_default(), &rules) {
         Ok(entry) => {
-            let decompression = decompression_for(topic, rules, &entry);
+            let decompression =
+                Decompression::of(&entry, topic, rules, broker.replicas.validates_compressed());
             let batch = Ok((Arc::clone(partition), detach(entry, context.frame_bytes)));
             PlannedPartition { index, sent: None, batch, decompression }
         }
-        Err(error) => PlannedPartition::failed(index, BatchFailure::of(&error)),
+        Err(error) => PlannedPartition::failed(index, BatchFailure::of(error)),
     }
 }
 
@@ -255,24 +244,6 @@ fn detach(mut entry: Entry, frame_bytes: usize) -> Entry {
         entry.records = Bytes::copy_from_slice(&entry.records);
     }
     entry
-}
-
-/// Returns how a batch must be decompressed, or `None` if it is stored exactly as the producer sent
-/// it.
-fn decompression_for(topic: &Topic, rules: BatchRules, entry: &Entry) -> Option<Decompression> {
-    let header = entry.batch_header();
-    let sent = header.compression();
-    let codec = topic.settings.codec().filter(|codec| sent != Some(*codec));
-    let is_compressed = sent != Some(Compression::None);
-    let needs_validation =
-        is_compressed && (rules.needs_keys || needs_timestamp_scan(&header, &rules));
-    if codec.is_none() && !needs_validation {
-        return None;
-    }
-    let level = topic.settings.compression_level();
-    let stored = codec.map(|codec| StoredCodec { codec, level });
-    let decompressed_bytes_max = decompressed_size_limit(topic.settings.max_message_bytes);
-    Some(Decompression { stored, rules, decompressed_bytes_max })
 }
 
 /// Looks up a partition, and checks that a producer may write to it.
@@ -292,44 +263,34 @@ async fn decompress_and_append(
     context: RequestContext,
     mut plan: ProducePlan,
 ) -> Handled {
-    let bytes_max = decompressed_request_bytes_max(context.frame_bytes);
+    let mut budget = DecompressionBudget::for_frame(context.frame_bytes);
     let decompressed = broker.recompressor.run(move || {
-        decompress_all(&mut plan, bytes_max);
-        plan
+        decompress_all(&mut plan, &mut budget);
+        (plan, budget.unvalidated)
     });
-    let Some((plan, _permit)) = decompressed.await else {
+    let Some(((plan, unvalidated), _permit)) = decompressed.await else {
         return Handled::Close(CloseReason::ProduceFailed); // the recompressor thread has exited
     };
     let is_recompressed = |p: &&PlannedPartition| {
-        p.batch.is_ok()
-            && p.decompression.is_some_and(|decompression| decompression.stored.is_some())
+        p.batch.is_ok() && p.decompression.is_some_and(|decompression| decompression.recompresses())
     };
     let count = plan.partitions().filter(is_recompressed).count();
     broker.metrics.produce.recompressed.inc_by(count as u64);
+    broker.metrics.produce.unvalidated.inc_by(unvalidated);
     if plan.bytes == 0 {
         return append_all(broker, context, plan, None);
     }
     reserve_and_append(broker, context, plan).await
 }
 
-/// Returns the limit on a request's total decompressed size. It is large enough for realistic
-/// compression ratios.
-fn decompressed_request_bytes_max(frame_bytes: usize) -> usize {
-    let plausible =
-        frame_bytes.saturating_mul(DECOMPRESSION_FACTOR).min(2 * DECOMPRESSED_BYTES_MAX);
-    plausible.max(DECOMPRESSED_BYTES_MAX).max(frame_bytes)
-}
-
 /// Decompresses the batches one at a time, so that only one is in memory in decompressed form.
-fn decompress_all(plan: &mut ProducePlan, bytes_max: usize) {
-    let mut left = bytes_max;
+fn decompress_all(plan: &mut ProducePlan, budget: &mut DecompressionBudget) {
     let partitions = plan.topics.iter_mut().flat_map(|(_, partitions)| partitions);
     for planned in partitions {
-        if let (Some(decompression), Ok((_, entry))) = (planned.decompression, &mut planned.batch) {
-            match decompression.apply(entry, left) {
-                Ok(used) => left -= used,
-                Err(error) => planned.batch = Err(BatchFailure::of(&error)),
-            }
+        if let (Some(decompression), Ok((_, entry))) = (planned.decompression, &mut planned.batch)
+            && let Err(error) = decompression.apply(entry, budget)
+        {
+            planned.batch = Err(BatchFailure::of(error));
         }
     }
     plan.bytes = plan.partitions().map(PlannedPartition::memory_bytes).sum();
@@ -552,38 +513,9 @@ impl BatchFailure {
         BatchFailure { message: Some(message.into()), ..self }
     }
 
-    fn of(error: &BatchError) -> BatchFailure {
-        let indexes = match error {
-            BatchError::NoKeys { indexes, .. } => &indexes[..],
-            _ => &[],
-        };
-        let message = Some(Cow::Borrowed("a record of a compacted topic needs a key"));
-        let named = |index: &i32| RecordError { batch_index: *index, message: message.clone() };
-        let record_errors = indexes.iter().map(named).collect();
-        BatchFailure {
-            record_errors,
-            ..BatchFailure::new(error.code()).with_message(error.to_string())
-        }
-    }
-}
-
-impl Decompression {
-    /// Validates a batch's records and recompresses it if needed. Returns its decompressed size.
-    fn apply(&self, entry: &mut Entry, bytes_max: usize) -> Result<usize, BatchError> {
-        let bytes_max = self.decompressed_bytes_max.min(bytes_max);
-        let Some(stored) = self.stored else {
-            return match validate_compressed(entry, &self.rules, bytes_max) {
-                // Only the timestamps need validation, so check the header's. Timestamp lookups
-                // tolerate such a batch.
-                Err(BatchError::DecompressedTooLarge { .. }) if !self.rules.needs_keys => {
-                    check_header_timestamps(&entry.batch_header(), &self.rules).map(|()| 0)
-                }
-                checked => checked,
-            };
-        };
-        let (recompressed, used) = recompress(entry, stored, &self.rules, bytes_max)?;
-        *entry = recompressed;
-        Ok(used)
+    fn of(error: BatchError) -> BatchFailure {
+        let failure = BatchFailure::new(error.code()).with_message(error.to_string());
+        BatchFailure { record_errors: error.into_record_errors(), ..failure }
     }
 }
 

@@ -82,7 +82,7 @@ pub(crate) struct Publisher {
 impl Publisher {
     /// Creates a publisher that has published nothing yet.
     pub fn new(parts: PublisherParts, registration: &RegisterBrokerRequest) -> Publisher {
-        parts.replicas.throttles().configure(&parts.settings.broker);
+        parts.replicas.configure(&parts.settings.broker);
         Publisher {
             topic_defaults: topic_defaults(&parts.settings),
             parts,
@@ -237,7 +237,7 @@ impl Publisher {
         let settings = dynamic_config::effective(&self.parts.settings, &self.image, self.me);
         let changed_level = dynamic_config::dynamic_override(&self.image, self.me, "logging.level");
         (self.parts.on_reconfigure)(&settings, changed_level);
-        self.parts.replicas.throttles().configure(&settings.broker);
+        self.parts.replicas.configure(&settings.broker);
         let is_other_minimum = before.min_insync() != self.overrides.min_insync();
         let before = mem::replace(&mut self.topic_defaults, topic_defaults(&settings));
         before != self.topic_defaults || is_other_minimum
