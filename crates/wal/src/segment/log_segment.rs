@@ -59,6 +59,9 @@ pub(crate) struct Segment {
     closed_bytes: OnceLock<u64>,
     /// The max timestamp of the segment's first batch, loaded on first use.
     first_timestamp_ms: OnceLock<Option<i64>>,
+    /// The first timestamp that this process has appended. It stands in if that batch has none, as
+    /// the empty batch with which a mirror's copy begins.
+    pub(super) appended_timestamp_ms: OnceLock<i64>,
     /// The furthest position that a large read has reached.
     scanned_to: AtomicU64,
     verified: Mutex<VerifiedRanges>,
@@ -170,6 +173,7 @@ impl Segment {
             extent: Mutex::new(extent),
             closed_bytes: OnceLock::new(),
             first_timestamp_ms: OnceLock::new(),
+            appended_timestamp_ms: OnceLock::new(),
             scanned_to: AtomicU64::new(0),
             verified: Mutex::default(),
             was_sent: AtomicBool::new(false),
@@ -263,8 +267,7 @@ impl Segment {
         }
     }
 
-    /// Returns the max timestamp of the segment's first batch. Returns `None` if that batch is
-    /// damaged; the segment then rolls by size only.
+    /// Returns the max timestamp of the segment's first batch, unless it has none or is damaged.
     pub(crate) fn first_timestamp_ms(&self, files: &FileCache) -> io::Result<Option<i64>> {
         if let Some(known) = self.first_timestamp_ms.get() {
             return Ok(*known);

@@ -389,6 +389,9 @@ impl Segments {
             open = open.following();
         }
         self.publish(segment, &complete, open)?;
+        if let Some(first) = entries.iter().find_map(|it| roll::timestamp_of(&it.batch_header())) {
+            segment.appended_timestamp_ms.get_or_init(|| first);
+        }
         if is_new {
             segment.set_first_timestamp_ms(roll::timestamp_of(&entries[0].batch_header()));
             self.reader.view_mut().segments.push(Arc::clone(segment));

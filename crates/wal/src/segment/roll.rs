@@ -23,15 +23,8 @@ pub(crate) struct ActiveSegment {
     pub(crate) base: Offset,
     pub(crate) end: Offset,
     pub(crate) bytes: u64,
-    /// The max timestamp of the segment's first batch, if it is known and valid.
+    /// The max timestamp of the segment's first batch that has one, if it is known.
     pub(crate) first_timestamp_ms: Option<i64>,
-}
-
-impl ActiveSegment {
-    /// Returns an empty segment at `base` whose first batch will be `batch`.
-    fn starting_with(batch: &BatchHeader, base: Offset) -> ActiveSegment {
-        ActiveSegment { base, end: base, bytes: 0, first_timestamp_ms: timestamp_of(batch) }
-    }
 }
 
 /// Returns the largest timestamp that a batch's header shows, or `None` if its records have no
@@ -130,10 +123,15 @@ impl RollTracker {
     pub(crate) fn add(&mut self, batch: &BatchHeader) -> Option<Offset> {
         let continued = self.active.filter(|active| self.limits.allows(active, batch));
         let base = self.limits.base_for(self.end, batch);
-        let before = continued.unwrap_or_else(|| ActiveSegment::starting_with(batch, base));
-        let bytes = before.bytes + batch.batch_bytes() as u64;
         self.end = batch.next_offset();
-        self.active = Some(ActiveSegment { end: self.end, bytes, ..before });
+        self.active = Some(ActiveSegment {
+            base: continued.map_or(base, |it| it.base),
+            end: self.end,
+            bytes: continued.map_or(0, |it| it.bytes) + batch.batch_bytes() as u64,
+            first_timestamp_ms: continued
+                .and_then(|it| it.first_timestamp_ms)
+                .or(timestamp_of(batch)),
+        });
         continued.is_none().then_some(base)
     }
 
@@ -212,9 +210,9 @@ mod tests {
             (None, &[1000, 1100, 1101, 1201, 1202][..], &[50, 52, 54][..]),
             (active(Some(900)), &[1000, 1001], &[51]),
             (active(Some(899)), &[1000, 1001], &[50]),
-            (active(None), &[1000, 9999], &[]), // first timestamp unknown
-            (None, &[-1, 9999], &[50]),         // first batch has no timestamp
-            (None, &[1000, 10, 1100], &[50]),   // older timestamps never roll
+            (active(None), &[1000, 9999], &[51]), // first timestamp unknown
+            (None, &[-1, 9999, 10_100], &[50, 52]), // first batch has no timestamp
+            (None, &[1000, 10, 1100], &[50]),     // older timestamps never roll
             (None, &[i64::MIN, i64::MAX, 0], &[50]),
         ] {
             assert_eq!(

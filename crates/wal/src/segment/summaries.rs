@@ -62,7 +62,7 @@ impl SegmentReader {
         let extent = last.known_extent();
         let first_timestamp_ms = match config.segment_ms {
             i64::MAX => None,
-            _ => last.first_timestamp_ms(files)?,
+            _ => last.first_timestamp_ms(files)?.or(last.appended_timestamp_ms.get().copied()),
         };
         let (base, end, bytes) = (last.base, extent.end(), extent.bytes());
         Ok(Some(ActiveSegment { base, end, bytes, first_timestamp_ms }))
@@ -82,11 +82,11 @@ pub(crate) fn roll_tracker(
     Ok(RollTracker::new(active, end, SegmentLimits::new(config, dir)))
 }
 
-/// Returns the timestamp of a segment's first batch, or else of its first index interval.
+/// Returns the timestamp of a segment's first batch, or else of its first index interval with one.
 fn first_ms(segment: &Arc<Segment>, files: &FileCache, end: Offset) -> io::Result<Option<i64>> {
     if let Some(first_ms) = segment.first_timestamp_ms(files)? {
         return Ok(Some(first_ms));
     }
-    let first = segment.first_interval(files, end, |_| true)?;
-    Ok(first.map(|interval| interval.max_timestamp).filter(|first_ms| *first_ms >= 0))
+    let first = segment.first_interval(files, end, |interval| interval.max_timestamp >= 0)?;
+    Ok(first.map(|interval| interval.max_timestamp))
 }

@@ -404,6 +404,18 @@ fn a_segment_from_an_earlier_process_also_rolls_by_time() {
 }
 
 #[test]
+fn a_segment_whose_first_batch_has_no_timestamp_rolls_by_time() {
+    let mem_fs = MemFileSystem::new();
+    let config = SegmentsConfig { segment_ms: 12, ..config(1 << 20, 300) };
+    let mut segments = open_with(Arc::new(mem_fs.clone()), 0, 0, config).0;
+    for (offset, timestamp_ms, logs) in [(0, -1, 1), (1, 100, 1), (2, 112, 1), (3, 113, 2)] {
+        segments.append(&[batch(offset, 1, 100, 0, timestamp_ms)]).unwrap();
+        let found = names(&mem_fs).into_iter().filter(|name| name.ends_with(".log")).count();
+        assert_eq!(found, logs, "{timestamp_ms}");
+    }
+}
+
+#[test]
 fn a_reset_deletes_all_segments_and_resumes_at_the_new_offset() {
     let mem_fs = MemFileSystem::new();
     let mut segments = filled(&mem_fs, &batches(0, 30, 100));
