@@ -7,9 +7,10 @@ use std::{
     future::poll_fn,
     io,
     ops::RangeInclusive,
+    pin::pin,
     sync::{
         Arc, Mutex,
-        atomic::{AtomicI32, Ordering},
+        atomic::{AtomicI32, AtomicUsize, Ordering},
     },
     task::{Context, Poll, ready},
     time::Duration,
@@ -37,6 +38,8 @@ use crate::{
 
 /// The maximum number of requests queued for sending.
 const CALLS_MAX: usize = 1024;
+/// The bytes that must arrive within a request timeout for a response to count as still arriving.
+const PROGRESS_BYTES_MIN: usize = 64 << 10;
 
 /// The client's id, timeouts, response size limit and credentials.
 #[derive(Debug, Clone)]
@@ -45,7 +48,7 @@ pub struct ClientConfig {
     pub client_id: String,
     /// The timeout for establishing the connection, and again for TLS and the login.
     pub connect_timeout: Duration,
-    /// The timeout for each response.
+    /// The timeout for each response. It begins again if a large response is still arriving.
     pub request_timeout: Duration,
     /// The maximum response size. A larger response closes the connection.
     pub response_bytes_max: usize,
@@ -163,8 +166,16 @@ pub struct Client {
 /// How a client's requests reach its broker.
 #[derive(Debug, Clone)]
 enum Route {
-    Socket { calls: mpsc::Sender<Call>, is_local: bool },
-    Relay { relay: Arc<dyn Relay>, server: Arc<str> },
+    Socket {
+        calls: mpsc::Sender<Call>,
+        is_local: bool,
+        /// The bytes that have arrived of the response that is being received.
+        arrived: Arc<AtomicUsize>,
+    },
+    Relay {
+        relay: Arc<dyn Relay>,
+        server: Arc<str>,
+    },
 }
 
 /// The API versions that a broker supports, by API key.
@@ -192,8 +203,9 @@ impl Client {
                 let wire = Wire::connect(server, config).await?;
                 let is_local = wire.is_local();
                 let (calls, waiting) = mpsc::channel(CALLS_MAX);
-                tokio::spawn(run_client(wire, waiting, config.response_memory.clone()));
-                Route::Socket { calls, is_local }
+                let (memory, arrived) = (config.response_memory.clone(), Arc::default());
+                tokio::spawn(run_client(wire, waiting, memory, Arc::clone(&arrived)));
+                Route::Socket { calls, is_local, arrived }
             }
         };
         Ok(Client {
@@ -277,10 +289,19 @@ impl Client {
                 }
             }
         };
-        let request_timeout = self.config.request_timeout;
-        timeout(request_timeout, exchange)
-            .await
-            .unwrap_or(Err(ClientError::TimedOut(request_timeout)))
+        let (mut exchange, mut before) = (pin!(exchange), 0);
+        loop {
+            if let Ok(result) = timeout(self.config.request_timeout, &mut exchange).await {
+                return result;
+            }
+            let arrived = match &self.route {
+                Route::Socket { arrived, .. } => arrived.load(Ordering::Relaxed),
+                Route::Relay { .. } => 0,
+            };
+            if arrived < std::mem::replace(&mut before, arrived) + PROGRESS_BYTES_MIN {
+                return Err(ClientError::TimedOut(self.config.request_timeout));
+            }
+        }
     }
 
     /// Queries the broker's supported API versions with ApiVersions v0.
@@ -372,13 +393,17 @@ async fn run_client(
     mut wire: Wire,
     mut calls: mpsc::Receiver<Call>,
     memory: Option<ResponseMemory>,
+    arrived: Arc<AtomicUsize>,
 ) {
     wire.hand_over_from(if memory.is_some() { LARGE_BYTES_MIN } else { usize::MAX });
     let mut reservation = Reservation::new(memory);
     let mut in_flight: VecDeque<(i32, ResponseSender)> = VecDeque::new();
-    let ended =
-        poll_fn(|cx| poll_client(&mut wire, &mut calls, &mut in_flight, &mut reservation, cx))
-            .await;
+    let ended = poll_fn(|cx| {
+        let polled = poll_client(&mut wire, &mut calls, &mut in_flight, &mut reservation, cx);
+        arrived.store(wire.arrived_bytes(), Ordering::Relaxed);
+        polled
+    })
+    .await;
     let error = ended.err().map_or_else(disconnected, ClientError::from);
     // A send fails only if the caller has stopped waiting.
     for (_, answer) in in_flight {

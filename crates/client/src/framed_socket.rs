@@ -181,6 +181,11 @@ impl Wire {
         if self.incoming.missing() > 0 { self.incoming.body_len } else { 0 }
     }
 
+    /// Returns how many bytes of that response have arrived.
+    pub(crate) fn arrived_bytes(&self) -> usize {
+        self.incoming_bytes() - self.incoming.missing()
+    }
+
     /// Like [`Wire::poll_frames`], but a large frame may own its buffer.
     pub(crate) fn poll_owned_frames(
         &mut self,

@@ -39,7 +39,7 @@ pub trait ClusterMetadata: Send + Sync {
 pub struct MirroredPartition {
     /// Its first leader epoch, and its phase.
     pub state: PartitionMirror,
-    /// The number of rounds that its mirror has completed.
+    /// The number of rounds that its mirror has completed, or 0 once that is deleted.
     pub rounds: u64,
     /// When its promotion began, in milliseconds since 1970.
     pub promoted_ms: Option<i64>,
@@ -61,7 +61,8 @@ impl MirroredPartition {
     pub(crate) fn lowered(&self, value: &OffsetCommitValue) -> Option<Offset> {
         let is_early = match value.origin {
             OffsetOrigin::Mirror | OffsetOrigin::EarlyClient { .. } => self.is_forced,
-            // Neither release 0.2.0 nor a commit with a retention time stores an origin.
+            OffsetOrigin::LateClient { .. } => false,
+            // Release 0.2.0 stores no origin.
             OffsetOrigin::Client => {
                 (self.is_forced || self.state.is_source_epoch(value.leader_epoch))
                     && self.promoted_ms.is_some_and(|ms| value.commit_timestamp_ms < ms)

@@ -387,7 +387,7 @@ impl GroupShard {
     pub fn plan_reconcile(&self, topic_id_of: impl Fn(&str) -> Option<TopicId>) -> Planned {
         let records = self.groups.iter().flat_map(|(id, entry)| {
             let offsets = entry.offsets.reconcile(id, &topic_id_of);
-            let lowered = self.lowered_to_cut_overs(id, entry);
+            let lowered = entry.offsets.iter().filter_map(|it| self.lowered_to_cut_over(id, it));
             offsets.into_iter().chain(lowered).chain(self.stale_share_states(id, entry))
         });
         Planned::default().with_records(records.collect())

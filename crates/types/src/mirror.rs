@@ -127,7 +127,7 @@ pub struct LocalOffsets {
     pub group_id: String,
     /// Whether they are the start offsets of a share group.
     pub is_share_group: bool,
-    /// Whether the group has members or offsets of its own, so that the mirror deletes none.
+    /// Whether the group has had members or commits here, so that the mirror deletes no offset.
     pub has_moved: bool,
     /// The offsets.
     pub offsets: Vec<LocalOffset>,
@@ -156,6 +156,11 @@ pub enum OffsetOrigin {
     EarlyClient {
         /// The last offset that the mirror had copied for the group.
         copied: Option<Offset>,
+    },
+    /// A client has committed it after the promotion, while the mirror still watches the source.
+    LateClient {
+        /// The last offset that the mirror had copied for the group.
+        copied: Offset,
     },
 }
 
@@ -265,6 +270,19 @@ impl PartitionMirror {
     #[must_use]
     pub fn copied_offset_epoch(self) -> LeaderEpoch {
         LeaderEpoch(self.first_epoch.0 - 1)
+    }
+}
+
+impl OffsetOrigin {
+    /// Returns the last offset that the mirror has copied, given the offset that has this origin.
+    #[must_use]
+    pub fn last_copied(self, offset: Offset) -> Option<Offset> {
+        match self {
+            OffsetOrigin::Mirror => Some(offset),
+            OffsetOrigin::EarlyClient { copied } => copied,
+            OffsetOrigin::LateClient { copied } => Some(copied),
+            OffsetOrigin::Client => None,
+        }
     }
 }
 

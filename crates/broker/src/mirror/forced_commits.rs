@@ -3,6 +3,8 @@
 //! A consumer that has outlived the source may commit an offset beyond this cluster's log. Its
 //! successor would skip all new records below it, so such an offset becomes the cut-over offset.
 
+use std::collections::BTreeSet;
+
 use tidelog_coordinator::request::OffsetToCommit;
 use tidelog_metadata::MetadataImage;
 use tidelog_types::{
@@ -21,21 +23,23 @@ const CHECKED_FOR_MS: i64 = 24 * 60 * 60 * 1000;
 const REQUESTS_IN_FLIGHT: usize = 32;
 
 impl Mirrors {
+    /// The error for a commit that could not be checked. Clients retry it.
+    pub const UNCHECKED_COMMIT: ErrorCode = ErrorCode::CoordinatorLoadInProgress;
+
     /// Returns whether a commit must go through [`Mirrors::lower_commits`].
     pub fn must_check_commits(&self, offsets: &[OffsetToCommit]) -> bool {
         let image = self.parts.image.load();
         offsets.iter().any(|offset| self.may_exceed_log(&image, offset))
     }
 
-    /// Lowers the offsets that lie beyond their logs.
-    ///
-    /// # Errors
-    /// With a code that clients retry, if a partition has no leader that responds.
-    pub async fn lower_commits(&self, offsets: &mut [OffsetToCommit]) -> Result<(), ErrorCode> {
+    /// Lowers the offsets that lie beyond their logs. Returns the indexes of those whose partition
+    /// has no leader that responds. They must get [`Mirrors::UNCHECKED_COMMIT`].
+    pub async fn lower_commits(&self, offsets: &mut [OffsetToCommit]) -> BTreeSet<usize> {
         let image = &*self.parts.image.load_full();
         let doubtful =
             (0..offsets.len()).filter(|index| self.may_exceed_log(image, &offsets[*index]));
         let doubtful = Vec::from_iter(doubtful.map(|index| (index, id_of(&offsets[index]))));
+        let mut unchecked = BTreeSet::from_iter(doubtful.iter().map(|(index, _)| *index));
         let look_up = |(index, id): (usize, TopicIdPartition)| async move {
             let leader = image.topics().partition(id)?.leader?;
             match self.send(leader, PeerMirrorRequest::LogEnd(id)).await {
@@ -43,14 +47,15 @@ impl Mirrors {
                 _ => None,
             }
         };
-        for found in concurrently(doubtful, REQUESTS_IN_FLIGHT, look_up).await {
-            let (index, id, end) = found.ok_or(ErrorCode::CoordinatorLoadInProgress)?;
+        let found = concurrently(doubtful, REQUESTS_IN_FLIGHT, look_up).await;
+        for (index, id, end) in found.into_iter().flatten() {
+            unchecked.remove(&index);
             let cut_over = image.mirrors().partition(id).cut_over;
             if offsets[index].offset > end {
                 offsets[index].offset = cut_over.map_or(end, |it| it.offset.min(end));
             }
         }
-        Ok(())
+        unchecked
     }
 
     /// Returns the log end offset of a partition that this node is sure to lead.

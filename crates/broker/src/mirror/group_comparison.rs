@@ -83,6 +83,10 @@ pub(super) fn compare(
                 (OffsetOrigin::EarlyClient { copied }, _) if copied.map(clamped) == there => {
                     GroupState::Moved
                 }
+                // No consumer has read up to there, and its copy has risen with the log end.
+                _ if snapshot.beyond_end.contains(&(group.group_id.clone(), here.id)) => {
+                    GroupState::Moved
+                }
                 (_, Some(_)) => GroupState::Conflict,
             };
             add(&group.group_id, here.id, state, (Some(here.offset), there));
@@ -183,6 +187,22 @@ mod tests {
             assert_eq!(states, [state], "{case}");
             assert_eq!(deleted_offsets(&snapshot, &local).len(), usize::from(deletes), "{case}");
         }
+    }
+
+    #[test]
+    fn an_offset_beyond_the_sources_log_is_no_progress() {
+        let origin = OffsetOrigin::EarlyClient { copied: Some(Offset(50)) };
+        let offsets = vec![LocalOffset { id: ID, offset: Offset(20), origin }];
+        let local = [LocalOffsets {
+            group_id: "g".into(),
+            is_share_group: false,
+            has_moved: true,
+            offsets,
+        }];
+        let beyond_end = [("g".to_owned(), ID)].into();
+        let snapshot = Snapshot { beyond_end, ..snapshot(Some(Some(100)), false) };
+        let states = compare(&snapshot, &local, |_| true).into_values().map(|it| it.state);
+        assert_eq!(Vec::from_iter(states), [GroupState::Moved]);
     }
 
     #[test]

@@ -11,7 +11,8 @@ use tidelog_types::{
 
 use super::{SourceGroup, name_of, report::problem, topics::mirrored_by};
 
-/// The source's offsets before each topic's promotion, or else when this controller first saw them.
+/// The source's offsets before each topic's promotion. A later controller takes the offsets that it
+/// first sees, unless they are ahead of the last ones that were copied.
 #[derive(Default)]
 pub(super) struct LateCommits {
     topics: BTreeSet<TopicId>,
@@ -28,10 +29,11 @@ impl LateCommits {
     ) -> Vec<MirrorProblem> {
         let is_promoted = |id| image.mirrors().topic(id).is_some_and(|it| it.promoted_ms.is_some());
         self.offsets.retain(|(_, id), _| is_promoted(id.topic_id));
-        let copied = BTreeMap::from_iter(local.iter().flat_map(|group| {
-            let copied = group.offsets.iter().filter(|it| it.origin == OffsetOrigin::Mirror);
-            copied.map(|it| ((&group.group_id, it.id), it.offset))
-        }));
+        let local = BTreeMap::from_iter(
+            local
+                .iter()
+                .flat_map(|group| group.offsets.iter().map(|it| ((&group.group_id, it.id), it))),
+        );
         let mut problems = BTreeMap::new();
         for (group, it) in
             groups.iter().flat_map(|group| group.offsets.iter().map(|it| (&group.id, it)))
@@ -43,13 +45,21 @@ impl LateCommits {
             let Some(topic_id) = topic.map(|topic| topic.topic_id()) else { continue };
             let key @ (_, id) =
                 &(group.clone(), TopicIdPartition { topic_id, partition: it.partition });
-            if !is_promoted(topic_id) || !self.topics.contains(&topic_id) {
+            let (cut_over, here) =
+                (image.mirrors().partition(*id).cut_over, local.get(&(group, *id)));
+            let is_above =
+                |offset: Offset| cut_over.is_some_and(|end| offset < it.offset.min(end.offset));
+            let is_ahead = here.is_none_or(|here| {
+                here.offset != it.offset
+                    && here.origin.last_copied(here.offset).is_some_and(is_above)
+            });
+            if !is_promoted(topic_id) || !(self.topics.contains(&topic_id) || is_ahead) {
                 self.offsets.insert(key.clone(), it.offset);
             }
-            let Some(cut_over) = image.mirrors().partition(*id).cut_over else { continue };
-            let is_ahead = copied
-                .get(&(group, *id))
-                .is_some_and(|here| *here < it.offset.min(cut_over.offset));
+            if cut_over.is_none() {
+                continue;
+            }
+            let is_ahead = is_ahead && here.is_some_and(|here| here.origin == OffsetOrigin::Mirror);
             if is_ahead || self.offsets.get(key) != Some(&it.offset) {
                 let text = format!(
                     "the group {group} has committed offset {} of {} only at the source; stop its \

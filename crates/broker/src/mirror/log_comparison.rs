@@ -65,17 +65,18 @@ type Outcome = Result<Option<String>, String>;
 impl Logs<'_> {
     /// Finds a transaction that is open here, although the source has ended it within the copy.
     pub async fn find_missed_marker(&mut self) -> Outcome {
-        let mut source = [Offset::ZERO; 2];
-        for (offset, kind) in
-            source.iter_mut().zip([SourceOffsetKind::Stable, SourceOffsetKind::End])
-        {
+        let kinds = [SourceOffsetKind::Stable, SourceOffsetKind::End, SourceOffsetKind::Start];
+        let mut source = [Offset::ZERO; 3];
+        for (offset, kind) in source.iter_mut().zip(kinds) {
             let found = self.session.offsets(kind, vec![self.source.clone()]).await?.pop();
             *offset = found.transpose()?.unwrap_or_default();
         }
         let own = self.own.offsets(LeaderEpoch::NONE).map_err(|error| error.to_string())?;
-        let ([stable, end], first) = (source, own.last_stable_offset);
-        let is_missed =
-            self.own.is_mirrored() && own.high_watermark >= end && first < stable.min(end);
+        let ([stable, end, start], first) = (source, own.last_stable_offset);
+        // Kafka's last stable offset is never below its log start, even in an open transaction.
+        let is_missed = self.own.is_mirrored()
+            && own.high_watermark >= end
+            && first.max(start) < stable.min(end);
         Ok(is_missed.then(|| format!(
             "the transaction at offset {first} has lost its marker; delete the topic here to copy \
              it again"
@@ -111,6 +112,10 @@ impl Logs<'_> {
                         "the source sends no records from offset {offset}; its tiered storage may \
                          be slow"
                     ));
+                }
+                // The topic was compacted earlier, and each side has removed other records.
+                if *offset < self.own.log().holes_below() {
+                    return self.compare_keys().await;
                 }
                 return Ok(Some(format!("the batch at offset {offset} differs from the source's")));
             }

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use tidelog_base::lock;
 use tidelog_metadata::{Controller, MetadataImage, control::mirrors::Promote};
 use tidelog_protocol::mirror_tagged_field::{
-    GroupReport, GroupState, MirrorProblemKind, MirrorReport, Promotion,
+    GroupReport, GroupState, MirrorProblemKind, MirrorReport, Promotion, TopicState,
 };
 use tidelog_types::TopicId;
 use tokio::time::{Instant, timeout_at};
@@ -48,8 +48,13 @@ impl Mirrors {
         }
         let status = running.status.borrow().clone();
         let report = self.report_of(running, &status).await?;
-        let topics = report.topics.iter().map(|topic| topic.name.clone());
-        let topics = Vec::from_iter(topics.filter(|topic| pattern.matches(topic)));
+        let mut topics =
+            Vec::from_iter(report.topics.iter().filter(|it| pattern.matches(&it.name)));
+        // The application of a topic that was promoted earlier may have gone back to the source.
+        if topics.iter().any(|topic| topic.state != TopicState::Promoted) {
+            topics.retain(|topic| topic.state != TopicState::Promoted);
+        }
+        let topics = Vec::from_iter(topics.into_iter().map(|topic| topic.name.clone()));
         if topics.is_empty() && !is_complete {
             return Err(invalid(&format!("no topic of the mirror {name} matches --topics")));
         }
@@ -159,9 +164,9 @@ fn obstacle(
 
 fn describe_conflict(GroupReport { group, topic, detail, .. }: &GroupReport) -> String {
     format!(
-        "the group {group} was used in both clusters, and has {}; to continue from the source's \
-         offsets, delete its offsets in {topic} here; to continue from this cluster's, add \
-         --keep-own-offsets",
+        "the group {group} may have continued in both clusters, and has {}; to continue from this \
+         cluster's offsets, add --keep-own-offsets; to continue from the source's, delete its \
+         offsets in {topic} here",
         detail.as_deref().unwrap_or_default()
     )
 }

@@ -85,6 +85,7 @@ impl Mirrors {
             differences: differences.into_vec(),
             topics,
             group_count: groups.chunk_by(|a, b| a.group == b.group).count(),
+            compares_groups: true,
             groups_age_ms: status.groups.as_ref().map(|(_, ms)| distance(*ms, now_ms)),
             groups,
         })
@@ -223,7 +224,7 @@ impl Facts<'_> {
         let conflicts =
             groups.iter().filter(|it| it.state == GroupState::Conflict).map(|it| &it.group);
         differences.add(
-            "These groups were used in both clusters, and have different offsets",
+            "These groups may have continued in both clusters, and have different offsets",
             BTreeSet::from_iter(conflicts),
         );
         for GroupReport { group, topic, .. } in

@@ -184,8 +184,9 @@ impl Rounds<'_> {
         problems.extend(state.late_writes(image, name));
         match &state.groups {
             Ok(groups) => {
-                let local = self.local.as_deref().unwrap_or_default();
-                problems.extend(self.late_commits.update((image, name), groups, local));
+                if let Some(local) = &self.local {
+                    problems.extend(self.late_commits.update((image, name), groups, local));
+                }
                 if !mirror.is_promoted {
                     differences.compare_groups(
                         image,

@@ -17,7 +17,7 @@ use tidelog_protocol::mirror_tagged_field::{MirrorProblem, MirrorProblemKind};
 use tidelog_types::{
     LeaderEpoch, Offset, TopicId, TopicIdPartition,
     backup::{RestoredOffset, RestoredOffsets},
-    mirror::CopyProgress,
+    mirror::{CopyProgress, StopCause},
 };
 
 use super::{
@@ -50,6 +50,8 @@ pub(super) struct Snapshot {
     pub partitions: BTreeMap<TopicIdPartition, SourceLog>,
     /// The groups whose offsets are known, by id. Each offset is within its partition's log.
     pub groups: Vec<RestoredOffsets>,
+    /// The offsets among those that were lowered to the end of their log.
+    pub beyond_end: BTreeSet<(String, TopicIdPartition)>,
     /// The topics that a group's members read.
     pub running: BTreeSet<(String, TopicId)>,
     /// The topics that can't be promoted now, each with the reason.
@@ -162,12 +164,19 @@ impl SourceState {
                 true => image.mirrors().partition(id).cut_over?.offset,
                 false => log.start,
             };
-            let text = format!(
-                "{name}-{partition} has records from offset {first} on only at the source, where \
-                 its end offset is {}; stop its producers there, and produce those records here \
-                 again",
-                log.end
-            );
+            let text = match is_same {
+                true => format!(
+                    "{name}-{partition} has records from offset {first} on only at the source, \
+                     where its end offset is {}; stop its producers there, and produce those \
+                     records here again",
+                    log.end
+                ),
+                false => format!(
+                    "the source has created the topic {name} again, and {name}-{partition} has \
+                     records there; if its application has gone back, delete the topic here; \
+                     otherwise stop its producers there, and look at those records"
+                ),
+            };
             (log.end > first).then(|| problem(MirrorProblemKind::SourceWritten, Some(name), text))
         });
         late.collect()
@@ -325,6 +334,8 @@ impl Snapshot {
             let id = own.map(|(topic_id, _)| TopicIdPartition { topic_id, partition });
             let missing_from = match id.map(|id| (id, image.mirrors().partition(id).stop)) {
                 None => log.start,
+                // The source may have replaced records far below the offset at which that showed.
+                Some((_, Some(stop))) if stop.cause == StopCause::Truncated => log.start,
                 Some((_, Some(stop))) => stop.offset.max(log.start),
                 Some((id, None)) => {
                     if log.has_open_transaction {
@@ -382,12 +393,24 @@ impl Snapshot {
             self.hold_back(&topic.shared_name(), reason, false);
             self.running.insert((group_id.clone(), topic.topic_id()));
         }
+        let copied = self.partitions.keys().take_while(|_| group.may_read_any_topic);
+        let copied = BTreeSet::from_iter(copied.map(|id| id.topic_id));
+        for topic in copied.into_iter().filter_map(|id| image.topics().get_by_id(id)) {
+            let reason = format!(
+                "the Streams group {group_id} runs at the source, and may read {}; stop it there, \
+                 or wait until its first commit shows its topics",
+                topic.name()
+            );
+            self.hold_back(&topic.shared_name(), reason, false);
+            self.running.insert((group_id.clone(), topic.topic_id()));
+        }
         let mut offsets = Vec::from_iter(group.offsets.iter().filter_map(|it| {
             let id = TopicIdPartition {
                 topic_id: topic(&it.topic)?.topic_id(),
                 partition: it.partition,
             };
             let log = self.partitions.get(&id)?;
+            self.beyond_end.extend((it.offset > log.end).then(|| (group_id.clone(), id)));
             let offset = it.offset.clamp(log.start, log.end);
             Some(RestoredOffset { id, offset, metadata: it.metadata.clone() })
         }));

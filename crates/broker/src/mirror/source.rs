@@ -33,7 +33,7 @@ pub trait Sources: Send + Sync {
 
 /// A session with a source, which has connections of its own and only reads.
 ///
-/// Every call ends within a timeout. The caller drops a session whose call has failed. A session
+/// Every call ends if the source stalls. The caller drops a session whose call has failed. A session
 /// never repeats a fetch on a new connection, because the caller must learn of that.
 pub trait Source: Send {
     /// Lists these topics, or all that the user may describe. It creates none. A named topic is
@@ -177,6 +177,8 @@ pub struct SourceGroup {
     pub pending_topics: BTreeSet<String>,
     /// The topics that its current members read.
     pub read_topics: BTreeSet<String>,
+    /// Whether it has members whose topics are unknown, as a Streams group before its first commit.
+    pub may_read_any_topic: bool,
     /// The settings that the group itself has, as far as the user may read them.
     pub configs: BTreeMap<String, String>,
     /// Whether the user may list the group but not describe it, so that its offsets are unknown.

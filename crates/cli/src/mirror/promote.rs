@@ -46,6 +46,12 @@ pub(super) async fn run(args: &PromoteArgs) -> Result<(), Failure> {
     let mut cluster = connect(&BrokerArgs { timeout, ..args.brokers.clone() }).await?;
     let planned = required(call(&mut cluster, &request(args, true)).await?.promotion)?;
     let mirror = describe_selected(&mut cluster, &args.name, &planned).await?;
+    let is_copied =
+        |it: &TopicReport| !matches!(it.state, TopicState::Promoting | TopicState::Promoted);
+    if !args.force && !mirror.compares_groups && mirror.topics.iter().any(is_copied) {
+        let text = "the controller runs 0.2.0, which can't compare the groups with the source's";
+        return Err(Failure::new(Exit::Failed, text).tip("upgrade all nodes, and then promote"));
+    }
     json_preview::add(|| {
         json!({
             "topics": mirror.topics,

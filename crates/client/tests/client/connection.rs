@@ -80,6 +80,28 @@ async fn a_mismatched_correlation_id_closes_the_connection() {
 }
 
 #[tokio::test]
+async fn a_large_response_times_out_only_when_it_stalls() {
+    const PART_BYTES: usize = 100_000;
+    let request_timeout = Duration::from_millis(500);
+    let (client, mut broker) =
+        connect(ClientConfig { request_timeout, ..Default::default() }).await;
+    for (id, parts) in [(1, usize::MAX), (2, 3)] {
+        let response = frame(id, 30 * PART_BYTES);
+        let respond = async {
+            receive(&mut broker).await;
+            for part in response.chunks(PART_BYTES).take(parts) {
+                broker.write_all(part).await.expect("an open connection");
+                tokio::time::sleep(request_timeout / 10).await; // the link's rate
+            }
+        };
+        let (received, ()) = tokio::join!(client.exchange(frame(id, 0), id), respond);
+        let outcome = received.map(|it| it.len() + 4).map_err(|error| error.to_string());
+        let expected = if id == 1 { Ok(response.len()) } else { Err("no response within 500ms") };
+        assert_eq!(outcome, expected.map_err(str::to_owned));
+    }
+}
+
+#[tokio::test]
 async fn a_call_times_out() {
     let request_timeout = Duration::from_millis(30);
     let (client, mut broker) =

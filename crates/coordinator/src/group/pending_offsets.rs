@@ -57,6 +57,17 @@ impl PendingOffsets {
         (!committed.is_superseded).then_some(committed.value)
     }
 
+    /// Returns the offset that [`PendingOffsets::commit`] would return.
+    pub(crate) fn winning(
+        &self,
+        producer_id: ProducerId,
+        topic: &Arc<str>,
+        partition: i32,
+    ) -> Option<&OffsetCommitValue> {
+        let mut offsets = self.partitions.get(&(topic.clone(), partition))?.iter();
+        offsets.find(|it| it.producer_id == producer_id && !it.is_superseded).map(|it| &it.value)
+    }
+
     /// Removes a producer's offset.
     pub(crate) fn abort(&mut self, producer_id: ProducerId, topic: &Arc<str>, partition: i32) {
         self.take(producer_id, topic, partition);

@@ -39,6 +39,8 @@ const TOPIC_ID_TAG: u64 = 0;
 const COPIED_TAG: u64 = 10_000;
 /// Tag of an offset that was committed before a promotion. It has the last copied offset, or -1.
 const EARLY_TAG: u64 = 10_001;
+/// The same for a commit after the promotion.
+const LATE_TAG: u64 = 10_002;
 
 /// A record of the offsets topic. A later record replaces an earlier one with the same key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -228,8 +230,8 @@ fn encode_group_key(group_id: &str) -> Bytes {
 }
 
 impl OffsetCommitValue {
-    /// Kafka has no version with both an expiry and a topic id. So the id follows the fields of
-    /// version 1, where Kafka's tools and earlier releases ignore it.
+    /// Kafka has no version with both an expiry and a topic id. So the id and the origin follow
+    /// the fields of version 1, where Kafka's tools and earlier releases ignore them.
     fn version(&self) -> i16 {
         match self.expire_timestamp_ms {
             Some(_) => 1,
@@ -252,6 +254,10 @@ impl OffsetCommitValue {
             value.put_i64(expire_timestamp_ms);
             if !self.topic_id.is_zero() {
                 value.put_slice(&self.topic_id.0);
+                if let Some((tag, Some(copied))) = self.origin_field() {
+                    value.put_u64(tag);
+                    value.put_i64(copied);
+                }
             }
         }
         if version >= FLEXIBLE_VALUE {
@@ -260,19 +266,26 @@ impl OffsetCommitValue {
             writer.uvarint(TOPIC_ID_TAG);
             writer.uvarint(self.topic_id.0.len() as u64);
             value.put_slice(&self.topic_id.0);
-            let mut writer = Writer::new(&mut value, true);
-            match self.origin {
-                OffsetOrigin::Client => {}
-                OffsetOrigin::Mirror => {
-                    [COPIED_TAG, 0].into_iter().for_each(|it| writer.uvarint(it))
-                }
-                OffsetOrigin::EarlyClient { copied } => {
-                    [EARLY_TAG, 8].into_iter().for_each(|it| writer.uvarint(it));
-                    value.put_i64(copied.map_or(-1, |offset| offset.0));
-                }
+            if let Some((tag, copied)) = self.origin_field() {
+                let mut writer = Writer::new(&mut value, true);
+                writer.uvarint(tag);
+                writer.uvarint(copied.map_or(0, |_| 8));
+                copied.into_iter().for_each(|copied| value.put_i64(copied));
             }
         }
         value.freeze()
+    }
+
+    /// Returns the origin's tag, and the offset that its field holds.
+    fn origin_field(&self) -> Option<(u64, Option<i64>)> {
+        match self.origin {
+            OffsetOrigin::Client => None,
+            OffsetOrigin::Mirror => Some((COPIED_TAG, None)),
+            OffsetOrigin::EarlyClient { copied } => {
+                Some((EARLY_TAG, Some(copied.map_or(-1, |offset| offset.0))))
+            }
+            OffsetOrigin::LateClient { copied } => Some((LATE_TAG, Some(copied.0))),
+        }
     }
 
     fn decode(value: &Bytes) -> Result<OffsetCommitValue, RecordError> {
@@ -284,16 +297,22 @@ impl OffsetCommitValue {
         let commit_timestamp_ms = reader.i64("a timestamp")?;
         let expire_timestamp_ms = if version == 1 { reader.i64("a timestamp")? } else { -1 };
         let (mut topic_id, mut origin) = (TopicId::ZERO, OffsetOrigin::Client);
-        if version == 1 && reader.rest().len() == topic_id.0.len() {
-            topic_id.0.copy_from_slice(reader.rest());
+        let client_origin = |tag, copied: i64| match (tag, Offset(copied)) {
+            (EARLY_TAG, it) => OffsetOrigin::EarlyClient { copied: (copied >= 0).then_some(it) },
+            (LATE_TAG, copied) => OffsetOrigin::LateClient { copied },
+            _ => OffsetOrigin::Client,
+        };
+        let mut rest: &[u8] = reader.rest();
+        if version == 1 && matches!(rest.len(), 16 | 32) {
+            rest.copy_to_slice(&mut topic_id.0);
+            if !rest.is_empty() {
+                origin = client_origin(rest.get_u64(), rest.get_i64());
+            }
         }
         reader.tagged_fields(|tag, mut field| match (tag, field.len()) {
             (TOPIC_ID_TAG, 16) => field.copy_to_slice(&mut topic_id.0),
             (COPIED_TAG, _) => origin = OffsetOrigin::Mirror,
-            (EARLY_TAG, 8) => {
-                let copied = Some(Offset(field.get_i64())).filter(|it| *it >= Offset::ZERO);
-                origin = OffsetOrigin::EarlyClient { copied };
-            }
+            (EARLY_TAG | LATE_TAG, 8) => origin = client_origin(tag, field.get_i64()),
             _ => {}
         })?;
         Ok(OffsetCommitValue {

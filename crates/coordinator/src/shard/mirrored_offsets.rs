@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tidelog_types::mirror::{
     LocalOffset, LocalOffsets, MirrorPhase, MirroredOffsets, OffsetOrigin,
 };
-use tidelog_types::{ErrorCode, TopicIdPartition};
+use tidelog_types::{ErrorCode, ProducerId, TopicIdPartition};
 
 use super::group_entry::records_of;
 use super::{GroupEntry, GroupShard, Planned};
@@ -131,39 +131,61 @@ impl GroupShard {
         request: &CommitOffsets,
         now: Now,
     ) -> (Vec<GroupRecord>, Vec<ErrorCode>) {
-        let (mut records, codes) = offsets::commit(&self.settings, group_id, request, now);
+        let (mut records, mut codes) = offsets::commit(&self.settings, group_id, request, now);
+        // The leader may already accept records, and the cut-over would lower their offsets.
+        let awaits_cut_over = |topic: &str, partition| {
+            let mirrored = self.metadata.mirrored(topic, partition);
+            mirrored.is_some_and(|it| it.is_forced && it.state.phase == MirrorPhase::Promoting)
+        };
+        records.retain(|record| {
+            !matches!(record, GroupRecord::OffsetCommit { topic, partition, .. }
+                if awaits_cut_over(topic, *partition))
+        });
+        if records.len() < codes.len() {
+            for (code, offset) in codes.iter_mut().zip(&request.offsets) {
+                if awaits_cut_over(&offset.topic, offset.partition) {
+                    *code = ErrorCode::CoordinatorLoadInProgress;
+                }
+            }
+        }
         for record in &mut records {
             if let GroupRecord::OffsetCommit { topic, partition, value: Some(value), .. } = record
                 && let Some(mirrored) = self.metadata.mirrored(topic, *partition)
-                && mirrored.state.cut_over().is_none()
-                && value.expire_timestamp_ms.is_none()
             {
                 let before =
                     self.groups.get(group_id).and_then(|it| it.offsets.get(topic, *partition));
-                let copied = before.and_then(|before| match mirrored.origin_of(before) {
-                    OffsetOrigin::Mirror => Some(before.offset),
-                    OffsetOrigin::EarlyClient { copied } => copied,
-                    OffsetOrigin::Client => None,
-                });
-                value.origin = OffsetOrigin::EarlyClient { copied };
+                let copied = before.and_then(|it| mirrored.origin_of(it).last_copied(it.offset));
+                value.origin = match (mirrored.state.cut_over(), copied) {
+                    (None, _) => OffsetOrigin::EarlyClient { copied },
+                    (_, Some(copied)) if mirrored.rounds > 0 => OffsetOrigin::LateClient { copied },
+                    _ => OffsetOrigin::Client,
+                };
             }
         }
         (records, codes)
     }
 
-    /// Returns the records that lower a group's offsets to their partitions' cut-over offsets.
-    pub(super) fn lowered_to_cut_overs(
+    /// Returns the record that lowers a group's offset to its partition's cut-over offset.
+    pub(super) fn lowered_to_cut_over(
         &self,
         group_id: &Arc<str>,
-        entry: &GroupEntry,
-    ) -> impl Iterator<Item = GroupRecord> {
-        entry.offsets.iter().filter_map(|(topic, partition, value)| {
-            let offset = self.metadata.mirrored(topic, partition)?.lowered(value)?;
-            self.metadata.topic(topic).filter(|(topic_id, _)| *topic_id == value.topic_id)?;
-            let (group_id, topic) = (Arc::clone(group_id), Arc::clone(topic));
-            let value = Some(OffsetCommitValue { offset, ..value.clone() });
-            Some(GroupRecord::OffsetCommit { group_id, topic, partition, value })
-        })
+        (topic, partition, value): (&Arc<str>, i32, &OffsetCommitValue),
+    ) -> Option<GroupRecord> {
+        let offset = self.metadata.mirrored(topic, partition)?.lowered(value)?;
+        self.metadata.topic(topic).filter(|(topic_id, _)| *topic_id == value.topic_id)?;
+        let (group_id, topic) = (Arc::clone(group_id), Arc::clone(topic));
+        let value = Some(OffsetCommitValue { offset, ..value.clone() });
+        Some(GroupRecord::OffsetCommit { group_id, topic, partition, value })
+    }
+
+    /// Returns those records for the offsets that a producer's transaction is about to commit.
+    pub(super) fn lowered_on_commit(&self, producer_id: ProducerId) -> Vec<GroupRecord> {
+        let lower = |(group_id, topic, partition): &(Arc<str>, Arc<str>, i32)| {
+            let pending = &self.groups.get(group_id)?.offsets.pending;
+            let value = pending.winning(producer_id, topic, *partition)?;
+            self.lowered_to_cut_over(group_id, (topic, *partition, value))
+        };
+        self.producers.open_keys(producer_id).filter_map(lower).collect()
     }
 
     fn local_offsets(&self, group_id: &str, entry: &GroupEntry) -> LocalOffsets {
@@ -181,9 +203,18 @@ impl GroupShard {
             })
         });
         let offsets = Vec::from_iter(committed.chain(starts));
+        // A restore also stores a client's offsets, in a topic that counts as promoted.
+        let is_own = |it: &LocalOffset| match it.origin {
+            OffsetOrigin::Client => self.copied_partition(it.id, u64::MAX).is_some(),
+            origin => origin != OffsetOrigin::Mirror,
+        };
+        // A consumer of an idle topic commits nothing. A share group's first fetch is stored.
+        let has_had_members = entry.group.generation_id > 0
+            || entry.modern().is_some_and(|group| group.kind != GroupKind::Share);
         let has_moved = entry.member_count() > 0
+            || has_had_members
             || !entry.offsets.pending.is_empty()
-            || offsets.iter().any(|it| it.origin != OffsetOrigin::Mirror);
+            || offsets.iter().any(is_own);
         let (group_id, is_share_group) = (group_id.to_owned(), share_group.is_some());
         LocalOffsets { group_id, is_share_group, has_moved, offsets }
     }

@@ -88,6 +88,11 @@ impl TransactionalProducers {
         self.producers.iter().filter_map(|(id, producer)| Some((*id, producer.verified_at?)))
     }
 
+    /// Iterates over the keys of a producer's open transaction.
+    pub(super) fn open_keys(&self, id: ProducerId) -> impl Iterator<Item = &OffsetKey> {
+        self.producers.get(&id).into_iter().flat_map(|it| &it.open).flat_map(|open| &open.keys)
+    }
+
     pub(super) fn memory_bytes(&self) -> usize {
         self.memory_bytes
     }

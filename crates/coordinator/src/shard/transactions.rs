@@ -92,7 +92,9 @@ impl GroupShard {
         let result = request.result_for(open, self.producers.unclean_election_offset);
         let marker = EndTxnMarker { result, coordinator_epoch };
         let event = Event::Marker { producer: request.producer, marker, offset: position.offset };
-        self.respond_with_marker(id, checked.map(|()| event))
+        let commits = checked.is_ok() && result == TransactionResult::Commit;
+        let lowered = if commits { self.lowered_on_commit(request.producer.id) } else { vec![] };
+        self.respond_with_marker(id, checked.map(|()| event)).with_records(lowered)
     }
 
     pub(super) fn plan_abort_hanging(

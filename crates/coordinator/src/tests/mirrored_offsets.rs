@@ -3,7 +3,9 @@
 use tidelog_types::TopicIdPartition;
 use tidelog_types::backup::{RestoredOffset, RestoredOffsets};
 use tidelog_types::group_config::GroupConfig;
-use tidelog_types::mirror::{MirrorPhase, MirroredOffsets, OffsetOrigin, PartitionMirror};
+use tidelog_types::mirror::{CutOver, MirrorPhase, MirroredOffsets, OffsetOrigin, PartitionMirror};
+use tidelog_types::transaction_messages::{ProducerIdAndEpoch, TransactionResult};
+use tidelog_types::{ProducerEpoch, ProducerId};
 
 use super::*;
 use crate::record::OffsetCommitValue;
@@ -57,6 +59,25 @@ fn promote(test: &mut GroupTest) {
     let state = PartitionMirror { phase: MirrorPhase::Promoting, ..COPYING.state };
     let promoted_ms = Some(test.now.wall_ms);
     test.shard.set_metadata(Arc::new(MirroredPartition { state, promoted_ms, ..COPYING }));
+}
+
+/// Completes a forced promotion at offset 100.
+fn force(test: &mut GroupTest) {
+    let cut_over = CutOver { offset: Offset(100), leader_epoch: COPYING.state.first_epoch };
+    let state = PartitionMirror { phase: MirrorPhase::Promoted(cut_over), ..COPYING.state };
+    let promoted_ms = Some(test.now.wall_ms);
+    test.shard.set_metadata(Arc::new(MirroredPartition {
+        state,
+        promoted_ms,
+        is_forced: true,
+        ..COPYING
+    }));
+}
+
+fn commit_of(offset: i64) -> CommitOffsets {
+    let mut commit = non_member_commit(GROUP, TOPIC, 0, offset);
+    commit.offsets[0].topic_id = TOPIC_ID;
+    commit
 }
 
 fn round(offset: i64) -> MirroredOffsets {
@@ -165,4 +186,76 @@ fn without_rounds_a_copied_offset_expires_only_a_retention_after_the_promotion()
     assert_eq!(offset(&mut test), Some(4));
     test.advance(2 * HOUR);
     assert_eq!(offset(&mut test), None);
+}
+
+#[test]
+fn an_offset_that_was_pending_at_a_forced_promotion_is_lowered_by_its_marker() {
+    let producer = ProducerIdAndEpoch { id: ProducerId(1), epoch: ProducerEpoch(0) };
+    for (sent, result, expected) in [
+        (150, TransactionResult::Commit, Some(100)),
+        (90, TransactionResult::Commit, Some(90)),
+        (150, TransactionResult::Abort, None),
+    ] {
+        let mut test = copying();
+        assert_eq!(test.txn_commit(producer, commit_of(sent)), ErrorCode::None);
+        force(&mut test);
+        test.end(producer, result);
+        assert_eq!(offset(&mut test), expected);
+    }
+}
+
+#[test]
+fn a_clients_commits_keep_the_last_copied_offset_also_with_a_retention_time() {
+    for retention in [None, Some(HOUR)] {
+        let (mut test, copied) = (copying(), Offset(4));
+        assert_eq!(store(&mut test, round(copied.0)), Ok(false));
+        let commit = |test: &mut GroupTest, offset| {
+            let planned = test.plan(&GroupRequest::CommitOffsets(CommitOffsets {
+                retention,
+                ..commit_of(offset)
+            }));
+            let [Event::Record(record)] = &planned.events[..] else { panic!("{planned:?}") };
+            let (key, value) = record.encode();
+            test.shard.load(&GroupRecord::decode(&key, value.as_ref()).unwrap());
+            listed(test)
+        };
+        assert_eq!(commit(&mut test, 5), [(5, OffsetOrigin::EarlyClient { copied: Some(copied) })]);
+        force(&mut test);
+        assert_eq!(commit(&mut test, 6), [(6, OffsetOrigin::LateClient { copied })]);
+    }
+}
+
+#[test]
+fn a_group_that_has_had_members_keeps_its_copied_offsets() {
+    let mut test = copying();
+    assert_eq!(store(&mut test, round(4)), Ok(false));
+    let member = test.stable(1).remove(0);
+    test.leave(&[(&member, None)]);
+    test.call(GroupRequest::DeleteMirroredOffsets(round(4)));
+    assert_eq!(offset(&mut test), Some(4));
+}
+
+#[test]
+fn an_offset_in_a_restored_copy_does_not_make_a_group_a_moved_one() {
+    let mut test = copying();
+    force(&mut test);
+    test.commit(commit_of(4));
+    let planned = test.plan(&GroupRequest::ListMirroredOffsets(None));
+    let [(_, GroupResponse::MirroredOffsets(groups, _))] = &planned.replies[..] else {
+        panic!("{planned:?}")
+    };
+    assert_eq!((groups[0].offsets[0].origin, groups[0].has_moved), (OffsetOrigin::Client, false));
+}
+
+#[test]
+fn a_commit_waits_for_the_cut_over_of_a_forced_promotion() {
+    let mut test = copying();
+    let state = PartitionMirror { phase: MirrorPhase::Promoting, ..COPYING.state };
+    test.shard.set_metadata(Arc::new(MirroredPartition { state, is_forced: true, ..COPYING }));
+    assert_eq!(test.commit(commit_of(101)), [ErrorCode::CoordinatorLoadInProgress]);
+    force(&mut test);
+    assert_eq!(
+        (test.commit(commit_of(101)), offset(&mut test)),
+        (vec![ErrorCode::None], Some(101))
+    );
 }

@@ -224,6 +224,7 @@ enums! {
         1 => Client,
         2 => Mirror,
         3 => EarlyClient { copied },
+        4 => LateClient { copied },
     }
     CopyEvent {
         1 => Stopped(stop),

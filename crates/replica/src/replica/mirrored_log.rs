@@ -55,11 +55,14 @@ impl<P, F> Replica<P, F> {
 
     /// Forgets the open transactions of a copy whose records are all below its log start. Their
     /// markers may be among the offsets that the source has deleted, and would then never arrive.
+    /// After the promotion, a restart may still load such a transaction from an old snapshot.
     pub(super) fn forget_deleted_transactions(&mut self, log_start_offset: Offset) {
-        if !self.is_mirrored() {
+        if self.mirror.is_none() {
             return;
         }
-        let (start, producers) = (self.lowest_start(log_start_offset), &self.producers);
+        let copied_end = self.cut_over_offset().unwrap_or(Offset(i64::MAX));
+        let (start, producers) =
+            (self.lowest_start(log_start_offset).min(copied_end), &self.producers);
         let last_batch =
             |id| producers.get(id, i64::MIN)?.batches().last().map(|it| it.last_offset());
         if self.transactions.forget_open(|id| last_batch(id).is_some_and(|last| last < start)) {

@@ -59,7 +59,10 @@ pub(super) async fn add_read_topics(
             topics.entry(group.group_id.to_string()).and_modify(|it| it.extend(read));
         }
     }
+    let streams = running.filter(|it| it.protocol_type.as_str() == "streams");
+    let streams = BTreeSet::from_iter(streams.map(|it| it.group_id.as_str()));
     for group in groups {
+        group.may_read_any_topic = group.offsets.is_empty() && streams.contains(group.id.as_str());
         let Some(read) = topics.remove(&group.id) else { continue };
         let with_offsets = || group.offsets.iter().map(|it| it.topic.clone()).collect();
         group.read_topics = if read.is_empty() { with_offsets() } else { read };

@@ -96,7 +96,8 @@ impl Source for Session {
     }
 
     fn fetch(&mut self, request: SourceFetch) -> SourceFuture<'_, Vec<SourceFetchResult>> {
-        in_time(partitions::fetch(self.begin_call(), request))
+        // Over a slow link, one response may take any time. The client notices when it stalls.
+        Box::pin(partitions::fetch(self.begin_call(), request))
     }
 
     fn groups(&mut self, known: KnownGroups) -> SourceFuture<'_, Vec<SourceGroup>> {

@@ -20,7 +20,7 @@ use crate::{
 pub const EARLY_GROUP: &str = "early";
 const REQUEST_INTERVAL: Duration = Duration::from_millis(150);
 
-/// The consumer of one partition. Its requests go to all nodes, and only the coordinator responds.
+/// The consumer of one partition. Its requests go to the coordinator that FindCoordinator names.
 #[derive(Default)]
 pub struct EarlyConsumer {
     /// The highest offset that a coordinator has acknowledged.

@@ -10,7 +10,10 @@ mod source_cluster;
 mod source_log;
 mod source_session;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use tidelog_base::lock;
@@ -35,6 +38,7 @@ pub use self::{
 use crate::{
     backups::replica_reads::{ExpectedLog, ReplicaReads},
     consumer::leader_partition,
+    consumer_group::OFFSETS_TOPIC,
     fault_plan::FAULT_PERIOD,
     invariants::ClusterModel,
     libc_overrides,
@@ -126,7 +130,10 @@ impl MirrorModel {
             self.next_source_step_at += SOURCE_INTERVAL;
         }
         if let Some(log) = first_input(&self.logs) {
-            self.early_consumer.step(nodes, log, now);
+            let coordinator =
+                image.topics().get(OFFSETS_TOPIC).and_then(|it| it.partition(0)?.leader);
+            let node = nodes.iter().position(|node| Some(node.id) == coordinator);
+            self.early_consumer.step(node.map_or(&[], |it| &nodes[it..=it]), log, now);
         }
         self.operator.step(nodes, image, &mut self.random, now);
         let is_promoted = mirror.is_some_and(|mirror| mirror.is_promoted);
@@ -250,6 +257,8 @@ impl MirrorModel {
             offsets.iter().find(is_it).and_then(|it| it.offset)
         };
         let copy_of = |id| self.logs.values().find(|log| log.source == id);
+        // After its group was deleted, the application processes input again. One output suffices.
+        let mut has_output = BTreeSet::new();
         for [(input, read), (output, written)] in source.processed.iter().copied() {
             let Some(log) = copy_of(input) else { continue };
             let (inputs, outputs) = (&source.logs[&input], &source.logs[&output]);
@@ -266,12 +275,15 @@ impl MirrorModel {
             let found = copy_of(output).filter(|copy| {
                 copy.result_of(written, outputs) == result.result || copy.may_lack(result, outputs)
             });
+            if result.result != Some(TransactionResult::Commit) {
+                continue;
+            }
+            if is_excused || found.is_some() {
+                has_output.insert((input, read));
+            }
             ensure!(
                 Check::SkippedInput,
-                !is_skipped
-                    || is_excused
-                    || found.is_some()
-                    || result.result != Some(TransactionResult::Commit),
+                !is_skipped || has_output.contains(&(input, read)),
                 "{log}: the group skips {:?}, and its output {:?} is missing",
                 batch.header,
                 result.header

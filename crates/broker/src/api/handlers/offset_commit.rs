@@ -26,6 +26,7 @@ use crate::api::{
     handlers::group_api_helpers::{optional, string, topic_id, unexpected},
     request_context::RequestContext,
 };
+use crate::mirror::Mirrors;
 
 /// First version whose clients understand GROUP_ID_NOT_FOUND (KIP-848).
 const GROUP_ID_NOT_FOUND_FROM: i16 = 9;
@@ -39,18 +40,21 @@ pub(crate) fn handle(
 ) -> Result<Handled, RequestError> {
     let request: OffsetCommitRequest = request::decode(context.version(), body)?;
     context.check_items(request.topics.iter().map(|topic| topic.partitions.len()).sum())?;
-    let (errors, mut offsets) = check(broker, &context, &request);
+    let (mut errors, mut offsets) = check(broker, &context, &request);
     if !broker.mirrors.must_check_commits(&offsets) {
         return Ok(store(broker, context, request, (errors, offsets)));
     }
     let broker = Arc::clone(broker);
     // The connection waits, so that a later commit can't overtake this one.
     Ok(Handled::Wait(Box::pin(async move {
-        let Err(code) = broker.mirrors.lower_commits(&mut offsets).await else {
-            return store(&broker, context, request, (errors, offsets));
-        };
-        let response = respond(&broker, &context, &request, errors, &vec![code; offsets.len()]);
-        context.respond(&broker.metrics, &response)
+        let unchecked = broker.mirrors.lower_commits(&mut offsets).await;
+        let valid = errors.iter_mut().filter(|error| error.is_none()).zip(offsets).enumerate();
+        let checked = valid.filter_map(|(index, (error, offset))| {
+            *error = unchecked.contains(&index).then_some(Mirrors::UNCHECKED_COMMIT);
+            error.is_none().then_some(offset)
+        });
+        let offsets = checked.collect();
+        store(&broker, context, request, (errors, offsets))
     })))
 }
 

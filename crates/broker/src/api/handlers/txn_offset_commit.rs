@@ -26,6 +26,7 @@ use crate::{
         handlers::group_api_helpers::{optional, string},
         request_context::RequestContext,
     },
+    mirror::Mirrors,
     transactions::{TxnOffsetCommit, client_error},
 };
 
@@ -54,9 +55,9 @@ pub(crate) fn handle(
         let codes = async {
             let offsets = &mut commit.commit.offsets;
             if broker.mirrors.must_check_commits(offsets)
-                && let Err(code) = Box::pin(broker.mirrors.lower_commits(offsets)).await
+                && !Box::pin(broker.mirrors.lower_commits(offsets)).await.is_empty()
             {
-                return vec![code; count];
+                return vec![Mirrors::UNCHECKED_COMMIT; count];
             }
             broker.transactions.commit_offsets(context.user(), commit).await
         };

@@ -188,6 +188,9 @@ fn a_transaction_below_the_log_start_does_not_hold_the_stable_offset() {
     await_copy(&test, &source, "topic");
     assert_eq!(promote_planned(&test, None, false), None);
     assert_eq!(report(&test, "topic").partitions[0].cut_over_offset, Some(5));
+    let test = restart(test, &source);
+    await_end(&test, "topic", 5);
+    assert_eq!((open(&test), watermarks(&test, "topic")), (0, (5, 5)));
 }
 
 #[test]

@@ -180,3 +180,21 @@ fn after_an_unclean_election_the_lost_records_are_copied_again_or_the_cut_over_f
     assert_eq!([send(), send()], [3, 3]);
     assert_eq!(epoch_end(&follower.test, -1, SOURCE_EPOCH), (0, SOURCE_EPOCH, 3));
 }
+
+#[test]
+fn after_a_forced_promotion_a_partition_without_a_leader_fails_only_its_own_commit() {
+    let source = MemorySource::with_topics(&["topic", "offline"], &[]);
+    let nodes = mirroring_cluster(&source);
+    find_coordinator(&nodes[0].test);
+    let coordinator = leader_among(&nodes, "__consumer_offsets");
+    let other = nodes.iter().find(|it| it.id != coordinator.id).expect("three nodes");
+    move_to("offline", &[other]);
+    move_to("topic", &[coordinator]);
+    force(&coordinator.test, None);
+    other.kill();
+    let request = commit(-1, "", &[("offline", 5), ("topic", 0)]);
+    wait_until("the other partition is stored", || {
+        commit_codes(&coordinator.test, &request)
+            == [ErrorCode::CoordinatorLoadInProgress.code(), 0]
+    });
+}

@@ -83,6 +83,7 @@ fn a_consumer_at_the_source_blocks_only_its_topics_and_its_later_commits_are_rep
     assert!(obstacle.starts_with("the group group still reads topic at the source"), "{obstacle}");
     source.change(|cluster| cluster.running.clear());
     assert_eq!(promote_planned(&test, None, false), None);
+    commit_as_sarama(&test, 8);
     source.change(|cluster| cluster.commit("group", "topic", 6));
     let test = restart(test, &source);
     wait_until("the commit is reported", || problems(&test) == [MirrorProblemKind::SourceWritten]);
@@ -123,4 +124,45 @@ fn missing_output_holds_the_groups_back_but_neither_log_starts_nor_a_planned_pro
     assert_eq!((committed(&test, "group", "topic").0, offset(&test, "topic", EARLIEST)), (4, 4));
     assert_eq!(promote_planned(&test, Some("topic"), false), None);
     assert_eq!(committed(&test, "group", "topic").0, 8);
+}
+
+#[test]
+fn a_streams_group_that_has_not_committed_yet_blocks_every_topic() {
+    let (test, source) = with_group();
+    source.change(|cluster| {
+        cluster.groups.entry("streams".to_owned()).or_default();
+        cluster.running.insert("streams");
+    });
+    run_cycle(&test);
+    let obstacle = promote_planned(&test, Some("other"), false).expect("a refusal");
+    assert!(obstacle.starts_with("the Streams group streams runs at the source"), "{obstacle}");
+    source.change(|cluster| cluster.commit("streams", "topic", 1));
+    assert_eq!(promote_planned(&test, Some("other"), false), None);
+}
+
+#[test]
+fn a_topic_that_has_gone_back_to_the_source_is_neither_fenced_nor_to_be_produced_again() {
+    let (test, source) = with_group();
+    force(&test, Some("other"));
+    source.change(|cluster| {
+        cluster.create_topic("other", &[]);
+        cluster.log("other").fill(10);
+    });
+    cycle_until(&test, "it is reported", || problems(&test) == [MirrorProblemKind::SourceWritten]);
+    let text = describe(&test).problems.remove(0).detail;
+    assert!(text.contains("if its application has gone back, delete the topic here"), "{text}");
+    assert_eq!(promote(&test, None, true, true).topics, ["topic"]);
+}
+
+#[test]
+fn a_source_that_has_replaced_copied_records_holds_the_groups_back() {
+    let (test, source) = with_group();
+    source.change(|cluster| {
+        cluster.log("other").truncate(2);
+        cluster.log("other").fill(3);
+    });
+    assert_eq!(await_problem(&test, "other").0, TopicState::Stopped);
+    source.change(|cluster| cluster.commit("group", "topic", 8));
+    run_cycle(&test);
+    assert_eq!(committed(&test, "group", "topic").0, 4);
 }

@@ -374,6 +374,7 @@ impl Source for MemorySource {
                     .filter(|_| cluster.running.contains(id.as_str()))
                     .cloned()
                     .collect(),
+                may_read_any_topic: offsets.is_empty() && cluster.running.contains(id.as_str()),
                 ..SourceGroup::default()
             });
             groups.collect()

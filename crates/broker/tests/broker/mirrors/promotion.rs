@@ -156,6 +156,8 @@ fn a_partial_promotion_leaves_the_rest_mirrored_and_late_writes_are_reported() {
         cluster.create_topic("fourth", &[]);
     });
     let test = restart(test, &source);
-    wait_until("both are reported", || problems(&test) == [MirrorProblemKind::SourceWritten; 2]);
+    wait_until("both topics and the group's commit in `first` are reported", || {
+        problems(&test) == [MirrorProblemKind::SourceWritten; 3]
+    });
     assert_eq!((partitions(&test, "fourth"), offset(&test, "second", LATEST)), (vec![], 4));
 }

@@ -151,3 +151,16 @@ fn verify_compares_more_keys_than_fit_into_memory_in_several_passes() {
     }
     assert_eq!(passes, [1, 2].into(), "each pass has found a difference");
 }
+
+#[test]
+fn a_transaction_that_is_open_below_the_sources_log_start_has_not_lost_its_marker() {
+    let source = MemorySource::with_topics(&["topic"], &[]);
+    source.log("topic", |log| {
+        log.append(&transactional(7, 0, "open"));
+        log.fill(2);
+    });
+    let test = mirroring(&source);
+    await_end(&test, "topic", 3);
+    source.log("topic", |log| log.start = 2);
+    assert_eq!(verify(&test, 1).differences, [""; 0]);
+}
