@@ -62,7 +62,7 @@ impl Condition {
         };
         let quoted = unquote(wanted);
         let (is_quoted, wanted) = (quoted.is_some(), quoted.unwrap_or_else(|| wanted.to_owned()));
-        let (number, time) = (Decimal::parse(&wanted), DateTime::parse_from_rfc3339(&wanted).ok());
+        let (number, time) = (Decimal::parse(&wanted), parse_time(&wanted));
         Some(Condition { target, operator, wanted, number, time, is_quoted })
     }
 
@@ -143,6 +143,15 @@ impl Operator {
     }
 }
 
+/// Parses a time with its zone, whose seconds may be left out.
+fn parse_time(text: &str) -> Option<DateTime<FixedOffset>> {
+    let with_seconds = || {
+        let (minutes, zone) = text.split_at_checked("2026-12-22T12:00".len())?;
+        DateTime::parse_from_rfc3339(&format!("{minutes}:00{zone}")).ok()
+    };
+    DateTime::parse_from_rfc3339(text).ok().or_else(with_seconds)
+}
+
 /// Splits at the first operator.
 fn split(text: &str) -> Option<(&str, (Operator, &str))> {
     let (name, rest) = text.split_at(text.find(OPERATOR_STARTS)?);
@@ -172,7 +181,9 @@ pub(crate) fn mistake(text: &str) -> Option<&'static str> {
     }
     let bare = if unquote(wanted).is_some() { "" } else { wanted };
     let is_joint = |word: &str| ["and", "or"].iter().any(|it| it.eq_ignore_ascii_case(word));
-    let is_joined = bare.contains("&&") || bare.contains("||") || bare.split(' ').any(is_joint);
+    let is_listed = bare.split([',', ';']).skip(1).any(|it| Condition::parse(it).is_some());
+    let is_joined =
+        is_listed || bare.contains("&&") || bare.contains("||") || bare.split(' ').any(is_joint);
     if name.contains(['[', '(', '*']) {
         Some(USE_DOTS)
     } else if name.ends_with(['~', ':', '^']) || bare.starts_with(['=', '<', '>', '~']) {

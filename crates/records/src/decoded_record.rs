@@ -134,7 +134,7 @@ pub async fn decode_each(
 fn jobs_of(record: &KeyedRecord, formats: Formats, subjects: &[Arc<str>; 2]) -> [Option<Job>; 2] {
     let [key, value] = Framed::of(record);
     let key_action = match key.as_ref().is_some_and(|it| it.may_be_long) {
-        true if record.value.is_some() && value.is_none() => Action::DecodeShortKeyOfPlainValue,
+        true if value.is_none() => Action::DecodeShortKeyOfPlainValue,
         true => Action::DecodeShortKey,
         false => Action::Decode,
     };

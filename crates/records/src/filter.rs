@@ -206,7 +206,8 @@ mod tests {
             "at":"2026-12-22T12:00:01.250Z","tags":["a"],"customer":{}}"#;
         let found = "total=12.5 total==12.500 total>5 total<=12.5 n=100 n>99.9 zip=01234 \
             status==paid status='paid' status!=new status>new none!=a customer!=null tags!=null \
-            at>2026-12-22T12:00:01Z at=2026-12-22T13:00:01.25+01:00 at>=2026-12-22";
+            at>2026-12-22T12:00:01Z at=2026-12-22T13:00:01.25+01:00 at>=2026-12-22 \
+            at>2026-12-22T13:00+01:00";
         let not_found = "total='12.5' total>12.5 total!=12.5 n<100 zip=1234 status!=paid status>5 \
             none!=null none<1 absent!=a tags!=a at<2026-12-22T12:00:01Z";
         for (conditions, expected) in [(found, true), (not_found, false)] {
@@ -228,6 +229,7 @@ mod tests {
             ("value.items[0].sku=a", "only names, indexes and dots"),
             ("value.a=1 AND value.b=2", "one condition"),
             ("value.a='x'||value.b='y'", "one condition"),
+            ("value.a=1,value.b>2", "one condition"),
             ("status=paid", "write value.status=paid"),
             ("$.total > 5", "write value.total > 5"),
             ("value.genre=rock and roll", ""),

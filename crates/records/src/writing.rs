@@ -48,10 +48,15 @@ impl SchemaChoice {
     /// Returns whether a key or value is to be encoded, if there is a schema. By default, one that
     /// has a schema id already is written as it is.
     #[must_use]
-    pub fn applies_to<V>(&self, part: RecordPart, bytes: &[u8], headers: &[(String, V)]) -> bool {
-        let has_id = || {
-            SchemaId::of_prefix(bytes).is_some() || headers.iter().any(|it| it.0 == part.header())
-        };
+    pub fn applies_to(
+        &self,
+        part: RecordPart,
+        bytes: &[u8],
+        headers: &[(String, Option<Vec<u8>>)],
+    ) -> bool {
+        let named = headers.iter().filter(|it| it.0 == part.header());
+        let mut ids = named.filter_map(|it| SchemaId::split(it.1.as_ref()?));
+        let mut has_id = || SchemaId::of_prefix(bytes).is_some() || ids.next().is_some();
         self.is_explicit() || *self == SchemaChoice::Auto && !has_id()
     }
 }
@@ -147,6 +152,15 @@ impl fmt::Display for WriterSchema {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_header_with_a_schema_id_keeps_a_value_from_being_encoded() {
+        let applies = |id: &[u8]| {
+            let headers = [(RecordPart::Value.header().to_owned(), Some(id.to_vec()))];
+            SchemaChoice::Auto.applies_to(RecordPart::Value, b"{}", &headers)
+        };
+        assert_eq!([applies(b"x"), applies(b"\0\0\0\0\x07")], [true, false]);
+    }
 
     #[test]
     fn a_choice_is_a_word_an_id_or_a_subject_with_a_version() {

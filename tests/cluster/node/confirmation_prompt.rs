@@ -36,3 +36,19 @@ fn only_a_whole_line_after_the_question_confirms() {
         assert_eq!(child.wait().unwrap().code(), Some(expected), "{typed_ahead:?} {reply:?}");
     }
 }
+
+#[test]
+fn a_topic_that_is_created_again_during_the_question_is_not_deleted() {
+    let node = Node::start(Options::default());
+    let mut wire = node.wire();
+    assert_eq!(wire.create_topic("t", &[]).unwrap(), 0);
+    let line = format!("exec \"$PROGRAM\" topic delete --regex 't.*' -b {}", node.bootstrap());
+    let mut script = on_path("script");
+    script.args(["-qec", &line, "/dev/null"]).env("PROGRAM", tidelog()).env("SHELL", "/bin/sh");
+    let mut child = script.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut screen = BufReader::new(child.stdout.take().unwrap());
+    screen.skip_until(b']').unwrap();
+    assert_eq!((wire.delete_topic("t").unwrap(), wire.create_topic("t", &[]).unwrap()), (0, 0));
+    child.stdin.as_mut().unwrap().write_all(b"y\n").unwrap();
+    assert_eq!((child.wait().unwrap().code(), wire.delete_topic("t").unwrap()), (Some(1), 0));
+}

@@ -12,6 +12,7 @@ mod compaction;
 mod compression_bombs;
 mod confirmation_prompt;
 mod console;
+mod consume_with_a_group;
 mod corruption_reporting;
 mod dev_for_tests;
 mod disk_corruption;

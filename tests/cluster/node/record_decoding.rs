@@ -203,6 +203,8 @@ fn a_group_commits_up_to_a_record_that_it_cannot_decode_unless_told_to_skip_it()
     let share = "tidelog consume t --share-group s -F '%o ' --schema-registry";
     run(&node, "tidelog group config s share.auto.offset.reset=earliest");
     assert_eq!(run(&node, &format!("! {share} {other} 2>/dev/null")), "0 ");
+    let refusal = run(&node, &format!("! {share} {other}"));
+    assert!(refusal.contains("have had up to 2 of their deliveries"), "{refusal}");
     assert_eq!(run(&node, &format!("{share} {right} -n 2")), "1 2 ");
 }
 
@@ -254,5 +256,10 @@ fn a_java_long_as_the_key_is_not_taken_for_a_schema_id() {
             "{topic}"
         );
     }
+    let tombstone = json!({ "key_base64": both, "value": null });
+    run(&node, &format!("echo '{tombstone}' | tidelog produce deleted --create --input json"));
+    let line =
+        run(&node, &format!("tidelog consume deleted -o json --schema-registry {}", registry.url));
+    assert!(!line.contains("key_decoded"), "{line}");
     assert_eq!(run(&node, "tidelog consume plain -g other --filter a"), "a\n");
 }

@@ -12,7 +12,7 @@ use tidelog_client::{
     request_builders::{FETCH_VERSION, fetch, topic_name},
 };
 use tidelog_protocol::record_iterator::KeyedRecord;
-use tidelog_types::ErrorCode;
+use tidelog_types::{ErrorCode, Uuid};
 use tokio::task::JoinSet;
 
 use super::partition_buffer::{DECOMPRESSED_BYTES_MAX, Marking, PartitionBuffer, TransactionMark};
@@ -53,6 +53,8 @@ impl ReadLimits {
 pub struct Reader {
     cluster: Cluster,
     topic: String,
+    /// The id that the topic must keep. Fetches and commits name a topic only by its name.
+    topic_id: Option<Uuid>,
     isolation: Isolation,
     /// Whether records get a [`TransactionMark`].
     marks: bool,
@@ -112,6 +114,7 @@ impl Reader {
         Reader {
             cluster,
             topic,
+            topic_id: None,
             isolation,
             marks: false,
             limits,
@@ -125,6 +128,12 @@ impl Reader {
             notes: Vec::new(),
             fetched_bytes: 0,
         }
+    }
+
+    /// Makes the reader fail if the topic is created again, at one more request for each fetch.
+    #[must_use]
+    pub fn with_topic_id(self, topic_id: Option<Uuid>) -> Reader {
+        Reader { topic_id, ..self }
     }
 
     /// Makes a `read_uncommitted` reader mark its chunks.
@@ -252,6 +261,8 @@ impl Reader {
         if moved.is_empty() {
             return Ok(());
         }
+        let found = self.current_topic_id(None).await;
+        self.check_topic_id(found.ok().flatten())?; // a broker that is down fails no commit
         commit_offsets(&mut self.cluster, group, &moved).await?;
         committed.append(&mut moved);
         Ok(())
@@ -362,6 +373,12 @@ impl Reader {
         let has_records =
             |partition: &&PartitionData| !partition.records.iter().all(Bytes::is_empty);
         let last_served = partitions.iter().rfind(has_records).map(|it| it.partition_index);
+        if last_served.is_some() {
+            match self.current_topic_id(Some(leader)).await {
+                Ok(found) => self.check_topic_id(found)?,
+                Err(failure) => return self.backoff_and_refresh(failure).await,
+            }
+        }
         self.last_served.extend(last_served.map(|partition| (leader, partition)));
         let mut retriable = None;
         for partition in &mut partitions {
@@ -395,6 +412,24 @@ impl Reader {
                 Ok(())
             }
         }
+    }
+
+    async fn current_topic_id(
+        &mut self,
+        broker: Option<BrokerId>,
+    ) -> Result<Option<Uuid>, Failure> {
+        match self.topic_id {
+            Some(_) => Ok(self.cluster.topic_id(&self.topic, broker).await?),
+            None => Ok(None),
+        }
+    }
+
+    fn check_topic_id(&self, found: Option<Uuid>) -> Result<(), Failure> {
+        if found.is_none() || found == self.topic_id {
+            return Ok(());
+        }
+        let text = format!("topic {} was deleted and created again", self.topic);
+        Err(Failure::new(Exit::Failed, text).tip("run the command again to read the new topic"))
     }
 
     /// Returns whether a partition's error is a storage error that has outlasted its timeout.

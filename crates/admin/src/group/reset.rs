@@ -12,6 +12,7 @@ use tidelog_types::ErrorCode;
 use super::{queries, require_empty, share};
 use crate::{
     command_error::{Exit, Failure},
+    connection_errors::backoff_or_fail,
     offset_argument::Position,
     offset_lookup::{self, Isolation, Offsets, Partition, select_partitions},
     text::count,
@@ -123,25 +124,33 @@ pub(crate) async fn commit_offsets(
     for ((topic, partition), offset) in offsets {
         topics.entry(topic).or_default().push((*partition, *offset));
     }
-    let client = cluster.coordinator(CoordinatorType::Group, group).await?;
+    let retries = cluster.retry.start();
     for (topic, offsets) in topics {
         let request = offset_commit(group, topic_name(topic), offsets);
         let what = format!("cannot commit the offsets of group {group} in topic {topic}");
-        let response = client.call(&request, OFFSET_COMMIT_VERSION).await;
-        let response = response.map_err(|error| Failure::from(&error).context(&what))?;
-        let mut partitions = response.topics.iter().flat_map(|topic| &topic.partitions);
-        let Some(rejected) = partitions.find(|partition| partition.error_code != 0) else {
-            continue;
-        };
-        let code = rejected.error_code;
-        let has_members = [ErrorCode::UnknownMemberId, ErrorCode::IllegalGeneration];
-        if has_members.iter().any(|known| known.code() == code) {
-            let what = format!(
-                "group {group} has members again, so its offsets in {topic} were not reset"
-            );
-            return Err(Failure::new(Exit::Failed, what));
+        loop {
+            let client = cluster.coordinator(CoordinatorType::Group, group).await?;
+            let response = match client.call(&request, OFFSET_COMMIT_VERSION).await {
+                Ok(response) => response,
+                Err(error) if error.is_retriable() => {
+                    retries.backoff(Failure::from(&error).context(&what)).await?;
+                    continue;
+                }
+                Err(error) => return Err(Failure::from(&error).context(&what)),
+            };
+            let partitions = response.topics.iter().flat_map(|topic| &topic.partitions);
+            let Some(code) = partitions.map(|it| it.error_code).find(|code| *code != 0) else {
+                break;
+            };
+            let has_members = [ErrorCode::UnknownMemberId, ErrorCode::IllegalGeneration];
+            if has_members.iter().any(|known| known.code() == code) {
+                let what = format!(
+                    "group {group} has members again, so its offsets in {topic} were not reset"
+                );
+                return Err(Failure::new(Exit::Failed, what));
+            }
+            backoff_or_fail(retries, code, &what).await?;
         }
-        return Err(Failure::from_code(code, what, None));
     }
     Ok(())
 }

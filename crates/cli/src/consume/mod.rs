@@ -207,6 +207,10 @@ impl ConsumeArgs {
 async fn open(args: &ConsumeArgs, topic: &String) -> Result<(Reader, Offsets), Failure> {
     let mut cluster = connect(&args.brokers).await?;
     cluster.find_topics(slice::from_ref(topic)).await?;
+    let topic_id = match args.follow || args.group.is_some() {
+        true => cluster.topic_id(topic, None).await?,
+        false => None,
+    };
     let partitions: Vec<Partition> = select_partitions(&cluster, topic, &args.partition)?;
     let isolation = match args.read_uncommitted {
         true => Isolation::ReadUncommitted,
@@ -218,6 +222,7 @@ async fn open(args: &ConsumeArgs, topic: &String) -> Result<(Reader, Offsets), F
         None => Offsets::new(),
     };
     let ranges = offset_lookup::offset_ranges(&mut cluster, &partitions, isolation).await?;
+    require_within_logs(&mut cluster, &committed, &ranges).await?;
     let mut starts = offset_lookup::resolve(&mut cluster, &ranges, args.from).await?;
     for (partition, start) in &mut starts {
         let OffsetRange { start: first, end } = ranges[partition];
@@ -232,7 +237,34 @@ async fn open(args: &ConsumeArgs, topic: &String) -> Result<(Reader, Offsets), F
         PartitionBuffer::new(partition.1, *start, (!args.follow).then_some(end), log_end)
     };
     let logs: Vec<PartitionBuffer> = starts.iter().map(log).collect();
-    Ok((Reader::new(cluster, topic.clone(), isolation, logs, ReadLimits::COMMAND), committed))
+    let reader = Reader::new(cluster, topic.clone(), isolation, logs, ReadLimits::COMMAND);
+    Ok((reader.with_topic_id(topic_id), committed))
+}
+
+/// Fails if the group's offset is beyond a log's end, where it would skip the next records.
+async fn require_within_logs(
+    cluster: &mut Cluster,
+    committed: &Offsets,
+    stable: &BTreeMap<Partition, OffsetRange>,
+) -> Result<(), Failure> {
+    let is_beyond = |(partition, range): &(&Partition, &OffsetRange)| {
+        committed.get(*partition).is_some_and(|offset| *offset > range.end)
+    };
+    let doubtful = Vec::from_iter(stable.iter().filter(is_beyond).map(|(it, _)| it.clone()));
+    if doubtful.is_empty() {
+        return Ok(());
+    }
+    let ranges =
+        offset_lookup::offset_ranges(cluster, &doubtful, Isolation::ReadUncommitted).await?;
+    let Some((key @ (topic, partition), range)) = ranges.iter().find(is_beyond) else {
+        return Ok(());
+    };
+    let (offset, end) = (committed[key], range.end);
+    let text = format!("the group has offset {offset} in {topic}-{partition}, which ends at {end}");
+    Err(Failure::new(Exit::Failed, text).tip(
+        "records were lost, as in an unclean election, and new ones reuse their offsets. Choose \
+         where to continue with `tidelog group reset`",
+    ))
 }
 
 /// Explains why the command will stop before the newest records of some partitions.

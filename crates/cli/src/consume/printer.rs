@@ -134,7 +134,7 @@ fn refusal(
         field.problem.as_deref().unwrap_or("it has a schema id, so --filter needs a registry");
     let message = describe_problem(source, record, part.name(), why);
     Some(Failure::new(Exit::Failed, message).tip(
-        "the group will get this record again. Check --schema-registry, or add \
+        "the group has stopped before this record. Check --schema-registry, or add \
          --skip-undecodable to continue past such records",
     ))
 }

@@ -195,7 +195,16 @@ impl ShareMember<'_> {
         }
         let mut printed = Vec::new();
         for data in fetched() {
-            printed.push(self.print(data).await.map_err(|error| RoundError::Fatal(error.into()))?);
+            match self.print(data).await {
+                Ok(accepted) => printed.push(accepted),
+                Err(error) => {
+                    note_released(fetched());
+                    return Err(RoundError::Fatal(error.into()));
+                }
+            }
+        }
+        if self.undecoded.is_some() {
+            note_released(fetched());
         }
         // Closing the session releases the records that are not accepted.
         printed.retain(|it| self.undecoded.is_none() || !it.acknowledgement_batches.is_empty());
@@ -266,6 +275,16 @@ impl ShareMember<'_> {
             _ => Err(RoundError::Fatal(failure())),
         }
     }
+}
+
+/// Warns that a stop has used up a delivery of the records that were acquired but not accepted.
+fn note_released<'a>(fetched: impl Iterator<Item = &'a PartitionData>) {
+    let acquired = fetched.flat_map(|data| &data.acquired_records);
+    let count = acquired.map(|range| range.delivery_count).max().unwrap_or(1);
+    note(&format!(
+        "the records that were not accepted have had up to {count} of their deliveries. After the \
+         last one (the fifth by default), the share group drops them, so fix the cause first"
+    ));
 }
 
 fn retriable(error: impl Into<Failure>) -> RoundError {

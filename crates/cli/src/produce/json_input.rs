@@ -1,8 +1,15 @@
 //! Parses a record from the JSON that `consume -o json`, `kcat -J` and `rpk topic consume` print.
 
+use std::sync::Once;
+
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use tidelog_admin::produce::NewRecord;
 use tidelog_records::{RecordPart, json};
+
+use crate::output::note;
+
+/// Whether the user was told that the decoded key, and the decoded value, is not used.
+static NOTED: [Once; 2] = [Once::new(), Once::new()];
 
 type Header = (String, Option<Vec<u8>>);
 
@@ -20,11 +27,16 @@ pub(super) fn read(text: &[u8], prefers_decoded: [bool; 2]) -> Result<NewRecord,
         return Err("expected a JSON object".to_owned());
     }
     let (mut record, mut stored, mut decoded) = (NewRecord::default(), [None, None], [None, None]);
+    let mut objects = [None, None];
     for (name, value) in members(&object)? {
         match name.as_str() {
             "topic" | "offset" | "key_error" | "value_error" | "key_schema" | "value_schema" => {}
             "tstype" | "broker" | "key_schema_id" | "value_schema_id" | "payload_error" => {}
             "partition" => record.partition = value.parse().ok().filter(|it| *it >= 0),
+            // An object is no encoded key or value, whatever the headers say.
+            "key" | "value" if value.starts_with('{') => {
+                objects[usize::from(name == "value")] = Some(value);
+            }
             "key" | "key_base64" => stored[0] = Some(read_bytes(&name, value)?),
             "value" | "value_base64" | "payload" => stored[1] = Some(read_bytes(&name, value)?),
             "key_decoded" => decoded[0] = Some(value),
@@ -44,7 +56,17 @@ pub(super) fn read(text: &[u8], prefers_decoded: [bool; 2]) -> Result<NewRecord,
     }
     [record.key, record.value] = RecordPart::BOTH.map(|part| {
         let (stored, index) = (stored[part as usize].take(), part as usize);
-        match decoded[index].filter(|_| prefers_decoded[index] || stored.is_none()) {
+        if decoded[index].is_some() && stored.is_some() && !prefers_decoded[index] {
+            let name = part.name();
+            NOTED[index].call_once(|| {
+                note(&format!(
+                    "{name}s keep their exact bytes; `--{name}-schema latest` encodes \
+                     {name}_decoded instead"
+                ));
+            });
+        }
+        let decoded = decoded[index].filter(|_| prefers_decoded[index] || stored.is_none());
+        match decoded.filter(|_| prefers_decoded[index]).or(objects[index]).or(decoded) {
             Some(json) => {
                 record.headers.retain(|header| header.0 != part.header());
                 Some(json.into())
@@ -144,6 +166,7 @@ mod tests {
         );
         assert_eq!(value_of(&format!(r#"{{"value":"a",{rest}"#), false), "a 1");
         assert_eq!(value_of(&format!(r#"{{"value":"a",{rest}"#), true), r#""\ud800" 0"#);
+        assert_eq!(value_of(&format!(r#"{{"value":{{}},{rest}"#), false), "{} 0");
         assert_eq!(value_of(&format!("{{{rest}"), false), r#""\ud800" 0"#);
     }
 

@@ -62,6 +62,10 @@ pub(super) async fn delete(args: &DeleteArgs) -> Result<(), Failure> {
             Err(error) => return cancel_restore(&cluster, args, error.into()).await,
         },
     };
+    let mut ids = Vec::new();
+    for name in topics.iter().filter(|_| !args.change.yes) {
+        ids.push(cluster.topic_id(name, None).await?);
+    }
     if args.regex || args.change.dry_run {
         print_preview(&mut cluster, &topics).await?;
     }
@@ -85,6 +89,12 @@ pub(super) async fn delete(args: &DeleteArgs) -> Result<(), Failure> {
         let what = if args.regex { count(topics.len() as u64, "topic") } else { topics.join(", ") };
         confirm(&format!("Delete {what} with {records}?"), "nothing is deleted")?;
         (cluster, is_confirmed) = (connect(&args.brokers).await?, true);
+    }
+    for (name, id) in topics.iter().zip(ids) {
+        if cluster.topic_id(name, None).await?.is_some_and(|now| Some(now) != id) {
+            let text = format!("topic {name} was created again meanwhile, so nothing is deleted");
+            return Err(Failure::new(Exit::Failed, text).tip("run the command again"));
+        }
     }
     for name in &topics {
         delete_one(&mut cluster, name).await?;

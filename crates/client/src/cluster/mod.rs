@@ -7,11 +7,12 @@ use std::{
 
 use kafka_protocol::{
     messages::{
-        BrokerId, MetadataResponse,
+        BrokerId, MetadataRequest, MetadataResponse,
         metadata_response::{MetadataResponsePartition, MetadataResponseTopic},
     },
     protocol::Request,
 };
+use tidelog_types::Uuid;
 
 use crate::{
     Client, ClientConfig, ClientError, ConnectError, RetryPolicy, ServedVersions,
@@ -178,6 +179,22 @@ impl Cluster {
         let found = topics
             .binary_search_by_key(&Some(name), |it| it.name.as_ref().map(|name| name.as_str()));
         topics.get(found.ok()?)
+    }
+
+    /// Asks a broker for a topic's id, by default the bootstrap broker. Returns `None` if it has no
+    /// such topic, or is older than Kafka 2.8.
+    pub async fn topic_id(&mut self, name: &str, broker: Option<BrokerId>) -> Result<Option<Uuid>> {
+        let Some(version) = self.version::<MetadataRequest>(10..=12) else { return Ok(None) };
+        let request = metadata_of(Some(&[name.to_owned()]));
+        let metadata = match broker {
+            None => self.send(&request, version).await?,
+            Some(id) => {
+                let response = self.broker(id).await?.call(&request, version).await;
+                response.map_err(|error| self.request_failure(id, &error))?
+            }
+        };
+        let id = metadata.topics.first().map(|topic| Uuid(topic.topic_id.into_bytes()));
+        Ok(id.filter(|id| !id.is_zero()))
     }
 
     /// Refreshes the metadata until it has all of these topics. Their partitions may lack leaders:

@@ -287,7 +287,10 @@ impl Scope<'_> {
 
     fn is_match(self, pattern: &str, text: &str) -> bool {
         let mut patterns = self.document.patterns.borrow_mut();
-        match patterns.entry(pattern.to_owned()).or_insert_with(|| Regex::new(pattern).ok()) {
+        match patterns
+            .entry(pattern.to_owned())
+            .or_insert_with(|| Regex::new(&translate(pattern)).ok())
+        {
             Some(regex) => regex.is_match(text),
             None => self.give_up(format!("the pattern {pattern}")).is_ok(),
         }
@@ -296,6 +299,24 @@ impl Scope<'_> {
     fn give_up(self, what: String) -> Fit {
         Err(Misfit::new(self.unchecked.get_or_init(|| what)))
     }
+}
+
+/// Escapes what is literal in Java and JavaScript, but has a meaning in Rust's patterns.
+fn translate(pattern: &str) -> String {
+    let (mut out, mut letters) = (String::new(), pattern.chars());
+    let (mut is_in_class, mut is_dash_literal) = (false, false);
+    while let Some(letter) = letters.next() {
+        let escaped = if letter == '\\' { letters.next() } else { None };
+        match (letter, escaped) {
+            (_, Some(literal @ ('<' | '>'))) => out.push(literal),
+            (_, Some(escaped)) => out.extend([letter, escaped]),
+            ('-', _) if is_in_class && is_dash_literal => out += "\\-",
+            _ => out.push(letter),
+        }
+        is_in_class = letter == '[' || is_in_class && letter != ']';
+        is_dash_literal = letter == '-' || escaped.is_some_and(|it| "dDsSwW".contains(it));
+    }
+    out
 }
 
 fn has_type(value: &Json, name: &Json) -> bool {

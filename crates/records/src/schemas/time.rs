@@ -1,5 +1,7 @@
 //! Converts dates, times of day and timestamps between their numbers and their text.
 
+use std::str::FromStr;
+
 use chrono::{DateTime, NaiveDate, NaiveDateTime, NaiveTime, SecondsFormat, Utc};
 
 use super::json_tree::{Fit, Json, Misfit};
@@ -48,13 +50,13 @@ impl TimeType {
                 return Ok(date.and_time(NaiveTime::MIN).and_utc().timestamp() / DAY_SECONDS);
             }
             TimeType::TimeOfDay(per_second) => {
-                let time = json.parsed("a time such as 23:59:01", |it| it.parse().ok())?;
+                let time = json.parsed("a time such as 23:59:01", exactly)?;
                 (DateTime::UNIX_EPOCH.date_naive().and_time(time).and_utc(), per_second)
             }
             TimeType::Timestamp(per_second) => (parse_instant(json)?, per_second),
             TimeType::LocalTimestamp(per_second) => {
                 let what = "a timestamp without a time zone, such as 2026-12-22T12:00:00";
-                (json.parsed(what, |it| it.parse::<NaiveDateTime>().ok())?.and_utc(), per_second)
+                (json.parsed(what, exactly::<NaiveDateTime>)?.and_utc(), per_second)
             }
         };
         if is_leap_second(&time) {
@@ -76,8 +78,15 @@ pub(super) fn format_instant(time: DateTime<Utc>) -> String {
 }
 
 pub(super) fn parse_instant(json: &Json) -> Fit<DateTime<Utc>> {
-    let parse = |text: &str| text.parse().ok().filter(|it| !is_leap_second(it));
+    let parse = |text: &str| exactly(text).filter(|it| !is_leap_second(it));
     json.parsed("a timestamp such as 2026-12-22T12:00:00Z", parse)
+}
+
+/// Parses a time, unless it is finer than a nanosecond.
+fn exactly<T: FromStr>(text: &str) -> Option<T> {
+    let fraction = text.split_once('.').map_or("", |(_, fraction)| fraction);
+    let is_exact = fraction.bytes().take_while(u8::is_ascii_digit).skip(9).all(|it| it == b'0');
+    text.parse().ok().filter(|_| is_exact)
 }
 
 /// Neither Avro nor Protobuf can store one.

@@ -149,6 +149,13 @@ impl Encoder<'_> {
     fn write_union(self, branches: &[Type], json: &Json, out: &mut Vec<u8>) -> Fit {
         let record_name = |branch| self.schema.record(branch).map(|(name, _)| name);
         let mut candidates = Vec::from_iter(branches.iter().enumerate());
+        if let Some((name, value)) = json.text_of(TYPE_MEMBER).zip(json.get("value"))
+            && let Some(index) = branches.iter().position(|it| self.scalar_name(it) == Some(name))
+        {
+            put_long(index as i64, out);
+            return self.write(&branches[index], value, out);
+        }
+        self.require_one_reading(branches, json)?;
         if self.defaults == 0 {
             candidates.sort_by_key(|(_, branch)| self.rank(branch, json));
         }
@@ -185,6 +192,41 @@ impl Encoder<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Rejects text that is both a string, and the JSON of bytes, a decimal or a time.
+    fn require_one_reading(self, branches: &[Type], json: &Json) -> Fit {
+        if self.defaults > 0 || json.text().is_err() {
+            return Ok(());
+        }
+        // An enum's symbol and a float's NaN mean the same as the string.
+        let fits =
+            |it: &&Type| self.rank(it, json).0 > 2 && self.write(it, json, &mut vec![]).is_ok();
+        let names = branches.iter().filter(fits).filter_map(|it| self.scalar_name(it));
+        let names = Vec::from_iter(names.filter(|it| !matches!(*it, "float" | "double")));
+        match names[..] {
+            [first, _, ..] => Err(Misfit::new(format!(
+                "it fits {}; choose one, as in {{\"{TYPE_MEMBER}\":\"{first}\",\"value\":{json}}}",
+                list(&names)
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the name by which `@type` chooses a union's branch that has no fields or items.
+    fn scalar_name(&self, branch: &Type) -> Option<&str> {
+        Some(match branch {
+            Type::Int(_) => "int",
+            Type::Long(_) => "long",
+            Type::Float => "float",
+            Type::Double => "double",
+            Type::String { .. } => "string",
+            Type::Bytes(_) => "bytes",
+            Type::Named(index) if self.schema.record(branch).is_none() => {
+                &self.schema.named[*index].full_name
+            }
+            _ => return None,
+        })
     }
 
     /// Orders a union's branches. The first that fits is written, and if none does, the first one's

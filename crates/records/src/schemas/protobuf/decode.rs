@@ -85,7 +85,9 @@ fn write_well_known(message: &DynamicMessage, out: &mut JsonWriter) -> Option<Wr
             out.scalar(&format_instant(DateTime::from_timestamp(int(1)?, nanos as u32)?))
         }
         WellKnown::Duration => {
-            let (seconds, nanos) = (int(1)?, int(2)?);
+            let seconds = int(1)?;
+            let nanos =
+                int(2).filter(|it| it.abs() < NANOS && it.signum() * seconds.signum() >= 0)?;
             let sign = if seconds < 0 || nanos < 0 { "-" } else { "" };
             let text = format!("{sign}{}.{:09}", seconds.unsigned_abs(), nanos.unsigned_abs());
             out.scalar(&format!("{}s", text.trim_end_matches('0').trim_end_matches('.')))

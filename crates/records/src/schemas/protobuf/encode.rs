@@ -94,7 +94,13 @@ fn fields(descriptor: &MessageDescriptor, members: &Members) -> Fit<DynamicMessa
         if let Some(other) = given.insert(slot, name) {
             return Err(Misfit::new(format!("it can't be set together with {other}")).within(name));
         }
-        message.set_field(&field, field_value(&field, json).map_err(|it| it.within(name))?);
+        let value = field_value(&field, json).map_err(|it| it.within(name))?;
+        let number = value.as_f64().or(value.as_f32().map(f64::from));
+        if !field.supports_presence() && number.is_some_and(|it| it == 0.0 && it.is_sign_negative())
+        {
+            return Err(Misfit::new("-0 would be written as 0").within(name));
+        }
+        message.set_field(&field, value);
     }
     let is_required = |it: &FieldDescriptor| it.cardinality() == Cardinality::Required;
     match descriptor.fields().find(|it| is_required(it) && !message.has_field(it)) {
@@ -129,7 +135,10 @@ fn field_value(field: &FieldDescriptor, json: &Json) -> Fit<Value> {
     };
     let entries =
         json.members()?.iter().map(|(key, it)| read(key, it).map_err(|it: Misfit| it.within(key)));
-    entries.collect::<Fit<_>>().map(Value::Map)
+    match entries.collect::<Fit<HashMap<_, _>>>()? {
+        entries if entries.len() == json.members()?.len() => Ok(Value::Map(entries)),
+        _ => Err(Misfit::new("two of its keys are the same number")),
+    }
 }
 
 fn repeated(is_list: bool, kind: &Kind, json: &Json) -> Fit<Value> {
@@ -185,6 +194,9 @@ fn well_known(descriptor: &MessageDescriptor, json: &Json) -> Fit<Option<Vec<(u3
     let Some(well_known) = WellKnown::of(descriptor) else { return Ok(None) };
     Ok(Some(match (well_known, json) {
         (WellKnown::Wrapper, _) | (WellKnown::Value, Json::Null) => as_field(1)?,
+        (WellKnown::Value, Json::Number(text)) if text.parse().is_ok_and(is_rounded) => {
+            return Err(json.expected("a number that a double holds exactly, or a string"));
+        }
         (WellKnown::Value, Json::Number(_)) => as_field(2)?,
         (WellKnown::Value, Json::String(_)) => as_field(3)?,
         (WellKnown::Value, Json::Bool(_)) => as_field(4)?,
@@ -225,6 +237,10 @@ fn well_known(descriptor: &MessageDescriptor, json: &Json) -> Fit<Option<Vec<(u3
             numbered(&[seconds / 3600, seconds / 60 % 60, seconds % 60, ticks % NANOS])
         }
     }))
+}
+
+fn is_rounded(integer: i128) -> bool {
+    integer as f64 as i128 != integer
 }
 
 fn any(descriptor: &MessageDescriptor, url: &Json, json: &Json) -> Fit<Vec<(u32, Value)>> {

@@ -59,7 +59,7 @@ fn values_and_their_json_convert_into_each_other() {
         (LIST, b"\x02\x00", r#"{"next":{"next":null}}"#),
         (EVENTS, b"\x02\x0e\0", r#"{"@type":"a.Cancelled","id":7,"why":""}"#),
         (&record("R", EVENTS), b"\0\x0e", r#"{"f":{"@type":"a.Created","id":7}}"#),
-        (r#"["bytes","string"]"#, b"\x02\x08abcd", r#""abcd""#),
+        (r#"["bytes","string"]"#, b"\x02\x06abc", r#""abc""#),
         (r#"["double","long"]"#, b"\x02\x02", "1"),
         (r#"["float","double"]"#, b"\x02\x9a\x99\x99\x99\x99\x99\xb9\x3f", "0.1"),
     ] {
@@ -138,6 +138,10 @@ fn typed_json_is_completed_or_refused_with_its_field() {
         (EVENTS, r#"{"id":1,"why":2}"#, "field why: expected a string"),
         (EVENTS, r#"{"@type":"Created","id":1,"why":"x"}"#, "field why: the schema has no such"),
         (EVENTS, r#"{"@type":"Paid"}"#, "field @type: expected one of a.Created, a.Cancelled"),
+        (r#"["string","bytes"]"#, r#""YWJj""#, "it fits string, bytes; choose one"),
+        (&format!(r#"["string",{MILLIS}]"#), r#""1970-01-01T00:00:00Z""#, "it fits string, long"),
+        (&format!(r#"["string",{DECIMAL}]"#), r#"{"@type":"bytes","value":1}"#, r#""1.00""#),
+        (MILLIS, r#""2026-12-22T13:00:00.0000000001Z""#, "expected a timestamp such as"),
         (endless, "{}", "field f: it is missing, and its default is invalid"),
     ] {
         avro(schema).assert_written_as(json, expected);

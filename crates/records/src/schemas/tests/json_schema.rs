@@ -19,6 +19,12 @@ fn a_value_is_written_as_it_is_or_refused_with_its_field() {
             "[1,2]",
             "field 1: the schema allows no",
         ),
+        (
+            r#"{"pattern":"^\\<[\\w-\\.]+[+--]\\>$"}"#,
+            r#""<a-b.c,>""#,
+            r#""a,""#,
+            "expected a match",
+        ),
         (r#"{"uniqueItems":true}"#, "[1,2]", "[1,1.0]", "field 1: it repeats an item"),
         (r#"{"contains":{"const":1}}"#, "[2,1]", "[2]", "expected at least 1 items that fit"),
         (r#"{"required":["z"]}"#, r#"{"z":1,"a":2}"#, "{}", "field z: it is required"),

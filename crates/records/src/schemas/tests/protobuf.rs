@@ -121,3 +121,21 @@ fn typed_json_is_completed_or_refused_with_its_field() {
         protobuf(schema).assert_written_as(json, expected);
     }
 }
+
+#[test]
+fn a_value_that_would_change_is_refused() {
+    let schema = protobuf(
+        r#"syntax = "proto3"; import "google/protobuf/struct.proto";
+        import "google/protobuf/duration.proto";
+        message M { google.protobuf.Duration t = 1; double d = 2; map<int32, string> m = 3;
+            google.protobuf.Value v = 4; }"#,
+    );
+    for (json, expected) in [
+        (r#"{"d":-0.0}"#, "field d: -0 would be written as 0"),
+        (r#"{"m":{"1":"a","01":"b"}}"#, "field m: two of its keys are the same"),
+        (r#"{"v":9007199254740993}"#, "field v: expected a number that a double holds exactly"),
+        (r#"{"t":{"seconds":1,"nanos":-1}}"#, r#"{"t":{"seconds":1,"nanos":-1}"#),
+    ] {
+        schema.assert_written_as(json, expected);
+    }
+}

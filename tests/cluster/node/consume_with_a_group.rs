@@ -1,0 +1,42 @@
+//! Tests that `consume --group` skips no record when its log changes.
+
+use std::{
+    io::{BufRead as _, BufReader},
+    process::{Command, Stdio},
+};
+
+use rustix::process::{Pid, Signal, kill_process};
+use tidelog_tests::{
+    external_programs::tidelog,
+    groups::{await_coordinator, commit},
+    node::{Node, Options},
+};
+
+use crate::everyday_commands::run;
+
+#[test]
+fn an_offset_beyond_the_log_end_is_an_error() {
+    let node = Node::start(Options::default());
+    run(&node, "seq 3 | tidelog produce t --create");
+    await_coordinator(&mut node.wire(), "t");
+    assert_eq!(commit(&mut node.wire(), "g", "t", 6).expect("a response"), 0);
+    let refusal = run(&node, "! tidelog consume t -g g");
+    assert!(refusal.contains("the group has offset 6 in t-0, which ends at 3"), "{refusal}");
+}
+
+#[test]
+fn a_topic_that_is_created_again_between_two_fetches_is_neither_read_nor_committed() {
+    let node = Node::start(Options::default());
+    run(&node, "echo old | tidelog produce t --create");
+    let mut command = Command::new(tidelog());
+    command.args(["consume", "t", "-g", "g", "--follow", "-b", &node.bootstrap()]);
+    let mut child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("it runs");
+    let mut lines = BufReader::new(child.stdout.take().expect("a pipe")).lines();
+    assert_eq!(lines.next().expect("a record").expect("text"), "old");
+    kill_process(Pid::from_child(&child), Signal::STOP).expect("it runs");
+    run(&node, "tidelog topic delete t --yes; seq 3 | tidelog produce t --create");
+    kill_process(Pid::from_child(&child), Signal::CONT).expect("it runs");
+    assert!(lines.next().is_none(), "it has read the new topic from the old offset");
+    assert_eq!(child.wait().expect("it ends").code(), Some(1));
+    assert_eq!(run(&node, "tidelog consume t -g g"), "1\n2\n3\n");
+}
