@@ -2,10 +2,12 @@
 """Runs three nodes under mixed load, kills one every few minutes, and checks what they keep.
 
     scripts/soak --duration 45m
+    scripts/soak --operations --duration 15m
 
 Stock clients produce, consume in groups, and run transactions, while retention and compaction
 delete records. The run fails on a lost, duplicated, reordered or aborted record, on a wrong value
 of a compacted key or a wrong group offset, and if memory, descriptors or disk keep growing.
+With --operations, an operator moves, restores and mirrors the topics instead, under a light load.
 docs/internals/soak.md has the details.
 """
 
@@ -20,16 +22,18 @@ import signal
 import statistics
 import sys
 import tempfile
-import threading
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from soak_checks import Failed, Trend
 from soak_cluster import NODES, Cluster, Node, Usage
+from soak_run import Run
 
 try:
+    from soak_actions import ACTIONS
     from soak_loads import TIMEOUT_SECONDS, Loads
+    from soak_operations import Operations
 except ImportError:
     sys.exit("This script needs confluent-kafka: run scripts/soak, or pip install confluent-kafka")
 
@@ -57,7 +61,7 @@ def main() -> int:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     home = Path(tempfile.mkdtemp(prefix="tidelog-soak-", dir=arguments.dir))
     print(f"seed {arguments.seed}; the nodes' data and logs are in {home}", flush=True)
-    soak = Soak(arguments, home)
+    soak = Operations(arguments, home) if arguments.operations else Soak(arguments, home)
     try:
         soak.guard(soak.run)
     except KeyboardInterrupt:
@@ -69,16 +73,15 @@ def main() -> int:
         print(f"FAILED: {'; '.join(soak.problems)}\nThe nodes' data and logs are kept in {home}")
         return 1
     shutil.rmtree(home)
-    trends = "memory, descriptors and disk are flat" if soak.is_full_run else (
-        f"memory, descriptors and disk were not judged: that takes {RETENTIONS_MIN} x --retention")
-    print(f"PASSED: all records and offsets are right after {len(soak.restarts)} kills; {trends}")
+    print(f"PASSED: {soak.verdict()}")
     return 0
 
 
-class Soak:
+class Soak(Run):
     """One run: the cluster, the threads that load and kill it, and the samples."""
 
     def __init__(self, arguments: argparse.Namespace, home: Path) -> None:
+        super().__init__()
         self.arguments = arguments
         self.is_full_run = arguments.duration >= RETENTIONS_MIN * arguments.retention
         settings = [*node_settings(arguments.retention), *arguments.set]
@@ -87,14 +90,9 @@ class Soak:
                            arguments.retention)
         self.kill_schedule = random.Random(arguments.seed)
         self.spared = self.kill_schedule.choice(self.cluster.nodes)
-        self.started = time.monotonic()
         self.samples: dict[int, list[tuple[float, Usage]]] = {number: [] for number in NODES}
         # For each kill, the seconds from the restart until the node had caught up.
         self.restarts: list[float] = []
-        self.problems: list[str] = []
-        self.has_ended = False
-        # Keeps a restart from leaving a process behind after the end.
-        self.restart_lock = threading.Lock()
 
     def run(self) -> None:
         self.cluster.start()
@@ -114,32 +112,12 @@ class Soak:
 
     def end(self) -> None:
         """Kills all processes. The errors that this causes in the loads are no problems."""
-        with self.restart_lock:
-            self.has_ended = True
+        super().end()
         self.loads.stop_producing.set()
         self.loads.stop_consuming.set()
         self.cluster.kill()
         if self.loads.verifier:
             self.loads.verifier.kill()
-
-    def spawn(self, tasks: Sequence[Callable[[], None]]) -> list[threading.Thread]:
-        threads = [threading.Thread(target=self.guard, args=[task], daemon=True) for task in tasks]
-        for thread in threads:
-            thread.start()
-        return threads
-
-    def guard(self, task: Callable[[], None]) -> None:
-        try:
-            task()
-        except Failed as failure:
-            self.fail(str(failure))
-        except Exception as error:  # noqa: BLE001 - any error of a thread must end the run
-            self.fail(f"{getattr(task, 'func', task).__name__}: {error!r}")
-
-    def fail(self, problem: str) -> None:
-        if not self.has_ended:
-            self.problems.append(problem)
-            self.say(f"PROBLEM {problem}")
 
     def kill_nodes(self) -> None:
         schedule, stop = self.kill_schedule, self.loads.stop_producing
@@ -157,7 +135,7 @@ class Soak:
 
     def restart(self, node: Node) -> float:
         started = time.monotonic()
-        with self.restart_lock:
+        with self.lock:
             if not self.has_ended:
                 node.start()
         node.wait_until_ready()
@@ -240,6 +218,12 @@ class Soak:
             "problems": self.problems,
         }
 
+    def verdict(self) -> str:
+        trends = "memory, descriptors and disk are flat" if self.is_full_run else (
+            "memory, descriptors and disk were not judged: "
+            f"that takes {RETENTIONS_MIN} x --retention")
+        return f"all records and offsets are right after {len(self.restarts)} kills; {trends}"
+
     def totals(self) -> tuple[int, int]:
         ledgers = self.loads.ledgers
         return (sum(sum(ledger.acknowledged) for ledger in ledgers),
@@ -247,10 +231,6 @@ class Soak:
 
     def progress(self) -> float:
         return float((time.monotonic() - self.started) / self.arguments.duration)
-
-    def say(self, text: str) -> None:
-        minutes, seconds = divmod(int(time.monotonic() - self.started), 60)
-        print(f"{minutes // 60}:{minutes % 60:02}:{seconds:02} {text}", flush=True)
 
 
 def node_settings(retention: float) -> list[str]:
@@ -304,7 +284,14 @@ def parse_arguments() -> argparse.Namespace:
     add("--set", action="append", default=[], metavar="KEY=VALUE", help="a setting of all nodes")
     add("--binary", required=True, help="the tidelog to run; scripts/soak builds one by default")
     add("--dir", help="where the data goes; default: the system's temporary directory")
-    add("--seed", type=int, default=random.randrange(1 << 32), help="decides the kills")
+    add("--seed", type=int, default=random.randrange(1 << 32),
+        help="decides the kills, or the actions")
+    add = parser.add_argument_group("operations").add_argument
+    add("--operations", action="store_true", help="runs an operator's actions, not the mixed load")
+    add("--actions", type=lambda text: text.split(","), default=[], metavar="NAME,..",
+        help=f"runs just these, whatever the duration: {', '.join(ACTIONS)}")
+    add("--upgrade-from", metavar="BINARY", help="begins with this release, and upgrades its nodes")
+    add("--tools", type=Path, default="target/tools", help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     for is_valid, error in [
         (arguments.partitions >= 10, "--partitions: expected at least 10"),
@@ -312,6 +299,11 @@ def parse_arguments() -> argparse.Namespace:
         (arguments.retention >= 30, "--retention: expected at least 30s, to outlast a failover"),
         (shutil.which(arguments.binary), f"--binary: {arguments.binary} is not a program"),
         (os.path.isdir(arguments.dir or "."), f"--dir: {arguments.dir} is not a directory"),
+        (arguments.operations or not (arguments.actions or arguments.upgrade_from),
+         "--actions and --upgrade-from need --operations"),
+        (set(arguments.actions) <= ACTIONS.keys(), f"--actions: expected {', '.join(ACTIONS)}"),
+        (shutil.which(arguments.upgrade_from or arguments.binary),
+         f"--upgrade-from: {arguments.upgrade_from} is not a program"),
     ]:
         if not is_valid:
             parser.error(error)

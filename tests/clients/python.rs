@@ -105,6 +105,7 @@ fn a_comparison_publishes_only_three_undisturbed_rounds() {
 #[test]
 fn each_check_of_the_soak_can_fail() {
     unittest("test_soak");
+    unittest("test_soak_ledger");
 }
 
 #[test]

@@ -1,0 +1,389 @@
+"""What the operator of a soak does, with the commands and the procedures of docs/operations."""
+
+import random
+import re
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import TypeVar
+
+from soak_applications import Application
+from soak_checks import Failed
+from soak_deployment import Deployment, in_parallel
+from soak_ledger import GroupLedger, ShareGroupLedger
+from soak_operated_cluster import OperatedCluster
+
+Item = TypeVar("Item")
+
+NODES_MIN, NODES_MAX = 3, 4
+PARTITIONS_MAX = 4
+RETENTION_SECONDS = 20
+LOCAL_RETENTION_MS = 4000
+# The share of the longer actions during which a node or the store fails.
+DISTURBED_SHARE = 0.5
+
+
+class NotNow(Exception):
+    """The action has nothing to work on."""
+
+
+class Operator:
+    """Each action is a method. It draws its choices from `draw`, never from what it observes."""
+
+    def __init__(self, deployment: Deployment, draw: random.Random) -> None:
+        self.deployment, self.draw, self.run = deployment, draw, deployment.run
+
+    def move_replicas(self) -> None:
+        self.move(self.application())
+
+    def change_leaders(self) -> None:
+        self.deployment.check_every_replica(self.application())
+
+    def add_node(self) -> None:
+        self.grow(self.cluster(lambda each: len(each.nodes) < NODES_MAX))
+
+    def remove_node(self) -> None:
+        """Removes a running or a dead node. In the smallest cluster, it adds another first."""
+        cluster = self.cluster()
+        if len(cluster.nodes) == NODES_MIN:
+            self.grow(cluster)
+        node, is_dead = self.draw.choice(cluster.nodes), self.draw.random() < 0.5
+        self.run.say(f"  node {node.number}, {'dead' if is_dead else 'running'}")
+        if is_dead:
+            node.kill()
+        process, node.process = node.process, None
+        cluster.set_nodes([each for each in cluster.nodes if each is not node])
+        cluster.command("cluster", "remove", node.number, "--yes", unless="no (node|broker)")
+        if process:
+            cluster.wait_for_exit(node, process)
+
+    def restart_node(self) -> None:
+        cluster = self.cluster()
+        self.restart(cluster, self.draw.choice(cluster.nodes).number)
+
+    def upgrade_node(self) -> None:
+        """Upgrades the next node, and finalizes the upgrade after the last."""
+        cluster = self.deployment.cluster
+        old = [node for node in cluster.nodes if cluster.releases[node] != cluster.binary]
+        node = self.choose(old)
+        cluster.releases[node] = cluster.binary
+        self.restart(cluster, node.number)
+        if old == [node]:
+            cluster.command("cluster", "finalize-upgrade", "--yes")
+
+    def kill_node(self) -> None:
+        self.deployment.kill_node(self.cluster(), self.draw)
+
+    def fail_store(self) -> None:
+        self.deployment.fail_store(self.draw)
+
+    def slow_store(self) -> None:
+        self.deployment.slow_store(self.draw)
+
+    def add_partitions(self) -> None:
+        application = self.application(lambda each: each.partitions < PARTITIONS_MAX)
+        with self.disturbed(application.cluster):
+            alter(application, f"--partitions={application.partitions + 1}")
+        application.partitions += 1
+
+    def trim(self) -> None:
+        application = self.application(lambda each: not each.is_compacted)
+        cluster, share = application.cluster, self.draw.choice([0.1, 0.5, 1])
+        partition = self.draw.randrange(application.partitions)
+        state = cluster.partitions(application.topic)[partition]
+        offset = state["start"] + int((state["end"] - state["start"]) * share)
+        trim = ["topic", "trim", application.topic, f"--partition={partition}",
+                f"--before={offset}"]
+        for each in cluster.query(*trim, "--dry-run")["partitions"]:
+            with application.lock:
+                application.ledger.allow_deletion(each["partition"], each["new_start"])
+        with self.disturbed(cluster):
+            cluster.command(*trim, "--yes")
+
+    def change_retention(self) -> None:
+        """Shortens one topic's retention until records go, or restores it."""
+        is_short = any(each.retention_seconds for each in self.deployment.applications)
+        application = self.application(
+            lambda each: bool(each.retention_seconds) if is_short else not each.is_compacted)
+        if is_short:
+            alter(application, "--unset=retention.ms")
+            self.deployment.settle()  # all nodes have the setting
+            with application.lock:
+                application.allow_expiry()
+                application.retention_seconds = None
+            return
+        change = f"--config=retention.ms={RETENTION_SECONDS}s"
+        expect_warning(application, [change], f"older than {RETENTION_SECONDS}s will be deleted")
+        starts = offsets(application, "start")
+        application.retention_seconds = RETENTION_SECONDS
+        alter(application, change)
+        self.expect_rise(application, "start", starts)
+
+    def change_cleanup_policy(self) -> None:
+        application = self.application(lambda each: not each.is_tiered)
+        application.is_compacted = not application.is_compacted
+        if application.is_compacted:
+            with application.lock:
+                application.ledger.set_compacted(True)
+        alter(application, "--config=cleanup.policy="
+              + ("compact" if application.is_compacted else "delete"))
+        if not application.is_compacted and not self.is_mirrored(application):  # a copy may lag
+            self.deployment.settle()  # all nodes have the setting
+            with application.lock:
+                application.ledger.set_compacted(False)
+
+    def start_tiering(self) -> None:
+        application = self.application(lambda each: not each.is_tiered and not each.is_compacted)
+        starts = offsets(application, "start")
+        with self.disturbed(application.cluster):
+            alter(application, "--config=remote.storage.enable=true",
+                  f"--config=local.retention.ms={LOCAL_RETENTION_MS}",
+                  "--unset=remote.log.copy.disable")
+            self.expect_rise(application, "local_start", starts)
+        application.is_tiered = True
+
+    def stop_tiering(self) -> None:
+        """Gives up the records below LOCAL START, which stands still once uploads have stopped."""
+        application = self.application(lambda each: each.is_tiered)
+        if self.draw.random() < 0.5:
+            self.move(application)  # a new replica has fewer local records than the leader
+        alter(application, "--config=remote.log.copy.disable=true", "--unset=local.retention.ms")
+        self.deployment.settle()  # all nodes have the setting
+        changes = ["--config=remote.storage.enable=false",
+                   "--config=remote.log.delete.on.disable=true"]
+        expect_warning(application, changes, "only in the remote store.* will be deleted")
+        for partition, start in enumerate(offsets(application, "local_start")):
+            with application.lock:
+                application.ledger.allow_deletion(partition, start)
+        with self.disturbed(application.cluster):
+            alter(application, *changes)
+        application.is_tiered = False
+        self.deployment.check_every_replica(application)
+
+    def switch_backups(self) -> None:
+        cluster = self.cluster()
+        if cluster.has_backups:
+            set_backups(cluster, False)
+            return
+        with self.disturbed(cluster):
+            take_point(cluster)
+        cluster.command("backup", "verify")
+
+    def restore_topic(self) -> None:
+        """Deletes a topic and restores it. Its clients restart, because it has a new id."""
+        application = self.application(lambda each: not self.is_mirrored(each))
+        application.close()
+        self.restore(application, application.topic)
+
+    def restore_topic_as(self) -> None:
+        """Restores a topic under another name, to which its running producer then writes."""
+        application = self.application(lambda each: not self.is_mirrored(each))
+        application.stop()
+        self.restore(application, f"{application.name}-{next(self.deployment.numbers)}")
+
+    def restore_drill(self) -> None:
+        """Restores the running cluster into a new one, which must have one state of its past."""
+        cluster = self.cluster()
+        applications = [each for each in self.deployment.applications if each.cluster is cluster]
+        required = {each: each.acknowledged() for each in applications}
+        committed = {worker: worker.committed() for each in applications for worker in each.workers
+                     if worker.cluster is cluster}
+        take_point(cluster)
+        prefix, = (each["prefix"] for each in cluster.query("backup", "list")
+                   if each["role"] == "own")
+        drill = self.deployment.new_cluster("drill")
+        drill.form(1, drill.binary)
+        with self.disturbed(drill):
+            drill.command("backup", "restore", f"--from={prefix}", "--yes", unless="has topics")
+        drill.command("status", "--wait=2m")
+        for application in applications:
+            found = application.check_records(drill, required[application])
+            if transactions := {write for each in found for write in each.transaction}:
+                application.check_records(drill, list(transactions))
+        for worker, before in committed.items():
+            worker.check_offsets(drill, before)
+        drill.destroy()
+
+    def delete_group(self) -> None:
+        """Lets an application start over."""
+        application = self.application(
+            lambda each: all(reader.cluster is each.cluster for reader in each.readers))
+        application.stop()
+        delete_group(application)
+        application.start()
+
+    def create_mirror(self) -> None:
+        if self.deployment.target:
+            raise NotNow
+        source, target = self.deployment.cluster, self.deployment.new_cluster("cluster")
+        self.run.say(f"  from {source.name} into {target.name}")
+        target.form(NODES_MIN, target.binary)
+        self.deployment.target = target
+        self.deployment.configure_share_group(target)
+        with self.disturbed(self.draw.choice([source, target])):
+            target.command("mirror", "create", source.name, "--yes", unless="already exists")
+
+    def move_consumer(self) -> None:
+        """Moves a group to the mirror before its topic."""
+        source, target = self.deployment.cluster, self.target()
+        reader = self.application(lambda each: each.readers[0].cluster is source).readers[0]
+        reader.stop()
+        target.command("mirror", "verify", source.name, f"--group={reader.group.name}")
+        reader.cluster = target
+        reader.start()
+
+    def promote_topics(self) -> None:
+        """Moves half of the applications. After the last, it ends the mirror and its source."""
+        source, target = self.deployment.cluster, self.target()
+        remaining = [each for each in self.deployment.applications if each.cluster is source]
+        moving = self.draw.sample(remaining, len(self.deployment.applications) // 2)
+        self.run.say(f"  {', '.join(each.topic for each in moving)} to {target.name}")
+        in_parallel(Application.close, moving)
+        if self.draw.random() < 0.25 and moving[0].readers[0].cluster is source:
+            delete_group(moving[0])
+        target.command("mirror", "verify", source.name)
+        with self.disturbed(self.draw.choice([source, target])):
+            target.command("mirror", "promote", source.name, "--yes",
+                           f"--topics=({'|'.join(each.name for each in moving)}).*")
+        for application in moving:
+            application.cluster, application.is_tiered = target, False
+            application.allow_redelivery()
+            for worker in application.workers:
+                worker.cluster = target
+            application.check()
+            application.start()
+        if len(moving) == len(remaining):
+            target.command("mirror", "delete", source.name, "--yes", unless="no mirror")
+            self.deployment.cluster, self.deployment.target = target, None
+            source.destroy()
+
+    def move(self, application: Application) -> None:
+        """Moves each partition to two of the nodes, and then to three."""
+        cluster = application.cluster
+        numbers = [node.number for node in cluster.nodes]
+        with self.disturbed(cluster):
+            for partition in range(application.partitions):
+                for count in (2, 3):
+                    nodes = ",".join(map(str, self.draw.sample(numbers, count)))
+                    cluster.command("topic", "move", application.topic,
+                                    f"--partition={partition}", f"--to={nodes}", "--yes")
+
+    def grow(self, cluster: OperatedCluster) -> None:
+        node = cluster.add(cluster.binary)
+        cluster.start(node)
+        node.wait_until_ready()
+        with self.disturbed(cluster):
+            cluster.command("cluster", "rebalance", "--yes")
+
+    def restart(self, cluster: OperatedCluster, number: int) -> None:
+        node, = (each for each in cluster.nodes if each.number == number)
+        self.run.say(f"  node {number} of {cluster.name}")
+        cluster.command("cluster", "can-stop", number, "--wait")
+        cluster.stop(node)
+        cluster.start(node)
+        node.wait_until_ready()
+
+    def restore(self, application: Application, name: str) -> None:
+        """Replaces the topic of a stopped application with its backup."""
+        cluster, topic = application.cluster, application.topic
+        deletes_first = name == topic or self.draw.random() < 0.5
+        delete = ["topic", "delete", topic, "--yes"]
+        take_point(cluster)
+        if deletes_first:
+            cluster.command(*delete, unless="not exist|no topic")
+        with self.disturbed(cluster):
+            cluster.command("topic", "restore", topic, f"--as={name}", "--yes", unless="exists")
+        if not deletes_first:
+            cluster.command(*delete, unless="not exist|no topic")
+        application.ledger.name = name
+        application.allow_redelivery()
+        application.check()
+        application.start()
+
+    def expect_rise(self, application: Application, column: str, before: list[int]) -> None:
+        self.run.expect(f"the {column} of {application.topic} rises above {before}",
+                        lambda: offsets(application, column) > before, backoff_seconds=1)
+
+    @contextmanager
+    def disturbed(self, cluster: OperatedCluster) -> Iterator[None]:
+        """Sometimes kills a node, or lets the store fail or slow down, while the block runs."""
+        deployment, draw = self.deployment, random.Random(self.draw.getrandbits(32))
+        faults: list[Callable[[], None]] = [
+            lambda: deployment.kill_node(cluster, draw),
+            lambda: deployment.fail_store(draw), lambda: deployment.slow_store(draw)]
+
+        def disturb() -> None:
+            if draw.random() < DISTURBED_SHARE:
+                time.sleep(draw.expovariate(3))  # most commands take less than a second
+                draw.choices(faults, weights=[2, 1, 1])[0]()
+                self.run.count("actions_disturbed")
+
+        thread, = self.run.spawn([disturb])
+        yield
+        thread.join()
+
+    def application(self, suits: Callable[[Application], bool] = lambda _: True) -> Application:
+        application = self.choose([each for each in self.deployment.applications if suits(each)])
+        self.run.say(f"  {application.topic} on {application.cluster.name}")
+        return application
+
+    def cluster(self, suits: Callable[[OperatedCluster], bool] = lambda _: True) -> OperatedCluster:
+        cluster = self.choose([each for each in self.deployment.clusters if suits(each)])
+        self.run.say(f"  {cluster.name}")
+        return cluster
+
+    def target(self) -> OperatedCluster:
+        return self.choose(self.deployment.clusters[1:])
+
+    def is_mirrored(self, application: Application) -> bool:
+        return self.deployment.target not in (None, application.cluster)
+
+    def choose(self, items: Sequence[Item]) -> Item:
+        if not items:
+            raise NotNow
+        return self.draw.choice(items)
+
+
+def alter(application: Application, *changes: str) -> None:
+    application.cluster.command("topic", "alter", application.topic, *changes, "--yes")
+
+
+def expect_warning(application: Application, changes: list[str], pattern: str) -> None:
+    preview = application.cluster.query("topic", "alter", application.topic, *changes, "--dry-run")
+    if not any(re.search(pattern, warning) for warning in preview["warnings"]):
+        raise Failed(f"the preview of {' '.join(changes)} doesn't say that records go: {preview}")
+
+
+def offsets(application: Application, column: str) -> list[int]:
+    return [each.get(column) or 0 for each in application.cluster.partitions(application.topic)]
+
+
+def set_backups(cluster: OperatedCluster, is_on: bool) -> None:
+    cluster.command("config", "set", f"backup.enable={str(is_on).lower()}", "--yes")
+    cluster.has_backups = is_on
+
+
+def take_point(cluster: OperatedCluster) -> None:
+    if not cluster.has_backups:
+        set_backups(cluster, True)
+    cluster.command("backup", "create")
+
+
+def delete_group(application: Application) -> None:
+    reader = application.readers[0]
+    assert not isinstance(reader.group, ShareGroupLedger)
+    reader.run.say(f"  the group {reader.group.name} is deleted")
+    reader.cluster.command("group", "delete", reader.group.name, "--yes",
+                           unless="not exist|no group")
+    reader.group = GroupLedger(reader.group.name, application.ledger)
+    reader.check_offsets(reader.cluster, {})
+
+
+ACTIONS = {action.__name__: action for action in [
+    Operator.move_replicas, Operator.change_leaders, Operator.add_node, Operator.remove_node,
+    Operator.restart_node, Operator.upgrade_node, Operator.kill_node, Operator.fail_store,
+    Operator.slow_store, Operator.add_partitions, Operator.trim, Operator.change_retention,
+    Operator.change_cleanup_policy, Operator.start_tiering, Operator.stop_tiering,
+    Operator.switch_backups, Operator.restore_topic, Operator.restore_topic_as,
+    Operator.restore_drill, Operator.delete_group, Operator.create_mirror, Operator.move_consumer,
+    Operator.promote_topics]}

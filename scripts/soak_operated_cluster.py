@@ -1,0 +1,160 @@
+"""A cluster as its operator sees it: nodes that come and go, and the commands of `tidelog`."""
+
+import json
+import re
+import socket
+import subprocess
+import time
+from pathlib import Path
+from typing import Any
+
+from soak_checks import Failed
+from soak_cluster import READY_SECONDS_MAX, Node
+from soak_ledger import check_command
+from soak_run import Run
+
+# The time for one command, and for all attempts of one that fails with a message.
+COMMAND_SECONDS_MAX = 240
+RETRY_BACKOFF_SECONDS = 1
+SEEDS_MAX = 3
+
+
+class OperatedCluster:
+    """Nodes on loopback. `binary` runs the commands, and `releases` says what each node runs."""
+
+    def __init__(self, name: str, binary: str, settings: list[str], home: Path, run: Run) -> None:
+        self.name, self.binary, self.run = name, binary, run
+        self.home, self.sources = home / name, home / "mirrors"
+        self.settings = [*settings, f"mirror.sources.dir={self.sources}"]
+        self.nodes: list[Node] = []
+        self.releases: dict[Node, str] = {}
+        self.controllers: dict[Node, str] = {}
+        self.reserved_ports: list[socket.socket] = []
+        self.has_backups = False
+        self.home.mkdir()
+        self.sources.mkdir(exist_ok=True)
+
+    @property
+    def bootstrap(self) -> str:
+        return ",".join(node.address for node in self.nodes)
+
+    def form(self, count: int, release: str) -> None:
+        for node in [self.add(release) for _ in range(count)]:
+            self.start(node)
+        for node in self.nodes:
+            node.wait_until_ready()
+
+    def add(self, release: str) -> Node:
+        """Adds a node that has not started yet."""
+        client, controller, admin = (self.reserve_port() for _ in range(3))
+        node = Node(len(self.releases) + 1, [], f"127.0.0.1:{client}", admin, self.home)
+        self.releases[node], self.controllers[node] = release, f"127.0.0.1:{controller}"
+        self.set_nodes([*self.nodes, node])
+        return node
+
+    def set_nodes(self, nodes: list[Node]) -> None:
+        """Also writes the file with which a mirror finds this cluster."""
+        self.nodes = nodes
+        draft = self.home / "source.properties"
+        draft.write_text(f"bootstrap.servers={self.bootstrap}\n")
+        draft.rename(self.sources / f"{self.name}.properties")
+
+    def reserve_port(self) -> int:
+        """Keeps a port from all other programs, also while its node is down."""
+        holder = socket.socket()
+        holder.bind(("127.0.0.1", 0))
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # the node may listen there
+        self.reserved_ports.append(holder)
+        return int(holder.getsockname()[1])
+
+    def start(self, node: Node) -> None:
+        seeds = ",".join(self.controllers[seed] for seed in self.nodes[:SEEDS_MAX])
+        node.command = [
+            self.releases[node], "serve", f"--node-id={node.number}",
+            f"--data-dir={node.directory}", f"--admin=127.0.0.1:{node.admin_port}",
+            f"--listen=PLAINTEXT://{node.address},CONTROLLER://{self.controllers[node]}",
+            *(f"--set={setting}" for setting in [*self.settings, f"cluster.seeds={seeds}"])]
+        node.start()
+        assert node.process
+        self.run.adopt(node.process)
+
+    def stop(self, node: Node) -> None:
+        assert node.process
+        process, node.process = node.process, None
+        process.terminate()
+        self.wait_for_exit(node, process)
+
+    def wait_for_exit(self, node: Node, process: "subprocess.Popen[bytes]") -> None:
+        if code := process.wait(READY_SECONDS_MAX):
+            raise Failed(f"node {node.number} of {self.name} has stopped with exit code {code}")
+
+    def destroy(self) -> None:
+        for node in self.nodes:
+            node.kill()
+        self.check_logs()
+        for holder in self.reserved_ports:
+            holder.close()
+
+    def check_logs(self) -> None:
+        for node in self.releases:
+            node.check_log()
+
+    def command(self, *words: object, unless: str | None = None) -> str:
+        """Runs a command until it succeeds, and returns its output.
+
+        A failed attempt may have taken effect. `unless` matches what the next one then says.
+        """
+        deadline, is_retry = time.monotonic() + COMMAND_SECONDS_MAX, False
+        while True:
+            code, output, errors = self.attempt(*words)
+            if code == 0 or (is_retry and unless and re.search(unless, errors)):
+                return output
+            failure = (f"`tidelog {' '.join(map(str, words))}` on {self.name} exited with {code}: "
+                       + " ".join((errors or output).split())[-500:])
+            if time.monotonic() > deadline:
+                raise Failed(f"still after {COMMAND_SECONDS_MAX} s, {failure}")
+            self.run.say(f"  {failure}")
+            self.run.count("commands_repeated")
+            is_retry = True
+            time.sleep(RETRY_BACKOFF_SECONDS)
+
+    def query(self, *words: object) -> Any:
+        return json.loads(self.command(*words, "--output=json"))
+
+    def partitions(self, topic: str) -> list[dict[str, Any]]:
+        """Describes a topic, once each of its partitions has a leader that responds."""
+        partitions: list[dict[str, Any]] = []
+
+        def is_described() -> bool:
+            partitions[:] = self.query("topic", "describe", topic)[0]["partitions"]
+            return all(each["start"] is not None and each["end"] is not None for each in partitions)
+
+        self.run.expect(f"all partitions of {topic} are online", is_described)
+        return partitions
+
+    def problems(self) -> list[str]:
+        """The problems that `status` reports."""
+        code, output, errors = self.attempt("status", "--output=json")
+        if code == 0:
+            return []
+        findings = json.loads(output)["findings"] if output else []
+        return [f"{self.name}: {each['text']}" for each in findings
+                if each["severity"] == "problem"] or [f"{self.name}: {errors.strip()}"]
+
+    def attempt(self, *words: object) -> tuple[int, str, str]:
+        """Runs a command once, and adds it to the cluster's commands.log."""
+        arguments = [*map(str, words), f"--bootstrap-servers={self.bootstrap}"]
+        text, began = " ".join(["tidelog", *arguments]), time.strftime("%H:%M:%S")
+        process = self.run.adopt(subprocess.Popen(
+            [self.binary, *arguments], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE, start_new_session=True))
+        try:
+            streams, code = process.communicate(timeout=COMMAND_SECONDS_MAX), process.returncode
+        except subprocess.TimeoutExpired:
+            process.kill()
+            streams, code = process.communicate(), None
+        output, errors = (stream.decode(errors="replace") for stream in streams)
+        with open(self.home / "commands.log", "a") as log:
+            log.write(f"{began} $ {text}\n{output}{errors}exit code {code}\n\n")
+        check_command(text, code, (output + errors)[-2000:])
+        return process.returncode, output, errors

@@ -1,0 +1,88 @@
+"""A soak of operations: draws an operator's actions from a seed, and checks all after each."""
+
+import argparse
+import random
+import resource
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from soak_actions import ACTIONS, NODES_MIN, NotNow, Operator
+from soak_checks import Failed
+from soak_deployment import Deployment, in_parallel
+from soak_run import Run
+
+# One round has each action once, and these twice.
+ROUND = [*(name for name in ACTIONS if name != "upgrade_node"), "start_tiering", "promote_topics"]
+# What runs between the upgrades of two nodes. The others would meet the old release's own faults.
+DURING_UPGRADE = ["move_replicas", "kill_node", "add_partitions", "start_tiering", "switch_backups",
+                  "change_cleanup_policy", "fail_store"]
+ACTIONS_PER_UPGRADE = 2
+
+
+class Operations(Run):
+    """One run: the operator works in a thread, while this one watches the nodes."""
+
+    def __init__(self, arguments: argparse.Namespace, home: Path) -> None:
+        super().__init__()
+        self.arguments = arguments
+        self.deployment = Deployment(arguments.binary, arguments.set, home, self)
+        # The actions that have begun, without those that had nothing to work on.
+        self.actions: list[str] = []
+
+    def run(self) -> None:
+        operator, = self.spawn([self.operate])
+        while operator.is_alive() and not self.problems:
+            for cluster in self.deployment.clusters:
+                for node in cluster.nodes:
+                    node.check_process()
+            operator.join(0.2)
+
+    def operate(self) -> None:
+        arguments, deployment = self.arguments, self.deployment
+        deployment.start(arguments.upgrade_from or arguments.binary, arguments.tools,
+                         random.Random(arguments.seed))
+        deployment.settle()
+        for name in arguments.actions or self.draw_actions():
+            self.perform(name)
+        self.say("each replica leads once more")
+        in_parallel(deployment.check_every_replica, deployment.applications)
+        deployment.settle()
+        deployment.check()
+
+    def draw_actions(self) -> Iterator[str]:
+        draw = random.Random(f"{self.arguments.seed} actions")
+        for _ in range(NODES_MIN if self.arguments.upgrade_from else 0):
+            yield from [*draw.sample(DURING_UPGRADE, ACTIONS_PER_UPGRADE), "upgrade_node"]
+        while True:
+            for name in draw.sample(ROUND, len(ROUND)):
+                if time.monotonic() - self.started > self.arguments.duration:
+                    return
+                yield name
+
+    def perform(self, name: str) -> None:
+        """An action's choices depend only on the seed and the actions before it."""
+        self.actions.append(name)
+        self.say(f"action {len(self.actions)}: {name}")
+        draw = random.Random(f"{self.arguments.seed} {len(self.actions)}")
+        try:
+            ACTIONS[name](Operator(self.deployment, draw))
+        except NotNow:
+            if self.arguments.actions:
+                raise Failed(f"--actions: {name} has nothing to work on") from None
+            self.actions.pop()
+            self.say("  has nothing to work on")
+            return
+        self.deployment.settle()
+        self.deployment.check()
+
+    def report(self) -> dict[str, object]:
+        own, children = map(resource.getrusage, [resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN])
+        busy = sum(each.ru_utime + each.ru_stime for each in (own, children))
+        return {"seed": self.arguments.seed, "actions": ",".join(self.actions),
+                **dict(sorted(self.counts.items())),
+                "cores_used": round(busy / (time.monotonic() - self.started), 2),
+                "problems": self.problems}
+
+    def verdict(self) -> str:
+        return f"all records and offsets are right after {len(self.actions)} actions"
