@@ -10,7 +10,7 @@ from typing import TypeVar
 from soak_applications import Application
 from soak_checks import Failed
 from soak_deployment import Deployment, in_parallel
-from soak_ledger import GroupLedger, ShareGroupLedger
+from soak_ledger import GroupLedger
 from soak_operated_cluster import OperatedCluster
 
 Item = TypeVar("Item")
@@ -120,17 +120,28 @@ class Operator:
         self.expect_rise(application, "start", starts)
 
     def change_cleanup_policy(self) -> None:
-        application = self.application(lambda each: not each.is_tiered)
-        application.is_compacted = not application.is_compacted
-        if application.is_compacted:
+        """Compacts one topic until records go, or ends that."""
+        has_compacted = any(each.is_compacted for each in self.deployment.applications)
+        application = self.application(lambda each: each.is_compacted if has_compacted
+                                       else not each.is_tiered and not each.retention_seconds)
+        application.is_compacted = not has_compacted
+        if has_compacted:
+            alter(application, "--config=cleanup.policy=delete")
+            self.deployment.settle()  # all nodes have the setting, but a mirror may lag
             with application.lock:
-                application.ledger.set_compacted(True)
-        alter(application, "--config=cleanup.policy="
-              + ("compact" if application.is_compacted else "delete"))
-        if not application.is_compacted and not self.is_mirrored(application):  # a copy may lag
-            self.deployment.settle()  # all nodes have the setting
-            with application.lock:
-                application.ledger.set_compacted(False)
+                application.ledger.set_compacted(self.is_mirrored(application))
+            return
+        with application.lock:
+            application.ledger.set_compacted(True)
+        alter(application, "--config=cleanup.policy=compact")
+
+        def has_gaps() -> bool:
+            kept = [write for write in application.acknowledged()
+                    if not application.ledger.is_deleted(write)]
+            return not application.check_records(application.cluster, kept).issuperset(kept)
+
+        self.run.expect(f"compaction removes records of {application.topic}", has_gaps,
+                        backoff_seconds=2)
 
     def start_tiering(self) -> None:
         application = self.application(lambda each: not each.is_tiered and not each.is_compacted)
@@ -371,7 +382,6 @@ def take_point(cluster: OperatedCluster) -> None:
 
 def delete_group(application: Application) -> None:
     reader = application.readers[0]
-    assert not isinstance(reader.group, ShareGroupLedger)
     reader.run.say(f"  the group {reader.group.name} is deleted")
     reader.cluster.command("group", "delete", reader.group.name, "--yes",
                            unless="not exist|no group")

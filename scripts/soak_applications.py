@@ -27,6 +27,7 @@ class Application:
         self.ledger = TopicLedger(name)
         # Guards the ledgers of the topic and its groups.
         self.lock = threading.Lock()
+        # The producer, the group's member, and perhaps the share group's.
         self.workers: list[Worker] = []
         self.partitions = FIRST_PARTITIONS
         self.is_tiered = self.is_compacted = False

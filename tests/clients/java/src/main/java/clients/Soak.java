@@ -14,6 +14,7 @@ import java.net.Socket;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.HashMap;
+import java.util.HashSet;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.ExecutionException;
@@ -176,10 +177,16 @@ public final class Soak {
             consumer.commitSync(polled);
             return;
         }
-        for (var failure : shareConsumer.commitSync().values()) {
-            if (failure.isPresent()) {
-                throw failure.get();
+        // The result lacks a partition whose acknowledgements the client has not sent.
+        var unconfirmed = new HashSet<>(polled.keySet());
+        for (var result : shareConsumer.commitSync().entrySet()) {
+            if (result.getValue().isPresent()) {
+                throw result.getValue().get();
             }
+            unconfirmed.remove(result.getKey().topicPartition());
+        }
+        if (!unconfirmed.isEmpty()) {
+            throw new KafkaException("no confirmation for " + unconfirmed);
         }
     }
 
