@@ -24,7 +24,8 @@ SHARE_GROUP = "workers"
 # Short periods, so that each background task has work within one action.
 SETTINGS = {
     "node.memory.bytes": 512 << 20,
-    "wal.max.bytes": 256 << 20,
+    "wal.max.bytes": 32 << 20,
+    "wal.file.bytes": 4 << 20,
     "auto.create.topics.enable": "false",
     "offsets.topic.num.partitions": 3,
     "transaction.state.log.num.partitions": 3,

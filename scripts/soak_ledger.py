@@ -195,7 +195,7 @@ class GroupLedger:
             raise Failed(f"{where} got it again, after its commit of {self.committed[partition]}")
         if record.offset >= self.read_end.get(partition, 0):
             self.read_end[partition] = record.offset + 1
-        elif write not in self.read:
+        elif self.topic.missing([write], self.read):  # replicas compact and delete on their own
             raise Failed(f"{where} got it out of order")
         self.read.add(write)
 

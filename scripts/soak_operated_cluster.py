@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 import socket
 import subprocess
 import time
@@ -89,9 +90,12 @@ class OperatedCluster:
             raise Failed(f"node {node.number} of {self.name} has stopped with exit code {code}")
 
     def destroy(self) -> None:
+        """Keeps only the logs."""
         for node in self.nodes:
             node.kill()
         self.check_logs()
+        for node in self.releases:
+            shutil.rmtree(node.directory)
         for holder in self.reserved_ports:
             holder.close()
 
@@ -104,18 +108,19 @@ class OperatedCluster:
 
         A failed attempt may have taken effect. `unless` matches what the next one then says.
         """
-        deadline, is_retry = time.monotonic() + COMMAND_SECONDS_MAX, False
+        deadline, previous = time.monotonic() + COMMAND_SECONDS_MAX, ""
         while True:
             code, output, errors = self.attempt(*words)
-            if code == 0 or (is_retry and unless and re.search(unless, errors)):
+            if code == 0 or (previous and unless and re.search(unless, errors)):
                 return output
             failure = (f"`tidelog {' '.join(map(str, words))}` on {self.name} exited with {code}: "
                        + " ".join((errors or output).split())[-500:])
             if time.monotonic() > deadline:
                 raise Failed(f"still after {COMMAND_SECONDS_MAX} s, {failure}")
-            self.run.say(f"  {failure}")
+            if failure != previous:
+                self.run.say(f"  {failure}")
             self.run.count("commands_repeated")
-            is_retry = True
+            previous = failure
             time.sleep(RETRY_BACKOFF_SECONDS)
 
     def query(self, *words: object) -> Any:

@@ -166,6 +166,7 @@ class Groups(unittest.TestCase):
             self.group.on_read(LOG[2])
         self.topic.allow_deletion(0, 3)
         self.assertEqual(self.group.unread(unread), unread[2:])
+        self.group.on_read(LOG[2])
 
     def test_a_group_gets_back_the_offset_that_it_committed(self) -> None:
         for fetched in [{0: 1}, {0: 2}]:
