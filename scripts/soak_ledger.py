@@ -148,10 +148,10 @@ class TopicLedger:
             raise Failed(f"{self.where(lost[0].partition, lost[0].offset)}: an acknowledged record "
                          f"is lost, the first of {len(lost)} that no preview has named")
         for gone in (write for write in required if write.value is None and write not in found):
-            for write in self.logs[gone.partition].by_key[gone.key]:
-                if write in found and write.offset < gone.offset and not self.is_deleted(write):
-                    raise Failed(f"{self.where(write.partition, write.offset)}: the deleted key "
-                                 f"{write.key} is back without its tombstone at {gone.offset}")
+            kept = [write for write in self.logs[gone.partition].by_key[gone.key] if write in found]
+            if kept and kept[-1].offset < gone.offset and not self.is_deleted(kept[-1]):
+                raise Failed(f"{self.where(gone.partition, kept[-1].offset)}: the deleted key "
+                             f"{gone.key} is back without its tombstone at {gone.offset}")
         return found
 
     def missing(self, required: Iterable[Write], found: Collection[Write]) -> list[Write]:

@@ -124,6 +124,12 @@ class Compaction(unittest.TestCase):
             with self.assertRaisesRegex(Failed, problem):
                 scan(topic, records)
 
+    def test_it_may_overtake_a_scan_and_remove_an_overwritten_tombstone(self) -> None:
+        topic, again = written(), Record(0, 5, "b", "5")
+        topic.set_compacted(True)
+        topic.on_offsets(send(topic, again), [5])
+        scan(topic, [*at(0, 1, 2, 4), again])
+
     def test_an_aborted_record_overwrites_nothing(self) -> None:
         topic = written()
         topic.set_compacted(True)
