@@ -3,11 +3,13 @@
 import os
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from socketserver import StreamRequestHandler, ThreadingTCPServer
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Producer, TopicPartition
 
 CALL_SECONDS = 60
+OVERDUE_SECONDS = 10
 POLL_SECONDS = 0.5
 POLL_RECORDS_MAX = 500
 NONE = "-"
@@ -90,8 +92,13 @@ class Session(StreamRequestHandler):
     def send_offset(self, group: str, offset: TopicPartition) -> None:
         if not hasattr(self, "consumer"):  # it only names the group
             self.consumer = Consumer({"group.id": group, "log_level": 0})
-        self.producer.send_offsets_to_transaction(
-            [offset], self.consumer.consumer_group_metadata(), CALL_SECONDS)
+        # After a coordinator was down, this call may ignore its timeout: librdkafka issue 5456.
+        call = ThreadPoolExecutor(1).submit(self.producer.send_offsets_to_transaction, [offset],
+                                            self.consumer.consumer_group_metadata(), CALL_SECONDS)
+        try:
+            call.result(CALL_SECONDS + OVERDUE_SECONDS)
+        except TimeoutError:
+            raise KafkaException("librdkafka ignores its timeout") from None
 
     def on_revoke(self, *_: object) -> None:
         self.is_revoked = True
