@@ -21,6 +21,7 @@ RETENTION_SECONDS = 20
 LOCAL_RETENTION_MS = 4000
 # The share of the longer actions during which a node or the store fails.
 DISTURBED_SHARE = 0.5
+RESTORED = "an earlier restore .* has finished"
 
 
 class NotNow(Exception):
@@ -53,7 +54,7 @@ class Operator:
             node.kill()
         process, node.process = node.process, None
         cluster.set_nodes([each for each in cluster.nodes if each is not node])
-        cluster.command("cluster", "remove", node.number, "--yes", unless="no (node|broker)")
+        cluster.command("cluster", "remove", node.number, "--yes", unless="has no node")
         if process:
             cluster.wait_for_exit(node, process)
 
@@ -200,12 +201,11 @@ class Operator:
         committed = {worker: worker.committed() for each in applications for worker in each.workers
                      if worker.cluster is cluster}
         take_point(cluster)
-        prefix, = (each["prefix"] for each in cluster.query("backup", "list")
-                   if each["role"] == "own")
+        prefix = own_prefix(cluster)["prefix"]
         drill = self.deployment.new_cluster("drill")
         drill.form(1, drill.binary)
         with self.disturbed(drill):
-            drill.command("backup", "restore", f"--from={prefix}", "--yes", unless="has topics")
+            drill.command("backup", "restore", f"--from={prefix}", "--yes", unless=RESTORED)
         drill.command("status", "--wait=2m")
         for application in applications:
             found = application.check_records(drill, required[application])
@@ -213,6 +213,8 @@ class Operator:
                 application.check_records(drill, list(transactions))
         for worker, before in committed.items():
             worker.check_offsets(drill, before)
+        self.run.expect("the drill removes its hold", lambda: not own_prefix(cluster)["holds"],
+                        backoff_seconds=1)
         drill.destroy()
 
     def delete_group(self) -> None:
@@ -232,7 +234,7 @@ class Operator:
         self.deployment.target = target
         self.deployment.configure_share_group(target)
         with self.disturbed(self.draw.choice([source, target])):
-            target.command("mirror", "create", source.name, "--yes", unless="already exists")
+            target.command("mirror", "create", source.name, "--yes", unless="exist")
 
     def move_consumer(self) -> None:
         """Moves a group to the mirror before its topic."""
@@ -301,11 +303,11 @@ class Operator:
         delete = ["topic", "delete", topic, "--yes"]
         take_point(cluster)
         if deletes_first:
-            cluster.command(*delete, unless="not exist|no topic")
+            cluster.command(*delete, unless="no topic")
         with self.disturbed(cluster):
-            cluster.command("topic", "restore", topic, f"--as={name}", "--yes", unless="exists")
+            cluster.command("topic", "restore", topic, f"--as={name}", "--yes", unless=RESTORED)
         if not deletes_first:
-            cluster.command(*delete, unless="not exist|no topic")
+            cluster.command(*delete, unless="no topic")
         application.ledger.name = name
         application.allow_redelivery()
         application.check()
@@ -369,6 +371,10 @@ def offsets(application: Application, column: str) -> list[int]:
     return [each.get(column) or 0 for each in application.cluster.partitions(application.topic)]
 
 
+def own_prefix(cluster: OperatedCluster) -> dict[str, object]:
+    return next(each for each in cluster.query("backup", "list") if each["role"] == "own")
+
+
 def set_backups(cluster: OperatedCluster, is_on: bool) -> None:
     cluster.command("config", "set", f"backup.enable={str(is_on).lower()}", "--yes")
     cluster.has_backups = is_on
@@ -383,8 +389,7 @@ def take_point(cluster: OperatedCluster) -> None:
 def delete_group(application: Application) -> None:
     reader = application.readers[0]
     reader.run.say(f"  the group {reader.group.name} is deleted")
-    reader.cluster.command("group", "delete", reader.group.name, "--yes",
-                           unless="not exist|no group")
+    reader.cluster.command("group", "delete", reader.group.name, "--yes", unless="no group")
     reader.group = GroupLedger(reader.group.name, application.ledger)
     reader.check_offsets(reader.cluster, {})
 
