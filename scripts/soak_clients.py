@@ -101,16 +101,21 @@ def scan(brokers: str, topic: str, ends: dict[int, int]) -> list[Record]:
     """Reads these partitions whole. It waits for an end that is below the one in `ends`."""
     consumer = new_consumer(brokers, "soak-scan")
     consumer.assign([TopicPartition(topic, partition, OFFSET_BEGINNING) for partition in ends])
-    records, unfinished = [], set(ends)
+    records, unfinished, positions = [], set(ends), dict.fromkeys(ends, 0)
     deadline = time.monotonic() + TIMEOUT_SECONDS
     while unfinished:
         if time.monotonic() > deadline:
-            raise Failed(f"{topic}-{min(unfinished)}: a new consumer doesn't reach offset "
-                         f"{ends[min(unfinished)]}, up to which records were acknowledged")
+            for stuck in (each for each in unfinished if positions[each] < ends[each]):
+                raise Failed(f"{topic}-{stuck}: a new consumer is stuck at offset "
+                             f"{positions[stuck]}, below the acknowledged {ends[stuck]}")
+            break  # it has all required records, and only the producer is faster
         if (message := consumer.poll(0.5)) is None:
             continue
         partition, offset, value = message.partition(), message.offset(), message.value()
         if is_record(message):
+            if positions[partition] <= offset < ends[partition]:  # remote reads may be slow
+                deadline = time.monotonic() + TIMEOUT_SECONDS
+            positions[partition] = max(positions[partition], offset + 1)
             records.append(Record(partition, offset, message.key().decode(),
                                   None if value is None else value.decode()))
         elif message.error().code() == KafkaError._PARTITION_EOF and offset >= ends[partition]:
