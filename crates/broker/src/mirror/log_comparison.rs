@@ -12,7 +12,7 @@ use std::{
 
 use tidelog_protocol::record_iterator::Records;
 use tidelog_types::{
-    Entry, LeaderEpoch, Offset,
+    BatchHeader, Entry, LeaderEpoch, Offset,
     transaction_messages::{EndTxnMarker, TransactionResult},
 };
 use tokio::time::sleep;
@@ -97,8 +97,9 @@ impl Logs<'_> {
             }
             let offsets = from.max(self.start)..theirs.next.min(self.end);
             let (theirs_next, is_withheld) = (theirs.next, theirs.batches.is_empty());
-            let theirs = theirs.batches.iter().map(|(entry, _)| entry.batch_header());
-            let [ours, theirs] = [ours, theirs.collect()].map(|headers| {
+            let theirs = Vec::from_iter(theirs.batches.iter().map(|(it, _)| it.batch_header()));
+            let is_compacted = has_removed_records(offsets.start, &theirs);
+            let [ours, theirs] = [ours, theirs].map(|headers| {
                 let shared = headers.into_iter().filter(|it| {
                     it.records_count > 0
                         && it.last_offset() >= offsets.start
@@ -114,7 +115,7 @@ impl Logs<'_> {
                     ));
                 }
                 // The topic was compacted earlier, and each side has removed other records.
-                if *offset < self.own.log().holes_below() {
+                if is_compacted || *offset < self.own.log().holes_below() {
                     return self.compare_keys().await;
                 }
                 return Ok(Some(format!("the batch at offset {offset} differs from the source's")));
@@ -278,4 +279,12 @@ fn hash_records(
         }
     }
     Ok(hashes)
+}
+
+/// Returns whether consecutive batches lack an offset from `from` on.
+fn has_removed_records(mut from: Offset, batches: &[BatchHeader]) -> bool {
+    batches.iter().any(|it| {
+        let expected = std::mem::replace(&mut from, it.next_offset());
+        it.base_offset > expected || it.records_count <= it.last_offset_delta
+    })
 }

@@ -266,7 +266,7 @@ mod tests {
             ("-u a --operation write -g g", "expected one of Read, Delete"),
             ("-u a --operation fly -t t", "expected one of All, Read"),
             ("-u a --operation read -t * --prefix", "leave out --prefix"),
-            ("-u a --operation read -t t --host 10.0.0.0/8", "expected an IP address"),
+            ("-u a --operation read -t t --host 10.0.0.0/33", "expected an IP address"),
         ] {
             let error = added(line).unwrap_err();
             assert!(error.contains(expected), "{line}: {error}");

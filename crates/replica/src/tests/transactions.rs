@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use tidelog_types::{
     BatchHeader, LeaderEpoch, Offset, ProducerEpoch, ProducerId,
     batch_header::{CONTROL_BIT, TRANSACTIONAL_BIT},
+    mirror::{CutOver, MirrorPhase, PartitionMirror},
     transaction_messages::{
         EndTxnMarker,
         TransactionResult::{self, Abort, Commit},
@@ -189,6 +190,20 @@ fn after_a_truncation_transactions_are_unknown_until_they_are_rebuilt() {
     assert!(replica.on_truncated(Offset(7), Offset(7)));
     assert_eq!(replica.stable_range(Offset(6), Offset(7)), Err(UnknownTransactions));
     assert_eq!((replica.compactable_end_offset(), replica.snapshot(0)), (Offset::ZERO, None));
+}
+
+#[test]
+fn a_promoted_log_forgets_a_deleted_transaction_only_if_it_was_copied() {
+    for (cut_over, open) in [(2, 0), (0, 1)] {
+        let mut replica: Replica<u64, ()> = Replica::default();
+        replica.on_restored(&header(0, (1, None)).0, None, 0);
+        replica.on_restored(&batch(Offset(1), 1, LeaderEpoch(0)), None, 0);
+        let cut_over = CutOver { offset: Offset(cut_over), leader_epoch: LeaderEpoch(0) };
+        let phase = MirrorPhase::Promoted(cut_over);
+        replica.set_mirror(PartitionMirror { first_epoch: LeaderEpoch(0), phase });
+        let _ = replica.on_log_start(Offset(1));
+        assert_eq!(replica.transactions().open().len(), open);
+    }
 }
 
 #[test]

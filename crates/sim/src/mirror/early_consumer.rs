@@ -20,6 +20,8 @@ use crate::{
 pub const EARLY_GROUP: &str = "early";
 const REQUEST_INTERVAL: Duration = Duration::from_millis(150);
 
+type PendingResponse = Receiver<Result<GroupResponse, ErrorCode>>;
+
 /// The consumer of one partition. Its requests go to the coordinator that FindCoordinator names.
 #[derive(Default)]
 pub struct EarlyConsumer {
@@ -28,7 +30,7 @@ pub struct EarlyConsumer {
     /// The highest offset that it has fetched.
     pub fetched: Option<Offset>,
     /// Each request with the offset that it commits, or else with the lowest that it may fetch.
-    in_flight: Vec<(Receiver<Result<GroupResponse, ErrorCode>>, Option<Offset>)>,
+    in_flight: Vec<(PendingResponse, Option<Offset>)>,
     next_request_at: Duration,
 }
 

@@ -48,7 +48,8 @@ fn a_truncated_source_stops_the_partition_until_it_has_the_last_batch_again() {
         let (state, text) = await_problem(&test, "topic");
         assert_eq!(state, TopicState::Stopped, "{text}");
         assert!(text.contains(&format!("lost the copied records from offset {lost_from} on")));
-        assert_groups_wait_if(new_records > 0, &test, &source);
+        // Offsets alone don't show whether the source has replaced records below its new end.
+        assert_groups_wait_if(true, &test, &source);
         let test = restart(test, &source);
         assert_eq!(problems(&test), [MirrorProblemKind::Stopped]);
         assert_eq!(read(&test, "topic", 0), copied);
@@ -188,9 +189,6 @@ fn a_transaction_below_the_log_start_does_not_hold_the_stable_offset() {
     await_copy(&test, &source, "topic");
     assert_eq!(promote_planned(&test, None, false), None);
     assert_eq!(report(&test, "topic").partitions[0].cut_over_offset, Some(5));
-    let test = restart(test, &source);
-    await_end(&test, "topic", 5);
-    assert_eq!((open(&test), watermarks(&test, "topic")), (0, (5, 5)));
 }
 
 #[test]

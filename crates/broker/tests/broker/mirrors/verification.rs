@@ -164,3 +164,15 @@ fn a_transaction_that_is_open_below_the_sources_log_start_has_not_lost_its_marke
     source.log("topic", |log| log.start = 2);
     assert_eq!(verify(&test, 1).differences, [""; 0]);
 }
+
+#[test]
+fn a_topic_that_is_no_longer_compacted_is_still_compared_by_its_keys() {
+    let source = MemorySource::with_topics(&["topic"], &[]);
+    source.log("topic", |log| ["old", "new"].map(|it| log.append(&keyed("key", Some(it)))));
+    let test = mirroring(&source);
+    await_copy(&test, &source, "topic");
+    source.log("topic", |log| log.compact(&[0]));
+    assert_eq!(verify(&test, 1).equal, 1);
+    source.log("topic", |log| log.replace(1, &keyed("key", Some("other"))));
+    assert_eq!(verify(&test, 2).differences.len(), 1);
+}
