@@ -33,8 +33,8 @@ pub trait Sources: Send + Sync {
 
 /// A session with a source, which has connections of its own and only reads.
 ///
-/// Every call ends if the source stalls. The caller drops a session whose call has failed. A session
-/// never repeats a fetch on a new connection, because the caller must learn of that.
+/// Every call ends if the source stalls. The caller drops a session whose call has failed. A
+/// session never repeats a fetch on a new connection, because the caller must learn of that.
 pub trait Source: Send {
     /// Lists these topics, or all that the user may describe. It creates none. A named topic is
     /// absent if it doesn't exist, and has an error if the user may not describe it.

@@ -172,6 +172,7 @@ impl GroupShard {
         (topic, partition, value): (&Arc<str>, i32, &OffsetCommitValue),
     ) -> Option<GroupRecord> {
         let offset = self.metadata.mirrored(topic, partition)?.lowered(value)?;
+        assert!(offset < value.offset, "the cut-over offset {offset} would raise {value:?}");
         self.metadata.topic(topic).filter(|(topic_id, _)| *topic_id == value.topic_id)?;
         let (group_id, topic) = (Arc::clone(group_id), Arc::clone(topic));
         let value = Some(OffsetCommitValue { offset, ..value.clone() });
