@@ -57,9 +57,9 @@ fn failures_are_named_and_retried_until_a_lost_source_is_promoted_by_force() {
     let preview = new.check(create, 0, "orders");
     assert!(!preview.contains("hidden") && preview.contains("describe"), "{preview}");
     new.wait_for_problem("old", "lacks the right Read on the topic orders");
-    // The right on the cluster lists all groups, and then none may be left out.
+    // The right on the cluster lists all groups, so the mirror names those that it can't describe.
     old.succeed(&["tidelog acl add --user mirror --operation describe --cluster"]);
-    new.wait_for_problem("old", "lacks the right Describe on the group billing");
+    new.wait_for_mirror("old", |it| it["differences"].to_string().contains("billing"));
 
     // A session reads the file when it connects, so the restart ends all that have the old one.
     files.write("old", &wrong_password);
