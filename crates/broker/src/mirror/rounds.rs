@@ -142,7 +142,7 @@ impl Rounds<'_> {
             Err(text) => status.problems.push(failing(text)),
         }
         if let Some(snapshot) = snapshot {
-            status.source_ends = snapshot.partitions.iter().map(|(id, it)| (*id, it.end)).collect();
+            status.source_ends = snapshot.ends.clone();
             status.readiness = self.readiness(&snapshot, &progress);
             let finished = self.finish_cycle(&snapshot, (&progress, is_applied), &mut status).await;
             status.problems.extend(finished.err().map(failing));

@@ -48,6 +48,8 @@ pub(super) struct Snapshot {
     pub rounds: u64,
     /// The partitions that are being copied.
     pub partitions: BTreeMap<TopicIdPartition, SourceLog>,
+    /// The end offsets of those, and of the partitions that have stopped.
+    pub ends: BTreeMap<TopicIdPartition, Offset>,
     /// The groups whose offsets are known, by id. Each offset is within its partition's log.
     pub groups: Vec<RestoredOffsets>,
     /// The offsets among those that were lowered to the end of their log.
@@ -332,6 +334,7 @@ impl Snapshot {
             };
             let own = own.filter(|(_, mirrored)| partition < mirrored.partitions);
             let id = own.map(|(topic_id, _)| TopicIdPartition { topic_id, partition });
+            self.ends.extend(id.map(|id| (id, log.end)));
             let missing_from = match id.map(|id| (id, image.mirrors().partition(id).stop)) {
                 None => log.start,
                 // The source may have replaced records far below the offset at which that showed.
