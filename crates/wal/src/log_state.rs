@@ -93,7 +93,7 @@ pub(crate) struct LogState {
     /// This partition's entry in the durable checkpoint.
     pub(crate) entry: PartitionEntry,
     /// The early file that large batches currently go to.
-    pub(crate) active_early_file: Option<ActiveEarlyFile>,
+    pub(crate) active_early_file: Option<Box<ActiveEarlyFile>>,
     /// The early files that frames not yet covered by the durable checkpoint may point into.
     pub(crate) early_files: Vec<Arc<EarlyFile>>,
     /// The bytes that must still go through the WAL before another early file may be started.

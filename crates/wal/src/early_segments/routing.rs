@@ -53,7 +53,7 @@ impl LogState {
         let roll_tracker = RollTracker::new(None, self.log_end, limits);
         self.early_files.push(Arc::clone(&file));
         self.active_early_file =
-            Some(ActiveEarlyFile { file, roll_tracker, quiet: 0, cooldown_bytes });
+            Some(Box::new(ActiveEarlyFile { file, roll_tracker, quiet: 0, cooldown_bytes }));
     }
 
     /// Assigns the batch being appended a location in the current early file. Returns `None` if the
