@@ -527,6 +527,13 @@ impl Node {
         fs::read_dir(format!("/proc/{}/fd", self.pid())).expect("the broker runs").count()
     }
 
+    /// Like [`Node::open_files`], without the data files, which a node also opens after its start.
+    pub fn open_files_outside_data(&self) -> usize {
+        let entries = fs::read_dir(format!("/proc/{}/fd", self.pid())).expect("the broker runs");
+        let targets = entries.flatten().filter_map(|entry| fs::read_link(entry.path()).ok());
+        targets.filter(|target| !target.starts_with(self.dir())).count()
+    }
+
     /// Returns all lines logged so far, across restarts.
     pub fn log(&self) -> Vec<String> {
         self.log.lines()

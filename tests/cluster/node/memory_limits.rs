@@ -49,7 +49,7 @@ fn a_gigabyte_goes_through_small_bounds() {
 fn connections_leave_no_descriptor_behind() {
     let node = Node::start(Options::default());
     drop(node.wire());
-    let before = node.open_files();
+    let before = node.open_files_outside_data();
     for _ in 0..10 {
         let mut wires: Vec<_> = (0..50).map(|_| node.wire()).collect();
         for wire in &mut wires {
@@ -57,7 +57,7 @@ fn connections_leave_no_descriptor_behind() {
         }
     }
     tidelog_tests::external_programs::wait_until("descriptors are closed", NODE_TIMEOUT, || {
-        node.open_files() <= before + 1
+        node.open_files_outside_data() <= before + 1
     });
 }
 
