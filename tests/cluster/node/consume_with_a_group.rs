@@ -5,10 +5,11 @@ use std::{
     process::{Command, Stdio},
 };
 
+use kafka_protocol::messages::OffsetFetchRequest;
 use rustix::process::{Pid, Signal, kill_process};
 use tidelog_tests::{
     external_programs::tidelog,
-    groups::{await_coordinator, commit},
+    groups::{await_coordinator, commit, commit_request, group_id},
     node::{Node, Options},
 };
 
@@ -22,6 +23,30 @@ fn an_offset_beyond_the_log_end_is_an_error() {
     assert_eq!(commit(&mut node.wire(), "g", "t", 6).expect("a response"), 0);
     let refusal = run(&node, "! tidelog consume t -g g");
     assert!(refusal.contains("the group has offset 6 in t-0, which ends at 3"), "{refusal}");
+}
+
+#[test]
+fn the_commit_has_a_leader_epoch_and_an_offset_beyond_that_epochs_end_is_an_error() {
+    let mut node = Node::start(Options::default());
+    run(&node, "seq 3 | tidelog produce t --create; tidelog consume t -g g");
+    let request = OffsetFetchRequest::default().with_group_id(group_id("g")).with_topics(None);
+    let response = node.wire().call(&request, 7).expect("a response");
+    let epoch = response.topics[0].partitions[0].committed_leader_epoch;
+    assert_eq!(epoch, node.wire().leader_epoch("t").expect("a response"));
+    node.kill();
+    node.restart();
+    assert_eq!(
+        run(&node, "seq 4 9 | tidelog produce t >/dev/null; tidelog consume t -g g -n 1"),
+        "4\n"
+    );
+    let mut lost = commit_request("g", "t", 1, 6);
+    lost.topics[0].partitions[0].committed_leader_epoch = epoch;
+    assert_eq!(
+        node.wire().call(&lost, 8).expect("a response").topics[0].partitions[0].error_code,
+        0
+    );
+    let refusal = run(&node, "! tidelog consume t -g g");
+    assert!(refusal.contains("from offset 3 on were lost"), "{refusal}");
 }
 
 #[test]

@@ -49,6 +49,8 @@ pub struct PartitionBuffer {
     storage_error_since: Option<Instant>,
     /// Whether the next batch is unreadable, so that fetching has stopped.
     pub(crate) is_failed: bool,
+    /// The leader epoch of the last fetched batch, or -1.
+    pub(super) leader_epoch: i32,
 }
 
 /// Why a `read_committed` consumer doesn't get a transaction's record.
@@ -102,6 +104,7 @@ impl PartitionBuffer {
             empty_since: None,
             storage_error_since: None,
             is_failed: false,
+            leader_epoch: -1,
         }
     }
 
@@ -199,6 +202,7 @@ impl PartitionBuffer {
                 self.batches.extend((marking.is_some() || mark.is_none()).then_some((entry, mark)));
             }
             self.position = self.position.max(header.next_offset().0);
+            self.leader_epoch = header.leader_epoch.0;
         }
         self.needs_aborted_list &= marking.is_some_and(|it| self.position < it.last_stable_offset);
         self.is_at_end = self.position >= self.end.unwrap_or(log_end);

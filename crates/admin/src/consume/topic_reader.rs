@@ -263,7 +263,8 @@ impl Reader {
         }
         let found = self.current_topic_id(None).await;
         self.check_topic_id(found.ok().flatten())?; // a broker that is down fails no commit
-        commit_offsets(&mut self.cluster, group, &moved).await?;
+        let leader_epoch = |partition| self.logs[&partition].leader_epoch;
+        commit_offsets(&mut self.cluster, group, &moved, leader_epoch).await?;
         committed.append(&mut moved);
         Ok(())
     }
@@ -522,6 +523,7 @@ impl Reader {
             start - 1
         ));
         log.skip_to(start);
+        log.leader_epoch = -1;
         Ok(())
     }
 

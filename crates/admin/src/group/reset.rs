@@ -109,7 +109,7 @@ impl<'a> EmptyGroup<'a> {
     pub async fn commit(&self, cluster: &mut Cluster, offsets: &Offsets) -> Result<(), Failure> {
         match self.kind {
             share::SHARE => share::reset(cluster, self.name, offsets).await,
-            _ => commit_offsets(cluster, self.name, offsets).await,
+            _ => commit_offsets(cluster, self.name, offsets, |_| -1).await,
         }
     }
 }
@@ -119,6 +119,7 @@ pub(crate) async fn commit_offsets(
     cluster: &mut Cluster,
     group: &str,
     offsets: &Offsets,
+    leader_epoch: impl Fn(i32) -> i32,
 ) -> Result<(), Failure> {
     let mut topics: BTreeMap<&str, Vec<(i32, i64)>> = BTreeMap::new();
     for ((topic, partition), offset) in offsets {
@@ -126,7 +127,10 @@ pub(crate) async fn commit_offsets(
     }
     let retries = cluster.retry.start();
     for (topic, offsets) in topics {
-        let request = offset_commit(group, topic_name(topic), offsets);
+        let mut request = offset_commit(group, topic_name(topic), offsets);
+        for partition in request.topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
+            partition.committed_leader_epoch = leader_epoch(partition.partition_index);
+        }
         let what = format!("cannot commit the offsets of group {group} in topic {topic}");
         loop {
             let client = cluster.coordinator(CoordinatorType::Group, group).await?;

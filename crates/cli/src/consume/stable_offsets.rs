@@ -1,11 +1,14 @@
-//! Fetches a group's offsets once no transaction is about to change them.
+//! Fetches a group's offsets once no transaction is about to change them, and checks that their
+//! logs were not truncated.
 
 use kafka_protocol::messages::{
-    OffsetFetchRequest, OffsetFetchResponse, offset_fetch_request::OffsetFetchRequestTopic,
+    BrokerId, OffsetFetchRequest, OffsetFetchResponse, OffsetForLeaderEpochRequest,
+    offset_fetch_request::OffsetFetchRequestTopic,
+    offset_for_leader_epoch_request::{OffsetForLeaderPartition, OffsetForLeaderTopic},
 };
 use tidelog_admin::{
     command_error::{Exit, Failure},
-    connection_errors::backoff_or_fail,
+    connection_errors::{backoff_or_fail, no_leader},
     group::queries::{committed, offsets_of},
     offset_lookup::{Offsets, Partition},
     transaction::show_partitions,
@@ -20,6 +23,8 @@ use crate::output::note;
 
 /// The first OffsetFetch version with `require_stable`; Kafka has it since 2.5.
 const STABLE_OFFSET_FETCH_VERSION: i16 = 7;
+/// The first OffsetForLeaderEpoch version for consumers, which is older than that.
+const EPOCH_END_VERSION: i16 = 3;
 
 /// Fetches a group's committed offsets in `partitions`, and waits while a transaction has pending
 /// offsets for any of them. An older broker can't report those, so nothing waits there.
@@ -50,7 +55,10 @@ pub(super) async fn stable_committed(
         let results = response.topics.iter().flat_map(|topic| &topic.partitions);
         let codes = results.map(|partition| partition.error_code);
         match [response.error_code].into_iter().chain(codes).find(|code| *code != 0) {
-            None => return Ok(offsets_of(&response)),
+            None => {
+                require_untruncated(cluster, &response).await?;
+                return Ok(offsets_of(&response));
+            }
             Some(code) if code == ErrorCode::UnstableOffsetCommit.code() => {
                 let pending = show_partitions(&unstable_partitions(&response));
                 if !std::mem::replace(&mut is_waiting, true) {
@@ -63,6 +71,63 @@ pub(super) async fn stable_committed(
             }
             Some(code) => backoff_or_fail(retries, code, &what).await?,
         }
+    }
+}
+
+/// Fails if a committed leader epoch now ends below its offset (KIP-320). The group would skip the
+/// records that have taken those offsets.
+async fn require_untruncated(
+    cluster: &mut Cluster,
+    response: &OffsetFetchResponse,
+) -> Result<(), Failure> {
+    for topic in &response.topics {
+        for stored in topic.partitions.iter().filter(|it| it.committed_leader_epoch >= 0) {
+            let (name, index) = (topic.name.to_string(), stored.partition_index);
+            let end = epoch_end(cluster, (&name, index), stored.committed_leader_epoch).await?;
+            let offset = stored.committed_offset;
+            if (0..offset).contains(&end) {
+                let text = format!(
+                    "the group has offset {offset} in {name}-{index}, but the records that it has \
+                     read there from offset {end} on were lost, as in an unclean election"
+                );
+                let tip = format!("`tidelog group reset --to {end}` continues with the new ones");
+                return Err(Failure::new(Exit::Failed, text).tip(tip));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns the offset at which a leader epoch ends, or -1 if the leader doesn't know it.
+async fn epoch_end(
+    cluster: &mut Cluster,
+    (topic, index): (&String, i32),
+    leader_epoch: i32,
+) -> Result<i64, Failure> {
+    let partition =
+        OffsetForLeaderPartition::default().with_partition(index).with_leader_epoch(leader_epoch);
+    let wanted = OffsetForLeaderTopic::default().with_topic(topic_name(topic));
+    let request = OffsetForLeaderEpochRequest::default()
+        .with_replica_id(BrokerId(-1))
+        .with_topics(vec![wanted.with_partitions(vec![partition])]);
+    let (retries, what) =
+        (cluster.retry.start(), format!("cannot check the log of {topic}-{index}"));
+    loop {
+        let call = async {
+            let leader = cluster.leader(topic, index).ok_or_else(|| no_leader(topic, &[index]))?;
+            let response = cluster.broker(leader).await?.call(&request, EPOCH_END_VERSION).await;
+            response.map_err(|error| Failure::from(&error).context(&what))
+        };
+        match call.await {
+            Ok(response) => match response.topics.iter().flat_map(|it| &it.partitions).next() {
+                Some(it) if it.error_code != 0 => {
+                    backoff_or_fail(retries, it.error_code, &what).await?
+                }
+                found => return Ok(found.map_or(-1, |it| it.end_offset)),
+            },
+            Err(failure) => retries.backoff(failure).await?,
+        }
+        cluster.refresh(Some(std::slice::from_ref(topic))).await?;
     }
 }
 
