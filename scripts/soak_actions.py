@@ -302,10 +302,13 @@ class Operator:
         deletes_first = name == topic or self.draw.random() < 0.5
         delete = ["topic", "delete", topic, "--yes"]
         take_point(cluster)
+        restore = ["topic", "restore", topic, f"--as={name}", "--yes"]
         if deletes_first:
             cluster.command(*delete, unless="no topic")
+        else:  # without a time, the command would prefer a deleted topic of that name
+            restore.append(f"--at=@{int(time.time() * 1000)}")
         with self.disturbed(cluster):
-            cluster.command("topic", "restore", topic, f"--as={name}", "--yes", unless=RESTORED)
+            cluster.command(*restore, unless=RESTORED)
         if not deletes_first:
             cluster.command(*delete, unless="no topic")
         application.ledger.name = name

@@ -203,6 +203,7 @@ impl Broker {
             shares,
             heartbeat_pacer: Mutex::default(),
             pattern_turn: Arc::new(Semaphore::new(1)),
+            large_response_turn: Arc::new(Semaphore::new(1)),
             pattern_refreshes: Arc::new(Semaphore::new(PATTERN_REFRESHES_MAX)),
             transaction_coordinator,
             transactions,

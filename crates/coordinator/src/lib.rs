@@ -34,6 +34,6 @@ pub use memory_estimate::MemoryGrowth;
 pub use partitioner::partition_for;
 pub use record::{GroupRecord, RecordError};
 pub use request::{GroupRequest, GroupResponse, Now, RequestId};
-pub use settings::{GroupSettings, MigrationPolicy};
+pub use settings::{GroupSettings, MigrationPolicy, RebalanceProtocols};
 pub use shard::{GroupShard, GroupSummary, Planned, Rebalance, RebalanceCause};
 pub use state_change_events::Event;

@@ -304,6 +304,8 @@ pub struct CommitOffsets {
     /// The error code for a member's commit to an unknown group: GROUP_ID_NOT_FOUND from v9,
     /// ILLEGAL_GENERATION before.
     pub unknown_group: ErrorCode,
+    /// Whether `generation_id` may be the epoch of a consumer group's member: from v9.
+    pub allows_member_epoch: bool,
     /// The offsets to commit.
     pub offsets: Vec<OffsetToCommit>,
 }

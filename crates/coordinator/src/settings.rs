@@ -89,3 +89,29 @@ impl fmt::Display for MigrationPolicy {
         f.write_str(&format!("{self:?}").to_ascii_lowercase())
     }
 }
+
+/// The names of the group protocols that a broker allows, in lower case.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RebalanceProtocols(Vec<&'static str>);
+
+impl RebalanceProtocols {
+    /// Returns whether consumer groups (KIP-848) are allowed.
+    #[must_use]
+    pub fn has_consumer(&self) -> bool {
+        self.0.contains(&"consumer")
+    }
+}
+
+impl PropertyValue for RebalanceProtocols {
+    fn read(text: &str) -> Option<RebalanceProtocols> {
+        let known = ["classic", "consumer", "share", "streams"];
+        let find = |name: &str| known.into_iter().find(|it| it.eq_ignore_ascii_case(name.trim()));
+        text.split(',').map(find).collect::<Option<_>>().map(RebalanceProtocols)
+    }
+}
+
+impl fmt::Display for RebalanceProtocols {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0.join(","))
+    }
+}

@@ -195,6 +195,7 @@ fn commit(group_id: &str, joined: &JoinGroupResult) -> GroupRequest {
         group_instance_id: None,
         retention: None,
         unknown_group: ErrorCode::GroupIdNotFound,
+        allows_member_epoch: true,
         offsets: (0..10).map(offset).collect(),
     })
 }

@@ -86,16 +86,18 @@ macro_rules! apis {
 }
 
 const MIB: usize = 1024 * 1024;
+/// Enough for 100,000 topics with names of the greatest length.
+const ALL_TOPICS: usize = 32 * MIB;
 const UNLIMITED: usize = usize::MAX;
 const NEVER: i16 = i16::MAX;
 
 apis! {
     Produce = 0, advertised 0, served 3 to 13, flexible 9, frame UNLIMITED, Local;
     Fetch = 1, advertised 4, served 4 to 18, flexible 12, frame 8 * MIB, Local;
-    ListOffsets = 2, advertised 1, served 1 to 11, flexible 6, frame MIB, Local;
-    Metadata = 3, advertised 0, served 0 to 13, flexible 9, frame 8 * MIB, ForwardToCreate;
-    OffsetCommit = 8, advertised 2, served 2 to 10, flexible 8, frame 8 * MIB, Local;
-    OffsetFetch = 9, advertised 1, served 1 to 10, flexible 6, frame 8 * MIB, Local;
+    ListOffsets = 2, advertised 1, served 1 to 11, flexible 6, frame ALL_TOPICS, Local;
+    Metadata = 3, advertised 0, served 0 to 13, flexible 9, frame ALL_TOPICS, ForwardToCreate;
+    OffsetCommit = 8, advertised 2, served 2 to 10, flexible 8, frame ALL_TOPICS, Local;
+    OffsetFetch = 9, advertised 1, served 1 to 10, flexible 6, frame ALL_TOPICS, Local;
     FindCoordinator = 10, advertised 0, served 0 to 6, flexible 3, frame 8 * MIB, ForwardToCreate;
     JoinGroup = 11, advertised 0, served 0 to 9, flexible 6, frame 8 * MIB, Local;
     Heartbeat = 12, advertised 0, served 0 to 4, flexible 4, frame MIB, Local;
@@ -106,10 +108,10 @@ apis! {
     SaslHandshake = 17, advertised 0, served 0 to 1, flexible NEVER, frame MIB, Local;
     ApiVersions = 18, advertised 0, served 0 to 4, flexible 3, frame MIB, Local;
     CreateTopics = 19, advertised 2, served 2 to 7, flexible 5, frame 8 * MIB, Forward;
-    DeleteTopics = 20, advertised 1, served 1 to 6, flexible 4, frame MIB, Forward;
-    DeleteRecords = 21, advertised 0, served 0 to 2, flexible 2, frame MIB, Local;
+    DeleteTopics = 20, advertised 1, served 1 to 6, flexible 4, frame 8 * MIB, Forward;
+    DeleteRecords = 21, advertised 0, served 0 to 2, flexible 2, frame ALL_TOPICS, Local;
     InitProducerId = 22, advertised 0, served 0 to 5, flexible 2, frame MIB, Local;
-    OffsetForLeaderEpoch = 23, advertised 2, served 2 to 4, flexible 4, frame MIB, Local;
+    OffsetForLeaderEpoch = 23, advertised 2, served 2 to 4, flexible 4, frame ALL_TOPICS, Local;
     AddPartitionsToTxn = 24, advertised 0, served 0 to 5, flexible 3, frame MIB, Local;
     AddOffsetsToTxn = 25, advertised 0, served 0 to 4, flexible 3, frame MIB, Local;
     EndTxn = 26, advertised 0, served 0 to 5, flexible 3, frame MIB, Local;
@@ -118,22 +120,24 @@ apis! {
     DescribeAcls = 29, advertised 1, served 1 to 3, flexible 2, frame MIB, Local;
     CreateAcls = 30, advertised 1, served 1 to 3, flexible 2, frame MIB, Forward;
     DeleteAcls = 31, advertised 1, served 1 to 3, flexible 2, frame MIB, Forward;
-    DescribeConfigs = 32, advertised 1, served 1 to 4, flexible 4, frame MIB, Local;
-    AlterConfigs = 33, advertised 0, served 0 to 2, flexible 2, frame MIB, Forward;
+    DescribeConfigs = 32, advertised 1, served 1 to 4, flexible 4, frame ALL_TOPICS, Local;
+    AlterConfigs = 33, advertised 0, served 0 to 2, flexible 2, frame 8 * MIB, Forward;
     AlterReplicaLogDirs = 34, advertised 1, served 1 to 2, flexible 2, frame MIB, Local;
-    DescribeLogDirs = 35, advertised 1, served 1 to 4, flexible 2, frame MIB, Local;
+    DescribeLogDirs = 35, advertised 1, served 1 to 4, flexible 2, frame ALL_TOPICS, Local;
     SaslAuthenticate = 36, advertised 0, served 0 to 2, flexible 2, frame MIB, Local;
-    CreatePartitions = 37, advertised 0, served 0 to 3, flexible 2, frame MIB, Forward;
+    CreatePartitions = 37, advertised 0, served 0 to 3, flexible 2, frame 8 * MIB, Forward;
     CreateDelegationToken = 38, advertised 1, served 1 to 3, flexible 2, frame MIB, Local;
     RenewDelegationToken = 39, advertised 1, served 1 to 2, flexible 2, frame MIB, Local;
     ExpireDelegationToken = 40, advertised 1, served 1 to 2, flexible 2, frame MIB, Local;
     DescribeDelegationToken = 41, advertised 1, served 1 to 3, flexible 2, frame MIB, Local;
     DeleteGroups = 42, advertised 0, served 0 to 2, flexible 2, frame 8 * MIB, Local;
-    ElectLeaders = 43, advertised 0, served 0 to 2, flexible 2, frame MIB, Forward;
-    IncrementalAlterConfigs = 44, advertised 0, served 0 to 1, flexible 1, frame MIB, Forward;
-    AlterPartitionReassignments = 45, advertised 0, served 0 to 1, flexible 0, frame MIB, Forward;
-    ListPartitionReassignments = 46, advertised 0, served 0 to 0, flexible 0, frame MIB, Local;
-    OffsetDelete = 47, advertised 0, served 0 to 0, flexible NEVER, frame MIB, Local;
+    ElectLeaders = 43, advertised 0, served 0 to 2, flexible 2, frame 8 * MIB, Forward;
+    IncrementalAlterConfigs = 44, advertised 0, served 0 to 1, flexible 1, frame 8 * MIB, Forward;
+    AlterPartitionReassignments = 45, advertised 0, served 0 to 1, flexible 0, frame 8 * MIB,
+        Forward;
+    ListPartitionReassignments = 46, advertised 0, served 0 to 0, flexible 0, frame ALL_TOPICS,
+        Local;
+    OffsetDelete = 47, advertised 0, served 0 to 0, flexible NEVER, frame 8 * MIB, Local;
     DescribeClientQuotas = 48, advertised 0, served 0 to 1, flexible 1, frame MIB, Local;
     AlterClientQuotas = 49, advertised 0, served 0 to 1, flexible 1, frame MIB, Forward;
     DescribeUserScramCredentials = 50, advertised 0, served 0 to 0, flexible 0, frame MIB, Local;
@@ -141,7 +145,7 @@ apis! {
     DescribeQuorum = 55, advertised 0, served 0 to 2, flexible 0, frame MIB, Forward;
     UpdateFeatures = 57, advertised 0, served 0 to 2, flexible 0, frame MIB, Forward;
     DescribeCluster = 60, advertised 0, served 0 to 2, flexible 0, frame MIB, Local;
-    DescribeProducers = 61, advertised 0, served 0 to 0, flexible 0, frame MIB, Local;
+    DescribeProducers = 61, advertised 0, served 0 to 0, flexible 0, frame ALL_TOPICS, Local;
     UnregisterBroker = 64, advertised 0, served 0 to 0, flexible 0, frame MIB, Forward;
     DescribeTransactions = 65, advertised 0, served 0 to 0, flexible 0, frame 8 * MIB, Local;
     ListTransactions = 66, advertised 0, served 0 to 2, flexible 0, frame MIB, Local;
@@ -149,7 +153,7 @@ apis! {
         ForwardToCreate;
     ConsumerGroupDescribe = 69, advertised 0, served 0 to 1, flexible 0, frame 8 * MIB, Local;
     ListConfigResources = 74, advertised 0, served 0 to 1, flexible 0, frame MIB, Local;
-    DescribeTopicPartitions = 75, advertised 0, served 0 to 0, flexible 0, frame MIB, Local;
+    DescribeTopicPartitions = 75, advertised 0, served 0 to 0, flexible 0, frame ALL_TOPICS, Local;
     ShareGroupHeartbeat = 76, advertised 1, served 1 to 1, flexible 1, frame MIB, ForwardToCreate;
     ShareGroupDescribe = 77, advertised 1, served 1 to 1, flexible 1, frame 8 * MIB, Local;
     ShareFetch = 78, advertised 1, served 1 to 2, flexible 1, frame MIB, Local;

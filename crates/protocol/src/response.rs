@@ -5,6 +5,7 @@ use kafka_protocol::protocol::Encodable;
 use crate::{
     encoded_response::{Outgoing, begin_frame},
     header::RequestHeader,
+    primitive_types::Writer as _,
     request::codec_version,
 };
 
@@ -29,6 +30,32 @@ pub fn encode<R: Encodable>(
     response: &R,
 ) -> Result<Outgoing, EncodeError> {
     encode_as(request, request.api_version, response)
+}
+
+/// Encodes a response that consists of a throttle time and one result for each item. Only one
+/// result is in memory at a time. `result_of` also gets the size of the response so far.
+///
+/// # Errors
+/// As [`encode`].
+pub fn encode_each<'a, T, R: Encodable>(
+    request: &RequestHeader,
+    items: &'a [T],
+    mut result_of: impl FnMut(&'a T, usize) -> R,
+) -> Result<Outgoing, EncodeError> {
+    let (api, version) = (request.api_key, request.api_version);
+    let mut frame = begin_frame(api, version, request.correlation_id, 0);
+    frame.put_int32(0);
+    frame.put_count(api.is_flexible(version), Some(items.len()));
+    for item in items {
+        let encoded = result_of(item, frame.len()).encode(&mut frame, version);
+        encoded.map_err(|error| EncodeError {
+            api: api.name(),
+            version,
+            reason: error.to_string(),
+        })?;
+    }
+    frame.put_no_tagged_fields(api.is_flexible(version));
+    Ok(Outgoing::from_frame(frame))
 }
 
 /// Encodes a response in the given API version, which may differ from the request's.

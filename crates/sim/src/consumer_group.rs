@@ -204,6 +204,7 @@ impl Group {
                     group_instance_id: None,
                     retention: None,
                     unknown_group: ErrorCode::IllegalGeneration,
+                    allows_member_epoch: true,
                     offsets: vec![offset(self.sent, metadata)],
                 };
                 let what = RequestKind::Commit { offset: self.sent, is_old };

@@ -2,7 +2,9 @@
 
 use std::{collections::BTreeSet, fs, thread};
 
-use kafka_protocol::messages::{ApiVersionsRequest, BrokerId, FetchRequest, ProduceRequest};
+use kafka_protocol::messages::{
+    ApiVersionsRequest, BrokerId, DescribeClusterRequest, FetchRequest, ProduceRequest,
+};
 use tidelog_tests::{
     cluster::{CLUSTER_TIMEOUT, Cluster},
     external_programs::{python, run, wait_until},
@@ -207,9 +209,10 @@ fn nodes_that_share_a_single_voter_stop_and_say_what_to_write() {
 }
 
 #[test]
-fn a_kafka_client_at_the_controller_listener_is_offered_no_api_and_the_log_says_why() {
+fn a_kafka_client_at_the_controller_listener_gets_an_error_that_says_what_to_use() {
     const WHY: &str = "--bootstrap-controller is not supported. Use --bootstrap-server";
     const UNSUPPORTED_VERSION: i16 = 35;
+    const UNSUPPORTED_ENDPOINT_TYPE: i16 = 115;
     let cluster = Cluster::start(3, Options::default().expect_log(WHY));
     let mut wire = Wire::connect_to(cluster.address(1).parse().expect("an address")).expect("open");
     // Like the Java client, try the newest version first.
@@ -217,8 +220,12 @@ fn a_kafka_client_at_the_controller_listener_is_offered_no_api_and_the_log_says_
         wire.send(&ApiVersionsRequest::default(), version).expect("an open connection");
         let response = wire.receive::<ApiVersionsRequest>(0).expect("a response");
         let keys: Vec<i16> = response.api_keys.iter().map(|api| api.api_key).collect();
-        assert_eq!((response.error_code, keys), (error_code, vec![18]));
+        assert_eq!((response.error_code, keys), (error_code, vec![18, 60]));
     }
+    let request = DescribeClusterRequest::default().with_endpoint_type(2);
+    let response = wire.call(&request, 1).expect("a response");
+    assert_eq!(response.error_code, UNSUPPORTED_ENDPOINT_TYPE);
+    assert!(response.error_message.is_some_and(|it| it.contains("Use --bootstrap-server")));
     cluster[1].wait_for_log(WHY);
 }
 

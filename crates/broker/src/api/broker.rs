@@ -11,6 +11,7 @@ use std::{
         atomic::{AtomicBool, Ordering},
     },
     thread::JoinHandle,
+    time::Duration,
 };
 
 use arc_swap::ArcSwap;
@@ -27,9 +28,16 @@ use tidelog_wal::Wal;
 use tokio::sync::Semaphore;
 
 use super::{
-    console_relay::ConsoleRelay, fetch_sessions::FetchSessions, heartbeat_pacer::HeartbeatPacer,
-    node_report::ProcessInfo, recompressor::Recompressor, request_context::RequestContext,
-    stalls::Stalls, throttling, timestamp_scan_thread::RecordWalker,
+    console_relay::ConsoleRelay,
+    fetch_sessions::FetchSessions,
+    heartbeat_pacer::HeartbeatPacer,
+    node_report::ProcessInfo,
+    pending_reply::{DEFAULT_TIMEOUT, timeout},
+    recompressor::Recompressor,
+    request_context::RequestContext,
+    stalls::Stalls,
+    throttling,
+    timestamp_scan_thread::RecordWalker,
     unsupported_feature_logging::UnsupportedFeatureLog,
 };
 use crate::{
@@ -88,6 +96,8 @@ pub struct Broker {
     pub(crate) pattern_turn: Arc<Semaphore>,
     /// Bounds the tasks that resolve a pattern without a waiting client.
     pub(crate) pattern_refreshes: Arc<Semaphore>,
+    /// Lets one large DescribeConfigs response be built at a time.
+    pub(crate) large_response_turn: Arc<Semaphore>,
     pub(crate) transaction_coordinator: TransactionCoordinator,
     pub(crate) transactions: Arc<Transactions>,
     pub(crate) transaction_tasks: TransactionTasks,
@@ -192,6 +202,15 @@ impl Broker {
     #[must_use]
     pub fn has_login_ended(&self, login: &AdminLogin) -> bool {
         self.logins.has_ended(login)
+    }
+
+    /// Returns how long a request waits for the controller. Its timeout limits only the wait for
+    /// other voters, and not for this node's own sync.
+    pub(crate) fn controller_timeout(&self, timeout_ms: i32) -> Duration {
+        match self.raft.group().voters.len() {
+            ..=1 => timeout(timeout_ms).max(DEFAULT_TIMEOUT),
+            _ => timeout(timeout_ms),
+        }
     }
 
     /// Returns the controller handle to use for this request.

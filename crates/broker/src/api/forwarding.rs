@@ -134,7 +134,8 @@ pub(crate) fn forward(
     respond_later(cluster, async move { forward_and_respond(&broker, context, original).await })
 }
 
-fn respond_later(
+/// Responds with a future's result. The future starts at once.
+pub(super) fn respond_later(
     cluster: &Cluster,
     response: impl Future<Output = Result<Outgoing, CloseReason>> + Send + 'static,
 ) -> Handled {
@@ -162,9 +163,7 @@ async fn forward_and_respond(
     mut context: RequestContext,
     original: RawRequest,
 ) -> Result<Outgoing, CloseReason> {
-    let cluster = broker.cluster.as_ref().expect("a standalone node must not forward requests");
-    let request = peer_request(broker, &context, &original);
-    match send_to_controller(cluster, context.header.api_key, request).await {
+    match send_for_client(broker, &context, original.frame.clone()).await {
         Ok(response) => Ok(context.finish(&broker.metrics, Outgoing::from_forwarded(&response))),
         // The API's own handler builds the error response.
         Err(code) => {
@@ -178,11 +177,15 @@ async fn forward_and_respond(
     }
 }
 
-async fn send_to_controller(
-    cluster: &Cluster,
-    api_key: ApiKey,
-    request: Request,
+/// Sends a frame to the active controller in the client's name, and returns the response. The
+/// client's own API decides the timeout, and whether the frame may be sent twice.
+pub(super) async fn send_for_client(
+    broker: &Broker,
+    context: &RequestContext,
+    frame: Bytes,
 ) -> Result<Bytes, ErrorCode> {
+    let cluster = broker.cluster.as_ref().expect("a standalone node must not forward requests");
+    let (api_key, request) = (context.header.api_key, peer_request(broker, context, frame));
     let deadline = Instant::now() + forward_timeout(api_key);
     loop {
         match cluster.peers.send_to_controller(request.clone(), deadline).await {
@@ -225,9 +228,9 @@ async fn send_to_controller(
 
 /// Wraps a client's request for the controller. Only a request that this broker would allow without
 /// any check may reach a release that has no authorizer.
-fn peer_request(broker: &Broker, context: &RequestContext, original: &RawRequest) -> Request {
+fn peer_request(broker: &Broker, context: &RequestContext, frame: Bytes) -> Request {
     let request = ClientRequest {
-        frame: original.frame.clone(),
+        frame,
         listener: context.listener().to_string(),
         client: context.client_address(),
     };

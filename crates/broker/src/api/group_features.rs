@@ -19,6 +19,12 @@ use super::{
     request_context::{Origin, RequestContext},
 };
 
+/// Returns whether `group.coordinator.rebalance.protocols` allows groups of this kind. As in Kafka,
+/// it has no effect on share groups.
+pub(crate) fn is_allowed(broker: &Broker, kind: GroupKind) -> bool {
+    kind == GroupKind::Share || broker.settings.broker.group_rebalance_protocols.has_consumer()
+}
+
 /// Returns whether a request for a group of this kind can be served. A forwarded one can't: it has
 /// come to the controller only to switch the feature on.
 pub(crate) fn is_enabled(broker: &Broker, context: &RequestContext, kind: GroupKind) -> bool {

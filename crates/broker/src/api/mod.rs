@@ -3,6 +3,7 @@
 mod access_checks;
 mod activity_report;
 mod authorization;
+mod automatic_creation;
 mod backup_requests;
 pub(crate) mod broker;
 mod change_audit;

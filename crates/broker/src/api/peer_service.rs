@@ -375,7 +375,9 @@ pub(crate) async fn complete(mut handled: Handled) -> Result<Outgoing, CloseReas
 }
 
 async fn await_reply(mut pending: Box<dyn PendingReply>) -> Result<Outgoing, CloseReason> {
-    if let Some(deadline) = pending.deadline() {
+    let mut expired = None;
+    while let Some(deadline) = pending.deadline().filter(|due| expired.replace(*due) != Some(*due))
+    {
         let reply = poll_fn(|context| pending.poll_reply(context));
         if let Ok(reply) = timeout_at(deadline.into(), reply).await {
             return reply;

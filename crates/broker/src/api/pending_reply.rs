@@ -14,6 +14,9 @@ use tokio::sync::oneshot;
 /// The timeout for an admin request that has no timeout field.
 pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// How often a request that has outlasted its timeout checks whether it now waits for a follower.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
+
 /// The outcome of waiting for another thread.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum WaitOutcome<T> {
@@ -75,6 +78,16 @@ pub(crate) fn respond_with(
 /// Converts a request's `timeout_ms`. A negative value becomes zero.
 pub(crate) fn timeout(milliseconds: i32) -> Duration {
     Duration::from_millis(u64::try_from(milliseconds).unwrap_or(0))
+}
+
+/// Returns the next deadline of a request whose timeout has passed, if it goes on waiting. The
+/// timeout limits only the wait for followers: Kafka's clients don't allow for a leader's sync.
+pub(crate) fn extend_for_leader(
+    started: Instant,
+    awaits_only_leader: impl FnOnce() -> bool,
+) -> Option<Instant> {
+    let now = Instant::now();
+    (now < started + DEFAULT_TIMEOUT && awaits_only_leader()).then(|| now + RECHECK_INTERVAL)
 }
 
 impl<T, F> ParkedReply<T, F>

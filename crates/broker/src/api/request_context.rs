@@ -12,11 +12,14 @@ use tidelog_net::{
     Transport,
     request_handler_trait::{CloseReason, ConnectionInfo, Handled, Reply},
 };
-use tidelog_protocol::{ApiKey, Outgoing, RequestError, RequestHeader, response};
+use tidelog_protocol::{
+    ApiKey, Outgoing, RequestError, RequestHeader,
+    response::{self, EncodeError},
+};
 use tidelog_types::{ErrorCode, Principal};
 use tracing::error;
 
-use super::forwarding::RawRequest;
+use super::{broker::Broker, forwarding::RawRequest};
 use crate::{
     metadata::controller_handle::FailureSlot,
     metrics::{
@@ -207,11 +210,14 @@ impl RequestContext {
     /// # Errors
     /// Fails above the limit. The connection must then be closed.
     pub fn check_items(&self, items: usize) -> Result<(), RequestError> {
-        if items <= ITEMS_MAX {
+        self.check_count(items, ITEMS_MAX)
+    }
+
+    fn check_count(&self, items: usize, items_max: usize) -> Result<(), RequestError> {
+        if items <= items_max {
             return Ok(());
         }
-        let api = self.header.api_key.name();
-        Err(RequestError::TooMany { api, items, items_max: ITEMS_MAX })
+        Err(RequestError::TooMany { api: self.header.api_key.name(), items, items_max })
     }
 
     /// Encodes a response that is ready now.
@@ -228,7 +234,16 @@ impl RequestContext {
         metrics: &BrokerMetrics,
         response: &R,
     ) -> Result<Outgoing, CloseReason> {
-        match response::encode(&self.header, response) {
+        self.finish_encoded(metrics, response::encode(&self.header, response))
+    }
+
+    /// As [`RequestContext::finish`], or closes the connection if the encoding has failed.
+    pub fn finish_encoded(
+        &self,
+        metrics: &BrokerMetrics,
+        encoded: Result<Outgoing, EncodeError>,
+    ) -> Result<Outgoing, CloseReason> {
+        match encoded {
             Ok(outgoing) => Ok(self.finish(metrics, outgoing)),
             Err(refused) => {
                 error!(%refused, "cannot encode a response");
@@ -249,6 +264,19 @@ impl RequestContext {
     pub fn error(&self, metrics: &BrokerMetrics, code: ErrorCode) -> i16 {
         metrics.api(self.header.api_key).error(code);
         code.code()
+    }
+}
+
+impl Broker {
+    /// As [`RequestContext::check_items`], but the request may always name every topic and every
+    /// partition of the cluster.
+    pub(crate) fn check_topic_items(
+        &self,
+        context: &RequestContext,
+        items: usize,
+    ) -> Result<(), RequestError> {
+        let partitions = self.image.load().topics().partition_count() as usize;
+        context.check_count(items, ITEMS_MAX.max(2 * partitions))
     }
 }
 

@@ -59,6 +59,12 @@ impl Backups {
                 let mut deleted = last_points(&wanted, (name, &point), &image);
                 deleted.retain(|it| names.contains(it));
                 if let Some(last) = deleted.pop().filter(|last| *last != name) {
+                    if point.topic_named(&wanted).is_some() {
+                        notes.push(format!(
+                            "this is a deleted topic; --at @{} restores the newer one of that name",
+                            name.time_ms
+                        ));
+                    }
                     (name, point) = (last, self.read(&prefix, last).await?);
                 }
                 let times = deleted.iter().rev().take(NAMED_MAX).map(|it| it.time_ms);

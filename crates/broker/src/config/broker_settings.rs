@@ -1,6 +1,6 @@
 //! The table of a broker's settings.
 
-use tidelog_coordinator::MigrationPolicy;
+use tidelog_coordinator::{MigrationPolicy, RebalanceProtocols};
 use tidelog_types::{Secret, setting_definition::Kind, settings};
 
 use super::authorizer_settings::{AuthorizerClass, PrincipalList};
@@ -482,6 +482,10 @@ settings! {
             Kind::Int { min: 1, max: INT_MAX }, "1800000";
         /// Maximum members of one classic group. Others are refused.
         group_max_size: i32 = "group.max.size", Kind::Int { min: 1, max: INT_MAX }, "10000";
+        /// The protocols that groups may use. Without `consumer`, the node refuses consumers with
+        /// `group.protocol=consumer`. The other names have no effect.
+        group_rebalance_protocols: RebalanceProtocols = "group.coordinator.rebalance.protocols",
+            Kind::Form("a list of classic, consumer, share and streams"), "classic,consumer";
         /// Default of a group's `consumer.session.timeout.ms`.
         group_consumer_session_timeout_ms: u32 = "group.consumer.session.timeout.ms",
             Kind::Int { min: 1, max: INT_MAX }, "45000";

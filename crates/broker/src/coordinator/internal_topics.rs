@@ -5,7 +5,10 @@ use tidelog_metadata::{Controller, CreateTopic, MetadataImage, MetadataRecord};
 use tidelog_types::TopicIdPartition;
 use tracing::{info, warn};
 
-use super::{runtime::shard_trait::Shard as _, transaction::TRANSACTION_STATE_TOPIC};
+use super::{
+    runtime::shard_trait::Shard as _,
+    transaction::{self, TRANSACTION_STATE_TOPIC},
+};
 use crate::{common::random_uuid, config::NodeSettings};
 
 /// The kinds of coordinator that clients can look for.
@@ -38,20 +41,12 @@ impl CoordinatorKind {
     pub fn topic_to_create(self, node: &NodeSettings, image: &MetadataImage) -> CreateTopic {
         let alive = image.cluster().alive().filter(|it| image.is_open(it.broker_id)).count();
         let settings = &node.broker;
-        let config = |key: &str, value: &dyn ToString| (key.to_owned(), Some(value.to_string()));
-        let mut configs =
-            vec![config("cleanup.policy", &"compact"), config("compression.type", &"producer")];
         let (num_partitions, wanted, factor_key) = match self {
             CoordinatorKind::Group => {
-                configs.push(config("segment.bytes", &settings.offsets_topic_segment_bytes));
                 let wanted = settings.offsets_topic_replication_factor;
                 (settings.offsets_topic_num_partitions, wanted, "offsets.topic.replication.factor")
             }
             CoordinatorKind::Transaction => {
-                configs
-                    .push(config("segment.bytes", &settings.transaction_state_log_segment_bytes));
-                configs
-                    .push(config("min.insync.replicas", &settings.transaction_state_log_min_isr));
                 let wanted = settings.transaction_state_log_replication_factor;
                 let key = "transaction.state.log.replication.factor";
                 (settings.transaction_state_log_num_partitions, wanted, key)
@@ -82,10 +77,58 @@ impl CoordinatorKind {
             num_partitions,
             replication_factor: i16::try_from(replication_factor).unwrap_or(i16::MAX),
             assignments: Vec::new(),
-            configs,
+            configs: self.topic_configs(node),
             is_internal: true,
         }
     }
+
+    fn topic_configs(self, node: &NodeSettings) -> Vec<(String, Option<String>)> {
+        let config = |key: &str, value: &dyn ToString| (key.to_owned(), Some(value.to_string()));
+        let (settings, mut configs) = (&node.broker, Vec::new());
+        configs.extend([
+            config("cleanup.policy", &"compact"),
+            config("compression.type", &"producer"),
+        ]);
+        match self {
+            CoordinatorKind::Group => {
+                configs.push(config("segment.bytes", &settings.offsets_topic_segment_bytes));
+            }
+            CoordinatorKind::Transaction => configs.extend([
+                config("segment.bytes", &settings.transaction_state_log_segment_bytes),
+                config("min.insync.replicas", &settings.transaction_state_log_min_isr),
+            ]),
+        }
+        configs
+    }
+}
+
+/// Completes a client's request for a coordinator's topic. The client may choose its partitions and
+/// replicas, as in Kafka. The controller refuses other settings, which could delete offsets.
+pub(crate) fn admit_internal_topic(
+    mut topic: CreateTopic,
+    node: &NodeSettings,
+    image: &MetadataImage,
+) -> CreateTopic {
+    let kind = match topic.name.as_str() {
+        GroupShard::TOPIC => CoordinatorKind::Group,
+        TRANSACTION_STATE_TOPIC if transaction::is_enabled(image) => CoordinatorKind::Transaction,
+        _ => return topic,
+    };
+    let configs = kind.topic_configs(node);
+    if !topic.configs.iter().all(|config| configs.contains(config)) {
+        return topic;
+    }
+    let has_defaults = topic.num_partitions == -1 || topic.replication_factor == -1;
+    if has_defaults && topic.assignments.is_empty() && image.topics().get(&topic.name).is_none() {
+        let own = kind.topic_to_create(node, image);
+        if topic.num_partitions == -1 {
+            topic.num_partitions = own.num_partitions;
+        }
+        if topic.replication_factor == -1 {
+            topic.replication_factor = own.replication_factor;
+        }
+    }
+    CreateTopic { configs, is_internal: true, ..topic }
 }
 
 /// Caps the configured replication factor at the number of live brokers that take new replicas.

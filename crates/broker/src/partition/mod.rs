@@ -216,8 +216,8 @@ impl Partition {
     }
 
     /// Deletes the records below `before`, or below the high watermark if it is `None` (KIP-107).
-    /// Completes the waiter once all in-sync replicas have the deletion on disk. On an error, the
-    /// waiter is dropped without being completed.
+    /// Returns the new log start offset, and completes the waiter once all in-sync replicas have it
+    /// on disk. On an error, the waiter is dropped without being completed.
     ///
     /// # Errors
     /// See [`DeleteRecordsError`]. The partition is then unchanged.
@@ -225,7 +225,7 @@ impl Partition {
         &self,
         before: Option<Offset>,
         waiter: ProduceWaiter,
-    ) -> Result<(), DeleteRecordsError> {
+    ) -> Result<Offset, DeleteRecordsError> {
         let mut state = self.shared.lock();
         if state.replica.leader().is_none() {
             return Err(DeleteRecordsError::NotLeader);
@@ -244,7 +244,21 @@ impl Partition {
         drop(state);
         wake_all(wakes);
         done.into_iter().for_each(|waiter| waiter.complete(ErrorCode::None));
-        Ok(())
+        Ok(log_start_offset)
+    }
+
+    /// Returns whether this leader needs no follower in order to acknowledge the record at `offset`.
+    #[must_use]
+    pub fn have_followers_synced(&self, offset: Offset) -> bool {
+        let state = self.shared.lock();
+        let bound = state.replica.leader().and_then(|it| it.high_watermark_bound(offset.plus(1)));
+        bound.is_some_and(|bound| bound > offset)
+    }
+
+    /// Returns whether all in-sync followers of this leader have deleted the records below `start`.
+    #[must_use]
+    pub fn have_followers_deleted(&self, start: Offset) -> bool {
+        self.shared.lock().replica.leader().is_some_and(|it| it.low_watermark(start) == start)
     }
 
     /// Returns the active idempotent producers, ordered by id.

@@ -103,6 +103,12 @@ impl ProduceWait {
         self.missing.load(Ordering::Acquire) == 0
     }
 
+    /// Returns whether one partition has yet to complete.
+    #[must_use]
+    pub fn is_pending(&self, slot: usize) -> bool {
+        self.outcomes[slot].load(Ordering::Acquire) == PENDING
+    }
+
     /// Returns one partition's outcome, or `REQUEST_TIMED_OUT` if it has not completed.
     #[must_use]
     pub fn outcome(&self, slot: usize) -> ErrorCode {

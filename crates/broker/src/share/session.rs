@@ -197,6 +197,10 @@ impl ShareSession {
         for (id, outcome) in outcomes {
             response.partitions.entry(id).or_default().acknowledge_error = outcome.err();
         }
+        // As in Kafka, only the later responses of a session omit partitions without records.
+        for (id, _) in request.partitions.iter().filter(|_| request.opens_session()) {
+            response.partitions.entry(*id).or_default();
+        }
         let lock_duration_ms = config.share_record_lock_duration_ms.cast_signed();
         ShareResponse { lock_duration_ms, ..response }
     }

@@ -2,12 +2,18 @@
 
 use std::{env, process::Command};
 
+use kafka_protocol::messages::{
+    CreateTopicsRequest,
+    create_topics_request::{CreatableReplicaAssignment, CreatableTopic},
+};
 use tidelog_journal::error::EXIT_CODE;
-use tidelog_net::Handled;
+use tidelog_net::{Handled, request_handler_trait::Reply};
 
 use crate::{
-    harness::{BrokerTest, is_pending, resolve},
+    admin_apis::{deleted, records_request},
+    harness::{BrokerTest, is_pending, resolve, text},
     record_helpers::{Fetch, batch, batches, idempotent, produce, produce_request, produced},
+    three_broker_cluster::{start_three_nodes_with, wait_until},
     topics::delete,
 };
 
@@ -60,23 +66,14 @@ fn a_sync_acknowledges_only_the_records_that_it_covers() {
 
 #[test]
 fn a_duplicate_batch_is_acknowledged_only_when_its_original_is_synced() {
-    let once = |acks, timeout_ms| {
-        let records = idempotent(1000, 0, 0, &["once"]);
-        produce_request("topic", acks, &[(0, records)]).with_timeout_ms(timeout_ms)
-    };
-    for (original, timeout_ms) in [("waits", 10_000), ("has timed out", 0), ("is gone", 10_000)] {
+    let once = |acks| produce_request("topic", acks, &[(0, idempotent(1000, 0, 0, &["once"]))]);
+    for original in ["waits", "is gone"] {
         let test = with_held_syncs();
-        let sent = test.send(9, &once(-1, timeout_ms));
+        let sent = test.send(9, &once(-1));
         test.syncs.until_held();
-        let waiting = match original {
-            "waits" => Some(sent),
-            "is gone" => None, // the connection closed and dropped the pending response
-            _ => {
-                assert_eq!(produced(sent), (7, -1));
-                None
-            }
-        };
-        let mut repeated = [-1, 1].map(|acks| test.send(9, &once(acks, 10_000)));
+        // A connection that closes or times out drops its pending response.
+        let waiting = (original == "waits").then_some(sent);
+        let mut repeated = [-1, 1].map(|acks| test.send(9, &once(acks)));
         assert!(repeated.iter_mut().all(is_pending), "the original {original}");
         test.syncs.release();
         for answer in repeated.into_iter().chain(waiting) {
@@ -86,28 +83,39 @@ fn a_duplicate_batch_is_acknowledged_only_when_its_original_is_synced() {
     }
 }
 
+#[test]
+fn a_timeout_does_not_limit_the_wait_for_the_leaders_own_sync() {
+    let test = with_held_syncs();
+    let write = produce_request("topic", -1, &[(0, batch(&["held"]))]).with_timeout_ms(0);
+    let mut written = test.send(9, &write);
+    let mut trimmed = test.send(2, &records_request("topic", 1).with_timeout_ms(0));
+    for handled in [&mut written, &mut trimmed] {
+        let Handled::Reply(Reply::Pending(pending)) = handled else { panic!("it didn't wait") };
+        assert!(pending.expire().is_pending());
+    }
+    test.syncs.release();
+    assert_eq!((produced(written), deleted(trimmed)), ((0, 1), (0, 1)));
+}
+
 /// As in Kafka, the client retries after a timeout and then gets its records' offset.
 #[test]
-fn an_unsynced_batch_times_out_and_is_stored_once_after_a_retry() {
-    let test = BrokerTest::new();
-    test.create_topic("topic", 2, &[]);
-    let [old, new] = [1000, 2000].map(|producer| idempotent(producer, 0, 0, &["once"]));
-    assert_eq!(produce(&test, "topic", old.clone()), (0, 0));
-    test.syncs.hold();
-    let request = produce_request("topic", -1, &[(0, old), (1, new)]);
-    let send = |timeout_ms| {
-        let response = test.call(9, &request.clone().with_timeout_ms(timeout_ms));
-        let results = response.responses[0].partition_responses.iter();
-        results.map(|a| (a.index, a.error_code, a.base_offset)).collect::<Vec<_>>()
-    };
-    assert_eq!(send(0), [(0, 0, 0), (1, 7, -1)]);
-    test.syncs.until_held();
-    test.syncs.release();
-    assert_eq!(send(10_000), [(0, 0, 0), (1, 0, 0)]);
-    let mut wanted = Fetch::default().request();
-    wanted.topics[0].partitions[0].partition = 1;
-    let found = test.call(12, &wanted).responses.remove(0).partitions.remove(0);
-    assert_eq!(batches(&found), [(0, 1)]);
+fn a_batch_that_awaits_a_follower_times_out_and_is_stored_once_after_a_retry() {
+    let nodes = start_three_nodes_with(&[("replica.lag.time.max.ms", "60000")]);
+    let (leader, follower) = (&nodes[0].test, &nodes[1].test);
+    let replicas = CreatableReplicaAssignment::default().with_broker_ids(vec![1.into(), 2.into()]);
+    let topic = CreatableTopic::default().with_name(text("topic").into());
+    let topic =
+        topic.with_num_partitions(-1).with_replication_factor(-1).with_assignments(vec![replicas]);
+    let create = CreateTopicsRequest::default().with_topics(vec![topic]);
+    wait_until("the topic", || [0, 36].contains(&leader.call(7, &create).topics[0].error_code));
+    wait_until("a write", || produce(leader, "topic", idempotent(1, 0, 0, &["first"])).0 == 0);
+    follower.syncs.hold();
+    let write = produce_request("topic", -1, &[(0, idempotent(2, 0, 0, &["once"]))]);
+    assert_eq!(produced(leader.send(9, &write.clone().with_timeout_ms(0))), (7, -1));
+    assert_eq!(deleted(leader.send(2, &records_request("topic", 1).with_timeout_ms(0))), (7, -1));
+    follower.syncs.release();
+    assert_eq!(produced(leader.send(9, &write)), (0, 1));
+    assert_eq!(batches(&Fetch { offset: 1, ..Fetch::default() }.call(leader)), [(1, 1)]);
 }
 
 #[test]

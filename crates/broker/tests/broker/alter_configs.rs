@@ -3,7 +3,7 @@
 use tidelog_protocol::kafka_protocol::messages::{
     AlterConfigsRequest, CreateTopicsRequest, DescribeConfigsRequest,
     IncrementalAlterConfigsRequest, ListConfigResourcesRequest, TopicName, alter_configs_request,
-    create_topics_request::CreatableTopic,
+    create_topics_request::{CreatableTopic, CreatableTopicConfig},
     describe_configs_request::DescribeConfigsResource,
     incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig},
 };
@@ -235,19 +235,57 @@ fn config_resources_are_listed_by_type() {
 }
 
 #[test]
-fn clients_cannot_create_internal_topics() {
+fn a_client_may_create_a_coordinators_topic_but_not_choose_its_settings() {
     let test = BrokerTest::new();
-    for name in ["__consumer_offsets", "__transaction_state", "__share_group_state"] {
+    let create = |name, policy| {
+        let policy = CreatableTopicConfig::default()
+            .with_name(text("cleanup.policy"))
+            .with_value(Some(text(policy)));
         let topic = CreatableTopic::default()
             .with_name(TopicName(text(name)))
-            .with_num_partitions(1)
-            .with_replication_factor(1);
-        let request = CreateTopicsRequest::default().with_topics(vec![topic]);
-        let response = test.call(7, &request.with_timeout_ms(10_000));
-        assert_eq!(response.topics[0].error_code, 17, "{name}");
+            .with_num_partitions(2)
+            .with_replication_factor(-1)
+            .with_configs(vec![policy]);
+        let created = test.call(7, &CreateTopicsRequest::default().with_topics(vec![topic]));
+        (created.topics[0].error_code, created.topics[0].num_partitions)
+    };
+    assert_eq!(create("__share_group_state", "compact"), (17, -1));
+    for name in ["__consumer_offsets", "__transaction_state"] {
+        assert_eq!(create(name, "delete"), (17, -1), "{name}");
         assert_eq!(test.metadata_of(name), 3, "{name}");
-        assert_eq!(produce(&test, name, batch(&["value"])).0, 3, "{name}");
+        assert_eq!(create(name, "compact"), (0, 2), "{name}");
+        assert_eq!(create(name, "compact"), (36, -1), "{name}");
+        assert_eq!(described(&test, TOPIC, name, "segment.bytes").map(|it| it.1), Some(1));
+        assert_eq!(produce(&test, name, batch(&["value"])).0, 17, "{name}");
     }
+}
+
+#[test]
+fn a_replication_throttle_is_described_only_while_it_is_set() {
+    let (test, key) = (BrokerTest::new(), "leader.replication.throttled.rate");
+    assert_eq!(alter(&test, BROKER, "1", &[(key, SET, Some("1000"))]).0, 0);
+    assert_eq!(described(&test, BROKER, "1", key), config_entry("1000", 2, false));
+    assert_eq!(alter(&test, BROKER, "1", &[(key, DELETE, None)]).0, 0);
+    assert_eq!(described(&test, BROKER, "1", key), None);
+}
+
+#[test]
+fn one_request_describes_more_topics_than_a_mebibyte_can_name() {
+    let test = BrokerTest::new();
+    let name = |number: usize| format!("{number:0249}");
+    test.create_topic(&name(4999), 1, &[("retention.ms", "7")]);
+    let resources = (0..5000).map(|number| {
+        let resource = DescribeConfigsResource::default().with_resource_type(TOPIC);
+        resource.with_resource_name(text(&name(number))).with_configuration_keys(None)
+    });
+    let request = DescribeConfigsRequest::default().with_resources(resources.collect());
+    let mut results = test.call(4, &request).results;
+    let mut configs = results.pop().expect("a result").configs.into_iter();
+    assert_eq!(
+        configs.find(|it| *it.name == *"retention.ms").map(|it| it.value),
+        Some(Some(text("7")))
+    );
+    assert_eq!(Vec::from_iter(results.iter().map(|it| it.error_code)), [3; 4999]);
 }
 
 #[test]

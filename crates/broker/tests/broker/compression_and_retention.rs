@@ -61,17 +61,14 @@ fn a_topic_stores_its_own_codec_whatever_was_sent() {
 }
 
 #[test]
-fn clients_without_zstd_get_an_error_for_topics_stored_in_zstd() {
+fn every_fetch_version_reads_a_topic_stored_in_zstd() {
     let test = BrokerTest::new();
-    for (topic, setting, codes) in [("zstd", "zstd", [76, 0]), ("kept", "producer", [0, 0])] {
-        test.create_topic(topic, 1, &[("compression.type", setting)]);
-        assert_eq!(produce(&test, topic, compressed(Compression::Zstd, 0)), (0, 0));
-        let request = Fetch { topic, ..Fetch::default() }.request();
-        let found = [9, 10].map(|version| partition_of(test.call(version, &request)));
-        assert_eq!(found.each_ref().map(|found| found.error_code), codes, "{topic}");
-        let is_empty = found.map(|found| found.records.unwrap_or_default().is_empty());
-        assert_eq!(is_empty, codes.map(|code| code != 0), "{topic}");
-    }
+    test.create_topic("topic", 1, &[("compression.type", "zstd")]);
+    assert_eq!(produce(&test, "topic", compressed(Compression::Zstd, 0)), (0, 0));
+    let [old, new] =
+        [4, 10].map(|version| partition_of(test.call(version, &Fetch::default().request())));
+    assert_eq!((old.error_code, &old.records), (0, &new.records));
+    assert!(old.records.is_some_and(|records| !records.is_empty()));
 }
 
 #[test]

@@ -389,6 +389,7 @@ fn non_member_commit(group_id: &str, topic: &str, partition: i32, offset: i64) -
         group_instance_id: None,
         retention: None,
         unknown_group: ErrorCode::GroupIdNotFound,
+        allows_member_epoch: true,
         offsets: vec![OffsetToCommit {
             topic: topic.into(),
             topic_id: TopicId::ZERO,

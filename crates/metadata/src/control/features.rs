@@ -112,6 +112,11 @@ pub const FEATURES: &[Feature] = &[
     Feature { name: MIRROR_FEATURE, min_level: 0, max_level: MIRROR_LEVEL, bootstrap_level: 0 },
 ];
 
+/// Kafka's features that tools look for, each with its only level. They are not stored. Level 29 of
+/// `metadata.version` stands for Kafka 4.2, whose protocol Tidelog speaks.
+pub const FIXED_FEATURES: [(&str, i16); 2] =
+    [("metadata.version", 29), ("eligible.leader.replicas.version", 1)];
+
 /// A request to change the finalized level of one feature.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FeatureUpdate {
@@ -196,7 +201,9 @@ impl Controller {
                 ));
                 return ControllerResult::unchanged(Err(error));
             }
-            if update.level != self.image.features().level(&update.name) && !validate_only {
+            let current =
+                fixed_level(&update.name).unwrap_or(self.image.features().level(&update.name));
+            if update.level != current && !validate_only {
                 let FeatureUpdate { name, level, .. } = update.clone();
                 records.push(MetadataRecord::FeatureLevel { name, level });
             }
@@ -266,6 +273,16 @@ impl Controller {
         if *level < 0 {
             return Err("A feature version cannot be less than 0.".to_owned());
         }
+        match fixed_level(name) {
+            Some(fixed) if fixed == *level => return Ok(()),
+            Some(fixed) => {
+                return Err(format!(
+                    "Its level is always {fixed} in Tidelog, which versions its own formats with \
+                     {METADATA_FEATURE}."
+                ));
+            }
+            None => {}
+        }
         let feature = FEATURES.iter().find(|feature| feature.name == name);
         let feature = feature.ok_or("The controller does not support this feature.")?;
         let (min, max) = (feature.min_level, feature.max_level);
@@ -303,6 +320,10 @@ impl Controller {
             (Ordering::Less | Ordering::Equal | Ordering::Greater, _) => Ok(()),
         }
     }
+}
+
+fn fixed_level(feature: &str) -> Option<i16> {
+    FIXED_FEATURES.iter().find(|(name, _)| *name == feature).map(|(_, level)| *level)
 }
 
 fn check_range(level: i16, min: i16, max: i16, who: &str) -> Result<(), String> {
@@ -358,6 +379,8 @@ mod tests {
              manually. To finalize an upgrade, set level 3.";
         let unknown = "The controller does not support this feature.";
         let negative = "A feature version cannot be less than 0.";
+        let fixed = "Its level is always 29 in Tidelog, which versions its own formats with \
+                     tidelog.metadata.version.";
         use UpgradeType::{SafeDowngrade, UnsafeDowngrade, Upgrade};
         for (name, level, upgrade_type, rejected) in [
             (METADATA_FEATURE, 1, Upgrade, None),
@@ -366,7 +389,10 @@ mod tests {
             (METADATA_FEATURE, 4, Upgrade, Some(range)),
             (METADATA_FEATURE, 0, UnsafeDowngrade, Some(range)),
             (METADATA_FEATURE, -1, UnsafeDowngrade, Some(negative)),
-            ("metadata.version", 29, Upgrade, Some(unknown)),
+            ("kraft.version", 1, Upgrade, Some(unknown)),
+            ("metadata.version", 29, Upgrade, None),
+            ("metadata.version", 30, Upgrade, Some(fixed)),
+            ("eligible.leader.replicas.version", 1, Upgrade, None),
             (TRANSACTION_FEATURE, 3, Upgrade, Some("The controller only supports versions 0-2")),
         ] {
             let update = FeatureUpdate { name: name.to_owned(), level, upgrade_type };

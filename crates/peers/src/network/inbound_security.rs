@@ -14,7 +14,7 @@ use tokio_util::either::Either;
 use crate::{
     network::{
         connection::{Reader, Writer, linger, reject, split},
-        kafka_client_rejection::{WRONG_LISTENER, is_kafka_client, offer_no_apis},
+        kafka_client_rejection::{WRONG_LISTENER, is_kafka_client, reject_client},
         login::{NO_LOGIN_REMEDY, VerifiedLogin},
         tls::{HANDSHAKE_RECORD, TlsEndpoint},
     },
@@ -93,7 +93,7 @@ async fn in_plaintext(
 ) -> Result<Option<Greeted>, ConnectionError> {
     if is_kafka_client(&socket).await {
         shared.log_rejection(from, WRONG_LISTENER);
-        let _ = timeout(CLIENT_TIMEOUT, offer_no_apis(socket)).await;
+        let _ = timeout(CLIENT_TIMEOUT, reject_client(socket)).await;
         return Ok(None);
     }
     let (mut reader, mut writer) =

@@ -1,8 +1,8 @@
 //! Rejects Kafka clients that connect to the controller listener, as Kafka's tools do with
 //! `--bootstrap-controller`.
 //!
-//! If the connection were only closed, they would retry until their timeout. An ApiVersions
-//! response that offers no other API makes them fail at once.
+//! If the connection were only closed, they would retry until their timeout. So the node offers
+//! only DescribeCluster, and fails it with an error that they show at once.
 
 use std::io;
 
@@ -18,9 +18,12 @@ pub(crate) const WRONG_LISTENER: &str = "a Kafka client connected, but this list
     listener: every broker forwards admin requests to the controller";
 
 const API_VERSIONS: [u8; 2] = 18_i16.to_be_bytes();
-/// A client sends ApiVersions in its newest version, and then retries with version 0.
-const REQUESTS_MAX: usize = 2;
-/// An ApiVersions request holds only a few names.
+const DESCRIBE_CLUSTER: [u8; 2] = 60_i16.to_be_bytes();
+/// The message for the client. Its length must fit into one byte of a varint.
+const REMEDY: &[u8] = b"Tidelog's controller listener serves no clients. Use --bootstrap-server \
+    or bootstrap.servers with a client listener.";
+const _: () = assert!(REMEDY.len() < 127);
+/// Both requests hold only a few names.
 const REQUEST_BYTES_MAX: usize = 4096;
 
 /// Returns whether the first frame is a Kafka ApiVersions request. This is unambiguous, because no
@@ -31,24 +34,41 @@ pub(crate) async fn is_kafka_client(socket: &TcpStream) -> bool {
     peeked.is_ok_and(|bytes| bytes == head.len()) && head[4..] == API_VERSIONS
 }
 
-/// Responds to the client's ApiVersions requests, and waits until it sends anything else or closes.
-pub(crate) async fn offer_no_apis(mut socket: TcpStream) -> io::Result<()> {
-    for _ in 0..REQUESTS_MAX {
+/// Responds to the client's requests until it sends one that was not offered, or closes.
+pub(crate) async fn reject_client(mut socket: TcpStream) -> io::Result<()> {
+    loop {
         let length = socket.read_u32().await? as usize;
         let mut request = vec![0; length.min(REQUEST_BYTES_MAX)];
         socket.read_exact(&mut request).await?;
         let Some(response) = respond(&request) else { return Ok(()) };
-        socket.write_all(&response).await?;
+        socket.write_all(&[&(response.len() as u32).to_be_bytes()[..], &response].concat()).await?;
     }
-    socket.read_u8().await.map(drop)
 }
 
-/// Builds a version 0 ApiVersions response that offers only ApiVersions itself (KIP-511).
 fn respond(request: &[u8]) -> Option<Vec<u8>> {
-    let header = request.strip_prefix(&API_VERSIONS)?;
-    let (version, correlation_id) = (header.get(..2)?, header.get(2..6)?);
+    let (api, version, correlation_id) =
+        (*request.first_chunk()?, request.get(2..4)?, request.get(4..8)?);
+    let body = match api {
+        API_VERSIONS => api_versions(version),
+        DESCRIBE_CLUSTER => describe_cluster(),
+        _ => return None,
+    };
+    Some([correlation_id, &body].concat())
+}
+
+/// Builds a version 0 response. A client that sent a newer version retries with that (KIP-511).
+fn api_versions(version: &[u8]) -> Vec<u8> {
     let error = if version == [0, 0] { ErrorCode::None } else { ErrorCode::UnsupportedVersion };
-    let (error, count, versions) = ((error as i16).to_be_bytes(), 1_i32.to_be_bytes(), [0; 4]);
-    let body = [correlation_id, &error, &count, &API_VERSIONS, &versions].concat();
-    Some([&(body.len() as u32).to_be_bytes()[..], &body].concat())
+    let (error, count) = (error.code().to_be_bytes(), 2_i32.to_be_bytes());
+    let (only_0, only_1) = ([0, 0, 0, 0], [0, 1, 0, 1]);
+    [&error[..], &count, &API_VERSIONS, &only_0, &DESCRIBE_CLUSTER, &only_1].concat()
+}
+
+/// Builds a version 1 response with an error, including the tagged fields of its header.
+fn describe_cluster() -> Vec<u8> {
+    let (no_tags, empty, zero, controllers) = ([0], [1], [0; 4], [2]);
+    let error = ErrorCode::UnsupportedEndpointType.code().to_be_bytes();
+    let start = [&no_tags[..], &zero, &error, &[REMEDY.len() as u8 + 1], REMEDY, &controllers];
+    // The cluster id, the controller id, the brokers and the authorized operations follow.
+    [start.concat(), [&empty[..], &zero, &empty, &zero, &no_tags].concat()].concat()
 }

@@ -205,7 +205,7 @@ const KEYS: &[(&str, KeyClass)] = &[
     ("group.consumer.*", NoEffect(FIXED_BOUNDS)),
     (
         "group.coordinator.*",
-        NoEffect("Tidelog's group coordinator always serves all group types on one thread"),
+        NoEffect("Tidelog's group coordinator runs on one thread, and sizes its own buffers"),
     ),
     ("group.share.*", NoEffect(FIXED_BOUNDS)),
     ("group.streams.*", NoEffect("Tidelog doesn't support Streams groups")),

@@ -89,6 +89,7 @@ impl EarlyConsumer {
             group_instance_id: None,
             retention: None,
             unknown_group: ErrorCode::GroupIdNotFound,
+            allows_member_epoch: true,
             offsets: vec![offset],
         };
         if fetched.offset < Some(log.end) {

@@ -13,7 +13,6 @@ use super::{
     error_codes::*,
     fetch_session::{PartitionKey, PartitionStatus, TopicKey},
     partition_log::{Log, StoredBatch},
-    topic_settings::Settings,
     workload_step::{FetchLimits, TopicPartition},
     world::{TOPIC_ID_VERSION, TOPICS, World},
 };
@@ -56,12 +55,9 @@ impl World {
         for ((partition, offset), topic) in from.iter().zip(&response.responses) {
             let data = &topic.partitions[0];
             assert_eq!(data.partition_index, partition.1);
-            let settings = self.topics.get(&partition.0).map(|topic| &topic.settings);
-            let is_rejected = version < 10 && settings.is_some_and(Settings::requires_zstd_support);
             let expected = match self.lookup_error(*partition, by_id) {
                 Some(code) => PartitionStatus::Error(code),
                 None if !seen.insert(*partition) => PartitionStatus::Error(INVALID_REQUEST),
-                None if is_rejected => PartitionStatus::Error(UNSUPPORTED_COMPRESSION_TYPE),
                 None => expected_status(self.log(*partition).expect("it exists"), *offset),
             };
             let expected = expected.in_version(version);

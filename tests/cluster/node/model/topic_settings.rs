@@ -95,12 +95,6 @@ impl Settings {
         self.new_codec(sent).is_none() && !self.log_append_time
     }
 
-    /// Returns whether the broker rejects Fetch versions below 10, whose clients can't decompress
-    /// zstd.
-    pub fn requires_zstd_support(&self) -> bool {
-        self.codec == Some(Codec::Zstd)
-    }
-
     fn new_codec(&self, sent: &SentBatch) -> Option<Codec> {
         self.codec.filter(|codec| *codec != sent.codec)
     }

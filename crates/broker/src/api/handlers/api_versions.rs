@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tidelog_base::lock;
-use tidelog_metadata::control::features::FEATURES;
+use tidelog_metadata::control::features::{FEATURES, FIXED_FEATURES};
 use tidelog_net::request_handler_trait::{CloseReason, Handled, Reply};
 use tidelog_protocol::{
     RequestError,
@@ -31,6 +31,12 @@ pub(crate) fn handle(
             max: feature.max_level,
             finalized: Some(image.features().level(feature.name)).filter(|level| *level > 0),
         })
+        .chain(FIXED_FEATURES.map(|(name, level)| Feature {
+            name,
+            min: level,
+            max: level,
+            finalized: Some(level),
+        }))
         .collect();
     let response =
         api_versions::respond(&context.header, body, &features, image.features().epoch())?;

@@ -23,7 +23,7 @@ use tidelog_types::{
 use crate::api::{
     access_checks::take_refused,
     broker::Broker,
-    pending_reply::{park, timeout},
+    pending_reply::park,
     request_context::{RequestContext, message},
 };
 
@@ -42,8 +42,8 @@ pub(crate) fn handle(
     let names: Vec<String> = request.topics.iter().map(|topic| topic.name.to_string()).collect();
     let topics = request.topics.into_iter().map(create_partitions).collect();
     let receiver = broker.controller_for(&context).create_partitions(topics, request.validate_only);
-    let broker = Arc::clone(broker);
-    Ok(park(receiver, Some(timeout(request.timeout_ms)), move |created| {
+    let (wait, broker) = (broker.controller_timeout(request.timeout_ms), Arc::clone(broker));
+    Ok(park(receiver, Some(wait), move |created| {
         let mut results: Vec<_> = match created.into_result() {
             Ok(created) => created.into_iter().map(|c| result(&broker, &context, c)).collect(),
             Err(code) => {

@@ -24,9 +24,10 @@ use crate::api::{
     access_checks::take_refused,
     broker::Broker,
     handlers::{describe_configs::TopicDefaults, metadata::uuid},
-    pending_reply::{park, timeout},
+    pending_reply::park,
     request_context::{RequestContext, message},
 };
+use crate::coordinator::internal_topics::admit_internal_topic;
 
 /// The first version whose response describes the created topic (KIP-525).
 const DETAILS_FROM: i16 = 5;
@@ -46,10 +47,11 @@ pub(crate) fn handle(
         |topic| broker.require_create(&context, &topic.name),
     );
     let names: Vec<String> = request.topics.iter().map(|topic| topic.name.to_string()).collect();
-    let topics = request.topics.into_iter().map(create_topic).collect();
+    let (topics, image) = (request.topics.into_iter().map(create_topic), broker.image.load());
+    let topics = topics.map(|it| admit_internal_topic(it, &broker.settings, &image)).collect();
     let receiver = broker.controller_for(&context).create_topics(topics, request.validate_only);
-    let broker = Arc::clone(broker);
-    Ok(park(receiver, Some(timeout(request.timeout_ms)), move |created| {
+    let (wait, broker) = (broker.controller_timeout(request.timeout_ms), Arc::clone(broker));
+    Ok(park(receiver, Some(wait), move |created| {
         let defaults = LazyCell::new(|| TopicDefaults::of(&broker, &broker.image.load()));
         let result = |created| result(&broker, &context, &defaults, created);
         let mut topics = match created.into_result() {

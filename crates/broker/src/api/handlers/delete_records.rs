@@ -22,7 +22,11 @@ use tidelog_types::{
 };
 
 use crate::{
-    api::{broker::Broker, pending_reply::timeout, request_context::RequestContext},
+    api::{
+        broker::Broker,
+        pending_reply::{extend_for_leader, timeout},
+        request_context::RequestContext,
+    },
     partition::{
         Partition,
         purgatory::{ProduceWait, ProduceWaiter},
@@ -42,7 +46,7 @@ pub(crate) fn handle(
 ) -> Result<Handled, RequestError> {
     let request: DeleteRecordsRequest = request::decode(context.version(), body)?;
     let items = request.topics.iter().map(|topic| topic.partitions.len()).sum();
-    context.check_items(items)?;
+    broker.check_topic_items(&context, items)?;
     let topics = broker.replicas.topics();
     // Reuse the Produce purgatory: one counter, and one outcome per partition.
     let wait = ProduceWait::new(items);
@@ -61,13 +65,13 @@ pub(crate) fn handle(
     Ok(Handled::Reply(Reply::Pending(Box::new(reply))))
 }
 
-/// Starts deleting one partition's records. On an error, completes the waiter with it and returns
-/// `None`.
+/// Starts deleting one partition's records, and returns its new log start offset. On an error,
+/// completes the waiter with it and returns `None`.
 fn delete(
     partition: Result<Arc<Partition>, ErrorCode>,
     wanted: &DeleteRecordsPartition,
     waiter: ProduceWaiter,
-) -> Option<Arc<Partition>> {
+) -> Option<(Arc<Partition>, Offset)> {
     let partition = match partition {
         Ok(partition) => partition,
         Err(code) => {
@@ -78,7 +82,7 @@ fn delete(
     let before = (wanted.offset != HIGH_WATERMARK).then_some(Offset(wanted.offset));
     let (wait, slot) = (Arc::clone(&waiter.wait), waiter.slot);
     match partition.delete_records(before, waiter) {
-        Ok(()) => Some(partition),
+        Ok(start) => Some((partition, start)),
         Err(error) => {
             ProduceWaiter { wait, slot }.complete(error.error_code());
             None
@@ -105,8 +109,8 @@ struct DeleteRecords {
     broker: Arc<Broker>,
     context: RequestContext,
     request: DeleteRecordsRequest,
-    /// The partitions in request order, with `None` for those that were rejected.
-    partitions: Vec<Option<Arc<Partition>>>,
+    /// The partitions and their new log start offsets in request order, or `None` if rejected.
+    partitions: Vec<Option<(Arc<Partition>, Offset)>>,
     wait: Arc<ProduceWait>,
     deadline: Option<Instant>,
 }
@@ -121,7 +125,8 @@ impl DeleteRecords {
             let results = topic.partitions.iter().zip(slots).map(|(wanted, (slot, partition))| {
                 let code = self.wait.outcome(slot);
                 let deleted = partition.as_ref().filter(|_| code == ErrorCode::None);
-                let low_watermark = deleted.map_or(NO_LOW_WATERMARK, |p| p.log_start_offset().0);
+                let low_watermark =
+                    deleted.map_or(NO_LOW_WATERMARK, |(it, _)| it.log_start_offset().0);
                 DeleteRecordsPartitionResult::default()
                     .with_partition_index(wanted.partition_index)
                     .with_low_watermark(low_watermark)
@@ -146,6 +151,13 @@ impl PendingReply for DeleteRecords {
     }
 
     fn expire(&mut self) -> Poll<Result<Outgoing, CloseReason>> {
-        Poll::Ready(self.finish())
+        self.deadline = extend_for_leader(self.context.started(), || {
+            let slots = self.partitions.iter().enumerate();
+            let pending = slots.filter(|(slot, _)| self.wait.is_pending(*slot));
+            pending
+                .filter_map(|(_, it)| it.as_ref())
+                .any(|(it, start)| it.have_followers_deleted(*start))
+        });
+        if self.deadline.is_some() { Poll::Pending } else { Poll::Ready(self.finish()) }
     }
 }

@@ -22,7 +22,7 @@ use crate::api::{
     access_checks::take_refused,
     broker::Broker,
     handlers::metadata::uuid,
-    pending_reply::{park, timeout},
+    pending_reply::park,
     request_context::{RequestContext, message},
 };
 
@@ -54,7 +54,7 @@ pub(crate) fn handle(
             take_refused(&mut references, Clone::clone, |it| authorize(broker, &context, it));
         responses.extend(refused.iter().map(|(it, code)| refusal(broker, &context, it, *code)));
     }
-    let (broker, timeout) = (Arc::clone(broker), timeout(request.timeout_ms));
+    let (broker, timeout) = (Arc::clone(broker), broker.controller_timeout(request.timeout_ms));
     let backups = broker.backups.as_ref().map(|(backups, _)| Arc::clone(backups));
     // The last restore point of a topic should have all its records.
     Ok(match backups.filter(|it| it.takes_points() && has_any(&broker, &references)) {

@@ -47,15 +47,16 @@ pub(crate) fn handle(
     if wants_report && request.endpoint_type == CONTROLLERS && context.version() >= FENCED_FROM {
         return Ok(controller_reports::respond(Arc::clone(broker), context));
     }
-    let code = match request.endpoint_type {
-        BROKERS => ErrorCode::None,
-        CONTROLLERS => ErrorCode::MismatchedEndpointType,
-        _ => ErrorCode::UnsupportedEndpointType,
-    };
-    if code != ErrorCode::None {
+    if request.endpoint_type != BROKERS {
+        let code = match request.endpoint_type {
+            CONTROLLERS => ErrorCode::MismatchedEndpointType,
+            _ => ErrorCode::UnsupportedEndpointType,
+        };
+        let text = "This is a client listener. Use --bootstrap-server or bootstrap.servers: \
+                    every broker forwards admin requests to the controller.";
         let response = DescribeClusterResponse::default()
             .with_error_code(context.error(&broker.metrics, code))
-            .with_error_message(Some(StrBytes::from_static_str(code.text())));
+            .with_error_message(Some(StrBytes::from_static_str(text)));
         return Ok(context.respond(&broker.metrics, &response));
     }
     let image = broker.image.load();

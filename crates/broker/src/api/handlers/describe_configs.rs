@@ -1,26 +1,36 @@
 //! Handles DescribeConfigs: the settings of topics and of this broker, with the source of each
 //! value.
 
-use std::{cell::LazyCell, collections::BTreeSet, ops::Deref, sync::Arc};
+use std::{
+    cell::LazyCell,
+    collections::BTreeSet,
+    future::poll_fn,
+    ops::{Deref, RangeInclusive},
+    sync::Arc,
+    task::Poll,
+};
 
 use bytes::Bytes;
 use kafka_protocol::{
     messages::{
-        DescribeConfigsRequest, DescribeConfigsResponse,
+        DescribeConfigsRequest,
         describe_configs_request::DescribeConfigsResource,
         describe_configs_response::{
             DescribeConfigsResourceResult, DescribeConfigsResult, DescribeConfigsSynonym,
         },
     },
-    protocol::{Encodable as _, StrBytes},
+    protocol::StrBytes,
 };
 use tidelog_metadata::{
     ControllerError, MIN_INSYNC, MetadataImage, MinInsync,
     image::placement::{CORDONED_LOG_DIRS, DECOMMISSION},
     record::ConfigResource,
 };
-use tidelog_net::request_handler_trait::Handled;
-use tidelog_protocol::{RequestError, request};
+use tidelog_net::{
+    ReplyReservation,
+    request_handler_trait::{CloseReason, Handled},
+};
+use tidelog_protocol::{Outgoing, RequestError, request, response};
 use tidelog_types::{
     BrokerId, ErrorCode,
     acl::AclOperation,
@@ -33,16 +43,23 @@ use crate::{
     api::{
         broker::Broker,
         config_resource::{self, BROKER, BROKER_LOGGER, CLIENT_METRICS, ResourceError},
+        pending_reply::{ready, respond_with},
         request_context::{RequestContext, message},
     },
+    common::spawn_blocking::spawn_blocking,
     config::{
         NodeSettings, dynamic_config, no_effect_settings,
         topic_defaults::{self, topic_defaults},
     },
 };
 
-/// The size limit of a response. Resources beyond it get an error.
-const RESPONSE_BYTES_MAX: usize = 32 << 20;
+/// The bounds of the size limit of a response, which is a quarter of the node's memory.
+const RESPONSE_BYTES_MAX: RangeInclusive<i64> = (32 << 20)..=(1 << 30);
+/// A request for more resources takes too long for a connection's thread.
+const INLINE_RESOURCES_MAX: usize = 1000;
+/// These are described only while they are set, because tools wait for a deleted one to disappear.
+const THROTTLES: [&str; 2] =
+    ["leader.replication.throttled.rate", "follower.replication.throttled.rate"];
 /// First version with types and documentation (KIP-569).
 const TYPES_FROM: i16 = 3;
 /// The settings that any broker describes for any other, because the metadata has them in full. So
@@ -82,27 +99,50 @@ pub(crate) fn handle(
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: DescribeConfigsRequest = request::decode(context.version(), body)?;
-    context.check_items(request.resources.len())?;
-    let image = broker.image.load();
+    broker.check_topic_items(&context, request.resources.len())?;
+    if request.resources.len() <= INLINE_RESOURCES_MAX {
+        return Ok(ready(respond(broker, &context, &request)));
+    }
+    let broker = Arc::clone(broker);
+    Ok(respond_with(async move {
+        let turn = Arc::clone(&broker.large_response_turn).acquire_owned().await;
+        // Unsent responses count against this budget, so large ones can't pile up.
+        let connection = &context.connection().info;
+        let mut memory = ReplyReservation::new(&connection.replies, connection.id);
+        poll_fn(|task| if memory.wait(task.waker()) { Poll::Pending } else { Poll::Ready(()) })
+            .await;
+        let responding = spawn_blocking(move || {
+            let _turn = turn;
+            respond(&broker, &context, &request)
+        });
+        responding.await.unwrap_or(Err(CloseReason::Shutdown))
+    }))
+}
+
+fn respond(
+    broker: &Broker,
+    context: &RequestContext,
+    request: &DescribeConfigsRequest,
+) -> Result<Outgoing, CloseReason> {
+    let image = broker.image.load_full();
     let defaults = LazyCell::new(|| TopicDefaults::of(broker, &image));
+    let (least, most) = RESPONSE_BYTES_MAX.into_inner();
+    let bytes_max = (broker.settings.broker.node_memory_bytes / 4).clamp(least, most) as usize;
     let mut seen = BTreeSet::new();
-    let (mut results, mut bytes) = (Vec::new(), 0);
-    for resource in &request.resources {
-        let is_new = seen.insert((resource.resource_type, &resource.resource_name));
-        let described = match is_new {
-            _ if bytes >= RESPONSE_BYTES_MAX => {
-                let text = format!("the response would exceed {RESPONSE_BYTES_MAX} bytes");
+    let encoded = response::encode_each(&context.header, &request.resources, |resource, bytes| {
+        let described = match seen.insert((resource.resource_type, &resource.resource_name)) {
+            _ if bytes >= bytes_max => {
+                let text = format!(
+                    "the response would exceed {bytes_max} bytes; request fewer resources at once"
+                );
                 Err((ErrorCode::PolicyViolation, text))
             }
             false => Err((ErrorCode::InvalidRequest, "the resource is named twice".to_owned())),
-            true => describe(broker, &context, &image, &defaults, resource),
+            true => describe(broker, context, &image, &defaults, resource),
         };
-        let result = result(broker, &context, &request, resource, described);
-        bytes += result.compute_size(context.version()).unwrap_or(0);
-        results.push(result);
-    }
-    let response = DescribeConfigsResponse::default().with_results(results);
-    Ok(context.respond(&broker.metrics, &response))
+        result(broker, context, request, resource, described)
+    });
+    context.finish_encoded(&broker.metrics, encoded)
 }
 
 fn result(
@@ -299,6 +339,8 @@ fn node(broker: &Broker, image: &MetadataImage) -> Vec<DescribedConfig> {
         }
     };
     let of_node = NodeSettings::properties().map(|property| describe(property.key, property));
+    let of_node = of_node
+        .filter(|it| it.source != ConfigSource::Default || !THROTTLES.contains(&it.property.key));
     let effective = broker.effective_settings(image);
     let of_listeners = effective.listener_keys();
     let of_listeners =

@@ -43,7 +43,7 @@ pub(crate) fn handle(
 ) -> Result<Handled, RequestError> {
     let request: DescribeLogDirsRequest = request::decode(context.version(), body)?;
     let wanted = request.topics.iter().flatten();
-    context.check_items(wanted.map(|topic| 1 + topic.partitions.len()).sum())?;
+    broker.check_topic_items(&context, wanted.map(|topic| 1 + topic.partitions.len()).sum())?;
     let topics = broker.replicas.topics();
     let image = broker.image.load();
     let image = (context.version() >= TAGGED_FIELDS_FROM).then_some(&**image);

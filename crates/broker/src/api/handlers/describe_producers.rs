@@ -55,7 +55,7 @@ pub(crate) fn handle(
 ) -> Result<Handled, RequestError> {
     let request: DescribeProducersRequest = request::decode(context.version(), body)?;
     let items = request.topics.iter().map(|topic| 1 + topic.partition_indexes.len()).sum();
-    context.check_items(items)?;
+    broker.check_topic_items(&context, items)?;
     let connection = &context.connection().info;
     Ok(Handled::Reply(Reply::Pending(Box::new(DescribeProducers {
         broker: Arc::clone(broker),

@@ -52,7 +52,7 @@ pub(crate) fn handle(
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: DescribeTopicPartitionsRequest = request::decode(context.version(), body)?;
-    context.check_items(request.topics.len())?;
+    broker.check_topic_items(&context, request.topics.len())?;
     let (from, first_partition) = match &request.cursor {
         None => ("", 0),
         Some(cursor) => (cursor.topic_name.as_str(), cursor.partition_index),

@@ -19,7 +19,7 @@ use tidelog_types::ErrorCode;
 use crate::{
     api::{
         broker::Broker,
-        pending_reply::{park, timeout},
+        pending_reply::park,
         request_context::{RequestContext, message},
     },
     metadata::controller_handle::ElectionResult,
@@ -53,7 +53,7 @@ pub(crate) fn handle(
     // A request for all partitions reports only those that needed an election.
     let is_for_all = partitions.is_none();
     let receiver = broker.controller_for(&context).elect_leaders(partitions, election);
-    let (broker, wait) = (Arc::clone(broker), timeout(request.timeout_ms));
+    let (broker, wait) = (Arc::clone(broker), broker.controller_timeout(request.timeout_ms));
     Ok(park(receiver, Some(wait), move |elected| {
         let mut response = ElectLeadersResponse::default();
         match elected.into_result() {

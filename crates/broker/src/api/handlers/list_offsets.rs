@@ -111,7 +111,7 @@ pub(crate) fn handle(
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: ListOffsetsRequest = request::decode(context.version(), body)?;
-    context.check_items(partitions(&request).count())?;
+    broker.check_topic_items(&context, partitions(&request).count())?;
     let topics = broker.replicas.topics();
     let isolation = Isolation::of(&request);
     let mut counts: BTreeMap<(&str, i32), usize> = BTreeMap::new();

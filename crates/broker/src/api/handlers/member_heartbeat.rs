@@ -100,6 +100,11 @@ fn handle(
     kind: GroupKind,
     mut heartbeat: MemberHeartbeat,
 ) -> Handled {
+    if !group_features::is_allowed(broker, kind) {
+        let text = "This broker's group.coordinator.rebalance.protocols lacks consumer. Add it \
+                    there, or set group.protocol=classic in the client.";
+        return ready(fail(broker, &context, GroupError::new(ErrorCode::UnsupportedVersion, text)));
+    }
     if let Err(code) = authorize(broker, &context, &heartbeat) {
         return ready(fail(broker, &context, code.into()));
     }

@@ -1,11 +1,6 @@
 //! Handles Metadata: topics, partition leaders and broker addresses, with automatic topic creation.
 
-use std::{
-    cell::LazyCell,
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use kafka_protocol::{
@@ -18,7 +13,7 @@ use kafka_protocol::{
     protocol::StrBytes,
 };
 use tidelog_metadata::{
-    CreateTopic, CreateTopicResult, MetadataImage,
+    MetadataImage,
     image::{BrokerRegistration, TopicImage},
     is_internal_topic,
     record::{Endpoint, PartitionRegistration},
@@ -29,18 +24,17 @@ use tidelog_types::{
     BrokerId, ErrorCode, TopicId, Uuid,
     acl::{AclOperation, Resource},
 };
-use tracing::warn;
 
 use crate::api::{
+    automatic_creation::{CreateErrors, creatable, create_errors, create_on_controller},
     broker::Broker,
     change_audit::audit_automatic_creation,
-    forwarding::forward,
+    forwarding::respond_later,
     partition_metadata::PartitionState,
     pending_reply::{WaitOutcome, park},
     reachable_brokers::ReachableBrokers,
     request_context::RequestContext,
 };
-use crate::mirror;
 
 /// The last version that omits unreachable replicas and reports an error for them.
 const REACHABLE_REPLICAS_UNTIL: i16 = 0;
@@ -48,12 +42,6 @@ const REACHABLE_REPLICAS_UNTIL: i16 = 0;
 const LISTENER_NOT_FOUND_FROM: i16 = 6;
 /// The timeout for creating topics automatically. After it, the client gets a retriable error.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The maximum number of topics that one request creates automatically. The rest are reported as
-/// unknown, and are created when the client retries.
-const CREATED_MAX: usize = 100;
-
-/// The error code for each topic whose automatic creation failed.
-type CreateErrors = BTreeMap<String, ErrorCode>;
 
 /// The inputs from which a Metadata response is built.
 struct ResponseInputs<'a> {
@@ -80,13 +68,17 @@ impl RequestedTopic {
 
 pub(crate) fn handle(
     broker: &Arc<Broker>,
-    mut context: RequestContext,
+    context: RequestContext,
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: MetadataRequest = request::decode(context.version(), body)?;
-    context.check_items(request.topics.as_ref().map_or(0, Vec::len))?;
+    broker.check_topic_items(&context, request.topics.as_ref().map_or(0, Vec::len))?;
     let wanted = requested_topics(&request, context.version());
-    let (creatable, mut errors) = creatable(broker, &context, &request, wanted.as_ref());
+    let names = wanted.iter().flatten().filter_map(|topic| match topic {
+        RequestedTopic::Name(name) if request.allow_auto_topic_creation => Some(name.as_str()),
+        RequestedTopic::Name(_) | RequestedTopic::Id(_) => None,
+    });
+    let (creatable, mut errors) = creatable(broker, &context, names);
     if creatable.is_empty() {
         let broker = Arc::clone(broker);
         let elected = broker.await_new_leaders(|| known_topics(&broker, &context, wanted.as_ref()));
@@ -101,8 +93,13 @@ pub(crate) fn handle(
             }
         });
     }
-    if let Some(original) = context.raw_request.take() {
-        return Ok(forward(broker, context, original));
+    if let Some(cluster) = broker.cluster.as_ref().filter(|_| context.raw_request.is_some()) {
+        let broker = Arc::clone(broker);
+        return Ok(respond_later(cluster, async move {
+            errors.extend(create_on_controller(&broker, &context, creatable).await);
+            let response = respond(&broker, &context, &request, wanted.as_ref(), &errors);
+            finish(&broker, &context, response)
+        }));
     }
     let receiver = broker.controller_for(&context).create_topics(creatable, false);
     let broker = Arc::clone(broker);
@@ -207,62 +204,6 @@ fn requested_topics(request: &MetadataRequest, version: i16) -> Option<BTreeSet<
         }
     };
     Some(topics.iter().map(name).collect())
-}
-
-/// Returns the topics to create automatically: only those requested by name, and only if both
-/// client and broker allow it. A request for all topics creates none. Also returns the errors of
-/// those that the client may describe but not create.
-fn creatable(
-    broker: &Broker,
-    context: &RequestContext,
-    request: &MetadataRequest,
-    wanted: Option<&BTreeSet<RequestedTopic>>,
-) -> (Vec<CreateTopic>, CreateErrors) {
-    let image = broker.image.load();
-    let allowed = request.allow_auto_topic_creation
-        && broker.effective_settings(&image).broker.auto_create_topics_enable;
-    let (mut creatable, mut refused) = (Vec::new(), CreateErrors::new());
-    let reserved = LazyCell::new(|| mirror::reserved_names(&image));
-    for wanted in wanted.filter(|_| allowed).into_iter().flatten() {
-        let RequestedTopic::Name(name) = wanted else { continue };
-        if wanted.find(&image).is_some() || !broker.may_list(context, Resource::topic(name)) {
-            continue;
-        }
-        if reserved.iter().any(|pattern| pattern.matches(name)) {
-            continue;
-        }
-        if let Err(code) = broker.require_create(context, name) {
-            refused.insert(name.to_string(), code);
-        } else if is_valid_name(name) && !is_internal_topic(name) && creatable.len() < CREATED_MAX {
-            creatable.push(CreateTopic::with_defaults(name));
-        }
-    }
-    (creatable, refused)
-}
-
-/// Returns the errors of automatic topic creation. Kafka responds first and creates topics in the
-/// background, so clients must retry. Responding after the creation works for every client and
-/// saves that retry.
-fn create_errors(created: WaitOutcome<Result<Vec<CreateTopicResult>, ErrorCode>>) -> CreateErrors {
-    match created {
-        WaitOutcome::Received(Ok(created)) => {
-            created.into_iter().filter_map(create_error).collect()
-        }
-        // A topic that couldn't be created now is reported as unknown, so the client retries.
-        WaitOutcome::Received(Err(_)) | WaitOutcome::TimedOut | WaitOutcome::Dropped => {
-            CreateErrors::new()
-        }
-    }
-}
-
-fn create_error(created: CreateTopicResult) -> Option<(String, ErrorCode)> {
-    let CreateTopicResult { name, result } = created;
-    let error = result.err()?;
-    if error.error_code() == ErrorCode::PolicyViolation {
-        // A Metadata response has no room for the reason.
-        warn!(topic = name, %error, "refused to create a topic automatically");
-    }
-    Some((name, error.error_code()))
 }
 
 fn respond(

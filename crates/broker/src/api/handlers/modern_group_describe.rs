@@ -25,6 +25,7 @@ use tidelog_types::{
 
 use crate::api::{
     broker::Broker,
+    group_features,
     group_shard_routing::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
     handlers::{
         group_api_helpers::{check_existing_group, string, text, unexpected},
@@ -62,8 +63,10 @@ fn describe(
 ) -> Result<Handled, RequestError> {
     context.check_items(group_ids.len())?;
     let mut seen = BTreeSet::new();
+    let is_allowed = group_features::is_allowed(broker, kind);
     let calls = group_ids.iter().map(|id| {
         match check_existing_group(broker, &context, AclOperation::Describe, id) {
+            _ if !is_allowed => GroupCall::Failed(ErrorCode::UnsupportedVersion),
             Err(code) => GroupCall::Failed(code),
             // Each result may be as large as the whole group.
             Ok(()) if !seen.insert(id) => GroupCall::Failed(ErrorCode::InvalidRequest),
@@ -126,7 +129,9 @@ fn member(
         .with_client_id(copy(&subscription.client_id))
         .with_client_host(copy(&subscription.client_host))
         .with_subscribed_topic_names(subscription.topics.iter().map(copy).map(TopicName).collect())
-        .with_subscribed_topic_regex(subscription.pattern.as_ref().map(copy))
+        .with_subscribed_topic_regex(Some(
+            subscription.pattern.as_ref().map(copy).unwrap_or_default(),
+        ))
         .with_assignment(assignment(broker, context, &described.owned)?)
         .with_target_assignment(assignment(broker, context, &described.target)?)
         .with_member_type(subscription.classic.is_none().into()))

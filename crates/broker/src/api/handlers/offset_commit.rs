@@ -28,8 +28,8 @@ use crate::api::{
 };
 use crate::mirror::Mirrors;
 
-/// First version whose clients understand GROUP_ID_NOT_FOUND (KIP-848).
-const GROUP_ID_NOT_FOUND_FROM: i16 = 9;
+/// First version whose clients understand member epochs and GROUP_ID_NOT_FOUND (KIP-848).
+const MEMBER_EPOCHS_FROM: i16 = 9;
 /// First version that names topics by id (KIP-848).
 const TOPIC_IDS_FROM: i16 = 10;
 
@@ -39,7 +39,10 @@ pub(crate) fn handle(
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: OffsetCommitRequest = request::decode(context.version(), body)?;
-    context.check_items(request.topics.iter().map(|topic| topic.partitions.len()).sum())?;
+    broker.check_topic_items(
+        &context,
+        request.topics.iter().map(|topic| topic.partitions.len()).sum(),
+    )?;
     let (mut errors, mut offsets) = check(broker, &context, &request);
     if !broker.mirrors.must_check_commits(&offsets) {
         return Ok(store(broker, context, request, (errors, offsets)));
@@ -151,9 +154,10 @@ fn commit(
         group_instance_id: optional(request.group_instance_id.as_ref()),
         retention: retention_ms.map(Duration::from_millis),
         unknown_group: match context.version() {
-            GROUP_ID_NOT_FOUND_FROM.. => ErrorCode::GroupIdNotFound,
+            MEMBER_EPOCHS_FROM.. => ErrorCode::GroupIdNotFound,
             _ => ErrorCode::IllegalGeneration,
         },
+        allows_member_epoch: context.version() >= MEMBER_EPOCHS_FROM,
         offsets,
     }
 }

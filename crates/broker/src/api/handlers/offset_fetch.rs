@@ -63,7 +63,7 @@ pub(crate) fn handle(
     if context.version() < BATCHED_FROM {
         request.groups = vec![single_group(&mut request)];
     }
-    context.check_items(request.groups.iter().map(items).sum())?;
+    broker.check_topic_items(&context, request.groups.iter().map(items).sum())?;
     let wanted = request.groups.into_iter().map(|group| authorize(broker, &context, group));
     let wanted: Vec<RequestedGroup> = wanted.collect();
     let mut seen = BTreeSet::new();
@@ -216,7 +216,7 @@ fn retriable_code(code: ErrorCode) -> ErrorCode {
     }
 }
 
-/// Returns the results for the requested topics, in request order.
+/// Returns the results for the requested topics. As in Kafka, refused topics come last.
 fn requested_offsets(
     known: &Topics,
     topics: Vec<OffsetFetchRequestTopics>,
@@ -225,7 +225,9 @@ fn requested_offsets(
     code: ErrorCode,
 ) -> Vec<TopicResult> {
     let mut fetched = fetched.into_iter();
-    let results = topics.into_iter().zip(names).map(|(topic, name)| {
+    let mut named: Vec<_> = topics.into_iter().zip(names).collect();
+    named.sort_by_key(|(_, name)| name.is_err());
+    let results = named.into_iter().map(|(topic, name)| {
         let wanted_id = topic_id(topic.topic_id);
         let partitions = topic.partition_indexes.into_iter().map(|index| {
             let result = match (&name, code) {

@@ -28,7 +28,10 @@ pub(crate) fn handle(
     body: Bytes,
 ) -> Result<Handled, RequestError> {
     let request: OffsetForLeaderEpochRequest = request::decode(context.version(), body)?;
-    context.check_items(request.topics.iter().map(|topic| topic.partitions.len()).sum())?;
+    broker.check_topic_items(
+        &context,
+        request.topics.iter().map(|topic| topic.partitions.len()).sum(),
+    )?;
     let topics = broker.replicas.topics();
     let mut results = Vec::with_capacity(request.topics.len());
     // Kafka's followers send this request, with a right on the cluster.

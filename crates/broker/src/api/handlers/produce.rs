@@ -31,7 +31,12 @@ use tidelog_wal::{Reservation, ReserveTicket, StorageError};
 
 use self::decompression::{Decompression, DecompressionBudget};
 use crate::{
-    api::{broker::Broker, leader_hints, pending_reply::timeout, request_context::RequestContext},
+    api::{
+        broker::Broker,
+        leader_hints,
+        pending_reply::{extend_for_leader, timeout},
+        request_context::RequestContext,
+    },
     partition::{
         AppendInfo, Partition, error_codes,
         purgatory::{OrderedBatches, ProduceWait, ProduceWaiter},
@@ -454,6 +459,18 @@ impl ProduceReply {
         self.context.finish(metrics, outgoing)
     }
 
+    /// Returns whether some batch waits only for this broker's sync.
+    fn awaits_only_a_sync(&self) -> bool {
+        let topics = self.broker.replicas.topics();
+        let batches = self.response.topics.iter();
+        let batches = batches.flat_map(|it| it.partitions.iter().map(|batch| (&it.topic, batch)));
+        let mut pending = batches.enumerate().filter(|(slot, _)| self.wait.is_pending(*slot));
+        pending.any(|(_, (topic, batch))| {
+            let partition = topics.find(topic).and_then(|topic| topic.partition(batch.index));
+            partition.is_ok_and(|partition| partition.have_followers_synced(batch.base_offset))
+        })
+    }
+
     fn count_errors_by_topic(&self) {
         for ProduceTopicResponse { topic, partitions } in &self.response.topics {
             let errors = partitions.iter().filter(|it| it.error_code != ErrorCode::None).count();
@@ -490,7 +507,8 @@ impl PendingReply for ProduceReply {
     }
 
     fn expire(&mut self) -> Poll<Result<Outgoing, CloseReason>> {
-        Poll::Ready(Ok(self.finish()))
+        self.deadline = extend_for_leader(self.context.started(), || self.awaits_only_a_sync());
+        if self.deadline.is_some() { Poll::Pending } else { Poll::Ready(Ok(self.finish())) }
     }
 }
 

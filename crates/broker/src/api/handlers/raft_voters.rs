@@ -21,7 +21,7 @@ use tidelog_types::{BrokerId, ErrorCode, Uuid};
 use crate::api::{
     broker::Broker,
     config_resource::ResourceError,
-    pending_reply::{DEFAULT_TIMEOUT, park, timeout},
+    pending_reply::{DEFAULT_TIMEOUT, park},
     request_context::{RequestContext, message},
 };
 
@@ -41,7 +41,7 @@ pub(crate) fn add(
     };
     let respond =
         |code, text| AddRaftVoterResponse::default().with_error_code(code).with_error_message(text);
-    Ok(set(broker, context, wanted, timeout(request.timeout_ms), respond))
+    Ok(set(broker, context, wanted, broker.controller_timeout(request.timeout_ms), respond))
 }
 
 pub(crate) fn remove(

@@ -27,7 +27,7 @@ use tidelog_types::{BrokerId, ErrorCode};
 use crate::api::{
     broker::Broker,
     partition_metadata::wire_ids,
-    pending_reply::{park, timeout},
+    pending_reply::park,
     request_context::{RequestContext, message},
 };
 
@@ -52,7 +52,7 @@ pub(crate) fn alter(
     let may_change_factor = request.allow_replication_factor_change;
     let controller = broker.controller_for(&context);
     let receiver = controller.alter_reassignments(wanted, may_change_factor);
-    let (broker, wait) = (Arc::clone(broker), timeout(request.timeout_ms));
+    let (broker, wait) = (Arc::clone(broker), broker.controller_timeout(request.timeout_ms));
     Ok(park(receiver, Some(wait), move |planned| {
         let mut response = AlterPartitionReassignmentsResponse::default().with_error_message(None);
         match planned.into_result() {
@@ -114,7 +114,8 @@ pub(crate) fn list(
 ) -> Result<Handled, RequestError> {
     let request: ListPartitionReassignmentsRequest = request::decode(context.version(), body)?;
     let wanted = request.topics.iter().flatten();
-    context.check_items(wanted.map(|topic| 1 + topic.partition_indexes.len()).sum())?;
+    broker
+        .check_topic_items(&context, wanted.map(|topic| 1 + topic.partition_indexes.len()).sum())?;
     let image = broker.image.load();
     let topics = match &request.topics {
         None => image.topics().iter().filter_map(|topic| ongoing(topic, |_| true)).collect(),

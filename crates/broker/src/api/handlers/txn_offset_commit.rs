@@ -137,6 +137,7 @@ fn commit(
             group_instance_id: optional(request.group_instance_id.as_ref()),
             retention: None,
             unknown_group: ErrorCode::IllegalGeneration,
+            allows_member_epoch: true,
             offsets,
         },
     }

@@ -17,7 +17,7 @@ use tidelog_types::ErrorCode;
 
 use crate::api::{
     broker::Broker,
-    pending_reply::{park, timeout},
+    pending_reply::park,
     request_context::{RequestContext, message},
 };
 
@@ -45,8 +45,8 @@ pub(crate) fn handle(
         }
     };
     let receiver = broker.controller_for(&context).update_features(updates, request.validate_only);
-    let broker = Arc::clone(broker);
-    Ok(park(receiver, Some(timeout(request.timeout_ms)), move |updated| {
+    let (wait, broker) = (broker.controller_timeout(request.timeout_ms), Arc::clone(broker));
+    Ok(park(receiver, Some(wait), move |updated| {
         let failure = match updated.into_result() {
             Ok(updated) => updated.err().map(|error| update_error(&error)),
             Err(code) => Some((code, code.text().to_owned())),

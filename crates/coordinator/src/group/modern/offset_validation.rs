@@ -15,7 +15,11 @@ impl ModernGroup {
         if sent < 0 && self.members.is_empty() {
             return Ok(());
         }
-        let current = self.assignment_of(&self.find_member(&request.member_id, None)?);
+        let member_id = self.find_member(&request.member_id, None)?;
+        if !request.allows_member_epoch && self.members[&member_id].classic.is_none() {
+            return Err(ErrorCode::UnsupportedVersion);
+        }
+        let current = self.assignment_of(&member_id);
         let is_still_owned = |&OffsetToCommit { topic_id, partition, .. }: &OffsetToCommit| {
             let id = TopicIdPartition { topic_id, partition };
             let since = current.assigned.get(&id).or(current.revoking.get(&id));

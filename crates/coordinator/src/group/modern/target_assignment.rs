@@ -20,6 +20,8 @@ use crate::shard::RebalanceCause;
 /// The pause between two assignments, for each partition and member. It bounds the share of the
 /// coordinator's time that a large group takes while many members join.
 const PAUSE_PER_ITEM: Duration = Duration::from_micros(10);
+/// The epoch of a new group's first assignment, as in Kafka.
+const FIRST_EPOCH: i32 = 2;
 
 impl ModernPlanner<'_> {
     /// Updates the group epoch, and runs the assignor if that is needed and due.
@@ -45,7 +47,7 @@ impl ModernPlanner<'_> {
         if self.group.epoch.is_none_or(|epoch| epoch.inputs_hash != inputs_hash) {
             let ended = self.group.group_epoch();
             // An overflow is only theoretical. Members with a higher epoch are then reconciled.
-            let epoch = ended.wrapping_add(1).max(1);
+            let epoch = ended.wrapping_add(1).max(FIRST_EPOCH);
             self.record(ModernRecord::Epoch(Some(GroupEpoch { epoch, inputs_hash })));
             self.base.note_rebalance_of(ended, cause);
             schedule.epoch_raised_at = self.base.now.elapsed;

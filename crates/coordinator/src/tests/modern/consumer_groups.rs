@@ -3,20 +3,20 @@
 use super::*;
 use crate::record::modern::ResolvedPattern;
 
-/// Returns a group in which `a`, in epoch 1, must pass partition 1 to `b`, in epoch 2.
+/// Returns a group in which `a`, in epoch 2, must pass partition 1 to `b`, in epoch 3.
 fn revoking() -> GroupTest {
     let mut test = with_partitions(2);
-    assert_eq!(test.beat(full("a", 0, &[])), Ok((1, vec![0, 1])));
-    assert_eq!(test.beat(full("b", 0, &[])), Ok((2, vec![])));
-    assert_eq!(test.beat(full("a", 1, &[0, 1])), Ok((1, vec![0])));
+    assert_eq!(test.beat(full("a", 0, &[])), Ok((2, vec![0, 1])));
+    assert_eq!(test.beat(full("b", 0, &[])), Ok((3, vec![])));
+    assert_eq!(test.beat(full("a", 2, &[0, 1])), Ok((2, vec![0])));
     test
 }
 
 /// Returns the same group after that.
 fn stable() -> GroupTest {
     let mut test = revoking();
-    assert_eq!(test.beat(full("a", 1, &[0])), Ok((2, vec![0])));
-    assert_eq!(test.beat(full("b", 2, &[])), Ok((2, vec![1])));
+    assert_eq!(test.beat(full("a", 2, &[0])), Ok((3, vec![0])));
+    assert_eq!(test.beat(full("b", 3, &[])), Ok((3, vec![1])));
     test
 }
 
@@ -30,9 +30,9 @@ fn with_pattern(epoch: i32, pattern: &str, topics: &[&str]) -> MemberHeartbeat {
 fn a_member_that_still_revokes_keeps_its_epoch_and_the_partition() {
     let mut test = revoking();
     test.beat(full("c", 0, &[])).unwrap();
-    assert_eq!(test.beat(full("a", 1, &[0, 1])), Ok((1, vec![0])));
-    assert_eq!(test.beat(MemberHeartbeat { owned: None, ..full("a", 1, &[]) }), Ok((1, vec![0])));
-    assert_eq!(test.beat(full("b", 2, &[])), Ok((3, vec![])));
+    assert_eq!(test.beat(full("a", 2, &[0, 1])), Ok((2, vec![0])));
+    assert_eq!(test.beat(MemberHeartbeat { owned: None, ..full("a", 2, &[]) }), Ok((2, vec![0])));
+    assert_eq!(test.beat(full("b", 3, &[])), Ok((4, vec![])));
 }
 
 #[test]
@@ -50,7 +50,7 @@ fn describe_lists_the_partitions_that_are_being_revoked() {
 fn a_member_counts_as_waiting_for_ten_seconds_at_most() {
     let mut test = revoking();
     for is_waiting in [true, false] {
-        let result = test.send_heartbeat(GroupKind::Consumer, full("b", 2, &[])).unwrap();
+        let result = test.send_heartbeat(GroupKind::Consumer, full("b", 3, &[])).unwrap();
         assert_eq!(result.is_waiting, is_waiting);
         test.advance(Duration::from_secs(10));
     }
@@ -60,21 +60,21 @@ fn a_member_counts_as_waiting_for_ten_seconds_at_most() {
 fn a_member_that_never_revokes_is_removed_at_its_rebalance_timeout() {
     let mut test = revoking();
     test.advance(REBALANCE / 2);
-    test.beat(full("a", 1, &[0, 1])).unwrap();
-    test.beat(full("b", 2, &[])).unwrap();
+    test.beat(full("a", 2, &[0, 1])).unwrap();
+    test.beat(full("b", 3, &[])).unwrap();
     test.advance(REBALANCE / 2);
-    assert_eq!(test.beat(full("a", 1, &[0, 1])), Err(ErrorCode::UnknownMemberId));
-    assert_eq!(test.beat(full("b", 2, &[])), Ok((3, vec![0, 1])));
+    assert_eq!(test.beat(full("a", 2, &[0, 1])), Err(ErrorCode::UnknownMemberId));
+    assert_eq!(test.beat(full("b", 3, &[])), Ok((4, vec![0, 1])));
 }
 
 #[test]
 fn a_fenced_member_rejoins_with_epoch_0_and_its_old_id() {
     let mut test = stable();
-    assert_eq!(test.beat(full("a", 1, &[0])), Ok((2, vec![0])), "a response was lost");
-    for stale in [full("a", 3, &[0]), full("a", 1, &[0, 1])] {
+    assert_eq!(test.beat(full("a", 2, &[0])), Ok((3, vec![0])), "a response was lost");
+    for stale in [full("a", 4, &[0]), full("a", 2, &[0, 1])] {
         assert_eq!(test.beat(stale), Err(ErrorCode::FencedMemberEpoch));
     }
-    assert_eq!(test.beat(full("a", 0, &[])), Ok((2, vec![0])));
+    assert_eq!(test.beat(full("a", 0, &[])), Ok((3, vec![0])));
 }
 
 #[test]
@@ -84,7 +84,7 @@ fn a_load_may_pass_through_two_owners_of_a_partition() {
     let read_before_compaction = test.log.clone();
     let mut test = stable();
     test.beat(full("c", 0, &[])).unwrap();
-    test.beat(full("a", 2, &[0])).unwrap();
+    test.beat(full("a", 3, &[0])).unwrap();
     // The record in which `a` released partition 1 is gone, and its next one follows that of `b`.
     let log = [read_before_compaction, compacted(&test.log)].concat();
     assert_eq!(test.loaded_from(&log), test.reloaded());
@@ -94,7 +94,7 @@ fn a_load_may_pass_through_two_owners_of_a_partition() {
 fn offsets_may_precede_all_records_of_their_group() {
     let mut test = with_partitions(2);
     test.beat(full("a", 0, &[])).unwrap();
-    test.commit_as("a", 1, 0);
+    test.commit_as("a", 2, 0);
     test.beat(full("a", LEAVE_EPOCH, &[])).unwrap();
     test.beat(full("b", 0, &[])).unwrap();
     let log = compacted(&test.log);
@@ -111,8 +111,8 @@ fn a_static_member_returns_to_a_full_group_without_a_rebalance() {
     assert_eq!(test.beat(of_instance("new", 0)), Err(ErrorCode::UnreleasedInstanceId));
     test.beat(of_instance("old", STATIC_LEAVE_EPOCH)).unwrap();
     assert_eq!(test.beat(full("other", 0, &[])), Err(ErrorCode::GroupMaxSizeReached));
-    assert_eq!(test.beat(of_instance("new", 0)), Ok((1, vec![0, 1])));
-    assert_eq!(test.beat(of_instance("old", 1)), Err(ErrorCode::FencedInstanceId));
+    assert_eq!(test.beat(of_instance("new", 0)), Ok((2, vec![0, 1])));
+    assert_eq!(test.beat(of_instance("old", 2)), Err(ErrorCode::FencedInstanceId));
 }
 
 #[test]
@@ -122,14 +122,14 @@ fn a_static_member_that_returns_with_another_assignor_causes_an_assignment() {
     test.beat(of_instance("old", STATIC_LEAVE_EPOCH)).unwrap();
     test.beat(MemberHeartbeat { assignor: Some("range".into()), ..of_instance("new", 0) }).unwrap();
     let group = test.consumer_group().unwrap();
-    assert_eq!((group.assignor, group.assignment_epoch), ("range", 2));
+    assert_eq!((group.assignor, group.assignment_epoch), ("range", 3));
 }
 
 #[test]
 fn dropping_a_pattern_raises_the_group_epoch() {
     let mut test = with_partitions(1);
-    assert_eq!(test.beat(with_pattern(0, "o.*", &[TOPIC])), Ok((1, vec![0])));
-    assert_eq!(test.beat(with_pattern(1, "", &[])), Ok((2, vec![])));
+    assert_eq!(test.beat(with_pattern(0, "o.*", &[TOPIC])), Ok((2, vec![0])));
+    assert_eq!(test.beat(with_pattern(2, "", &[])), Ok((3, vec![])));
 }
 
 #[test]
@@ -137,7 +137,7 @@ fn a_pattern_is_resolved_again_once_after_the_metadata_has_changed() {
     let mut test = with_partitions(0);
     test.beat(with_pattern(0, "o.*", &[])).unwrap();
     test.set_partitions(1);
-    let unchanged = MemberHeartbeat { topics: None, ..full("a", 1, &[]) };
+    let unchanged = MemberHeartbeat { topics: None, ..full("a", 2, &[]) };
     for expected in [Some("o.*"), None] {
         let result = test.send_heartbeat(GroupKind::Consumer, unchanged.clone()).unwrap();
         assert_eq!(result.stale_pattern.as_deref(), expected);
@@ -148,7 +148,7 @@ fn a_pattern_is_resolved_again_once_after_the_metadata_has_changed() {
         pattern: "o.*".into(),
         resolved,
     });
-    assert_eq!(test.beat(unchanged), Ok((2, vec![0])));
+    assert_eq!(test.beat(unchanged), Ok((3, vec![0])));
 }
 
 #[test]
@@ -156,11 +156,11 @@ fn an_older_epoch_may_commit_only_what_the_member_has_owned_since() {
     use ErrorCode::{None, StaleMemberEpoch, UnknownMemberId};
     let mut test = stable();
     for (member_id, epoch, partition, expected) in [
+        ("a", 3, 0, None),
         ("a", 2, 0, None),
-        ("a", 1, 0, None),
-        ("a", 1, 1, StaleMemberEpoch),
-        ("b", 1, 1, StaleMemberEpoch),
-        ("a", 3, 0, StaleMemberEpoch),
+        ("a", 2, 1, StaleMemberEpoch),
+        ("b", 2, 1, StaleMemberEpoch),
+        ("a", 4, 0, StaleMemberEpoch),
         ("", -1, 0, UnknownMemberId),
     ] {
         assert_eq!(test.commit_as(member_id, epoch, partition), expected, "{member_id} {epoch}");
@@ -171,7 +171,7 @@ fn an_older_epoch_may_commit_only_what_the_member_has_owned_since() {
 fn offset_fetch_accepts_the_previous_epoch() {
     let mut test = stable();
     for (member_epoch, expected) in
-        [(2, Ok(vec![])), (1, Ok(vec![])), (3, Err(ErrorCode::StaleMemberEpoch))]
+        [(3, Ok(vec![])), (2, Ok(vec![])), (4, Err(ErrorCode::StaleMemberEpoch))]
     {
         let request =
             FetchOffsets { member_id: Some("a".into()), member_epoch, ..fetch_all(GROUP) };
@@ -185,7 +185,7 @@ fn offset_fetch_accepts_the_previous_epoch() {
 #[test]
 fn offsets_expire_a_retention_period_after_the_last_member_has_left() {
     let mut test = stable();
-    test.commit_as("a", 2, 0);
+    test.commit_as("a", 3, 0);
     let retention = test.settings.offsets_retention;
     test.pass(retention);
     test.advance(retention - MODERN_SESSION);
@@ -205,7 +205,7 @@ fn an_invalid_heartbeat_creates_nothing() {
         (full("a", STATIC_LEAVE_EPOCH, &[]), InvalidRequest),
         (MemberHeartbeat { topics: None, ..join() }, InvalidRequest),
         (MemberHeartbeat { assignor: Some("sticky".into()), ..join() }, UnsupportedAssignor),
-        (full("a", 1, &[]), UnknownMemberId),
+        (full("a", 2, &[]), UnknownMemberId),
     ] {
         assert_eq!(test.beat(request), Err(expected));
     }
@@ -215,8 +215,8 @@ fn an_invalid_heartbeat_creates_nothing() {
 #[test]
 fn a_rebalance_continues_at_the_memory_limit_but_a_join_does_not() {
     let mut test = revoking();
-    test.beat(full("a", 1, &[0])).unwrap();
-    for (heartbeat, is_essential) in [(full("b", 2, &[]), true), (full("c", 0, &[]), false)] {
+    test.beat(full("a", 2, &[0])).unwrap();
+    for (heartbeat, is_essential) in [(full("b", 3, &[]), true), (full("c", 0, &[]), false)] {
         let request = GroupRequest::MemberHeartbeat(GroupKind::Consumer, Box::new(heartbeat));
         let growth = test.plan(&request).growth;
         assert_eq!((growth.bytes > 0, growth.is_essential), (true, is_essential));

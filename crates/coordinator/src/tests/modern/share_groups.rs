@@ -49,7 +49,7 @@ fn partitions_that_are_added_to_a_shared_topic_start_at_0() {
     let mut test = with_partitions(1);
     assert_eq!([test.share("a", 0), test.share("b", 0)], [Ok(vec![0]), Ok(vec![0])]);
     test.set_partitions(2);
-    assert_eq!(test.share("b", 2), Ok(vec![1]));
+    assert_eq!(test.share("b", 3), Ok(vec![1]));
     let starts = [0, 1].map(|partition| test.load_state(partition, 0).unwrap().start_offset);
     assert_eq!(starts, [None, Some(Offset(0))]);
 }

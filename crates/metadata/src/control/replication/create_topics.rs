@@ -38,7 +38,7 @@ pub struct CreateTopic {
     pub assignments: Vec<ReplicaAssignment>,
     /// The topic's config overrides, as key and value.
     pub configs: Vec<(String, Option<String>)>,
-    /// Whether this is an internal topic, which only the broker may create.
+    /// Whether this is an internal topic, whose settings the broker has chosen.
     pub is_internal: bool,
 }
 
@@ -200,7 +200,8 @@ impl Controller {
         );
         if is_internal_topic(name) && !topic.is_internal {
             return Err(ControllerError::InvalidTopicName(format!(
-                "Topic '{name}' is internal: the broker creates it itself when it is needed."
+                "Topic '{name}' is internal: the broker chooses its settings, and creates it \
+                 when it is needed."
             )));
         }
         let planned = collision_key(name).and_then(|key| plan.collision_names.get(&key));

@@ -5,11 +5,11 @@ use crate::error::ControllerError;
 /// The maximum length of a topic name.
 pub const TOPIC_NAME_BYTES_MAX: usize = 249;
 
-/// Kafka's internal topics, which only brokers create and write.
+/// Kafka's internal topics, which only brokers write.
 pub(crate) const INTERNAL_TOPICS: [&str; 3] =
     ["__consumer_offsets", "__transaction_state", "__share_group_state"];
 
-/// Returns whether this is an internal topic, which only brokers create and write.
+/// Returns whether this is an internal topic, which only brokers write.
 #[must_use]
 pub fn is_internal_topic(name: &str) -> bool {
     INTERNAL_TOPICS.contains(&name)

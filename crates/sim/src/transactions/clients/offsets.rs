@@ -126,6 +126,7 @@ pub fn commit(offsets: &[(i32, Offset)], note: &str, metadata: &MetadataImage) -
         group_instance_id: None,
         retention: None,
         unknown_group: ErrorCode::IllegalGeneration,
+        allows_member_epoch: true,
         offsets: offsets.iter().map(offset).collect(),
     }
 }

@@ -14,11 +14,11 @@ use std::{
 
 use tidelog_net::{ReplyBudget, ReplyReservation, Transport};
 use tidelog_protocol::{
-    RecordChunks, TopicRef,
+    RecordChunks,
     fetch::{AbortedTransaction, EpochEndOffset, FetchPartition, FetchPartitionResponse},
 };
 use tidelog_replica::{EpochEnd, StableRange};
-use tidelog_types::{Compression, Entry, ErrorCode, LeaderEpoch, Offset, transaction_messages};
+use tidelog_types::{Entry, ErrorCode, LeaderEpoch, Offset, transaction_messages};
 use tidelog_wal::{ColdRead, ColdReply, ReadError, ReadOutcome, SendableBatches};
 use tokio::sync::oneshot;
 
@@ -28,8 +28,6 @@ use crate::{
     remote_store::{LoadWait, RemoteRead},
 };
 
-/// The first version whose clients can decompress zstd (KIP-110).
-const ZSTD_FROM: i16 = 10;
 /// The memory to reserve for a response's first batch, which is sent whole whatever its size.
 const FIRST_BATCH_BYTES: u64 = 1 << 20;
 /// The reply memory for reads in flight at which a fetch starts no further read.
@@ -134,9 +132,6 @@ impl Fetch {
             Ok(partition) => partition,
             Err(error) => return failed(error.error_code()),
         };
-        if self.context.version() < ZSTD_FROM && self.is_stored_in_zstd(partition) {
-            return failed(ErrorCode::UnsupportedCompressionType);
-        }
         let view = match self.nearby.readable_offsets(
             &self.broker,
             partition,
@@ -188,14 +183,6 @@ impl Fetch {
     /// Returns whether the offset may be in a remote log that only the leader knows of yet.
     fn defers_to_leader(&self, partition: &Partition, request: &FetchPartition) -> bool {
         self.broker.remote.is_some() && partition.defers_to_leader(request.fetch_offset)
-    }
-
-    /// Returns whether the topic's `compression.type` is zstd. As in Kafka, only the setting
-    /// counts: with `producer`, batches are sent as they are.
-    fn is_stored_in_zstd(&self, partition: &Partition) -> bool {
-        let topics = self.broker.replicas.topics();
-        let topic = topics.find(&TopicRef::Id(partition.id().topic_id));
-        topic.is_ok_and(|topic| topic.settings.codec() == Some(Compression::Zstd))
     }
 
     /// Reads a partition's records. A response's first batch is sent whole, however large (KIP-74).

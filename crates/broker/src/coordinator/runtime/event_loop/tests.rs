@@ -220,6 +220,7 @@ fn commit_of(topic: &str, topic_id: TopicId, offset: Offset) -> CommitOffsets {
         group_instance_id: None,
         retention: None,
         unknown_group: ErrorCode::GroupIdNotFound,
+        allows_member_epoch: true,
         offsets: vec![offset],
     }
 }

@@ -98,6 +98,10 @@ fn a_restore_prefers_the_deleted_topic_and_never_overwrites_the_recreated_one() 
     take_point(&test);
     let point = preview(&test, topic_query("topic", "topic")).expect("a point");
     assert!(point.obstacle.is_some_and(|text| text.contains("--as")));
+    let newest_ms = preview(&test, PointQuery::default()).expect("a point").time_ms;
+    let note =
+        format!("this is a deleted topic; --at @{newest_ms} restores the newer one of that name");
+    assert_eq!(point.notes, [note]);
     let (code, _) = call(&test, &BackupRequest::Restore(point.reference)).expect_err("it exists");
     assert_eq!(code, ErrorCode::InvalidRequest);
 
