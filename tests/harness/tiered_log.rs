@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// The warning of a node whose request to the store has failed.
-pub const STORE_FAILED: &str = "work with the remote store failed";
+pub const STORE_FAILED: &str = "an operation on the remote store failed";
 /// The timestamp with which ListOffsets asks for the first offset on the leader's disk.
 pub const EARLIEST_LOCAL: i64 = -4;
 /// The size of each record that a [`TieredLog`] writes, and their number in a batch.

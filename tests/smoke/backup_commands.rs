@@ -61,7 +61,7 @@ fn a_deleted_topic_is_restored_beside_a_new_one_of_its_name() {
             ("tidelog topic create t && seq 5 | tidelog produce t", 0, ""),
             ("tidelog topic trim t --before 2 --yes", 0, ""),
             ("tidelog backup create", 0, "1 topic, 1 partition"),
-            ("tidelog status", 0, "backups  the last complete point is"),
+            ("tidelog status", 0, "backups  the last complete restore point is"),
             ("echo 6 | tidelog produce t", 0, ""),
             ("tidelog topic delete t --yes", 0, "`tidelog topic restore t` brings it back until"),
             ("echo new | tidelog produce t --create", 0, ""),
@@ -71,10 +71,10 @@ fn a_deleted_topic_is_restored_beside_a_new_one_of_its_name() {
             ("tidelog topic restore t --as old --yes", 0, "restored topic old"),
             ("echo [$(tidelog consume old)] [$(tidelog consume t)]", 0, "[3 4 5 6] [new]"),
             ("tidelog consume old -o json | head -1", 0, r#""offset":2,"#),
-            ("tidelog topic describe old", 0, "restored records are spared from retention.ms"),
-            ("tidelog status", 0, "retention.ms spares the restored records of old until"),
-            ("tidelog topic alter old --unset retention.ms --yes", 0, "no longer spared"),
-            ("tidelog topic describe old | grep -c spared", 1, "0"),
+            ("tidelog topic describe old", 0, "restored records are exempt from retention.ms"),
+            ("tidelog status", 0, "retention.ms deletes no restored records of old until"),
+            ("tidelog topic alter old --unset retention.ms --yes", 0, "no longer exempt"),
+            ("tidelog topic describe old | grep -c exempt", 1, "0"),
         ],
     );
 }
@@ -103,7 +103,7 @@ fn a_cluster_is_restored_only_into_an_empty_one_and_damage_is_named() {
         &[
             ("tidelog backup list --points", 0, " complete"),
             ("tidelog backup restore --from ../other --yes", 3, "not the name of a prefix"),
-            (&format!("{restore} --at 2001-01-01 --yes"), 3, "no complete point that old"),
+            (&format!("{restore} --at 2001-01-01 --yes"), 3, "no complete restore point that old"),
             (&format!("tidelog topic create own && {restore} --yes"), 1, "cannot restore"),
             (&format!("tidelog topic delete own --yes && {restore} --dry-run"), 0, "1 topic"),
             (&format!("{restore} --yes"), 0, "restored the cluster"),
@@ -123,7 +123,7 @@ fn a_cluster_is_restored_only_into_an_empty_one_and_damage_is_named() {
             (&format!("tidelog backup verify {from}"), 1, "is damaged in 1 partition"),
             (&format!("{intact} --dry-run"), 0, "t-0: offsets 0 to 2"),
             (&format!("{intact} --yes"), 0, "restored topic intact without the damaged records"),
-            ("tidelog status", 0, "the last restore leaves damaged records out"),
+            ("tidelog status", 0, "the last restore has skipped damaged records"),
         ],
     );
 }

@@ -149,7 +149,10 @@ impl ChunkIndex {
             block.position.start = position;
             (end, position) = (block.end, block.position.end);
         }
-        check((end, position) == (chunk.end, chunk.index.start), "it differs from the manifest")?;
+        check(
+            (end, position) == (chunk.end, chunk.index.start),
+            "it differs from the remote log's metadata",
+        )?;
         Ok(ChunkIndex { blocks })
     }
 

@@ -128,7 +128,7 @@ pub fn decode_page(page: &Extent, bytes: &[u8]) -> Result<Vec<Extent>, FormatErr
     let chunks = open(PAGE_MAGIC, page.id, bytes, get_extents)?;
     let is_page = chunks.iter().all(|it| it.kind == ObjectKind::Chunk)
         && (chunks[0].start, chunks[chunks.len() - 1].end) == (page.start, page.end);
-    check(is_page, "it differs from the manifest")?;
+    check(is_page, "it differs from the remote log's metadata")?;
     Ok(chunks)
 }
 
@@ -168,6 +168,9 @@ fn get_extents(input: &mut &[u8]) -> Result<Vec<Extent>, FormatError> {
         Ok(extent)
     })?;
     let follows = |a: &Extent, b: &Extent| a.end <= b.start && a.kind >= b.kind;
-    check(!extents.is_empty() && extents.is_sorted_by(follows), "its chunks are out of order")?;
+    check(
+        !extents.is_empty() && extents.is_sorted_by(follows),
+        "the offsets that it lists are out of order",
+    )?;
     Ok(extents)
 }

@@ -176,7 +176,10 @@ impl RestorePoint {
             check(topics.is_sorted_by(|a, b| a.0 < b.0), "its topics are out of order")?;
             let deleted = get_list(input, |input| {
                 let (name, point) = (get_text(input)?, PointName::parse(&get_text(input)?));
-                Ok((name, point.ok_or(FormatError::Damaged("it names an impossible point"))?))
+                Ok((
+                    name,
+                    point.ok_or(FormatError::Damaged("it names an impossible restore point"))?,
+                ))
             })?;
             Ok(RestorePoint { metadata, topics: topics.into_iter().collect(), deleted })
         })
@@ -338,7 +341,7 @@ fn get_copy(input: &mut &[u8]) -> Result<LogCopy, FormatError> {
     let ends = copy.pieces.iter().map(|piece| piece.end);
     let is_ordered = [copy.start].into_iter().chain(ends).is_sorted_by(|a, b| a < b)
         && copy.pieces.last().map_or(copy.start, |last| last.end) <= copy.end;
-    check(is_ordered, "its pieces are out of order")?;
+    check(is_ordered, "the offsets that it lists are out of order")?;
     Ok(copy)
 }
 

@@ -128,7 +128,7 @@ fn start(version: &'static str, authorizer: &str) -> (Migration, Servers) {
         .set("authorizer.class.name", STANDARD_AUTHORIZER)
         .set("super.users", "User:ANONYMOUS")
         .expect_log("CONTROLLER is PLAINTEXT")
-        .expect_log("a mirrored partition has stopped");
+        .expect_log("a mirror has stopped copying a partition");
     let mut migration = Migration::new(kafka, options);
     let properties = format!(
         "bootstrap.servers={logins}

@@ -186,8 +186,8 @@ impl Pair {
             .set("wal.file.bytes", &WAL_FILE_BYTES.to_string())
             .set("authorizer.class.name", STANDARD_AUTHORIZER)
             .set("allow.everyone.if.no.acl.found", "true")
-            .expect_log("a mirrored partition has stopped")
-            .expect_log("a promotion has aborted transactions");
+            .expect_log("a mirror has stopped copying a partition")
+            .expect_log("has aborted the transactions");
         Pair { source, destination: Node::start(options), _files: files }
     }
 }

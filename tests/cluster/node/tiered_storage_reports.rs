@@ -33,7 +33,7 @@ fn describe(node: &Node, topic: &str) -> Value {
 
 fn options() -> Options {
     let options = Options::default().set("log.retention.check.interval.ms", "100");
-    options.expect_log("work with the remote store failed")
+    options.expect_log("an operation on the remote store failed")
 }
 
 /// Creates the topic `t`, whose records leave the disk as soon as they can.

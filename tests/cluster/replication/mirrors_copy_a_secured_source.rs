@@ -111,8 +111,11 @@ fn acls_quotas_and_share_groups_arrive_and_the_rate_limit_changes_at_run_time() 
         let operation = if right.contains("Configs") { "describe-configs" } else { "describe" };
         old.succeed(&[&format!("tidelog acl add --user mirror --operation {operation} --cluster")]);
     }
-    let preview =
-        new.check(&format!("{CREATE} --yes"), 0, "create these users here: admin, mirror");
+    let preview = new.check(
+        &format!("{CREATE} --yes"),
+        0,
+        "create these users in this cluster: admin, mirror",
+    );
     assert!(preview.contains("deny all writes are not copied"), "{preview}");
     new.wait_for_mirror("old", |it| it["round_age_ms"].is_u64());
     let acls = new.wait_for("tidelog acl list", |acls| acls.contains("copied"));

@@ -66,9 +66,9 @@ pub async fn find(
             }
             // A user may abort transactions without the right to describe the cluster.
             Err(failure) if failure.is_refusal() => {}
-            Err(_) => {
-                listing.gaps.push("the cluster can't say if the topic is mirrored".to_owned())
-            }
+            Err(_) => listing.gaps.push(
+                "cannot find out whether the topic is mirrored from another cluster".to_owned(),
+            ),
         }
     }
     if !listing.gaps.is_empty() {

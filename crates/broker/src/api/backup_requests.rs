@@ -84,7 +84,10 @@ async fn execute(
             let (key, store) = (find_hold(broker, store, &holder).await?, Arc::clone(store));
             audited(broker, context, format!("release the hold of {holder}"), async move {
                 store.delete(vec![key]).await.map_err(|error| unavailable(&error))?;
-                info!(holder, "released a hold in the remote store");
+                info!(
+                    holder,
+                    "released another cluster's hold, which stopped deletions in the remote store"
+                );
                 Ok(())
             })
             .await?;
@@ -122,7 +125,7 @@ async fn create(
     let PeerBackupResponse::PointCreated { after, point } = response else {
         return Err((
             ErrorCode::UnknownServerError,
-            "the controller has taken no point".to_owned(),
+            "the controller has taken no restore point; see its log, and try again".to_owned(),
         ));
     };
     let mut report = BackupReport { after: Some(after), ..BackupReport::default() };
@@ -191,14 +194,20 @@ async fn find_hold(
     holder: &str,
 ) -> Result<String, Rejection> {
     let image = broker.image.load_full();
-    let missing =
-        || (ErrorCode::ResourceNotFound, "this cluster's prefix has no such hold".to_owned());
+    let missing = || {
+        (
+            ErrorCode::ResourceNotFound,
+            "this cluster's prefix in the remote store has no such hold; see `tidelog backup list`"
+                .to_owned(),
+        )
+    };
     let prefix = &image.remote().store().ok_or_else(missing)?.prefix;
     let listed = holders(store, prefix).await.map_err(|error| unavailable(&error))?;
     let key = keys::hold(prefix, listed.iter().find(|it| *it == holder).ok_or_else(missing)?);
     let own = image.backup().restore().zip(image.cluster().cluster_id());
     if own.is_some_and(|(restore, id)| keys::restore_hold(&restore.source.prefix, id) == key) {
-        let text = "this cluster's own restore needs the hold; `tidelog backup cancel` ends it";
+        let text = "this cluster's own restore needs the hold, which keeps its backup from being \
+            deleted; `tidelog backup cancel` ends the restore";
         return Err((ErrorCode::InvalidRequest, text.to_owned()));
     }
     Ok(key)

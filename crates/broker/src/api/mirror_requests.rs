@@ -50,7 +50,12 @@ async fn execute(
     context: RequestContext,
     encoded: Bytes,
 ) -> Result<MirrorResponse, Rejection> {
-    let unknown = || (ErrorCode::InvalidRequest, "this node doesn't know that request".to_owned());
+    let unknown = || {
+        (
+            ErrorCode::InvalidRequest,
+            "this node doesn't know that request about mirrors; upgrade it".to_owned(),
+        )
+    };
     let request: MirrorRequest = decode(&encoded).ok_or_else(unknown)?;
     let (operation, limit) = match request {
         MirrorRequest::Describe { .. } => (AclOperation::Describe, DESCRIBE_TIMEOUT),

@@ -62,7 +62,8 @@ impl Broker {
         let (restore, _) = image.backup().last_restore().zip(image.backup().topics().next())?;
         let partitions = restore.left_out.chunk_by(|a, b| a.id == b.id).count();
         let detail = format!(
-            "the last restore leaves damaged records out, in {partitions} of its point's partitions"
+            "the last restore has skipped damaged records in {partitions} of the backup's \
+             partitions"
         );
         (partitions > 0 && restore.error.is_none())
             .then(|| Kind::RestoreIncomplete.with_detail(detail))
@@ -150,7 +151,7 @@ fn describe(failures: &[&Failure], is_visible: &dyn Fn(&str) -> bool) -> Option<
     let work = match failures.first()?.activity {
         Activity::Upload => "uploads fail",
         Activity::Read => "remote reads fail",
-        Activity::Replicate => "loading the manifest fails",
+        Activity::Replicate => "loading the remote log's metadata fails",
         Activity::Maintain => "maintenance of the remote store fails",
         Activity::Backup if failures[0].is_damage() => "the backup is damaged",
         Activity::Backup => "backups fail",

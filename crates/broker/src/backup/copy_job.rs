@@ -107,7 +107,13 @@ impl Backups {
     async fn new_job(&self, request: &CopyRequest) -> Result<CopyJob, RemoteError> {
         let (store, image) = (&self.parts.store, self.parts.image.load_full());
         let state = image.remote().store().filter(|state| state.prefix == request.prefix);
-        let forked = || RemoteError::Other("the cluster has taken a new prefix".to_owned());
+        let forked = || {
+            RemoteError::Other(
+                "the cluster has moved to a new prefix in the remote \
+            store, so the backup begins again there"
+                    .to_owned(),
+            )
+        };
         check_claim(store, state.ok_or_else(forked)?).await?;
         let previous = match request.previous {
             Some(name) => store.restore_point(&request.prefix, name).await?,

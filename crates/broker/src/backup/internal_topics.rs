@@ -142,7 +142,11 @@ impl Backups {
                     end = header.next_offset();
                     read_logged(entry, |offset, logged| {
                         if let Err(why) = logged.and_then(|logged| load(Some(logged), offset)) {
-                            warn!(%offset, why, "skipped an internal record of a restore point");
+                            warn!(
+                                %offset, why,
+                                "the restore has skipped an unreadable record of \
+                                 __consumer_offsets or __transaction_state"
+                            );
                         }
                     });
                 }

@@ -253,11 +253,15 @@ impl Backups {
             let error = match is_damaged {
                 true => RemoteError::Format {
                     key,
-                    cause: FormatError::Damaged("a verification failed"),
+                    cause: FormatError::Damaged("`tidelog backup verify` has found wrong contents"),
                 },
                 false => RemoteError::Request { action: "find", key, cause: StoreError::NotFound },
             };
-            self.parts.store.health.record(Activity::Backup, "earlier points", Some(&error));
+            self.parts.store.health.record(
+                Activity::Backup,
+                "earlier restore points",
+                Some(&error),
+            );
         }
         let (sequence, is_complete) = (chain.sequence + 1, failed.is_empty());
         let mut name = PointName { sequence, time_ms: pause.time_ms, id, is_complete };
@@ -440,11 +444,14 @@ fn topic_backup(topic: &TopicImage, previous: &RestorePoint, results: &mut Resul
 fn log_point(name: PointName, point: &RestorePoint, chain: BackupChain) {
     let was_complete = chain.latest.map(|latest| latest.is_complete);
     match name.is_complete {
-        true if was_complete != Some(true) => info!(point = %name, "took a complete restore point"),
+        true if was_complete != Some(true) => {
+            info!(restore_point = %name, "took a complete restore point")
+        }
         false if was_complete != Some(false) => {
             let first = failures(point, &|_| true).next().map(|(text, _)| text);
-            info!(point = %name, first, "took a partial restore point; trying again");
+            info!(restore_point = %name, first, "took a partial restore point, which lacks some \
+                partitions' newest records; trying again");
         }
-        true | false => debug!(point = %name, "took a restore point"),
+        true | false => debug!(restore_point = %name, "took a restore point"),
     }
 }

@@ -30,7 +30,8 @@ impl Backups {
     pub async fn preview(&self, query: PointQuery) -> Result<PointSummary, Rejection> {
         let image = self.parts.image.load_full();
         let own = image.remote().store().map(|state| state.prefix.clone());
-        let no_backups = "this cluster has never had backups; --from names another one's prefix";
+        let no_backups = "this cluster has never had backups; to use another cluster's, give its \
+            prefix from `tidelog backup list` with --from";
         let prefix = query.prefix.or(own).ok_or_else(|| not_found(no_backups.to_owned()))?;
         let prefix = prefix.trim_end_matches('/').to_owned();
         check_prefix(&prefix)?;
@@ -47,12 +48,16 @@ impl Backups {
         let Choice { point: name, doubtful } =
             choose(&names, query.at_ms, self.parts.clock.wall_ms());
         let mut name = name.ok_or_else(|| {
-            let which = if names.is_empty() { "restore point" } else { "complete point that old" };
+            let which =
+                if names.is_empty() { "restore point" } else { "complete restore point that old" };
             not_found(format!("{prefix} has no {which}; see `tidelog backup list --points`"))
         })?;
         let (mut point, mut topic, mut notes) = (self.read(&prefix, name).await?, None, Vec::new());
         notes.extend(doubtful.map(|PointName { time_ms, .. }| {
-            format!("a clock was wrong, so a later point may fit too; --at @{time_ms} restores it")
+            format!(
+                "a node's clock was wrong, so a later restore point may also be from before \
+                that time; --at @{time_ms} restores it"
+            )
         }));
         if let Some((wanted, new_name)) = query.topic {
             if query.at_ms.is_none() {
@@ -75,15 +80,20 @@ impl Backups {
             let found = point.topic_named(&wanted).filter(|_| !is_internal_topic(&wanted));
             let (id, backup) = found.ok_or_else(|| {
                 not_found(match query.at_ms {
-                    Some(_) => format!("the last complete point until then has no topic {wanted}"),
+                    Some(_) => format!(
+                        "the last complete restore point before that time has no topic {wanted}"
+                    ),
                     None => format!(
-                        "the backup has no topic {wanted}; a deleted one stays for \
+                        "the backup has no topic {wanted}; backups keep a deleted topic only for \
                          backup.retention.ms"
                     ),
                 })
             })?;
             if backup.is_unrestored(name) {
-                let text = format!("the restore point lacks {wanted}, which was being restored");
+                let text = format!(
+                    "the restore point lacks {wanted}, because that topic was \
+                    still being restored at the time; choose another restore point with --at"
+                );
                 return Err(not_found(text));
             }
             topic = Some((id, new_name));
@@ -107,9 +117,10 @@ impl Backups {
     ) -> Result<RestorePoint, Rejection> {
         self.parts.store.restore_point(prefix, name).await.map_err(|error| {
             match error.is_damage() {
-                true => {
-                    (ErrorCode::CorruptMessage, format!("{error}; choose another point with --at"))
-                }
+                true => (
+                    ErrorCode::CorruptMessage,
+                    format!("{error}; choose another restore point with --at"),
+                ),
                 false => unavailable(&error),
             }
         })
@@ -188,8 +199,8 @@ impl Backups {
             summary.notes.push("users who exist in this cluster keep their passwords".to_owned());
         }
         if summary.acls > 0 && !self.parts.settings.broker.authorizer_class_name.is_set() {
-            let text = "the point has ACLs, and this cluster would allow every request; set \
-                        authorizer.class.name, or create the cluster with --secure";
+            let text = "the backup has ACLs, but this cluster would allow every request; set \
+                authorizer.class.name, or create the cluster with --secure";
             summary.obstacle.get_or_insert_with(|| text.to_owned());
         }
     }
@@ -223,7 +234,7 @@ pub(crate) fn to_source(reference: PointReference) -> Result<RestoreSource, Reje
         |what: &str| (ErrorCode::InvalidRequest, format!("the request has an invalid {what}"));
     let topic = topic.map(|(id, name)| Some((Uuid::parse(&id)?, name)));
     let topic = topic.map(|topic| topic.ok_or_else(|| invalid("topic id"))).transpose()?;
-    let point = PointName::parse(&name).ok_or_else(|| invalid("name of a point"))?;
+    let point = PointName::parse(&name).ok_or_else(|| invalid("name of a restore point"))?;
     Ok(RestoreSource { prefix, point, topic })
 }
 
@@ -240,7 +251,8 @@ fn last_points(
 }
 
 fn check_prefix(prefix: &str) -> Result<(), Rejection> {
-    let text = "that is not the name of a prefix; `tidelog backup list` shows them";
+    let text =
+        "that is not a cluster's prefix in the remote store; `tidelog backup list` shows them";
     if keys::is_prefix(prefix) { Ok(()) } else { Err(not_found(text.to_owned())) }
 }
 

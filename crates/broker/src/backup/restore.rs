@@ -173,7 +173,9 @@ impl Backups {
         };
         let source = &restore.source;
         self.parts.store.delete(vec![self.hold_key(source)]).await?;
-        error!(prefix = source.prefix, point = %source.point, cause, "a restore has failed");
+        error!(
+            prefix = source.prefix, restore_point = %source.point, cause, "a restore has failed"
+        );
         self.commit_step(restore, move |controller| controller.fail_restore(cause)).await
     }
 
@@ -195,14 +197,14 @@ impl Backups {
         if *phase == RestorePhase::Hold {
             *memory = Memory::default();
             self.write_hold(source).await?;
-            info!(prefix = source.prefix, point = %source.point, "a restore has begun");
+            info!(prefix = source.prefix, restore_point = %source.point, "a restore has begun");
             return self.advance(restore, RestorePhase::Metadata).await;
         }
         let loading = self.loading_topics();
         if *phase == RestorePhase::Records && loading.is_empty() {
             self.parts.store.delete(vec![self.hold_key(source)]).await?;
             self.advance(restore, RestorePhase::Ended).await?;
-            info!(prefix = source.prefix, point = %source.point, "a restore has finished");
+            info!(prefix = source.prefix, restore_point = %source.point, "a restore has finished");
             return Ok(());
         }
         let held = match memory.held.clone().filter(|held| held.source == *source) {
@@ -397,7 +399,12 @@ impl Backups {
             Ok(Err(error)) => error.to_string(),
             Err(_) => "the store doesn't respond".to_owned(),
         };
-        warn!(key, error, "cannot delete the hold of a restore that has ended");
+        warn!(
+            key,
+            error,
+            "cannot delete the hold of a finished restore, so the backup's cluster \
+            deletes no objects; if that lasts, run `tidelog backup release` there"
+        );
         false
     }
 

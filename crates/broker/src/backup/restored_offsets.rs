@@ -93,7 +93,7 @@ impl Backups {
                 Err(_) if !self.is_active_controller() => return Err(StepError::Outdated),
                 Err(_) if Instant::now() < deadline => sleep(backoff.delay()).await,
                 Err((_, text)) => {
-                    let text = format!("a group coordinator doesn't store the offsets: {text}");
+                    let text = format!("cannot commit the restored group offsets: {text}");
                     return Err(RemoteError::Other(text).into());
                 }
             }

@@ -171,7 +171,11 @@ impl Backups {
         }
         for pack in packs {
             let marked = store.put(&keys::damage_marker(prefix, pack), Vec::new()).await;
-            store.health.record(Activity::Backup, "marking damage", marked.as_ref().err());
+            store.health.record(
+                Activity::Backup,
+                "recording which objects are damaged",
+                marked.as_ref().err(),
+            );
         }
         // If this request is lost, the markers take effect at a later point.
         let request = self.send_to_controller(PeerBackupRequest::CreatePoint { after: None });

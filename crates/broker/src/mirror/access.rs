@@ -41,8 +41,13 @@ pub(super) fn plan_access(
     changes.retain(|change| {
         let MetadataRecord::Acl { acl, is_present } = change else { return true };
         let text = match is_present {
-            true => "These ACLs are not copied, because they would stop moved producers",
-            false => "The source has deleted these ACLs, which moved clients may need here",
+            true => {
+                "These ACLs are not copied, because they would stop producers that have moved \
+                to this cluster"
+            }
+            false => {
+                "The source has deleted these ACLs, which moved clients may need in this cluster"
+            }
         };
         let is_left_out = may_stop_moved_clients(acl, *is_present, &promoted);
         differences.add(text, is_left_out.then_some(acl));

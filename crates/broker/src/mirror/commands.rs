@@ -26,7 +26,9 @@ pub(super) fn find<'a>(image: &'a MetadataImage, name: &str) -> Result<&'a Mirro
 impl Mirrors {
     pub(super) async fn execute(&self, request: &[u8]) -> Result<Bytes, Rejection> {
         let mut response = MirrorResponse::default();
-        match decode(request).ok_or_else(|| invalid("the controller doesn't know that request"))? {
+        match decode(request).ok_or_else(|| {
+            invalid("the active controller doesn't know that request about mirrors; upgrade it")
+        })? {
             MirrorRequest::Create { definition, validate_only } => {
                 response.preview = Some(self.create(definition, validate_only).await?);
             }

@@ -85,7 +85,9 @@ impl Mirrors {
         partition.append_mirrored(expected, markers, &mut reservation).ok()?;
         warn!(
             partition = partition.log().name(),
-            transactions, "a promotion has aborted transactions that were open in the copy"
+            transactions,
+            "promoting a mirrored partition has aborted the transactions that were \
+                still open in it"
         );
         None
     }

@@ -57,7 +57,8 @@ impl Mirrors {
         let (preview, altered) = (self.preview(&name, &mirror).await?, name.clone());
         if preview.source_cluster_id != mirror.source_cluster_id {
             return Err(invalid(&format!(
-                "{name}.properties leads to another cluster; correct bootstrap.servers"
+                "{name}.properties names another cluster than the mirror's source; correct \
+                 bootstrap.servers"
             )));
         }
         self.commit_unless(validate_only, move |it| it.alter_mirror(&altered, mirror)).await?;
@@ -160,7 +161,7 @@ impl Mirrors {
         preview.quotas = access.quotas.len();
         let known = BTreeSet::from_iter(image.scram().iter().map(|(user, ..)| user));
         let users = access.scram_users.iter().filter(|user| !known.contains(user.as_str()));
-        differences.add("Passwords can't be read, so create these users here", users);
+        differences.add("Passwords can't be read, so create these users in this cluster", users);
         if !self.parts.settings.broker.authorizer_class_name.is_set() {
             preview.warnings.push("This cluster checks no ACLs; set authorizer.class.name".into());
         }
@@ -194,10 +195,15 @@ fn check_names(
     let (mut taken, mut differences) = (Differences::default(), Differences::default());
     for name in listing.topics.keys().filter(|name| image.topics().get(name).is_some()) {
         if mirrored_by(image, mirror, name).is_none() {
-            taken.add_topic("a mirror never overwrites a topic, and these exist here", name);
+            taken.add_topic(
+                "a mirror never overwrites a topic, and these exist in this cluster",
+                name,
+            );
         } else if !selection.matches(name) {
-            differences
-                .add_topic("These topics are copied until you delete or promote them here", name);
+            differences.add_topic(
+                "These topics are copied until you delete or promote them in this cluster",
+                name,
+            );
         }
     }
     match taken.into_vec().first() {

@@ -53,7 +53,7 @@ impl Differences {
         let mut add = |text: String| self.add_topic(&text, own.name);
         if own.replicas < replicas {
             add(format!(
-                "The replication factor is {} here, and {replicas} at the source",
+                "The replication factor is {} in this cluster, and {replicas} at the source",
                 own.replicas
             ));
         }
@@ -63,7 +63,7 @@ impl Differences {
         let here = effective(own.settings.get(MIN_ISR).as_ref(), own.replicas);
         let there = effective(configs.get(MIN_ISR), replicas);
         if here < there {
-            add(format!("{MIN_ISR} is {here} here, and {there} at the source"));
+            add(format!("{MIN_ISR} is {here} in this cluster, and {there} at the source"));
         }
         for (key, value) in configs.iter().filter(|(key, _)| !own.overrides.contains_key(*key)) {
             if is_copied(key) {
@@ -72,7 +72,9 @@ impl Differences {
                     add(format!("Tidelog doesn't support {key}={value}"));
                 }
             } else if value == "true" && own.settings.get(key).is_some_and(|own| own != *value) {
-                add(format!("{key}={value} is not copied, unless -c sets it"));
+                add(format!(
+                    "{key}={value} is not copied, unless you set it with `tidelog mirror alter -c`"
+                ));
             }
         }
         if is_compacted(configs) && own.overrides.keys().any(|key| key.starts_with("remote.")) {

@@ -87,7 +87,9 @@ impl Mirrors {
                 };
                 let response = self.send_to_coordinator(Some(id), request, retry_until).await?;
                 let PeerMirrorResponse::Offsets { groups, is_last } = response else {
-                    return Err("a group coordinator here has sent another response".to_owned());
+                    return Err("cannot list the group offsets in this cluster: a coordinator's \
+                        response was unexpected"
+                        .to_owned());
                 };
                 all.extend(groups);
                 if is_last {
@@ -144,7 +146,9 @@ impl Mirrors {
                 Ok(response) => return Ok(response),
                 Err(_) if Instant::now() < retry_until => sleep(backoff.delay()).await,
                 Err((_, text)) => {
-                    return Err(format!("a group coordinator here doesn't store offsets: {text}"));
+                    return Err(format!(
+                        "cannot commit the copied group offsets in this cluster: {text}"
+                    ));
                 }
             }
         }

@@ -63,7 +63,8 @@ impl LateCommits {
             if is_ahead || self.offsets.get(key) != Some(&it.offset) {
                 let text = format!(
                     "the group {group} has committed offset {} of {} only at the source; stop its \
-                     consumers there, check its offsets here, and delete the group there",
+                     consumers there, check its offsets in this cluster, and delete the group at \
+                     the source",
                     it.offset,
                     name_of(image, *id)
                 );

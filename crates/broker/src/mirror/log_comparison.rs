@@ -78,8 +78,8 @@ impl Logs<'_> {
             && own.high_watermark >= end
             && first.max(start) < stable.min(end);
         Ok(is_missed.then(|| format!(
-            "the transaction at offset {first} has lost its marker; delete the topic here to copy \
-             it again"
+            "the transaction at offset {first} has no commit or abort marker in the copy; delete \
+             the topic in this cluster to copy it again"
         )))
     }
 
@@ -142,8 +142,8 @@ impl Logs<'_> {
                 keys.values().filter(is_settled).filter(|[a, b]| value(*a) != value(*b));
             if let Some((offset, _)) = differing.flatten().flatten().min() {
                 return Ok(Some(format!(
-                    "the key of the record at offset {offset} has another last value at the \
-                     source; delete the topic here to copy it again"
+                    "the key of the record at offset {offset} has a different latest value at the \
+                     source; delete the topic in this cluster to copy it again"
                 )));
             }
             let Some(next) = hashes.end().checked_add(1) else { return Ok(None) };
@@ -215,7 +215,7 @@ impl Logs<'_> {
 
     async fn read_own(&mut self, from: Offset) -> Result<Page, String> {
         let unreadable =
-            |error: &dyn std::error::Error| format!("cannot read the log here: {error}");
+            |error: &dyn std::error::Error| format!("cannot read this cluster's log: {error}");
         let offsets = self.own.offsets(LeaderEpoch::NONE).map_err(|error| unreadable(&error))?;
         self.start = self.start.max(offsets.log_start_offset);
         let (from, stable_end) = (from.max(offsets.log_start_offset), offsets.last_stable_offset);
@@ -229,7 +229,7 @@ impl Logs<'_> {
             (entry, is_committed)
         };
         if next <= from && from < stable_end {
-            return Err(format!("cannot read the log here at offset {from}"));
+            return Err(format!("cannot read this cluster's log at offset {from}"));
         }
         Ok(Page { batches: entries.into_iter().map(with_outcome).collect(), next, stable_end })
     }

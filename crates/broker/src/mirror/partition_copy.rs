@@ -263,7 +263,7 @@ impl PartitionCopy {
         let stored = image.mirrors().partition(self.partition.id()).stop;
         stored.is_none_or(|stored| stored.cause != stop.cause).then(|| {
             let (partition, cause) = (self.partition.log().name(), describe_stop(stop));
-            error!(partition, cause, "a mirrored partition has stopped");
+            error!(partition, cause, "a mirror has stopped copying a partition");
             self.report(CopyEvent::Stopped(stop))
         })
     }
@@ -333,7 +333,10 @@ impl Position<'_> {
                     Step::Report(None)
                 }
                 StopVerdict::Lifted => {
-                    info!(partition = copy.partition.log().name(), "a stopped mirror continues");
+                    info!(
+                        partition = copy.partition.log().name(),
+                        "a mirror is copying a stopped partition again"
+                    );
                     Step::Report(Some(copy.report(CopyEvent::Resumed)))
                 }
             };
@@ -362,7 +365,11 @@ impl Position<'_> {
         if let Some(below) = planned.unverified_below
             && timeout(RESPONSE_TIMEOUT, self.await_unverified(mirrors, below)).await.is_err()
         {
-            return copy.fail("the controller has not marked the partition as unverified".into());
+            return copy.fail(
+                "the copy waits for the active controller to record that the \
+                partition needs `tidelog mirror verify`"
+                    .into(),
+            );
         }
         let has_records = !entries.is_empty();
         let end = match self.append_all(mirrors, &entries).await {
@@ -490,5 +497,5 @@ impl Position<'_> {
 }
 
 fn cannot_append(error: &AppendError) -> String {
-    format!("cannot append to the partition here: {error}")
+    format!("cannot append to the partition in this cluster: {error}")
 }

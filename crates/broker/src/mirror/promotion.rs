@@ -158,15 +158,18 @@ fn obstacle(
     (problems.next().map(|problem| problem.detail.clone()))
         .or_else(|| unverified(image, topics))
         .or_else(|| readiness.find_map(|(_, reason)| reason.clone()))
-        .or_else(|| is_unknown.then(|| "the mirror has yet to read the source".to_owned()))
+        .or_else(|| {
+            is_unknown
+                .then(|| "the mirror has not read the source's topics and groups yet".to_owned())
+        })
         .or_else(|| conflicts.next().map(describe_conflict))
 }
 
 fn describe_conflict(GroupReport { group, topic, detail, .. }: &GroupReport) -> String {
     format!(
-        "the group {group} may have continued in both clusters, and has {}; to continue from this \
+        "the group {group} may have consumed in both clusters, and has {}; to continue from this \
          cluster's offsets, add --keep-own-offsets; to continue from the source's, delete its \
-         offsets in {topic} here",
+         offsets in {topic} in this cluster",
         detail.as_deref().unwrap_or_default()
     )
 }
@@ -183,5 +186,8 @@ fn unverified(image: &MetadataImage, topics: &[TopicId]) -> Option<String> {
     let mirrors = image.mirrors();
     let ids = topics.iter().filter_map(|id| Some(mirrors.topic(*id)?.partition_ids(*id)));
     let id = ids.flatten().find(|id| mirrors.partition(*id).unverified_below.is_some())?;
-    Some(format!("{} is unverified; run `tidelog mirror verify`", name_of(image, id)))
+    Some(format!(
+        "{} must be compared with the source first; run `tidelog mirror verify`",
+        name_of(image, id)
+    ))
 }

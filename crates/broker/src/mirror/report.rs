@@ -209,7 +209,7 @@ impl Facts<'_> {
                     offset(it.source)
                 };
                 format!(
-                    "{} of {topic}-{} here, and {source} at the source",
+                    "{} of {topic}-{} in this cluster, and {source} at the source",
                     offset(it.here),
                     it.partition
                 )
@@ -224,16 +224,16 @@ impl Facts<'_> {
         let conflicts =
             groups.iter().filter(|it| it.state == GroupState::Conflict).map(|it| &it.group);
         differences.add(
-            "These groups may have continued in both clusters, and have different offsets",
+            "These groups may have consumed in both clusters, and have different offsets",
             BTreeSet::from_iter(conflicts),
         );
         for GroupReport { group, topic, .. } in
             groups.iter().filter(|it| it.state == GroupState::Unknown)
         {
             let text = format!(
-                "the source no longer shows the group {group}, so its offsets here may be \
-                 outdated; let the mirror's user describe it, start its coordinator, or delete the \
-                 group here"
+                "the source no longer shows the group {group}, so its offsets in this cluster may \
+                 be outdated; let the mirror's user describe it, start its coordinator, or \
+                 delete the group in this cluster"
             );
             problems.push(problem(MirrorProblemKind::Failing, Some(topic), text));
         }
@@ -261,8 +261,8 @@ pub(super) fn problem(
 
 /// Says why a partition has stopped, and what to do.
 pub(super) fn describe_stop(Stop { cause, offset }: Stop) -> String {
-    let choice =
-        "promote the topic with --force to keep this copy, or delete it here to copy it again";
+    let choice = "promote the topic with --force to keep this copy, or delete it in this cluster to copy \
+         it again";
     match cause {
         StopCause::Recreated => {
             format!("the source's topic was deleted and created again; {choice}")

@@ -127,8 +127,8 @@ impl Rounds<'_> {
         *session = (read.is_ok() && status.problems.is_empty()).then_some(source);
         if mirror.is_promoted {
             // The source may be gone for good, so this is no problem.
-            let text = "The source can't be read, so late writes go unnoticed; if it is gone, \
-                delete the mirror";
+            let text = "The source can't be read, so producers that still write to it go \
+                unnoticed; if it is gone, delete the mirror";
             status.differences.add(text, read.err());
             return status;
         }
@@ -165,7 +165,8 @@ impl Rounds<'_> {
         for topic in listing.topics.keys().filter(|it| mirrored_by(image, name, it).is_none()) {
             if selection.is_defined_for(topic) && !selection.matches(topic) {
                 differences.add_topic(
-                    "These topics are not copied, because a promotion has selected their names",
+                    "These topics are not copied, because they match the --topics of an earlier \
+                     `tidelog mirror promote`",
                     topic,
                 );
             }
@@ -336,7 +337,9 @@ impl Rounds<'_> {
         let name = self.name.to_owned();
         let completed =
             self.mirrors.commit(move |controller| controller.complete_round(&name, began_ms));
-        completed.await.map_err(|(_, text)| format!("cannot store the round: {text}"))
+        completed.await.map_err(|(_, text)| {
+            format!("cannot record the mirror's progress in the cluster's metadata: {text}")
+        })
     }
 
     async fn list_local_offsets(&mut self) -> Result<(), String> {

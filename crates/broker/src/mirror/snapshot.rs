@@ -85,7 +85,7 @@ pub(super) async fn list(
     let listing = source.topics(topics).await?;
     if listing.cluster_id != mirror.source_cluster_id {
         return Err(SourceError(format!(
-            "{name}.properties leads to the cluster {}, but the mirror copies the cluster {}; \
+            "{name}.properties names the cluster {}, but the mirror copies the cluster {}; \
              correct bootstrap.servers",
             listing.cluster_id, mirror.source_cluster_id
         )));
@@ -170,13 +170,14 @@ impl SourceState {
                 true => format!(
                     "{name}-{partition} has records from offset {first} on only at the source, \
                      where its end offset is {}; stop its producers there, and produce those \
-                     records here again",
+                     records again in this cluster",
                     log.end
                 ),
                 false => format!(
                     "the source has created the topic {name} again, and {name}-{partition} has \
-                     records there; if its application has gone back, delete the topic here; \
-                     otherwise stop its producers there, and look at those records"
+                     records there; if its application has moved back to the source, delete the \
+                     topic in this cluster; otherwise stop its producers there, and look at \
+                     those records"
                 ),
             };
             (log.end > first).then(|| problem(MirrorProblemKind::SourceWritten, Some(name), text))
@@ -278,7 +279,7 @@ impl Snapshot {
     ) -> impl Iterator<Item = (TopicId, String)> + 'a {
         self.partitions.iter().filter_map(|(id, source)| {
             let reason = match progress.get(id) {
-                None => "has no leader that responds here".to_owned(),
+                None => "has no leader that responds in this cluster".to_owned(),
                 Some(own) if own.log_end_offset < source.end => {
                     format!("is copied up to offset {} of {}", own.log_end_offset, source.end)
                 }
@@ -366,12 +367,12 @@ impl Snapshot {
     fn add_missing(&mut self, id: TopicId, name: &Arc<str>, is_hidden: bool) {
         let text = match is_hidden {
             true => format!(
-                "topic {name}: the source has no such topic, or the mirror's user may not describe \
-                 it; grant the right, or delete or promote the topic here"
+                "topic {name}: the source has no such topic, or the mirror's user may not \
+                 describe it; grant the right, or delete or promote the topic in this cluster"
             ),
             false => format!(
-                "topic {name} was deleted at the source; delete it here too, or keep this copy \
-                 with `tidelog mirror promote --force --topics`"
+                "topic {name} was deleted at the source; delete it in this cluster too, or keep \
+                 this copy with `tidelog mirror promote --force --topics`"
             ),
         };
         self.problems.push(problem(MirrorProblemKind::Missing, Some(name), text.clone()));

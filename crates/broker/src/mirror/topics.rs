@@ -167,17 +167,18 @@ impl Mirrors {
             let request = CreateTopic { configs, ..CreateTopic::with_defaults(name) };
             let created =
                 self.commit(|it| it.create_mirrored_topic(request, topic, &mut random_uuid));
-            return created.await.map_err(|(_, text)| format!("cannot create it here: {text}"));
+            return created
+                .await
+                .map_err(|(_, text)| format!("cannot create it in this cluster: {text}"));
         };
-        let mirrored = mirrored_by(image, mirror, name).ok_or(
-            "another topic here has its name; delete that topic here, or this one at the source",
-        )?;
+        let mirrored = mirrored_by(image, mirror, name)
+            .ok_or("this cluster has another topic of that name; delete one of the two")?;
         if mirrored.source_id != source.id {
             return Ok(()); // its leaders stop
         }
         if count > mirrored.partitions {
             let grown = self.commit(move |it| it.grow_mirrored_topic(topic_id, count)).await;
-            grown.map_err(|(_, text)| format!("cannot add partitions here: {text}"))?;
+            grown.map_err(|(_, text)| format!("cannot add partitions in this cluster: {text}"))?;
         }
         if !changes.is_empty() {
             let altered =
@@ -186,8 +187,8 @@ impl Mirrors {
         }
         match is_misfit {
             true => Err(
-                "the source compacts it now, but it is tiered here; delete the topic here, and \
-                the mirror copies it again without tiering"
+                "the source compacts it now, but it is tiered in this cluster; delete the topic \
+                 in this cluster, and the mirror copies it again without tiering"
                     .to_owned(),
             ),
             false => Ok(()),
@@ -264,6 +265,9 @@ fn differences(own: &TopicSettings, wanted: Configs) -> Vec<(String, String)> {
 fn first_epoch(source: &SourceTopic) -> Result<LeaderEpoch, String> {
     match source.partitions.iter().map(|it| it.leader_epoch.0).max().unwrap_or(0) {
         highest @ ..=SOURCE_EPOCH_MAX => Ok(LeaderEpoch(highest.max(0) + EPOCH_JUMP)),
-        highest => Err(format!("its leader epoch {highest} at the source is too high to continue")),
+        highest => Err(format!(
+            "its leader epoch {highest} at the source is too high for this \
+            cluster to add its own epochs"
+        )),
     }
 }

@@ -302,7 +302,8 @@ impl Partition {
                 ),
                 None => info!(
                     partition, start_offset = %end,
-                    "copying the leader's log from the remote end"
+                    "skipping the records that are in the remote store, and copying the leader's \
+                     log after them"
                 ),
             }
         }

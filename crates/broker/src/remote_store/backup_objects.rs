@@ -96,7 +96,7 @@ impl RemoteStore {
             let entries = Vec::from_iter(batch_validation::split(bytes.clone()));
             match entries.iter().map(Entry::len).sum::<usize>() == bytes.len() {
                 true => Ok(entries),
-                false => Err(FormatError::Damaged("a piece doesn't end with a batch")),
+                false => Err(FormatError::Damaged("a partition's records end within a batch")),
             }
         };
         let error = match self.read_pack(prefix, range, split).await {

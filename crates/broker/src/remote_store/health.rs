@@ -81,7 +81,7 @@ impl Health {
         let (subject, at) = (subject.to_owned(), Instant::now());
         if let Some(suppressed) = throttle.should_log(at) {
             let activity = activity.name();
-            warn!(activity, subject, %error, suppressed, "work with the remote store failed");
+            warn!(activity, subject, %error, suppressed, "an operation on the remote store failed");
         }
         let cause = if error.is_damage() { "damage" } else { "unavailable" };
         self.metrics.remote.failures.with_label_values(&[activity.name(), cause]).inc();

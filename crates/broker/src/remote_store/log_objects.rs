@@ -85,7 +85,8 @@ impl LogFolder<'_> {
                 false => error,
             })?;
         }
-        let no_prefix = || RemoteError::Other("the cluster has no prefix in the store yet".into());
+        let no_prefix =
+            || RemoteError::Other("this cluster has no prefix in the remote store yet".into());
         Err(missing.unwrap_or_else(no_prefix))
     }
 

@@ -44,7 +44,8 @@ pub(super) async fn find(
         warn!(
             partition = partition.log().name(), old_end_offset = %status.log.end(),
             end_offset = %manifest.end(),
-            "the metadata of the remote log is older than the local log; adopting a newer manifest"
+            "the cluster's metadata lacks a partition's latest uploads; recovering them from the \
+             remote store"
         );
     }
     Ok(best)

@@ -46,6 +46,10 @@ impl CommitQueue {
 fn unreachable_controller(code: ErrorCode) -> JobError {
     match code {
         ErrorCode::NotController => JobError::Outdated,
-        code => RemoteError::Other(format!("cannot commit the remote log: {}", code.text())).into(),
+        code => RemoteError::Other(format!(
+            "cannot record a change of the remote log in the cluster's metadata: {}",
+            code.text()
+        ))
+        .into(),
     }
 }

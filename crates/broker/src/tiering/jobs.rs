@@ -156,7 +156,9 @@ pub(super) fn summarize(records: RemoteRecords, extents: &[Extent]) -> Option<Re
 /// Decodes a manifest's snapshot.
 pub(super) fn decode_snapshot(bytes: &[u8]) -> Result<PartitionSnapshot, RemoteError> {
     PartitionSnapshot::decode(bytes).map_err(|error| {
-        RemoteError::Other(format!("cannot decode the manifest's snapshot: {error}"))
+        RemoteError::Other(format!(
+            "cannot decode the producer state and leader epochs of the remote log: {error}"
+        ))
     })
 }
 

@@ -221,8 +221,10 @@ impl Round<'_> {
         }) {
             let advice =
                 "raise backup.retention.ms or remote.log.manager.copy.max.bytes.per.second";
-            let text =
-                format!("an upload took longer than a sweep epoch, and is repeated; {advice}");
+            let text = format!(
+                "an upload took so long that its first objects may have been deleted as \
+                    unused, so it is repeated; {advice}"
+            );
             return Err(RemoteError::Other(text).into());
         }
         let records = RemoteRecords { end, last_epoch, manifest, ..summary };

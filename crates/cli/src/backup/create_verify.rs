@@ -73,9 +73,10 @@ pub(super) async fn verify(args: &VerifyArgs) -> Result<(), Failure> {
     let named = damage.iter().take(NAMED_MAX);
     let failure = named.fold(Failure::new(Exit::Failed, text), |it, line| it.detail(line));
     Err(failure.tip(
-        "the cluster that owns the prefix copies the records of damaged packs again once it has \
-         verified them; check that with `tidelog backup create` and another `verify`. A restore \
-         of this point needs --skip-damaged, or the objects' earlier versions from the bucket",
+        "run this command in the cluster that wrote the backup, which then uploads the damaged \
+         records again; check that with `tidelog backup create` and another `verify`. To use \
+         this restore point, you need --skip-damaged, or the objects' earlier versions from the \
+         bucket",
     ))
 }
 
@@ -86,8 +87,12 @@ pub(super) async fn read_all(cluster: &Cluster, point: &PointSummary) -> Result<
     while let Some(cursor) = all.cursor {
         let request = BackupRequest::Verify { point: point.reference.clone(), cursor };
         let verified = call(cluster, &request).await?.verified;
-        let verified =
-            verified.ok_or_else(|| Failure::new(Exit::Failed, "the broker read nothing"))?;
+        let verified = verified.ok_or_else(|| {
+            Failure::new(
+                Exit::Failed,
+                "the broker has read nothing of the restore point; run the command again",
+            )
+        })?;
         let read = all.bytes + verified.bytes;
         (all.cursor, all.bytes) = (verified.cursor, read);
         all.damage.extend(verified.damage);

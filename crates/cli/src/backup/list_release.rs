@@ -46,7 +46,7 @@ pub(super) async fn list(args: &ListArgs) -> Result<(), Failure> {
     let columns = [
         ("PREFIX", Align::Left),
         ("ROLE", Align::Left),
-        ("POINTS", Align::Right),
+        ("RESTORE-POINTS", Align::Right),
         ("OLDEST", Align::Left),
         ("NEWEST", Align::Left),
         ("HELD-BY", Align::Left),

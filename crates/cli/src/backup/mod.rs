@@ -92,7 +92,7 @@ pub struct ListArgs {
 /// Arguments of `tidelog backup verify`.
 #[derive(Debug, Args)]
 pub struct VerifyArgs {
-    /// The prefix of the point, as `backup list` shows it [default: this cluster's]
+    /// The prefix of the backup, as `backup list` shows it [default: this cluster's]
     #[arg(long, value_name = "PREFIX")]
     pub from: Option<String>,
     /// The point.
@@ -144,8 +144,8 @@ pub struct ReleaseArgs {
 /// The choice of a restore point by its time.
 #[derive(Debug, Clone, Copy, Args)]
 pub struct TimeArgs {
-    /// Use the last complete point up to this time, such as -1h or 2026-12-22T12:00. The exact time
-    /// of a partial point chooses that one [default: the newest point]
+    /// Use the last complete restore point up to this time, such as -1h or 2026-12-22T12:00. The
+    /// exact time of a partial one chooses that one [default: the newest]
     #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = parse_time_ms)]
     pub at: Option<i64>,
 }
@@ -206,7 +206,9 @@ fn partial(point: &PointSummary) -> Failure {
 
 async fn choose(cluster: &Cluster, query: PointQuery) -> Result<PointSummary, Failure> {
     let report = call(cluster, &BackupRequest::Preview(query)).await?;
-    report.point.ok_or_else(|| Failure::new(Exit::Failed, "the broker has described no point"))
+    report
+        .point
+        .ok_or_else(|| Failure::new(Exit::Failed, "the broker's response has no restore point"))
 }
 
 async fn call(cluster: &Cluster, request: &BackupRequest) -> Result<BackupReport, Failure> {

@@ -37,8 +37,8 @@ const POLL_DELAY: Duration = Duration::from_millis(200);
 
 /// How long a restore may wait for a damaged object and load nothing else, until the command ends.
 const DAMAGE_TIMEOUT: Duration = Duration::from_secs(5);
-const FAILED_TIP: &str =
-    "if the backup is damaged, --skip-damaged restores what is intact; --at chooses another point";
+const FAILED_TIP: &str = "if the backup is damaged, --skip-damaged restores what is intact; --at \
+    chooses another restore point";
 /// The most ranges of damaged offsets that the preview names.
 const NAMED_MAX: usize = 50;
 
@@ -87,11 +87,10 @@ pub(crate) async fn run(
         let failure = partial(&point);
         let earlier = point.previous_complete_ms.map(exact_time);
         let earlier =
-            earlier.map(|time| format!("--at {time} restores the last complete point, and "));
+            earlier.map(|time| format!("--at {time} uses the last complete restore point, and "));
         let this = exact_time(point.time_ms);
-        return Err(
-            failure.tip(format!("{}--at {this} restores this one", earlier.unwrap_or_default()))
-        );
+        return Err(failure
+            .tip(format!("{}--at {this} uses this partial one", earlier.unwrap_or_default())));
     }
     let Verified { damage, damaged_offsets: left_out, .. } = match args.skip_damaged {
         true => read_all(&cluster, &point).await?,
@@ -129,7 +128,7 @@ pub(crate) async fn run(
             topic.map_or("the cluster".to_owned(), |it| format!("topic {}", printable(it.1)));
         let what = if left_out.is_empty() { what } else { what + " without the damaged records" };
         output::text(&format!(
-            "restored {what}; retention.ms spares its records for up to a day\n"
+            "restored {what}; retention.ms deletes none of its records for up to a day\n"
         ))?;
     }
     Ok(())
@@ -143,7 +142,8 @@ fn preview(
     let age_ms = Utc::now().timestamp_millis().saturating_sub(point.time_ms).max(0);
     let age = format_duration(Duration::from_millis(age_ms.unsigned_abs()));
     let state = if point.failed_count == 0 { "complete" } else { "PARTIAL" };
-    let mut text = format!("point     {} ({age} ago), {state}\n", exact_time(point.time_ms));
+    let mut text =
+        format!("backup    restore point of {} ({age} ago), {state}\n", exact_time(point.time_ms));
     text += &match topic {
         Some((name, new_name)) => {
             format!("topic     {} as {}\n", printable(name), printable(new_name))
@@ -156,7 +156,8 @@ fn preview(
         text += &format!("          {users}, {acls} and {}\n", count(point.quotas, "quota"));
     }
     if point.failed_count > 0 {
-        text += "warning   these partitions are older, so transactions may be incomplete:\n";
+        text += "warning   these partitions lack their newest records, so transactions may be \
+            incomplete:\n";
         text.extend(failed_lines(point).iter().map(|line| format!("          {line}\n")));
     }
     if !left_out.is_empty() {
@@ -199,7 +200,12 @@ async fn follow(
         let began_at = Instant::now();
         let progress = call(cluster, &BackupRequest::Progress).await.and_then(|report| {
             let own = report.progress.filter(|progress| progress.source == point.reference);
-            own.ok_or_else(|| Failure::new(Exit::Failed, "the broker reports another restore"))
+            own.ok_or_else(|| {
+                Failure::new(
+                    Exit::Failed,
+                    "the cluster is running another restore than the one that this command began",
+                )
+            })
         });
         match progress {
             Ok(progress) => {

@@ -44,7 +44,8 @@ pub(super) async fn create(args: &CreateArgs) -> Result<(), Failure> {
     let [describe, promote] =
         ["describe", "promote"].map(|it| suggestion(it, &args.name, &args.brokers));
     output::text(&format!(
-        "created the mirror {}; clients can read its topics here, but not write to them\n{}{}",
+        "created the mirror {}; clients can read its topics in this cluster, but not write to \
+         them\n{}{}",
         printable(&args.name),
         line("next", &format!("{describe} shows the lag")),
         line("then", &format!("stop the source's clients, and run {promote}")),
@@ -82,7 +83,8 @@ pub(super) async fn delete(args: &DeleteArgs) -> Result<(), Failure> {
     call(&mut cluster, &request(true)).await?;
     output::text(&format!(
         "The promoted topics of the mirror {name} stay. This cluster stops reading the source, so \
-         it no longer reports late writes there, and `tidelog mirror verify` can't compare them.\n"
+         it no longer reports writes that still arrive there, and `tidelog mirror verify` can't \
+         compare them.\n"
     ))?;
     for problem in describe_one(&mut cluster, &args.name).await?.problems {
         output::text(&line("problem", &problem.detail))?;
@@ -115,7 +117,7 @@ fn preview_text(definition: &MirrorDefinition, preview: &CreatePreview) -> Strin
         let (acls, quotas) = (preview.acls as u64, preview.quotas as u64);
         line("", &format!("{} and {}", count(acls, "ACL"), count(quotas, "quota")))
     } else {
-        line("note", "ACLs, quotas and users don't arrive; --acls copies the ACLs and quotas")
+        line("note", "ACLs, quotas and users are not copied; --acls copies the ACLs and quotas")
     };
     text.extend(preview.warnings.iter().map(|warning| line("warning", warning)));
     text + &line("warning", "The source silently omits the topics and groups that the mirror's")

@@ -52,7 +52,7 @@ pub(super) fn definition_text(definition: &MirrorDefinition, source_cluster_id: 
 pub(super) fn round_text(mirror: &MirrorReport) -> String {
     match mirror.round_age_ms {
         Some(age_ms) => format!("the copied group offsets are {} old", show_ms(age_ms)),
-        None => "no round has copied the group offsets yet".to_owned(),
+        None => "no group offsets have been copied yet".to_owned(),
     }
 }
 
@@ -73,9 +73,12 @@ pub(super) fn cut_over_table(topics: &[TopicReport]) -> Option<String> {
 fn to_text(mirror: &MirrorReport) -> String {
     let mut text = definition_text(&mirror.definition, &mirror.source_cluster_id);
     if mirror.is_promoted {
-        text += &line("state", "promoted; it only reports late writes at the source");
+        text += &line(
+            "state",
+            "promoted; it copies nothing, and only reports writes that still arrive at the source",
+        );
     } else {
-        text += &(line("lag", &show_lag(mirror)) + &line("round", &round_text(mirror)));
+        text += &(line("lag", &show_lag(mirror)) + &line("offsets", &round_text(mirror)));
         let groups = count(mirror.group_count as u64, "group");
         text.extend(
             mirror

@@ -76,7 +76,7 @@ pub struct CreateArgs {
     /// Leave out the topics whose whole name matches
     #[arg(long, value_name = "REGEX")]
     pub exclude: Option<String>,
-    /// Also copy ACLs and quotas. The source's administrators can then grant rights here
+    /// Also copy ACLs and quotas. The source's administrators can then grant rights in this cluster
     #[arg(long)]
     pub acls: bool,
     /// A setting of the topics that replaces the source's; can be repeated
@@ -105,7 +105,7 @@ pub struct AlterArgs {
     /// Leave out the new topics whose whole name matches; '' leaves out none
     #[arg(long, value_name = "REGEX", group = "changes")]
     pub exclude: Option<String>,
-    /// Copy ACLs and quotas. The source's administrators can then grant rights here
+    /// Copy ACLs and quotas. The source's administrators can then grant rights in this cluster
     #[arg(long, group = "changes")]
     pub acls: bool,
     /// Stop copying ACLs and quotas. Those that were copied stay

@@ -33,12 +33,11 @@ warning   If the source has allow.everyone.if.no.acl.found=true, a topic's first
           locks out all other users, the mirror's too. Allow them to read it first.
 ";
 
-const FORCE_WARNING: &str = "\
-warning   Records that are not copied yet will be missing.
+const FORCE_WARNING: &str = "warning   Records that are not copied yet will be missing.
           A transaction may survive in some of its partitions only.
           Consumers may process records twice, because group offsets are older.
           Offsets that are stored elsewhere, as by Flink, must be lowered to the
-          cut-over offsets, or their consumers skip new records.
+          end of the copy (the cut-over offsets), or their consumers skip new records.
 ";
 
 pub(super) async fn run(args: &PromoteArgs) -> Result<(), Failure> {
@@ -164,8 +163,12 @@ fn preview(args: &PromoteArgs, promotion: &Promotion, mirror: &MirrorReport) -> 
     text.extend(mirror.differences.iter().map(|it| line("differs", &it.to_string())));
     if !promotion.moved_groups.is_empty() {
         let groups = abbreviated_list(&promotion.moved_groups);
-        text +=
-            &line("note", &format!("These groups moved early and keep their offsets: {groups}"));
+        text += &line(
+            "note",
+            &format!(
+                "These groups already consume in this cluster, and keep their offsets: {groups}"
+            ),
+        );
     }
     text.extend(promotion.waits_for.iter().map(|reason| line("not ready", reason)));
     if args.force {
@@ -185,7 +188,7 @@ fn losses(mirror: &MirrorReport) -> String {
     let time = show_ms(mirror.topics.iter().map(|topic| topic.lag_ms).max().unwrap_or(0));
     let mut text =
         line("lag", &format!("at least {}; last caught up {time} ago", count(records, "record")));
-    text += &line("round", &round_text(mirror));
+    text += &line("offsets", &round_text(mirror));
     let open = Vec::from_iter(mirror.topics.iter().flat_map(open_transactions));
     text + &match open.is_empty() {
         true => line("aborts", "no open transaction"),

@@ -133,7 +133,8 @@ async fn await_group(cluster: &mut Cluster, args: &VerifyArgs, group: &str) -> R
         }
         None if args.output == Output::Json => Ok(()),
         None => output::text(&format!(
-            "the group {group} has stopped at the source, and can continue here in {}\n",
+            "the group {group} has stopped at the source, and can continue in this cluster, in \
+             {}\n",
             printable(&abbreviated_list(&topics))
         )),
     }
@@ -163,7 +164,8 @@ fn is_newer(age_ms: Option<u64>, than: Instant) -> bool {
 /// Returns the reason why the groups have not been compared since this time.
 fn outdated(mirror: &MirrorReport, since: Instant) -> Option<String> {
     let failure = mirror.problems.iter().find(|it| it.kind == Kind::Failing);
-    let cause = failure.map_or("the source is slow, or a node here runs 0.2.0", |it| &it.detail);
+    let cause =
+        failure.map_or("the source is slow, or a node of this cluster runs 0.2.0", |it| &it.detail);
     (!is_newer(mirror.groups_age_ms, since))
         .then(|| format!("the group offsets were not compared: {cause}"))
 }
@@ -212,7 +214,7 @@ fn unequal(name: &str, result: &Verification) -> Failure {
     let (all, different) = (count(*partitions as u64, "partition"), differences.len());
     let (text, tip) = match different {
         0 if equal == partitions => (
-            format!("the mirror {name} lacks a part of its source"),
+            format!("the mirror {name} has not copied all of its source's topics or partitions"),
             "remove the cause, and run the command again",
         ),
         0 => (
@@ -221,8 +223,8 @@ fn unequal(name: &str, result: &Verification) -> Failure {
         ),
         _ => (
             format!("the mirror {name} differs from its source in {different} of {all}"),
-            "if the source is right, delete a topic here before its promotion, and the mirror \
-             copies it again",
+            "if the source is right, delete a topic in this cluster before its promotion, and the \
+             mirror copies it again",
         ),
     };
     let named = differences.iter().chain(failures).take(NAMED_MAX);

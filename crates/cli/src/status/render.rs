@@ -93,8 +93,10 @@ fn summary(status: &Status) -> String {
         text += &format!("moves    {moving}; `tidelog cluster moves` shows the progress\n");
     }
     text.extend(status.backups().map(|backups| match backups.age {
-        Some(age) => format!("backups  the last complete point is {} old\n", format_duration(age)),
-        None => "backups  no complete point yet\n".to_owned(),
+        Some(age) => {
+            format!("backups  the last complete restore point is {} old\n", format_duration(age))
+        }
+        None => "backups  no complete restore point yet\n".to_owned(),
     }));
     text.extend(status.facts.mirrors.iter().map(|mirror| {
         let state = match mirror.is_promoted {

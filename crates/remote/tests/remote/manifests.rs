@@ -112,7 +112,7 @@ fn an_intact_object_under_another_key_is_damage() {
             "it has the contents of another object",
         ),
         (Manifest::decode(id(50), &page).err(), "its type is wrong"),
-        (decode_page(&longer, &page).err(), "it differs from the manifest"),
+        (decode_page(&longer, &page).err(), "it differs from the remote log's metadata"),
     ] {
         assert_eq!(error, Some(FormatError::Damaged(expected)));
     }
@@ -122,8 +122,11 @@ fn an_intact_object_under_another_key_is_damage() {
 fn a_manifest_with_impossible_extents_is_damage_despite_its_checksum() {
     let page = Extent { kind: ObjectKind::Page, ..chunk(10..20, 1, 1) };
     for (extents, expected) in [
-        (vec![chunk(0..10, 1, 1), chunk(9..20, 1, 1)], "its chunks are out of order"),
-        (vec![chunk(0..10, 1, 1), page], "its chunks are out of order"),
+        (
+            vec![chunk(0..10, 1, 1), chunk(9..20, 1, 1)],
+            "the offsets that it lists are out of order",
+        ),
+        (vec![chunk(0..10, 1, 1), page], "the offsets that it lists are out of order"),
         (vec![chunk(5..5, 1, 1)], "it lists an empty range"),
         (vec![chunk(-1..5, 1, 1)], "it has a negative offset"),
         (vec![chunk(0..5, 1 << 60, 1)], "it lists an impossible size"),

@@ -64,7 +64,7 @@ fn cluster_with_remote_records(store: &TempDir) -> (Cluster, TieredLog, PathBuf)
     let options = expect_restore().quick_tiering().store_directory(store.path());
     // No slow node may be fenced, because the test writes to a known leader.
     let options = options.set("broker.session.timeout.ms", "60000");
-    let options = options.expect_log("adopting a newer manifest");
+    let options = options.expect_log("lacks a partition's latest uploads");
     let cluster = Cluster::start(3, options.set("node.accept.loss", "true"));
     NewTopic::new(TOPIC, 1, 3).tiered().set("min.insync.replicas", "1").create(&cluster[1]);
     wait_until_in_sync(&cluster, TOPIC, 3);

@@ -22,8 +22,11 @@ pub(super) fn findings(facts: &StatusFacts) -> Vec<Finding> {
         findings.extend(mirror.differences.iter().map(|difference| {
             let text =
                 format!("mirror {} differs from its source: {difference}", mirror.definition.name);
-            let finding =
-                Finding::problem("mirror_differs", text, "correct that, unless it is intended");
+            let finding = Finding::problem(
+                "mirror_differs",
+                text,
+                "make the two clusters agree, unless the difference is intended",
+            );
             finding.with_command(command("describe", mirror)).warning_if(true)
         }));
     }
@@ -33,11 +36,11 @@ pub(super) fn findings(facts: &StatusFacts) -> Vec<Finding> {
 fn of_one_kind(mirror: &MirrorReport, problems: &[MirrorProblem]) -> Finding {
     let MirrorProblem { kind, detail, .. } = &problems[0];
     let (label, what) = match kind {
-        Kind::Stopped => ("mirror_stopped", "has stopped a partition"),
+        Kind::Stopped => ("mirror_stopped", "has stopped copying a partition"),
         Kind::Missing => ("mirror_topic_missing", "has a topic in only one cluster"),
         Kind::Unverified => ("mirror_unverified", "must be verified before its promotion"),
         Kind::SourceWritten => {
-            ("mirror_source_written", "was promoted before its source's last write")
+            ("mirror_source_written", "is promoted, but clients have written to its source since")
         }
         Kind::Failing => ("mirror_failing", "is failing"),
     };
@@ -64,8 +67,9 @@ fn old_round(mirror: &MirrorReport, stalled_after: Duration) -> Option<Finding> 
         None => format!("mirror {name} has not caught up, and has copied no group offsets yet"),
     };
     text.extend(mirror.round_waits_for.iter().map(|reason| format!(": {reason}")));
-    let remedy = "end a long transaction at the source, or deal with a topic that is not being \
-        copied. If the lag doesn't shrink, raise mirror.max.bytes.per.second or the bandwidth";
+    let remedy = "end a long transaction at the source, or fix the topic that `tidelog mirror \
+        describe` reports as not being copied. If the lag doesn't shrink, raise \
+        mirror.max.bytes.per.second or the bandwidth";
     let finding = Finding::problem("mirror_behind", text, remedy);
     // The first copy may take days.
     let is_expected = mirror.round_age_ms.is_none() || age < ROUND_AGE_MAX;

@@ -174,16 +174,17 @@ const REMOTE_DAMAGE_REMEDY: &str = "if the store was moved, check that all objec
      is none, delete the records up to the end of the damage with `tidelog topic trim` \
      (docs/operations/tiered-storage.md)";
 const REMOTE_SWEEP_REMEDY: &str = "check the store, and that this node may list, read, write and \
-     delete its objects. `tidelog backup list` shows the holds. Meanwhile deleted records stay in \
-     the store, and uploads may wait";
+    delete its objects. `tidelog backup list` shows whether another cluster has a hold, which \
+    stops deletions. Meanwhile deleted records stay in the store, and uploads may wait";
 const BACKUP_LAG_REMEDY: &str = "`tidelog backup create` names the partitions that fail, or the \
-     error of the store. Until then, a disaster loses all that was written since";
+    error of the store. Until it succeeds, the backup lacks all records since the last complete \
+    restore point";
 const RESTORE_REMEDY: &str = "check the store and the node's disk; the restore keeps trying. If an \
      object is lost, run the restore again with --skip-damaged. `tidelog backup cancel` ends it \
      (docs/operations/backup.md)";
 const BACKUP_DAMAGE_REMEDY: &str = "stop whatever changes or deletes objects in the store. The \
-     next restore point copies the records again; check it with `tidelog backup verify`. Earlier \
-     points need --skip-damaged (docs/operations/backup.md)";
+    next restore point copies the records again; check it with `tidelog backup verify`. Earlier \
+    restore points need --skip-damaged (docs/operations/backup.md)";
 const INCOMPLETE_RESTORE_REMEDY: &str = "produce the missing records again, and check the groups' \
      offsets. This finding clears within a day";
 const UPLOAD_LAG_REMEDY: &str = "solve any problem with the store, or raise \
@@ -409,8 +410,8 @@ fn spared_records(cluster: &ClusterFacts) -> Option<Finding> {
     let until = local_time(*spared.values().max()?);
     let topics = abbreviated_list(&Vec::from_iter(spared.keys()));
     let text = format!(
-        "retention.ms spares the restored records of {topics} until {until}, or until a later \
-         record expires"
+        "retention.ms deletes no restored records of {topics} until {until}, or until a record \
+         that was produced after the restore expires"
     );
     let remedy = "if you need them for longer, raise retention.ms with `tidelog topic alter`. Any \
                   value that you set applies to them at once";

@@ -17,8 +17,8 @@ pub(crate) async fn check_claim(
     match read(store, &state.prefix, state.epoch).await? {
         Some(token) if token == state.token => Ok(()),
         Some(_) => Err(RemoteError::Other(format!(
-            "another cluster has written {} in the remote store; uploads continue once the \
-             controller has taken a new prefix",
+            "another cluster has written {} in the remote store; uploads continue once the active \
+             controller has moved this cluster to a new prefix there",
             keys::claim(&state.prefix, state.epoch)
         ))),
         None => Err(RemoteError::wrong_store(&keys::claim(&state.prefix, state.epoch))),

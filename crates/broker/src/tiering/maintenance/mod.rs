@@ -161,7 +161,10 @@ impl Maintenance {
         };
         self.replace(present.cloned(), next.clone()).await?;
         let sources = next.sources.join(",");
-        info!(prefix = next.prefix, sources, "took a new prefix in the remote store");
+        info!(
+            prefix = next.prefix,
+            sources, "this cluster now writes under a new prefix in the remote store"
+        );
         Ok(next)
     }
 

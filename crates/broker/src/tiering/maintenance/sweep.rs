@@ -200,7 +200,8 @@ async fn check_not_held(store: &RemoteStore, prefix: &str) -> Result<(), RemoteE
     }
     let holder = &holds[0].0;
     Err(RemoteError::Other(format!(
-        "a restore or a copy of this cluster holds its prefix, so nothing is deleted from the \
-         store; if that is over, run `tidelog backup release {holder}`"
+        "a restore from this cluster's backup, or a copy of this cluster, holds its prefix in the \
+         remote store, so this cluster deletes no objects there; if that restore or copy has \
+         ended, run `tidelog backup release {holder}`"
     )))
 }

@@ -94,7 +94,7 @@ fn another_cluster_at_the_address_of_the_source_is_not_copied() {
     });
     let test = start_on(disk, &source, None, &[]);
     let (_, text) = await_problem(&test, "topic");
-    assert!(text.starts_with("old.properties leads to the cluster another"), "{text}");
+    assert!(text.starts_with("old.properties names the cluster another"), "{text}");
     assert_eq!(offset(&test, "topic", LATEST), 5);
 }
 

@@ -26,11 +26,9 @@ fn an_altered_mirror_selects_other_new_topics_and_keeps_those_that_it_has() {
         MirrorDefinition { exclude: Some("a".into()), ..definition(&[("retention.ms", "77")]) };
     let preview =
         execute(&test, &MirrorRequest::Alter { definition, validate_only: false }).preview.unwrap();
-    assert!(
-        preview
-            .warnings
-            .contains(&"These topics are copied until you delete or promote them here: a".into())
-    );
+    assert!(preview.warnings.contains(
+        &"These topics are copied until you delete or promote them in this cluster: a".into()
+    ));
     run_cycle(&test);
     assert_eq!(names(&test), ["__own", "a", "b"]);
     assert_eq!(described(&test, TOPIC, "a", "retention.ms").unwrap().0, "77");
@@ -52,7 +50,11 @@ fn the_names_of_a_partial_promotion_belong_to_this_cluster() {
     cycle_until(&test, "a round completes", || committed(&test, "group", "other").0 == 0);
     run_cycle(&test);
     assert_eq!((names(&test), problems(&test)), (vec!["other".to_owned()], vec![]));
-    assert!(differences(&test).iter().any(|it| it.ends_with("selected their names: app-1, app-2")));
+    assert!(
+        differences(&test)
+            .iter()
+            .any(|it| it.ends_with("an earlier `tidelog mirror promote`: app-1, app-2"))
+    );
 }
 
 #[test]
@@ -80,8 +82,8 @@ fn fewer_replicas_are_reported_and_the_old_limit_on_timestamps_is_translated() {
     let test = start(&source, &[]);
     let request = MirrorRequest::Create { definition: definition(&[]), validate_only: false };
     let expected = [
-        "The replication factor is 1 here, and 3 at the source: topic",
-        "min.insync.replicas is 1 here, and 2 at the source: topic",
+        "The replication factor is 1 in this cluster, and 3 at the source: topic",
+        "min.insync.replicas is 1 in this cluster, and 2 at the source: topic",
     ];
     assert_eq!(execute(&test, &request).preview.unwrap().warnings, expected);
     run_cycle(&test);

@@ -61,7 +61,7 @@ fn a_group_that_has_committed_in_both_clusters_needs_a_choice() {
         commit_as_sarama(&test, 5);
         source.change(|cluster| cluster.commit("group", "topic", 9));
         let obstacle = promote_planned(&test, None, false).expect("a refusal");
-        let offsets = "offset 5 of topic-0 here, and offset 9 at the source";
+        let offsets = "offset 5 of topic-0 in this cluster, and offset 9 at the source";
         assert!(
             obstacle.contains(offsets) && obstacle.contains("--keep-own-offsets"),
             "{obstacle}"
@@ -150,7 +150,10 @@ fn a_topic_that_has_gone_back_to_the_source_is_neither_fenced_nor_to_be_produced
     });
     cycle_until(&test, "it is reported", || problems(&test) == [MirrorProblemKind::SourceWritten]);
     let text = describe(&test).problems.remove(0).detail;
-    assert!(text.contains("if its application has gone back, delete the topic here"), "{text}");
+    assert!(
+        text.contains("if its application has moved back to the source, delete the topic"),
+        "{text}"
+    );
     assert_eq!(promote(&test, None, true, true).topics, ["topic"]);
 }
 

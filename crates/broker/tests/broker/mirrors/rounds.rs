@@ -53,13 +53,13 @@ fn a_mirror_never_overwrites_a_topic() {
     test.create_topic("topic", 1, &[]);
     test.create_topic("later", 1, &[]);
     let request = MirrorRequest::Create { definition: definition(&[]), validate_only: false };
-    assert!(call(&test, &request).unwrap_err().1.contains("these exist here: topic;"));
+    assert!(call(&test, &request).unwrap_err().1.contains("these exist in this cluster: topic;"));
     create(&test, MirrorDefinition { pattern: "later".into(), ..definition(&[]) });
     source.change(|cluster| {
         cluster.create_topic("later", &[]);
         cluster.log("later").fill(3);
     });
-    assert!(run_cycle(&test).contains("another topic here has its name"));
+    assert!(run_cycle(&test).contains("another topic of that name"));
     assert_eq!(problems(&test), [MirrorProblemKind::Missing]);
     assert_eq!(produce(&test, "later", batch(&["own"])), (0, 0));
 }

@@ -39,7 +39,10 @@ fn a_planned_promotion_needs_a_quiet_source_and_after_a_late_gap_a_verification(
     await_copy(&test, &source, "topic");
     assert_eq!(report(&test, "topic").state, TopicState::Unverified);
     let waits_for = || promote(&test, None, false, false).waits_for.unwrap_or_default();
-    assert_eq!(waits_for(), "topic-0 is unverified; run `tidelog mirror verify`");
+    assert_eq!(
+        waits_for(),
+        "topic-0 must be compared with the source first; run `tidelog mirror verify`"
+    );
     assert_eq!((verify(&test, 1).equal, problems(&test)), (1, vec![]));
 
     source.log("topic", |log| log.append(&transactional(7, 0, "a")));
@@ -99,8 +102,8 @@ fn verify_finds_a_missed_tombstone_a_missed_abort_marker_and_a_changed_batch() {
     }
     let mut differences = verify(&test, 2).differences;
     differences.sort();
-    let key = "the key of the record at offset 0 has another last value at the source; delete the \
-        topic here to copy it again";
+    let key = "the key of the record at offset 0 has a different latest value at the source; \
+        delete the topic in this cluster to copy it again";
     let batch = "batch-0: the batch at offset 1 differs from the source's".to_owned();
     assert_eq!(differences, [format!("abort-0: {key}"), batch, format!("tombstone-0: {key}")]);
     assert_eq!(problems(&test), [MirrorProblemKind::Unverified; 2]);
@@ -119,7 +122,10 @@ fn verify_finds_a_transaction_that_stays_open_because_its_marker_was_missed() {
     });
     await_end(&test, "topic", 3);
     let differences = verify(&test, 1).differences;
-    assert!(differences[0].starts_with("topic-0: the transaction at offset 0 has lost its marker"));
+    assert!(
+        differences[0]
+            .starts_with("topic-0: the transaction at offset 0 has no commit or abort marker")
+    );
 }
 
 #[test]

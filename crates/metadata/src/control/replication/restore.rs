@@ -347,7 +347,7 @@ impl Controller {
         let leader_epoch = leader_epoch.next_restore().ok_or_else(|| {
             ControllerError::InvalidRequest(format!(
                 "{name} has no leader epochs left, because it comes from over 200 restores in a \
-                 row; choose an earlier point with --at"
+                 row; choose an earlier restore point with --at"
             ))
         })?;
         for (partition, replicas) in (0..).zip(placed) {
