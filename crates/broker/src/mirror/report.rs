@@ -261,8 +261,8 @@ pub(super) fn problem(
 
 /// Says why a partition has stopped, and what to do.
 pub(super) fn describe_stop(Stop { cause, offset }: Stop) -> String {
-    let choice = "promote the topic with --force to keep this copy, or delete it in this cluster to copy \
-         it again";
+    let choice = "promote the topic with --force to keep this copy, or delete it in this \
+        cluster to copy it again";
     match cause {
         StopCause::Recreated => {
             format!("the source's topic was deleted and created again; {choice}")

@@ -121,7 +121,7 @@ fn preview_text(definition: &MirrorDefinition, preview: &CreatePreview) -> Strin
     };
     text.extend(preview.warnings.iter().map(|warning| line("warning", warning)));
     text + &line("warning", "The source silently omits the topics and groups that the mirror's")
-        + &line("", "user may not describe. Check that none is missing here.")
+        + &line("", "user may not describe. Check that none is missing above.")
 }
 
 /// Counts and names groups.
