@@ -17,6 +17,7 @@ const FOLDERS: &[&str] = &[
     "lifecycle",
     "replication",
     "metadata",
+    "node_context",
     "tiering",
     "coordinator",
     "transactions",

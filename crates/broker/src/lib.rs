@@ -23,6 +23,7 @@ mod lifecycle;
 mod metadata;
 pub mod metrics;
 pub mod mirror;
+mod node_context;
 pub mod partition;
 pub mod remote_store;
 mod replication;

@@ -1,9 +1,11 @@
 //! Builds a broker from its parts and starts its threads.
+//!
+//! The phases are `assemble`, the metadata thread, the coordinators and timers, and
+//! `start_services`. The simulator shares the first and the last.
 
 pub(crate) mod simulated_broker;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
     io,
     sync::{Arc, Mutex, OnceLock, atomic::AtomicBool},
     thread::{self, JoinHandle},
@@ -14,30 +16,32 @@ use arc_swap::ArcSwap;
 use crossbeam::channel::{Receiver, Sender, bounded};
 use tidelog_coordinator::{GroupRequest, GroupResponse, transaction::TransactionShard};
 use tidelog_metadata::{
-    BrokerSetting, ControllerConfig, MetadataImage, RegisterBrokerRequest,
-    control::features::supported_features,
+    BrokerSetting, ControllerConfig, RegisterBrokerRequest, control::features::supported_features,
 };
 use tidelog_peers::Peers;
 use tidelog_raft::{RaftEvent, RaftHandle};
-use tidelog_types::{BrokerId, Clock, TopicIdPartition, setting_definition::Property};
+use tidelog_types::{BrokerId, Clock, setting_definition::Property};
 use tidelog_wal::{RecoveredPartition, Wal};
-use tokio::{runtime::Handle, sync::Semaphore};
+use tokio::{
+    runtime::Handle,
+    sync::{Semaphore, watch},
+};
 
 use crate::{
     api::{
         broker::{Broker, BrokerIdentity},
         console_relay::ConsoleRelay,
         fetch_sessions::FetchSessions,
-        peer_service::ClusterService,
+        peer_service::{ClusterService, PeerServices},
         recompressor::Recompressor,
         timestamp_scan_thread::RecordWalker,
         unsupported_feature_logging::UnsupportedFeatureLog,
     },
-    backup::{BackupParts, BackupTasks, Backups},
-    common::{clock::ClusterClock, timer_thread::TimerThread},
+    backup::{self, Backups},
+    common::{clock::ClusterClock, service_tasks::ServiceTasks, timer_thread::TimerThread},
     config::{
-        BrokerSettings, NodeSettings, listener_settings::ListenerKey, listeners::Listeners,
-        no_effect_settings, topic_defaults::topic_defaults,
+        NodeSettings, listener_settings::ListenerKey, listeners::Listeners, no_effect_settings,
+        topic_defaults::topic_defaults,
     },
     coordinator::{
         group::{self, GroupCoordinator},
@@ -56,11 +60,12 @@ use crate::{
         coordinator_mailbox::CoordinatorMailbox,
         metadata_loop::{
             Members, MembersConfig, MetadataLoop, PublishMode, Publisher, PublisherParts,
-            ReconfigureCallback, initial_users, run_metadata_loop,
+            ReconfigureCallback, Subscriber, initial_users, run_metadata_loop,
         },
     },
     metrics::BrokerMetrics,
-    mirror::{MirrorParts, MirrorTasks, Mirrors, Sources},
+    mirror::{self, Mirrors, Sources},
+    node_context::NodeContext,
     partition::{
         compaction_scheduler, housekeeping, metrics_sampler::MetricsSampler,
         producer_budget::ProducerBudget, remote_log::TieringLink, replica_manager::ReplicaManager,
@@ -71,12 +76,12 @@ use crate::{
     security::{
         audit_log::{AuditLog, AuditSink},
         authorizer::Authorizer,
-        logins::{LoginStartError, Logins, LoginsParts, SaslListeners},
+        logins::{LoginStartError, Logins, SaslListeners},
         quotas::Quotas,
     },
-    share::{ShareGroups, ShareParts},
-    tiering::{MaintenanceParts, TieringTask},
-    transactions::{MarkerQueue, TransactionTasks, Transactions, TransactionsParts},
+    share::ShareGroups,
+    tiering,
+    transactions::{MarkerQueue, Transactions},
 };
 
 /// Capacity of the queue of metadata events that wait to be applied.
@@ -105,7 +110,7 @@ pub struct BrokerParts {
     /// The machine's clock.
     pub clock: Arc<dyn Clock>,
     /// The broker's metrics.
-    pub metrics: BrokerMetrics,
+    pub metrics: Arc<BrokerMetrics>,
     /// The callback for dynamic configuration changes.
     pub on_reconfigure: ReconfigureCallback,
     /// Stores the audit log. `None` turns it off.
@@ -143,61 +148,49 @@ impl Broker {
             .map_err(StartError::Thread)?;
         let recompressor = Recompressor::start(parts.settings.recompressor_threads_max())
             .map_err(StartError::Thread)?;
-        let BrokerParts { settings, identity, wal, raft, .. } = &parts;
-        let (settings, identity) = (settings.clone(), identity.clone());
-        let (wal, raft) = (wal.clone(), raft.clone());
+        let identity = parts.identity.clone();
+        let raft = parts.raft.clone();
         let audit = Arc::new(AuditLog::new(parts.audit_sink.clone(), Arc::clone(&parts.clock)));
-        let console = ConsoleRelay::new(&settings, &identity.endpoints, parts.runtime.clone());
-        let (shared, service, thread) = start_metadata_thread(parts)?;
-        let background =
-            Background::start(&settings.broker, &shared).map_err(StartError::Thread)?;
-        let Background { groups, transaction_coordinator, timers } = background;
-        let (transactions, transaction_tasks) = shared.start_transactions(
-            transaction_coordinator.handle.clone(),
-            groups.handle.clone(),
-            service.as_ref(),
-        );
-        let authorizer = shared.authorizer(&settings.broker, &audit);
-        let shares = shared.share_groups(
-            &settings.broker,
-            groups.handle.clone(),
-            service.as_ref(),
+        let console =
+            ConsoleRelay::new(&parts.settings, &identity.endpoints, parts.runtime.clone());
+
+        let (wiring, service, thread) = start_metadata_thread(parts)?;
+        let node = &wiring.node;
+        let (groups, transaction_coordinator) =
+            start_coordinator_threads(&wiring).map_err(StartError::Thread)?;
+        let timers = start_timer_threads(node).map_err(StartError::Thread)?;
+        let authorizer = Authorizer::new(node, &audit).map(Arc::new);
+        let Services { transactions, tasks, backups, mirrors, shares } = wiring.start_services(
+            &groups.handle,
+            &transaction_coordinator.handle,
             authorizer.clone(),
+            service.as_ref(),
         );
-        let (remote, tiering) = shared.start_tiering().unzip();
-        let backups = shared.start_backups(groups.handle.clone(), service.as_ref());
-        let (mirrors, mirror_tasks) = shared.start_mirrors(groups.handle.clone(), service.as_ref());
-        let SharedState { image, replicas, metrics, controller, clock, cluster, .. } = shared;
-        let (session_clock, session_metrics) = (Arc::clone(&clock), Arc::clone(&metrics));
-        let fetch_sessions = FetchSessions::new(&settings.broker, session_clock, session_metrics);
-        let logins_parts = LoginsParts {
-            image: Arc::clone(&image),
-            cluster: cluster.clone(),
-            clock: Arc::clone(&clock),
-            metrics: Arc::clone(&metrics),
-            audit: Arc::clone(&audit),
-        };
-        let logins = Logins::new(sasl_listeners, &settings, logins_parts);
-        let quotas = Quotas::new(&settings.broker, Arc::clone(&clock), metrics.quotas.clone());
+
+        let NodeContext { settings, image, replicas, wal, clock, metrics, .. } = node.clone();
         let broker = Arc::new(Broker {
-            settings,
+            logins: Logins::new(sasl_listeners, node, Arc::clone(&audit)),
+            fetch_sessions: FetchSessions::new(
+                &settings.broker,
+                Arc::clone(&clock),
+                Arc::clone(&metrics),
+            ),
+            quotas: Quotas::new(&settings.broker, Arc::clone(&clock), metrics.quotas.clone()),
+            settings: NodeSettings::clone(&settings),
             identity,
             image,
             replicas,
             wal,
-            controller,
-            cluster,
+            controller: wiring.node.controller,
+            cluster: wiring.node.cluster,
             replication: service.as_ref().and_then(ClusterService::replication).cloned(),
             clock,
             metrics,
             unsupported: UnsupportedFeatureLog::default(),
-            logins,
             authorizer,
             audit,
             walker,
             raft,
-            fetch_sessions,
-            quotas,
             recompressor,
             groups,
             shares,
@@ -207,12 +200,10 @@ impl Broker {
             pattern_refreshes: Arc::new(Semaphore::new(PATTERN_REFRESHES_MAX)),
             transaction_coordinator,
             transactions,
-            transaction_tasks,
-            remote,
-            tiering,
+            remote: wiring.store,
             backups,
             mirrors,
-            mirror_tasks,
+            tasks,
             _timers: timers,
             traffic_sampler: OnceLock::new(),
             console,
@@ -235,209 +226,91 @@ pub fn metadata_events() -> (Sender<RaftEvent>, Receiver<RaftEvent>) {
     bounded(METADATA_EVENTS_MAX)
 }
 
-/// The broker's background threads.
-struct Background {
-    groups: GroupCoordinator,
-    transaction_coordinator: TransactionCoordinator,
-    timers: Vec<TimerThread>,
-}
-
-impl Background {
-    fn start(settings: &BrokerSettings, shared: &SharedState) -> io::Result<Background> {
-        let SharedState { groups_mailbox, metrics, cluster, .. } = shared;
-        let groups =
-            group::start(settings, groups_mailbox, shared.hosted(), metrics, cluster.clone())?;
-        let (handle, coordinator) = shared.transaction_coordinator(settings);
-        let transaction_coordinator =
-            CoordinatorThread::start("transactions", handle, coordinator)?;
-        let (replicas, wal, clock) = shared.hosted();
-        let compaction = compaction_scheduler::start(&wal, Arc::clone(&clock), settings)?;
-        let housekeeping = housekeeping::start(wal.clone(), Arc::clone(&replicas))?;
-        let retention = Retention { wal, clock }.start(settings.log_retention_check_interval_ms)?;
-        let sampler = MetricsSampler {
-            replicas,
-            metrics: Arc::clone(metrics),
-            topics_max: settings.topic_metrics_max as usize,
-            partitions_max: settings.partition_metrics_max as usize,
-        };
-        let timers = vec![housekeeping, retention, compaction, sampler.start()?];
-        Ok(Background { groups, transaction_coordinator, timers })
-    }
-}
-
-/// The state that the metadata thread shares with the rest of the broker.
-pub(crate) struct SharedState {
-    pub image: Arc<ArcSwap<MetadataImage>>,
-    pub replicas: Arc<ReplicaManager>,
-    pub metrics: Arc<BrokerMetrics>,
-    pub groups_mailbox: Arc<CoordinatorMailbox>,
-    pub transactions_mailbox: Arc<CoordinatorMailbox>,
-    pub controller: ControllerHandle,
-    pub clock: Arc<dyn Clock>,
-    me: BrokerId,
-    wal: Wal,
-    runtime: Handle,
-    markers: Arc<MarkerQueue>,
-    cluster: Option<Arc<Cluster>>,
-    remote: Option<(Arc<RemoteStore>, RemoteParts)>,
-    sources: Arc<dyn Sources>,
-    settings: Arc<NodeSettings>,
-}
-
-impl SharedState {
-    /// Returns the components with which a coordinator reads and writes its partitions.
-    fn hosted(&self) -> (Arc<ReplicaManager>, Wal, Arc<dyn Clock>) {
-        (Arc::clone(&self.replicas), self.wal.clone(), Arc::clone(&self.clock))
-    }
-
-    /// Builds the transaction coordinator, whose markers wait for [`Self::start_transactions`].
-    fn transaction_coordinator(
-        &self,
-        settings: &BrokerSettings,
-    ) -> (TransactionHandle, Coordinator<TransactionShard>) {
-        let (mailbox, markers) = (&self.transactions_mailbox, Arc::clone(&self.markers));
-        let effects = Arc::new(move |shard, effect| markers.push(shard, effect));
-        transaction::coordinator(settings, mailbox, self.hosted(), &self.metrics, effects)
-    }
-
-    fn authorizer(
-        &self,
-        settings: &BrokerSettings,
-        audit: &Arc<AuditLog>,
-    ) -> Option<Arc<Authorizer>> {
-        Authorizer::new(settings, &self.image, &self.clock, &self.metrics, audit).map(Arc::new)
-    }
-
-    /// Builds the partition leaders' side of share groups.
-    fn share_groups(
-        &self,
-        settings: &BrokerSettings,
-        groups: CoordinatorHandle<GroupRequest, GroupResponse>,
-        service: Option<&ClusterService>,
-        authorizer: Option<Arc<Authorizer>>,
-    ) -> Arc<ShareGroups> {
-        let (replicas, wal, clock) = self.hosted();
-        let (image, metrics) = (Arc::clone(&self.image), Arc::clone(&self.metrics));
-        let (me, cluster) = (self.me, self.cluster.clone());
-        let authorizer = authorizer.map(Authorizer::for_dead_letters);
-        let parts =
-            ShareParts { me, image, replicas, wal, clock, metrics, cluster, groups, authorizer };
-        let shares = Arc::new(ShareGroups::new(parts, settings));
-        service.inspect(|service| service.accept_share_requests(&shares));
-        shares
-    }
-
-    /// Starts the tiering task, if the node has a store.
-    fn start_tiering(&self) -> Option<(Arc<RemoteStore>, TieringTask)> {
-        let (store, RemoteParts { is_in_data_dir, .. }) = self.remote.clone()?;
-        let parts = MaintenanceParts {
-            store: Arc::clone(&store),
-            controller: self.controller.clone(),
-            cluster: self.cluster.clone(),
-            image: Arc::clone(&self.image),
-            settings: Arc::clone(&self.settings),
-            me: self.me,
-            clock: Arc::clone(&self.clock),
-            is_in_data_dir,
-        };
-        Some((store, TieringTask::start(parts, Arc::clone(&self.replicas), &self.runtime)))
-    }
-
-    /// Starts the tasks of backups and restores, if the node has a store.
-    fn start_backups(
-        &self,
-        groups: CoordinatorHandle<GroupRequest, GroupResponse>,
-        service: Option<&ClusterService>,
-    ) -> Option<(Arc<Backups>, BackupTasks)> {
-        let (replicas, wal, clock) = self.hosted();
-        let parts = BackupParts {
-            me: self.me,
-            store: Arc::clone(&self.remote.as_ref()?.0),
-            image: Arc::clone(&self.image),
-            replicas,
-            wal,
-            clock,
-            settings: Arc::clone(&self.settings),
-            controller: self.controller.clone(),
-            cluster: self.cluster.clone(),
-            groups,
-        };
-        let (backups, tasks) = Backups::start(parts, &self.runtime);
-        service.inspect(|service| service.accept_backup_requests(&backups));
-        Some((backups, tasks))
-    }
-
-    /// Starts the tasks of mirrors.
-    fn start_mirrors(
-        &self,
-        groups: CoordinatorHandle<GroupRequest, GroupResponse>,
-        service: Option<&ClusterService>,
-    ) -> (Arc<Mirrors>, MirrorTasks) {
-        let (replicas, wal, clock) = self.hosted();
-        let parts = MirrorParts {
-            me: self.me,
-            sources: Arc::clone(&self.sources),
-            image: Arc::clone(&self.image),
-            replicas,
-            wal,
-            clock,
-            metrics: Arc::clone(&self.metrics),
-            settings: Arc::clone(&self.settings),
-            controller: self.controller.clone(),
-            cluster: self.cluster.clone(),
-            groups,
-        };
-        let (mirrors, tasks) = Mirrors::start(parts, &self.runtime);
-        service.inspect(|service| service.accept_mirror_requests(&mirrors));
-        (mirrors, tasks)
-    }
-
-    /// Connects the coordinators to the partition leaders.
-    fn start_transactions(
-        &self,
-        coordinator: TransactionHandle,
-        groups: CoordinatorHandle<GroupRequest, GroupResponse>,
-        service: Option<&ClusterService>,
-    ) -> (Arc<Transactions>, TransactionTasks) {
-        let (replicas, wal, clock) = self.hosted();
-        let parts = TransactionsParts {
-            me: self.me,
-            image: Arc::clone(&self.image),
-            replicas,
-            wal,
-            clock,
-            metrics: Arc::clone(&self.metrics),
-            cluster: self.cluster.clone(),
-            coordinator,
-            groups,
-            markers: Arc::clone(&self.markers),
-        };
-        let (transactions, tasks) = Transactions::start(parts, &self.runtime);
-        if let Some(service) = service {
-            service.accept_transactions(&transactions);
-        }
-        (transactions, tasks)
-    }
-}
-
 /// The metadata components of a broker, constructed but not yet running.
-pub(crate) struct MetadataComponents {
-    pub shared: SharedState,
-    pub metadata_loop: MetadataLoop,
-    pub publisher: Publisher,
+struct MetadataComponents {
+    wiring: Wiring,
+    metadata_loop: MetadataLoop,
+    publisher: Publisher,
     /// In a cluster, the parts for registering the broker and then for replicating records.
-    pub joining: Option<(LifecycleManager, ReplicationContext)>,
+    joining: Option<(LifecycleManager, ReplicationContext)>,
     /// Receives the startup result once this broker leads its partitions.
-    pub registered: Receiver<Result<(), MetadataLoopError>>,
+    registered: Receiver<Result<(), MetadataLoopError>>,
+}
+
+/// What the coordinators and the services are started with.
+struct Wiring {
+    node: NodeContext,
+    runtime: Handle,
+    groups_mailbox: Arc<CoordinatorMailbox>,
+    transactions_mailbox: Arc<CoordinatorMailbox>,
+    markers: Arc<MarkerQueue>,
+    store: Option<Arc<RemoteStore>>,
+    is_store_in_data_dir: bool,
+    sources: Arc<dyn Sources>,
+}
+
+/// The running services of a node.
+struct Services {
+    transactions: Arc<Transactions>,
+    tasks: ServiceTasks,
+    /// `None` on a node without a store.
+    backups: Option<Arc<Backups>>,
+    mirrors: Arc<Mirrors>,
+    shares: Arc<ShareGroups>,
+}
+
+impl Wiring {
+    /// Builds the transaction coordinator, whose markers wait for [`Self::start_services`].
+    fn transaction_coordinator(&self) -> (TransactionHandle, Coordinator<TransactionShard>) {
+        let markers = Arc::clone(&self.markers);
+        let effects = Arc::new(move |shard, effect| markers.push(shard, effect));
+        transaction::coordinator(&self.node, &self.transactions_mailbox, effects)
+    }
+
+    /// Starts transactions, share groups, tiering, backups and mirrors, and lets other nodes send
+    /// them requests. The simulator's histories depend on the order of the tasks.
+    fn start_services(
+        &self,
+        groups: &CoordinatorHandle<GroupRequest, GroupResponse>,
+        coordinator: &TransactionHandle,
+        authorizer: Option<Arc<Authorizer>>,
+        service: Option<&ClusterService>,
+    ) -> Services {
+        let Wiring { node, markers, sources, .. } = self;
+        let mut tasks = ServiceTasks::new(self.runtime.clone());
+        let transactions = Transactions::start(
+            node.clone(),
+            coordinator.clone(),
+            groups.clone(),
+            Arc::clone(markers),
+            &mut tasks,
+        );
+        let authorizer = authorizer.map(Authorizer::for_dead_letters);
+        let shares = Arc::new(ShareGroups::new(node, groups.clone(), authorizer));
+        let backups = self.store.clone().map(|store| {
+            tasks.spawn(tiering::run(node.clone(), Arc::clone(&store), self.is_store_in_data_dir));
+            Backups::start(node.clone(), store, groups.clone(), &mut tasks)
+        });
+        let mirrors = Mirrors::start(node.clone(), Arc::clone(sources), groups.clone(), &mut tasks);
+        if let Some(service) = service {
+            service.accept_requests(PeerServices {
+                transactions: Arc::downgrade(&transactions),
+                shares: Arc::downgrade(&shares),
+                backups: backups.as_ref().map(Arc::downgrade).unwrap_or_default(),
+                mirrors: Arc::downgrade(&mirrors),
+            });
+        }
+        Services { transactions, tasks, backups, mirrors, shares }
+    }
 }
 
 /// Starts the metadata thread. Returns once this broker leads its partitions.
 fn start_metadata_thread(
     parts: BrokerParts,
-) -> Result<(SharedState, Option<ClusterService>, JoinHandle<()>), StartError> {
-    let MetadataComponents { shared, metadata_loop, publisher, joining, registered } =
+) -> Result<(Wiring, Option<ClusterService>, JoinHandle<()>), StartError> {
+    let MetadataComponents { wiring, metadata_loop, publisher, joining, registered } =
         assemble(parts);
-    let publishing = match &shared.cluster {
+    let publishing = match &wiring.node.cluster {
         None => PublishMode::inline(publisher),
         Some(_) => PublishMode::threaded(publisher).map_err(StartError::Thread)?,
     };
@@ -452,114 +325,163 @@ fn start_metadata_thread(
         service.replicate(context);
         service
     });
-    Ok((shared, service, thread))
+    Ok((wiring, service, thread))
 }
 
-pub(crate) fn assemble(parts: BrokerParts) -> MetadataComponents {
-    let BrokerParts { settings, identity, wal, raft, runtime, clock, .. } = parts;
-    let (image, metrics) = (Arc::new(ArcSwap::default()), Arc::new(parts.metrics));
+fn start_coordinator_threads(
+    wiring: &Wiring,
+) -> io::Result<(GroupCoordinator, TransactionCoordinator)> {
+    let groups = group::start(&wiring.node, &wiring.groups_mailbox)?;
+    let (handle, coordinator) = wiring.transaction_coordinator();
+    Ok((groups, CoordinatorThread::start("transactions", handle, coordinator)?))
+}
+
+fn start_timer_threads(node: &NodeContext) -> io::Result<Vec<TimerThread>> {
+    let NodeContext { replicas, wal, clock, metrics, .. } = node.clone();
+    let settings = &node.settings.broker;
+    let compaction = compaction_scheduler::start(&wal, Arc::clone(&clock), settings)?;
+    let housekeeping = housekeeping::start(wal.clone(), Arc::clone(&replicas))?;
+    let retention = Retention { wal, clock }.start(settings.log_retention_check_interval_ms)?;
+    let sampler = MetricsSampler {
+        replicas,
+        metrics,
+        topics_max: settings.topic_metrics_max as usize,
+        partitions_max: settings.partition_metrics_max as usize,
+    };
+    Ok(vec![housekeeping, retention, compaction, sampler.start()?])
+}
+
+/// Connects a broker's components, and starts none of them.
+fn assemble(parts: BrokerParts) -> MetadataComponents {
+    let (commands, command_queue) = bounded(COMMANDS_MAX);
+    let (requests, request_queue) = bounded(lifecycle::REQUESTS_MAX);
+    let wiring = wire(&parts, ControllerHandle::new(commands), requests);
+    let node = &wiring.node;
+    let (startup, registered) = StartupSignal::new();
+    let startup = Arc::new(startup);
+    let registration = registration(&parts);
+    let metadata_loop = MetadataLoop {
+        raft: parts.raft.clone(),
+        events: parts.raft_events,
+        commands: command_queue,
+        metrics: Arc::clone(&node.metrics),
+        registration: registration.clone(),
+        controller: controller_config(&node.settings, parts.remote.as_ref()),
+        settings: Arc::clone(&node.settings),
+        initial_users: initial_users(&node.settings.broker),
+        logs_found: parts.recovered.len(),
+        startup: Arc::clone(&startup),
+        members: node
+            .cluster
+            .clone()
+            .map(|it| members(&node.settings, it, parts.raft, request_queue)),
+    };
+    let hosted = PublisherParts {
+        wal: node.wal.clone(),
+        replicas: Arc::clone(&node.replicas),
+        published: Arc::clone(&node.image),
+        settings: Arc::clone(&node.settings),
+        metrics: Arc::clone(&node.metrics),
+        recovered: parts.recovered.into_iter().map(|partition| (partition.id, partition)).collect(),
+        coordinators: [&wiring.groups_mailbox, &wiring.transactions_mailbox].map(Arc::clone).into(),
+        subscribers: subscribers(node),
+        on_reconfigure: parts.on_reconfigure,
+        startup: Arc::clone(&startup),
+        cluster: node.cluster.clone(),
+    };
+    let publisher = Publisher::new(hosted, &registration);
+    let joining = node.cluster.as_ref().map(|cluster| {
+        let lifecycle = lifecycle_manager(node, cluster, registration, startup);
+        (lifecycle, replication_context(node, cluster))
+    });
+    MetadataComponents { wiring, metadata_loop, publisher, joining, registered }
+}
+
+/// Builds the node's context, and what its services need beyond that.
+fn wire(
+    parts: &BrokerParts,
+    controller: ControllerHandle,
+    requests: Sender<BrokerRequest>,
+) -> Wiring {
+    let BrokerParts { wal, raft, runtime, .. } = parts;
+    let (me, settings) = (parts.identity.node_id, &parts.settings.broker);
+    let image = Arc::new(ArcSwap::default());
+    let metrics = Arc::clone(&parts.metrics);
     let skew = metrics.clock_skew_seconds.clone();
-    let cluster_clock = Arc::new(ClusterClock::new(clock, parts.peers.is_none(), skew));
-    let clock = Arc::clone(&cluster_clock) as Arc<dyn Clock>;
+    let clock = Arc::new(ClusterClock::new(Arc::clone(&parts.clock), parts.peers.is_none(), skew));
     // Transfers of whole objects have one half, and the cache of remote reads the other.
-    let half = settings.broker.remote_memory_max_bytes.unsigned_abs() / 2;
-    let new_store =
-        |remote: &RemoteParts| Arc::new(RemoteStore::new(remote, half, Arc::clone(&metrics)));
-    let remote = parts.remote.as_ref().map(|remote| (new_store(remote), remote.clone()));
-    let reader = remote.as_ref().map(|(store, _)| {
+    let half = settings.remote_memory_max_bytes.unsigned_abs() / 2;
+    let store =
+        parts.remote.as_ref().map(|it| Arc::new(RemoteStore::new(it, half, Arc::clone(&metrics))));
+    let reader = store.as_ref().map(|store| {
         let bytes = (half, store.sizes.block_bytes as u64);
         Arc::new(RemoteReader::new(Arc::clone(store), Arc::clone(&image), runtime.clone(), bytes))
     });
-    let replica_clock = Arc::clone(&clock);
     let replicas =
-        ReplicaManager::new(identity.node_id, wal.clone(), replica_clock, Arc::clone(&metrics))
+        ReplicaManager::new(me, wal.clone(), Arc::clone(&clock) as _, Arc::clone(&metrics))
             .with_producer_budget(ProducerBudget::new(
-                usize::try_from(settings.broker.producer_memory_max_bytes).unwrap_or(usize::MAX),
-                settings.broker.producer_id_expiration_ms.into(),
+                usize::try_from(settings.producer_memory_max_bytes).unwrap_or(usize::MAX),
+                settings.producer_id_expiration_ms.into(),
             ))
             .with_tiering_link(TieringLink { reader, ..TieringLink::default() })
-            .with_open_transactions_max(settings.broker.transaction_partition_max_open as usize);
-    let (replicas, groups_mailbox) = (Arc::new(replicas), Arc::new(CoordinatorMailbox::default()));
-    let transactions_mailbox = Arc::new(CoordinatorMailbox::default());
-    let (commands, command_queue) = bounded(COMMANDS_MAX);
-    let (startup, registered) = StartupSignal::new();
-    let (startup, settings) = (Arc::new(startup), Arc::new(settings));
-    let suspects =
-        parts.recovered.iter().filter(|partition| partition.suspect).map(|partition| partition.id);
-    let suspects = suspects.collect();
-    let registration = registration(&settings, &identity, raft.status().raft_id, suspects);
-    let joined = parts.peers.map(|peers| {
-        let (requests, queue) = bounded(lifecycle::REQUESTS_MAX);
-        let cluster = Cluster::new(peers, runtime.clone(), raft.clone(), cluster_clock, requests);
-        let cluster = Arc::new(cluster);
-        let members = members(&settings, Arc::clone(&cluster), raft.clone(), queue);
-        (cluster, members)
+            .with_open_transactions_max(settings.transaction_partition_max_open as usize);
+    let cluster = parts.peers.clone().map(|peers| {
+        Arc::new(Cluster::new(peers, runtime.clone(), raft.clone(), Arc::clone(&clock), requests))
     });
-    let (cluster, members) = joined.unzip();
-    let recovered: BTreeMap<_, _> =
-        parts.recovered.into_iter().map(|partition| (partition.id, partition)).collect();
-    let metadata_loop = MetadataLoop {
-        raft,
-        events: parts.raft_events,
-        commands: command_queue,
-        metrics: Arc::clone(&metrics),
-        registration: registration.clone(),
-        controller: controller_config(&settings, parts.remote.as_ref()),
-        settings: Arc::clone(&settings),
-        initial_users: initial_users(&settings.broker),
-        logs_found: recovered.len(),
-        startup: Arc::clone(&startup),
-        members,
-    };
-    let hosted = PublisherParts {
-        wal: wal.clone(),
-        replicas: Arc::clone(&replicas),
-        published: Arc::clone(&image),
-        settings: Arc::clone(&settings),
-        metrics: Arc::clone(&metrics),
-        recovered,
-        coordinators: vec![Arc::clone(&groups_mailbox), Arc::clone(&transactions_mailbox)],
-        on_reconfigure: parts.on_reconfigure,
-        startup: Arc::clone(&startup),
-        cluster: cluster.clone(),
-    };
-    let publisher = Publisher::new(hosted, &registration);
-    let joining = cluster.as_ref().map(|cluster| {
-        let lag_max = settings.broker.replica_lag_time_max_ms;
-        let context = ReplicationContext {
-            me: identity.node_id,
-            cluster: Arc::clone(cluster),
-            replicas: Arc::clone(&replicas),
-            image: Arc::clone(&image),
+    Wiring {
+        node: NodeContext {
+            me,
+            settings: Arc::new(parts.settings.clone()),
+            image,
+            replicas: Arc::new(replicas),
             wal: wal.clone(),
-            clock: Arc::clone(&clock),
-            metrics: Arc::clone(&metrics),
-            queue_bytes_max: settings.broker.wal_queue_max_bytes.try_into().unwrap_or(usize::MAX),
-            lag_max: Duration::from_millis(
-                lag_max.try_into().expect("the replica lag limit must be positive"),
-            ),
-        };
-        (lifecycle_manager(&settings, cluster, registration, startup, wal.clone()), context)
-    });
-    let controller = ControllerHandle::new(commands);
-    let shared = SharedState {
-        image,
-        replicas,
-        metrics,
-        groups_mailbox,
-        transactions_mailbox,
-        controller,
-        clock,
-        me: identity.node_id,
-        wal,
-        runtime,
+            clock,
+            metrics,
+            controller,
+            cluster,
+            backups_changed: watch::Sender::default(),
+            mirrors_changed: watch::Sender::default(),
+        },
+        runtime: runtime.clone(),
+        groups_mailbox: Arc::default(),
+        transactions_mailbox: Arc::default(),
         markers: Arc::default(),
-        sources: parts.sources,
-        remote,
-        settings,
-        cluster,
-    };
-    MetadataComponents { shared, metadata_loop, publisher, joining, registered }
+        store,
+        is_store_in_data_dir: parts.remote.as_ref().is_some_and(|remote| remote.is_in_data_dir),
+        sources: Arc::clone(&parts.sources),
+    }
+}
+
+/// Lists all that a published image wakes. The simulator's histories depend on the order.
+fn subscribers(node: &NodeContext) -> Vec<Subscriber> {
+    let cluster = node.cluster.clone();
+    let waiting_tasks: Subscriber = Box::new(move |change| {
+        if let Some(cluster) = &cluster {
+            cluster.published.send_replace(change.image.index());
+        }
+    });
+    vec![
+        tiering::subscriber(node),
+        backup::subscriber(node),
+        mirror::subscriber(node),
+        waiting_tasks,
+    ]
+}
+
+fn replication_context(node: &NodeContext, cluster: &Arc<Cluster>) -> ReplicationContext {
+    let NodeContext { me, settings, image, replicas, wal, clock, metrics, .. } = node.clone();
+    let lag_max = settings.broker.replica_lag_time_max_ms.try_into();
+    ReplicationContext {
+        me,
+        cluster: Arc::clone(cluster),
+        replicas,
+        image,
+        wal,
+        clock,
+        metrics,
+        queue_bytes_max: settings.broker.wal_queue_max_bytes.try_into().unwrap_or(usize::MAX),
+        lag_max: Duration::from_millis(lag_max.expect("the replica lag limit must be positive")),
+    }
 }
 
 fn members(
@@ -583,17 +505,17 @@ fn members(
 }
 
 fn lifecycle_manager(
-    settings: &NodeSettings,
+    node: &NodeContext,
     cluster: &Arc<Cluster>,
     registration: RegisterBrokerRequest,
     startup: Arc<StartupSignal>,
-    wal: Wal,
 ) -> LifecycleManager {
+    let settings = &node.settings;
     LifecycleManager {
         cluster: Arc::clone(cluster),
         registration,
         startup,
-        wal,
+        wal: node.wal.clone(),
         heartbeat_interval: milliseconds(settings.broker.broker_heartbeat_interval_ms),
         session: milliseconds(settings.broker.broker_session_timeout_ms),
         silence: milliseconds(settings.broker.broker_silence_timeout_ms),
@@ -605,12 +527,8 @@ fn milliseconds(setting: i32) -> Duration {
     Duration::from_millis(setting.try_into().expect("a configured interval must be positive"))
 }
 
-fn registration(
-    settings: &NodeSettings,
-    identity: &BrokerIdentity,
-    raft_id: u64,
-    suspects: BTreeSet<TopicIdPartition>,
-) -> RegisterBrokerRequest {
+fn registration(parts: &BrokerParts) -> RegisterBrokerRequest {
+    let BrokerParts { settings, identity, raft, recovered, .. } = parts;
     let rack = Some(settings.broker.broker_rack.clone()).filter(|rack| !rack.is_empty());
     RegisterBrokerRequest {
         broker_id: identity.node_id,
@@ -620,8 +538,8 @@ fn registration(
         rack,
         directories: vec![identity.directory_id],
         features: supported_features(),
-        raft_id,
-        suspects,
+        raft_id: raft.status().raft_id,
+        suspects: recovered.iter().filter(|it| it.suspect).map(|it| it.id).collect(),
         accepts_loss: settings.broker.node_accept_loss,
         is_cordoned: !settings.broker.cordoned_log_dirs.is_empty()
             || settings.broker.is_only_controller(),

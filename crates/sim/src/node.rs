@@ -369,7 +369,7 @@ impl Node {
         let metrics = PeerMetrics::register(&registry)?;
         let peers = Peers::simulated(me.clone(), courier, metrics, runtime.handle().clone());
         peers.set_members(others);
-        let metrics = BrokerMetrics::register(&registry)?;
+        let metrics = Arc::new(BrokerMetrics::register(&registry)?);
         let hanging_aborts = metrics.open_transactions.hanging_aborted.clone();
         let remote_memory_bytes = metrics.remote.memory_bytes.clone();
         let parts = BrokerParts {

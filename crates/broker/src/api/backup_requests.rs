@@ -58,7 +58,7 @@ async fn execute(
         let code = ErrorCode::ClusterAuthorizationFailed;
         return Err((code, code.text().to_owned()));
     }
-    let Some((store, (backups, _))) = broker.remote.as_ref().zip(broker.backups.as_ref()) else {
+    let Some((store, backups)) = broker.remote.as_ref().zip(broker.backups.as_ref()) else {
         let text = "this node has no remote store; set remote.storage.url on every node";
         return Err((ErrorCode::InvalidRequest, text.to_owned()));
     };

@@ -41,14 +41,14 @@ use super::{
     unsupported_feature_logging::UnsupportedFeatureLog,
 };
 use crate::{
-    backup::{BackupTasks, Backups},
-    common::timer_thread::TimerThread,
+    backup::Backups,
+    common::{service_tasks::ServiceTasks, timer_thread::TimerThread},
     config::{NodeSettings, dynamic_config},
     coordinator::{group::GroupCoordinator, transaction::TransactionCoordinator},
     lifecycle::Cluster,
     metadata::controller_handle::ControllerHandle,
     metrics::BrokerMetrics,
-    mirror::{MirrorTasks, Mirrors},
+    mirror::Mirrors,
     partition::{
         damaged_partition_report::DamagedPartitions, replica_manager::ReplicaManager, scrape,
     },
@@ -61,8 +61,7 @@ use crate::{
         quotas::Quotas,
     },
     share::ShareGroups,
-    tiering::TieringTask,
-    transactions::{TransactionTasks, Transactions},
+    transactions::Transactions,
 };
 
 /// A running broker, as its handlers see it.
@@ -100,13 +99,11 @@ pub struct Broker {
     pub(crate) large_response_turn: Arc<Semaphore>,
     pub(crate) transaction_coordinator: TransactionCoordinator,
     pub(crate) transactions: Arc<Transactions>,
-    pub(crate) transaction_tasks: TransactionTasks,
-    /// `None` on a node without a store, as are `tiering` and `backups`.
+    /// `None` on a node without a store, as is `backups`.
     pub(crate) remote: Option<Arc<RemoteStore>>,
-    pub(crate) tiering: Option<TieringTask>,
-    pub(crate) backups: Option<(Arc<Backups>, BackupTasks)>,
+    pub(crate) backups: Option<Arc<Backups>>,
     pub(crate) mirrors: Arc<Mirrors>,
-    pub(crate) mirror_tasks: MirrorTasks,
+    pub(crate) tasks: ServiceTasks,
     /// The threads of retention, compaction and sampled metrics.
     pub(crate) _timers: Vec<TimerThread>,
     /// Set by the server once the broker has started.
@@ -273,10 +270,7 @@ impl Broker {
     /// Stops the coordinators. Clients with pending requests get an error that makes them find
     /// a new coordinator.
     pub fn stop_coordinators(&self) {
-        self.transaction_tasks.stop();
-        self.tiering.iter().for_each(TieringTask::stop);
-        self.backups.iter().for_each(|(_, tasks)| tasks.stop());
-        self.mirror_tasks.stop();
+        self.tasks.stop();
         self.shares.stop();
         self.groups.stop();
         self.transaction_coordinator.stop();

@@ -36,13 +36,18 @@ pub(crate) struct ClusterService {
     /// Replicates records between this broker and the others. Set during startup.
     replication: Arc<OnceLock<Arc<Replication>>>,
     /// Set once the coordinators run.
-    transactions: Arc<OnceLock<Weak<Transactions>>>,
-    shares: Arc<OnceLock<Weak<ShareGroups>>>,
-    /// Set once the broker has started, if it has a remote store.
-    backups: Arc<OnceLock<Weak<Backups>>>,
-    mirrors: Arc<OnceLock<Weak<Mirrors>>>,
+    services: Arc<OnceLock<PeerServices>>,
     /// Set once the broker serves requests.
     broker: Arc<OnceLock<Weak<Broker>>>,
+}
+
+/// The services that other nodes send requests to.
+pub(crate) struct PeerServices {
+    pub transactions: Weak<Transactions>,
+    pub shares: Weak<ShareGroups>,
+    /// Empty on a node without a remote store.
+    pub backups: Weak<Backups>,
+    pub mirrors: Weak<Mirrors>,
 }
 
 impl ClusterService {
@@ -51,10 +56,7 @@ impl ClusterService {
         let service = ClusterService {
             cluster: Arc::clone(cluster),
             replication: Arc::default(),
-            transactions: Arc::default(),
-            shares: Arc::default(),
-            backups: Arc::default(),
-            mirrors: Arc::default(),
+            services: Arc::default(),
             broker: Arc::default(),
         };
         cluster.join(registering, Arc::new(service.clone()));
@@ -67,25 +69,9 @@ impl ClusterService {
         assert!(self.replication.set(replication).is_ok(), "the broker was started twice");
     }
 
-    /// Starts accepting markers, verifications and searches for transactions.
-    pub fn accept_transactions(&self, transactions: &Arc<Transactions>) {
-        let first = self.transactions.set(Arc::downgrade(transactions));
-        assert!(first.is_ok(), "the broker was started twice");
-    }
-
-    /// Starts accepting share state and dead letters.
-    pub fn accept_share_requests(&self, shares: &Arc<ShareGroups>) {
-        assert!(self.shares.set(Arc::downgrade(shares)).is_ok(), "the broker was started twice");
-    }
-
-    /// Starts accepting requests about backups and restores.
-    pub fn accept_backup_requests(&self, backups: &Arc<Backups>) {
-        assert!(self.backups.set(Arc::downgrade(backups)).is_ok(), "the broker was started twice");
-    }
-
-    /// Starts accepting requests about mirrors.
-    pub fn accept_mirror_requests(&self, mirrors: &Arc<Mirrors>) {
-        assert!(self.mirrors.set(Arc::downgrade(mirrors)).is_ok(), "the broker was started twice");
+    /// Starts accepting requests about transactions, share groups, backups and mirrors.
+    pub fn accept_requests(&self, services: PeerServices) {
+        assert!(self.services.set(services).is_ok(), "the broker was started twice");
     }
 
     /// Starts accepting client requests that other brokers forward.
@@ -194,7 +180,7 @@ async fn disk_usage(service: &ClusterService) -> Response {
 async fn serve_transactions(service: &ClusterService, request: Request) -> Response {
     let unavailable =
         || rejection(ErrorCode::CoordinatorNotAvailable, "the node is starting or stopping".into());
-    let Some(transactions) = service.transactions.get().and_then(Weak::upgrade) else {
+    let Some(transactions) = service.services.get().and_then(|it| it.transactions.upgrade()) else {
         return unavailable();
     };
     let response = service.cluster.runtime.spawn(async move { transactions.serve(request).await });
@@ -204,7 +190,7 @@ async fn serve_transactions(service: &ClusterService, request: Request) -> Respo
 /// Serves a request about share groups, also on the client runtime.
 async fn serve_shares(service: &ClusterService, request: Request) -> Result<Response, ErrorCode> {
     let unavailable = ErrorCode::CoordinatorNotAvailable;
-    let shares = service.shares.get().and_then(Weak::upgrade).ok_or(unavailable)?;
+    let shares = service.services.get().and_then(|it| it.shares.upgrade()).ok_or(unavailable)?;
     let response = service.cluster.runtime.spawn(async move { shares.serve_broker(request).await });
     response.await.unwrap_or(Err(unavailable))
 }
@@ -222,7 +208,7 @@ async fn serve_backups(service: &ClusterService, request: PeerBackupRequest) -> 
     if is_for_controller && !cluster.is_active_controller() {
         return cluster.not_leader();
     }
-    let Some(backups) = service.backups.get().and_then(Weak::upgrade) else {
+    let Some(backups) = service.services.get().and_then(|it| it.backups.upgrade()) else {
         let text = "a node is starting, or has no remote.storage.url".to_owned();
         return rejection(ErrorCode::KafkaStorageError, text);
     };
@@ -241,7 +227,7 @@ async fn serve_mirrors(service: &ClusterService, request: PeerMirrorRequest) -> 
     if is_for_controller && !cluster.is_active_controller() {
         return cluster.not_leader();
     }
-    let Some(mirrors) = service.mirrors.get().and_then(Weak::upgrade) else {
+    let Some(mirrors) = service.services.get().and_then(|it| it.mirrors.upgrade()) else {
         return rejection(ErrorCode::RequestTimedOut, "a node is still starting".to_owned());
     };
     match cluster.runtime.spawn(async move { mirrors.serve(request).await }).await {

@@ -59,7 +59,7 @@ impl Backups {
     /// Copies the logs of an attempt.
     pub(super) async fn copy(&self, request: CopyRequest) -> Result<PeerBackupResponse, Rejection> {
         let led = self.take_cuts(request.attempt)?;
-        if let Some(cluster) = &self.parts.cluster {
+        if let Some(cluster) = &self.node.cluster {
             let mut published = cluster.published.subscribe();
             let caught_up = published.wait_for(|index| *index >= request.metadata_index);
             let has_caught_up =
@@ -76,7 +76,7 @@ impl Backups {
                  1 MB/s to the remote store, beyond what its tiered topics use"
             )))
         });
-        self.parts.store.health.record(Activity::Backup, "upload", copied.as_ref().err());
+        self.store.health.record(Activity::Backup, "upload", copied.as_ref().err());
         copied.map_err(|error| unavailable(&error))
     }
 
@@ -105,7 +105,7 @@ impl Backups {
     }
 
     async fn new_job(&self, request: &CopyRequest) -> Result<CopyJob, RemoteError> {
-        let (store, image) = (&self.parts.store, self.parts.image.load_full());
+        let (store, image) = (&self.store, self.node.image.load_full());
         let state = image.remote().store().filter(|state| state.prefix == request.prefix);
         let forked = || {
             RemoteError::Other(
@@ -124,7 +124,7 @@ impl Backups {
         Ok(CopyJob {
             writer: PackWriter::new(Arc::clone(store), request.prefix.clone(), request.epoch),
             previous,
-            now_ms: self.parts.clock.wall_ms(),
+            now_ms: self.node.clock.wall_ms(),
             pack_bytes: store.object_bytes(),
             oldest_shared_epoch: settings.schedule.oldest_shared_epoch(request.epoch),
             tombstone_wait: settings.interval + TOMBSTONE_WAIT,

@@ -72,7 +72,7 @@ impl Backups {
     ) -> SharedPause {
         loop {
             let (attempt, timeout_ms) = (random_u64(), timeout.as_millis() as u64);
-            let (time_ms, began_at) = (self.parts.clock.wall_ms(), Instant::now());
+            let (time_ms, began_at) = (self.node.clock.wall_ms(), Instant::now());
             let pause = PeerBackupRequest::Pause { attempt, timeout_ms };
             let paused = self.send_to_all(nodes, &pause, *timeout * 3 / 4).await;
             let took = began_at.elapsed();
@@ -92,9 +92,9 @@ impl Backups {
     pub(super) async fn pause(self: &Arc<Backups>, id: u64, timeout: Duration) {
         drop(lock(&self.attempt).take());
         let (pause, began_at) = (EndOnDrop(Pause::begin()), Instant::now());
-        let mut topics = Vec::from_iter(self.parts.replicas.topics().iter().cloned());
+        let mut topics = Vec::from_iter(self.node.replicas.topics().iter().cloned());
         topics.sort_unstable_by_key(|topic| topic.id); // the simulator needs a fixed order
-        let (image, mut cuts) = (self.parts.image.load_full(), Vec::new());
+        let (image, mut cuts) = (self.node.image.load_full(), Vec::new());
         for topic in topics {
             let is_loading = image.backup().loading_topic(topic.id).is_some();
             let compaction_lag_max_ms = compaction_lag_max_ms(&topic.settings);
@@ -134,7 +134,7 @@ impl Backups {
 
     fn end_pause(&self, attempt: &Attempt) {
         if attempt.pause.0.end() {
-            let metrics = &self.parts.store.metrics.remote;
+            let metrics = &self.store.metrics.remote;
             metrics.backup_pause_seconds.observe(attempt.began_at.elapsed().as_secs_f64());
         }
     }
@@ -148,7 +148,7 @@ impl Backups {
     ) -> BTreeSet<BrokerId> {
         // This node comes last, so that its own work delays no other.
         let mut nodes = Vec::from_iter(nodes.iter().copied());
-        nodes.sort_by_key(|node| *node == self.parts.me);
+        nodes.sort_by_key(|node| *node == self.node.me);
         let sent =
             Vec::from_iter(nodes.iter().map(|node| self.send(*node, request.clone(), limit)));
         let results = nodes.iter().zip(join_all(sent).await);

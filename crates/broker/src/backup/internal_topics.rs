@@ -128,7 +128,7 @@ impl Backups {
         left_out: LeftOut<'_>,
         mut load: impl FnMut(Option<Logged>, Offset) -> Result<(), String>,
     ) -> Result<(), RemoteError> {
-        let (store, mut end) = (&self.parts.store, copy.start);
+        let (store, mut end) = (&self.store, copy.start);
         for piece in &copy.pieces {
             let batches = store.read_restored(&held.source.prefix, (copy, piece), left_out).await?;
             for entries in batches.entries.chunks(BATCHES_PER_TURN) {

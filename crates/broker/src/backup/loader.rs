@@ -56,17 +56,17 @@ struct Load<'a> {
 
 /// Loads partitions whenever a restore has reached its records. Never returns.
 pub(super) async fn run(backups: Arc<Backups>) {
-    let mut changes = backups.parts.replicas.tiering_link().backups_changed.subscribe();
+    let mut changes = backups.node.backups_changed.subscribe();
     loop {
-        let Some(source) = loading_source(&backups.parts.image.load()) else {
+        let Some(source) = loading_source(&backups.node.image.load()) else {
             let _ = changes.changed().await; // the replica manager has the sender
             continue;
         };
         let held = backups.read_held(&source).await;
         // The controller deletes the hold just before it ends the restore.
-        let is_needed = backups.parts.image.load().backup().loading_topics().next().is_some();
+        let is_needed = backups.node.image.load().backup().loading_topics().next().is_some();
         let failure = held.as_ref().err().filter(|_| is_needed);
-        backups.parts.store.health.record(Activity::Restore, "point", failure);
+        backups.store.health.record(Activity::Restore, "point", failure);
         match held {
             Ok(held) => backups.load_all(Arc::new(held)).await,
             Err(_) => drop(timeout_at(Instant::now() + FAILURE_BACKOFF, changes.changed()).await),
@@ -77,7 +77,7 @@ pub(super) async fn run(backups: Arc<Backups>) {
 impl Backups {
     /// Reports how far this node's leaders are.
     pub(super) fn describe_loads(&self) -> PeerBackupResponse {
-        let (held, image) = (lock(&self.loaded).clone(), self.parts.image.load());
+        let (held, image) = (lock(&self.loaded).clone(), self.node.image.load());
         let (mut ready, mut remaining_bytes) = (Vec::new(), 0);
         for partition in self.loading_partitions(&image) {
             if partition.offsets(LeaderEpoch::NONE).is_ok_and(|it| it.is_high_watermark_current) {
@@ -88,7 +88,7 @@ impl Backups {
                 remaining_bytes += copy.bytes_from(partition.log().log_end_offset());
             }
         }
-        let mut failures = self.parts.store.health.failures().into_iter();
+        let mut failures = self.store.health.failures().into_iter();
         let failure = failures.find(|failure| failure.activity == Activity::Restore);
         let error = failure.map(|it| {
             let remedy = if it.is_damage() { DAMAGE_REMEDY } else { "" };
@@ -103,10 +103,10 @@ impl Backups {
         // The partitions that are being loaded, and those that wait for a retry.
         let mut busy_until: BTreeMap<TopicIdPartition, Option<Instant>> = BTreeMap::new();
         let mut loads = JoinSet::new();
-        while loading_source(&self.parts.image.load()).as_ref() == Some(&held.source) {
+        while loading_source(&self.node.image.load()).as_ref() == Some(&held.source) {
             busy_until.retain(|_, until| until.is_none_or(|until| Instant::now() < until));
             let (mut queue, scan_at) = (VecDeque::new(), Instant::now() + POLL_INTERVAL);
-            let image = self.parts.image.load_full();
+            let image = self.node.image.load_full();
             for partition in self.loading_partitions(&image) {
                 if partition.awaited_epoch().is_some() && !busy_until.contains_key(&partition.id())
                 {
@@ -134,7 +134,7 @@ impl Backups {
         }
         loads.shutdown().await;
         *lock(&self.loaded) = None;
-        self.parts.store.health.clear(Activity::Restore);
+        self.store.health.clear(Activity::Restore);
     }
 
     /// Loads one partition. Returns its id, and when it may be loaded again.
@@ -149,7 +149,7 @@ impl Backups {
         let result = load.run().await;
         let failure =
             result.as_ref().err().filter(|_| partition.awaited_epoch() == Some(leader_epoch));
-        self.parts.store.health.record(Activity::Restore, &partition.log().name(), failure);
+        self.store.health.record(Activity::Restore, &partition.log().name(), failure);
         if failure.is_some() {
             return (id, Instant::now() + FAILURE_BACKOFF);
         }
@@ -161,7 +161,7 @@ impl Backups {
 
     /// Returns the partitions of the loading topics that the metadata has this node lead.
     fn loading_partitions(&self, image: &MetadataImage) -> Vec<Arc<Partition>> {
-        let topics = self.parts.replicas.topics();
+        let topics = self.node.replicas.topics();
         let loading = image.backup().loading_topics().filter_map(|(id, _)| topics.with_id(id));
         loading.flat_map(|topic| topic.led_partitions()).cloned().collect()
     }
@@ -169,7 +169,7 @@ impl Backups {
 
 impl Load<'_> {
     async fn run(&self) -> Result<(), RemoteError> {
-        let (image, id) = (self.backups.parts.image.load_full(), self.partition.id());
+        let (image, id) = (self.backups.node.image.load_full(), self.partition.id());
         let is_held = loading_source(&image).as_ref() == Some(&self.held.source);
         let state = image.backup().loading_topic(id.topic_id).filter(|_| is_held);
         let state = state.ok_or(LoadError::Deposed)?;
@@ -199,7 +199,7 @@ impl Load<'_> {
 
     /// Continues the log up to the end of the copy.
     async fn load_records(&self, copy: &LogCopy, left_out: LeftOut<'_>) -> Result<(), RemoteError> {
-        let (store, log) = (&self.backups.parts.store, self.partition.log());
+        let (store, log) = (&self.backups.store, self.partition.log());
         let start = copy.start.max(log.log_start_offset());
         for piece in copy.pieces_from(log.log_end_offset()) {
             let mut batches =
@@ -296,7 +296,7 @@ impl Load<'_> {
                 bytes <= APPEND_BYTES
             });
             let (next, rest) = entries.split_at(fitting.count().max(1));
-            let (wal, mut ticket) = (&self.backups.parts.wal, ReserveTicket::default());
+            let (wal, mut ticket) = (&self.backups.node.wal, ReserveTicket::default());
             let bytes = next.iter().map(Entry::memory_bytes).sum();
             let reserved = poll_fn(|context| wal.poll_reserve(&mut ticket, bytes, context.waker()));
             let mut reservation = reserved.await.map_err(LoadError::Storage)?;

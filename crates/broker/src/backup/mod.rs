@@ -26,7 +26,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use arc_swap::ArcSwap;
 use tidelog_coordinator::{GroupRequest, GroupResponse};
 use tidelog_metadata::{
     Controller, ControllerError, ControllerResult, MetadataImage,
@@ -35,22 +34,21 @@ use tidelog_metadata::{
 use tidelog_peers::{Request, Response};
 use tidelog_remote::point::Schedule;
 use tidelog_types::{
-    BrokerId, Clock, ErrorCode,
+    BrokerId, ErrorCode,
     backup::{PeerBackupRequest, PeerBackupResponse},
 };
-use tidelog_wal::Wal;
-use tokio::{runtime::Handle, task::AbortHandle, time::timeout};
+use tokio::time::timeout;
 
 pub(crate) use self::{
     preview::{to_reference, to_source},
     verify::to_ranges,
 };
 use crate::{
+    common::service_tasks::ServiceTasks,
     config::{NodeSettings, dynamic_config},
     coordinator::runtime::command_queue::CoordinatorHandle,
-    lifecycle::Cluster,
-    metadata::controller_handle::ControllerHandle,
-    partition::replica_manager::ReplicaManager,
+    metadata::metadata_loop::{Subscriber, has_broker_settings},
+    node_context::NodeContext,
     remote_store::{RemoteError, RemoteStore},
 };
 
@@ -67,31 +65,15 @@ type Plan<T> = ControllerResult<Result<T, ControllerError>>;
 
 /// One node's part in backups and restores.
 pub(crate) struct Backups {
-    parts: BackupParts,
+    node: NodeContext,
+    store: Arc<RemoteStore>,
+    groups: CoordinatorHandle<GroupRequest, GroupResponse>,
     /// The cuts of the newest attempt to take a point, until they are copied.
     attempt: Mutex<Option<cuts::Attempt>>,
     requests: points::PointRequests,
     /// The point that this node's leaders load from.
     loaded: Mutex<Option<Arc<restore::HeldPoint>>>,
 }
-
-/// The broker components that backups use.
-pub(crate) struct BackupParts {
-    pub me: BrokerId,
-    pub store: Arc<RemoteStore>,
-    pub image: Arc<ArcSwap<MetadataImage>>,
-    pub replicas: Arc<ReplicaManager>,
-    pub wal: Wal,
-    pub clock: Arc<dyn Clock>,
-    pub settings: Arc<NodeSettings>,
-    pub controller: ControllerHandle,
-    /// `None` on a standalone node.
-    pub cluster: Option<Arc<Cluster>>,
-    pub groups: CoordinatorHandle<GroupRequest, GroupResponse>,
-}
-
-/// The tasks of backups and restores. They end when this is dropped.
-pub(crate) struct BackupTasks([AbortHandle; 3]);
 
 /// A node's effective `backup.*` settings.
 #[derive(Debug, Clone, Copy)]
@@ -112,16 +94,18 @@ enum StepError {
 }
 
 impl Backups {
-    /// Spawns the tasks on the runtime that serves clients.
-    pub fn start(parts: BackupParts, runtime: &Handle) -> (Arc<Backups>, BackupTasks) {
+    pub fn start(
+        node: NodeContext,
+        store: Arc<RemoteStore>,
+        groups: CoordinatorHandle<GroupRequest, GroupResponse>,
+        tasks: &mut ServiceTasks,
+    ) -> Arc<Backups> {
         let (attempt, requests, loaded) = Default::default();
-        let backups = Arc::new(Backups { parts, attempt, requests, loaded });
-        let tasks = [
-            runtime.spawn(points::run(Arc::clone(&backups))),
-            runtime.spawn(restore::run(Arc::clone(&backups))),
-            runtime.spawn(loader::run(Arc::clone(&backups))),
-        ];
-        (backups, BackupTasks(tasks.map(|task| task.abort_handle())))
+        let backups = Arc::new(Backups { node, store, groups, attempt, requests, loaded });
+        tasks.spawn(points::run(Arc::clone(&backups)));
+        tasks.spawn(restore::run(Arc::clone(&backups)));
+        tasks.spawn(loader::run(Arc::clone(&backups)));
+        backups
     }
 
     /// Serves the request of another node, or of this one.
@@ -163,10 +147,10 @@ impl Backups {
         self: &Arc<Backups>,
         request: PeerBackupRequest,
     ) -> Result<(), Rejection> {
-        let mut changes = self.parts.replicas.tiering_link().backups_changed.subscribe();
+        let mut changes = self.node.backups_changed.subscribe();
         let must_end = matches!(request, PeerBackupRequest::CancelRestore(_));
         self.send_to_controller(request).await?;
-        if self.parts.image.load().backup().restore().is_some() == must_end {
+        if self.node.image.load().backup().restore().is_some() == must_end {
             let _ = timeout(RESPONSE_TIMEOUT / 2, changes.changed()).await;
         }
         Ok(())
@@ -177,7 +161,7 @@ impl Backups {
         self: &Arc<Backups>,
         request: PeerBackupRequest,
     ) -> Result<PeerBackupResponse, Rejection> {
-        let Some(cluster) = &self.parts.cluster else { return self.serve(request).await };
+        let Some(cluster) = &self.node.cluster else { return self.serve(request).await };
         let deadline = Instant::now() + 2 * RESPONSE_TIMEOUT;
         to_result(cluster.peers.send_to_controller(Request::Backup(request), deadline).await)
     }
@@ -188,7 +172,7 @@ impl Backups {
         request: PeerBackupRequest,
         limit: Duration,
     ) -> Result<PeerBackupResponse, Rejection> {
-        match self.parts.cluster.as_ref().filter(|_| node != self.parts.me) {
+        match self.node.cluster.as_ref().filter(|_| node != self.node.me) {
             Some(cluster) => {
                 let deadline = Instant::now() + limit;
                 to_result(cluster.peers.send(node, Request::Backup(request), deadline).await)
@@ -205,7 +189,7 @@ impl Backups {
         &self,
         plan: impl FnOnce(&Controller) -> Plan<T> + Send + 'static,
     ) -> Result<T, StepError> {
-        match self.parts.controller.plan(1, plan).await {
+        match self.node.controller.plan(1, plan).await {
             Ok(Ok(response)) => response.map_err(StepError::Refused),
             Ok(Err(ErrorCode::NotController)) | Err(_) => Err(StepError::Outdated),
             Ok(Err(code)) => {
@@ -229,7 +213,7 @@ impl Backups {
 
     /// Checks that every possible controller knows the requests of the feature's level 2.
     pub fn check_damage_level(&self) -> Result<(), Rejection> {
-        match self.parts.image.load().broker_below(REMOTE_FEATURE, REMOTE_DAMAGE_LEVEL) {
+        match self.node.image.load().broker_below(REMOTE_FEATURE, REMOTE_DAMAGE_LEVEL) {
             Some(node) => {
                 Err((ErrorCode::InvalidRequest, format!("node {node} must be upgraded first")))
             }
@@ -238,11 +222,11 @@ impl Backups {
     }
 
     fn settings(&self) -> BackupSettings {
-        BackupSettings::of(&self.parts.settings, &self.parts.image.load(), self.parts.me)
+        BackupSettings::of(&self.node.settings, &self.node.image.load(), self.node.me)
     }
 
     fn is_active_controller(&self) -> bool {
-        self.parts.cluster.as_ref().is_none_or(|cluster| cluster.is_active_controller())
+        self.node.cluster.as_ref().is_none_or(|cluster| cluster.is_active_controller())
     }
 }
 
@@ -254,19 +238,6 @@ impl BackupSettings {
             interval: Duration::from_millis(settings.backup_interval_ms.unsigned_abs()),
             schedule: Schedule { retention_ms: settings.backup_retention_ms.unsigned_abs() },
         }
-    }
-}
-
-impl BackupTasks {
-    /// Ends the tasks, because the log is about to close.
-    pub fn stop(&self) {
-        self.0.iter().for_each(AbortHandle::abort);
-    }
-}
-
-impl Drop for BackupTasks {
-    fn drop(&mut self) {
-        self.stop();
     }
 }
 
@@ -285,6 +256,16 @@ impl From<RemoteError> for StepError {
     fn from(error: RemoteError) -> StepError {
         StepError::Failed(error)
     }
+}
+
+/// Wakes the tasks of backups after a change of their settings or of a restore.
+pub(crate) fn subscriber(node: &NodeContext) -> Subscriber {
+    let changed = node.backups_changed.clone();
+    Box::new(move |change| {
+        if change.is_first || change.delta.restore || has_broker_settings(change.delta) {
+            changed.send_replace(());
+        }
+    })
 }
 
 /// Returns the rejection for a failure of the store.

@@ -80,13 +80,13 @@ type Results = BTreeMap<BrokerId, Option<NodeResults>>;
 
 /// Takes points whenever backups are on and this node is the active controller. Never returns.
 pub(super) async fn run(backups: Arc<Backups>) {
-    let mut changes = backups.parts.replicas.tiering_link().backups_changed.subscribe();
+    let mut changes = backups.node.backups_changed.subscribe();
     let (requests, mut pause_timeout) = (&backups.requests, PAUSE_TIMEOUT_MIN);
     // When the last attempt began, and the time until its retry.
     let mut last: Option<(Instant, Option<Duration>)> = None;
     let mut backoff = Backoff::new(FIRST_BACKOFF, Duration::MAX / 4);
     loop {
-        let (settings, chain) = (backups.settings(), backups.parts.image.load().backup().chain());
+        let (settings, chain) = (backups.settings(), backups.node.image.load().backup().chain());
         if !settings.is_enabled && chain.current_ms.is_none() {
             last = None;
             let _ = changes.changed().await; // the replica manager has the sender
@@ -184,7 +184,7 @@ impl Backups {
             Ok(taken) => Ok(taken),
             Err(error) => Err(error.to_failure()?),
         };
-        self.parts.store.health.record(Activity::Backup, "point", taken.as_ref().err());
+        self.store.health.record(Activity::Backup, "point", taken.as_ref().err());
         requests.ended.send_replace(Some((number, taken.clone().map_err(|it| it.to_string()))));
         taken.ok().map(|taken| taken.failures)
     }
@@ -196,13 +196,13 @@ impl Backups {
         must_check: bool,
     ) -> Result<TakenPoint, StepError> {
         let (state, epoch) = self.prepare_store().await?;
-        let chain = self.parts.image.load().backup().chain();
+        let chain = self.node.image.load().backup().chain();
         let (previous_name, previous) = self.read_previous(&state.prefix, chain).await?;
         let predecessor = match previous_name {
             Some(_) => None,
             None => self.read_newest_stored(&state.prefix).await?,
         };
-        let leaders = leaders(&self.parts.image.load());
+        let leaders = leaders(&self.node.image.load());
         let pause = self.pause_all(&leaders, pause_timeout).await;
         // The commit proves that this node is still the controller, so that this image names all
         // leaders of the time of the pause.
@@ -210,7 +210,7 @@ impl Backups {
         let epoch_length = Duration::from_millis(self.settings().schedule.epoch_ms());
         let request = CopyRequest {
             attempt: pause.attempt,
-            metadata_index: self.parts.image.load().index(),
+            metadata_index: self.node.image.load().index(),
             prefix: state.prefix.clone(),
             epoch,
             previous: previous_name,
@@ -222,10 +222,10 @@ impl Backups {
 
         // Later points inherit packs without reading them, so a loss would go unnoticed.
         let stored = match previous_name.is_some_and(|it| must_check || it.id.epoch != epoch) {
-            true => Some(self.parts.store.packs(&state.prefix).await?),
+            true => Some(self.store.packs(&state.prefix).await?),
             false => None,
         };
-        let newest = self.parts.image.load_full();
+        let newest = self.node.image.load_full();
         let expired_below = state.points.first().filter(|base| base.is_swept);
         let expired_below = expired_below.and_then(|base| base.backups.oldest_needed());
         let id = ObjectId { epoch, random: random_u64() };
@@ -257,11 +257,7 @@ impl Backups {
                 },
                 false => RemoteError::Request { action: "find", key, cause: StoreError::NotFound },
             };
-            self.parts.store.health.record(
-                Activity::Backup,
-                "earlier restore points",
-                Some(&error),
-            );
+            self.store.health.record(Activity::Backup, "earlier restore points", Some(&error));
         }
         let (sequence, is_complete) = (chain.sequence + 1, failed.is_empty());
         let mut name = PointName { sequence, time_ms: pause.time_ms, id, is_complete };
@@ -276,10 +272,7 @@ impl Backups {
                 BackupChain { current_ms, ..chain }
             }
             None => {
-                self.parts
-                    .store
-                    .put(&keys::restore_point(&state.prefix, name), vec![bytes])
-                    .await?;
+                self.store.put(&keys::restore_point(&state.prefix, name), vec![bytes]).await?;
                 log_point(name, &point, chain);
                 chain.with_point(name)
             }
@@ -290,24 +283,24 @@ impl Backups {
 
     /// Turns backups on in the metadata. Returns the state of the store once leaders may upload.
     async fn prepare_store(&self) -> Result<(StoreState, SweepEpoch), StepError> {
-        let image = self.parts.image.load_full();
+        let image = self.node.image.load_full();
         if image.features().level(REMOTE_FEATURE) == 0 {
             self.commit(|controller| controller.enable_backups()).await?;
         }
         let chain = image.backup().chain();
         if chain.current_ms.is_none() {
-            let current_ms = Some(self.parts.clock.wall_ms());
+            let current_ms = Some(self.node.clock.wall_ms());
             self.replace_chain(chain, BackupChain { current_ms, ..chain }, None).await?;
             info!("backups are on");
         }
         // A restore reads only one prefix, which lacks tiered records until a fork has copied them.
         let state = image.remote().store().filter(|state| state.sources.is_empty());
         let Some((state, epoch)) = state.and_then(|it| Some((it, it.write_epoch()?))) else {
-            let mut failures = self.parts.store.health.failures().into_iter();
+            let mut failures = self.store.health.failures().into_iter();
             let cause = failures.find(|failure| failure.activity == Activity::Maintain);
             return Err(cause.map_or(StepError::Outdated, |failure| failure.error.into()));
         };
-        check_claim(&self.parts.store, state).await?;
+        check_claim(&self.store, state).await?;
         Ok((state.clone(), epoch))
     }
 
@@ -317,7 +310,7 @@ impl Backups {
         chain: BackupChain,
     ) -> Result<(Option<PointName>, RestorePoint), RemoteError> {
         let Some(name) = chain.latest else { return Ok(Default::default()) };
-        match self.parts.store.restore_point(prefix, name).await {
+        match self.store.restore_point(prefix, name).await {
             Ok(point) => Ok((Some(name), point)),
             Err(error) if error.is_damage() => {
                 warn!(%error, "cannot read the last restore point; copying all logs again");
@@ -332,8 +325,8 @@ impl Backups {
         &self,
         prefix: &str,
     ) -> Result<Option<(PointName, RestorePoint)>, RemoteError> {
-        for name in self.parts.store.restore_points(prefix).await?.into_iter().rev() {
-            match self.parts.store.restore_point(prefix, name).await {
+        for name in self.store.restore_points(prefix).await?.into_iter().rev() {
+            match self.store.restore_point(prefix, name).await {
                 Err(error) if error.is_damage() => {}
                 read => return read.map(|point| Some((name, point))),
             }
@@ -355,7 +348,7 @@ impl Backups {
         };
         let mut results = NodeResults { cuts: cuts.into_iter().collect(), ..Default::default() };
         if let Some(range) = changes {
-            let store = &self.parts.store;
+            let store = &self.store;
             let changes = store.read_pack(&request.prefix, range, |it| decode_changes(&it)).await;
             store.health.record(Activity::Backup, "results", changes.as_ref().err());
             results.changes.extend(changes.ok()?);

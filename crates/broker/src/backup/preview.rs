@@ -28,7 +28,7 @@ pub(super) const NAMED_MAX: usize = 20;
 impl Backups {
     /// Describes the point that a query means.
     pub async fn preview(&self, query: PointQuery) -> Result<PointSummary, Rejection> {
-        let image = self.parts.image.load_full();
+        let image = self.node.image.load_full();
         let own = image.remote().store().map(|state| state.prefix.clone());
         let no_backups = "this cluster has never had backups; to use another cluster's, give its \
             prefix from `tidelog backup list` with --from";
@@ -43,10 +43,9 @@ impl Backups {
         {
             return self.describe(source).await;
         }
-        let names =
-            self.parts.store.restore_points(&prefix).await.map_err(|it| unavailable(&it))?;
+        let names = self.store.restore_points(&prefix).await.map_err(|it| unavailable(&it))?;
         let Choice { point: name, doubtful } =
-            choose(&names, query.at_ms, self.parts.clock.wall_ms());
+            choose(&names, query.at_ms, self.node.clock.wall_ms());
         let mut name = name.ok_or_else(|| {
             let which =
                 if names.is_empty() { "restore point" } else { "complete restore point that old" };
@@ -115,19 +114,17 @@ impl Backups {
         prefix: &str,
         name: PointName,
     ) -> Result<RestorePoint, Rejection> {
-        self.parts.store.restore_point(prefix, name).await.map_err(|error| {
-            match error.is_damage() {
-                true => (
-                    ErrorCode::CorruptMessage,
-                    format!("{error}; choose another restore point with --at"),
-                ),
-                false => unavailable(&error),
-            }
+        self.store.restore_point(prefix, name).await.map_err(|error| match error.is_damage() {
+            true => (
+                ErrorCode::CorruptMessage,
+                format!("{error}; choose another restore point with --at"),
+            ),
+            false => unavailable(&error),
         })
     }
 
     fn summarize(&self, source: &RestoreSource, point: &RestorePoint) -> PointSummary {
-        let image = self.parts.image.load();
+        let image = self.node.image.load();
         let (reference, time_ms) = (to_reference(source), source.point.time_ms);
         let mut summary = PointSummary { reference, time_ms, ..PointSummary::default() };
         let (mut ids, mut replicas) = (BTreeSet::new(), 0);
@@ -198,7 +195,7 @@ impl Backups {
         if image.scram().iter().any(|(user, ..)| users.contains(user)) {
             summary.notes.push("users who exist in this cluster keep their passwords".to_owned());
         }
-        if summary.acls > 0 && !self.parts.settings.broker.authorizer_class_name.is_set() {
+        if summary.acls > 0 && !self.node.settings.broker.authorizer_class_name.is_set() {
             let text = "the backup has ACLs, but this cluster would allow every request; set \
                 authorizer.class.name, or create the cluster with --secure";
             summary.obstacle.get_or_insert_with(|| text.to_owned());

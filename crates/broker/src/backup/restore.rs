@@ -70,19 +70,19 @@ struct Memory {
 
 /// Runs restores whenever this node is the active controller. Never returns.
 pub(super) async fn run(backups: Arc<Backups>) {
-    let mut changes = backups.parts.replicas.tiering_link().backups_changed.subscribe();
+    let mut changes = backups.node.backups_changed.subscribe();
     let (mut memory, mut backoff) = (Memory::default(), RETRY_BACKOFF);
     // The source of the last restore that this node has led, until its hold is known to be gone.
     let mut held_source: Option<RestoreSource> = None;
     loop {
-        let state = backups.parts.image.load().backup().clone();
+        let state = backups.node.image.load().backup().clone();
         let prefix = state.restore().map(|restore| &restore.source.prefix);
         if let Some(source) = held_source.take_if(|it| Some(&it.prefix) != prefix) {
             held_source = (!backups.release_left_hold(&source).await).then_some(source);
         }
         let Some(restore) = state.restore() else {
             memory = Memory::default();
-            backups.parts.store.health.clear(Activity::Restore);
+            backups.store.health.clear(Activity::Restore);
             if state.topics().next().is_none() && held_source.is_none() {
                 let _ = changes.changed().await; // the replica manager has the sender
             } else {
@@ -104,7 +104,7 @@ pub(super) async fn run(backups: Arc<Backups>) {
             () = backups.until_superseded(restore) => Err(StepError::Outdated),
         };
         let failure = result.as_ref().err().and_then(StepError::to_failure);
-        backups.parts.store.health.record(Activity::Restore, "restore", failure.as_ref());
+        backups.store.health.record(Activity::Restore, "restore", failure.as_ref());
         match result {
             Ok(()) => backoff.reset(),
             Err(_) => sleep(backoff.delay()).await,
@@ -115,7 +115,7 @@ pub(super) async fn run(backups: Arc<Backups>) {
 impl Backups {
     /// Describes the last restore.
     pub async fn progress(self: &Arc<Backups>) -> Option<RestoreProgress> {
-        let restore = self.parts.image.load().backup().last_restore().cloned()?;
+        let restore = self.node.image.load().backup().last_restore().cloned()?;
         let source = to_reference(&restore.source);
         let step = match restore.phase {
             RestorePhase::Hold => "reading the restore point",
@@ -131,7 +131,7 @@ impl Backups {
             }
         };
         let Loads { remaining_bytes, error, .. } = self.loads().await;
-        let image = self.parts.image.load();
+        let image = self.node.image.load();
         let names = image.backup().loading_topics().filter_map(|it| image.topics().get_by_id(it.0));
         let unfinished = names.take(NAMED_MAX).map(|topic| topic.name().to_owned()).collect();
         let step = match remaining_bytes {
@@ -152,7 +152,7 @@ impl Backups {
     /// Reads the copy of the point that is the restore's hold. A deposed controller's late deletion
     /// of the previous hold may have removed that, and the point itself serves then.
     pub(super) async fn read_held(&self, source: &RestoreSource) -> Result<HeldPoint, RemoteError> {
-        let (store, name) = (&self.parts.store, source.point);
+        let (store, name) = (&self.store, source.point);
         let point = match store.restore_point_at(self.hold_key(source), name).await {
             Err(error) if error.is_damage() => store.restore_point(&source.prefix, name).await?,
             result => result?,
@@ -172,7 +172,7 @@ impl Backups {
             result => return result,
         };
         let source = &restore.source;
-        self.parts.store.delete(vec![self.hold_key(source)]).await?;
+        self.store.delete(vec![self.hold_key(source)]).await?;
         error!(
             prefix = source.prefix, restore_point = %source.point, cause, "a restore has failed"
         );
@@ -181,8 +181,8 @@ impl Backups {
 
     /// Returns once an operator has cancelled the restore, or changed what it leaves out.
     async fn until_superseded(&self, restore: &Restore) {
-        let mut changes = self.parts.replicas.tiering_link().backups_changed.subscribe();
-        let image = &self.parts.image;
+        let mut changes = self.node.backups_changed.subscribe();
+        let image = &self.node.image;
         while image.load().backup().last_restore().is_some_and(|it| restore.is_continued_by(it)) {
             let _ = changes.changed().await; // the replica manager has the sender
         }
@@ -202,7 +202,7 @@ impl Backups {
         }
         let loading = self.loading_topics();
         if *phase == RestorePhase::Records && loading.is_empty() {
-            self.parts.store.delete(vec![self.hold_key(source)]).await?;
+            self.store.delete(vec![self.hold_key(source)]).await?;
             self.advance(restore, RestorePhase::Ended).await?;
             info!(prefix = source.prefix, restore_point = %source.point, "a restore has finished");
             return Ok(());
@@ -227,7 +227,7 @@ impl Backups {
     /// A sweep deletes the expired points before it looks for holds. So if the point still exists
     /// after the hold, all its objects stay.
     async fn write_hold(&self, source: &RestoreSource) -> Result<(), RemoteError> {
-        let (store, RestoreSource { prefix, point: name, .. }) = (&self.parts.store, source);
+        let (store, RestoreSource { prefix, point: name, .. }) = (&self.store, source);
         let point = store.restore_point(prefix, *name).await?;
         store.put(&self.hold_key(source), vec![point.encode(name.id)]).await?;
         store.get(&keys::restore_point(prefix, *name), Some(0..1)).await.map(drop)
@@ -244,7 +244,7 @@ impl Backups {
         let records = records.or(Err(damaged("this release can't decode its metadata")))?;
         let mut configs = settings_by_resource(&records);
         let defaults = configs.remove(&ConfigResource::Broker(None)).unwrap_or_default();
-        let image = self.parts.image.load_full();
+        let image = self.node.image.load_full();
         let own_id = image.cluster().cluster_id().unwrap_or_default().to_string();
         let keeps_id = source.topic.is_none() && !source.prefix.starts_with(&own_id);
         let mut mirrored = mirrored_topics(&records, point, source.point.time_ms);
@@ -292,7 +292,7 @@ impl Backups {
         loading: Vec<(TopicId, TopicId)>,
         copied: &mut BTreeSet<TopicId>,
     ) -> Result<(), StepError> {
-        let (began_at, image) = (Instant::now(), self.parts.image.load_full());
+        let (began_at, image) = (Instant::now(), self.node.image.load_full());
         let ready = self.loads().await.ready;
         let took = began_at.elapsed();
         let (mut finished, mut to_copy) = (Vec::new(), Vec::new());
@@ -309,7 +309,7 @@ impl Backups {
             }
             to_copy.extend(logs);
         }
-        let until_ms = Some(self.parts.clock.wall_ms() + RestoredTopic::RETAINED_FOR_MS);
+        let until_ms = Some(self.node.clock.wall_ms() + RestoredTopic::RETAINED_FOR_MS);
         for ids in into_plans(finished, |_| 1, |_, _| false) {
             self.commit(move |controller| controller.retain_restored(&ids, until_ms)).await?;
         }
@@ -338,7 +338,7 @@ impl Backups {
         log: RemoteLog,
     ) -> Result<(), StepError> {
         let Some(manifest) = log.manifest() else { return Ok(()) };
-        let (store, image) = (&self.parts.store, self.parts.image.load_full());
+        let (store, image) = (&self.store, self.node.image.load_full());
         let state = image.remote().store().filter(|_| self.is_active_controller());
         let (state, epoch) =
             state.and_then(|it| Some((it, it.write_epoch()?))).ok_or(StepError::Outdated)?;
@@ -378,14 +378,14 @@ impl Backups {
 
     /// Deletes the hold that a cancelled restore may have left. Returns false if that has failed.
     async fn release_left_hold(&self, source: &RestoreSource) -> bool {
-        let (store, key) = (&self.parts.store, self.hold_key(source));
+        let (store, key) = (&self.store, self.hold_key(source));
         let release = async {
             // A cluster that may not write the hold may not delete it either.
             match store.get(&key, Some(0..1)).await {
                 Err(error) if error.is_missing() => return Ok(()),
                 found => found?,
             };
-            let image = self.parts.image.load_full();
+            let image = self.node.image.load_full();
             let is_needed = image.backup().restore().is_some_and(|it| {
                 it.source.prefix == source.prefix && it.phase > RestorePhase::Hold
             });
@@ -409,7 +409,7 @@ impl Backups {
     }
 
     async fn resume_retention(&self) {
-        let (image, now_ms) = (self.parts.image.load_full(), self.parts.clock.expiry_ms());
+        let (image, now_ms) = (self.node.image.load_full(), self.node.clock.expiry_ms());
         let due = image
             .backup()
             .topics()
@@ -424,8 +424,7 @@ impl Backups {
     }
 
     async fn loads(self: &Arc<Backups>) -> Loads {
-        let nodes =
-            Vec::from_iter(self.parts.image.load().cluster().alive().map(|it| it.broker_id));
+        let nodes = Vec::from_iter(self.node.image.load().cluster().alive().map(|it| it.broker_id));
         let ask = |node| self.send(node, PeerBackupRequest::DescribeLoads, RESPONSE_TIMEOUT / 2);
         let responses = join_all(Vec::from_iter(nodes.iter().copied().map(ask))).await;
         let mut all = Loads { ready: BTreeSet::new(), remaining_bytes: Some(0), error: None };
@@ -466,7 +465,7 @@ impl Backups {
 
     /// Returns the ids of the topics that are loading, here and in the point.
     fn loading_topics(&self) -> Vec<(TopicId, TopicId)> {
-        self.parts
+        self.node
             .image
             .load()
             .backup()
@@ -476,7 +475,7 @@ impl Backups {
     }
 
     fn hold_key(&self, source: &RestoreSource) -> String {
-        let cluster_id = self.parts.image.load().cluster().cluster_id();
+        let cluster_id = self.node.image.load().cluster().cluster_id();
         keys::restore_hold(&source.prefix, cluster_id.unwrap_or_default())
     }
 }

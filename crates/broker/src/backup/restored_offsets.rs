@@ -40,7 +40,7 @@ impl Backups {
             let left_out = restore.left_out_of(TopicIdPartition { topic_id, partition: index });
             let shard =
                 self.group_shard(held, (index, &partition.copy), left_out, &commits).await?;
-            let requests = to_requests(&shard, held, &self.parts.image.load());
+            let requests = to_requests(&shard, held, &self.node.image.load());
             if !requests.is_empty() {
                 self.create_offsets_topic().await?;
             }
@@ -53,13 +53,13 @@ impl Backups {
     /// Stores the offsets of a group that this node coordinates. A request that arrives after
     /// clients could commit is rejected.
     pub(super) async fn store_offsets(&self, offsets: RestoredOffsets) -> Result<(), Rejection> {
-        let image = self.parts.image.load_full();
+        let image = self.node.image.load_full();
         let are_awaited =
             offsets.offsets.iter().all(|it| image.backup().awaits_offsets(it.id.topic_id));
         let shard = group_shard_of(&image, &offsets.group_id).filter(|_| are_awaited);
         let shard = shard.ok_or_else(|| rejection(ErrorCode::CoordinatorNotAvailable))?;
         let group_id = offsets.group_id.clone();
-        let stored = self.parts.groups.call(shard.partition, GroupRequest::RestoreOffsets(offsets));
+        let stored = self.groups.call(shard.partition, GroupRequest::RestoreOffsets(offsets));
         if stored.await.map_err(rejection)? == GroupResponse::OffsetsRestored(false) {
             warn!(group_id, "skipped a group's restored offsets: another type of group has its id");
         }
@@ -67,7 +67,7 @@ impl Backups {
     }
 
     async fn create_offsets_topic(&self) -> Result<(), StepError> {
-        let Some(plan) = plan_offsets_topic(&self.parts.settings, &self.parts.image.load()) else {
+        let Some(plan) = plan_offsets_topic(&self.node.settings, &self.node.image.load()) else {
             return Ok(());
         };
         self.commit(|controller| ControllerResult { records: plan(controller), response: Ok(()) })
@@ -77,7 +77,7 @@ impl Backups {
     async fn send_offsets(self: &Arc<Backups>, offsets: RestoredOffsets) -> Result<(), StepError> {
         let (mut backoff, deadline) = (RETRY_BACKOFF, Instant::now() + RESPONSE_TIMEOUT);
         loop {
-            let image = self.parts.image.load_full();
+            let image = self.node.image.load_full();
             // The user has deleted a topic, so the step must begin again without it.
             if !offsets.offsets.iter().all(|it| image.backup().awaits_offsets(it.id.topic_id)) {
                 return Err(StepError::Outdated);

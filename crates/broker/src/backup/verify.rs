@@ -91,7 +91,7 @@ impl Backups {
                 damaged.push((name, check));
             }
         }
-        if self.parts.image.load().remote().store().is_some_and(|it| it.prefix == source.prefix) {
+        if self.node.image.load().remote().store().is_some_and(|it| it.prefix == source.prefix) {
             self.report_damage(&source.prefix, &damaged).await;
         }
         verified.cursor =
@@ -106,7 +106,7 @@ impl Backups {
         check: &mut PartitionCheck<'_>,
         deadline: Instant,
     ) -> Result<bool, RemoteError> {
-        let (store, copy) = (&self.parts.store, check.copy);
+        let (store, copy) = (&self.store, check.copy);
         let is_late = |check: &PartitionCheck<'_>| check.bytes > 0 && Instant::now() >= deadline;
         let (folder, remote) =
             (store.folder_under(prefix, check.id), copy.remote.unwrap_or_default());
@@ -158,7 +158,7 @@ impl Backups {
         prefix: &str,
         damaged: &[(String, PartitionCheck<'_>)],
     ) {
-        let (store, mut packs) = (&self.parts.store, BTreeSet::new());
+        let (store, mut packs) = (&self.store, BTreeSet::new());
         for (name, check) in damaged {
             for Damage { pack, error, .. } in &check.damage {
                 let activity = if pack.is_some() { Activity::Backup } else { Activity::Read };

@@ -4,6 +4,7 @@ pub(crate) mod clock;
 pub(crate) mod concurrently;
 pub(crate) mod decompression_limits;
 mod safe_deletion_time;
+pub(crate) mod service_tasks;
 pub(crate) mod spawn_blocking;
 pub(crate) mod thread_pulse;
 pub(crate) mod timer_thread;

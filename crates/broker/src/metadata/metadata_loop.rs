@@ -48,7 +48,7 @@ use self::{best_log_election::BestLogs, producer_ids::ProducerIds};
 pub(crate) use self::{
     broker_membership::{Members, MembersConfig},
     initial_users::initial_users,
-    publisher::{Publisher, PublisherParts},
+    publisher::{Publisher, PublisherParts, Subscriber, has_broker_settings},
     publisher_thread::PublishMode,
     simulated_loop::SteppedLoop,
 };

@@ -15,7 +15,7 @@ impl Mirrors {
         source: &SourceAccess,
         differences: &mut Differences,
     ) -> Result<(), Rejection> {
-        let changes = plan_access(&self.parts.image.load(), name, source, differences);
+        let changes = plan_access(&self.node.image.load(), name, source, differences);
         for changes in changes.chunks(PLAN_ITEMS_MAX) {
             let (name, changes) = (name.to_owned(), changes.to_vec());
             self.commit(move |controller| controller.copy_access(&name, changes)).await?;

@@ -36,7 +36,7 @@ impl Mirrors {
                 response.preview = Some(self.alter(definition, validate_only).await?);
             }
             MirrorRequest::Describe { name, with_partitions } => {
-                let image = self.parts.image.load_full();
+                let image = self.node.image.load_full();
                 let all = || Vec::from_iter(image.mirrors().iter().map(|(it, _)| it.to_owned()));
                 for name in name.map_or_else(all, |name| vec![name]) {
                     let running = self.running(&name)?;
@@ -54,7 +54,7 @@ impl Mirrors {
                 response.verification = Some(self.verification(&name, run, Some(&topics)).await?);
             }
             MirrorRequest::Delete { name, validate_only } => {
-                find(&self.parts.image.load(), &name)?;
+                find(&self.node.image.load(), &name)?;
                 let mirror = name.clone();
                 self.commit_unless(validate_only, move |it| it.delete_mirror(&mirror)).await?;
                 if !validate_only {

@@ -22,7 +22,7 @@ const ABORTS_MAX: usize = 1000;
 
 /// Finishes the promotion of the partitions that this node leads. Never returns.
 pub(super) async fn run(mirrors: Arc<Mirrors>) {
-    let mut changes = mirrors.parts.replicas.mirrors_changed().subscribe();
+    let mut changes = mirrors.node.mirrors_changed.subscribe();
     let mut backoff = POLL_BACKOFF;
     loop {
         let promoting = mirrors.promoting_partitions();
@@ -64,7 +64,7 @@ pub(super) fn abort_markers(
 
 impl Mirrors {
     fn promoting_partitions(&self) -> Vec<(Arc<Partition>, LeaderEpoch)> {
-        let (image, topics) = (self.parts.image.load(), self.parts.replicas.topics());
+        let (image, topics) = (self.node.image.load(), self.node.replicas.topics());
         let promoting = image.mirrors().promoting().filter_map(|id| topics.with_id(id));
         let led = promoting.flat_map(|topic| topic.leaderships());
         let waiting = led.filter(|(partition, _)| image.mirrors().is_read_only(partition.id()));
@@ -78,7 +78,7 @@ impl Mirrors {
             let high_watermark = partition.offsets(leader_epoch).ok()?.high_watermark;
             return (high_watermark == log.end_offset).then_some(high_watermark);
         }
-        let now_ms = self.parts.clock.wall_ms();
+        let now_ms = self.node.clock.wall_ms();
         let markers = abort_markers(partition, log.end_offset, ABORTS_MAX, now_ms);
         let (transactions, mut reservation) = (markers.len(), self.reserve(&markers).await.ok()?);
         let expected = (leader_epoch, MirrorPhase::Promoting, log.end_offset);

@@ -34,7 +34,7 @@ impl Mirrors {
         validate_only: bool,
     ) -> Result<CreatePreview, Rejection> {
         check_mirror_name(&definition.name).map_err(|it| (it.error_code(), it.to_string()))?;
-        let new = Mirror { created_ms: self.parts.clock.wall_ms(), ..Mirror::default() };
+        let new = Mirror { created_ms: self.node.clock.wall_ms(), ..Mirror::default() };
         let (name, mirror) = defined(definition, new);
         let preview = self.preview(&name, &mirror).await?;
         let mirror = Mirror { source_cluster_id: preview.source_cluster_id.clone(), ..mirror };
@@ -52,7 +52,7 @@ impl Mirrors {
         definition: MirrorDefinition,
         validate_only: bool,
     ) -> Result<CreatePreview, Rejection> {
-        let old = find(&self.parts.image.load(), &definition.name)?.clone();
+        let old = find(&self.node.image.load(), &definition.name)?.clone();
         let (name, mirror) = defined(definition, old);
         let (preview, altered) = (self.preview(&name, &mirror).await?, name.clone());
         if preview.source_cluster_id != mirror.source_cluster_id {
@@ -95,7 +95,7 @@ impl Mirrors {
     }
 
     async fn preview(&self, name: &str, mirror: &Mirror) -> Result<CreatePreview, Rejection> {
-        let mut source = self.parts.sources.open(name);
+        let mut source = self.sources.open(name);
         let previewed =
             timeout(SOURCE_TIMEOUT, self.read_preview(&mut *source, (name, mirror))).await;
         previewed.map_err(|_| invalid("the source has not responded in 15 s"))?
@@ -106,7 +106,7 @@ impl Mirrors {
         source: &mut dyn Source,
         (name, mirror): (&str, &Mirror),
     ) -> Result<CreatePreview, Rejection> {
-        let (selection, image) = (TopicSelection::of(mirror)?, &*self.parts.image.load_full());
+        let (selection, image) = (TopicSelection::of(mirror)?, &*self.node.image.load_full());
         let mut listing = source.topics(None).await?;
         if image.cluster().cluster_id().is_some_and(|own| own.to_string() == listing.cluster_id) {
             return Err(invalid("the source is this cluster; correct bootstrap.servers"));
@@ -162,7 +162,7 @@ impl Mirrors {
         let known = BTreeSet::from_iter(image.scram().iter().map(|(user, ..)| user));
         let users = access.scram_users.iter().filter(|user| !known.contains(user.as_str()));
         differences.add("Passwords can't be read, so create these users in this cluster", users);
-        if !self.parts.settings.broker.authorizer_class_name.is_set() {
+        if !self.node.settings.broker.authorizer_class_name.is_set() {
             preview.warnings.push("This cluster checks no ACLs; set authorizer.class.name".into());
         }
         Ok(())
@@ -171,7 +171,7 @@ impl Mirrors {
     /// Returns the replication factor that a new topic would get.
     async fn replicas_of(&self, name: Option<&Arc<str>>) -> Option<usize> {
         let request = [CreateTopic::with_defaults(name?)];
-        let planned = self.parts.controller.plan(1, move |controller| {
+        let planned = self.node.controller.plan(1, move |controller| {
             let mut response =
                 controller.create_topics(&request, true, &mut || TopicId::ZERO).response;
             ControllerResult::unchanged(response.remove(0).result.ok())

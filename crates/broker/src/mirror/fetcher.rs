@@ -69,7 +69,7 @@ struct Finished {
 
 /// Copies the partitions of one mirror that this node leads. Never returns.
 pub(super) async fn run(mirrors: Arc<Mirrors>, running: Arc<RunningMirror>) {
-    let mut changes = mirrors.parts.replicas.mirrors_changed().subscribe();
+    let mut changes = mirrors.node.mirrors_changed.subscribe();
     let (leaders, routes, sessions, in_flight, tasks) = Default::default();
     let (list_at, retention_at, listing_backoff) =
         (Instant::now(), Instant::now(), LISTING_BACKOFF);
@@ -100,8 +100,7 @@ pub(super) async fn run(mirrors: Arc<Mirrors>, running: Arc<RunningMirror>) {
 impl Fetcher {
     /// Follows the metadata. A new leader epoch starts without the state of the previous one.
     fn update_copies(&mut self) {
-        let (image, topics) =
-            (self.mirrors.parts.image.load(), self.mirrors.parts.replicas.topics());
+        let (image, topics) = (self.mirrors.node.image.load(), self.mirrors.node.replicas.topics());
         let (before, mut copies) = (lock(&self.running.copies).clone(), BTreeMap::new());
         for (topic_id, mirrored) in image.mirrors().copied_by(&self.running.name) {
             let Some(topic) = topics.with_id(topic_id) else { continue };
@@ -151,16 +150,16 @@ impl Fetcher {
 
     fn take_session(&mut self, broker: Option<BrokerId>) -> Box<dyn Source> {
         self.in_flight.insert(broker);
-        let open = || self.mirrors.parts.sources.open(&self.running.name);
+        let open = || self.mirrors.sources.open(&self.running.name);
         self.sessions.remove(&broker).unwrap_or_else(open)
     }
 
     /// Shares half of the memory among all fetches. The other half is for `verify`.
     fn fetch_bytes(&self) -> usize {
-        let parts = &self.mirrors.parts;
-        let fetches = (parts.image.load().mirrors().iter().len() * self.routes.len()).max(1);
-        let memory = parts.settings.broker.mirror_memory_max_bytes.unsigned_abs() / 2 / 3;
-        let share = memory.min(parts.replicas.throttles().mirror.rate() / 4) / fetches as u64;
+        let node = &self.mirrors.node;
+        let fetches = (node.image.load().mirrors().iter().len() * self.routes.len()).max(1);
+        let memory = node.settings.broker.mirror_memory_max_bytes.unsigned_abs() / 2 / 3;
+        let share = memory.min(node.replicas.throttles().mirror.rate() / 4) / fetches as u64;
         usize::try_from(share).unwrap_or(usize::MAX).clamp(FETCH_BYTES.0, FETCH_BYTES.1)
     }
 
@@ -169,7 +168,7 @@ impl Fetcher {
         let now = Instant::now();
         if has_tiered_records && now >= self.retention_at {
             self.retention_at = now + RETENTION_INTERVAL;
-            self.mirrors.parts.wal.run_retention(self.mirrors.parts.clock.expiry_ms());
+            self.mirrors.node.wal.run_retention(self.mirrors.node.clock.expiry_ms());
         }
         self.in_flight.remove(&broker);
         self.sessions.extend(session.map(|session| (broker, session)));
@@ -196,7 +195,7 @@ impl Mirrors {
     ) -> Finished {
         let copies = lock(&running.copies).clone();
         let names = BTreeSet::from_iter(copies.values().map(|it| Arc::clone(&it.topic)));
-        let image = self.parts.image.load_full();
+        let image = self.node.image.load_full();
         let listed = async {
             let listing =
                 list(&mut *session, &image, &running.name, Some(Vec::from_iter(names))).await?;
@@ -236,7 +235,7 @@ impl Mirrors {
         session: &mut dyn Source,
         copies: &BTreeMap<TopicIdPartition, Arc<PartitionCopy>>,
     ) -> Result<(), SourceError> {
-        let topics = Arc::clone(&self.parts.replicas.topics());
+        let topics = Arc::clone(&self.node.replicas.topics());
         let tiered = copies
             .keys()
             .filter_map(|id| topics.with_id(id.topic_id))
@@ -268,7 +267,7 @@ impl Mirrors {
             true => Vec::new(),
             false => session.offsets(SourceOffsetKind::Start, sources).await?,
         };
-        let image = self.parts.image.load_full();
+        let image = self.node.image.load_full();
         let stops = due
             .iter()
             .zip(starts)
@@ -323,7 +322,7 @@ impl Mirrors {
         (bytes_max, wait): (usize, Duration),
     ) -> Result<(bool, bool), SourceError> {
         let partitions = positions.iter().map(|it| (it.source.clone(), it.fetch_offset)).collect();
-        let sent_ms = self.parts.clock.wall_ms();
+        let sent_ms = self.node.clock.wall_ms();
         let request = SourceFetch { partitions, bytes_max, wait, is_read_committed: false };
         let results = self.fetch_within_quota(session, request).await?;
 
@@ -361,7 +360,7 @@ impl Mirrors {
             let sources = Vec::from_iter(lookups.iter().map(|it| it.source.clone()));
             let starts = session.offsets(SourceOffsetKind::Start, sources.clone()).await?;
             let ends = session.offsets(SourceOffsetKind::End, sources).await?;
-            let (image, mut stops) = (self.parts.image.load_full(), Vec::new());
+            let (image, mut stops) = (self.node.image.load_full(), Vec::new());
             for (position, (start, end)) in lookups.into_iter().zip(starts.into_iter().zip(ends)) {
                 has_failed |= start.is_err() || end.is_err();
                 stops.extend(position.on_offsets(&image, start, end));
@@ -373,7 +372,7 @@ impl Mirrors {
 
     /// Waits until `mirror.max.bytes.per.second` allows another fetch.
     pub(super) async fn await_quota(&self) {
-        let (throttle, clock) = (&self.parts.replicas.throttles().mirror, &self.parts.clock);
+        let (throttle, clock) = (&self.node.replicas.throttles().mirror, &self.node.clock);
         while let Some(until) = throttle.blocked_until(clock.elapsed()) {
             sleep(until.saturating_sub(clock.elapsed()).min(FETCH_WAIT)).await;
         }
@@ -391,8 +390,8 @@ impl Mirrors {
             _ => 0,
         };
         let bytes = results.iter().map(size).sum();
-        self.parts.replicas.throttles().mirror.spend(bytes, self.parts.clock.elapsed());
-        self.parts.metrics.mirrors.fetched_bytes.inc_by(bytes as u64);
+        self.node.replicas.throttles().mirror.spend(bytes, self.node.clock.elapsed());
+        self.node.metrics.mirrors.fetched_bytes.inc_by(bytes as u64);
         Ok(results)
     }
 }

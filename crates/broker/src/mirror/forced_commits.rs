@@ -28,14 +28,14 @@ impl Mirrors {
 
     /// Returns whether a commit must go through [`Mirrors::lower_commits`].
     pub fn must_check_commits(&self, offsets: &[OffsetToCommit]) -> bool {
-        let image = self.parts.image.load();
+        let image = self.node.image.load();
         offsets.iter().any(|offset| self.may_exceed_log(&image, offset))
     }
 
     /// Lowers the offsets that lie beyond their logs. Returns the indexes of those whose partition
     /// has no leader that responds. They must get [`Mirrors::UNCHECKED_COMMIT`].
     pub async fn lower_commits(&self, offsets: &mut [OffsetToCommit]) -> BTreeSet<usize> {
-        let image = &*self.parts.image.load_full();
+        let image = &*self.node.image.load_full();
         let doubtful =
             (0..offsets.len()).filter(|index| self.may_exceed_log(image, &offsets[*index]));
         let doubtful = Vec::from_iter(doubtful.map(|index| (index, id_of(&offsets[index]))));
@@ -60,11 +60,11 @@ impl Mirrors {
 
     /// Returns the log end offset of a partition that this node is sure to lead.
     pub(super) fn log_end(&self, id: TopicIdPartition) -> Result<Offset, Rejection> {
-        let (parts, topics) = (&self.parts, self.parts.replicas.topics());
-        let may_be_deposed = parts
+        let (node, topics) = (&self.node, self.node.replicas.topics());
+        let may_be_deposed = node
             .cluster
             .as_ref()
-            .is_some_and(|it| it.lease.may_be_deposed(parts.me, &parts.image, id));
+            .is_some_and(|it| it.lease.may_be_deposed(node.me, &node.image, id));
         let led = topics.with_id(id.topic_id).and_then(|topic| topic.partition(id.partition).ok());
         let offsets =
             led.filter(|_| !may_be_deposed).and_then(|it| it.offsets(LeaderEpoch::NONE).ok());
@@ -76,10 +76,10 @@ impl Mirrors {
         let forced =
             mirrors.topic(id.topic_id).filter(|it| it.is_forced && id.partition < it.partitions);
         let Some(promoted_ms) = forced.and_then(|topic| topic.promoted_ms) else { return false };
-        let topics = self.parts.replicas.topics();
+        let topics = self.node.replicas.topics();
         let replica = topics.with_id(id.topic_id).and_then(|topic| topic.log(id.partition));
         let known_end = replica.map(|it| it.log().log_end_offset());
-        self.parts.clock.wall_ms() < promoted_ms.saturating_add(CHECKED_FOR_MS)
+        self.node.clock.wall_ms() < promoted_ms.saturating_add(CHECKED_FOR_MS)
             && Some(commit.offset)
                 > known_end.max(mirrors.partition(id).cut_over.map(|it| it.offset))
     }

@@ -39,7 +39,7 @@ impl Mirrors {
         groups: &[RestoredOffsets],
         selects: impl Fn(TopicId) -> bool,
     ) -> Result<(), String> {
-        let (image, mut requests) = (self.parts.image.load_full(), Vec::new());
+        let (image, mut requests) = (self.node.image.load_full(), Vec::new());
         let is_copied = |id| image.mirrors().topic(id).is_some_and(|it| it.promoted_ms.is_none());
         for RestoredOffsets { group_id, is_share_group, offsets } in groups {
             let mut offsets = offsets.clone();
@@ -51,13 +51,13 @@ impl Mirrors {
             }));
         }
         if !requests.is_empty()
-            && let Some(plan) = plan_offsets_topic(&self.parts.settings, &image)
+            && let Some(plan) = plan_offsets_topic(&self.node.settings, &image)
         {
             self.commit(|controller| Ok(plan(controller))).await.map_err(|(_, text)| text)?;
         }
         let retry_until = Instant::now() + RESPONSE_TIMEOUT;
         let send = |offsets: MirroredOffsets| {
-            let shard = group_shard_of(&self.parts.image.load(), &offsets.group.group_id);
+            let shard = group_shard_of(&self.node.image.load(), &offsets.group.group_id);
             let request = match change {
                 OffsetChange::Store | OffsetChange::Initialize => {
                     PeerMirrorRequest::StoreOffsets(offsets)
@@ -74,7 +74,7 @@ impl Mirrors {
 
     /// Returns the offsets of all groups in the partitions that are or were mirrored.
     pub(super) async fn local_offsets(&self) -> Result<Vec<LocalOffsets>, String> {
-        let image = self.parts.image.load_full();
+        let image = self.node.image.load_full();
         let Some(topic) = image.topics().get(GroupShard::TOPIC) else { return Ok(Vec::new()) };
         let (topic_id, retry_until) = (topic.topic_id(), Instant::now() + RESPONSE_TIMEOUT);
         let list = |shard: i32| async move {
@@ -107,7 +107,7 @@ impl Mirrors {
         offsets: MirroredOffsets,
         request: fn(MirroredOffsets) -> GroupRequest,
     ) -> Result<PeerMirrorResponse, Rejection> {
-        let shard = group_shard_of(&self.parts.image.load(), &offsets.group.group_id);
+        let shard = group_shard_of(&self.node.image.load(), &offsets.group.group_id);
         let shard = shard.ok_or_else(|| rejection(ErrorCode::CoordinatorNotAvailable))?;
         self.call_shard(shard.partition, request(offsets)).await
     }
@@ -117,7 +117,7 @@ impl Mirrors {
         shard: i32,
         request: GroupRequest,
     ) -> Result<PeerMirrorResponse, Rejection> {
-        match self.parts.groups.call(shard, request).await.map_err(rejection)? {
+        match self.groups.call(shard, request).await.map_err(rejection)? {
             GroupResponse::OffsetsMirrored(result) => result
                 .map(|has_moved| PeerMirrorResponse::OffsetsStored { has_moved })
                 .map_err(rejection),
@@ -136,8 +136,7 @@ impl Mirrors {
     ) -> Result<PeerMirrorResponse, String> {
         let mut backoff = RETRY_BACKOFF;
         loop {
-            let leader =
-                shard.and_then(|id| self.parts.image.load().topics().partition(id)?.leader);
+            let leader = shard.and_then(|id| self.node.image.load().topics().partition(id)?.leader);
             let sent = match leader {
                 Some(node) => self.send(node, request.clone()).await,
                 None => Err(rejection(ErrorCode::CoordinatorNotAvailable)),

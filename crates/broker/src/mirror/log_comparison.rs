@@ -127,7 +127,7 @@ impl Logs<'_> {
 
     /// Reads both logs once for each range of key hashes that fits into memory.
     pub async fn compare_keys(&mut self) -> Outcome {
-        let memory_bytes = self.mirrors.parts.settings.broker.mirror_memory_max_bytes / 2;
+        let memory_bytes = self.mirrors.node.settings.broker.mirror_memory_max_bytes / 2;
         let keys_max = usize::try_from(memory_bytes / KEY_BYTES).unwrap_or(usize::MAX);
         let mut hashes = 0..=u64::MAX;
         loop {

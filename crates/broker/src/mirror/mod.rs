@@ -39,7 +39,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use arc_swap::ArcSwap;
 use futures_util::future::join_all;
 use tidelog_base::lock;
 use tidelog_coordinator::{GroupRequest, GroupResponse};
@@ -53,14 +52,13 @@ use tidelog_metadata::{
 use tidelog_peers::{Request, Response, RpcError};
 use tidelog_protocol::mirror_tagged_field::MirrorReport;
 use tidelog_types::{
-    BrokerId, Clock, Entry, ErrorCode, TopicId, TopicIdPartition,
+    BrokerId, Entry, ErrorCode, TopicId, TopicIdPartition,
     mirror::{CopyReport, PeerMirrorRequest, PeerMirrorResponse},
 };
-use tidelog_wal::{Reservation, ReserveTicket, StorageError, Wal};
+use tidelog_wal::{Reservation, ReserveTicket, StorageError};
 use tokio::{
-    runtime::Handle,
     sync::{Notify, watch},
-    task::{AbortHandle, JoinSet},
+    task::JoinSet,
     time::timeout,
 };
 
@@ -72,12 +70,10 @@ pub use self::source::{
 pub(crate) use self::topics::reserved_names;
 use crate::{
     backup::{Rejection, rejection},
-    config::NodeSettings,
+    common::service_tasks::ServiceTasks,
     coordinator::runtime::command_queue::CoordinatorHandle,
-    lifecycle::Cluster,
-    metadata::controller_handle::ControllerHandle,
-    metrics::BrokerMetrics,
-    partition::replica_manager::ReplicaManager,
+    metadata::metadata_loop::Subscriber,
+    node_context::NodeContext,
 };
 
 /// How long another node may take to respond.
@@ -87,28 +83,11 @@ const PLAN_ITEMS_MAX: usize = 1000;
 
 /// One node's part in the cluster's mirrors.
 pub(crate) struct Mirrors {
-    parts: MirrorParts,
+    node: NodeContext,
+    sources: Arc<dyn Sources>,
+    groups: CoordinatorHandle<GroupRequest, GroupResponse>,
     running: Mutex<BTreeMap<String, Arc<RunningMirror>>>,
 }
-
-/// The broker components that mirrors use.
-pub(crate) struct MirrorParts {
-    pub me: BrokerId,
-    pub sources: Arc<dyn Sources>,
-    pub image: Arc<ArcSwap<MetadataImage>>,
-    pub replicas: Arc<ReplicaManager>,
-    pub wal: Wal,
-    pub clock: Arc<dyn Clock>,
-    pub metrics: Arc<BrokerMetrics>,
-    pub settings: Arc<NodeSettings>,
-    pub controller: ControllerHandle,
-    /// `None` on a standalone node.
-    pub cluster: Option<Arc<Cluster>>,
-    pub groups: CoordinatorHandle<GroupRequest, GroupResponse>,
-}
-
-/// The tasks of mirrors. They end when this is dropped.
-pub(crate) struct MirrorTasks([AbortHandle; 2]);
 
 /// What one mirror's tasks on this node share with requests.
 #[derive(Default)]
@@ -128,14 +107,16 @@ struct RunningMirror {
 }
 
 impl Mirrors {
-    /// Spawns the tasks on the runtime that serves clients.
-    pub fn start(parts: MirrorParts, runtime: &Handle) -> (Arc<Mirrors>, MirrorTasks) {
-        let mirrors = Arc::new(Mirrors { parts, running: Mutex::default() });
-        let tasks = [
-            runtime.spawn(Arc::clone(&mirrors).run()),
-            runtime.spawn(cut_over::run(Arc::clone(&mirrors))),
-        ];
-        (mirrors, MirrorTasks(tasks.map(|task| task.abort_handle())))
+    pub fn start(
+        node: NodeContext,
+        sources: Arc<dyn Sources>,
+        groups: CoordinatorHandle<GroupRequest, GroupResponse>,
+        tasks: &mut ServiceTasks,
+    ) -> Arc<Mirrors> {
+        let mirrors = Arc::new(Mirrors { node, sources, groups, running: Mutex::default() });
+        tasks.spawn(Arc::clone(&mirrors).run());
+        tasks.spawn(cut_over::run(Arc::clone(&mirrors)));
+        mirrors
     }
 
     /// Serves the request of another node, or of this one.
@@ -154,7 +135,7 @@ impl Mirrors {
                 Ok(PeerMirrorResponse::Progress(copies.filter_map(|it| it.progress()).collect()))
             }
             PeerMirrorRequest::AdvanceStarts(starts) => {
-                let topics = self.parts.replicas.topics();
+                let topics = self.node.replicas.topics();
                 for (id, start) in starts {
                     let partition = topics.with_id(id.topic_id).and_then(|it| it.log(id.partition));
                     partition.inspect(|partition| partition.follow_source_start(start));
@@ -188,17 +169,17 @@ impl Mirrors {
         request: PeerMirrorRequest,
         limit: Duration,
     ) -> Result<PeerMirrorResponse, Rejection> {
-        let Some(cluster) = &self.parts.cluster else { return self.serve_in(request, limit).await };
+        let Some(cluster) = &self.node.cluster else { return self.serve_in(request, limit).await };
         let deadline = Instant::now() + limit;
         to_result(cluster.peers.send_to_controller(Request::Mirror(request), deadline).await)
     }
 
     /// Keeps one set of tasks running for each mirror. Never returns.
     async fn run(self: Arc<Mirrors>) {
-        let mut changes = self.parts.replicas.mirrors_changed().subscribe();
+        let mut changes = self.node.mirrors_changed.subscribe();
         let mut tasks: BTreeMap<String, JoinSet<()>> = BTreeMap::new();
         loop {
-            let (image, before) = (self.parts.image.load_full(), tasks.len());
+            let (image, before) = (self.node.image.load_full(), tasks.len());
             tasks.retain(|name, _| image.mirrors().get(name).is_some());
             if tasks.len() < before {
                 lock(&self.running).retain(|name, _| image.mirrors().get(name).is_some());
@@ -219,7 +200,7 @@ impl Mirrors {
     }
 
     fn running(&self, name: &str) -> Result<Arc<RunningMirror>, Rejection> {
-        commands::find(&self.parts.image.load(), name)?;
+        commands::find(&self.node.image.load(), name)?;
         let new = || Arc::new(RunningMirror { name: name.to_owned(), ..RunningMirror::default() });
         Ok(Arc::clone(lock(&self.running).entry(name.to_owned()).or_insert_with(new)))
     }
@@ -238,7 +219,7 @@ impl Mirrors {
         node: BrokerId,
         request: PeerMirrorRequest,
     ) -> Result<PeerMirrorResponse, Rejection> {
-        match self.parts.cluster.as_ref().filter(|_| node != self.parts.me) {
+        match self.node.cluster.as_ref().filter(|_| node != self.node.me) {
             Some(cluster) => {
                 let deadline = Instant::now() + RESPONSE_TIMEOUT;
                 to_result(cluster.peers.send(node, Request::Mirror(request), deadline).await)
@@ -252,8 +233,7 @@ impl Mirrors {
         &self,
         request: PeerMirrorRequest,
     ) -> Vec<(BrokerId, Result<PeerMirrorResponse, Rejection>)> {
-        let nodes =
-            Vec::from_iter(self.parts.image.load().cluster().alive().map(|it| it.broker_id));
+        let nodes = Vec::from_iter(self.node.image.load().cluster().alive().map(|it| it.broker_id));
         let sent = Vec::from_iter(nodes.iter().map(|node| self.send(*node, request.clone())));
         nodes.iter().copied().zip(join_all(sent).await).collect()
     }
@@ -275,7 +255,7 @@ impl Mirrors {
         &self,
         plan: impl FnOnce(&Controller) -> MirrorPlan + Send + 'static,
     ) -> Result<(), Rejection> {
-        let planned = self.parts.controller.plan(1, |controller| match plan(controller) {
+        let planned = self.node.controller.plan(1, |controller| match plan(controller) {
             Ok(records) => ControllerResult { records, response: Ok(()) },
             Err(error) => ControllerResult::unchanged(Err(error)),
         });
@@ -287,30 +267,27 @@ impl Mirrors {
     async fn reserve(&self, entries: &[Entry]) -> Result<Reservation, StorageError> {
         let (bytes, mut ticket) =
             (entries.iter().map(Entry::memory_bytes).sum(), ReserveTicket::default());
-        poll_fn(|context| self.parts.wal.poll_reserve(&mut ticket, bytes, context.waker())).await
+        poll_fn(|context| self.node.wal.poll_reserve(&mut ticket, bytes, context.waker())).await
     }
 
     /// Returns a node that lacks the requests of [`MIRROR_LEVEL`].
     fn node_to_upgrade(&self) -> Option<BrokerId> {
-        self.parts.image.load().broker_below(MIRROR_FEATURE, MIRROR_LEVEL)
+        self.node.image.load().broker_below(MIRROR_FEATURE, MIRROR_LEVEL)
     }
 
     fn is_active_controller(&self) -> bool {
-        self.parts.cluster.as_ref().is_none_or(|cluster| cluster.is_active_controller())
+        self.node.cluster.as_ref().is_none_or(|cluster| cluster.is_active_controller())
     }
 }
 
-impl MirrorTasks {
-    /// Ends the tasks, because the log is about to close.
-    pub fn stop(&self) {
-        self.0.iter().for_each(AbortHandle::abort);
-    }
-}
-
-impl Drop for MirrorTasks {
-    fn drop(&mut self) {
-        self.stop();
-    }
+/// Wakes the tasks of mirrors while they have work.
+pub(crate) fn subscriber(node: &NodeContext) -> Subscriber {
+    let changed = node.mirrors_changed.clone();
+    Box::new(move |change| {
+        if change.image.mirrors().is_in_use() || change.before.mirrors().is_in_use() {
+            changed.send_replace(());
+        }
+    })
 }
 
 /// Returns a partition's name for messages.

@@ -184,7 +184,7 @@ impl PartitionCopy {
             }
         };
         let topic =
-            mirrors.parts.replicas.topics().with_id(self.partition.id().topic_id).cloned()?;
+            mirrors.node.replicas.topics().with_id(self.partition.id().topic_id).cloned()?;
         if self.partition.must_pause_copy(&topic.settings) {
             return None;
         }
@@ -291,11 +291,11 @@ impl Position<'_> {
         records: &SourceRecords,
         (is_first, sent_ms): (bool, i64),
     ) -> Step {
-        let (copy, image) = (self.copy, mirrors.parts.image.load());
+        let (copy, image) = (self.copy, mirrors.node.image.load());
         let stop = |cause, offset| {
             Step::Report(copy.stop(&image, Stop { cause, offset }, self.source.leader_epoch))
         };
-        let batch_bytes_max = mirrors.parts.settings.broker.wal_file_bytes;
+        let batch_bytes_max = mirrors.node.settings.broker.wal_file_bytes;
         let (mut entries, unusable) = source_batches::split(records, batch_bytes_max);
         let headers = Vec::from_iter(entries.iter().map(Entry::batch_header));
         let is_stuck = headers.last().is_none_or(|it| it.next_offset() <= self.log.end_offset);
@@ -342,7 +342,7 @@ impl Position<'_> {
             };
         }
 
-        let now_ms = mirrors.parts.clock.wall_ms();
+        let now_ms = mirrors.node.clock.wall_ms();
         let topic = image.mirrors().topic(id.topic_id);
         let caught_up_ms = topic.map_or(i64::MIN, |topic| image.mirrors().caught_up_ms(topic));
         let caught_up_ms = caught_up_ms.max(lock(&copy.state).caught_up_ms);
@@ -377,7 +377,7 @@ impl Position<'_> {
             Err(error) => return copy.fail(cannot_append(&error)),
         };
         if missed > 0 {
-            mirrors.parts.metrics.mirrors.missed_offsets.inc_by(missed.unsigned_abs());
+            mirrors.node.metrics.mirrors.missed_offsets.inc_by(missed.unsigned_abs());
             warn!(
                 partition = copy.partition.log().name(), offsets = missed, %source_start,
                 "the source has deleted records before the mirror copied them"
@@ -457,8 +457,8 @@ impl Position<'_> {
     }
 
     async fn await_unverified(&self, mirrors: &Mirrors, below: Offset) {
-        let (id, image) = (self.copy.partition.id(), &mirrors.parts.image);
-        let mut changes = mirrors.parts.replicas.mirrors_changed().subscribe();
+        let (id, image) = (self.copy.partition.id(), &mirrors.node.image);
+        let mut changes = mirrors.node.mirrors_changed.subscribe();
         while image.load().mirrors().partition(id).unverified_below < Some(below) {
             let _ = changes.changed().await; // the replica manager has the sender
         }

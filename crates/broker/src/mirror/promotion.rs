@@ -39,7 +39,7 @@ impl Mirrors {
     ) -> Result<Promotion, Rejection> {
         let (name, is_complete) = (&running.name, options.topics.is_none());
         let pattern = TopicPattern::new(options.topics.as_deref().unwrap_or(".*"))?;
-        let image = self.parts.image.load_full();
+        let image = self.node.image.load_full();
         let mut checked = unpromoted(&image, name, &pattern);
         let is_done = checked.is_empty() && (!is_complete || find(&image, name)?.is_promoted);
         let mut waits_for = None;
@@ -61,7 +61,7 @@ impl Mirrors {
         if waits_for.is_none() && !options.validate_only {
             let force = options.force;
             self.commit_promotion(name, (pattern.clone(), checked), options).await?;
-            let image = self.parts.image.load();
+            let image = self.node.image.load();
             let is_left = |topic: &String| {
                 mirrored_by(&image, name, topic).is_some_and(|it| it.promoted_ms.is_none())
             };
@@ -100,7 +100,7 @@ impl Mirrors {
             }
             let status = cycles.borrow_and_update().clone();
             let report = self.report_of(running, &status).await?;
-            let image = self.parts.image.load();
+            let image = self.node.image.load();
             let topics = unpromoted(&image, &running.name, pattern);
             let old_node = self.node_to_upgrade().map(|node| {
                 format!("node {node} runs 0.2.0, which can't compare groups; upgrade it first")
@@ -124,7 +124,7 @@ impl Mirrors {
         (selection, checked): (TopicPattern, Vec<TopicId>),
         PromoteOptions { topics, force: is_forced, .. }: PromoteOptions,
     ) -> Result<(), Rejection> {
-        let (mirror, now_ms) = (mirror.to_owned(), self.parts.clock.wall_ms());
+        let (mirror, now_ms) = (mirror.to_owned(), self.node.clock.wall_ms());
         self.commit(move |controller: &Controller| {
             let (image, pattern) = (controller.image(), topics.as_deref());
             let topic_ids = &unpromoted(image, &mirror, &selection);

@@ -55,8 +55,8 @@ impl Mirrors {
         status: &RoundStatus,
     ) -> Result<MirrorReport, Rejection> {
         let (name, progress) = (&running.name, self.progress(&running.name).await);
-        let image = self.parts.image.load_full();
-        let (mirror, now_ms) = (find(&image, name)?, self.parts.clock.wall_ms());
+        let image = self.node.image.load_full();
+        let (mirror, now_ms) = (find(&image, name)?, self.node.clock.wall_ms());
         let facts = Facts { image: &image, status, progress: &progress, now_ms };
         let (mut problems, mut differences) = (status.problems.clone(), status.differences.clone());
         // The last cycle may have begun before the promotion.
@@ -94,7 +94,7 @@ impl Mirrors {
     /// Asks the leaders of a mirror's partitions how far they are.
     pub(super) async fn progress(&self, name: &str) -> BTreeMap<TopicIdPartition, CopyProgress> {
         let responses = self.broadcast(PeerMirrorRequest::Progress(name.to_owned())).await;
-        let (image, mut all) = (self.parts.image.load(), BTreeMap::new());
+        let (image, mut all) = (self.node.image.load(), BTreeMap::new());
         for (node, response) in responses {
             let Ok(PeerMirrorResponse::Progress(partitions)) = response else { continue };
             let leads = |it: &CopyProgress| {
@@ -106,7 +106,7 @@ impl Mirrors {
     }
 
     pub(super) fn export_metrics(&self) {
-        let (image, now_ms) = (self.parts.image.load(), self.parts.clock.wall_ms());
+        let (image, now_ms) = (self.node.image.load(), self.node.clock.wall_ms());
         let running = lock(&self.running);
         let reports = Vec::from_iter(running.values().filter_map(|it| lock(&it.exported).clone()));
         let series = |value: &dyn Fn(&MirrorReport) -> f64| {
@@ -117,7 +117,7 @@ impl Mirrors {
             let mirror = image.mirrors().get(&report.definition.name);
             report.round_age_ms.or(mirror.map(|it| distance(it.created_ms, now_ms))).unwrap_or(0)
         };
-        let metrics = &self.parts.metrics.mirrors;
+        let metrics = &self.node.metrics.mirrors;
         metrics.lag_records.replace(series(&|report| report.lag_records as f64));
         metrics.lag_seconds.replace(series(&|report| report.lag_ms as f64 / 1000.0));
         metrics.round_age_seconds.replace(series(&|report| age_ms(report) as f64 / 1000.0));

@@ -115,12 +115,12 @@ fn log_problems(mirror: &str, [before, now]: [Vec<MirrorProblem>; 2]) {
 
 impl Rounds<'_> {
     async fn cycle(&mut self, session: &mut Option<Box<dyn Source>>) -> RoundStatus {
-        let (mut status, image) = (RoundStatus::default(), self.mirrors.parts.image.load_full());
+        let (mut status, image) = (RoundStatus::default(), self.mirrors.node.image.load_full());
         let Some(mirror) = image.mirrors().get(self.name) else { return status };
         if self.local.is_none() || mirror.is_promoted {
             let _ = self.list_local_offsets().await; // the comparison reports a failure
         }
-        let open = || self.mirrors.parts.sources.open(self.name);
+        let open = || self.mirrors.sources.open(self.name);
         let mut source = session.take().unwrap_or_else(open);
         let read = self.read(&mut *source, (&image, mirror), &mut status).await;
         // A change of the file takes effect with the next session.
@@ -159,7 +159,7 @@ impl Rounds<'_> {
         RoundStatus { problems, differences, .. }: &mut RoundStatus,
     ) -> Result<Snapshot, SourceError> {
         let (mirrors, name) = (self.mirrors, self.name);
-        let (began_ms, rounds) = (mirrors.parts.clock.wall_ms(), mirror.rounds);
+        let (began_ms, rounds) = (mirrors.node.clock.wall_ms(), mirror.rounds);
         let selection = TopicSelection::of(mirror).map_err(|(_, text)| SourceError(text))?;
         let mut listing = list(source, image, name, None).await?;
         for topic in listing.topics.keys().filter(|it| mirrored_by(image, name, it).is_none()) {
@@ -180,7 +180,7 @@ impl Rounds<'_> {
         }
         let (configs, found) = mirrors.copy_topics(source, (name, mirror), &listing).await?;
         problems.extend(found);
-        let (image, known) = (&*mirrors.parts.image.load_full(), self.known_groups());
+        let (image, known) = (&*mirrors.node.image.load_full(), self.known_groups());
         let state = SourceState::read(source, (image, name, &selection), listing, known).await?;
         problems.extend(state.late_writes(image, name));
         match &state.groups {
@@ -219,7 +219,7 @@ impl Rounds<'_> {
             let is_valid = |it: &Snapshot| self.mirrors.is_valid(self.name, it, new);
             self.waiting =
                 self.waiting.take().filter(is_valid).or_else(|| next.take().filter(is_valid));
-            let image = self.mirrors.parts.image.load_full();
+            let image = self.mirrors.node.image.load_full();
             let waits_for = self.waiting.as_ref().map(|it| it.unreached(&image, progress).next());
             if waits_for == Some(None) {
                 self.apply(progress).await?;
@@ -259,7 +259,7 @@ impl Rounds<'_> {
         (progress, is_applied): (&Progress, bool),
         status: &mut RoundStatus,
     ) -> Result<(), String> {
-        let image = self.mirrors.parts.image.load_full();
+        let image = self.mirrors.node.image.load_full();
         let is_ready = |id: &TopicId| {
             image
                 .topics()
@@ -274,7 +274,7 @@ impl Rounds<'_> {
         {
             self.commit_round(None).await?;
             let rounds =
-                self.mirrors.parts.image.load().mirrors().get(self.name).map_or(0, |it| it.rounds);
+                self.mirrors.node.image.load().mirrors().get(self.name).map_or(0, |it| it.rounds);
             self.store_offsets(snapshot, rounds, |id| wanted.contains(&id)).await?;
             status.finalized = wanted;
         }
@@ -319,7 +319,7 @@ impl Rounds<'_> {
         progress: &Progress,
     ) {
         let (image, mut by_leader) =
-            (self.mirrors.parts.image.load_full(), BTreeMap::<_, Vec<_>>::new());
+            (self.mirrors.node.image.load_full(), BTreeMap::<_, Vec<_>>::new());
         for (id, start) in
             starts.filter(|(id, start)| *start > Offset::ZERO && progress.contains_key(id))
         {
@@ -352,7 +352,7 @@ impl Rounds<'_> {
 
     /// Returns the groups that have copied offsets of this mirror.
     fn known_groups(&self) -> KnownGroups {
-        let image = self.mirrors.parts.image.load();
+        let image = self.mirrors.node.image.load();
         let copied = BTreeSet::from_iter(image.mirrors().copied_by(self.name).map(|(id, _)| id));
         let groups = self.local.iter().flatten().filter(|group| {
             !group.has_moved && group.offsets.iter().any(|it| copied.contains(&it.id.topic_id))
@@ -366,7 +366,7 @@ impl Rounds<'_> {
         snapshot: Option<&Snapshot>,
         progress: &Progress,
     ) -> Result<(), String> {
-        let image = self.mirrors.parts.image.load_full();
+        let image = self.mirrors.node.image.load_full();
         let Some((snapshot, mirror)) = snapshot.zip(image.mirrors().get(self.name)) else {
             return Ok(());
         };
@@ -393,7 +393,7 @@ impl Rounds<'_> {
         snapshot: &Snapshot,
         progress: &Progress,
     ) -> BTreeMap<Arc<str>, Option<String>> {
-        let (now, image) = (Instant::now(), self.mirrors.parts.image.load());
+        let (now, image) = (Instant::now(), self.mirrors.node.image.load());
         let since = |(id, fingerprint)| {
             let known = self.unchanged.get(&id).filter(|(known, _)| *known == fingerprint);
             (id, known.copied().unwrap_or((fingerprint, now)))
@@ -421,7 +421,7 @@ impl Rounds<'_> {
 impl Mirrors {
     /// Returns whether a waiting snapshot may still be applied, given the newest one.
     fn is_valid(&self, name: &str, waiting: &Snapshot, newest: Option<&Snapshot>) -> bool {
-        let image = self.parts.image.load();
+        let image = self.node.image.load();
         let mirrors = image.mirrors();
         let is_intact = |(id, source): (&TopicIdPartition, &SourceLog)| {
             let is_missing = newest.is_some_and(|newest| newest.missing.contains(&id.topic_id));

@@ -99,7 +99,7 @@ impl Mirrors {
         (name, mirror): (&str, &Mirror),
         listing: &SourceListing,
     ) -> Result<(BTreeMap<Arc<str>, Configs>, Vec<MirrorProblem>), SourceError> {
-        let image = self.parts.image.load_full();
+        let image = self.node.image.load_full();
         let is_promoted = |topic: &str| {
             mirrored_by(&image, name, topic).is_some_and(|it| it.promoted_ms.is_some())
         };
@@ -135,7 +135,7 @@ impl Mirrors {
     }
 
     pub(super) fn topic_defaults(&self, image: &MetadataImage) -> TopicSettings {
-        topic_defaults(&dynamic_config::effective(&self.parts.settings, image, self.parts.me))
+        topic_defaults(&dynamic_config::effective(&self.node.settings, image, self.node.me))
     }
 
     async fn copy_topic(
@@ -159,7 +159,7 @@ impl Mirrors {
                 source_id: source.id,
                 first_epoch: first_epoch(source)?,
                 partitions: count,
-                created_ms: self.parts.clock.wall_ms(),
+                created_ms: self.node.clock.wall_ms(),
                 promoted_ms: None,
                 is_forced: false,
             };

@@ -116,7 +116,7 @@ impl Mirrors {
         run: u64,
         pattern: Option<&str>,
     ) -> Result<Verification, Rejection> {
-        let (image, running) = (self.parts.image.load_full(), self.running(name)?);
+        let (image, running) = (self.node.image.load_full(), self.running(name)?);
         let selection = TopicPattern::new(pattern.unwrap_or(".*"))?;
         let topics = image.mirrors().topics_of(name).filter_map(|(id, mirrored)| {
             let name = image.topics().get_by_id(id)?.name();
@@ -180,7 +180,7 @@ impl Mirrors {
 
     async fn compare_all(&self, running: &RunningMirror) {
         let (image, topics) =
-            (self.parts.image.load_full(), Arc::clone(&self.parts.replicas.topics()));
+            (self.node.image.load_full(), Arc::clone(&self.node.replicas.topics()));
         let (slot, mut session) = (&running.comparison, None);
         let (selected, mut led) =
             (lock(&slot.current).as_ref().and_then(|it| it.topics.clone()), Vec::new());
@@ -201,7 +201,7 @@ impl Mirrors {
             };
             match result {
                 Ok(Ok(end)) => {
-                    if self.parts.image.load().mirrors().partition(id).unverified_below.is_some() {
+                    if self.node.image.load().mirrors().partition(id).unverified_below.is_some() {
                         let event = CopyEvent::Verified(end);
                         self.report(&[CopyReport { id, leader_epoch, event }]).await;
                     }
@@ -222,11 +222,11 @@ impl Mirrors {
         topic: &Topic,
         own: &Partition,
     ) -> Result<Result<Offset, String>, String> {
-        let (image, id) = (self.parts.image.load_full(), own.id());
+        let (image, id) = (self.node.image.load_full(), own.id());
         let (mut session, listing) = match slot.take() {
             Some(session) => session,
             None => {
-                let mut session = self.parts.sources.open(&running.name);
+                let mut session = self.sources.open(&running.name);
                 let listing = list(&mut *session, &image, &running.name, None).await?;
                 (session, listing)
             }

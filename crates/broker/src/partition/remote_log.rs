@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 use tidelog_replica::{Leadership, PartitionSnapshot};
 use tidelog_types::{BrokerId, LeaderEpoch, Offset, remote_log::RemoteLog};
 use tidelog_wal::{Log, LogSettings, StorageError};
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 use tracing::{info, warn};
 
 use super::{AppendError, LockedReplica, Partition, wake_all};
@@ -25,8 +25,6 @@ pub(crate) struct TieringLink {
     pub reader: Option<Arc<RemoteReader>>,
     /// Wakes the tiering task for work that a client or a replica waits for.
     pub urgent: Notify,
-    /// Wakes the tasks of backups after a change of their settings or of a restore.
-    pub backups_changed: watch::Sender<()>,
 }
 
 /// The state of a partition whose topic is tiered.

@@ -27,7 +27,6 @@ use tidelog_types::{
     topic_settings::TopicSettings,
 };
 use tidelog_wal::{CompactionConfig, LogSettings, RecoveredPartition, Wal, WalError};
-use tokio::sync::watch;
 use tracing::{error, info, warn};
 
 use self::topic_map::HostedPartition;
@@ -144,8 +143,6 @@ pub struct ReplicaManager {
     restores: ArcSwap<BackupImage>,
     /// The mirrors according to the metadata that is being applied.
     mirrors: ArcSwap<MirrorsImage>,
-    /// Wakes the tasks of mirrors after each published image, while they have work.
-    mirrors_changed: watch::Sender<()>,
 }
 
 impl ReplicaManager {
@@ -179,7 +176,6 @@ impl ReplicaManager {
             remote_logs: ArcSwap::default(),
             restores: ArcSwap::default(),
             mirrors: ArcSwap::default(),
-            mirrors_changed: watch::Sender::default(),
         }
     }
 
@@ -241,11 +237,6 @@ impl ReplicaManager {
     /// this is never behind the partitions' roles.
     pub(crate) fn is_mirrored(&self, id: TopicIdPartition) -> bool {
         self.mirrors.load().is_read_only(id)
-    }
-
-    /// Returns the channel that wakes the tasks of mirrors.
-    pub(crate) fn mirrors_changed(&self) -> &watch::Sender<()> {
-        &self.mirrors_changed
     }
 
     /// Returns the budget for the producer state of all partitions.

@@ -21,11 +21,11 @@ use super::{
 };
 use crate::{
     config::{
-        BrokerSettings,
         authorizer_settings::{AUTHORIZER_MODE, OBSERVE},
         dynamic_config,
     },
     metrics::BrokerMetrics,
+    node_context::NodeContext,
     share::TopicAuthorizer,
 };
 
@@ -74,13 +74,9 @@ struct Refusal {
 
 impl Authorizer {
     /// Returns `None` unless the settings name an authorizer.
-    pub fn new(
-        settings: &BrokerSettings,
-        image: &Arc<ArcSwap<MetadataImage>>,
-        clock: &Arc<dyn Clock>,
-        metrics: &Arc<BrokerMetrics>,
-        audit: &Arc<AuditLog>,
-    ) -> Option<Authorizer> {
+    pub fn new(node: &NodeContext, audit: &Arc<AuditLog>) -> Option<Authorizer> {
+        let NodeContext { image, clock, metrics, .. } = node;
+        let settings = &node.settings.broker;
         settings.authorizer_class_name.is_set().then(|| Authorizer {
             me: BrokerId(settings.node_id),
             config: AuthorizerConfig {

@@ -9,7 +9,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use arc_swap::ArcSwap;
 use bytes::Bytes;
 use tidelog_base::{ClientLog, lock};
 use tidelog_metadata::{MetadataImage, record::SecurityProtocol};
@@ -20,7 +19,7 @@ use tidelog_security::sasl::{
     SaslConfigError, SaslServer, SaslServerConfig, Step,
 };
 use tidelog_types::{
-    Clock, ErrorCode, Principal, Secret,
+    ErrorCode, Principal, Secret,
     scram_credential::{ScramCredential, ScramMechanism},
 };
 use tokio::time::sleep;
@@ -33,8 +32,7 @@ use super::{
 };
 use crate::{
     config::{NodeSettings, listeners::Listeners},
-    lifecycle::Cluster,
-    metrics::BrokerMetrics,
+    node_context::NodeContext,
 };
 
 /// The admin port's name in metrics and in the audit log. Listeners' names are upper case.
@@ -86,19 +84,11 @@ impl SaslListeners {
     }
 }
 
-/// The parts of the broker that logins use.
-pub(crate) struct LoginsParts {
-    pub image: Arc<ArcSwap<MetadataImage>>,
-    pub cluster: Option<Arc<Cluster>>,
-    pub clock: Arc<dyn Clock>,
-    pub metrics: Arc<BrokerMetrics>,
-    pub audit: Arc<AuditLog>,
-}
-
 /// Authenticates a node's clients.
 pub(crate) struct Logins {
     listeners: SaslListeners,
-    parts: LoginsParts,
+    node: NodeContext,
+    audit: Arc<AuditLog>,
     failure_delay: Duration,
     has_initial_users: bool,
     /// The reasons for which each client's failures were logged.
@@ -134,16 +124,18 @@ struct Attempt<'a> {
 }
 
 impl Logins {
-    pub fn new(listeners: SaslListeners, settings: &NodeSettings, parts: LoginsParts) -> Logins {
+    pub fn new(listeners: SaslListeners, node: &NodeContext, audit: Arc<AuditLog>) -> Logins {
+        let settings = &node.settings;
         // An alert sees the first failure only if the series existed before it.
         for name in listeners.configs.iter().map(|(name, _)| name.as_str()).chain([ADMIN_PORT]) {
             for result in [ACCEPTED, REJECTED, UNAVAILABLE] {
-                parts.metrics.logins.attempts.with_label_values(&[name, result]);
+                node.metrics.logins.attempts.with_label_values(&[name, result]);
             }
         }
         Logins {
             listeners,
-            parts,
+            node: node.clone(),
+            audit,
             failure_delay: Duration::from_millis(settings.broker.failed_authentication_delay_ms),
             has_initial_users: !settings.broker.sasl_scram_initial_users.is_empty(),
             logged: ClientLog::default(),
@@ -176,7 +168,7 @@ impl Logins {
                 return Some(Principal::anonymous());
             }
         }
-        let (now, image) = (self.parts.clock.elapsed(), self.parts.image.load());
+        let (now, image) = (self.node.clock.elapsed(), self.node.image.load());
         let admitted = lock(login).admit(api_key, now, image.scram());
         admitted.inspect_err(|refusal| self.report_refusal(info, api_key, *refusal)).ok()
     }
@@ -231,8 +223,7 @@ impl Logins {
                     principal: Principal::user(&user.user),
                     mechanism,
                     credential: user.credential,
-                    expiry: session_lifetime
-                        .map(|it| it.saturating_add(self.parts.clock.elapsed())),
+                    expiry: session_lifetime.map(|it| it.saturating_add(self.node.clock.elapsed())),
                 };
                 lock(login).complete(session).map(|()| LoginResponse { message, session_lifetime })
             }
@@ -267,14 +258,14 @@ impl Logins {
         address: SocketAddr,
         listeners: &[&str],
     ) -> Result<AdminLogin, LoginError> {
-        let now_ms = self.parts.clock.wall_ms();
+        let now_ms = self.node.clock.wall_ms();
         let verify = move |config: &SaslServerConfig, _: &_| config.verify_token(&token, now_ms);
         self.authenticate(Mechanism::OAuthBearer, address, listeners, verify).await
     }
 
     /// Returns whether the login's token has expired, or its user was deleted.
     pub fn has_ended(&self, login: &AdminLogin) -> bool {
-        login.0.check(self.parts.clock.elapsed(), self.parts.image.load().scram()).is_err()
+        login.0.check(self.node.clock.elapsed(), self.node.image.load().scram()).is_err()
     }
 
     async fn authenticate(
@@ -299,7 +290,7 @@ impl Logins {
         };
         let mut outcome = Err(LoginError::rejected("no listener accepts this kind of login"));
         if !configs.is_empty() {
-            let store = StoredCredentials(self.parts.image.load_full());
+            let store = StoredCredentials(self.node.image.load_full());
             let try_each = move || {
                 for config in &configs {
                     outcome = outcome.or_else(|earlier| match verify(config, &store) {
@@ -312,7 +303,7 @@ impl Logins {
             outcome = self.on_login_thread(try_each).await;
         }
         let login = self.conclude(&attempt, outcome).await?;
-        let now = self.parts.clock.elapsed();
+        let now = self.node.clock.elapsed();
         Ok(AdminLogin(Session {
             principal: Principal::user(&login.user),
             mechanism,
@@ -328,8 +319,8 @@ impl Logins {
         server: SaslServer,
         message: Bytes,
     ) -> Result<Step, LoginError> {
-        let (config, now_ms) = (Arc::clone(config), self.parts.clock.wall_ms());
-        let store = StoredCredentials(self.parts.image.load_full());
+        let (config, now_ms) = (Arc::clone(config), self.node.clock.wall_ms());
+        let store = StoredCredentials(self.node.image.load_full());
         let step = move || server.step(&config, &store, &message, now_ms);
         match attempt.mechanism {
             Mechanism::Plain if attempt.uses_credential_store => self.on_login_thread(step).await,
@@ -362,7 +353,7 @@ impl Logins {
 
     fn token_lifetime(&self, login: &Authenticated) -> Option<Duration> {
         // At least 1 ms, because 0 tells the client that there is no limit.
-        let left_ms = |expiry_ms: i64| expiry_ms.saturating_sub(self.parts.clock.wall_ms()).max(1);
+        let left_ms = |expiry_ms: i64| expiry_ms.saturating_sub(self.node.clock.wall_ms()).max(1);
         login.expiry_ms.map(|it| Duration::from_millis(left_ms(it).unsigned_abs()))
     }
 
@@ -394,12 +385,12 @@ impl Logins {
         if matches!(reason, Rejection::Other(_)) || !attempt.uses_credential_store {
             return None;
         }
-        if self.has_initial_users && self.parts.image.load().scram().salt_secret().is_none() {
+        if self.has_initial_users && self.node.image.load().scram().salt_secret().is_none() {
             return Some(
                 "the initial users don't exist yet. Set sasl.scram.initial.users on every node",
             );
         }
-        let session_expired_for = self.parts.cluster.as_ref()?.lease.session_expired_for();
+        let session_expired_for = self.node.cluster.as_ref()?.lease.session_expired_for();
         session_expired_for.map(|_| {
             "this node has lost contact with the controller, so its copy of the SCRAM users \
              may be outdated"
@@ -417,7 +408,7 @@ impl Logins {
         let (result, reason) = match error {
             LoginError::Rejected { user, reason } => {
                 let (user, reason) = (user.as_deref(), reason.for_audit());
-                self.parts.audit.login_failed(listener, peer, mechanism, user, reason);
+                self.audit.login_failed(listener, peer, mechanism, user, reason);
                 (REJECTED, reason)
             }
             LoginError::Unavailable(reason) => (UNAVAILABLE, *reason),
@@ -433,7 +424,7 @@ impl Logins {
                               to SASL_PLAINTEXT or SASL_SSL, as on this listener";
         let (peer, listener, api) = (info.peer, &*info.listener, api_key.name());
         if refusal != Refusal::NotLoggedIn {
-            self.parts.metrics.logins.sessions_ended.inc();
+            self.node.metrics.logins.sessions_ended.inc();
             debug!(%peer, listener, ?refusal, "closing a connection");
         } else if let Some(suppressed) = self.logged.should_log(peer.ip(), ADVICE, Instant::now()) {
             info!(%peer, listener, api, suppressed, "{ADVICE}");
@@ -441,7 +432,7 @@ impl Logins {
     }
 
     fn count(&self, listener: &str, result: &str) {
-        self.parts.metrics.logins.attempts.with_label_values(&[listener, result]).inc();
+        self.node.metrics.logins.attempts.with_label_values(&[listener, result]).inc();
     }
 }
 

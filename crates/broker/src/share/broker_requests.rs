@@ -83,10 +83,10 @@ impl ShareGroups {
         let Ok(partition) = self.shard_of(group_id) else { return };
         let operation = ShareStateOperation::AnnounceReset;
         let request = ShareStateRequest { group_id: group_id.to_owned(), partition, operation };
-        let (image, mut sent) = (self.parts.image.load_full(), JoinSet::new());
-        if let Some(cluster) = &self.parts.cluster {
+        let (image, mut sent) = (self.node.image.load_full(), JoinSet::new());
+        if let Some(cluster) = &self.node.cluster {
             let running = image.cluster().brokers().filter(|it| !it.fenced);
-            for id in running.map(|it| it.broker_id).filter(|id| *id != self.parts.me) {
+            for id in running.map(|it| it.broker_id).filter(|id| *id != self.node.me) {
                 let (cluster, request) =
                     (Arc::clone(cluster), Request::ShareState(request.clone()));
                 let deadline = Instant::now() + ANNOUNCEMENT_TIMEOUT;
@@ -104,7 +104,7 @@ impl ShareGroups {
         request: Request,
     ) -> Result<Response, ErrorCode> {
         let leader = self.leader_of(id).ok_or(ErrorCode::LeaderNotAvailable)?;
-        let Some(cluster) = self.parts.cluster.as_ref().filter(|_| leader != self.parts.me) else {
+        let Some(cluster) = self.node.cluster.as_ref().filter(|_| leader != self.node.me) else {
             return self.serve_broker(request).await;
         };
         let new_limit = || Arc::new(Semaphore::new(IN_FLIGHT_MAX));
@@ -160,7 +160,7 @@ impl ShareGroups {
     /// A deposed coordinator can't commit, so it confirms nothing. Its refusal only causes a load.
     async fn call_shard(&self, request: ShareStateRequest) -> Result<Response, ErrorCode> {
         let partition = self.shard_of(&request.group_id)?.partition;
-        match self.parts.groups.call(partition, GroupRequest::ShareState(request)).await? {
+        match self.groups.call(partition, GroupRequest::ShareState(request)).await? {
             GroupResponse::ShareState(result) => Ok(Response::ShareState(result)),
             other => unreachable!("unexpected response to a share state request: {other:?}"),
         }
@@ -172,14 +172,13 @@ impl ShareGroups {
         id: TopicIdPartition,
         batch: Bytes,
     ) -> Result<Response, ErrorCode> {
-        let topic = self.parts.replicas.topics().with_id(id.topic_id).cloned();
+        let topic = self.node.replicas.topics().with_id(id.topic_id).cloned();
         let topic = topic.filter(|it| takes_dead_letters(it)).ok_or(ErrorCode::UnknownTopicId)?;
         let partition = topic.partition(id.partition).map_err(|error| error.error_code())?;
-        let rules = topic.batch_rules(ApiKey::Produce.api().max, self.parts.clock.wall_ms());
+        let rules = topic.batch_rules(ApiKey::Produce.api().max, self.node.clock.wall_ms());
         let entry = batch_validation::validate(batch, &rules).map_err(|error| error.code())?;
         let (bytes, mut ticket) = (entry.memory_bytes(), ReserveTicket::default());
-        let reserved =
-            poll_fn(|task| self.parts.wal.poll_reserve(&mut ticket, bytes, task.waker()));
+        let reserved = poll_fn(|task| self.node.wal.poll_reserve(&mut ticket, bytes, task.waker()));
         let mut reservation = reserved.await.map_err(|error| error_codes::storage(&error))?;
         let wait = ProduceWait::new(1);
         let waiter = Some(ProduceWaiter { wait: Arc::clone(&wait), slot: 0 });
@@ -195,13 +194,13 @@ impl ShareGroups {
     }
 
     fn shard_of(&self, group_id: &str) -> Result<TopicIdPartition, ErrorCode> {
-        let image = self.parts.image.load();
+        let image = self.node.image.load();
         let topic = image.topics().get(GroupShard::TOPIC).ok_or(ErrorCode::NotCoordinator)?;
         let partition = partition_for(group_id, topic.partition_count());
         Ok(TopicIdPartition { topic_id: topic.topic_id(), partition })
     }
 
     fn leader_of(&self, id: TopicIdPartition) -> Option<BrokerId> {
-        self.parts.image.load().topics().partition(id)?.leader
+        self.node.image.load().topics().partition(id)?.leader
     }
 }

@@ -124,19 +124,19 @@ async fn write_batch(
     led: &LedPartition,
     pending: &[(Offset, i16)],
 ) -> Result<usize, DeadLetterError> {
-    let (image, id) = (shares.parts.image.load_full(), led.partition.id());
+    let (image, id) = (shares.node.image.load_full(), led.partition.id());
     let config = group_config(&shares.defaults, &image, &led.group_id);
     let Some(name) = config.dead_letter_topic.0.clone() else { return Ok(pending.len()) };
-    let topics = shares.parts.replicas.topics().clone();
+    let topics = shares.node.replicas.topics().clone();
     let source = topics.with_id(id.topic_id).ok_or(ErrorCode::UnknownTopicId)?;
     let target = topics.named(&name).ok().filter(|topic| takes_dead_letters(topic));
     let target = target.ok_or(DeadLetterError::UnusableTopic(name))?;
     authorize(shares, &image, &led.group_id, &config, [source, target])?;
-    let limit = shares.parts.cluster.as_ref().map_or(usize::MAX, |_| CLUSTER_BATCH_BYTES_MAX);
+    let limit = shares.node.cluster.as_ref().map_or(usize::MAX, |_| CLUSTER_BATCH_BYTES_MAX);
     let bytes_max = limit.min(target.settings.max_message_bytes as usize);
     let turn = shares.decompression.acquire().await;
     let mut originals = OriginalRecords::new(led, pending, source, &config);
-    let now_ms = shares.parts.clock.wall_ms();
+    let now_ms = shares.node.clock.wall_ms();
     let (mut batch, mut count, mut letters) = (BatchBuilder::new(now_ms), 0, 0);
     for &(offset, deliveries) in pending {
         if let Some(mut copy) = originals.take(offset).await? {
@@ -190,7 +190,7 @@ fn authorize(
 ) -> Result<(), DeadLetterError> {
     let overrides = image.configs().get(&ConfigResource::Group(group_id.to_owned()));
     let owner = overrides.and_then(|it| it.get(DEAD_LETTER_OWNER));
-    let Some((owner, is_allowed)) = owner.zip(shares.parts.authorizer.as_ref()) else {
+    let Some((owner, is_allowed)) = owner.zip(shares.authorizer.as_ref()) else {
         return Ok(());
     };
     let owner = DeadLetterOwner::parse(owner).ok_or(ErrorCode::InvalidConfig)?;

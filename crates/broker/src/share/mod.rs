@@ -23,16 +23,13 @@ use std::{
     time::Duration,
 };
 
-use arc_swap::ArcSwap;
 use tidelog_base::lock;
 use tidelog_coordinator::{GroupRequest, GroupResponse};
-use tidelog_metadata::MetadataImage;
 use tidelog_replica::share_partition::ShareLimits;
 use tidelog_types::{
-    BrokerId, Clock, ErrorCode, LeaderEpoch, Principal, TopicIdPartition, acl::AclOperation,
+    BrokerId, ErrorCode, LeaderEpoch, Principal, TopicIdPartition, acl::AclOperation,
     group_config::GroupConfig,
 };
-use tidelog_wal::Wal;
 use tokio::sync::{Semaphore, watch};
 
 use self::{
@@ -44,14 +41,10 @@ pub use self::{
     session::{ShareRequest, ShareSession},
 };
 use crate::{
-    config::{
-        BrokerSettings,
-        group_config::{group_config, group_defaults},
-    },
+    config::group_config::{group_config, group_defaults},
     coordinator::runtime::command_queue::CoordinatorHandle,
-    lifecycle::Cluster,
-    metrics::{BrokerMetrics, share_groups::ShareMetrics},
-    partition::replica_manager::ReplicaManager,
+    metrics::share_groups::ShareMetrics,
+    node_context::NodeContext,
 };
 
 /// The records that a partition may have in flight while memory is short.
@@ -64,7 +57,10 @@ pub(crate) type TopicAuthorizer =
 /// Serves the share consumers of the partitions that this broker leads. Its futures must be polled
 /// on a tokio runtime.
 pub struct ShareGroups {
-    parts: ShareParts,
+    node: NodeContext,
+    groups: CoordinatorHandle<GroupRequest, GroupResponse>,
+    /// `None` without an authorizer.
+    authorizer: Option<TopicAuthorizer>,
     defaults: GroupConfig,
     session_count: Arc<Budget>,
     memory: Arc<Budget>,
@@ -80,28 +76,20 @@ pub struct ShareGroups {
     is_stopping: watch::Sender<bool>,
 }
 
-/// The broker components that share groups use.
-pub(crate) struct ShareParts {
-    pub me: BrokerId,
-    pub image: Arc<ArcSwap<MetadataImage>>,
-    pub replicas: Arc<ReplicaManager>,
-    pub wal: Wal,
-    pub clock: Arc<dyn Clock>,
-    pub metrics: Arc<BrokerMetrics>,
-    /// `None` on a standalone node.
-    pub cluster: Option<Arc<Cluster>>,
-    pub groups: CoordinatorHandle<GroupRequest, GroupResponse>,
-    /// `None` without an authorizer.
-    pub authorizer: Option<TopicAuthorizer>,
-}
-
 impl ShareGroups {
-    pub(crate) fn new(parts: ShareParts, settings: &BrokerSettings) -> ShareGroups {
-        let gauge = parts.metrics.coordinator.share.memory_bytes.clone();
+    pub(crate) fn new(
+        node: &NodeContext,
+        groups: CoordinatorHandle<GroupRequest, GroupResponse>,
+        authorizer: Option<TopicAuthorizer>,
+    ) -> ShareGroups {
+        let settings = &node.settings.broker;
+        let gauge = node.metrics.coordinator.share.memory_bytes.clone();
         let sessions_max = settings.group_share_max_share_sessions as u64;
         let bytes_max = settings.share_memory_max_bytes.unsigned_abs();
         ShareGroups {
-            parts,
+            node: node.clone(),
+            groups,
+            authorizer,
             defaults: group_defaults(settings),
             session_count: Budget::new("group.share.max.share.sessions", sessions_max, None),
             memory: Budget::new("share.memory.max.bytes", bytes_max, Some(gauge)),
@@ -153,7 +141,7 @@ impl ShareGroups {
         user: Option<&Principal>,
         is_reload: bool,
     ) -> Result<Arc<LedPartition>, ErrorCode> {
-        let topics = self.parts.replicas.topics();
+        let topics = self.node.replicas.topics();
         let topic = topics.with_id(id.topic_id).ok_or(ErrorCode::UnknownTopicId)?;
         let partition = topic.partition_for_client(id.partition).map_err(|it| it.error_code())?;
         let epoch =
@@ -176,7 +164,7 @@ impl ShareGroups {
     }
 
     fn config(&self, group_id: &str) -> GroupConfig {
-        group_config(&self.defaults, &self.parts.image.load(), group_id)
+        group_config(&self.defaults, &self.node.image.load(), group_id)
     }
 
     /// Returns the limits for a user's fetch. While memory is short, few records are in flight.
@@ -188,11 +176,11 @@ impl ShareGroups {
     }
 
     fn now(&self) -> Duration {
-        self.parts.clock.elapsed()
+        self.node.clock.elapsed()
     }
 
     fn metrics(&self) -> &ShareMetrics {
-        &self.parts.metrics.coordinator.share
+        &self.node.metrics.coordinator.share
     }
 }
 

@@ -120,7 +120,7 @@ async fn initial_offset(shares: &ShareGroups, led: &LedPartition) -> Result<Offs
         AutoOffsetReset::Latest => Ok(end),
         AutoOffsetReset::ByDuration(age) => {
             let age_ms = i64::try_from(age.as_millis()).unwrap_or(i64::MAX);
-            let since_ms = shares.parts.clock.wall_ms().saturating_sub(age_ms).max(0);
+            let since_ms = shares.node.clock.wall_ms().saturating_sub(age_ms).max(0);
             let search = read_disk(|done| {
                 led.partition.log().find_by_timestamp(since_ms, start, end, done);
                 Ok(())

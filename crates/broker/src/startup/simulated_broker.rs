@@ -25,7 +25,6 @@ use crate::{
         offsets_topic::{self, partition_of},
         peer_service::ClusterService,
     },
-    backup::{BackupTasks, Backups},
     common::spawn_blocking,
     coordinator::{
         group::coordinator,
@@ -37,15 +36,14 @@ use crate::{
     },
     lifecycle::{Cluster, startup_signal::MetadataLoopError},
     metadata::{controller_handle::ControllerHandle, metadata_loop::SteppedLoop},
-    mirror::{MirrorTasks, Mirrors},
+    node_context::NodeContext,
     partition::{
         compaction_scheduler, replica_manager::ReplicaManager, retention_scheduler::Retention,
     },
     replication::ReplicationContext,
     share::ShareGroups,
-    startup::{BrokerParts, MetadataComponents, assemble},
-    tiering::TieringTask,
-    transactions::{TransactionTasks, Transactions},
+    startup::{BrokerParts, MetadataComponents, Services, assemble},
+    transactions::Transactions,
 };
 
 /// A simulated broker of a cluster. It serves no clients: the simulator appends and reads directly.
@@ -59,12 +57,7 @@ pub struct SteppedBroker {
     service: ClusterService,
     groups: CoordinatorHandle<GroupRequest, GroupResponse>,
     transaction_coordinator: TransactionHandle,
-    transactions: Arc<Transactions>,
-    _transaction_tasks: TransactionTasks,
-    _tiering: Option<TieringTask>,
-    _backups: Option<(Arc<Backups>, BackupTasks)>,
-    mirrors: (Arc<Mirrors>, MirrorTasks),
-    shares: Arc<ShareGroups>,
+    services: Services,
     retention: Retention,
     registered: Receiver<Result<(), MetadataLoopError>>,
     /// Taken when replication starts, which is after registration.
@@ -77,48 +70,33 @@ impl SteppedBroker {
     #[must_use]
     pub fn open(parts: BrokerParts) -> SteppedBroker {
         spawn_blocking::set_single_threaded();
-        let settings = parts.settings.broker.clone();
-        let runtime = parts.runtime.clone();
-        let MetadataComponents { shared, metadata_loop, publisher, joining, registered } =
+        let MetadataComponents { wiring, metadata_loop, publisher, joining, registered } =
             assemble(parts);
         let (lifecycle, context) = joining.expect("a simulated node must be part of a cluster");
         let cluster = Arc::clone(&context.cluster);
         let service = ClusterService::join(&cluster, lifecycle);
-        let retention = Retention { wal: shared.wal.clone(), clock: Arc::clone(&shared.clock) };
-        let hosted = shared.hosted();
         let report_stats = Box::new(|_: &mut dyn Iterator<Item = &_>| {});
-        let (groups, coordinator_parts) =
-            coordinator(&settings, &shared.groups_mailbox, hosted, &shared.metrics, report_stats);
-        runtime.spawn(run_coordinator(coordinator_parts));
-        let (transaction_coordinator, coordinator_parts) =
-            shared.transaction_coordinator(&settings);
-        runtime.spawn(run_coordinator(coordinator_parts));
-        let (transactions, transaction_tasks) = shared.start_transactions(
-            transaction_coordinator.clone(),
-            groups.clone(),
-            Some(&service),
-        );
-        let shares = shared.share_groups(&settings, groups.clone(), Some(&service), None);
-        let (me, leased) = (context.me, Arc::clone(&cluster));
-        let (image, replicas) = (Arc::clone(&shared.image), Arc::clone(&shared.replicas));
-        runtime.spawn(async move { leased.lease.watch(me, &image, &replicas, || {}).await });
+        let (groups, event_loop) = coordinator(&wiring.node, &wiring.groups_mailbox, report_stats);
+        wiring.runtime.spawn(run_coordinator(event_loop));
+        let (transaction_coordinator, event_loop) = wiring.transaction_coordinator();
+        wiring.runtime.spawn(run_coordinator(event_loop));
+        let services =
+            wiring.start_services(&groups, &transaction_coordinator, None, Some(&service));
+        let NodeContext { me, image, replicas, wal, clock, .. } = wiring.node.clone();
+        let leased = Arc::clone(&cluster);
+        wiring.runtime.spawn(async move { leased.lease.watch(me, &image, &replicas, || {}).await });
         SteppedBroker {
             me,
-            _tiering: shared.start_tiering().map(|(_, task)| task),
-            _backups: shared.start_backups(groups.clone(), Some(&service)),
-            mirrors: shared.start_mirrors(groups.clone(), Some(&service)),
             metadata: SteppedLoop::new(metadata_loop, publisher),
-            controller: shared.controller,
-            published: shared.image,
-            replicas: shared.replicas,
+            controller: wiring.node.controller,
+            published: wiring.node.image,
+            replicas: wiring.node.replicas,
             cluster,
             service,
             groups,
             transaction_coordinator,
-            transactions,
-            _transaction_tasks: transaction_tasks,
-            shares,
-            retention,
+            services,
+            retention: Retention { wal, clock },
             registered,
             replication_context: Some(context),
         }
@@ -200,13 +178,13 @@ impl SteppedBroker {
     /// Returns the broker's link between transaction coordinators and partition leaders.
     #[must_use]
     pub fn transactions(&self) -> &Arc<Transactions> {
-        &self.transactions
+        &self.services.transactions
     }
 
     /// Returns the part of the broker that serves share consumers.
     #[must_use]
     pub fn shares(&self) -> &Arc<ShareGroups> {
-        &self.shares
+        &self.services.shares
     }
 
     /// Creates topics, if this broker is the active controller.
@@ -278,7 +256,7 @@ impl SteppedBroker {
         request: PeerMirrorRequest,
         limit: Duration,
     ) -> impl Future<Output = Result<PeerMirrorResponse, (ErrorCode, String)>> + use<> {
-        let mirrors = Arc::clone(&self.mirrors.0);
+        let mirrors = Arc::clone(&self.services.mirrors);
         async move { mirrors.send_to_controller(request, limit).await }
     }
 

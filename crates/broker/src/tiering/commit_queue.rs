@@ -3,7 +3,8 @@
 use tidelog_types::{ErrorCode, remote_log::RemoteLogChange};
 use tokio::sync::{mpsc, oneshot};
 
-use super::{controller_link::ControllerLink, jobs::JobError};
+use super::{controller_link, jobs::JobError};
+use crate::node_context::NodeContext;
 use crate::remote_store::RemoteError;
 
 /// The most changes in one request, and in the queue.
@@ -16,12 +17,16 @@ pub(super) struct CommitQueue(mpsc::Sender<QueuedChange>);
 
 impl CommitQueue {
     /// Returns the queue, and the task that sends its changes.
-    pub fn new(link: ControllerLink) -> (CommitQueue, impl Future<Output = ()>) {
+    pub fn new(node: NodeContext) -> (CommitQueue, impl Future<Output = ()>) {
         let (sender, mut receiver) = mpsc::channel::<QueuedChange>(CHANGES_MAX);
         let task = async move {
             let mut queued = Vec::new();
             while receiver.recv_many(&mut queued, CHANGES_MAX).await > 0 {
-                let results = link.commit(queued.iter().map(|(change, _)| *change).collect()).await;
+                let results = controller_link::commit(
+                    &node,
+                    queued.iter().map(|(change, _)| *change).collect(),
+                )
+                .await;
                 for (index, (_, reply)) in queued.drain(..).enumerate() {
                     let result = match results.as_ref().map(|results| results.get(index)) {
                         Ok(Some(Ok(()))) => Ok(()),

@@ -1,53 +1,35 @@
 //! Commits a leader's changes of remote logs at the active controller, wherever it runs.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use tidelog_metadata::control::features::REMOTE_FEATURE;
 use tidelog_peers::{Request, Response};
-use tidelog_types::{BrokerId, ErrorCode, remote_log::RemoteLogChange};
+use tidelog_types::{ErrorCode, remote_log::RemoteLogChange};
 use tokio::time::timeout;
 
-use crate::{lifecycle::Cluster, metadata::controller_handle::ControllerHandle};
+use crate::{lifecycle::Cluster, node_context::NodeContext};
 
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The results of changes, in their order.
 type CommitResults = Vec<Result<(), ErrorCode>>;
 
-/// A leader's connection to the active controller.
-#[derive(Clone)]
-pub(crate) struct ControllerLink {
-    me: BrokerId,
-    controller: ControllerHandle,
-    cluster: Option<Arc<Cluster>>,
-}
-
-impl ControllerLink {
-    pub fn new(
-        me: BrokerId,
-        controller: ControllerHandle,
-        cluster: Option<Arc<Cluster>>,
-    ) -> ControllerLink {
-        ControllerLink { me, controller, cluster }
-    }
-
-    /// Commits the changes, and returns once this broker has published an image that has them.
-    /// After an error of the whole call, any of them may still take effect.
-    pub async fn commit(&self, changes: Vec<RemoteLogChange>) -> Result<CommitResults, ErrorCode> {
-        let commit_all = async {
-            match &self.cluster {
-                Some(cluster) => commit_in_cluster(cluster, changes).await,
-                None => {
-                    let response = self.controller.commit_remote_logs(self.me, changes).await;
-                    response.unwrap_or(Err(ErrorCode::NotController))
-                }
+/// Commits the changes, and returns once this broker has published an image that has them.
+/// After an error of the whole call, any of them may still take effect.
+pub(super) async fn commit(
+    node: &NodeContext,
+    changes: Vec<RemoteLogChange>,
+) -> Result<CommitResults, ErrorCode> {
+    let commit_all = async {
+        match &node.cluster {
+            Some(cluster) => commit_in_cluster(cluster, changes).await,
+            None => {
+                let response = node.controller.commit_remote_logs(node.me, changes).await;
+                response.unwrap_or(Err(ErrorCode::NotController))
             }
-        };
-        timeout(COMMIT_TIMEOUT, commit_all).await.unwrap_or(Err(ErrorCode::RequestTimedOut))
-    }
+        }
+    };
+    timeout(COMMIT_TIMEOUT, commit_all).await.unwrap_or(Err(ErrorCode::RequestTimedOut))
 }
 
 async fn commit_in_cluster(

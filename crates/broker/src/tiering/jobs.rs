@@ -84,7 +84,7 @@ impl<'a> LedPartition<'a> {
     fn of(tiering: &'a Arc<Tiering>, partition: &'a Partition) -> Result<Self, JobError> {
         let status = partition.tier_status().ok_or(JobError::Outdated)?;
         let leader_epoch = status.leader_epoch.ok_or(JobError::Outdated)?;
-        let topic = tiering.replicas.topics().with_id(partition.id().topic_id).cloned();
+        let topic = tiering.node.replicas.topics().with_id(partition.id().topic_id).cloned();
         let topic = topic.ok_or(JobError::Outdated)?;
         Ok(LedPartition { tiering, partition, status, topic, leader_epoch })
     }
@@ -116,7 +116,7 @@ impl<'a> LedPartition<'a> {
 
     /// Returns whether the remote records below `start` stay, because the topic was just restored.
     fn spares_restored(&self, start: Offset, retention: Retention) -> bool {
-        let Some(restored_ms) = self.tiering.replicas.restored_ms(self.topic.id) else {
+        let Some(restored_ms) = self.tiering.node.replicas.restored_ms(self.topic.id) else {
             return false;
         };
         // Without uploads, the later records expire in the local log.
@@ -167,7 +167,7 @@ async fn apply_manifest(tiering: &Tiering, partition: &Arc<Partition>) -> Result
     let log = partition.tier_status().ok_or(JobError::Outdated)?.log;
     let snapshot = match log.manifest() {
         Some(id) => {
-            let folder = tiering.store.folder(&tiering.image.load(), partition.id());
+            let folder = tiering.store.folder(&tiering.node.image.load(), partition.id());
             decode_snapshot(&folder.manifest(id).await?.snapshot)?
         }
         None => PartitionSnapshot::default(),

@@ -13,28 +13,21 @@ mod upload;
 
 use std::{sync::Arc, time::Duration};
 
-use arc_swap::ArcSwap;
-use tidelog_metadata::{MetadataImage, control::features::REMOTE_FEATURE};
+use tidelog_metadata::control::features::REMOTE_FEATURE;
 use tidelog_remote::retention::Retention;
-use tidelog_types::{Clock, TopicSettings};
-use tokio::{
-    runtime::Handle,
-    task::{AbortHandle, JoinSet},
+use tidelog_types::TopicSettings;
+use tokio::task::JoinSet;
+
+use self::commit_queue::CommitQueue;
+pub(crate) use self::maintenance::check_claim;
+use crate::{
+    metadata::metadata_loop::Subscriber, node_context::NodeContext, remote_store::RemoteStore,
 };
-
-pub(crate) use self::maintenance::{MaintenanceParts, check_claim};
-use self::{commit_queue::CommitQueue, controller_link::ControllerLink};
-use crate::{partition::replica_manager::ReplicaManager, remote_store::RemoteStore};
-
-/// The tiering task and all that it has started. They end when this is dropped.
-pub(crate) struct TieringTask(AbortHandle);
 
 /// What the jobs of all partitions share.
 struct Tiering {
+    node: NodeContext,
     store: Arc<RemoteStore>,
-    image: Arc<ArcSwap<MetadataImage>>,
-    replicas: Arc<ReplicaManager>,
-    clock: Arc<dyn Clock>,
     commits: CommitQueue,
     /// `remote.log.manager.task.interval.ms`
     task_interval: Duration,
@@ -47,50 +40,32 @@ impl Tiering {
             true => (settings.retention_ms, settings.retention_bytes),
             false => (-1, -1),
         };
-        Retention { retention_ms, retention_bytes, now_ms: self.clock.expiry_ms() }
+        Retention { retention_ms, retention_bytes, now_ms: self.node.clock.expiry_ms() }
     }
 }
 
-impl TieringTask {
-    /// Spawns the task, which does nothing until the cluster first uses tiered storage.
-    pub fn start(
-        parts: MaintenanceParts,
-        replicas: Arc<ReplicaManager>,
-        runtime: &Handle,
-    ) -> TieringTask {
-        TieringTask(runtime.spawn(run(parts, replicas)).abort_handle())
+/// Runs the tiering task, which does nothing until the cluster first uses tiered storage.
+/// `is_in_data_dir` says whether the store is the default one, inside this node's data directory.
+pub(crate) async fn run(node: NodeContext, store: Arc<RemoteStore>, is_in_data_dir: bool) {
+    while node.image.load().features().level(REMOTE_FEATURE) == 0 {
+        node.replicas.tiering_link().urgent.notified().await;
     }
-
-    /// Ends the task, because the log is about to close.
-    pub fn stop(&self) {
-        self.0.abort();
-    }
-}
-
-impl Drop for TieringTask {
-    fn drop(&mut self) {
-        self.stop();
-    }
-}
-
-async fn run(parts: MaintenanceParts, replicas: Arc<ReplicaManager>) {
-    while parts.image.load().features().level(REMOTE_FEATURE) == 0 {
-        replicas.tiering_link().urgent.notified().await;
-    }
-    let link = ControllerLink::new(parts.me, parts.controller.clone(), parts.cluster.clone());
-    let (commits, committer) = CommitQueue::new(link);
-    let (settings, me) = (Arc::clone(&parts.settings), parts.me);
-    let interval_ms = settings.broker.remote_log_manager_task_interval_ms.unsigned_abs();
-    let tiering = Arc::new(Tiering {
-        store: Arc::clone(&parts.store),
-        image: Arc::clone(&parts.image),
-        replicas,
-        clock: Arc::clone(&parts.clock),
-        commits,
-        task_interval: Duration::from_millis(interval_ms.min(u32::MAX.into())),
-    });
+    let (commits, committer) = CommitQueue::new(node.clone());
     let mut tasks = JoinSet::new();
     tasks.spawn(committer);
-    tasks.spawn(maintenance::run(parts));
-    scheduler::run(tiering, &settings, me).await;
+    tasks.spawn(maintenance::run(node.clone(), Arc::clone(&store), is_in_data_dir));
+    let interval_ms = node.settings.broker.remote_log_manager_task_interval_ms.unsigned_abs();
+    let task_interval = Duration::from_millis(interval_ms.min(u32::MAX.into()));
+    let tiering = Arc::new(Tiering { node: node.clone(), store, commits, task_interval });
+    scheduler::run(tiering, &node.settings, node.me).await;
+}
+
+/// Wakes the tiering task when the cluster may have begun to use tiered storage.
+pub(crate) fn subscriber(node: &NodeContext) -> Subscriber {
+    let replicas = Arc::clone(&node.replicas);
+    Box::new(move |change| {
+        if change.is_first || change.delta.features {
+            replicas.tiering_link().urgent.notify_one();
+        }
+    })
 }

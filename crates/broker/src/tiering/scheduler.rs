@@ -71,9 +71,9 @@ pub(super) async fn run(tiering: Arc<Tiering>, settings: &NodeSettings, me: Brok
     let permits = LANES.map(|_| Arc::new(Semaphore::new(JOBS_MAX)));
     let (partitions, jobs) = (BTreeMap::new(), JoinSet::new());
     let mut scheduler = Scheduler { tiering: Arc::clone(&tiering), partitions, permits, jobs };
-    let link = tiering.replicas.tiering_link();
+    let link = tiering.node.replicas.tiering_link();
     loop {
-        let effective = dynamic_config::effective(settings, &tiering.image.load(), me);
+        let effective = dynamic_config::effective(settings, &tiering.node.image.load(), me);
         let copy_rate = effective.broker.remote_log_manager_copy_max_bytes_per_second;
         tiering.store.transfers.upload_quota.set_rate(copy_rate);
         let fetch_rate = effective.broker.remote_log_manager_fetch_max_bytes_per_second;
@@ -96,7 +96,7 @@ pub(super) async fn run(tiering: Arc<Tiering>, settings: &NodeSettings, me: Brok
 
 impl Scheduler {
     fn check_all(&mut self) {
-        let topics = Arc::clone(&self.tiering.replicas.topics());
+        let topics = Arc::clone(&self.tiering.node.replicas.topics());
         let (mut log_bytes, mut lag_bytes) = (0, 0);
         self.partitions.values_mut().for_each(|schedule| schedule.is_tiered = false);
         let mut tiered: Vec<_> =
@@ -112,10 +112,10 @@ impl Scheduler {
             }
         }
         self.partitions.retain(|_, it| it.is_tiered || it.lanes.iter().any(|lane| lane.is_running));
-        let Tiering { store, replicas, .. } = &*self.tiering;
+        let Tiering { store, node, .. } = &*self.tiering;
         let due_since = self.partitions.values().filter_map(|it| it.due_since).min();
         let cached_bytes =
-            replicas.tiering_link().reader.as_ref().map_or(0, |it| it.memory_bytes());
+            node.replicas.tiering_link().reader.as_ref().map_or(0, |it| it.memory_bytes());
         let metrics = &store.metrics.remote;
         metrics.log_bytes.set(log_bytes.cast_signed());
         metrics.lag_bytes.set(lag_bytes.cast_signed());
@@ -184,7 +184,7 @@ impl Scheduler {
         if lane != Lane::Upload {
             state.retry_at = now + CHECK_INTERVAL_MIN;
         }
-        let topics = Arc::clone(&self.tiering.replicas.topics());
+        let topics = Arc::clone(&self.tiering.node.replicas.topics());
         if let Some(topic) = topics.with_id(id.topic_id)
             && let Some(partition) = topic.log(id.partition)
         {

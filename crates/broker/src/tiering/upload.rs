@@ -46,7 +46,7 @@ struct Round<'a> {
 /// Uploads the decided records above the remote end.
 pub(super) async fn run(led: &LedPartition<'_>) -> Result<(), JobError> {
     let LedPartition { tiering, partition, status, .. } = led;
-    let image = tiering.image.load_full();
+    let image = tiering.node.image.load_full();
     let state = image.remote().store().ok_or(JobError::Outdated)?;
     let (began_in, epoch) = (state.clone(), state.write_epoch().ok_or(JobError::Outdated)?);
     check_claim(&tiering.store, state).await?;
@@ -115,7 +115,7 @@ impl Round<'_> {
             if chunk.batch_bytes() == 0 {
                 break;
             }
-            let (extent, pieces) = chunk.finish(self.new_id(), tiering.clock.wall_ms());
+            let (extent, pieces) = chunk.finish(self.new_id(), tiering.node.clock.wall_ms());
             (from, bytes) = (extent.end, bytes + extent.bytes);
             tiering.store.transfers.upload_quota.admit(extent.bytes).await;
             let (store, key) = (Arc::clone(&tiering.store), self.key(extent.kind, extent.id));
@@ -159,7 +159,7 @@ impl Round<'_> {
             );
             return Err(RemoteError::Other(text).into());
         }
-        let now_ms = tiering.clock.wall_ms();
+        let now_ms = tiering.node.clock.wall_ms();
         let mut batches = BytesMut::with_capacity(entries.iter().map(Entry::len).sum());
         for entry in &entries {
             let header = entry.batch_header();
@@ -211,7 +211,7 @@ impl Round<'_> {
         }
         let (end, last_epoch, manifest) =
             (self.manifest.end(), self.manifest.last_epoch, self.new_id());
-        self.snapshot.trim_for_manifest(start, end, tiering.clock.expiry_ms());
+        self.snapshot.trim_for_manifest(start, end, tiering.node.clock.expiry_ms());
         self.manifest.snapshot = self.snapshot.encode();
         self.put(ObjectKind::Manifest, manifest, self.manifest.encode(manifest)).await?;
         // A directory that was unmounted during the round has taken the objects in its place.
@@ -237,7 +237,7 @@ impl Round<'_> {
     }
 
     fn check_store(&self, holds: impl FnOnce(&StoreState) -> bool) -> bool {
-        self.led.tiering.image.load().remote().store().is_some_and(holds)
+        self.led.tiering.node.image.load().remote().store().is_some_and(holds)
     }
 
     async fn put(&self, kind: ObjectKind, id: ObjectId, bytes: Bytes) -> Result<(), RemoteError> {

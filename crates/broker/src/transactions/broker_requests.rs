@@ -45,10 +45,10 @@ impl Transactions {
         class: RequestClass,
         request: Request,
     ) -> Option<Response> {
-        if broker == self.parts.me {
+        if broker == self.node.me {
             return Some(self.serve(request).await);
         }
-        let peers = &self.parts.cluster.as_ref()?.peers;
+        let peers = &self.node.cluster.as_ref()?.peers;
         let (limit, deadline) = (self.limits.of(broker, class), Instant::now() + RESPONSE_TIMEOUT);
         let _permit = timeout_at(deadline.into(), limit.acquire()).await.ok()?;
         let response = peers.send(broker, request, deadline).await;

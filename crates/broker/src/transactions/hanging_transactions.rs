@@ -40,7 +40,7 @@ type FirstSeen = BTreeMap<(TopicIdPartition, Offset), Duration>;
 
 /// Checks the transactions that stay open, and those that this broker inherits as a new leader.
 pub(super) async fn run(transactions: Arc<Transactions>) {
-    let watch = transactions.parts.replicas.transaction_watch();
+    let watch = transactions.node.replicas.transaction_watch();
     let (mut first_seen, mut interval) = (FirstSeen::new(), SCAN_INTERVAL);
     loop {
         watch.wait_until_used().await;
@@ -75,7 +75,7 @@ impl Transactions {
     /// them. Only their group shards know which producers are verified.
     pub(super) fn watch_offsets_partitions(&self, partitions: &[TopicIdPartition]) {
         for id in partitions.iter().filter(|id| self.is_offsets_partition(**id)) {
-            self.parts.replicas.transaction_watch().add(*id);
+            self.node.replicas.transaction_watch().add(*id);
         }
     }
 
@@ -86,24 +86,21 @@ impl Transactions {
         elected: &BTreeSet<TopicIdPartition>,
     ) -> Vec<LedTransaction> {
         let mut open = Vec::new();
-        self.parts.replicas.transaction_watch().retain(|id| {
+        self.node.replicas.transaction_watch().retain(|id| {
             let Some(partition) = self.led_partition(id) else { return false };
             open.extend(led_transactions(&partition));
             partition.has_transactions() || self.is_offsets_partition(id)
         });
         let most = open.chunk_by(|a, b| a.partition == b.partition).map(<[_]>::len).max();
-        self.parts
-            .metrics
-            .most_open_transactions
-            .store(most.unwrap_or(0) as u64, Ordering::Relaxed);
-        let (now, before) = (self.parts.clock.elapsed(), std::mem::take(first_seen));
+        self.node.metrics.most_open_transactions.store(most.unwrap_or(0) as u64, Ordering::Relaxed);
+        let (now, before) = (self.node.clock.elapsed(), std::mem::take(first_seen));
         open.retain(|led| {
             let key = (led.partition, led.open.first_offset);
             first_seen.insert(key, before.get(&key).copied().unwrap_or(now));
             before.contains_key(&key) || elected.contains(&led.partition)
         });
         let oldest = first_seen.values().min().map_or(Duration::ZERO, |at| now - *at);
-        let metrics = &self.parts.metrics.open_transactions;
+        let metrics = &self.node.metrics.open_transactions;
         metrics.open.set(i64::try_from(first_seen.len()).unwrap_or(i64::MAX));
         metrics.oldest_seconds.set(i64::try_from(oldest.as_secs()).unwrap_or(i64::MAX));
         open
@@ -143,7 +140,7 @@ impl Transactions {
 
     /// Without its lease, this broker may have a successor, which has received the marker.
     fn has_lease(&self, id: TopicIdPartition) -> bool {
-        let topics = self.parts.replicas.topics();
+        let topics = self.node.replicas.topics();
         topics.with_id(id.topic_id).is_some_and(|it| it.partition_for_client(id.partition).is_ok())
     }
 
@@ -181,7 +178,7 @@ impl Transactions {
         queries: &[TransactionQuery],
         after_write: bool,
     ) -> Result<Vec<bool>, ErrorCode> {
-        let topics = Arc::clone(&self.parts.replicas.topics());
+        let topics = Arc::clone(&self.node.replicas.topics());
         let topic = topics.named(TRANSACTION_STATE_TOPIC).map_err(|_| ErrorCode::NotCoordinator)?;
         let named = |it: &TransactionQuery| Some((it.producer_id, name_of(&topics, it.partition)?));
         let queries: Option<Vec<_>> = queries.iter().map(named).collect();
@@ -191,7 +188,7 @@ impl Transactions {
         for &partition in shards {
             let shard = TopicIdPartition { topic_id: topic.id, partition };
             let request = TransactionRequest::Find { queries: queries.clone(), after_write };
-            responses.push(self.send_to_shard(&self.parts.coordinator, shard, request).await);
+            responses.push(self.send_to_shard(&self.coordinator, shard, request).await);
         }
         let mut found = vec![false; queries.len()];
         for response in responses {
@@ -210,7 +207,7 @@ impl Transactions {
     }
 
     pub(super) fn led_partition(&self, id: TopicIdPartition) -> Option<Arc<Partition>> {
-        self.parts.replicas.topics().with_id(id.topic_id)?.partition(id.partition).ok().cloned()
+        self.node.replicas.topics().with_id(id.topic_id)?.partition(id.partition).ok().cloned()
     }
 }
 

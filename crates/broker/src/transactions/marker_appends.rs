@@ -62,8 +62,8 @@ impl Transactions {
 
     fn report_abort(&self, id: TopicIdPartition, hanging: Option<OpenTransaction>) {
         let Some(open) = hanging else { return };
-        self.parts.metrics.open_transactions.hanging_aborted.inc();
-        let name = name_of(&self.parts.replicas.topics(), id);
+        self.node.metrics.open_transactions.hanging_aborted.inc();
+        let name = name_of(&self.node.replicas.topics(), id);
         warn!(
             topic = name.as_ref().map(|name| &*name.topic),
             partition = id.partition,
@@ -98,7 +98,7 @@ impl Transactions {
                 Marker::Requested(request) => GroupRequest::WriteMarker(request),
                 Marker::Hanging(hanging) => GroupRequest::AbortHanging(hanging.open),
             };
-            let (groups, hanging) = (&self.parts.groups, self.hanging_transaction(marker));
+            let (groups, hanging) = (&self.groups, self.hanging_transaction(marker));
             let response = self.send_to_shard(groups, marker.partition(), request).await;
             responses.push((slot, hanging, response));
         }
@@ -121,7 +121,7 @@ impl Transactions {
         let marker =
             EndTxnMarker { result: TransactionResult::Abort, coordinator_epoch: LeaderEpoch::NONE };
         let bytes = marker_batch(ProducerIdAndEpoch::NONE, marker, 0).memory_bytes() * count as u64;
-        let (wal, mut ticket) = (&self.parts.wal, ReserveTicket::default());
+        let (wal, mut ticket) = (&self.node.wal, ReserveTicket::default());
         let reserved = poll_fn(|context| wal.poll_reserve(&mut ticket, bytes, context.waker()));
         reserved.await.map_err(|error| error_codes::storage(&error))
     }
@@ -132,7 +132,7 @@ impl Transactions {
         waiter: ProduceWaiter,
         reservation: &mut Reservation,
     ) -> Result<(), ErrorCode> {
-        let (id, topics) = (marker.partition(), self.parts.replicas.topics());
+        let (id, topics) = (marker.partition(), self.node.replicas.topics());
         let topic = topics.with_id(id.topic_id).ok_or(ErrorCode::UnknownTopicId)?;
         let partition = topic.partition(id.partition).map_err(|error| error.error_code())?;
         let hanging = self.hanging_transaction(marker);
@@ -149,7 +149,7 @@ impl Transactions {
     }
 
     pub(super) fn is_offsets_partition(&self, id: TopicIdPartition) -> bool {
-        let topics = self.parts.replicas.topics();
+        let topics = self.node.replicas.topics();
         topics.with_id(id.topic_id).is_some_and(|topic| &*topic.name == GroupShard::TOPIC)
     }
 }

@@ -79,7 +79,7 @@ impl NextWarning {
 
 /// Runs one task for each prepared transaction.
 pub(super) async fn run(transactions: Arc<Transactions>) {
-    let queue = &transactions.parts.markers;
+    let queue = &transactions.markers;
     let mut tasks = JoinSet::new();
     loop {
         tokio::select! {
@@ -127,7 +127,7 @@ impl Prepared {
     async fn end(self) {
         self.write_markers().await;
         self.report().await;
-        self.transactions.parts.markers.finish(self.effect);
+        self.transactions.markers.finish(self.effect);
     }
 
     /// Returns once all markers are safe, or this broker has lost the shard for good.
@@ -140,7 +140,7 @@ impl Prepared {
         while self.led_shard().is_some() {
             unwritten.retain(|id, leader| {
                 *leader = transactions.leader_of(*id);
-                name_of(&transactions.parts.replicas.topics(), *id).is_some()
+                name_of(&transactions.node.replicas.topics(), *id).is_some()
             });
             let rejections = self.attempt(&mut unwritten, class).await;
             if unwritten.is_empty() {
@@ -154,7 +154,7 @@ impl Prepared {
                 () = self.leader_change(&unwritten) => backoff.reset(),
                 () = sleep(backoff.delay()) => {}
             }
-            transactions.parts.metrics.open_transactions.marker_retries.inc();
+            transactions.node.metrics.open_transactions.marker_retries.inc();
             class = RequestClass::Background;
         }
     }
@@ -191,7 +191,7 @@ impl Prepared {
     /// Logs the first partition that still lacks its marker, and the reason.
     fn warn_unwritten(&self, unwritten: &Unwritten, rejections: &Rejections) {
         let Some((id, leader)) = unwritten.first_key_value() else { return };
-        let Some(name) = name_of(&self.transactions.parts.replicas.topics(), *id) else { return };
+        let Some(name) = name_of(&self.transactions.node.replicas.topics(), *id) else { return };
         let error = match (leader, rejections.get(id)) {
             (_, Some(code)) => code.name(),
             (Some(_), None) => "the leader did not respond".to_owned(),
@@ -233,7 +233,7 @@ impl Prepared {
                 transactional_id: Arc::clone(&self.effect.transactional_id),
                 prepared_at: self.effect.prepared_at,
             };
-            let coordinator = &transactions.parts.coordinator;
+            let coordinator = &transactions.coordinator;
             if transactions.send_to_shard(coordinator, shard, request).await.await.is_ok() {
                 return;
             }
@@ -243,7 +243,7 @@ impl Prepared {
 
     /// Returns the transaction's shard if this broker still leads it in the coordinator's epoch.
     fn led_shard(&self) -> Option<TopicIdPartition> {
-        let topics = self.transactions.parts.replicas.topics();
+        let topics = self.transactions.node.replicas.topics();
         let shard = topics.named(TRANSACTION_STATE_TOPIC).ok()?.partition(self.shard).ok()?;
         shard.offsets(self.effect.prepared_at.coordinator_epoch).is_ok().then(|| shard.id())
     }
@@ -251,10 +251,10 @@ impl Prepared {
     /// Returns `None` if the topic was deleted. It can't be too new for this broker: the metadata
     /// that made it the coordinator is newer than any with which earlier ones added partitions.
     fn id_of(&self, name: &TopicPartition) -> Option<TopicIdPartition> {
-        let topic_id = self.transactions.parts.replicas.topics().named(&name.topic).ok()?.id;
+        let topic_id = self.transactions.node.replicas.topics().named(&name.topic).ok()?.id;
         let id = TopicIdPartition { topic_id, partition: name.partition };
         // No transaction adds a mirrored partition, so it has replaced one of the same name.
-        (!self.transactions.parts.replicas.is_mirrored(id)).then_some(id)
+        (!self.transactions.node.replicas.is_mirrored(id)).then_some(id)
     }
 }
 

@@ -19,62 +19,50 @@ mod verification;
 
 use std::{future::pending, sync::Arc};
 
-use arc_swap::{ArcSwap, Guard};
+use arc_swap::Guard;
 use tidelog_coordinator::{GroupRequest, GroupResponse};
 use tidelog_metadata::MetadataImage;
-use tidelog_types::{BrokerId, Clock, ErrorCode, Principal, TopicIdPartition};
-use tidelog_wal::Wal;
-use tokio::{runtime::Handle, sync::oneshot, task::AbortHandle};
+use tidelog_types::{ErrorCode, Principal, TopicIdPartition};
+use tokio::sync::oneshot;
 
 use self::broker_requests::RequestLimits;
 pub use self::offset_commit::TxnOffsetCommit;
 pub(crate) use self::{marker_sender::MarkerQueue, verification::client_error};
 use crate::{
+    common::service_tasks::ServiceTasks,
     coordinator::{
         runtime::command_queue::{CoordinatorHandle, ReplyTo, ShardRequest},
         transaction::TransactionHandle,
     },
-    lifecycle::Cluster,
-    metrics::BrokerMetrics,
-    partition::replica_manager::{LeaderAndEpoch, ReplicaManager},
+    node_context::NodeContext,
+    partition::replica_manager::LeaderAndEpoch,
 };
 
 /// Connects this broker's partitions and coordinators to those of the whole cluster. Its futures
 /// must be polled on a tokio runtime.
 pub struct Transactions {
-    parts: TransactionsParts,
+    node: NodeContext,
+    coordinator: TransactionHandle,
+    groups: CoordinatorHandle<GroupRequest, GroupResponse>,
+    /// The markers that the local transaction coordinator wants written.
+    markers: Arc<MarkerQueue>,
     limits: RequestLimits,
 }
 
-/// The broker components that transactions use.
-pub(crate) struct TransactionsParts {
-    pub me: BrokerId,
-    pub image: Arc<ArcSwap<MetadataImage>>,
-    pub replicas: Arc<ReplicaManager>,
-    pub wal: Wal,
-    pub clock: Arc<dyn Clock>,
-    pub metrics: Arc<BrokerMetrics>,
-    /// `None` on a standalone node.
-    pub cluster: Option<Arc<Cluster>>,
-    pub coordinator: TransactionHandle,
-    pub groups: CoordinatorHandle<GroupRequest, GroupResponse>,
-    /// The markers that the local transaction coordinator wants written.
-    pub markers: Arc<MarkerQueue>,
-}
-
-/// The marker sender and the check for hanging transactions. Both end when this is dropped.
-pub(crate) struct TransactionTasks([AbortHandle; 2]);
-
 impl Transactions {
-    /// Spawns the background tasks on the runtime that serves clients.
+    /// Spawns the marker sender and the check for hanging transactions.
     pub(crate) fn start(
-        parts: TransactionsParts,
-        runtime: &Handle,
-    ) -> (Arc<Transactions>, TransactionTasks) {
-        let transactions = Arc::new(Transactions { parts, limits: RequestLimits::default() });
-        let sender = runtime.spawn(marker_sender::run(Arc::clone(&transactions)));
-        let check = runtime.spawn(hanging_transactions::run(Arc::clone(&transactions)));
-        (transactions, TransactionTasks([sender.abort_handle(), check.abort_handle()]))
+        node: NodeContext,
+        coordinator: TransactionHandle,
+        groups: CoordinatorHandle<GroupRequest, GroupResponse>,
+        markers: Arc<MarkerQueue>,
+        tasks: &mut ServiceTasks,
+    ) -> Arc<Transactions> {
+        let limits = RequestLimits::default();
+        let transactions = Arc::new(Transactions { node, coordinator, groups, markers, limits });
+        tasks.spawn(marker_sender::run(Arc::clone(&transactions)));
+        tasks.spawn(hanging_transactions::run(Arc::clone(&transactions)));
+        transactions
     }
 
     /// Queues a request for a local shard, and returns the future of its response.
@@ -95,7 +83,7 @@ impl Transactions {
         shard: TopicIdPartition,
         request: Request,
     ) -> impl Future<Output = Result<Response, ErrorCode>> + use<Request, Response> {
-        let TransactionsParts { me, image, cluster, .. } = &self.parts;
+        let NodeContext { me, image, cluster, .. } = &self.node;
         let (sender, receiver) = oneshot::channel();
         let reply = ReplyTo(sender);
         if cluster.as_ref().is_some_and(|it| it.lease.may_be_deposed(*me, image, shard)) {
@@ -110,9 +98,9 @@ impl Transactions {
 
     /// Returns the newest image. In a cluster, it is at least as new as the partitions' roles.
     fn image(&self) -> Guard<Arc<MetadataImage>> {
-        match &self.parts.cluster {
+        match &self.node.cluster {
             Some(cluster) => cluster.next_image.load(),
-            None => self.parts.image.load(),
+            None => self.node.image.load(),
         }
     }
 
@@ -125,23 +113,10 @@ impl Transactions {
     /// Completes once the metadata has changed so that `condition` holds. On a standalone node,
     /// whose leaders don't change, it never completes.
     async fn metadata_change(&self, condition: impl Fn() -> bool) {
-        let Some(cluster) = &self.parts.cluster else { return pending().await };
+        let Some(cluster) = &self.node.cluster else { return pending().await };
         let mut published = cluster.published.subscribe();
         while !condition() {
             published.changed().await.expect("the metadata channel must stay open");
         }
-    }
-}
-
-impl TransactionTasks {
-    /// Ends the tasks.
-    pub fn stop(&self) {
-        self.0.iter().for_each(AbortHandle::abort);
-    }
-}
-
-impl Drop for TransactionTasks {
-    fn drop(&mut self) {
-        self.stop();
     }
 }

@@ -53,7 +53,7 @@ impl Transactions {
         loop {
             let attempt = CommitTxnOffsets { commit: commit.clone(), producer, verification };
             let attempt = GroupRequest::CommitTxnOffsets(attempt);
-            let response = self.send_as(user.clone(), &self.parts.groups, shard, attempt).await;
+            let response = self.send_as(user.clone(), &self.groups, shard, attempt).await;
             let guard = match response.await? {
                 GroupResponse::CommitOffsets(codes) => return Ok(codes),
                 GroupResponse::VerificationRequired(guard) => guard,

@@ -58,7 +58,7 @@ impl Transactions {
             let partition = &partitions[index];
             results[index] = verdict.map_err(produce_error).and_then(|position| {
                 partition.complete_verification(guard, position).map_err(|it| it.error_code())?;
-                self.parts.replicas.transaction_watch().add(partition.id());
+                self.node.replicas.transaction_watch().add(partition.id());
                 Ok(())
             });
         }
@@ -98,9 +98,9 @@ impl Transactions {
         let VerifyRequest { transactional_id, producer, partitions, version } = request;
         let shard = shard_of(&self.image(), &transactional_id).ok_or(ErrorCode::NotCoordinator)?;
         let partitions: Option<Vec<_>> = {
-            let topics = self.parts.replicas.topics();
+            let topics = self.node.replicas.topics();
             let named = |id: &TopicIdPartition| {
-                let name = name_of(&topics, *id).filter(|_| !self.parts.replicas.is_mirrored(*id));
+                let name = name_of(&topics, *id).filter(|_| !self.node.replicas.is_mirrored(*id));
                 Some((name?, id.topic_id))
             };
             partitions.iter().map(named).collect()
@@ -115,7 +115,7 @@ impl Transactions {
             verify_only: version == TransactionVersion::V1,
             connection: None,
         });
-        match self.send_to_shard(&self.parts.coordinator, shard, request).await.await? {
+        match self.send_to_shard(&self.coordinator, shard, request).await.await? {
             TransactionResponse::Added(verdicts) => Ok(verdicts),
             other => unreachable!("unexpected response to AddPartitionsToTxn: {other:?}"),
         }

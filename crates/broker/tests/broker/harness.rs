@@ -175,7 +175,7 @@ impl BrokerTest {
             runtime: peers.as_ref().map_or_else(|| RUNTIME.handle().clone(), Peers::runtime),
             peers,
             clock: Arc::clone(&clock) as Arc<dyn Clock>,
-            metrics: BrokerMetrics::register(&registry).expect("new names"),
+            metrics: Arc::new(BrokerMetrics::register(&registry).expect("new names")),
             on_reconfigure: Box::new(|_, _| {}),
             audit_sink: audit.clone().map(|lines| lines as Arc<dyn AuditSink>),
             remote,

@@ -164,7 +164,7 @@ impl NodeParts<'_> {
             peers: peers.clone(),
             runtime: runtime.handle().clone(),
             clock: machine_clock(),
-            metrics: BrokerMetrics::register(registry)?,
+            metrics: Arc::new(BrokerMetrics::register(registry)?),
             on_reconfigure: self.on_settings,
             audit_sink: audit.as_ref().map(AuditFiles::sink),
             remote: remote_store::parts(self.remote_store, &dir, marker),

@@ -55,7 +55,7 @@ pub(crate) fn handle(
         responses.extend(refused.iter().map(|(it, code)| refusal(broker, &context, it, *code)));
     }
     let (broker, timeout) = (Arc::clone(broker), broker.controller_timeout(request.timeout_ms));
-    let backups = broker.backups.as_ref().map(|(backups, _)| Arc::clone(backups));
+    let backups = broker.backups.clone();
     // The last restore point of a topic should have all its records.
     Ok(match backups.filter(|it| it.takes_points() && has_any(&broker, &references)) {
         None => delete(broker, context, references, responses, timeout),

@@ -10,8 +10,6 @@ mod stall_detector;
 use std::{io, sync::Arc, time::Duration};
 
 use tidelog_coordinator::{GroupRequest, GroupResponse, GroupSettings, GroupShard, Rebalance};
-use tidelog_types::Clock;
-use tidelog_wal::Wal;
 use tracing::info;
 
 use super::{
@@ -26,13 +24,9 @@ use super::{
 use crate::{
     config::BrokerSettings,
     coordinator::runtime::shard_trait::Reporter,
-    lifecycle::Cluster,
     metadata::coordinator_mailbox::CoordinatorMailbox,
-    metrics::{
-        BrokerMetrics,
-        groups::{GroupMetrics, STATES},
-    },
-    partition::replica_manager::ReplicaManager,
+    metrics::groups::{GroupMetrics, STATES},
+    node_context::NodeContext,
 };
 
 /// The maximum length of a group id in a log line.
@@ -48,32 +42,28 @@ pub(crate) type GroupCoordinator = CoordinatorThread<GroupShard>;
 /// # Errors
 /// Fails if a thread can't be spawned.
 pub(crate) fn start(
-    settings: &BrokerSettings,
+    node: &NodeContext,
     shared: &Arc<CoordinatorMailbox>,
-    (replicas, wal, clock): (Arc<ReplicaManager>, Wal, Arc<dyn Clock>),
-    metrics: &BrokerMetrics,
-    cluster: Option<Arc<Cluster>>,
 ) -> io::Result<GroupCoordinator> {
     let meter = LagMeter {
-        replicas: Arc::clone(&replicas),
-        cluster,
-        clock: Arc::clone(&clock),
-        metrics: Arc::clone(&metrics.coordinator),
-        series_max: usize::try_from(settings.group_lag_metrics_max).unwrap_or(0),
+        replicas: Arc::clone(&node.replicas),
+        cluster: node.cluster.clone(),
+        clock: Arc::clone(&node.clock),
+        metrics: Arc::clone(&node.metrics.coordinator),
+        series_max: usize::try_from(node.settings.broker.group_lag_metrics_max).unwrap_or(0),
     };
-    let report = stats_reporter(meter)?;
-    let (handle, parts) = coordinator(settings, shared, (replicas, wal, clock), metrics, report);
+    let (handle, parts) = coordinator(node, shared, stats_reporter(meter)?);
     CoordinatorThread::start("groups", handle, parts)
 }
 
 /// Builds the group coordinator loop and its handle, without running the loop.
 pub(crate) fn coordinator(
-    settings: &BrokerSettings,
+    node: &NodeContext,
     shared: &Arc<CoordinatorMailbox>,
-    (replicas, wal, clock): (Arc<ReplicaManager>, Wal, Arc<dyn Clock>),
-    metrics: &BrokerMetrics,
     report: StatsReporter<GroupShard>,
 ) -> (CoordinatorHandle<GroupRequest, GroupResponse>, Coordinator<GroupShard>) {
+    let NodeContext { replicas, wal, clock, metrics, .. } = node.clone();
+    let settings = &node.settings.broker;
     let (handle, commands) = commands();
     let parts = Coordinator {
         settings: group_settings(settings),

@@ -13,7 +13,6 @@ use tidelog_coordinator::{
 };
 use tidelog_metadata::{MetadataImage, control::features::TRANSACTION_FEATURE};
 use tidelog_types::{BrokerId, Clock, TopicIdPartition};
-use tidelog_wal::Wal;
 use tracing::{debug, info};
 
 use super::runtime::{
@@ -24,10 +23,8 @@ use super::runtime::{
     shard_trait::{EffectSink, Reporter},
 };
 use crate::{
-    config::BrokerSettings,
-    metadata::coordinator_mailbox::CoordinatorMailbox,
-    metrics::{BrokerMetrics, transaction_coordinator::TransactionCoordinatorMetrics},
-    partition::replica_manager::ReplicaManager,
+    config::BrokerSettings, metadata::coordinator_mailbox::CoordinatorMailbox,
+    metrics::transaction_coordinator::TransactionCoordinatorMetrics, node_context::NodeContext,
 };
 
 /// Kafka's name for the topic that stores transactional ids.
@@ -61,14 +58,14 @@ pub(crate) fn shard_of(image: &MetadataImage, transactional_id: &str) -> Option<
 
 /// Builds the transaction coordinator loop and its handle, without running the loop.
 pub(crate) fn coordinator(
-    settings: &BrokerSettings,
+    node: &NodeContext,
     shared: &Arc<CoordinatorMailbox>,
-    (replicas, wal, clock): (Arc<ReplicaManager>, Wal, Arc<dyn Clock>),
-    metrics: &BrokerMetrics,
     effects: EffectSink<TransactionShard>,
 ) -> (TransactionHandle, Coordinator<TransactionShard>) {
+    let NodeContext { replicas, wal, clock, .. } = node.clone();
+    let settings = &node.settings.broker;
     let (handle, commands) = commands();
-    let metrics = &metrics.transaction_coordinator;
+    let metrics = &node.metrics.transaction_coordinator;
     let parts = Coordinator {
         settings: transaction_settings(settings),
         memory: MemoryBudget::new(

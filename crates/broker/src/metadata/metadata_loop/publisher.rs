@@ -43,6 +43,18 @@ use crate::{
 /// the level from startup applies.
 pub type ReconfigureCallback = Box<dyn Fn(&NodeSettings, Option<&str>) + Send>;
 
+/// Wakes a service after each published image. It must not block.
+pub(crate) type Subscriber = Box<dyn Fn(&MetadataChange<'_>) + Send>;
+
+/// An image that the handlers can now see, and how it differs from the one before.
+pub(crate) struct MetadataChange<'a> {
+    pub before: &'a MetadataImage,
+    pub image: &'a MetadataImage,
+    pub delta: &'a MetadataDelta,
+    /// Whether no image was published before. All of `image` is then new, whatever `delta` says.
+    pub is_first: bool,
+}
+
 /// The broker components that the publisher updates.
 pub(crate) struct PublisherParts {
     pub wal: Wal,
@@ -53,8 +65,10 @@ pub(crate) struct PublisherParts {
     pub metrics: Arc<BrokerMetrics>,
     /// The recovered partitions whose logs are not open yet.
     pub recovered: BTreeMap<TopicIdPartition, RecoveredPartition>,
-    /// Notified of every metadata change.
+    /// Notified of every metadata change, before the handlers see it.
     pub coordinators: Vec<Arc<CoordinatorMailbox>>,
+    /// Called in this order, once the handlers see a change.
+    pub subscribers: Vec<Subscriber>,
     /// The callback for dynamic changes of the network settings and `logging.level`.
     pub on_reconfigure: ReconfigureCallback,
     /// Notified once this broker is registered and leads its partitions.
@@ -154,18 +168,9 @@ impl Publisher {
             !removed.is_empty() || mirrored.any(|it| it.promoted_ms.is_some()),
         );
         self.parts.published.store(Arc::clone(&self.image));
-        if !was_registered || delta.features {
-            self.parts.replicas.tiering_link().urgent.notify_one();
-        }
-        if !was_registered || delta.restore || has_broker_settings(delta) {
-            self.parts.replicas.tiering_link().backups_changed.send_replace(());
-        }
-        if self.image.mirrors().is_in_use() || before.mirrors().is_in_use() {
-            self.parts.replicas.mirrors_changed().send_replace(());
-        }
-        if let Some(cluster) = &self.parts.cluster {
-            cluster.published.send_replace(self.image.index());
-        }
+        let is_first = !was_registered;
+        let change = MetadataChange { before: &before, image: &self.image, delta, is_first };
+        self.parts.subscribers.iter().for_each(|subscriber| subscriber(&change));
         match was_registered {
             true => lock(&self.parts.metrics.events).record_delta([&before, &self.image], delta),
             false => self.on_registered(),
@@ -410,6 +415,6 @@ fn role(state: &PartitionRegistration, me: BrokerId, min_insync: MinInsync) -> R
     }
 }
 
-fn has_broker_settings(delta: &MetadataDelta) -> bool {
+pub(crate) fn has_broker_settings(delta: &MetadataDelta) -> bool {
     delta.configs.iter().any(|changed| matches!(changed, ConfigResource::Broker(_)))
 }

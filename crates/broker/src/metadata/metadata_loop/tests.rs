@@ -91,6 +91,7 @@ impl LoopTest {
             settings: Arc::default(),
             recovered: recovered.into_iter().map(|found| (found.id, found)).collect(),
             coordinators: vec![Arc::clone(&groups)],
+            subscribers: Vec::new(),
             on_reconfigure: Box::new(|_, _| {}),
             startup,
             cluster: None,

@@ -23,10 +23,10 @@ type Sizes = BTreeMap<(ObjectKind, ObjectId), u64>;
 impl Maintenance {
     /// Stops the sweeps of the prefixes that the cluster forks from.
     pub(super) async fn hold_sources(&self, state: &StoreState) -> Result<(), RemoteError> {
-        let store = &self.parts.store;
+        let store = &self.store;
         let Some(oldest) = state.sources.last() else { return Ok(()) };
         // In the wrong bucket, or a directory that is not mounted, the fork would copy nothing.
-        let mut is_right_store = !self.parts.image.load().remote().has_records();
+        let mut is_right_store = !self.node.image.load().remote().has_records();
         for source in &state.sources {
             is_right_store = is_right_store
                 || !store.list(&keys::claims_folder(source)).await?.objects.is_empty();
@@ -47,7 +47,7 @@ impl Maintenance {
         if !state.sources.is_empty() {
             self.copy_sources(state).await?;
             // A directory that has vanished in the meantime was listed as empty.
-            check_claim(&self.parts.store, state).await?;
+            check_claim(&self.store, state).await?;
             let (point, sources) = (self.write_point(state).await?, state.sources.join(","));
             self.commit(state, |state| {
                 let holds = state.sources.drain(..).map(|it| keys::hold(&it, &state.prefix));
@@ -63,18 +63,18 @@ impl Maintenance {
             );
         }
         if !state.finished_holds.is_empty() {
-            self.parts.store.delete(state.finished_holds.clone()).await?;
+            self.store.delete(state.finished_holds.clone()).await?;
             self.commit(state, |state| state.finished_holds.clear()).await?;
         }
         Ok(())
     }
 
     async fn copy_sources(&self, state: &StoreState) -> Result<(), TickError> {
-        let image = self.parts.image.load_full();
+        let image = self.node.image.load_full();
         // A remote log whose folder is gone must be reported, so it counts too.
         let mut folders = Vec::from_iter(image.remote().logs().map(|(id, _)| id));
         for source in &state.sources {
-            folders.extend(list_logs(&self.parts.store, source).await?);
+            folders.extend(list_logs(&self.store, source).await?);
         }
         folders.retain(|id| {
             let topic = image.topics().get_by_id(id.topic_id);
@@ -97,7 +97,7 @@ impl Maintenance {
         state: &StoreState,
         id: TopicIdPartition,
     ) -> Result<(), RemoteError> {
-        let store = &self.parts.store;
+        let store = &self.store;
         let mut expected = list_sizes(store, &state.prefix, id).await?;
         for source in &state.sources {
             let mut lacking = Vec::from_iter(list_sizes(store, source, id).await?);
@@ -109,7 +109,7 @@ impl Maintenance {
                 expected.extend(group.iter().zip(copied).filter(|it| it.1).map(|it| *it.0));
             }
         }
-        let image = self.parts.image.load_full();
+        let image = self.node.image.load_full();
         let found = list_sizes(store, &state.prefix, id).await?;
         let key = |(kind, object): (_, _)| keys::object(&state.prefix, id, kind, object);
         if let Some((object, _)) = expected.iter().find(|it| found.get(it.0) != Some(it.1)) {

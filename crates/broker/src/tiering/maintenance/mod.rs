@@ -9,15 +9,14 @@ mod sweep;
 
 use std::{sync::Arc, time::Duration};
 
-use arc_swap::ArcSwap;
 use tidelog_base::Backoff;
-use tidelog_metadata::{MetadataImage, StoreState};
+use tidelog_metadata::StoreState;
 use tidelog_remote::{
     keys,
     point::{Point, Schedule},
 };
 use tidelog_types::{
-    BrokerId, Clock, TopicIdPartition,
+    TopicIdPartition,
     remote_log::{KeptPoint, ObjectId, SweepEpoch},
 };
 use tokio::time::sleep;
@@ -26,9 +25,8 @@ use tracing::{info, warn};
 pub(crate) use self::claims::check_claim;
 use crate::{
     common::random_uuid,
-    config::{NodeSettings, dynamic_config},
-    lifecycle::Cluster,
-    metadata::controller_handle::ControllerHandle,
+    config::dynamic_config,
+    node_context::NodeContext,
     remote_store::{Activity, RemoteError, RemoteStore},
 };
 
@@ -38,19 +36,6 @@ const FAILURE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duratio
 /// How many folders a sweep or a fork works on at once.
 const FOLDERS_IN_FLIGHT: usize = 4;
 
-/// The components that the maintenance works with.
-pub(crate) struct MaintenanceParts {
-    pub store: Arc<RemoteStore>,
-    pub controller: ControllerHandle,
-    pub cluster: Option<Arc<Cluster>>,
-    pub image: Arc<ArcSwap<MetadataImage>>,
-    pub settings: Arc<NodeSettings>,
-    pub me: BrokerId,
-    pub clock: Arc<dyn Clock>,
-    /// Whether the store is the default one, inside this node's data directory.
-    pub is_in_data_dir: bool,
-}
-
 /// The reason why a tick ended early.
 enum TickError {
     /// This node is no longer the active controller, or the state of the store has changed.
@@ -59,7 +44,10 @@ enum TickError {
 }
 
 struct Maintenance {
-    parts: MaintenanceParts,
+    node: NodeContext,
+    store: Arc<RemoteStore>,
+    /// Whether the store is the default one, inside this node's data directory.
+    is_in_data_dir: bool,
     /// The running time that this node last committed, and its monotonic clock at that time.
     last_tick: Option<(u64, Duration)>,
     /// What the store had to contain at the last tick.
@@ -77,10 +65,16 @@ struct Contents {
 }
 
 /// Maintains the store whenever this node is the active controller. Never returns.
-pub(crate) async fn run(parts: MaintenanceParts) {
+pub(crate) async fn run(node: NodeContext, store: Arc<RemoteStore>, is_in_data_dir: bool) {
     let last_contents = Contents::default();
-    let mut maintenance =
-        Maintenance { parts, last_tick: None, last_contents, sweep_progress: None };
+    let mut maintenance = Maintenance {
+        node,
+        store,
+        is_in_data_dir,
+        last_tick: None,
+        last_contents,
+        sweep_progress: None,
+    };
     let (mut backoff, mut has_failed) = (FAILURE_BACKOFF, false);
     loop {
         let schedule = maintenance.schedule();
@@ -92,7 +86,7 @@ pub(crate) async fn run(parts: MaintenanceParts) {
             maintenance.last_contents = maintenance.contents();
             let result = Box::pin(maintenance.tick(schedule)).await;
             has_failed = result.is_err();
-            let health = &maintenance.parts.store.health;
+            let health = &maintenance.store.health;
             match result {
                 Ok(()) => {
                     health.record(Activity::Maintain, "maintenance", None);
@@ -118,7 +112,7 @@ impl Maintenance {
         }
         let is_claim_lost = !self.check_ownership(state).await?;
 
-        let (now, mut next) = (self.parts.clock.elapsed(), state.clone());
+        let (now, mut next) = (self.node.clock.elapsed(), state.clone());
         if let Some((_, at)) = self.last_tick.filter(|last| last.0 == state.running_ms) {
             let elapsed_ms = u64::try_from(now.saturating_sub(at).as_millis()).unwrap_or(u64::MAX);
             next.running_ms = schedule.advance(state.running_ms, elapsed_ms);
@@ -129,7 +123,7 @@ impl Maintenance {
         }
         let base = schedule.base(&next.points, next.running_ms);
         next.points.drain(..base.unwrap_or(0));
-        next.is_in_data_dir = self.parts.is_in_data_dir;
+        next.is_in_data_dir = self.is_in_data_dir;
         self.commit(state, |state| *state = next).await?;
         self.last_tick = Some((state.running_ms, now));
 
@@ -148,7 +142,7 @@ impl Maintenance {
 
     /// Returns the state of the store, after committing a new prefix if the cluster needs one.
     async fn current_state(&self) -> Result<StoreState, TickError> {
-        let image = self.parts.image.load_full();
+        let image = self.node.image.load_full();
         let present = image.remote().store();
         if let Some(state) = present.filter(|state| !state.is_fork_requested) {
             return Ok(state.clone());
@@ -171,17 +165,17 @@ impl Maintenance {
     /// Writes the first claim of a prefix, which lets the leaders upload.
     async fn claim_prefix(&self, state: &mut StoreState) -> Result<(), TickError> {
         self.hold_sources(state).await?;
-        if !claims::claim(&self.parts.store, &state.prefix, state.epoch, state.token).await? {
+        if !claims::claim(&self.store, &state.prefix, state.epoch, state.token).await? {
             return Err(self.request_fork(state).await);
         }
-        let is_in_data_dir = self.parts.is_in_data_dir;
+        let is_in_data_dir = self.is_in_data_dir;
         self.commit(state, |it| (it.is_claimed, it.is_in_data_dir) = (true, is_in_data_dir)).await
     }
 
     /// Requests a fork if another cluster has claimed this epoch or the next. Returns false if this
     /// epoch's claim is lost although the other objects are there, which a new epoch repairs.
     async fn check_ownership(&self, state: &mut StoreState) -> Result<bool, TickError> {
-        let store = &self.parts.store;
+        let store = &self.store;
         let current = match claims::read(store, &state.prefix, state.epoch).await {
             Err(error) if error.is_damage() => None,
             read => read?,
@@ -201,18 +195,18 @@ impl Maintenance {
     /// Returns whether the store has the newest restore point, while backups are on, and the
     /// manifest of every remote log. The directory below a missing mount has neither.
     async fn has_contents(&self, state: &StoreState) -> Result<bool, RemoteError> {
-        let image = self.parts.image.load_full();
+        let image = self.node.image.load_full();
         let chain = image.backup().chain();
         if let Some(name) = chain.current_ms.and(chain.latest) {
             let key = keys::restore_point(&state.prefix, name);
-            match self.parts.store.get(&key, Some(0..1)).await {
+            match self.store.get(&key, Some(0..1)).await {
                 Err(error) if error.is_missing() => return Ok(false),
                 read => drop(read?),
             }
         }
         for (id, log) in Vec::from_iter(image.remote().logs()) {
             let Some(manifest) = log.manifest() else { continue };
-            match self.parts.store.folder(&image, id).manifest(manifest).await {
+            match self.store.folder(&image, id).manifest(manifest).await {
                 Err(error) if error.is_missing() => return Ok(false),
                 Err(error) if !error.is_damage() => return Err(error),
                 Ok(_) | Err(_) => {}
@@ -225,7 +219,7 @@ impl Maintenance {
     async fn begin_next_epoch(&self, state: &mut StoreState) -> Result<(), TickError> {
         let Some(token) = state.next_token else { return Ok(()) };
         let epoch = next_epoch(state);
-        if !claims::claim(&self.parts.store, &state.prefix, epoch, token).await? {
+        if !claims::claim(&self.store, &state.prefix, epoch, token).await? {
             return Err(self.request_fork(state).await);
         }
         self.commit(state, |state| {
@@ -249,12 +243,12 @@ impl Maintenance {
 
     /// Stores a sweep point of the published image, which is at least as new as `state`.
     async fn write_point(&self, state: &StoreState) -> Result<KeptPoint, RemoteError> {
-        let image = self.parts.image.load_full();
+        let image = self.node.image.load_full();
         let (logs, backups) = (image.remote().logs().collect(), image.backup().chain());
         let random = u128::from_be_bytes(random_uuid().0) as u64;
         let id = ObjectId { epoch: state.epoch, random };
-        let bytes = Point { time_ms: self.parts.clock.wall_ms(), logs }.encode(id);
-        self.parts.store.put(&keys::point(&state.prefix, id), vec![bytes]).await?;
+        let bytes = Point { time_ms: self.node.clock.wall_ms(), logs }.encode(id);
+        self.store.put(&keys::point(&state.prefix, id), vec![bytes]).await?;
         Ok(KeptPoint { id, running_ms: state.running_ms, is_swept: false, backups })
     }
 
@@ -276,7 +270,7 @@ impl Maintenance {
         expected: Option<StoreState>,
         next: StoreState,
     ) -> Result<(), TickError> {
-        match self.parts.controller.replace_store_state(expected, next).await {
+        match self.node.controller.replace_store_state(expected, next).await {
             Ok(Ok(true)) => Ok(()),
             Ok(Ok(false) | Err(_)) | Err(_) => Err(TickError::Outdated),
         }
@@ -284,41 +278,40 @@ impl Maintenance {
 
     /// Ends long work once this node is no longer the controller that decided on it.
     fn check_current(&self, state: &StoreState) -> Result<(), TickError> {
-        let is_current =
-            self.is_active() && self.parts.image.load().remote().store() == Some(state);
+        let is_current = self.is_active() && self.node.image.load().remote().store() == Some(state);
         if is_current { Ok(()) } else { Err(TickError::Outdated) }
     }
 
     /// Reports the outcome of work on one remote log.
     fn report(&self, id: TopicIdPartition, error: Option<&RemoteError>) {
-        let name = match self.parts.image.load().topics().get_by_id(id.topic_id) {
+        let name = match self.node.image.load().topics().get_by_id(id.topic_id) {
             Some(topic) => format!("{}-{}", topic.name(), id.partition),
             None => id.to_string(),
         };
-        self.parts.store.health.record(Activity::Maintain, &name, error);
+        self.store.health.record(Activity::Maintain, &name, error);
     }
 
     fn is_active(&self) -> bool {
-        self.parts.cluster.as_ref().is_none_or(|cluster| cluster.is_active_controller())
+        self.node.cluster.as_ref().is_none_or(|cluster| cluster.is_active_controller())
     }
 
     /// A restore may have begun an epoch, whose claim the leaders wait for. They also wait for a
     /// new claim after the operator has given up the contents of a lost store.
     fn is_due(&self, tick: Duration) -> bool {
-        self.last_tick.is_none_or(|(_, at)| self.parts.clock.elapsed().saturating_sub(at) >= tick)
-            || self.parts.image.load().remote().store().is_some_and(|state| !state.is_claimed)
+        self.last_tick.is_none_or(|(_, at)| self.node.clock.elapsed().saturating_sub(at) >= tick)
+            || self.node.image.load().remote().store().is_some_and(|state| !state.is_claimed)
             || self.contents() != self.last_contents
     }
 
     fn contents(&self) -> Contents {
-        let image = self.parts.image.load();
+        let image = self.node.image.load();
         let chain = image.backup().chain();
         let backups_ended_at = chain.current_ms.is_none().then_some(chain.sequence);
         Contents { backups_ended_at, has_records: image.remote().has_records() }
     }
 
     fn schedule(&self) -> Schedule {
-        let MaintenanceParts { settings, image, me, .. } = &self.parts;
+        let NodeContext { settings, image, me, .. } = &self.node;
         let settings = dynamic_config::effective(settings, &image.load(), *me);
         Schedule { retention_ms: settings.broker.backup_retention_ms.unsigned_abs() }
     }

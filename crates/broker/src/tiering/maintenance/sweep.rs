@@ -38,19 +38,19 @@ impl Maintenance {
         state: &StoreState,
         kept: KeptPoint,
     ) -> Result<(), TickError> {
-        let (store, prefix) = (&self.parts.store, &state.prefix);
+        let (store, prefix) = (&self.store, &state.prefix);
         let listing = store.list(&keys::points_folder(prefix)).await?;
         let points = listing.objects.iter().filter_map(|(name, _)| keys::parse_point(name));
         let expired = points.filter(|id| is_expired(*id, kept.id.epoch));
         let expired: Vec<_> = expired.map(|id| keys::point(prefix, id)).collect();
         store.delete(expired).await?;
-        let has_backups = self.parts.image.load().backup().chain() != BackupChain::default();
+        let has_backups = self.node.image.load().backup().chain() != BackupChain::default();
         // A restore writes its hold and then looks for its point. So once the expired points are
         // gone, either that fails or the hold is visible.
         let names = if has_backups { store.restore_points(prefix).await? } else { Vec::new() };
         let (expired, unexpired): (Vec<_>, Vec<_>) =
             names.into_iter().partition(|name| is_restore_point_expired(*name, &kept.backups));
-        let chain = self.parts.image.load().backup().chain();
+        let chain = self.node.image.load().backup().chain();
         let needed = [chain.latest, chain.complete].into_iter().flatten();
         for name in needed {
             assert!(!expired.contains(&name), "{name} of {chain:?} has expired with {kept:?}");
@@ -91,7 +91,7 @@ impl Maintenance {
 
     /// Deletes the packs that no kept restore point needs, and returns how many.
     async fn sweep_packs(&self, state: &StoreState, base: &Base) -> Result<usize, RemoteError> {
-        let packs = self.parts.store.packs(&state.prefix).await?;
+        let packs = self.store.packs(&state.prefix).await?;
         let mut needed = base.complete.packs();
         needed.extend(base.restore_point.iter().flat_map(RestorePoint::packs));
         let is_unused = |id: &&_| is_old(**id, base.epoch) && !needed.contains(*id);
@@ -110,12 +110,12 @@ impl Maintenance {
         base: &Base,
         id: TopicIdPartition,
     ) -> Result<usize, RemoteError> {
-        let (store, prefix) = (&self.parts.store, &state.prefix);
+        let (store, prefix) = (&self.store, &state.prefix);
         let listing = store.list(&keys::log_folder(prefix, id)).await?;
         let names = listing.objects.into_iter();
         let objects: Vec<_> = names.filter_map(|(name, _)| keys::parse_name(&name)).collect();
         let old = objects.iter().filter(|(_, object)| is_old(*object, base.epoch)).count();
-        let image = self.parts.image.load_full();
+        let image = self.node.image.load_full();
         let backup = base.restore_point.as_ref().map(|point| point.partition(id));
         let (base_log, backup_log) =
             (base.point.logs.get(&id).copied(), backup.flatten().and_then(|it| it.copy.remote));
@@ -148,7 +148,7 @@ impl Maintenance {
         state: &StoreState,
         keys: &[String],
     ) -> Result<usize, RemoteError> {
-        let store = &self.parts.store;
+        let store = &self.store;
         for batch in keys.chunks(DELETIONS_MAX) {
             // A sweep can take hours, during which a copy of the cluster may start.
             check_claim(store, state).await?;
