@@ -23,7 +23,8 @@ use super::{
     request_context::{RequestContext, message},
 };
 use crate::{
-    backup::{Backups, Rejection, to_ranges, to_source, unavailable},
+    backup::{Backups, to_ranges, to_source, unavailable},
+    common::Rejection,
     remote_store::{RemoteError, RemoteStore},
 };
 

@@ -20,7 +20,7 @@ use super::{
     pending_reply::respond_with,
     request_context::{RequestContext, message},
 };
-use crate::backup::{Rejection, rejection};
+use crate::common::{Rejection, rejection};
 
 /// How long the controller may take. It may have to wait for the source.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(25);

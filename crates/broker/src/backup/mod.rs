@@ -44,7 +44,7 @@ pub(crate) use self::{
     verify::to_ranges,
 };
 use crate::{
-    common::service_tasks::ServiceTasks,
+    common::{Rejection, rejection, service_tasks::ServiceTasks},
     config::{NodeSettings, dynamic_config},
     coordinator::runtime::command_queue::CoordinatorHandle,
     metadata::metadata_loop::{Subscriber, has_broker_settings},
@@ -56,9 +56,6 @@ use crate::{
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest time until a node notices that it has become the active controller.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-
-/// The error code and the message of a failed request.
-pub(crate) type Rejection = (ErrorCode, String);
 
 /// A change of the metadata, or the reason why the cluster doesn't allow it.
 type Plan<T> = ControllerResult<Result<T, ControllerError>>;
@@ -271,11 +268,6 @@ pub(crate) fn subscriber(node: &NodeContext) -> Subscriber {
 /// Returns the rejection for a failure of the store.
 pub(crate) fn unavailable(error: &RemoteError) -> Rejection {
     (ErrorCode::KafkaStorageError, error.to_string())
-}
-
-/// Returns the rejection with the standard message of its code.
-pub(crate) fn rejection(code: ErrorCode) -> Rejection {
-    (code, code.text().to_owned())
 }
 
 fn to_result(

@@ -13,11 +13,19 @@ pub(crate) mod topic_pattern;
 use std::time::Duration;
 
 use tidelog_base::Backoff;
-use tidelog_types::Uuid;
+use tidelog_types::{ErrorCode, Uuid};
 
 /// The initial backoff of a retry loop.
 pub(crate) const RETRY_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(10), Duration::from_secs(1));
+
+/// The error code and the message of a failed request.
+pub(crate) type Rejection = (ErrorCode, String);
+
+/// Returns the rejection with the standard message of its code.
+pub(crate) fn rejection(code: ErrorCode) -> Rejection {
+    (code, code.text().to_owned())
+}
 
 /// Returns a random version 4 UUID whose text form doesn't start with `-`, like a command-line
 /// flag.

@@ -6,7 +6,7 @@ use tidelog_types::acl::{
 };
 
 use super::{Mirrors, PLAN_ITEMS_MAX, SourceAccess, differences::Differences};
-use crate::backup::Rejection;
+use crate::common::Rejection;
 
 impl Mirrors {
     pub(super) async fn copy_access(

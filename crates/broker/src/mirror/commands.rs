@@ -13,7 +13,7 @@ use tidelog_types::ErrorCode;
 use tracing::info;
 
 use super::{Mirrors, SourceError, promotion::PromoteOptions};
-use crate::backup::Rejection;
+use crate::common::Rejection;
 
 /// How long a command waits for the source, or for cycles.
 pub(super) const SOURCE_TIMEOUT: Duration = Duration::from_secs(15);

@@ -22,7 +22,7 @@ use super::{
     snapshot::select,
     topics::{Configs, TopicSelection, mirrored_by},
 };
-use crate::{backup::Rejection, common::random_u64};
+use crate::common::{Rejection, random_u64};
 
 /// The bounds of the jump in producer ids. It is random, because the source may have jumped too.
 const PRODUCER_ID_JUMP: (u64, u64) = (1 << 40, 1 << 46);

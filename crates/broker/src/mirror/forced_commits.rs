@@ -13,10 +13,7 @@ use tidelog_types::{
 };
 
 use super::Mirrors;
-use crate::{
-    backup::{Rejection, rejection},
-    common::concurrently::concurrently,
-};
+use crate::common::{Rejection, concurrently::concurrently, rejection};
 
 /// How long after a promotion commits are checked. A check may take a request to the leader.
 const CHECKED_FOR_MS: i64 = 24 * 60 * 60 * 1000;

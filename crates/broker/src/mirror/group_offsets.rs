@@ -10,8 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{Mirrors, RESPONSE_TIMEOUT};
 use crate::{
-    backup::{Rejection, rejection},
-    common::{RETRY_BACKOFF, concurrently::concurrently},
+    common::{RETRY_BACKOFF, Rejection, concurrently::concurrently, rejection},
     coordinator::{
         internal_topics::{group_shard_of, plan_offsets_topic},
         runtime::shard_trait::Shard as _,

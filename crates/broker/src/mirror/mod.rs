@@ -69,8 +69,7 @@ pub use self::source::{
 };
 pub(crate) use self::topics::reserved_names;
 use crate::{
-    backup::{Rejection, rejection},
-    common::service_tasks::ServiceTasks,
+    common::{Rejection, rejection, service_tasks::ServiceTasks},
     coordinator::runtime::command_queue::CoordinatorHandle,
     metadata::metadata_loop::Subscriber,
     node_context::NodeContext,

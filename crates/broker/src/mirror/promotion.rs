@@ -21,7 +21,7 @@ use super::{
     rounds::RoundStatus,
     topics::{TopicPattern, mirrored_by},
 };
-use crate::backup::Rejection;
+use crate::common::Rejection;
 
 /// The operator's choices.
 pub(super) struct PromoteOptions {

@@ -16,7 +16,7 @@ use tidelog_types::{
 use super::{
     Mirrors, RunningMirror, commands::find, differences::Differences, rounds::RoundStatus,
 };
-use crate::backup::Rejection;
+use crate::common::Rejection;
 
 /// The most problems of one kind in a report.
 const PROBLEMS_PER_KIND: usize = 5;

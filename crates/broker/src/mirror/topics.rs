@@ -13,8 +13,7 @@ use tidelog_types::{ErrorCode, LeaderEpoch, TopicSettings};
 
 use super::{Mirrors, Source, SourceError, SourceListing, SourceTopic, report::problem};
 use crate::{
-    backup::Rejection,
-    common::{concurrently::concurrently, random_uuid, topic_pattern},
+    common::{Rejection, concurrently::concurrently, random_uuid, topic_pattern},
     config::{dynamic_config, topic_defaults::topic_defaults},
 };
 

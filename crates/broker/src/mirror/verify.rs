@@ -27,7 +27,7 @@ use super::{
     topics::TopicPattern,
 };
 use crate::{
-    backup::Rejection,
+    common::Rejection,
     partition::{Partition, replica_manager::Topic},
 };
 

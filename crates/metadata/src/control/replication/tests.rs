@@ -411,9 +411,10 @@ fn an_invalid_partition_increase_is_rejected_with_kafkas_message() {
 fn clients_cannot_create_or_grow_internal_topics() {
     let mut test = ControllerTest::with_brokers(1);
     for name in ["__consumer_offsets", "__transaction_state", "__share_group_state"] {
-        let text =
-            format!("Topic '{name}' is internal: the broker chooses its settings, and creates it \
-             when it is needed.");
+        let text = format!(
+            "Topic '{name}' is internal: the broker chooses its settings, and creates it \
+             when it is needed."
+        );
         assert_rejected(&mut test, &topic(name, 1, 1), ErrorCode::InvalidTopicException, &text);
         let own = CreateTopic { is_internal: true, ..topic(name, 50, 1) };
         assert_eq!(test.create(&[own])[0].result.as_ref().err(), None, "{name}");
