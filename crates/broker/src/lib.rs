@@ -48,6 +48,8 @@ pub use partition::damaged_partition_report::{DamagedPartitions, PartitionNames}
 pub use security::audit_log::{AuditSink, AuditStream};
 pub use security::logins::{AdminLogin, LoginStartError};
 pub use share::{ShareFetchLimits, ShareGroups, ShareRequest, ShareSession};
-pub use startup::{BrokerParts, StartError, metadata_events, simulated_broker::SteppedBroker};
+pub use startup::{
+    BrokerParts, MetadataEvents, StartError, metadata_events, simulated_broker::SteppedBroker,
+};
 pub use tokio::runtime;
 pub use transactions::{Transactions, TxnOffsetCommit};

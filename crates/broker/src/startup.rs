@@ -89,6 +89,9 @@ const METADATA_EVENTS_MAX: usize = 1024;
 /// The most subscription patterns that wait to be resolved again.
 const PATTERN_REFRESHES_MAX: usize = 64;
 
+/// The receiving end of [`metadata_events`].
+pub type MetadataEvents = Receiver<RaftEvent>;
+
 /// The components and settings that a broker is started with.
 pub struct BrokerParts {
     /// The node's static configuration.
@@ -102,7 +105,7 @@ pub struct BrokerParts {
     /// The handle to the Raft metadata log.
     pub raft: RaftHandle,
     /// The events that the Raft node emits.
-    pub raft_events: Receiver<RaftEvent>,
+    pub raft_events: MetadataEvents,
     /// The connections to the other nodes of a cluster. `None` on a standalone node.
     pub peers: Option<Peers>,
     /// The runtime that handles client requests, including those forwarded by other brokers.
@@ -222,7 +225,7 @@ impl Broker {
 /// Creates the queue from the Raft node to [`BrokerParts::raft_events`]. The Raft node blocks while
 /// it is full.
 #[must_use]
-pub fn metadata_events() -> (Sender<RaftEvent>, Receiver<RaftEvent>) {
+pub fn metadata_events() -> (Sender<RaftEvent>, MetadataEvents) {
     bounded(METADATA_EVENTS_MAX)
 }
 

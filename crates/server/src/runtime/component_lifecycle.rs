@@ -9,8 +9,9 @@ use std::{
 
 use prometheus::{IntGauge, Registry};
 use tidelog_broker::{
-    Broker, BrokerIdentity, BrokerMetrics, BrokerParts, DISK_HANGS, NodeLimit, NodeSettings,
-    ProcessInfo, ReconfigureCallback, StorageMetrics, config::BrokerSettings, metadata_events,
+    Broker, BrokerIdentity, BrokerMetrics, BrokerParts, DISK_HANGS, MetadataEvents, NodeLimit,
+    NodeSettings, ProcessInfo, ReconfigureCallback, StorageMetrics, config::BrokerSettings,
+    metadata_events,
 };
 use tidelog_journal::{
     env::{FileSystem, disk_reserve::ReserveFileSystem},
@@ -20,9 +21,7 @@ use tidelog_metadata::record::Endpoint;
 use tidelog_net::limits::Limits;
 use tidelog_peers::Peers;
 use tidelog_protocol::node_report_tagged_field::NodeProblemKind;
-use tidelog_raft::{
-    Bootstrap, RaftConfig, RaftError, RaftHandle, RaftMetrics, RaftNode, Transport,
-};
+use tidelog_raft::{Bootstrap, RaftConfig, RaftHandle, RaftMetrics, RaftNode, Transport};
 use tidelog_security::tls::CertificateReloader;
 use tidelog_types::Uuid;
 use tidelog_wal::{Durability, Recovered, Wal, WalConfig, WalMetrics};
@@ -101,6 +100,16 @@ pub struct NodeParts<'a> {
     pub on_settings: ReconfigureCallback,
 }
 
+/// The recovered WAL and metadata log, with those of their metrics that the node reads.
+struct Logs {
+    wal: Wal,
+    recovered: Recovered,
+    raft: RaftHandle,
+    raft_events: MetadataEvents,
+    uncleanable: IntGauge,
+    sampled: StorageMetrics,
+}
+
 impl NodeParts<'_> {
     /// Opens the WAL, then the metadata log, then starts the broker. In a cluster this blocks until
     /// the broker is registered.
@@ -114,32 +123,10 @@ impl NodeParts<'_> {
         stage: &NodeStatus,
         was_member: bool,
     ) -> anyhow::Result<Node> {
+        let Logs { wal, recovered, raft, raft_events, uncleanable, sampled } = self.open_logs()?;
         let NodeParts { settings, identity, peers, fs, registry, .. } = self;
-        let dir = self.wal.dir.clone();
-        let wal_volume = self.wal.wal_dir.clone().map(|dir| (dir, self.wal.wal_bytes_max));
-        let (events, raft_events) = metadata_events();
-        let config = RaftConfig {
-            settings: settings.raft.clone(),
-            bootstrap: bootstrap_mode(identity),
-            high_priority: peers.is_some(),
-            ..RaftConfig::sole_voter(identity.raft_id, dir.join("raft").join("group-0"))
-        };
-        let transport: Box<dyn Transport> = match &peers {
-            Some(peers) => peers.transport(),
-            None => Box::new(NullTransport),
-        };
-        let (log_metrics, metrics) =
-            (WalMetrics::register(registry)?, RaftMetrics::register(registry)?);
-        let uncleanable = log_metrics.cleaner_uncleanable.clone();
-        let sampled = StorageMetrics {
-            wal_syncs: log_metrics.wal_fsync_duration.clone(),
-            raft: metrics.clone(),
-        };
-        let ((wal, recovered), raft) = recover(
-            || Wal::open(self.wal, Arc::clone(fs), log_metrics),
-            || RaftNode::start(config, Arc::clone(fs), transport, events, metrics),
-            peers.is_none(),
-        )?;
+        let dir = self.wal.dir;
+        let wal_volume = self.wal.wal_dir.map(|dir| (dir, self.wal.wal_bytes_max));
         self.reserve.end_recovery();
         let reserve = settings.broker.node_disk_reserve_enable.then_some(self.reserve);
         let refilling = reserve.map(disk_reserve::keep_filled).transpose()?;
@@ -170,49 +157,93 @@ impl NodeParts<'_> {
             remote: remote_store::parts(self.remote_store, &dir, marker),
             sources: Arc::new(FileSources::new(&settings.broker, identity.node_id)),
         };
-        let (ended, ends) = (raft.clone(), peers.clone());
-        let end = move || {
-            // The next call to `shutdown` reports any error.
-            let _ = ended.shutdown();
-            ends.iter().for_each(Peers::stop);
+        let broker = start_broker(parts, start, &dir)?;
+        marker.iter().for_each(|marker| marker.renew(&**fs, &dir));
+        broker.start_traffic_sampler(sampled)?;
+        let foreign_cluster = peers.as_ref().map(|peers| {
+            let check = ForeignClusterCheck::new(peers.clone(), identity.cluster_id, &dir);
+            peers.runtime().spawn(check.clone().log_first());
+            check
+        });
+        Ok(Node {
+            broker,
+            wal,
+            raft,
+            peers,
+            foreign_cluster,
+            audit,
+            uncleanable,
+            wal_volume,
+            _refilling: refilling,
+        })
+    }
+
+    /// Recovers the WAL and the metadata log.
+    fn open_logs(&self) -> anyhow::Result<Logs> {
+        let NodeParts { settings, identity, peers, fs, registry, wal, .. } = self;
+        let (events, raft_events) = metadata_events();
+        let config = RaftConfig {
+            settings: settings.raft.clone(),
+            bootstrap: bootstrap_mode(*identity),
+            high_priority: peers.is_some(),
+            ..RaftConfig::sole_voter(identity.raft_id, wal.dir.join("raft").join("group-0"))
         };
-        let (lost, mut is_lost) = oneshot::channel();
-        let voter_check =
-            peers.is_none().then(|| runtime.spawn(abort_if_not_sole_voter(raft.clone(), lost)));
-        let broker = start.wait(end, || Broker::start(parts));
-        voter_check.iter().for_each(JoinHandle::abort);
-        match broker {
-            Ok(Err(_)) if is_lost.try_recv().is_ok() => {
-                Err(cluster_formation::missing_seeds_error(&dir))
-            }
-            Ok(broker) => {
-                let broker = broker?;
-                marker.iter().for_each(|marker| marker.renew(&**fs, &dir));
-                broker.start_traffic_sampler(sampled)?;
-                let foreign_cluster = peers
-                    .clone()
-                    .map(|peers| ForeignClusterCheck::new(peers, identity.cluster_id, &dir));
-                if let (Some(peers), Some(foreign_cluster)) = (&peers, foreign_cluster.clone()) {
-                    peers.runtime().spawn(foreign_cluster.log_first());
-                }
-                Ok(Node {
-                    broker,
-                    wal,
-                    raft,
-                    peers,
-                    foreign_cluster,
-                    audit,
-                    uncleanable,
-                    wal_volume,
-                    _refilling: refilling,
-                })
-            }
-            Err((stopped, broker)) => {
-                raft.shutdown()?;
-                broker.iter().for_each(|broker| broker.join());
-                wal.flush_and_close()?;
-                Err(stopped.into())
-            }
+        let transport: Box<dyn Transport> = match peers {
+            Some(peers) => peers.transport(),
+            None => Box::new(NullTransport),
+        };
+        let log_metrics = WalMetrics::register(registry)?;
+        let metrics = RaftMetrics::register(registry)?;
+        let uncleanable = log_metrics.cleaner_uncleanable.clone();
+        let sampled = StorageMetrics {
+            wal_syncs: log_metrics.wal_fsync_duration.clone(),
+            raft: metrics.clone(),
+        };
+        let open_wal = || Wal::open(wal.clone(), Arc::clone(fs), log_metrics);
+        let start_raft = || RaftNode::start(config, Arc::clone(fs), transport, events, metrics);
+        let started = Instant::now();
+        let (opened, raft) = match peers {
+            None => run_in_parallel(open_wal, start_raft),
+            // Recover the WAL first, so that the cluster never waits for a controller that is still
+            // replaying it.
+            Some(_) => (Ok(open_wal()?), start_raft()),
+        };
+        let ((wal, recovered), raft) = (opened?, raft?);
+        let (partitions, replayed_bytes) = (recovered.partitions.len(), recovered.replayed_bytes);
+        let took_ms = started.elapsed().as_millis() as u64;
+        info!(partitions, replayed_bytes, took_ms, "recovered the data directory");
+        Ok(Logs { wal, recovered, raft, raft_events, uncleanable, sampled })
+    }
+}
+
+/// Starts the broker, and waits until it is registered. After a signal, it closes both logs.
+fn start_broker(
+    parts: BrokerParts,
+    start: &StartupSignals,
+    dir: &Path,
+) -> anyhow::Result<Arc<Broker>> {
+    let (wal, raft, peers) = (parts.wal.clone(), parts.raft.clone(), parts.peers.clone());
+    let (lost, mut is_lost) = oneshot::channel();
+    let voter_check =
+        peers.is_none().then(|| parts.runtime.spawn(abort_if_not_sole_voter(raft.clone(), lost)));
+    let ended = raft.clone();
+    let end = move || {
+        // The next call to `shutdown` reports any error.
+        let _ = ended.shutdown();
+        peers.iter().for_each(Peers::stop);
+    };
+    let broker = start.wait(end, || Broker::start(parts));
+    voter_check.iter().for_each(JoinHandle::abort);
+    match broker {
+        Ok(Err(_)) if is_lost.try_recv().is_ok() => {
+            Err(cluster_formation::missing_seeds_error(dir))
+        }
+        Ok(broker) => Ok(broker?),
+        Err((stopped, broker)) => {
+            raft.shutdown()?;
+            broker.iter().for_each(|broker| broker.join());
+            wal.flush_and_close()?;
+            Err(stopped.into())
         }
     }
 }
@@ -237,26 +268,6 @@ fn joining(
             (None, false) => waiting,
         }
     }))
-}
-
-/// Recovers the WAL and the metadata log.
-fn recover(
-    open_log: impl FnOnce() -> Result<(Wal, Recovered), DiskError> + Send,
-    start_raft: impl FnOnce() -> Result<RaftHandle, RaftError>,
-    is_alone: bool,
-) -> anyhow::Result<((Wal, Recovered), RaftHandle)> {
-    let started = Instant::now();
-    let (opened, raft) = match is_alone {
-        true => run_in_parallel(open_log, start_raft),
-        // Recover the WAL first, so that the cluster never waits for a controller that is still
-        // replaying it.
-        false => (Ok(open_log()?), start_raft()),
-    };
-    let (opened, raft) = (opened?, raft?);
-    let (partitions, replayed_bytes) = (opened.1.partitions.len(), opened.1.replayed_bytes);
-    let took_ms = started.elapsed().as_millis() as u64;
-    info!(partitions, replayed_bytes, took_ms, "recovered the data directory");
-    Ok((opened, raft))
 }
 
 /// Runs two closures in parallel, since each mostly waits for the disk.

@@ -1,6 +1,12 @@
 //! Assembles a node from its components, serves clients, and shuts the node down.
 
-use std::{io, net::TcpListener as StdListener, path::Path, sync::Arc, thread, time::Duration};
+use std::{
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+    thread,
+    time::Duration,
+};
 
 use anyhow::{Context as _, bail};
 use futures_util::future::{try_join, try_join_all};
@@ -11,6 +17,9 @@ use tidelog_broker::{Broker, BrokerService, NodeSettings, ReconfigureCallback, r
 use tidelog_journal::env::{
     FileSystem, disk_reserve::ReserveFileSystem, os_file_system::StdFileSystem,
 };
+use tidelog_net::limits::Limits;
+use tidelog_peers::Peers;
+use tidelog_types::Uuid;
 use tidelog_wal::WalConfig;
 use tokio::{
     runtime::{Builder, Runtime},
@@ -24,6 +33,7 @@ use crate::{
         cluster_formation::{self, DataDir},
         restore_from_backup,
     },
+    data_dir::identity::Identity,
     monitoring::{
         admin_access::AdminAccess,
         console_routes, log_queue,
@@ -36,7 +46,7 @@ use crate::{
     runtime::{
         acquire_dir_and_ports::{ExclusiveResources, file_system},
         banner::{self, AdminUrls, StartedNode},
-        component_lifecycle::{NodeParts, explain_full_disk, wal_config},
+        component_lifecycle::{Node, NodeParts, explain_full_disk, wal_config},
         file_descriptor_budget::{DescriptorNeeds, OpenFiles},
         idle_heap_trim,
         listener_tls::ListenerTls,
@@ -72,13 +82,25 @@ pub fn run(
     }
 }
 
+/// What the phases of a node's startup share.
+struct StartingNode {
+    settings: NodeSettings,
+    registry: Registry,
+    dir: PathBuf,
+    fs: Arc<dyn FileSystem>,
+    open_files: OpenFiles,
+    stage: Arc<NodeStatus>,
+    /// The identity that the data directory had before this start.
+    known: Option<Identity>,
+}
+
 fn start_and_serve(
     loaded: &LoadedSettings,
     tls: &ListenerTls,
     level: Level,
     output: Output,
 ) -> anyhow::Result<()> {
-    let mut settings = loaded.settings.clone();
+    let settings = loaded.settings.clone();
     let registry = Registry::new();
     let dir = settings.broker.data_dir()?;
     let reserve = ReserveFileSystem::new(file_system()?, &dir);
@@ -86,129 +108,163 @@ fn start_and_serve(
     let wal = wal_config(&settings.broker, &dir);
     let open_files = OpenFiles::share(raise_open_files(), DescriptorNeeds::of(&settings, &wal))?;
     let wal = WalConfig { open_files_max: open_files.segments, ..wal };
-    let ExclusiveResources { lock: _lock, known, mut sockets } = ExclusiveResources::acquire(
-        &settings,
-        tls,
-        &*fs,
-        &dir,
-        &registry,
-        open_files.client_limits(),
-    )?;
+    let client_limits = open_files.client_limits();
+    let ExclusiveResources { lock: _lock, known, mut sockets } =
+        ExclusiveResources::acquire(&settings, tls, &*fs, &dir, &registry, client_limits)?;
     let reloader = tls.start_reloading(&settings, &registry)?;
     report::log_memory(loaded);
     log_client_limit(&settings, &open_files);
-    // A new `wal.dir` doesn't exist yet.
-    let wal_volume = wal.wal_dir.as_ref().and_then(|it| it.ancestors().find(|it| it.exists()));
-    for dir in wal_volume.into_iter().chain([&*dir]) {
-        if let Some(risk) = StdFileSystem.sync_risk(dir) {
-            warn!(dir = %dir.display(), "a power failure can lose acknowledged records: {risk}");
-        }
-    }
-    let limits = Arc::clone(&sockets.limits);
-    let on_settings: ReconfigureCallback = Box::new(move |effective, changed_level| {
-        limits.reconfigure(&effective.net);
-        limits.set_listener_limits(effective.listener_limits());
-        level.apply(changed_level);
-    });
+    warn_about_sync_risks(&wal);
+
     let (runtime, watchdog) = runtime()?;
     let start = StartupSignals::begin(&runtime)?;
     idle_heap_trim::start()?;
     let stage = Arc::new(NodeStatus::new(STARTING));
     let systemd = SystemdNotifier::start(&stage)?;
-    let admin_address = sockets.admin.as_ref().map(StdListener::local_addr).transpose()?;
-    let admin = admin_address.map(|address| AdminUrls::of(address, &settings.broker));
-    let access = Arc::new(AdminAccess::of(&settings, &sockets.addresses, tls));
-    if let Some(admin) = sockets.admin.take() {
-        let port = (admin.local_addr()?.ip(), open_files.admin);
-        let state = AdminState {
-            registry: registry.clone(),
-            stage: Arc::clone(&stage),
-            refresh: register_process_metrics(&registry, &fs, &dir, Arc::clone(&stage))?,
-            access: Arc::clone(&access),
-            tls: tls.admin.clone(),
-            console: console_routes::routes(
-                &settings,
-                &sockets.addresses,
-                port,
-                Arc::clone(&access),
-                Arc::clone(&stage),
-            ),
-        };
-        metrics_health_http::start(admin, open_files.admin, state)?;
-    }
+    let mut starting = StartingNode { settings, registry, dir, fs, open_files, stage, known };
+    let access = Arc::new(AdminAccess::of(&starting.settings, &sockets.addresses, tls));
+    let admin = starting.serve_admin_port(&mut sockets, tls, &access)?;
+
     let endpoints = sockets.endpoints();
-    let data_dir = DataDir { fs: &*fs, shared_fs: &fs, dir: &dir, known };
-    let (identity, incarnation_id, peers) = match sockets.nodes.take() {
-        None => {
-            (cluster_formation::standalone_identity(&data_dir, &settings)?, random_uuid(), None)
-        }
-        Some(nodes) => {
-            cluster_formation::adjust_raft_tick(&mut settings);
-            let waiting = cluster_formation::waiting_message(&settings, false);
-            stage.set_state(LifecycleState::joining(waiting));
-            let joined = cluster_formation::join_cluster(
-                &data_dir,
-                &settings,
-                nodes,
-                &registry,
-                (&start, &stage),
-            )?;
-            let (identity, peers) = joined;
-            stage.set_state(LifecycleState::Starting(STARTING.to_owned()));
-            let (fs, stage) = (Arc::clone(&fs), Arc::clone(&stage));
-            runtime.spawn(restore_from_backup::watch(peers.clone(), fs, dir.clone(), stage));
-            let incarnation_id =
-                identity.incarnation_id.expect("a started node must have an incarnation id");
-            (identity, incarnation_id, Some(peers))
-        }
-    };
+    let (identity, incarnation_id, peers) = starting.identify(&mut sockets, &start, &runtime)?;
+    let StartingNode { settings, registry, dir, fs, stage, .. } = &starting;
     let parts = NodeParts {
-        settings: &settings,
+        settings,
         identity,
         incarnation_id,
         endpoints,
         peers,
-        fs: &fs,
+        fs,
         reserve,
         wal,
-        registry: &registry,
+        registry,
         remote_store: loaded.remote_store.clone(),
-        on_settings,
+        on_settings: on_settings(Arc::clone(&sockets.limits), level),
     };
-    let node = parts.start(&start, &runtime, &stage, known.is_some());
+    let node = parts.start(&start, &runtime, stage, known.is_some());
     let wal_dir = settings.broker.wal_dir();
-    let node = node.map_err(|error| explain_full_disk(error, &*fs, &dir, wal_dir.as_deref()))?;
+    let node = node.map_err(|error| explain_full_disk(error, &**fs, dir, wal_dir.as_deref()))?;
     access.set_broker(&node.broker);
     node.share_process_info(Arc::clone(&sockets.limits), &reloader);
+
     let signals = start.end(&runtime)?;
-    let started = StartedNode {
-        problem: node.problem()(),
-        dir: &dir,
-        is_new: known.is_none(),
-        identity: &identity,
-        listeners: &sockets.addresses,
-        admin,
-    };
-    // A program that reads the addresses may request `/readyz` at once.
-    stage.set_state(LifecycleState::Serving(node.health()));
-    banner::print(match output {
-        Output::Table => banner::text(&started),
-        Output::Json => ready_json::line(&started),
-    });
+    starting.announce(&node, &identity, &sockets, admin, output);
     systemd.ready();
     let (broker, limits) = (Arc::clone(&node.broker), Arc::clone(&sockets.limits));
     runtime.spawn(async move {
         let reserve = |brokers| limits.reserve_slots(open_files.reserved_for_peers(brokers));
         broker.watch_broker_count(reserve).await;
     });
-    let watching = watchdog.start(Arc::clone(&node.broker), &runtime, &settings)?;
+    let watching = watchdog.start(Arc::clone(&node.broker), &runtime, settings)?;
     let served =
-        runtime.block_on(serve(sockets, Arc::clone(&node.broker), signals, &stage, &systemd));
+        runtime.block_on(serve(sockets, Arc::clone(&node.broker), signals, stage, &systemd));
+
     drop(watching);
     // A stuck task must not prevent the WAL from closing.
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     served?;
     node.stop()
+}
+
+impl StartingNode {
+    /// Starts to serve the admin port, if there is one, so that probes can follow the startup.
+    fn serve_admin_port(
+        &self,
+        sockets: &mut Sockets,
+        tls: &ListenerTls,
+        access: &Arc<AdminAccess>,
+    ) -> anyhow::Result<Option<AdminUrls>> {
+        let StartingNode { settings, registry, dir, fs, open_files, stage, .. } = self;
+        let Some(listener) = sockets.admin.take() else { return Ok(None) };
+        let address = listener.local_addr()?;
+        let state = AdminState {
+            registry: registry.clone(),
+            stage: Arc::clone(stage),
+            refresh: register_process_metrics(registry, fs, dir, Arc::clone(stage))?,
+            access: Arc::clone(access),
+            tls: tls.admin.clone(),
+            console: console_routes::routes(
+                settings,
+                &sockets.addresses,
+                (address.ip(), open_files.admin),
+                Arc::clone(access),
+                Arc::clone(stage),
+            ),
+        };
+        metrics_health_http::start(listener, open_files.admin, state)?;
+        Ok(Some(AdminUrls::of(address, &settings.broker)))
+    }
+
+    /// Returns the node's identity, the id of this run, and the connections to the other nodes.
+    /// Blocks until a new node has founded or joined its cluster.
+    fn identify(
+        &mut self,
+        sockets: &mut Sockets,
+        start: &StartupSignals,
+        runtime: &Runtime,
+    ) -> anyhow::Result<(Identity, Uuid, Option<Peers>)> {
+        let StartingNode { settings, registry, dir, fs, stage, known, .. } = self;
+        let data_dir = DataDir { fs: &**fs, shared_fs: fs, dir, known: *known };
+        let Some(nodes) = sockets.nodes.take() else {
+            let identity = cluster_formation::standalone_identity(&data_dir, settings)?;
+            return Ok((identity, random_uuid(), None));
+        };
+        cluster_formation::adjust_raft_tick(settings);
+        let waiting = cluster_formation::waiting_message(settings, false);
+        stage.set_state(LifecycleState::joining(waiting));
+        let (identity, peers) =
+            cluster_formation::join_cluster(&data_dir, settings, nodes, registry, (start, stage))?;
+        stage.set_state(LifecycleState::Starting(STARTING.to_owned()));
+        let (fs, stage) = (Arc::clone(fs), Arc::clone(stage));
+        runtime.spawn(restore_from_backup::watch(peers.clone(), fs, dir.clone(), stage));
+        let incarnation_id =
+            identity.incarnation_id.expect("a started node must have an incarnation id");
+        Ok((identity, incarnation_id, Some(peers)))
+    }
+
+    /// Reports to the probes and on standard output that the node serves clients.
+    fn announce(
+        &self,
+        node: &Node,
+        identity: &Identity,
+        sockets: &Sockets,
+        admin: Option<AdminUrls>,
+        output: Output,
+    ) {
+        let started = StartedNode {
+            problem: node.problem()(),
+            dir: &self.dir,
+            is_new: self.known.is_none(),
+            identity,
+            listeners: &sockets.addresses,
+            admin,
+        };
+        // A program that reads the addresses may request `/readyz` at once.
+        self.stage.set_state(LifecycleState::Serving(node.health()));
+        banner::print(match output {
+            Output::Table => banner::text(&started),
+            Output::Json => ready_json::line(&started),
+        });
+    }
+}
+
+fn warn_about_sync_risks(wal: &WalConfig) {
+    // A new `wal.dir` doesn't exist yet.
+    let wal_volume = wal.wal_dir.as_ref().and_then(|it| it.ancestors().find(|it| it.exists()));
+    for dir in wal_volume.into_iter().chain([&*wal.dir]) {
+        if let Some(risk) = StdFileSystem.sync_risk(dir) {
+            warn!(dir = %dir.display(), "a power failure can lose acknowledged records: {risk}");
+        }
+    }
+}
+
+/// Returns the callback that applies dynamic settings outside the broker.
+fn on_settings(limits: Arc<Limits>, level: Level) -> ReconfigureCallback {
+    Box::new(move |effective, changed_level| {
+        limits.reconfigure(&effective.net);
+        limits.set_listener_limits(effective.listener_limits());
+        level.apply(changed_level);
+    })
 }
 
 /// Serves clients until a signal arrives or the node is decommissioned, then lets in-flight
