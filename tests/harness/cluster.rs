@@ -120,11 +120,17 @@ impl Cluster {
     /// # Panics
     /// If the cluster has links and a node has already joined: the number of links is fixed.
     pub fn join(&mut self, options: Options) -> usize {
+        let number = self.add(options);
+        self[number].restart();
+        number
+    }
+
+    /// Like [`Cluster::join`], but doesn't start the node.
+    pub fn add(&mut self, options: Options) -> usize {
         let number = self.nodes.len() + 1;
         self.nodes.push(Node::at(data_dir(&self.dir, number), options));
         self.controller_ports.push(ports::free());
         self.configure_node(number);
-        self[number].restart();
         number
     }
 

@@ -66,6 +66,8 @@ pub struct BrokerMetrics {
     pub(crate) publisher_pulse: Pulse,
     /// The most transactions that are open in one partition.
     pub(crate) most_open_transactions: AtomicU64,
+    /// When this node, as the active controller, last refused a node at `cluster.nodes.max`.
+    pub(crate) too_many_nodes: LastRejection,
     pub(crate) clients: Arc<ConnectedClients>,
     /// The metrics of Produce requests.
     pub produce: ProduceMetrics,
@@ -289,6 +291,7 @@ impl BrokerMetrics {
             metadata_pulse: Pulse::default(),
             publisher_pulse: Pulse::default(),
             most_open_transactions: AtomicU64::new(0),
+            too_many_nodes: LastRejection::default(),
             clients: Arc::default(),
             produce: ProduceMetrics::register(registry)?,
             fetch: FetchMetrics::register(registry)?,

@@ -8,6 +8,9 @@ pub enum ControllerError {
     /// The request is invalid or inconsistent.
     #[error("{0}")]
     InvalidRequest(String),
+    /// A new node would exceed `cluster.nodes.max`.
+    #[error("{0}")]
+    TooManyNodes(String),
     /// The topic name is invalid, or collides with an existing one.
     #[error("{0}")]
     InvalidTopicName(String),
@@ -121,7 +124,9 @@ impl ControllerError {
     #[must_use]
     pub fn error_code(&self) -> ErrorCode {
         match self {
-            ControllerError::InvalidRequest(_) => ErrorCode::InvalidRequest,
+            ControllerError::InvalidRequest(_) | ControllerError::TooManyNodes(_) => {
+                ErrorCode::InvalidRequest
+            }
             ControllerError::InvalidTopicName(_) => ErrorCode::InvalidTopicException,
             ControllerError::TopicAlreadyExists { .. } => ErrorCode::TopicAlreadyExists,
             ControllerError::InvalidPartitions(_) => ErrorCode::InvalidPartitions,

@@ -89,10 +89,16 @@ impl Broker {
             return Vec::new();
         }
         let image = self.image.load();
-        let usage = self.effective_settings(&image).cluster_limits().usage_in(&image);
-        usage
-            .map(|(setting, rejects, used, max)| NodeLimit::counted(setting, rejects, used, max))
-            .into()
+        let limits = self.effective_settings(&image).cluster_limits();
+        let usage = limits
+            .usage_in(&image)
+            .map(|(setting, rejects, used, max)| NodeLimit::counted(setting, rejects, used, max));
+        let nodes = image.cluster().brokers().count() as u64;
+        let mut nodes =
+            NodeLimit::counted("cluster.nodes.max", "new nodes", nodes, limits.nodes_max);
+        // A cluster may run at its largest size for good, and must then still count as healthy.
+        nodes.is_rejecting &= self.metrics.too_many_nodes.is_recent();
+        usage.into_iter().chain([nodes]).collect()
     }
 
     fn group_size_limits(&self) -> [NodeLimit; 3] {

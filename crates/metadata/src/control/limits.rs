@@ -75,7 +75,7 @@ impl Controller {
         if nodes < limit || cluster.broker(broker_id).is_some() {
             return Ok(());
         }
-        Err(ControllerError::InvalidRequest(format!(
+        Err(ControllerError::TooManyNodes(format!(
             "The cluster has {nodes} nodes and its limit is {limit}, so node.id {broker_id} can't \
              join. Remove a node that is gone with `tidelog cluster remove`, or {}",
             how_to_raise("cluster.nodes.max")

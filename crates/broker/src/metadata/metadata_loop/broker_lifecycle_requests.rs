@@ -88,6 +88,9 @@ impl RunningLoop {
             members.sessions.as_mut().expect("the active controller must track heartbeats");
         let own = &self.inputs.registration;
         let planned = sessions.register(controller, &registration, own, now);
+        if matches!(planned.response, Err(ControllerError::TooManyNodes(_))) {
+            self.inputs.metrics.too_many_nodes.record();
+        }
         let broker = registration.broker_id;
         match (&planned.response, planned.records.is_empty()) {
             (Ok(_), true) => {}
