@@ -50,6 +50,7 @@ mod request_pipelining;
 mod secure_listeners;
 mod security_settings;
 mod share_groups;
+mod splitting;
 mod tiered_storage;
 mod tiered_storage_reports;
 mod unsupported_clients;
