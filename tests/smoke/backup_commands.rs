@@ -102,7 +102,7 @@ fn a_cluster_is_restored_only_into_an_empty_one_and_damage_is_named() {
         &target,
         &[
             ("tidelog backup list --points", 0, " complete"),
-            ("tidelog backup restore --from ../other --yes", 3, "not the name of a prefix"),
+            ("tidelog backup restore --from ../other --yes", 3, "not a cluster's prefix"),
             (&format!("{restore} --at 2001-01-01 --yes"), 3, "no complete restore point that old"),
             (&format!("tidelog topic create own && {restore} --yes"), 1, "cannot restore"),
             (&format!("tidelog topic delete own --yes && {restore} --dry-run"), 0, "1 topic"),

@@ -170,8 +170,9 @@ impl Mirrors {
                 .await
                 .map_err(|(_, text)| format!("cannot create it in this cluster: {text}"));
         };
-        let mirrored = mirrored_by(image, mirror, name)
-            .ok_or("this cluster has another topic of that name; delete one of the two")?;
+        let mirrored = mirrored_by(image, mirror, name).ok_or(
+            "this cluster has another topic of that name; delete it in one of the clusters",
+        )?;
         if mirrored.source_id != source.id {
             return Ok(()); // its leaders stop
         }
@@ -265,8 +266,7 @@ fn first_epoch(source: &SourceTopic) -> Result<LeaderEpoch, String> {
     match source.partitions.iter().map(|it| it.leader_epoch.0).max().unwrap_or(0) {
         highest @ ..=SOURCE_EPOCH_MAX => Ok(LeaderEpoch(highest.max(0) + EPOCH_JUMP)),
         highest => Err(format!(
-            "its leader epoch {highest} at the source is too high for this \
-            cluster to add its own epochs"
+            "its leader epoch {highest} at the source is too high to continue in this cluster"
         )),
     }
 }

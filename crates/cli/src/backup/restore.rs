@@ -201,10 +201,7 @@ async fn follow(
         let progress = call(cluster, &BackupRequest::Progress).await.and_then(|report| {
             let own = report.progress.filter(|progress| progress.source == point.reference);
             own.ok_or_else(|| {
-                Failure::new(
-                    Exit::Failed,
-                    "the cluster is running another restore than the one that this command began",
-                )
+                Failure::new(Exit::Failed, "the broker no longer reports this restore")
             })
         });
         match progress {

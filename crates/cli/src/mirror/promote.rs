@@ -33,7 +33,8 @@ warning   If the source has allow.everyone.if.no.acl.found=true, a topic's first
           locks out all other users, the mirror's too. Allow them to read it first.
 ";
 
-const FORCE_WARNING: &str = "warning   Records that are not copied yet will be missing.
+const FORCE_WARNING: &str = "\
+warning   Records that are not copied yet will be missing.
           A transaction may survive in some of its partitions only.
           Consumers may process records twice, because group offsets are older.
           Offsets that are stored elsewhere, as by Flink, must be lowered to the

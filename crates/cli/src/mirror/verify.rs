@@ -214,7 +214,10 @@ fn unequal(name: &str, result: &Verification) -> Failure {
     let (all, different) = (count(*partitions as u64, "partition"), differences.len());
     let (text, tip) = match different {
         0 if equal == partitions => (
-            format!("the mirror {name} has not copied all of its source's topics or partitions"),
+            format!(
+                "the records that the mirror {name} has copied equal the source's, but other \
+                checks failed"
+            ),
             "remove the cause, and run the command again",
         ),
         0 => (

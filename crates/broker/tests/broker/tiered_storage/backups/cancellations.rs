@@ -77,7 +77,7 @@ fn a_stalled_restore_makes_no_point_partial_and_those_points_name_its_topic() {
     );
     assert!(point.reference.name.ends_with(".complete"), "{point:?}");
     let refused = preview(&test, topic_query("stalled", "other"));
-    assert!(refused.is_err_and(|(_, text)| text.contains("was being restored")));
+    assert!(refused.is_err_and(|(_, text)| text.contains("was still being restored")));
 
     store.hold(None);
     assert_eq!((await_restore(&test), take_point(&test).topics), (None, 2));
