@@ -41,7 +41,7 @@ fn a_commit_with_the_fetched_epoch_is_the_groups_own_before_and_after_the_promot
 #[test]
 fn an_offset_is_deleted_once_its_coordinator_at_the_source_lacks_it() {
     let (test, source) = with_group();
-    assert_eq!(describe(&test).group_count, 1);
+    wait_until("the cycle ends", || describe(&test).group_count == 1);
     source.change(|cluster| {
         cluster.groups.clear();
         cluster.unavailable.insert("group");
