@@ -20,7 +20,7 @@ use super::{
     pending_reply::respond_with,
     request_context::{RequestContext, message},
 };
-use crate::backup::{Rejection, rejection};
+use crate::common::{Rejection, rejection};
 
 /// How long the controller may take. It may have to wait for the source.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(25);
@@ -50,7 +50,12 @@ async fn execute(
     context: RequestContext,
     encoded: Bytes,
 ) -> Result<MirrorResponse, Rejection> {
-    let unknown = || (ErrorCode::InvalidRequest, "this node doesn't know that request".to_owned());
+    let unknown = || {
+        (
+            ErrorCode::InvalidRequest,
+            "this node doesn't know that request about mirrors; upgrade it".to_owned(),
+        )
+    };
     let request: MirrorRequest = decode(&encoded).ok_or_else(unknown)?;
     let (operation, limit) = match request {
         MirrorRequest::Describe { .. } => (AclOperation::Describe, DESCRIBE_TIMEOUT),

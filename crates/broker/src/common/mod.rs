@@ -4,6 +4,7 @@ pub(crate) mod clock;
 pub(crate) mod concurrently;
 pub(crate) mod decompression_limits;
 mod safe_deletion_time;
+pub(crate) mod service_tasks;
 pub(crate) mod spawn_blocking;
 pub(crate) mod thread_pulse;
 pub(crate) mod timer_thread;
@@ -12,11 +13,19 @@ pub(crate) mod topic_pattern;
 use std::time::Duration;
 
 use tidelog_base::Backoff;
-use tidelog_types::Uuid;
+use tidelog_types::{ErrorCode, Uuid};
 
 /// The initial backoff of a retry loop.
 pub(crate) const RETRY_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(10), Duration::from_secs(1));
+
+/// The error code and the message of a failed request.
+pub(crate) type Rejection = (ErrorCode, String);
+
+/// Returns the rejection with the standard message of its code.
+pub(crate) fn rejection(code: ErrorCode) -> Rejection {
+    (code, code.text().to_owned())
+}
 
 /// Returns a random version 4 UUID whose text form doesn't start with `-`, like a command-line
 /// flag.

@@ -6,7 +6,7 @@ use tidelog_types::acl::{
 };
 
 use super::{Mirrors, PLAN_ITEMS_MAX, SourceAccess, differences::Differences};
-use crate::backup::Rejection;
+use crate::common::Rejection;
 
 impl Mirrors {
     pub(super) async fn copy_access(
@@ -15,7 +15,7 @@ impl Mirrors {
         source: &SourceAccess,
         differences: &mut Differences,
     ) -> Result<(), Rejection> {
-        let changes = plan_access(&self.parts.image.load(), name, source, differences);
+        let changes = plan_access(&self.node.image.load(), name, source, differences);
         for changes in changes.chunks(PLAN_ITEMS_MAX) {
             let (name, changes) = (name.to_owned(), changes.to_vec());
             self.commit(move |controller| controller.copy_access(&name, changes)).await?;
@@ -41,8 +41,13 @@ pub(super) fn plan_access(
     changes.retain(|change| {
         let MetadataRecord::Acl { acl, is_present } = change else { return true };
         let text = match is_present {
-            true => "These ACLs are not copied, because they would stop moved producers",
-            false => "The source has deleted these ACLs, which moved clients may need here",
+            true => {
+                "These ACLs are not copied, because they would stop producers that have moved \
+                to this cluster"
+            }
+            false => {
+                "The source has deleted these ACLs, which moved clients may need in this cluster"
+            }
         };
         let is_left_out = may_stop_moved_clients(acl, *is_present, &promoted);
         differences.add(text, is_left_out.then_some(acl));

@@ -13,7 +13,7 @@ use tidelog_types::ErrorCode;
 use tracing::info;
 
 use super::{Mirrors, SourceError, promotion::PromoteOptions};
-use crate::backup::Rejection;
+use crate::common::Rejection;
 
 /// How long a command waits for the source, or for cycles.
 pub(super) const SOURCE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -26,7 +26,9 @@ pub(super) fn find<'a>(image: &'a MetadataImage, name: &str) -> Result<&'a Mirro
 impl Mirrors {
     pub(super) async fn execute(&self, request: &[u8]) -> Result<Bytes, Rejection> {
         let mut response = MirrorResponse::default();
-        match decode(request).ok_or_else(|| invalid("the controller doesn't know that request"))? {
+        match decode(request).ok_or_else(|| {
+            invalid("the active controller doesn't know that request about mirrors; upgrade it")
+        })? {
             MirrorRequest::Create { definition, validate_only } => {
                 response.preview = Some(self.create(definition, validate_only).await?);
             }
@@ -34,7 +36,7 @@ impl Mirrors {
                 response.preview = Some(self.alter(definition, validate_only).await?);
             }
             MirrorRequest::Describe { name, with_partitions } => {
-                let image = self.parts.image.load_full();
+                let image = self.node.image.load_full();
                 let all = || Vec::from_iter(image.mirrors().iter().map(|(it, _)| it.to_owned()));
                 for name in name.map_or_else(all, |name| vec![name]) {
                     let running = self.running(&name)?;
@@ -52,7 +54,7 @@ impl Mirrors {
                 response.verification = Some(self.verification(&name, run, Some(&topics)).await?);
             }
             MirrorRequest::Delete { name, validate_only } => {
-                find(&self.parts.image.load(), &name)?;
+                find(&self.node.image.load(), &name)?;
                 let mirror = name.clone();
                 self.commit_unless(validate_only, move |it| it.delete_mirror(&mirror)).await?;
                 if !validate_only {

@@ -184,7 +184,7 @@ impl PartitionCopy {
             }
         };
         let topic =
-            mirrors.parts.replicas.topics().with_id(self.partition.id().topic_id).cloned()?;
+            mirrors.node.replicas.topics().with_id(self.partition.id().topic_id).cloned()?;
         if self.partition.must_pause_copy(&topic.settings) {
             return None;
         }
@@ -263,7 +263,7 @@ impl PartitionCopy {
         let stored = image.mirrors().partition(self.partition.id()).stop;
         stored.is_none_or(|stored| stored.cause != stop.cause).then(|| {
             let (partition, cause) = (self.partition.log().name(), describe_stop(stop));
-            error!(partition, cause, "a mirrored partition has stopped");
+            error!(partition, cause, "a mirror has stopped copying a partition");
             self.report(CopyEvent::Stopped(stop))
         })
     }
@@ -291,11 +291,11 @@ impl Position<'_> {
         records: &SourceRecords,
         (is_first, sent_ms): (bool, i64),
     ) -> Step {
-        let (copy, image) = (self.copy, mirrors.parts.image.load());
+        let (copy, image) = (self.copy, mirrors.node.image.load());
         let stop = |cause, offset| {
             Step::Report(copy.stop(&image, Stop { cause, offset }, self.source.leader_epoch))
         };
-        let batch_bytes_max = mirrors.parts.settings.broker.wal_file_bytes;
+        let batch_bytes_max = mirrors.node.settings.broker.wal_file_bytes;
         let (mut entries, unusable) = source_batches::split(records, batch_bytes_max);
         let headers = Vec::from_iter(entries.iter().map(Entry::batch_header));
         let is_stuck = headers.last().is_none_or(|it| it.next_offset() <= self.log.end_offset);
@@ -333,13 +333,16 @@ impl Position<'_> {
                     Step::Report(None)
                 }
                 StopVerdict::Lifted => {
-                    info!(partition = copy.partition.log().name(), "a stopped mirror continues");
+                    info!(
+                        partition = copy.partition.log().name(),
+                        "a mirror is copying a stopped partition again"
+                    );
                     Step::Report(Some(copy.report(CopyEvent::Resumed)))
                 }
             };
         }
 
-        let now_ms = mirrors.parts.clock.wall_ms();
+        let now_ms = mirrors.node.clock.wall_ms();
         let topic = image.mirrors().topic(id.topic_id);
         let caught_up_ms = topic.map_or(i64::MIN, |topic| image.mirrors().caught_up_ms(topic));
         let caught_up_ms = caught_up_ms.max(lock(&copy.state).caught_up_ms);
@@ -362,7 +365,11 @@ impl Position<'_> {
         if let Some(below) = planned.unverified_below
             && timeout(RESPONSE_TIMEOUT, self.await_unverified(mirrors, below)).await.is_err()
         {
-            return copy.fail("the controller has not marked the partition as unverified".into());
+            return copy.fail(
+                "the copy waits for the active controller to record that the \
+                partition needs `tidelog mirror verify`"
+                    .into(),
+            );
         }
         let has_records = !entries.is_empty();
         let end = match self.append_all(mirrors, &entries).await {
@@ -370,7 +377,7 @@ impl Position<'_> {
             Err(error) => return copy.fail(cannot_append(&error)),
         };
         if missed > 0 {
-            mirrors.parts.metrics.mirrors.missed_offsets.inc_by(missed.unsigned_abs());
+            mirrors.node.metrics.mirrors.missed_offsets.inc_by(missed.unsigned_abs());
             warn!(
                 partition = copy.partition.log().name(), offsets = missed, %source_start,
                 "the source has deleted records before the mirror copied them"
@@ -450,8 +457,8 @@ impl Position<'_> {
     }
 
     async fn await_unverified(&self, mirrors: &Mirrors, below: Offset) {
-        let (id, image) = (self.copy.partition.id(), &mirrors.parts.image);
-        let mut changes = mirrors.parts.replicas.mirrors_changed().subscribe();
+        let (id, image) = (self.copy.partition.id(), &mirrors.node.image);
+        let mut changes = mirrors.node.mirrors_changed.subscribe();
         while image.load().mirrors().partition(id).unverified_below < Some(below) {
             let _ = changes.changed().await; // the replica manager has the sender
         }
@@ -490,5 +497,5 @@ impl Position<'_> {
 }
 
 fn cannot_append(error: &AppendError) -> String {
-    format!("cannot append to the partition here: {error}")
+    format!("cannot append to the partition in this cluster: {error}")
 }

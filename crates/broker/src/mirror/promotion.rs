@@ -21,7 +21,7 @@ use super::{
     rounds::RoundStatus,
     topics::{TopicPattern, mirrored_by},
 };
-use crate::backup::Rejection;
+use crate::common::Rejection;
 
 /// The operator's choices.
 pub(super) struct PromoteOptions {
@@ -39,7 +39,7 @@ impl Mirrors {
     ) -> Result<Promotion, Rejection> {
         let (name, is_complete) = (&running.name, options.topics.is_none());
         let pattern = TopicPattern::new(options.topics.as_deref().unwrap_or(".*"))?;
-        let image = self.parts.image.load_full();
+        let image = self.node.image.load_full();
         let mut checked = unpromoted(&image, name, &pattern);
         let is_done = checked.is_empty() && (!is_complete || find(&image, name)?.is_promoted);
         let mut waits_for = None;
@@ -61,7 +61,7 @@ impl Mirrors {
         if waits_for.is_none() && !options.validate_only {
             let force = options.force;
             self.commit_promotion(name, (pattern.clone(), checked), options).await?;
-            let image = self.parts.image.load();
+            let image = self.node.image.load();
             let is_left = |topic: &String| {
                 mirrored_by(&image, name, topic).is_some_and(|it| it.promoted_ms.is_none())
             };
@@ -100,7 +100,7 @@ impl Mirrors {
             }
             let status = cycles.borrow_and_update().clone();
             let report = self.report_of(running, &status).await?;
-            let image = self.parts.image.load();
+            let image = self.node.image.load();
             let topics = unpromoted(&image, &running.name, pattern);
             let old_node = self.node_to_upgrade().map(|node| {
                 format!("node {node} runs 0.2.0, which can't compare groups; upgrade it first")
@@ -124,7 +124,7 @@ impl Mirrors {
         (selection, checked): (TopicPattern, Vec<TopicId>),
         PromoteOptions { topics, force: is_forced, .. }: PromoteOptions,
     ) -> Result<(), Rejection> {
-        let (mirror, now_ms) = (mirror.to_owned(), self.parts.clock.wall_ms());
+        let (mirror, now_ms) = (mirror.to_owned(), self.node.clock.wall_ms());
         self.commit(move |controller: &Controller| {
             let (image, pattern) = (controller.image(), topics.as_deref());
             let topic_ids = &unpromoted(image, &mirror, &selection);
@@ -158,15 +158,18 @@ fn obstacle(
     (problems.next().map(|problem| problem.detail.clone()))
         .or_else(|| unverified(image, topics))
         .or_else(|| readiness.find_map(|(_, reason)| reason.clone()))
-        .or_else(|| is_unknown.then(|| "the mirror has yet to read the source".to_owned()))
+        .or_else(|| {
+            is_unknown
+                .then(|| "the mirror has not read the source's topics and groups yet".to_owned())
+        })
         .or_else(|| conflicts.next().map(describe_conflict))
 }
 
 fn describe_conflict(GroupReport { group, topic, detail, .. }: &GroupReport) -> String {
     format!(
-        "the group {group} may have continued in both clusters, and has {}; to continue from this \
+        "the group {group} may have consumed in both clusters, and has {}; to continue from this \
          cluster's offsets, add --keep-own-offsets; to continue from the source's, delete its \
-         offsets in {topic} here",
+         offsets in {topic} in this cluster",
         detail.as_deref().unwrap_or_default()
     )
 }
@@ -183,5 +186,8 @@ fn unverified(image: &MetadataImage, topics: &[TopicId]) -> Option<String> {
     let mirrors = image.mirrors();
     let ids = topics.iter().filter_map(|id| Some(mirrors.topic(*id)?.partition_ids(*id)));
     let id = ids.flatten().find(|id| mirrors.partition(*id).unverified_below.is_some())?;
-    Some(format!("{} is unverified; run `tidelog mirror verify`", name_of(image, id)))
+    Some(format!(
+        "{} must be compared with the source first; run `tidelog mirror verify`",
+        name_of(image, id)
+    ))
 }

@@ -13,8 +13,7 @@ use tidelog_types::{ErrorCode, LeaderEpoch, TopicSettings};
 
 use super::{Mirrors, Source, SourceError, SourceListing, SourceTopic, report::problem};
 use crate::{
-    backup::Rejection,
-    common::{concurrently::concurrently, random_uuid, topic_pattern},
+    common::{Rejection, concurrently::concurrently, random_uuid, topic_pattern},
     config::{dynamic_config, topic_defaults::topic_defaults},
 };
 
@@ -99,7 +98,7 @@ impl Mirrors {
         (name, mirror): (&str, &Mirror),
         listing: &SourceListing,
     ) -> Result<(BTreeMap<Arc<str>, Configs>, Vec<MirrorProblem>), SourceError> {
-        let image = self.parts.image.load_full();
+        let image = self.node.image.load_full();
         let is_promoted = |topic: &str| {
             mirrored_by(&image, name, topic).is_some_and(|it| it.promoted_ms.is_some())
         };
@@ -135,7 +134,7 @@ impl Mirrors {
     }
 
     pub(super) fn topic_defaults(&self, image: &MetadataImage) -> TopicSettings {
-        topic_defaults(&dynamic_config::effective(&self.parts.settings, image, self.parts.me))
+        topic_defaults(&dynamic_config::effective(&self.node.settings, image, self.node.me))
     }
 
     async fn copy_topic(
@@ -159,7 +158,7 @@ impl Mirrors {
                 source_id: source.id,
                 first_epoch: first_epoch(source)?,
                 partitions: count,
-                created_ms: self.parts.clock.wall_ms(),
+                created_ms: self.node.clock.wall_ms(),
                 promoted_ms: None,
                 is_forced: false,
             };
@@ -167,17 +166,19 @@ impl Mirrors {
             let request = CreateTopic { configs, ..CreateTopic::with_defaults(name) };
             let created =
                 self.commit(|it| it.create_mirrored_topic(request, topic, &mut random_uuid));
-            return created.await.map_err(|(_, text)| format!("cannot create it here: {text}"));
+            return created
+                .await
+                .map_err(|(_, text)| format!("cannot create it in this cluster: {text}"));
         };
         let mirrored = mirrored_by(image, mirror, name).ok_or(
-            "another topic here has its name; delete that topic here, or this one at the source",
+            "this cluster has another topic of that name; delete it in one of the clusters",
         )?;
         if mirrored.source_id != source.id {
             return Ok(()); // its leaders stop
         }
         if count > mirrored.partitions {
             let grown = self.commit(move |it| it.grow_mirrored_topic(topic_id, count)).await;
-            grown.map_err(|(_, text)| format!("cannot add partitions here: {text}"))?;
+            grown.map_err(|(_, text)| format!("cannot add partitions in this cluster: {text}"))?;
         }
         if !changes.is_empty() {
             let altered =
@@ -186,8 +187,8 @@ impl Mirrors {
         }
         match is_misfit {
             true => Err(
-                "the source compacts it now, but it is tiered here; delete the topic here, and \
-                the mirror copies it again without tiering"
+                "the source compacts it now, but it is tiered in this cluster; delete the topic \
+                 in this cluster, and the mirror copies it again without tiering"
                     .to_owned(),
             ),
             false => Ok(()),
@@ -264,6 +265,8 @@ fn differences(own: &TopicSettings, wanted: Configs) -> Vec<(String, String)> {
 fn first_epoch(source: &SourceTopic) -> Result<LeaderEpoch, String> {
     match source.partitions.iter().map(|it| it.leader_epoch.0).max().unwrap_or(0) {
         highest @ ..=SOURCE_EPOCH_MAX => Ok(LeaderEpoch(highest.max(0) + EPOCH_JUMP)),
-        highest => Err(format!("its leader epoch {highest} at the source is too high to continue")),
+        highest => Err(format!(
+            "its leader epoch {highest} at the source is too high to continue in this cluster"
+        )),
     }
 }
