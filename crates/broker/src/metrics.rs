@@ -129,8 +129,6 @@ metrics_table! {
         pub duplicates: IntCounter = counter("tidelog_produce_duplicate_batches_total");
         /// Batches that the broker recompressed to match compression.type.
         pub recompressed: IntCounter = counter("tidelog_produce_recompressed_batches_total");
-        /// Batches that were too large to decompress, so that only the header was checked.
-        pub unvalidated: IntCounter = counter("tidelog_produce_unvalidated_batches_total");
     }
 }
 

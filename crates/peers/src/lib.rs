@@ -29,6 +29,7 @@ pub use discovery::cluster_formation::SeedCluster;
 pub use discovery::node_info::{KnownPeer, NodeInfo};
 pub use discovery::stale_directory::{StaleDirectory, incarnation, start_number};
 pub use metrics::PeerMetrics;
+pub use network::kafka_client_rejection::reject_all_clients;
 pub use network::login::PeerLogin;
 pub use network::security::{NodePrincipals, PeerSecurity};
 pub use network::simulated_network::SimulatedNetwork;

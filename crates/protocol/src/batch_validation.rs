@@ -1,6 +1,7 @@
 //! Validates a produced batch: its header, its checksum and, unless they are compressed, its
 //! records.
 
+mod record_stream;
 mod records;
 mod timestamps;
 
@@ -10,13 +11,14 @@ use tidelog_types::{
     batch_header::{BATCH_CRC_START, BATCH_OVERHEAD_LEN},
 };
 
-pub use self::timestamps::{check_header_timestamps, needs_timestamp_scan};
+pub use self::timestamps::needs_timestamp_scan;
 pub(crate) use self::{
+    record_stream::RecordStream,
     records::{check_records, correct},
     timestamps::set_max_timestamp,
 };
 use crate::{
-    compression::{StartError, check_start},
+    compression::{DecompressError, StartError, check_start},
     produce::RecordError,
     recompression::validate_records,
     record_iterator::RecordsError,
@@ -172,7 +174,18 @@ pub enum BatchError {
     },
     /// The records can't be decompressed, are malformed or don't match the header.
     #[error(transparent)]
-    Records(#[from] RecordsError),
+    Records(RecordsError),
+}
+
+impl From<RecordsError> for BatchError {
+    fn from(error: RecordsError) -> BatchError {
+        match error {
+            RecordsError::Decompress(DecompressError::TooLarge { bytes_max }) => {
+                BatchError::DecompressedTooLarge { bytes_max }
+            }
+            other => BatchError::Records(other),
+        }
+    }
 }
 
 impl BatchError {

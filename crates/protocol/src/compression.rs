@@ -1,6 +1,6 @@
 //! Compresses records, and decompresses them up to a size limit (36 KB of zstd can expand to 1 GB).
 
-use std::io::{self, Read, Write as _};
+use std::io::{self, BufRead as _, Read, Write as _};
 
 use bytes::Bytes;
 use flate2::bufread::GzDecoder;
@@ -12,6 +12,8 @@ const XERIAL_MAGIC: [u8; 8] = [0x82, b'S', b'N', b'A', b'P', b'P', b'Y', 0];
 const XERIAL_HEADER_LEN: usize = 16;
 /// The largest window, as a power of two, that zstd's own tools use by default.
 const ZSTD_WINDOW_LOG_MAX: u32 = 27;
+/// The memory for the decoder of a batch that is too large to decompress at once.
+const STREAM_MEMORY_MAX: usize = 64 << 20;
 /// The initial size of the decompression output buffer.
 const FIRST_OUTPUT_BYTES: usize = 4096;
 
@@ -102,6 +104,34 @@ pub fn decompress(
             read_all(decoder, bytes_max, malformed)
         }
     }
+}
+
+/// Returns a reader of the decompressed records, which needs little memory for any size.
+///
+/// # Errors
+/// If the decoder would need more than [`STREAM_MEMORY_MAX`], or the input is not the codec's.
+pub(crate) fn decompressing(
+    codec: Compression,
+    input: &[u8],
+) -> Result<Box<dyn Read + '_>, DecompressError> {
+    Ok(match codec {
+        Compression::None => Box::new(input),
+        Compression::Gzip => Box::new(GzipMembers(GzDecoder::new(input))),
+        // Raw snappy can't be read in parts. It expands at most 22 times.
+        Compression::Snappy => {
+            Box::new(io::Cursor::new(snappy(input, STREAM_MEMORY_MAX.max(8 * input.len()))?))
+        }
+        Compression::Lz4 => Box::new(lz4_flex::frame::FrameDecoder::new(input)),
+        Compression::Zstd => {
+            let too_large = |_| DecompressError::TooLarge { bytes_max: STREAM_MEMORY_MAX };
+            let mut decoder = zstd::stream::read::Decoder::with_buffer(input).map_err(too_large)?;
+            decoder.window_log_max(STREAM_MEMORY_MAX.ilog2()).map_err(too_large)?;
+            // The first read checks the frame's window.
+            let mut reader = io::BufReader::new(decoder);
+            reader.fill_buf().map_err(too_large)?;
+            Box::new(reader)
+        }
+    })
 }
 
 /// Compresses records as producers do, snappy without snappy-java's framing.

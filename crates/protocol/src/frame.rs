@@ -370,7 +370,7 @@ mod tests {
             (announced(over, 0, 9), FrameError::TooLarge { length: over, bytes_max }),
             (announced(i32::MAX, 0, 9), FrameError::TooLarge { length: i32::MAX, bytes_max }),
             (announced(2 << 20, 18, 3), too_large(2 << 20, 18, 1 << 20)),
-            (announced(9 << 20, 3, 12), too_large(9 << 20, 3, 8 << 20)),
+            (announced(9 << 20, 1, 12), too_large(9 << 20, 1, 8 << 20)),
             (announced(9, 7, 0), not_served(7, 0)),
             (announced(9, 1, 3), not_served(1, 3)),
             (announced(9 << 20, 0, 2), not_served(0, 2)),

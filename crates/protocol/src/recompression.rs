@@ -7,11 +7,11 @@ use tidelog_types::{BATCH_HEADER_LEN, Compression, Entry};
 
 use crate::{
     batch_validation::{
-        BatchError, BatchRules, TimestampType, check_records, check_size, correct,
+        BatchError, BatchRules, RecordStream, TimestampType, check_records, check_size, correct,
         set_max_timestamp,
     },
     compaction_batch_rewrite::finish,
-    compression::{DecompressError, compress_with_level},
+    compression::{compress_with_level, decompressing},
     record_iterator::{Records, RecordsError},
 };
 
@@ -43,13 +43,7 @@ pub fn validate_records(
     decompressed_bytes_max: usize,
 ) -> Result<usize, BatchError> {
     let mut header = entry.batch_header();
-    let mut records =
-        Records::open(entry, decompressed_bytes_max).map_err(|error| match error {
-            RecordsError::Decompress(DecompressError::TooLarge { bytes_max }) => {
-                BatchError::DecompressedTooLarge { bytes_max }
-            }
-            other => BatchError::Records(other),
-        })?;
+    let mut records = Records::open(entry, decompressed_bytes_max)?;
     let sent = header.compression().expect("a batch that decompresses has a known codec");
     let stored = stored.unwrap_or(StoredCodec { codec: sent, level: None });
     let stays_compressed = sent != Compression::None && stored.codec == sent;
@@ -63,7 +57,7 @@ pub fn validate_records(
     };
     let corrected = corrected.map(Bytes::from);
     let checked = match &corrected {
-        Some(bytes) => check_records(&mut Records::of_decompressed(header, bytes.clone()), rules),
+        Some(bytes) => check_records(Records::of_decompressed(header, bytes.clone()), rules),
         None => checked,
     }?;
     if rules.timestamp_type == TimestampType::CreateTime {
@@ -79,6 +73,33 @@ pub fn validate_records(
     header.attributes = header.attributes & !CODEC_BITS | stored.codec as i16;
     *entry = finish(header, packed);
     Ok(decompressed.len())
+}
+
+/// Validates a compressed batch without keeping its records in memory, and corrects only its max
+/// timestamp. The decompressed size is taken from `budget_bytes`, also after an error.
+///
+/// # Errors
+/// [`BatchError::DecompressedTooLarge`] above that budget, or an error for an invalid record.
+pub fn validate_large_batch(
+    entry: &mut Entry,
+    rules: &BatchRules,
+    budget_bytes: &mut usize,
+) -> Result<(), BatchError> {
+    let header = entry.batch_header();
+    let codec = header.compression().ok_or(RecordsError::UnknownCompression)?;
+    let input = decompressing(codec, &entry.records).map_err(RecordsError::from)?;
+    let mut records = RecordStream::new(header, codec, input, *budget_bytes);
+    let checked = check_records(&mut records, rules);
+    *budget_bytes = budget_bytes.saturating_sub(records.position);
+    drop(records);
+    let checked = checked?;
+    if !checked.are_numbered {
+        return Err(BatchError::OffsetDeltas);
+    }
+    if rules.timestamp_type == TimestampType::CreateTime {
+        set_max_timestamp(entry, checked.max_timestamp);
+    }
+    Ok(())
 }
 
 #[cfg(test)]

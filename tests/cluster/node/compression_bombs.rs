@@ -17,22 +17,26 @@ const UNPACKED_BYTES: u64 = 256 * MIB;
 /// The number of concurrent lookups. Decompressing two batches at once would already exceed the
 /// memory limit.
 const LOOKUPS_AT_ONCE: usize = 4;
+const MESSAGE_TOO_LARGE: i16 = 10;
+const INVALID_RECORD: i16 = 87;
 const START_MS: i64 = 1_700_000_000_000;
 
 #[test]
 fn a_small_batch_that_unpacks_to_256_mib_costs_little_memory() {
-    for (name, attributes, packed) in
-        [("gzip", 1, gzip()), ("snappy", 2, snappy()), ("lz4", 3, lz4()), ("zstd", 4, zstd())]
-    {
+    // The first code is that of the valid batch, the second that of one with a wrong record count.
+    for (name, attributes, packed, codes) in [
+        ("gzip", 1, gzip(), [0, INVALID_RECORD]),
+        ("snappy", 2, snappy(), [MESSAGE_TOO_LARGE; 2]),
+        ("lz4", 3, lz4(), [0, INVALID_RECORD]),
+        ("zstd", 4, zstd(), [0, INVALID_RECORD]),
+    ] {
         let node = Node::start(Options::default());
         let mut wire = node.wire();
-        assert_eq!(wire.create_topic("bomb", &[]).expect("a response"), 0);
+        let settings = [("max.message.bytes", "2000000")];
+        assert_eq!(wire.create_topic("bomb", &settings).expect("a response"), 0);
         let idle = node.resident_bytes();
-        assert!(packed.len() < 10_000_000, "{name}: {} bytes", packed.len());
-        let start = &packed[..packed.len().min(900_000)];
-        let (code, _) = wire.produce("bomb", with_records(attributes, start)).expect(name);
-        let unvalidated = node.metric("tidelog_produce_unvalidated_batches_total").expect(name);
-        assert_eq!(unvalidated, f64::from(code == 0), "{name}");
+        let batches = [2, 3].map(|count| with_records(attributes, count, &packed));
+        assert_eq!(batches.map(|it| wire.produce("bomb", it).expect(name).0), codes, "{name}");
         let lookups: Vec<_> = (0..LOOKUPS_AT_ONCE)
             .map(|_| {
                 let mut wire = node.wire();
@@ -45,7 +49,7 @@ fn a_small_batch_that_unpacks_to_256_mib_costs_little_memory() {
             lookup.join().expect("no panic").expect(name);
         }
         let peak = node.peak_resident_bytes();
-        eprintln!("{name}: error {code}; idle {} MiB, peak {} MiB", idle / MIB, peak / MIB);
+        eprintln!("{name}: idle {} MiB, peak {} MiB", idle / MIB, peak / MIB);
         // The broker decompresses a batch only up to a limit, and only one at a time.
         assert!(peak < idle + 96 * MIB, "{name}: peak {} MiB", peak / MIB);
         wire.api_versions().expect("it serves on");
@@ -53,8 +57,8 @@ fn a_small_batch_that_unpacks_to_256_mib_costs_little_memory() {
 }
 
 /// Builds a batch with a valid header around arbitrary compressed records.
-fn with_records(attributes: i16, records: &[u8]) -> Bytes {
-    let mut batch = Batch::new(vec![b"x".to_vec(); 3]).encode();
+fn with_records(attributes: i16, count: usize, records: &[u8]) -> Bytes {
+    let mut batch = Batch::new(vec![b"x".to_vec(); count]).encode();
     batch.truncate(batch::HEADER_BYTES);
     batch.extend_from_slice(records);
     let length = i32::try_from(batch.len() - 12).expect("a small batch");
@@ -66,10 +70,11 @@ fn with_records(attributes: i16, records: &[u8]) -> Bytes {
     BytesMut::freeze(batch)
 }
 
-/// Returns the header of a huge record, followed by zeros.
+/// Returns a record whose value is [`UNPACKED_BYTES`] zeros, and an empty one a second later.
 fn unpacked() -> impl io::Read {
-    const HUGE_RECORD: &[u8] = &[0x80, 0x80, 0x80, 0x80, 0x08, 0, 0, 0, 0x01];
-    HUGE_RECORD.chain(io::repeat(0).take(UNPACKED_BYTES))
+    const HUGE_START: &[u8] = &[0x94, 0x80, 0x80, 0x80, 2, 0, 0, 0, 1, 0x80, 0x80, 0x80, 0x80, 2];
+    const REST: &[u8] = &[0, 14, 0, 0xd0, 0x0f, 2, 1, 1, 0];
+    HUGE_START.chain(io::repeat(0).take(UNPACKED_BYTES)).chain(REST)
 }
 
 fn gzip() -> Vec<u8> {

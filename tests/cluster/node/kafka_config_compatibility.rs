@@ -2,10 +2,12 @@
 
 use std::{fs, path::Path, process::Command};
 
+use kafka_protocol::messages::DescribeClusterRequest;
 use tidelog_tests::{
     external_programs::{root, tidelog},
     node::{NODE_TIMEOUT, Node, Options},
     ports,
+    wire::Wire,
 };
 
 /// The warning that a node logs for settings that have no effect.
@@ -113,6 +115,10 @@ fn the_environment_of_kafkas_image_starts_a_node() {
     }
     node.restart();
     assert_serves(&node);
+    let request = DescribeClusterRequest::default().with_endpoint_type(2);
+    let refusal =
+        Wire::connect(controller).expect("it listens").call(&request, 1).expect("an error");
+    assert!(refusal.error_message.is_some_and(|it| it.contains("Use --bootstrap-server")));
 }
 
 /// Returns the environment variables that the Dockerfile sets, and asserts its entrypoint and

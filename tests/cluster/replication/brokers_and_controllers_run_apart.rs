@@ -7,6 +7,7 @@ use std::{
     thread,
 };
 
+use kafka_protocol::messages::{MetadataRequest, metadata_request::MetadataRequestTopic};
 use serde_json::Value;
 use tidelog_security::tls::CertificateAuthority;
 use tidelog_tests::{
@@ -15,6 +16,7 @@ use tidelog_tests::{
     node::{Node, Options, STANDARD_AUTHORIZER},
     ports,
     status::{run_line, wait_for_finding},
+    wire::topic_name,
 };
 
 use crate::node_certificates::DAY;
@@ -95,6 +97,32 @@ fn a_sole_controller_admits_brokers_that_get_the_defaults_of_three_nodes() {
     {
         let (code, text) = run_line(&format!("tidelog cluster {command} {flags}"));
         assert!(code != 0 && text.contains(refusal), "{text}");
+    }
+}
+
+#[test]
+fn the_brokers_defaults_apply_to_a_topic_that_is_created_automatically() {
+    let (dir, port) = (tempfile::tempdir().unwrap(), ports::free());
+    let of_controller = format!(
+        "controller.quorum.bootstrap.servers=localhost:{port}\n\
+         listener.security.protocol.map=CONTROLLER:PLAINTEXT,BROKER:PLAINTEXT"
+    );
+    let of_broker = format!("{of_controller}\nnum.partitions=5\ndefault.replication.factor=1");
+    let mut nodes = [
+        spawn(dir.path(), 1, None, &of_broker),
+        spawn(dir.path(), 2, None, &of_controller),
+        spawn(dir.path(), 3, Some(port), &of_controller),
+    ];
+    nodes.iter_mut().for_each(Node::wait_until_ready);
+    for (node, name, replicas) in [(&nodes[0], "own", vec![1; 5]), (&nodes[1], "other", vec![2])] {
+        let topic = MetadataRequestTopic::default().with_name(Some(topic_name(name)));
+        let request = MetadataRequest::default().with_topics(Some(vec![topic]));
+        let mut partitions = Vec::new();
+        wait_until("the topic", CLUSTER_TIMEOUT, || {
+            partitions = node.wire().call(&request, 12).unwrap().topics.remove(0).partitions;
+            !partitions.is_empty()
+        });
+        assert_eq!(Vec::from_iter(partitions.iter().map(|it| it.replica_nodes.len())), replicas);
     }
 }
 

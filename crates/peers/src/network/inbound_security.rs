@@ -5,10 +5,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use tokio::{
-    net::TcpStream,
-    time::{sleep, timeout},
-};
+use tokio::{net::TcpStream, time::sleep};
 use tokio_util::either::Either;
 
 use crate::{
@@ -22,9 +19,6 @@ use crate::{
     wire::{ConnectionError, Frame, FrameKind, Hello, rejection_frame, tls_offer_frame},
 };
 
-/// How long a Kafka client gets to learn that this listener serves no API. It ends before the
-/// timeout for a hello, which would log the connection again.
-const CLIENT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Slows down the guessing of passwords.
 const FAILED_LOGIN_DELAY: Duration = Duration::from_millis(100);
 const NO_TLS_HERE: &str = "the peer uses TLS, but this node's controller listener has none. \
@@ -93,7 +87,7 @@ async fn in_plaintext(
 ) -> Result<Option<Greeted>, ConnectionError> {
     if is_kafka_client(&socket).await {
         shared.log_rejection(from, WRONG_LISTENER);
-        let _ = timeout(CLIENT_TIMEOUT, reject_client(socket)).await;
+        reject_client(socket).await;
         return Ok(None);
     }
     let (mut reader, mut writer) =

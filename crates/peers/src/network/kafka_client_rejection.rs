@@ -4,18 +4,23 @@
 //! If the connection were only closed, they would retry until their timeout. So the node offers
 //! only DescribeCluster, and fails it with an error that they show at once.
 
-use std::io;
+use std::{io, time::Duration};
 
 use tidelog_types::ErrorCode;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
+    net::{TcpListener, TcpStream},
+    time::{sleep, timeout},
 };
 
 /// The log message for a Kafka client on the controller listener.
 pub(crate) const WRONG_LISTENER: &str = "a Kafka client connected, but this listener serves only \
     other nodes and --bootstrap-controller is not supported. Use --bootstrap-server with a client \
     listener: every broker forwards admin requests to the controller";
+
+/// How long a Kafka client gets to receive its error. It ends before the timeout for a hello, which
+/// would log the connection again.
+const CLIENT_TIMEOUT: Duration = Duration::from_millis(1500);
 
 const API_VERSIONS: [u8; 2] = 18_i16.to_be_bytes();
 const DESCRIBE_CLUSTER: [u8; 2] = 60_i16.to_be_bytes();
@@ -34,11 +39,34 @@ pub(crate) async fn is_kafka_client(socket: &TcpStream) -> bool {
     peeked.is_ok_and(|bytes| bytes == head.len()) && head[4..] == API_VERSIONS
 }
 
-/// Responds to the client's requests until it sends one that was not offered, or closes.
-pub(crate) async fn reject_client(mut socket: TcpStream) -> io::Result<()> {
+/// Serves the controller listener of a standalone node, to which only Kafka's tools connect. It
+/// takes one connection at a time.
+///
+/// # Errors
+/// If the runtime can't take over the socket.
+pub async fn reject_all_clients(socket: std::net::TcpListener) -> io::Result<()> {
+    socket.set_nonblocking(true)?;
+    let listener = TcpListener::from_std(socket)?;
+    loop {
+        match listener.accept().await {
+            Ok((socket, _)) => reject_client(socket).await,
+            Err(_) => sleep(CLIENT_TIMEOUT).await, // the process may be out of descriptors
+        }
+    }
+}
+
+/// Responds to the client's requests until it sends one that was not offered, closes or times out.
+pub(crate) async fn reject_client(socket: TcpStream) {
+    let _ = timeout(CLIENT_TIMEOUT, respond_to_all(socket)).await;
+}
+
+async fn respond_to_all(mut socket: TcpStream) -> io::Result<()> {
     loop {
         let length = socket.read_u32().await? as usize;
-        let mut request = vec![0; length.min(REQUEST_BYTES_MAX)];
+        if length > REQUEST_BYTES_MAX {
+            return Ok(());
+        }
+        let mut request = vec![0; length];
         socket.read_exact(&mut request).await?;
         let Some(response) = respond(&request) else { return Ok(()) };
         socket.write_all(&[&(response.len() as u32).to_be_bytes()[..], &response].concat()).await?;

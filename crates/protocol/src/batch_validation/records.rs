@@ -9,7 +9,7 @@ use crate::{
     error::Malformed,
     primitive_types::{Reader, Writer as _},
     produce::RecordError,
-    record_iterator::{Records, skip_bytes, skip_headers},
+    record_iterator::{RecordInfo, RecordsError, skip_bytes, skip_headers},
 };
 
 /// The maximum number of invalid records that a Produce response lists for one batch.
@@ -28,7 +28,7 @@ pub(crate) struct CheckedRecords {
 /// As in Kafka, a malformed record takes precedence over an invalid timestamp, and that over a
 /// missing key.
 pub(crate) fn check_records(
-    records: &mut Records,
+    records: impl Iterator<Item = Result<RecordInfo, RecordsError>>,
     rules: &BatchRules,
 ) -> Result<CheckedRecords, BatchError> {
     let allowed = TimestampRange::from_rules(rules);

@@ -19,24 +19,12 @@ pub fn needs_timestamp_scan(batch_header: &BatchHeader, rules: &BatchRules) -> b
     // With a single record, the base timestamp and the max timestamp must be equal.
     let is_inconsistent = batch_header.records_count == 1
         && batch_header.max_timestamp != batch_header.base_timestamp;
+    let allowed = TimestampRange::from_rules(rules);
+    let timestamps = [batch_header.base_timestamp, batch_header.max_timestamp];
     rules.timestamp_type == TimestampType::CreateTime
         && (is_inconsistent
             || batch_header.lacks_max_timestamp()
-            || check_header_timestamps(batch_header, rules).is_err())
-}
-
-/// Validates only the header's timestamps, for a batch that is too large to decompress.
-///
-/// # Errors
-/// [`BatchError::Timestamp`] if the base or max timestamp is outside the topic's bounds.
-pub fn check_header_timestamps(
-    batch_header: &BatchHeader,
-    rules: &BatchRules,
-) -> Result<(), BatchError> {
-    let allowed = TimestampRange::from_rules(rules);
-    let timestamps = [batch_header.base_timestamp, batch_header.max_timestamp];
-    let outside = timestamps.into_iter().find(|timestamp_ms| !allowed.contains(*timestamp_ms));
-    outside.map_or(Ok(()), |timestamp_ms| Err(allowed.error(timestamp_ms, Vec::new())))
+            || !timestamps.into_iter().all(|timestamp_ms| allowed.contains(timestamp_ms)))
 }
 
 /// Clears the LogAppendTime bit, if the producer has set it.

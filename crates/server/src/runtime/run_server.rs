@@ -280,6 +280,9 @@ async fn serve(
     let (watched, limits) = (Arc::clone(&broker), Arc::clone(&sockets.limits));
     let leaving = Arc::clone(&broker);
     let service = Arc::new(BrokerService(broker));
+    if let Some(socket) = sockets.unused_controller {
+        tokio::spawn(tidelog_peers::reject_all_clients(socket));
+    }
     let stopped = || async {
         let _ = stopping.clone().wait_for(|stop| *stop).await;
     };

@@ -38,6 +38,9 @@ pub struct Sockets {
     pub addresses: Vec<ListenerAddresses>,
     /// The controller listener for other nodes; `None` on a standalone node.
     pub nodes: Option<NodeSocket>,
+    /// The controller listener of a standalone node, if it has one. It only tells Kafka's tools
+    /// what to use.
+    pub unused_controller: Option<StdListener>,
     /// The operator socket, once [`Sockets::bind_operator`] has created it.
     pub operator: Option<OperatorSocket>,
     /// The limits that all connections share.
@@ -105,7 +108,7 @@ impl Sockets {
             if used != Some(name) {
                 info!(
                     listener = %name,
-                    "controller listener not opened: no other node connects to it, and tools use \
+                    "controller listener not used: no other node connects to it, and tools use \
                      --bootstrap-server"
                 );
             }
@@ -136,7 +139,10 @@ impl Sockets {
         let admin = admin.map(|address| bind_admin(settings, address)).transpose();
         let admin = admin.map_err(|error| with_remedy(error, "--admin"));
         let admin = admin.context("admin.listener (--admin)")?;
-        Ok(Sockets { clients, addresses, nodes, operator: None, limits, admin })
+        // The node doesn't need this port, so it comes last, and another program may have it.
+        let unused = listeners.controllers.first().filter(|_| nodes.is_none());
+        let unused_controller = unused.and_then(|config| bind(&config.address).ok());
+        Ok(Sockets { clients, addresses, nodes, unused_controller, operator: None, limits, admin })
     }
 
     /// Creates the operator socket in the locked data directory. Clients don't need it, so a

@@ -271,9 +271,9 @@ async fn decompress_and_append(
     let mut budget = DecompressionBudget::for_frame(context.frame_bytes);
     let decompressed = broker.recompressor.run(move || {
         decompress_all(&mut plan, &mut budget);
-        (plan, budget.unvalidated)
+        plan
     });
-    let Some(((plan, unvalidated), _permit)) = decompressed.await else {
+    let Some((plan, _permit)) = decompressed.await else {
         return Handled::Close(CloseReason::ProduceFailed); // the recompressor thread has exited
     };
     let is_recompressed = |p: &&PlannedPartition| {
@@ -281,7 +281,6 @@ async fn decompress_and_append(
     };
     let count = plan.partitions().filter(is_recompressed).count();
     broker.metrics.produce.recompressed.inc_by(count as u64);
-    broker.metrics.produce.unvalidated.inc_by(unvalidated);
     if plan.bytes == 0 {
         return append_all(broker, context, plan, None);
     }

@@ -104,6 +104,10 @@ impl ModernPlanner<'_> {
             && protocols.iter().any(|(name, _)| self.group.is_common_protocol(name));
         let preferred = protocols.first().filter(|_| is_compatible).cloned();
         let (protocol, bytes) = preferred.ok_or(ErrorCode::InconsistentGroupProtocol)?;
+        let has_no_id = request.member_id.is_empty() && request.group_instance_id.is_none();
+        if has_no_id && request.requires_known_member_id {
+            return Err(ErrorCode::MemberIdRequired);
+        }
         let subscription = read_subscription(&bytes, self.metadata)
             .map_err(|_| ErrorCode::InconsistentGroupProtocol)?;
         self.admit_classic(member_id, request)?;
@@ -148,7 +152,6 @@ impl ModernPlanner<'_> {
                 self.replace_static_member(&holder, member_id);
                 Ok(())
             }
-            None if is_new && request.requires_known_member_id => Err(ErrorCode::MemberIdRequired),
             _ if member_id.len() > STRING_BYTES_MAX => Err(ErrorCode::UnknownMemberId),
             _ => self.check_capacity(member_id).map_err(|error| error.code),
         }

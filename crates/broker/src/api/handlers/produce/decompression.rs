@@ -2,8 +2,8 @@
 //! for one request.
 
 use tidelog_protocol::{
-    batch_validation::{BatchError, BatchRules, check_header_timestamps, needs_timestamp_scan},
-    recompression::{StoredCodec, validate_records},
+    batch_validation::{BatchError, BatchRules, needs_timestamp_scan},
+    recompression::{StoredCodec, validate_large_batch, validate_records},
 };
 use tidelog_types::{Compression, Entry};
 
@@ -13,6 +13,9 @@ use crate::{
     },
     partition::replica_manager::Topic,
 };
+
+/// The decompressed bytes that are validated for even the smallest request.
+const VALIDATED_BYTES_MIN: usize = 1 << 30;
 
 /// The rules for validating a batch's decompressed records, and the codec to recompress them with,
 /// if any.
@@ -27,19 +30,18 @@ pub(super) struct Decompression {
 pub(super) struct DecompressionBudget {
     /// For the batches that can't be stored without it, because of the topic's codec or its keys.
     required: usize,
-    /// For the other batches. They have their own budget, so that they cause no batch to fail.
+    /// For the other batches. It is larger, because they need not fit into memory.
     optional: usize,
-    /// The batches of that kind that were too large to decompress.
-    pub(super) unvalidated: u64,
 }
 
 impl DecompressionBudget {
     /// Returns a budget that is large enough for realistic compression ratios.
     pub(super) fn for_frame(frame_bytes: usize) -> DecompressionBudget {
-        let optional = frame_bytes.saturating_mul(DECOMPRESSION_FACTOR).max(DECOMPRESSED_BYTES_MAX);
+        let expanded = frame_bytes.saturating_mul(DECOMPRESSION_FACTOR);
         // Recompressed batches stay in memory until they are appended.
-        let required = optional.min(2 * DECOMPRESSED_BYTES_MAX).max(frame_bytes);
-        DecompressionBudget { required, optional, unvalidated: 0 }
+        let required = expanded.clamp(DECOMPRESSED_BYTES_MAX, 2 * DECOMPRESSED_BYTES_MAX);
+        let optional = expanded.saturating_add(VALIDATED_BYTES_MIN);
+        DecompressionBudget { required: required.max(frame_bytes), optional }
     }
 }
 
@@ -79,11 +81,9 @@ impl Decompression {
         let left = if is_required { &mut budget.required } else { &mut budget.optional };
         let bytes_max = self.decompressed_bytes_max.min(*left);
         match validate_records(entry, self.stored, &self.rules, bytes_max) {
-            // Kafka accepts such a batch if it is valid. Timestamp lookups tolerate a wrong header.
             Err(BatchError::DecompressedTooLarge { .. }) if !is_required => {
                 *left -= bytes_max;
-                budget.unvalidated += 1;
-                check_header_timestamps(&entry.batch_header(), &self.rules)
+                validate_large_batch(entry, &self.rules, left)
             }
             outcome => outcome.map(|used| *left -= used),
         }
