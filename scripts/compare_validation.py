@@ -5,11 +5,14 @@ import json
 import statistics
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
+from tempfile import NamedTemporaryFile
+from urllib.parse import urljoin
 
 from compare_console import OPENER, Cluster, running
 
 CODECS = ["lz4", "snappy", "zstd", "gzip"]
-LOAD = "bench --concurrency 32 --partitions 4 --duration 4s --quiet -o json --compression"
+LOAD = "bench --concurrency 32 --partitions 4 --duration 4s --quiet --compression"
 
 
 @contextmanager
@@ -20,7 +23,7 @@ def one_node(binary: str, *settings: str) -> Iterator[Cluster]:
 
 
 def metric(node: Cluster, name: str) -> float:
-    lines = OPENER.open(f"{node.console}metrics").read().decode().splitlines()
+    lines = OPENER.open(urljoin(node.console, "/metrics")).read().decode().splitlines()
     return next(float(line.split()[1]) for line in lines if line.startswith(f"{name} "))
 
 
@@ -28,9 +31,11 @@ def measure(tool: str, node: Cluster, codec: str) -> tuple[float, float]:
     """Returns the records per second, and the node's processor time for a record."""
     names = ["process_cpu_seconds_total", "tidelog_produce_records_total"]
     before = [metric(node, name) for name in names]
-    [run] = json.loads(Cluster(tool, node.brokers, node.console).run(f"{LOAD} {codec}"))["runs"]
+    with NamedTemporaryFile() as report:
+        Cluster(tool, node.brokers, node.console).run(f"{LOAD} {codec} --report {report.name}")
+        [run] = json.loads(Path(report.name).read_text())["runs"]
     seconds, records = (metric(node, name) - old for name, old in zip(names, before, strict=True))
-    return run["records_per_second"], seconds / records
+    return run["operations"]["produce"]["records"] / run["seconds"], seconds / records
 
 
 def print_ratios(validating: Cluster, other: Cluster, codec: str, rounds: int) -> None:

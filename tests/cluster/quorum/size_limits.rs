@@ -36,7 +36,7 @@ fn a_refusal_names_the_limit_and_the_command_that_raises_it_without_a_restart() 
     assert!(refusal.contains("limit of 2") && refusal.contains(PARTITIONS), "{refusal}");
     let refusal = partitions(&cluster[2], "automatic").unwrap_err();
     assert_eq!(refusal.to_string(), "automatic: error 44");
-    cluster[1].wait_for_log(PARTITIONS);
+    cluster[2].wait_for_log(PARTITIONS);
     run(command(&cluster[2], &["config", "set", "cluster.partitions.max=4", "--yes"]), "");
     run(create("second"), "");
 }

@@ -160,10 +160,15 @@ impl Backups {
     ) {
         let (store, mut packs) = (&self.store, BTreeSet::new());
         for (name, check) in damaged {
-            for Damage { pack, error, .. } in &check.damage {
+            for Damage { pack, error, lost } in &check.damage {
                 let activity = if pack.is_some() { Activity::Backup } else { Activity::Read };
                 store.health.record(activity, name, Some(error));
                 packs.extend(*pack);
+                let reader = self.node.replicas.tiering_link().reader.as_ref();
+                if let Some((reader, offsets)) = reader.zip(lost.first()).filter(|_| pack.is_none())
+                {
+                    reader.watch_damage(check.id, offsets.clone());
+                }
             }
         }
         if packs.is_empty() {

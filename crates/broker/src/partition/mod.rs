@@ -247,7 +247,7 @@ impl Partition {
         Ok(log_start_offset)
     }
 
-    /// Returns whether this leader needs no follower in order to acknowledge the record at `offset`.
+    /// Returns whether this leader needs no follower to acknowledge the record at `offset`.
     #[must_use]
     pub fn have_followers_synced(&self, offset: Offset) -> bool {
         let state = self.shared.lock();

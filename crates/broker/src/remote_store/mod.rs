@@ -2,6 +2,7 @@
 
 mod backup_objects;
 mod block_cache;
+mod damage_watch;
 mod health;
 mod log_objects;
 mod pacer;

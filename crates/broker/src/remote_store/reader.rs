@@ -2,6 +2,7 @@
 //! all readers. A load is a task, so it outlives the request that caused it.
 
 use std::{
+    collections::BTreeSet,
     ops::Range,
     sync::{
         Arc, Mutex,
@@ -49,7 +50,9 @@ pub enum RemoteRead {
 pub(crate) struct RemoteReader {
     store: Arc<RemoteStore>,
     image: Arc<ArcSwap<MetadataImage>>,
-    runtime: Handle,
+    pub(super) runtime: Handle,
+    /// The partitions whose damage is being read again.
+    pub(super) watched_damage: Mutex<BTreeSet<TopicIdPartition>>,
     blocks: Mutex<BlockCache>,
     indexes: Mutex<IndexCache>,
     /// The memory to reserve for a block of unknown size.
@@ -107,6 +110,7 @@ impl RemoteReader {
             store,
             image,
             runtime,
+            watched_damage: Mutex::default(),
             blocks: Mutex::new(BlockCache::new(memory_bytes - index_bytes)),
             indexes: Mutex::new(indexes),
             block_bytes,
@@ -119,6 +123,13 @@ impl RemoteReader {
     /// whenever its topic becomes tiered.
     pub fn new_cache_key(&self) -> u64 {
         self.next_cache_key.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Returns a reader of a partition's current remote log that shares no block with others.
+    pub(super) fn uncached_log(self: &Arc<Self>, id: TopicIdPartition) -> Option<LogReader> {
+        let (log, cache_key) = (self.image.load().remote().log(id)?, self.new_cache_key());
+        // With this local start, nothing is prefetched.
+        Some(LogReader { reader: Arc::clone(self), id, cache_key, log, local_start: log.start })
     }
 
     /// Returns the memory of both caches.
@@ -260,6 +271,9 @@ impl LogReader {
         if let Some(topic) = image.topics().get_by_id(self.id.topic_id) {
             let name = format!("{}-{}", topic.name(), self.id.partition);
             self.reader.store.health.record(Activity::Read, &name, error);
+        }
+        if let Some(RemoteError::Unreadable { offsets, .. }) = error {
+            self.reader.watch_damage(self.id, Offset(offsets.start)..Offset(offsets.end));
         }
     }
 
