@@ -142,7 +142,7 @@ fn run(args: &NodeArgs) -> ExitCode {
         Err(error) => return fail(format, &error, USAGE),
     };
     if let Err(error) = log_queue::start() {
-        return fail(format, &format!("cannot start the log's thread: {error}"), 1);
+        return fail(format, &format!("cannot start the logging thread: {error}"), 1);
     }
     report::warn(&loaded);
     match run_server::run(&loaded, &tls, level, args.output) {

@@ -145,7 +145,7 @@ pub enum Support {
 
 const FLUSH_IGNORED: Support = Support::Accepted("wal.durability decides when records are on disk");
 const COPY_LAG_IGNORED: Support =
-    Support::Accepted("records are uploaded as soon as a chunk is full");
+    Support::Accepted("records are uploaded once they fill one remote object");
 
 /// The key of the setting that turns tiered storage on for a topic.
 pub const REMOTE_STORAGE_ENABLE: &str = "remote.storage.enable";

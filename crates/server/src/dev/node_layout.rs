@@ -209,7 +209,7 @@ pub fn ready_banner(
     let brokers = list(ports, |ports| ports.clients);
     let admins = ports.iter().map(|ports| format!("http://127.0.0.1:{}/metrics", ports.admin));
     let admins: Vec<String> = admins.collect();
-    let fate = if is_temporary { " (removed at the end; --data-dir keeps it)" } else { "" };
+    let fate = if is_temporary { " (deleted on exit; pass --data-dir to keep it)" } else { "" };
     let nodes = match ports.len() {
         1 => "1 node is".to_owned(),
         count => format!("{count} nodes are"),

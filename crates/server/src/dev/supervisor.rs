@@ -73,7 +73,7 @@ impl Supervisor<'_> {
                 format!("node {number} has ended ({status}); its log is {log}; {then}")
             }
             NodeEvent::Exited(status) => bail!(
-                "node {number} has ended ({status}), and no other is left running\n{}",
+                "node {number} has ended ({status}), and no other node is running\n{}",
                 nodes.last_lines(node)
             ),
         };

@@ -41,7 +41,7 @@ pub(super) async fn read(session: &mut Session) -> Result<SourceAccess> {
     });
     if of_acls.chain(of_quotas).sum::<usize>() > NAME_BYTES_MAX {
         return Err(malformed(format!(
-            "ACLs and quotas with over {NAME_BYTES_MAX} bytes of names"
+            "ACLs and quotas whose names total more than {NAME_BYTES_MAX} bytes"
         )));
     }
     acls.resources.iter().for_each(|resource| add_acls(&mut access, resource));

@@ -95,7 +95,7 @@ impl Connection {
         };
         let remedy = match broker {
             None => format!("check the source, and bootstrap.servers in {}", file.path.display()),
-            Some(id) => format!("its broker {id} advertises that address, which nodes must reach"),
+            Some(id) => format!("source broker {id} advertises that address; make it reachable"),
         };
         // The server that got furthest says the most.
         let furthest = |it: &_| matches!(it, ConnectError::Handshake { .. });
@@ -194,7 +194,7 @@ fn cause(failure: &ClientError) -> String {
         ClientError::Disconnected(io)
             if is_closed_by_peer(io) || io.kind() == io::ErrorKind::NotConnected =>
         {
-            "it has closed the connection".to_owned()
+            "the broker closed the connection".to_owned()
         }
         ClientError::Disconnected(io) => io.to_string(),
         other => other.to_string(),

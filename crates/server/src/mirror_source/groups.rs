@@ -217,7 +217,7 @@ fn add(
     (offset, metadata): (i64, &str),
 ) -> Result<()> {
     if metadata.len() > STRING_BYTES_MAX || topic.len() > TOPIC_BYTES_MAX {
-        return Err(malformed(format!("too long a topic or metadata in the group {}", group.id)));
+        return Err(malformed(format!("an offset commit that is too long (group {})", group.id)));
     }
     match ErrorCode::from_wire(code) {
         Some(ErrorCode::UnstableOffsetCommit) => {

@@ -121,7 +121,7 @@ fn to_result(
     }
     let id_in = |it: &SourceListing| Some(it.topics.get(&source.topic)?.as_ref().ok()?.id);
     if listing.is_some_and(|listing| id_in(listing) != Some(source.topic_id)) {
-        return Err(error("the source's leader no longer has the topic with its id"));
+        return Err(error("the source's leader no longer has a topic with the mirrored topic id"));
     }
     if is_out_of_range {
         return Ok(SourceFetchResult::OutOfRange);

@@ -94,10 +94,10 @@ impl WriteNote for Format<Full> {
         match aside {
             SuppressionNote::None => Ok(()),
             SuppressionNote::WereSuppressed(count) => {
-                writeln!(writer, "    ({count} more lines like this were left out before it)")
+                writeln!(writer, "    ({count} earlier lines like this were suppressed)")
             }
             SuppressionNote::WillBeSuppressed => {
-                writeln!(writer, "    (more lines like this are left out for up to a minute)")
+                writeln!(writer, "    (more lines like this are suppressed for up to a minute)")
             }
         }
     }
@@ -108,10 +108,10 @@ impl WriteNote for Format<Json> {
         let (message, count) = match aside {
             SuppressionNote::None => return Ok(()),
             SuppressionNote::WereSuppressed(count) => {
-                ("lines like the one before were left out before it", format!(",\"count\":{count}"))
+                ("earlier lines like the last one were suppressed", format!(",\"count\":{count}"))
             }
             SuppressionNote::WillBeSuppressed => {
-                ("lines like the one before are left out for up to a minute", String::new())
+                ("lines like the last one are suppressed for up to a minute", String::new())
             }
         };
         writeln!(writer, "{{\"level\":\"INFO\",\"message\":\"{message}\"{count}}}")
@@ -203,7 +203,7 @@ mod tests {
         assert_eq!((count("again"), count("asked for"), count("else")), (20, 100, 1));
         assert_eq!((count("lost records"), count("is ignored"), count("retrying")), (100, 100, 21));
         let last = lines.iter().rposition(|line| line.contains("again")).expect("said");
-        assert!(lines[last + 1].contains("are left out for up to a minute"), "{lines:?}");
+        assert!(lines[last + 1].contains("are suppressed for up to a minute"), "{lines:?}");
     }
 
     #[test]
@@ -232,7 +232,7 @@ mod tests {
         };
         assert_eq!((plain(SuppressionNote::None), json(SuppressionNote::None)), Default::default());
         let were = SuppressionNote::WereSuppressed(7);
-        assert_eq!(plain(were), "    (7 more lines like this were left out before it)\n");
+        assert_eq!(plain(were), "    (7 earlier lines like this were suppressed)\n");
         assert!(json(were).starts_with('{') && json(were).ends_with("\"count\":7}\n"));
         let last = json(SuppressionNote::WillBeSuppressed);
         assert!(last.starts_with('{') && last.ends_with("for up to a minute\"}\n"), "{last}");

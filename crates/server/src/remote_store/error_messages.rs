@@ -22,7 +22,7 @@ const CAUSE_CHARS_MAX: usize = 200;
 /// Returns what a failed request means to the broker.
 pub fn explain(location: &StoreLocation, error: &Error) -> StoreError {
     match (location, error) {
-        (_, Error::InvalidPath { .. }) => StoreError::Failed("that is not a valid key".to_owned()),
+        (_, Error::InvalidPath { .. }) => StoreError::Failed("invalid object key".to_owned()),
         (StoreLocation::S3(bucket), _) => bucket.explain(error),
         (_, Error::NotFound { .. }) => StoreError::NotFound,
         (_, Error::AlreadyExists { .. }) => StoreError::AlreadyExists,
@@ -134,7 +134,7 @@ impl Bucket {
             (_, "InvalidAccessKeyId") => format!("the access key is unknown; check {keys}"),
             (_, "SignatureDoesNotMatch") => format!("the secret key is wrong; check {keys}"),
             (_, "ExpiredToken" | "InvalidToken") => "renew AWS_SESSION_TOKEN".to_owned(),
-            (_, "RequestTimeTooSkewed") => "set this node's clock".to_owned(),
+            (_, "RequestTimeTooSkewed") => "correct this node's clock".to_owned(),
             (_, "AuthorizationHeaderMalformed" | "InvalidRegion") => format!("check {REGION}"),
             (301 | 307, _) => format!("the bucket {bucket} is in another region; set {REGION}"),
             (401 | 403, _) | (_, "AccessDenied") => format!(
@@ -142,13 +142,13 @@ impl Bucket {
                  bucket {bucket}, and the use of its KMS key if it has one"
             ),
             (_, code) if code.starts_with("KMS") => "check the bucket's KMS key".to_owned(),
-            (429, _) | (_, "SlowDown") => "it throttles requests; lower \
+            (429, _) | (_, "SlowDown") => "the store throttles requests; lower \
                 remote.log.manager.copy.max.bytes.per.second or \
                 remote.log.manager.fetch.max.bytes.per.second"
                 .to_owned(),
             (501, _) => "the store must support conditional writes and batch deletes".to_owned(),
             (500.., _) | (200 | 409, _) => "check the store's health".to_owned(),
-            (_, "") => format!("that is not a response of S3; check {ENDPOINT}"),
+            (_, "") => format!("this is not an S3 response; check {ENDPOINT}"),
             _ => format!("check {URL} and {ENDPOINT}"),
         };
         StoreError::Failed(format!("{server} responded {cause}: {advice}"))

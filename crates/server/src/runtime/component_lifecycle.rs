@@ -325,7 +325,7 @@ impl Node {
             let limit = limit.map(|limit| format!("{limit} of {limit} connections are in use"));
             let failing = Some(failing_listeners().join(", ")).filter(|names| !names.is_empty());
             let failing =
-                failing.map(|names| format!("it can't reload the certificates of {names}"));
+                failing.map(|names| format!("the node can't reload the certificates of {names}"));
             let expired = Some(expired_listeners().join(", ")).filter(|names| !names.is_empty());
             let expired = expired.map(|names| format!("a certificate of {names} has expired"));
             let found = [
@@ -397,8 +397,8 @@ pub fn explain_full_disk(
     let dir = wal_dir.filter(|wal_dir| path.starts_with(wal_dir)).unwrap_or(dir);
     let free = fs.free_bytes(dir).unwrap_or_default();
     error.context(format!(
-        "{}: a start needs {START_BYTES} bytes and {free} are free; make room on this file system \
-         without touching the directory's own files",
+        "{}: the node needs {START_BYTES} free bytes to start, but only {free} are free; make room \
+         on this file system without deleting files in this directory",
         dir.display()
     ))
 }
@@ -442,7 +442,7 @@ mod tests {
         let full = DiskError::DiskFull { path: dir.path().join("wal") };
         let told = explain_full_disk(full.into(), &StdFileSystem, dir.path(), None);
         let said = format!("{told:#}");
-        let start = format!("{}: a start needs 4194304 bytes and ", dir.path().display());
+        let start = format!("{}: the node needs 4194304 free bytes to start", dir.path().display());
         assert!(said.starts_with(&start) && said.ends_with("/wal"), "{said}");
         let locked = || DiskError::Locked { path: dir.path().to_owned() };
         let other = explain_full_disk(locked().into(), &StdFileSystem, dir.path(), None);

@@ -212,7 +212,7 @@ fn node_listener(settings: &BrokerSettings, listeners: &Listeners) -> ListenerCo
 fn bind_nodes(mut config: ListenerConfig, tls: &ListenerTls) -> anyhow::Result<NodeSocket> {
     let socket = bind(&config.address).with_context(|| {
         format!(
-            "{} for other nodes (listeners = ...,{0}://HOST:PORT chooses another address)",
+            "{} for other nodes (to use another address, set listeners = ...,{0}://HOST:PORT)",
             config.name
         )
     })?;

@@ -186,7 +186,7 @@ impl Environment {
                 None => {
                     let text = format!(
                         "expected the name of a readable file in {SECRETS_DIR} that holds the \
-                         password; {KAFKA_PREFIX}{} takes the password itself",
+                         password; or set {KAFKA_PREFIX}{} to the password itself",
                         variable(key)
                     );
                     self.security_problems.push(Diagnostic { origin, text });

@@ -43,15 +43,15 @@ impl LoadedSettings {
             let own = listeners.controller_listener(broker);
             let text = format!(
                 "unlike in Kafka, a broker also listens for other nodes: on {}, or on a free port \
-                 if that is taken or a controller shares the machine. For a firewall, add \
-                 {}://HOST:PORT to listeners",
+                 if that port is in use or a controller shares the machine. To use a fixed port, \
+                 as a firewall needs, add {}://HOST:PORT to listeners",
                 own.address, own.name
             );
             self.warnings.push(Diagnostic { origin: self.origin("listeners").clone(), text });
         }
         let defaults = NodeSettings::default();
         for key in CREATION_KEYS.into_iter().filter(|key| settings.get(key) != defaults.get(key)) {
-            let text = format!("the active controller creates all topics: set {key} there too");
+            let text = format!("controllers create all topics: set {key} on the controllers too");
             self.warnings.push(Diagnostic { origin: self.origin(key).clone(), text });
         }
     }

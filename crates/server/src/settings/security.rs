@@ -370,7 +370,7 @@ impl<'a> KeyUsage<'a> {
                 _ if is_sasl && self.with_sasl.is_empty() => Some("no listener uses SASL"),
                 _ if key.starts_with("sasl.mechanism.") => {
                     let is_used = self.logins.iter().any(|source| source.mechanism_key == key);
-                    (!is_used).then_some("nodes don't log in with this listener's settings")
+                    (!is_used).then_some("connections between nodes don't use this setting")
                 }
                 // By default the super users are also the principals of the nodes.
                 "super.users" if settings.broker.authenticates_nodes() => None,

@@ -38,12 +38,12 @@ const NO_PLUGINS: &str = "Java classes cannot be loaded, so this plugin would ne
 const FIXED_WINDOW: &str = "Tidelog measures replication throttles over a fixed time window";
 const NO_SHARE_COORDINATOR: &str = "the group coordinator stores the state of share groups";
 const REMOTE_STORAGE: &str =
-    "tiered storage is built in and sizes itself; remote.storage.url names the store";
+    "Tidelog's tiered storage needs no plugins or tuning; remote.storage.url sets its location";
 const NO_TOKENS: &str = "delegation tokens are not supported; remove it, and create SCRAM users";
 const NO_BUILDER: &str =
     "Java classes cannot be loaded; remove it, and name users with ssl.principal.mapping.rules";
 const NO_CLASSES: &str = "Java classes cannot be loaded; remove it";
-const NO_LOGIN: &str = "nodes log in to each other only with a password";
+const NO_LOGIN: &str = "SASL between nodes uses only passwords, never OAuth or Kerberos";
 const FOR_CLIENTS: &str = "this setting applies only to clients";
 const FOR_JAVA: &str = "this setting is for Java's TLS library, which Tidelog doesn't use";
 const WHOLE_NODE: &str = "this setting can only be set for the whole node, not per listener";
@@ -264,7 +264,7 @@ fn find(key: &str) -> Option<&'static (&'static str, KeyClass)> {
 pub fn explain_topic_setting(key: &str) -> Option<String> {
     TopicSettings::property(key)?;
     let default = broker_synonyms(key).first();
-    let default = default.map(|synonym| format!("; a node's {:?} is its default", synonym.key));
+    let default = default.map(|synonym| format!("; to set a default, use {:?}", synonym.key));
     let default = default.unwrap_or_default();
     Some(format!("a topic's setting, given when it is created{default}"))
 }
@@ -392,7 +392,7 @@ mod tests {
         let explained = |key| explain_topic_setting(key).unwrap_or_default();
         let expected = "a topic's setting, given when it is created";
         assert_eq!(explained("preallocate"), expected);
-        let expected = format!("{expected}; a node's \"log.retention.ms\" is its default");
+        let expected = format!("{expected}; to set a default, use \"log.retention.ms\"");
         assert_eq!(explained("retention.ms"), expected);
         assert_eq!(explained("num.partitons"), "");
     }

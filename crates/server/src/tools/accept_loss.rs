@@ -111,7 +111,7 @@ pub fn run(args: &AcceptLoss) -> anyhow::Result<ExitCode> {
     if args.place.output == Output::Table {
         ignore_broken_pipe(writeln!(
             out,
-            "done: start the node, and it serves all that is left of these partitions"
+            "done: start the node; it will serve the remaining records of these partitions"
         ))?;
     }
     Ok(ExitCode::SUCCESS)
@@ -200,7 +200,7 @@ fn print_table(
         });
         let unknown = loss
             .resume_offset
-            .map(|at| format!("unknown offsets at the end; new records begin at {at}"));
+            .map(|at| format!("unknown offsets at the log's end; new records begin at {at}"));
         let none =
             is_repairable_without_loss(loss).then(|| "none: only headers are damaged".to_owned());
         let lost: Vec<String> = ranges.chain(unknown).chain(none).collect();

@@ -172,7 +172,7 @@ fn print_table(
     index: u64,
     left_out: &[ExcludedNode],
 ) -> io::Result<()> {
-    let missing = format!("partitions that node {me} lacks");
+    let missing = format!("partitions that node {me} may lose records of");
     let mut rows = table(&["node.id", "address", &missing]);
     for node in left_out {
         let (node_id, partitions) = (node.node_id.to_string(), node.partitions.to_string());

@@ -392,8 +392,8 @@ fn inspection_table(
         let bytes = found.early_bytes;
         writeln!(
             out,
-            "\nsegment files for large batches, in use or preallocated (directory early/): \
-             {bytes} bytes"
+            "\nfiles in early/, in use or preallocated (large batches are written there instead of \
+             to the WAL; the files then become segments): {bytes} bytes"
         )?;
     }
     if found.unneeded_bytes > 0 {

@@ -214,7 +214,7 @@ fn decide(
     let dir = wal_dir.unwrap_or(&own_dir);
     let number = checkpoint.map_or(0, |checkpoint| checkpoint.number);
     let is_paired = |marker: &Marker| pairing.is_some_and(|pairing| pairing.id == marker.id);
-    let restore_both = "use the current one, or restore both from the same backup";
+    let restore_both = "use the up-to-date directory, or restore both from the same backup";
     let data_is_older = |dir: &Path| {
         let dir = dir.display();
         refusal(data_dir, format!("is older than its write-ahead log in {dir}; {restore_both}"))
@@ -237,14 +237,14 @@ fn decide(
         }
         Some(marker) if marker.first > 0 => {
             return refuse(format!(
-                "holds the write-ahead log of another data directory, or of another state of \
-                 {data}; correct wal.dir or log.dirs, or name an empty directory"
+                "holds the write-ahead log of another data directory, or of an older or newer copy \
+                 of {data}; correct wal.dir or log.dirs, or name an empty directory"
             ));
         }
         _ if pairing.is_some_and(|pairing| pairing.wal_dir == absolute(dir)) => {
             return refuse(format!(
-                "the write-ahead log of {data} is missing here; mount its volume. If that is \
-                 lost, run `tidelog wal accept-loss --lost-wal-dir --data-dir {data}`"
+                "the write-ahead log of {data} is missing here; mount the wal.dir volume. If the \
+                 volume is lost, run `tidelog wal accept-loss --lost-wal-dir --data-dir {data}`"
             ));
         }
         None if wal_dir.is_some() => reject_unusable(fs, dir)?,
@@ -255,7 +255,8 @@ fn decide(
         let (setting, or_copy) = match pairing {
             Some(pairing) => (
                 format!("with wal.dir={}", pairing.wal_dir.display()),
-                ". For a backup, add the files of its wal.dir to the data directory's wal/",
+                ". If you are restoring a backup, copy the backup's wal.dir files into wal/ in the \
+                 data directory",
             ),
             None => ("without wal.dir".to_owned(), ""),
         };
