@@ -266,7 +266,7 @@ impl Backups {
             };
         let topics = Vec::from_iter(restored_topics(source, point).map(&mut to_restore));
         if source.topic.is_some() && topics.is_empty() {
-            return Err(damaged("it lacks the topic").into());
+            return Err(damaged("the restore point lacks the requested topic").into());
         }
         if topics.iter().flat_map(|it| &it.remote_logs).any(Option::is_some) {
             image.remote().store().ok_or(StepError::Outdated)?;
@@ -402,8 +402,9 @@ impl Backups {
         warn!(
             key,
             error,
-            "cannot delete the hold of a finished restore, so the backup's cluster \
-            deletes no objects; if that lasts, run `tidelog backup release` there"
+            "cannot delete the hold of a finished restore (an object that protects the backup from \
+             deletion), so the cluster that wrote the backup deletes no objects from the remote \
+             store; if that lasts, run `tidelog backup release` in that cluster"
         );
         false
     }

@@ -135,7 +135,9 @@ impl NodeSettings {
         let credentials = NodeCredentials::read(&self.sasl_for(listener), mechanism);
         let Some(credentials) = credentials.map_err(|error| problem(error.to_string()))? else {
             let line = NodeCredentials::example(listener, mechanism);
-            return Err(problem(format!("it has no username and password. Write {line}")));
+            return Err(problem(format!(
+                "the JAAS configuration has no username and password. Write {line}"
+            )));
         };
         // Kafka's nodes use this login only with SASL. Without it, the user might be a client.
         let must_be_listed = !source.has_sasl || !self.broker.cluster_node_principals.0.is_empty();

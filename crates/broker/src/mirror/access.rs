@@ -46,7 +46,8 @@ pub(super) fn plan_access(
                 to this cluster"
             }
             false => {
-                "The source has deleted these ACLs, which moved clients may need in this cluster"
+                "The source has deleted these ACLs, but this cluster keeps them, because clients \
+                 that have moved here may need them"
             }
         };
         let is_left_out = may_stop_moved_clients(acl, *is_present, &promoted);

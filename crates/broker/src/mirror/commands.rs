@@ -27,7 +27,10 @@ impl Mirrors {
     pub(super) async fn execute(&self, request: &[u8]) -> Result<Bytes, Rejection> {
         let mut response = MirrorResponse::default();
         match decode(request).ok_or_else(|| {
-            invalid("the active controller doesn't know that request about mirrors; upgrade it")
+            invalid(
+                "the active controller doesn't support this mirror request; upgrade the \
+                 controller",
+            )
         })? {
             MirrorRequest::Create { definition, validate_only } => {
                 response.preview = Some(self.create(definition, validate_only).await?);

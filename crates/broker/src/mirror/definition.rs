@@ -161,7 +161,10 @@ impl Mirrors {
         preview.quotas = access.quotas.len();
         let known = BTreeSet::from_iter(image.scram().iter().map(|(user, ..)| user));
         let users = access.scram_users.iter().filter(|user| !known.contains(user.as_str()));
-        differences.add("Passwords can't be read, so create these users in this cluster", users);
+        differences.add(
+            "Passwords can't be read from the source, so create these users in this cluster",
+            users,
+        );
         if !self.node.settings.broker.authorizer_class_name.is_set() {
             preview.warnings.push("This cluster checks no ACLs; set authorizer.class.name".into());
         }
@@ -201,7 +204,8 @@ fn check_names(
             );
         } else if !selection.matches(name) {
             differences.add_topic(
-                "These topics are copied until you delete or promote them in this cluster",
+                "These topics are outside the mirror's selection, but are copied until you delete \
+                 or promote them in this cluster",
                 name,
             );
         }

@@ -366,8 +366,8 @@ impl Position<'_> {
             && timeout(RESPONSE_TIMEOUT, self.await_unverified(mirrors, below)).await.is_err()
         {
             return copy.fail(
-                "the copy waits for the active controller to record that the \
-                partition needs `tidelog mirror verify`"
+                "copying is paused until the active controller has recorded that the partition \
+                 must be checked with `tidelog mirror verify`"
                     .into(),
             );
         }

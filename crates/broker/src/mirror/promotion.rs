@@ -103,7 +103,10 @@ impl Mirrors {
             let image = self.node.image.load();
             let topics = unpromoted(&image, &running.name, pattern);
             let old_node = self.node_to_upgrade().map(|node| {
-                format!("node {node} runs 0.2.0, which can't compare groups; upgrade it first")
+                format!(
+                    "node {node} runs 0.2.0, which can't compare group offsets with the source's; \
+                     upgrade it first"
+                )
             });
             let obstacle = old_node
                 .or_else(|| obstacle(&image, (&report, &status), (pattern, &topics), options));

@@ -355,8 +355,8 @@ impl Snapshot {
             };
             let reason = match log.end > missing_from {
                 true => format!(
-                    "{name}-{partition} is not being copied, and any group may have written its \
-                     missing records"
+                    "{name}-{partition} is not being copied, and the source has records in it that \
+                     this cluster lacks, which any group's application may have produced"
                 ),
                 false => format!("{name}-{partition} is not being copied"),
             };

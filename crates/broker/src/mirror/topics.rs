@@ -168,7 +168,7 @@ impl Mirrors {
                 self.commit(|it| it.create_mirrored_topic(request, topic, &mut random_uuid));
             return created
                 .await
-                .map_err(|(_, text)| format!("cannot create it in this cluster: {text}"));
+                .map_err(|(_, text)| format!("cannot create the topic in this cluster: {text}"));
         };
         let mirrored = mirrored_by(image, mirror, name).ok_or(
             "this cluster has another topic of that name; delete it in one of the clusters",
@@ -183,14 +183,15 @@ impl Mirrors {
         if !changes.is_empty() {
             let altered =
                 self.commit(move |it| it.configure_mirrored_topic(topic_id, changes)).await;
-            altered.map_err(|(_, text)| format!("cannot copy its settings: {text}"))?;
+            altered.map_err(|(_, text)| format!("cannot copy the topic's settings: {text}"))?;
         }
         match is_misfit {
-            true => Err(
-                "the source compacts it now, but it is tiered in this cluster; delete the topic \
-                 in this cluster, and the mirror copies it again without tiering"
-                    .to_owned(),
-            ),
+            true => {
+                Err("the topic is now compacted at the source, but it is tiered in this cluster; \
+                     delete the topic in this cluster, and the mirror copies it again without \
+                     tiering"
+                    .to_owned())
+            }
             false => Ok(()),
         }
     }
@@ -266,7 +267,8 @@ fn first_epoch(source: &SourceTopic) -> Result<LeaderEpoch, String> {
     match source.partitions.iter().map(|it| it.leader_epoch.0).max().unwrap_or(0) {
         highest @ ..=SOURCE_EPOCH_MAX => Ok(LeaderEpoch(highest.max(0) + EPOCH_JUMP)),
         highest => Err(format!(
-            "its leader epoch {highest} at the source is too high to continue in this cluster"
+            "the topic's leader epoch {highest} at the source is too high: this cluster must \
+             continue with a higher epoch"
         )),
     }
 }

@@ -68,8 +68,8 @@ impl ComparisonSlot {
             Some(other)
                 if !other.progress.is_finished && other.polled_at.elapsed() < IDLE_TIMEOUT =>
             {
-                let text =
-                    "another verification is running; wait for it, or 10 s after it has ended";
+                let text = "another verification is running; try again when it has finished, \
+                            or 10 s after its command was interrupted";
                 return Err((ErrorCode::InvalidRequest, text.to_owned()));
             }
             Some(_) | None => {}
@@ -167,7 +167,8 @@ impl Mirrors {
         }
         if let Some(first) = open.first().filter(|_| all.is_finished) {
             all.failures.push(format!(
-                "no leader has compared {} partitions, such as {}; run the command again",
+                "{} partitions, such as {}, were not compared, because no broker reported a result \
+                 as their leader; run the command again",
                 open.len(),
                 name_of(&image, *first)
             ));

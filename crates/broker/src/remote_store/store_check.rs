@@ -48,8 +48,8 @@ impl RemoteStore {
             }
         }
         Err(RemoteError::Other(format!(
-            "the remote store overwrote {key} despite If-None-Match, so it can't keep two \
-             clusters apart; use a store that supports conditional writes"
+            "the remote store overwrote {key} despite If-None-Match, so two clusters could \
+             overwrite each other's objects; use a store that supports conditional writes"
         )))
     }
 }

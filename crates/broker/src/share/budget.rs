@@ -82,8 +82,8 @@ impl Budget {
     /// Returns the message for a client that was refused.
     pub(super) fn refusal(&self) -> String {
         format!(
-            "The broker has reached {}, or this user's part of it. Raise it, or run fewer share \
-             consumers on fewer partitions.",
+            "The broker has reached {}, or this user has reached the per-user part of that limit. \
+             Raise the setting, or run fewer share consumers on fewer partitions.",
             self.setting
         )
     }

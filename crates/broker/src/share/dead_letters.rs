@@ -57,7 +57,7 @@ enum DeadLetterError {
     #[error("topic {0} is missing, or lacks errors.deadletterqueue.group.enable=true")]
     UnusableTopic(String),
     #[error(
-        "{:?}, which set up the group's dead letters, lacks {} on topic {}",
+        "{:?}, the principal that configured the group's dead-letter topic, lacks {} on topic {}",
         .0.as_str(), .1.name(), .2
     )]
     Denied(Principal, AclOperation, String),

@@ -101,7 +101,8 @@ async fn load(shares: &ShareGroups, led: &LedPartition) -> Result<ShareSnapshot,
             group,
             partition,
             %offset,
-            "a share group's progress covered records that the log lacks: moved it back"
+            "a share group's delivery state covered records that the log no longer has: truncated \
+             the state to this offset"
         );
     }
     led.set_records(Some(records));

@@ -230,7 +230,9 @@ fn rule_text(rule: &Rule) -> String {
     match rule {
         Rule::SuperUser => "a super user may do everything".to_owned(),
         Rule::Acl(acl) => acl.to_string(),
-        Rule::NoAclFound => "no ACL covers it, and allow.everyone.if.no.acl.found=true".to_owned(),
+        Rule::NoAclFound => {
+            "no ACL covers the resource, and allow.everyone.if.no.acl.found=true".to_owned()
+        }
         Rule::DefaultDeny => "no ACL allows it".to_owned(),
     }
 }

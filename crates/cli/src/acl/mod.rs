@@ -23,8 +23,8 @@ Examples:
   tidelog acl add --user '*' --deny --operation delete --topic orders";
 
 const DELETE_EXAMPLES: &str = "\
-The flags of `tidelog acl add` delete what they added. A flag that is left out matches every value,
-but Deny ACLs are deleted only with --deny.
+To delete ACLs, pass the flags that created them with `tidelog acl add`. A flag that is left out
+matches every value, but Deny ACLs are deleted only with --deny.
 
 Examples:
   tidelog acl delete --user shop --producer --topic orders

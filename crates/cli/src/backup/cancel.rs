@@ -47,7 +47,10 @@ fn preview(restore: &RestoreProgress) -> String {
         let more =
             if restore.unfinished_count > restore.unfinished.len() as u64 { ", ..." } else { "" };
         let names = printable(&restore.unfinished.join(", "));
-        text += &format!("deletes   {topics}, with any records produced since: {names}{more}\n");
+        text += &format!(
+            "deletes   {topics}, with any records produced to them since the restore began: \
+             {names}{more}\n"
+        );
     }
     text
 }

@@ -58,7 +58,7 @@ impl Coverage {
         let warning = |(topic, why): (&String, &Failure)| {
             let why = match why {
                 Failure::Message { message, .. } => message.lines().next().unwrap_or_default(),
-                Failure::BrokenPipe | Failure::Silent(_) => "it could not be checked",
+                Failure::BrokenPipe | Failure::Silent(_) => "the backup could not be checked",
             };
             format!("warning: the backup may lack records of {}: {why}", printable(topic))
         };
@@ -72,7 +72,10 @@ impl Coverage {
         let command = format!("`tidelog topic restore {}`", shell_operand(topic));
         match self.doubts.contains_key(topic) {
             true => {
-                format!("{command} may lack its newest records, or fail; try it before {until}")
+                format!(
+                    "{command} may fail, or restore the topic without its newest records; try it \
+                     before {until}"
+                )
             }
             false => format!("{command} brings it back until {until}"),
         }

@@ -81,7 +81,10 @@ pub(super) async fn release(args: &ReleaseArgs) -> Result<(), Failure> {
     let own = prefixes.iter().find(|it| it.role == PrefixRole::Own);
     let Some(own) = own.filter(|own| own.holds.contains(&args.holder)) else {
         let tip = match prefixes.iter().find(|it| it.holds.contains(&args.holder)) {
-            Some(other) => format!("it holds {}; release it in that cluster", other.prefix),
+            Some(other) => format!(
+                "the hold is on the prefix {}; release it in the cluster that owns that prefix",
+                other.prefix
+            ),
             None => "`tidelog backup list` shows the holds".to_owned(),
         };
         let text = format!("{holder} has no hold on this cluster's prefix");
@@ -89,8 +92,8 @@ pub(super) async fn release(args: &ReleaseArgs) -> Result<(), Failure> {
     };
     output::text(&format!(
         "{holder} holds {}, so this cluster deletes nothing from the remote store.\n\
-         If that cluster still runs, or starts again, it loses the records that it has not \
-         copied yet.\n",
+         After the release, if the cluster with this hold still runs, or starts again, it loses \
+         the records that it has not copied yet.\n",
         printable(&own.prefix)
     ))?;
     if args.change.should_apply("Release the hold?")? {

@@ -28,7 +28,8 @@ use crate::{
 
 const RESTORE_EXAMPLES: &str = "\
 Run it on a new cluster that has no topics, and the same remote.storage.* settings as the old one.
-The command shows what it will restore, asks, and waits. Run it again to follow a restore.
+The command shows what it will restore, asks for confirmation, and waits until the restore has
+finished. Run it again to follow a restore that is in progress.
 
 Examples:
   tidelog backup list
@@ -199,8 +200,9 @@ fn failed_lines(point: &PointSummary) -> Vec<String> {
 /// Returns the failure that names a partial point.
 fn partial(point: &PointSummary) -> Failure {
     let (time, partitions) = (exact_time(point.time_ms), count(point.failed_count, "partition"));
-    let text =
-        format!("the restore point of {time} is partial: it has an older state of {partitions}");
+    let text = format!(
+        "the restore point of {time} is partial: it lacks the newest records of {partitions}"
+    );
     failed_lines(point).iter().fold(Failure::new(Exit::Failed, text), |it, line| it.detail(line))
 }
 

@@ -128,7 +128,7 @@ pub(crate) async fn run(
             topic.map_or("the cluster".to_owned(), |it| format!("topic {}", printable(it.1)));
         let what = if left_out.is_empty() { what } else { what + " without the damaged records" };
         output::text(&format!(
-            "restored {what}; retention.ms deletes none of its records for up to a day\n"
+            "restored {what}; retention.ms is suspended for the restored records for up to a day\n"
         ))?;
     }
     Ok(())
@@ -221,8 +221,9 @@ async fn follow(
                 if stalled.is_some_and(|(since, _)| since.elapsed() >= DAMAGE_TIMEOUT) {
                     return Err(Failure::new(Exit::Failed, progress.error.unwrap_or_default())
                         .tip(
-                            "put the object back, or run the command again with --skip-damaged to \
-                         restore what is intact. `tidelog backup cancel` ends the restore",
+                            "put an intact copy of the object into the remote store, or run the \
+                             command again with --skip-damaged to restore what is intact. `tidelog \
+                             backup cancel` ends the restore",
                         ));
                 }
                 let loaded =

@@ -179,7 +179,7 @@ fn objections(facts: &StopFacts, node: i32) -> Vec<Objection> {
     if facts.hidden_replicas > 0 {
         let replicas = count(facts.hidden_replicas as u64, "replica");
         let text = format!(
-            "it has {replicas} of topics that this user may not describe, so the check is \
+            "the node has {replicas} of topics that this user may not describe, so the check is \
              incomplete"
         );
         // No remedy, because the replicas of a topic that was just deleted look the same.

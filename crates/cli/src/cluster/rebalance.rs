@@ -22,7 +22,7 @@ The moves continue after Ctrl-C or if the terminal closes: see `tidelog cluster 
 
 Examples:
   tidelog cluster rebalance --dry-run               # only the preview
-  tidelog cluster rebalance --throttle 50MB         # shows the preview, asks, and waits
+  tidelog cluster rebalance --throttle 50MB         # asks for confirmation, waits for the moves
   tidelog cluster rebalance --yes --no-wait         # in a script";
 
 /// Arguments of `tidelog cluster rebalance`.

@@ -73,8 +73,8 @@ pub(crate) async fn run(args: &RecoverArgs) -> Result<(), Failure> {
     }
     let names = partition_list(&Vec::from_iter(stranded.iter().map(|it| &it.state)));
     Err(Failure::new(Exit::Failed, format!("still offline, because no replica runs: {names}")).tip(
-        "start one of their brokers. If its disk is lost, start it on an empty directory with \
-         --set node.accept.loss=true, and run this command again",
+        "start a broker that has a replica of these partitions. If its disk is lost, start it on \
+         an empty directory with --set node.accept.loss=true, and run this command again",
     ))
 }
 
@@ -190,7 +190,9 @@ fn consequence(partition: &OfflinePartition) -> String {
     };
     let loss = match leader.end_offset {
         _ if leader.is_suspect => {
-            "its log may lack records, so it serves none until `tidelog wal accept-loss`".to_owned()
+            "its log may lack records, so it refuses reads and writes until you run `tidelog wal \
+             accept-loss`"
+                .to_owned()
         }
         _ if leader.is_complete => "it has every acknowledged record".to_owned(),
         Some(end) if let Some(stored) = partition.remote_end.filter(|stored| *stored > end) => {

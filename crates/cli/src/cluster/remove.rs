@@ -47,7 +47,7 @@ the empty broker.
 
 Examples:
   tidelog cluster remove 1 --dry-run                # only the preview
-  tidelog cluster remove 1 --throttle 50MB          # shows the preview, asks, and waits
+  tidelog cluster remove 1 --throttle 50MB          # asks for confirmation, waits for the moves
   tidelog cluster remove 1 --cancel                 # keeps the node";
 
 /// How many topics a suggested command names.
@@ -113,7 +113,8 @@ async fn remove_controller(cluster: &mut Cluster, args: &RemoveArgs) -> Result<(
     let (node, change) = (args.node, decommission_change(BrokerId(args.node), !args.cancel));
     configs::validate(cluster, &change).await?;
     output::text(&format!(
-        "node {node} is only a controller. With fewer than three controllers, only one votes\n"
+        "node {node} is only a controller. With fewer than three controllers, the metadata quorum \
+         has only one voter\n"
     ))?;
     let verb = if args.cancel { "Keep" } else { "Remove" };
     if !args.change.should_apply(&format!("{verb} node {node}?"))? {

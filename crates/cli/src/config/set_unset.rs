@@ -153,7 +153,7 @@ fn is_stored(affected: &[(i32, &Settings)], resource: &Resource, key: &str) -> b
         Some((Origin::Node, id)) => format!("; node {id} has one: add --node {id}"),
         Some((Origin::Cluster, _)) => "; the cluster has one: leave out --node".to_owned(),
         Some((Origin::Static, id)) => {
-            format!("; node {id} has it in its file, environment or flags")
+            format!("; node {id} sets it in its file, environment or flags")
         }
         _ => String::new(),
     };

@@ -49,7 +49,8 @@ impl Printer {
         for mistake in filters.iter().filter_map(Filter::mistake) {
             let message = printable(&format!("--filter: {mistake}"));
             if args.group.is_some() {
-                let tip = "the group would commit past every record that doesn't contain this text";
+                let tip = "this filter would be searched for as plain text, and the group \
+                           would commit past every record that doesn't contain this text";
                 return Err(Failure::new(Exit::Usage, message).tip(tip));
             }
             note(&message);

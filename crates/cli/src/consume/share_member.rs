@@ -282,8 +282,9 @@ fn note_released<'a>(fetched: impl Iterator<Item = &'a PartitionData>) {
     let acquired = fetched.flat_map(|data| &data.acquired_records);
     let count = acquired.map(|range| range.delivery_count).max().unwrap_or(1);
     note(&format!(
-        "the records that were not accepted have had up to {count} of their deliveries. After the \
-         last one (the fifth by default), the share group drops them, so fix the cause first"
+        "the records that were not accepted now have a delivery count of up to {count}. At the \
+         delivery count limit (5 by default), the share group drops them, so fix the cause before \
+         you consume again"
     ));
 }
 

@@ -90,7 +90,10 @@ async fn require_untruncated(
                     "the group has offset {offset} in {name}-{index}, but the records that it has \
                      read there from offset {end} on were lost, as in an unclean election"
                 );
-                let tip = format!("`tidelog group reset --to {end}` continues with the new ones");
+                let tip = format!(
+                    "`tidelog group reset --to {end}` continues with the new records that reuse \
+                     those offsets"
+                );
                 return Err(Failure::new(Exit::Failed, text).tip(tip));
             }
         }

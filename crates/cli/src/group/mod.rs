@@ -29,7 +29,8 @@ by its timestamp and this machine's clock. For a share group, the offset is that
 unfinished record, and LAG counts only the unfinished ones.";
 
 const RESET_EXAMPLES: &str = "\
-Stop the group's members first. Without --yes, the command shows what would change and asks.
+Stop the group's members first. Without --yes, the command shows what would change and asks for
+confirmation.
 
 Examples:
   tidelog group reset billing --to start

@@ -175,7 +175,8 @@ fn partition_table(topics: &[TopicReport]) -> Option<String> {
     ];
     let offset = |offset: Option<i64>| offset.map_or(NONE.to_owned(), |it| it.to_string());
     let rows = notable.iter().take(ROWS_MAX).map(|(topic, it)| {
-        let no_problem = if it.end_offset.is_some() { NONE } else { "no leader reports it" };
+        let no_problem =
+            if it.end_offset.is_some() { NONE } else { "no leader reports this partition" };
         vec![
             (*topic).clone(),
             it.partition.to_string(),

@@ -166,7 +166,7 @@ pub struct VerifyArgs {
 /// Arguments of `tidelog mirror promote`.
 #[derive(Debug, Args)]
 #[command(mut_arg("timeout", |timeout| {
-    timeout.default_value("1m").help("How long to wait until the source allows the promotion")
+    timeout.default_value("1m").help("How long to wait for the source to be idle and fully copied")
 }))]
 pub struct PromoteArgs {
     /// The mirror
@@ -238,8 +238,8 @@ async fn call(cluster: &mut Cluster, request: &MirrorRequest) -> Result<MirrorRe
                 let (context, server) = (failure_context(request), &cluster.server);
                 let text = format!("{context}: {server} doesn't know this request");
                 return Err(Failure::new(Exit::Failed, text).tip(
-                    "it is Apache Kafka or an earlier release of Tidelog. -b must name the cluster \
-                     that receives the copy, and all its nodes need this release",
+                    "the broker is Apache Kafka or an earlier release of Tidelog. -b must name the \
+                     cluster that receives the copy, and all its nodes need this release",
                 ));
             }
             Err(failure) if is_transient(&failure) => retries.backoff(failure).await?,

@@ -30,7 +30,8 @@ const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_secs(30);
 
 const FENCE_WARNING: &str = "\
 warning   If the source has allow.everyone.if.no.acl.found=true, a topic's first ACL
-          locks out all other users, the mirror's too. Allow them to read it first.
+          locks out all other users, including the mirror's user. Before you add
+          this ACL, allow those users to read the topic.
 ";
 
 const FORCE_WARNING: &str = "\

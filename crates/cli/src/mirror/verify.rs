@@ -119,8 +119,8 @@ async fn await_group(cluster: &mut Cluster, args: &VerifyArgs, group: &str) -> R
         output::json(&json!({ "groups": mirror.groups }))?;
     }
     let conflict = mirror.groups.iter().find(|it| it.state == GroupState::Conflict);
-    let unknown = "it has no offsets in a topic that the mirror still copies, or the mirror's \
-        user may not describe it";
+    let unknown = "the group has no offsets in a topic that the mirror still copies, or the \
+                   mirror's user may not describe the group";
     let reason = late
         .or(conflict.map(|it| describe(it, &mirror)))
         .or(mirror.groups.is_empty().then(|| unknown.to_owned()));
@@ -133,8 +133,8 @@ async fn await_group(cluster: &mut Cluster, args: &VerifyArgs, group: &str) -> R
         }
         None if args.output == Output::Json => Ok(()),
         None => output::text(&format!(
-            "the group {group} has stopped at the source, and can continue in this cluster, in \
-             {}\n",
+            "the group {group} has stopped at the source, and can continue in this cluster, where \
+             it has offsets for {}\n",
             printable(&abbreviated_list(&topics))
         )),
     }
@@ -201,7 +201,7 @@ fn equal_text(name: &str, result: &Verification, mirror: &MirrorReport) -> Strin
             groups(|it| it.state != GroupState::Moved).map(|it| format!("the offsets of {it}")),
         ),
         ("moved", groups(|it| it.state == GroupState::Moved)),
-        ("running", groups(|it| it.is_running).map(|it| format!("still at the source, {it}"))),
+        ("running", groups(|it| it.is_running).map(|it| format!("still at the source: {it}"))),
     ] {
         text.extend(groups.map(|groups| line(label, &groups)));
     }
@@ -226,8 +226,8 @@ fn unequal(name: &str, result: &Verification) -> Failure {
         ),
         _ => (
             format!("the mirror {name} differs from its source in {different} of {all}"),
-            "if the source is right, delete a topic in this cluster before its promotion, and the \
-             mirror copies it again",
+            "if the source is right, delete each differing topic in this cluster before you \
+             promote it, and the mirror copies it again",
         ),
     };
     let named = differences.iter().chain(failures).take(NAMED_MAX);

@@ -133,8 +133,8 @@ impl Members {
         let expired = sessions.expired(now, image.cluster(), quorum_age);
         if sessions.is_mass_silence() && !was_mass_silence {
             info!(delay = ?silence_max,
-                "most brokers stopped responding: waiting before fencing them, in case the fault \
-                 is the controller's"
+                "most brokers stopped responding: waiting before fencing them, in case the \
+                 controller itself is at fault"
             );
         }
         let dead = &mut self.liveness.dead;

@@ -81,7 +81,8 @@ impl FetchMode {
             LeaderLogVerdict::Unreadable => {
                 info!(
                     partition = partition.log().name(), offset = %fetch_offset,
-                    "keeping a damaged log, because the leader can't read its own at this offset"
+                    "keeping a damaged log, because the leader can't read its own log at this \
+                     offset"
                 );
                 *self = FetchMode::Following(leader_epoch);
             }

@@ -235,7 +235,8 @@ impl Maintenance {
             warn!(
                 prefix = state.prefix,
                 "another cluster uses this prefix of the remote store, so one of the two was \
-                 started from a copy; this one moves to a new prefix"
+                 started from a copy of the other's data directories; this cluster moves to a new \
+                 prefix"
             );
         }
         TickError::Outdated

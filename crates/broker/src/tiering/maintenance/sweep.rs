@@ -201,7 +201,8 @@ async fn check_not_held(store: &RemoteStore, prefix: &str) -> Result<(), RemoteE
     let holder = &holds[0].0;
     Err(RemoteError::Other(format!(
         "a restore from this cluster's backup, or a copy of this cluster, holds its prefix in the \
-         remote store, so this cluster deletes no objects there; if that restore or copy has \
-         ended, run `tidelog backup release {holder}`"
+         remote store (a hold protects this cluster's objects from deletion), so this cluster \
+         deletes no objects there; if that restore or copy has ended, run `tidelog backup release \
+         {holder}`"
     )))
 }
