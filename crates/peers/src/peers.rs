@@ -60,8 +60,8 @@ pub enum Formed {
 pub enum FormError {
     /// The seeds belong to two clusters, so the choice of cluster would be arbitrary.
     #[error(
-        "cluster.seeds names two clusters: {} belongs to {}, {} to {}. List the nodes of only \
-         one cluster",
+        "cluster.seeds names two clusters: {} belongs to {}, but {} belongs to {}. List the nodes \
+         of only one cluster",
         seeds[0], cluster_ids[0], seeds[1], cluster_ids[1]
     )]
     TwoClusters {

@@ -43,7 +43,7 @@ pub(crate) fn decode_offset_fetch(
 }
 
 fn by_codec<R: Decodable>(version: i16, mut body: Bytes) -> Result<R, Malformed> {
-    let reason = "the codec refuses what its shape allows";
+    let reason = "the request passed the schema check, but cannot be decoded";
     R::decode(&mut body, version).map_err(|_| Malformed { reason, position: 0 })
 }
 

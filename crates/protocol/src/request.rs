@@ -46,7 +46,7 @@ pub trait CodecRequest: Decodable {
     /// # Errors
     /// If the kafka-protocol crate rejects the body, which indicates a bug in the schema check.
     fn decode_checked(version: i16, mut body: Bytes) -> Result<Self, Malformed> {
-        let reason = "the codec refuses what its shape allows";
+        let reason = "the request passed the schema check, but cannot be decoded";
         Self::decode(&mut body, codec_version(Self::API, version))
             .map_err(|_| Malformed { reason, position: 0 })
     }

@@ -85,7 +85,7 @@ impl ShareFlags {
 pub(crate) fn decode<R: Decodable>(api: ApiKey, version: i16, body: &[u8]) -> Result<R, Malformed> {
     let flags = flag_range(api, version, body)?;
     let mut rest = Bytes::from([&body[..flags.start], &body[flags.end..]].concat());
-    let reason = "the codec refuses what its shape allows";
+    let reason = "the request passed the schema check, but cannot be decoded";
     R::decode(&mut rest, RENEW_FROM - 1).map_err(|_| Malformed { reason, position: 0 })
 }
 

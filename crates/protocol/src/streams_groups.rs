@@ -38,7 +38,7 @@ pub struct GroupError {
 /// If the request is malformed or too large. The caller must close the connection.
 pub fn decode(version: i16, mut body: Bytes) -> Result<Vec<GroupId>, RequestError> {
     request_schema_check::check(ApiKey::StreamsGroupDescribe, version, &body)?;
-    let reason = "the codec refuses what its shape allows";
+    let reason = "the request passed the schema check, but cannot be decoded";
     let request = ConsumerGroupDescribeRequest::decode(&mut body, TWIN_VERSION);
     Ok(request.map_err(|_| Malformed { reason, position: 0 })?.group_ids)
 }

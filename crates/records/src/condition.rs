@@ -22,7 +22,8 @@ const OPERATOR_WORDS: [&str; 12] =
     ["in", "is", "not", "like", "contains", "matches", "between", "eq", "ne", "gt", "lt", "exists"];
 const USE_OPERATORS: &str = "the operators are =, !=, <, <=, > and >=";
 const USE_DOTS: &str = "a path has only names, indexes and dots, such as value.items.0.sku";
-const USE_ONE: &str = "a search has one condition; `tidelog consume` takes several --filter flags";
+const USE_ONE: &str = "a search can have only one condition; for more, repeat --filter in `tidelog \
+     consume`";
 
 /// A part of a record, an operator, and the wanted value.
 #[derive(Debug, Clone)]

@@ -191,7 +191,7 @@ impl<'a> Field<'a> {
                 schema.format = Some(SCHEMA_TYPES[output.schema_type]);
                 schema.type_name = Some(output.name).filter(|name| !name.is_empty());
                 let json = String::from_utf8(output.body).map(|json| Content::Json(json.into()));
-                json.map_err(|_| "the decoder has sent no JSON".to_owned())
+                json.map_err(|_| "the schema decoder process returned invalid JSON".to_owned())
             }
             Err(why) => Err(why),
         };

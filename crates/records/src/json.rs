@@ -80,7 +80,7 @@ pub fn canonical(bytes: &[u8]) -> Result<Cow<'_, str>, String> {
             _ if text.trim_ascii().is_empty() => "invalid JSON: it is empty".to_owned(),
             _ if error.is_eof() => "invalid JSON: it ends too early".to_owned(),
             (1, column) => format!("invalid JSON at column {column}"),
-            (line, column) => format!("invalid JSON at its line {line}, column {column}"),
+            (line, column) => format!("invalid JSON at line {line}, column {column} of the JSON"),
         }
     })?;
     if !bytes.iter().any(|byte| byte.is_ascii_whitespace() || *byte == b'\\') {

@@ -161,7 +161,7 @@ impl Registry {
         };
         let basic = || Secret::new(format!("Basic {}", BASE64_STANDARD.encode(&login)));
         let tls = (scheme == "https").then(|| tls::client_config(&tls_settings)).transpose();
-        let tls = tls.map_err(|error| format!("the settings below {PREFIX}ssl: {error}"))?;
+        let tls = tls.map_err(|error| format!("the {PREFIX}ssl.* settings: {error}"))?;
         let agent = tls::http_agent(tls, FETCH_TIME_MAX);
         Ok(Registry { agent, url, authorization: (!login.is_empty()).then(basic) })
     }
@@ -220,7 +220,7 @@ impl Registry {
             }
             if budget.requested.len() == REFERENCES_MAX {
                 return Err(FetchError::Rejected(format!(
-                    "it has over {REFERENCES_MAX} references"
+                    "the schema has over {REFERENCES_MAX} references"
                 )));
             }
             budget.requested.push(key);
@@ -238,7 +238,7 @@ impl Registry {
         let url = &self.url;
         let failed = |error| match error {
             ureq::Error::BodyExceedsLimit(_) => FetchError::Rejected(format!(
-                "it is larger than {} MiB with its references",
+                "the schema is larger than {} MiB with its references",
                 FETCHED_BYTES_MAX >> 20
             )),
             _ => FetchError::Unavailable(format!(
@@ -299,7 +299,7 @@ fn explain(error: &ureq::Error) -> String {
     let of_tls = cause.and_then(|it| it.get_ref()?.downcast_ref()).map(tls::remedy);
     if let Some(remedy) = of_tls {
         let remedy = remedy.unwrap_or("check that the port has TLS");
-        return format!("TLS has failed; {remedy}. Its keys begin with {PREFIX}ssl");
+        return format!("TLS has failed; {remedy}. Use the {PREFIX}ssl.* settings");
     }
     match (error, cause.map(io::Error::kind)) {
         (ureq::Error::Timeout(_), _) | (_, Some(io::ErrorKind::TimedOut)) => {

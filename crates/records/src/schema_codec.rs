@@ -103,7 +103,7 @@ impl SchemaCodec {
         let texts =
             self.run(&Job { action: Action::Describe, subject, id: Some(id), content }).await?;
         let texts = texts.and_then(|it| serde_json::from_slice(&it.body).ok());
-        texts.ok_or_else(|| "the decoder has sent no schema".to_owned())
+        texts.ok_or_else(|| "the schema decoder process returned no schema".to_owned())
     }
 
     pub(crate) async fn run(&self, job: &Job) -> Reply {
@@ -139,7 +139,7 @@ impl Conversation<'_> {
     async fn run_first(&mut self, job: &Job) -> Reply {
         if self.waited >= CONVERSATION_TIME_MAX {
             self.busy = None;
-            return Err("the records before this one have used up the decoder's time".to_owned());
+            return Err("earlier records used up the time limit for schema processing".to_owned());
         }
         if self.busy.is_none()
             && let Some(refusal) = self.refusal(job)
@@ -193,7 +193,7 @@ impl Conversation<'_> {
         let mut process = match self.busy.take().or_else(|| self.shared.idle.take()) {
             Some(process) => process,
             None => DecoderProcess::start(self.registry).map_err(|error| {
-                ChildError::NotStarted(format!("the decoder could not start ({error})"))
+                ChildError::NotStarted(format!("the decoder process could not start ({error})"))
             })?,
         };
         match timeout(FIELD_TIME_MAX, process.exchange(jobs)).await {
@@ -203,11 +203,11 @@ impl Conversation<'_> {
                 Ok(reply)
             }
             Ok(Err(_)) => Err(ChildError::Ended(format!(
-                "the decoder crashed or exceeded {} MiB of memory",
+                "the schema decoder process crashed or exceeded {} MiB of memory",
                 MEMORY_BYTES_MAX >> 20
             ))),
             Err(_) => Err(ChildError::Ended(format!(
-                "the decoder took over {} s",
+                "the schema decoder process took over {} s",
                 FIELD_TIME_MAX.as_secs()
             ))),
         }

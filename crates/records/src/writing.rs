@@ -132,7 +132,7 @@ impl SchemaCodec {
         for (index, document) in documents.iter_mut().enumerate() {
             let reply = conversation.next().await.map_err(|why| (index, why))?;
             let encoded =
-                reply.ok_or_else(|| (index, "the decoder has sent nothing".to_owned()))?;
+                reply.ok_or_else(|| (index, "the encoder process returned nothing".to_owned()))?;
             **document = [schema.id.prefix(), encoded.body].concat();
         }
         Ok(())

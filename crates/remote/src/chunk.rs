@@ -189,7 +189,7 @@ impl Block {
         })?;
         let block = Block { aborts, batches: bytes.slice_ref(input), end: location.end };
         let last = block.headers().last().map(|(next, _, position)| (next, position.end));
-        check(last == Some((location.end, input.len())), "a block doesn't end with a batch")?;
+        check(last == Some((location.end, input.len())), "a block's last batch is invalid")?;
         Ok(block)
     }
 

@@ -178,7 +178,7 @@ impl RestorePoint {
                 let (name, point) = (get_text(input)?, PointName::parse(&get_text(input)?));
                 Ok((
                     name,
-                    point.ok_or(FormatError::Damaged("it names an impossible restore point"))?,
+                    point.ok_or(FormatError::Damaged("it has an invalid restore point name"))?,
                 ))
             })?;
             Ok(RestorePoint { metadata, topics: topics.into_iter().collect(), deleted })
@@ -246,14 +246,14 @@ impl CopyFailure {
 impl fmt::Display for CopyFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            CopyFailure::Offline => "it had no leader",
-            CopyFailure::Changed => "its leader or its log was changing",
-            CopyFailure::Loading => "its leader was still loading it",
-            CopyFailure::Behind => "its upload was still catching up",
-            CopyFailure::Uncommitted => "its last records were not on all in-sync replicas",
-            CopyFailure::Unreadable => "its leader could not read its log",
-            CopyFailure::LeaderFailed => "its leader did not respond, or could not upload",
-            CopyFailure::PackLost => "its earlier copy was missing or damaged",
+            CopyFailure::Offline => "the partition had no leader",
+            CopyFailure::Changed => "the partition's leader or log was changing",
+            CopyFailure::Loading => "the leader was still loading the partition",
+            CopyFailure::Behind => "the partition's upload was still catching up",
+            CopyFailure::Uncommitted => "the last records were not on all in-sync replicas",
+            CopyFailure::Unreadable => "the leader could not read the partition's log",
+            CopyFailure::LeaderFailed => "the leader did not respond, or could not upload",
+            CopyFailure::PackLost => "the partition's earlier backup was missing or damaged",
         })
     }
 }
@@ -293,7 +293,7 @@ fn get_topic(input: &mut &[u8]) -> Result<(TopicId, TopicBackup), FormatError> {
     };
     let is_possible =
         topic.replication_factor > 0 && topic.leader_epoch.0 >= 0 && !topic.partitions.is_empty();
-    check(is_possible, "it lists an impossible topic")?;
+    check(is_possible, "a topic's metadata is invalid")?;
     Ok((id, topic))
 }
 
@@ -306,7 +306,7 @@ fn put_partition(out: &mut Vec<u8>, partition: &PartitionBackup) {
 fn get_backup(input: &mut &[u8]) -> Result<PartitionBackup, FormatError> {
     let code = input.try_get_u8()?;
     let failure = CopyFailure::ALL.into_iter().find(|failure| *failure as u8 == code);
-    check(failure.is_some() || code == 0, "it lists an unknown failure")?;
+    check(failure.is_some() || code == 0, "a partition has an unknown failure code")?;
     let (copy, unfinished) = (get_copy(input)?, get_option(input, get_copy)?.map(Box::new));
     Ok(PartitionBackup { copy, failure, unfinished })
 }

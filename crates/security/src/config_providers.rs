@@ -32,7 +32,7 @@ pub enum ReferenceError {
     #[error(
         "the value refers to a config provider that is not declared; list its name in \
          config.providers and set config.providers.NAME.class, or write the value itself. Only \
-         files and variables can use providers"
+         settings from configuration files and environment variables can use providers"
     )]
     Undeclared,
     /// The provider is misconfigured, or doesn't have the value.
@@ -125,7 +125,7 @@ impl ConfigProviders {
         let mut allowed = allowed.filter(|it| it.is_absolute()).flat_map(Path::canonicalize);
         match allowed.any(|allowed| path.starts_with(allowed)) {
             true => Ok(path),
-            false => Err(format!("no absolute path in {key} covers {}", path.display())),
+            false => Err(format!("{} is not under any absolute path in {key}", path.display())),
         }
     }
 

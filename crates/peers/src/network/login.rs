@@ -23,7 +23,7 @@ use crate::{
 /// What to do if only one of two nodes has a login.
 pub(crate) const NO_LOGIN_REMEDY: &str = "Give all nodes the same protocol for the controller \
     listener in listener.security.protocol.map, and the same SASL settings for it. Until then, set \
-    cluster.plaintext.allowed=true on the nodes that have a login";
+    cluster.plaintext.allowed=true on the nodes that use SASL on that listener";
 /// How many keys for other nodes' salts are cached.
 const CACHED_KEYS_MAX: usize = 1024;
 
@@ -86,12 +86,13 @@ impl Logins {
         Ok(match keys().find(|key| key.verifies(&transcript.of_dialer(), &hmac)) {
             Some(key) => Ok(VerifiedLogin { key: key.clone(), transcript }),
             None if keys().count() > 0 => Err(format!(
-                "the peer has another password for the user {name}, or a proxy ends its TLS \
-                 session. Give both nodes the same password"
+                "the peer has another password for the user {name}, or a proxy between the nodes \
+                 terminates TLS. Give both nodes the same password"
             )),
             None => Err(format!(
-                "the user {name} is not a node's. If it should be, add user_{name}=\"PASSWORD\" to \
-                 the JAAS entry with this node's login, and User:{name} to cluster.node.principals"
+                "the user {name} is not a node's SASL user. To let nodes log in as this user, add \
+                 user_{name}=\"PASSWORD\" to the JAAS entry with this node's login, and \
+                 User:{name} to cluster.node.principals"
             )),
         })
     }

@@ -182,9 +182,9 @@ impl Scope<'_> {
                     0 => Err(misfits
                         .into_iter()
                         .max_by_key(Misfit::depth)
-                        .unwrap_or_else(|| Misfit::new("the schema has no alternative"))),
+                        .unwrap_or_else(|| Misfit::new("the schema's anyOf or oneOf is empty"))),
                     2.. if keyword == "oneOf" => {
-                        Err(Misfit::new("it fits several schemas of a oneOf"))
+                        Err(Misfit::new("the value matches several schemas of a oneOf"))
                     }
                     _ => Ok(()),
                 }

@@ -136,7 +136,7 @@ fn build<'a>(
     };
     Ok(match first {
         "{" | "[" if depth == DEPTH_MAX => {
-            return Err(format!("it is nested deeper than {DEPTH_MAX} levels"));
+            return Err(format!("the JSON is nested deeper than {DEPTH_MAX} levels"));
         }
         "{" => {
             let mut members = Members::new();

@@ -82,7 +82,7 @@ impl JsonWriter {
 
     fn nested(&mut self, brackets: [u8; 2], write: impl FnOnce(&mut Self) -> Written) -> Written {
         if self.depth == DEPTH_MAX {
-            return Err(format!("it is nested deeper than {DEPTH_MAX} levels"));
+            return Err(format!("the data is nested deeper than {DEPTH_MAX} levels"));
         }
         self.depth += 1;
         self.out.push(brackets[0]);
@@ -95,7 +95,7 @@ impl JsonWriter {
     fn check_size(&self) -> Written {
         match self.out.len() {
             0..=FIELD_BYTES_MAX => Ok(()),
-            _ => Err(format!("its JSON is larger than {} MiB", FIELD_BYTES_MAX >> 20)),
+            _ => Err(format!("the decoded JSON is larger than {} MiB", FIELD_BYTES_MAX >> 20)),
         }
     }
 }

@@ -102,7 +102,7 @@ fn resolved(found: &RegisteredSchema) -> Result<Output, String> {
 fn type_index(schema: &RegisteredSchema) -> Result<usize, String> {
     let name = schema.schema_type.as_deref().unwrap_or("AVRO");
     let index = ["AVRO", "PROTOBUF", "JSON"].iter().position(|it| *it == name);
-    index.ok_or_else(|| format!("its type {name} is not AVRO, PROTOBUF or JSON"))
+    index.ok_or_else(|| format!("the schema type {name} is not AVRO, PROTOBUF or JSON"))
 }
 
 impl Schema {
@@ -112,7 +112,7 @@ impl Schema {
         is_for_writing: bool,
     ) -> Result<Schema, String> {
         if is_for_writing && root.has_rules() {
-            return Err("it has rules, such as field encryption, which Tidelog can't apply".into());
+            return Err("Tidelog can't apply schema rules, such as field encryption".into());
         }
         let compiled = match type_index(&root)? {
             0 => AvroSchema::compile(&root.schema, &references).map(Schema::Avro),
@@ -154,7 +154,7 @@ impl Schema {
         };
         match encoded.len() {
             0..=FIELD_BYTES_MAX => Ok(encoded),
-            _ => Err(format!("its encoding is larger than {} MiB", FIELD_BYTES_MAX >> 20)),
+            _ => Err(format!("the encoded data is larger than {} MiB", FIELD_BYTES_MAX >> 20)),
         }
     }
 }

@@ -181,13 +181,13 @@ impl SaslServerConfig {
                 return unsigned_validator(options);
             }
             (true, _) => {
-                return refuse("OAUTHBEARER needs the keys that sign tokens. Write their URL");
+                return refuse("OAUTHBEARER needs the keys that sign tokens. Set the JWKS URL");
             }
         }
         if settings.expected_issuer.is_empty() {
             self.warnings.push(
-                "OAUTHBEARER accepts tokens of any issuer that uses these keys: set \
-                 sasl.oauthbearer.expected.issuer"
+                "OAUTHBEARER accepts tokens of any issuer that signs with the JWKS endpoint's \
+                 keys: set sasl.oauthbearer.expected.issuer"
                     .to_owned(),
             );
         }

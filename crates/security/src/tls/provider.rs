@@ -32,7 +32,7 @@ pub(super) fn for_server(settings: &TlsSettings) -> Result<Arc<CryptoProvider>, 
     suites.retain(|suite| allows(&settings.cipher_suites, &suite_name(suite)));
     if suites.is_empty() {
         let supported = supported.join(", ");
-        let problem = format!("no supported suite is listed; remove it or choose from {supported}");
+        let problem = format!("no supported suite is listed; unset this or use one of {supported}");
         return Err(TlsError::invalid("ssl.cipher.suites", problem));
     }
     Ok(Arc::new(provider))

@@ -261,8 +261,8 @@ pub async fn find_other_voters(raft: &RaftHandle) {
 /// Returns the error for a cluster member that was started without seeds.
 pub fn missing_seeds_error(dir: &Path) -> anyhow::Error {
     anyhow!(
-        "{}: this node belongs to a cluster with others, and cluster.seeds names none of them: set \
-         it as on the other nodes",
+        "{}: this node belongs to a cluster with others, but cluster.seeds lists no other node. \
+         Set cluster.seeds to the same value as on the other nodes",
         dir.display()
     )
 }

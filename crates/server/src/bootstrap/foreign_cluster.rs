@@ -36,10 +36,10 @@ impl ForeignClusterCheck {
 
     fn explain(&self, SeedCluster { cluster_id, seed }: &SeedCluster) -> String {
         format!(
-            "the seed {seed} belongs to the cluster {cluster_id}, and this node, with the data \
-             directory {}, to the cluster {}: clusters can't be merged. Keep the cluster whose \
-             records you need, stop the other nodes, move their data directories away, and start \
-             them again",
+            "the seed {seed} belongs to the cluster {cluster_id}, but this node (data directory \
+             {}) belongs to the cluster {}: clusters can't be merged. Keep the cluster whose \
+             records you need. Stop the nodes of the other cluster, move their data directories \
+             away, and start those nodes again",
             self.dir.display(),
             self.cluster_id
         )

@@ -78,9 +78,9 @@ fn alone_behind_shared_name(
     };
     let other = remote.iter().find(has_version_of)?;
     Some(format!(
-        "{seed}, the only seed, names both this machine and {other}, and each would create a \
-         cluster of its own. Give each node its own host in advertised.listeners. For a standalone \
-         node, remove cluster.seeds"
+        "{seed}, the only address in cluster.seeds, resolves to both this machine and {other}, so \
+         each machine would create a cluster of its own. Give each node its own host in \
+         advertised.listeners. For a standalone node, remove cluster.seeds"
     ))
 }
 

@@ -84,13 +84,13 @@ impl StoredMetadata {
         let (provenance, evidence) = match copy_marker::check(data_dir.fs, data_dir.dir)? {
             copy_marker::CopyStatus::Copy => (
                 Provenance::Copy,
-                Some("its files are copies, not the files that this node created"),
+                Some("the data directory was copied or restored, according to its marker files"),
             ),
             // A directory gets its marker before its first start in a cluster, so the marker was
             // deleted.
             copy_marker::CopyStatus::Unmarked if before.incarnation_id.is_some() => (
                 Provenance::Snapshot,
-                Some("its file `original` was deleted, which marks a data directory as restored"),
+                Some("the marker file `original` was deleted, which signals a restore from backup"),
             ),
             _ if has_moved && has_all_new_addresses(&stored.image, before.node_id, addresses) => {
                 copy_marker::unmark(data_dir.fs, data_dir.dir)?;
@@ -421,13 +421,13 @@ fn exit(error: &anyhow::Error) -> ! {
 }
 
 fn explain(dir: &Path, behind: &StaleDirectory) -> anyhow::Error {
-    const REJOIN: &str = "delete raft/ in its data directory and start it again: it keeps its \
-                          records and takes the metadata from the others";
+    const REJOIN: &str = "delete raft/ in this node's data directory and start the node again: it \
+                          keeps its records and fetches the metadata from the other nodes";
     let dir = dir.display();
     match behind {
         StaleDirectory::Restored { .. } | StaleDirectory::LostEntries => anyhow!(
-            "{dir}: restored from a backup: {behind}. The next start takes the metadata from the \
-             others"
+            "{dir}: restored from a backup: {behind}. At its next start, this node fetches the \
+             metadata from the other nodes"
         ),
         StaleDirectory::Diverged => anyhow!(
             "{dir}: {behind}: nodes were restored from disk snapshots, and nodes with older \

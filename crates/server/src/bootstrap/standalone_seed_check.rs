@@ -56,10 +56,10 @@ pub fn watch<T>(
         {
             bail!(
                 "{address}, the only seed, refuses connections. A node that lists only itself in \
-                 cluster.seeds runs alone and accepts no other nodes. List the controller \
-                 listeners of all nodes in cluster.seeds (or controller.quorum.voters) on every \
-                 node, that one included. If that node belongs to a cluster already, start it \
-                 first. A sole voter admits brokers if it has process.roles=controller"
+                 cluster.seeds runs alone and accepts no other nodes, except brokers if it has \
+                 process.roles=controller. List the controller listeners of all nodes in \
+                 cluster.seeds (or controller.quorum.voters) on every node, including the seed. If \
+                 the seed already belongs to a cluster, start the seed before this node"
             );
         }
         Ok(formed)

@@ -120,7 +120,10 @@ pub enum IdentityError {
         path: PathBuf,
     },
     /// The directory belongs to another broker.
-    #[error("{}: belongs to node.id {}, but node.id is {}", path.display(), owner.0, node_id.0)]
+    #[error(
+        "{}: belongs to node.id {}, but the configured node.id is {}",
+        path.display(), owner.0, node_id.0
+    )]
     Foreign {
         /// The directory.
         path: PathBuf,
@@ -413,7 +416,7 @@ mod tests {
         let made = load(dir.path(), 3).expect("made");
         std::fs::create_dir_all(dir.path().join("wal/x")).expect("data");
         assert_eq!(load(dir.path(), 3), Ok(made));
-        let foreign = "DIR: belongs to node.id 3, but node.id is 4".to_owned();
+        let foreign = "DIR: belongs to node.id 3, but the configured node.id is 4".to_owned();
         assert_eq!(load(dir.path(), 4), Err(foreign));
     }
 

@@ -128,7 +128,7 @@ async fn wait_for_recovery(ports: &[Ports], config: &ClientConfig, output: Outpu
     let mut report_at = Some(Instant::now() + SLOW_RECOVERY_AFTER);
     while let Err(why) = check_recovery(ports, config).await {
         if report_at.take_if(|time| *time <= Instant::now()).is_some() {
-            print_note(output, &format!("the next fault waits for the cluster: {why:#}"));
+            print_note(output, &format!("delaying the next fault until recovery: {why:#}"));
         }
         sleep(CHECK_INTERVAL).await;
     }

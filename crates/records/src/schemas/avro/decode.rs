@@ -10,7 +10,7 @@ use crate::schemas::{
     time::TimeType,
 };
 
-const ENDS_EARLY: &str = "it ends too early";
+const ENDS_EARLY: &str = "the Avro data ends too early";
 
 /// The bytes that are not read yet.
 struct Input<'a>(&'a [u8]);
@@ -29,7 +29,7 @@ impl AvroSchema {
         let mut input = Input(bytes);
         self.write(&self.root, &mut input, out)?;
         if !input.0.is_empty() {
-            return Err(format!("{} bytes follow its end", input.0.len()));
+            return Err(format!("{} bytes follow the end of the Avro data", input.0.len()));
         }
         Ok(self.record(root).map_or("", |(name, _)| name).to_owned())
     }
@@ -156,7 +156,7 @@ impl<'a> Input<'a> {
     /// Reads the index of an enum's symbol or of a union's branch.
     fn choose<'b, T>(&mut self, options: &'b [T]) -> Result<&'b T, &'static str> {
         let chosen = usize::try_from(self.long()?).ok().and_then(|index| options.get(index));
-        chosen.ok_or("it selects a symbol or a branch that the schema doesn't have")
+        chosen.ok_or("the data has an enum symbol or a union branch that the schema doesn't have")
     }
 
     /// Reads the items of an array or a map. Each adds to the JSON, whose size limit ends the loop.

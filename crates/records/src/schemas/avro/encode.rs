@@ -187,7 +187,10 @@ impl Encoder<'_> {
             }
             _ => {
                 let names = list(records.iter().map(|(name, _)| name));
-                let why = format!("it fits {names}; add \"{TYPE_MEMBER}\" with one of these names");
+                let why = format!(
+                    "the value matches the union branches {names}; add \"{TYPE_MEMBER}\" with one \
+                     of these names"
+                );
                 return Err(Misfit::new(why));
             }
         }
@@ -206,7 +209,8 @@ impl Encoder<'_> {
         let names = Vec::from_iter(names.filter(|it| !matches!(*it, "float" | "double")));
         match names[..] {
             [first, _, ..] => Err(Misfit::new(format!(
-                "it fits {}; choose one, as in {{\"{TYPE_MEMBER}\":\"{first}\",\"value\":{json}}}",
+                "the value matches the union branches {}; choose one, as in \
+                 {{\"{TYPE_MEMBER}\":\"{first}\",\"value\":{json}}}",
                 list(&names)
             ))),
             _ => Ok(()),

@@ -21,7 +21,7 @@ impl ProtobufSchema {
         let indexes = read_indexes(&mut bytes);
         let found = self.messages.iter().find(|it| Some(&it.0) == indexes.as_ref());
         let (indexes, descriptor) =
-            found.ok_or("its message indexes name no message of the schema")?;
+            found.ok_or("the Protobuf message indexes match no message of the schema")?;
         let (name, message) = (descriptor.full_name(), parse(descriptor.clone(), bytes)?);
         match indexes[..] {
             [0] => write_message(&message, out)?,
@@ -46,8 +46,8 @@ fn read_indexes(bytes: &mut &[u8]) -> Option<Vec<usize>> {
 fn parse(descriptor: MessageDescriptor, bytes: &[u8]) -> Result<DynamicMessage, String> {
     DynamicMessage::decode(descriptor.clone(), bytes).map_err(|error| {
         match error.to_string().contains("recursion limit") {
-            true => "it is nested deeper than 100 levels".to_owned(),
-            false => format!("its bytes are no valid {}", descriptor.full_name()),
+            true => "the message is nested deeper than 100 levels".to_owned(),
+            false => format!("the bytes are not a valid {} message", descriptor.full_name()),
         }
     })
 }

@@ -35,7 +35,7 @@ impl ProtobufSchema {
             None if self.messages.iter().filter(|it| it.0.len() == 1).count() > 1 => {
                 let advise = |misfit| {
                     let (why, name) = (String::from(misfit), first.full_name());
-                    format!("{why}. Without \"{TYPE_MEMBER}\", the message is {name}")
+                    format!("{why}. Without \"{TYPE_MEMBER}\", the message type is {name}")
                 };
                 (indexes, message(first, &json).map_err(advise)?)
             }

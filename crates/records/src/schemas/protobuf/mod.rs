@@ -168,7 +168,7 @@ fn explain(error: &Error, missing_imports: &BTreeSet<String>) -> String {
             "the type {name} is not defined; register the schema with a reference for {}",
             list(missing_imports)
         ),
-        (false, _) => format!("it repeats or misuses {name}; `protoc` says how"),
+        (false, _) => format!("it repeats or misuses {name}; compile it with `protoc` for details"),
     }
 }
 
