@@ -29,9 +29,13 @@ use crate::{
 };
 
 const EXAMPLES: &str = "\
-A command uses the profile that --profile names, or without -b the one in TIDELOG_PROFILE. Without
-those, and without -b and TIDELOG_BOOTSTRAP_SERVERS, it uses the current profile. A flag overrides a
-profile's value. With a profile's brokers, the variables for the other flags are ignored.
+A command uses the first of these profiles that applies:
+  1. the profile that --profile names
+  2. the profile that TIDELOG_PROFILE names, unless you pass -b
+  3. the current profile, unless you pass -b or set TIDELOG_BOOTSTRAP_SERVERS
+
+A flag overrides a profile's value. If the brokers come from a profile, the environment variables
+for --command-config and --schema-registry are ignored.
 
 Examples:
   tidelog profile set prod -b kafka-1:9092 --command-config prod.properties

@@ -103,7 +103,7 @@ async fn collect(cluster: &mut Cluster) -> Result<ClusterActivity, Failure> {
     }
     if activity.reports.is_empty() {
         let tip =
-            "Apache Kafka and older releases of Tidelog don't. `tidelog status` checks the nodes";
+            "Kafka and older Tidelog versions report no rates. `tidelog status` checks the nodes";
         return Err(Failure::new(Exit::Failed, "no node reports the rates of its clients").tip(tip));
     }
     Ok(activity)
@@ -114,7 +114,7 @@ fn notes(activity: &ClusterActivity) -> Vec<String> {
     let mut notes = Vec::new();
     for (nodes, what) in [
         (&activity.missing, "have sent no rates"),
-        (&older, "run a release that reports no partitions"),
+        (&older, "run a release that reports no partition rates"),
     ] {
         if !nodes.is_empty() {
             notes.push(format!("these nodes {what}: {}", abbreviated_list(nodes)));

@@ -86,7 +86,7 @@ impl PageClient {
                  encrypted"
                     .to_owned()
             }
-            401 if !self.sends_login => "it needs a login; pass --command-config FILE".to_owned(),
+            401 if !self.sends_login => "login required; pass --command-config FILE".to_owned(),
             401 | 403 => format!("it responds {:?}", page.text.lines().next().unwrap_or_default()),
             _ => return Ok(page),
         };

@@ -31,11 +31,11 @@ pub(crate) fn decode<T: Decodable>(
     let mut input = CheckedInput::new(frame.clone(), true, fields_max);
     let checked = T::decode(&mut input, version);
     if input.fields > fields_max || input.long_length.is_some() {
-        return Err(format!("it declares more than {fields_max} fields"));
+        return Err(format!("the response declares more than {fields_max} fields"));
     }
     let checked = checked.map_err(|error| {
         if input.replaced_at == Some(input.rest.len()) {
-            return "it is shorter than its fields declare".to_owned();
+            return "the response is shorter than its fields declare".to_owned();
         }
         error.to_string()
     })?;

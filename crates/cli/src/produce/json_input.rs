@@ -15,7 +15,7 @@ type Header = (String, Option<Vec<u8>>);
 
 const KNOWN: &str = "key, value, headers, timestamp, key_base64, value_base64";
 const EXPECTED_HEADERS: &str =
-    "headers: expected an object, or a list with a name and a value each";
+    "headers: expected an object, or a list of objects with a name and a value";
 
 /// Parses one object. Ignores the fields that describe its source.
 ///
@@ -60,8 +60,8 @@ pub(super) fn read(text: &[u8], prefers_decoded: [bool; 2]) -> Result<NewRecord,
             let name = part.name();
             NOTED[index].call_once(|| {
                 note(&format!(
-                    "{name}s keep their exact bytes; `--{name}-schema latest` encodes \
-                     {name}_decoded instead"
+                    "the field {name}_decoded is ignored, and the original bytes of each {name} \
+                     are written; `--{name}-schema latest` encodes {name}_decoded instead"
                 ));
             });
         }

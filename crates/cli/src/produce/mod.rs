@@ -332,8 +332,9 @@ impl<'a> Producer<'a> {
         {
             self.has_noted_document = true;
             note(&format!(
-                "line {} begins a JSON document of several lines, and each line is a record; \
-                 --input whole writes one document, and `jq -c .` puts each on one line",
+                "line {} begins a JSON document of several lines, but each line becomes a separate \
+                 record; use --input whole to write the input as one record, or `jq -c .` to put \
+                 each document on one line",
                 record.line
             ));
         }
@@ -346,8 +347,8 @@ impl<'a> Producer<'a> {
         if !is_expected && !self.partitioner.chooses(record.key.as_deref(), source) {
             self.has_noted_moves = true;
             note(&format!(
-                "records don't keep their partitions, from line {} on; --keep-partitions \
-                 keeps them",
+                "from line {} on, records may not be written to their original partitions; \
+                 --keep-partitions keeps them",
                 record.line
             ));
         }

@@ -127,7 +127,7 @@ fn check_replicas(
         true => WaitState::Running,
         false if pending.is_empty() => WaitState::Done,
         false => WaitState::Abandoned(format!(
-            "these moves were cancelled or replaced by others: {}",
+            "these moves were cancelled or replaced by other moves: {}",
             partition_names(&pending)
         )),
     };
@@ -151,7 +151,7 @@ mod tests {
     fn a_move_is_done_only_when_the_metadata_shows_its_target() {
         let mut awaited = Awaited::Replicas([(key(0), ids(&[2])), (key(7), ids(&[2]))].into());
         let mut cluster = snapshot(2, &[&[1]]);
-        let reason = "these moves were cancelled or replaced by others: t-0".to_owned();
+        let reason = "these moves were cancelled or replaced by other moves: t-0".to_owned();
         assert_eq!(awaited.check(&cluster), ([key(0)].into(), WaitState::Abandoned(reason)));
         start_move(&mut cluster, 0, &[2]);
         assert_eq!(awaited.check(&cluster), ([key(0)].into(), WaitState::Running));

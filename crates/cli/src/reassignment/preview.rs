@@ -190,7 +190,7 @@ fn remarks(proposal: &Proposal) -> Vec<String> {
         alive.filter(|id| !snapshot.log_dirs.brokers.contains_key(&id.0)).collect();
     if !silent.is_empty() {
         let nodes = abbreviated_list(&silent);
-        lines.push(format!("sizes may be too low, because these nodes reported none: {nodes}"));
+        lines.push(format!("sizes may be too low, because these nodes reported no sizes: {nodes}"));
     }
     lines
 }
@@ -253,7 +253,7 @@ t-0        1,2   2,1      0 B
 
 skipped 1 partition (it has no leader to copy from): t-2
 this preview assumes that 1 running move will finish
-sizes may be too low, because these nodes reported none: 3
+sizes may be too low, because these nodes reported no sizes: 3
 2 moves, 1.0 MiB to copy, 3 leader changes; at least 1m 4s at 16.0 KiB/s
 ";
         assert_eq!(format(&proposal, Some(MIB / 64)), expected);

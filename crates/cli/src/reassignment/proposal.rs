@@ -77,8 +77,9 @@ impl Proposal {
         let remedy = match reason {
             SkipReason::NoLeader => {
                 "start the node that has the partition, or list the remaining replicas with \
-                 `tidelog cluster recover`. If the only copy is lost, delete the topic, or first \
-                 start that node on an empty directory with --set node.accept.loss=true"
+                 `tidelog cluster recover`. If the only copy is lost, either delete the topic, or \
+                 start that node on an empty directory with --set node.accept.loss=true and run \
+                 `tidelog cluster recover`"
             }
             SkipReason::TooFewBrokers => "start or add a node",
             SkipReason::LastInSyncReplica => {

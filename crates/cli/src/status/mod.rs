@@ -80,8 +80,8 @@ async fn explain_unavailable(failure: Failure, args: &StatusArgs) -> Failure {
             let failure = Failure::new(exit, format!("{message}: {}", pages.problems.join("; ")));
             match pages.problems.iter().any(|problem| problem.contains(WAITS_FOR_CLUSTER)) {
                 true => failure.tip(
-                    "start the other nodes in cluster.seeds: a new cluster forms once all of them \
-                     run; later, a majority of the voters is enough",
+                    "start the other nodes in cluster.seeds: a new cluster forms only when all of \
+                     them run; an existing cluster needs only a majority of the voters",
                 ),
                 false => failure,
             }

@@ -34,7 +34,7 @@ Example:
   tidelog topic create orders --partitions 4 -c retention.ms=7d";
 
 const ALTER_EXAMPLES: &str = "\
-The command shows the old and new values, and asks before it changes them.
+The command shows the old and new values, and asks for confirmation before it changes them.
 
 Examples:
   tidelog topic alter orders -c retention.ms=7d
@@ -43,7 +43,8 @@ Examples:
   tidelog topic alter --all --replicas 3";
 
 const TRIM_EXAMPLES: &str = "\
-The command shows how many records it will delete, and asks. Only a backup can restore them.
+The command shows how many records it will delete, and asks for confirmation. Only a backup can
+restore deleted records.
 
 Examples:
   tidelog topic trim orders --before -7d
@@ -51,18 +52,20 @@ Examples:
   tidelog topic trim orders --before end      deletes all records";
 
 const DELETE_EXAMPLES: &str = "\
-With --regex, the command lists the topics that match, and asks. It never matches an internal topic.
+With --regex, the command lists the topics that match, and asks for confirmation. The pattern never
+matches an internal topic.
 
 Examples:
   tidelog topic delete orders
   tidelog topic delete --regex 'test-.*' --dry-run";
 
 const RESTORE_EXAMPLES: &str = "\
-It needs backups. The command shows what it will restore, asks, and waits. It never overwrites.
+Backups must be enabled. The command shows what it will restore, asks for confirmation, and waits
+until the restore finishes. It never overwrites an existing topic.
 
 Examples:
   tidelog topic restore orders
-  tidelog topic restore orders --as orders-old      if producers have created the name again
+  tidelog topic restore orders --as orders-old      if a topic named orders exists again
   tidelog topic restore orders --as orders-noon --at noon";
 
 /// The subcommands of `tidelog topic`.

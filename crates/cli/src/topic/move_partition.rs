@@ -65,7 +65,7 @@ pub(super) async fn run(args: &MoveArgs) -> Result<(), Failure> {
     select_partitions(&cluster, &args.topic, &[args.partition])?;
     let (snapshot, key) =
         (Snapshot::read(&mut cluster).await?, (args.topic.clone(), args.partition));
-    let unchanged = format!("nothing to move: {} is there already", partition_name(&key));
+    let unchanged = format!("nothing to move: {} already has these replicas", partition_name(&key));
     let to = args.to.iter().copied().map(BrokerId).collect();
     let moves = Vec::from_iter(plan(&snapshot, &key, to, args.leader.map(BrokerId))?);
     let proposal =
@@ -85,18 +85,18 @@ fn plan(
         Err(Failure::new(exit, format!("cannot move {name}: {why}")).tip(tip))
     };
     let Some(partition) = snapshot.partition(key).filter(|it| it.leader.is_some()) else {
-        return refuse(Exit::Failed, "it has no leader".to_owned(), "`tidelog status` says why");
+        return refuse(Exit::Failed, "the partition is offline".to_owned(), "run `tidelog status`");
     };
     if !partition.is_movable {
         let tip = "wait with `tidelog cluster moves --watch`";
-        return refuse(Exit::Failed, "it is still moving".to_owned(), tip);
+        return refuse(Exit::Failed, "the partition is still being reassigned".to_owned(), tip);
     }
     let from = partition.replicas.clone();
     if to.is_empty() {
         to.clone_from(&from);
     }
     if BTreeSet::from_iter(&to).len() < to.len() {
-        return refuse(Exit::Usage, "--to names a node twice".to_owned(), "a node has one replica");
+        return refuse(Exit::Usage, "--to names a node twice".to_owned(), "list each node once");
     }
     if let Some(leader) = leader {
         let Some(position) = to.iter().position(|id| *id == leader) else {

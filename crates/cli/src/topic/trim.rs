@@ -83,7 +83,7 @@ pub(super) fn parse_before(text: &str) -> Result<Position, String> {
 /// Rejects the topics that brokers refuse to trim, so that a dry run finds that too.
 async fn check_policy(cluster: &Cluster, topic: &str) -> Result<(), Failure> {
     if cluster.topic(topic).is_some_and(|topic| topic.is_internal) {
-        let why = format!("{topic} holds the state of coordinators and can't be trimmed");
+        let why = format!("{topic} is an internal topic and can't be trimmed");
         return Err(Failure::new(Exit::Failed, why));
     }
     // A user who may delete records need not have the right to read settings.
@@ -178,8 +178,9 @@ async fn delete_once(
             let mut failure = Failure::from_code(error_code, context, None);
             if error_code == ErrorCode::PolicyViolation.code() {
                 failure = failure.tip(
-                    "a compacted topic can't be trimmed, and a mirrored one follows its source: \
-                     trim it there, or promote it. `tidelog mirror describe` lists those topics",
+                    "a compacted topic can't be trimmed, and a mirrored topic follows its source: \
+                     trim it in the source cluster, or run `tidelog mirror promote` first. \
+                     `tidelog mirror describe` lists the mirrored topics",
                 );
             }
             error = Some((failure, is_retriable_code(error_code)));

@@ -93,7 +93,7 @@ fn nothing_hangs(open: &OpenTransactions, partition: &str) -> Failure {
     if !open.copied.is_empty() {
         let text = format!("{UNCHANGED}: {partition} is mirrored from another cluster");
         return Failure::new(Exit::Failed, text)
-            .tip("end the transaction at the source. A promotion with --force also aborts it");
+            .tip("end the transaction at the source, or run `tidelog mirror promote --force`");
     }
     match (open.gaps.first(), open.known.first()) {
         (Some(gap), _) => Failure::new(

@@ -22,7 +22,7 @@ use crate::{
 
 const ABORT_EXAMPLES: &str = "\
 The producer gets a fatal error, and its application must create a new producer. Without --yes, the
-command asks first.
+command asks for confirmation.
 
 Examples:
   tidelog transaction abort billing-7

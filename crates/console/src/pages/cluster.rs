@@ -68,7 +68,7 @@ const MOVES: Table = Table {
     ],
     sort: "topic",
     rows_per_page: 20,
-    empty: "no partition is moving. `tidelog cluster rebalance` evens out the nodes",
+    empty: "no partition is moving. `tidelog cluster rebalance` balances replicas across nodes",
 };
 const CLIENTS: Table = Table {
     id: "clients",

@@ -19,8 +19,8 @@ use crate::html::charts::TimeChart;
 const ROWS: usize = 50;
 const NO_SAMPLES: &str = "no samples yet. The chart's first point appears within 10 seconds, \
      or within 4 minutes in the 6-hour view";
-const NEEDS_DESCRIBE: &str = "this needs the right to describe the cluster. An administrator can \
-                              grant it with `tidelog acl add`";
+const NEEDS_DESCRIBE: &str = "you need Describe permission on the cluster to see this. An \
+    administrator can grant it with `tidelog acl add`";
 const THROUGHPUT: TimeChart = TimeChart {
     title: "Throughput",
     units: &[("B/s", 1.0), ("KiB/s", 1024.0), ("MiB/s", 1024.0 * 1024.0)],

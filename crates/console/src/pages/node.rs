@@ -36,7 +36,7 @@ const REPLICAS: Table = Table {
     ],
     sort: "-bytes",
     rows_per_page: 10,
-    empty: "the node has no replica that you may see. `tidelog cluster rebalance` gives it a share",
+    empty: "no replica that you may see. `tidelog cluster rebalance` moves replicas to this node",
 };
 
 pub(crate) async fn page(visit: &Visit, id: i32) -> PageResult {

@@ -63,7 +63,7 @@ const MIRRORS: Table = Table {
         ("topics", "Topics", Cell::Count),
         ("lag_records", "Lag", Cell::Count),
         ("lag_seconds", "Behind by", Cell::Seconds),
-        ("round_age_seconds", "Age of group offsets", Cell::Seconds),
+        ("round_age_seconds", "Age of copied group offsets", Cell::Seconds),
     ],
     sort: "mirror",
     rows_per_page: 10,

@@ -101,7 +101,7 @@ async fn encode(
         return Ok(Encoding::AsChosen);
     };
     let Some(codec) = &visit.schemas else {
-        let why = "this node has no registry; set `console.schema.registry.url`";
+        let why = "this node has no schema registry; set `console.schema.registry.url`";
         return match choice.is_explicit() {
             true => Err(PageError::invalid(&field, why)),
             false => Ok(Encoding::NoSchemaFound),
@@ -141,8 +141,8 @@ async fn warnings(visit: &Visit, topic: &str, unencoded: &[RecordPart]) -> Vec<S
     let warning = |(part, id): (RecordPart, _)| {
         let name = part.name();
         format!(
-            "the topic's newest {name} has {id}, and this {name} has none. Consumers that expect \
-             a schema will fail at this record"
+            "the topic's newest {name} has {id}, but this {name} has no schema. Consumers that \
+             expect a schema will fail at this record"
         )
     };
     ids.map(warning).collect()

@@ -28,13 +28,13 @@ struct RowStyle<'a> {
 
 /// Renders the data's `records` as closed rows.
 pub(super) fn list(visit: &Visit, data: &Value, highlighted: &str) -> Markup {
-    let more = "the record's own page shows more of it";
+    let more = "the record's own page shows more of the content";
     RowStyle { is_open: false, highlighted, more }.rows(visit, data)
 }
 
 /// Renders the record on its own page.
 pub(super) fn single(visit: &Visit, data: &Value) -> Markup {
-    let more = "the download has all of it, up to about 2.6 MiB. `tidelog consume` reads more";
+    let more = "download the record (up to about 2.6 MiB), or read it with `tidelog consume`";
     RowStyle { is_open: true, highlighted: "", more }.rows(visit, data)
 }
 
@@ -66,7 +66,7 @@ impl RowStyle<'_> {
     }
 
     fn summary(&self, record: &Value) -> Markup {
-        const OPEN: &str = "Its transaction or an earlier one is open";
+        const OPEN: &str = "This record's transaction or an earlier one is still open";
         let time_ms = record["timestamp"].as_i64().filter(|time_ms| *time_ms >= 0);
         html! {
             summary {

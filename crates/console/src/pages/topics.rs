@@ -160,7 +160,7 @@ pub(crate) async fn partitions(visit: &Visit, topic: &str) -> PageResult {
         data["mirror"] = session.topic_mirror(topic).await.unwrap_or_default();
     }
     if data["mirror"].is_object() {
-        data["retention"] = "as at the source".into();
+        data["retention"] = "same as the source topic".into();
     }
     data["gaps"] = cluster_activity::gaps_in("the charts", &activity).into();
     show(visit, topic, Refresh::Live, &data, |visit, data| {
@@ -185,7 +185,8 @@ fn mirror_note(mirror: &Value) -> Markup {
             p.box.warning {
                 (Cell::State.show(&mirror["state"]))
                 " The mirror " strong { (Cell::Name.show(&mirror["mirror"])) }
-                " copies this topic from another cluster, so it is read-only until its promotion."
+                " copies this topic from another cluster. The topic is read-only until it is \
+                 promoted."
                 " Lag: " (count(mirror["lag_records"].as_u64().unwrap_or_default(), "record"))
                 " and " (Cell::Seconds.show(&mirror["lag_seconds"])) "."
             }

@@ -349,7 +349,7 @@ impl Scan {
         }));
         notes.extend(self.undecoded.iter().map(|(number, why)| {
             let records = count(*number, "record");
-            format!("{records} could not be decoded, so matches may be missing. The first: {why}")
+            format!("{records} could not be decoded, so matches may be missing. First error: {why}")
         }));
         notes.extend(self.blocked.iter().map(|partitions| {
             format!("an open transaction hides the newest records of {partitions}")

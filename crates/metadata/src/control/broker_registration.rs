@@ -322,9 +322,9 @@ impl Controller {
             return Ok(());
         }
         Err(ControllerError::InvalidRequest(format!(
-            "Another data directory has taken the place of this one as node.id {}: a replacement \
-             node has registered with that id. Stop this node for good, or start it with an empty \
-             directory and a node.id of its own.",
+            "This node was replaced: a node with another data directory has registered as node.id \
+             {}. Stop this node for good, or start it with an empty directory and a node.id of its \
+             own.",
             request.broker_id
         )))
     }

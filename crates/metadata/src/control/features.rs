@@ -277,8 +277,8 @@ impl Controller {
             Some(fixed) if fixed == *level => return Ok(()),
             Some(fixed) => {
                 return Err(format!(
-                    "Its level is always {fixed} in Tidelog, which versions its own formats with \
-                     {METADATA_FEATURE}."
+                    "This feature's level is always {fixed} in Tidelog, which versions its own \
+                     formats with {METADATA_FEATURE}."
                 ));
             }
             None => {}
@@ -293,7 +293,7 @@ impl Controller {
             let remedy = match (*level > max, broker.fenced) {
                 (false, _) => "",
                 (true, false) => ". Upgrade that node first.",
-                (true, true) => ". It is down: start it with this release, or unregister it.",
+                (true, true) => ". That node is down: start it on this release or unregister it.",
             };
             check_range(*level, min, max, &format!("Broker {}", broker.broker_id))
                 .map_err(|reason| reason + remedy)?;
@@ -379,8 +379,8 @@ mod tests {
              manually. To finalize an upgrade, set level 3.";
         let unknown = "The controller does not support this feature.";
         let negative = "A feature version cannot be less than 0.";
-        let fixed = "Its level is always 29 in Tidelog, which versions its own formats with \
-                     tidelog.metadata.version.";
+        let fixed = "This feature's level is always 29 in Tidelog, which versions its own formats \
+            with tidelog.metadata.version.";
         use UpgradeType::{SafeDowngrade, UnsafeDowngrade, Upgrade};
         for (name, level, upgrade_type, rejected) in [
             (METADATA_FEATURE, 1, Upgrade, None),

@@ -97,7 +97,7 @@ impl Controller {
     pub fn alter_mirror(&self, name: &str, new: Mirror) -> MirrorPlan {
         let (old, configs) = (self.mirror(name)?.clone(), self.check_mirror_configs(&new)?);
         if old.is_promoted {
-            return refuse(format!("the mirror {name} is promoted; create another one"));
+            return refuse(format!("the mirror {name} is promoted; create a new mirror"));
         }
         let Mirror { pattern, exclude, copies_acls, .. } = new;
         let record = mirror_record(name, Mirror { pattern, exclude, copies_acls, configs, ..old });
@@ -111,8 +111,9 @@ impl Controller {
         if let Some((id, _)) = self.image.mirrors().copied_by(name).next() {
             let topic = self.image.topics().get_by_id(id).map_or("", |topic| topic.name());
             return refuse(format!(
-                "the mirror {name} still copies topics, such as {topic}; promote them first, with \
-                 --force to give up the move"
+                "the mirror {name} still copies topics, such as {topic}; promote them first with \
+                 `tidelog mirror promote`. Add --force if you don't need the records that are not \
+                 copied yet"
             ));
         }
         Ok(vec![MetadataRecord::Mirror { name: name.to_owned(), mirror: None }])
@@ -208,8 +209,9 @@ impl Controller {
             > PROMOTED_PATTERNS_BYTES_MAX
         {
             return refuse(format!(
-                "the patterns of a mirror's promotions may have {PROMOTED_PATTERNS_BYTES_MAX} \
-                 bytes together; promote the remaining topics at once, without --topics"
+                "the --topics patterns of all promotions of a mirror are limited to \
+                 {PROMOTED_PATTERNS_BYTES_MAX} bytes in total; promote the remaining topics at \
+                 once, without --topics"
             ));
         }
         let mut records = vec![mirror_record(name, mirror)];
@@ -278,7 +280,7 @@ impl Controller {
         let configs = mirror.configs.iter().map(|(key, it)| (key.clone(), Some(it.clone())));
         let configs = check_topic_configs(&Vec::from_iter(configs))?;
         if let Some(key) = FIXED_SETTINGS.iter().find(|key| configs.contains_key(**key)) {
-            return refuse(format!("{key} must be the source's; change it after the promotion"));
+            return refuse(format!("{key} must be the source's value until the topic is promoted"));
         }
         self.admit_tiering("", &configs)?;
         Ok(configs)

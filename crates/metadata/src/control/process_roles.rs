@@ -17,8 +17,8 @@ impl Controller {
         let Some(role) = request.only_role else { return Ok(records) };
         if !self.image.features().has_level(PLACEMENT_LEVEL) {
             return Err(ControllerError::UnsupportedFeature(
-                "Separate process.roles need a finalized cluster. Upgrade all nodes with both \
-                 roles, then run `tidelog cluster finalize-upgrade`."
+                "Separate process.roles need a finalized upgrade. Upgrade all nodes with \
+                 process.roles=broker,controller, then run `tidelog cluster finalize-upgrade`."
                     .to_owned(),
             ));
         }
@@ -27,8 +27,8 @@ impl Controller {
         if role == ProcessRole::Controller && !serves_clients && self.image.has_replicas(id) {
             let names = Vec::from_iter(self.replicas_on(id).map(|replica| replica.name));
             return Err(ControllerError::InvalidRequest(format!(
-                "Node {id} has process.roles=controller and no listener for clients, but still \
-                 has replicas of {}. Start it with its client listeners until they have moved.",
+                "Node {id} has process.roles=controller and no listener for clients, but still has \
+                 replicas of {}. Start it with its client listeners until the replicas have moved.",
                 format_partitions(&names)
             )));
         }

@@ -150,9 +150,9 @@ impl Controller {
         // The node retries after this error, so the controller has time to find a moved store.
         Err(ControllerError::PolicyViolation(format!(
             "Node {joining} can't join: the cluster's tiered records or backups are in remote/ in \
-             its first node's data directory, which other nodes can't read. Stop that node, copy \
-             the contents of remote/ to a bucket or a shared directory, set remote.storage.url to \
-             it on every node, and start them."
+             the data directory of the cluster's first node, which other nodes can't read. Stop \
+             the first node, copy the contents of remote/ to a bucket or a shared directory, set \
+             remote.storage.url to that location on every node, and start the nodes."
         )))
     }
 }

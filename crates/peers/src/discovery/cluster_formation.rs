@@ -158,7 +158,7 @@ fn founder<'a>(
     {
         let whom = format!(
             "{SHARED_SEED_NODES_MIN} nodes at the addresses of {seed}, the only seed; found {}. \
-             For a smaller cluster, list each node in cluster.seeds, this one as {}",
+             For a smaller cluster, list each node in cluster.seeds; this node's address is {}",
             nodes.len(),
             me.address
         );

@@ -21,8 +21,8 @@ use crate::{
 
 /// Slows down the guessing of passwords.
 const FAILED_LOGIN_DELAY: Duration = Duration::from_millis(100);
-const NO_TLS_HERE: &str = "the peer uses TLS, but this node's controller listener has none. \
-    Until all nodes use TLS, set cluster.plaintext.allowed=true on those that do";
+const NO_TLS_HERE: &str = "the peer uses TLS, but this node's controller listener does not. Until \
+    all nodes use TLS, set cluster.plaintext.allowed=true on the nodes that use TLS";
 
 /// A connection that may proceed, with its hello and its login.
 type Greeted = ((Reader, Writer), Hello, Option<VerifiedLogin>);
@@ -128,7 +128,7 @@ async fn check_login(
                 sleep(FAILED_LOGIN_DELAY).await;
                 format!(
                     "node.id {mine} refused the login: the password is wrong, or the user is not a \
-                     node's. That node's log says which"
+                     node's user. The log of node.id {mine} has the reason"
                 )
             }
         },

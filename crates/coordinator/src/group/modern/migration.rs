@@ -101,8 +101,8 @@ impl ModernPlanner<'_> {
         let assignment = read_assignment(&member.assignment, self.metadata).map_err(unreadable)?;
         if assignment.has_user_data {
             return Err(self.cannot_upgrade(
-                "its assignor adds user data, which would be lost; librdkafka's \
-                 cooperative-sticky does that",
+                "its assignor adds user data, which would be lost; librdkafka's cooperative-sticky \
+                 is such an assignor",
             ));
         }
         let with_epoch =

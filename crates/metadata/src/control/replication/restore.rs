@@ -99,7 +99,7 @@ impl MetadataImage {
         };
         refuse(format!(
             "this cluster {used}, and a backup is restored only into a new cluster; stop the \
-             clients, and start one with empty data directories"
+             clients, and start a new cluster with empty data directories"
         ))
     }
 
@@ -141,7 +141,7 @@ impl Controller {
             restore.left_out.dedup();
             if restore.left_out.len() > LEFT_OUT_MAX {
                 return Err(ControllerError::InvalidRequest(format!(
-                    "a restore leaves out at most {LEFT_OUT_MAX} ranges of offsets; restore the \
+                    "a restore can skip at most {LEFT_OUT_MAX} damaged offset ranges; restore the \
                      topics one by one"
                 )));
             }
