@@ -40,9 +40,10 @@ impl From<ClusterError> for Failure {
                 server,
                 source: source @ ClientError::Disconnected(_),
             } => Failure::from(&source).context(&server).tip(
-                "a broker closes its connections when it stops or loses the majority of its \
-                 cluster: `tidelog status` checks that. Or, if this port requires a login (SASL), \
-                 pass --command-config FILE with security.protocol=SASL_PLAINTEXT or SASL_SSL",
+                "a broker closes its connections when it stops or loses contact with a majority of \
+                 the metadata quorum: `tidelog status` checks that. Or, if this port requires a \
+                 login (SASL), pass --command-config FILE with security.protocol=SASL_PLAINTEXT or \
+                 SASL_SSL",
             ),
             ClusterError::BootstrapRequest { server, source }
             | ClusterError::Request { server, source } => Failure::from(&source).context(&server),
@@ -129,8 +130,8 @@ fn advertised_address_failure(
         "the broker at {bootstrap} tells its clients to connect to {advertised}, but {reason}"
     );
     Failure::new(Exit::Unavailable, what).tip(format!(
-        "start it with an address that works from here: tidelog --advertise {bootstrap} (in \
-         Apache Kafka, set advertised.listeners)"
+        "start the broker with an address that this machine can reach: tidelog --advertise \
+         {bootstrap} (in Apache Kafka, set advertised.listeners)"
     ))
 }
 
@@ -142,7 +143,7 @@ fn bootstrap_failure(error: &ConnectError) -> Failure {
         }
         ConnectError::Unreachable { server, .. } if operator_socket(server).is_some() => {
             return Failure::new(Exit::Unavailable, format!("{server}: {}", reason(error))).tip(
-                "with -b unix:DIR, expected the data directory of a running node as DIR. Only the \
+                "with -b unix:DIR, DIR must be the data directory of a running node. Only the \
                  node's own user and root may open its operator socket, the Unix socket in DIR",
             );
         }

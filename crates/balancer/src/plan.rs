@@ -52,7 +52,7 @@ pub struct Skipped {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SkipReason {
     /// The partition is offline.
-    #[error("it has no leader to copy from")]
+    #[error("the partition has no leader to copy from")]
     NoLeader,
     /// Too few brokers are alive and open.
     #[error("too few brokers can take a replica")]
@@ -61,6 +61,6 @@ pub enum SkipReason {
     #[error("no broker has enough free disk space")]
     NoSpace,
     /// The replication factor leaves no room for a new replica, and the others are not in sync.
-    #[error("it would lose its last in-sync replica")]
+    #[error("the partition would lose its last in-sync replica")]
     LastInSyncReplica,
 }

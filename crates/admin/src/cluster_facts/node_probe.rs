@@ -60,7 +60,9 @@ pub(super) async fn probe_controllers(cluster: &Cluster) -> Result<Vec<(i32, Nod
         let report = NodeReport::from_tagged_fields(fields);
         let (report, clock_offset_ms) = report.map(|it| with_clock_offset(it, sent)).unzip();
         let contact = match fields.is_empty() {
-            true => Contact::NotRelayed(format!("{} gets no response from it", cluster.server)),
+            true => {
+                Contact::NotRelayed(format!("{} gets no response from that node", cluster.server))
+            }
             false => Contact::Responds,
         };
         let node = NodeFacts {

@@ -14,8 +14,8 @@ const RETENTION_BYTES: [&str; 2] = ["retention.bytes", "log.retention.bytes"];
 const CLEANUP_POLICY: [&str; 2] = ["cleanup.policy", "log.cleanup.policy"];
 const UNCLEAN_ELECTION: &str = "unclean.leader.election.enable";
 pub(crate) const IS_TIERED: &str = "remote.storage.enable";
-const NOT_ON_ALL_DISKS: &str =
-    "the records that are only in the remote store, for any one replica, will be deleted";
+const NOT_ON_ALL_DISKS: &str = "the records that are only in the remote store \
+     will be deleted, and so will those that any replica has removed from its disk";
 const UNLIMITED: i64 = i64::MAX;
 
 /// A preview for several topics or nodes. Those with the same row or warning share it.

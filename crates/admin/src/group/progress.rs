@@ -88,9 +88,12 @@ impl GroupProgress {
         };
         let assigned: usize = group.members.iter().map(|member| member.partitions.len()).sum();
         if cluster.is_relayed() && assigned > CONSOLE_PARTITIONS_MAX {
-            let why =
-                format!("group {name} has {assigned} partitions, too many for the console to show");
-            return Err(Failure::new(Exit::Failed, why).tip("`tidelog group describe` shows it"));
+            let why = format!(
+                "group {name} has {assigned} partitions, too many for the web console to show"
+            );
+            return Err(
+                Failure::new(Exit::Failed, why).tip("`tidelog group describe` shows the group")
+            );
         }
         let (committed, share_lags) = queries::progress(cluster, name, group.kind).await?;
         let owned = group.members.iter().flat_map(|member| member.partitions.iter().cloned());

@@ -143,7 +143,9 @@ pub fn first_obstacle(snapshot: &Snapshot, pending: &BTreeSet<PartitionKey>) -> 
     }
     let node = *snapshot.draining().first()?;
     if pending.is_empty() {
-        return Some(format!("node {node} is empty; the controller has yet to unregister it"));
+        return Some(format!(
+            "node {node} has no replicas left; the controller has yet to unregister it"
+        ));
     }
     // The controller plans with the same rules.
     let skipped = tidelog_balancer::plan(&snapshot.layout, Goal::Required).skipped;

@@ -18,7 +18,10 @@ const SERVICE_UNAVAILABLE: u16 = 503;
 /// Metrics that count corruption, each with its description. `/readyz` reports corrupt partitions
 /// separately.
 const CORRUPTION_METRICS: [(&str, &str); 2] = [
-    ("tidelog_log_cleaner_uncleanable_partitions", "damaged partitions that are not compacted"),
+    (
+        "tidelog_log_cleaner_uncleanable_partitions",
+        "damaged partitions that the log cleaner can't compact",
+    ),
     (
         "tidelog_group_coordinator_unreadable_records_total",
         "unreadable records in __consumer_offsets",
@@ -195,7 +198,7 @@ mod tests {
         };
         assert_eq!(problems(&read_metrics(&page(0))), Vec::<String>::new());
         let damaged = problems(&read_metrics(&page(2)));
-        let text = "2 damaged partitions that are not compacted; ";
+        let text = "2 damaged partitions that the log cleaner can't compact; ";
         assert!(damaged.len() == 1 && damaged[0].starts_with(text), "{damaged:?}");
     }
 

@@ -76,7 +76,7 @@ impl BlockingTransaction {
         };
         let command = self.abort_command();
         let remedy = match command {
-            Some(_) => "if its producer is gone, abort it",
+            Some(_) => "if its producer is gone, abort the transaction",
             None => "wait for the partition leaders to write the transaction's markers",
         };
         let finding = Finding::problem("transaction_blocks", what, remedy).with_command(command);

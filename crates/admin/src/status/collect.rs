@@ -89,7 +89,8 @@ fn unchecked(cluster: &Cluster, facts: &ClusterFacts) -> Vec<String> {
         silent.into_iter().partition(|id| facts.nodes[id].is_only_controller);
     if !controllers.is_empty() {
         let names = facts.names(controllers);
-        unchecked.push(format!("{names}: there, the user lacks Describe on the cluster"));
+        unchecked
+            .push(format!("the health of {names}, where the user lacks Describe on the cluster"));
     }
     if !facts.may_describe_cluster {
         let what = "the nodes' own health, and topics and groups that this user may not describe: \
@@ -97,8 +98,8 @@ fn unchecked(cluster: &Cluster, facts: &ClusterFacts) -> Vec<String> {
         unchecked.push(what.to_owned());
     } else if !silent.is_empty() {
         unchecked.push(format!(
-            "the clock, readiness and stalls of {}: Apache Kafka and older releases don't report \
-             them",
+            "the clock, readiness, and stalled groups and reassignments of {}: Apache Kafka and \
+             older releases don't report them",
             broker_list(silent)
         ));
     }

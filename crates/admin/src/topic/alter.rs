@@ -244,9 +244,14 @@ fn tiering_off_warning(
     }
     let records = count(most, "record");
     Some(match (least, most) {
-        (_, 0) => "every replica has all records on its disk now".to_owned(),
+        (_, 0) => {
+            "every replica has all records on its disk now, so none would be deleted".to_owned()
+        }
         _ if least == most => format!("{records} will be deleted"),
-        _ => format!("up to {records} will be deleted; not all replicas are in sync and respond"),
+        _ => format!(
+            "up to {records} will be deleted; the exact number is unknown, because a replica is \
+             out of sync or doesn't respond"
+        ),
     })
 }
 
@@ -270,7 +275,9 @@ fn min_insync_warning(
         && level.origin == Origin::Cluster
         && setting.stored_at(Origin::Static).is_none();
     let exception = match may_be_default {
-        true => ", unless it was never set: Tidelog's default is 1 for two replicas",
+        true => {
+            ", unless it was never set: Tidelog's default min.insync.replicas is 1 for two replicas"
+        }
         false => "",
     };
     match replicas.cmp(&minimum) {

@@ -134,8 +134,8 @@ fn replicas_tip(new: &NewTopic<'_>, brokers: usize) -> String {
         return "`tidelog status` names the brokers that are missing".to_owned();
     }
     format!(
-        "`tidelog topic create {} --replication-factor {replicas}` needs {}; the brokers' default \
-         is default.replication.factor",
+        "`tidelog topic create {} --replication-factor {replicas}` needs {}; without that flag, \
+         the brokers use default.replication.factor",
         new.name,
         count(replicas as u64, "broker")
     )

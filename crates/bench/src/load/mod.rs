@@ -212,7 +212,7 @@ fn measured_threads(args: &LoadArgs) -> (&'static str, f64) {
         return (BUSIEST_THREAD, 1.0);
     }
     let processors = thread::available_parallelism().map_or(1.0, |some| some.get() as f64);
-    ("all its threads and librdkafka's", processors)
+    ("the tool's and librdkafka's threads together", processors)
 }
 
 #[cfg(not(feature = "rdkafka"))]

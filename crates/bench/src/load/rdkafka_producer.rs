@@ -50,7 +50,7 @@ const METADATA_TIMEOUT: Duration = Duration::from_secs(10);
 /// # Errors
 /// The error names the flag and suggests an alternative.
 pub(crate) fn check(args: &LoadArgs, concurrency: usize) -> Result<()> {
-    let own = "leave it out, or use --client own";
+    let own = "leave it out, or use --client own (the built-in client)";
     ensure!(args.mode == Mode::Produce, "--client rdkafka only produces (--mode produce): {own}");
     ensure!(
         args.client_config().security.is_plaintext(),

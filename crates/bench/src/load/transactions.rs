@@ -50,7 +50,7 @@ pub(crate) fn check(args: &LoadArgs) -> Result<()> {
         return Ok(());
     }
     for (is_given, flag, why) in [
-        (args.rate.is_some(), "--rate", "commit back to back"),
+        (args.rate.is_some(), "--rate", "commit as fast as they can"),
         (args.connections.is_some(), "--connections", "open their own connections"),
         (args.acks != AcksArg::All, "--acks", "wait for all in-sync replicas"),
         (args.key_distribution != KeyDistribution::None, "--key-distribution", "send no keys"),

@@ -26,12 +26,12 @@ impl Report {
 
     fn parse(text: &str) -> Result<Report> {
         let versioned: Versioned = serde_json::from_str(text)
-            .map_err(|_| anyhow!("it is not a report, or is truncated"))?;
+            .map_err(|_| anyhow!("the file is not a report, or is truncated"))?;
         match versioned.schema {
-            None => bail!("it is not a report of this tool: it has no `schema`"),
+            None => bail!("the file is not a report of this tool: it has no `schema` field"),
             Some(schema) if schema != SCHEMA => bail!(
-                "it has schema {schema} and this version reads schema {SCHEMA}: \
-                 measure again, or use the version that wrote it"
+                "the report has schema {schema} and this version reads schema {SCHEMA}: measure \
+                 again, or use the version that wrote it"
             ),
             Some(_) => Report::parse_known(text).context("it is damaged"),
         }
@@ -74,11 +74,11 @@ mod tests {
 
     #[test]
     fn an_invalid_report_file_is_rejected_with_the_reason() {
-        let older = format!("it has schema 1 and this version reads schema {SCHEMA}: ");
+        let older = format!("the report has schema 1 and this version reads schema {SCHEMA}: ");
         let cases = [
-            ("", "it is not a report, or is truncated"),
-            ("{\"schema\": 2, \"label\"", "it is not a report, or is truncated"),
-            ("{\"runs\": []}", "it is not a report of this tool: it has no `schema`"),
+            ("", "the file is not a report, or is truncated"),
+            ("{\"schema\": 2, \"label\"", "the file is not a report, or is truncated"),
+            ("{\"runs\": []}", "the file is not a report of this tool: it has no `schema` field"),
             ("{\"schema\": 1}", &older),
             ("{\"schema\": 2}", "it is damaged: missing field `label`"),
         ];

@@ -237,7 +237,7 @@ async fn produce_and_consume(
         history.partitions.entry(partition).or_default().readings.push(reading);
     }
     while let Some(ended) = committers.join_next().await {
-        let (partition, offsets) = ended.context("a consumer's commits failed")?;
+        let (partition, offsets) = ended.context("a consumer's offset commits failed")?;
         history.partitions.entry(partition).or_default().groups.push(offsets);
     }
     read_again(&load, &mut history).await?;

@@ -124,7 +124,7 @@ impl Verdict {
             _ => format!("the records read are NOT AS ACKNOWLEDGED, see topic {}", round.topic),
         };
         format!(
-            "{} records acknowledged, {retried_errors} interruptions, longest time without an \
+            "{} records acknowledged, {retried_errors} retried errors, longest time without an \
              acknowledgement {}: {outcome}",
             counts.acknowledged_records,
             seconds(gap.length)
@@ -307,8 +307,8 @@ impl fmt::Display for Verdict {
         let AckGap { partition, after, length } = self.longest_gap;
         writeln!(
             f,
-            "longest time without an acknowledgement: {} in partition {partition}, \
-             {} into its round",
+            "longest time without an acknowledgement: {} in partition {partition}, {} after the \
+             start of the round",
             seconds(length),
             seconds(after)
         )?;

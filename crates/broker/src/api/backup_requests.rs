@@ -126,7 +126,8 @@ async fn create(
     let PeerBackupResponse::PointCreated { after, point } = response else {
         return Err((
             ErrorCode::UnknownServerError,
-            "the controller has taken no restore point; see its log, and try again".to_owned(),
+            "the controller has taken no restore point (backup); see its log, and try again"
+                .to_owned(),
         ));
     };
     let mut report = BackupReport { after: Some(after), ..BackupReport::default() };
@@ -198,7 +199,8 @@ async fn find_hold(
     let missing = || {
         (
             ErrorCode::ResourceNotFound,
-            "this cluster's prefix in the remote store has no such hold; see `tidelog backup list`"
+            "this cluster's prefix in the remote store has no such hold (a marker that blocks \
+             deletions); see `tidelog backup list`"
                 .to_owned(),
         )
     };
@@ -207,8 +209,8 @@ async fn find_hold(
     let key = keys::hold(prefix, listed.iter().find(|it| *it == holder).ok_or_else(missing)?);
     let own = image.backup().restore().zip(image.cluster().cluster_id());
     if own.is_some_and(|(restore, id)| keys::restore_hold(&restore.source.prefix, id) == key) {
-        let text = "this cluster's own restore needs the hold, which keeps its backup from being \
-            deleted; `tidelog backup cancel` ends the restore";
+        let text = "this cluster's own restore needs the hold, which blocks the deletion of the \
+            backup being restored; `tidelog backup cancel` ends the restore";
         return Err((ErrorCode::InvalidRequest, text.to_owned()));
     }
     Ok(key)

@@ -252,9 +252,9 @@ fn check_all_nodes_have_tls(broker: &Broker) -> Result<(), ResourceError> {
     }
     let nodes: Vec<String> = nodes.iter().map(ToString::to_string).collect();
     let text = format!(
-        "{PLAINTEXT_ALLOWED}=false would cut off the nodes without TLS or the others' login: \
-         node.id {}. Restart them with the same protocol on the controller listener first, or \
-         unregister those that are gone.",
+        "{PLAINTEXT_ALLOWED}=false would cut off the nodes whose controller listener lacks TLS or \
+         the other nodes' SASL login: node.id {}. Restart them with the same protocol on the \
+         controller listener first, or unregister those that are gone.",
         nodes.join(", ")
     );
     Err((ErrorCode::InvalidConfig, text))

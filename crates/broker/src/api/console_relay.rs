@@ -165,14 +165,14 @@ fn relayed_frame(response: Result<Response, RpcError>) -> io::Result<Bytes> {
     match response {
         Ok(Response::Forwarded { frame, .. }) => Ok(frame),
         Ok(Response::Rejected { message, .. }) => Err(io::Error::other(message)),
-        Ok(_) => Err(io::Error::other("it is still starting")),
+        Ok(_) => Err(io::Error::other("the node is still starting")),
         Err(RpcError::Unsupported { .. }) => Err(io::Error::new(
             io::ErrorKind::Unsupported,
-            "the node runs a release without a console",
+            "the node runs a release without a web console",
         )),
         Err(RpcError::NotSent { why } | RpcError::NoResponse { why }) => {
             debug!(why, "a console request got no response");
-            Err(io::Error::other("its controller listener doesn't respond"))
+            Err(io::Error::other("the node's controller listener doesn't respond"))
         }
     }
 }

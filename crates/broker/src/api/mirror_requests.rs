@@ -53,7 +53,7 @@ async fn execute(
     let unknown = || {
         (
             ErrorCode::InvalidRequest,
-            "this node doesn't know that request about mirrors; upgrade it".to_owned(),
+            "this node doesn't support that mirror request; upgrade the node".to_owned(),
         )
     };
     let request: MirrorRequest = decode(&encoded).ok_or_else(unknown)?;

@@ -145,12 +145,12 @@ impl NodeLimit {
             _ => Kind::LimitReached,
         };
         let detail = || match max {
-            0 => format!("it rejects {rejects} ({setting})"),
+            0 => format!("the node rejects {rejects} ({setting})"),
             _ if setting.ends_with(".bytes") => format!(
-                "it rejects {rejects}: {used} bytes are in use, and {setting} admits new work up \
-                 to {max}"
+                "the node rejects {rejects}: {used} bytes are in use, and {setting} allows them \
+                 only up to {max} bytes"
             ),
-            _ => format!("it rejects {rejects}: {used} of {max} are in use ({setting})"),
+            _ => format!("the node rejects {rejects}: {used} of {max} are in use ({setting})"),
         };
         is_rejecting.then(|| kind.with_detail(detail()))
     }

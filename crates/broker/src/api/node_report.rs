@@ -112,20 +112,22 @@ impl Broker {
     /// partition's lock once the node has caught up, and waits for no other thread.
     fn problems(&self, limits: &[NodeLimit]) -> Vec<NodeProblem> {
         let is_stopping = self.cluster.as_ref().is_some_and(|it| *it.shutting_down.borrow());
-        let stopping = is_stopping.then(|| Kind::Stopping.with_detail("it is shutting down"));
+        let stopping = is_stopping.then(|| Kind::Stopping.with_detail("the node is shutting down"));
         let mut problems = Vec::from_iter(stopping.or_else(|| self.unready_problem()));
         problems.extend(self.process.get().into_iter().flat_map(|process| (process.problems)()));
         let blocked = self.shares.blocked_dead_letters();
         problems.extend(blocked.map(|it| Kind::DeadLettersBlocked.with_detail(it)));
         for id in self.replicas.isr_watch().slow_followers(self.clock.elapsed()) {
-            let detail = format!("it delays producers, because its follower on broker {id} lags");
+            let detail =
+                format!("the node delays producers, because its follower on broker {id} lags");
             problems.push(Kind::SlowFollower.with_detail(detail));
         }
         if self.has_authorizer() && self.metrics.authorizer.observing.get() == 1 {
             problems.push(Kind::AclsNotEnforced.with_detail("authorizer.mode is observe"));
         }
         if self.logins.lacks_token_keys() {
-            let detail = "it has not read the token keys (JWKS), so every login with a token fails";
+            let detail = "the node has not read the OAuth token keys (JWKS), so every login with a \
+                          token fails";
             problems.push(Kind::NoTokenKeys.with_detail(detail));
         }
         problems.extend(self.open_controller_port());
@@ -141,15 +143,20 @@ impl Broker {
     fn open_controller_port(&self) -> Option<NodeProblem> {
         let admits_anyone = self.cluster.as_ref()?.peers.is_plaintext_allowed();
         let restricts_clients = self.has_authorizer() || !self.settings.admits_anonymous_clients();
-        let detail = "anyone who reaches its controller listener can join as a node, and so read \
-                      all records and act as any user";
+        let detail = "anyone who reaches this node's controller listener can join as a node, and \
+                      so read all records and act as any user";
         (restricts_clients && admits_anyone).then(|| Kind::ControllerPortOpen.with_detail(detail))
     }
 
     fn missing_seeds(&self) -> Option<NodeProblem> {
         let seeds = self.cluster.as_ref()?.founding_seeds.load(Ordering::Relaxed);
         let nodes = self.image.load().cluster().brokers().count();
-        let detail = || format!("the cluster is forming: {nodes} of {seeds} seeds have joined");
+        let detail = || {
+            format!(
+                "the cluster is forming: {nodes} of {seeds} seeds have joined (the nodes in \
+                 cluster.seeds)"
+            )
+        };
         (nodes < seeds).then(|| Kind::ClusterForming.with_detail(detail()))
     }
 
@@ -214,6 +221,6 @@ impl Broker {
 
 fn unreadable_records(coordinator: &str, metrics: &CoordinatorMetrics) -> Option<NodeProblem> {
     let count = Some(metrics.unreadable_records.get()).filter(|count| *count > 0)?;
-    let detail = format!("its {coordinator} coordinator has skipped {count} unreadable records");
+    let detail = format!("the {coordinator} coordinator has skipped {count} unreadable records");
     Some(Kind::UnreadableRecords.with_detail(detail))
 }

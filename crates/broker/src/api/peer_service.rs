@@ -244,11 +244,11 @@ async fn serve_console(
     request: ClientRequest,
 ) -> Response {
     let failed = |why: &str| rejection(ErrorCode::UnknownServerError, why.to_owned());
-    let Some(broker) = service.broker() else { return failed("it is starting or stopping") };
+    let Some(broker) = service.broker() else { return failed("the node is starting or stopping") };
     match service.cluster.runtime.spawn(console_relay::execute(broker, principal, request)).await {
         Ok(Ok(frame)) => Response::Forwarded { frame, index: 0 },
         Ok(Err(error)) => failed(&error.to_string()),
-        Err(_) => failed("it is stopping"),
+        Err(_) => failed("the node is stopping"),
     }
 }
 

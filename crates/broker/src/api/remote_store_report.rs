@@ -29,7 +29,7 @@ impl Broker {
     ) -> Vec<NodeProblem> {
         let Some(store) = &self.remote else {
             let detail =
-                "it has no remote.storage.url, but the cluster has tiered topics or backups";
+                "the node has no remote.storage.url, but the cluster has tiered topics or backups";
             let missing = self.needs_store().then(|| Kind::NoRemoteStore.with_detail(detail));
             return Vec::from_iter(missing);
         };

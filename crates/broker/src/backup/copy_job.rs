@@ -109,8 +109,8 @@ impl Backups {
         let state = image.remote().store().filter(|state| state.prefix == request.prefix);
         let forked = || {
             RemoteError::Other(
-                "the cluster has moved to a new prefix in the remote \
-            store, so the backup begins again there"
+                "the cluster has moved to a new prefix in the remote store, so the backup starts \
+            over under that prefix"
                     .to_owned(),
             )
         };

@@ -253,7 +253,9 @@ impl Backups {
             let error = match is_damaged {
                 true => RemoteError::Format {
                     key,
-                    cause: FormatError::Damaged("`tidelog backup verify` has found wrong contents"),
+                    cause: FormatError::Damaged(
+                        "`tidelog backup verify` has found that the object's contents are corrupt",
+                    ),
                 },
                 false => RemoteError::Request { action: "find", key, cause: StoreError::NotFound },
             };

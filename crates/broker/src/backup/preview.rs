@@ -54,8 +54,8 @@ impl Backups {
         let (mut point, mut topic, mut notes) = (self.read(&prefix, name).await?, None, Vec::new());
         notes.extend(doubtful.map(|PointName { time_ms, .. }| {
             format!(
-                "a node's clock was wrong, so a later restore point may also be from before \
-                that time; --at @{time_ms} restores it"
+                "a node's clock was wrong, so a later restore point may also be from before that \
+                time; --at @{time_ms} restores that later one"
             )
         }));
         if let Some((wanted, new_name)) = query.topic {
@@ -151,8 +151,8 @@ impl Backups {
         }
         if let Some(node) = image.broker_below(REMOTE_FEATURE, REMOTE_DAMAGE_LEVEL) {
             summary.notes.push(format!(
-                "node {node} still runs 0.2.0, and as a restored topic's leader it may DROP new \
-                 records of idempotent producers; finish the upgrade first if you can"
+                "node {node} still runs Tidelog 0.2.0, and as a restored topic's leader it may \
+                 DROP new records of idempotent producers; finish the upgrade first if you can"
             ));
         }
         let new_name = source.topic.as_ref().map(|(_, name)| name.as_str());
@@ -165,7 +165,7 @@ impl Backups {
                 },
             );
         summary.obstacle = obstacle.map(|error| match has_finished {
-            true => "an earlier restore of it into this cluster has finished".to_owned(),
+            true => "an earlier restore of this backup into this cluster has finished".to_owned(),
             false => error.to_string(),
         });
         if source.topic.is_none() {
@@ -248,8 +248,8 @@ fn last_points(
 }
 
 fn check_prefix(prefix: &str) -> Result<(), Rejection> {
-    let text =
-        "that is not a cluster's prefix in the remote store; `tidelog backup list` shows them";
+    let text = "that is not a cluster's prefix in the remote store; \
+                `tidelog backup list` shows the valid prefixes";
     if keys::is_prefix(prefix) { Ok(()) } else { Err(not_found(text.to_owned())) }
 }
 

@@ -25,7 +25,7 @@ pub(super) fn findings(facts: &StatusFacts) -> Vec<Finding> {
             let finding = Finding::problem(
                 "mirror_differs",
                 text,
-                "make the two clusters agree, unless the difference is intended",
+                "remove the difference between the two clusters, unless it is intended",
             );
             finding.with_command(command("describe", mirror)).warning_if(true)
         }));
@@ -38,10 +38,14 @@ fn of_one_kind(mirror: &MirrorReport, problems: &[MirrorProblem]) -> Finding {
     let (label, what) = match kind {
         Kind::Stopped => ("mirror_stopped", "has stopped copying a partition"),
         Kind::Missing => ("mirror_topic_missing", "has a topic in only one cluster"),
-        Kind::Unverified => ("mirror_unverified", "must be verified before its promotion"),
-        Kind::SourceWritten => {
-            ("mirror_source_written", "is promoted, but clients have written to its source since")
-        }
+        Kind::Unverified => (
+            "mirror_unverified",
+            "must be verified before it is promoted (failover to this cluster)",
+        ),
+        Kind::SourceWritten => (
+            "mirror_source_written",
+            "is promoted (failed over), but clients have written to its source cluster since",
+        ),
         Kind::Failing => ("mirror_failing", "is failing"),
     };
     // The broker's own sentences end with their remedy. A failure may quote the source.

@@ -174,15 +174,16 @@ fn stuck_group(StuckGroup { stall, member }: &StuckGroup) -> Finding {
         None => Finding::problem(
             "group_stuck",
             text,
-            "it is rebalancing: find the member that keeps joining or leaving, and restart it",
+            "the group is rebalancing: find the member that keeps joining or leaving, and restart \
+             it",
         )
         .with_command(format!("tidelog group describe {}", shell_operand(group_id))),
         Some(member) => Finding::problem(
             "group_stuck",
             text,
             format!(
-                "read the log of its consumer {member}, and restart it. If it always fails on \
-                 this record, stop the group's consumers and skip the record"
+                "read the log of its consumer {member}, and restart that consumer. If it always \
+                 fails on this record, stop the group's consumers and skip the record"
             ),
         )
         .with_command(format!(

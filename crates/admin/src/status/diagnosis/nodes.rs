@@ -73,17 +73,18 @@ fn contact(facts: &StatusFacts, id: i32, node: &NodeFacts) -> Option<Finding> {
                     "stop the other cluster's broker, and start this node"
                 }
                 Contact::Silent => {
-                    "it hangs, is paused or is still starting: see its log, or restart it"
+                    "the node hangs, is paused or is still starting: see its log, or restart it"
                 }
-                _ => "its log says why it stopped or can't join: start it again",
+                _ => "the node's log says why it stopped or can't join: start it again",
             };
-            let start = format!("{start} with its own settings and directory");
+            let start = format!("{start} with its previous settings and data directory");
             let remove = format!("replace it, or run `tidelog cluster remove {id}`");
             let remedy = match &cluster.quorum {
                 // A removal needs a controller.
                 QuorumFacts::Leaderless { .. } => start,
                 _ if facts.leaving.contains(&id) => {
-                    "it is being removed: `tidelog cluster moves` shows the progress".to_owned()
+                    "the node is being removed: `tidelog cluster moves` shows the progress"
+                        .to_owned()
                 }
                 QuorumFacts::Led { voters, .. } if voters.len() == 1 => format!(
                     "{start}, unless `tidelog raft lead-alone` has excluded it from the metadata \
@@ -96,8 +97,8 @@ fn contact(facts: &StatusFacts, id: i32, node: &NodeFacts) -> Option<Finding> {
     }
 }
 
-const CUT_OFF_REMEDY: &str = "repair the network: every node must reach the controller listener \
-     of every other. This node's log gives the cause at `not connected to another node`";
+const CUT_OFF_REMEDY: &str = "repair the network: every node must reach the controller listener of \
+     every other. This node's log gives the cause in the line `not connected to another node`";
 
 /// Diagnoses a broker that runs, but that a client on this machine can't use.
 fn unreachable(cluster: &ClusterFacts, id: i32, node: &NodeFacts, why: &str) -> Finding {
@@ -116,15 +117,15 @@ fn unreachable(cluster: &ClusterFacts, id: i32, node: &NodeFacts, why: &str) -> 
         _ if cluster.brokers().count() == 1 => (
             "wrong_advertised_address",
             format!(
-                "restart it with an address that clients can reach: --advertise {} (in Apache \
-                 Kafka, set advertised.listeners)",
+                "restart the broker with an address that clients can reach: --advertise {} (in \
+                 Apache Kafka, set advertised.listeners)",
                 cluster.server
             ),
         ),
         _ => (
             "wrong_advertised_address",
-            "set its advertised.listeners to an address that clients can reach, and restart it. \
-             If the address is right, check DNS and the firewall"
+            "set its advertised.listeners to an address that clients can reach, and restart the \
+             broker. If the address is right, check DNS and the firewall"
                 .to_owned(),
         ),
     };
@@ -151,7 +152,7 @@ fn no_controller(cluster: &ClusterFacts) -> Option<Finding> {
         format!("the metadata quorum has lost its majority, {absent} of {all} voters are down");
     let remedy = format!(
         "start {needed} of {}, without emptying a data directory. If their disks are lost, stop \
-         the last node and run `tidelog raft lead-alone` there to make it the only voter",
+         the surviving node and run `tidelog raft lead-alone` there to make it the only voter",
         cluster.names(down)
     );
     Some(Finding::problem("majority_lost", format!("{text}: {effect}"), remedy))
@@ -165,29 +166,31 @@ const SLOW_FOLLOWER_REMEDY: &str = "check the follower's disk and network. If on
      slow, stop it. Otherwise reduce the load";
 const OPEN_CONTROLLER_PORT_REMEDY: &str = "make the nodes authenticate each other on the \
      controller listener (docs/operations/security.md)";
-const NO_REMOTE_STORE_REMEDY: &str = "set remote.storage.url there as on the other nodes, and \
-     restart the node";
-const REMOTE_STORE_REMEDY: &str = "check the store, and this node's remote.storage.* settings. The \
-     node keeps trying, and deletes no record that the store lacks, so watch its disk";
-const REMOTE_DAMAGE_REMEDY: &str = "if the store was moved, check that all objects were copied. \
-     Otherwise restore the object from a copy or an earlier version in the bucket. Only if there \
-     is none, delete the records up to the end of the damage with `tidelog topic trim` \
+const NO_REMOTE_STORE_REMEDY: &str =
+    "set remote.storage.url on this node as on the other nodes, and restart the node";
+const REMOTE_STORE_REMEDY: &str = "check the remote store, and this node's remote.storage.* \
+     settings. The node keeps trying, and deletes no record that the store lacks, so watch its \
+     disk";
+const REMOTE_DAMAGE_REMEDY: &str = "if the remote store was moved, check that all objects were \
+     copied. Otherwise restore the object from a copy or an earlier version in the bucket. Only if \
+     there is none, delete the records up to the end of the damage with `tidelog topic trim` \
      (docs/operations/tiered-storage.md)";
-const REMOTE_SWEEP_REMEDY: &str = "check the store, and that this node may list, read, write and \
-    delete its objects. `tidelog backup list` shows whether another cluster has a hold, which \
-    stops deletions. Meanwhile deleted records stay in the store, and uploads may wait";
+const REMOTE_SWEEP_REMEDY: &str = "check the remote store, and that this node may list, read, \
+    write and delete its objects. `tidelog backup list` shows whether another cluster has a hold \
+    (a marker that blocks deletions in the store). Meanwhile deleted records stay in the store, \
+    and uploads may wait";
 const BACKUP_LAG_REMEDY: &str = "`tidelog backup create` names the partitions that fail, or the \
-    error of the store. Until it succeeds, the backup lacks all records since the last complete \
-    restore point";
-const RESTORE_REMEDY: &str = "check the store and the node's disk; the restore keeps trying. If an \
-     object is lost, run the restore again with --skip-damaged. `tidelog backup cancel` ends it \
-     (docs/operations/backup.md)";
-const BACKUP_DAMAGE_REMEDY: &str = "stop whatever changes or deletes objects in the store. The \
-    next restore point copies the records again; check it with `tidelog backup verify`. Earlier \
-    restore points need --skip-damaged (docs/operations/backup.md)";
+    error of the remote store. Until it succeeds, the backup lacks all records since the last \
+    complete restore point";
+const RESTORE_REMEDY: &str = "check the remote store and the node's disk; the restore keeps \
+     trying. If an object is lost, run the restore again with --skip-damaged. `tidelog backup \
+     cancel` ends the restore (docs/operations/backup.md)";
+const BACKUP_DAMAGE_REMEDY: &str = "stop whatever changes or deletes objects in the remote store. \
+    The next restore point copies the records again; check it with `tidelog backup verify`. \
+    Earlier restore points need --skip-damaged (docs/operations/backup.md)";
 const INCOMPLETE_RESTORE_REMEDY: &str = "produce the missing records again, and check the groups' \
      offsets. This finding clears within a day";
-const UPLOAD_LAG_REMEDY: &str = "solve any problem with the store, or raise \
+const UPLOAD_LAG_REMEDY: &str = "solve any problem with the remote store, or raise \
      remote.log.manager.copy.max.bytes.per.second. Records stay on disk until they are uploaded";
 
 /// Diagnoses a problem in a node's own report.
@@ -218,8 +221,8 @@ fn reported(
         }
         Kind::ForeignSeed => problem(
             "foreign_seed",
-            "correct cluster.seeds (the addresses of this cluster's \
-                 nodes), or follow the node's advice above",
+            "correct cluster.seeds (the addresses of this cluster's nodes), or follow the advice \
+             in the message above",
         ),
         // Without a controller, every node's session expires.
         Kind::SessionExpired if matches!(facts.cluster.quorum, QuorumFacts::Leaderless { .. }) => {
@@ -232,9 +235,10 @@ fn reported(
         Kind::Stopping => problem("node_stopping", "start the node again once it has stopped"),
         Kind::DamagedPartitions => problem(
             "partition_damaged",
-            "check its disk. If other replicas are in sync, the node copies the records from them; \
-             restart it if that doesn't begin. Only if no replica has them, stop it, and restore \
-             the segments from a backup or accept the loss of the records",
+            "check the node's disk. If other replicas are in sync, the node copies the records \
+             from them; restart the node if the copying doesn't begin. Only if no replica has the \
+             records, stop the node, and restore the segments from a backup or accept the loss of \
+             the records",
         )
         .with_command(format!("tidelog wal accept-loss --data-dir {data_dir}")),
         Kind::UnreadableRecords => problem(
@@ -243,10 +247,12 @@ fn reported(
                                            verify its data",
         )
         .with_command(format!("tidelog wal verify --data-dir {data_dir}")),
-        Kind::LimitReached => problem("limit_reached", "reduce the use, or raise the limit"),
+        Kind::LimitReached => {
+            problem("limit_reached", "reduce the usage, or raise the setting named above")
+        }
         Kind::DeadLettersBlocked => problem(
             "dead_letters_blocked",
-            "repair the dead-letter topic or the ACLs, or name another topic",
+            "repair the dead-letter topic or the ACLs, or configure another dead-letter topic",
         ),
         Kind::GroupMemory => problem(
             "coordinator_memory_full",
@@ -269,7 +275,9 @@ fn reported(
         Kind::NoTokenKeys => problem("no_token_keys", NO_TOKEN_KEYS_REMEDY),
         Kind::CertificateExpired => problem("certificate_expired", EXPIRED_CERTIFICATE_REMEDY),
         Kind::ControllerPortOpen => problem("controller_port_open", OPEN_CONTROLLER_PORT_REMEDY),
-        Kind::ClusterForming => problem("cluster_forming", "wait, or read the other seeds' logs"),
+        Kind::ClusterForming => {
+            problem("cluster_forming", "wait, or read the logs of the other nodes in cluster.seeds")
+        }
         Kind::SlowFollower => problem("slow_follower", SLOW_FOLLOWER_REMEDY),
         Kind::NoRemoteStore => problem("no_remote_store", NO_REMOTE_STORE_REMEDY),
         Kind::RemoteStoreFailing => problem("remote_store_failing", REMOTE_STORE_REMEDY),
@@ -319,7 +327,7 @@ fn make_room(facts: &StatusFacts, id: i32, kind: &'static str, text: String) -> 
     let Some((topic, size, limit)) = largest else { return Finding::problem(kind, text, remedy) };
     let (action, key) = match limit {
         SizeLimit::Retention => ("delete", "retention.bytes"),
-        SizeLimit::LocalRetention => ("keep only in the remote store", "local.retention.bytes"),
+        SizeLimit::LocalRetention => ("delete the local copy of", "local.retention.bytes"),
     };
     let remedy = format!(
         "{remedy}. Or {action} the older half of topic {topic}, which takes {} on that disk",
@@ -389,7 +397,8 @@ fn missing_authorizer(cluster: &ClusterFacts) -> Option<Finding> {
     }
     let open = cluster.names(open.into_iter().map(|(id, _)| id));
     let text = format!("every request is allowed on {open}, while the other nodes check ACLs");
-    let remedy = "set authorizer.class.name there as on the other nodes, and restart";
+    let remedy =
+        "set the same authorizer.class.name on all nodes, and restart those that you change";
     Some(Finding::problem("authorizer_missing", text, remedy))
 }
 
@@ -413,8 +422,8 @@ fn spared_records(cluster: &ClusterFacts) -> Option<Finding> {
         "retention.ms deletes no restored records of {topics} until {until}, or until a record \
          that was produced after the restore expires"
     );
-    let remedy = "if you need them for longer, raise retention.ms with `tidelog topic alter`. Any \
-                  value that you set applies to them at once";
+    let remedy = "if you need the restored records for longer, raise retention.ms with `tidelog \
+                  topic alter`. Any value that you set applies to them at once";
     Some(Finding::problem("restored_records_spared", text, remedy).warning_if(true))
 }
 

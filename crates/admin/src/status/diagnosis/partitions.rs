@@ -70,13 +70,13 @@ fn offline_with_absent_replica(
     Some(match cluster.quorum {
         QuorumFacts::Leaderless { .. } => finding(format!("bring back {absent}")),
         _ if !has_running => finding(format!(
-            "bring back {absent}, which loses nothing. If the disk is lost, so are the records: \
-             start the node on an empty directory with --set node.accept.loss=true, and then run \
-             `tidelog cluster recover`"
+            "bring back {absent}, and no records are lost. If the disk is lost, so are the \
+             records: start the node on an empty directory with --set node.accept.loss=true, and \
+             then run `tidelog cluster recover`"
         )),
         _ => finding(format!(
-            "bring back {absent}, which loses nothing. If you can't, review what the other \
-             replicas have"
+            "bring back {absent}, and no records are lost. If you can't, review what an unclean \
+             election of another replica would lose"
         ))
         .with_command("tidelog cluster recover".to_owned()),
     })
@@ -139,7 +139,7 @@ fn stall_cause(
     }
     let node = cluster.nodes.get(&id)?;
     let idle = node.report.as_ref()?.reassignment_idle.filter(|it| *it >= facts.stalled_after)?;
-    let why = format!("it has received no records for {}", show_age(idle));
+    let why = format!("that broker has received no records for {}", show_age(idle));
     Some(match (node.unready_problem(), facts.is_throttled) {
         (Some(_), _) => (why, cancel, "--cancel"),
         (None, true) => (why, "the throttle is too low: raise it, or remove it", "--throttle off"),

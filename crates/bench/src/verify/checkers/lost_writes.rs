@@ -67,7 +67,8 @@ fn check_vanished(log: &ObservedLog, recorder: &mut AnomalyRecorder<'_>) {
             recorder.add(AnomalyKind::Vanished, i64::from(gone.count), || {
                 let record = describe_records(gone.first(), i64::from(gone.count));
                 format!(
-                    "offset {}: {record} read under load, but missing from the final read",
+                    "offset {}: {record} read while the producers ran, but missing from the final \
+                     read",
                     gone.offset
                 )
             });

@@ -116,8 +116,8 @@ fn without_leader(
             return format!("a node with Raft id {raft_id}");
         };
         match heard_ago(node) {
-            Some(ago) => format!("node {node} (last heard {:.1} s ago)", ago.as_secs_f64()),
-            None => format!("node {node} (not heard yet)"),
+            Some(ago) => format!("node {node} (last heard from {:.1} s ago)", ago.as_secs_f64()),
+            None => format!("node {node} (not heard from yet)"),
         }
     };
     let voters: Vec<_> = group.voters.iter().map(voter).collect();
@@ -456,7 +456,7 @@ mod tests {
         assert_eq!(
             without_leader(&cluster(), &group, &status, heard_ago),
             "this node knows no active controller in term 7. Voters: a node with Raft id 5, node 3 \
-             (not heard yet), node 2 (last heard 12.3 s ago), this node"
+             (not heard from yet), node 2 (last heard from 12.3 s ago), this node"
         );
     }
 }

@@ -101,8 +101,8 @@ fn handle(
     mut heartbeat: MemberHeartbeat,
 ) -> Handled {
     if !group_features::is_allowed(broker, kind) {
-        let text = "This broker's group.coordinator.rebalance.protocols lacks consumer. Add it \
-                    there, or set group.protocol=classic in the client.";
+        let text = "This broker's group.coordinator.rebalance.protocols doesn't include \
+                    'consumer'. Add it there, or set group.protocol=classic in the client.";
         return ready(fail(broker, &context, GroupError::new(ErrorCode::UnsupportedVersion, text)));
     }
     if let Err(code) = authorize(broker, &context, &heartbeat) {
