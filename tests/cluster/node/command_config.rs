@@ -148,7 +148,7 @@ fn a_refusal_is_not_retried_and_names_its_remedy() {
         (list(""), "security.protocol=SSL", 4, "if this port requires a login"),
         (list(&open), "", 4, "if this port has no TLS"),
         (list(&open), "security.protocol=SASL_PLAINTEXT", 1, "it accepts no SASL login"),
-        (list("-b unix:."), "", 4, "expected the data directory of a running node"),
+        (list("-b unix:."), "", 4, "must be the data directory of a running node"),
         ("produce hidden --timeout 1h".to_owned(), "", 1, "`tidelog acl why`"),
         ("produce read-only --timeout 1h".to_owned(), "", 1, "`tidelog acl why`"),
         ("consume a --group hidden --timeout 1h".to_owned(), "", 1, "`tidelog acl why`"),

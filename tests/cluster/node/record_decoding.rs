@@ -204,7 +204,7 @@ fn a_group_commits_up_to_a_record_that_it_cannot_decode_unless_told_to_skip_it()
     run(&node, "tidelog group config s share.auto.offset.reset=earliest");
     assert_eq!(run(&node, &format!("! {share} {other} 2>/dev/null")), "0 ");
     let refusal = run(&node, &format!("! {share} {other}"));
-    assert!(refusal.contains("have had up to 2 of their deliveries"), "{refusal}");
+    assert!(refusal.contains("now have a delivery count of up to 2."), "{refusal}");
     assert_eq!(run(&node, &format!("{share} {right} -n 2")), "1 2 ");
 }
 

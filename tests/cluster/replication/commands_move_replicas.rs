@@ -115,7 +115,7 @@ fn remove_a_dead_node(cluster: &mut Cluster, cli: &Cli) {
     wait_until_in_sync(cluster, "only-copy", 1);
     cluster[4].kill();
     wait_until_all(cluster, "only-copy", "offline", |it| it.leader.is_none());
-    cli.fails("cluster remove 4 --yes", 1, "only-copy-0: it has no leader to copy from");
+    cli.fails("cluster remove 4 --yes", 1, "only-copy-0: the partition has no leader to copy from");
     assert_eq!(replicas_by_node(&orders(cluster)), [4, 4, 4, 0]);
 
     cli.ok("topic delete only-copy --yes");

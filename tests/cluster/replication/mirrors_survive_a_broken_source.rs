@@ -105,7 +105,7 @@ fn malformed_records_and_offsets_stop_only_their_own_mirror() {
         (|it| fetched(it).records = Some(vec![0xff; 100].into()), "a malformed batch"),
         (|it| fetched(it).error_code = 12_345, "error code 12345"),
         (|it| *fetched(it) = redirect(), "redirects the fetch to a follower"),
-        (|it| it.is_recreated = true, "no longer has the topic with its id"),
+        (|it| it.is_recreated = true, "a topic with the mirrored topic id"),
         (|it| it.metadata.topics[0].partitions[0].leader_id = BrokerId(7), "has no leader"),
         (|it| it.metadata.topics[0].partitions[0].leader_epoch = i32::MAX, "epoch"),
         (|it| it.offsets.topics.clear(), "no offset for the partition"),

@@ -15,7 +15,7 @@ fn a_share_group_gets_all_records_that_follow_an_unclean_election() {
     let options = options()
         .set("offsets.topic.num.partitions", "1")
         .expect_log("elected the best log; acknowledged records may be lost")
-        .expect_log("a share group's progress covered records that the log lacks");
+        .expect_log("a share group's delivery state covered records that the log no longer has");
     let mut cluster = Cluster::start(3, options);
     let bootstrap = cluster[1].bootstrap();
     let command = |arguments: &str| {

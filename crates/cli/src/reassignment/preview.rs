@@ -251,14 +251,15 @@ PARTITION  FROM  TO   TO COPY
 t-1        1,2   3,2  1.0 MiB
 t-0        1,2   2,1      0 B
 
-skipped 1 partition (it has no leader to copy from): t-2
+skipped 1 partition (the partition has no leader to copy from): t-2
 this preview assumes that 1 running move will finish
 sizes may be too low, because these nodes reported no sizes: 3
 2 moves, 1.0 MiB to copy, 3 leader changes; at least 1m 4s at 16.0 KiB/s
 ";
         assert_eq!(format(&proposal, Some(MIB / 64)), expected);
         let error = proposal.check_complete().unwrap_err().to_string();
-        assert!(error.contains("1 partition could not move; t-2: it has no leader"), "{error}");
+        let reason = "1 partition could not move; t-2: the partition has no leader";
+        assert!(error.contains(reason), "{error}");
         assert!(error.contains("`tidelog cluster recover`"), "{error}");
     }
 

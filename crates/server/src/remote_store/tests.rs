@@ -209,12 +209,12 @@ async fn an_error_of_s3_names_its_cause_and_quotes_nothing_but_its_code() {
     for (status, code, attempts, expected) in [
         (404, "NoSuchKey", 1, "it is missing"),
         (404, "NoSuchBucket", 1, "the bucket bucket doesn't exist; create it, or change remote."),
-        (404, "", 1, "responded 404: that is not a response of S3; check remote.storage.s3.end"),
+        (404, "", 1, "responded 404: this is not an S3 response; check remote.storage.s3.end"),
         (403, "InvalidAccessKeyId", 1, "the access key is unknown; check remote.storage.s3.acc"),
         (403, "SignatureDoesNotMatch", 1, "the secret key is wrong"),
         (403, "AccessDenied", 1, "responded 403 AccessDenied: access is denied"),
         (301, "PermanentRedirect", 1, "in another region; set remote.storage.s3.region"),
-        (503, "SlowDown", 4, "it throttles requests"),
+        (503, "SlowDown", 4, "the store throttles requests"),
         (500, "InternalError", 4, "check the store's health"),
     ] {
         let body = format!("<Error><Code>{code}</Code><Message>{SECRET}</Message></Error>");

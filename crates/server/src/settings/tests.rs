@@ -115,8 +115,8 @@ fn a_bad_setting_is_named_with_its_value_and_line() {
         ),
         (
             "\"retention.ms\" = 1",
-            "\"retention.ms\" is a topic's setting, given when it is created; a node's \
-             \"log.retention.ms\" is its default",
+            "\"retention.ms\" is a topic's setting, given when it is created; to set a default, \
+             use \"log.retention.ms\"",
         ),
         (
             "\"unclean.leader.election.enable\" = true",

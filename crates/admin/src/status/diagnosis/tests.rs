@@ -313,7 +313,7 @@ fn a_stuck_group_is_a_problem_once_a_poll_would_have_ended() {
             "(group_stuck)",
             &["app at host", "$ tidelog group reset --topic=t --partition=0 --to=8 -- '-a b'\n"],
         ),
-        (|it| stall_group(it, 5 * MINUTE, None), "group_stuck", &["it is rebalancing"]),
+        (|it| stall_group(it, 5 * MINUTE, None), "group_stuck", &["group is rebalancing"]),
         (
             |it| (0..8).for_each(|_| stall_group(it, 5 * MINUTE, None)),
             "group_stuck group_stuck group_stuck group_stuck group_stuck group_stuck",
@@ -328,7 +328,7 @@ fn a_remedy_is_offered_only_if_it_can_work_now() {
         (
             lose_majority,
             "node_down node_down majority_lost under_min_isr",
-            &["settings and directory\n$ none"],
+            &["settings and data directory\n$ none"],
         ),
         (
             |it| {
@@ -344,7 +344,7 @@ fn a_remedy_is_offered_only_if_it_can_work_now() {
                 it.leaving.insert(3);
             },
             "node_down under_replicated",
-            &["there\nit is being removed"],
+            &["there\nthe node is being removed"],
         ),
         (
             |it| it.storage.entry(2).or_default().loss.truncated_files = 1,

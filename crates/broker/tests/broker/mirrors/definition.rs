@@ -27,7 +27,9 @@ fn an_altered_mirror_selects_other_new_topics_and_keeps_those_that_it_has() {
     let preview =
         execute(&test, &MirrorRequest::Alter { definition, validate_only: false }).preview.unwrap();
     assert!(preview.warnings.contains(
-        &"These topics are copied until you delete or promote them in this cluster: a".into()
+        &"These topics are outside the mirror's selection, but are copied until you delete or \
+          promote them in this cluster: a"
+            .into()
     ));
     run_cycle(&test);
     assert_eq!(names(&test), ["__own", "a", "b"]);

@@ -84,7 +84,5 @@ fn a_tiered_topic_that_the_source_begins_to_compact_is_reported_and_still_copied
     });
     let test = start(disk);
     cycle_until(&test, "a round completes", || committed(&test, "group", "topic").0 == 5);
-    assert!(
-        run_cycle(&test).contains("the source compacts it now, but it is tiered in this cluster")
-    );
+    assert!(run_cycle(&test).contains("now compacted at the source, but it is tiered"));
 }

@@ -78,9 +78,9 @@ fn what_cannot_be_decoded_has_a_reason() {
     deep.insert(0, 0);
     let unresolved = r#"import "Cargo.toml"; message M { optional a.B b = 1; }"#;
     for (schema, bytes, expected) in [
-        (CONNECT, &b"\x02\x04"[..], "name no message of the schema"),
-        (CONNECT, b"\x01", "name no message of the schema"),
-        (CONNECT, b"\0\x0a\x7f", "its bytes are no valid First"),
+        (CONNECT, &b"\x02\x04"[..], "match no message of the schema"),
+        (CONNECT, b"\x01", "match no message of the schema"),
+        (CONNECT, b"\0\x0a\x7f", "bytes are not a valid First"),
         (CONNECT, &deep, "nested deeper than 100 levels"),
         (
             unresolved,

@@ -209,7 +209,7 @@ fn a_point_without_a_leader_is_partial_names_the_partition_and_keeps_its_earlier
     write(&lost[0].test, "topic", 3..5);
     lost[0].kill();
     others.iter().for_each(|node| node.test.jump_ms(1000));
-    let expected = ["topic-0 ends at offset 3: it had no leader"];
+    let expected = ["topic-0 ends at offset 3: the partition had no leader"];
     wait_until("a point names the partition", || {
         let taken = call(test, &BackupRequest::Create { after: None });
         taken.is_ok_and(|report| report.point.is_some_and(|point| point.failed == expected))
