@@ -155,6 +155,7 @@ class Worker:
         fetched = committed_offsets(cluster.bootstrap, self.group.name, self.application.topic,
                                     self.application.partitions)
         with self.lock:
+            self.application.allow_expiry()
             self.group.check_offsets(committed_before, fetched)
         self.run.count("offsets_checked", len(fetched))
 

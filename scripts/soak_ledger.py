@@ -163,6 +163,13 @@ class TopicLedger:
         return (write.offset < self.logs[write.partition].deleted_end
                 or write.sent_at < self.expired_before)
 
+    def may_start_at(self, partition: int, offset: int) -> bool:
+        """Whether all records below this offset were allowed to go. A mirror raises an offset that
+        is out of range to the log start, which may follow the last record's marker."""
+        log = self.logs[partition]
+        below = (write for write in log.by_offset.values() if write.offset < offset)
+        return offset <= log.last_offset + 2 and all(map(self.is_deleted, below))
+
     def is_compactable(self, write: Write) -> bool:
         log = self.logs[write.partition]
         end = math.inf if self.is_compacted else log.compacted_end
@@ -221,7 +228,8 @@ class GroupLedger:
             where = f"the group {self.name} has offset {offset} in {self.topic.name}-{partition}"
             if offset < committed_before.get(partition, -1):
                 raise Failed(f"{where}, but it has committed {committed_before[partition]}")
-            if (partition, offset) not in self.sent:
+            is_raised = partition in committed_before and self.topic.may_start_at(partition, offset)
+            if (partition, offset) not in self.sent and not is_raised:
                 raise Failed(f"{where}, which it has not committed")
 
 

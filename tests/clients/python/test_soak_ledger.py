@@ -184,6 +184,15 @@ class Groups(unittest.TestCase):
             with self.assertRaisesRegex(Failed, problem):
                 self.group.check_offsets(before, fetched)
 
+    def test_an_offset_may_rise_to_the_log_start_but_past_no_record_that_must_stay(self) -> None:
+        self.topic.allow_deletion(0, 3)
+        self.group.check_offsets({0: 1}, {0: 3})
+        with self.assertRaisesRegex(Failed, "has not committed"):
+            self.group.check_offsets({0: 1}, {0: 4})
+        self.topic.allow_deletion(0, 5)
+        with self.assertRaisesRegex(Failed, "has not committed"):
+            self.group.check_offsets({0: 1}, {0: 7})
+
     def test_a_share_group_gets_each_record_until_it_has_accepted_it(self) -> None:
         group = ShareGroupLedger("workers", self.topic)
         for record in at(4, 0, 4, 2, 3):
