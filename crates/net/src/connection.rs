@@ -205,7 +205,7 @@ impl<S: Service> Connection<S> {
     /// Writes completed responses in order, and charges the unwritten ones to the response budget.
     fn send_responses(&mut self, cx: &mut Context<'_>, now: Instant) -> Result<(), CloseReason> {
         let blocked = self.write_replies(cx, now)?;
-        self.reply_room.resize(self.replies.output_bytes() as u64);
+        self.reply_room.charge_unwritten(self.replies.output_bytes() as u64);
         let drained = self.input_ended && self.replies.is_empty() && self.waiting.is_none();
         match self.closing {
             _ if blocked => Ok(()),

@@ -134,6 +134,12 @@ impl ReplyReservation {
         self.budget.is_exhausted()
     }
 
+    /// Sets the reservation to a connection's unwritten responses, but to at most half of the
+    /// budget. So one client that slowly reads a huge response doesn't stop all fetches.
+    pub(crate) fn charge_unwritten(&mut self, bytes: u64) {
+        self.resize(bytes.min(self.budget.bound / 2));
+    }
+
     /// Sets the reservation to the actual usage. That can exceed the reserved amount if a response
     /// that must be sent whole is larger than expected.
     pub fn resize(&mut self, held: u64) {
@@ -211,6 +217,14 @@ mod tests {
         drop(full);
         assert_eq!(counting.0.load(Ordering::SeqCst), 1);
         assert_eq!(waiting.reserve(MIB), Some(MIB));
+    }
+
+    #[test]
+    fn one_huge_unwritten_response_leaves_room_for_fetches() {
+        let budget = ReplyBudget::unshared(16 * MIB);
+        let mut slow = ReplyReservation::new(&budget, 1);
+        slow.charge_unwritten(100 * MIB);
+        assert_eq!(ReplyReservation::new(&budget, 2).reserve(MIB), Some(MIB));
     }
 
     #[test]

@@ -29,10 +29,10 @@ pub use discovery::cluster_formation::SeedCluster;
 pub use discovery::node_info::{KnownPeer, NodeInfo};
 pub use discovery::stale_directory::{StaleDirectory, incarnation, start_number};
 pub use metrics::PeerMetrics;
-pub use network::kafka_client_rejection::reject_all_clients;
 pub use network::login::PeerLogin;
 pub use network::security::{NodePrincipals, PeerSecurity};
 pub use network::simulated_network::SimulatedNetwork;
+pub use network::standalone_listener;
 pub use peers::{FormError, Formed, Peers};
 pub use requests::request::{
     ClientRequest, Heartbeat, LogOffsets, NextRecord, OffsetsQuery, PeerService, Request, Response,

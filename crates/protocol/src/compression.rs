@@ -4,7 +4,7 @@ use std::io::{self, BufRead as _, Read, Write as _};
 
 use bytes::Bytes;
 use flate2::bufread::GzDecoder;
-use lz4_flex::frame::{BlockSize, FrameEncoder, FrameInfo};
+use lz4_flex::frame::{BlockSize, FrameDecoder, FrameEncoder, FrameInfo};
 use tidelog_types::Compression;
 
 /// The magic bytes of snappy-java's (xerial) framing. Two version numbers follow them.
@@ -22,7 +22,7 @@ const GZIP_START: [u8; 3] = [0x1f, 0x8b, 8];
 /// The LZ4 frame flag that says each block can be decompressed independently.
 const LZ4_INDEPENDENT_BIT: u8 = 0b10_0000;
 
-/// The reason why Kafka clients would reject the first bytes of compressed records.
+/// The reason why Kafka clients would reject the framing of compressed records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum StartError {
     /// The data is in another codec, uncompressed, or in a variant that Kafka clients don't
@@ -35,6 +35,9 @@ pub enum StartError {
     /// The LZ4 frame is valid but has dependent blocks, which Kafka clients don't support.
     #[error("the lz4 frame has dependent blocks, which Kafka clients can't read")]
     DependentBlocks,
+    /// The LZ4 frame ends before its end mark, which the decoder wouldn't notice.
+    #[error("the lz4 frame has no end mark")]
+    NoEndMark,
 }
 
 /// An error from decompressing records.
@@ -54,7 +57,7 @@ pub enum DecompressError {
     },
 }
 
-/// Validates the first bytes of a batch's compressed records, as Kafka does.
+/// Validates the first bytes of a batch's compressed records, and the end of an LZ4 frame.
 ///
 /// # Errors
 /// If Kafka's clients and broker would reject records that start with these bytes.
@@ -74,7 +77,25 @@ pub fn check_start(codec: Compression, input: &[u8]) -> Result<(), StartError> {
         }
         (Compression::Zstd | Compression::Lz4, _) => false,
     };
-    if is_known { Ok(()) } else { Err(StartError::Unknown { codec }) }
+    match is_known {
+        false => Err(StartError::Unknown { codec }),
+        true if codec == Compression::Lz4 => lz4_end_mark(input).ok_or(StartError::NoEndMark),
+        true => Ok(()),
+    }
+}
+
+/// Skips the blocks of an LZ4 frame. Returns `None` if no end mark follows them.
+fn lz4_end_mark(frame: &[u8]) -> Option<()> {
+    let bytes_if = |flag: u8, bytes: usize| if frame[4] & flag == 0 { 0 } else { bytes };
+    let (content_size_bytes, block_checksum_bytes) = (bytes_if(0b1000, 8), bytes_if(0b1_0000, 4));
+    let mut rest = frame.get(7 + content_size_bytes..)?;
+    loop {
+        let (length, block) = rest.split_first_chunk()?;
+        match (u32::from_le_bytes(*length) & u32::MAX >> 1) as usize {
+            0 => return Some(()),
+            length => rest = block.get(length + block_checksum_bytes..)?,
+        }
+    }
 }
 
 /// Decompresses what follows a batch's header. Never allocates for more than `bytes_max` of output.
@@ -94,9 +115,7 @@ pub fn decompress(
         Compression::None => Ok(input.clone()),
         Compression::Gzip => read_all(GzipMembers(GzDecoder::new(input)), bytes_max, malformed),
         Compression::Snappy => snappy(input, bytes_max),
-        Compression::Lz4 => {
-            read_all(lz4_flex::frame::FrameDecoder::new(&input[..]), bytes_max, malformed)
-        }
+        Compression::Lz4 => read_all(Lz4Frame::new(input), bytes_max, malformed),
         Compression::Zstd => {
             let mut decoder =
                 zstd::stream::read::Decoder::with_buffer(&input[..]).map_err(|_| malformed)?;
@@ -121,7 +140,7 @@ pub(crate) fn decompressing(
         Compression::Snappy => {
             Box::new(io::Cursor::new(snappy(input, STREAM_MEMORY_MAX.max(8 * input.len()))?))
         }
-        Compression::Lz4 => Box::new(lz4_flex::frame::FrameDecoder::new(input)),
+        Compression::Lz4 => Box::new(Lz4Frame::new(input)),
         Compression::Zstd => {
             let too_large = |_| DecompressError::TooLarge { bytes_max: STREAM_MEMORY_MAX };
             let mut decoder = zstd::stream::read::Decoder::with_buffer(input).map_err(too_large)?;
@@ -191,6 +210,30 @@ impl Read for GzipMembers<'_> {
     }
 }
 
+/// Reads one LZ4 frame. Like Java, it ignores the content's checksum and any further frame.
+struct Lz4Frame<'a>(Option<FrameDecoder<&'a [u8]>>);
+
+impl Lz4Frame<'_> {
+    fn new(input: &[u8]) -> Lz4Frame<'_> {
+        Lz4Frame(Some(FrameDecoder::new(input)))
+    }
+}
+
+impl Read for Lz4Frame<'_> {
+    fn read(&mut self, output: &mut [u8]) -> io::Result<usize> {
+        let Some(decoder) = &mut self.0 else { return Ok(0) };
+        let count = decoder.read(output).or_else(|error| match error.downcast() {
+            Ok(lz4_flex::frame::Error::ContentChecksumError) => Ok(0),
+            Ok(other) => Err(io::Error::from(other)),
+            Err(other) => Err(other),
+        })?;
+        if count == 0 {
+            self.0 = None;
+        }
+        Ok(count)
+    }
+}
+
 fn read_all(
     mut decoder: impl Read,
     bytes_max: usize,
@@ -226,8 +269,12 @@ fn snappy(input: &[u8], bytes_max: usize) -> Result<Bytes, DecompressError> {
     }
     let malformed = DecompressError::Malformed { codec: Compression::Snappy };
     let mut blocks = input.get(XERIAL_HEADER_LEN..).ok_or(malformed)?;
-    while !blocks.is_empty() {
-        let (length, rest) = blocks.split_first_chunk().ok_or(malformed)?;
+    // Like Java, this reads concatenated streams, and ignores an incomplete length at the end.
+    while let Some((length, rest)) = blocks.split_first_chunk() {
+        if blocks.starts_with(&XERIAL_MAGIC) {
+            blocks = blocks.get(XERIAL_HEADER_LEN..).ok_or(malformed)?;
+            continue;
+        }
         let length = usize::try_from(i32::from_be_bytes(*length)).map_err(|_| malformed)?;
         let (block, rest) = rest.split_at_checked(length).ok_or(malformed)?;
         snappy_block(block, bytes_max, &mut output)?;
@@ -307,7 +354,8 @@ mod tests {
             (Compression::Zstd, [0x50, 0x2a, 0x4d, 0x18].to_vec(), Ok(())),
             (Compression::Zstd, zstd[..3].to_vec(), unknown(Compression::Zstd)),
             (Compression::Lz4, frame(0x60, 0x40), Ok(())),
-            (Compression::Lz4, frame(0x7c, 0x70), Ok(())), // with checksums and a size
+            (Compression::Lz4, [frame(0x7c, 0x70), vec![0; 8]].concat(), Ok(())), // with a size
+            (Compression::Lz4, frame(0x60, 0x40)[..10].to_vec(), Err(StartError::NoEndMark)),
             (Compression::Lz4, frame(0x40, 0x70), Err(StartError::DependentBlocks)), // lz4js
             (Compression::Lz4, frame(0x61, 0x40), unknown(Compression::Lz4)),
             (Compression::Lz4, frame(0xa0, 0x40), unknown(Compression::Lz4)),
@@ -327,7 +375,9 @@ mod tests {
         let too_large = Err(DecompressError::TooLarge { bytes_max: 6 });
         assert_eq!(decompress(Compression::Snappy, &framed, 6), too_large);
         for cut in 0..framed.len() - 1 {
-            let whole_blocks = [16, 16 + 4 + 6, 16 + 4 + 6 + 4 + 1].contains(&cut);
+            let whole_blocks = [16, 16 + 4 + 6, 16 + 4 + 6 + 4 + 1]
+                .iter()
+                .any(|end| (*end..end + 4).contains(&cut));
             let read = decompress(Compression::Snappy, &framed.slice(..cut), 100);
             assert_eq!(read.is_ok(), whole_blocks, "{cut}: {read:?}");
         }

@@ -169,6 +169,22 @@ impl Outgoing {
         self.to_bytes().slice(LENGTH_PREFIX_LEN..)
     }
 
+    /// Keeps `guard` until the first chunk is written or dropped. That is the whole of a response
+    /// without records.
+    #[must_use]
+    pub fn holding(mut self, guard: impl Send + 'static) -> Outgoing {
+        struct Guarded<G>(Bytes, G);
+        impl<G> AsRef<[u8]> for Guarded<G> {
+            fn as_ref(&self) -> &[u8] {
+                &self.0
+            }
+        }
+        if let Chunk::Bytes(bytes) = &mut self.front {
+            *bytes = Bytes::from_owner(Guarded(std::mem::take(bytes), guard));
+        }
+        self
+    }
+
     /// Returns the integer at `position` behind the length prefix, if the first chunk has it.
     pub(crate) fn int32_at(&self, position: usize) -> Option<i32> {
         let bytes = self.front.in_memory()?.get(LENGTH_PREFIX_LEN + position..)?;

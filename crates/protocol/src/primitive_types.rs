@@ -75,20 +75,24 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn unsigned_varint(&mut self) -> Result<u32, Malformed> {
+        u32::try_from(self.five_byte_varint()?).map_err(|_| self.malformed("a varint overflows"))
+    }
+
+    fn five_byte_varint(&mut self) -> Result<u64, Malformed> {
         let mut value = 0_u64;
         for shift in [0, 7, 14, 21, 28] {
             let [byte] = self.array()?;
             value |= u64::from(byte & 0x7f) << shift;
             if byte < 0x80 {
-                return u32::try_from(value).map_err(|_| self.malformed("a varint overflows"));
+                return Ok(value);
             }
         }
         Err(self.malformed("a varint is too long"))
     }
 
-    /// Reads a zigzag-encoded varint of at most 32 bits, as used in records.
+    /// Reads a zigzag-encoded varint, as used in records. Like Kafka, it keeps only 32 bits.
     pub(crate) fn varint(&mut self) -> Result<i32, Malformed> {
-        let zigzag = self.unsigned_varint()?;
+        let zigzag = self.five_byte_varint()? as u32;
         Ok((zigzag >> 1) as i32 ^ -((zigzag & 1) as i32))
     }
 

@@ -4,6 +4,7 @@ use std::io::Write as _;
 
 use bytes::Bytes;
 use kafka_protocol::ResponseError::{self, InvalidRecord, InvalidTimestamp, UnknownServerError};
+use lz4_flex::frame::{FrameEncoder, FrameInfo};
 use tidelog_tests::{
     alter_configs::{ConfigResource, alter},
     apache_kafka::ApacheKafka,
@@ -110,6 +111,7 @@ fn odd_records(codec: u8) -> Vec<Case> {
     let three = Batch::new(vec![b"v".to_vec(); 3]);
     let now = three.timestamp_ms;
     let hidden = |odd| with_max_timestamp(three.encode_with(&[now, odd, now]).to_vec(), now);
+    let excess_bits = [22, 0, 0, 128, 128, 128, 128, 112, 1, 2, b'v', 0];
     let not_utf8 = [20, 0, 0, 0, 1, 2, b'v', 2, 2, 255, 1];
     vec![
         ("a valid record", with_records(1, &RECORD), None, &[]),
@@ -117,6 +119,7 @@ fn odd_records(codec: u8) -> Vec<Case> {
         ("a negative record length", length(13), wrong_length, &[]),
         ("equal offset deltas", with_records(2, &[RECORD, RECORD].concat()), wrong_deltas, &[]),
         ("a key of length -3", with_records(1, &[14, 0, 0, 0, 5, 2, b'v', 0]), None, &[]),
+        ("a varint with 35 bits", with_records(1, &excess_bits), None, &[]),
         ("record attributes", with_records(1, &[14, 7, 0, 0, 1, 2, b'v', 0]), None, &[]),
         ("a header name that isn't UTF-8", with_records(1, &not_utf8), None, &[]),
         ("a record without a timestamp", hidden(-1), None, &[]),
@@ -138,7 +141,8 @@ fn keyless_records() -> Vec<Case> {
 
 fn damaged_compression(codec: u8) -> Vec<Case> {
     let values = (0..200).map(|number: u32| number.to_string().into_bytes()).collect();
-    let whole = compressed(&Batch::new(values).encode(), codec);
+    let plain = Batch::new(values).encode();
+    let whole = compressed(&plain, codec);
     let truncated = sealed(whole[..HEADER_BYTES + (whole.len() - HEADER_BYTES) / 2].to_vec());
     let padded = sealed([&whole[..], &[0; 16]].concat());
     let (after_truncation, after_padding) = match CODECS[usize::from(codec)] {
@@ -146,10 +150,33 @@ fn damaged_compression(codec: u8) -> Vec<Case> {
         "gzip" | "lz4" => (UnknownServerError, None),
         _ => (UnknownServerError, Some(UnknownServerError)),
     };
-    vec![
+    let mut cases: Vec<Case> = vec![
         ("half of the data", truncated, Some(after_truncation), &[]),
         ("zeros after the data", padded, after_padding, &[]),
-    ]
+    ];
+    let (header, records) = (&whole[..HEADER_BYTES], &plain[HEADER_BYTES..]);
+    if CODECS[usize::from(codec)] == "lz4" {
+        let unended = sealed(whole[..whole.len() - 4].to_vec());
+        cases.push(("no end mark", unended, Some(UnknownServerError), &[]));
+        let with_checksum = FrameInfo::new().content_checksum(true);
+        let mut encoder = FrameEncoder::with_frame_info(with_checksum, header.to_vec());
+        encoder.write_all(records).expect("memory");
+        let mut batch = encoder.finish().expect("memory");
+        *batch.last_mut().expect("a checksum") ^= 1;
+        cases.push(("a wrong content checksum", sealed(batch), None, &[]));
+    }
+    if CODECS[usize::from(codec)] == "snappy" {
+        let streams = [xerial_stream(&records[..100]), xerial_stream(&records[100..])].concat();
+        cases.push(("two streams", sealed([header, &streams].concat()), None, &[]));
+    }
+    cases
+}
+
+/// Compresses `bytes` with the framing of snappy-java.
+fn xerial_stream(bytes: &[u8]) -> Vec<u8> {
+    let block = snap::raw::Encoder::new().compress_vec(bytes).expect("memory");
+    let length = u32::try_from(block.len()).expect("a small block").to_be_bytes();
+    [&b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01"[..], &length, &block].concat()
 }
 
 fn assert_max_timestamp_is_corrected(wire: &mut Wire, topic: &str, codec: u8) {
@@ -198,7 +225,7 @@ fn compressed(batch: &[u8], codec: u8) -> Vec<u8> {
         }
         "snappy" => snap::raw::Encoder::new().compress_vec(records).expect("memory"),
         "lz4" => {
-            let mut encoder = lz4_flex::frame::FrameEncoder::new(Vec::new());
+            let mut encoder = FrameEncoder::new(Vec::new());
             encoder.write_all(records).expect("memory");
             encoder.finish().expect("memory")
         }

@@ -4,6 +4,7 @@ use std::{collections::BTreeSet, fs, thread};
 
 use kafka_protocol::messages::{
     ApiVersionsRequest, BrokerId, DescribeClusterRequest, FetchRequest, ProduceRequest,
+    SaslAuthenticateRequest, SaslHandshakeRequest,
 };
 use tidelog_tests::{
     cluster::{CLUSTER_TIMEOUT, Cluster},
@@ -194,9 +195,9 @@ fn a_cluster_whose_addresses_have_all_changed_finds_itself() {
 /// The first node can't distinguish these settings from those of a single-node cluster.
 #[test]
 fn nodes_that_share_a_single_voter_stop_and_say_what_to_write() {
-    let voter = format!("1@127.0.0.1:{}", ports::free());
-    let options = Options::default().set("controller.quorum.voters", &voter);
-    let mut first = Node::start(options.clone());
+    let seed = format!("127.0.0.1:{}", ports::free());
+    let options = Options::default().set("controller.quorum.voters", &format!("1@{seed}"));
+    let mut first = Node::start(options.clone().listen(&format!("CONTROLLER://{seed}")));
     let listener = format!("CONTROLLER://127.0.0.1:{}", ports::free());
     let options = options.listen(&listener);
     let dir = tempfile::tempdir().expect("a temporary directory");
@@ -205,6 +206,7 @@ fn nodes_that_share_a_single_voter_stop_and_say_what_to_write() {
     assert!(!second.wait_for_exit(CLUSTER_TIMEOUT).success());
     let log = second.log_text();
     assert!(log.contains("List the controller listeners of all nodes in cluster.seeds"), "{log}");
+    assert!(log.contains("that node is standalone"), "{log}");
     assert!(first.terminate().success());
 }
 
@@ -220,8 +222,11 @@ fn a_kafka_client_at_the_controller_listener_gets_an_error_that_says_what_to_use
         wire.send(&ApiVersionsRequest::default(), version).expect("an open connection");
         let response = wire.receive::<ApiVersionsRequest>(0).expect("a response");
         let keys: Vec<i16> = response.api_keys.iter().map(|api| api.api_key).collect();
-        assert_eq!((response.error_code, keys), (error_code, vec![18, 60]));
+        assert_eq!((response.error_code, keys), (error_code, vec![17, 36, 18, 60]));
     }
+    assert_eq!(wire.call(&SaslHandshakeRequest::default(), 1).expect("a response").error_code, 0);
+    let login = wire.call(&SaslAuthenticateRequest::default(), 0).expect("a response");
+    assert!(login.error_message.is_some_and(|it| it.contains("Use --bootstrap-server")));
     let request = DescribeClusterRequest::default().with_endpoint_type(2);
     let response = wire.call(&request, 1).expect("a response");
     assert_eq!(response.error_code, UNSUPPORTED_ENDPOINT_TYPE);

@@ -75,6 +75,8 @@ fn a_move_that_stands_still(cluster: &Cluster) {
     for _ in 0..4 {
         produce_to(&cluster[1], "moved", &Batch::new(vec![vec![b'x'; 900 << 10]]));
     }
+    let (code, unset) = tidelog(cluster, "config get leader.replication.throttled.rate");
+    assert!(code == 0 && unset.contains(&i64::MAX.to_string()), "{unset}");
     assert_eq!(tidelog(cluster, "config set reassignment.throttled.rate=1 --yes").0, 0);
     reassign(&mut cluster[1].wire(), "moved", &[1, 2, 3]);
     let flags = format!("{} --stalled-after 1s", flags(cluster));

@@ -22,6 +22,7 @@ use super::{
 };
 use crate::{
     command_error::{Exit, Failure},
+    reassignment::throttle_settings::KAFKA_RATES,
     topic::create_delete::{rejection, request_failure},
 };
 
@@ -86,7 +87,16 @@ pub async fn describe_node(cluster: &mut Cluster, id: i32) -> Result<Settings, F
     let is_empty = || {
         Failure::new(Exit::Failed, format!("node {id} returned an empty DescribeConfigs response"))
     };
-    settings_of(&Resource::Node(id), response.results.into_iter().next().ok_or_else(is_empty)?)
+    let result = response.results.into_iter().next().ok_or_else(is_empty)?;
+    let mut settings = settings_of(&Resource::Node(id), result)?;
+    // Brokers describe these only while they are set.
+    for key in KAFKA_RATES {
+        let current = Level { origin: Origin::Default, value: Some(i64::MAX.to_string()) };
+        let levels = vec![current.clone()];
+        let unset = Setting { current, levels, is_secret: false, is_static: false };
+        settings.entry(key.to_owned()).or_insert(unset);
+    }
+    Ok(settings)
 }
 
 /// Describes every setting of a topic or a node for people: its `key`, `value`, `readable` value,

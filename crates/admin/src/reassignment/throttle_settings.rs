@@ -22,7 +22,7 @@ use crate::{
 };
 
 const RATE: &str = "reassignment.throttled.rate";
-pub(super) const KAFKA_RATES: [&str; 2] =
+pub(crate) const KAFKA_RATES: [&str; 2] =
     ["leader.replication.throttled.rate", "follower.replication.throttled.rate"];
 const KAFKA_REPLICAS: [&str; 2] =
     ["leader.replication.throttled.replicas", "follower.replication.throttled.replicas"];

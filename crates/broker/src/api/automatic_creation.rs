@@ -25,13 +25,13 @@ use super::{
     pending_reply::{DEFAULT_TIMEOUT, WaitOutcome},
     request_context::RequestContext,
 };
-use crate::mirror;
+use crate::{coordinator::internal_topics::admit_internal_topic, mirror};
 
 /// The maximum number of topics that one request creates automatically. The rest are reported as
 /// unknown, and are created when the client retries.
 const CREATED_MAX: usize = 100;
-/// The first version of CreateTopics with the controller's defaults. A quota never rejects it.
-const CREATE_TOPICS_VERSION: i16 = 4;
+/// The first version of CreateTopics that a quota rejects (KIP-599).
+const CREATE_TOPICS_VERSION: i16 = 6;
 
 /// The error code for each topic whose automatic creation failed.
 pub(super) type CreateErrors = BTreeMap<String, ErrorCode>;
@@ -56,7 +56,11 @@ pub(super) fn creatable<'a>(
         }
         if let Err(code) = broker.require_create(context, name) {
             refused.insert(name.to_owned(), code);
-        } else if is_valid_name(name) && !is_internal_topic(name) && creatable.len() < CREATED_MAX {
+        } else if is_internal_topic(name) {
+            let topic =
+                admit_internal_topic(CreateTopic::with_defaults(name), &broker.settings, &image);
+            creatable.extend(topic.is_internal.then_some(topic));
+        } else if is_valid_name(name) && creatable.len() < CREATED_MAX {
             creatable.push(with_own_defaults(broker, name));
         }
     }
@@ -95,12 +99,12 @@ pub(super) async fn create_on_controller(
         .with_client_id(context.header.client_id.as_deref().map(|id| id.to_owned().into()));
     let mut frame = BytesMut::new();
     let encoded =
-        header.encode(&mut frame, 1).and(request.encode(&mut frame, CREATE_TOPICS_VERSION));
+        header.encode(&mut frame, 2).and(request.encode(&mut frame, CREATE_TOPICS_VERSION));
     encoded.expect("valid topic names and a decoded client id must be encodable");
     // Without a response, the topics are reported as unknown, so the client retries.
     let response =
         send_for_client(broker, context, frame.freeze()).await.ok().and_then(|mut it| {
-            ResponseHeader::decode(&mut it, 0).ok()?;
+            ResponseHeader::decode(&mut it, 1).ok()?;
             CreateTopicsResponse::decode(&mut it, CREATE_TOPICS_VERSION).ok()
         });
     let results = response.into_iter().flat_map(|response| response.topics);
@@ -127,12 +131,16 @@ pub(super) fn create_errors(
 
 /// Returns the error to report for a topic, or `None` if the client should just retry.
 fn create_error(name: &str, code: ErrorCode, reason: &str) -> Option<(String, ErrorCode)> {
-    use ErrorCode::{NotController, PolicyViolation, RequestTimedOut, TopicAlreadyExists};
-    if code == PolicyViolation {
+    if code == ErrorCode::PolicyViolation {
         // A Metadata response has no room for the reason.
         warn!(topic = name, error = reason, "refused to create a topic automatically");
     }
-    let is_final =
-        ![ErrorCode::None, TopicAlreadyExists, NotController, RequestTimedOut].contains(&code);
-    is_final.then(|| (name.to_owned(), code))
+    match code {
+        ErrorCode::None
+        | ErrorCode::TopicAlreadyExists
+        | ErrorCode::NotController
+        | ErrorCode::RequestTimedOut
+        | ErrorCode::ThrottlingQuotaExceeded => None,
+        code => Some((name.to_owned(), code)),
+    }
 }

@@ -31,6 +31,7 @@ use super::{
     console_relay::ConsoleRelay,
     fetch_sessions::FetchSessions,
     heartbeat_pacer::HeartbeatPacer,
+    large_responses::LargeResponses,
     node_report::ProcessInfo,
     pending_reply::{DEFAULT_TIMEOUT, timeout},
     recompressor::Recompressor,
@@ -95,8 +96,7 @@ pub struct Broker {
     pub(crate) pattern_turn: Arc<Semaphore>,
     /// Bounds the tasks that resolve a pattern without a waiting client.
     pub(crate) pattern_refreshes: Arc<Semaphore>,
-    /// Lets one large DescribeConfigs response be built at a time.
-    pub(crate) large_response_turn: Arc<Semaphore>,
+    pub(crate) large_responses: LargeResponses,
     pub(crate) transaction_coordinator: TransactionCoordinator,
     pub(crate) transactions: Arc<Transactions>,
     /// `None` on a node without a store, as is `backups`.

@@ -19,8 +19,8 @@ use super::{
     request_context::{Origin, RequestContext},
 };
 
-/// Returns whether `group.coordinator.rebalance.protocols` allows groups of this kind. As in Kafka,
-/// it has no effect on share groups.
+/// Returns whether `group.coordinator.rebalance.protocols` admits members of this kind of group. As
+/// in Kafka, it has no effect on share groups.
 pub(crate) fn is_allowed(broker: &Broker, kind: GroupKind) -> bool {
     kind == GroupKind::Share || broker.settings.broker.group_rebalance_protocols.has_consumer()
 }

@@ -20,6 +20,7 @@ mod group_shard_routing;
 mod handlers;
 pub(crate) mod heartbeat_pacer;
 mod internal_topic_creation;
+pub(crate) mod large_responses;
 mod leader_hints;
 mod metadata_during_failover;
 mod mirror_requests;

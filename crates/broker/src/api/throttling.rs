@@ -71,7 +71,7 @@ pub(super) fn with_mutation_quota(
         ApiKey::CreateTopics => 6,
         ApiKey::DeleteTopics => 5,
         ApiKey::CreatePartitions => 3,
-        ApiKey::Metadata => i16::MAX,
+        ApiKey::Metadata => 0, // the topic is reported as unknown
         _ => return None,
     };
     if context.version() >= rejected_from && quotas.is_exceeded(KIND) {

@@ -70,7 +70,7 @@ settings! {
         cluster_plaintext_allowed: bool = "cluster.plaintext.allowed",
             Kind::Boolean, "false", dynamic;
         /// The listener of `listeners` that other nodes connect to; CONTROLLER if empty. It is
-        /// opened only if `cluster.seeds` is set, on port 9093 if `listeners` does not have it.
+        /// needed only if `cluster.seeds` is set, on port 9093 if `listeners` does not have it.
         controller_listener_names: String = "controller.listener.names", Kind::Text, "";
         /// The listener that Kafka's brokers would use with each other. Nodes always use the
         /// controller listener, but with this listener's TLS or login if only this one has it.

@@ -11,6 +11,9 @@ use super::{
 };
 use crate::{common::random_uuid, config::NodeSettings};
 
+/// Kafka's default number of partitions for both topics.
+const DEFAULT_PARTITIONS: i32 = 50;
+
 /// The kinds of coordinator that clients can look for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CoordinatorKind {
@@ -103,7 +106,8 @@ impl CoordinatorKind {
 }
 
 /// Completes a client's request for a coordinator's topic. The client may choose its partitions and
-/// replicas, as in Kafka. The controller refuses other settings, which could delete offsets.
+/// replicas, as in Kafka. The controller refuses other settings, which could delete offsets, and
+/// more partitions than the broker would choose, because no limit counts them.
 pub(crate) fn admit_internal_topic(
     mut topic: CreateTopic,
     node: &NodeSettings,
@@ -115,7 +119,14 @@ pub(crate) fn admit_internal_topic(
         _ => return topic,
     };
     let configs = kind.topic_configs(node);
-    if !topic.configs.iter().all(|config| configs.contains(config)) {
+    let configured = match kind {
+        CoordinatorKind::Group => node.broker.offsets_topic_num_partitions,
+        CoordinatorKind::Transaction => node.broker.transaction_state_log_num_partitions,
+    };
+    let partitions = i64::from(topic.num_partitions).max(topic.assignments.len() as i64);
+    if partitions > configured.max(DEFAULT_PARTITIONS).into()
+        || !topic.configs.iter().all(|config| configs.contains(config))
+    {
         return topic;
     }
     let has_defaults = topic.num_partitions == -1 || topic.replication_factor == -1;

@@ -2,10 +2,12 @@
 
 use tidelog_protocol::kafka_protocol::messages::{
     AlterConfigsRequest, CreateTopicsRequest, DescribeConfigsRequest,
-    IncrementalAlterConfigsRequest, ListConfigResourcesRequest, TopicName, alter_configs_request,
+    IncrementalAlterConfigsRequest, ListConfigResourcesRequest, MetadataRequest, TopicName,
+    alter_configs_request,
     create_topics_request::{CreatableTopic, CreatableTopicConfig},
     describe_configs_request::DescribeConfigsResource,
     incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig},
+    metadata_request::MetadataRequestTopic,
 };
 
 use crate::{
@@ -237,27 +239,37 @@ fn config_resources_are_listed_by_type() {
 #[test]
 fn a_client_may_create_a_coordinators_topic_but_not_choose_its_settings() {
     let test = BrokerTest::new();
-    let create = |name, policy| {
+    let create = |name, policy, partitions| {
         let policy = CreatableTopicConfig::default()
             .with_name(text("cleanup.policy"))
             .with_value(Some(text(policy)));
         let topic = CreatableTopic::default()
             .with_name(TopicName(text(name)))
-            .with_num_partitions(2)
+            .with_num_partitions(partitions)
             .with_replication_factor(-1)
             .with_configs(vec![policy]);
         let created = test.call(7, &CreateTopicsRequest::default().with_topics(vec![topic]));
         (created.topics[0].error_code, created.topics[0].num_partitions)
     };
-    assert_eq!(create("__share_group_state", "compact"), (17, -1));
+    assert_eq!(create("__share_group_state", "compact", 2), (17, -1));
     for name in ["__consumer_offsets", "__transaction_state"] {
-        assert_eq!(create(name, "delete"), (17, -1), "{name}");
-        assert_eq!(test.metadata_of(name), 3, "{name}");
-        assert_eq!(create(name, "compact"), (0, 2), "{name}");
-        assert_eq!(create(name, "compact"), (36, -1), "{name}");
+        assert_eq!(create(name, "delete", 2), (17, -1), "{name}");
+        assert_eq!(create(name, "compact", 51), (17, -1), "{name}");
+        assert_eq!(create(name, "compact", 2), (0, 2), "{name}");
+        assert_eq!(create(name, "compact", 2), (36, -1), "{name}");
         assert_eq!(described(&test, TOPIC, name, "segment.bytes").map(|it| it.1), Some(1));
         assert_eq!(produce(&test, name, batch(&["value"])).0, 17, "{name}");
     }
+}
+
+#[test]
+fn a_metadata_request_creates_the_offsets_topic_with_the_brokers_settings() {
+    let test = BrokerTest::with(&[("offsets.topic.num.partitions", "3"), ("num.partitions", "2")]);
+    let topic = MetadataRequestTopic::default().with_name(Some(text("__consumer_offsets").into()));
+    let found = test.call(12, &MetadataRequest::default().with_topics(Some(vec![topic])));
+    assert_eq!(found.topics[0].partitions.len(), 3);
+    let policy = described(&test, TOPIC, "__consumer_offsets", "cleanup.policy");
+    assert_eq!(policy, config_entry("compact", 1, false));
 }
 
 #[test]

@@ -109,12 +109,16 @@ fn a_member_of_a_consumer_group_commits_only_with_version_9_or_later() {
 }
 
 #[test]
-fn consumer_groups_can_be_switched_off() {
-    let test = BrokerTest::with(&[("group.coordinator.rebalance.protocols", "CLASSIC, share")]);
+fn a_broker_without_the_consumer_protocol_refuses_its_members_but_describes_their_groups() {
+    let test = BrokerTest::with(&[("offsets.topic.num.partitions", "1")]);
+    test.call(3, &FindCoordinatorRequest::default().with_key(text("group")));
+    wait_until("the member joins", || join(&test).error_code == 0);
+    let protocols = ("group.coordinator.rebalance.protocols", "CLASSIC, share");
+    let test = BrokerTest::start(test.stop(), &[protocols]);
+    assert_eq!(join(&test).error_code, ErrorCode::UnsupportedVersion.code());
     let describe =
         ConsumerGroupDescribeRequest::default().with_group_ids(vec![text("group").into()]);
-    let codes = [join(&test).error_code, test.call(1, &describe).groups[0].error_code];
-    assert_eq!(codes, [ErrorCode::UnsupportedVersion.code(); 2]);
+    wait_until("the group is described", || test.call(1, &describe).groups[0].error_code == 0);
 }
 
 #[test]

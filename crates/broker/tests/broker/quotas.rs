@@ -169,6 +169,7 @@ fn created_and_deleted_partitions_count_against_the_mutation_quota() {
     assert_eq!(create(7, "b"), (THROTTLING_QUOTA_EXCEEDED, 2));
     assert_eq!(delete("a"), THROTTLING_QUOTA_EXCEEDED);
     assert_eq!(create(5, "b"), (0, 4), "an older client doesn't know the error");
+    assert_eq!(test.metadata_of("automatic"), 3, "the topic is reported as unknown");
     test.advance_ms(400_000);
     assert_eq!(delete("a"), 0);
     assert_eq!(create(7, "c"), (THROTTLING_QUOTA_EXCEEDED, 2));

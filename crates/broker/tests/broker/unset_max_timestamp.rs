@@ -76,10 +76,8 @@ fn a_retry_is_detected_by_its_sequence_although_its_header_was_corrected() {
     assert_eq!(batches(&Fetch::default().call(&test)), [0, 2, 4, 6, 8].map(|base| (base, 2)));
 }
 
-/// The decompression of such a batch is bounded, but exceeding the bound is no error for the
-/// producer.
 #[test]
-fn a_batch_over_the_decompression_limit_is_accepted_and_matches_any_timestamp() {
+fn a_batch_that_is_too_large_for_memory_is_validated_and_gets_its_max_timestamp() {
     let test = BrokerTest::new();
     test.create_topic("topic", 1, &[]);
     let value = vec![0; 64 << 20];
@@ -87,9 +85,8 @@ fn a_batch_over_the_decompression_limit_is_accepted_and_matches_any_timestamp() 
     let builder = builder.record(NOW_MS, None, Some(&value)).record(NOW_MS + 1, None, None);
     assert_eq!(produce(&test, "topic", without_max_timestamp(builder)), (0, 0));
     assert_eq!(offset_of(&test, 7, NOW_MS + 1).1, 0);
-    // A header timestamp outside the topic's limits still causes a rejection.
+    assert_eq!(offset_of(&test, 7, NOW_MS + 2).1, -1);
     let builder = BatchBuilder::new(NOW_MS).compressed(Compression::Gzip);
-    let builder = builder.record(NOW_MS, None, Some(&value)).record(NOW_MS + 1, None, None);
-    let late = with_max_timestamp(&builder.build(), NOW_MS + HOUR_MS + 1);
-    assert_eq!(produce(&test, "topic", late).0, 32);
+    let late = builder.record(NOW_MS, None, Some(&value)).record(NOW_MS + HOUR_MS + 1, None, None);
+    assert_eq!(produce(&test, "topic", with_max_timestamp(&late.build(), NOW_MS)).0, 32);
 }

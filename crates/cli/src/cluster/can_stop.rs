@@ -369,8 +369,8 @@ mod tests {
                 "the user can't see all of its replicas",
                 |it| it.hidden_replicas = 2,
                 vec![
-                    "it has 2 replicas of topics that this user may not describe, so the check \
-                     is incomplete"
+                    "the node has 2 replicas of topics that this user may not describe, so the \
+                     check is incomplete"
                         .to_owned(),
                 ],
             ),

@@ -18,8 +18,6 @@ use tidelog_client::Cluster;
 use super::{NodeSettings, TargetArgs, preview::print_preview};
 use crate::{cluster_connection::connect, output};
 
-/// The end of the keys that throttle leaders and followers.
-const THROTTLED_RATE: &str = "replication.throttled.rate";
 /// A key that Apache Kafka lacks.
 const TIDELOG_KEY: &str = "admin.listener";
 
@@ -87,9 +85,8 @@ async fn check_registered(cluster: &Cluster, id: i32) -> Result<(), Failure> {
 fn check_key(nodes: &NodeSettings, key: &str) -> Result<(), Failure> {
     let mut known = nodes.by_id.values().filter_map(|settings| settings.get(key)).peekable();
     if known.peek().is_none() {
-        // Brokers describe these keys only once they are set.
-        let may_exist = key.starts_with("listener.name.")
-            || matches!(key.split_once('.'), Some(("leader" | "follower", THROTTLED_RATE)));
+        // Brokers describe a listener's keys only once they are set.
+        let may_exist = key.starts_with("listener.name.");
         return if may_exist { Ok(()) } else { Err(nodes.unknown_key(key)) };
     }
     if known.all(|setting| setting.is_static) {

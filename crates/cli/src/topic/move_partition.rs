@@ -147,7 +147,7 @@ mod tests {
             (0, &[1, 1], None, "names a node twice"),
             (0, &[1, 5], None, "node 5 is down"),
             (0, &[1, 9], None, "has no node 9"),
-            (1, &[3], None, "still moving"),
+            (1, &[3], None, "still being reassigned"),
         ] {
             let to = to.iter().copied().map(BrokerId).collect();
             let found = match plan(&cluster, &key(partition), to, leader.map(BrokerId)) {

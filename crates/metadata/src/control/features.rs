@@ -450,7 +450,7 @@ mod tests {
         let finalize = [update(NEWEST_LEVEL, UpgradeType::Upgrade)];
         let rejected = test.controller.check_update(&finalize[0]).expect_err("broker 2 is old");
         assert!(
-            rejected.starts_with("Broker 2 only supports versions 1-2. It is down"),
+            rejected.starts_with("Broker 2 only supports versions 1-2. That node is down"),
             "{rejected}"
         );
 

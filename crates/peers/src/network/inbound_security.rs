@@ -5,13 +5,13 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use tokio::{net::TcpStream, time::sleep};
+use tokio::{io::AsyncBufReadExt as _, net::TcpStream, time::sleep};
 use tokio_util::either::Either;
 
 use crate::{
     network::{
         connection::{Reader, Writer, linger, reject, split},
-        kafka_client_rejection::{WRONG_LISTENER, is_kafka_client, reject_client},
+        kafka_client_rejection::{WRONG_LISTENER, is_api_versions, is_kafka_client, reject_client},
         login::{NO_LOGIN_REMEDY, VerifiedLogin},
         tls::{HANDSHAKE_RECORD, TlsEndpoint},
     },
@@ -55,7 +55,7 @@ async fn over_tls(
     socket: TcpStream,
     from: SocketAddr,
 ) -> Result<Option<Greeted>, ConnectionError> {
-    let stream = match tls.accept(socket).await {
+    let mut stream = match tls.accept(socket).await {
         Ok(stream) => stream,
         Err((error, socket)) => {
             let broken = ConnectionError::from(error);
@@ -67,6 +67,11 @@ async fn over_tls(
             return Ok(None);
         }
     };
+    if is_api_versions(stream.fill_buf().await?) {
+        shared.log_rejection(from, WRONG_LISTENER);
+        reject_client(stream).await;
+        return Ok(None);
+    }
     let verdict = tls.authorize(&stream);
     let stream = Either::Right(Box::new(stream));
     if let Err(why) = verdict {

@@ -2,15 +2,15 @@
 //! `--bootstrap-controller`.
 //!
 //! If the connection were only closed, they would retry until their timeout. So the node offers
-//! only DescribeCluster, and fails it with an error that they show at once.
+//! only DescribeCluster and a login, and fails both with an error that they show at once.
 
 use std::{io, time::Duration};
 
 use tidelog_types::ErrorCode;
 use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::{TcpListener, TcpStream},
-    time::{sleep, timeout},
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
+    net::TcpStream,
+    time::timeout,
 };
 
 /// The log message for a Kafka client on the controller listener.
@@ -23,44 +23,34 @@ pub(crate) const WRONG_LISTENER: &str = "a Kafka client connected, but this list
 const CLIENT_TIMEOUT: Duration = Duration::from_millis(1500);
 
 const API_VERSIONS: [u8; 2] = 18_i16.to_be_bytes();
+const SASL_HANDSHAKE: [u8; 2] = 17_i16.to_be_bytes();
+const SASL_AUTHENTICATE: [u8; 2] = 36_i16.to_be_bytes();
 const DESCRIBE_CLUSTER: [u8; 2] = 60_i16.to_be_bytes();
 /// The message for the client. Its length must fit into one byte of a varint.
 const REMEDY: &[u8] = b"Tidelog's controller listener serves no clients. Use --bootstrap-server \
     or bootstrap.servers with a client listener.";
 const _: () = assert!(REMEDY.len() < 127);
-/// Both requests hold only a few names.
-const REQUEST_BYTES_MAX: usize = 4096;
+/// The largest of these requests has a token.
+const REQUEST_BYTES_MAX: usize = 64 << 10;
 
 /// Returns whether the first frame is a Kafka ApiVersions request. This is unambiguous, because no
 /// peer frame has kind 0.
 pub(crate) async fn is_kafka_client(socket: &TcpStream) -> bool {
     let mut head = [0; 6];
-    let peeked = socket.peek(&mut head).await;
-    peeked.is_ok_and(|bytes| bytes == head.len()) && head[4..] == API_VERSIONS
+    socket.peek(&mut head).await.is_ok_and(|bytes| is_api_versions(&head[..bytes]))
 }
 
-/// Serves the controller listener of a standalone node, to which only Kafka's tools connect. It
-/// takes one connection at a time.
-///
-/// # Errors
-/// If the runtime can't take over the socket.
-pub async fn reject_all_clients(socket: std::net::TcpListener) -> io::Result<()> {
-    socket.set_nonblocking(true)?;
-    let listener = TcpListener::from_std(socket)?;
-    loop {
-        match listener.accept().await {
-            Ok((socket, _)) => reject_client(socket).await,
-            Err(_) => sleep(CLIENT_TIMEOUT).await, // the process may be out of descriptors
-        }
-    }
+/// As [`is_kafka_client`], for the first bytes of a connection.
+pub(crate) fn is_api_versions(start: &[u8]) -> bool {
+    start.get(4..6) == Some(&API_VERSIONS)
 }
 
 /// Responds to the client's requests until it sends one that was not offered, closes or times out.
-pub(crate) async fn reject_client(socket: TcpStream) {
+pub(crate) async fn reject_client(socket: impl AsyncRead + AsyncWrite + Unpin) {
     let _ = timeout(CLIENT_TIMEOUT, respond_to_all(socket)).await;
 }
 
-async fn respond_to_all(mut socket: TcpStream) -> io::Result<()> {
+async fn respond_to_all(mut socket: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<()> {
     loop {
         let length = socket.read_u32().await? as usize;
         if length > REQUEST_BYTES_MAX {
@@ -70,6 +60,7 @@ async fn respond_to_all(mut socket: TcpStream) -> io::Result<()> {
         socket.read_exact(&mut request).await?;
         let Some(response) = respond(&request) else { return Ok(()) };
         socket.write_all(&[&(response.len() as u32).to_be_bytes()[..], &response].concat()).await?;
+        socket.flush().await?;
     }
 }
 
@@ -78,6 +69,8 @@ fn respond(request: &[u8]) -> Option<Vec<u8>> {
         (*request.first_chunk()?, request.get(2..4)?, request.get(4..8)?);
     let body = match api {
         API_VERSIONS => api_versions(version),
+        SASL_HANDSHAKE => vec![0; 6], // no error, and no list of mechanisms
+        SASL_AUTHENTICATE => sasl_authenticate(),
         DESCRIBE_CLUSTER => describe_cluster(),
         _ => return None,
     };
@@ -87,9 +80,16 @@ fn respond(request: &[u8]) -> Option<Vec<u8>> {
 /// Builds a version 0 response. A client that sent a newer version retries with that (KIP-511).
 fn api_versions(version: &[u8]) -> Vec<u8> {
     let error = if version == [0, 0] { ErrorCode::None } else { ErrorCode::UnsupportedVersion };
-    let (error, count) = (error.code().to_be_bytes(), 2_i32.to_be_bytes());
+    let (error, count) = (error.code().to_be_bytes(), 4_i32.to_be_bytes());
     let (only_0, only_1) = ([0, 0, 0, 0], [0, 1, 0, 1]);
-    [&error[..], &count, &API_VERSIONS, &only_0, &DESCRIBE_CLUSTER, &only_1].concat()
+    let login = [&SASL_HANDSHAKE[..], &only_1, &SASL_AUTHENTICATE, &only_0].concat();
+    [&error[..], &count, &login, &API_VERSIONS, &only_0, &DESCRIBE_CLUSTER, &only_1].concat()
+}
+
+/// Builds a version 0 response with an error.
+fn sasl_authenticate() -> Vec<u8> {
+    let error = ErrorCode::SaslAuthenticationFailed.code().to_be_bytes();
+    [&error[..], &(REMEDY.len() as i16).to_be_bytes(), REMEDY, &[0; 4]].concat()
 }
 
 /// Builds a version 1 response with an error, including the tagged fields of its header.

@@ -14,4 +14,5 @@ pub(crate) mod ping_schedule;
 pub(crate) mod round_trip_times;
 pub(crate) mod security;
 pub(crate) mod simulated_network;
+pub mod standalone_listener;
 pub(crate) mod tls;

@@ -63,10 +63,15 @@ impl<R: Read> RecordStream<R> {
     }
 
     fn varint(&mut self) -> Result<i32, RecordsError> {
-        i32::try_from(self.varlong()?).map_err(|_| self.malformed("a varint overflows"))
+        Reader::new(&self.number()?).varint().map_err(|error| self.malformed(error.reason))
     }
 
     fn varlong(&mut self) -> Result<i64, RecordsError> {
+        Reader::new(&self.number()?).varlong().map_err(|error| self.malformed(error.reason))
+    }
+
+    /// Reads the bytes of a varint or a varlong.
+    fn number(&mut self) -> Result<[u8; VARLONG_BYTES_MAX], RecordsError> {
         let mut bytes = [0; VARLONG_BYTES_MAX];
         for byte in &mut bytes {
             *byte = self.fill()?.first().copied().unwrap_or(0);
@@ -75,7 +80,7 @@ impl<R: Read> RecordStream<R> {
                 break;
             }
         }
-        Reader::new(&bytes).varlong().map_err(|error| self.malformed(error.reason))
+        Ok(bytes)
     }
 
     fn skip(&mut self, mut bytes: usize) -> Result<(), RecordsError> {

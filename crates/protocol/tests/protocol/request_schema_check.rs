@@ -121,6 +121,6 @@ fn a_request_may_name_all_groups_but_its_memory_stays_bounded() {
 #[test]
 fn a_request_over_its_apis_limit_is_rejected() {
     let body = vec![0; 1024 * 1024 + 1];
-    let rejected = request_schema_check::check(ApiKey::ListOffsets, 1, &body);
+    let rejected = request_schema_check::check(ApiKey::Heartbeat, 1, &body);
     assert!(matches!(rejected, Err(RequestError::TooLarge { .. })), "{rejected:?}");
 }

@@ -1,8 +1,8 @@
 //! Stops the start of a new node whose only seed accepts no other nodes.
 //!
 //! Published compose files often name one voter for all nodes. That node finds only itself among
-//! its seeds, runs alone and opens no controller listener, so the others would wait for ever. Its
-//! settings are also those of a single node: only the others can notice the mistake.
+//! its seeds and runs alone, so the others would wait for ever. Its settings are also those of a
+//! single node: only the others can notice the mistake.
 
 use std::{
     io::ErrorKind,
@@ -14,7 +14,7 @@ use std::{
 
 use anyhow::bail;
 use tidelog_broker::{NodeSettings, config::Endpoint};
-use tidelog_peers::Peers;
+use tidelog_peers::{Peers, standalone_listener::is_standalone};
 
 /// How long a seed that starts at the same time gets to open its controller listener.
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -23,11 +23,11 @@ const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Runs `form`, which waits for a cluster until `peers` are stopped, and aborts it if the only seed
-/// refuses connections. A seed that doesn't resolve or respond is waited for as usual: its machine
-/// may still be starting.
+/// is standalone or refuses connections. A seed that doesn't resolve or respond is waited for as
+/// usual: its machine may still be starting.
 ///
 /// # Errors
-/// If there is one seed, and it refuses connections.
+/// If there is one seed, and it accepts no other nodes.
 pub fn watch<T>(
     settings: &NodeSettings,
     peers: &Peers,
@@ -41,7 +41,7 @@ pub fn watch<T>(
     thread::scope(|scope| {
         let watcher = scope.spawn(move || {
             while ended.recv_timeout(timeout) == Err(RecvTimeoutError::Timeout) {
-                if refuses_connections(address) {
+                if accepts_no_nodes(address) {
                     peers.stop();
                     return true;
                 }
@@ -55,8 +55,8 @@ pub fn watch<T>(
             .expect("the thread that probes the address in cluster.seeds must not panic")
         {
             bail!(
-                "{address}, the only seed, refuses connections. A node that lists only itself in \
-                 cluster.seeds runs alone and accepts no other nodes, except brokers if it has \
+                "{address}, the only seed, is standalone or refuses connections. A node that lists \
+                 only itself in cluster.seeds accepts no other nodes, except brokers if it has \
                  process.roles=controller. List the controller listeners of all nodes in \
                  cluster.seeds (or controller.quorum.voters) on every node, including the seed. If \
                  the seed already belongs to a cluster, start the seed before this node"
@@ -66,9 +66,14 @@ pub fn watch<T>(
     })
 }
 
-fn refuses_connections(Endpoint { host, port }: &Endpoint) -> bool {
-    let addresses = (host.as_str(), *port).to_socket_addrs().into_iter().flatten();
-    let attempts = addresses.map(|address| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT));
-    let errors: Vec<_> = attempts.map(|attempt| attempt.err().map(|error| error.kind())).collect();
-    errors.contains(&Some(ErrorKind::ConnectionRefused)) && !errors.contains(&None)
+fn accepts_no_nodes(Endpoint { host, port }: &Endpoint) -> bool {
+    let mut is_refused = false;
+    for address in (host.as_str(), *port).to_socket_addrs().into_iter().flatten() {
+        match TcpStream::connect_timeout(&address, CONNECT_TIMEOUT) {
+            Ok(socket) if !is_standalone(&socket) => return false,
+            Ok(_) => is_refused = true,
+            Err(error) => is_refused |= error.kind() == ErrorKind::ConnectionRefused,
+        }
+    }
+    is_refused
 }

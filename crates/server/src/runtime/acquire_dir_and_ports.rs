@@ -255,7 +255,7 @@ mod tests {
         for (dir, listeners, admin, named, said) in [
             (&second, &taken_client, free, "listeners (--listen): ", "cannot listen on 127.0.0.1:"),
             (&second, &client, &*taken, "admin.listener (--admin): ", "cannot listen on 127.0."),
-            (&second, &taken_node, free, "CONTROLLER for other nodes (listeners = ", "...,CONTR"),
+            (&second, &taken_node, free, "CONTROLLER for other nodes (to use ", "another address"),
             (&first, &taken_client, free, "log.dirs (--data-dir): ", &*in_use),
         ] {
             let refused = claim(dir, listeners, admin).err().expect(named);

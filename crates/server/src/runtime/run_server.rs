@@ -280,8 +280,11 @@ async fn serve(
     let (watched, limits) = (Arc::clone(&broker), Arc::clone(&sockets.limits));
     let leaving = Arc::clone(&broker);
     let service = Arc::new(BrokerService(broker));
-    if let Some(socket) = sockets.unused_controller {
-        tokio::spawn(tidelog_peers::reject_all_clients(socket));
+    if let Some((socket, tls)) = sockets.unused_controller {
+        tokio::spawn(tidelog_peers::standalone_listener::reject_all(
+            socket,
+            tls.map(|tls| tls.config()),
+        ));
     }
     let stopped = || async {
         let _ = stopping.clone().wait_for(|stop| *stop).await;

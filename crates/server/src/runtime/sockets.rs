@@ -24,7 +24,7 @@ use tidelog_net::{
     listener,
 };
 use tidelog_peers::PeerLogin;
-use tidelog_security::tls::NodeTls;
+use tidelog_security::tls::{NodeTls, ServerTls};
 use tidelog_types::OPERATOR_SOCKET;
 use tracing::{info, warn};
 
@@ -40,7 +40,7 @@ pub struct Sockets {
     pub nodes: Option<NodeSocket>,
     /// The controller listener of a standalone node, if it has one. It only tells Kafka's tools
     /// what to use.
-    pub unused_controller: Option<StdListener>,
+    pub unused_controller: Option<(StdListener, Option<ServerTls>)>,
     /// The operator socket, once [`Sockets::bind_operator`] has created it.
     pub operator: Option<OperatorSocket>,
     /// The limits that all connections share.
@@ -141,7 +141,11 @@ impl Sockets {
         let admin = admin.context("admin.listener (--admin)")?;
         // The node doesn't need this port, so it comes last, and another program may have it.
         let unused = listeners.controllers.first().filter(|_| nodes.is_none());
-        let unused_controller = unused.and_then(|config| bind(&config.address).ok());
+        let unused_controller = unused.and_then(|config| {
+            let has_tls = config.security_protocol.has_tls();
+            let tls = has_tls.then(|| ServerTls::load(&settings.tls_for(&config.name)));
+            Some((bind(&config.address).ok()?, tls.transpose().ok()?))
+        });
         Ok(Sockets { clients, addresses, nodes, unused_controller, operator: None, limits, admin })
     }
 

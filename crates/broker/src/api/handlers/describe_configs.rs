@@ -4,10 +4,8 @@
 use std::{
     cell::LazyCell,
     collections::BTreeSet,
-    future::poll_fn,
     ops::{Deref, RangeInclusive},
     sync::Arc,
-    task::Poll,
 };
 
 use bytes::Bytes;
@@ -26,10 +24,7 @@ use tidelog_metadata::{
     image::placement::{CORDONED_LOG_DIRS, DECOMMISSION},
     record::ConfigResource,
 };
-use tidelog_net::{
-    ReplyReservation,
-    request_handler_trait::{CloseReason, Handled},
-};
+use tidelog_net::request_handler_trait::{CloseReason, Handled};
 use tidelog_protocol::{Outgoing, RequestError, request, response};
 use tidelog_types::{
     BrokerId, ErrorCode,
@@ -101,41 +96,45 @@ pub(crate) fn handle(
     let request: DescribeConfigsRequest = request::decode(context.version(), body)?;
     broker.check_topic_items(&context, request.resources.len())?;
     if request.resources.len() <= INLINE_RESOURCES_MAX {
-        return Ok(ready(respond(broker, &context, &request)));
+        return Ok(ready(respond(broker, &context, &request, response_bytes_max(broker))));
     }
+    let decoded_bytes = request.resources.len() * size_of::<DescribeConfigsResource>();
+    let Some(admitted) = broker.large_responses.admit(context.frame_bytes + decoded_bytes) else {
+        return Ok(ready(respond(broker, &context, &request, 0)));
+    };
     let broker = Arc::clone(broker);
     Ok(respond_with(async move {
-        let turn = Arc::clone(&broker.large_response_turn).acquire_owned().await;
-        // Unsent responses count against this budget, so large ones can't pile up.
-        let connection = &context.connection().info;
-        let mut memory = ReplyReservation::new(&connection.replies, connection.id);
-        poll_fn(|task| if memory.wait(task.waker()) { Poll::Pending } else { Poll::Ready(()) })
-            .await;
+        let turn = broker.large_responses.turn().await;
         let responding = spawn_blocking(move || {
-            let _turn = turn;
-            respond(&broker, &context, &request)
+            let _admitted = admitted;
+            let response = respond(&broker, &context, &request, response_bytes_max(&broker))?;
+            Ok(response.holding(turn))
         });
         responding.await.unwrap_or(Err(CloseReason::Shutdown))
     }))
 }
 
+fn response_bytes_max(broker: &Broker) -> usize {
+    let (least, most) = RESPONSE_BYTES_MAX.into_inner();
+    (broker.settings.broker.node_memory_bytes / 4).clamp(least, most) as usize
+}
+
+/// Refuses the resources that follow the first `bytes_max` of the response.
 fn respond(
     broker: &Broker,
     context: &RequestContext,
     request: &DescribeConfigsRequest,
+    bytes_max: usize,
 ) -> Result<Outgoing, CloseReason> {
     let image = broker.image.load_full();
     let defaults = LazyCell::new(|| TopicDefaults::of(broker, &image));
-    let (least, most) = RESPONSE_BYTES_MAX.into_inner();
-    let bytes_max = (broker.settings.broker.node_memory_bytes / 4).clamp(least, most) as usize;
     let mut seen = BTreeSet::new();
     let encoded = response::encode_each(&context.header, &request.resources, |resource, bytes| {
         let described = match seen.insert((resource.resource_type, &resource.resource_name)) {
             _ if bytes >= bytes_max => {
-                let text = format!(
-                    "the response would exceed {bytes_max} bytes; request fewer resources at once"
-                );
-                Err((ErrorCode::PolicyViolation, text))
+                let text = "the node has no memory left for so large a response; retry with at \
+                            most 1,000 resources in a request";
+                Err((ErrorCode::PolicyViolation, text.to_owned()))
             }
             false => Err((ErrorCode::InvalidRequest, "the resource is named twice".to_owned())),
             true => describe(broker, context, &image, &defaults, resource),

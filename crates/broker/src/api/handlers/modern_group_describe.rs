@@ -25,7 +25,6 @@ use tidelog_types::{
 
 use crate::api::{
     broker::Broker,
-    group_features,
     group_shard_routing::{COMMIT_TIMEOUT, GroupCall, ShardResult, call_shards},
     handlers::{
         group_api_helpers::{check_existing_group, string, text, unexpected},
@@ -63,10 +62,8 @@ fn describe(
 ) -> Result<Handled, RequestError> {
     context.check_items(group_ids.len())?;
     let mut seen = BTreeSet::new();
-    let is_allowed = group_features::is_allowed(broker, kind);
     let calls = group_ids.iter().map(|id| {
         match check_existing_group(broker, &context, AclOperation::Describe, id) {
-            _ if !is_allowed => GroupCall::Failed(ErrorCode::UnsupportedVersion),
             Err(code) => GroupCall::Failed(code),
             // Each result may be as large as the whole group.
             Ok(()) if !seen.insert(id) => GroupCall::Failed(ErrorCode::InvalidRequest),

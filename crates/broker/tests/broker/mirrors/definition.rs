@@ -26,11 +26,13 @@ fn an_altered_mirror_selects_other_new_topics_and_keeps_those_that_it_has() {
         MirrorDefinition { exclude: Some("a".into()), ..definition(&[("retention.ms", "77")]) };
     let preview =
         execute(&test, &MirrorRequest::Alter { definition, validate_only: false }).preview.unwrap();
-    assert!(preview.warnings.contains(
-        &"These topics are outside the mirror's selection, but are copied until you delete or \
+    assert!(
+        preview.warnings.contains(
+            &"These topics are outside the mirror's selection, but are copied until you delete or \
           promote them in this cluster: a"
-            .into()
-    ));
+                .into()
+        )
+    );
     run_cycle(&test);
     assert_eq!(names(&test), ["__own", "a", "b"]);
     assert_eq!(described(&test, TOPIC, "a", "retention.ms").unwrap().0, "77");

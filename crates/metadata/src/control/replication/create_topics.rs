@@ -200,8 +200,8 @@ impl Controller {
         );
         if is_internal_topic(name) && !topic.is_internal {
             return Err(ControllerError::InvalidTopicName(format!(
-                "Topic '{name}' is internal: the broker chooses its settings, and creates it \
-                 when it is needed."
+                "Topic '{name}' is internal: the broker creates it when it is needed. A request \
+                 can only choose its replicas, and fewer partitions."
             )));
         }
         let planned = collision_key(name).and_then(|key| plan.collision_names.get(&key));

@@ -412,8 +412,8 @@ fn clients_cannot_create_or_grow_internal_topics() {
     let mut test = ControllerTest::with_brokers(1);
     for name in ["__consumer_offsets", "__transaction_state", "__share_group_state"] {
         let text = format!(
-            "Topic '{name}' is internal: the broker chooses its settings, and creates it \
-             when it is needed."
+            "Topic '{name}' is internal: the broker creates it when it is needed. A request \
+             can only choose its replicas, and fewer partitions."
         );
         assert_rejected(&mut test, &topic(name, 1, 1), ErrorCode::InvalidTopicException, &text);
         let own = CreateTopic { is_internal: true, ..topic(name, 50, 1) };

@@ -41,7 +41,7 @@ fn a_value_is_written_as_it_is_or_refused_with_its_field() {
             "[1]",
             "field 0: expected the type string",
         ),
-        (r#"{"oneOf":[{"minimum":1},{"minimum":2}]}"#, "1", "2", "matches several"),
+        (r#"{"oneOf":[{"minimum":1},{"minimum":2}]}"#, "1", "2", "the value matches several"),
         (r#"{"if":{"minimum":1},"then":{"not":{}}}"#, "0", "1", "the schema's \"not\" excludes 1"),
         (
             r#"{"$id":"https://shop.example/order.json","items":{"$ref":"./types/id.json"}}"#,

@@ -80,7 +80,7 @@ fn what_cannot_be_decoded_has_a_reason() {
     for (schema, bytes, expected) in [
         (CONNECT, &b"\x02\x04"[..], "match no message of the schema"),
         (CONNECT, b"\x01", "match no message of the schema"),
-        (CONNECT, b"\0\x0a\x7f", "bytes are not a valid First"),
+        (CONNECT, b"\0\x0a\x7f", "bytes are not a valid First message"),
         (CONNECT, &deep, "nested deeper than 100 levels"),
         (
             unresolved,
