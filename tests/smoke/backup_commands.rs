@@ -103,7 +103,7 @@ fn a_cluster_is_restored_only_into_an_empty_one_and_damage_is_named() {
         &[
             ("tidelog backup list --points", 0, " complete"),
             ("tidelog backup restore --from ../other --yes", 3, "not a cluster's prefix"),
-            (&format!("{restore} --at 2001-01-01 --yes"), 3, "no complete restore point that old"),
+            (&format!("{restore} --at 2001-01-01 --yes"), 3, "no complete restore point at or"),
             (&format!("tidelog topic create own && {restore} --yes"), 1, "cannot restore"),
             (&format!("tidelog topic delete own --yes && {restore} --dry-run"), 0, "1 topic"),
             (&format!("{restore} --yes"), 0, "restored the cluster"),

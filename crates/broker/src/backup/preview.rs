@@ -47,8 +47,11 @@ impl Backups {
         let Choice { point: name, doubtful } =
             choose(&names, query.at_ms, self.node.clock.wall_ms());
         let mut name = name.ok_or_else(|| {
-            let which =
-                if names.is_empty() { "restore point" } else { "complete restore point that old" };
+            let which = if names.is_empty() {
+                "restore point"
+            } else {
+                "complete restore point at or before the requested time"
+            };
             not_found(format!("{prefix} has no {which}; see `tidelog backup list --points`"))
         })?;
         let (mut point, mut topic, mut notes) = (self.read(&prefix, name).await?, None, Vec::new());

@@ -278,7 +278,8 @@ impl PartitionCopy {
         }
         let (mut range, mut reads) = (StableRange { end_offset, ..StableRange::default() }, 2);
         let read = self.partition.read_batches(end_offset.plus(-1), &mut range, 1, &mut reads);
-        let batches = read.await.map_err(|error| format!("cannot read the last batch: {error}"))?;
+        let batches =
+            read.await.map_err(|error| format!("cannot read the last copied batch: {error}"))?;
         Ok(batches.first().map(Entry::batch_header))
     }
 }

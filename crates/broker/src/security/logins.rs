@@ -187,7 +187,10 @@ impl Logins {
         match begun {
             Ok(()) => info.expect_bare_tokens(uses_bare_tokens),
             Err(ErrorCode::UnsupportedSaslMechanism) => {
-                let error = LoginError::rejected("the mechanism is not enabled for this login");
+                let error = LoginError::rejected(
+                    "the SASL mechanism is not enabled on this listener, or differs from the one with \
+                     which this connection first authenticated",
+                );
                 self.report_failure(&info.listener, info.peer, mechanism, &error);
             }
             Err(_) => {}

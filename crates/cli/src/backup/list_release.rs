@@ -91,9 +91,10 @@ pub(super) async fn release(args: &ReleaseArgs) -> Result<(), Failure> {
         return Err(Failure::new(Exit::NotFound, text).tip(tip));
     };
     output::text(&format!(
-        "{holder} holds {}, so this cluster deletes nothing from the remote store.\n\
-         After the release, if the cluster with this hold still runs, or starts again, it loses \
-         the records that it has not copied yet.\n",
+        "Cluster {holder} restores records from {}. To keep them available, it has put a hold \
+         there, so this cluster deletes nothing from the remote store.\n\
+         If you release the hold while that cluster runs, or it starts again, it loses the records \
+         that it has not restored yet.\n",
         printable(&own.prefix)
     ))?;
     if args.change.should_apply("Release the hold?")? {

@@ -44,7 +44,7 @@ const QUORUM: Table = Table {
     ],
     sort: "node",
     rows_per_page: 15,
-    empty: "the controller reports no members",
+    empty: "the controller reports no nodes",
 };
 const CHARTS: [TimeChart; 1] = [TimeChart {
     title: "Reads from memory and from disk",

@@ -84,7 +84,7 @@ impl StoredMetadata {
         let (provenance, evidence) = match copy_marker::check(data_dir.fs, data_dir.dir)? {
             copy_marker::CopyStatus::Copy => (
                 Provenance::Copy,
-                Some("the data directory was copied or restored, according to its marker files"),
+                Some("the creation times of its files show that the data directory is a copy"),
             ),
             // A directory gets its marker before its first start in a cluster, so the marker was
             // deleted.

@@ -116,9 +116,12 @@ pub(crate) fn read_and_repair(
         match copies.valid.is_empty() {
             false => tracing::warn!(
                 %path, reason = %reason,
-                "cannot use a copy of the checkpoint: rebuilding it from the other copy"
+                "cannot use one of the two files with the log's recovery checkpoint: rebuilding it \
+                 from the other copy"
             ),
-            true => tracing::error!(%path, reason = %reason, "cannot use a copy of the checkpoint"),
+            true => {
+                tracing::error!(%path, reason = %reason, "neither of the two files with the log's recovery checkpoint is usable")
+            }
         }
     }
     let are_identical = copies.are_identical();
