@@ -113,7 +113,7 @@ impl AuthorizerQuery {
         decode(fields, |reader| match reader.int8()? {
             0 => Ok(AuthorizerQuery::Recent),
             1 => question(reader).map(AuthorizerQuery::Explain),
-            _ => Err(reader.malformed("the authorizer query type is unknown")),
+            _ => Err(reader.malformed("a request of `tidelog acl` has an unknown type")),
         })
     }
 }

@@ -276,7 +276,8 @@ fn min_insync_warning(
         && setting.stored_at(Origin::Static).is_none();
     let exception = match may_be_default {
         true => {
-            ", unless it was never set: Tidelog's default min.insync.replicas is 1 for two replicas"
+            ". This doesn't apply if nobody has set min.insync.replicas: its default is 1 for a \
+             topic with two replicas"
         }
         false => "",
     };
@@ -336,7 +337,7 @@ mod tests {
         let settings = [(MIN_INSYNC.to_owned(), setting(&[(Origin::Cluster, "2")]))].into();
         for (minimum, factor, expected) in [
             (None, None, None),
-            (None, Some(2), Some("is down, unless it was never set")),
+            (None, Some(2), Some("is down. This doesn't apply if")),
             (None, Some(1), Some("is 2, but with 1 replica,")),
             (Some("1"), Some(1), None),
             (Some("3"), None, Some("equals the 3 replicas")),

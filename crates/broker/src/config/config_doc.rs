@@ -79,8 +79,8 @@ pub fn tables() -> String {
         text += &format!("\n### {title}\n\n{}", table(members));
     }
     text += "\n## A topic's settings\n\n\
-        All are dynamic. The node setting supplies the default for all topics; of several, the \
-        first that is set applies.\n\n\
+        All are dynamic. The node setting supplies the default for all topics. If a row lists \
+        several, the first of them that is set applies.\n\n\
         | key | node setting | default | range | description |\n|---|---|---|---|---|\n";
     text.extend(TopicSettings::PROPERTIES.iter().map(topic_row));
     text + "\n## A group's settings\n\nAll are dynamic.\n\n"
