@@ -269,6 +269,10 @@ impl SessionFetch {
         self.session.state().core.len()
     }
 
+    pub(crate) fn any_partition(&self) -> Option<(TopicRef, i32)> {
+        self.session.state().core.keys().next().map(|key| (key.topic.clone(), key.partition))
+    }
+
     /// Marks all partitions as changed if the metadata has changed. A client thus learns of a
     /// revoked right at once, even for an idle partition.
     pub(crate) fn reread_after_metadata_change(&self, metadata_index: u64) {

@@ -55,7 +55,7 @@ pub(crate) fn hint_fetch(broker: &Broker, context: &RequestContext, response: &m
             }
         }
     }
-    response.node_endpoints = hints.endpoints(broker, context);
+    response.node_endpoints.extend(hints.endpoints(broker, context));
 }
 
 /// Adds the current leader of each partition for which a share consumer contacted the wrong broker.
@@ -117,7 +117,7 @@ fn newest_image(broker: &Broker) -> Guard<Arc<MetadataImage>> {
     broker.cluster.as_ref().map_or_else(|| broker.image.load(), |cluster| cluster.next_image.load())
 }
 
-fn topic_of<'a>(image: &'a MetadataImage, topic: &TopicRef) -> Option<&'a TopicImage> {
+pub(super) fn topic_of<'a>(image: &'a MetadataImage, topic: &TopicRef) -> Option<&'a TopicImage> {
     let found = match topic {
         TopicRef::Name(name) => image.topics().get(name),
         TopicRef::Id(id) => image.topics().get_by_id(*id),

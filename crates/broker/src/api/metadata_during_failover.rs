@@ -14,8 +14,10 @@ use tokio::{
 };
 
 use super::broker::Broker;
-use crate::lifecycle::recently_fenced_brokers::LISTED_FOR;
 
+/// How long responses to librdkafka still list a fenced broker. If a response omits a broker,
+/// librdkafka ends its thread, which then discards the new leaders that the same response named.
+const LISTED_FOR: Duration = Duration::from_secs(3);
 /// How much later than a client this node may detect a death. Every Metadata request for partitions
 /// with a remote leader is delayed by this much, and so are later requests on its connection.
 const DETECTION_DELAY: Duration = Duration::from_millis(5);
@@ -31,7 +33,7 @@ impl Broker {
     ) -> Vec<(&'a BrokerRegistration, &'a Endpoint)> {
         let Some(cluster) = &self.cluster else { return Vec::new() };
         let departed = cluster.recently_fenced.within(LISTED_FOR);
-        let known = departed.into_iter().filter_map(|id| {
+        let known = departed.into_iter().filter_map(|(id, _)| {
             let broker = image.cluster().broker(id).filter(|broker| broker.fenced)?;
             Some((&**broker, broker.endpoint(listener)?))
         });

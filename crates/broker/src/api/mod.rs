@@ -36,6 +36,7 @@ mod remote_store_report;
 mod replica_selector;
 mod request_context;
 mod shard_routing;
+mod silent_brokers;
 mod stalls;
 mod subscription_patterns;
 mod throttling;

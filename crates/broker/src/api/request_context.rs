@@ -19,6 +19,7 @@ use tidelog_protocol::{
 use tidelog_types::{ErrorCode, Principal};
 use tracing::error;
 
+use super::silent_brokers::HintState;
 use super::{broker::Broker, forwarding::RawRequest};
 use crate::{
     metadata::controller_handle::FailureSlot,
@@ -89,6 +90,7 @@ pub struct ConnectionState {
     pub(crate) quotas: QuotaCache,
     /// The share sessions that were opened on this connection, and end with it.
     pub(crate) share_sessions: Mutex<Vec<Arc<ShareSession>>>,
+    pub(crate) hints: HintState,
     /// Set by ApiVersions.
     pub(crate) counted: Mutex<Option<CountedConnection>>,
     /// Set by the first request after the login.

@@ -94,6 +94,10 @@ settings! {
         /// `broker.heartbeat.interval.ms`.
         broker_silence_timeout_ms: i32 = "broker.silence.timeout.ms",
             Kind::Int { min: 100, max: INT_MAX }, "1500";
+        /// Makes librdkafka, and the consumers of Java and kafka-python, stop waiting for a node
+        /// that was fenced for silence. Without it, they wait for their own timeouts.
+        broker_silence_hints_enable: bool = "broker.silence.hints.enable",
+            Kind::Boolean, "true", dynamic;
         /// How long a node that still responds may send no heartbeat before it is fenced, in
         /// milliseconds. If not set, it is at least `broker.silence.timeout.ms`.
         broker_session_timeout_ms: i32 = "broker.session.timeout.ms",

@@ -126,6 +126,7 @@ pub struct ReplicaManager {
     isr_watch: Arc<IsrWatch>,
     throttles: Throttles,
     validates_compressed: AtomicBool,
+    gives_silence_hints: AtomicBool,
     /// The topics with a replica that was reassigned here while its old log is still being deleted.
     pending_reopen: Mutex<BTreeSet<TopicId>>,
     conflicts: LogConflicts,
@@ -166,6 +167,7 @@ impl ReplicaManager {
             isr_watch: Arc::default(),
             throttles: Throttles::default(),
             validates_compressed: AtomicBool::new(true),
+            gives_silence_hints: AtomicBool::new(true),
             pending_reopen: Mutex::default(),
             conflicts: LogConflicts::default(),
             transaction_watch: TransactionWatch::default(),
@@ -315,6 +317,12 @@ impl ReplicaManager {
         self.throttles.configure(settings);
         let validates = settings.producer_compressed_validation_enable;
         self.validates_compressed.store(validates, Ordering::Relaxed);
+        self.gives_silence_hints.store(settings.broker_silence_hints_enable, Ordering::Relaxed);
+    }
+
+    /// Returns `broker.silence.hints.enable`.
+    pub(crate) fn gives_silence_hints(&self) -> bool {
+        self.gives_silence_hints.load(Ordering::Relaxed)
     }
 
     /// Returns `producer.compressed.validation.enable`.

@@ -188,6 +188,11 @@ impl<K: Ord + Clone, W> FetchSession<K, W> {
         self.dirty.len()
     }
 
+    /// Returns all partitions.
+    pub fn keys(&self) -> impl Iterator<Item = &K> {
+        self.slots.keys()
+    }
+
     /// Returns the dirty partitions in read order.
     pub fn dirty(&self) -> impl Iterator<Item = (Slot, &K, &W)> {
         self.dirty.values().map(|slot| {

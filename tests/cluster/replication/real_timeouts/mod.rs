@@ -9,6 +9,7 @@ mod a_returned_node_leads_again;
 mod a_wiped_node_replicates_everything_again;
 mod absent_nodes_catch_up;
 mod bench_verify_passes_under_faults;
+mod clients_learn_of_a_silent_node;
 mod commands_grow_and_shrink_a_cluster;
 mod committed_offsets_belong_to_a_topic_id;
 mod deposed_leaders_report_nothing_stale;

@@ -33,7 +33,7 @@ use self::{
 use crate::{
     api::{
         broker::Broker, leader_hints, pending_reply::timeout, replica_selector::ReplicaSelector,
-        request_context::RequestContext,
+        request_context::RequestContext, silent_brokers,
     },
     partition::{Partition, replica_manager::LookupError},
     remote_store::LoadWait,
@@ -226,7 +226,12 @@ impl Fetch {
 
     fn finish(&self, round: ReadRound) -> Outgoing {
         let response = self.scope.response(&self.broker, &self.targets, round);
-        self.encode(response.unwrap_or_else(|_| self.scope.superseded_response()))
+        let Ok(mut response) = response else {
+            return self.encode(self.scope.superseded_response());
+        };
+        let in_session = || self.scope.session_partition();
+        silent_brokers::hint_fetch(&self.broker, &self.context, &mut response, in_session);
+        self.encode(response)
     }
 
     fn encode(&self, response: FetchResponse) -> Outgoing {

@@ -34,6 +34,7 @@ use crate::api::{
     pending_reply::{WaitOutcome, park},
     reachable_brokers::ReachableBrokers,
     request_context::RequestContext,
+    silent_brokers::is_librdkafka,
 };
 
 /// The last version that omits unreachable replicas and reports an error for them.
@@ -160,12 +161,6 @@ fn has_only_stale_leaders(broker: &Broker, response: &MetadataResponse) -> bool 
     is_isolated
         && partitions.peek().is_some()
         && partitions.all(|partition| partition.leader_id.0 != broker.identity.node_id.0)
-}
-
-/// Returns whether a client's software name and version (KIP-511) are those of librdkafka or a
-/// binding.
-fn is_librdkafka(software: &str) -> bool {
-    software.contains("rdkafka") || software.starts_with("confluent-kafka")
 }
 
 /// Returns the ids of the requested topics that exist. Forbidden topics are omitted, or the delay

@@ -36,6 +36,7 @@ use crate::{
         leader_hints,
         pending_reply::{extend_for_leader, timeout},
         request_context::RequestContext,
+        silent_brokers,
     },
     partition::{
         AppendInfo, Partition, error_codes,
@@ -109,6 +110,9 @@ pub(crate) fn handle(
     let Some(acks) = Acks::from_wire(request.acks) else {
         return Ok(reject_all(broker, context, &request, ErrorCode::InvalidRequiredAcks));
     };
+    if request.transactional_id.is_some() {
+        context.connection().state.hints.note_transactions();
+    }
     let mut plan = plan(broker, &context, &request, acks);
     Ok(match transactional::unverified_producer(&request, &plan) {
         Err(code) => reject_all(broker, context, &request, code),
@@ -452,6 +456,7 @@ impl ProduceReply {
         }
         self.count_errors_by_topic();
         leader_hints::hint_produce(&self.broker, &self.context, &mut self.response);
+        silent_brokers::hint_produce(&self.broker, &self.context, &mut self.response);
         self.response.throttle_time_ms = self.context.throttle_produce();
         let RequestContext { header, .. } = &self.context;
         let outgoing = self.response.encode(header.api_version, header.correlation_id);

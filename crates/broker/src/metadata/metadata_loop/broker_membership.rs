@@ -157,7 +157,8 @@ impl Members {
             if image.cluster().broker(self.me).is_some_and(|me| me.fenced) {
                 self.cluster.heartbeat_now.notify_one();
             }
-            self.cluster.recently_fenced.apply_delta(image, delta);
+            let may_be_silent = |id| id != self.me && !self.cluster.peers.dead().contains(&id);
+            self.cluster.recently_fenced.apply_delta(image, delta, may_be_silent);
             self.cluster.peers.set_members(self.known_peers(image));
             let brokers = image.cluster().brokers();
             let starts = brokers.filter_map(|known| Some((known.raft_id?, known.incarnation_id)));

@@ -133,6 +133,14 @@ impl FetchScope {
         }
     }
 
+    /// Returns any partition of an incremental fetch's session.
+    pub(super) fn session_partition(&self) -> Option<(TopicRef, i32)> {
+        match self {
+            FetchScope::Full(_) => None,
+            FetchScope::Incremental(incremental) => incremental.fetch.any_partition(),
+        }
+    }
+
     /// Returns whether none of the partitions exists, so that there is nothing to wait for.
     pub(super) fn are_all_unknown(&self, wanted: &[FetchTarget]) -> bool {
         let is_all = match self {

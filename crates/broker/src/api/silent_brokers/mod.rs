@@ -1,0 +1,157 @@
+//! Makes clients stop waiting for a broker that has fallen silent without closing its connections.
+
+mod rules;
+
+use std::{
+    sync::{
+        Mutex,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Instant,
+};
+
+use tidelog_base::lock;
+use tidelog_protocol::{
+    TopicRef,
+    fetch::{FetchPartitionResponse, FetchResponse, FetchTopicResponse},
+    leader_hint::{CurrentLeader, NodeEndpoint},
+    produce::ProduceResponse,
+};
+use tidelog_types::{BrokerId, ErrorCode};
+
+pub(crate) use self::rules::is_librdkafka;
+use self::rules::{Carrier, HINTED_FOR, Hint};
+use super::{broker::Broker, leader_hints::topic_of, request_context::RequestContext};
+
+/// What the rules know about a connection.
+#[derive(Debug)]
+pub(crate) struct HintState {
+    /// When the connection was opened, or the time of the last fence that it was told of.
+    last_hint: Mutex<Instant>,
+    has_transactions: AtomicBool,
+}
+
+impl HintState {
+    /// Records that the connection is a transactional producer's.
+    pub fn note_transactions(&self) {
+        self.has_transactions.store(true, Relaxed);
+    }
+}
+
+impl Default for HintState {
+    fn default() -> HintState {
+        HintState {
+            last_hint: Mutex::new(Instant::now()),
+            has_transactions: AtomicBool::new(false),
+        }
+    }
+}
+
+/// Adds a hint to a Produce response if its client needs one. No write is refused for that.
+pub(crate) fn hint_produce(
+    broker: &Broker,
+    context: &RequestContext,
+    response: &mut ProduceResponse,
+) {
+    let request = match context.connection().state.hints.has_transactions.load(Relaxed) {
+        true => Carrier::TransactionalProduce,
+        false => Carrier::Produce(context.version()),
+    };
+    give_hint(broker, context, request, |_, silent| {
+        let mut written = response.topics.iter_mut().flat_map(|topic| {
+            let partitions = topic.partitions.iter_mut();
+            partitions.filter(|it| it.error_code == ErrorCode::None).map(|it| (&topic.topic, it))
+        });
+        let (topic, partition) = written.next()?;
+        // Without a new leader, a retry gains nothing, and may double what the old one has read.
+        if topic_of(&broker.image.load(), topic)?.partitions().any(|(_, it)| it.leader.is_none()) {
+            return None;
+        }
+        partition.current_leader = Some(current_leader(broker, topic, partition.index)?);
+        add_own_address(broker, context, silent, &mut response.node_endpoints)
+    });
+}
+
+/// Adds a hint to a Fetch response if its client needs one. An incremental response may be empty,
+/// so `in_session` supplies a partition of its session.
+pub(crate) fn hint_fetch(
+    broker: &Broker,
+    context: &RequestContext,
+    response: &mut FetchResponse,
+    in_session: impl FnOnce() -> Option<(TopicRef, i32)>,
+) {
+    give_hint(broker, context, Carrier::Fetch(context.version()), |hint, silent| {
+        if hint == Hint::NotLeader && response.topics.is_empty() {
+            let (topic, index) = in_session()?;
+            let partitions = vec![FetchPartitionResponse::failed(index, ErrorCode::None)];
+            response.topics.push(FetchTopicResponse { topic, partitions });
+        }
+        let mut read = response.topics.iter_mut().flat_map(|topic| {
+            let partitions = topic.partitions.iter_mut();
+            partitions.filter(|it| it.error_code == ErrorCode::None).map(|it| (&topic.topic, it))
+        });
+        let (topic, partition) = read.next()?;
+        let index = partition.partition;
+        if hint == Hint::NotLeader {
+            *partition = FetchPartitionResponse::failed(index, ErrorCode::NotLeaderOrFollower);
+            return Some(());
+        }
+        partition.current_leader = Some(current_leader(broker, topic, index)?);
+        add_own_address(broker, context, silent, &mut response.node_endpoints)
+    });
+}
+
+/// Calls `add` if the request's connection needs a hint about some silent brokers. If that returns
+/// `None`, this response can't carry the hint, and the next one gets it.
+fn give_hint(
+    broker: &Broker,
+    context: &RequestContext,
+    request: Carrier,
+    add: impl FnOnce(Hint, &[BrokerId]) -> Option<()>,
+) {
+    let Some(cluster) = &broker.cluster else { return };
+    if !cluster.recently_fenced.has_silent_within(HINTED_FOR)
+        || !broker.replicas.gives_silence_hints()
+    {
+        return;
+    }
+    let Some(hint) = context.client_software().and_then(|it| rules::hint(it, request)) else {
+        return;
+    };
+    let mut last_hint = lock(&context.connection().state.hints.last_hint);
+    let (image, now, dead) = (broker.image.load(), Instant::now(), cluster.peers.dead());
+    let mut silent = cluster.recently_fenced.within(HINTED_FOR);
+    // This node may notice a crash later than the controller. And until the fence is published, a
+    // client that requests metadata would get the old leaders again.
+    let is_published = |id| image.cluster().broker(id).is_some_and(|it| it.fenced);
+    silent.retain(|(id, fence)| fence.is_silent && !dead.contains(id) && is_published(*id));
+    let due = silent.iter().filter(|(_, fence)| rules::needs_hint(*fence, *last_hint, now));
+    let Some(latest) = due.map(|(_, fence)| fence.at).max() else { return };
+    if add(hint, &Vec::from_iter(silent.iter().map(|(id, _)| *id))).is_some() {
+        *last_hint = latest;
+    }
+}
+
+fn current_leader(broker: &Broker, topic: &TopicRef, index: i32) -> Option<CurrentLeader> {
+    let image = broker.image.load();
+    let partition = topic_of(&image, topic)?.partition(index)?;
+    Some(CurrentLeader { leader_id: partition.leader?, leader_epoch: partition.leader_epoch })
+}
+
+/// Lists the `silent` brokers at this broker's address.
+fn add_own_address(
+    broker: &Broker,
+    context: &RequestContext,
+    silent: &[BrokerId],
+    endpoints: &mut Vec<NodeEndpoint>,
+) -> Option<()> {
+    let image = broker.image.load();
+    let own = image.cluster().endpoint(broker.identity.node_id, context.listener())?;
+    endpoints.extend(silent.iter().map(|&node_id| NodeEndpoint {
+        node_id,
+        host: own.host.clone(),
+        port: own.port.into(),
+        rack: None,
+    }));
+    Some(())
+}

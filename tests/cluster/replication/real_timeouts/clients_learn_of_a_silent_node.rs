@@ -1,0 +1,130 @@
+//! Tests what the surviving nodes tell clients about a silent node. `scripts/compare silence` tests
+//! what stock clients then do.
+
+use kafka_protocol::messages::{
+    ApiVersionsRequest, BrokerId, FetchRequest, FetchResponse, MetadataRequest, ProduceRequest,
+};
+use tidelog_tests::{
+    alter_configs::{ConfigResource, alter},
+    batch::Batch,
+    cluster::{CLUSTER_TIMEOUT, Cluster},
+    external_programs::wait_until,
+    node::Node,
+    topics::{NewTopic, partitions, wait_until_in_sync},
+    wire::{Wire, fetch_request, produce_request, text},
+};
+
+use crate::options;
+
+const TOPIC: &str = "healthy";
+const NOT_LEADER_OR_FOLLOWER: i16 = 6;
+const JAVA: &str = "apache-kafka-java";
+
+#[test]
+fn known_clients_get_one_hint_on_each_older_connection() {
+    let mut cluster = Cluster::start(3, options().real_timeouts());
+    NewTopic::on(TOPIC, &[&[1, 2]]).create(&cluster[1]);
+    wait_until_in_sync(&cluster, TOPIC, 2);
+    NewTopic::on("unreplicated", &[&[1], &[3]]).create(&cluster[1]);
+    wait_until_in_sync(&cluster, "unreplicated", 1);
+    let [mut producer, mut consumer, mut transactional, mut told_nothing] =
+        ["librdkafka"; 4].map(|name| connect(&cluster[1], name));
+    let with_id = record_for(TOPIC).with_transactional_id(Some(text("id").into()));
+    transactional.call(&with_id, 10).expect("a response");
+    let [mut java, mut sarama] = [JAVA, "sarama"].map(|name| connect(&cluster[1], name));
+    let fetch = fetch_by_id(&mut java);
+    let end = java.list_offset(TOPIC, -1).expect("a response").1;
+    let mut at_end = fetch.clone().with_session_epoch(0);
+    at_end.topics[0].partitions[0].fetch_offset = end;
+    let session = java.call(&at_end, 16).expect("a response");
+    let mut in_session = |epoch| {
+        let idle = FetchRequest::default().with_session_id(session.session_id);
+        java.call(&idle.with_session_epoch(epoch).with_max_bytes(1 << 20), 16).expect("a response")
+    };
+    assert!(in_session(1).responses.is_empty());
+
+    cluster[3].pause();
+    wait_until("node 3 is fenced", CLUSTER_TIMEOUT, || !lists_node_3(&mut cluster[1].wire()));
+    assert_eq!(error_codes(&in_session(2)), [NOT_LEADER_OR_FOLLOWER]);
+    assert!(in_session(3).responses.is_empty());
+
+    let moved = [(3, i32::from(cluster[1].port()))];
+    let epoch = partitions(&cluster[1], TOPIC).expect("a response")[0].leader_epoch;
+    let no_hint = (BrokerId(-1), -1, Vec::new());
+    assert_eq!(produce(&mut producer, "unreplicated"), no_hint);
+    assert_eq!(produce(&mut producer, TOPIC), (BrokerId(1), epoch, moved.into()));
+    assert_eq!(produce(&mut producer, TOPIC), no_hint);
+    assert_eq!(produce(&mut transactional, TOPIC), no_hint);
+    let response = consumer.call(&fetch, 16).expect("a response");
+    assert_eq!(
+        Vec::from_iter(response.node_endpoints.iter().map(|it| (it.node_id.0, it.port))),
+        moved
+    );
+    assert!(has_records(&response) && has_records(&in_session(4)));
+
+    for unhinted in [&mut consumer, &mut sarama, &mut connect(&cluster[1], JAVA)] {
+        let response = unhinted.call(&fetch, 16).expect("a response");
+        assert!(has_records(&response) && response.node_endpoints.is_empty(), "{response:?}");
+    }
+    let key = "broker.silence.hints.enable";
+    assert_eq!(alter(&mut cluster[1].wire(), ConfigResource::EveryNode, key, Some("false")), 0);
+    assert_eq!(produce(&mut told_nothing, TOPIC), no_hint);
+    cluster[3].resume();
+}
+
+#[test]
+fn a_crash_or_a_shutdown_causes_no_hint() {
+    let mut cluster = Cluster::start(3, options().real_timeouts());
+    NewTopic::on(TOPIC, &[&[1, 2]]).create(&cluster[1]);
+    wait_until_in_sync(&cluster, TOPIC, 2);
+    let mut java = connect(&cluster[1], JAVA);
+    let fetch = fetch_by_id(&mut java);
+    for end in [Node::kill, |node: &mut Node| assert!(node.terminate().success())] {
+        end(&mut cluster[3]);
+        wait_until("node 3 is fenced", CLUSTER_TIMEOUT, || !lists_node_3(&mut java));
+        assert_eq!(error_codes(&java.call(&fetch, 16).expect("a response")), [0]);
+        cluster[3].restart();
+        wait_until("node 3 is unfenced", CLUSTER_TIMEOUT, || lists_node_3(&mut java));
+    }
+}
+
+fn connect(node: &Node, software: &str) -> Wire {
+    let named = ApiVersionsRequest::default()
+        .with_client_software_name(text(software))
+        .with_client_software_version(text("1.0"));
+    let mut wire = node.wire();
+    assert_eq!(wire.call(&named, 3).expect("a response").error_code, 0);
+    wire
+}
+
+fn lists_node_3(wire: &mut Wire) -> bool {
+    let response = wire.call(&MetadataRequest::default().with_topics(None), 12);
+    response.expect("a response").brokers.iter().any(|broker| broker.node_id == BrokerId(3))
+}
+
+fn fetch_by_id(wire: &mut Wire) -> FetchRequest {
+    let mut fetch = fetch_request(TOPIC, 0, 1 << 20);
+    fetch.topics[0].topic_id = wire.topic_id(TOPIC).expect("a response");
+    fetch
+}
+
+fn record_for(topic: &str) -> ProduceRequest {
+    produce_request(topic, Batch::new(vec![b"a record".to_vec()]).encode().freeze(), -1)
+}
+
+/// Writes a record, and returns the leader, its epoch and the endpoints that the response names.
+fn produce(wire: &mut Wire, topic: &str) -> (BrokerId, i32, Vec<(i32, i32)>) {
+    let response = wire.call(&record_for(topic), 10).expect("a response");
+    let written = &response.responses[0].partition_responses[0];
+    assert_eq!(written.error_code, 0);
+    let endpoints = response.node_endpoints.iter().map(|it| (it.node_id.0, it.port));
+    (written.current_leader.leader_id, written.current_leader.leader_epoch, endpoints.collect())
+}
+
+fn error_codes(response: &FetchResponse) -> Vec<i16> {
+    response.responses.iter().flat_map(|topic| &topic.partitions).map(|it| it.error_code).collect()
+}
+
+fn has_records(response: &FetchResponse) -> bool {
+    response.responses[0].partitions[0].records.as_ref().is_some_and(|it| !it.is_empty())
+}
