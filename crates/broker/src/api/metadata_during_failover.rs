@@ -13,7 +13,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::broker::Broker;
+use super::{broker::Broker, request_context::RequestContext, silent_brokers::is_omitted};
 
 /// How long responses to librdkafka still list a fenced broker. If a response omits a broker,
 /// librdkafka ends its thread, which then discards the new leaders that the same response named.
@@ -25,17 +25,18 @@ const DETECTION_DELAY: Duration = Duration::from_millis(5);
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Broker {
-    /// Returns the recently fenced brokers that responses on this listener should still list.
+    /// Returns the recently fenced brokers that a response to librdkafka should still list.
     pub(crate) fn recently_fenced<'a>(
         &self,
         image: &'a MetadataImage,
-        listener: &str,
+        context: &RequestContext,
     ) -> Vec<(&'a BrokerRegistration, &'a Endpoint)> {
         let Some(cluster) = &self.cluster else { return Vec::new() };
-        let departed = cluster.recently_fenced.within(LISTED_FOR);
+        let mut departed = cluster.recently_fenced.within(LISTED_FOR);
+        departed.retain(|(id, fence)| !is_omitted(self, context, *id, *fence));
         let known = departed.into_iter().filter_map(|(id, _)| {
             let broker = image.cluster().broker(id).filter(|broker| broker.fenced)?;
-            Some((&**broker, broker.endpoint(listener)?))
+            Some((&**broker, broker.endpoint(context.listener())?))
         });
         known.collect()
     }

@@ -188,8 +188,8 @@ impl Logins {
             Ok(()) => info.expect_bare_tokens(uses_bare_tokens),
             Err(ErrorCode::UnsupportedSaslMechanism) => {
                 let error = LoginError::rejected(
-                    "the SASL mechanism is not enabled on this listener, or differs from the one with \
-                     which this connection first authenticated",
+                    "the SASL mechanism is not enabled on this listener, or differs from the one \
+                     with which this connection first authenticated",
                 );
                 self.report_failure(&info.listener, info.peer, mechanism, &error);
             }

@@ -36,7 +36,7 @@ fn a_topic_is_auto_created_only_if_client_and_broker_allow_it() {
     assert_eq!(request_metadata(&test, 9, "new", true), 0);
     assert_eq!(request_metadata(&test, 9, "new", false), 0);
     assert_eq!(request_metadata(&test, 9, "not valid", true), 17);
-    assert_eq!(request_metadata(&test, 9, "__consumer_offsets", true), 3);
+    assert_eq!(request_metadata(&test, 9, "__share_group_state", true), 3);
     let test = BrokerTest::with(&[("auto.create.topics.enable", "false")]);
     assert_eq!(request_metadata(&test, 9, "new", true), 3);
 }

@@ -119,9 +119,10 @@ pub(crate) fn read_and_repair(
                 "cannot use one of the two files with the log's recovery checkpoint: rebuilding it \
                  from the other copy"
             ),
-            true => {
-                tracing::error!(%path, reason = %reason, "neither of the two files with the log's recovery checkpoint is usable")
-            }
+            true => tracing::error!(
+                %path, reason = %reason,
+                "neither of the two files with the log's recovery checkpoint is usable"
+            ),
         }
     }
     let are_identical = copies.are_identical();

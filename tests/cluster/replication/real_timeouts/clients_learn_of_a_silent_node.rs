@@ -33,6 +33,7 @@ fn known_clients_get_one_hint_on_each_older_connection() {
     transactional.call(&with_id, 10).expect("a response");
     let [mut java, mut sarama] = [JAVA, "sarama"].map(|name| connect(&cluster[1], name));
     let fetch = fetch_by_id(&mut java);
+    consumer.call(&fetch, 16).expect("a response");
     let end = java.list_offset(TOPIC, -1).expect("a response").1;
     let mut at_end = fetch.clone().with_session_epoch(0);
     at_end.topics[0].partitions[0].fetch_offset = end;
@@ -45,6 +46,7 @@ fn known_clients_get_one_hint_on_each_older_connection() {
 
     cluster[3].pause();
     wait_until("node 3 is fenced", CLUSTER_TIMEOUT, || !lists_node_3(&mut cluster[1].wire()));
+    assert_eq!([&mut consumer, &mut producer].map(lists_node_3), [false, true]);
     assert_eq!(error_codes(&in_session(2)), [NOT_LEADER_OR_FOLLOWER]);
     assert!(in_session(3).responses.is_empty());
 

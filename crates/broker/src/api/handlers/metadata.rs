@@ -124,7 +124,7 @@ fn finish(
     // An admin client would connect to them.
     if context.client_software().is_some_and(is_librdkafka) && !response.topics.is_empty() {
         let image = broker.image.load();
-        let mut fenced = broker.recently_fenced(&image, context.listener());
+        let mut fenced = broker.recently_fenced(&image, context);
         fenced.retain(|(it, _)| response.brokers.iter().all(|b| b.node_id.0 != it.broker_id.0));
         response.brokers.extend(fenced.into_iter().map(to_wire_broker));
     }

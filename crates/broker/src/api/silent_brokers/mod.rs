@@ -22,12 +22,14 @@ use tidelog_types::{BrokerId, ErrorCode};
 pub(crate) use self::rules::is_librdkafka;
 use self::rules::{Carrier, HINTED_FOR, Hint};
 use super::{broker::Broker, leader_hints::topic_of, request_context::RequestContext};
+use crate::lifecycle::recently_fenced_brokers::Fence;
 
 /// What the rules know about a connection.
 #[derive(Debug)]
 pub(crate) struct HintState {
     /// When the connection was opened, or the time of the last fence that it was told of.
     last_hint: Mutex<Instant>,
+    has_fetched: AtomicBool,
     has_transactions: AtomicBool,
 }
 
@@ -42,6 +44,7 @@ impl Default for HintState {
     fn default() -> HintState {
         HintState {
             last_hint: Mutex::new(Instant::now()),
+            has_fetched: AtomicBool::new(false),
             has_transactions: AtomicBool::new(false),
         }
     }
@@ -80,6 +83,7 @@ pub(crate) fn hint_fetch(
     response: &mut FetchResponse,
     in_session: impl FnOnce() -> Option<(TopicRef, i32)>,
 ) {
+    context.connection().state.hints.has_fetched.store(true, Relaxed);
     give_hint(broker, context, Carrier::Fetch(context.version()), |hint, silent| {
         if hint == Hint::NotLeader && response.topics.is_empty() {
             let (topic, index) = in_session()?;
@@ -99,6 +103,18 @@ pub(crate) fn hint_fetch(
         partition.current_leader = Some(current_leader(broker, topic, index)?);
         add_own_address(broker, context, silent, &mut response.node_endpoints)
     });
+}
+
+/// Returns whether a Metadata response to librdkafka must omit a broker that was just fenced.
+pub(crate) fn is_omitted(
+    broker: &Broker,
+    context: &RequestContext,
+    id: BrokerId,
+    fence: Fence,
+) -> bool {
+    rules::omits_at_once(fence, context.connection().state.hints.has_fetched.load(Relaxed))
+        && broker.replicas.gives_silence_hints()
+        && broker.cluster.as_ref().is_some_and(|cluster| !cluster.peers.dead().contains(&id))
 }
 
 /// Calls `add` if the request's connection needs a hint about some silent brokers. If that returns

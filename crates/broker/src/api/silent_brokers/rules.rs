@@ -47,6 +47,12 @@ pub(super) fn needs_hint(fence: Fence, since: Instant, now: Instant) -> bool {
     fence.is_silent && since < fence.at && now < fence.at + HINTED_FOR
 }
 
+/// Returns whether Metadata responses to librdkafka omit a fenced broker at once. Only that frees a
+/// consumer from a silent coordinator before its session ends.
+pub(super) fn omits_at_once(fence: Fence, has_fetched: bool) -> bool {
+    fence.is_silent && has_fetched
+}
+
 /// Returns whether a client's software is librdkafka or one of its bindings.
 pub(crate) fn is_librdkafka(software: &str) -> bool {
     software.contains("rdkafka") || software.starts_with("confluent-kafka")
