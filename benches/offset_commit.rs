@@ -26,6 +26,7 @@ fn commit(group: usize, partitions: i32) -> GroupRequest {
         metadata: String::new(),
     };
     GroupRequest::CommitOffsets(CommitOffsets {
+        allows_member_epoch: true,
         group_id: format!("consumers-of-orders-{group}"),
         generation_id: -1,
         member_id: String::new(),

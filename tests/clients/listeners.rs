@@ -1,12 +1,14 @@
 //! Tests a node with two listeners: each client gets the advertised address of the listener that it
 //! used.
 
-use std::{net::TcpStream, process::Command};
+use std::process::Command;
 
+use kafka_protocol::messages::MetadataRequest;
 use tidelog_tests::{
     external_programs::{finish, on_path, run},
     node::{Node, Options},
     ports,
+    wire::Wire,
 };
 
 #[test]
@@ -30,7 +32,8 @@ fn a_client_reaches_the_leader_by_its_own_listener_and_not_by_the_others_address
     };
     node.wait_for_log(&text("INSIDE", elsewhere, inside));
     node.wait_for_log(&text("OUTSIDE", outside, outside));
-    assert!(TcpStream::connect(("127.0.0.1", controllers)).is_err(), "it is not opened");
+    let mut controller = Wire::connect(controllers).expect("it listens, to reject clients");
+    assert!(controller.call(&MetadataRequest::default(), 9).is_err(), "it serves no client");
 
     run(kcat(outside, &["-P", "-t", "chat"]), "one\ntwo\n");
     let consume = ["-C", "-t", "chat", "-o", "beginning", "-e", "-q"];

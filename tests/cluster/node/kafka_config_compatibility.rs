@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path, process::Command};
 
-use kafka_protocol::messages::DescribeClusterRequest;
+use kafka_protocol::messages::{ApiVersionsRequest, DescribeClusterRequest};
 use tidelog_tests::{
     external_programs::{root, tidelog},
     node::{NODE_TIMEOUT, Node, Options},
@@ -116,8 +116,9 @@ fn the_environment_of_kafkas_image_starts_a_node() {
     node.restart();
     assert_serves(&node);
     let request = DescribeClusterRequest::default().with_endpoint_type(2);
-    let refusal =
-        Wire::connect(controller).expect("it listens").call(&request, 1).expect("an error");
+    let mut wire = Wire::connect(controller).expect("it listens");
+    wire.call(&ApiVersionsRequest::default(), 0).expect("every Kafka client begins so");
+    let refusal = wire.call(&request, 1).expect("an error");
     assert!(refusal.error_message.is_some_and(|it| it.contains("Use --bootstrap-server")));
 }
 

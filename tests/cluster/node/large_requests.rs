@@ -35,18 +35,14 @@ fn fifty_thousand_names_in_one_request_cost_little_time_and_memory() {
     for (api, (results, took)) in outcomes {
         check_speed(&format!("{api} with {results} results"), took, Duration::from_secs(20));
     }
-    let results = outcomes.map(|(api, (results, _))| (api, results));
-    let expected =
-        [("Metadata", NAMES), ("DeleteTopics", NAMES), ("ListOffsets", 0), ("DescribeConfigs", 0)];
-    assert_eq!(results, expected);
+    assert_eq!(outcomes.map(|(_, (results, _))| results), [NAMES; 4]);
     let peak = node.peak_resident_bytes();
     eprintln!("idle {} MiB, peak {} MiB", idle / MIB, peak / MIB);
     assert!(peak < idle + 200 * MIB, "peak {} MiB", peak / MIB);
     node.wire().api_versions().expect("others are served");
 }
 
-/// Sends `request` and returns the number of results and the elapsed time. The number is 0 if the
-/// broker closed the connection.
+/// Sends `request` and returns the number of results and the elapsed time.
 fn timed_call<R: Request>(
     wire: &mut Wire,
     request: &R,
@@ -54,13 +50,7 @@ fn timed_call<R: Request>(
     count: impl Fn(&R::Response) -> usize,
 ) -> (usize, Duration) {
     let started = Instant::now();
-    let results = match wire.call(request, version) {
-        Ok(response) => count(&response),
-        Err(_) => {
-            wire.reconnect().expect("the broker accepts connections");
-            0
-        }
-    };
+    let results = count(&wire.call(request, version).expect("a response"));
     (results, started.elapsed())
 }
 

@@ -58,7 +58,7 @@ fn the_wal_moves_after_a_clean_stop_and_a_missing_directory_stops_the_start() {
     fs::rename(&away, node.dir()).expect("a directory of ours");
 
     fs::rename(&wal_dir, &away).expect("a directory of ours");
-    assert_refused(&mut node, "is missing here; mount its volume");
+    assert_refused(&mut node, "is missing here; mount the wal.dir volume");
     assert!(!wal_dir.exists() && !wal_command(&node, &["verify"]).0);
     fs::rename(&away, &wal_dir).expect("a directory of ours");
     for command in ["verify", "accept-loss"] {

@@ -14,6 +14,8 @@ use crate::{
     partition::replica_manager::Topic,
 };
 
+/// A larger batch is validated as a stream, if nothing else needs its records.
+const IN_MEMORY_BYTES_MAX: usize = 8 << 20;
 /// The decompressed bytes that are validated for even the smallest request.
 const VALIDATED_BYTES_MIN: usize = 1 << 30;
 
@@ -79,7 +81,8 @@ impl Decompression {
     ) -> Result<(), BatchError> {
         let is_required = self.recompresses() || self.rules.needs_keys;
         let left = if is_required { &mut budget.required } else { &mut budget.optional };
-        let bytes_max = self.decompressed_bytes_max.min(*left);
+        let in_memory_max = if is_required { usize::MAX } else { IN_MEMORY_BYTES_MAX };
+        let bytes_max = self.decompressed_bytes_max.min(in_memory_max).min(*left);
         match validate_records(entry, self.stored, &self.rules, bytes_max) {
             Err(BatchError::DecompressedTooLarge { .. }) if !is_required => {
                 *left -= bytes_max;
