@@ -22,7 +22,7 @@ pub fn with_held_syncs() -> BrokerTest {
     let test = BrokerTest::new();
     test.create_topic("topic", 1, &[]);
     assert_eq!(produce(&test, "topic", batch(&["synced"])), (0, 0));
-    test.syncs.hold();
+    test.syncs.hold_batches();
     test
 }
 

@@ -33,6 +33,8 @@ struct Gate {
 #[derive(Debug, Default)]
 struct GateState {
     is_closed: bool,
+    /// Whether frames without a batch don't count as records.
+    holds_only_batches: bool,
     /// Whether one sync may pass although the gate is closed.
     lets_one_pass: bool,
     /// Whether records were written since the last sync.
@@ -52,6 +54,13 @@ impl HeldSyncs {
     /// Holds back all further syncs of records.
     pub fn hold(&self) {
         self.gate.state().is_closed = true;
+    }
+
+    /// Holds back only the syncs of batches. The writer may sync a frame without one at any time
+    /// after an acknowledgement.
+    pub fn hold_batches(&self) {
+        let mut state = self.gate.state();
+        (state.is_closed, state.holds_only_batches, state.has_records) = (true, true, false);
     }
 
     /// Waits until records are written and their sync is blocked.
@@ -91,10 +100,12 @@ impl Gate {
     }
 
     fn on_write(&self, buffers: &[IoSlice<'_>]) {
-        let mut bytes = buffers.iter().flat_map(|buffer| buffer.iter()).skip(FRAME_HEADER_BYTES);
-        if bytes.any(|byte| *byte != 0) {
-            self.state().has_records = true;
-        }
+        let bytes = Vec::from_iter(buffers.iter().flat_map(|buffer| buffer.iter().copied()));
+        let mut state = self.state();
+        state.has_records |= match state.holds_only_batches {
+            true => bytes.windows(17).any(is_batch_start),
+            false => bytes.iter().skip(FRAME_HEADER_BYTES).any(|byte| *byte != 0),
+        };
     }
 
     /// Blocks until the sync may proceed.
@@ -232,4 +243,9 @@ impl File for HeldFile {
 
 fn is_writer() -> bool {
     thread::current().name() == Some(WRITER)
+}
+
+/// Returns whether the bytes are a small base offset, a length, a small leader epoch and magic 2.
+fn is_batch_start(bytes: &[u8]) -> bool {
+    matches!(bytes, [0, 0, 0, 0, 0, _, _, _, 0, a, b, c, 0, 0, 0, _, 2] if a | b | c != 0)
 }
