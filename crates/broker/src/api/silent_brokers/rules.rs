@@ -1,10 +1,10 @@
-//! Decides what a client is told about a silent broker. Decision 48 has the reasons.
+//! Chooses the hint that a broker gives a client about a silent broker. See decision 48.
 
 use std::time::{Duration, Instant};
 
 use crate::lifecycle::recently_fenced_brokers::Fence;
 
-/// How long after a fence clients are told. By then, Java's own timeout has passed.
+/// How long brokers give hints after a silent broker is fenced. Java times out by itself then.
 pub(super) const HINTED_FOR: Duration = Duration::from_secs(30);
 
 /// What makes a client stop waiting for a silent broker.
