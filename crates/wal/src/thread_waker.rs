@@ -48,6 +48,7 @@ impl ThreadWaker {
             thread::park_timeout(timeout);
         }
         self.is_asleep.store(false, Ordering::SeqCst);
-        self.is_signalled.store(false, Ordering::SeqCst);
+        // Unlike a store, a swap also acquires the work of a signal that it clears.
+        self.is_signalled.swap(false, Ordering::SeqCst);
     }
 }

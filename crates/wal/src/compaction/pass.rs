@@ -7,7 +7,10 @@
 use std::{
     collections::{BTreeSet, VecDeque},
     path::Path,
-    sync::{Arc, atomic::Ordering},
+    sync::{
+        Arc,
+        atomic::{Ordering, fence},
+    },
 };
 
 use bytes::Bytes;
@@ -209,6 +212,7 @@ impl CleanerPass {
         }
         let oldest_snapshot = log.state().oldest_snapshot().unwrap_or(Offset(i64::MAX));
         log.is_cleaning.store(true, Ordering::SeqCst);
+        fence(Ordering::SeqCst); // the pass sees a removal, or the spill thread sees the pass
         let pass = CleanerPass {
             truncation_count,
             producers: observer.producers_last_offsets(),

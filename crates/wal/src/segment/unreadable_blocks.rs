@@ -16,7 +16,7 @@ use tidelog_journal::{
     error::is_unreadable,
 };
 
-/// The unit in which the kernel reports read errors.
+/// The smallest unit in which the kernel reports read errors. A larger page fails block by block.
 pub(super) const BLOCK_BYTES: u64 = 4096;
 /// How long an unreadable block is skipped. A disk takes seconds to fail a read, and the reader
 /// waits that long. The block is retried eventually, because the fault may have been transient.
