@@ -13,6 +13,9 @@ use tidelog_types::Secret;
 
 use crate::common_args::BrokerArgs;
 
+/// The memory of the child process that decodes and encodes records.
+const DECODER_BYTES_MAX: u64 = 256 << 20;
+
 /// The flag that names a schema registry.
 #[derive(Debug, Args)]
 pub struct RegistryArgs {
@@ -78,5 +81,5 @@ pub(crate) fn invalid(why: String) -> Failure {
 
 fn checked(registry: RegistrySettings) -> Result<SchemaCodec, Failure> {
     registry.check().map_err(invalid)?;
-    Ok(SchemaCodec::new(registry))
+    Ok(SchemaCodec::new(registry, DECODER_BYTES_MAX))
 }

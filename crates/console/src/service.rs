@@ -52,6 +52,8 @@ pub struct ConsoleConfig {
     /// The registry with which records are decoded, in place of the node's own. No request can name
     /// another.
     pub schema_registry: Option<RegistrySettings>,
+    /// The memory of the child process that decodes records.
+    pub decoder_bytes_max: u64,
 }
 
 /// The user of one HTTP request.
@@ -119,8 +121,8 @@ impl Console {
         let scans = UserSlots::new((config.connections_max / 2).clamp(1, SCANS_MAX));
         let limits = Arc::new(WorkLimits { pages: Semaphore::new(PAGES_MAX), scans });
         let connections = UserSlots::new(config.connections_max);
-        let schemas =
-            Arc::new(SchemaCodec::new(config.schema_registry.clone().unwrap_or_default()));
+        let registry = config.schema_registry.clone().unwrap_or_default();
+        let schemas = Arc::new(SchemaCodec::new(registry, config.decoder_bytes_max));
         Console { config, connections, limits, schemas, jobs: OnceCell::new() }
     }
 

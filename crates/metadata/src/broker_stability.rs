@@ -44,11 +44,13 @@ impl BrokerStability {
         }
     }
 
-    /// Whether a broker has worked for long enough since its last failure.
+    /// Whether a broker has worked for long enough since its last failure. `delay_min` also
+    /// applies if no failure is known, because the broker may have restarted just before this
+    /// controller became active.
     #[must_use]
-    pub fn is_stable(&self, broker_id: BrokerId, now: Duration) -> bool {
+    pub fn is_stable(&self, broker_id: BrokerId, delay_min: Duration, now: Duration) -> bool {
         let history = self.0.get(&broker_id).copied().unwrap_or_default();
-        history.working_since.is_some_and(|since| now - since >= history.delay)
+        history.working_since.is_some_and(|since| now - since >= history.delay.max(delay_min))
     }
 }
 
@@ -68,6 +70,15 @@ mod tests {
     use crate::test_controller::ControllerTest;
 
     #[test]
+    fn the_configured_delay_applies_also_to_a_broker_whose_failure_the_controller_has_missed() {
+        let (test, seconds) = (ControllerTest::with_brokers(1), Duration::from_secs);
+        let mut stability = BrokerStability::default();
+        stability.observe(test.image.cluster(), |_| false, seconds(10));
+        let is_stable = |now| stability.is_stable(BrokerId(1), seconds(60), seconds(now));
+        assert_eq!([10, 69, 70].map(is_stable), [false, false, true]);
+    }
+
+    #[test]
     fn a_broker_that_keeps_failing_waits_longer_each_time() {
         let test = ControllerTest::with_brokers(1);
         let (mut stability, mut now) = (BrokerStability::default(), Duration::ZERO);
@@ -75,7 +86,8 @@ mod tests {
             let mut unstable_seconds = 0;
             for _ in 0..seconds {
                 stability.observe(test.image.cluster(), |_| is_impaired, now);
-                unstable_seconds += u64::from(!stability.is_stable(BrokerId(1), now));
+                unstable_seconds +=
+                    u64::from(!stability.is_stable(BrokerId(1), Duration::ZERO, now));
                 now += Duration::from_secs(1);
             }
             unstable_seconds

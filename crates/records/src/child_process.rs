@@ -1,6 +1,7 @@
 //! A child process of the same binary, with a limit on its memory, and the socket to it.
 
 use std::{
+    env,
     ffi::CStr,
     fs, io,
     os::{
@@ -22,6 +23,8 @@ use tokio::{
 use crate::job::FIELD_BYTES_MAX;
 
 pub(crate) const BUFFER_BYTES: usize = 64 << 10;
+/// The variable that gives a child its limit.
+const MEMORY_VARIABLE: &str = "TIDELOG_CHILD_MEMORY_BYTES";
 
 /// A running child. Dropping it ends it, and so does the end of the thread that has started it.
 #[derive(Debug)]
@@ -32,20 +35,22 @@ pub struct ChildProcess {
 }
 
 impl ChildProcess {
-    /// The limit that [`become_child`] sets.
-    pub const MEMORY_BYTES_MAX: u64 = 256 << 20;
-
     /// Starts this binary with `argument` as the first one. Needs a runtime with I/O.
     ///
     /// # Errors
     /// If the process or its socket can't be created.
-    pub fn start(argument: &str, configure: impl FnOnce(&mut Command)) -> io::Result<ChildProcess> {
+    pub fn start(
+        argument: &str,
+        memory_bytes_max: u64,
+        configure: impl FnOnce(&mut Command),
+    ) -> io::Result<ChildProcess> {
         let (ours, theirs) = net::UnixStream::pair()?;
         ours.set_nonblocking(true)?;
         let socket = BufReader::with_capacity(BUFFER_BYTES, UnixStream::from_std(ours)?);
         // This path leads to the running binary, even after an upgrade has replaced its file.
         let mut command = Command::new("/proc/self/exe");
         configure(command.arg0("tidelog").arg(argument));
+        command.env(MEMORY_VARIABLE, memory_bytes_max.to_string());
         command.stdin(OwnedFd::from(theirs)).stdout(Stdio::null()).stderr(Stdio::null());
         // Ctrl-C is for the parent, which may still have records to print.
         Ok(ChildProcess { child: command.process_group(0).spawn()?, socket })
@@ -79,7 +84,8 @@ impl Drop for ChildProcess {
 /// If the limit on memory can't be set.
 pub fn become_child(name: &CStr) -> io::Result<net::UnixStream> {
     let inherited = getrlimit(Resource::Data).current.unwrap_or(u64::MAX);
-    let bytes = Some(inherited.min(ChildProcess::MEMORY_BYTES_MAX));
+    let given = env::var(MEMORY_VARIABLE).ok().and_then(|text| text.parse().ok());
+    let bytes = Some(inherited.min(given.ok_or(io::ErrorKind::InvalidInput)?));
     setrlimit(Resource::Data, Rlimit { current: bytes, maximum: bytes })?;
     // A sandbox may deny the others, and the limits hold without them.
     let _ = fs::write("/proc/self/oom_score_adj", "1000");

@@ -52,6 +52,7 @@ pub trait LocalRegistry: fmt::Debug + Send + Sync {
 #[derive(Debug)]
 pub struct SchemaCodec {
     registry: RegistrySettings,
+    memory_bytes_max: u64,
     local: Option<Arc<dyn LocalRegistry>>,
     shared: Arc<Mutex<SharedState>>,
     /// After [`SchemaCodec::optional`]: for keys and for values, whether no subject was found.
@@ -97,13 +98,14 @@ enum ChildError {
 }
 
 impl SchemaCodec {
-    /// Creates a codec. It costs nothing until it is used.
+    /// Creates a codec. It costs nothing until it is used. `memory_bytes_max` limits its child.
     #[must_use]
-    pub fn new(registry: RegistrySettings) -> SchemaCodec {
+    pub fn new(registry: RegistrySettings, memory_bytes_max: u64) -> SchemaCodec {
         let fatal = LruCache::new(FATAL_SCHEMAS_MAX);
         let shared = SharedState { idle: None, session: 0, cached_for: None, fatal };
         SchemaCodec {
             registry,
+            memory_bytes_max,
             local: None,
             shared: Arc::new(Mutex::new(shared)),
             plain_parts: None,
@@ -134,7 +136,7 @@ impl SchemaCodec {
     pub fn with_local(&self, local: Arc<dyn LocalRegistry>) -> SchemaCodec {
         assert!(self.registry.url.expose().is_empty(), "the child must ask its parent");
         let (registry, shared) = (self.registry.clone(), Arc::clone(&self.shared));
-        SchemaCodec { registry, local: Some(local), shared, plain_parts: None }
+        SchemaCodec { registry, local: Some(local), shared, plain_parts: None, ..*self }
     }
 
     /// Returns whether the schemas come from this process.
@@ -254,7 +256,7 @@ impl Conversation<'_> {
     async fn exchange(&mut self, jobs: &[&Job]) -> Result<Reply, ChildError> {
         let mut process = match self.busy.take().or_else(|| self.shared.idle.take()) {
             Some(process) => process,
-            None => DecoderProcess::start(&self.codec.registry).map_err(|error| {
+            None => DecoderProcess::start(self.codec).map_err(|error| {
                 ChildError::NotStarted(format!("the decoder process could not start ({error})"))
             })?,
         };
@@ -267,7 +269,7 @@ impl Conversation<'_> {
             }
             Ok(Err(_)) => Err(ChildError::Ended(format!(
                 "the schema decoder process crashed or exceeded {} MiB of memory",
-                ChildProcess::MEMORY_BYTES_MAX >> 20
+                self.codec.memory_bytes_max >> 20
             ))),
             Err(_) => Err(ChildError::Ended(format!(
                 "the schema decoder process took over {} s",
@@ -278,12 +280,16 @@ impl Conversation<'_> {
 }
 
 impl DecoderProcess {
-    fn start(registry: &RegistrySettings) -> io::Result<DecoderProcess> {
+    fn start(codec: &SchemaCodec) -> io::Result<DecoderProcess> {
+        let SchemaCodec { registry, memory_bytes_max, .. } = codec;
         let configure = |command: &mut Command| {
             command.args(registry.is_built_in.then_some(BUILT_IN)).args(&registry.file);
             command.env(URL_VARIABLE, registry.url.expose());
         };
-        Ok(DecoderProcess { child: ChildProcess::start(ARGUMENT, configure)?, owed: 0 })
+        Ok(DecoderProcess {
+            child: ChildProcess::start(ARGUMENT, *memory_bytes_max, configure)?,
+            owed: 0,
+        })
     }
 
     async fn exchange(

@@ -33,6 +33,7 @@ const WAITING_MAX: usize = 64;
 pub(crate) struct Parser {
     idle: Mutex<Option<ChildProcess>>,
     waiting: Semaphore,
+    memory_bytes_max: u64,
     failures: IntCounter,
 }
 
@@ -57,8 +58,13 @@ fn serve() -> io::Result<()> {
 }
 
 impl Parser {
-    pub fn new(failures: IntCounter) -> Parser {
-        Parser { idle: Mutex::default(), waiting: Semaphore::new(WAITING_MAX), failures }
+    pub fn new(memory_bytes_max: u64, failures: IntCounter) -> Parser {
+        Parser {
+            idle: Mutex::default(),
+            waiting: Semaphore::new(WAITING_MAX),
+            memory_bytes_max,
+            failures,
+        }
     }
 
     /// A job that ends the child fails like an invalid schema.
@@ -70,7 +76,7 @@ impl Parser {
         let request = framed(job);
         let why = loop {
             let is_new = idle.is_none();
-            let mut child = idle.take().map_or_else(start, Ok)?;
+            let mut child = idle.take().map_or_else(|| start(self.memory_bytes_max), Ok)?;
             match timeout(JOB_TIME_MAX, exchange(&mut child, &request)).await {
                 Ok(Ok(outcome)) => {
                     *idle = Some(child);
@@ -78,7 +84,7 @@ impl Parser {
                 }
                 Err(_) => break format!("processing it takes over {} s", JOB_TIME_MAX.as_secs()),
                 Ok(Err(_)) if is_new => {
-                    let mebibytes = ChildProcess::MEMORY_BYTES_MAX >> 20;
+                    let mebibytes = self.memory_bytes_max >> 20;
                     break format!("it is too deep, or processing it takes over {mebibytes} MiB");
                 }
                 // The kernel may have ended the child while it was idle.
@@ -90,8 +96,8 @@ impl Parser {
     }
 }
 
-fn start() -> Result<ChildProcess, ApiError> {
-    ChildProcess::start(ARGUMENT, |_| {})
+fn start(memory_bytes_max: u64) -> Result<ChildProcess, ApiError> {
+    ChildProcess::start(ARGUMENT, memory_bytes_max, |_| {})
         .map_err(|why| Code::Unavailable.because(format!("cannot start the schema parser: {why}")))
 }
 

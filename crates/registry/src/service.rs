@@ -46,6 +46,8 @@ pub struct RegistryConfig {
     pub confluent_group: String,
     /// The memory from which new schemas and settings are refused.
     pub memory_bytes_max: usize,
+    /// The memory of each child process that parses schemas.
+    pub parser_bytes_max: u64,
     /// The id of the Kafka cluster.
     pub cluster_id: String,
     /// This node's advertised address.
@@ -101,9 +103,11 @@ impl Registry {
     ) -> io::Result<Arc<Registry>> {
         let metrics = Metrics::register(metrics).map_err(io::Error::other)?;
         let runtime = Builder::new_current_thread().enable_all().build()?;
+        let parser = |()| Parser::new(config.parser_bytes_max, metrics.parser_failures.clone());
+        let parsers = [(); 2].map(parser);
         let registry = Arc::new(Registry {
             log: Log::new(Topic::new(config)),
-            parsers: [(); 2].map(|()| Parser::new(metrics.parser_failures.clone())),
+            parsers,
             metrics,
             worker: runtime.handle().clone(),
             requests: Arc::new(Semaphore::new(REQUESTS_MAX)),

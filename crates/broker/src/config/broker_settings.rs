@@ -128,6 +128,11 @@ settings! {
         /// work for 3 seconds. Each further failure within 5 minutes doubles that, up to 5 minutes.
         auto_leader_rebalance_enable: bool = "auto.leader.rebalance.enable",
             Kind::Boolean, "true";
+        /// The least time for which a node must work before leadership returns to it, in
+        /// milliseconds. Where a restart changes a node's IP address, it must outlast clients' DNS
+        /// caches.
+        auto_leader_rebalance_delay_ms: i64 = "auto.leader.rebalance.delay.ms",
+            Kind::Long { min: 0, max: 86_400_000 }, "0";
         /// Interval between checks for nodes that lead too few partitions, in seconds.
         leader_imbalance_check_interval_seconds: i64 = "leader.imbalance.check.interval.seconds",
             Kind::Long { min: 1, max: 31_536_000 }, "5";
@@ -191,6 +196,10 @@ settings! {
         /// are refused.
         registry_memory_max_bytes: i64 = "registry.memory.max.bytes",
             Kind::Long { min: 1 << 16, max: 1 << 40 }, "268435456";
+        /// Memory for each child process that handles schemas, in bytes: the console's decoder and
+        /// the registry's two parsers. A record or a schema that needs more fails.
+        schema_process_memory_max_bytes: i64 = "schema.process.memory.max.bytes",
+            Kind::Long { min: 16 << 20, max: 1 << 40 }, "268435456";
         /// The format of log lines: text for people, or one JSON object per line for programs. What
         /// a node prints on standard output is always text.
         logging_format: String = "logging.format", Kind::Choice(&["plain", "json"]), "plain";
@@ -305,8 +314,9 @@ settings! {
         /// `retention.bytes`.
         log_local_retention_bytes: i64 = "log.local.retention.bytes",
             Kind::Long { min: -2, max: i64::MAX }, "-2", dynamic;
-        /// The store for tiered topics, as `s3://bucket/path` or `file:///path`. Set the same on
-        /// every node. Without it, a single node uses `remote/` in its data directory.
+        /// The store for tiered topics, as `s3://bucket/path`, `az://container/path`,
+        /// `gs://bucket/path` or `file:///path`. Set the same on every node. Without it, a single
+        /// node uses `remote/` in its data directory.
         remote_storage_url: String = "remote.storage.url", Kind::Text, "";
         /// The URL of a store that is compatible with S3. Without it, `AWS_ENDPOINT_URL` applies,
         /// or else Amazon S3.
@@ -321,6 +331,26 @@ settings! {
         /// Without an access key, gets credentials from the role of the machine, container or pod.
         remote_storage_s3_instance_credentials: bool =
             "remote.storage.s3.instance.credentials", Kind::Boolean, "false";
+        /// The storage account of an `az://` URL. Without it, `AZURE_STORAGE_ACCOUNT` applies.
+        remote_storage_azure_account: String = "remote.storage.azure.account", Kind::Text, "";
+        /// The storage account's access key. Without it, `AZURE_STORAGE_KEY` applies.
+        remote_storage_azure_account_key: Secret =
+            "remote.storage.azure.account.key", Kind::Secret, "";
+        /// The URL of the account's Blob service, if it is not in Azure's public cloud.
+        remote_storage_azure_endpoint: String = "remote.storage.azure.endpoint", Kind::Text, "";
+        /// Without an access key, uses the pod's workload identity or the machine's managed
+        /// identity.
+        remote_storage_azure_instance_credentials: bool =
+            "remote.storage.azure.instance.credentials", Kind::Boolean, "false";
+        /// The JSON text of a service account's key, for a `gs://` URL. Without it,
+        /// `GOOGLE_SERVICE_ACCOUNT_KEY` applies, or the file in `GOOGLE_APPLICATION_CREDENTIALS`.
+        remote_storage_gcs_service_account_key: Secret =
+            "remote.storage.gcs.service.account.key", Kind::Secret, "";
+        /// The URL of Google Cloud Storage, if it is not the public one.
+        remote_storage_gcs_endpoint: String = "remote.storage.gcs.endpoint", Kind::Text, "";
+        /// Without a key, uses the pod's workload identity or the machine's service account.
+        remote_storage_gcs_instance_credentials: bool =
+            "remote.storage.gcs.instance.credentials", Kind::Boolean, "false";
         /// Memory for uploads to the remote store and for cached reads from it, in bytes.
         remote_memory_max_bytes: i64 = "remote.memory.max.bytes",
             Kind::Long { min: 8 << 20, max: 1 << 40 }, "536870912";

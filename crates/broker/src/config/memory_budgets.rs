@@ -7,6 +7,7 @@ use super::NodeSettings;
 
 /// The key of the memory that the budgets follow.
 pub const NODE_MEMORY: &str = "node.memory.bytes";
+const SCHEMA_PROCESS: &str = "schema.process.memory.max.bytes";
 const WAL_SIZE: &str = "wal.max.bytes";
 
 const MIB: i64 = 1 << 20;
@@ -16,9 +17,9 @@ pub const NODE_MEMORY_MIN: i64 = 32 * MIB;
 /// The lowest default of `wal.max.bytes`.
 const WAL_BYTES_MIN: i64 = GIB;
 
-/// The budgets that are a share of the memory. Together they are 75 % of it, and more where their
+/// The budgets that are a share of the memory. Together they are 94 % of it, and more where their
 /// minimums apply. The rest is for the partitions, the allocator, sockets and the page cache.
-const BUDGETS: [(&str, Share); 14] = [
+const BUDGETS: [(&str, Share); 15] = [
     // A start after a crash replays what the tail cache held, so a larger one would slow it down.
     ("wal.tail.max.bytes", Share::bytes(8, 24 * MIB, GIB)),
     // Queued records are part of the tail cache. A longer queue would only add latency.
@@ -36,6 +37,8 @@ const BUDGETS: [(&str, Share); 14] = [
     ("mirror.memory.max.bytes", Share::bytes(32, 4 * MIB, 256 * MIB)),
     // Only a node with a schema registry uses it.
     ("registry.memory.max.bytes", Share::bytes(16, 4 * MIB, 256 * MIB)),
+    // Kubernetes ends all processes of a container that exceeds its limit.
+    (SCHEMA_PROCESS, Share::bytes(16, 32 * MIB, 256 * MIB)),
     ("raft.cold.cache.bytes", Share::bytes(64, 2 * MIB, 16 * MIB)),
     (
         "max.incremental.fetch.session.cache.partitions",
@@ -221,22 +224,28 @@ mod tests {
             // The queue is a part of the tail cache.
             let counts = |key: &str| key != "wal.queue.max.bytes" && !omitted.contains(&key);
             let shares = BUDGETS.iter().filter(|(key, _)| counts(key)).map(|(_, share)| *share);
-            let shares = shares.chain([TIMESTAMP_SEARCHES]);
+            let parsers = share_of(SCHEMA_PROCESS).filter(|_| counts(SCHEMA_PROCESS));
+            let shares = shares.chain([TIMESTAMP_SEARCHES]).chain(parsers).chain(parsers);
             let bytes: i64 = shares.map(|share| share.of(memory) * share.item_bytes).sum();
             (bytes * 100 + memory / 2) / memory
         };
-        for (memory, ordinary, all) in [
-            (128 * MIB, 66, 113),
-            (256 * MIB, 59, 87),
-            (512 * MIB, 59, 78),
-            (GIB, 59, 75),
-            (4 * GIB, 54, 69),
-            (64 * GIB, 6, 7),
+        for (memory, ordinary, all, with_children) in [
+            (128 * MIB, 66, 113, 188),
+            (256 * MIB, 59, 87, 124),
+            (512 * MIB, 59, 78, 97),
+            (GIB, 59, 75, 94),
+            (4 * GIB, 54, 69, 88),
+            (64 * GIB, 6, 7, 8),
         ] {
-            let optional =
-                ["remote.memory.max.bytes", "mirror.memory.max.bytes", "registry.memory.max.bytes"];
-            assert_eq!((sum(memory, &optional), sum(memory, &[])), (ordinary, all), "{memory}");
-            let row = format!("| {} | {ordinary} % | {all} % |", size(memory));
+            let optional = [
+                SCHEMA_PROCESS,
+                "remote.memory.max.bytes",
+                "mirror.memory.max.bytes",
+                "registry.memory.max.bytes",
+            ];
+            let sums = [&optional[..], &optional[..1], &[]].map(|omitted| sum(memory, omitted));
+            assert_eq!(sums, [ordinary, all, with_children], "{memory}");
+            let row = format!("| {} | {ordinary} % | {all} % | {with_children} % |", size(memory));
             assert!(manual.contains(&row), "running.md lacks the row {row}");
         }
     }

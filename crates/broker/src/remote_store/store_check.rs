@@ -48,7 +48,7 @@ impl RemoteStore {
             }
         }
         Err(RemoteError::Other(format!(
-            "the remote store overwrote {key} despite If-None-Match, so two clusters could \
+            "the remote store overwrote {key} in a conditional write, so two clusters could \
              overwrite each other's objects; use a store that supports conditional writes"
         )))
     }

@@ -1,4 +1,4 @@
-//! The interface of an object store, which S3, a directory and the simulator implement.
+//! The interface of an object store, which buckets, a directory and the simulator implement.
 
 use std::{ops::Range, pin::Pin};
 

@@ -83,6 +83,7 @@ fn console_config(settings: &BrokerSettings, ip: IpAddr, connections_max: usize)
         shows_records_anonymously: is_local || settings.console_records_anonymous,
         hosts,
         schema_registry: schema_registry::of(settings),
+        decoder_bytes_max: settings.schema_process_memory_max_bytes.unsigned_abs(),
         // The others stay free for probes and scrapes.
         connections_max: connections_max / 2,
     }

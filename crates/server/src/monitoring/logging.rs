@@ -118,7 +118,7 @@ fn filter(text: &str) -> Result<EnvFilter, &'static str> {
     if !parts.iter().all(|part| !part.is_empty() && is_valid(part)) {
         return Err(EXPECTED);
     }
-    // The S3 client would log each failed attempt. The broker reports failures itself.
+    // The store's client would log each failed attempt. The broker reports failures itself.
     const SILENCED: &str = "object_store=off,rustls_platform_verifier=off";
     EnvFilter::try_new(format!("{SILENCED},{}", parts.join(","))).map_err(|_| EXPECTED)
 }

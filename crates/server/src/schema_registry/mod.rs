@@ -69,6 +69,7 @@ impl RunningRegistry {
                 .unwrap_or(i16::MAX),
             confluent_group: settings.registry_confluent_group.clone(),
             memory_bytes_max: memory_bytes_max.try_into().unwrap_or(usize::MAX),
+            parser_bytes_max: settings.schema_process_memory_max_bytes.unsigned_abs(),
             cluster_id: cluster_id.to_string(),
             server: broker.relay_address(),
             relay: Arc::new(OperatorRelay(Arc::downgrade(broker))),

@@ -81,7 +81,8 @@ impl RunningLoop {
             return; // a new controller doesn't know yet which preferred leaders are unreachable
         }
         let percent = settings.leader_imbalance_per_broker_percentage.unsigned_abs();
-        let is_stable = |id| members.stability.is_stable(id, now);
+        let delay = Duration::from_millis(settings.auto_leader_rebalance_delay_ms.unsigned_abs());
+        let is_stable = |id| members.stability.is_stable(id, delay, now);
         let planned =
             controller.balance_leaders(percent, MOVES_MAX, controller.damaged(), is_stable);
         if planned.response < MOVES_MAX {
