@@ -1,4 +1,4 @@
-//! Tests that a deleted topic returns on three nodes, as librdkafka has seen it before.
+//! Tests that a deleted topic and a lost cluster return, as librdkafka has seen them before.
 
 use std::thread;
 
@@ -6,7 +6,8 @@ use tidelog_tests::{
     cluster::{CLUSTER_TIMEOUT, Cluster},
     external_programs::{on_path, python, run, wait_until},
     status::run_line,
-    tiered_log::STORE_FAILED,
+    store_server::{CloudServer, StoreServer},
+    tiered_log::{EARLIEST_LOCAL, STORE_FAILED, list_offset},
     topics::{NewTopic, leader_of, wait_until_in_sync},
 };
 
@@ -15,6 +16,64 @@ use crate::quick_groups;
 const TOPIC: &str = "orders";
 /// Prints a record's partition, offset, timestamp and value.
 const FORMAT: [&str; 2] = ["-f", "%p %o %T %s\n"];
+
+#[test]
+#[ignore = "slow"]
+fn three_nodes_tier_back_up_and_restore_through_azurite() {
+    restore_after_a_kill_and_an_outage(CloudServer::azurite());
+}
+
+#[test]
+#[ignore = "slow"]
+fn three_nodes_tier_back_up_and_restore_through_the_stand_in_for_google() {
+    restore_after_a_kill_and_an_outage(CloudServer::google());
+}
+
+fn restore_after_a_kill_and_an_outage(mut store: impl StoreServer) {
+    let options = store
+        .configure(quick_groups().quick_tiering())
+        .set("backup.enable", "true")
+        .set("backup.interval.ms", "1000")
+        .set("offsets.topic.num.partitions", "1")
+        .set("transaction.state.log.num.partitions", "1")
+        .expect_log(STORE_FAILED);
+    let options = options.expect_torn_tails().expect_node_failures();
+    let mut source = Cluster::start(3, options.clone());
+    NewTopic::new(TOPIC, 3, 3).tiered().create(&source[1]);
+    NewTopic::new("local", 3, 3).create(&source[1]);
+    let write_both =
+        |cluster: &Cluster, range| [TOPIC, "local"].map(|it| write(cluster, it, range));
+    let read_both = |cluster: &Cluster| [TOPIC, "local"].map(|it| read(cluster, &["-C", "-t", it]));
+
+    write_both(&source, ["0", "4"]);
+    let controller = source.leader();
+    source[controller].kill();
+    store.kill();
+    write_both(&source, ["4", "8"]);
+    source.restart();
+    wait_until("a request to the store fails", CLUSTER_TIMEOUT, || {
+        source.numbers().any(|node| source[node].log_text().contains(STORE_FAILED))
+    });
+    store.restart();
+    wait_until("records leave the leader's disk", CLUSTER_TIMEOUT, || {
+        list_offset(&source[leader_of(&source[1], TOPIC, 0)], TOPIC, 0, EARLIEST_LOCAL) > Some(0)
+    });
+    let all = read_both(&source);
+    assert_eq!(all.each_ref().map(Vec::len), [2400, 2400]);
+    let create = format!("tidelog backup create -b {}", source.bootstrap());
+    wait_until("a restore point is complete", CLUSTER_TIMEOUT, || run_line(&create).0 == 0);
+    tidelog(&source.bootstrap(), "backup verify");
+    drop(source);
+
+    let keys = store.keys();
+    let prefix = keys.iter().find_map(|key| key.strip_prefix("cluster/")?.split_once("/logs/"));
+    let target = Cluster::start(3, options);
+    let restore = format!("backup restore --from {} --at now --yes", prefix.expect("a log").0);
+    tidelog(&target.bootstrap(), &restore);
+    assert!(read_both(&target) == all, "the records differ");
+    write_both(&target, ["8", "9"]);
+    assert_eq!(read_both(&target).each_ref().map(Vec::len), [2700, 2700]);
+}
 
 #[test]
 fn a_deleted_topic_returns_with_its_offsets_and_its_groups_through_failures() {

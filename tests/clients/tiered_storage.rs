@@ -1,4 +1,4 @@
-//! Tests a tiered topic on S3 with stock clients, through failures of the nodes and of the store.
+//! Tests a tiered topic in each cloud with stock clients, through failures of nodes and the store.
 
 use std::{collections::BTreeSet, ops::Range, process::Command, thread, time::Duration};
 
@@ -9,6 +9,7 @@ use tidelog_tests::{
     external_programs::{bytes_on_disk, kafka_tools, on_path, python, run, tool, wait_until},
     s3_server::S3Server,
     status::run_line,
+    store_server::{CloudServer, StoreServer},
     tiered_log::{EARLIEST_LOCAL, STORE_FAILED, TieredLog, list_offset},
     topics::{NewTopic, leader_of, wait_until_in_sync},
 };
@@ -23,7 +24,22 @@ const RECORDS: usize = 300;
 
 #[test]
 fn clients_read_ten_times_the_local_retention_after_failures_and_the_sweep_then_deletes_it() {
-    let mut store = S3Server::start();
+    read_after_failures_and_delete(S3Server::start());
+}
+
+#[test]
+#[ignore = "slow"]
+fn clients_read_after_failures_through_azurite() {
+    read_after_failures_and_delete(CloudServer::azurite());
+}
+
+#[test]
+#[ignore = "slow"]
+fn clients_read_after_failures_through_the_stand_in_for_google() {
+    read_after_failures_and_delete(CloudServer::google());
+}
+
+fn read_after_failures_and_delete(mut store: impl StoreServer) {
     let mut cluster = three_nodes(&store);
     NewTopic::new(TOPIC, PARTITIONS, 3).tiered().create(&cluster[1]);
     let (step, mut written) = (sized(8, 80), 0);
@@ -63,7 +79,7 @@ fn clients_read_ten_times_the_local_retention_after_failures_and_the_sweep_then_
         cluster.numbers().any(|node| cluster[node].metric(series).is_ok_and(|count| count > 1.0))
     });
     store.restart();
-    assert_committed("librdkafka", &reader.join().unwrap(), written);
+    assert_committed("librdkafka", &reader.join().expect("the reader must not panic"), written);
 
     wait_until_mostly_remote(&cluster, 10);
     // The wiped node must serve records that it has never had.
@@ -84,7 +100,7 @@ fn clients_read_ten_times_the_local_retention_after_failures_and_the_sweep_then_
     delete_everything(&cluster, &store);
 }
 
-fn three_nodes(store: &S3Server) -> Cluster {
+fn three_nodes(store: &impl StoreServer) -> Cluster {
     let options = store
         .configure(quick_groups().quick_tiering())
         // The wiped node waits for its earlier session to expire.
@@ -158,7 +174,7 @@ fn assert_committed(client: &str, output: &str, transactions: usize) {
 }
 
 /// Lets retention empty the topic, deletes another one, and waits until the sweep has removed both.
-fn delete_everything(cluster: &Cluster, store: &S3Server) {
+fn delete_everything(cluster: &Cluster, store: &impl StoreServer) {
     NewTopic::on(DELETED_TOPIC, &[&[1, 2, 3]]).tiered().create(&cluster[1]);
     let leader = &cluster[leader_of(&cluster[1], DELETED_TOPIC, 0)];
     TieredLog::new(DELETED_TOPIC).append_and_offload(leader, "deleted", 100);

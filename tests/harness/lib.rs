@@ -33,6 +33,7 @@ pub mod seeded_random;
 pub mod short_loads;
 pub mod small_disk;
 pub mod status;
+pub mod store_server;
 pub mod tiered_log;
 pub mod topics;
 pub mod wire;

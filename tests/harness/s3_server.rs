@@ -14,6 +14,7 @@ use crate::{
     external_programs::{finish, on_path, run, wait_until},
     node::Options,
     ports,
+    store_server::StoreServer,
 };
 
 /// The secret of the server's only access key.
@@ -54,21 +55,6 @@ impl S3Server {
         server
     }
 
-    /// Starts the server on its directory and ports, and waits until its bucket takes writes.
-    pub fn restart(&mut self) {
-        assert!(self.process.is_none(), "the server runs already");
-        let spawned = self.command().spawn();
-        self.process = Some(spawned.expect("weed is missing: run scripts/setup clients"));
-        for (method, path) in [("PUT", ""), ("PUT", "/ready"), ("DELETE", "/ready")] {
-            wait_until("the S3 server is ready", START_TIMEOUT, || {
-                let exited = self.process.as_mut().and_then(|it| it.try_wait().expect("a child"));
-                assert_eq!(exited, None, "the S3 server has exited");
-                let response = self.request(method, path);
-                response.is_ok() || response.is_err_and(|body| body.contains("BucketAlready"))
-            });
-        }
-    }
-
     fn command(&self) -> Command {
         let mut command = on_path("weed");
         let flags = "server -dir=. -ip=127.0.0.1 -ip.bind=127.0.0.1 -master.telemetry=false \
@@ -87,27 +73,6 @@ impl S3Server {
         command
     }
 
-    /// Kills the server, so that it refuses connections until [`S3Server::restart`].
-    pub fn kill(&mut self) {
-        let Some(mut process) = self.process.take() else { return };
-        process.kill().and_then(|()| process.wait()).expect("a child of ours");
-        // No flag moves these sockets into the server's directory.
-        for (name, (_, grpc)) in COMPONENTS.iter().zip(self.ports) {
-            let _ = fs::remove_file(format!("/tmp/seaweedfs-{name}-grpc-{grpc}.sock"));
-        }
-    }
-
-    /// Adds the settings with which a node stores its objects below `cluster/` in the bucket.
-    #[must_use]
-    pub fn configure(&self, options: Options) -> Options {
-        options
-            .set("remote.storage.url", &format!("s3://{BUCKET}/cluster"))
-            .set("remote.storage.s3.endpoint", &self.endpoint())
-            .set("remote.storage.s3.access.key.id", KEY_ID)
-            .set("remote.storage.s3.secret.access.key", SECRET_KEY)
-            .env("NO_PROXY", "127.0.0.1")
-    }
-
     fn endpoint(&self) -> String {
         format!("http://127.0.0.1:{}", self.ports[0].0)
     }
@@ -122,21 +87,6 @@ impl S3Server {
     #[must_use]
     pub fn certificate(&self) -> PathBuf {
         self.dir.path().join("certificate.pem")
-    }
-
-    /// Returns the keys of all objects in the bucket.
-    #[must_use]
-    pub fn keys(&self) -> Vec<String> {
-        let mut keys: Vec<String> = Vec::new();
-        loop {
-            let after = keys.last().map(|key| format!("?marker={}", key.replace('/', "%2F")));
-            let page = self.request("GET", &after.unwrap_or_default()).expect("a listing");
-            let listed = page.split("<Key>").skip(1).filter_map(|it| it.split('<').next());
-            keys.extend(listed.map(str::to_owned));
-            if !page.contains("<IsTruncated>true") {
-                return keys;
-            }
-        }
     }
 
     /// Sends a request without a body for a path in the bucket, and returns the response's body.
@@ -154,6 +104,53 @@ impl S3Server {
 
     fn log(&self) -> PathBuf {
         self.dir.path().join("log")
+    }
+}
+
+impl StoreServer for S3Server {
+    fn configure(&self, options: Options) -> Options {
+        options
+            .set("remote.storage.url", &format!("s3://{BUCKET}/cluster"))
+            .set("remote.storage.s3.endpoint", &self.endpoint())
+            .set("remote.storage.s3.access.key.id", KEY_ID)
+            .set("remote.storage.s3.secret.access.key", SECRET_KEY)
+            .env("NO_PROXY", "127.0.0.1")
+    }
+
+    fn kill(&mut self) {
+        let Some(mut process) = self.process.take() else { return };
+        process.kill().and_then(|()| process.wait()).expect("a child of ours");
+        // No flag moves these sockets into the server's directory.
+        for (name, (_, grpc)) in COMPONENTS.iter().zip(self.ports) {
+            let _ = fs::remove_file(format!("/tmp/seaweedfs-{name}-grpc-{grpc}.sock"));
+        }
+    }
+
+    fn restart(&mut self) {
+        assert!(self.process.is_none(), "the server runs already");
+        let spawned = self.command().spawn();
+        self.process = Some(spawned.expect("weed is missing: run scripts/setup clients"));
+        for (method, path) in [("PUT", ""), ("PUT", "/ready"), ("DELETE", "/ready")] {
+            wait_until("the S3 server is ready", START_TIMEOUT, || {
+                let exited = self.process.as_mut().and_then(|it| it.try_wait().expect("a child"));
+                assert_eq!(exited, None, "the S3 server has exited");
+                let response = self.request(method, path);
+                response.is_ok() || response.is_err_and(|body| body.contains("BucketAlready"))
+            });
+        }
+    }
+
+    fn keys(&self) -> Vec<String> {
+        let mut keys: Vec<String> = Vec::new();
+        loop {
+            let after = keys.last().map(|key| format!("?marker={}", key.replace('/', "%2F")));
+            let page = self.request("GET", &after.unwrap_or_default()).expect("a listing");
+            let listed = page.split("<Key>").skip(1).filter_map(|it| it.split('<').next());
+            keys.extend(listed.map(str::to_owned));
+            if !page.contains("<IsTruncated>true") {
+                return keys;
+            }
+        }
     }
 }
 

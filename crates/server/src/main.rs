@@ -27,7 +27,7 @@ use crate::{
     cli::{
         Cli, Command, ConfigCommand, LogCommand, MetadataCommand, NodeArgs, ServeArgs, SettingsArgs,
     },
-    data_dir::security_files::SecurityFiles,
+    data_dir::{owner::access_advice, security_files::SecurityFiles},
     monitoring::{
         log_queue::{self, FLUSH_TIMEOUT, QueuedStderr},
         logging::{self, Format},
@@ -148,7 +148,7 @@ fn run(args: &NodeArgs) -> ExitCode {
     report::warn(&loaded);
     match run_server::run(&loaded, &tls, level, args.output) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => fail(format, &with_causes(&error), 1),
+        Err(error) => fail(format, &with_advice(&error), 1),
     }
 }
 
@@ -162,7 +162,7 @@ fn read_and_secure(args: &ServeArgs) -> LoadedSettings {
     let diagnostic = |text| Diagnostic { origin: Origin::Flag("--secure"), text };
     let mut loaded = LoadedSettings::read(args);
     match created {
-        Err(error) => loaded.problems.push(diagnostic(with_causes(&error))),
+        Err(error) => loaded.problems.push(diagnostic(with_advice(&error))),
         Ok(()) if loaded.settings.broker.is_standalone() => {}
         Ok(()) => loaded.warnings.push(diagnostic(
             "created a new CA. Start only one node with --secure, and create the other nodes' \
@@ -171,6 +171,15 @@ fn read_and_secure(args: &ServeArgs) -> LoadedSettings {
         )),
     }
     loaded
+}
+
+/// Formats a node's error, with what to do if it may not use a directory.
+fn with_advice(error: &anyhow::Error) -> String {
+    let text = with_causes(error);
+    // A privileged port is denied with the same error number.
+    let advice =
+        if text.contains("cannot listen on") { String::new() } else { access_advice(&text) };
+    text + &advice
 }
 
 /// Formats an error and its causes. Skips a cause that the message already ends with.

@@ -78,11 +78,11 @@ fn secret_option(text: &str) -> Option<usize> {
     })
 }
 
-/// Returns `None` unless the value is an HTTP or S3 URL, which may be in quotes.
+/// Returns `None` unless the value is the URL of a server or a bucket, which may be in quotes.
 fn redact_url(value: &str) -> Option<String> {
     let (scheme, rest) = value.split_once("://")?;
     let name = scheme.trim_start_matches(['"', '\'', ' ']).to_ascii_lowercase();
-    if !matches!(name.as_str(), "http" | "https" | "s3") {
+    if !matches!(name.as_str(), "http" | "https" | "s3" | "az" | "gs") {
         return None;
     }
     let hidden = Secret::HIDDEN;

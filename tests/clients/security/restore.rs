@@ -1,5 +1,5 @@
 //! Tests that Kafka Streams continues exactly once, and that users keep their rights, after a
-//! secured cluster has lost all its disks and was restored from S3.
+//! secured cluster has lost all its disks and was restored from a bucket.
 
 use std::{collections::BTreeMap, io::Write as _, process::Command, thread, time::Duration};
 
@@ -9,6 +9,7 @@ use tidelog_tests::{
     external_programs::{PROGRAM_TIMEOUT, finish, java, on_path, run, wait_until},
     s3_server::S3Server,
     status::run_line,
+    store_server::{CloudServer, StoreServer},
     tiered_log::STORE_FAILED,
 };
 
@@ -41,7 +42,17 @@ type Counts = BTreeMap<String, usize>;
 #[test]
 #[ignore = "slow"]
 fn streams_continues_exactly_once_after_a_restore_into_three_nodes_and_into_one() {
-    let (store, keys) = (S3Server::start(), Keys::generate(&["java"]));
+    restore_and_continue(S3Server::start());
+}
+
+#[test]
+#[ignore = "slow"]
+fn streams_continues_exactly_once_after_a_restore_through_azurite() {
+    restore_and_continue(CloudServer::azurite());
+}
+
+fn restore_and_continue(store: impl StoreServer) {
+    let keys = Keys::generate(&["java"]);
     let mut source = Site::start(&store, &keys, 3);
     source.tidelog(&format!("topic create {INPUT} {OUTPUT} --partitions 3"));
     for user in ["feeder", "auditor", "counter"] {
@@ -86,7 +97,7 @@ struct Site<'a> {
 }
 
 impl<'a> Site<'a> {
-    fn start(store: &S3Server, keys: &'a Keys, nodes: usize) -> Site<'a> {
+    fn start(store: &impl StoreServer, keys: &'a Keys, nodes: usize) -> Site<'a> {
         let options = store
             .configure(quick_groups())
             .set("backup.enable", "true")

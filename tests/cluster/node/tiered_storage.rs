@@ -12,6 +12,7 @@ use tidelog_tests::{
     s3_server::{S3Server, SECRET_KEY},
     seeded_random::Random,
     status::{run_line, wait_for_findings},
+    store_server::{AZURE_KEY, CloudServer, StoreServer, google_key, rsa_key},
     tiered_log::{
         EARLIEST_LOCAL, STORE_FAILED, TieredLog, delete_source_of_fork, list_offset, prefixes,
     },
@@ -94,22 +95,60 @@ fn a_copied_node_forks_and_then_needs_none_of_its_originals_objects() {
 #[test]
 fn wrong_settings_are_named_without_the_secret_and_no_local_record_is_deleted() {
     const ENDPOINT: &str = "remote.storage.s3.endpoint";
-    let server = S3Server::start();
-    let right = server.configure(options().expect_log(STORE_FAILED));
-    let above = tempfile::tempdir().unwrap();
-    let mut node = Node::at(above.path().join("data"), right.clone());
-    let mut log = TieredLog::new(TOPIC);
-    let closed_port = format!("http://127.0.0.1:{}", ports::free());
+    let (server, above) = (S3Server::start(), tempfile::tempdir().unwrap());
     let unmounted = format!("file://{}/unmounted", above.path().display());
-    for (key, value, cause) in [
-        (ENDPOINT, closed_port.as_str(), "Connection refused"),
+    let mistakes = [
+        (ENDPOINT, &*closed_port(), "Connection refused"),
         (ENDPOINT, &server.https_endpoint(), "certificate"),
         // SeaweedFS would create a missing bucket with a valid name.
         ("remote.storage.url", "s3://Misspelled", "the bucket Misspelled doesn't exist"),
         ("remote.storage.url", &unmounted, "create or mount it"),
         ("remote.storage.s3.access.key.id", "unknown", "the access key is unknown"),
         ("remote.storage.s3.secret.access.key", &format!("{SECRET_KEY}2"), "secret key is wrong"),
-    ] {
+    ];
+    let certificate = server.certificate().display().to_string();
+    correct_mistakes(&server, &mistakes, SECRET_KEY, |options| {
+        options.set(ENDPOINT, &server.https_endpoint()).env("SSL_CERT_FILE", &certificate)
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn wrong_settings_for_azurite_are_named_too() {
+    let mistakes = [
+        ("remote.storage.azure.endpoint", &*closed_port(), "Connection refused"),
+        ("remote.storage.url", "az://misspelled", "the container misspelled doesn't exist"),
+        ("remote.storage.azure.account.key", "d3Jvbmc=", "responded 403"),
+    ];
+    correct_mistakes(&CloudServer::azurite(), &mistakes, AZURE_KEY, |options| options);
+}
+
+#[test]
+fn wrong_settings_for_google_are_named_too() {
+    let mistakes = [
+        ("remote.storage.url", "gs://misspelled", "the bucket misspelled doesn't exist"),
+        ("remote.storage.gcs.service.account.key", &*google_key(&rsa_key()), "the login failed"),
+    ];
+    correct_mistakes(&CloudServer::google(), &mistakes, "PRIVATE KEY", |options| options);
+}
+
+fn closed_port() -> String {
+    format!("http://127.0.0.1:{}", ports::free())
+}
+
+/// Starts a node with each mistake, which is a key, a value and the cause that the node must name.
+/// Then the node gets the right settings, with `finish` applied, and must upload all its records.
+fn correct_mistakes(
+    server: &impl StoreServer,
+    mistakes: &[(&str, &str, &str)],
+    secret: &str,
+    finish: impl FnOnce(Options) -> Options,
+) {
+    let right = server.configure(options().expect_log(STORE_FAILED));
+    let above = tempfile::tempdir().expect("a directory");
+    let mut node = Node::at(above.path().join("data"), right.clone());
+    let mut log = TieredLog::new(TOPIC);
+    for &(key, value, cause) in mistakes {
         node.change(|_| right.clone().set(key, value).expect_log("has no effect"));
         node.restart();
         if log.end() == 0 {
@@ -121,21 +160,19 @@ fn wrong_settings_are_named_without_the_secret_and_no_local_record_is_deleted() 
         let findings = wait_for_findings(&format!("-b {}", node.bootstrap()), |findings| {
             findings.iter().any(|it| names_it(&format!("{} {}", it.text, it.remedy)))
         });
-        assert!(!format!("{findings:?} {}", node.log_text()).contains(SECRET_KEY));
+        assert!(!format!("{findings:?} {}", node.log_text()).contains(secret));
         assert_eq!(list_offset(&node, TOPIC, 0, EARLIEST_LOCAL), Some(0));
         node.kill();
     }
     assert_eq!(server.keys(), [""; 0]);
 
-    let certificate = server.certificate().display().to_string();
-    node.change(|it| {
-        let options = server.configure(it).set(ENDPOINT, &server.https_endpoint());
-        options.env("SSL_CERT_FILE", &certificate)
-    });
+    node.change(|_| finish(right));
     node.restart();
     log.append_and_offload(&node, "uploaded", 100);
     log.verify(&node);
     wait_for_findings(&format!("-b {}", node.bootstrap()), <[_]>::is_empty);
+    let (code, output) = run_line(&format!("tidelog backup check -b {}", node.bootstrap()));
+    assert_eq!(code, 0, "{output}");
 }
 
 #[test]

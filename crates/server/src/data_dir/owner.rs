@@ -7,7 +7,10 @@ use std::{
 };
 
 use anyhow::{anyhow, bail};
-use rustix::process::geteuid;
+use rustix::{
+    io::Errno,
+    process::{getegid, geteuid},
+};
 
 const ROOT: u32 = 0;
 
@@ -50,6 +53,22 @@ pub fn check_owner(dir: &Path, user: u32) -> anyhow::Result<()> {
     }
 }
 
+/// Returns what to append to the message of a file operation that this process was not allowed.
+/// Many errors arrive as text, so it reads the error number there.
+pub fn access_advice(message: &str) -> String {
+    let has = |errno: Errno| message.contains(&format!("(os error {})", errno.raw_os_error()));
+    let (user, group) = (geteuid().as_raw(), getegid().as_raw());
+    if has(Errno::ACCESS) {
+        format!("; Tidelog runs as user {user}, so run `chown -R {user}:{group}` on the directory")
+    } else if has(Errno::ROFS) {
+        "; under systemd, add the directory to ReadWritePaths= with `systemctl edit tidelog`; in \
+         a container, mount a writable volume there"
+            .to_owned()
+    } else {
+        String::new()
+    }
+}
+
 /// Formats a user for `sudo -u`: by name, or as `#uid` if `/etc/passwd` doesn't list the user.
 fn user_name(id: u32) -> String {
     let id = id.to_string();
@@ -72,6 +91,14 @@ fn remaps_root(dir: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_denied_write_names_the_user_and_a_read_only_one_the_sandbox() {
+        let advice = |errno| access_advice(&format!("/data: {}", std::io::Error::from(errno)));
+        assert!(advice(Errno::ACCESS).contains(&format!("chown -R {}:", geteuid().as_raw())));
+        assert!(advice(Errno::ROFS).contains("ReadWritePaths="));
+        assert_eq!(advice(Errno::NOSPC), "");
+    }
 
     #[test]
     fn only_the_nodes_own_user_may_write_to_its_directory() {

@@ -1,4 +1,4 @@
-//! Runs requests to S3 or to a directory on the `remote-store` thread, which starts with the first.
+//! Runs requests to a bucket or a directory on the `remote-store` thread, which the first starts.
 
 use std::{
     fs::{self, File},
@@ -17,16 +17,11 @@ use std::{
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use object_store::{
-    BackoffConfig, ClientConfigKey, ClientOptions, Error, GetOptions, ObjectStore as Backend,
-    ObjectStoreExt as _, PutMode, PutPayload, RetryConfig,
-    aws::{AmazonS3Builder, AmazonS3ConfigKey, AwsCredentialProvider, Checksum},
-    local::LocalFileSystem,
-    path::Path as ObjectPath,
-    prefix::PrefixStore,
+    Error, GetOptions, ObjectStore as Backend, ObjectStoreExt as _, PutMode, PutPayload,
+    local::LocalFileSystem, path::Path as ObjectPath,
 };
 use tidelog_base::{lock, thread_priority};
 use tidelog_broker::remote_store::{Listing, ObjectStore, StoreError, StoreFuture};
-use tidelog_security::tls::crypto_provider;
 use tokio::{
     runtime::{Builder, Handle},
     sync::{OnceCell, Semaphore, SemaphorePermit, oneshot},
@@ -35,15 +30,13 @@ use tokio::{
 };
 
 use super::{
-    error_messages::{explain, explain_credentials, is_past_the_end, root_cause},
-    http::CheckedConnector,
-    location::{Bucket, StoreLocation, URL},
+    connection::{BUCKET_REQUESTS_MAX, Connection},
+    error_messages::{explain, is_past_the_end, is_pending_copy, root_cause},
+    location::{CloudOptions, StoreLocation, URL},
     stalls::{PROGRESS, Progress, Wait},
 };
 
 const THREAD: &str = "remote-store";
-/// The most requests in flight to S3. Each has its own connection.
-pub const S3_REQUESTS_MAX: usize = 64;
 /// The most requests in flight to a directory. Each has its own thread.
 const DIRECTORY_REQUESTS_MAX: usize = 8;
 /// How long a request may wait for a role's credentials.
@@ -52,20 +45,17 @@ const CREDENTIALS_TIMEOUT: Duration = Duration::from_secs(20);
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often a request is checked within that time.
 const CHECKS_PER_TIMEOUT: u32 = 30;
-/// Callers retry for as long as they need to, so the client only bridges short failures.
-const RETRIES: RetryConfig = RetryConfig {
-    backoff: BackoffConfig {
-        init_backoff: Duration::from_millis(100),
-        max_backoff: Duration::from_millis(500),
-        base: 2.0,
-    },
-    max_retries: 3,
-    retry_timeout: Duration::from_secs(8),
-};
+/// How often, and at which interval, a copy that Azure has not finished is checked.
+const COPY_CHECKS_MAX: u32 = 240;
+const COPY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// The most keys that one request deletes in Azure, Google's store and S3.
+const AZURE_BATCH_KEYS: usize = 256;
+const GOOGLE_BATCH_KEYS: usize = 100;
+const S3_BATCH_KEYS: usize = 1000;
 /// The age at which a directory's unfinished upload counts as abandoned.
 const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
 
-/// A client of S3 or of a directory.
+/// A client of a bucket or of a directory.
 pub struct StoreClient {
     shared: Arc<Shared>,
     thread: Mutex<Option<StoreThread>>,
@@ -78,7 +68,7 @@ struct Shared {
     permits: Semaphore,
     /// The requests that have a permit and a caller, and have not stalled.
     running: AtomicUsize,
-    s3: OnceCell<(Arc<dyn Backend>, AwsCredentialProvider)>,
+    connection: OnceCell<Connection>,
 }
 
 /// The thread that runs the requests. It ends when this is dropped.
@@ -141,9 +131,14 @@ impl ObjectStore for StoreClient {
 
     fn copy(&self, from: &str, to: &str) -> StoreFuture<()> {
         let (from, to) = (ObjectPath::parse(from), ObjectPath::parse(to));
-        self.request(|store| async move {
-            let from = from?;
-            let Err(error) = store.copy(&from, &to?).await else { return Ok(()) };
+        let is_azure = matches!(self.shared.cloud_options(), Some(CloudOptions::Azure(_)));
+        self.request(move |store| async move {
+            let (from, to) = (from?, to?);
+            let error = match store.copy(&from, &to).await {
+                Ok(()) if is_azure => return wait_for_copy(&*store, &to).await,
+                Ok(()) => return Ok(()),
+                Err(error) => error,
+            };
             // Stores report a missing source in different ways, but agree on a missing object.
             match store.get_opts(&from, GetOptions::new().with_range(Some(0..1))).await {
                 Err(missing @ Error::NotFound { .. }) => Err(missing),
@@ -156,7 +151,12 @@ impl ObjectStore for StoreClient {
         let shared = Arc::clone(&self.shared);
         self.request(|store| async move {
             // One call at a time, because a longer list would open several connections.
-            for keys in keys.chunks(1000) {
+            let batch_keys = match shared.cloud_options() {
+                Some(CloudOptions::Azure(_)) => AZURE_BATCH_KEYS,
+                Some(CloudOptions::Google(_)) => GOOGLE_BATCH_KEYS,
+                Some(CloudOptions::S3(_)) | None => S3_BATCH_KEYS,
+            };
+            for keys in keys.chunks(batch_keys) {
                 let keys: Vec<_> = keys.iter().map(|key| Ok(ObjectPath::parse(key)?)).collect();
                 let mut results = store.delete_stream(stream::iter(keys).boxed());
                 while let Some(result) = results.next().await {
@@ -192,10 +192,10 @@ impl StoreClient {
     ) -> StoreClient {
         let permits = Semaphore::new(match location {
             StoreLocation::Directory { .. } => DIRECTORY_REQUESTS_MAX,
-            StoreLocation::S3(_) => S3_REQUESTS_MAX,
+            StoreLocation::Bucket(_) => BUCKET_REQUESTS_MAX,
         });
-        let (running, s3) = Default::default();
-        let shared = Arc::new(Shared { location, stall_timeout, permits, running, s3 });
+        let (running, connection) = Default::default();
+        let shared = Arc::new(Shared { location, stall_timeout, permits, running, connection });
         StoreClient { shared, thread: Mutex::new(None) }
     }
 
@@ -321,26 +321,46 @@ impl Shared {
                 let opened = spawn_blocking(move || open_directory(path, is_default)).await;
                 opened.map_err(|error| StoreError::Failed(error.to_string()))?
             }
-            StoreLocation::S3(bucket) => {
-                let (store, credentials) =
-                    self.s3.get_or_try_init(|| async { connect(bucket) }).await?;
-                // Credentials are cached. Getting them first tells their errors from the bucket's.
-                match timeout(CREDENTIALS_TIMEOUT, credentials.get_credential()).await {
-                    Ok(Ok(_)) => Ok(Arc::clone(store)),
-                    Ok(Err(error)) => Err(explain_credentials(Some(&error))),
-                    Err(_) => Err(explain_credentials(None)),
+            StoreLocation::Bucket(bucket) => {
+                let open = || async { Connection::open(bucket) };
+                let opened = self.connection.get_or_try_init(open).await;
+                let Connection { store, log_in } =
+                    opened.map_err(|it| bucket.explain_setup(&it))?;
+                // Getting the credentials first tells their errors from the bucket's.
+                match timeout(CREDENTIALS_TIMEOUT, log_in()).await {
+                    Ok(Ok(())) => Ok(Arc::clone(store)),
+                    Ok(Err(error)) => Err(bucket.explain_credentials(Some(&error))),
+                    Err(_) => Err(bucket.explain_credentials(None)),
                 }
             }
+        }
+    }
+
+    fn cloud_options(&self) -> Option<&CloudOptions> {
+        match &self.location {
+            StoreLocation::Directory { .. } => None,
+            StoreLocation::Bucket(bucket) => Some(&bucket.access.options),
         }
     }
 
     fn timed_out(&self, after: Duration) -> StoreError {
         let store = match &self.location {
             StoreLocation::Directory { path, .. } => format!("the volume of {}", path.display()),
-            StoreLocation::S3(bucket) => bucket.server().to_owned(),
+            StoreLocation::Bucket(bucket) => bucket.server().to_owned(),
         };
         StoreError::Failed(format!("{store} hangs or is too slow: no progress in {after:?}"))
     }
+}
+
+/// Azure may respond before it has copied a blob. The target is empty until then.
+async fn wait_for_copy(store: &dyn Backend, target: &ObjectPath) -> Result<(), Error> {
+    for _ in 1..COPY_CHECKS_MAX {
+        match store.head(target).await {
+            Err(error) if is_pending_copy(&error) => sleep(COPY_CHECK_INTERVAL).await,
+            checked => return checked.map(drop),
+        }
+    }
+    store.head(target).await.map(drop)
 }
 
 /// Opens a directory for one request. `LocalFileSystem` itself would take a missing root for an
@@ -394,37 +414,4 @@ fn list_directory(folder: &Path, progress: &Progress) -> io::Result<Listing> {
         }
     }
     Ok(listing)
-}
-
-fn connect(bucket: &Bucket) -> Result<(Arc<dyn Backend>, AwsCredentialProvider), StoreError> {
-    // The HTTP client takes the process's provider. An error means that it is installed already.
-    let _ = crypto_provider().install_default();
-    let client = AmazonS3ConfigKey::Client;
-    let mut builder = AmazonS3Builder::new()
-        .with_retry(RETRIES)
-        .with_http_connector(CheckedConnector)
-        .with_client_options(ClientOptions::new().with_timeout_disabled())
-        // Object Lock requires a checksum. The request's signature needs this one anyway.
-        .with_checksum_algorithm(Checksum::SHA256)
-        .with_config(client(ClientConfigKey::PoolMaxIdlePerHost), S3_REQUESTS_MAX.to_string());
-    for (key, value) in &bucket.options {
-        builder = builder.with_config(*key, value.expose());
-    }
-    if let Some(endpoint) = &bucket.endpoint {
-        let is_plain = endpoint.get(..5).is_some_and(|it| it.eq_ignore_ascii_case("http:"));
-        builder = builder.with_endpoint(endpoint).with_allow_http(is_plain);
-        if is_plain && bucket.has_access_key {
-            // The client would refuse to start on a machine without CA certificates.
-            builder = builder.with_config(client(ClientConfigKey::NoSystemCertificates), "true");
-        }
-    }
-    let store = builder.with_bucket_name(&bucket.name).build().map_err(|error| {
-        StoreError::Failed(format!(
-            "cannot create the S3 client: {}; check the AWS_* variables, and that the system has \
-             CA certificates",
-            root_cause(&error)
-        ))
-    })?;
-    let credentials = Arc::clone(store.credentials());
-    Ok((Arc::new(PrefixStore::new(store, bucket.folder.clone())), credentials))
 }

@@ -10,11 +10,12 @@ use tidelog_broker::remote_store::StoreError;
 use tokio_rustls::rustls;
 
 use super::{
-    location::{
-        Bucket, ENDPOINT, INSTANCE_CREDENTIALS, KEY_ID, REGION, SECRET_KEY, StoreLocation, URL,
-    },
-    responses::BadResponse,
+    azure, google,
+    location::{Bucket, Cloud, CloudOptions, StoreLocation, URL},
+    responses::{BadResponse, PENDING_COPY},
+    s3::REGION,
 };
+use crate::data_dir::owner::access_advice;
 
 /// The most characters of an error's text.
 const CAUSE_CHARS_MAX: usize = 200;
@@ -23,24 +24,20 @@ const CAUSE_CHARS_MAX: usize = 200;
 pub fn explain(location: &StoreLocation, error: &Error) -> StoreError {
     match (location, error) {
         (_, Error::InvalidPath { .. }) => StoreError::Failed("invalid object key".to_owned()),
-        (StoreLocation::S3(bucket), _) => bucket.explain(error),
+        (StoreLocation::Bucket(bucket), _) => bucket.explain(error),
         (_, Error::NotFound { .. }) => StoreError::NotFound,
         (_, Error::AlreadyExists { .. }) => StoreError::AlreadyExists,
-        (StoreLocation::Directory { path, .. }, _) => StoreError::Failed(format!(
-            "{}; check the directory {} ({URL})",
-            root_cause(error),
-            path.display()
-        )),
+        (StoreLocation::Directory { path, .. }, _) => {
+            let (cause, path) = (root_cause(error), path.display());
+            let advice = access_advice(&cause);
+            StoreError::Failed(format!("{cause}; check the directory {path} ({URL}){advice}"))
+        }
     }
 }
 
-/// Explains a failure to get instance credentials. `None` stands for a timeout.
-pub fn explain_credentials(error: Option<&Error>) -> StoreError {
-    let cause = error.map_or("no response".to_owned(), root_cause);
-    StoreError::Failed(format!(
-        "cannot get the credentials of a role ({INSTANCE_CREDENTIALS}): {cause}; give the machine \
-         or pod a role, or set {KEY_ID} and {SECRET_KEY}"
-    ))
+/// Returns whether a request failed because Azure is still copying the blob.
+pub fn is_pending_copy(error: &Error) -> bool {
+    matches!(bad_response(error), Some(BadResponse::Refused { code, .. }) if code == PENDING_COPY)
 }
 
 /// Returns whether a read failed because its range starts at or after the object's end.
@@ -91,66 +88,101 @@ fn causes(error: &Error) -> impl Iterator<Item = &(dyn StdError + 'static)> {
 }
 
 impl Bucket {
-    /// Returns the server's name in messages.
-    pub(super) fn server(&self) -> &str {
-        self.endpoint.as_deref().unwrap_or("Amazon S3")
+    /// Explains why the client can't be created.
+    pub(super) fn explain_setup(&self, error: &Error) -> StoreError {
+        let what = match self.access.options {
+            // The cause may quote the key.
+            CloudOptions::Google(_) => format!(
+                "check that {} or the file in {} has a service account's key",
+                google::KEY,
+                google::FILE_VARIABLE
+            ),
+            CloudOptions::Azure(_) => format!("{}; check the AZURE_* variables", root_cause(error)),
+            CloudOptions::S3(_) => format!("{}; check the AWS_* variables", root_cause(error)),
+        };
+        StoreError::Failed(format!(
+            "cannot create the client for {}: {what}, and that the system has CA certificates",
+            self.server()
+        ))
+    }
+
+    /// Explains a failure to get instance credentials. `None` stands for a timeout.
+    pub(super) fn explain_credentials(&self, error: Option<&Error>) -> StoreError {
+        let Cloud { identity, instance_credentials, keys, .. } = self.cloud();
+        let cause = error.map_or("no response".to_owned(), root_cause);
+        StoreError::Failed(format!(
+            "cannot get the credentials of a {identity} ({instance_credentials}): {cause}; give \
+             the machine or pod a {identity}, or set {keys}"
+        ))
     }
 
     fn explain(&self, error: &Error) -> StoreError {
-        let (server, bucket, cause) = (self.server(), &self.name, root_cause(error));
-        let (status, code) = match bad_response(error) {
-            Some(BadResponse::Refused { status, code }) => (status, code),
-            None if find_cause::<HttpError>(error).is_some() => {
-                return StoreError::Failed(match find_cause(error) {
-                    Some(rustls::Error::InvalidCertificate(_)) => format!(
-                        "cannot verify {server}: {cause}; check {ENDPOINT}, or name the file of \
-                         its CA in SSL_CERT_FILE"
-                    ),
-                    _ => format!(
-                        "no response from {server}: {cause}; check the store and {ENDPOINT}"
-                    ),
-                });
-            }
+        let (server, endpoint, cause) = (self.server(), self.cloud().endpoint, root_cause(error));
+        let exists = matches!(error, Error::AlreadyExists { .. });
+        StoreError::Failed(match bad_response(error) {
+            Some(BadResponse::Refused { status, code }) => match (status, code.as_str()) {
+                (404, "NoSuchKey" | "BlobNotFound") => return StoreError::NotFound,
+                // Any other 409 says that concurrent writes conflicted, not that one has succeeded.
+                (304 | 412, _) | (409, "BlobAlreadyExists") if exists => {
+                    return StoreError::AlreadyExists;
+                }
+                _ => format!("{server} responded {cause}: {}", self.advice(status, &code)),
+            },
+            None if find_cause::<HttpError>(error).is_some() => match find_cause(error) {
+                Some(rustls::Error::InvalidCertificate(_)) => format!(
+                    "cannot verify {server}: {cause}; check {endpoint}, or name the file of its \
+                     CA in SSL_CERT_FILE"
+                ),
+                _ => format!("no response from {server}: {cause}; check the store and {endpoint}"),
+            },
+            // One key of a batch, whose response has passed the check.
+            None if matches!(error, Error::NotFound { .. }) => return StoreError::NotFound,
             Some(BadResponse::Incomplete) | None => {
                 let what = BadResponse::Incomplete;
-                return StoreError::Failed(format!(
-                    "{server} sent {what}; check the store's health and {ENDPOINT}"
-                ));
+                format!("{server} sent {what}; check the store's health and {endpoint}")
             }
+        })
+    }
+
+    /// Returns what to do about a refusal. The clouds' error codes don't conflict.
+    fn advice(&self, status: u16, code: &str) -> String {
+        let Cloud { bucket, endpoint, identity, instance_credentials, keys, .. } = self.cloud();
+        let (name, is_s3) = (&self.name, matches!(self.access.options, CloudOptions::S3(_)));
+        let keys = match self.access.has_key {
+            true => keys,
+            false => &*format!("the {identity} ({instance_credentials})"),
         };
-        let keys = match self.has_access_key {
-            true => format!("{KEY_ID} and {SECRET_KEY}"),
-            false => format!("the role ({INSTANCE_CREDENTIALS})"),
-        };
-        let advice = match (status, code.as_str()) {
-            (404, "NoSuchKey") => return StoreError::NotFound,
-            // A 409 says that concurrent writes conflicted, not that one has succeeded.
-            (304 | 412, _) if matches!(error, Error::AlreadyExists { .. }) => {
-                return StoreError::AlreadyExists;
-            }
-            (_, "NoSuchBucket" | "InvalidBucketName") => {
-                format!("the bucket {bucket} doesn't exist; create it, or change {URL}")
+        match (status, code) {
+            (_, "NoSuchBucket" | "InvalidBucketName" | "ContainerNotFound") => {
+                format!("the {bucket} {name} doesn't exist; create it, or change {URL}")
             }
             (_, "InvalidAccessKeyId") => format!("the access key is unknown; check {keys}"),
             (_, "SignatureDoesNotMatch") => format!("the secret key is wrong; check {keys}"),
-            (_, "ExpiredToken" | "InvalidToken") => "renew AWS_SESSION_TOKEN".to_owned(),
+            (_, "AuthenticationFailed") if !is_s3 => {
+                format!("the login failed; check {keys}, {} and this node's clock", azure::ACCOUNT)
+            }
+            (_, "AuthenticationRequired") => {
+                format!("the login failed; check {keys} and this node's clock")
+            }
+            (_, "ExpiredToken" | "InvalidToken") if is_s3 => "renew AWS_SESSION_TOKEN".to_owned(),
             (_, "RequestTimeTooSkewed") => "correct this node's clock".to_owned(),
             (_, "AuthorizationHeaderMalformed" | "InvalidRegion") => format!("check {REGION}"),
-            (301 | 307, _) => format!("the bucket {bucket} is in another region; set {REGION}"),
+            (301 | 307, _) if is_s3 => {
+                format!("the bucket {name} is in another region; set {REGION}")
+            }
             (401 | 403, _) | (_, "AccessDenied") => format!(
                 "access is denied; {keys} must allow reading, writing, deleting and listing in the \
-                 bucket {bucket}, and the use of its KMS key if it has one"
+                 {bucket} {name}, and the use of its KMS key if it has one"
             ),
             (_, code) if code.starts_with("KMS") => "check the bucket's KMS key".to_owned(),
-            (429, _) | (_, "SlowDown") => "the store throttles requests; lower \
+            (429, _) | (_, "SlowDown" | "ServerBusy") => "the store throttles requests; lower \
                 remote.log.manager.copy.max.bytes.per.second or \
                 remote.log.manager.fetch.max.bytes.per.second"
                 .to_owned(),
             (501, _) => "the store must support conditional writes and batch deletes".to_owned(),
             (500.., _) | (200 | 409, _) => "check the store's health".to_owned(),
-            (_, "") => format!("this is not an S3 response; check {ENDPOINT}"),
-            _ => format!("check {URL} and {ENDPOINT}"),
-        };
-        StoreError::Failed(format!("{server} responded {cause}: {advice}"))
+            (_, "") if is_s3 => format!("this is not an S3 response; check {endpoint}"),
+            _ => format!("check {URL} and {endpoint}"),
+        }
     }
 }

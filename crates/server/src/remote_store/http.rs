@@ -5,7 +5,11 @@ use std::{future::poll_fn, pin::Pin};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use hyper::{Method, StatusCode, body::Body as _};
+use hyper::{
+    Method, StatusCode,
+    body::Body as _,
+    header::{CONTENT_TYPE, HeaderValue},
+};
 use object_store::{
     ClientOptions, PutPayload,
     client::{
@@ -48,11 +52,16 @@ impl HttpConnector for CheckedConnector {
 impl HttpService for CheckedClient {
     async fn call(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let (progress, expected) = (Progress::current(), expected_body(&request));
+        let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
         watch_upload(request.body_mut(), &progress).await?;
         let (head, body) = self.0.execute(request).await?.into_parts();
         let body = download(body, &progress).await?;
+        let copy_status = head.headers.get("x-ms-copy-status").filter(|_| is_read);
         let checked = match head.status {
-            StatusCode::OK => responses::check(expected, &body),
+            _ if copy_status.is_some_and(|it| it != "success") => {
+                Err(BadResponse::unfinished_copy(copy_status.is_some_and(|it| it == "pending")))
+            }
+            StatusCode::OK | StatusCode::ACCEPTED => responses::check(expected, &body),
             // The HTTP client has followed every redirect that names a location.
             StatusCode::MOVED_PERMANENTLY | StatusCode::TEMPORARY_REDIRECT => {
                 Err(BadResponse::refused(head.status.as_u16(), &String::from_utf8_lossy(&body)))
@@ -70,11 +79,20 @@ impl HttpService for CheckedClient {
 
 fn expected_body(request: &HttpRequest) -> Expected {
     let query = request.uri().query().unwrap_or_default();
-    if query.split('&').any(|parameter| parameter == "list-type=2") {
+    let has_parameter = |wanted| query.split('&').any(|parameter| parameter == wanted);
+    let has_header = |name| request.headers().contains_key(name);
+    let content_type = request.headers().get(CONTENT_TYPE).map(HeaderValue::as_bytes);
+    if has_parameter("list-type=2") {
         Expected::Document("ListBucketResult")
+    } else if has_parameter("comp=list") {
+        Expected::Document("EnumerationResults")
     } else if request.method() == Method::POST && query == "delete" {
         Expected::Document("DeleteResult")
-    } else if request.headers().contains_key("x-amz-copy-source") {
+    } else if content_type.is_some_and(|it| it.starts_with(b"multipart/mixed")) {
+        let body = request.body().as_bytes().map_or(&[][..], |it| it);
+        let lines = body.split(|byte| *byte == b'\n');
+        Expected::Batch(lines.filter(|line| line.starts_with(b"DELETE ")).count())
+    } else if has_header("x-amz-copy-source") || has_header("x-goog-copy-source") {
         Expected::Document("CopyObjectResult")
     } else {
         Expected::NoError

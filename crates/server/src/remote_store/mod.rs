@@ -1,19 +1,28 @@
-//! The remote store of tiered topics: where it is, and the client for S3 or a directory.
+//! The remote store of tiered topics: where it is, and the client for a bucket or a directory.
 
+mod azure;
 mod client;
+mod connection;
 mod error_messages;
+mod google;
 mod http;
 pub mod location;
 mod responses;
+mod s3;
 mod stalls;
 
-use std::{path::Path, sync::Arc};
+use std::{io, path::Path, sync::Arc, thread};
 
+use rustix::{fs::Access, io::Errno};
 use tidelog_broker::remote_store::RemoteParts;
+use tracing::warn;
 
-pub use self::client::S3_REQUESTS_MAX;
-use self::{client::StoreClient, location::StoreLocation};
-use crate::data_dir::copy_marker::StandaloneMarker;
+pub use self::connection::BUCKET_REQUESTS_MAX;
+use self::{
+    client::StoreClient,
+    location::{StoreLocation, URL},
+};
+use crate::data_dir::{copy_marker::StandaloneMarker, owner::access_advice};
 
 /// The folder of the default store in the data directory.
 pub const DEFAULT_FOLDER: &str = "remote";
@@ -45,5 +54,25 @@ pub fn parts(
     })
 }
 
+/// Warns if this process may not write to a configured directory. A thread checks that, because a
+/// network volume may hang.
+///
+/// # Errors
+/// If the thread can't be started.
+pub fn warn_if_read_only(configured: Option<&StoreLocation>) -> io::Result<()> {
+    let Some(StoreLocation::Directory { path, .. }) = configured.cloned() else { return Ok(()) };
+    let check = move || {
+        if let Err(error @ (Errno::ACCESS | Errno::ROFS)) =
+            rustix::fs::access(&path, Access::WRITE_OK)
+        {
+            let advice = access_advice(&error.to_string());
+            warn!("{URL}: cannot write to {}: {error}{advice}", path.display());
+        }
+    };
+    thread::Builder::new().name("remote-store".to_owned()).spawn(check).map(drop)
+}
+
+#[cfg(test)]
+mod cloud_tests;
 #[cfg(test)]
 mod tests;

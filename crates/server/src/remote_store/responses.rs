@@ -1,4 +1,4 @@
-//! Checks that a successful response of S3 is complete, and reports no error in its body.
+//! Checks that a successful response of a store is complete, and reports no error in its body.
 //!
 //! S3 may send status 200 before it knows the outcome. `object_store` would take an error for an
 //! empty listing, and a listing that lacks its continuation token for a whole one.
@@ -7,13 +7,17 @@ use quick_xml::{Reader, events::Event};
 
 /// The most characters of an error code.
 const CODE_CHARS_MAX: usize = 64;
+/// Azure's error code for a blob that it is still copying.
+pub const PENDING_COPY: &str = "PendingCopyOperation";
 
 /// What the body of a successful response must be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Expected {
     /// A whole XML document with this root.
     Document(&'static str),
-    /// Anything but S3's error document.
+    /// A multipart document with one HTTP response for each of this many deletes.
+    Batch(usize),
+    /// Anything but an error document.
     NoError,
 }
 
@@ -25,7 +29,7 @@ pub enum BadResponse {
     Refused {
         /// The HTTP status.
         status: u16,
-        /// S3's error code, or an empty text.
+        /// The store's error code, or an empty text.
         code: String,
     },
     /// The body is cut short, or is another kind of document.
@@ -43,13 +47,16 @@ struct Outline {
     has_continuation_token: bool,
 }
 
-/// Checks the body of a response with status 200.
+/// Checks the body of a response with status 200 or 202.
 pub fn check(expected: Expected, body: &[u8]) -> Result<(), BadResponse> {
     let is_xml = body.trim_ascii_start().starts_with(b"<");
     if expected == Expected::NoError && !is_xml {
         return Ok(());
     }
     let text = String::from_utf8_lossy(body);
+    if let Expected::Batch(deletes) = expected {
+        return check_batch(&text, deletes);
+    }
     let outline = Outline::of(&text);
     if outline.has_error {
         return Err(BadResponse::refused(200, &text));
@@ -62,7 +69,33 @@ pub fn check(expected: Expected, body: &[u8]) -> Result<(), BadResponse> {
     }
 }
 
+/// `object_store` would take a missing response of Azure for a success, and panic at a wrong id.
+fn check_batch(text: &str, deletes: usize) -> Result<(), BadResponse> {
+    let responses = Vec::from_iter(text.split("\nHTTP/1.1 ").skip(1));
+    for response in &responses {
+        let status = response.get(..3).and_then(|digits| digits.parse().ok());
+        let status = status.ok_or(BadResponse::Incomplete)?;
+        let is_missing = status == 404 && !response.contains("ContainerNotFound");
+        if !(200..300).contains(&status) && !is_missing {
+            return Err(BadResponse::refused(status, response));
+        }
+    }
+    let headers = text.lines().filter_map(|line| line.split_once(':'));
+    let ids = headers.filter(|(name, _)| name.eq_ignore_ascii_case("content-id"));
+    let mut ids = ids.filter_map(|(_, id)| id.trim().parse::<usize>().ok());
+    match responses.len() == deletes && ids.all(|id| id < deletes) {
+        true => Ok(()),
+        false => Err(BadResponse::Incomplete),
+    }
+}
+
 impl BadResponse {
+    /// Refuses the bytes of a blob that Azure is still copying, or has failed to copy.
+    pub fn unfinished_copy(is_pending: bool) -> BadResponse {
+        let code = if is_pending { PENDING_COPY } else { "CopyFailed" };
+        BadResponse::Refused { status: 409, code: code.to_owned() }
+    }
+
     /// Takes the first error code from a body. The rest may repeat the request's credentials.
     pub fn refused(status: u16, body: &str) -> BadResponse {
         let code = body.split_once("<Code>").map_or("", |(_, rest)| rest).chars();

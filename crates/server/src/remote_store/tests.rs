@@ -21,19 +21,20 @@ use tidelog_broker::{
 use tidelog_journal::env::os_file_system::StdFileSystem;
 use tokio::task::spawn_blocking;
 
-use super::{location::*, stalls::Wait, *};
+use super::{location::*, s3::*, stalls::Wait, *};
 
-const SECRET: &str = "hunter2";
+const INSTANCE_CREDENTIALS: &str = CLOUD.instance_credentials;
+pub const SECRET: &str = "hunter2";
 const KEYS: [(&str, &str); 2] = [(KEY_ID, "id"), (SECRET_KEY, SECRET)];
 const TIMEOUT: Duration = Duration::from_secs(60);
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
-const OK_HEAD: &str = "HTTP/1.1 200 OK\r\nconnection: close\r\netag: 1\r\n";
+pub const OK_HEAD: &str = "HTTP/1.1 200 OK\r\nconnection: close\r\netag: 1\r\n";
 
-/// Reads settings, and variables whose names start with `AWS_`.
-fn read(given: &[(&str, &str)]) -> Result<Option<StoreLocation>, Vec<Problem>> {
+/// Reads settings, and variables, whose names have no dot.
+pub fn read(given: &[(&str, &str)]) -> Result<Option<StoreLocation>, Vec<Problem>> {
     let (mut settings, mut variables) = (NodeSettings::default(), Vec::new());
     for (key, value) in given {
-        match key.starts_with("AWS_") {
+        match !key.contains('.') {
             true => variables.push((OsString::from(key), OsString::from(value))),
             false => settings.set(key, value).unwrap(),
         }
@@ -52,7 +53,7 @@ fn impatient_client(endpoint: &str) -> StoreClient {
 }
 
 /// Starts a server that calls `serve` with each request's head, on a new thread. Returns its URL.
-fn threaded_server(serve: fn(Vec<String>, BufReader<TcpStream>) -> io::Result<()>) -> String {
+pub fn threaded_server(serve: fn(Vec<String>, BufReader<TcpStream>) -> io::Result<()>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     thread::spawn(move || {
@@ -68,7 +69,7 @@ fn threaded_server(serve: fn(Vec<String>, BufReader<TcpStream>) -> io::Result<()
 
 /// Starts a server that sends every request this response. Returns its URL, and each request's
 /// connection and first line. Without a response, it keeps the client waiting.
-fn server(response: Option<(u16, String)>) -> (String, Receiver<(TcpStream, String)>) {
+pub fn server(response: Option<(u16, String)>) -> (String, Receiver<(TcpStream, String)>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let (sender, requests) = sync_channel(100);
@@ -91,7 +92,7 @@ fn each_mistake_in_the_settings_is_named_without_a_secret() {
     let bucket = (URL, "s3://bucket");
     let with_keys = |setting| vec![bucket, KEYS[0], KEYS[1], setting];
     for (given, key, expected) in [
-        (vec![(URL, "/mnt/store")], URL, "expected s3://bucket/path or file:///path"),
+        (vec![(URL, "/mnt/store")], URL, "expected s3://bucket/path, az://"),
         (vec![(URL, "file://store")], URL, "three slashes"),
         (vec![(URL, "https://id:hunter2@host/bucket")], URL, "a server's URL goes in"),
         (with_keys((URL, "s3://id:hunter2@bucket")), URL, "must not have credentials"),
@@ -138,11 +139,12 @@ fn settings_override_variables_and_do_not_take_their_session_token() {
         ),
         (&settings, "http://[::1]:9000", vec![(id, "id"), (secret, SECRET)]),
     ] {
-        let Ok(Some(StoreLocation::S3(bucket))) = read(&[&variables, more].concat()) else {
+        let Ok(Some(StoreLocation::Bucket(bucket))) = read(&[&variables, more].concat()) else {
             panic!("{more:?} is valid")
         };
-        let options = Vec::from_iter(bucket.options.iter().map(|(key, it)| (*key, it.expose())));
-        assert_eq!((bucket.endpoint.as_deref(), options), (Some(endpoint), expected));
+        let CloudOptions::S3(options) = &bucket.access.options else { panic!("{bucket:?}") };
+        let options = Vec::from_iter(options.0.iter().map(|(key, it)| (*key, it.expose())));
+        assert_eq!((bucket.access.endpoint.as_deref(), options), (Some(endpoint), expected));
         assert_eq!((bucket.name.as_str(), bucket.folder.as_ref()), ("bucket", "a/b"));
     }
 }
@@ -311,9 +313,9 @@ async fn slow_transfers_and_those_that_wait_for_them_outlast_the_stall_timeout()
     });
     let store = impatient_client(&url);
     let upload = store.put("slow", vec![vec![0; UPLOAD_STEP_BYTES].into(); STEPS]);
-    let keys = iter::repeat_n("slow", S3_REQUESTS_MAX - 1).chain(["queued"]);
+    let keys = iter::repeat_n("slow", BUCKET_REQUESTS_MAX - 1).chain(["queued"]);
     let reads = join_all(keys.map(|key| store.get(key, None)));
-    let expected = vec![Ok(Bytes::from("x".repeat(STEPS))); S3_REQUESTS_MAX];
+    let expected = vec![Ok(Bytes::from("x".repeat(STEPS))); BUCKET_REQUESTS_MAX];
     assert_eq!(tokio::join!(upload, reads), (Ok(()), expected));
 }
 

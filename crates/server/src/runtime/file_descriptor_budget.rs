@@ -7,7 +7,7 @@ use tidelog_broker::NodeSettings;
 use tidelog_net::{OperatorSocket, limits::DescriptorLimits};
 use tidelog_wal::{SegmentFilesMax, WalConfig};
 
-use crate::remote_store::S3_REQUESTS_MAX;
+use crate::remote_store::{BUCKET_REQUESTS_MAX, location::Cloud};
 
 /// Descriptors that are always open: standard streams, event queues, signals, locks, disks.
 const ALWAYS: u64 = 28;
@@ -52,7 +52,7 @@ pub struct DescriptorNeeds {
     pub nodes: u64,
     /// The operator socket and its connections; 0 on a node without security settings.
     pub operator: u64,
-    /// Connections to S3; 0 on a node without a bucket.
+    /// Connections to the remote store; 0 on a node without a bucket.
     pub remote_store: u64,
     /// Whether the schema registry is on.
     pub has_registry: bool,
@@ -70,12 +70,12 @@ impl DescriptorNeeds {
     pub fn of(settings: &NodeSettings, wal: &WalConfig) -> DescriptorNeeds {
         let listeners = settings.broker.listeners.split(',').count() as u64;
         let raft = &settings.raft;
-        let has_bucket = settings.broker.remote_storage_url.trim().starts_with("s3:");
+        let has_bucket = Cloud::of(&settings.broker.remote_storage_url).is_some();
         DescriptorNeeds {
             listeners: listeners + u64::from(!settings.broker.admin_listener.is_empty()),
             nodes: if settings.broker.is_standalone() { 0 } else { NODES },
             operator: if settings.has_security() { OPERATOR } else { 0 },
-            remote_store: if has_bucket { S3_REQUESTS_MAX as u64 } else { 0 },
+            remote_store: if has_bucket { BUCKET_REQUESTS_MAX as u64 } else { 0 },
             has_registry: matches!(settings.broker.registry(), Ok(Some(_))),
             wal_files: wal.files_max() as u64,
             // A ratio above the cap means small files that are seldom full.

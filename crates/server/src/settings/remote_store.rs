@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 
 use super::{Diagnostic, LoadedSettings};
-use crate::remote_store::location::{S3_PREFIX, StoreLocation, URL};
+use crate::remote_store::location::{CLOUDS, StoreLocation, URL};
 
 impl LoadedSettings {
     /// Finds the store. It sends no request, because a node must start during the store's outage.
@@ -17,14 +17,17 @@ impl LoadedSettings {
                 return;
             }
         }
-        let mut unused = self.origins.iter().filter(|(key, _)| key.starts_with(S3_PREFIX));
+        let url = self.settings.broker.remote_storage_url.trim();
         let is_set =
             |key: &str| self.settings.get(key).is_some_and(|it| !["", "false"].contains(&&*it));
-        if !matches!(self.remote_store, Some(StoreLocation::S3(_)))
-            && let Some((key, origin)) = unused.find(|(key, _)| is_set(key))
-        {
-            let text = format!("{key} has no effect, because {URL} doesn't start with s3://");
-            self.warnings.push(Diagnostic { origin: origin.clone(), text });
+        for cloud in CLOUDS.iter().filter(|cloud| !url.starts_with(cloud.scheme)) {
+            let mut unused = self.origins.iter().filter(|(key, _)| key.starts_with(cloud.prefix));
+            if let Some((key, origin)) = unused.find(|(key, _)| is_set(key)) {
+                let scheme = cloud.scheme;
+                let text =
+                    format!("{key} has no effect, because {URL} doesn't start with {scheme}");
+                self.warnings.push(Diagnostic { origin: origin.clone(), text });
+            }
         }
     }
 
