@@ -63,7 +63,7 @@ pub use self::{
     config::BrokerConfigCommand,
     consume::write_batch_json,
     lazy_args::LazyArgs,
-    profile::{ProfileFlags, profile_flags},
+    profile::{NODE_FILE, ProfileFlags, profile_flags},
 };
 
 /// Runs a client command, prints any error, and returns the exit code.

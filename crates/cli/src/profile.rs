@@ -28,6 +28,10 @@ use crate::{
     output::{self, Align},
 };
 
+/// The variable with which the container image names a file. A secure node writes there how the
+/// commands in its container reach it.
+pub const NODE_FILE: &str = "TIDELOG_IMAGE_NODE_FILE";
+
 const EXAMPLES: &str = "\
 A command uses the first of these profiles that applies:
   1. the profile that --profile names
@@ -132,7 +136,7 @@ pub(crate) fn run(command: &ProfileCommand) -> Result<(), Failure> {
     output::text(&format!("{}\n", printable(&done)))
 }
 
-/// Returns the flags that the selected profile adds to a parsed command line. `command` is the
+/// Returns the flags that the selected profile, or else [`NODE_FILE`], adds. `command` is the
 /// innermost subcommand, and `named` the value of `--profile`.
 ///
 /// # Errors
@@ -165,7 +169,16 @@ pub fn profile_flags(
     }
     let all = Profiles::read()?;
     let Some(name) = named.as_ref().or(all.current.as_ref()) else {
-        return Ok(ProfileFlags::default());
+        let has_login = is_typed("command-config") == Some(true)
+            || variable("TIDELOG_COMMAND_CONFIG").is_some();
+        let file = variable(NODE_FILE).filter(|_| !has_login);
+        let text = file.and_then(|path| fs::read_to_string(path).ok()).unwrap_or_default();
+        let lines = text.lines().filter(|line| {
+            let key = line.split('=').next().unwrap_or_default();
+            ["bootstrap-servers", "command-config"].contains(&key) && is_typed(key) == Some(false)
+        });
+        let added = lines.map(|line| format!("--{line}")).collect();
+        return Ok(ProfileFlags { added, ..ProfileFlags::default() });
     };
     let profile = all.get(name)?.clone();
     let values = [

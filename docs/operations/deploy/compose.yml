@@ -5,7 +5,7 @@ name: tidelog
 x-node: &node
   image: tidelog
   pull_policy: never
-  restart: on-failure
+  restart: unless-stopped
   stop_grace_period: 5m
   mem_limit: 1g # a node fits its memory budgets to this
 
@@ -50,7 +50,7 @@ services:
 
   prometheus:
     image: prom/prometheus:v3.5.0
-    restart: on-failure
+    restart: unless-stopped
     ports: ["127.0.0.1:9090:9090"]
     volumes: ["prometheus:/prometheus"]
     configs:
@@ -59,7 +59,7 @@ services:
 
   grafana:
     image: grafana/grafana:12.1.0
-    restart: on-failure
+    restart: unless-stopped
     ports: ["127.0.0.1:3000:3000"]
     environment:
       GF_AUTH_ANONYMOUS_ENABLED: "true"

@@ -194,24 +194,25 @@ fn config_check_reports_the_same_problems_and_exit_code_as_a_start() {
 }
 
 #[test]
-fn bitnamis_variables_for_three_nodes_stop_a_new_node_and_warn_a_used_one() {
-    const REMEDY: &str = "write KAFKA_ for KAFKA_CFG_ in all variables";
-    let bitnami = |options: Options| {
-        let voters = "0@127.0.0.1:1,1@127.0.0.1:2,2@127.0.0.1:3";
-        options.env("KAFKA_CFG_CONTROLLER_QUORUM_VOTERS", voters).expect_log("KAFKA_CFG_")
-    };
-    let dir = tempfile::tempdir().expect("a temporary directory");
-    let mut new = Node::at(dir.path().join("data"), bitnami(Options::default()));
-    new.spawn();
-    assert_eq!(new.wait_for_exit(NODE_TIMEOUT).code(), Some(2));
-    assert!(new.log_text().contains(REMEDY), "{}", new.log_text());
-
+fn bitnamis_variables_apply_and_a_node_that_has_run_alone_still_starts_with_them() {
     let mut used = Node::start(Options::default());
     assert!(used.terminate().success());
-    used.change(bitnami);
+    used.change(|options| {
+        let voters = "0@127.0.0.1:1,1@127.0.0.1:2,2@127.0.0.1:3";
+        let options = options.env("KAFKA_CFG_CONTROLLER_QUORUM_VOTERS", voters);
+        options.env("KAFKA_CFG_LOG_RETENTION_HOURS", "12345").expect_log("KAFKA_CFG_")
+    });
     used.restart();
     assert_serves(&used);
-    used.wait_for_log(REMEDY);
+    used.wait_for_log("KAFKA_CFG_CONTROLLER_QUORUM_VOTERS: ignored");
+    let get = format!("config get log.retention.hours -o json -b {}", used.bootstrap());
+    assert!(output_of(used.dir(), &get).contains("12345"));
+
+    // Without the variables, it would now delete records that it has kept so far.
+    assert!(used.terminate().success());
+    used.change(|options| options.env("KAFKA_CFG_LOG_RETENTION_HOURS", "long"));
+    used.spawn();
+    assert_eq!(used.wait_for_exit(NODE_TIMEOUT).code(), Some(2));
 }
 
 /// Runs a command in `dir`, and returns all its output.

@@ -69,6 +69,11 @@ pub struct DevArgs {
         value_parser = value_parser!(u16).range(..=i64::from(PORT_MAX))
     )]
     port_base: u16,
+    /// Address on which the nodes listen for clients, the console and the registry. They advertise
+    /// 127.0.0.1 either way, so 0.0.0.0 serves a container's published ports
+    #[arg(long, value_name = "IP", env = "TIDELOG_DEV_BIND", default_value = "127.0.0.1")]
+    #[arg(value_parser = ["127.0.0.1", "0.0.0.0"])]
+    bind: String,
     /// Requires TLS, a login and ACLs, with mutual TLS between the nodes
     #[arg(long)]
     secure: bool,
@@ -149,7 +154,7 @@ async fn serve(
     if args.secure || node_layout::security_files(dir, 0).is_secure() {
         create_certificates(dir, ports.len())?;
     }
-    let mut nodes = Nodes::start(dir, ports, &args.set, keep_alive)?;
+    let mut nodes = Nodes::start(dir, (&args.bind, ports), &args.set, keep_alive)?;
     let ended = tokio::select! {
         Err(error) = run_nodes(args, dir, ports, &mut nodes) => {
             if error.is::<InputEnded>() { Ok(()) } else { Err(error) }

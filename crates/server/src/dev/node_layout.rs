@@ -53,7 +53,7 @@ pub const DEFAULTS: [(&str, &str); 6] = [
     ("TIDELOG_FALLBACK_WAL_MAX_BYTES", "134217728"),
 ];
 
-/// The ports of one node, all on the loopback address.
+/// The ports of one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ports {
     /// The port of the client listener.
@@ -159,32 +159,37 @@ fn candidate_port(process: u32, tried: u32) -> u16 {
 
 /// Returns a node's command-line arguments. The cluster's own settings come last, so that the
 /// user's `--set` can't override them.
-pub fn arguments(dir: &Path, node: usize, ports: &[Ports], set: &[String]) -> Vec<String> {
+pub fn arguments(
+    dir: &Path,
+    node: usize,
+    (bind, ports): (&str, &[Ports]),
+    set: &[String],
+) -> Vec<String> {
     let Ports { clients, controller, admin, .. } = ports[node];
     let data = dir.join(name(node));
-    let mut listen = format!("127.0.0.1:{clients}");
-    let mut seeds = String::new();
+    let (mut for_nodes, mut seeds) = (String::new(), String::new());
     if ports.len() > 1 {
-        listen += &format!(",CONTROLLER://127.0.0.1:{controller}");
+        for_nodes = format!(",CONTROLLER://127.0.0.1:{controller}");
         seeds = list(ports, |ports| ports.controller);
     }
     let mut arguments = vec!["serve".to_owned(), format!("{ENDS_WITH_PARENT}{}", process::id())];
     for (flag, value) in [
         ("--data-dir", data.display().to_string()),
         ("--node-id", (node + 1).to_string()),
-        ("--listen", listen.clone()),
-        ("--advertise", listen),
-        ("--admin", format!("127.0.0.1:{admin}")),
+        ("--listen", format!("{bind}:{clients}{for_nodes}")),
+        ("--advertise", format!("127.0.0.1:{clients}{for_nodes}")),
+        ("--admin", format!("{bind}:{admin}")),
     ] {
         arguments.extend([flag.to_owned(), value]);
     }
-    arguments.extend(
-        ports[node].registry_url(dir).into_iter().flat_map(|url| ["--registry".to_owned(), url]),
-    );
+    let registry = ports[node].registry_url(dir).map(|url| url.replace("127.0.0.1", bind));
+    arguments.extend(registry.into_iter().flat_map(|url| ["--registry".to_owned(), url]));
     // Replicate by default, so that killing a node loses no records.
     let replicas = format!("default.replication.factor={}", ports.len().min(3));
     let store = format!("{URL}=file://{}", store_dir(dir).display());
-    let defaults = [replicas, store, "console.write=true".to_owned()];
+    let mut defaults = vec![replicas, store, "console.write=true".to_owned()];
+    // Any Kafka client can read them too.
+    defaults.extend((bind != "127.0.0.1").then(|| "console.records.anonymous=true".to_owned()));
     let ours =
         [format!("cluster.seeds={seeds}"), "controller.listener.names=CONTROLLER".to_owned()];
     for setting in defaults.into_iter().chain(set.iter().cloned()).chain(ours) {
@@ -360,11 +365,11 @@ mod tests {
 
     #[test]
     fn every_node_gets_the_settings_of_a_cluster_member() {
-        for (count, is_alone) in [(1, true), (3, false)] {
+        for (count, is_alone, bind) in [(1, true, "127.0.0.1"), (3, false, "0.0.0.0")] {
             let ports = Ports::choose(9092, count).expect("ports");
             for node in 0..ports.len() {
                 let set = ["num.partitions=4".to_owned(), "cluster.seeds=elsewhere:1".to_owned()];
-                let line = arguments(Path::new("/data"), node, &ports, &set);
+                let line = arguments(Path::new("/data"), node, (bind, &ports), &set);
                 let line = ["tidelog".to_owned()].into_iter().chain(line);
                 let Ok(Cli { command: Some(Command::Serve(args)), .. }) = Cli::try_parse_from(line)
                 else {
@@ -376,6 +381,8 @@ mod tests {
                 assert_eq!((broker.node_id, broker.num_partitions), (node as i32 + 1, 4));
                 assert_eq!(broker.log_dirs, format!("/data/node-{}", node + 1));
                 assert_eq!(broker.is_standalone(), is_alone);
+                assert!(broker.listeners.starts_with(&format!("PLAINTEXT://{bind}:")));
+                assert!(broker.advertised_listeners.starts_with("PLAINTEXT://127.0.0.1:"));
                 assert_eq!(broker.remote_storage_url, "file:///data/remote");
                 assert_eq!(broker.default_replication_factor, count as i32);
             }

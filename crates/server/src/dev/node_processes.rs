@@ -12,6 +12,7 @@ use anyhow::{Context as _, bail};
 use futures_util::future::select_all;
 use rustix::process::{Pid, Signal, kill_process};
 use tidelog_broker::config::memory_budgets::{NODE_MEMORY, NODE_MEMORY_MIN};
+use tidelog_cli::NODE_FILE;
 use tokio::{io::AsyncReadExt as _, net::unix::pipe::Receiver};
 
 use super::node_layout::{self, DEFAULTS, Ports};
@@ -31,6 +32,7 @@ pub struct Nodes {
 struct Node {
     arguments: Vec<String>,
     log: PathBuf,
+    is_first: bool,
     /// The node's process; `None` once it has exited.
     process: Option<Process>,
 }
@@ -58,7 +60,7 @@ impl Nodes {
     /// Starts a node for each of `ports`.
     pub fn start(
         dir: &Path,
-        ports: &[Ports],
+        (bind, ports): (&str, &[Ports]),
         set: &[String],
         keep_alive: Option<OwnedFd>,
     ) -> anyhow::Result<Nodes> {
@@ -66,8 +68,9 @@ impl Nodes {
             env::current_exe().context("cannot find the path of the tidelog executable")?;
         let set: Vec<String> = memory_share(ports.len()).into_iter().chain(set.to_vec()).collect();
         let node = |node| Node {
-            arguments: node_layout::arguments(dir, node, ports, &set),
+            arguments: node_layout::arguments(dir, node, (bind, ports), &set),
             log: node_layout::log_file(dir, node),
+            is_first: node == 0,
             process: None,
         };
         let mut nodes = Nodes { program, nodes: (0..ports.len()).map(node).collect(), keep_alive };
@@ -234,7 +237,7 @@ impl Node {
 impl Process {
     fn start(
         program: &Path,
-        Node { arguments, log, .. }: &Node,
+        Node { arguments, log, is_first, .. }: &Node,
         input: Stdio,
     ) -> anyhow::Result<Process> {
         let file = File::options().create(true).append(true).open(log);
@@ -242,6 +245,8 @@ impl Process {
         let mut child = Command::new(program)
             .args(arguments)
             .envs(defaults())
+            // In a container, the health check and the commands use the first node.
+            .envs((!is_first).then_some((NODE_FILE, "")))
             .stdin(input)
             .stdout(Stdio::piped())
             .stderr(file)

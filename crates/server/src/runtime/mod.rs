@@ -7,6 +7,7 @@ pub mod component_lifecycle;
 pub mod file_descriptor_budget;
 pub mod idle_heap_trim;
 pub mod listener_tls;
+mod node_file;
 pub mod ready_json;
 pub mod run_server;
 pub mod signals;

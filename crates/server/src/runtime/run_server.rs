@@ -43,6 +43,7 @@ use crate::{
         systemd_notify::SystemdNotifier,
         watchdog::{DATA_THREAD, Watchdog},
     },
+    remote_store,
     runtime::{
         acquire_dir_and_ports::{ExclusiveResources, file_system},
         banner::{self, AdminUrls, StartedNode},
@@ -50,7 +51,7 @@ use crate::{
         file_descriptor_budget::{DescriptorNeeds, OpenFiles},
         idle_heap_trim,
         listener_tls::ListenerTls,
-        ready_json,
+        node_file, ready_json,
         signals::{Signals, StartupSignals, Stopped},
         sockets::Sockets,
     },
@@ -114,6 +115,9 @@ fn start_and_serve(
     let client_limits = open_files.client_limits();
     let ExclusiveResources { lock: _lock, known, mut sockets } =
         ExclusiveResources::acquire(&settings, tls, &*fs, &dir, &registry, client_limits)?;
+    loaded.remember_bitnami(&dir);
+    node_file::write(&sockets, &dir, settings.broker.is_standalone());
+    remote_store::warn_if_read_only(loaded.remote_store.as_ref())?;
     let reloader = tls.start_reloading(&settings, &registry)?;
     report::log_memory(loaded);
     log_client_limit(&settings, &open_files);

@@ -29,19 +29,18 @@ impl LoadedSettings {
                      don't merge: all but one then need an empty data directory"
                 )));
             }
-            let remedy = remedy(given);
             match controllers(given).as_slice() {
                 [] => {}
                 [(Some(id), _)]
                     if own_ids.is_empty() || own_ids.iter().any(|identity| identity == id) => {}
                 [(None, address)] => self.warnings.push(remark(format!(
                     "{} is ignored by Tidelog, so this node runs alone. If {address} is another \
-                     node, {remedy}",
+                     node, {SET_SEEDS}",
                     name(given)
                 ))),
                 _ => self.new_directory_problems.push(remark(format!(
                     "{} names other nodes, but Tidelog ignores it, so this node would run alone. \
-                     To form a cluster, {remedy}. To run alone, remove it",
+                     To form a cluster, {SET_SEEDS}. To run alone, remove it",
                     name(given)
                 ))),
             }
@@ -89,16 +88,5 @@ fn name(given: &RawSetting) -> &str {
     match &given.origin {
         Origin::Variable(_) => "this variable",
         _ => &given.key,
-    }
-}
-
-fn remedy(given: &RawSetting) -> String {
-    match &given.origin {
-        Origin::Variable(name) if name.starts_with("KAFKA_CFG_") => format!(
-            "change the prefix: write KAFKA_ for KAFKA_CFG_ in all variables; {} then sets \
-             cluster.seeds, and must list all nodes",
-            name.replacen("_CFG", "", 1)
-        ),
-        _ => SET_SEEDS.to_owned(),
     }
 }

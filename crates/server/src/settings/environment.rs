@@ -14,7 +14,10 @@ use tidelog_types::{
     setting_definition::{Property, nearest},
 };
 
-use super::{Diagnostic, Origin, RawSetting, file, security, unimplemented_kafka_keys};
+use super::{
+    Diagnostic, Origin, RawSetting, bitnami, container_volumes::KAFKA_DIRS, file, security,
+    unimplemented_kafka_keys,
+};
 
 const TIDELOG_PREFIX: &str = "TIDELOG_";
 const KAFKA_PREFIX: &str = "KAFKA_";
@@ -28,7 +31,9 @@ const NON_SETTING_VARIABLES: &[&str] = &[
     "TIDELOG_BIN",
     "TIDELOG_BOOTSTRAP_SERVERS",
     "TIDELOG_COMMAND_CONFIG",
+    "TIDELOG_DEV_BIND",
     "TIDELOG_HISTORIES",
+    "TIDELOG_IMAGE_NODE_FILE",
     "TIDELOG_LOG",
     "TIDELOG_PROFILE",
     "TIDELOG_REGENERATE",
@@ -55,6 +60,8 @@ const KAFKA_SCRIPT_VARIABLES: &[&str] = &[
     "KAFKA_TOOLS_LOG4J_LOGLEVEL",
     "KAFKA_VERSION",
 ];
+const CREATE_TOPICS: &str = "Tidelog doesn't read this variable; create the topics with `tidelog \
+    topic create`. Otherwise a client's first request creates them, with the default settings";
 /// Java's options in Kafka's scripts.
 pub const JAVA_OPTIONS: &str = "KAFKA_OPTS";
 const KEPT_BACKSLASH: &str = "the value has a single backslash, which Tidelog keeps, although \
@@ -84,6 +91,8 @@ const FLAGS: &[(&str, &str)] = &[
 pub struct Environment {
     /// The configuration file that `TIDELOG_CONFIG` names.
     pub config: Option<PathBuf>,
+    /// In the container image: the data directories of Kafka's images.
+    pub kafka_dirs: Option<String>,
     /// The JAAS file that `KAFKA_OPTS` names.
     pub jaas_file: Option<PathBuf>,
     /// The truststore that `KAFKA_OPTS` names.
@@ -111,7 +120,8 @@ pub fn read(variables: impl IntoIterator<Item = (OsString, OsString)>) -> Enviro
         .into_iter()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value)))
         .collect();
-    variables.sort();
+    // A variable with Kafka's own prefix comes later, and so overrides Bitnami's.
+    variables.sort_by_cached_key(|(name, _)| (!name.starts_with(bitnami::PREFIX), name.clone()));
     for (name, value) in variables {
         if !name.starts_with(TIDELOG_PREFIX) && !name.starts_with(KAFKA_PREFIX) {
             let (key, value) = (key(&name), value.to_string_lossy().trim().to_owned());
@@ -120,6 +130,10 @@ pub fn read(variables: impl IntoIterator<Item = (OsString, OsString)>) -> Enviro
         }
         if name == CONFIG {
             found.config = Some(value.into()).filter(|path: &PathBuf| !path.as_os_str().is_empty());
+            continue;
+        }
+        if name == KAFKA_DIRS {
+            found.kafka_dirs = value.into_string().ok();
             continue;
         }
         if name == JAVA_OPTIONS {
@@ -205,7 +219,8 @@ impl Environment {
         let value = value.trim();
         let given =
             |key: String| RawSetting { key, value: value.to_owned(), origin: origin.clone() };
-        if let Some(rest) = name.strip_prefix(KAFKA_PREFIX) {
+        let prefix = if name.starts_with(bitnami::PREFIX) { bitnami::PREFIX } else { KAFKA_PREFIX };
+        if let Some(rest) = name.strip_prefix(prefix) {
             let key = key(rest);
             if NodeSettings::property(&key).is_some()
                 || unimplemented_kafka_keys::class(&key).is_some()
@@ -227,9 +242,11 @@ impl Environment {
                 self.kafka_vars.push(given(key));
                 return;
             }
-            if let Some(meant) = suggest_kafka_key(&key) {
-                let text =
-                    format!("unknown setting; did you mean {KAFKA_PREFIX}{}?", variable(meant));
+            if key == "create.topics" && !value.is_empty() {
+                let text = CREATE_TOPICS.to_owned();
+                self.warnings.push(Diagnostic { origin: origin.clone(), text });
+            } else if let Some(meant) = suggest_kafka_key(&key) {
+                let text = format!("unknown setting; did you mean {prefix}{}?", variable(meant));
                 let is_security = security::is_security_key(meant) || meant == security::AUTHORIZER;
                 let list =
                     if is_security { &mut self.security_problems } else { &mut self.warnings };
@@ -297,13 +314,8 @@ fn suggest_key(key: &str) -> Option<&'static str> {
 }
 
 /// Returns the key that a misspelled `KAFKA_*` variable probably means. One-word names such as
-/// `KAFKA_NODES` usually belong to other programs. The `KAFKA_CFG_` prefix of another image is
-/// stripped.
+/// `KAFKA_NODES` usually belong to other programs.
 fn suggest_kafka_key(key: &str) -> Option<&str> {
-    let key = key.strip_prefix("cfg.").unwrap_or(key);
-    if unimplemented_kafka_keys::class(key).is_some() || security::is_security_key(key) {
-        return Some(key);
-    }
     suggest_key(key).filter(|meant| key.contains('.') || !meant.contains('.'))
 }
 
@@ -417,7 +429,8 @@ mod tests {
     #[test]
     fn a_typo_is_an_error_in_tidelog_variables_and_a_warning_in_kafka_variables() {
         let found = read_text(&[
-            ("KAFKA_CFG_NODE_ID", "1"),
+            ("KAFKA_CFG_NOD_ID", "1"),
+            ("KAFKA_CREATE_TOPICS", "orders:1:1"),
             ("KAFKA_LISTENER", "PLAINTEXT://:9092"),
             ("KAFKA_NUM_PARTITONS", "3"),
             ("TIDELOG_DATA_DIR", "/data"),
@@ -430,7 +443,8 @@ mod tests {
         let said =
             |remarks: &[Diagnostic]| remarks.iter().map(Diagnostic::to_string).collect::<Vec<_>>();
         let expected = [
-            "KAFKA_CFG_NODE_ID: unknown setting; did you mean KAFKA_NODE_ID?",
+            "KAFKA_CFG_NOD_ID: unknown setting; did you mean KAFKA_CFG_NODE_ID?",
+            &format!("KAFKA_CREATE_TOPICS: {CREATE_TOPICS}"),
             "KAFKA_LISTENER: unknown setting; did you mean KAFKA_LISTENERS?",
             "KAFKA_NUM_PARTITONS: unknown setting; did you mean KAFKA_NUM_PARTITIONS?",
         ];

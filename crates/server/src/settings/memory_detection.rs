@@ -66,8 +66,7 @@ impl CgroupMount {
             ["cgroup", _, options] if has_memory(options) => false,
             _ => return None,
         };
-        let unescape = |path: &str| path.replace(r"\040", " ").replace(r"\134", r"\").into();
-        let mut paths = mount.split(' ').skip(3).map(unescape);
+        let mut paths = mount.split(' ').skip(3).map(unescape_path);
         Some(CgroupMount { is_v2, root: paths.next()?, mount_point: paths.next()? })
     }
 
@@ -94,6 +93,11 @@ impl CgroupMount {
         let relative = Path::new(path).strip_prefix(&self.root).ok()?;
         relative.components().all(|part| part != Component::ParentDir).then_some(relative)
     }
+}
+
+/// Decodes a path in `/proc/self/mountinfo`.
+pub(super) fn unescape_path(path: &str) -> PathBuf {
+    path.replace(r"\040", " ").replace(r"\134", r"\").into()
 }
 
 fn has_memory(controllers: &str) -> bool {

@@ -5,6 +5,8 @@
 
 mod accidental_standalone;
 mod addresses;
+mod bitnami;
+mod container_volumes;
 pub mod default_config;
 mod environment;
 mod file;
@@ -40,8 +42,8 @@ use tidelog_types::{
 };
 
 use self::{
-    file::Format, memory_detection::DetectedMemory, secret_values::Reference,
-    unimplemented_kafka_keys::KeyClass,
+    container_volumes::Volumes, file::Format, memory_detection::DetectedMemory,
+    secret_values::Reference, unimplemented_kafka_keys::KeyClass,
 };
 use crate::{
     cli::ServeArgs,
@@ -73,6 +75,8 @@ pub enum Origin {
     Variable(String),
     /// A command-line flag.
     Flag(&'static str),
+    /// A container's volume, by its mount point.
+    Volume(PathBuf),
 }
 
 impl fmt::Display for Origin {
@@ -83,6 +87,7 @@ impl fmt::Display for Origin {
             Origin::File { path, line } => write!(f, "{}:{line}", path.display()),
             Origin::Variable(name) => write!(f, "{name}"),
             Origin::Flag(flag) => write!(f, "{flag}"),
+            Origin::Volume(path) => write!(f, "the volume at {}", path.display()),
         }
     }
 }
@@ -152,8 +157,9 @@ pub struct LoadedSettings {
     pub no_effect: Vec<NoEffectKey>,
     /// Keys and variables that set nothing.
     ignored: Vec<RawSetting>,
-    /// Ignored settings that name other nodes or ask for security. They stop the start on a new
-    /// directory.
+    /// Whether any of Bitnami's variables applies.
+    reads_bitnami: bool,
+    /// Ignored settings that name other nodes. They stop the start on a new directory.
     new_directory_problems: Vec<Diagnostic>,
     /// Mistakes in security settings. They are only warnings if the node has no security, because
     /// it then uses none of those settings.
@@ -191,13 +197,13 @@ impl LoadedSettings {
         LoadedSettings { detected_memory: Some(memory), ..loaded }
     }
 
-    fn read_with(
-        args: &ServeArgs,
-        variables: impl IntoIterator<Item = (OsString, OsString)>,
-    ) -> LoadedSettings {
+    fn load(args: &ServeArgs, variables: Vec<(OsString, OsString)>) -> LoadedSettings {
         let mut loaded = LoadedSettings::default();
-        let variables = Vec::from_iter(variables);
-        let environment = environment::read(variables.clone());
+        let mut environment = environment::read(variables.clone());
+        let volumes = environment.kafka_dirs.as_deref().and_then(Volumes::read);
+        if let Some(volumes) = &volumes {
+            volumes.redirect(&mut environment.fallbacks);
+        }
         let path = args.config.clone().or(environment.config);
         let file = path.and_then(|path| loaded.read_file(&path));
         let flags = args.to_settings(&mut loaded.problems);
@@ -240,6 +246,9 @@ impl LoadedSettings {
             loaded.security_files = Some(files);
         }
         loaded.warn_about_risks();
+        if let Some(volumes) = &volumes {
+            loaded.warn_about_volumes(volumes);
+        }
         loaded.note_cluster_signs();
         loaded.problems.sort_by(|one, other| one.origin.cmp(&other.origin));
         loaded.redact_messages();
@@ -252,8 +261,8 @@ impl LoadedSettings {
     }
 
     /// Rejects a data directory with foreign files, and a new one if the node would run standalone
-    /// or open by mistake. An existing directory only gets a warning for the latter, since clients
-    /// depend on it.
+    /// by mistake. An existing directory only gets a warning for the latter, since clients depend on
+    /// it.
     pub fn check_directory(&mut self) {
         let Ok(dir) = self.settings.broker.data_dir() else { return };
         match Identity::exists(&StdFileSystem, &dir) {

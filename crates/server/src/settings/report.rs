@@ -169,6 +169,7 @@ fn with_origin(origin: &Origin, mut object: Value) -> Value {
         }
         Origin::Variable(name) => json!({ "source": "environment", "variable": name }),
         Origin::Flag(flag) => json!({ "source": "flag", "flag": flag }),
+        Origin::Volume(path) => json!({ "source": "volume", "volume": path.display().to_string() }),
     };
     if let (Value::Object(object), Value::Object(fields)) = (&mut object, fields) {
         object.extend(fields);

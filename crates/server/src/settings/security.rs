@@ -247,15 +247,9 @@ impl LoadedSettings {
             if !is_ours || value.is_empty() {
                 continue;
             }
-            let diagnostic = |text| Diagnostic { origin: origin.clone(), text };
             if let Some((_, instead)) = BITNAMI_VARIABLES.iter().find(|(name, _)| name == key) {
                 let text = format!("this variable is not read; remove it, and set {instead}");
-                self.security_problems.push(diagnostic(text));
-            }
-            if key.strip_prefix("cfg.").is_some_and(|key| turns_security_on(key, value)) {
-                let text = "this variable asks for TLS, SASL or ACLs, but it is not read \
-                            because of its prefix; write KAFKA_ for KAFKA_CFG_ in all variables";
-                self.new_directory_problems.push(diagnostic(text.to_owned()));
+                self.security_problems.push(Diagnostic { origin: origin.clone(), text });
             }
         }
     }
@@ -296,23 +290,6 @@ impl LoadedSettings {
         for (key, text) in found {
             self.warnings.push(Diagnostic { origin: self.origin(key).clone(), text });
         }
-    }
-}
-
-/// Returns whether a setting gives a node a secure listener or ACLs.
-fn turns_security_on(key: &str, value: &str) -> bool {
-    let is_secure = |name: &str| {
-        SecurityProtocol::from_name(name.trim()).is_some_and(|it| it != SecurityProtocol::Plaintext)
-    };
-    let mut entries = value.split(',').filter_map(|entry| entry.split_once(':'));
-    match key {
-        AUTHORIZER => true,
-        "listeners" | "advertised.listeners" => entries.any(|(name, _)| is_secure(name)),
-        // Most maps repeat the default entries, such as `SSL:SSL`.
-        "listener.security.protocol.map" => {
-            entries.any(|(name, protocol)| is_secure(protocol) && !is_secure(name))
-        }
-        _ => false,
     }
 }
 

@@ -302,11 +302,10 @@ fn count_seed_diagnostics(variables: &[(&str, &str)], is_in_use: bool) -> (usize
 fn an_unread_list_of_other_nodes_stops_a_new_directory_and_warns_in_a_used_one() {
     const THREE: &str = "0@a:9093,1@b:9093,2@c:9093";
     for variables in [
-        &[("KAFKA_CFG_CONTROLLER_QUORUM_VOTERS", THREE)][..],
-        &[("KAFKA_CFG_CONTROLLER_QUORUM_BOOTSTRAP_SERVERS", "a:9093, b:9093")],
-        &[("KAFKA_CFG_CONTROLLER_QUORUM_VOTERS", "0@a:9093"), ("KAFKA_CFG_NODE_ID", "1")],
-        &[("KAFKA_CFG_CONTROLLER_QUORUM_VOTERS", "1@a:9093"), ("KAFKA_BROKER_ID", "2")],
-        &[("KAFKA_CFG_CLUSTER_SEEDS", "a:9093,b:9093")],
+        &[("KAFKA_KRAFT_QUORUM_BOOTSTRAP_SERVERS", "a:9093, b:9093")][..],
+        &[("KAFKA_KRAFT_QUORUM_VOTERS", "0@a:9093"), ("KAFKA_KRAFT_NODE_ID", "1")],
+        &[("KAFKA_KRAFT_QUORUM_VOTERS", "1@a:9093"), ("KAFKA_BROKER_ID", "2")],
+        &[("KAFKA_KRAFT_CLUSTER_SEEDS", "a:9093,b:9093")],
         &[("KAFKA_INITIAL_CONTROLLERS", "0@a:9093:bcdefghijklmnopqrstuvw,1@b:9093:cdefghijklm")],
         &[("KAFKA_KRAFT_QUORUM_VOTERS", THREE)],
         &[("KAFKA_CONTROLLER_QUORUM_VOTER", THREE)],
@@ -320,7 +319,7 @@ fn an_unread_list_of_other_nodes_stops_a_new_directory_and_warns_in_a_used_one()
 
 #[test]
 fn settings_that_may_mean_one_node_start_and_warn_only_if_they_may_mean_a_cluster() {
-    const VOTERS: &str = "KAFKA_CFG_CONTROLLER_QUORUM_VOTERS";
+    const VOTERS: &str = "KAFKA_KRAFT_QUORUM_VOTERS";
     for (variables, warnings) in [
         (&[(VOTERS, "0@kafka:9093"), ("KAFKA_CFG_NODE_ID", "0")][..], 0),
         (&[(VOTERS, "1@127.0.0.1:9093"), ("KAFKA_BROKER_ID", "1")], 0),
@@ -330,7 +329,7 @@ fn settings_that_may_mean_one_node_start_and_warn_only_if_they_may_mean_a_cluste
         (&[("CASSANDRA_CLUSTER_SEEDS", "a:7000,b:7000")], 0),
         (&[("KAFKA_OFFSETS_TOPIC_REPLICATION_FACTOR", "1")], 0),
         (&[("KAFKA_OFFSETS_TOPIC_REPLICATION_FACTOR", "3")], 1),
-        (&[("KAFKA_CFG_CONTROLLER_QUORUM_BOOTSTRAP_SERVERS", "kafka:9093")], 1),
+        (&[("KAFKA_KRAFT_QUORUM_BOOTSTRAP_SERVERS", "kafka:9093")], 1),
         (&[("KAFKA_ZOOKEEPER_CONNECT", "zookeeper:2181")], 1),
         (&[("KAFKA_CFG_ZOOKEEPER_CONNECT", "zookeeper:2181")], 1),
         (&[("KAFKA_ZOOKEEPER_CONNECT", "z:2181"), ("KAFKA_CLUSTER_SEEDS", "localhost:1")], 0),

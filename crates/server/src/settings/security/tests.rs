@@ -162,23 +162,18 @@ fn a_listener_that_is_weaker_than_it_looks_gets_a_warning() {
 
 #[test]
 fn bitnamis_secure_environment_never_starts_a_new_open_node() {
-    const MAP: &str = "KAFKA_CFG_LISTENER_SECURITY_PROTOCOL_MAP";
-    for (variable, stops) in [
-        (("KAFKA_CFG_LISTENERS", "SASL_SSL://:9092,CONTROLLER://:9093"), true),
-        ((MAP, "CLIENT:SASL_PLAINTEXT,CONTROLLER:PLAINTEXT"), true),
-        (("KAFKA_CFG_AUTHORIZER_CLASS_NAME", "org.example.Authorizer"), true),
-        ((MAP, "CONTROLLER:PLAINTEXT,SSL:SSL"), false),
-        (("KAFKA_CLIENT_USERS", "user"), false),
+    const USERS: (&str, &str) = ("KAFKA_CLIENT_USERS", "user");
+    for (variables, starts) in [
+        (&[("KAFKA_CFG_LISTENERS", "SASL_SSL://:9092,CONTROLLER://:9093")][..], false),
+        (&[("KAFKA_CFG_LISTENERS", "SASL_PLAINTEXT://:9092"), USERS], false),
+        (&[("KAFKA_CFG_AUTHORIZER_CLASS_NAME", "org.example.Authorizer")], false),
+        (&[("KAFKA_CFG_LISTENER_SECURITY_PROTOCOL_MAP", "PLAINTEXT:PLAINTEXT,SSL:SSL")], true),
+        (&[USERS], true),
     ] {
         let dir = tempfile::tempdir().unwrap();
         let set = [&*format!("log.dirs={}", dir.path().display())];
-        let (mut loaded, _) = StartupInput { set: &set, ..environment(&[variable]) }.load();
-        loaded.check_directory();
-        assert_eq!(
-            (loaded.problems.len(), loaded.warnings.len()),
-            (stops.into(), 1),
-            "{variable:?}"
-        );
+        let (mut loaded, _) = StartupInput { set: &set, ..environment(variables) }.load();
+        assert_eq!(loaded.load_tls().is_some(), starts, "{variables:?}: {:?}", loaded.problems);
     }
 }
 
