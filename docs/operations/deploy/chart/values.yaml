@@ -6,7 +6,13 @@ image:
   tag: ""
   pullSecrets: []
 
-# At least 3. Before you lower it, remove the nodes with `tidelog cluster remove`.
+# The objects are called RELEASE-tidelog, or RELEASE if that contains "tidelog".
+nameOverride: ""
+fullnameOverride: ""
+# Whether to keep the names and labels of chart 0.2.0. Helm detects that, but `helm template` can't.
+legacyNames: auto
+
+# At least 3, or 1 for development. Before you lower it, run `tidelog cluster remove`.
 replicas: 3
 clusterDomain: cluster.local
 
@@ -14,6 +20,8 @@ clusterDomain: cluster.local
 storage:
   size: 100Gi
   className: ""
+  # With a size, each pod gets a second volume for wal.dir.
+  wal: {size: "", className: ""}
 
 resources:
   requests: {cpu: "1", memory: 2Gi}
@@ -22,15 +30,29 @@ resources:
 nodeSelector: {}
 tolerations: []
 podAnnotations: {}
+podLabels: {}
+priorityClassName: ""
+# With `required`, no two pods share a machine.
+antiAffinity: preferred
+
+# These override single keys of the chart's defaults, which pass the Pod Security level
+# `restricted`. "" removes a key, as OpenShift needs for runAsUser, runAsGroup and fsGroup.
+podSecurityContext: {}
+securityContext: {}
+
+# These are appended to the pod's `env`, `volumes` and `volumeMounts`.
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []
 
 # Tidelog's settings, such as `num.partitions: 6`. They override the chart's.
 settings: {}
 
 # Credentials for the bucket in the setting remote.storage.url.
 remoteStorage:
-  # A Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+  # A Secret with the variables of its key, such as AWS_ACCESS_KEY_ID or AZURE_STORAGE_KEY.
   secretName: ""
-  # Or an existing service account whose role may use the bucket.
+  # Or an existing service account whose role or workload identity may use the bucket.
   serviceAccountName: ""
 
 mirrors:
@@ -60,13 +82,16 @@ users:
 external:
   # Gives each pod a load balancer, which clients must reach as POD.DOMAIN:9094.
   domain: ""
+  # Uses node ports in place of load balancers: this one to bootstrap, and the next ones for the pods.
+  firstNodePort: 0
   annotations: {}
   sourceRanges: []
 
 updates:
   # How long a deleted pod keeps serving while the cluster depends on it.
   canStopTimeoutSeconds: 1800
-  # Must outlast the DNS caches: by default, 30 s in CoreDNS and then 30 s in Java.
+  # How long a new pod is not ready, and gets no leadership back. It must outlast the DNS caches: by
+  # default, 30 s in CoreDNS and then 30 s in Java.
   readinessDelaySeconds: 60
 
 monitoring:

@@ -1,7 +1,7 @@
 //! Renders the Helm chart, and runs its pods' commands, probes and hooks without Kubernetes.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     env, fs,
     os::unix::fs::symlink,
     path::Path,
@@ -32,7 +32,8 @@ fn the_manifests_are_generated_from_the_chart() {
     let expected = format!(
         "# Before you apply this, set `image`, and the size of the volumes. See ../kubernetes.md.\n\
          # Generated from chart/ by: {REGENERATE}\n{}",
-        run(helm(&["template", "tidelog"], ""), "")
+        // Those who have applied an earlier version can't change its selector.
+        run(helm(&["template", "tidelog"], "legacyNames=true"), "")
     );
     let path = deploy_file("kubernetes.yml");
     if env::var_os("TIDELOG_REGENERATE").is_some() {
@@ -48,6 +49,8 @@ fn the_chart_passes_lint_and_rejects_unsafe_or_misspelled_values() {
         ("image.repository=", "set image.repository"),
         ("replicas=2", "replicas"),
         ("tls.secret=tls", "secret"),
+        ("antiAffinity=hard", "antiAffinity"),
+        ("external.firstNodePort=30090", "needs external.domain"),
         ("users.secretName=users", "needs tls.secretName"),
         ("tls.secretName=tls,external.domain=example.com", "needs users.secretName"),
         (&format!("{ALL_FEATURES},monitoring.loginSecretName="), "needs monitoring.login"),
@@ -93,6 +96,63 @@ fn the_pods_get_the_remote_stores_credentials_from_a_secret_or_a_service_account
     assert_eq!(container["envFrom"], json!([{"secretRef": {"name": "keys"}}]));
     let name = "TIDELOG_REMOTE_STORAGE_S3_INSTANCE_CREDENTIALS";
     assert!(list(&container["env"]).contains(&json!({"name": name, "value": "true"})));
+    for (url, cloud) in [("az://a", "AZURE"), ("gs://a", "GCS")] {
+        let values =
+            format!(r"remoteStorage.serviceAccountName=a,settings.remote\.storage\.url={url}");
+        let pod = pod_of(&render(&values));
+        let name = format!("TIDELOG_REMOTE_STORAGE_{cloud}_INSTANCE_CREDENTIALS");
+        assert!(
+            list(&pod["containers"][0]["env"]).contains(&json!({"name": name, "value": "true"}))
+        );
+    }
+}
+
+#[test]
+fn a_release_has_names_and_a_selector_of_its_own_unless_it_keeps_the_earlier_ones() {
+    let [name, instance] = ["app.kubernetes.io/name", "app.kubernetes.io/instance"];
+    for (values, expected, selector) in [
+        ("enabled=true", "kafka-tidelog", json!({name: "tidelog", instance: "kafka"})),
+        ("nameOverride=log", "kafka-log", json!({name: "log", instance: "kafka"})),
+        ("fullnameOverride=log", "log", json!({name: "tidelog", instance: "kafka"})),
+        ("legacyNames=true", "kafka", json!({name: "kafka"})),
+    ] {
+        let manifests = read_yaml(&run(helm(&["template", "kafka"], values), ""));
+        let names = BTreeSet::from_iter(manifests.iter().map(|it| text(&it["metadata"]["name"])));
+        assert_eq!(names, [expected, &format!("{expected}-bootstrap")].into(), "{values}");
+        for (kind, path) in [
+            ("StatefulSet", "/spec/selector/matchLabels"),
+            ("StatefulSet", "/spec/template/metadata/labels"),
+            ("Service", "/spec/selector"),
+            ("PodDisruptionBudget", "/spec/selector/matchLabels"),
+            ("NetworkPolicy", "/spec/podSelector/matchLabels"),
+        ] {
+            assert_eq!(find(&manifests, kind).pointer(path), Some(&selector), "{values}: {kind}");
+        }
+    }
+}
+
+#[test]
+fn the_values_for_scheduling_security_and_additions_reach_the_pod() {
+    let pod = pod_of(&render(
+        "image.tag=20261230,antiAffinity=required,priorityClassName=high,storage.wal.size=1Gi,\
+         podSecurityContext.runAsUser=,securityContext.readOnlyRootFilesystem=false,\
+         extraEnv[0].name=A,extraVolumes[0].name=b,extraVolumeMounts[0].name=b",
+    ));
+    let required = "/affinity/podAntiAffinity/requiredDuringSchedulingIgnoredDuringExecution";
+    for (path, expected) in [
+        ("/containers/0/image", json!("YOUR_REGISTRY/tidelog:20261230")),
+        (&format!("{required}/0/topologyKey"), json!("kubernetes.io/hostname")),
+        ("/priorityClassName", json!("high")),
+        ("/securityContext/runAsUser", Value::Null),
+        ("/securityContext/runAsNonRoot", json!(true)),
+        ("/containers/0/securityContext/readOnlyRootFilesystem", json!(false)),
+        ("/containers/0/volumeMounts/1/name", json!("wal")),
+        ("/containers/0/volumeMounts/2/name", json!("b")),
+        ("/volumes/0/name", json!("b")),
+    ] {
+        assert_eq!(pod.pointer(path).unwrap_or(&Value::Null), &expected, "{path}");
+    }
+    assert_eq!(list(&pod["containers"][0]["env"]).last(), Some(&json!({"name": "A"})));
 }
 
 #[test]
@@ -318,6 +378,10 @@ fn write_certificates(dir: &str) {
         openssl.args(arguments.split(' ')).current_dir(dir);
         run(openssl, "");
     }
+}
+
+fn pod_of(manifests: &[Value]) -> Value {
+    find(manifests, "StatefulSet")["spec"]["template"]["spec"].clone()
 }
 
 fn render(values: &str) -> Vec<Value> {

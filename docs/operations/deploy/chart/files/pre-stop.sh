@@ -2,7 +2,14 @@
 # Waits up to $1 seconds until this node can stop. Unlike `can-stop --wait`, it keeps waiting for
 # another node even if a topic with one replica is a permanent objection.
 ordinal=${POD_NAME##*-} failures=0 has_waited=false
+resolves() { getent hosts "$1." >/dev/null; }
+# An uninstall deletes the Services. No other pod will return then, so waiting is useless.
+is_uninstalled() {
+    local service=${DOMAIN/./-bootstrap.}
+    ! resolves "$service" && resolves "kubernetes.default.${DOMAIN#*.*.}" && ! resolves "$service"
+}
 while true; do
+    ! is_uninstalled || exit 0
     verdict=$(tidelog cluster can-stop "$ordinal" --output json --timeout 10s 2>&1)
     status=$? delay=1
     if ((status != 0 && status != 5)); then

@@ -1,10 +1,78 @@
+{{/*
+`helm upgrade --reuse-values` omits the defaults of newer values, so templates don't rely on those.
+*/}}
+
+{{/* The start of all names. The longest, NAME-bootstrap-external, must fit into 63 characters. */}}
+{{- define "tidelog.name" -}}
+{{- $chart := .Values.nameOverride | default .Chart.Name }}
+{{- if include "tidelog.hasLegacyNames" . }}
+  {{- .Release.Name }}
+{{- else }}
+  {{- $name := contains $chart .Release.Name | ternary .Release.Name (print .Release.Name "-" $chart) }}
+  {{- .Values.fullnameOverride | default $name | trunc 44 | trimSuffix "-" }}
+{{- end }}
+{{- end }}
+
+{{/* The labels that select the pods. Kubernetes doesn't let an upgrade change them. */}}
+{{- define "tidelog.selector" -}}
+{{- if include "tidelog.hasLegacyNames" . }}
+  {{- dict "app.kubernetes.io/name" .Release.Name | toJson }}
+{{- else }}
+  {{- $chart := .Values.nameOverride | default .Chart.Name }}
+  {{- dict "app.kubernetes.io/name" $chart "app.kubernetes.io/instance" .Release.Name | toJson }}
+{{- end }}
+{{- end }}
+
 {{- define "tidelog.labels" -}}
-{app.kubernetes.io/name: {{ .Release.Name | quote }}}
+{{- $labels := include "tidelog.selector" . | fromJson }}
+{{- if not (include "tidelog.hasLegacyNames" .) }}
+  {{- $_ := set $labels "app.kubernetes.io/managed-by" .Release.Service }}
+  {{- $_ = set $labels "app.kubernetes.io/version" .Chart.AppVersion }}
+  {{- $_ = set $labels "helm.sh/chart" (print .Chart.Name "-" .Chart.Version) }}
+{{- end }}
+{{- toJson $labels }}
+{{- end }}
+
+{{/*
+Not empty if chart 0.2.0 has made this installation. Its Service shows that, or after an uninstall
+its volumes, which have the labels of its selector.
+*/}}
+{{- define "tidelog.hasLegacyNames" -}}
+{{- if kindIs "bool" .Values.legacyNames }}
+  {{- if .Values.legacyNames }}yes{{ end }}
+{{- else }}
+  {{- $selector := dict "app.kubernetes.io/name" .Release.Name }}
+  {{- if .Release.IsUpgrade }}
+    {{- $service := lookup "v1" "Service" .Release.Namespace .Release.Name }}
+    {{- $isOurs := eq (dig "metadata" "annotations" "meta.helm.sh/release-name" "" $service) .Release.Name }}
+    {{- $isHeadless := eq (dig "spec" "clusterIP" "" $service) "None" }}
+    {{- if and $isOurs $isHeadless (deepEqual (dig "spec" "selector" "" $service) $selector) }}yes{{ end }}
+  {{- else }}
+    {{- $claim := lookup "v1" "PersistentVolumeClaim" .Release.Namespace (print "data-" .Release.Name "-0") }}
+    {{- $labels := dig "metadata" "labels" dict $claim }}
+    {{- if deepEqual (pick $labels "app.kubernetes.io/name" "app.kubernetes.io/instance") $selector }}yes{{ end }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{/* Merges the second of two maps into the first, as JSON. An empty text removes a key. */}}
+{{- define "tidelog.override" -}}
+{{- $merged := first . }}
+{{- range $key, $value := last . }}
+  {{- $isRemoved := or (kindIs "invalid" $value) (eq (toString $value) "") }}
+  {{- if $isRemoved }}{{ $_ := unset $merged $key }}{{ else }}{{ $_ := set $merged $key $value }}{{ end }}
+{{- end }}
+{{- toJson $merged }}
+{{- end }}
+
+{{/* Prints a value as text. Only JSON prints a large number without an exponent. */}}
+{{- define "tidelog.text" -}}
+{{- kindIs "string" . | ternary . (toJson .) }}
 {{- end }}
 
 {{/* The settings that follow from the values, as YAML. An empty host listens on IPv4 and IPv6. */}}
 {{- define "tidelog.settings" -}}
-{{- $name := .Release.Name }}
+{{- $name := include "tidelog.name" . }}
 {{- $tls := .Values.tls.secretName }}
 {{- $users := .Values.users.secretName }}
 {{- $external := .Values.external.domain }}
@@ -14,14 +82,26 @@
 {{- if and $external (not $users) }}
   {{- fail "external.domain needs users.secretName, or anyone outside could do anything" }}
 {{- end }}
+{{- if and .Values.external.firstNodePort (not $external) }}
+  {{- fail "external.firstNodePort needs external.domain, whose names clients connect to" }}
+{{- end }}
 {{- $protocol := "PLAINTEXT" }}
 {{- if $users }}{{ $protocol = "SASL_SSL" }}{{ else if $tls }}{{ $protocol = "SSL" }}{{ end }}
+{{- if gt (int .Values.replicas) 1 }}
 cluster.seeds: {{ $name }}-0.$(DOMAIN):9093,{{ $name }}-1.$(DOMAIN):9093,{{ $name }}-2.$(DOMAIN):9093
+{{- end }}
+{{- if (.Values.storage.wal).size }}
+wal.dir: /var/lib/tidelog-wal/wal
+{{- end }}
+{{- if .Values.remoteStorage.serviceAccountName }}
+{{- $scheme := get .Values.settings "remote.storage.url" | toString | trim | trunc 3 }}
+remote.storage.{{ get (dict "az:" "azure" "gs:" "gcs") $scheme | default "s3" }}.instance.credentials: "true"
+{{- end }}
 listeners: {{ $protocol }}://:9092,CONTROLLER://:9093
   {{- if $external }},EXTERNAL://:9094{{ end }}
   {{- if $tls }},TOOLS://:9095{{ end }}
 advertised.listeners: {{ $protocol }}://$(POD_NAME).$(DOMAIN):9092
-  {{- if $external }},EXTERNAL://$(POD_NAME).{{ $external }}:9094{{ end }}
+  {{- if and $external (not .Values.external.firstNodePort) }},EXTERNAL://$(POD_NAME).{{ $external }}:9094{{ end }}
   {{- if $tls }},TOOLS://$(POD_NAME).$(DOMAIN):9095{{ end }}
 admin.listener: "{{ if $tls }}https://{{ end }}:9644"
 {{- if (.Values.registry).enabled }}

@@ -1,3 +1,4 @@
+{{- $name := include "tidelog.name" . -}}
 {{- if .Values.monitoring.enabled }}
 {{- $isOpen := eq (get .Values.settings "admin.metrics.anonymous" | toString) "true" }}
 {{- if and .Values.users.secretName (not .Values.monitoring.loginSecretName) (not $isOpen) }}
@@ -6,11 +7,11 @@
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ $name }}
   labels: {{ toJson .Values.monitoring.labels }}
 spec:
   selector:
-    matchLabels: {{ include "tidelog.labels" . }}
+    matchLabels: {{ include "tidelog.selector" . }}
   podMetricsEndpoints:
     - port: admin
       interval: 15s
@@ -21,7 +22,7 @@ spec:
       {{- with .Values.tls.secretName }}
       scheme: https
       tlsConfig:
-        serverName: {{ $.Release.Name }}-bootstrap
+        serverName: {{ $name }}-bootstrap
         ca:
           secret: {name: {{ quote . }}, key: ca.crt}
       {{- end }}
@@ -34,7 +35,7 @@ spec:
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ $name }}
   labels: {{ toJson .Values.monitoring.labels }}
 spec:
   {{- $job := printf "job=%q" .Values.monitoring.job }}

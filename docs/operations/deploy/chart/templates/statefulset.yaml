@@ -1,29 +1,44 @@
-{{- $labels := include "tidelog.labels" . }}
+{{- $name := include "tidelog.name" . }}
+{{- $selector := include "tidelog.selector" . }}
+{{- $isCluster := gt (int .Values.replicas) 1 }}
 {{- $settings := include "tidelog.settings" . | fromYaml }}
 {{- with $settings.Error }}{{ fail . }}{{ end }}
-{{- if .Values.remoteStorage.serviceAccountName }}
-  {{- $_ := set $settings "remote.storage.s3.instance.credentials" "true" }}
-{{- end }}
 {{- range $key, $value := .Values.settings }}
-  {{- /* Only JSON prints a large number without an exponent. Kubernetes reads $$ as $. */}}
-  {{- $text := kindIs "string" $value | ternary $value (toJson $value) }}
-  {{- $_ := set $settings $key (replace "$" "$$" $text) }}
-{{- end -}}
+  {{- /* Kubernetes reads $$ as $. */}}
+  {{- $_ := set $settings $key (include "tidelog.text" $value | replace "$" "$$") }}
+{{- end }}
+{{- if and .Release.IsUpgrade (not $isCluster) }}
+  {{- if gt (lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "spec" "replicas" 1 | int) 1 }}
+    {{- fail "a cluster can't shrink to one replica; keep at least 3" }}
+  {{- end }}
+{{- end }}
+{{- if and .Release.IsInstall (not (include "tidelog.hasLegacyNames" .)) }}
+  {{- $label := pick (fromJson $selector) "app.kubernetes.io/name" }}
+  {{- $other := values $label | first }}
+  {{- if deepEqual (lookup "v1" "Service" .Release.Namespace $other | dig "spec" "selector" "") $label }}
+    {{- fail (printf "the Service %s would select this release's pods; set nameOverride" $other) }}
+  {{- end }}
+{{- end }}
+{{- $podSecurity := dict "runAsNonRoot" true "runAsUser" 65532 "runAsGroup" 65532 "fsGroup" 65532 }}
+{{- $_ := set $podSecurity "fsGroupChangePolicy" "OnRootMismatch" }}
+{{- $_ = set $podSecurity "seccompProfile" (dict "type" "RuntimeDefault") }}
+{{- $security := dict "allowPrivilegeEscalation" false "readOnlyRootFilesystem" true }}
+{{- $_ = set $security "capabilities" (dict "drop" (list "ALL")) -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: {{ .Release.Name }}
-  labels: {{ $labels }}
+  name: {{ $name }}
+  labels: {{ include "tidelog.labels" . }}
 spec:
-  serviceName: {{ .Release.Name }}
+  serviceName: {{ $name }}
   replicas: {{ .Values.replicas }}
   # By default, the second pod would wait for the first, which waits for the second.
   podManagementPolicy: Parallel
   selector:
-    matchLabels: {{ $labels }}
+    matchLabels: {{ $selector }}
   template:
     metadata:
-      labels: {{ $labels }}
+      labels: {{ merge (fromJson $selector) (.Values.podLabels | default dict) | toJson }}
       {{- with .Values.podAnnotations }}
       annotations: {{ toJson . }}
       {{- end }}
@@ -35,13 +50,10 @@ spec:
       enableServiceLinks: false
       # The wait of the preStop hook, and five minutes for the shutdown.
       terminationGracePeriodSeconds: {{ add .Values.updates.canStopTimeoutSeconds 300 }}
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
+      securityContext: {{ include "tidelog.override" (list $podSecurity .Values.podSecurityContext) }}
+      {{- with .Values.priorityClassName }}
+      priorityClassName: {{ quote . }}
+      {{- end }}
       {{- with .Values.image.pullSecrets }}
       imagePullSecrets:
         {{- range . }}
@@ -56,30 +68,41 @@ spec:
       {{- end }}
       affinity:
         podAntiAffinity:
+          {{- if eq (toString .Values.antiAffinity) "required" }}
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {{ $selector }}
+          {{- else }}
           preferredDuringSchedulingIgnoredDuringExecution:
             - weight: 100
               podAffinityTerm:
                 topologyKey: kubernetes.io/hostname
                 labelSelector:
-                  matchLabels: {{ $labels }}
+                  matchLabels: {{ $selector }}
+          {{- end }}
       {{- if .Values.zonesAsRacks }}
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
           whenUnsatisfiable: DoNotSchedule
           labelSelector:
-            matchLabels: {{ $labels }}
+            matchLabels: {{ $selector }}
       {{- end }}
       containers:
         - name: tidelog
-          image: {{ required "set image.repository to where you pushed the image" .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
-          # The pod {{ .Release.Name }}-2 is node 2.
+          image: {{ required "set image.repository to where you pushed the image" .Values.image.repository }}:{{ include "tidelog.text" (.Values.image.tag | default .Chart.AppVersion) }}
+          # The pod {{ $name }}-2 is node 2.
           command:
             - sh
             - -c
             - |
               {{- if .Values.zonesAsRacks }}
               : "${TIDELOG_BROKER_RACK:?the pod has no zone label; zonesAsRacks needs Kubernetes 1.35}"
+              {{- end }}
+              {{- if and .Values.external.firstNodePort (not (hasKey .Values.settings "advertised.listeners")) }}
+              port=$(({{ add1 .Values.external.firstNodePort }} + ${POD_NAME##*-}))
+              export TIDELOG_ADVERTISED_LISTENERS="$TIDELOG_ADVERTISED_LISTENERS,EXTERNAL://$POD_NAME.{{ .Values.external.domain }}:$port"
               {{- end }}
               exec tidelog serve --node-id "${POD_NAME##*-}"
           {{- with .Values.remoteStorage.secretName }}
@@ -92,7 +115,7 @@ spec:
             - name: POD_NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: DOMAIN
-              value: {{ .Release.Name }}.$(POD_NAMESPACE).svc.{{ .Values.clusterDomain }}
+              value: {{ $name }}.$(POD_NAMESPACE).svc.{{ .Values.clusterDomain }}
             {{- if .Values.zonesAsRacks }}
             - name: TIDELOG_BROKER_RACK
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
@@ -101,12 +124,19 @@ spec:
             - name: TIDELOG_{{ $key | replace "_" "__" | replace "-" "___" | replace "." "_" | upper }}
               value: {{ quote $value }}
             {{- end }}
+            # A new pod leads only once its old address has left the clients' DNS caches. Unlike
+            # TIDELOG_*, this prefix doesn't stop an older image that lacks the setting.
+            - name: KAFKA_AUTO_LEADER_REBALANCE_DELAY_MS
+              value: {{ mul .Values.updates.readinessDelaySeconds 1000 | quote }}
             # For the preStop hook and `kubectl exec`.
             - name: TIDELOG_BOOTSTRAP_SERVERS
               value: $(POD_NAME).$(DOMAIN):{{ if .Values.tls.secretName }}9095{{ else }}9092{{ end }}
             {{- if .Values.tls.secretName }}
             - name: TIDELOG_COMMAND_CONFIG
               value: /etc/tidelog/tools/client.properties
+            {{- end }}
+            {{- range .Values.extraEnv }}
+            - {{ toJson . }}
             {{- end }}
           ports:
             - {name: kafka, containerPort: 9092}
@@ -118,6 +148,7 @@ spec:
             - {name: registry, containerPort: 8081}
             {{- end }}
             - {name: admin, containerPort: 9644}
+          {{- if $isCluster }}
           # An update can delete this pod while another is down, and ignores the disruption budget.
           lifecycle:
             preStop:
@@ -129,12 +160,13 @@ spec:
                     {{- .Files.Get "files/pre-stop.sh" | trim | nindent 20 }}
                   - pre-stop
                   - {{ int .Values.updates.canStopTimeoutSeconds | quote }}
+          {{- end }}
           # A node is ready once it has caught up, so an update or a drain waits for that.
           readinessProbe:
             httpGet: {path: /readyz, port: admin}
             # Clients must resolve this pod's new address before the next pod stops. With Parallel,
             # older releases of Kubernetes ignore minReadySeconds.
-            initialDelaySeconds: {{ .Values.updates.readinessDelaySeconds }}
+            initialDelaySeconds: {{ $isCluster | ternary .Values.updates.readinessDelaySeconds 0 }}
             periodSeconds: 5
             timeoutSeconds: 3
           # This responds during a long recovery too, so no startup probe is needed.
@@ -145,12 +177,12 @@ spec:
             terminationGracePeriodSeconds: 60
           resources:
             {{- toYaml .Values.resources | nindent 12 }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
+          securityContext: {{ include "tidelog.override" (list $security .Values.securityContext) }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/tidelog}
+            {{- if (.Values.storage.wal).size }}
+            - {name: wal, mountPath: /var/lib/tidelog-wal}
+            {{- end }}
             {{- if .Values.mirrors.secretName }}
             - {name: mirrors, mountPath: /etc/tidelog/mirrors}
             {{- end }}
@@ -161,9 +193,15 @@ spec:
             - {name: users, mountPath: /etc/tidelog/users}
             {{- end }}
             {{- end }}
-      {{- if or .Values.tls.secretName .Values.mirrors.secretName }}
+            {{- range .Values.extraVolumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
+      {{- if or .Values.tls.secretName .Values.mirrors.secretName .Values.extraVolumes }}
       volumes:
       {{- end }}
+        {{- range .Values.extraVolumes }}
+        - {{ toJson . }}
+        {{- end }}
         {{- with .Values.mirrors.secretName }}
         - name: mirrors
           secret: {secretName: {{ quote . }}}
@@ -172,18 +210,22 @@ spec:
         - name: tls
           secret: {secretName: {{ quote .Values.tls.secretName }}}
         - name: tools
-          configMap: {name: {{ .Release.Name }}-tools}
+          configMap: {name: {{ $name }}-tools}
         {{- with .Values.users.secretName }}
         - name: users
           secret: {secretName: {{ quote . }}}
         {{- end }}
       {{- end }}
   volumeClaimTemplates:
-    - metadata: {name: data}
+    {{- range $volume, $storage := dict "data" .Values.storage "wal" .Values.storage.wal }}
+    {{- if or (eq $volume "data") ($storage).size }}
+    - metadata: {name: {{ $volume }}}
       spec:
         accessModes: [ReadWriteOnce]
-        {{- with .Values.storage.className }}
+        {{- with $storage.className }}
         storageClassName: {{ quote . }}
         {{- end }}
         resources:
-          requests: {storage: {{ .Values.storage.size }}}
+          requests: {storage: {{ $storage.size }}}
+    {{- end }}
+    {{- end }}

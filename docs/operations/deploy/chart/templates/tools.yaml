@@ -1,9 +1,10 @@
+{{- $name := include "tidelog.name" . -}}
 {{- if .Values.tls.secretName -}}
 # Commands in a pod log in with the node's certificate, so a changed password can't break the hook.
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: {{ .Release.Name }}-tools
+  name: {{ $name }}-tools
   labels: {{ include "tidelog.labels" . }}
 data:
   client.properties: |
