@@ -57,6 +57,23 @@ require_rust() {
     have cargo || die "Rust is missing: install it from https://rustup.rs, then run this again."
 }
 
+# install_cross_tools CPU: installs what builds and runs programs for x86_64 or aarch64.
+install_cross_tools() {
+    local target="$1-unknown-linux-gnu" debian=arm64
+    if [ "$1" = x86_64 ]; then debian=amd64; fi
+    if ! have "$1-linux-gnu-gcc" || ! have "qemu-$1"; then
+        apt_install "gcc-${1/_/-}-linux-gnu" "libc6-dev-$debian-cross" qemu-user
+    fi
+    [ -d "$(cd "$ROOT" && rustc --print target-libdir --target "$target")" ] ||
+        (cd "$ROOT" && rustup target add "$target") || die "Please install Rust's library for $target."
+}
+
+# cross_flags CPU: prints cargo's flags for a build with those tools, one on each line.
+cross_flags() {
+    printf '%s\n' "--target=$1-unknown-linux-gnu" \
+        "--config=target.$1-unknown-linux-gnu.linker=\"$1-linux-gnu-gcc\""
+}
+
 # Builds $TARGET/debug/tidelog. Naming a test makes cargo enable the features of the tests'
 # dependencies, so that scripts/test reuses the whole build.
 build_unoptimised() {

@@ -1,0 +1,28 @@
+#!/usr/bin/env bash
+# Unpacks the tarball for arm64, and runs the smoke tests against its binary under qemu.
+#
+# usage: tests/install/arm64.sh FOLDER      (where scripts/package --target has written)
+#
+# The binary starts itself again, so the kernel must hand it to qemu. That rule exists only in a
+# user namespace of this test, which needs Linux 6.7.
+set -euo pipefail
+# shellcheck source=scripts/lib.sh
+. "$(dirname "$0")/../../scripts/lib.sh"
+
+if [ "${1:-}" = --inside ]; then
+    mkdir "$2/binfmt"
+    mount -t binfmt_misc binfmt_misc "$2/binfmt"
+    # The bytes at offset 18 of an ELF file name its processor.
+    echo ":aarch64:M:18:\xb7\x00::$(command -v qemu-aarch64):" >"$2/binfmt/register"
+    export QEMU_LD_PREFIX=/usr/aarch64-linux-gnu
+    NODE_BINARY="$2/tidelog" exec "$ROOT/scripts/test" tests/smoke
+fi
+
+[ $# = 1 ] || die "usage: tests/install/arm64.sh FOLDER"
+work="$(mktemp -d)"
+trap 'rm -rf "$work"' EXIT
+tar -xf "$1"/tidelog-*-aarch64.tar.gz -C "$work" --strip-components=1
+[[ "$(readelf --file-header "$work/tidelog")" = *AArch64* ]] || die "The binary is not for arm64."
+fields="$(dpkg-deb --field "$1"/tidelog_*_arm64.deb Architecture Depends)"
+[[ "$fields" = *"Architecture: arm64"*" libc6 ("* ]] || die "The Debian package has: $fields"
+unshare --user --map-root-user --mount "$0" --inside "$work"
