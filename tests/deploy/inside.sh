@@ -70,7 +70,7 @@ start_docker() {
     mkdir -p /lab/.docker/cli-plugins
     ln -sf /downloads/conda/bin/docker-compose /lab/.docker/cli-plugins/
     setsid dockerd --host "$DOCKER_HOST" --data-root /lab/docker --exec-root /run/docker \
-        --exec-opt native.cgroupdriver=cgroupfs "$@" </dev/null >>/lab/dockerd.log 2>&1 &
+        --exec-opt native.cgroupdriver=cgroupfs </dev/null >>/lab/dockerd.log 2>&1 &
     within 120 docker info
 }
 

@@ -23,7 +23,7 @@ use() {
     kubectl get namespace "$1" &>/dev/null || kubectl create namespace "$1"
     kubectl label --overwrite namespace "$1" pod-security.kubernetes.io/enforce=restricted
 } >/dev/null
-upgrade() { helm upgrade "$release" $CHART --reuse-values "$@"; }
+upgrade() { helm upgrade "$release" "$CHART" --reuse-values "$@"; }
 rolled() { kubectl rollout status "statefulset/$name" --timeout "$1s"; }
 in_pod() { kubectl exec "$name-0" -- tidelog "$@"; }
 uid_of() { kubectl get "$@" -o jsonpath='{.metadata.uid}'; }
@@ -40,8 +40,8 @@ cluster() {
     check "the control plane starts" start_control_plane
     check "the node is ready" start_node
     build() {
-        start_docker && make_pause_image && build_image /src /lab/bin/tidelog --tag $IMAGE:2 && load_image $IMAGE:2 &&
-            build_image /lab/released /lab/released/tidelog --tag $IMAGE:released && load_image $IMAGE:released &&
+        start_docker && make_pause_image && build_image /src /lab/bin/tidelog --tag "$IMAGE:2" && load_image "$IMAGE:2" &&
+            build_image /lab/released /lab/released/tidelog --tag "$IMAGE:released" && load_image "$IMAGE:released" &&
             kill "$(cat /var/run/docker.pid)" && iptables --policy FORWARD ACCEPT
     }
     check "the image is built" build
@@ -53,14 +53,14 @@ manifests() {
     check "the API server accepts kubernetes.yml" \
         kubectl apply --dry-run=server --warnings-as-errors -f /src/docs/operations/deploy/kubernetes.yml
     everything() {
-        helm template tidelog $CHART "${SMALL[@]}" --set tls.secretName=t,users.secretName=u,external.domain=example.invalid \
+        helm template tidelog "$CHART" "${SMALL[@]}" --set tls.secretName=t,users.secretName=u,external.domain=example.invalid \
             --set zonesAsRacks=true,mirrors.secretName=m,remoteStorage.secretName=s,storage.wal.size=1Gi \
             --set antiAffinity=required,priorityClassName=high,podLabels.team=a,podSecurityContext.runAsUser= |
             kubectl apply --dry-run=server --warnings-as-errors -f -
     }
     check "and the chart with every option" everything
     # An application's chart that brings Tidelog along, with the labels that `helm create` gives it.
-    mkdir -p /lab/parent && helm create /lab/parent/shop >/dev/null && helm package $CHART -d /lab/parent/shop/charts &>/dev/null
+    mkdir -p /lab/parent && helm create /lab/parent/shop >/dev/null && helm package "$CHART" -d /lab/parent/shop/charts &>/dev/null
     subchart() {
         helm template shop /lab/parent/shop --set "tidelog.image.repository=$IMAGE" >/lab/parent/all.yml &&
             kubectl create --dry-run=client -f /lab/parent/all.yml -o name | sort | uniq -d | { ! grep .; }
@@ -72,7 +72,7 @@ manifests() {
 
 install() {
     use plain
-    check "helm install under Pod Security restricted" helm install tidelog $CHART "${SMALL[@]}"
+    check "helm install under Pod Security restricted" helm install tidelog "$CHART" "${SMALL[@]}"
     within 300 kubectl exec tidelog-0 -- true # the manual doesn't wait for the container
     check "tidelog status --wait in a pod" in_pod status --wait
     check "all pods get ready" rolled 300
@@ -179,7 +179,7 @@ uninstall() {
 from_release() {
     use released kafka kafka
     earlier() {
-        helm install kafka $RELEASED_CHART "${SMALL[@]}" --set image.tag=released,updates.readinessDelaySeconds=35 && rolled 300 &&
+        helm install kafka "$RELEASED_CHART" "${SMALL[@]}" --set image.tag=released,updates.readinessDelaySeconds=35 && rolled 300 &&
             echo kept | kcat -b "$address" -P -t kept
     }
     check "the latest release is installed" earlier
@@ -198,7 +198,7 @@ from_release() {
     }
     check "the manual's steps change the size of new volumes, and keep the pods" grow
     check "a cluster can't shrink to one replica" prints "can't shrink" upgrade --set replicas=1
-    again() { gone && helm install kafka $CHART "${SMALL[@]}" --set updates.readinessDelaySeconds=0 && rolled 300 && within 90 has_record; }
+    again() { gone && helm install kafka "$CHART" "${SMALL[@]}" --set updates.readinessDelaySeconds=0 && rolled 300 && within 90 has_record; }
     check "a new installation finds its volumes" again
     check "helm uninstall ends the pods within a minute" gone
 }
@@ -209,7 +209,7 @@ development() {
     kubectl label namespace development pod-security.kubernetes.io/enforce- >/dev/null
     kubectl run other --image lab.invalid/pause:1 --labels app.kubernetes.io/name=kafka >/dev/null
     one() {
-        helm install kafka $CHART "${SMALL[@]}" --set replicas=1,storage.wal.size=10Gi,antiAffinity=required \
+        helm install kafka "$CHART" "${SMALL[@]}" --set replicas=1,storage.wal.size=10Gi,antiAffinity=required \
             --set 'extraEnv[0].name=TIDELOG_NUM_PARTITIONS' --set-string 'extraEnv[0].value=7' \
             --set 'extraVolumes[0].name=more,extraVolumes[0].emptyDir.medium=Memory' \
             --set 'extraVolumeMounts[0].name=more,extraVolumeMounts[0].mountPath=/more' &&
@@ -244,7 +244,7 @@ secure() {
     echo from-a-file >/lab/tls/filed # with the newline that echo adds
     kubectl create secret generic tidelog-users --from-literal admin=first-secret --from-literal "shop=$odd" \
         --from-file /lab/tls/filed >/dev/null
-    check "helm install with TLS and users" helm install tidelog $CHART "${SMALL[@]}" --set updates.readinessDelaySeconds=5 \
+    check "helm install with TLS and users" helm install tidelog "$CHART" "${SMALL[@]}" --set updates.readinessDelaySeconds=5 \
         --set 'tls.secretName=tidelog-tls,users.secretName=tidelog-users,users.names={admin,shop,filed}' \
         --set external.domain=outside.test
     check "all pods get ready" rolled 300

@@ -10,10 +10,10 @@
 SETTINGS=/etc/tidelog/tidelog.toml
 property() { guest systemctl show tidelog --value --property "$1"; }
 is_ready() { guest curl --fail --silent 127.0.0.1:9644/readyz; }
-journal() { guest journalctl --unit tidelog --output cat --lines "${1:-5}"; }
-restart() { guest systemctl restart tidelog && within 120 is_ready || { journal; false; }; }
+journal() { guest journalctl --unit tidelog --output cat --lines "$1"; }
+restart() { { guest systemctl restart tidelog && within 120 is_ready; } || { journal 5; false; }; }
 write_one() { guest "echo kept | kcat -b 127.0.0.1:9092 -P -t ${1:-kept} -X message.timeout.ms=60000"; }
-read_one() { prints '^kept$' guest "timeout 60 kcat -b 127.0.0.1:9092 -C -t ${1:-kept} -e -q"; }
+read_one() { prints '^kept$' guest "timeout 60 kcat -b 127.0.0.1:9092 -C -t kept -e -q"; }
 setting() { guest "echo '\"$1\" = \"$2\"' >>$SETTINGS"; }
 unset_setting() { guest "sed -i '/^\"$1\"/d' $SETTINGS"; }
 drop_in() {
@@ -61,7 +61,7 @@ package() {
         local before cgroup=/sys/fs/cgroup/system.slice/tidelog.service
         before=$(property MainPID)
         guest "echo \$\$ >$cgroup/cgroup.procs && echo 1000 >/proc/self/oom_score_adj && exec tail /dev/zero"
-        within 60 prints 'killed by the OOM killer' journal && read_one &&
+        within 60 prints 'killed by the OOM killer' journal 5 && read_one &&
             [ "$(property ActiveState) $(property MainPID)" = "active $before" ]
     }
     check "the node goes on when the kernel kills another process of the unit" out_of_memory
@@ -77,7 +77,7 @@ folders() {
         within 20 prints "$2.*ReadWritePaths" journal 20
         local status=$?
         unset_setting "$1"
-        return $status
+        return "$status"
     }
     check "wal.dir outside the sandbox: the error names the remedy" refused wal.dir /mnt/second/wal
     check "a store outside the sandbox: the error names the remedy" refused remote.storage.url file:///srv/store

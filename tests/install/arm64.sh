@@ -13,7 +13,7 @@ if [ "${1:-}" = --inside ]; then
     mkdir "$2/binfmt"
     mount -t binfmt_misc binfmt_misc "$2/binfmt"
     # The bytes at offset 18 of an ELF file name its processor.
-    echo ":aarch64:M:18:\xb7\x00::$(command -v qemu-aarch64):" >"$2/binfmt/register"
+    printf ':aarch64:M:18:\\xb7\\x00::%s:' "$(command -v qemu-aarch64)" >"$2/binfmt/register"
     export QEMU_LD_PREFIX=/usr/aarch64-linux-gnu
     NODE_BINARY="$2/tidelog" exec "$ROOT/scripts/test" tests/smoke
 fi
