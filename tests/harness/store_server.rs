@@ -110,7 +110,7 @@ impl StoreServer for CloudServer {
         options
             .set("remote.storage.url", "gs://tidelog/cluster")
             .set("remote.storage.gcs.endpoint", &self.endpoint())
-            .env("GOOGLE_SERVICE_ACCOUNT_KEY", &google_key(&key))
+            .set("remote.storage.gcs.service.account.key", &google_key(&key))
     }
 
     /// Azurite saves its index only every few seconds and at a SIGTERM, so a SIGKILL would lose

@@ -7,16 +7,17 @@ apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
   name: tidelog
+  labels: {"app.kubernetes.io/name":"tidelog"}
 spec:
   podSelector:
-    matchLabels: {app.kubernetes.io/name: "tidelog"}
+    matchLabels: {"app.kubernetes.io/name":"tidelog"}
   policyTypes: [Ingress]
   ingress:
     - ports: [{port: 9092}, {port: 9644}]
     - ports: [{port: 9093}]
       from:
         - podSelector:
-            matchLabels: {app.kubernetes.io/name: "tidelog"}
+            matchLabels: {"app.kubernetes.io/name":"tidelog"}
 
 ---
 # Source: tidelog/templates/policies.yaml
@@ -24,22 +25,23 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: tidelog
+  labels: {"app.kubernetes.io/name":"tidelog"}
 spec:
   maxUnavailable: 1
   selector:
-    matchLabels: {app.kubernetes.io/name: "tidelog"}
+    matchLabels: {"app.kubernetes.io/name":"tidelog"}
 ---
 # Source: tidelog/templates/services.yaml
 apiVersion: v1
 kind: Service
 metadata:
   name: tidelog
-  labels: {app.kubernetes.io/name: "tidelog"}
+  labels: {"app.kubernetes.io/name":"tidelog"}
 spec:
   clusterIP: None
   # A node is ready only after it has found the others, so their names must resolve before that.
   publishNotReadyAddresses: true
-  selector: {app.kubernetes.io/name: "tidelog"}
+  selector: {"app.kubernetes.io/name":"tidelog"}
   ports:
     - {name: kafka, port: 9092}
     - {name: admin, port: 9644}
@@ -50,9 +52,9 @@ apiVersion: v1
 kind: Service
 metadata:
   name: tidelog-bootstrap
-  labels: {app.kubernetes.io/name: "tidelog"}
+  labels: {"app.kubernetes.io/name":"tidelog"}
 spec:
-  selector: {app.kubernetes.io/name: "tidelog"}
+  selector: {"app.kubernetes.io/name":"tidelog"}
   ports:
     - {name: kafka, port: 9092}
 
@@ -62,29 +64,23 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: tidelog
-  labels: {app.kubernetes.io/name: "tidelog"}
+  labels: {"app.kubernetes.io/name":"tidelog"}
 spec:
   serviceName: tidelog
   replicas: 3
   # By default, the second pod would wait for the first, which waits for the second.
   podManagementPolicy: Parallel
   selector:
-    matchLabels: {app.kubernetes.io/name: "tidelog"}
+    matchLabels: {"app.kubernetes.io/name":"tidelog"}
   template:
     metadata:
-      labels: {app.kubernetes.io/name: "tidelog"}
+      labels: {"app.kubernetes.io/name":"tidelog"}
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
       # The wait of the preStop hook, and five minutes for the shutdown.
       terminationGracePeriodSeconds: 2100
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
+      securityContext: {"fsGroup":65532,"fsGroupChangePolicy":"OnRootMismatch","runAsGroup":65532,"runAsNonRoot":true,"runAsUser":65532,"seccompProfile":{"type":"RuntimeDefault"}}
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
@@ -92,7 +88,7 @@ spec:
               podAffinityTerm:
                 topologyKey: kubernetes.io/hostname
                 labelSelector:
-                  matchLabels: {app.kubernetes.io/name: "tidelog"}
+                  matchLabels: {"app.kubernetes.io/name":"tidelog"}
       containers:
         - name: tidelog
           image: YOUR_REGISTRY/tidelog:0.3.0
@@ -117,6 +113,10 @@ spec:
               value: "tidelog-0.$(DOMAIN):9093,tidelog-1.$(DOMAIN):9093,tidelog-2.$(DOMAIN):9093"
             - name: TIDELOG_LISTENERS
               value: "PLAINTEXT://:9092,CONTROLLER://:9093"
+            # A new pod leads only once its old address has left the clients' DNS caches. Unlike
+            # TIDELOG_*, this prefix doesn't stop an older image that lacks the setting.
+            - name: KAFKA_AUTO_LEADER_REBALANCE_DELAY_MS
+              value: "60000"
             # For the preStop hook and `kubectl exec`.
             - name: TIDELOG_BOOTSTRAP_SERVERS
               value: $(POD_NAME).$(DOMAIN):9092
@@ -136,7 +136,14 @@ spec:
                     # Waits up to $1 seconds until this node can stop. Unlike `can-stop --wait`, it keeps waiting for
                     # another node even if a topic with one replica is a permanent objection.
                     ordinal=${POD_NAME##*-} failures=0 has_waited=false
+                    resolves() { getent hosts "$1." >/dev/null; }
+                    # An uninstall deletes the Services. No other pod will return then, so waiting is useless.
+                    is_uninstalled() {
+                        local service=${DOMAIN/./-bootstrap.}
+                        ! resolves "$service" && resolves "kubernetes.default.${DOMAIN#*.*.}" && ! resolves "$service"
+                    }
                     while true; do
+                        ! is_uninstalled || exit 0
                         verdict=$(tidelog cluster can-stop "$ordinal" --output json --timeout 10s 2>&1)
                         status=$? delay=1
                         if ((status != 0 && status != 5)); then
@@ -178,10 +185,7 @@ spec:
             requests:
               cpu: "1"
               memory: 2Gi
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
+          securityContext: {"allowPrivilegeEscalation":false,"capabilities":{"drop":["ALL"]},"readOnlyRootFilesystem":true}
           volumeMounts:
             - {name: data, mountPath: /var/lib/tidelog}
   volumeClaimTemplates:

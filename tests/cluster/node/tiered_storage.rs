@@ -166,7 +166,7 @@ fn correct_mistakes(
     }
     assert_eq!(server.keys(), [""; 0]);
 
-    node.change(|_| finish(right));
+    node.change(|options| finish(server.configure(options)));
     node.restart();
     log.append_and_offload(&node, "uploaded", 100);
     log.verify(&node);
