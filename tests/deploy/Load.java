@@ -7,7 +7,7 @@ import org.apache.kafka.clients.producer.ProducerRecord;
 import org.apache.kafka.common.serialization.StringSerializer;
 
 /**
- * Writes 60 records a second with Java's defaults, which include its DNS cache, until a file
+ * Writes 60 records a second with Java's default DNS cache and retries, until a file
  * appears or for 30 minutes. Usage: Load ADDRESS TOPIC FILE
  */
 public class Load {
@@ -15,7 +15,8 @@ public class Load {
         var acknowledged = new AtomicLong();
         var failed = new AtomicLong();
         var slowestNanos = new AtomicLong();
-        Map<String, Object> settings = Map.of("bootstrap.servers", arguments[0]);
+        // After a restart of all pods, the bootstrap Service has none for a minute.
+        Map<String, Object> settings = Map.of("bootstrap.servers", arguments[0], "max.block.ms", "120000");
         try (var producer = new KafkaProducer<>(settings, new StringSerializer(), new StringSerializer())) {
             int partitions = producer.partitionsFor(arguments[1]).size();
             // The first write is not timed, because it loads most classes.

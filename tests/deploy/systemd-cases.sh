@@ -74,7 +74,7 @@ folders() {
     refused() {
         setting "$1" "$2"
         guest systemctl restart tidelog
-        within 20 prints "$2.*ReadWritePaths" journal 20
+        within 20 prints "${2#file://}.*ReadWritePaths" journal 20
         local status=$?
         unset_setting "$1"
         return "$status"
