@@ -200,6 +200,8 @@ from_release() {
     check "a cluster can't shrink to one replica" prints "can't shrink" upgrade --set replicas=1
     again() { gone && helm install kafka "$CHART" "${SMALL[@]}" --set updates.readinessDelaySeconds=0 && rolled 300 && within 90 has_record; }
     check "a new installation finds its volumes" again
+    repaired() { kubectl delete services --all && upgrade && prints '^statefulset.apps/kafka$' kubectl get statefulsets -o name; }
+    check "an upgrade without the Services keeps the names" repaired
     check "helm uninstall ends the pods within a minute" gone
 }
 
@@ -220,6 +222,7 @@ development() {
         sh -c 'tidelog config get num.partitions | grep -w 7 && ls /var/lib/tidelog-wal/wal | grep . && touch /more/file'
     selected() { kubectl get endpointslices -o json | jq -r '[.items[].endpoints[].targetRef.name] | unique | join(" ")'; }
     check "its Services select only its own pod" prints "^$name-0\$" selected
+    check "an upgrade can't rename it" prints 'with an empty cluster' upgrade --set fullnameOverride=renamed
     kubectl delete pod other --grace-period=1 >/dev/null
     check "helm uninstall ends the pod within a minute" gone
 }

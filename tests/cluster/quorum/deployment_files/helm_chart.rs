@@ -112,7 +112,7 @@ fn a_release_has_names_and_a_selector_of_its_own_unless_it_keeps_the_earlier_one
     let [name, instance] = ["app.kubernetes.io/name", "app.kubernetes.io/instance"];
     for (values, expected, selector) in [
         ("enabled=true", "kafka-tidelog", json!({name: "tidelog", instance: "kafka"})),
-        ("nameOverride=log", "kafka-log", json!({name: "log", instance: "kafka"})),
+        ("nameOverride=Log", "kafka-log", json!({name: "Log", instance: "kafka"})),
         ("fullnameOverride=log", "log", json!({name: "tidelog", instance: "kafka"})),
         ("legacyNames=true", "kafka", json!({name: "kafka"})),
     ] {

@@ -2,15 +2,16 @@
 `helm upgrade --reuse-values` omits the defaults of newer values, so templates don't rely on those.
 */}}
 
-{{/* The start of all names. The longest, NAME-bootstrap-external, must fit into 63 characters. */}}
+{{/* The start of all names. */}}
 {{- define "tidelog.name" -}}
-{{- $chart := .Values.nameOverride | default .Chart.Name }}
-{{- if include "tidelog.hasLegacyNames" . }}
-  {{- .Release.Name }}
-{{- else }}
-  {{- $name := contains $chart .Release.Name | ternary .Release.Name (print .Release.Name "-" $chart) }}
-  {{- .Values.fullnameOverride | default $name | trunc 44 | trimSuffix "-" }}
+{{- if include "tidelog.hasLegacyNames" . }}{{ .Release.Name }}{{ else }}{{ include "tidelog.fullname" . }}{{ end }}
 {{- end }}
+
+{{/* The longest name, NAME-bootstrap-external, must fit into 63 characters. */}}
+{{- define "tidelog.fullname" -}}
+{{- $chart := .Values.nameOverride | default .Chart.Name }}
+{{- $name := contains $chart .Release.Name | ternary .Release.Name (print .Release.Name "-" $chart) }}
+{{- .Values.fullnameOverride | default $name | lower | trunc 44 | trimSuffix "-" }}
 {{- end }}
 
 {{/* The labels that select the pods. Kubernetes doesn't let an upgrade change them. */}}
@@ -34,25 +35,25 @@
 {{- end }}
 
 {{/*
-Not empty if chart 0.2.0 has made this installation. Its Service shows that, or after an uninstall
-its volumes, which have the labels of its selector.
+Not empty if chart 0.2.0 has made this installation. Its Service shows that, or else its volumes,
+which have the labels of its selector. The result is stored, because each lookup is a request.
 */}}
 {{- define "tidelog.hasLegacyNames" -}}
-{{- if kindIs "bool" .Values.legacyNames }}
-  {{- if .Values.legacyNames }}yes{{ end }}
-{{- else }}
+{{- if not (kindIs "bool" .Values.legacyNames) }}
+  {{- $namespace := .Release.Namespace }}
   {{- $selector := dict "app.kubernetes.io/name" .Release.Name }}
-  {{- if .Release.IsUpgrade }}
-    {{- $service := lookup "v1" "Service" .Release.Namespace .Release.Name }}
-    {{- $isOurs := eq (dig "metadata" "annotations" "meta.helm.sh/release-name" "" $service) .Release.Name }}
-    {{- $isHeadless := eq (dig "spec" "clusterIP" "" $service) "None" }}
-    {{- if and $isOurs $isHeadless (deepEqual (dig "spec" "selector" "" $service) $selector) }}yes{{ end }}
-  {{- else }}
-    {{- $claim := lookup "v1" "PersistentVolumeClaim" .Release.Namespace (print "data-" .Release.Name "-0") }}
-    {{- $labels := dig "metadata" "labels" dict $claim }}
-    {{- if deepEqual (pick $labels "app.kubernetes.io/name" "app.kubernetes.io/instance") $selector }}yes{{ end }}
+  {{- $current := lookup "v1" "Service" $namespace (include "tidelog.fullname" . | printf "%s-bootstrap") }}
+  {{- $isCurrent := eq (dig "spec" "selector" "app.kubernetes.io/instance" "" $current) .Release.Name }}
+  {{- $service := lookup "v1" "Service" $namespace (print .Release.Name "-bootstrap") }}
+  {{- $isOurs := eq (dig "metadata" "annotations" "meta.helm.sh/release-name" "" $service) .Release.Name }}
+  {{- $isLegacy := and $isOurs (deepEqual (dig "spec" "selector" "" $service) $selector) }}
+  {{- if not (or $isCurrent $isLegacy) }}
+    {{- $labels := lookup "v1" "PersistentVolumeClaim" $namespace (print "data-" .Release.Name "-0") | dig "metadata" "labels" dict }}
+    {{- $isLegacy = deepEqual (pick $labels "app.kubernetes.io/name" "app.kubernetes.io/instance") $selector }}
   {{- end }}
+  {{- $_ := set .Values "legacyNames" (and $isLegacy (not $isCurrent)) }}
 {{- end }}
+{{- if .Values.legacyNames }}yes{{ end }}
 {{- end }}
 
 {{/* Merges the second of two maps into the first, as JSON. An empty text removes a key. */}}

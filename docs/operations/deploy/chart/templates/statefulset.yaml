@@ -7,9 +7,15 @@
   {{- /* Kubernetes reads $$ as $. */}}
   {{- $_ := set $settings $key (include "tidelog.text" $value | replace "$" "$$") }}
 {{- end }}
-{{- if and .Release.IsUpgrade (not $isCluster) }}
-  {{- if gt (lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "spec" "replicas" 1 | int) 1 }}
-    {{- fail "a cluster can't shrink to one replica; keep at least 3" }}
+{{- if .Release.IsUpgrade }}
+  {{- range (lookup "apps/v1" "StatefulSet" .Release.Namespace "").items }}
+    {{- $isOfChart := dig "metadata" "labels" "helm.sh/chart" "" . | regexMatch (printf "^%s-[0-9]" $.Chart.Name) }}
+    {{- $isOfRelease := eq (dig "metadata" "labels" "app.kubernetes.io/instance" "" .) $.Release.Name }}
+    {{- if and $isOfChart $isOfRelease (ne .metadata.name $name) }}
+      {{- fail (printf "this upgrade would replace %s with an empty cluster; keep nameOverride and fullnameOverride" .metadata.name) }}
+    {{- else if and (eq .metadata.name $name) (gt (int .spec.replicas) 1) (not $isCluster) }}
+      {{- fail "a cluster can't shrink to one replica; keep at least 3" }}
+    {{- end }}
   {{- end }}
 {{- end }}
 {{- if and .Release.IsInstall (not (include "tidelog.hasLegacyNames" .)) }}
