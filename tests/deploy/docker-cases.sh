@@ -61,6 +61,8 @@ single() {
     check "--secure becomes healthy" node tidelog serve --secure
     check "  and docker exec runs the commands" docker exec node tidelog status
     check "another admin port becomes healthy" node tidelog --admin :8080
+    other_port() { node tidelog --listen :19092 && docker exec node tidelog status; }
+    check "docker exec follows another client port" other_port
     check "no admin port becomes healthy" node tidelog --admin ''
     waiting() {
         remove node
@@ -98,6 +100,8 @@ copied() {
     survives() { serves "${on[@]}" "$@" tidelog && write_one && docker stop node && serves "${on[@]}" "$@" tidelog && read_one; }
     check "a volume at cp-kafka's /var/lib/kafka/data keeps the records" survives "${both[@]}" -v kafka-2:/var/lib/kafka/data
     check "a volume at /bitnami/kafka keeps the records" survives -v kafka-3:/bitnami/kafka
+    mkdir -p /lab/scripts && touch /lab/scripts/init.sh
+    check "a named volume at /var/lib/tidelog comes before a mount at /kafka" survives -v own:/var/lib/tidelog -v /lab/scripts:/kafka
     mkdir -p /lab/of-kafka && touch /lab/of-kafka/meta.properties
     check "a volume with Kafka's data stops the start" \
         prints 'volume at /var/lib/kafka/data.*data of Apache Kafka' docker run --rm -v /lab/of-kafka:/var/lib/kafka/data tidelog

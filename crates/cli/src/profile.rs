@@ -28,7 +28,7 @@ use crate::{
     output::{self, Align},
 };
 
-/// The variable with which the container image names a file. A secure node writes there how the
+/// The variable with which the container image names a file. The node writes there how the
 /// commands in its container reach it.
 pub const NODE_FILE: &str = "TIDELOG_IMAGE_NODE_FILE";
 

@@ -171,8 +171,9 @@ impl Bucket {
                 format!("the bucket {name} is in another region; set {REGION}")
             }
             (401 | 403, _) | (_, "AccessDenied") => format!(
-                "access is denied; {keys} must allow reading, writing, deleting and listing in the \
-                 {bucket} {name}, and the use of its KMS key if it has one"
+                "access is denied; {keys} must be valid, and allow reading, writing, deleting and \
+                 listing in the {bucket} {name}{}",
+                if is_s3 { ", and the use of its KMS key if it has one" } else { "" }
             ),
             (_, code) if code.starts_with("KMS") => "check the bucket's KMS key".to_owned(),
             (429, _) | (_, "SlowDown" | "ServerBusy") => "the store throttles requests; lower \

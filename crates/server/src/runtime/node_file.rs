@@ -4,7 +4,7 @@
 
 use std::{
     env, fs,
-    net::{Ipv4Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     path::Path,
 };
 
@@ -18,6 +18,9 @@ use crate::{
         sockets::Sockets,
     },
 };
+
+/// Where commands connect by default.
+const DEFAULT_SERVER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 9092);
 
 /// Writes lines of `KEY=VALUE`, if the image has named a file.
 pub fn write(sockets: &Sockets, dir: &Path, is_standalone: bool) {
@@ -33,6 +36,10 @@ pub fn write(sockets: &Sockets, dir: &Path, is_standalone: bool) {
         text += &format!("bootstrap-servers={server}\ncommand-config={login}\n");
     } else if sockets.operator.is_some() {
         text += &format!("bootstrap-servers=unix:{}\n", absolute(dir));
+    } else if let Some(first) = sockets.addresses.first()
+        && !sockets.addresses.iter().any(|it| reachable(it.listening) == DEFAULT_SERVER)
+    {
+        text += &format!("bootstrap-servers={}\n", reachable(first.listening));
     }
     if let Err(error) = fs::write(&path, text) {
         let path = path.display();

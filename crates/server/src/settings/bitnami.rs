@@ -3,8 +3,9 @@
 //! Earlier releases ignored them all. A node that has data from then must still start with it, so
 //! a variable may not change its directory, its id, or whether it is standalone.
 
-use std::{ffi::OsString, fs::File, path::Path};
+use std::{ffi::OsString, fs::File, net::TcpListener, path::Path};
 
+use tidelog_broker::config::listeners::Listeners;
 use tidelog_journal::env::os_file_system::StdFileSystem;
 
 use super::{Diagnostic, LoadedSettings, Origin};
@@ -12,8 +13,8 @@ use crate::{cli::ServeArgs, data_dir::identity::Identity};
 
 /// The start of the variables' names.
 pub const PREFIX: &str = "KAFKA_CFG_";
-/// The file in a data directory whose node has run with these variables. A mistake in them is then
-/// an error, because a start without them could open a secure node or shorten its retention.
+/// The file in a data directory whose node has started without ignoring them all. A mistake in them
+/// is then an error, because ignoring them could open a secure node or shorten its retention.
 const MARKER: &str = ".kafka-cfg";
 /// The variables that say which node this is, without the prefix.
 const IDENTIFYING: [&str; 8] = [
@@ -39,7 +40,7 @@ impl LoadedSettings {
         let load_without = |unread: &[&str], why: &str| {
             let read = variables.iter().filter(|(name, _)| !unread.iter().any(|it| name == it));
             let mut loaded = LoadedSettings::load(args, read.cloned().collect());
-            loaded.reads_bitnami = unread.len() < names.len();
+            loaded.ignores_bitnami = !names.is_empty() && unread.len() == names.len();
             loaded.warnings.extend(unread.iter().map(|name| Diagnostic {
                 origin: Origin::Variable((*name).to_owned()),
                 text: format!("ignored, because {why}; write KAFKA_ for {PREFIX} to apply it"),
@@ -64,7 +65,8 @@ impl LoadedSettings {
         if !dir.join(MARKER).exists() && earlier.problems.is_empty() {
             let mut trial = load_without(&unread, &why);
             trial.load_tls();
-            if let Some(problem) = trial.problems.first() {
+            let problem = trial.problems.first().map(Diagnostic::to_string);
+            if let Some(problem) = problem.or_else(|| trial.foreign_listener()) {
                 let why = format!("{why}, and the {PREFIX}* variables would stop it ({problem})");
                 return load_without(&names, &why);
             }
@@ -72,11 +74,21 @@ impl LoadedSettings {
         load_without(&unread, &why)
     }
 
-    /// Records in the locked data directory that the node runs with Bitnami's variables.
+    /// Describes a listener whose host is no address of this machine.
+    fn foreign_listener(&self) -> Option<String> {
+        let clients = Listeners::read(&self.settings.broker).ok()?.clients;
+        let mut hosts = clients.iter().map(|it| &it.address.host).filter(|it| !it.is_empty());
+        hosts.find_map(|host| {
+            let error = TcpListener::bind((host.as_str(), 0)).err()?;
+            Some(format!("cannot listen on {host}: {error}"))
+        })
+    }
+
+    /// Records in the locked data directory that the node no longer needs the exception.
     pub fn remember_bitnami(&self, dir: &Path) {
-        if self.reads_bitnami {
+        if !self.ignores_bitnami {
             // A full disk must not stop the start, and the next one tries again.
-            let _ = File::create(dir.join(MARKER));
+            let _ = File::create_new(dir.join(MARKER));
         }
     }
 }
@@ -105,13 +117,22 @@ mod tests {
     }
 
     #[test]
+    fn a_file_overrides_the_variables_as_it_did_while_they_were_ignored() {
+        let file = Some(("server.properties", "log.retention.hours=-1"));
+        let input = StartupInput { file, variables: &[(RETENTION, "5")], set: &[] };
+        assert_eq!(input.load().0.settings.get("log.retention.hours").unwrap(), "-1");
+    }
+
+    #[test]
     fn the_variables_apply_unless_a_node_with_data_could_not_start_with_them() {
         let [new, used, marked] = [(); 3].map(|()| tempfile::tempdir().unwrap());
         for dir in [used.path(), marked.path()] {
             Identity::generate(BrokerId(1), &mut random_uuid).create(&StdFileSystem, dir).unwrap();
         }
-        let reading = LoadedSettings { reads_bitnami: true, ..LoadedSettings::default() };
-        reading.remember_bitnami(marked.path());
+        LoadedSettings::default().remember_bitnami(marked.path());
+        let ignoring = LoadedSettings { ignores_bitnami: true, ..LoadedSettings::default() };
+        ignoring.remember_bitnami(used.path());
+        let foreign = [("KAFKA_CFG_LISTENERS", "PLAINTEXT://192.0.2.1:9092")];
         let zero = [("KAFKA_CFG_NODE_ID", "0"), (VOTERS, "0@127.0.0.1:9093")];
         let three = [(VOTERS, "1@127.0.0.1:1,2@127.0.0.1:2,3@127.0.0.1:3")];
         let elsewhere = [("KAFKA_CFG_LOG_DIRS", new.path().to_str().unwrap())];
@@ -126,6 +147,7 @@ mod tests {
             (&used, &elsewhere, (1, "5", 1, true)),
             (&used, &[(RETENTION, "long")], (1, "168", 1, true)),
             (&used, &no_keystore, (1, "168", 2, true)),
+            (&used, &foreign, (1, "168", 2, true)),
             (&marked, &zero, (1, "5", 2, true)),
             (&marked, &[(RETENTION, "long")], (1, "168", 0, false)),
             (&marked, &no_keystore, (1, "5", 0, false)),

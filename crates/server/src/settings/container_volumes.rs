@@ -18,8 +18,14 @@ pub const KAFKA_DIRS: &str = "TIDELOG_IMAGE_KAFKA_DIRS";
 
 /// The writable mounts of a container.
 pub struct Volumes {
-    mount_points: Vec<PathBuf>,
+    mounts: Vec<Mount>,
     kafka_dirs: Vec<PathBuf>,
+}
+
+struct Mount {
+    path: PathBuf,
+    /// Whether the engine has created it for the image's `VOLUME`. A new container gets a new one.
+    is_anonymous: bool,
 }
 
 impl Volumes {
@@ -29,55 +35,75 @@ impl Volumes {
     }
 
     fn parse(mounts: &str, kafka_dirs: &str) -> Volumes {
-        let mount_point = |line: &str| match line.split(' ').nth(4).zip(line.split(' ').nth(5)) {
-            Some((path, options)) if path != "/" && options.starts_with("rw") => {
-                Some(unescape_path(path))
+        let is_id = |name: &str| name.len() == 64 && name.bytes().all(|it| it.is_ascii_hexdigit());
+        let mount = |line: &str| match Vec::from_iter(line.split(' '))[..] {
+            [_, _, _, source, path, options, ..] if path != "/" && options.starts_with("rw") => {
+                Some(Mount {
+                    path: unescape_path(path),
+                    is_anonymous: source.split('/').any(is_id),
+                })
             }
             _ => None,
         };
         Volumes {
-            mount_points: mounts.lines().filter_map(mount_point).collect(),
+            mounts: mounts.lines().filter_map(mount).collect(),
             kafka_dirs: kafka_dirs.split_whitespace().map(PathBuf::from).collect(),
         }
     }
 
-    /// Moves the image's default directory onto such a volume, unless the default has data.
+    /// Replaces the image's default directory, unless it has data. A directory with Tidelog's data
+    /// comes first, then the user's volume for the default, and then one for Kafka's data.
     pub fn redirect(&self, fallbacks: &mut [RawSetting]) {
         let Some(default) = fallbacks.iter_mut().rfind(|it| it.key == "log.dirs") else { return };
         let own = Path::new(&default.value);
-        let has_data = Identity::exists(&StdFileSystem, own) || SecurityFiles::of(own).is_secure();
-        if let Some((mount_point, dir)) = self.kafka_volume().filter(|_| !has_data) {
+        let has_data = |dir: &Path| {
+            Identity::exists(&StdFileSystem, dir) || SecurityFiles::of(dir).is_secure()
+        };
+        // The user may have moved Tidelog's volume to a directory above.
+        let mut candidates = self.kafka_dirs.iter().flat_map(|dir| dir.ancestors());
+        let used = candidates.find(|dir| !is_general(dir) && has_data(dir));
+        let chosen = used.map(|dir| (dir, dir)).or_else(|| self.kafka_volume_instead_of(own));
+        if let Some((volume, dir)) = chosen.filter(|_| !has_data(own)) {
             default.value = dir.display().to_string();
-            default.origin = Origin::Volume(mount_point.to_owned());
+            default.origin = Origin::Volume(volume.to_owned());
         }
     }
 
-    /// Returns the mount point and the data directory of the first such volume.
-    fn kafka_volume(&self) -> Option<(&Path, &Path)> {
-        // These are mounted for other reasons.
-        let is_general = |path: &Path| path == "/tmp" || Path::new("/var/lib").starts_with(path);
+    /// Returns the mount point and the data directory of the first volume for Kafka's data, unless
+    /// the user has mounted one for `own`.
+    fn kafka_volume_instead_of(&self, own: &Path) -> Option<(&Path, &Path)> {
+        let above =
+            |dir: &Path| Vec::from_iter(self.mounts.iter().filter(|it| dir.starts_with(&it.path)));
+        if above(own).iter().any(|it| !it.is_anonymous && !is_general(&it.path)) {
+            return None;
+        }
         self.kafka_dirs.iter().find_map(|dir| {
-            let mut above = self.mount_points.iter().filter(|it| dir.starts_with(it));
-            Some((above.find(|it| !is_general(it))?.as_path(), dir.as_path()))
+            let volume = above(dir).into_iter().find(|it| !is_general(&it.path))?;
+            Some((volume.path.as_path(), dir.as_path()))
         })
     }
 
     /// Describes how the data in `dir` could vanish with the container.
     fn risk(&self, dir: &Path, is_default: bool) -> Option<String> {
         let shown = dir.display();
-        if !self.mount_points.iter().any(|it| dir.starts_with(it)) {
+        if !self.mounts.iter().any(|it| dir.starts_with(&it.path)) {
             return Some(format!(
                 "{shown} is on no volume, so the records vanish with the container; mount one there"
             ));
         }
-        let (unused, there) = self.kafka_volume().filter(|(_, it)| is_default && *it != dir)?;
+        let (unused, there) = self.kafka_volume_instead_of(dir).filter(|_| is_default)?;
         Some(format!(
-            "the volume at {} is not used, because {shown} already has this node's data. Unless \
-             that is a named volume too, stop the node, copy the data to {}, and set log.dirs",
+            "the volume at {} is not used, because {shown} already has this node's data. A new \
+             container may lack that anonymous volume, so stop the node and move the data to {}",
             unused.display(),
             there.display()
         ))
     }
+}
+
+/// Returns whether a directory may be mounted for other reasons than a broker's data.
+fn is_general(path: &Path) -> bool {
+    path == "/tmp" || Path::new("/var/lib").starts_with(path)
 }
 
 impl LoadedSettings {
@@ -97,33 +123,44 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_volume_at_kafkas_path_is_used_unless_the_default_directory_has_data() {
-        let (above, kafka) = (tempfile::tempdir().unwrap(), "/var/lib/kafka/data");
-        let own = above.path().canonicalize().unwrap().display().to_string();
-        for (mount, has_data, expected, risk) in [
-            ("/var/lib/kafka/data rw", false, kafka, None),
-            ("/var/lib/kafka rw,relatime", false, kafka, None),
-            ("/bitnami rw", false, "/bitnami/kafka/data", None),
-            ("/var/lib/kafka/data ro", false, &own, None),
-            ("/var/lib/kafka/database rw", false, &own, None),
-            ("/var rw", false, &own, None),
-            ("/tmp rw", false, &own, None),
-            ("/bitnami/kafka rw", true, &own, Some("the volume at /bitnami/kafka is not used")),
+    fn a_directory_with_data_comes_first_then_the_users_volume_and_then_kafkas() {
+        const UNUSED: Option<&str> = Some("is not used");
+        for (mounted, with_data, expected, risk) in [
+            ("kafka/data rw", &[][..], "kafka/data", None),
+            ("kafka rw,relatime", &[], "kafka/data", None),
+            ("kafka/data ro", &[], "own", None),
+            ("kafka/database rw", &[], "own", None),
+            ("kafka rw;own rw", &[], "own", None),
+            ("kafka rw", &["own"], "own", UNUSED),
+            ("kafka rw", &["own", "kafka/data"], "own", UNUSED),
+            ("kafka rw;own rw", &["kafka/data"], "kafka/data", None),
+            ("kafka rw;second rw", &["second"], "second", None),
+            ("kafka rw", &["kafka"], "kafka", None),
+            ("second ro", &["second"], "second", Some("is on no volume")),
         ] {
-            if has_data {
-                fs::write(above.path().join("identity"), "").unwrap();
+            let root = tempfile::tempdir().unwrap();
+            let at = |name: &str| root.path().join(name).display().to_string();
+            for dir in with_data {
+                fs::create_dir_all(at(dir)).unwrap();
+                fs::write(at(&format!("{dir}/identity")), "").unwrap();
             }
-            let line = |mount: &str| format!("1 0 8:1 / {mount} - ext4 /dev/sda1 rw\n");
-            let mounts = ["/ rw", &format!("{own} rw"), mount].map(line).concat();
+            let mut mounts = format!("1 0 8:1 /volumes/{:064}/_data {} rw\n", 1, at("own"));
+            mounts.extend(mounted.split(';').map(|it| format!("1 0 8:1 /named {}\n", at(it))));
             let volumes =
-                Volumes::parse(&mounts, &format!("{kafka} /bitnami/kafka/data /tmp/logs"));
-            let (key, value) = ("log.dirs".to_owned(), own.clone());
+                Volumes::parse(&mounts, &format!("{} {}", at("kafka/data"), at("second")));
+            let (key, value) = ("log.dirs".to_owned(), at("own"));
             let mut fallbacks = [RawSetting { key, value, origin: Origin::Default }];
             volumes.redirect(&mut fallbacks);
-            assert_eq!(fallbacks[0].value, expected, "{mount}");
-            let found = volumes.risk(Path::new(expected), true);
-            assert_eq!(found.as_deref().and_then(|it| it.split(',').next()), risk, "{mount}");
-            assert!(volumes.risk(Path::new("/data"), false).unwrap().contains("is on no volume"));
+            assert_eq!(fallbacks[0].value, at(expected), "{mounted}, {with_data:?}");
+            let found = volumes.risk(Path::new(&at(expected)), expected == "own");
+            let is_right = found.as_ref().zip(risk).map(|(found, part)| found.contains(part));
+            assert!(is_right.unwrap_or(found.as_deref() == risk), "{mounted}: {found:?}");
         }
+    }
+
+    #[test]
+    fn a_mount_for_all_temporary_files_is_no_volume_for_kafkas_data() {
+        let volumes = Volumes::parse("1 0 0:1 / /tmp rw\n1 0 8:1 / /var rw", "/tmp/a /var/lib/a");
+        assert_eq!(volumes.kafka_volume_instead_of(Path::new("/own")), None);
     }
 }

@@ -99,7 +99,9 @@ pub struct Environment {
     pub truststore: Option<TlsSettings>,
     /// Defaults that every other source overrides.
     pub fallbacks: Vec<RawSetting>,
-    /// Settings from `KAFKA_*` variables.
+    /// Settings from `KAFKA_CFG_*` variables.
+    pub bitnami_vars: Vec<RawSetting>,
+    /// Settings from other `KAFKA_*` variables.
     pub kafka_vars: Vec<RawSetting>,
     /// Settings from `TIDELOG_*` variables.
     pub tidelog_vars: Vec<RawSetting>,
@@ -120,7 +122,7 @@ pub fn read(variables: impl IntoIterator<Item = (OsString, OsString)>) -> Enviro
         .into_iter()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value)))
         .collect();
-    // A variable with Kafka's own prefix comes later, and so overrides Bitnami's.
+    // A default that follows from a variable of Kafka's comes later, and so overrides Bitnami's.
     variables.sort_by_cached_key(|(name, _)| (!name.starts_with(bitnami::PREFIX), name.clone()));
     for (name, value) in variables {
         if !name.starts_with(TIDELOG_PREFIX) && !name.starts_with(KAFKA_PREFIX) {
@@ -239,7 +241,10 @@ impl Environment {
                     let text = KEPT_BACKSLASH.to_owned();
                     self.warnings.push(Diagnostic { origin: origin.clone(), text });
                 }
-                self.kafka_vars.push(given(key));
+                match prefix {
+                    KAFKA_PREFIX => self.kafka_vars.push(given(key)),
+                    _ => self.bitnami_vars.push(given(key)),
+                }
                 return;
             }
             if key == "create.topics" && !value.is_empty() {

@@ -157,8 +157,8 @@ pub struct LoadedSettings {
     pub no_effect: Vec<NoEffectKey>,
     /// Keys and variables that set nothing.
     ignored: Vec<RawSetting>,
-    /// Whether any of Bitnami's variables applies.
-    reads_bitnami: bool,
+    /// Whether there are variables of Bitnami's, and none of them applies.
+    ignores_bitnami: bool,
     /// Ignored settings that name other nodes. They stop the start on a new directory.
     new_directory_problems: Vec<Diagnostic>,
     /// Mistakes in security settings. They are only warnings if the node has no security, because
@@ -213,6 +213,8 @@ impl LoadedSettings {
         loaded.ignored = environment.ignored;
         let ours = |given| Layer { given, is_kafka_source: false };
         let mut layers = vec![ours(environment.fallbacks)];
+        // Earlier releases ignored these, so they must not replace what a file has set.
+        layers.push(Layer { given: environment.bitnami_vars, is_kafka_source: true });
         layers.extend(file);
         layers.push(Layer { given: environment.kafka_vars, is_kafka_source: true });
         layers.extend([ours(environment.tidelog_vars), ours(flags)]);
