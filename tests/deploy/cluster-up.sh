@@ -30,7 +30,9 @@ start_control_plane() {
     within 300 kubectl get --raw /readyz || return
     daemon kube-controller-manager --kubeconfig "$KUBECONFIG" --leader-elect=false --secure-port 0 \
         --service-account-private-key-file api.key --root-ca-file api.crt --node-monitor-grace-period 300s
-    daemon kube-scheduler --kubeconfig "$KUBECONFIG" --leader-elect=false --secure-port 0
+    # The scheduler can miss that a volume was bound, and would try again only after five minutes.
+    daemon kube-scheduler --kubeconfig "$KUBECONFIG" --leader-elect=false --secure-port 0 \
+        --pod-max-in-unschedulable-pods-duration 5s
     cd /src || return
 }
 

@@ -10,7 +10,7 @@ guest() {
 make_disks() {
     ssh-keygen -q -t ed25519 -N '' -f /lab/key
     cp -a /downloads/guest /lab/guest
-    install -D -m 0600 /lab/key.pub /lab/guest/root/.ssh/authorized_keys
+    chroot /lab/guest sh -c 'mkdir -p ~root/.ssh && cat >~root/.ssh/authorized_keys' </lab/key.pub
     printf '[Match]\nName=en* eth*\n[Network]\nAddress=10.0.2.15/24\nLinkLocalAddressing=no\n' >/lab/guest/etc/systemd/network/lab.network
     chroot /lab/guest systemctl --quiet enable systemd-networkd
     echo guest >/lab/guest/etc/hostname

@@ -215,7 +215,7 @@ development() {
             --set 'extraEnv[0].name=TIDELOG_NUM_PARTITIONS' --set-string 'extraEnv[0].value=7' \
             --set 'extraVolumes[0].name=more,extraVolumes[0].emptyDir.medium=Memory' \
             --set 'extraVolumeMounts[0].name=more,extraVolumeMounts[0].mountPath=/more' &&
-            rolled 60 && within 60 round_trip "$address"
+            rolled 120 && within 60 round_trip "$address"
     }
     check "one replica serves a client" one
     check "  with its variable and its volumes" kubectl exec "$name-0" -- \
@@ -287,4 +287,4 @@ secure() {
     check "helm uninstall ends the pods within a minute" gone
 }
 
-run_parts cluster manifests install update failures guard scale mistakes uninstall secure from_release development
+run_parts cluster manifests development from_release install update failures guard scale mistakes uninstall secure

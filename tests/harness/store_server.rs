@@ -19,7 +19,7 @@ use crate::{
 
 /// The key of Azurite's only account: `the-secret-of-the-tests` in Base64.
 pub const AZURE_KEY: &str = "dGhlLXNlY3JldC1vZi10aGUtdGVzdHM=";
-/// Signs a request as Azure documents it, and sends it. It gets the method, URL, query and resource.
+/// Signs a request as Azure documents it, and sends it. It gets a method, URL, query and resource.
 const AZURE_REQUEST: &str = r#"
     date="x-ms-date:$(LC_ALL=C date -u '+%a, %d %b %Y %T GMT')" version=x-ms-version:2023-11-03
     signature=$(printf "$1\n\n\n\n\n\n\n\n\n\n\n\n$date\n$version\n/tests/tests/tidelog$4" |

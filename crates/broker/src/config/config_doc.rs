@@ -38,7 +38,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
     ("Deletion and compaction", &["log.", "delete."]),
     ("Tiered storage", &["remote.", "backup."]),
     ("Mirrors", &["mirror."]),
-    ("Schema registry", &["registry."]),
+    ("Schema registry", &["registry.", "schema."]),
     ("Write-ahead log", &["wal."]),
     ("Fetch requests", &["fetch.", "max.incremental.", "min.incremental.", "replica.selector."]),
     ("Consumer groups", &["group.", "offset"]),

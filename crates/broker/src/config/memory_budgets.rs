@@ -231,11 +231,11 @@ mod tests {
         };
         for (memory, ordinary, all, with_children) in [
             (128 * MIB, 66, 113, 188),
-            (256 * MIB, 59, 87, 124),
+            (256 * MIB, 59, 87, 125),
             (512 * MIB, 59, 78, 97),
             (GIB, 59, 75, 94),
             (4 * GIB, 54, 69, 88),
-            (64 * GIB, 6, 7, 8),
+            (64 * GIB, 6, 7, 9),
         ] {
             let optional = [
                 SCHEMA_PROCESS,

@@ -41,7 +41,7 @@ pub struct Connection {
 impl Connection {
     /// Creates a client. It sends no request.
     pub fn open(bucket: &Bucket) -> Result<Connection, Error> {
-        // The HTTP client takes the process's provider. An error means that it is installed already.
+        // The HTTP client takes the process's provider. An error means that it has one already.
         let _ = crypto_provider().install_default();
         let (Bucket { name, access, .. }, client) = (bucket, client_options(&bucket.access));
         match &access.options {

@@ -115,7 +115,6 @@ fn start_and_serve(
     let client_limits = open_files.client_limits();
     let ExclusiveResources { lock: _lock, known, mut sockets } =
         ExclusiveResources::acquire(&settings, tls, &*fs, &dir, &registry, client_limits)?;
-    loaded.remember_bitnami(&dir);
     node_file::write(&sockets, &dir, settings.broker.is_standalone());
     remote_store::warn_if_read_only(loaded.remote_store.as_ref())?;
     let reloader = tls.start_reloading(&settings, &registry)?;
@@ -137,6 +136,7 @@ fn start_and_serve(
     let endpoints = sockets.endpoints();
     let (identity, incarnation_id, peers) = starting.identify(&mut sockets, &start, &runtime)?;
     let StartingNode { settings, registry, dir, fs, stage, .. } = &starting;
+    loaded.remember_bitnami(dir);
     let parts = NodeParts {
         settings,
         identity,

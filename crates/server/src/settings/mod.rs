@@ -263,8 +263,8 @@ impl LoadedSettings {
     }
 
     /// Rejects a data directory with foreign files, and a new one if the node would run standalone
-    /// by mistake. An existing directory only gets a warning for the latter, since clients depend on
-    /// it.
+    /// by mistake. An existing directory only gets a warning for the latter, since clients depend
+    /// on it.
     pub fn check_directory(&mut self) {
         let Ok(dir) = self.settings.broker.data_dir() else { return };
         match Identity::exists(&StdFileSystem, &dir) {

@@ -98,7 +98,8 @@ wal.dir: /var/lib/tidelog-wal/wal
 {{- $scheme := get .Values.settings "remote.storage.url" | toString | trim | trunc 3 }}
 remote.storage.{{ get (dict "az:" "azure" "gs:" "gcs") $scheme | default "s3" }}.instance.credentials: "true"
 {{- end }}
-listeners: {{ $protocol }}://:9092,CONTROLLER://:9093
+listeners: {{ $protocol }}://:9092
+  {{- if gt (int .Values.replicas) 1 }},CONTROLLER://:9093{{ end }}
   {{- if $external }},EXTERNAL://:9094{{ end }}
   {{- if $tls }},TOOLS://:9095{{ end }}
 advertised.listeners: {{ $protocol }}://$(POD_NAME).$(DOMAIN):9092
