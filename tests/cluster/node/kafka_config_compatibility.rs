@@ -141,7 +141,9 @@ fn a_container_keeps_its_volume_whatever_its_arguments() {
     let advertised = format!("localhost:{}", node.port());
     let listeners = format!("PLAINTEXT://:{}", node.port());
     let volume = node.dir().display().to_string();
-    for (name, value) in image_environment() {
+    // The others need a container's mounts, so `tests/deploy` checks them.
+    let is_default = |(name, _): &(String, String)| name.starts_with("TIDELOG_FALLBACK_");
+    for (name, value) in image_environment().into_iter().filter(is_default) {
         let value = value.replace("/var/lib/tidelog", &volume);
         node.change(|options| options.env(&name, &value));
     }
