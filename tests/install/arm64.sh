@@ -15,6 +15,8 @@ if [ "${1:-}" = --inside ]; then
     # The bytes at offset 18 of an ELF file name its processor.
     printf ':aarch64:M:18:\\xb7\\x00::%s:' "$(command -v qemu-aarch64)" >"$2/binfmt/register"
     export QEMU_LD_PREFIX=/usr/aarch64-linux-gnu
+    # A release build lacks the file system with which two tests simulate a power loss.
+    export excluded='_survive_power_losses_|_loses_power$'
     NODE_BINARY="$2/tidelog" exec "$ROOT/scripts/test" tests/smoke
 fi
 
