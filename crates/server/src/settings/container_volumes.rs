@@ -56,17 +56,18 @@ impl Volumes {
     pub fn redirect(&self, fallbacks: &mut [RawSetting]) {
         let Some(default) = fallbacks.iter_mut().rfind(|it| it.key == "log.dirs") else { return };
         let own = Path::new(&default.value);
-        let has_data = |dir: &Path| {
-            Identity::exists(&StdFileSystem, dir) || SecurityFiles::of(dir).is_secure()
-        };
-        // The user may have moved Tidelog's volume to a directory above.
-        let mut candidates = self.kafka_dirs.iter().flat_map(|dir| dir.ancestors());
-        let used = candidates.find(|dir| !is_general(dir) && has_data(dir));
+        let used = self.kafka_dirs_with_data().next();
         let chosen = used.map(|dir| (dir, dir)).or_else(|| self.kafka_volume_instead_of(own));
         if let Some((volume, dir)) = chosen.filter(|_| !has_data(own)) {
             default.value = dir.display().to_string();
             default.origin = Origin::Volume(volume.to_owned());
         }
+    }
+
+    fn kafka_dirs_with_data(&self) -> impl Iterator<Item = &Path> {
+        // The user may have moved Tidelog's volume to a directory above.
+        let candidates = self.kafka_dirs.iter().flat_map(|dir| dir.ancestors());
+        candidates.filter(|dir| !is_general(dir) && has_data(dir))
     }
 
     /// Returns the mount point and the data directory of the first volume for Kafka's data, unless
@@ -91,7 +92,12 @@ impl Volumes {
                 "{shown} is on no volume, so the records vanish with the container; mount one there"
             ));
         }
-        let (unused, there) = self.kafka_volume_instead_of(dir).filter(|_| is_default)?;
+        if let Some(other) = self.kafka_dirs_with_data().find(|it| is_default && *it != dir) {
+            let other = other.display();
+            return Some(format!("{other} has a node's data too; set log.dirs to choose one"));
+        }
+        let (unused, there) =
+            self.kafka_volume_instead_of(dir).filter(|it| is_default && !dir.starts_with(it.0))?;
         Some(format!(
             "the volume at {} is not used, because {shown} already has this node's data. A new \
              container may lack that anonymous volume, so stop the node and move the data to {}",
@@ -99,6 +105,10 @@ impl Volumes {
             there.display()
         ))
     }
+}
+
+fn has_data(dir: &Path) -> bool {
+    Identity::exists(&StdFileSystem, dir) || SecurityFiles::of(dir).is_secure()
 }
 
 /// Returns whether a directory may be mounted for other reasons than a broker's data.
@@ -111,7 +121,8 @@ impl LoadedSettings {
     pub(super) fn warn_about_volumes(&mut self, volumes: &Volumes) {
         let Ok(dir) = self.settings.broker.data_dir() else { return };
         let origin = self.origin("log.dirs").clone();
-        let is_default = matches!(&origin, Origin::Variable(name) if name.contains("_FALLBACK_"));
+        let is_default = matches!(&origin, Origin::Variable(name) if name.contains("_FALLBACK_"))
+            || matches!(origin, Origin::Volume(_));
         let dir = dir.canonicalize().or_else(|_| std::path::absolute(&dir)).unwrap_or(dir);
         self.warnings
             .extend(volumes.risk(&dir, is_default).map(|text| Diagnostic { origin, text }));
@@ -132,7 +143,8 @@ mod tests {
             ("kafka/database rw", &[], "own", None),
             ("kafka rw;own rw", &[], "own", None),
             ("kafka rw", &["own"], "own", UNUSED),
-            ("kafka rw", &["own", "kafka/data"], "own", UNUSED),
+            ("kafka rw", &["own", "kafka/data"], "own", Some("data too")),
+            ("kafka rw;second rw", &["kafka", "second"], "kafka", Some("data too")),
             ("kafka rw;own rw", &["kafka/data"], "kafka/data", None),
             ("kafka rw;second rw", &["second"], "second", None),
             ("kafka rw", &["kafka"], "kafka", None),
@@ -152,7 +164,7 @@ mod tests {
             let mut fallbacks = [RawSetting { key, value, origin: Origin::Default }];
             volumes.redirect(&mut fallbacks);
             assert_eq!(fallbacks[0].value, at(expected), "{mounted}, {with_data:?}");
-            let found = volumes.risk(Path::new(&at(expected)), expected == "own");
+            let found = volumes.risk(Path::new(&at(expected)), true);
             let is_right = found.as_ref().zip(risk).map(|(found, part)| found.contains(part));
             assert!(is_right.unwrap_or(found.as_deref() == risk), "{mounted}: {found:?}");
         }
