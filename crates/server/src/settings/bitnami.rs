@@ -5,10 +5,11 @@
 
 use std::{ffi::OsString, fs::File, net::TcpListener, path::Path};
 
-use tidelog_broker::config::listeners::Listeners;
+use tidelog_broker::config::{listeners::Listeners, topic_defaults::broker_synonyms};
 use tidelog_journal::env::os_file_system::StdFileSystem;
+use tidelog_types::topic_settings::TopicSettings;
 
-use super::{Diagnostic, LoadedSettings, Origin};
+use super::{Diagnostic, Layer, LoadedSettings, Origin, RawSetting};
 use crate::{cli::ServeArgs, data_dir::identity::Identity};
 
 /// The start of the variables' names.
@@ -27,6 +28,18 @@ const IDENTIFYING: [&str; 8] = [
     "NODE_ID",
     "PROCESS_ROLES",
 ];
+
+/// Returns the variables that go below the `others`. Earlier releases ignored them, so none may
+/// replace what those set, not even as a synonym in a smaller unit, which Kafka prefers.
+pub(super) fn layer(mut given: Vec<RawSetting>, others: &[Layer]) -> Layer {
+    let is_set = |key: &str| others.iter().flat_map(|it| &it.given).any(|it| it.key == key);
+    for synonyms in TopicSettings::PROPERTIES.iter().map(|topic| broker_synonyms(topic.key)) {
+        if synonyms.iter().any(|synonym| is_set(synonym.key)) {
+            given.retain(|it| synonyms.iter().all(|synonym| synonym.key != it.key));
+        }
+    }
+    Layer { given, is_kafka_source: true }
+}
 
 impl LoadedSettings {
     /// Loads the settings with as many of Bitnami's variables as the node's data allows.
@@ -119,8 +132,10 @@ mod tests {
     #[test]
     fn a_file_overrides_the_variables_as_it_did_while_they_were_ignored() {
         let file = Some(("server.properties", "log.retention.hours=-1"));
-        let input = StartupInput { file, variables: &[(RETENTION, "5")], set: &[] };
-        assert_eq!(input.load().0.settings.get("log.retention.hours").unwrap(), "-1");
+        let variables = &[(RETENTION, "5"), ("KAFKA_CFG_LOG_RETENTION_MS", "5")];
+        let (loaded, _) = StartupInput { file, variables, set: &[] }.load();
+        assert_eq!(loaded.settings.get("log.retention.hours").unwrap(), "-1");
+        assert!(!loaded.settings.is_explicit("log.retention.ms"), "it would override the hours");
     }
 
     #[test]

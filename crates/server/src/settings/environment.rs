@@ -247,16 +247,7 @@ impl Environment {
                 }
                 return;
             }
-            if key == "create.topics" && !value.is_empty() {
-                let text = CREATE_TOPICS.to_owned();
-                self.warnings.push(Diagnostic { origin: origin.clone(), text });
-            } else if let Some(meant) = suggest_kafka_key(&key) {
-                let text = format!("unknown setting; did you mean {prefix}{}?", variable(meant));
-                let is_security = security::is_security_key(meant) || meant == security::AUTHORIZER;
-                let list =
-                    if is_security { &mut self.security_problems } else { &mut self.warnings };
-                list.push(Diagnostic { origin: origin.clone(), text });
-            }
+            self.report_unknown(prefix, &given(key.clone()));
             self.ignored.push(given(key));
             return;
         }
@@ -278,6 +269,19 @@ impl Environment {
         };
         let text = format!("unknown setting; {instead}");
         self.problems.push(Diagnostic { origin, text });
+    }
+
+    /// Reports a variable of Kafka's images that is no setting, if the user expects an effect.
+    fn report_unknown(&mut self, prefix: &str, RawSetting { key, value, origin }: &RawSetting) {
+        if key == "create.topics" && !value.is_empty() {
+            let text = CREATE_TOPICS.to_owned();
+            self.warnings.push(Diagnostic { origin: origin.clone(), text });
+        } else if let Some(meant) = suggest_kafka_key(key) {
+            let text = format!("unknown setting; did you mean {prefix}{}?", variable(meant));
+            let is_security = security::is_security_key(meant) || meant == security::AUTHORIZER;
+            let list = if is_security { &mut self.security_problems } else { &mut self.warnings };
+            list.push(Diagnostic { origin: origin.clone(), text });
+        }
     }
 }
 

@@ -212,12 +212,11 @@ impl LoadedSettings {
         loaded.security_problems = environment.security_problems;
         loaded.ignored = environment.ignored;
         let ours = |given| Layer { given, is_kafka_source: false };
-        let mut layers = vec![ours(environment.fallbacks)];
-        // Earlier releases ignored these, so they must not replace what a file has set.
-        layers.push(Layer { given: environment.bitnami_vars, is_kafka_source: true });
-        layers.extend(file);
+        let mut layers = Vec::from_iter(file);
         layers.push(Layer { given: environment.kafka_vars, is_kafka_source: true });
         layers.extend([ours(environment.tidelog_vars), ours(flags)]);
+        let bitnami = bitnami::layer(environment.bitnami_vars, &layers);
+        layers.splice(0..0, [ours(environment.fallbacks), bitnami]);
         loaded.resolve_references(&mut layers, variables.clone());
         let default_dir = &loaded.settings.broker.log_dirs;
         let files = SecurityFiles::of(last_value(&layers, "log.dirs").unwrap_or(default_dir));
