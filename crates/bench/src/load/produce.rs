@@ -37,6 +37,7 @@ pub(crate) struct BrokerLoad {
 pub(crate) struct Producer {
     load: Arc<BrokerLoad>,
     next_template: usize,
+    next_variant: usize,
     /// For each partition, the lowest base offset that the next acknowledgement may have.
     next_offsets: Vec<i64>,
     /// The producer id and sequences, if the producer is idempotent.
@@ -82,7 +83,8 @@ impl BrokerLoad {
 
 impl Producer {
     /// Creates the producer of client loop `client`. The loops start evenly spread over the
-    /// templates, so that they do not write to the same partitions in lockstep.
+    /// templates and their variants, so that they do not send the same batches to the same
+    /// partitions in lockstep.
     pub fn new(
         load: Arc<BrokerLoad>,
         (client, concurrency): (usize, usize),
@@ -97,6 +99,7 @@ impl Producer {
         };
         Producer {
             next_template: client * load.templates.len() / concurrency,
+            next_variant: client * load.templates[0].variants.len() / concurrency,
             load,
             next_offsets: vec![0; partitions],
             identity: producer_id.map(identity),
@@ -170,9 +173,14 @@ impl ClientLoop for Producer {
 
     /// Sends the next batches. The ticket encodes the first template and the producer epoch.
     fn send_request(&mut self, correlation_id: i32, wire: &mut Wire) -> Result<u64> {
-        let Producer { load, next_template, identity, .. } = self;
+        let Producer { load, next_template, next_variant, identity, .. } = self;
         let first = *next_template;
-        let batches: Vec<&BatchTemplate> = load.batches(first).into_iter().flatten().collect();
+        let batches = load.batches(first).into_iter().flatten().map(|template| {
+            let variant = &template.variants[*next_variant];
+            *next_variant = (*next_variant + 1) % template.variants.len();
+            (template, variant)
+        });
+        let batches: Vec<_> = batches.collect();
         *next_template = (first + batches.len()) % load.templates.len();
         ProduceRequest { args: &load.args, topics: &load.topics, batches: &batches }.encode(
             correlation_id,

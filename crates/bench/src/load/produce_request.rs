@@ -5,7 +5,7 @@ use tidelog_protocol::ApiKey;
 use tidelog_types::BATCH_HEADER_LEN;
 
 use super::{
-    produce_template::{BatchTemplate, IdempotenceFields},
+    produce_template::{BatchTemplate, EncodedBatch, IdempotenceFields},
     topic_set::TopicSet,
 };
 use crate::{args::LoadArgs, request_builders::PRODUCE_VERSION, run::now_ms};
@@ -25,7 +25,8 @@ const PARTITION_LEN: usize = 4 + 4 + BATCH_HEADER_LEN;
 pub(crate) struct ProduceRequest<'a> {
     pub args: &'a LoadArgs,
     pub topics: &'a TopicSet,
-    pub batches: &'a [&'a BatchTemplate],
+    /// Each partition's template, and the variant of it to send.
+    pub batches: &'a [(&'a BatchTemplate, &'a EncodedBatch)],
 }
 
 impl ProduceRequest<'_> {
@@ -38,12 +39,12 @@ impl ProduceRequest<'_> {
     ) {
         let (mut frame, now_ms) = (self.start_frame(correlation_id), now_ms());
         for batches in self.by_topic() {
-            put_string(&mut frame, self.topics.locate(batches[0].partition).0);
+            put_string(&mut frame, self.topics.locate(batches[0].0.partition).0);
             frame.put_i32(batches.len() as i32);
-            for batch in batches {
-                frame.put_i32(self.topics.locate(batch.partition).1);
+            for (template, batch) in batches {
+                frame.put_i32(self.topics.locate(template.partition).1);
                 frame.put_i32((BATCH_HEADER_LEN + batch.body.len()) as i32);
-                frame.put_slice(&batch.stamp(now_ms, idempotence(batch)));
+                frame.put_slice(&batch.stamp(now_ms, idempotence(template)));
                 if batch.body.len() <= COPIED_BYTES_MAX {
                     frame.put_slice(&batch.body);
                 } else {
@@ -57,8 +58,8 @@ impl ProduceRequest<'_> {
 
     /// Allocates the frame, and encodes everything before the first topic.
     fn start_frame(&self, correlation_id: i32) -> BytesMut {
-        let names = self.by_topic().map(|batches| self.topics.locate(batches[0].partition).0);
-        let bodies = self.batches.iter().map(|batch| batch.body.len());
+        let names = self.by_topic().map(|batches| self.topics.locate(batches[0].0.partition).0);
+        let bodies = self.batches.iter().map(|(_, batch)| batch.body.len());
         let length = REQUEST_LEN
             + names.map(|name| TOPIC_LEN + name.len()).sum::<usize>()
             + bodies.clone().map(|body| PARTITION_LEN + body).sum::<usize>();
@@ -76,8 +77,9 @@ impl ProduceRequest<'_> {
         frame
     }
 
-    fn by_topic(&self) -> impl Iterator<Item = &[&BatchTemplate]> {
-        self.batches.chunk_by(|one, next| self.topics.share_topic(one.partition, next.partition))
+    fn by_topic(&self) -> impl Iterator<Item = &[(&BatchTemplate, &EncodedBatch)]> {
+        self.batches
+            .chunk_by(|(one, _), (next, _)| self.topics.share_topic(one.partition, next.partition))
     }
 }
 
@@ -105,7 +107,7 @@ mod tests {
         for size in [10, 2 * COPIED_BYTES_MAX] {
             let args = load(&format!("--message-size {size} --batch-records 2 --acks 1"));
             let templates = templates(&args, &[0, 2, 4]);
-            let batches: Vec<_> = templates.iter().collect();
+            let batches: Vec<_> = templates.iter().map(|t| (t, &t.variants[0])).collect();
             let mut frame = Vec::new();
             let request = ProduceRequest { args: &args, topics: &two_topics(), batches: &batches };
             request.encode(77, |_| None, |piece| frame.extend_from_slice(&piece));

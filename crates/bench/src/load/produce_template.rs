@@ -1,5 +1,7 @@
 //! Pre-encoded record batches, in which only the header changes before each send.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use tidelog_client::partition_of_key;
 use tidelog_protocol::batch_builder::BatchBuilder;
@@ -20,18 +22,34 @@ const KEYED_BATCHES_MIN: usize = 16;
 /// The approximate size limit of all keyed batches. Every partition that a key maps to still gets a
 /// batch.
 const KEYED_BYTES_MAX: usize = 64 << 20;
+/// The maximum number of different batches without keys. If a load repeated one batch, the broker's
+/// processor would predict every branch of its decompression.
+const VARIANTS_MAX: usize = 1024;
+/// The approximate size limit of those batches before compression. It bounds the time to prepare
+/// them, and keeps them in the processor's cache.
+const VARIANT_BYTES_MAX: usize = 4 << 20;
+/// The minimum size of an encoded record without its value.
+const RECORD_OVERHEAD_BYTES: usize = 7;
 
-/// A pre-encoded batch for one partition.
+/// Interchangeable pre-encoded batches for one partition.
 #[derive(Debug, Clone)]
 pub(crate) struct BatchTemplate {
     /// The partition's number in the run's topics.
     pub partition: i32,
-    /// The number of records in the batch.
+    /// The number of records in each batch.
     pub records: u64,
-    /// The total size of the records' keys and values.
+    /// The total size of each batch's keys and values.
     pub bytes: u64,
+    /// Batches that differ only in their values. Without keys, all partitions share them. With
+    /// keys there is one, and a partition has many templates.
+    pub variants: Arc<[EncodedBatch]>,
+}
+
+/// A batch whose header is completed before each send.
+#[derive(Debug)]
+pub(crate) struct EncodedBatch {
     header: [u8; BATCH_HEADER_LEN],
-    /// The encoded records. Without keys, the templates of all partitions share these bytes.
+    /// The encoded records.
     pub body: Bytes,
     body_crc: RecordsCrc,
 }
@@ -49,12 +67,15 @@ pub(crate) struct IdempotenceFields {
 pub(crate) fn templates(args: &LoadArgs, partitions: &[i32]) -> Vec<BatchTemplate> {
     let mut text = TextGenerator::new(1);
     if args.key_distribution == KeyDistribution::None {
-        let mut batch = OpenBatch::new(args);
-        while !batch.is_full(args) {
-            batch.push(None, &text.value(args.message_size));
-        }
-        let first = batch.finish(0);
-        let template = |&partition| BatchTemplate { partition, ..first.clone() };
+        let variants = keyless_variants(args, &mut text);
+        let records = args.batch_records as u64;
+        let bytes = records * args.message_size as u64;
+        let template = |&partition| BatchTemplate {
+            partition,
+            records,
+            bytes,
+            variants: Arc::clone(&variants),
+        };
         return partitions.iter().map(template).collect();
     }
     let mut keys = KeyGenerator::new(args, 2);
@@ -78,6 +99,25 @@ pub(crate) fn templates(args: &LoadArgs, partitions: &[i32]) -> Vec<BatchTemplat
     templates
 }
 
+/// Builds one batch with one record that has no key.
+pub(crate) fn single_record(args: &LoadArgs, partition: i32) -> BatchTemplate {
+    let mut batch = OpenBatch::new(args);
+    batch.push(None, &TextGenerator::new(1).value(args.message_size));
+    batch.finish(partition)
+}
+
+fn keyless_variants(args: &LoadArgs, text: &mut TextGenerator) -> Arc<[EncodedBatch]> {
+    let batch_bytes = args.batch_records * (args.message_size + RECORD_OVERHEAD_BYTES);
+    let variant = |_| {
+        let mut batch = OpenBatch::new(args);
+        while !batch.is_full(args) {
+            batch.push(None, &text.value(args.message_size));
+        }
+        batch.encode()
+    };
+    (0..VARIANT_BYTES_MAX.div_ceil(batch_bytes).min(VARIANTS_MAX)).map(variant).collect()
+}
+
 /// Returns how many keyed batches are needed to use each key once on average, within the memory
 /// limit.
 fn keyed_batches(args: &LoadArgs, partitions: usize) -> usize {
@@ -87,7 +127,7 @@ fn keyed_batches(args: &LoadArgs, partitions: usize) -> usize {
     wanted.min(KEYED_BYTES_MAX / batch_bytes.max(1)).max(1)
 }
 
-impl BatchTemplate {
+impl EncodedBatch {
     /// Returns the batch's header with these timestamps and producer fields, and the matching CRC.
     pub fn stamp(
         &self,
@@ -137,11 +177,13 @@ impl OpenBatch {
     }
 
     fn finish(self, partition: i32) -> BatchTemplate {
+        let (records, bytes) = (self.records as u64, self.bytes as u64);
+        BatchTemplate { partition, records, bytes, variants: Arc::new([self.encode()]) }
+    }
+
+    fn encode(self) -> EncodedBatch {
         let batch = self.batch.build();
-        BatchTemplate {
-            partition,
-            records: self.records as u64,
-            bytes: self.bytes as u64,
+        EncodedBatch {
             header: *batch.first_chunk().expect("a batch must have a complete header"),
             body: batch.slice(BATCH_HEADER_LEN..),
             body_crc: RecordsCrc::new(&batch[BATCH_HEADER_LEN..]),
@@ -192,8 +234,9 @@ pub(crate) mod tests {
             let flags = format!("--message-size 70 --batch-records 3 --compression {compression}");
             let template = templates_of(&flags, &[5]).remove(0);
             assert_eq!((template.partition, template.records, template.bytes), (5, 3, 210));
-            let header = template.stamp(1_700_000_000_000, Some(signature));
-            let mut batch = Bytes::from([&header[..], &template.body].concat());
+            let variant = template.variants.last().expect("a template has a batch");
+            let header = variant.stamp(1_700_000_000_000, Some(signature));
+            let mut batch = Bytes::from([&header[..], &variant.body].concat());
             let open = |bytes: &mut Bytes, _| Ok(decompress(codec.codec(), bytes, 1 << 20)?);
             let decoded =
                 RecordBatchDecoder::decode_with_custom_compression(&mut batch, Some(open));
@@ -213,7 +256,20 @@ pub(crate) mod tests {
         let templates = templates_of("", &[0, 1, 2]);
         let partitions: Vec<i32> = templates.iter().map(|template| template.partition).collect();
         assert_eq!(partitions, [0, 1, 2]);
-        assert_eq!(templates[0].body.as_ptr(), templates[2].body.as_ptr());
+        assert!(Arc::ptr_eq(&templates[0].variants, &templates[2].variants));
+    }
+
+    #[test]
+    fn keyless_batches_differ_and_larger_ones_are_fewer() {
+        for (flags, expected) in [
+            ("--batch-records 5 --compression lz4", 1024),
+            ("--batch-records 100", 392),
+            ("--batch-records 1 --message-size 5000000", 1),
+        ] {
+            let variants = templates_of(flags, &[0]).remove(0).variants;
+            let bodies: BTreeSet<&[u8]> = variants.iter().map(|batch| &batch.body[..]).collect();
+            assert_eq!((variants.len(), bodies.len()), (expected, expected), "{flags}");
+        }
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use rand::{
     Rng, SeedableRng,
     distr::{Distribution, Uniform},
-    rngs::StdRng,
+    rngs::{SmallRng, StdRng},
 };
 use rand_distr::Zipf;
 use tidelog_client::partition_of_key;
@@ -20,7 +20,8 @@ const ZIPF_EXPONENT: f64 = 1.0;
 
 /// Generates log-like text from a vocabulary with Zipf-distributed word frequencies.
 pub(crate) struct TextGenerator {
-    random: StdRng,
+    /// `StdRng` would delay the start of an unoptimised build by seconds.
+    random: SmallRng,
     words: Vec<String>,
     rank: Zipf<f64>,
 }
@@ -35,7 +36,7 @@ impl TextGenerator {
         let words = (0..WORDS).map(word).collect();
         let rank = Zipf::new(WORDS as f64, ZIPF_EXPONENT)
             .expect("the Zipf distribution's parameters must be valid");
-        TextGenerator { random, words, rank }
+        TextGenerator { random: SmallRng::seed_from_u64(seed), words, rank }
     }
 
     pub fn value(&mut self, bytes: usize) -> Vec<u8> {

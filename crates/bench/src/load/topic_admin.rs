@@ -20,11 +20,11 @@ use tidelog_client::{
 use tidelog_types::ProducerId;
 
 use super::{
-    produce_request::ProduceRequest, produce_template::templates,
+    produce_request::ProduceRequest, produce_template::single_record,
     response_parser::parse_produce_response, topic_set::TopicSet,
 };
 use crate::{
-    args::{AcksArg, KeyDistribution, LoadArgs, Mode, PARTITIONS},
+    args::{AcksArg, LoadArgs, Mode, PARTITIONS},
     request_builders::{
         self, CREATE_TOPICS_VERSION, DELETE_TOPICS_VERSION, DESCRIBE_CONFIGS_VERSION,
         INIT_PRODUCER_ID_VERSION, LIST_OFFSETS_VERSION, METADATA_VERSION, NewTopic, OffsetSpec,
@@ -287,13 +287,9 @@ fn check_shape(args: &LoadArgs, name: &str, leaders: &[Leader]) -> Result<()> {
 async fn first_produce(args: &LoadArgs, topics: &TopicSet, leader: &Leader) -> Result<()> {
     let retries = retry_until_ready(args).start();
     let client = Client::connect(&leader.address, &args.client_config()).await?;
-    let args = LoadArgs {
-        acks: AcksArg::All,
-        batch_records: 1,
-        key_distribution: KeyDistribution::None,
-        ..args.clone()
-    };
-    let batches = [&templates(&args, &[leader.partition])[0]];
+    let args = LoadArgs { acks: AcksArg::All, ..args.clone() };
+    let template = single_record(&args, leader.partition);
+    let batches = [(&template, &template.variants[0])];
     let request = ProduceRequest { args: &args, topics, batches: &batches };
     for correlation_id in 0.. {
         let (mut frame, mut code) = (Vec::new(), None);

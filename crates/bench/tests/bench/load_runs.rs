@@ -1,7 +1,7 @@
 //! Runs loads against an in-process mock broker and checks the measurements and detected faults.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io::{Read as _, Write as _},
     net::TcpListener,
     sync::Arc,
@@ -116,6 +116,16 @@ fn a_closed_loop_completes_with_consistent_totals() {
     assert!(run.is_clean(), "{run:?}");
     assert!(run.operations[&Operation::Fetch].records > 1_000, "{run:?}");
     assert!(run.seconds < 270.0, "the end of the log ends the run: {run:?}");
+}
+
+#[test]
+fn an_idempotent_producer_sends_different_compressed_batches() {
+    let (mock, _, run) = fill(Fault::None, 10, "--idempotent --compression lz4 --batch-records 5");
+    assert!(run.is_clean(), "{run:?}");
+    for headers in mock.headers() {
+        let lengths: BTreeSet<i32> = headers.iter().map(|header| header.length).collect();
+        assert!(lengths.len() > 2, "{lengths:?}");
+    }
 }
 
 #[test]
