@@ -8,7 +8,7 @@
     scripts/with-volume --at /mnt/data scripts/compare --dir /mnt/data    a simulated cloud volume
     scripts/compare --broker Other=127.0.0.1:9092     a third one, which runs already
     scripts/compare --show DIRECTORY     prints the tables of an earlier comparison again
-    scripts/compare MODE --help          another comparison, such as ordinary, builds or failover;
+    scripts/compare MODE --help          another comparison, such as shapes, builds or failover;
                                          docs/internals/measuring.md lists them all
 
     p4, p100                 32 producers at full speed, batches of 16 KB, 4 or 100 partitions
@@ -201,7 +201,7 @@ class Comparison:
             say(f"warming up {name}")
             rates = warm_up_cluster(arguments, host)
             if rates:
-                say(f"the last requests/s of {name}'s warm-up: {rates}")
+                say(f"the last slices of {name}'s warm-up: {rates}")
             if arguments.into and not all(map(has_settled, rates.values())):
                 sys.exit(f"{name} still gets faster, so nothing could be published: run this again")
             write(self.out / f"warm.{name}.1.json", {"warm_up": rates})

@@ -99,17 +99,9 @@ class KeptCluster:
         self.disk.sync()
 
     def delete_topics(self) -> None:
-        """Also waits until their files are gone, if the data directories are known."""
-        topics, self.topics, home = self.topics, None, self.cluster.home
-        if not topics:
-            return
-        for name in topics.names():
-            delete_topic(self.cluster.nodes[0], name)
-        deadline = time.monotonic() + DELETION_SECONDS_MAX
-        while home and any(home.glob(f"*/{topics.name}*")):
-            if time.monotonic() > deadline:
-                raise TimeoutError(f"the files of topic {topics.name} are not deleted")
-            time.sleep(0.1)
+        topics, self.topics = self.topics, None
+        if topics:
+            delete_topics(self.cluster, topics)
 
 
 def create_topics(cluster: Cluster, partitions: int, settings: dict[str, str]) -> Topics:
@@ -118,3 +110,14 @@ def create_topics(cluster: Cluster, partitions: int, settings: dict[str, str]) -
     for name in names:
         create_topic(cluster.nodes[0], name, settings, partitions // len(names), cluster.replicas)
     return topics
+
+
+def delete_topics(cluster: Cluster, topics: Topics) -> None:
+    """Also waits until Kafka's files are gone, if the data directories are known."""
+    for name in topics.names():
+        delete_topic(cluster.nodes[0], name)
+    deadline = time.monotonic() + DELETION_SECONDS_MAX
+    while cluster.home and any(cluster.home.glob(f"*/{topics.name}*")):
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"the files of topic {topics.name} are not deleted")
+        time.sleep(0.1)

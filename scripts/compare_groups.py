@@ -18,7 +18,7 @@ from pathlib import Path
 
 from compare import ENDING, end, rotated, say
 from compare_brokers import Broker, kafka, killed_and_started_again, tidelog
-from compare_warmup import SLICE_SECONDS, warm_up
+from compare_warmup import SLICE_SECONDS, per_processor_second, warm_up
 
 COMMITS = "offset commits a second, 32 connections"
 SETTLING = "seconds until {:,} members share the work"
@@ -66,7 +66,8 @@ def main():
         for name, (start, *settings) in SUBJECTS.items():
             home = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=arguments.dir)))
             brokers[name] = stack.enter_context(start(arguments, home, *settings))
-            warm_up(partial(load, arguments, brokers[name], ["commits", 32, SLICE_SECONDS]))
+            commits = partial(load, arguments, brokers[name], ["commits", 32, SLICE_SECONDS])
+            warm_up(partial(per_processor_second, brokers[name].cpu_seconds, commits))
             java_load(arguments, brokers[name], ["share"])  # warms up
         for number in range(arguments.rounds):
             for title, flags in loads.items():

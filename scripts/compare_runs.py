@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
@@ -29,7 +30,7 @@ from compare_disk import Disk, evict, read_rate
 from compare_loads import Flags, Load, warm_up_loads
 from compare_rounds import STRANGERS_MAX, DisturbanceMeter
 from compare_tables import Report, figures, sustained
-from compare_warmup import SLICE_SECONDS, has_settled, warm_up
+from compare_warmup import SLICE_SECONDS, has_settled, per_processor_second, warm_up
 
 Host = FreshCluster | KeptCluster
 
@@ -53,8 +54,8 @@ STARTS = {"tidelog": tidelog, "kafka": kafka}
 
 
 def warm_up_cluster(arguments: argparse.Namespace, host: KeptCluster) -> dict[str, list[float]]:
-    """Runs all kinds of load for --warmup seconds, then each until it gets no faster. Returns the
-    rates of that second part. Each slice has its own topic, so the disk holds little."""
+    """Runs all kinds of load for --warmup seconds, then each until it gets no cheaper. Returns the
+    requests per processor second of that part. Each slice has its own topic, to spare the disk."""
     def rate(load: Load, seconds: int) -> float:
         flags = [*load.flags, "--warmup", "0s", "--duration", seconds]
         with host.prepared(load.partitions, {}) as (cluster, topics):
@@ -70,7 +71,9 @@ def warm_up_cluster(arguments: argparse.Namespace, host: KeptCluster) -> dict[st
     # On a slow volume, the rate of a slice depends on the write-back more than on the compiler.
     if not arguments.warmup or arguments.volume:
         return {}
-    return {name: until_settled(partial(rate, load, SLICE_SECONDS)) for name, load in loads.items()}
+    return {name: until_settled(partial(per_processor_second, host.cluster.cpu_seconds,
+                                        partial(rate, load, SLICE_SECONDS)))
+            for name, load in loads.items()}
 
 
 def until_settled(measure: Callable[[], float]) -> list[float]:
@@ -191,7 +194,8 @@ def await_idle(cluster: Cluster) -> None:
 
 
 def bench(arguments: argparse.Namespace, broker: Broker, topic: str, flags: Flags,
-          disk: Disk | None = None, is_checked: bool = True) -> Report:
+          disk: Disk | None = None, is_checked: bool = True,
+          ended: threading.Event | None = None) -> Report:
     """The load tool's report, or figures with an error. Ends the load before `disk` is too full."""
     with tempfile.TemporaryDirectory() as home:
         file, log = Path(home, "report.json"), Path(home, "log")
@@ -200,7 +204,7 @@ def bench(arguments: argparse.Namespace, broker: Broker, topic: str, flags: Flag
         command = [str(word) for word in words]
         with log.open("w") as output:
             tool = subprocess.Popen(command, stdout=output, stderr=output)
-        is_shortened = wait_or_interrupt(tool, disk)
+        is_shortened = wait_or_interrupt(tool, disk, ended)
         if tool.returncode and is_checked and not is_shortened:
             print(f"{' '.join(command)}\n{log.read_text()[-4000:]}", file=sys.stderr, flush=True)
         if not file.exists():
@@ -208,12 +212,14 @@ def bench(arguments: argparse.Namespace, broker: Broker, topic: str, flags: Flag
         return {**json.loads(file.read_text()), "is_shortened": is_shortened}
 
 
-def wait_or_interrupt(tool: subprocess.Popen[bytes], disk: Disk | None) -> bool:
-    """Waits for the load tool. Returns whether it was interrupted because of its data's size."""
+def wait_or_interrupt(tool: subprocess.Popen[bytes], disk: Disk | None,
+                      ended: threading.Event | None = None) -> bool:
+    """Waits for the load tool. Returns whether it was interrupted: by its data's size or `ended`."""
     is_interrupted = False
     try:
         while tool.poll() is None:
-            if disk and not is_interrupted and disk.used_share() > FULL_SHARE:
+            if not is_interrupted and ((ended and ended.is_set())
+                                       or (disk and disk.used_share() > FULL_SHARE)):
                 tool.send_signal(signal.SIGINT)
                 is_interrupted = True
             time.sleep(0.05)

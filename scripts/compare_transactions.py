@@ -24,7 +24,7 @@ from compare_rounds import P99_SAMPLES_MIN, ROUNDS_MIN, DisturbanceMeter, repeat
 from compare_runs import bench
 from compare_setup import add_places, check_publishing, conditions
 from compare_tables import DIRECTIONS, ratio, table, with_range
-from compare_warmup import SLICE_SECONDS, has_settled, warm_up
+from compare_warmup import SLICE_SECONDS, has_settled, per_processor_second, warm_up
 
 RECORDS, RECORD_BYTES = 10, 100
 TIDELOG, KAFKA, KAFKA_SYNCED = "Tidelog", "Kafka", "Kafka, synced"
@@ -102,8 +102,9 @@ def warm_up_broker(arguments: argparse.Namespace, name: str, broker: Broker) -> 
     for version in arguments.versions:
         load = Load(max(arguments.producers), version)
         with topic_of(broker, TOPIC) as topic:
-            rates = warm_up(partial(warm_up_slice, arguments, broker, topic, load))
-        say(f"{name}, {load}: warmed up to {max(rates):,.0f} transactions/s")
+            rates = warm_up(partial(per_processor_second, broker.cpu_seconds,
+                                    partial(warm_up_slice, arguments, broker, topic, load)))
+        say(f"{name}, {load}: warmed up to {max(rates):,.0f} transactions a processor second")
         is_warm = is_warm and has_settled(rates)
     return is_warm
 

@@ -1,4 +1,4 @@
-"""Repeats a load until a broker no longer gets faster with it: Java compiles what runs often."""
+"""Repeats a load until a request's processor time stops falling: Java compiles what runs often."""
 
 from collections.abc import Callable
 
@@ -13,6 +13,16 @@ def warm_up(measure: Callable[[], float]) -> list[float]:
     while len(rates) < SLICES_MAX and not has_settled(rates):
         rates.append(measure())
     return rates
+
+
+def per_processor_second(cpu_seconds: Callable[[], float], measure: Callable[[], float]) -> float:
+    """Runs a slice, whose rate `measure` returns. Returns its requests for each second of the
+    broker's processor time, which still rise when the disk or the client limits the rate. For a
+    broker whose process is unknown, it returns the rate."""
+    before = cpu_seconds()
+    rate = measure()
+    used = cpu_seconds() - before
+    return rate * SLICE_SECONDS / used if used else rate
 
 
 def has_settled(rates: list[float]) -> bool:

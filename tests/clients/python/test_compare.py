@@ -14,7 +14,9 @@ sys.path.insert(0, str(ROOT / "scripts"))
 
 from compare_builds import Figures, answered, table
 from compare_documents import markers, part_in, parts_of, put_into, put_rows
-from compare_warmup import SLICES_MAX, warm_up
+from compare_java_producer import await_steady_rate, record_counts
+from compare_shapes import Round, cells
+from compare_warmup import SLICES_MAX, per_processor_second, warm_up
 
 
 def unknown_figures(text: str, tables: str) -> set[str]:
@@ -37,6 +39,33 @@ class WarmUp(unittest.TestCase):
                 self.assertEqual(warm_up(iter(rates).__next__), rates[:slices])
         doubling = (2.0**each for each in count())
         self.assertEqual(len(warm_up(doubling.__next__)), SLICES_MAX)
+
+    def test_it_goes_on_at_a_constant_rate_while_the_processor_time_falls(self) -> None:
+        cpu_seconds = iter([0, 4, 4, 6, 6, 7, 7, 8, 8, 9]).__next__
+        slices = warm_up(lambda: per_processor_second(cpu_seconds, lambda: 100))
+        self.assertEqual(slices, [50, 100, 200, 200, 200])
+
+    def test_the_rate_counts_if_the_process_is_unknown(self) -> None:
+        self.assertEqual(per_processor_second(lambda: 0, lambda: 100), 100)
+
+
+class Shapes(unittest.TestCase):
+    def test_each_round_has_its_ratio_unless_a_figure_is_missing(self) -> None:
+        rounds: list[Round] = [{"Tidelog": ours, "Kafka": {"p99": 4}} for ours in [{"p99": 2}, {}]]
+        self.assertEqual(cells("p99", rounds)[1:], ["2.00; –", "4.00; 4.00", "0.500; –"])
+
+    def test_the_java_producer_is_measured_once_it_has_caught_up(self) -> None:
+        counts = iter([9000, 50_000, 91_000, 50_100, 49_900, 50_001])
+        await_steady_rate(counts)
+        self.assertEqual([*counts], [50_001])
+        self.assertRaises(TimeoutError, await_steady_rate, count(30_000))
+
+    def test_a_failed_send_or_an_exit_of_the_java_producer_is_an_error(self) -> None:
+        progress = "7 records sent, 7.0 records/sec"
+        for rest in [[], ["org.apache.kafka.common.errors.TimeoutException", progress]]:
+            counts = record_counts(["Reading payloads", progress, *rest])
+            self.assertEqual(next(counts), 7)
+            self.assertRaises(ChildProcessError, next, counts)
 
 
 class Builds(unittest.TestCase):
