@@ -51,6 +51,17 @@ class Broker:
             raise ProcessLookupError(f"the node at {self.address} has exited")
         return int(found[1])
 
+    def mib_without_binary(self) -> float:
+        """The resident memory without the unchanged pages of the program's own file."""
+        binary, kib, counted = os.readlink(f"/proc/{self.pid}/exe"), 0, "Rss:"
+        for line in Path(f"/proc/{self.pid}/smaps").read_text().splitlines():
+            words = line.split(maxsplit=5)
+            if not words[0].endswith(":"):  # a mapping begins
+                counted = "Anonymous:" if words[-1] == binary else "Rss:"
+            elif words[0] == counted:
+                kib += int(words[1])
+        return kib / 1024
+
     def cpu_seconds(self):
         fields = Path(f"/proc/{self.pid}/stat").read_text().rsplit(")", 1)[1].split()
         return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")

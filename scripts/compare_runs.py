@@ -271,6 +271,7 @@ def measure_start(arguments: argparse.Namespace, name: str, home: Path) -> Repor
     with STARTS[name](arguments, home) as broker:
         time.sleep(IDLE_SECONDS)
         return {"start_ms": broker.start_ms, "idle_mib": broker.process("status", "VmRSS") / 1024,
+                "idle_mib_without_binary": broker.mib_without_binary(),
                 "errors": [], "strangers": meter.share(broker.cpu_seconds())}
 
 
