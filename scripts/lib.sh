@@ -11,7 +11,7 @@ PATH="$TOOLS/go-toolchain/bin:$PATH"
 # `power-loss` is a file system that loses unsynced writes. It is inactive until a test enables it.
 TEST_FEATURES=(--features tidelog-server/power-loss --features tidelog-tests/smoke)
 # shellcheck disable=SC2034
-LATEST_RELEASE=6f12cc8
+LATEST_RELEASE=a1ab0e7b
 
 say() {
     if [ -t 1 ]; then

@@ -9,7 +9,6 @@
 
 CHART=/src/docs/operations/deploy/chart
 IMAGE=lab.invalid/tidelog
-RELEASED_CHART=/lab/released/docs/operations/deploy/chart
 # The default of one core for each pod doesn't fit on a small machine.
 SMALL=(--set "image.repository=$IMAGE" --set image.tag=2 --set resources.requests.cpu=100m --set resources.requests.memory=256Mi)
 
@@ -42,10 +41,11 @@ cluster() {
     build() {
         start_docker && make_pause_image && build_image /src /lab/bin/tidelog --tag "$IMAGE:2" && load_image "$IMAGE:2" &&
             build_image /lab/released /lab/released/tidelog --tag "$IMAGE:released" && load_image "$IMAGE:released" &&
+            build_image /lab/legacy /lab/legacy/tidelog --tag "$IMAGE:legacy" && load_image "$IMAGE:legacy" &&
             kill "$(cat /var/run/docker.pid)" && iptables --policy FORWARD ACCEPT
     }
     check "the image is built" build
-    add_volumes v{01..24} >/dev/null
+    add_volumes v{01..27} >/dev/null
 }
 
 manifests() {
@@ -175,22 +175,33 @@ uninstall() {
     check "helm uninstall ends the pods within a minute" gone
 }
 
-# A release called kafka, made with the chart and the image of the latest release.
-from_release() {
-    use released kafka kafka
+has_record() { prints '^kept$' in_pod consume kept; }
+
+# upgrade_from NAME: installs the chart and the image of /lab/NAME as kafka, and upgrades both.
+upgrade_from() {
     earlier() {
-        helm install kafka "$RELEASED_CHART" "${SMALL[@]}" --set image.tag=released,updates.readinessDelaySeconds=35 && rolled 300 &&
+        helm install kafka "/lab/$1/docs/operations/deploy/chart" "${SMALL[@]}" --set "image.tag=$1,updates.readinessDelaySeconds=35" && rolled 300 &&
             echo kept | kcat -b "$address" -P -t kept
     }
-    check "the latest release is installed" earlier
+    check "the $1 chart is installed" earlier "$1"
     objects() { kubectl get statefulsets,services,pvc -o json | jq -c '[.items[] | [.metadata.name, .metadata.uid, .spec.selector]]'; }
-    has_record() { prints '^kept$' in_pod consume kept; }
     local before
     before=$(objects)
     roll() { upgrade --set image.tag=2 && rolled 900 && prints "$(tidelog --version | tr '()' ..)" in_pod --version && has_record; }
-    # The earlier controller lets a new pod lead while DNS has its old address.
+    # The controller of 0.2.0 lets a new pod lead while DNS has its old address.
     under_load "helm upgrade to this chart and this image" 90 roll
     check "  names, selectors and volumes are the same" test "$(objects)" = "$before"
+}
+
+from_release() {
+    use released kafka kafka-tidelog
+    upgrade_from released
+    check "helm uninstall ends the pods within a minute" gone
+}
+
+from_legacy() {
+    use legacy kafka kafka
+    upgrade_from legacy
     grow() {
         local pod
         pod=$(uid_of pod kafka-0) && kubectl delete statefulset kafka --cascade=orphan && upgrade --set storage.size=200Gi &&
@@ -287,4 +298,4 @@ secure() {
     check "helm uninstall ends the pods within a minute" gone
 }
 
-run_parts cluster manifests development from_release install update failures guard scale mistakes uninstall secure
+run_parts cluster manifests development from_release from_legacy install update failures guard scale mistakes uninstall secure

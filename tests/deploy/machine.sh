@@ -135,11 +135,18 @@ run_inside() {
     rm -rf "$STATE"
 }
 
-# Provides the binary, the Dockerfile and the chart of the latest release in /lab/released.
+# Provides the latest release in /lab/released, and 0.2.0 in /lab/legacy. That one ignores Bitnami's
+# variables and volume, and its chart has other names.
+add_releases() {
+    add_release "$LATEST_RELEASE" released
+    add_release 6f12cc8 legacy
+}
+
+# add_release COMMIT NAME: provides its binary, its Dockerfile and its chart in /lab/NAME.
 add_release() {
     local binary
-    binary=$TARGET/releases/$(git rev-parse "$LATEST_RELEASE")/tidelog
-    [ -x "$binary" ] || TIDELOG_BIN=$TIDELOG_BIN scripts/upgrade
-    install -D --strip "$binary" "$STATE/lab/released/tidelog"
-    git archive "$LATEST_RELEASE" Dockerfile docs/operations | tar -x -C "$STATE/lab/released"
+    binary=$TARGET/releases/$(git rev-parse "$1")/tidelog
+    [ -x "$binary" ] || TIDELOG_BIN=$TIDELOG_BIN scripts/upgrade --from "$1"
+    install -D --strip "$binary" "$STATE/lab/$2/tidelog"
+    git archive "$1" Dockerfile docs/operations | tar -x -C "$STATE/lab/$2"
 }

@@ -13,6 +13,7 @@ const FIRST: &str = "tests/formats/00eec95";
 const SECOND: &str = "tests/formats/9704db1";
 const THIRD: &str = "tests/formats/79e0991";
 const FOURTH: &str = "tests/formats/6f12cc8";
+const FIFTH: &str = "tests/formats/a1ab0e7";
 
 /// The records that every start appends to the metadata log. Any other record would change the
 /// stored metadata.
@@ -60,13 +61,25 @@ fn what_the_fourth_release_stored_opens_whole_after_its_kill() {
 }
 
 #[test]
+fn what_the_fifth_release_stored_opens_whole_after_its_stop() {
+    opens_whole(FIFTH, "stopped.tar.zst");
+}
+
+#[test]
+fn what_the_fifth_release_stored_opens_whole_after_its_kill() {
+    opens_whole(FIFTH, "killed.tar.zst");
+}
+
+#[test]
 fn released_tiered_topics_backups_and_mirrors_work_after_a_stop() {
-    features_work("stopped.tar.zst");
+    features_work(FOURTH, "stopped.tar.zst");
+    features_work(FIFTH, "stopped.tar.zst");
 }
 
 #[test]
 fn released_tiered_topics_backups_and_mirrors_work_after_a_kill() {
-    features_work("killed.tar.zst");
+    features_work(FOURTH, "killed.tar.zst");
+    features_work(FIFTH, "killed.tar.zst");
 }
 
 #[test]
@@ -112,9 +125,9 @@ fn opens_whole(release: &str, archive: &str) {
 
 /// The node has a tiered topic, restore points with a deleted topic, a promoted mirror and a
 /// running one. Both mirrors have copied group offsets, and their sources are gone.
-fn features_work(archive: &str) {
+fn features_work(release: &str, archive: &str) {
     let (release, unpacked) =
-        (format!("{FOURTH}/features"), tempfile::tempdir().expect("a folder"));
+        (format!("{release}/features"), tempfile::tempdir().expect("a folder"));
     unpack(&root().join(&release).join(archive), unpacked.path());
     let sources = unpacked.path().join("sources");
     fs::create_dir_all(&sources).expect("a folder of ours");

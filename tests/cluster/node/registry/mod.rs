@@ -3,6 +3,7 @@
 mod commands;
 mod lost_ids;
 mod other_writers;
+mod released_schemas;
 mod security;
 
 use std::{

@@ -19,11 +19,12 @@ const SECOND: &str = "tests/formats/9704db1/cluster";
 /// From here on, a cluster also has a user, ACLs, a quota and a share group.
 const THIRD: &str = "tests/formats/79e0991/cluster";
 const FOURTH: &str = "tests/formats/6f12cc8/cluster";
+const FIFTH: &str = "tests/formats/a1ab0e7/cluster";
 
 /// A release's archives are tested in one test, because they need the same ports.
 #[test]
 fn a_released_cluster_opens_whole_in_place_after_its_stop_and_its_kill() {
-    for release in [SECOND, THIRD, FOURTH] {
+    for release in [SECOND, THIRD, FOURTH, FIFTH] {
         cluster_opens_whole(release, "stopped.tar.zst", BackupKind::Snapshot);
         cluster_opens_whole(release, "killed.tar.zst", BackupKind::Snapshot);
     }
@@ -49,6 +50,7 @@ fn a_released_cluster_opens_whole_from_copies_after_its_kill() {
     cluster_opens_whole(SECOND, "killed.tar.zst", BackupKind::Copy);
     cluster_opens_whole(THIRD, "killed.tar.zst", BackupKind::Copy);
     cluster_opens_whole(FOURTH, "killed.tar.zst", BackupKind::Copy);
+    cluster_opens_whole(FIFTH, "killed.tar.zst", BackupKind::Copy);
 }
 
 /// Restores a released cluster and checks its data. Snapshots taken of all nodes at the same time
