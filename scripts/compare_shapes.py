@@ -14,7 +14,7 @@ import signal
 import sys
 import tempfile
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass
@@ -171,6 +171,8 @@ class Subject:
                 neighbours = pool.submit(self.bench, other, flags, ended)
             report = self.bench(topic, [*shape.flags, "--idempotent", *timed, seconds])
         found = self.checked_figures(report)
+        # Every scheduled request is a sample, even if few complete within the measured time.
+        found["p99"] = report["runs"][0]["operations"]["produce"]["latency_ms"]["p99"]
         if neighbours:
             report = neighbours.result()
             cpu_seconds = report.pop("cost")["cpu_seconds"]
@@ -259,13 +261,12 @@ def summary(shape: Shape, found: Round) -> str:
 
 def cells(key: str, rounds: list[Round]) -> list[str]:
     """A figure's title, then Tidelog's values, Kafka's and their ratios, round by round."""
-    ours, theirs = ([found[name].get(key) for found in rounds] for name in ["Tidelog", "Kafka"])
-    ratios = [above / below if above and below else None
-              for above, below in zip(ours, theirs, strict=True)]
+    ours, theirs = ([found[name][key] for found in rounds] for name in ["Tidelog", "Kafka"])
+    ratios = [above / below if below else None for above, below in zip(ours, theirs, strict=True)]
     return [TITLES[key], listed(ours), listed(theirs), listed(ratios)]
 
 
-def listed(values: list[float | None]) -> str:
+def listed(values: Sequence[float | None]) -> str:
     return "; ".join("–" if value is None else amount(value) for value in values)
 
 

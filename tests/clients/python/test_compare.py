@@ -50,9 +50,9 @@ class WarmUp(unittest.TestCase):
 
 
 class Shapes(unittest.TestCase):
-    def test_each_round_has_its_ratio_unless_a_figure_is_missing(self) -> None:
-        rounds: list[Round] = [{"Tidelog": ours, "Kafka": {"p99": 4}} for ours in [{"p99": 2}, {}]]
-        self.assertEqual(cells("p99", rounds)[1:], ["2.00; –", "4.00; 4.00", "0.500; –"])
+    def test_each_round_has_its_ratio_unless_kafkas_figure_is_zero(self) -> None:
+        rounds: list[Round] = [{"Tidelog": {"p99": 2}, "Kafka": {"p99": p99}} for p99 in [4, 0]]
+        self.assertEqual(cells("p99", rounds)[1:], ["2.00; 2.00", "4.00; 0", "0.500; –"])
 
     def test_the_java_producer_is_measured_once_it_has_caught_up(self) -> None:
         counts = iter([9000, 50_000, 91_000, 50_100, 49_900, 50_001])
