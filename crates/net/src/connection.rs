@@ -38,6 +38,7 @@ use crate::{
     response_queue::{FrontState, InFlightRequest, PhaseTimer, RecordPhase, ResponseQueue},
     socket::Socket,
     tls_handshake::{Established, Handshake, HandshakeError},
+    write_turns::{LARGE_BYTES_MIN, WriteTurns},
 };
 
 /// The maximum size of one read, except for direct reads into a request's buffer.
@@ -90,6 +91,7 @@ pub(crate) struct Connection<S: Service> {
     /// A request that waits for the memory needed to handle it, and that amount in bytes.
     costly: Option<(Bytes, u64)>,
     replies: ResponseQueue,
+    write_turns: WriteTurns,
     /// The memory reserved for completed responses that are not written yet.
     reply_room: ReplyReservation,
     /// Whether the connection has stopped reading and handling requests.
@@ -147,6 +149,7 @@ impl<S: Service> Connection<S> {
             waiting: None,
             costly: None,
             replies: ResponseQueue::default(),
+            write_turns: WriteTurns::default(),
             reply_room,
             input_ended: false,
             closing: None,
@@ -215,17 +218,25 @@ impl<S: Service> Connection<S> {
         }
     }
 
-    /// Writes responses until none is ready. Returns true if the socket's send buffer filled up
-    /// first.
+    /// Writes responses until none is ready. Returns true if the rest must wait for the socket or
+    /// for a turn.
     fn write_replies(&mut self, cx: &mut Context<'_>, now: Instant) -> Result<bool, CloseReason> {
         loop {
             self.complete_replies(cx, now);
-            if !self.replies.writable() {
-                return Ok(false);
+            let needs_turn = match self.replies.writable_bytes() {
+                0 => return Ok(false),
+                bytes => bytes >= LARGE_BYTES_MIN && self.socket.poll_write_ready(cx).is_ready(),
+            };
+            if needs_turn && self.write_turns.poll_begin(cx).is_pending() {
+                return Ok(true);
             }
+            let turn_started = needs_turn.then(Instant::now);
             let spent: RecordPhase<'_> =
                 &|key, phase, time| self.service.record_phase(key, phase, time);
             let written = self.replies.flush(&mut self.socket, cx, spent);
+            if let Some(started) = turn_started {
+                self.write_turns.end(started.elapsed());
+            }
             let written = written.map_err(|_| CloseReason::Disconnected)?;
             self.listener.metrics.sent_bytes.inc_by(written.bytes as u64);
             self.deadlines.on_written(now, written.bytes as u64, written.blocked);

@@ -33,6 +33,7 @@ pub mod response_memory_budget;
 mod response_queue;
 mod socket;
 mod tls_handshake;
+mod write_turns;
 
 pub use config::{ListenerLimits, NetConfig};
 pub use connection_info::{ConnectionControl, ConnectionInfo, Transport};

@@ -12,6 +12,7 @@ use tidelog_protocol::encoded_response::Outgoing;
 use crate::{
     request_handler_trait::{CloseReason, PendingReply, Phase, Reply},
     socket::Socket,
+    write_turns::TURN_BYTES,
 };
 
 /// The maximum number of slices in one vectored write.
@@ -101,9 +102,9 @@ impl ResponseQueue {
         self.request_bytes
     }
 
-    /// Whether something is complete and not yet written.
-    pub fn writable(&self) -> bool {
-        self.front > 0
+    /// Returns the bytes that can be written now.
+    pub fn writable_bytes(&self) -> usize {
+        self.front_bytes
     }
 
     /// Appends the response to a request.
@@ -190,8 +191,8 @@ impl ResponseQueue {
         }
     }
 
-    /// Writes the completed responses at the front of the queue until none is left or the socket
-    /// blocks.
+    /// Writes the completed responses at the front of the queue until none is left, the socket
+    /// blocks, or one turn's bytes are written.
     ///
     /// # Errors
     /// If a write fails. The connection is then unusable.
@@ -202,7 +203,7 @@ impl ResponseQueue {
         record_phase: RecordPhase<'_>,
     ) -> io::Result<Written> {
         let mut written = Written { bytes: 0, blocked: false };
-        while self.front > 0 && !written.blocked {
+        while self.front > 0 && !written.blocked && written.bytes < TURN_BYTES {
             match self.write(socket) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(count) => {

@@ -143,6 +143,11 @@ impl MockService {
         self.seen.lock().expect("no panic").clone()
     }
 
+    /// Returns the phases of all requests, in the order in which they ended.
+    pub fn phases(&self) -> Vec<Phase> {
+        self.spent.lock().expect("no panic").iter().map(|(phase, _)| *phase).collect()
+    }
+
     /// Counts, for each phase, the requests that spent `at_least` or longer in it.
     pub fn spent(&self, at_least: Duration) -> BTreeMap<Phase, usize> {
         let mut counts = BTreeMap::new();

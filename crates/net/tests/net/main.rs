@@ -11,3 +11,4 @@ mod many_connections;
 mod muting;
 mod operator_socket;
 mod tls;
+mod write_turns;
