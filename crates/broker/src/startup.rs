@@ -32,9 +32,9 @@ use crate::{
         broker::{Broker, BrokerIdentity},
         console_relay::ConsoleRelay,
         fetch_sessions::FetchSessions,
+        handlers::produce::DecompressionPools,
         large_responses::LargeResponses,
         peer_service::{ClusterService, PeerServices},
-        recompressor::Recompressor,
         timestamp_scan_thread::RecordWalker,
         unsupported_feature_logging::UnsupportedFeatureLog,
     },
@@ -150,8 +150,8 @@ impl Broker {
         let sasl_listeners = SaslListeners::start(&parts.settings)?;
         let walker = RecordWalker::start(parts.settings.timestamp_search_bytes())
             .map_err(StartError::Thread)?;
-        let recompressor = Recompressor::start(parts.settings.recompressor_threads_max())
-            .map_err(StartError::Thread)?;
+        let decompression =
+            DecompressionPools::start(&parts.settings).map_err(StartError::Thread)?;
         let identity = parts.identity.clone();
         let raft = parts.raft.clone();
         let audit = Arc::new(AuditLog::new(parts.audit_sink.clone(), Arc::clone(&parts.clock)));
@@ -195,7 +195,7 @@ impl Broker {
             audit,
             walker,
             raft,
-            recompressor,
+            decompression,
             groups,
             shares,
             heartbeat_pacer: Mutex::default(),

@@ -14,7 +14,7 @@ use tidelog_types::{
 pub use self::timestamps::needs_timestamp_scan;
 pub(crate) use self::{
     record_stream::RecordStream,
-    records::{check_records, correct},
+    records::{CheckedRecords, check_records, correct},
     timestamps::set_max_timestamp,
 };
 use crate::{
@@ -231,7 +231,7 @@ impl BatchError {
 /// checksum.
 ///
 /// Of compressed records, only the first bytes are checked: even a small batch could occupy the
-/// thread for long. The caller passes such a batch to [`validate_records`] on another thread.
+/// thread for long. The caller decides on which thread [`validate_records`] gets such a batch.
 ///
 /// # Errors
 /// If the batch is rejected. [`BatchError::code`] gives the error code.

@@ -1,11 +1,18 @@
 //! Compresses records, and decompresses them up to a size limit (36 KB of zstd can expand to 1 GB).
 
-use std::io::{self, BufRead as _, Read, Write as _};
+mod decompressor;
+
+use std::{
+    io::{self, BufRead as _, Read, Write as _},
+    ops::Range,
+};
 
 use bytes::Bytes;
 use flate2::bufread::GzDecoder;
 use lz4_flex::frame::{BlockSize, FrameDecoder, FrameEncoder, FrameInfo};
 use tidelog_types::Compression;
+
+pub use self::decompressor::{Decompressor, FastPathMiss};
 
 /// The magic bytes of snappy-java's (xerial) framing. Two version numbers follow them.
 const XERIAL_MAGIC: [u8; 8] = [0x82, b'S', b'N', b'A', b'P', b'P', b'Y', 0];
@@ -21,6 +28,11 @@ const FIRST_OUTPUT_BYTES: usize = 4096;
 const GZIP_START: [u8; 3] = [0x1f, 0x8b, 8];
 /// The LZ4 frame flag that says each block can be decompressed independently.
 const LZ4_INDEPENDENT_BIT: u8 = 0b10_0000;
+const LZ4_BLOCK_CHECKSUM_BIT: u8 = 0b1_0000;
+const LZ4_CONTENT_SIZE_BIT: u8 = 0b1000;
+const LZ4_CONTENT_CHECKSUM_BIT: u8 = 0b100;
+/// The bit of an LZ4 block's length that says the block is stored as it is.
+const LZ4_UNCOMPRESSED_BIT: u32 = 1 << 31;
 
 /// The reason why Kafka clients would reject the framing of compressed records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -87,11 +99,12 @@ pub fn check_start(codec: Compression, input: &[u8]) -> Result<(), StartError> {
 /// Skips the blocks of an LZ4 frame. Returns `None` if no end mark follows them.
 fn lz4_end_mark(frame: &[u8]) -> Option<()> {
     let bytes_if = |flag: u8, bytes: usize| if frame[4] & flag == 0 { 0 } else { bytes };
-    let (content_size_bytes, block_checksum_bytes) = (bytes_if(0b1000, 8), bytes_if(0b1_0000, 4));
+    let content_size_bytes = bytes_if(LZ4_CONTENT_SIZE_BIT, 8);
+    let block_checksum_bytes = bytes_if(LZ4_BLOCK_CHECKSUM_BIT, 4);
     let mut rest = frame.get(7 + content_size_bytes..)?;
     loop {
         let (length, block) = rest.split_first_chunk()?;
-        match (u32::from_le_bytes(*length) & u32::MAX >> 1) as usize {
+        match (u32::from_le_bytes(*length) & !LZ4_UNCOMPRESSED_BIT) as usize {
             0 => return Some(()),
             length => rest = block.get(length + block_checksum_bytes..)?,
         }
@@ -260,15 +273,36 @@ fn read_all(
     }
 }
 
-/// Decompresses raw snappy, or snappy blocks in snappy-java's (xerial) framing.
 fn snappy(input: &[u8], bytes_max: usize) -> Result<Bytes, DecompressError> {
     let mut output = Vec::new();
-    if !input.starts_with(&XERIAL_MAGIC) {
-        snappy_block(input, bytes_max, &mut output)?;
-        return Ok(Bytes::from(output));
-    }
+    for_each_snappy_block(input, bytes_max, |block, range| {
+        output.resize(range.end, 0);
+        snap::raw::Decoder::new().decompress(block, &mut output[range])
+    })?;
+    Ok(Bytes::from(output))
+}
+
+/// Calls `decode` with each block of raw snappy or of snappy-java's (xerial) framing, and with the
+/// block's range in the output. Returns the size of the output.
+fn for_each_snappy_block(
+    input: &[u8],
+    bytes_max: usize,
+    mut decode: impl FnMut(&[u8], Range<usize>) -> Result<usize, snap::Error>,
+) -> Result<usize, DecompressError> {
     let malformed = DecompressError::Malformed { codec: Compression::Snappy };
-    let mut blocks = input.get(XERIAL_HEADER_LEN..).ok_or(malformed)?;
+    let mut decode_at = |block: &[u8], start: usize| {
+        let length = snap::raw::decompress_len(block).map_err(|_| malformed)?;
+        if length > bytes_max - start {
+            return Err(DecompressError::TooLarge { bytes_max });
+        }
+        let written = decode(block, start..start + length).map_err(|_| malformed)?;
+        assert_eq!(written, length, "snappy's output differs from the length in its header");
+        Ok(start + length)
+    };
+    if !input.starts_with(&XERIAL_MAGIC) {
+        return decode_at(input, 0);
+    }
+    let (mut blocks, mut filled) = (input, 0);
     // Like Java, this reads concatenated streams, and ignores an incomplete length at the end.
     while let Some((length, rest)) = blocks.split_first_chunk() {
         if blocks.starts_with(&XERIAL_MAGIC) {
@@ -277,31 +311,9 @@ fn snappy(input: &[u8], bytes_max: usize) -> Result<Bytes, DecompressError> {
         }
         let length = usize::try_from(i32::from_be_bytes(*length)).map_err(|_| malformed)?;
         let (block, rest) = rest.split_at_checked(length).ok_or(malformed)?;
-        snappy_block(block, bytes_max, &mut output)?;
-        blocks = rest;
+        (blocks, filled) = (rest, decode_at(block, filled)?);
     }
-    Ok(Bytes::from(output))
-}
-
-fn snappy_block(
-    block: &[u8],
-    bytes_max: usize,
-    output: &mut Vec<u8>,
-) -> Result<(), DecompressError> {
-    let malformed = DecompressError::Malformed { codec: Compression::Snappy };
-    let length = snap::raw::decompress_len(block).map_err(|_| malformed)?;
-    if length > bytes_max - output.len() {
-        return Err(DecompressError::TooLarge { bytes_max });
-    }
-    let filled = output.len();
-    output.resize(filled + length, 0);
-    let mut decoder = snap::raw::Decoder::new();
-    let written = decoder.decompress(block, &mut output[filled..]).map_err(|_| malformed)?;
-    assert_eq!(
-        written, length,
-        "snappy's output length differs from the length in the snappy header"
-    );
-    Ok(())
+    Ok(filled)
 }
 
 #[cfg(test)]
@@ -318,7 +330,7 @@ mod tests {
         Compression::Zstd,
     ];
 
-    fn xerial(pieces: &[&[u8]]) -> Bytes {
+    pub(super) fn xerial(pieces: &[&[u8]]) -> Bytes {
         let mut framed = [&XERIAL_MAGIC[..], &[0, 0, 0, 1, 0, 0, 0, 1]].concat();
         for piece in pieces {
             let block = compress(Compression::Snappy, piece);

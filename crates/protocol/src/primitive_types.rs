@@ -33,12 +33,14 @@ impl<'a> Reader<'a> {
         Malformed { reason, position: self.position }
     }
 
+    #[inline(always)]
     pub(crate) fn take(&mut self, count: usize) -> Result<&'a [u8], Malformed> {
         let range = self.range(count)?;
         Ok(&self.bytes[range])
     }
 
     /// Skips `count` bytes and returns their range.
+    #[inline(always)]
     pub(crate) fn range(&mut self, count: usize) -> Result<Range<usize>, Malformed> {
         if count > self.remaining() {
             return Err(self.malformed("unexpected end of data"));
@@ -48,6 +50,7 @@ impl<'a> Reader<'a> {
         Ok(start..self.position)
     }
 
+    #[inline(always)]
     pub(crate) fn array<const N: usize>(&mut self) -> Result<[u8; N], Malformed> {
         match self.bytes[self.position..].first_chunk() {
             Some(chunk) => {
@@ -58,6 +61,7 @@ impl<'a> Reader<'a> {
         }
     }
 
+    #[inline(always)]
     pub(crate) fn int8(&mut self) -> Result<i8, Malformed> {
         self.array().map(i8::from_be_bytes)
     }
@@ -78,6 +82,7 @@ impl<'a> Reader<'a> {
         u32::try_from(self.five_byte_varint()?).map_err(|_| self.malformed("a varint overflows"))
     }
 
+    #[inline(always)]
     fn five_byte_varint(&mut self) -> Result<u64, Malformed> {
         let mut value = 0_u64;
         for shift in [0, 7, 14, 21, 28] {
@@ -91,12 +96,14 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a zigzag-encoded varint, as used in records. Like Kafka, it keeps only 32 bits.
+    #[inline(always)]
     pub(crate) fn varint(&mut self) -> Result<i32, Malformed> {
         let zigzag = self.five_byte_varint()? as u32;
         Ok((zigzag >> 1) as i32 ^ -((zigzag & 1) as i32))
     }
 
     /// Reads a zigzag-encoded varlong of at most 64 bits, as used in records.
+    #[inline(always)]
     pub(crate) fn varlong(&mut self) -> Result<i64, Malformed> {
         let mut zigzag = 0_u64;
         for shift in (0..70).step_by(7) {

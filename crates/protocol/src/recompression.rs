@@ -7,11 +7,11 @@ use tidelog_types::{BATCH_HEADER_LEN, Compression, Entry};
 
 use crate::{
     batch_validation::{
-        BatchError, BatchRules, RecordStream, TimestampType, check_records, check_size, correct,
-        set_max_timestamp,
+        BatchError, BatchRules, CheckedRecords, RecordStream, TimestampType, check_records,
+        check_size, correct, set_max_timestamp,
     },
     compaction_batch_rewrite::finish,
-    compression::{compress_with_level, decompressing},
+    compression::{Decompressor, FastPathMiss, compress_with_level, decompressing},
     record_iterator::{Records, RecordsError},
 };
 
@@ -27,8 +27,7 @@ pub struct StoredCodec {
     pub level: Option<i32>,
 }
 
-/// Validates a batch's records, and stores them with `stored` if that is another codec. Returns the
-/// decompressed size of the records.
+/// Validates a batch's records, and stores them with `stored` if that is another codec.
 ///
 /// It corrects the faults that Kafka accepts: a wrong max timestamp, wrong lengths of compressed
 /// records that keep their codec, and wrong offset deltas of all other records.
@@ -41,13 +40,13 @@ pub fn validate_records(
     stored: Option<StoredCodec>,
     rules: &BatchRules,
     decompressed_bytes_max: usize,
-) -> Result<usize, BatchError> {
+) -> Result<(), BatchError> {
     let mut header = entry.batch_header();
-    let mut records = Records::open(entry, decompressed_bytes_max)?;
+    let decompressed = Records::open(entry, decompressed_bytes_max)?.into_decompressed();
     let sent = header.compression().expect("a batch that decompresses has a known codec");
     let stored = stored.unwrap_or(StoredCodec { codec: sent, level: None });
     let stays_compressed = sent != Compression::None && stored.codec == sent;
-    let (checked, decompressed) = (check_records(&mut records, rules), records.into_decompressed());
+    let checked = check_records(Records::of_decompressed(header, &decompressed[..]), rules);
     let corrected = match &checked {
         Ok(checked) if checked.are_numbered => None,
         Ok(_) if stays_compressed => return Err(BatchError::OffsetDeltas),
@@ -57,7 +56,7 @@ pub fn validate_records(
     };
     let corrected = corrected.map(Bytes::from);
     let checked = match &corrected {
-        Some(bytes) => check_records(Records::of_decompressed(header, bytes.clone()), rules),
+        Some(bytes) => check_records(Records::of_decompressed(header, &bytes[..]), rules),
         None => checked,
     }?;
     if rules.timestamp_type == TimestampType::CreateTime {
@@ -65,34 +64,57 @@ pub fn validate_records(
     }
     if corrected.is_none() && stored.codec == sent {
         set_max_timestamp(entry, header.max_timestamp);
-        return Ok(decompressed.len());
+        return Ok(());
     }
     let records = corrected.as_ref().unwrap_or(&decompressed);
     let packed = Bytes::from(compress_with_level(stored.codec, stored.level, records));
     check_size((BATCH_HEADER_LEN + packed.len()) as u64, rules)?;
     header.attributes = header.attributes & !CODEC_BITS | stored.codec as i16;
     *entry = finish(header, packed);
-    Ok(decompressed.len())
+    Ok(())
+}
+
+/// Validates a compressed batch of up to `bytes_max` in a reused buffer, and corrects only its max
+/// timestamp.
+///
+/// # Errors
+/// If [`validate_records`] must decide. The batch is then left unchanged.
+pub fn validate_usual_batch(
+    entry: &mut Entry,
+    rules: &BatchRules,
+    decompressor: &mut Decompressor,
+    bytes_max: usize,
+) -> Result<(), FastPathMiss> {
+    let header = entry.batch_header();
+    let codec = header.compression().ok_or(FastPathMiss::Unusual)?;
+    let records = decompressor.decompress(codec, &entry.records, bytes_max)?;
+    let checked = check_records(Records::of_decompressed(header, records), rules);
+    checked.and_then(|it| keep_records(entry, &it, rules)).map_err(|_| FastPathMiss::Unusual)
 }
 
 /// Validates a compressed batch without keeping its records in memory, and corrects only its max
-/// timestamp. The decompressed size is taken from `budget_bytes`, also after an error.
+/// timestamp.
 ///
 /// # Errors
-/// [`BatchError::DecompressedTooLarge`] above that budget, or an error for an invalid record.
+/// [`BatchError::DecompressedTooLarge`] above `bytes_max`, or an error for an invalid record.
 pub fn validate_large_batch(
     entry: &mut Entry,
     rules: &BatchRules,
-    budget_bytes: &mut usize,
+    bytes_max: usize,
 ) -> Result<(), BatchError> {
     let header = entry.batch_header();
     let codec = header.compression().ok_or(RecordsError::UnknownCompression)?;
     let input = decompressing(codec, &entry.records).map_err(RecordsError::from)?;
-    let mut records = RecordStream::new(header, codec, input, *budget_bytes);
-    let checked = check_records(&mut records, rules);
-    *budget_bytes = budget_bytes.saturating_sub(records.position);
-    drop(records);
-    let checked = checked?;
+    let checked = check_records(RecordStream::new(header, codec, input, bytes_max), rules)?;
+    keep_records(entry, &checked, rules)
+}
+
+/// Accepts a batch whose compressed records are stored as they are.
+fn keep_records(
+    entry: &mut Entry,
+    checked: &CheckedRecords,
+    rules: &BatchRules,
+) -> Result<(), BatchError> {
     if !checked.are_numbered {
         return Err(BatchError::OffsetDeltas);
     }
@@ -158,9 +180,9 @@ mod tests {
         stored: StoredCodec,
         rules: &BatchRules,
         bytes_max: usize,
-    ) -> Result<(Entry, usize), BatchError> {
+    ) -> Result<Entry, BatchError> {
         let mut entry = entry.clone();
-        validate_records(&mut entry, Some(stored), rules, bytes_max).map(|bytes| (entry, bytes))
+        validate_records(&mut entry, Some(stored), rules, bytes_max).map(|()| entry)
     }
 
     fn whole(entry: &Entry) -> Bytes {
@@ -171,10 +193,9 @@ mod tests {
     fn recompression_between_any_two_codecs_changes_nothing_else() {
         for from in CODECS {
             for to in CODECS.into_iter().filter(|to| *to != from) {
-                let (entry, decompressed) =
+                let entry =
                     recompress(&sent(from, &rules()), stored(to), &rules(), BYTES_MAX).unwrap();
                 assert_eq!(whole(&entry), builder().compressed(to).build(), "{from:?} to {to:?}");
-                assert_eq!(decompressed, sent(Compression::None, &rules()).records.len());
             }
         }
     }
@@ -191,7 +212,7 @@ mod tests {
         for (codec, quick, thorough) in [(Compression::Gzip, 1, 9), (Compression::Zstd, -50, 19)] {
             let bytes = [quick, thorough].map(|level| {
                 let stored = StoredCodec { codec, level: Some(level) };
-                recompress(&plain, stored, &rules(), BYTES_MAX).unwrap().0.len()
+                recompress(&plain, stored, &rules(), BYTES_MAX).unwrap().len()
             });
             assert!(bytes[0] > bytes[1], "{codec:?}: {bytes:?}");
         }
@@ -201,7 +222,7 @@ mod tests {
     fn recompression_keeps_the_log_append_time() {
         let rules = BatchRules { timestamp_type: TimestampType::LogAppendTime, ..rules() };
         let entry = sent(Compression::Gzip, &rules);
-        let (entry, _) = recompress(&entry, stored(Compression::Zstd), &rules, BYTES_MAX).unwrap();
+        let entry = recompress(&entry, stored(Compression::Zstd), &rules, BYTES_MAX).unwrap();
         let batch_header = entry.batch_header();
         assert!(batch_header.is_log_append_time());
         assert_eq!(batch_header.max_timestamp, NOW_MS);
@@ -232,10 +253,7 @@ mod tests {
             let rejected = recompress(&entry, stored(Compression::None), &rules, BYTES_MAX);
             assert_eq!(rejected, Err(expected.clone()), "{codec:?}");
             let decompressed = sent(Compression::None, &self::rules()).records.len();
-            assert_eq!(
-                validate_records(&mut entry, None, &self::rules(), BYTES_MAX),
-                Ok(decompressed)
-            );
+            assert_eq!(validate_records(&mut entry, None, &self::rules(), decompressed), Ok(()));
             let too_large = validate_records(&mut entry, None, &rules, decompressed - 1);
             assert_eq!(
                 too_large,
@@ -251,7 +269,7 @@ mod tests {
             let mut entry =
                 with_altered_header(&sent, |batch_header| batch_header.max_timestamp = wrong);
             let plain = recompress(&entry, stored(Compression::None), &rules(), BYTES_MAX);
-            assert_eq!(whole(&plain.unwrap().0), builder().build(), "{wrong}");
+            assert_eq!(whole(&plain.unwrap()), builder().build(), "{wrong}");
             assert!(validate_records(&mut entry, None, &rules(), BYTES_MAX).is_ok(), "{wrong}");
             assert_eq!(whole(&entry), whole(&sent), "{wrong}");
         }
@@ -317,7 +335,7 @@ mod tests {
             wrong[position] ^= 2;
             let entry = finish(sent(from, &rules()).batch_header(), compress(from, &wrong).into());
             let outcome = recompress(&entry, stored(to), &rules(), BYTES_MAX);
-            let outcome = outcome.map(|(entry, _)| whole(&entry)).map_err(|error| error.code());
+            let outcome = outcome.map(|entry| whole(&entry)).map_err(|error| error.code());
             let expected = error.map_or(Ok(builder().compressed(to).build()), Err);
             assert_eq!(outcome, expected, "{position} {from:?} {to:?}");
         }

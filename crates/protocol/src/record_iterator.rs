@@ -1,6 +1,9 @@
 //! Iterates over the records of a batch.
+//!
+//! Every produced record passes through here. The parser is inlined into its caller's loop, which
+//! then keeps its state in registers and computes no field that it doesn't use.
 
-use std::ops::Range;
+use std::ops::{Deref, Range};
 
 use bytes::Bytes;
 use tidelog_types::{BatchHeader, Entry, Offset};
@@ -79,9 +82,9 @@ struct FieldRanges {
 
 /// An iterator over the records of one batch. Iteration ends after the first error.
 #[derive(Debug, Clone)]
-pub struct Records {
+pub struct Records<B = Bytes> {
     header: BatchHeader,
-    decompressed: Bytes,
+    decompressed: B,
     position: usize,
     left: i32,
 }
@@ -96,10 +99,6 @@ impl Records {
         let codec = header.compression().ok_or(RecordsError::UnknownCompression)?;
         let decompressed = decompress(codec, &entry.records, bytes_max)?;
         Ok(Records::of_decompressed(header, decompressed))
-    }
-
-    pub(crate) fn of_decompressed(header: BatchHeader, decompressed: Bytes) -> Records {
-        Records { header, decompressed, position: 0, left: header.records_count }
     }
 
     /// Returns the decompressed bytes of all records.
@@ -125,8 +124,15 @@ impl Records {
             }))
         })
     }
+}
+
+impl<B: Deref<Target = [u8]>> Records<B> {
+    pub(crate) fn of_decompressed(header: BatchHeader, decompressed: B) -> Records<B> {
+        Records { header, decompressed, position: 0, left: header.records_count }
+    }
 
     /// Parses the next record. Returns its start position, metadata and field ranges.
+    #[inline(always)]
     fn advance(&mut self) -> Option<Result<(usize, RecordInfo, FieldRanges), RecordsError>> {
         if self.left > 0 {
             let read = self.read();
@@ -139,6 +145,7 @@ impl Records {
         (position < self.decompressed.len()).then_some(Err(Malformed { reason, position }.into()))
     }
 
+    #[inline(always)]
     fn read(&mut self) -> Result<(usize, RecordInfo, FieldRanges), Malformed> {
         assert!(
             self.position <= self.decompressed.len(),
@@ -157,9 +164,10 @@ impl Records {
     }
 }
 
-impl Iterator for Records {
+impl<B: Deref<Target = [u8]>> Iterator for Records<B> {
     type Item = Result<RecordInfo, RecordsError>;
 
+    #[inline(always)]
     fn next(&mut self) -> Option<Self::Item> {
         let read = self.advance()?;
         Some(read.map(|(_, info, _)| info))
@@ -208,6 +216,7 @@ pub fn with_max_timestamp(
 }
 
 /// Parses one record: attributes, timestamp delta, offset delta, key, value and headers.
+#[inline(always)]
 fn read_record(
     header: &BatchHeader,
     record: &[u8],
@@ -238,10 +247,12 @@ fn read_record(
 
 /// Skips a field with a varint length prefix. Returns its byte range, or `None` for null. As in
 /// Kafka, any negative length means null.
+#[inline(always)]
 pub(crate) fn skip_bytes(reader: &mut Reader<'_>) -> Result<Option<Range<usize>>, Malformed> {
     usize::try_from(reader.varint()?).ok().map(|length| reader.range(length)).transpose()
 }
 
+#[inline(always)]
 pub(crate) fn skip_headers(reader: &mut Reader<'_>) -> Result<(), Malformed> {
     let count = reader.varint()?;
     // Each header takes at least two bytes: its key length and its value length.

@@ -10,6 +10,7 @@ use bytes::{Bytes, BytesMut};
 use tidelog_tests::{
     batch::{self, Batch},
     node::{Node, Options},
+    wire::produce_request,
 };
 
 const MIB: u64 = 1024 * 1024;
@@ -54,6 +55,38 @@ fn a_small_batch_that_unpacks_to_256_mib_costs_little_memory() {
         assert!(peak < idle + 96 * MIB, "{name}: peak {} MiB", peak / MIB);
         wire.api_versions().expect("it serves on");
     }
+}
+
+#[test]
+fn a_small_node_stores_requests_of_many_connections_that_expand_beyond_its_memory() {
+    const CONNECTIONS: usize = 8;
+    const BATCHES: usize = 80;
+    let node = Node::start(Options::default().set("node.memory.bytes", &(256 * MIB).to_string()));
+    for codec in ["uncompressed", "producer"] {
+        let created = node.wire().create_topic(codec, &[("compression.type", codec)]);
+        assert_eq!(created.expect("a response"), 0);
+    }
+    let plain = Batch::new(vec![vec![0; 900_000]]).encode();
+    let packed = zstd::stream::encode_all(&plain[batch::HEADER_BYTES..], 3).expect("memory");
+    let mut expanding = produce_request("uncompressed", with_records(4, 1, &packed), 1);
+    let batches = &mut expanding.topic_data[0].partition_data;
+    batches.resize(BATCHES, batches[0].clone());
+    let bomb = produce_request("producer", with_records(4, 2, &zstd()), 1);
+    let requests = [expanding.with_timeout_ms(i32::MAX), bomb.with_timeout_ms(i32::MAX)];
+    thread::scope(|scope| {
+        for request in requests.iter().cycle().take(2 * CONNECTIONS) {
+            let mut wire = node.wire();
+            scope.spawn(move || {
+                let response = wire.call(request, 9).expect("a response");
+                let results = &response.responses[0].partition_responses;
+                assert!(results.iter().all(|result| result.error_code == 0), "{results:?}");
+            });
+        }
+    });
+    let end = node.wire().list_offset("uncompressed", -1).expect("a response");
+    assert_eq!(end, (0, (CONNECTIONS * BATCHES) as i64));
+    let peak = node.peak_resident_bytes();
+    assert!(peak < 256 * MIB, "peak {} MiB", peak / MIB);
 }
 
 /// Builds a batch with a valid header around arbitrary compressed records.

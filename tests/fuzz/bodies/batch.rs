@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use tidelog_protocol::{
     batch_validation::{self, BatchRules, TimestampType, validate},
+    compression::Decompressor,
     record_iterator::{Records, first_at_or_after, with_max_timestamp},
 };
 use tidelog_types::{BATCH_HEADER_LEN, Entry, Offset};
@@ -74,6 +75,12 @@ fn entry(batch: &[u8]) -> Entry {
 fn walk(entry: &Entry) {
     let (opened, peak) = peak_of(|| Records::open(entry, OPENED_BYTES_MAX));
     assert!(peak <= OPENED_MEMORY_MAX, "{peak} bytes to open {}", entry.len());
+    if let Some(codec) = entry.batch_header().compression()
+        && let Ok(fast) =
+            Decompressor::default().decompress(codec, &entry.records, OPENED_BYTES_MAX)
+    {
+        assert_eq!(opened.clone().map(Records::into_decompressed).as_deref(), Ok(fast));
+    }
     let Ok(records) = opened else { return };
     let count = records.take_while(Result::is_ok).count();
     assert!(count <= entry.batch_header().records_count.max(0) as usize, "{count} records");

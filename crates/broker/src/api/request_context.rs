@@ -20,7 +20,7 @@ use tidelog_types::{ErrorCode, Principal};
 use tracing::error;
 
 use super::silent_brokers::HintState;
-use super::{broker::Broker, forwarding::RawRequest};
+use super::{broker::Broker, forwarding::RawRequest, handlers::produce::DecompressionUsage};
 use crate::{
     metadata::controller_handle::FailureSlot,
     metrics::{
@@ -90,6 +90,7 @@ pub struct ConnectionState {
     pub(crate) quotas: QuotaCache,
     /// The share sessions that were opened on this connection, and end with it.
     pub(crate) share_sessions: Mutex<Vec<Arc<ShareSession>>>,
+    pub(crate) decompression: DecompressionUsage,
     pub(crate) hints: HintState,
     /// Set by ApiVersions.
     pub(crate) counted: Mutex<Option<CountedConnection>>,

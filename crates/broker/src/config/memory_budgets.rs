@@ -49,8 +49,10 @@ const BUDGETS: [(&str, Share); 15] = [
 /// The memory for batches that lookups by timestamp read. It has no setting.
 const TIMESTAMP_SEARCHES: Share = Share::bytes(32, 4 * MIB, 64 * MIB);
 
-/// The recompressor's threads. Each has two requests, which may grow to 128 MiB each.
-const RECOMPRESSOR_THREADS: Share = Share { divisor: 4, item_bytes: 256 * MIB, min: 1, max: 1024 };
+/// The threads for small batches, and as many for medium ones. A pair takes up to 16 MiB.
+const DECOMPRESSION_THREADS: Share = Share { divisor: 8, item_bytes: 16 * MIB, min: 1, max: 32 };
+/// The threads for large batches. Each may hold a batch of 64 MiB, its copies and a zstd window.
+const LARGE_BATCH_THREADS: Share = Share { divisor: 8, item_bytes: 256 * MIB, min: 1, max: 32 };
 
 /// A fraction of the node's memory, clamped to a range.
 #[derive(Debug, Clone, Copy)]
@@ -122,14 +124,22 @@ impl NodeSettings {
 
     /// Returns the memory limit for batches that lookups by timestamp read.
     pub(crate) fn timestamp_search_bytes(&self) -> usize {
-        let bytes = TIMESTAMP_SEARCHES.of(self.memory_bytes().unwrap_or(i64::MAX));
-        usize::try_from(bytes).expect("the memory budget must fit a usize")
+        self.fitted_share(TIMESTAMP_SEARCHES)
     }
 
-    /// Returns how many threads may decompress produced batches, however many cores the host has.
-    pub(crate) fn recompressor_threads_max(&self) -> usize {
-        let threads = RECOMPRESSOR_THREADS.of(self.memory_bytes().unwrap_or(i64::MAX));
-        usize::try_from(threads).expect("the number of threads must fit a usize")
+    /// Returns how many threads may decompress small or medium batches, whatever the host's cores.
+    pub(crate) fn decompression_threads_max(&self) -> usize {
+        self.fitted_share(DECOMPRESSION_THREADS)
+    }
+
+    /// Returns the same for large batches.
+    pub(crate) fn large_batch_threads_max(&self) -> usize {
+        self.fitted_share(LARGE_BATCH_THREADS)
+    }
+
+    fn fitted_share(&self, share: Share) -> usize {
+        let amount = share.of(self.memory_bytes().unwrap_or(i64::MAX));
+        usize::try_from(amount).expect("a memory budget must fit a usize")
     }
 
     fn memory_bytes(&self) -> Option<i64> {
@@ -182,8 +192,10 @@ mod tests {
 
     #[test]
     fn the_memory_limits_the_threads_that_decompress() {
-        let threads = |memory| fitted(memory, &[]).recompressor_threads_max();
-        assert_eq!([256 * MIB, 2 * GIB, 32 * GIB].map(threads), [1, 2, 32]);
+        let nodes = [32 * MIB, 256 * MIB, 4 * GIB].map(|memory| fitted(memory, &[]));
+        let threads =
+            nodes.map(|it| (it.decompression_threads_max(), it.large_batch_threads_max()));
+        assert_eq!(threads, [(1, 1), (2, 1), (32, 2)]);
     }
 
     #[test]

@@ -104,23 +104,39 @@ fn a_decompression_bomb_is_rejected_if_it_must_be_recompressed() {
 }
 
 #[test]
-fn the_total_decompressed_size_of_a_request_is_bounded() {
-    const EACH: usize = 40 << 20;
+fn a_batch_is_stored_however_far_its_request_expands() {
     let test = BrokerTest::new();
-    let configs = [("compression.type", "lz4"), ("max.message.bytes", "8000000")];
-    test.create_topic("topic", 3, &configs);
-    let request = produce_request("topic", -1, &[(0, bomb(EACH)), (1, bomb(EACH)), (2, bomb(9))]);
-    // Recompressing that much takes long on a busy machine.
-    let request = request.with_timeout_ms(i32::MAX);
-    let results = &test.call(9, &request).responses[0].partition_responses;
-    let codes: Vec<_> = results.iter().map(|answer| answer.error_code).collect();
-    assert_eq!(codes, [0, 10, 0]);
+    let sizes = [9, 1 << 20, 9, 17 << 20, 15 << 20, 15 << 20, 15 << 20, 15 << 20, 15 << 20, 9];
+    let parts = sizes.map(|bytes| (0, bomb(bytes)));
+    for (key, value) in [("compression.type", "lz4"), ("cleanup.policy", "compact")] {
+        test.create_topic(value, 1, &[(key, value)]);
+        // Recompressing that much takes long on a busy machine.
+        let request = produce_request(value, -1, &parts).with_timeout_ms(i32::MAX);
+        let results = &test.call(9, &request).responses[0].partition_responses;
+        let offsets: Vec<_> = results.iter().map(|result| result.base_offset).collect();
+        assert_eq!(offsets, [0, 1, 2, -1, 3, 4, 5, 6, 7, 8], "{value}");
+        assert_eq!(results[3].error_code, 10, "only this batch exceeds its own limit");
+    }
+}
+
+#[test]
+fn decompression_ends_after_the_requests_timeout_unless_the_client_would_not_resend() {
+    let mut test = BrokerTest::new();
+    test.create_topic("topic", 1, &[]);
+    test.request_age = Duration::from_secs(31);
+    let parts = [(0, bomb(9)), (0, bomb(3 << 20))];
+    let request = |acks| produce_request("topic", acks, &parts).with_timeout_ms(1000);
+    let results = &test.call(9, &request(1)).responses[0].partition_responses;
+    assert_eq!([results[0].error_code, results[1].error_code], [0, 7]);
+    assert_eq!(resolve(test.send(9, &request(0))), Ok(None));
+    test.request_age = Duration::ZERO;
+    assert_eq!(produce(&test, "topic", bomb(9)), (0, 3));
 }
 
 /// Builds a tiny batch that decompresses to about `bytes`.
 fn bomb(bytes: usize) -> Bytes {
     let builder = BatchBuilder::new(NOW_MS).compressed(Compression::Zstd);
-    builder.record(NOW_MS, None, Some(&vec![0; bytes])).build()
+    builder.record(NOW_MS, Some(b"key"), Some(&vec![0; bytes])).build()
 }
 
 #[test]

@@ -78,6 +78,8 @@ pub struct BrokerTest {
     pub connection_state: Arc<<BrokerService as Service>::ConnectionState>,
     /// The id of the connection that requests arrive on.
     pub connection_id: u64,
+    /// How long ago each request seems to have arrived.
+    pub request_age: Duration,
     /// How the test's client is connected.
     pub transport: tidelog_net::Transport,
     /// The client software name that the test's connection has sent.
@@ -195,6 +197,7 @@ impl BrokerTest {
             service,
             listener: "PLAINTEXT".into(),
             connection_id: 1,
+            request_age: Duration::ZERO,
             transport: tidelog_net::Transport::Plaintext,
             connection_state,
             software,
@@ -284,7 +287,12 @@ impl BrokerTest {
             software,
             control: ConnectionControl::default(),
         });
-        self.service.handle(&connection, &self.connection_state, frame, Instant::now())
+        self.service.handle(
+            &connection,
+            &self.connection_state,
+            frame,
+            Instant::now() - self.request_age,
+        )
     }
 
     pub fn create_topic(&self, name: &str, partitions: i32, configs: &[(&str, &str)]) -> Uuid {

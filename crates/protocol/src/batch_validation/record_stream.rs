@@ -21,7 +21,7 @@ pub(crate) struct RecordStream<R> {
     codec: Compression,
     input: BufReader<R>,
     /// The decompressed bytes so far.
-    pub position: usize,
+    position: usize,
     bytes_max: usize,
     left: i32,
 }

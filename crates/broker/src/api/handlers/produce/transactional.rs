@@ -49,7 +49,7 @@ pub(super) fn unverified_producer(
     request: &ProduceRequest,
     plan: &ProducePlan,
 ) -> Result<Option<TransactionalProducer>, ErrorCode> {
-    let batches = || plan.partitions().filter_map(transactional_batch);
+    let batches = || plan.partitions.iter().filter_map(transactional_batch);
     let Some((_, producer)) = batches().next() else { return Ok(None) };
     let Some(transactional_id) = &request.transactional_id else {
         return Err(ErrorCode::TransactionalIdAuthorizationFailed);
@@ -75,16 +75,15 @@ pub(super) async fn verify(
         ..ADDS_PARTITIONS_FROM => TransactionVersion::V1,
         _ => TransactionVersion::V2,
     };
-    let batches = plan.partitions().filter_map(transactional_batch);
+    let batches = plan.partitions.iter().filter_map(transactional_batch);
     let partitions: Vec<_> = batches.map(|(partition, _)| Arc::clone(partition)).collect();
     let results =
         broker.transactions.verify_writes(transactional_id, *producer, version, &partitions).await;
-    let planned = plan.topics.iter_mut().flat_map(|(_, partitions)| partitions);
-    let verified = planned.filter(|planned| transactional_batch(planned).is_some());
+    let verified =
+        plan.partitions.iter_mut().filter(|planned| transactional_batch(planned).is_some());
     for (planned, result) in verified.zip(results) {
         if let Err(code) = result {
-            plan.bytes -= planned.memory_bytes();
-            planned.batch = Err(failure(client_error(code, produce_version >= ABORTABLE_FROM)));
+            planned.reject(failure(client_error(code, produce_version >= ABORTABLE_FROM)));
         }
     }
 }
