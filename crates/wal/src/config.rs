@@ -42,10 +42,9 @@ pub struct WalConfig {
     pub queue_bytes_max: u64,
     /// The limit on the total size of all WAL files, in bytes.
     pub wal_bytes_max: u64,
-    /// The size of one WAL file, in bytes. No batch may be larger.
+    /// The size of one WAL file under load, in bytes.
     pub file_bytes: u64,
-    /// The size of a new directory's first WAL file, in bytes. Small, so that the first startup is
-    /// quick.
+    /// The size of the WAL files of a new or idle directory, in bytes.
     pub first_file_bytes: u64,
     /// The maximum bytes written per sync, which bounds the latency of a group commit.
     pub commit_bytes_max: u64,
@@ -97,7 +96,7 @@ impl WalConfig {
             queue_bytes_max: 32 << 20,
             wal_bytes_max: 1 << 30,
             file_bytes: 64 << 20,
-            first_file_bytes: 8 << 20,
+            first_file_bytes: 2 << 20,
             commit_bytes_max: 4 << 20,
             durability: Durability::Synced,
             open_files_max: 512.into(),

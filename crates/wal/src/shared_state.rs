@@ -69,6 +69,8 @@ pub(crate) struct WalShared {
     disk_cost: Mutex<DiskCost>,
     /// Whether the writer should sync, so that a spill can proceed under page-cache durability.
     pub(crate) sync_wanted: AtomicBool,
+    /// Whether the writer should leave its WAL file for a smaller one.
+    pub(crate) roll_wanted: AtomicBool,
     /// Whether the writer has found no WAL file ready.
     pub(crate) spill_wanted: AtomicBool,
     /// The tail cache size, in bytes, at which the writer wakes the spill thread.
@@ -265,6 +267,7 @@ impl WalShared {
             write_times: Mutex::default(),
             disk_cost: Mutex::default(),
             sync_wanted: AtomicBool::new(false),
+            roll_wanted: AtomicBool::new(false),
             spill_wanted: AtomicBool::new(false),
             spill_due_bytes: AtomicU64::new(0),
             spill_writes: AtomicU64::new(0),

@@ -483,7 +483,7 @@ impl Wal {
             "wal-filler",
             shared,
             |w| &w.preallocator,
-            move || preallocator.step(),
+            move || preallocator.resize_and_step(Instant::now()),
         )?);
         threads.push(spawn("wal-reader", shared, |w| &w.reader, move || reader.step())?);
         threads.push(spawn("wal-remover", shared, |w| &w.remover, move || remover.step())?);

@@ -647,10 +647,10 @@ settings! {
         /// Size of one file of the write-ahead log, in bytes. A larger batch gets its own file.
         wal_file_bytes: i64 = "wal.file.bytes",
             Kind::Long { min: 1_048_576, max: 1_073_741_824 }, "67108864";
-        /// Size of the first write-ahead log file of a new directory, in bytes. A small file makes
-        /// the first start quick.
+        /// Size of the write-ahead log's files on a new or idle node, in bytes. Under load, they
+        /// grow to `wal.file.bytes`.
         wal_first_file_bytes: i64 = "wal.first.file.bytes",
-            Kind::Long { min: 1_048_576, max: 1_073_741_824 }, "8388608";
+            Kind::Long { min: 1_048_576, max: 1_073_741_824 }, "2097152";
         /// Maximum bytes that are written to the write-ahead log under one sync.
         wal_commit_max_bytes: i64 = "wal.commit.max.bytes",
             Kind::Long { min: 4096, max: 1_073_741_824 }, "4194304";

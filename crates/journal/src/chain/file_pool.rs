@@ -45,6 +45,8 @@ struct PoolFiles {
     /// Oldest first; the last one is being written.
     live: VecDeque<Arc<ChainFile>>,
     ready: VecDeque<FreeFile>,
+    /// The size of new files, up to the configured one.
+    file_bytes: u64,
     /// The number of files being zero-filled. They count towards `files_max`.
     filling: usize,
     /// Whether the next file may exceed `files_max` by one.
@@ -65,23 +67,27 @@ impl PoolFiles {
             // The ready files don't count against the limit, because the writer can't use them.
             return self.filling == 0 && (self.live.len() < config.files_max || self.may_exceed);
         }
-        let coming = self.ready_full_size(config) + self.filling;
+        let coming = self.ready_full_size() + self.filling;
         let may_exceed = self.may_exceed && coming == 0;
-        coming < config.files_ready && (self.files(config) < config.files_max || may_exceed)
+        coming < config.files_ready && (self.files() < config.files_max || may_exceed)
     }
 
     fn missing_oversized_bytes(&self) -> Option<u64> {
         self.oversized_bytes.filter(|bytes| self.ready.iter().all(|blank| blank.bytes < *bytes))
     }
 
-    fn files(&self, config: &ChainConfig) -> usize {
-        self.live.len() + self.ready_full_size(config) + self.filling
+    fn next_file_bytes(&self) -> u64 {
+        self.missing_oversized_bytes().unwrap_or(0).max(self.file_bytes)
     }
 
-    /// Counts the ready files of full size. Smaller ones, from a startup or an earlier setting, are
+    fn files(&self) -> usize {
+        self.live.len() + self.ready_full_size() + self.filling
+    }
+
+    /// Counts the ready files of full size. Smaller ones, from a startup or a lighter load, are
     /// used when they suffice, but are not counted so that they never delay a full-size file.
-    fn ready_full_size(&self, config: &ChainConfig) -> usize {
-        self.ready.iter().filter(|blank| blank.bytes >= config.file_bytes).count()
+    fn ready_full_size(&self) -> usize {
+        self.ready.iter().filter(|blank| blank.bytes >= self.file_bytes).count()
     }
 }
 
@@ -97,7 +103,7 @@ impl FilePool {
         let (live, ready) = (live.into(), ready.into());
         let state = PoolFiles { live, ready, next_slot, highest_number, ..PoolFiles::default() };
         let listed = highest_number;
-        let state = PoolFiles { listed, ..state };
+        let state = PoolFiles { listed, file_bytes: config.file_bytes, ..state };
         Arc::new(FilePool {
             fs,
             config,
@@ -118,21 +124,87 @@ impl FilePool {
         self.throttle.set_skips_zeros(skips_zeros);
     }
 
-    /// Lifts the zero-filling throttle, because the writer is waiting for a file.
+    /// Lifts the zero-filling throttle until a whole file is ready.
     pub fn unthrottle(&self) {
-        self.throttle.unthrottle();
+        self.throttle.unthrottle(u64::MAX);
     }
 
-    /// Makes the next file large enough for a group that no file of the configured size can hold.
-    /// That file is deleted after its use.
-    pub(super) fn request_oversized_file(&self, group_bytes: u64) {
-        self.lock().oversized_bytes = Some(BLOCK_BYTES + block_align(group_bytes));
+    /// Hurries the next file, because the writer is waiting for it. It may end early, at twice the
+    /// size of the newest file. A group that exceeds the usual size gets a file of its own.
+    pub(super) fn request_file(&self, group_bytes: u64, header_copy_bytes: u64) {
+        let bytes = BLOCK_BYTES + block_align(group_bytes + header_copy_bytes);
+        let mut state = self.lock();
+        if BLOCK_BYTES + group_bytes > state.file_bytes {
+            state.oversized_bytes = Some(bytes);
+        }
+        self.throttle.unthrottle(state.live.back().map_or(0, |file| 2 * file.bytes).max(bytes));
     }
 
-    /// Returns the size of the next file to be created.
+    /// Returns the free space that the next file requires. A small file requires that of a full
+    /// one, so that a disk without room for a load counts as full before the load comes.
     #[must_use]
-    pub fn next_file_bytes(&self) -> u64 {
-        self.lock().missing_oversized_bytes().unwrap_or(self.config.file_bytes)
+    pub fn free_bytes_needed(&self) -> u64 {
+        self.lock().next_file_bytes().max(self.config.file_bytes)
+    }
+
+    /// Returns the bytes that the log writer has written since the start.
+    #[must_use]
+    pub fn written_bytes(&self) -> u64 {
+        self.throttle.written_bytes()
+    }
+
+    /// Returns the size of the largest live or ready file.
+    #[must_use]
+    pub fn largest_file_bytes(&self) -> u64 {
+        let state = self.lock();
+        let live = state.live.iter().map(|file| file.bytes);
+        live.chain(state.ready.iter().map(|file| file.bytes)).max().unwrap_or(0)
+    }
+
+    /// Sets the size of new files. Those below the configured size are deleted after their use.
+    pub fn set_file_bytes(&self, bytes: u64) {
+        assert!(
+            bytes <= self.config.file_bytes && bytes.is_multiple_of(BLOCK_BYTES),
+            "a log file of {bytes} bytes exceeds the configured size, or ends inside a block"
+        );
+        let mut state = self.lock();
+        state.file_bytes = bytes;
+        // More of the ready files may count now.
+        state.exceeded = state.exceeded.max(state.files().saturating_sub(self.config.files_max));
+    }
+
+    /// Deletes one ready file that is larger than new files, and returns whether it did.
+    ///
+    /// # Errors
+    /// If the file cannot be deleted.
+    pub fn delete_large_file(&self) -> Result<bool, DiskError> {
+        let mut state = self.lock();
+        // During a roll, and after a failed one, the list may name a ready file as the newest
+        // (crash rule 42).
+        if state.listed < state.highest_number || state.oversized_bytes.is_some() {
+            return Ok(false);
+        }
+        let index = state.ready.iter().position(|file| file.bytes > state.file_bytes);
+        let Some(file) = index.and_then(|index| state.ready.remove(index)) else {
+            return Ok(false);
+        };
+        drop(state);
+        remove_if_there(&*self.fs, &file.path).map(|()| true)
+    }
+
+    /// Returns whether the file being written is larger than new files, and the next one is not.
+    #[must_use]
+    pub fn can_roll_to_smaller_file(&self) -> bool {
+        let state = self.lock();
+        state.live.back().is_some_and(|file| file.bytes > state.file_bytes)
+            && state.ready.front().is_some_and(|file| file.bytes <= state.file_bytes)
+    }
+
+    /// Takes a failed roll for a listed one. Only for the test that shows why that is wrong.
+    #[cfg(any(test, feature = "test-fs"))]
+    pub fn assume_listed(&self) {
+        let mut state = self.lock();
+        state.listed = state.highest_number;
     }
 
     /// Abandons any zero-filling in progress, because the log is closing.
@@ -170,7 +242,7 @@ impl FilePool {
     /// Returns whether the disk has space for one more file.
     #[must_use]
     pub fn has_space(&self) -> bool {
-        self.has_space_for(self.next_file_bytes())
+        self.has_space_for(self.free_bytes_needed())
     }
 
     fn has_space_for(&self, bytes: u64) -> bool {
@@ -197,29 +269,28 @@ impl FilePool {
     }
 
     fn fill(&self, throttle: Option<Zeroing<'_>>) -> Result<bool, DiskError> {
-        let (slot, bytes) = {
+        let (slot, bytes, is_oversized) = {
             let mut state = self.lock();
             if !state.wants_file(&self.config) {
                 return Ok(false);
             }
-            let bytes = state.missing_oversized_bytes().unwrap_or(self.config.file_bytes);
-            if !self.has_space_for(bytes) {
+            let bytes = state.next_file_bytes();
+            if !self.has_space_for(bytes.max(self.config.file_bytes)) {
                 // Don't even start, because other writers may need the remaining space.
                 let path = self.config.dir.join(file_name(state.next_slot));
                 return Err(DiskError::DiskFull { path });
             }
-            let files = state.files(&self.config) + 1;
+            let files = state.files() + 1;
             if files > self.config.files_max {
                 state.may_exceed = false;
                 state.exceeded = state.exceeded.max(files - self.config.files_max);
             }
             state.filling += 1;
             state.next_slot += 1;
-            (state.next_slot - 1, bytes)
+            (state.next_slot - 1, bytes, bytes > state.file_bytes)
         };
         // The writer is waiting for an oversized file.
-        let created =
-            self.create(slot, bytes, throttle.filter(|_| bytes == self.config.file_bytes));
+        let created = self.create(slot, bytes, throttle.filter(|_| !is_oversized));
         let mut state = self.lock();
         state.filling -= 1;
         let Some(blank) = created? else { return Ok(false) };
@@ -227,9 +298,9 @@ impl FilePool {
         self.throttle.rethrottle();
         let files_max = self.config.files_max.saturating_add(state.exceeded);
         assert!(
-            state.files(&self.config) <= files_max,
+            state.files() <= files_max,
             "the log has {} files; the limit is {files_max}",
-            state.files(&self.config)
+            state.files()
         );
         Ok(true)
     }
@@ -261,8 +332,8 @@ impl FilePool {
             recycled += 1;
             if file.bytes == self.config.file_bytes
                 && !file.is_damaged()
-                && state.files(&self.config) < self.config.files_max
-                && state.ready_full_size(&self.config) < self.config.files_recycled_max
+                && state.files() < self.config.files_max
+                && state.ready_full_size() < self.config.files_recycled_max
             {
                 state.ready.push_back(FreeFile::of(&file));
             } else {
@@ -278,10 +349,11 @@ impl FilePool {
         self.lock().live.iter().cloned().collect()
     }
 
-    /// Bytes of the files that recovery would read.
+    /// Bytes of the files that recovery would read. A small file counts as a full one, as it does
+    /// against `files_max`.
     #[must_use]
     pub fn live_bytes(&self) -> u64 {
-        self.lock().live.iter().map(|file| file.bytes).sum()
+        self.lock().live.iter().map(|file| file.bytes.max(self.config.file_bytes)).sum()
     }
 
     /// First sequence of the oldest file that recovery would read.
@@ -337,9 +409,7 @@ impl FilePool {
         );
         let header = FileHeader { number, epoch, first_sequence, predecessor };
         let FreeFile { path, bytes, file, .. } = blank;
-        if bytes >= self.config.file_bytes {
-            self.throttle.rethrottle();
-        }
+        self.throttle.rethrottle();
         let file = Arc::new(ChainFile {
             header,
             is_own_header_lost: false,
@@ -352,7 +422,7 @@ impl FilePool {
         state.live.push_back(Arc::clone(&file));
         // The limit may now be exceeded: a small file was not counted while it was free, and
         // another file may be being filled.
-        let over = state.files(&self.config).saturating_sub(self.config.files_max);
+        let over = state.files().saturating_sub(self.config.files_max);
         state.exceeded = state.exceeded.max(over);
         Some(file)
     }
@@ -451,9 +521,8 @@ impl FilePool {
     ) -> Result<Option<FreeFile>, DiskError> {
         let failed = |what| move |error| DiskError::of(what, path, error);
         let fatal = |error| Fatal::new("cannot sync", path, error);
-        if !self.zero(temporary, bytes, throttle).map_err(failed("cannot zero"))? {
-            return Ok(None);
-        }
+        let zeroed = self.zero(temporary, bytes, throttle).map_err(failed("cannot zero"))?;
+        let Some(bytes) = zeroed else { return Ok(None) };
         let file = self
             .fs
             .open(temporary, OpenMode::Write, Caching::Buffered)
@@ -467,14 +536,14 @@ impl FilePool {
         Ok(Some(FreeFile { path: path.to_owned(), bytes, file, is_stamped: true }))
     }
 
-    /// Fills a file with zeros, and returns false if that was cancelled. Uses direct I/O if
+    /// Fills a file with zeros, and returns its size unless that was cancelled. Uses direct I/O if
     /// possible, because such a large writeback would delay the writer's syncs.
     fn zero(
         &self,
         path: &Path,
         bytes: u64,
         throttle: Option<Zeroing<'_>>,
-    ) -> std::io::Result<bool> {
+    ) -> std::io::Result<Option<u64>> {
         let direct = self.fs.open(path, OpenMode::CreateOrOpen, Caching::Direct);
         let file = match direct {
             Err(error) if error.kind() == std::io::ErrorKind::InvalidInput => {
@@ -495,7 +564,7 @@ fn write_zeros(
     bytes: u64,
     throttle: Option<Zeroing<'_>>,
     writes: &AtomicU64,
-) -> std::io::Result<bool> {
+) -> std::io::Result<Option<u64>> {
     let align = crate::env::DIRECT_ALIGN;
     let piece = ZEROS_BYTES.min(block_align(bytes) as usize);
     let zeros = vec![0_u8; piece + align];
@@ -516,13 +585,17 @@ fn write_zeros(
         write_all_at(file, &mut [IoSlice::new(&zeros[..piece])], position)?;
         position += piece as u64;
         writes.fetch_add(1, Ordering::Relaxed);
-        if position < bytes
-            && throttle.as_ref().is_some_and(|throttle| !throttle.wait_for_allowance(position))
-        {
-            return Ok(false);
+        if let Some(throttle) = throttle.as_ref().filter(|_| position < bytes) {
+            if !throttle.wait_for_allowance(position) {
+                return Ok(None);
+            }
+            if throttle.is_enough(position) {
+                // An allocation that failed may have made the file longer.
+                return file.set_len(position).map(|()| Some(position));
+            }
         }
     }
-    Ok(true)
+    Ok(Some(bytes))
 }
 
 /// Returns the file name for a slot. The name says nothing about the file's position in the chain.
@@ -569,6 +642,19 @@ mod tests {
             assert!(!filled.is_finished(), "it takes an eighth of a second");
             assert!(filled.join().expect("no assertion fails").unwrap());
         });
+    }
+
+    #[test]
+    fn a_waiting_writer_gets_files_that_fit_its_group_and_double_in_size() {
+        let pool = pool(&MemFileSystem::new(), 8);
+        let kib = [(1, 1), (2, 600 << 10), (3, 1), (4, 1)].map(|(first_sequence, group_bytes)| {
+            pool.request_file(group_bytes, 0);
+            assert!(pool.fill_throttled().unwrap());
+            let file = pool.start_file(first_sequence, group_bytes, 7, false).unwrap();
+            assert_eq!(file.file.len().unwrap(), file.bytes);
+            file.bytes >> 10
+        });
+        assert_eq!(kib, [256, 768, 1536, 2048]);
     }
 
     #[test]

@@ -124,10 +124,7 @@ impl ChainWriter {
             }
         }
         let Some(file) = file else {
-            if bytes_min > self.group_bytes_max() {
-                self.pool.request_oversized_file(bytes_min + self.last_group.bytes());
-            }
-            self.pool.unthrottle();
+            self.pool.request_file(bytes_min, self.last_group.bytes());
             return Ok(false);
         };
         self.direct = self.pool.open_direct(&file);

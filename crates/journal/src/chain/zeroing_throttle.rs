@@ -35,8 +35,9 @@ enum Urgency {
     /// The writer will need the file later, so zero-filling is throttled.
     #[default]
     Normal,
-    /// The writer is waiting for the file, so zero-filling runs at full speed.
-    Urgent,
+    /// The writer is waiting for the file, so zero-filling runs at full speed, and ends the file
+    /// once it has `enough_bytes`.
+    Urgent { enough_bytes: u64 },
     /// The log has closed, so zero-filling is abandoned.
     Cancelled,
 }
@@ -54,17 +55,22 @@ impl ZeroingThrottle {
         self.written.fetch_add(bytes, Ordering::Relaxed);
     }
 
+    /// Returns the bytes that the log writer has written.
+    pub fn written_bytes(&self) -> u64 {
+        self.written.load(Ordering::Relaxed)
+    }
+
     /// Sets whether new files are only allocated, where the file system can do that.
     pub fn set_skips_zeros(&self, skips_zeros: bool) {
         self.skips_zeros.store(skips_zeros, Ordering::Relaxed);
     }
 
     /// Lifts the throttle until a file is ready, because the writer is waiting for one.
-    pub fn unthrottle(&self) {
-        self.set_urgency(Urgency::Urgent);
+    pub fn unthrottle(&self, enough_bytes: u64) {
+        self.set_urgency(Urgency::Urgent { enough_bytes });
     }
 
-    /// Restores the throttle once a full-size file is ready or was taken.
+    /// Restores the throttle once a file is ready or was taken.
     pub fn rethrottle(&self) {
         self.set_urgency(Urgency::Normal);
     }
@@ -100,6 +106,12 @@ impl Zeroing<'_> {
         *urgency != Urgency::Cancelled
     }
 
+    /// Returns whether the writer is waiting, and a file of `zeroed` bytes would do.
+    pub fn is_enough(&self, zeroed: u64) -> bool {
+        let urgency = *lock(&self.throttle.urgency);
+        matches!(urgency, Urgency::Urgent { enough_bytes } if zeroed >= enough_bytes)
+    }
+
     /// Returns whether the rest of the file should only be allocated.
     pub fn skips_zeros(&self) -> bool {
         self.throttle.skips_zeros.load(Ordering::Relaxed)
@@ -132,7 +144,7 @@ mod tests {
     #[test]
     fn zeroing_is_not_throttled_while_the_writer_waits() {
         let pace = ZeroingThrottle::default();
-        pace.unthrottle();
+        pace.unthrottle(u64::MAX);
         let zeroing = pace.begin();
         let started = Instant::now();
         assert!(zeroing.wait_for_allowance(u64::MAX), "at once, or it would take for ever");
@@ -141,7 +153,7 @@ mod tests {
         assert!(zeroing.wait_for_allowance(1 << 20)); // a sixteenth of a second
         assert!(started.elapsed() >= Duration::from_millis(60), "the next file has time again");
         pace.cancel();
-        pace.unthrottle();
+        pace.unthrottle(u64::MAX);
         assert!(!zeroing.wait_for_allowance(u64::MAX), "the log has ended");
     }
 }

@@ -21,8 +21,10 @@ use super::{Caching, File, FileSystem, OpenMode};
 use crate::error::{FsErrorClass, classify};
 
 const FILE: &str = "reserve";
-/// The size of the reserve: enough for a large metadata snapshot, and for a few thousand syncs of
-/// the metadata log.
+/// The reserve has this much for a few thousand syncs of the metadata log. For a snapshot, it adds
+/// what the metadata takes on the disk.
+const BYTES_MIN: u64 = 12 << 20;
+/// The limit of that sum, which is enough for a large snapshot.
 const BYTES_MAX: u64 = 32 << 20;
 /// On a small disk, the reserve is limited to the disk's size divided by this.
 const DISK_SHARE: u64 = 16;
@@ -71,7 +73,8 @@ impl ReserveFileSystem {
         let Reserve { dir, resizing, .. } = &*self.reserve;
         let _resizing = lock(resizing);
         let path = dir.join(FILE);
-        let wanted = BYTES_MAX.min(self.inner.total_bytes(dir)? / DISK_SHARE);
+        let wanted = BYTES_MAX.min(BYTES_MIN + bytes_below(&dir.join("raft")));
+        let wanted = wanted.min(self.inner.total_bytes(dir)? / DISK_SHARE);
         let missing = wanted.saturating_sub(fs::metadata(&path).map_or(0, |file| file.len()));
         if missing == 0 || self.inner.free_bytes(dir)? < 2 * missing + PIECE_BYTES {
             return Ok(());
@@ -79,6 +82,15 @@ impl ReserveFileSystem {
         let file = fs::File::options().write(true).create(true).truncate(false).open(path)?;
         Ok(fallocate(&file, FallocateFlags::empty(), 0, wanted)?)
     }
+}
+
+/// Returns the size of the files in a tree. Those that are deleted meanwhile count as empty.
+fn bytes_below(dir: &Path) -> u64 {
+    let bytes = |entry: fs::DirEntry| match entry.metadata() {
+        Ok(found) if found.is_dir() => bytes_below(&entry.path()),
+        found => found.map_or(0, |file| file.len()),
+    };
+    fs::read_dir(dir).into_iter().flatten().flatten().map(bytes).sum()
 }
 
 impl Reserve {
@@ -288,6 +300,21 @@ mod tests {
 
     use super::*;
     use crate::env::os_file_system::StdFileSystem;
+
+    #[test]
+    fn the_reserve_grows_with_the_metadata() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = ReserveFileSystem::new(Arc::new(StdFileSystem), dir.path());
+        fs::create_dir_all(dir.path().join("raft/group-0")).unwrap();
+        let snapshot = fs::File::create(dir.path().join("raft/group-0/snapshot")).unwrap();
+        let limit = files.total_bytes(dir.path()).unwrap() / DISK_SHARE;
+        for (metadata_mib, reserve_mib) in [(0, 12), (5, 17), (100, 32)] {
+            snapshot.set_len(metadata_mib << 20).unwrap();
+            files.refill().unwrap();
+            let bytes = fs::metadata(dir.path().join(FILE)).unwrap().len();
+            assert_eq!(bytes, limit.min(reserve_mib << 20));
+        }
+    }
 
     #[test]
     fn only_essential_writes_use_the_reserve_and_it_is_refilled() {

@@ -237,10 +237,11 @@ impl Spill {
     /// the oldest file.
     fn last_sequence_to_recycle(&self) -> u64 {
         let files = self.shared.pool.live_files();
-        let mut bytes: u64 = files.iter().map(|file| file.bytes).sum();
+        let counted = |bytes: u64| bytes.max(self.shared.config.file_bytes);
+        let mut bytes: u64 = files.iter().map(|file| counted(file.bytes)).sum();
         let durable_sequence = self.shared.durable_sequence();
         for (oldest, next) in files.iter().zip(files.iter().skip(1)) {
-            bytes -= oldest.bytes;
+            bytes -= counted(oldest.bytes);
             if bytes <= self.schedule.wal_bytes_due {
                 return durable_sequence.min(next.header.first_sequence - 1);
             }

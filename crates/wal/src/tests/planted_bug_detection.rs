@@ -19,6 +19,7 @@ use super::{
     checkpoint::a_lost_frame_leaves_idle_partitions_alone,
     combined_snapshots::a_truncation_voids_the_entry,
     data_loss_repair::{an_accepted_loss_stays_accepted, no_acknowledged_offset_is_reused},
+    file_sizes::a_failed_roll_keeps_the_listed_file,
     model::FaultMode,
     planted_bugs::{Rule, without},
     random_crashes::run,
@@ -103,7 +104,7 @@ type Case = fn(bool) -> bool;
 /// whether the rule is enabled, and returns whether the WAL behaved correctly.
 #[test]
 fn disabling_any_defence_breaks_its_dedicated_case() {
-    let defences: [(&str, Case); 14] = [
+    let defences: [(&str, Case); 15] = [
         ("the epoch of a frame", a_forged_frame_is_rejected),
         ("what the checkpoint proves", lost_checkpointed_offsets_are_reported),
         ("the checkpoint's name synced again", startup_syncs_the_checkpoint_before_using_it),
@@ -128,6 +129,7 @@ fn disabling_any_defence_breaks_its_dedicated_case() {
         ("the marker before the checkpoint", a_crash_in_a_checkpoint_keeps_the_pairing),
         ("the marker after the checkpoint", the_previous_checkpoint_is_refused),
         ("the new WAL before the checkpoint that names it", a_move_survives_crashes),
+        ("the list before a free file is deleted", a_failed_roll_keeps_the_listed_file),
     ];
     for (rule, holds_up) in defences {
         assert!(holds_up(true), "{rule}: does not do what it is for");

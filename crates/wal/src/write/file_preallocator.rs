@@ -1,24 +1,53 @@
 //! The preallocator thread: creates zeroed WAL files, so that the writer never waits for one to be
-//! created.
+//! created, and replaces them with smaller ones when the load has dropped.
 
-use std::sync::Arc;
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Instant,
+};
 
 use tidelog_journal::error::{DiskError, Fatal};
 
 use crate::{
     shared_state::{DiskUser, WalShared},
     threads::Step,
+    write::file_size::FileSize,
 };
 
 /// The state of the thread that preallocates WAL files and early files.
 #[derive(Debug)]
 pub(crate) struct Preallocator {
     shared: Arc<WalShared>,
+    file_size: FileSize,
 }
 
 impl Preallocator {
     pub(crate) fn new(shared: Arc<WalShared>) -> Preallocator {
-        Preallocator { shared }
+        let found_bytes = shared.pool.largest_file_bytes();
+        let file_size = FileSize::new(&shared.config, found_bytes, Instant::now());
+        Preallocator { shared, file_size }
+    }
+
+    /// Fits the WAL's files to the load as of `now`, and then steps. A stepped WAL must not depend
+    /// on the clock, so it keeps the configured size.
+    pub(crate) fn resize_and_step(&mut self, now: Instant) -> Result<Step, Fatal> {
+        let WalShared { pool, config, wakers, roll_wanted, .. } = &*self.shared;
+        let bytes = self.file_size.update(pool.written_bytes(), now);
+        pool.set_file_bytes(bytes);
+        // On a full disk, the WAL might not get the space back.
+        if bytes < config.file_bytes && !self.shared.is_disk_full() && pool.has_space() {
+            match pool.delete_large_file() {
+                Ok(true) => return Ok(Step::Backoff),
+                Ok(false) if pool.can_roll_to_smaller_file() => {
+                    roll_wanted.store(true, Ordering::Release);
+                    wakers.writer.wake();
+                }
+                Ok(false) => {}
+                Err(DiskError::Fatal(fatal)) => return Err(fatal),
+                Err(error) => tracing::warn!(%error, "cannot delete an unused WAL file"),
+            }
+        }
+        self.step()
     }
 
     /// Rejects appends if a WAL file is needed and the disk has no space for it. Runs before
@@ -80,6 +109,7 @@ impl Preallocator {
     }
 
     fn report_disk_full(&self) {
-        self.shared.set_disk_full(DiskUser::Preallocator, Some(self.shared.pool.next_file_bytes()));
+        self.shared
+            .set_disk_full(DiskUser::Preallocator, Some(self.shared.pool.free_bytes_needed()));
     }
 }

@@ -3,6 +3,7 @@
 pub(crate) mod direct_io_buffers;
 pub(crate) mod disk_cost;
 pub(crate) mod file_preallocator;
+pub(crate) mod file_size;
 pub(crate) mod frame;
 pub(crate) mod group_commit;
 pub(crate) mod memory_reservations;

@@ -264,11 +264,25 @@ impl Writer {
             return self.write_idle();
         }
         self.is_quiet = true;
+        if self.shared.roll_wanted.swap(false, Ordering::AcqRel)
+            && self.shared.pool.can_roll_to_smaller_file()
+        {
+            return self.roll_to_smaller_file();
+        }
         Ok(match (is_closing, self.idle_due) {
             (true, _) => Step::Done,
             (false, true) => Step::Backoff,
             (false, false) => Step::Idle,
         })
+    }
+
+    /// Leaves a file that is too large for the load. An idle frame then syncs the new file's
+    /// header, and a checkpoint frees the old file.
+    fn roll_to_smaller_file(&mut self) -> Result<Step, Fatal> {
+        self.idle_due = true;
+        let step = self.next_file(tidelog_journal::chain::BLOCK_BYTES)?;
+        self.shared.request_checkpoint();
+        Ok(step)
     }
 
     fn write_idle(&mut self) -> Result<Step, Fatal> {
